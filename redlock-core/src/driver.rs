@@ -48,7 +48,7 @@ pub use shared_config::SharedConfig;
 pub use status::{NodeAnswer, Status};
 
 mod sealed {
-    /// Other crates cannot name this trait, so they cannot implement the traits above it.
+    /// Other crates cannot name this trait, so they cannot implement any trait that requires it.
     #[expect(unnameable_types, reason = "that is the purpose")]
     pub trait Sealed {}
     impl Sealed for super::Guard {}

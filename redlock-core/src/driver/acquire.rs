@@ -24,7 +24,8 @@ use crate::{
     },
 };
 
-/// Makes one attempt: one request to each node, until the node timeout or the deadline. The lock keeps the permit.
+/// Makes one attempt to acquire a lock: sends a request to each node, and waits at most until the
+/// node timeout or the deadline. On success, the guard keeps `permit`.
 ///
 /// If too few nodes are connected, it connects first.
 ///
@@ -44,7 +45,7 @@ pub(super) async fn attempt(
     inner.connect(deadline).await;
     let lock = LockId { resources: spec.resources.clone(), token: inner.token(&spec.token)? };
     let lock = Arc::new(lock);
-    // Validity counts from here: before the first byte is sent, and again for each attempt.
+    // The validity of the lock is measured from here, before any request is sent.
     let started = inner.now();
     let mut rules = Attempt::start(inner.quorum, spec.settings.ttl, spec.settings.timing, started);
     let (mut fence, mut last_issued_fence) = (None, Fence::default());
@@ -67,7 +68,7 @@ pub(super) async fn attempt(
     // Ends as soon as the attempt is decided, without waiting for slower nodes.
     let outcome = loop {
         let answer = running.calls.next().await;
-        // Read after the answer has arrived, so that a late majority is noticed.
+        // Read the clock after the answer arrives, to detect a majority that came too late.
         let now = inner.now();
         let progress = match answer {
             Some(answer) => running.record(answer, now),
@@ -87,7 +88,7 @@ pub(super) async fn attempt(
                 let checked = running.check_granted(&held, last_issued_fence);
                 let state = running.into_guard_state(held);
                 if let Err(error) = checked {
-                    // Observers do not see this lock.
+                    // `state.start` has not been called, so observers never see this lock as held.
                     Guard::new(state).release().boxed().await;
                     return Err(error);
                 }
@@ -129,9 +130,9 @@ pub(super) async fn attempt(
     Err(error)
 }
 
-/// One request to every node, and the rules that count the answers.
+/// An attempt in progress: the calls to the nodes, and the rules that count their answers.
 ///
-/// If it is dropped, running calls move to the background, and what they have set is released.
+/// Dropping it moves unfinished calls to the background and releases any keys that were set.
 struct RunningAttempt<'a> {
     inner: &'a Arc<RedlockInner>,
     spec: &'a LockSpec,
@@ -146,12 +147,12 @@ impl RunningAttempt<'_> {
     fn record(&mut self, answer: NodeResult, now: Moment) -> AttemptProgress {
         let (node, response) = (answer.node, answer.response());
         if let Some(fence) = response.fence() {
-            // A hint for the next attempt, with which all nodes choose the same number.
+            // The next attempt sends this counter as a hint, so all nodes choose the same token.
             self.inner.fences.seen(self.lock.resources.first(), fence);
         }
         self.errors.extend(answer.result.err().map(|error| (node, error)));
         if !self.rules.pending().contains(node) {
-            // A node that has granted the lock before.
+            // This is the node's second answer, so it answers the request to raise the fence.
             return self.rules.fence_raised(node, response, now);
         }
         self.inner.warn_if_volatile(node, response, self.spec.settings.ttl);
@@ -160,7 +161,8 @@ impl RunningAttempt<'_> {
         if matches!(response, NodeResponse::Vote(_))
             && responses.granted().len() + responses.refused().len() == self.inner.quorum.majority()
         {
-            // Not the time of the whole attempt, which may have waited for nodes that hang.
+            // Measure only the time to a majority, so that hanging nodes do not inflate the
+            // estimate.
             self.inner.rtt.record(now.since(self.rules.started()));
         }
         progress
@@ -186,8 +188,8 @@ impl RunningAttempt<'_> {
         }
     }
 
-    /// Whether a lock that a majority has granted can be used. It cannot if two nodes are the same server, or if its
-    /// fence is not larger than an earlier one: the storage would reject the holder.
+    /// Checks that a granted lock is safe to use. Fails if two nodes are the same server, or if the
+    /// fencing token is not larger than the last one issued, which the storage would reject.
     fn check_granted(&self, held: &HeldLock, last_issued: Fence) -> Result<(), Error> {
         self.inner.check_servers()?;
         let Some(fence) = held.fence() else { return Ok(()) };
@@ -199,8 +201,8 @@ impl RunningAttempt<'_> {
         Err(Error::FenceRegression { resource: resource.clone(), fence, last_issued })
     }
 
-    /// Calls that have not returned continue in the background: while the lock is held, they can only add votes, and
-    /// are released with it.
+    /// Turns a successful attempt into the state of a guard. Unfinished calls continue in the
+    /// background, and any keys that they set are released with the lock.
     fn into_guard_state(mut self, held: HeldLock) -> Arc<GuardState> {
         self.is_over = true;
         let (inner, spec) = (self.inner, self.spec);
@@ -225,7 +227,8 @@ impl RunningAttempt<'_> {
 
     /// Ends the attempt, and releases what it may have set, except on nodes that the caller releases itself.
     ///
-    /// Polls no future: in a `Drop` after the end of the runtime, its timers would panic.
+    /// This must not poll any future: `Drop` can call it after the runtime has shut down, when
+    /// polling a timer panics.
     fn release_in_background(&mut self, except: NodeSet) {
         self.is_over = true;
         let CleanupPlan { mut release_now, release_when_answered } = self.rules.abort();
@@ -262,8 +265,8 @@ impl Drop for RunningAttempt<'_> {
     }
 }
 
-/// Waiters are not notified of the keys that a failed attempt leaves behind. Otherwise all of them would try at once,
-/// fail, and leave as many keys behind.
+/// The release operation that cleans up after a failed attempt. It does not notify waiters: they
+/// would all retry at once, fail, and wake each other again with their own clean-ups.
 fn cleanup_release() -> Operation {
     Operation::Release { notify: mutant::is_on(Mutant::CleanupNotifiesWaiters) }
 }

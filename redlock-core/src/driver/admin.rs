@@ -25,8 +25,8 @@ use crate::{
 impl Redlock {
     /// Lists the locks with names that begin with `prefix`, as each node stores them, in any order.
     ///
-    /// A lock on three nodes is listed three times. So are the votes of clients that never got a majority:
-    /// [`inspect`](Self::inspect) shows whether a client holds the lock.
+    /// A lock on three nodes is listed three times. Keys of clients that never got a majority are
+    /// listed too: [`inspect`](Self::inspect) shows whether a client holds the lock.
     ///
     /// The nodes return pages, and the next one is requested when you need it. A lock that is acquired or released
     /// meanwhile may be missing, and any lock may be listed twice. On a Redis server, **every string with a TTL**
@@ -54,9 +54,10 @@ impl Redlock {
 
     /// Deletes the lock of a resource on every node, regardless of the holder, and notifies waiters.
     ///
-    /// **This breaks mutual exclusion** if the holder is still running. Use it if you know that it is not. A holder
-    /// that uses this `Redlock` or a clone usually notices the loss at once, others at their next renewal. With
-    /// [fencing](super::Lock::fenced), the storage rejects its writes as soon as the next holder has written.
+    /// **This breaks mutual exclusion** if the holder is still running. Use it only if you know
+    /// that the holder has stopped. A holder that uses this `Redlock` or a clone usually notices
+    /// the loss at once, others at their next renewal. With [fencing](super::Lock::fenced), the
+    /// storage rejects its writes as soon as the next holder has written.
     ///
     /// A node that cannot be reached keeps its key until the TTL has passed.
     ///
@@ -103,8 +104,8 @@ impl Redlock {
     /// Like [`reset`](Self::reset), this **breaks mutual exclusion**. A lock that changes hands meanwhile is left to
     /// the new holder, and one that is acquired meanwhile may remain.
     ///
-    /// The stream continues after an error. A node that fails is reported once, and again for each lock that it has
-    /// listed itself and not deleted.
+    /// The stream continues after an error. It reports the first failure of each node, and each
+    /// later failure to delete a lock on the node that listed it.
     ///
     /// # Errors
     ///
@@ -123,8 +124,8 @@ impl Redlock {
             let problem = "cannot reset all locks without a prefix, it would delete other keys too";
             return Err(ConfigError::new(problem).into());
         }
-        // The nodes whose last answer was an error. Until they answer again, only locks that they have listed are
-        // deleted there.
+        // The set contains the nodes whose last answer was an error. Until such a node recovers, it
+        // is only asked to delete locks from its own listing.
         let state = Arc::new((Arc::clone(inner), Mutex::new(NodeSet::EMPTY)));
         inner.background.start()?;
         let locks = (0..inner.nodes.len())
@@ -172,7 +173,7 @@ impl ListedLock {
     }
 }
 
-/// The locks of one node, page by page. After an error, there are no more, because the position is lost.
+/// Streams the locks of one node, page by page. The stream ends after the first error.
 fn scan(
     inner: &Arc<RedlockInner>,
     node: usize,
@@ -201,7 +202,7 @@ fn scan(
     pages.try_flatten()
 }
 
-/// What a reset has deleted on each node. `Display` prints it as one sentence.
+/// The result of a reset: the token deleted on each node. `Display` prints it as one sentence.
 #[derive(Clone, Debug)]
 #[must_use = "nodes that failed may still keep the lock"]
 pub struct Reset {
@@ -221,12 +222,12 @@ impl Reset {
         &self.nodes
     }
 
-    /// Whether no node has failed, so that none keeps the old lock.
+    /// Whether the reset succeeded on every node.
     pub fn is_complete(&self) -> bool {
         self.nodes.iter().all(|node| node.answer.is_ok())
     }
 
-    /// On how many nodes the lock was deleted.
+    /// The number of nodes on which the lock was deleted.
     pub fn removed(&self) -> usize {
         self.nodes.iter().filter(|node| matches!(node.answer, Ok(Some(_)))).count()
     }
@@ -298,7 +299,7 @@ type RemovedTokens = Vec<Result<Vec<Token>, NodeError>>;
 /// sets the key again on the other nodes. So the tokens are deleted again until one round finds none. Locks with other
 /// tokens are left alone.
 ///
-/// `skipped` are nodes that have failed before.
+/// No requests are sent to the nodes in `skipped`, which have already failed.
 async fn remove_until_gone(
     inner: &Arc<RedlockInner>,
     resource: &Resource,
@@ -364,7 +365,8 @@ async fn remove_tokens(
     Ok(found)
 }
 
-/// Two are enough, unless the holder extends the lock all the time.
+/// The maximum number of deletion rounds in a reset. Two are enough unless the holder keeps
+/// extending the lock.
 const MAX_ROUNDS: u32 = 8;
 
 const CONCURRENT_RESETS: usize = 16;

@@ -30,10 +30,11 @@ use crate::{
 impl Redlock {
     /// The lock of any one of these resources, whichever is free first. [`Guard::resource`] returns which one it is.
     ///
-    /// If there is a gate, a call waits at it before it may have a resource: until the client that held the gate when
-    /// the call began has released it. The gate only decides the order.
+    /// `gate` is an optional lock that gives its holder priority. If it is held when a call begins,
+    /// the call waits until that holder releases it. Mutual exclusion does not depend on the gate.
     ///
-    /// Each attempt is an ordinary one for a single resource. So there are never more holders than resources.
+    /// Each attempt locks a single resource in the usual way, so there are never more holders than
+    /// resources.
     pub(crate) fn lock_any(
         &self,
         resources: Result<Vec<Resource>, ConfigError>,
@@ -43,7 +44,7 @@ impl Redlock {
         let Some(slots) = resources.as_ref().ok().filter(|slots| slots.only().is_none()) else {
             return Lock::new(&self.inner, resources);
         };
-        // Waiters subscribe to all of them.
+        // Waiters subscribe to the releases of every resource and of the gate.
         let all = ResourceSet::new(slots.iter().chain(&gate).cloned());
         let slots = slots.iter().map(ResourceSet::from).collect();
         Lock::new(&self.inner, all).any_of(Choice { slots, gate })
@@ -57,11 +58,12 @@ pub(super) struct Choice {
     gate: Option<Resource>,
 }
 
-/// One call that wants any of several resources.
+/// The state of one call that acquires any one of several resources.
 #[derive(Debug)]
 pub(super) struct AnyOf {
     choice: Arc<Choice>,
-    /// The holder of the gate when this call first looked. Later holders do not delay it.
+    /// The token that held the gate when this call first checked. The call waits only for this
+    /// holder, not for later ones.
     ahead: OnceLock<Option<Token>>,
 }
 
@@ -70,8 +72,8 @@ impl AnyOf {
         Self { choice: Arc::clone(choice), ahead: OnceLock::new() }
     }
 
-    /// Tries one resource that no task of this process has, without asking the nodes which ones are free. Tasks that
-    /// wait come first.
+    /// The fast path: tries a random resource that this process is not using, without first asking
+    /// the nodes which are free. Returns `None` if that fails, or if other waiters have priority.
     pub(super) async fn guess(
         &self,
         inner: &Arc<RedlockInner>,
@@ -88,7 +90,8 @@ impl AnyOf {
         attempt(inner, &spec.only(slot), deadline, Some(permit)).await.ok()
     }
 
-    /// Looks which resources are free, and tries these. The error determines when a waiter tries again.
+    /// Asks the nodes which resources are free, and tries to acquire one. On failure, the caller
+    /// uses the error to schedule the next attempt.
     pub(super) fn attempt<'a>(
         &'a self,
         inner: &'a Arc<RedlockInner>,
@@ -97,7 +100,7 @@ impl AnyOf {
     ) -> BoxFuture<'a, Result<Guard, Error>> {
         async move {
             let last_moment = deadline.unwrap_or(Moment::at(Duration::MAX));
-            // Clients that were notified of a release by this process have their chance first.
+            // If this process has just released a resource, let the clients it notified try first.
             let yields_until = inner.yields_until(&self.choice.slots).min(last_moment);
             if yields_until > inner.now() {
                 inner.runtime.sleep_until(yields_until).await;
@@ -123,7 +126,8 @@ impl AnyOf {
                     None if !is_releasing => {
                         let error = refusal(inner, &status);
                         if is_answered(&error) {
-                            // Votes of competing clients, or a release that is under way. It may be free soon.
+                            // No client has a majority, because of a split vote or a release in
+                            // progress. The resource may be free soon.
                             split = Some(error);
                         } else {
                             unknown = Some(slot);
@@ -150,12 +154,13 @@ impl AnyOf {
                     }
                 }
             }
-            // If its holder has crashed, this one is free first.
+            // Report the lock that expires first, so the waiter retries then if its holder crashed.
             let first = held.iter().min_by_key(|held| held.remaining().unwrap_or(Duration::MAX));
             let held = first.map(|status| refusal(inner, status));
             match (split.or(held).or(taken), unknown) {
                 (Some(error), _) => Err(error),
-                // An outage, or the deadline has passed. The attempt determines the error.
+                // The nodes are down or the deadline has passed. Make an attempt to get the exact
+                // error.
                 (None, slot) => {
                     let slot = slot.unwrap_or(&self.choice.slots[0]);
                     attempt(inner, &spec.only(slot), deadline, None).await
@@ -165,7 +170,8 @@ impl AnyOf {
         .boxed()
     }
 
-    /// The error while the client that was first at the gate still holds it.
+    /// Returns an error while the gate is still held by the client that held it when this call
+    /// began.
     async fn blocked_at_gate(
         &self,
         inner: &Arc<RedlockInner>,
@@ -185,7 +191,7 @@ impl AnyOf {
         (holder.is_some() && *first == holder).then(|| refusal(inner, &status))
     }
 
-    /// The resources from a random one on.
+    /// All resources, starting at a random one and wrapping around.
     fn shuffled(&self, inner: &RedlockInner) -> impl Iterator<Item = &ResourceSet> {
         let slots = &self.choice.slots;
         let first = usize::try_from(inner.random_u32()).unwrap_or_default() % slots.len();
@@ -193,7 +199,7 @@ impl AnyOf {
     }
 }
 
-/// The error of an attempt that was not made, because the nodes had answered that another client holds the lock.
+/// Builds an `Error::Contended` from the status of a lock, as if an attempt had been refused.
 fn refusal(inner: &RedlockInner, status: &Status) -> Error {
     let mut responses = Responses::new(inner.quorum);
     for (index, node) in status.nodes().iter().enumerate() {
@@ -202,7 +208,7 @@ fn refusal(inner: &RedlockInner, status: &Status) -> Error {
             Ok(KeyState::Held { token, remaining }) => {
                 Vote::held_by(token.fingerprint(), *remaining)
             }
-            // The others have determined the state, so this one was not waited for.
+            // This node failed, or had not answered when the other nodes decided the state.
             Err(_) => continue,
         };
         responses.record(index, NodeResponse::Vote(vote));

@@ -24,17 +24,17 @@ use crate::{LockNode, Moment, NoRuntime, Operation, Runtime};
 
 /// The background task of a `Redlock`. It renews locks, and finishes calls and releases that no caller waits for.
 ///
-/// Jobs can be added from anywhere without waiting: from a `Drop`, during a panic, from a thread without a runtime.
-/// If the runtime ends first, [`Runtime::finish`] releases the remaining locks, and the next [`start`](Self::start)
-/// uses the runtime of that time.
+/// Jobs can be added from anywhere without waiting: from a `Drop`, during a panic, from a thread
+/// without a runtime. If the runtime ends first, [`Runtime::finish`] releases the remaining locks,
+/// and the next [`start`](Self::start) spawns a new task on the caller's runtime.
 #[derive(Debug)]
 pub(super) struct Background {
-    /// Only the handles have it, so the task ends with the last handle.
+    /// Sends jobs to the task. The task ends once this sender is dropped and all jobs are done.
     queue: Mutex<Option<UnboundedSender<Job>>>,
     jobs: Arc<Jobs>,
 }
 
-/// What the task, its jobs and the handles share.
+/// The state shared by `Background`, its task and its jobs.
 #[derive(Debug)]
 struct Jobs {
     runtime: Arc<dyn Runtime>,
@@ -47,12 +47,12 @@ struct Jobs {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The jobs that have not ended, by number. The signal of a job is dropped at its end.
+    /// The unfinished jobs by number, each with a signal that fires when the job ends.
     unfinished: HashMap<u64, DropSignal>,
     next_number: u64,
     /// Locks whose release was dropped together with its runtime.
     abandoned: Vec<Arc<LockId>>,
-    /// When the first of them was released after the end of a runtime.
+    /// When the first abandoned lock was found. `MAX_EXIT_DELAY` counts from this time.
     runtime_ended_at: Option<Moment>,
 }
 
@@ -61,10 +61,10 @@ struct Job {
     guard: JobGuard,
 }
 
-/// Ends a job when it is dropped: because it has completed or panicked, or its runtime has ended.
+/// Marks a job as ended when dropped, whether the job completed, panicked or lost its runtime.
 struct JobGuard {
     number: u64,
-    /// The lock that the job releases. `None` when it has done so.
+    /// The lock that the job still has to release, if any.
     releases: Option<Arc<LockId>>,
     jobs: Arc<Jobs>,
 }
@@ -80,14 +80,14 @@ impl Background {
         Self { queue: Mutex::default(), jobs: Arc::new(jobs) }
     }
 
-    /// Starts the task unless it is running. Call this on a runtime, before anything begins that may have to be
-    /// undone from a place without one.
+    /// Starts the task unless it is already running. Call this before sending a request that may
+    /// need a clean-up, because the clean-up may be triggered on a thread without a runtime.
     pub(super) fn start(&self) -> Result<(), NoRuntime> {
         if locked(&self.queue).as_ref().is_some_and(|queue| !queue.is_closed()) {
             return Ok(());
         }
         let (queue, receiver) = unbounded();
-        // No mutex is locked here: a runtime that cannot run the task drops it, which releases locks.
+        // Do not hold a mutex here: `spawn` may drop the task, whose destructor releases locks.
         let on_exit = ReleaseOnExit(Arc::clone(&self.jobs));
         self.jobs.runtime.spawn(Box::pin(run_jobs(receiver, on_exit)))?;
         // A runtime that is shutting down accepts the task and drops it at once.
@@ -95,7 +95,7 @@ impl Background {
             return Err(NoRuntime);
         }
         let mut current = locked(&self.queue);
-        // If another thread was faster, the new task ends without work.
+        // If another thread has started a task meanwhile, drop the new sender to end our task.
         let is_running = current.as_ref().is_some_and(|queue| !queue.is_closed());
         let unused = if is_running { Some(queue) } else { current.replace(queue) };
         drop(current);
@@ -108,7 +108,7 @@ impl Background {
         locked(&self.queue).clone().filter(|queue| !queue.is_closed())
     }
 
-    /// Runs a job that releases nothing, or not yet.
+    /// Runs a job in the background. If the runtime shuts down first, the job is simply dropped.
     pub(super) fn run(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.add(Box::pin(work), None);
     }
@@ -130,7 +130,7 @@ impl Background {
         state.unfinished.insert(number, DropSignal::default());
         drop(state);
         let job = Job { work, guard: JobGuard { number, releases, jobs: Arc::clone(&self.jobs) } };
-        // The task may not run yet, if the lock came from another process.
+        // The task may not have been started yet if the lock was acquired by another process.
         let rejected = match self.start().ok().and_then(|()| self.running_queue()) {
             Some(queue) => queue.unbounded_send(job).err().map(TrySendError::into_inner),
             None => Some(job),
@@ -153,8 +153,8 @@ impl Background {
 }
 
 impl Jobs {
-    /// Releases the locks whose release was dropped together with its runtime. Waits for that, for at most
-    /// [`MAX_EXIT_DELAY`] in total.
+    /// Releases the locks whose release jobs were dropped when their runtime shut down. Blocks the
+    /// thread for at most [`MAX_EXIT_DELAY`] in total.
     fn release_abandoned(self: &Arc<Self>) {
         let now = self.runtime.now();
         let (locks, time_left) = {
@@ -172,13 +172,16 @@ impl Jobs {
             self.release_on_exit_thread(LastRelease { lock, _unreleased: unreleased.clone() });
         }
         drop(unreleased);
-        // Always an error: nothing is sent, but all senders are dropped.
+        // Nothing is ever sent. This returns on timeout, or once every release has dropped its
+        // sender.
         let _ = released.recv_timeout(time_left);
     }
 
-    /// One thread releases all locks that arrive within a short time, because it has to connect first.
+    /// Passes a lock to the exit thread, starting one if necessary. The thread is reused because
+    /// each new one has to connect to the nodes.
     fn release_on_exit_thread(self: &Arc<Self>, mut release: LastRelease) {
-        // The first thread may stop at this very moment. Then the second one accepts.
+        // The running thread may be just about to stop. If so, the second iteration starts a new
+        // one.
         for _ in 0..2 {
             let running = locked(&self.exit_thread).clone().filter(|queue| !queue.is_closed());
             let queue = running.unwrap_or_else(|| {
@@ -248,7 +251,7 @@ impl Drop for JobGuard {
     }
 }
 
-/// Releases what the task leaves behind when its runtime ends.
+/// Releases abandoned locks when the background task is dropped with its runtime.
 struct ReleaseOnExit(Arc<Jobs>);
 
 impl Drop for ReleaseOnExit {
@@ -260,7 +263,7 @@ impl Drop for ReleaseOnExit {
 /// The task: runs all jobs concurrently, and renews locks, until the last handle is gone and all jobs have ended.
 async fn run_jobs(queue: UnboundedReceiver<Job>, on_exit: ReleaseOnExit) {
     let jobs = queue.for_each_concurrent(None, |Job { work, mut guard }| async move {
-        // A node that panics must not end the jobs of the others.
+        // A panic in one job must not end the other jobs.
         let _ = AssertUnwindSafe(work).catch_unwind().await;
         guard.releases = None;
         drop(guard);
@@ -272,8 +275,9 @@ async fn run_jobs(queue: UnboundedReceiver<Job>, on_exit: ReleaseOnExit) {
 }
 
 impl RedlockInner {
-    /// Does this work until it is done or `stop` resolves, and returns the output of `stop` if there is one. The rest
-    /// is done in the background, even if the future is dropped. The work releases `lock`.
+    /// Polls `work`, which releases `lock`, until it completes or `stop` resolves. Returns the
+    /// output of `stop` if it has resolved. Unfinished work moves to the background, even if this
+    /// future is dropped.
     pub(super) async fn finish_in_background<S: Future + Unpin>(
         &self,
         lock: &Arc<LockId>,
@@ -303,11 +307,12 @@ impl RedlockInner {
     }
 }
 
-/// How long the end of a program may take to release its locks.
+/// The longest time by which releasing locks may delay the exit of a program.
 const MAX_EXIT_DELAY: Duration = Duration::from_secs(1);
 
 /// How long the thread that releases the last locks waits for more of them.
 const EXIT_THREAD_IDLE: Duration = Duration::from_millis(100);
 
-/// How much longer than a majority the other nodes may take to release a lock at the end of a program.
+/// How long an exiting program waits for the remaining nodes once a majority has answered a
+/// release.
 const TIME_FOR_SLOW_NODES: Duration = Duration::from_millis(100);

@@ -91,7 +91,7 @@ impl RedlockBuilder {
     /// The longest time that a lock is held, including renewals, unless the lock has its own
     /// [`max_hold`](super::Lock::max_hold).
     ///
-    /// It frees the locks of guards that were forgotten, or whose task hangs.
+    /// This limit frees a lock whose guard was leaked or whose task hangs.
     pub fn max_hold(mut self, max_hold: Duration) -> Self {
         self.settings.lock.max_hold = Some(max_hold);
         self
@@ -106,7 +106,8 @@ impl RedlockBuilder {
         self
     }
 
-    /// How much earlier than its TTL a lock ends for its holder, because clocks run at different speeds.
+    /// The allowance for clock drift: how long before the end of the TTL the holder treats its lock
+    /// as expired.
     pub fn drift(mut self, drift: Drift) -> Self {
         self.settings.drift = drift;
         self
@@ -114,13 +115,14 @@ impl RedlockBuilder {
 
     /// How long a node may take to answer. Must be less than the TTL.
     ///
-    /// Before the first lock, the time to connect is added, which has a limit of its own: see the timeouts of the node.
+    /// This does not include the time to connect, which is limited by the node's own connect
+    /// timeout.
     ///
     /// A lock is acquired as soon as a majority has answered, so slow nodes do not delay it. An attempt takes this long
     /// if a majority does not answer.
     ///
-    /// By default, this follows the measured round trip: it is eight times as long, but at least 100 ms, and at most a
-    /// quarter of the TTL. Until something has been measured, it is a second.
+    /// The default is eight times the measured round-trip time, but at least 100 ms, or one second
+    /// before the first measurement. The default never exceeds a quarter of the TTL.
     pub fn node_timeout(mut self, node_timeout: Duration) -> Self {
         self.settings.node_timeout = Some(node_timeout);
         self
@@ -129,8 +131,8 @@ impl RedlockBuilder {
     /// A label for the holder of the locks, such as the host or the process, unless the lock has its own
     /// [`owner`](super::Lock::owner). 1 to 128 visible ASCII characters.
     ///
-    /// It is stored in the token, behind its random part: `<40 hexadecimal digits>@<owner>`. Every client that can read
-    /// the keys can see it.
+    /// The label is appended to the random part of the token: `<40 hexadecimal digits>@<owner>`.
+    /// Every client that can read the keys can see it.
     pub fn owner(mut self, owner: impl IntoName<Owner>) -> Self {
         self.owner = Some(owner.into_name());
         self
@@ -138,14 +140,16 @@ impl RedlockBuilder {
 
     /// A prefix for the keys of all locks, such as `app:`. Applications that share servers then do not share locks.
     ///
-    /// You do not see it elsewhere: errors, events and lists contain the names without it. In a Redis cluster, the
-    /// prefix `{app}:` puts all locks into one slot. It does not apply to the keys of a [cache](crate::Cache).
+    /// Errors, events and listings show resource names without the prefix. In a Redis cluster, the
+    /// prefix `{app}:` puts all locks into one slot. It does not apply to the keys of a
+    /// [cache](crate::Cache).
     pub fn key_prefix(mut self, prefix: impl Into<Arc<str>>) -> Self {
         self.key_prefix = prefix.into();
         self
     }
 
-    /// Settings that all clients of these nodes must share. A node does not count for a client with other settings.
+    /// Settings that all clients of these nodes must share. A client gets no votes from a node that
+    /// stores different settings.
     ///
     /// They are compared whenever a node connects. A [key prefix](Self::key_prefix) also applies to the name of the
     /// configuration.

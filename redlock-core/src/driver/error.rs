@@ -84,13 +84,13 @@ pub enum Error {
         resource: Resource,
         /// The new fence.
         fence: Fence,
-        /// The largest fence that this process has had before.
+        /// The largest fencing token that this process has held for the resource.
         last_issued: Fence,
     },
     /// Too few nodes answered whether the lock is held ([`is_locked`](super::Redlock::is_locked)).
     #[error("{0}")]
     Undecided(Box<Status>),
-    /// There are no random numbers for a token.
+    /// The random source failed, so no token could be generated.
     #[error(transparent)]
     Random(#[from] RandomError),
 }
@@ -114,7 +114,8 @@ impl Error {
         self.acquire_failure() == AcquireFailure::Contended
     }
 
-    /// Whether another attempt could succeed. It cannot if nodes with a wrong configuration leave no majority.
+    /// Whether another attempt could succeed. False if so many nodes have permanent errors that the
+    /// rest cannot form a majority.
     pub(super) fn is_retryable(&self) -> bool {
         match self {
             Self::Contended(_) | Self::TooSlow(_) => true,
@@ -130,7 +131,7 @@ impl Error {
         }
     }
 
-    /// How observers see the error.
+    /// The category under which this error is reported to observers.
     pub(super) fn acquire_failure(&self) -> AcquireFailure {
         match self {
             Self::Contended(_) => AcquireFailure::Contended,
@@ -164,7 +165,7 @@ impl fmt::Debug for Error {
     }
 }
 
-/// The text after this separator, if there is any.
+/// Returns `separator` followed by `text`, or an empty string if `text` is `None`.
 fn optional(separator: &str, text: Option<impl fmt::Display>) -> String {
     text.map(|text| format!("{separator}{text}")).unwrap_or_default()
 }

@@ -24,7 +24,8 @@ use crate::{
 ///
 /// # Cancel safety
 ///
-/// If the future is dropped, running calls continue in the background. The lock is held until its old end, or longer.
+/// If the future is dropped, running calls continue in the background. The lock is held at least
+/// until its previous expiry.
 pub(super) async fn extend(
     lock: &Arc<GuardState>,
     ttl: Ttl,
@@ -38,7 +39,8 @@ pub(super) async fn extend(
         Ok(extension) => extension,
         Err(loss) => return Err(Error::lost(&id.resources, lock.mark_lost(loss), None)),
     };
-    // An extension that is decided after the old end is worthless, and the loss has to be reported before.
+    // Stop waiting in time to report the loss. An extension does not count once the lock has
+    // expired.
     let deadline = started.after(inner.node_timeout(ttl)).min(lock.report_loss_at().max(started));
     let operation = Operation::Extend { ttl: settings.timing.key_ttl(ttl) };
     let calls = inner.send(extension.asked(), id, operation, deadline);
@@ -46,7 +48,8 @@ pub(super) async fn extend(
     let mut errors = Vec::new();
     let step = loop {
         let answer = running.calls.next().await;
-        // Read after the answer has arrived: a majority counts only if it is complete before the old end.
+        // Read the clock after the answer arrives: the majority must be complete before the lock
+        // expires.
         let now = inner.now();
         let mut state = lock.state();
         let (held, extension) = (&mut state.held, &mut running.extension);
@@ -78,7 +81,7 @@ pub(super) async fn extend(
             return Ok(());
         }
         ExtensionStep::Lost(loss) => Some(lock.mark_lost(loss)),
-        // The end of an adopted lock is not known, so it may still be held.
+        // The lock is being adopted and its expiry is unknown, so it may still be held.
         ExtensionStep::Unchanged(RoundOutcome::TooLate) => None,
         // If the response was ignored, a newer extension has replaced this one, or the lock has ended.
         _ => match lock.check_end() {
@@ -115,13 +118,13 @@ pub(super) async fn adopt(
 ) -> Result<Guard, Error> {
     inner.background.start()?;
     if let Some(reason) = lease.lost() {
-        // Nodes that still have the key release it soon.
+        // The previous holder is already releasing the remaining keys.
         return Err(Error::lost(lease.resources(), reason, None));
     }
     inner.connect(None).await;
     let id = LockId { resources: lease.resources().clone(), token: lease.token().clone() };
     let started = inner.now();
-    // If the lease claims to be valid for longer than its TTL, its time is that of another clock.
+    // Limit the validity to one TTL. A later expiry must have been measured with another clock.
     let latest = started.after(spec.settings.timing.validity(lease.ttl()));
     let until = lease.until().map(|until| until.min(latest));
     let held =
@@ -159,7 +162,7 @@ impl Drop for RunningExtension<'_> {
     }
 }
 
-/// A node has answered after the extension was decided.
+/// Handles an answer that arrives after the outcome of the extension was decided.
 fn answered_late(
     lock: &Arc<GuardState>,
     extension: &mut Extension,
@@ -182,7 +185,7 @@ fn restore_key(lock: &Arc<GuardState>, extension: &Extension, missing: NodeSet) 
     let restore = lock.state().held.restore_key(extension, missing, now);
     let Some(KeyRestore { nodes, ttl }) = restore else { return };
     let expired_at = lock.state().held.expired_everywhere_at();
-    // The next holder must get a larger fence from these nodes.
+    // Restore the fencing counter too, so that these nodes give the next holder a larger token.
     let fence = lock.state().held.fence().map(|fence| fence.before());
     let calls = inner.send(nodes, &lock.id, Operation::Acquire { ttl, fence }, expired_at);
     let late = Arc::clone(lock);

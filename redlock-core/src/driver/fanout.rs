@@ -22,7 +22,7 @@ use crate::{
     proto::{LateResponse, Moment, NodeResponse, NodeSet, ReleaseRetry},
 };
 
-/// The resources and the token of one lock, which all requests about it contain.
+/// Identifies a lock in requests: its resources and its token.
 #[derive(Debug)]
 pub(super) struct LockId {
     pub(super) resources: ResourceSet,
@@ -56,7 +56,7 @@ pub(super) struct Fanout {
 
 type Call = BoxFuture<'static, Result<Reply, NodeError>>;
 
-/// Calls to this many nodes need no allocation for the list.
+/// Up to this many calls are stored inline, without a heap allocation.
 const USUAL_NODES: usize = 5;
 
 /// What one node returned.
@@ -97,7 +97,7 @@ impl RedlockInner {
         let (inner, id) = (Arc::clone(self), Arc::clone(lock));
         let call = async move {
             let node = &*inner.nodes[index];
-            // A release must not depend on what clients agree on.
+            // Releases skip the check, so that they work even if the shared configuration differs.
             if let Some(config) = &inner.shared_config
                 && !matches!(operation, Operation::Release { .. })
                 && let Some(check) = config.check(index, node)
@@ -116,8 +116,8 @@ impl RedlockInner {
         }
     }
 
-    /// Notifies observers, once, if a call fails or is not answered within the node timeout. By then it may have moved
-    /// to the background, because a majority does not wait for a slow node.
+    /// Wraps a call, and notifies observers once if it fails or exceeds the node timeout. This also
+    /// covers calls to slow nodes that finish in the background.
     async fn report_if_late(
         self: Arc<Self>,
         index: usize,
@@ -143,7 +143,7 @@ impl RedlockInner {
         result
     }
 
-    /// Waits until a majority of the nodes is connected, or cannot be.
+    /// Waits until a majority of the nodes is connected, or too many have failed to connect.
     ///
     /// Connecting to a distant server takes several round trips. It must neither use up the node timeout nor shorten the
     /// validity of the lock.
@@ -176,8 +176,8 @@ impl RedlockInner {
         }
     }
 
-    /// Waits for the answer of one node to a question about a resource, at most for the default node timeout and the
-    /// time to connect. Nothing has to be undone afterwards.
+    /// Awaits a request to one node that needs no clean-up, such as an inspection. Connects first,
+    /// then waits at most for the node timeout.
     pub(super) async fn ask<T>(
         self: &Arc<Self>,
         index: usize,
@@ -186,7 +186,7 @@ impl RedlockInner {
     ) -> Result<T, NodeError> {
         let (label, timeout) = (&self.labels[index], self.longest_node_timeout());
         if let Some(connected) = self.nodes[index].connect() {
-            // The answer has the same error.
+            // If connecting fails, the request below reports the error.
             let _ = catch_panic(Arc::clone(label), connected).await;
         }
         let answer = pin!(catch_panic(Arc::clone(label), answer));
@@ -222,7 +222,7 @@ impl RedlockInner {
         release: Operation,
     ) {
         let now = self.now();
-        // Even if the key should have expired, it is released once.
+        // Allow time for one release even if the key should already have expired.
         let deadline = expired_at.max(now.after(self.longest_node_timeout()));
         let deadline = self.limit_clean_up(deadline);
         let mut retry = ReleaseRetry::between(now, deadline);
@@ -242,12 +242,12 @@ impl Fanout {
         self.calls.iter().map(|(node, _)| *node).collect()
     }
 
-    /// A result that is already there. Registers no waker, so do not wait after it.
+    /// Returns an answer that has already arrived, if any. Does not register a waker.
     pub(super) fn ready(&mut self) -> Option<NodeResult> {
         self.next().now_or_never().flatten()
     }
 
-    /// Adds the calls of another fan-out. Then all have its deadline.
+    /// Adds the calls of `other`, whose deadline then applies to all calls.
     pub(super) fn add(&mut self, other: Self) {
         self.calls.extend(other.calls);
         self.deadline = other.deadline;
@@ -288,7 +288,7 @@ impl Fanout {
             }
             let action = locked(decide)(node, response);
             if action == LateResponse::Release {
-                // Boxed, because it is rare.
+                // Boxed to keep the future small, since this path is rare.
                 inner.release_node(lock, node, expired_at, release).boxed().await;
             }
         };
@@ -322,12 +322,12 @@ fn check_counter(label: &Arc<str>, response: NodeResponse) -> Result<(), NodeErr
     })
 }
 
-/// A node that panics counts as failed, like any other.
+/// Turns a panic in a call to a node into a `NodeError`.
 pub(super) fn catch_panic<T>(
     label: Arc<str>,
     call: impl Future<Output = Result<T, NodeError>>,
 ) -> impl Future<Output = Result<T, NodeError>> {
-    // After a panic, the node is not used any more.
+    // Unwind safety: the call is not polled again after a panic.
     AssertUnwindSafe(call).catch_unwind().map(|result| {
         result.unwrap_or_else(|_| {
             Err(NodeError::new(label, FailureKind::Other).with_source("the node panicked"))

@@ -95,7 +95,7 @@ pub enum OnOutage {
     /// Return an error. The value is never computed by two clients at the same time.
     #[default]
     Fail,
-    /// Compute the value, however many others do the same.
+    /// Compute the value without the lock. Other clients may compute it at the same time.
     Compute,
 }
 
@@ -134,7 +134,7 @@ pub enum StoreResult {
     Failed(CacheError),
 }
 
-/// Why there is no value.
+/// The error returned when a value could be neither read from the cache nor computed.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum ComputeError<E> {
@@ -147,8 +147,8 @@ pub enum ComputeError<E> {
 }
 
 impl GetOrCompute<'_> {
-    /// Keeps the value this much longer after it was fresh. While another client computes the next one, callers get the
-    /// old value instead of waiting.
+    /// How long a value stays in the cache after it becomes stale. While another client computes
+    /// the next one, callers get the old value instead of waiting.
     pub const fn stale_for(mut self, stale_for: Duration) -> Self {
         self.stale_for = stale_for;
         self
@@ -223,7 +223,7 @@ impl GetOrCompute<'_> {
     ///
     /// # Cancel safety
     ///
-    /// That of [`run`](Self::run).
+    /// The same as for [`run`](Self::run).
     pub async fn run_optional<T, E, F>(
         self,
         compute: F,
@@ -331,7 +331,7 @@ impl GetOrCompute<'_> {
             let now = inner.now();
             let pause = (now.since(started) / 4).clamp(MIN_PAUSE, MAX_PAUSE);
             select(&mut notified, LazyTimer::new(inner, now.after(pause))).await;
-            // Before the cache is read, so that no notification is missed.
+            // Subscribe again before reading the cache, so that no notification is missed.
             notified = inner.value_watchers.watch(resource);
             if let Ok(Some((value, CacheAge::Fresh))) = self.read().await {
                 inner.value_watchers.notify(resource);
@@ -393,7 +393,7 @@ fn is_outage(error: &Error) -> bool {
 
 /// The tasks of this process that wait for a value which another task may be computing.
 ///
-/// When it is there, all of them are notified at once. Otherwise each would have to acquire the lock to find out.
+/// They are all notified when the value is stored, so they need not acquire the lock one by one.
 #[derive(Debug, Default)]
 pub(super) struct ValueWatchers(Mutex<HashMap<Resource, DropSignal>>);
 
@@ -407,7 +407,7 @@ impl ValueWatchers {
         signals.entry(resource.clone()).or_default().subscribe()
     }
 
-    /// The value that is computed under this lock is in the cache.
+    /// Notifies the watchers of this resource that its value is now in the cache.
     fn notify(&self, resource: &Resource) {
         let signal = locked(&self.0).remove(resource);
         // This runs the wakers of the waiting tasks, which must not happen while the mutex is locked.
@@ -447,7 +447,7 @@ impl<E: fmt::Display> fmt::Display for ComputeError<E> {
     }
 }
 
-/// Without a source, because the message is that of the error inside.
+/// Has no `source`, because `Display` already prints the inner error.
 impl<E: fmt::Debug + fmt::Display> std::error::Error for ComputeError<E> {}
 
 const MIN_PAUSE: Duration = Duration::from_millis(20);

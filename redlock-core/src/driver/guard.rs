@@ -46,13 +46,14 @@ impl Guard {
         Self { state }
     }
 
-    /// Holds another lock until this one has ended.
+    /// Attaches `gate` to this guard, so that it is released when this lock ends.
     pub(crate) fn keeping(self, gate: Self) -> Self {
         self.state.keep(gate);
         self
     }
 
-    /// The locked resource. Of [several](Self::resources), the first in alphabetical order.
+    /// The locked resource, or the alphabetically first one if there are
+    /// [several](Self::resources).
     pub fn resource(&self) -> &Resource {
         self.resources().first()
     }
@@ -88,7 +89,8 @@ impl Guard {
         self.mark_if_lost(lease)
     }
 
-    /// The lease of a lost lock must not be adopted, because its nodes are being released.
+    /// Marks the lease as lost if the lock is, so that it cannot be adopted while its keys are
+    /// being deleted.
     fn mark_if_lost(&self, lease: Lease) -> Lease {
         match self.state.end() {
             Some(LockEnd::Lost(reason)) => lease.into_lost(reason),
@@ -107,8 +109,9 @@ impl Guard {
         self.state.state().held.remaining(self.state.inner.now())
     }
 
-    /// Extends the lock to at least `ttl` from now, but not beyond [`max_hold`](super::Lock::max_hold). It never
-    /// gets shorter. [Renewals](super::Lock::renewal) continue with the original TTL.
+    /// Extends the lock to at least `ttl` from now, but not beyond
+    /// [`max_hold`](super::Lock::max_hold). This never shortens the lock.
+    /// [Renewals](super::Lock::renewal) continue with the original TTL.
     ///
     /// # Errors
     ///
@@ -119,17 +122,18 @@ impl Guard {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the lock is held at least until its previous end.
+    /// If the future is dropped, the lock is held at least until its previous expiry.
     pub async fn extend(&mut self, ttl: Duration) -> Result<(), Error> {
         self.extend_shared(ttl).await
     }
 
-    /// [`extend`](Self::extend), for a caller that makes sure that there is only one at a time.
+    /// Like [`extend`](Self::extend), but takes `&self`. The caller must prevent concurrent calls.
     pub(super) async fn extend_shared(&self, ttl: Duration) -> Result<(), Error> {
         let settings = &self.state.inner.settings;
         let lock = LockSettings { ttl, renewal: Renewal::off(), max_hold: None, ..settings.lock };
         let ttl = settings.check(lock)?.ttl;
-        // The lock is not renewed until the extension has ended, or until this moment.
+        // Suspend renewals during the extension. The time limit resumes them if this future is
+        // dropped.
         let until = self.state.inner.now().after(self.state.inner.node_timeout(ttl));
         self.state.state().extending_until = Some(until);
         let result = extend(&self.state, ttl, ExtendSource::Holder).await;
@@ -151,8 +155,8 @@ impl Guard {
         let loss = self.loss();
         let (mut end, mut body) = (pin!(loss.until_end()), pin!(body));
         poll_fn(|cx| {
-            // The clock first: after a pause of the process it may be too late for even one more poll of
-            // the body.
+            // Check before polling the body: the lock may have expired while the process was
+            // paused.
             self.check()?;
             if let Poll::Ready(value) = body.as_mut().poll(cx) {
                 // The last poll of the body may have outlasted the lock.
@@ -166,7 +170,7 @@ impl Guard {
     fn lost_error(&self, end: LockEnd) -> Error {
         let reason = match end {
             LockEnd::Lost(reason) => reason,
-            // Impossible while the guard exists.
+            // Unreachable: releasing or detaching a lock consumes its guard.
             LockEnd::Released | LockEnd::Detached => LossReason::Expired,
         };
         Error::lost(self.resources(), reason, None)
@@ -186,7 +190,8 @@ impl Guard {
         self.loss().lost().await.unwrap_or(LossReason::Expired)
     }
 
-    /// A signal of the loss for other tasks. It can be cloned, and can outlive the guard.
+    /// Returns a handle with which other tasks can detect the loss of the lock. It can be cloned,
+    /// and can outlive the guard.
     pub fn loss(&self) -> LossSignal {
         LossSignal { state: Arc::clone(&self.state) }
     }
@@ -212,14 +217,14 @@ impl Guard {
         let nodes = self.state.finish(now);
         let GuardState { inner, id, .. } = &*self.state;
         if self.state.is_kept(now) {
-            // If the lock was lost before, its nodes are being released.
+            // `nodes` is `None` if the lock was already lost, in which case a release is scheduled.
             if let Some(nodes) = nodes {
                 self.state.release_in_background(nodes, now);
             }
             return Release::unanswered(inner, id, ReleaseOutcome::Kept);
         }
         let nodes = nodes.unwrap_or_else(|| {
-            // The nodes of a lost lock are being released. Another release reports what has happened.
+            // The lock was already lost. Send a release anyway, to get an outcome for the caller.
             let held = &self.state.state().held;
             held.may_have_key().difference(held.pending())
         });
@@ -289,7 +294,7 @@ impl DerefMut for FencedGuard {
     }
 }
 
-/// The guards that a [`Lock`](super::Lock) can give: [`Guard`] and [`FencedGuard`].
+/// The guard types that a [`Lock`](super::Lock) can return: [`Guard`] and [`FencedGuard`].
 pub trait LockGuard: Sealed + Into<Guard> + Send + 'static {
     #[doc(hidden)]
     fn from_guard(guard: Guard) -> Self;
@@ -361,7 +366,7 @@ impl LossSignal {
         }
     }
 
-    /// Why the lock is lost, if it is.
+    /// The reason for the loss, or `None` if the lock has not been lost.
     pub fn reason(&self) -> Option<LossReason> {
         match self.state.check_end() {
             Some(LockEnd::Lost(reason)) => Some(reason),
@@ -388,7 +393,8 @@ impl LossSignal {
             if let Some(end) = state.check_end() {
                 return end;
             }
-            // The background task checks the clock regularly. It can jump while timers do not advance.
+            // Have the background task watch the clock too: timers stop while the machine is
+            // suspended.
             state.schedule();
             // The lock may have ended since the check.
             let Some(signal) = state.subscribe_end() else { continue };

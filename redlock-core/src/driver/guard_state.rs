@@ -30,9 +30,9 @@ pub(super) struct GuardState {
     pub(super) id: Arc<LockId>,
     /// Each renewal uses the TTL of these settings.
     pub(super) settings: ValidSettings,
-    /// The nodes keep the lock until then, even if it is released earlier.
+    /// The end of the minimum hold time. An earlier release is delayed until then.
     keep_until: Moment,
-    /// How long before the end of validity a loss is reported, because timers are late.
+    /// How long before expiry a loss is reported, to allow for timers that fire late.
     report_early: Duration,
     pub(super) trace: HoldTrace,
     state: Mutex<State>,
@@ -42,14 +42,14 @@ pub(super) struct State {
     pub(super) held: HeldLock,
     /// The TTL of the last extension that made the lock longer.
     pub(super) ttl: Ttl,
-    /// Until when a call of `Guard::extend` may be waiting for nodes.
+    /// The deadline of a running `Guard::extend` call. Renewals are suspended until then.
     pub(super) extending_until: Option<Moment>,
     pub(super) renew_at: Option<Moment>,
     /// Where the lock is in the [`RenewalQueue`](super::renewal::RenewalQueue).
     pub(super) scheduled: Option<Key>,
     /// Wakes the tasks that wait for the end of the lock.
     end_signal: DropSignal,
-    /// Lets the next task of this process acquire the lock when it has ended.
+    /// The wait queue's permit, which passes to the next task of this process when the lock ends.
     permit: Option<QueuePermit>,
     /// Another lock that is released when this one has ended.
     gate: Option<Guard>,
@@ -90,7 +90,7 @@ impl GuardState {
         })
     }
 
-    /// The lock has a guard from now on. It is reported to observers, and renewed.
+    /// Activates the lock for its new guard: reports it to observers and schedules its renewal.
     pub(super) fn start(self: &Arc<Self>, spec: &LockSpec, permit: Option<QueuePermit>) {
         self.state().permit = permit.clone();
         self.report_start(&spec.trace);
@@ -110,12 +110,12 @@ impl GuardState {
         }
     }
 
-    /// Never locked across an `await`.
+    /// Locks the state. Never hold the returned guard across an `await`.
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         locked(&self.state)
     }
 
-    /// A node has answered after the lock was granted.
+    /// Records an answer that arrived after the lock was granted.
     pub(super) fn late_response(&self, node: usize, response: NodeResponse) -> LateResponse {
         if let Some(fence) = response.fence() {
             // This counter may be larger than the fence of this lock, and is the better hint for the next one.
@@ -147,7 +147,7 @@ impl GuardState {
         self.end()
     }
 
-    /// How the lock has ended, as far as that has been noticed.
+    /// How the lock ended, if it has. Unlike `check_end`, this does not check the clock for expiry.
     pub(super) fn end(&self) -> Option<LockEnd> {
         self.state().held.end()
     }
@@ -171,7 +171,8 @@ impl GuardState {
         loss.reason
     }
 
-    /// The holder releases the lock. Returns the nodes to release; `None` if the lock had already ended.
+    /// Marks the lock as released. Returns the nodes to send the release to, or `None` if the lock
+    /// had already ended.
     pub(super) fn finish(&self, now: Moment) -> Option<NodeSet> {
         let mut state = self.state();
         // Observers see a release that comes too late as a loss.
@@ -194,7 +195,8 @@ impl GuardState {
         drop(self.take_permit());
     }
 
-    /// A reset has deleted these tokens on these nodes.
+    /// Records that a reset deleted `tokens` on `nodes`. Marks the lock as lost if that cost it its
+    /// majority.
     pub(super) fn tokens_removed(&self, tokens: &[Token], nodes: NodeSet) {
         if !tokens.contains(&self.id.token) {
             return;
@@ -211,7 +213,7 @@ impl GuardState {
         self.state().permit.take()
     }
 
-    /// Whether the nodes keep the lock although it is released.
+    /// Whether the minimum hold time has yet to pass.
     pub(super) fn is_kept(&self, now: Moment) -> bool {
         now < self.keep_until
     }
@@ -225,7 +227,8 @@ impl GuardState {
         }
         let release = self.release_after(self.keep_until, nodes, permit);
         if is_kept {
-            // If the program ends before, the lock stays until its TTL has passed.
+            // If the program exits before the minimum hold time is over, the keys are left to
+            // expire.
             self.inner.background.run(release);
         } else {
             self.inner.background.release(&self.id, release.boxed());
@@ -250,7 +253,7 @@ impl GuardState {
         }
     }
 
-    /// The release of these nodes, which starts now.
+    /// Builds the parameters for a release on these nodes that starts at `now`.
     pub(super) fn release_spec(
         &self,
         nodes: NodeSet,
@@ -267,13 +270,13 @@ impl GuardState {
         }
     }
 
-    /// A future that resolves when the lock has ended; `None` if it has.
+    /// Returns a future that resolves when the lock ends, or `None` if it has already ended.
     pub(super) fn subscribe_end(&self) -> Option<oneshot::Receiver<()>> {
         let mut state = self.state();
         state.held.end().is_none().then(|| state.end_signal.subscribe())
     }
 
-    /// Holds another lock until this one has ended.
+    /// Keeps `gate` held until this lock ends.
     pub(super) fn keep(&self, gate: Guard) {
         let mut state = self.state();
         if state.held.end().is_none() {
@@ -281,7 +284,8 @@ impl GuardState {
         }
     }
 
-    /// Wakes the tasks that wait for the end, while the mutex is unlocked: a waker can run any code.
+    /// Notifies waiting tasks and observers that the lock has ended. Unlocks the mutex first,
+    /// because wakers can run arbitrary code.
     fn notify_end(&self, mut state: MutexGuard<'_, State>) {
         let (signal, scheduled) = (std::mem::take(&mut state.end_signal), state.scheduled.take());
         let gate = state.gate.take();
@@ -327,7 +331,7 @@ impl DropSignal {
 impl Drop for DropSignal {
     fn drop(&mut self) {
         for waiting in self.0.drain(..) {
-            // A panic must not affect the other tasks.
+            // A waker that panics must not prevent the other tasks from being woken.
             let _ = catch_unwind(AssertUnwindSafe(|| drop(waiting)));
         }
     }

@@ -23,13 +23,13 @@ use crate::{
     proto::{NodeResponse, NodeSet},
 };
 
-/// What all locks, guards and background jobs of one `Redlock` share.
+/// The state shared by all locks, guards and background jobs of one `Redlock`.
 pub(super) struct RedlockInner {
     pub(super) nodes: Vec<Arc<dyn LockNode>>,
     pub(super) labels: Arc<[Arc<str>]>,
     pub(super) quorum: Quorum,
     pub(super) settings: Settings,
-    /// The label of the tokens, unless a lock has its own.
+    /// The default owner label for tokens.
     pub(super) owner: Option<Owner>,
     /// Whether the nodes add a prefix to all names.
     pub(super) has_key_prefix: bool,
@@ -43,9 +43,9 @@ pub(super) struct RedlockInner {
     pub(super) value_watchers: ValueWatchers,
     pub(super) observers: Observers,
     pub(super) shared_config: Option<SharedConfigCheck>,
-    /// The nodes that observers have been warned of because they forget locks when they restart.
+    /// The nodes for which `Warning::VolatileServer` has already been reported.
     pub(super) warned_volatile: Mutex<NodeSet>,
-    /// The same for nodes that send no notifications.
+    /// The nodes for which `Warning::NoNotifications` has already been reported.
     pub(super) warned_silent: Mutex<NodeSet>,
     #[cfg(feature = "mutants")]
     pub(super) reused_token: std::sync::OnceLock<Token>,
@@ -112,7 +112,8 @@ impl RedlockInner {
 
     /// How long nodes may take to answer a request for a lock with this TTL.
     ///
-    /// This only decides how long to wait for a majority that does not answer. The validity of a lock is measured.
+    /// Safety does not depend on this timeout: validity is computed from the time that actually
+    /// passed.
     pub(super) fn node_timeout(&self, ttl: Ttl) -> Duration {
         self.settings.node_timeout.unwrap_or_else(|| self.rtt.node_timeout().min(ttl.get() / 4))
     }
@@ -122,11 +123,12 @@ impl RedlockInner {
         self.node_timeout(Ttl::MAX)
     }
 
-    /// Until when a clean-up may wait for a node that does not answer, if its key has expired at `deadline`.
+    /// Shortens the deadline of a clean-up if too many background jobs are running.
     ///
-    /// That is up to two TTLs: with 10,000 attempts per second and a TTL of 10 seconds, 200,000 clean-ups would wait.
-    /// So if too many are running, each waits only for a second, and leaves the rest to the TTL. That is safe: a key
-    /// that is left behind on one node blocks others there, but never gives the lock to two clients.
+    /// A clean-up normally waits for an unresponsive node until the key expires, for up to two
+    /// TTLs. At 10,000 attempts per second and a 10 s TTL, 200,000 clean-ups would pile up. Giving
+    /// up early is safe: a leftover key blocks one node until it expires, but never lets two
+    /// clients hold the lock.
     pub(super) fn limit_clean_up(&self, deadline: Moment) -> Moment {
         if self.background.unfinished() <= MAX_CLEAN_UPS {
             return deadline;
@@ -173,10 +175,10 @@ impl RedlockInner {
     }
 }
 
-/// Locks a mutex. A panic cannot leave the state of this crate half changed, so it is used after one.
+/// Locks a mutex, ignoring poisoning: a panic cannot leave this crate's state inconsistent.
 pub(super) fn locked<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// With more clean-ups than this, each waits for a shorter time. One needs about two kilobytes.
+/// The number of background jobs above which clean-ups give up early. Each uses about 2 kB.
 const MAX_CLEAN_UPS: usize = 10_000;

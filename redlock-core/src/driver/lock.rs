@@ -45,21 +45,21 @@ use crate::{
 /// | skip the work if the lock is held | [`try_acquire`](Self::try_acquire), [`try_run`](Self::try_run) |
 /// | run a job and release afterwards | [`run`](Self::run) |
 ///
-/// Created by [`Redlock::lock`](super::Redlock::lock) and [`lock_all`](super::Redlock::lock_all). A
-/// clone is another attempt at the same lock, so the two exclude each other.
+/// Created by [`Redlock::lock`](super::Redlock::lock) and [`lock_all`](super::Redlock::lock_all).
+/// Clones compete for the lock like separate clients.
 ///
-/// `G` is the guard that the lock gives: a [`Guard`], or after [`fenced`](Self::fenced) a
+/// `G` is the type of guard that is returned: a [`Guard`], or after [`fenced`](Self::fenced) a
 /// [`FencedGuard`].
 #[must_use = "a lock holds nothing until it is awaited"]
 pub struct Lock<G = Guard> {
     pub(super) inner: Arc<RedlockInner>,
     resources: Result<ResourceSet, ConfigError>,
     settings: LockSettings,
-    /// `None` for that of the `Redlock`.
+    /// `None` means that the retry policy of the `Redlock` applies.
     pub(super) retry: Option<Retry>,
     pub(super) timeout: Option<Duration>,
     owner: Result<Option<Owner>, ConfigError>,
-    /// Set if one of the resources is enough.
+    /// Set if the lock needs any one of its resources rather than all of them.
     any_of: Option<Arc<Choice>>,
     guard: PhantomData<fn() -> G>,
 }
@@ -91,7 +91,7 @@ impl Lock {
     /// largest it has seen. This keeps a holder that was paused for longer than its lease from
     /// overwriting newer data.
     ///
-    /// A lock of several resources cannot have one.
+    /// Locks on several resources do not support fencing tokens.
     pub fn fenced(mut self) -> Lock<FencedGuard> {
         self.settings.fencing = true;
         self.with_guard()
@@ -130,8 +130,8 @@ impl<G> Lock<G> {
 
     /// The longest time that the lock is held, including renewals. Default: 24 hours.
     ///
-    /// Then it is [lost](crate::LossReason::HeldTooLong). Must be at least the TTL; [`Duration::MAX`]
-    /// means no limit.
+    /// After this time, the lock is [lost](crate::LossReason::HeldTooLong). Must be at least the
+    /// TTL; [`Duration::MAX`] means no limit.
     pub const fn max_hold(mut self, max_hold: Duration) -> Self {
         self.settings.max_hold = Some(max_hold);
         self
@@ -161,7 +161,7 @@ impl<G> Lock<G> {
         self
     }
 
-    /// The same lock with the rest of its timeout, for a call that began at `started`.
+    /// Subtracts the time that has passed since `started` from the timeout.
     pub(crate) fn timeout_since(self, started: Moment) -> Self {
         let waited = self.inner.now().since(started);
         let timeout = self.timeout.map(|timeout| timeout.saturating_sub(waited));
@@ -188,7 +188,7 @@ impl<G> Lock<G> {
         let mut spec = self.inner.settings.spec(self.resources.clone()?, self.settings)?;
         spec.token = TokenSource::Random(self.owner.clone()?);
         spec.any_of = self.any_of.as_ref().map(AnyOf::new);
-        // Each attempt of such a lock is for one resource.
+        // An `any_of` lock acquires one resource at a time, so it needs no multi-lock support.
         if spec.any_of.is_none() || spec.settings.fencing {
             self.inner.check_support(&spec.resources, spec.settings.fencing)?;
         }
@@ -225,7 +225,7 @@ impl<G: LockGuard> Lock<G> {
     ///
     /// # Errors
     ///
-    /// Those of [`try_acquire`](Self::try_acquire).
+    /// The same as for [`try_acquire`](Self::try_acquire).
     ///
     /// # Cancel safety
     ///
@@ -251,8 +251,8 @@ impl<G: LockGuard> Lock<G> {
     ///
     /// # Errors
     ///
-    /// Those of awaiting the lock, in which case the body did not run; [`Error::Lost`] if the lock was lost
-    /// before the body ended; and the body's own.
+    /// Any error from acquiring the lock, in which case the body did not run; [`Error::Lost`] if
+    /// the lock was lost before the body ended; or the error that the body returned.
     ///
     /// # Cancel safety
     ///
@@ -271,7 +271,7 @@ impl<G: LockGuard> Lock<G> {
     ///
     /// # Errors
     ///
-    /// Those of [`try_acquire`](Self::try_acquire) and of [`run`](Self::run).
+    /// The same as for [`try_acquire`](Self::try_acquire) and [`run`](Self::run).
     ///
     /// # Cancel safety
     ///
@@ -292,7 +292,7 @@ impl<G: LockGuard> Lock<G> {
     async fn try_spec(&self, mut spec: LockSpec) -> Result<Option<G>, Error> {
         let inner = &self.inner;
         spec.trace = AcquireTrace::start(inner, &spec.named());
-        // A given token is used for one attempt only.
+        // A token chosen by the caller must not be reused, so it gets no retries.
         let retries =
             if matches!(spec.token, TokenSource::Random(_)) { MAX_SPLIT_VOTES } else { 0 };
         if let Some(any_of) = &spec.any_of
@@ -304,7 +304,7 @@ impl<G: LockGuard> Lock<G> {
         let result = loop {
             let mut permit = inner.try_enter_queue(&spec.resources);
             if permit.is_none() && inner.is_releasing(&spec.resources) {
-                // Boxed, because it is rare.
+                // Boxed to keep the future small, since this path is rare.
                 permit = wait_for_release(inner, &spec).boxed().await;
             }
             match attempt(inner, &spec, None, permit).await {
@@ -321,8 +321,8 @@ impl<G: LockGuard> Lock<G> {
             inner.runtime.sleep_until(inner.now().after(pause)).await;
         };
         match spec.trace.finish(result) {
-            // The nodes that would confirm the holder may be slow, so a client that could still have a majority counts
-            // as one.
+            // Also treat the lock as held if the nodes that have not answered yet could give
+            // another client a majority.
             Err(Error::Contended(report))
                 if BlockedBy::of(report.responses()) != BlockedBy::SplitVote
                     || BlockedBy::could_still_change(report.responses()) =>
@@ -339,7 +339,7 @@ impl<G: LockGuard> Lock<G> {
         let retry = self.retry.unwrap_or(self.inner.settings.retry);
         let acquired = pin!(acquire_when_free(&self.inner, &spec, retry, self.timeout));
         let result = if self.inner.observers.is_enabled() {
-            // Boxed, so that only programs with observers pay for it.
+            // Boxed to keep the future small for programs without observers.
             let report = report_long_wait(&self.inner, &spec.resources).boxed();
             match select(acquired, report).await {
                 Either::Left((result, _)) => result,
@@ -449,5 +449,6 @@ impl<G> fmt::Debug for Lock<G> {
 
 const LONG_WAIT: Duration = Duration::from_secs(30);
 
-/// Far more than clients that start together need. The votes can stay split if one of them has crashed.
+/// The maximum number of retries after split votes. Competing clients need far fewer, but the votes
+/// can stay split if one of them has crashed.
 const MAX_SPLIT_VOTES: u32 = 12;

@@ -12,18 +12,18 @@ use crate::{ConfigError, Fence, Resource};
 
 /// How long a majority of nodes takes to answer, averaged over the last attempts.
 ///
-/// It scales the pauses that keep competing clients apart, and the node timeout. Nothing that must be correct depends on
-/// it.
+/// The estimate scales the node timeout and the backoff between competing clients. Safety does not
+/// depend on it.
 #[derive(Debug, Default)]
 pub(super) struct RttEstimate(AtomicU64);
 
 impl RttEstimate {
-    /// Longer times are outages or pauses of this process.
+    /// The cap on one sample. Longer times come from outages or process pauses, not from latency.
     const MAX_NANOS: u64 = 125_000_000;
 
     pub(super) fn record(&self, time: Duration) {
         let time = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX).clamp(1, Self::MAX_NANOS);
-        // Of two concurrent measurements, one may be lost.
+        // A concurrent update may be overwritten, which is acceptable for an estimate.
         let old = self.0.load(Ordering::Relaxed);
         let new = if old == 0 { time } else { old - old / 8 + time / 8 };
         self.0.store(new.max(1), Ordering::Relaxed);
@@ -34,7 +34,7 @@ impl RttEstimate {
         self.0.store(0, Ordering::Relaxed);
     }
 
-    /// How long to wait for an answer. Until something has been measured, the nodes may be far away.
+    /// How long to wait for an answer. Before the first measurement, this allows for distant nodes.
     pub(super) fn node_timeout(&self) -> Duration {
         match self.0.load(Ordering::Relaxed) {
             0 => Duration::from_secs(1),
@@ -42,7 +42,7 @@ impl RttEstimate {
         }
     }
 
-    /// A millisecond until something has been measured.
+    /// The estimated round-trip time, or one millisecond before the first measurement.
     pub(super) fn round_trip(&self) -> Duration {
         match self.0.load(Ordering::Relaxed) {
             0 => Duration::from_millis(1),
@@ -51,10 +51,10 @@ impl RttEstimate {
     }
 }
 
-/// The fencing tokens that this process knows of the resources that it has used last.
+/// The latest known fencing tokens of recently used resources.
 ///
-/// A hint lets all nodes choose the same next number at once. The last issued fence reveals if the nodes have lost
-/// their counters.
+/// The highest counter seen is sent as a hint, so that all nodes choose the same next token. The
+/// last token issued is used to detect that the nodes have lost their counters.
 #[derive(Debug, Default)]
 pub(super) struct FenceCache(Mutex<HashMap<Resource, KnownFence>>);
 
@@ -67,19 +67,19 @@ pub(super) struct KnownFence {
 }
 
 impl FenceCache {
-    /// The counters of so many resources need a few hundred kilobytes.
+    /// Limits the cache to a few hundred kilobytes.
     const MAX_RESOURCES: usize = 4096;
 
     pub(super) fn get(&self, resource: &Resource) -> KnownFence {
         locked(&self.0).get(resource).copied().unwrap_or_default()
     }
 
-    /// A node has reported this counter.
+    /// Records a counter that a node has reported.
     pub(super) fn seen(&self, resource: &Resource, fence: Fence) {
         self.change(resource, |known| known.highest_seen = known.highest_seen.max(fence));
     }
 
-    /// This process holds a lock with this fence.
+    /// Records the fencing token of a lock that this process has acquired.
     pub(super) fn issued(&self, resource: &Resource, fence: Fence) {
         self.change(resource, |known| known.last_issued = known.last_issued.max(fence));
     }
@@ -87,17 +87,19 @@ impl FenceCache {
     fn change(&self, resource: &Resource, change: impl FnOnce(&mut KnownFence)) {
         let mut fences = locked(&self.0);
         if fences.len() >= Self::MAX_RESOURCES && !fences.contains_key(resource) {
-            // Rare. The other resources lose their hints, and lost counters are not detected until the next fence.
+            // The cache is full. The next attempt on each evicted resource has no hint, and cannot
+            // detect lost counters.
             fences.clear();
         }
         change(fences.entry(resource.clone()).or_default());
     }
 }
 
-/// Returns an error if a fencing token is false.
+/// Rejects a fencing token that is implausibly large.
 ///
-/// Nodes start to count at the time in microseconds, and no lock changes hands that often. So a token that is far
-/// ahead of the clock is false. If it counted, one node or client could use up the tokens of all others.
+/// Counters start at the Unix time in microseconds and grow more slowly than the clock, so a
+/// genuine token is never far ahead of it. Without this check, one faulty node or client could push
+/// the counters to their maximum.
 #[expect(
     clippy::disallowed_methods,
     reason = "counters follow the calendar, not the clock of the runtime"

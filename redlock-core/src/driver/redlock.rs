@@ -15,7 +15,8 @@ use crate::{
     ConfigError, IntoName, Lease, Quorum, Renewal, Resource, ResourceSet, Runtime, proto::Timing,
 };
 
-/// The nodes, and the settings that their locks share. Create one at the start of the program, and clone it.
+/// The entry point for creating locks: a set of nodes and default settings. Create one at the start
+/// of the program, and clone it.
 ///
 /// It renews and releases locks on the async runtime on which it was first used. A program with several runtimes needs
 /// one for each.
@@ -72,15 +73,17 @@ impl Redlock {
         release(&self.inner, Arc::new(lock), spec).await
     }
 
-    /// Extends the lock of a lease to at least `ttl` from now, and returns the new lease. It never gets shorter.
+    /// Extends the lock of a lease to at least `ttl` from now, and returns the new lease. This
+    /// never shortens the lock.
     ///
     /// # Errors
     ///
-    /// Those of [`adopt`](Self::adopt). Unless the lock is lost, the old lease is still valid.
+    /// The same as for [`adopt`](Self::adopt). Unless the lock is lost, the old lease is still
+    /// valid.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the lock is held at least until its previous end.
+    /// If the future is dropped, the lock is held at least until its previous expiry.
     pub async fn extend(&self, lease: &Lease, ttl: Duration) -> Result<Lease, Error> {
         let (renewal, max_hold) = (Renewal::off(), Some(Duration::MAX));
         let settings = LockSettings { ttl, renewal, max_hold, ..LockSettings::default() };
@@ -105,9 +108,9 @@ impl Redlock {
     /// Copies of a lease are the same lock. Adopt it only once: if one guard releases the lock, the other one does not
     /// notice.
     ///
-    /// Adopt only leases of programs that you trust. The nodes confirm the token, but not the TTL and the fencing token.
-    /// These have limits: a TTL of one day, or that of this `Redlock` if it is longer, and a fencing token that the
-    /// nodes could have reached by now.
+    /// Adopt leases only from programs that you trust: the nodes verify the token, but not the TTL
+    /// or the fencing token. A lease is rejected if its TTL exceeds both one day and the TTL of
+    /// this `Redlock`, or if its fencing token is implausibly large.
     ///
     /// # Errors
     ///
@@ -117,7 +120,7 @@ impl Redlock {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the lock is held at least until its previous end.
+    /// If the future is dropped, the lock is held at least until its previous expiry.
     pub async fn adopt(&self, lease: &Lease) -> Result<Guard, Error> {
         let longest = self.inner.settings.lock.ttl.max(LONGEST_ADOPTED_TTL);
         if lease.ttl().get() > longest {

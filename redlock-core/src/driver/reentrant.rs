@@ -35,13 +35,13 @@ pub struct ReentrantGuard {
     shared: Arc<SharedGuard>,
 }
 
-/// No guard is dropped while it is locked.
+/// The state shared by the clones of an owner. Never drop a lock guard while holding its mutex.
 #[derive(Default)]
 struct OwnerState {
     held: Weak<SharedGuard>,
     /// The wait for the lock, if one is running. Other calls join it.
     acquiring: Joinable<Arc<SharedGuard>>,
-    /// The same for an attempt of `try_lock`.
+    /// The `try_lock` attempt in progress, if any. Other calls join it.
     trying: Joinable<Option<Arc<SharedGuard>>>,
     /// Dropped when the owner has acquired the lock.
     acquired: DropSignal,
@@ -72,7 +72,8 @@ impl Reentrant {
     ///
     /// # Errors
     ///
-    /// Those of awaiting the [`Lock`], and [`Error::Lost`] while there are guards of a lost lock.
+    /// Any error from awaiting the [`Lock`], and [`Error::Lost`] while there are guards of a lost
+    /// lock.
     ///
     /// # Cancel safety
     ///
@@ -98,17 +99,17 @@ impl Reentrant {
                 });
                 (acquiring, acquired)
             };
-            // Without time to wait, there is still one whole attempt.
+            // With a zero timeout, set no timer, so that one attempt can complete.
             let timer_at = deadline.filter(|_| timeout != Some(Duration::ZERO));
             let timer = LazyTimer::new(inner, timer_at.unwrap_or(Moment::at(Duration::MAX)));
             match select(acquiring, select(acquired, timer)).await {
-                // This call has joined one with an earlier deadline.
+                // The shared wait belonged to a call with an earlier deadline. Start a new one.
                 Either::Left((Err(Error::TimedOut { .. }), _))
                     if deadline.is_some_and(|deadline| inner.now() < deadline) => {}
                 Either::Left((result, _)) => return Ok(ReentrantGuard { shared: result? }),
-                // `try_lock` was faster.
+                // Another call, such as `try_lock`, has acquired the lock for this owner.
                 Either::Right((Either::Left(_), _)) => {}
-                // This call has joined one with a later deadline.
+                // This call's deadline has passed, although the shared wait may continue.
                 Either::Right((Either::Right(_), _)) => {
                     let spec = self.lock.spec()?;
                     let (last, timeout) = (not_asked(inner, &spec), timeout.unwrap_or_default());
@@ -123,7 +124,8 @@ impl Reentrant {
     ///
     /// # Errors
     ///
-    /// Those of [`Lock::try_acquire`], and [`Error::Lost`] while there are guards of a lost lock.
+    /// Any error from [`Lock::try_acquire`], and [`Error::Lost`] while there are guards of a lost
+    /// lock.
     ///
     /// # Cancel safety
     ///
@@ -142,13 +144,13 @@ impl Reentrant {
                 async move { Ok(lock.try_acquire().await?.map(store)) }.boxed()
             })
         };
-        // If another client holds the lock, it may be a task of this owner that was faster.
+        // The attempt may have lost to another task of this owner. If so, share that task's guard.
         let shared = attempt.await?.or_else(|| locked(&self.state).held.upgrade());
         Ok(shared.map(|shared| ReentrantGuard { shared }))
     }
 }
 
-/// The future that is running, or a new one.
+/// Joins the future in `running`, or starts a new one if none is in progress.
 fn join<T: Clone>(
     running: &mut Joinable<T>,
     start: impl FnOnce() -> BoxFuture<'static, Result<T, Error>>,
@@ -170,7 +172,7 @@ impl SharedGuard {
             state.held = Arc::downgrade(&shared);
             mem::take(&mut state.acquired)
         };
-        // Wakes the others while the mutex is unlocked.
+        // Wake the waiting calls only after the mutex is unlocked.
         drop(acquired);
         shared
     }
@@ -181,11 +183,11 @@ impl ReentrantGuard {
     ///
     /// # Errors
     ///
-    /// Those of [`Guard::extend`].
+    /// The same as for [`Guard::extend`].
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the lock is held at least until its previous end.
+    /// If the future is dropped, the lock is held at least until its previous expiry.
     pub async fn extend(&mut self, ttl: Duration) -> Result<(), Error> {
         let _only = self.shared.extending.lock().await;
         self.shared.guard.extend_shared(ttl).await

@@ -67,7 +67,7 @@ impl fmt::Display for Release {
     }
 }
 
-/// What to release.
+/// The parameters of a release.
 pub(super) struct ReleaseSpec {
     /// The nodes that may have the lock. The others count as nodes without the key.
     pub(super) nodes: NodeSet,
@@ -76,7 +76,7 @@ pub(super) struct ReleaseSpec {
     /// When the keys have expired on all nodes.
     pub(super) expired_at: Moment,
     pub(super) node_timeout: Duration,
-    /// Goes to the next task of this process when a majority is released.
+    /// The wait queue's permit, which passes to the next task once the outcome is known.
     pub(super) permit: Option<QueuePermit>,
 }
 
@@ -93,13 +93,14 @@ pub(super) async fn release(
     let (sender, released) = oneshot::channel();
     let work = release_completely(Arc::clone(inner), Arc::clone(&lock), spec, Some(sender));
     let released = inner.finish_in_background(&lock, work.boxed(), released).await;
-    // The work always sends its result.
+    // The fallback is never used: `release_completely` always sends a result.
     let unknown = || Release::unanswered(inner, &lock, ReleaseOutcome::Unknown);
     released.and_then(Result::ok).unwrap_or_else(unknown)
 }
 
-/// Releases a lock, and returns when all nodes have released it or their keys have expired. The result is sent before,
-/// as soon as a majority has answered or the node timeout has passed.
+/// Releases a lock, and returns when all nodes have released it or their keys have expired. The
+/// result is sent to `released` earlier, as soon as a majority has answered or the node timeout has
+/// passed.
 pub(super) async fn release_completely(
     inner: Arc<RedlockInner>,
     lock: Arc<LockId>,
@@ -115,7 +116,7 @@ pub(super) async fn release_completely(
         responses.record(node, NodeResponse::Vote(Vote::not_held()));
     }
     let mut outcome = None;
-    // When the outcome is known, only answers that are already there are added.
+    // Once the outcome is known, collect the answers that have arrived, but wait for no more.
     while let Some(answer) = if outcome.is_none() { calls.next().await } else { calls.ready() } {
         responses.record(answer.node, answer.response());
         match answer.result {
@@ -152,6 +153,6 @@ pub(super) async fn release_completely(
         NodeResponse::Vote(_) | NodeResponse::NotAsked => LateResponse::Keep,
         NodeResponse::Pending | NodeResponse::Failed(_) => LateResponse::Release,
     });
-    // Boxed, so that a complete release does not pay for it.
+    // Boxed to keep the future small, since most releases return before this point.
     join(inner.release_nodes(lock, failed, expired_at, release), late).boxed().await;
 }

@@ -27,14 +27,14 @@ use crate::{
     },
 };
 
-/// The held locks of a `Redlock` that have to be renewed, or whose end has to be noticed.
+/// The held locks of a `Redlock`, ordered by the time of their next renewal or expiry check.
 ///
 /// The [background task](super::background::Background) has one timer for all of them. A lock that is released before
 /// its first renewal costs an entry in a map, and never wakes the task.
 #[derive(Debug, Default)]
 pub(super) struct RenewalQueue(Mutex<State>);
 
-/// When something has to be done, and a number that makes it unique.
+/// A position in the queue: the due time, and a sequence number to break ties.
 pub(super) type Key = (Moment, u64);
 
 #[derive(Debug, Default)]
@@ -46,9 +46,9 @@ struct State {
 }
 
 impl RenewalQueue {
-    /// Adds a lock, or moves it, unless it has ended.
+    /// Schedules or reschedules a lock for `due`, unless the lock has ended.
     pub(super) fn schedule(&self, lock: &Arc<GuardState>, due: Moment) {
-        // A lock is always locked before the queue.
+        // To avoid deadlocks, always take the guard's mutex before the queue's.
         let mut held = lock.state();
         if held.held.end().is_some() {
             return;
@@ -71,7 +71,7 @@ impl RenewalQueue {
         locked(&self.0).locks.remove(&key);
     }
 
-    /// Removes and returns the locks for which something has to be done.
+    /// Removes and returns the locks that are due.
     fn take_due(&self, now: Moment) -> Vec<(Key, Arc<GuardState>)> {
         let due = {
             let mut state = locked(&self.0);
@@ -83,12 +83,12 @@ impl RenewalQueue {
 
     /// Renews the locks, and reports those that could not be renewed. Never returns.
     pub(super) async fn run(&self, runtime: &dyn Runtime) {
-        // Renewals that were running on a runtime that has ended have ended with it.
+        // Reschedule every lock, in case a previous runtime shut down in the middle of a renewal.
         for (_, lock) in self.take_due(Moment::at(Duration::MAX)) {
             self.schedule(&lock, lock.due());
         }
         let mut renewing = FuturesUnordered::new();
-        // Locks that wait until fewer others are being renewed. The lock that expires first comes first.
+        // Locks whose renewal is held back by `MAX_CONCURRENT`, ordered by expiry.
         let mut waiting = BTreeMap::new();
         loop {
             let now = runtime.now();
@@ -98,7 +98,7 @@ impl RenewalQueue {
                 }
                 if lock.needs_renewal(now) {
                     waiting.insert((lock.report_loss_at(), number), Arc::downgrade(&lock));
-                    // If the renewal does not start before, the loss is reported in time.
+                    // Schedule an expiry check, in case the renewal does not get its turn in time.
                     self.schedule(&lock, lock.report_loss_at());
                 } else {
                     self.schedule(&lock, lock.due());
@@ -123,8 +123,8 @@ impl RenewalQueue {
         self.schedule(&lock, lock.due());
     }
 
-    /// Sleeps until something is due, or for a heartbeat. The clock counts the time in which the machine is suspended,
-    /// but timers do not. Without locks, sleeps until there is one.
+    /// Sleeps until the next lock is due or, if the queue is empty, until one is added. While there
+    /// are locks, it wakes every `HEARTBEAT`, because timers stop while the machine is suspended.
     async fn sleep(&self, now: Moment, runtime: &dyn Runtime) {
         let (sender, woken) = oneshot::channel();
         let until = {
@@ -165,9 +165,9 @@ async fn renew(lock: &Arc<GuardState>) {
     if !lock.needs_renewal(started) {
         return;
     }
-    // In case this ends without a result: by a panic, or with its runtime.
+    // Schedule a retry first, in case this renewal panics or its runtime shuts down.
     lock.state().renew_at = Some(schedule.retry_after_failure(started, 0));
-    // Only one extension at a time. One that is no longer polled is not waited for.
+    // Skip the renewal during a `Guard::extend` call, unless that call is past its deadline.
     let is_extending = lock.state().extending_until.is_some_and(|until| started < until)
         && !mutant::is_on(Mutant::RenewalOverridesExtend);
     let extended = (!is_extending).then(|| extend(lock, ttl, ExtendSource::Renewal));

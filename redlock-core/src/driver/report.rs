@@ -47,7 +47,8 @@ impl Report {
         Self { action, resources, labels, responses, errors, timeout, nodes: OnceLock::new() }
     }
 
-    /// The resource of the lock. Of [several](Self::resources), the first in alphabetical order.
+    /// The resource of the lock, or the alphabetically first one if there are
+    /// [several](Self::resources).
     pub const fn resource(&self) -> &Resource {
         self.resources.first()
     }
@@ -100,7 +101,7 @@ impl Report {
         &self.responses
     }
 
-    /// The labels of the nodes with such a response, if there are any.
+    /// The comma-separated labels of the nodes whose response matches, or `None` if none does.
     fn labels(&self, matches: impl Fn(NodeResponse) -> bool) -> Option<String> {
         let nodes = self.labels.iter().zip(self.responses.as_slice());
         let nodes = nodes.filter(|(_, response)| matches(**response));

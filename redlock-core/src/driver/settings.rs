@@ -17,7 +17,7 @@ pub(super) struct Settings {
     pub(super) drift: Drift,
     pub(super) grace: Duration,
     pub(super) node_timeout: Option<Duration>,
-    /// The longest life of a key that the clients have agreed on.
+    /// The limit on TTL plus grace that the shared configuration sets.
     pub(super) max_ttl: Option<Duration>,
 }
 
@@ -32,18 +32,18 @@ pub(super) struct LockSettings {
     pub(super) fencing: bool,
 }
 
-/// Everything that an attempt to acquire a lock needs to know, checked.
+/// The validated parameters for acquiring a lock.
 pub(super) struct LockSpec {
     pub(super) resources: ResourceSet,
     pub(super) settings: ValidSettings,
     pub(super) token: TokenSource,
     pub(super) trace: AcquireTrace,
-    /// Set if one of the resources is enough.
+    /// Set if the lock needs any one of its resources rather than all of them.
     pub(super) any_of: Option<AnyOf>,
 }
 
 impl LockSpec {
-    /// What errors and events name: of several alternatives, only the first.
+    /// The resources to show in errors and events. An `any_of` lock shows only its first one.
     pub(super) fn named(&self) -> ResourceSet {
         match self.any_of {
             Some(_) => self.resources.first().into(),
@@ -51,7 +51,7 @@ impl LockSpec {
         }
     }
 
-    /// The same for a single resource. Both are parts of one call.
+    /// Returns a copy for a single resource. It shares the trace, so observers see one call.
     pub(super) fn only(&self, resource: &ResourceSet) -> Self {
         Self {
             resources: resource.clone(),
@@ -72,7 +72,7 @@ pub(super) enum TokenSource {
     Given(Token),
 }
 
-/// Settings that fit together.
+/// Lock settings that have passed validation.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ValidSettings {
     pub(super) ttl: Ttl,
@@ -97,7 +97,8 @@ impl Settings {
     pub(super) fn check(&self, lock: LockSettings) -> Result<ValidSettings, ConfigError> {
         let ttl = Ttl::new(lock.ttl)?;
         let Self { drift, grace, .. } = *self;
-        // Whether settings are valid must not depend on measurements.
+        // Ignore the measured round-trip time here, so that validation always gives the same
+        // result.
         let node_timeout = self.node_timeout.unwrap_or(SHORTEST_NODE_TIMEOUT.min(ttl.get() / 4));
         let max_hold = lock.max_hold.unwrap_or_else(|| DAY.max(ttl.get()));
         let LockSettings { ttl: time, hold_at_least, fencing, .. } = lock;
@@ -137,6 +138,7 @@ impl Default for LockSettings {
     }
 }
 
-/// Less could be too short for a node on a busy machine, however fast it usually answers.
+/// The lower bound of the measured node timeout. Even a fast node can take this long on a busy
+/// machine.
 pub(super) const SHORTEST_NODE_TIMEOUT: Duration = Duration::from_millis(100);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);

@@ -17,8 +17,9 @@ use crate::{
 /// Two clients exclude each other only if each majority of one has a server in common with each majority of the other.
 /// If one client uses three servers and another one uses five, both can hold a lock, and neither notices.
 ///
-/// With a shared configuration, the first client stores its settings on each node. A node does not count for a client
-/// with other settings, and [observers](crate::Observer::node_failed) see why.
+/// With a shared configuration, the first client stores its settings on each node. A client with
+/// different settings gets no votes from these nodes, and [observers](crate::Observer::node_failed)
+/// see why.
 ///
 /// The clients compare the **number** of nodes, the [longest TTL](Self::max_ttl), and the
 /// [names of the servers](Self::servers). They cannot compare addresses, because each client may use its own.
@@ -41,13 +42,14 @@ pub struct SharedConfig {
 }
 
 impl SharedConfig {
-    /// The configuration with this name. It is only compared with that of clients that use the same name.
+    /// Creates a configuration with this name. Only clients that use the same name compare their
+    /// settings.
     pub fn named(name: impl IntoName<Resource>) -> Self {
         Self { name: name.into_name(), servers: None, max_ttl: None }
     }
 
-    /// The names of the servers, in any text that is the same for all clients. Change it whenever you change the list
-    /// of servers.
+    /// Text that identifies the set of servers, in any format. It must be the same for all clients.
+    /// Change it whenever you change the list of servers.
     pub fn servers(mut self, servers: impl Into<Arc<str>>) -> Self {
         self.servers = Some(servers.into());
         self
@@ -78,7 +80,8 @@ impl SharedConfig {
 pub(super) struct SharedConfigCheck {
     name: Resource,
     config: String,
-    /// For each node, the server that has the same configuration, as far as it has an identity.
+    /// For each node, the server that last passed the check. `None` if none has passed yet, and
+    /// `Some(None)` if the server has no ID.
     checked: Vec<Mutex<Option<Option<ServerId>>>>,
 }
 
@@ -110,7 +113,8 @@ impl SharedConfigCheck {
         (!is_known).then(|| -> BoxFuture<'a, _> {
             Box::pin(async move {
                 self.compare(node).await?;
-                // The check itself may have connected. Then it may be either server that has answered.
+                // If the node reconnected during the check, either server may have answered, so do
+                // not cache the result.
                 if node.server_id() == server {
                     *locked(checked) = Some(server);
                 }
@@ -120,7 +124,7 @@ impl SharedConfigCheck {
     }
 
     async fn compare(&self, node: &dyn LockNode) -> Result<(), NodeError> {
-        // Whatever happens to this request, the one for the lock has not been sent.
+        // Errors count as `NotSent`, because the lock request is only sent after this check.
         let stored = node.shared_config(&self.name, &self.config).await;
         let stored = stored.map_err(|error| error.with_delivery(Delivery::NotSent))?;
         if stored == self.config {
@@ -138,7 +142,8 @@ impl SharedConfigCheck {
     }
 }
 
-/// The version of the keys and votes. Clients with different versions do not exclude each other.
+/// The version of the key format and voting protocol. Clients with different versions do not
+/// exclude each other.
 const PROTOCOL: u32 = 1;
 
 /// How many characters of the stored text an error shows. Any program may have written it.

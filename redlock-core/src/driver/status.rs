@@ -60,7 +60,7 @@ impl Redlock {
             } else if is_final {
                 return Ok(report);
             }
-            // If a majority can be used, the others get a few chances too: they may only be busy.
+            // Retry a few times even if a majority is usable: the other nodes may only be busy.
             let pause = schedule.next(inner.now(), inner.random_u32());
             inner.runtime.sleep_until(pause).await;
         }
@@ -101,7 +101,8 @@ impl Redlock {
     }
 }
 
-/// Requests the state of a lock from all nodes. When it is known, waits at most this much longer for the others.
+/// Requests the state of a lock from all nodes. Once the state is known, waits at most
+/// `time_for_others` for the remaining nodes.
 pub(super) async fn inspect(
     inner: &Arc<RedlockInner>,
     resource: Resource,
@@ -171,7 +172,7 @@ impl Status {
         self.quorum
     }
 
-    /// The answer of the majority.
+    /// The state of the lock according to a majority of the nodes.
     pub const fn state(&self) -> &LockState {
         &self.state
     }
@@ -189,7 +190,8 @@ impl Status {
         self.token().and_then(Token::owner)
     }
 
-    /// The shortest time that the lock is still held. `None` if it is not held, or if the nodes do not know.
+    /// A lower bound on the time until the lock expires. `None` if it is not held, or if the nodes
+    /// do not know.
     pub const fn remaining(&self) -> Option<Duration> {
         match self.state {
             LockState::Held { remaining, .. } => remaining,
@@ -267,5 +269,5 @@ fn whole_millis(time: Duration) -> Duration {
 
 const ATTEMPTS_FOR_MINORITY: u32 = 3;
 
-/// How much longer than a majority the other nodes may take to return the state of a lock.
+/// How long an inspection waits for the remaining nodes once the state of the lock is known.
 pub(super) const TIME_FOR_SLOW_NODES: Duration = Duration::from_millis(200);

@@ -17,22 +17,22 @@ use crate::{
 
 /// The notifications of all nodes about one lock.
 ///
-/// The waiting task polls them, so this needs no task of its own. A node whose notifications do not arrive costs time,
-/// but never makes an acquire fail. It is subscribed again from time to time.
+/// The waiting task polls the subscriptions itself. A failed subscription is retried periodically.
+/// It can delay an acquire, but never makes it fail.
 pub(super) struct Subscriptions {
     /// The events of all nodes, each with the index of its node.
     events: SelectAll<BoxStream<'static, (usize, SubscriptionEvent)>>,
-    /// The nodes that notify of all resources.
+    /// The nodes that have an active subscription for every resource of the lock.
     pub(super) connected: NodeSet,
-    /// The nodes that have not answered the first request.
+    /// The nodes that have not yet answered the first request to subscribe.
     pending: NodeSet,
 }
 
 pub(super) enum SubscriptionEvent {
     Notification(Notification),
-    /// From now on, no notification is missed. Earlier ones may have been.
+    /// The subscription is active. Notifications sent before this event may have been missed.
     Connected,
-    /// Notifications are missed for now.
+    /// The subscription has failed or ended. Notifications are missed until it reconnects.
     Disconnected,
 }
 
@@ -79,7 +79,8 @@ impl RedlockInner {
                 failures = 0;
             }
             if last.is_some() || failures > 0 {
-                // If the runtime of the timer has ended, polling it panics. Another runtime continues here.
+                // The timer panics if its runtime has shut down and a task on another runtime has
+                // taken over this stream.
                 let pause =
                     AssertUnwindSafe(this.runtime.sleep_until(this.next_subscription(failures)));
                 let _ = pause.catch_unwind().await;
@@ -94,7 +95,8 @@ impl RedlockInner {
                 }
                 Err(error) => {
                     if error.kind().is_permanent() {
-                        // Only an operator can change that, so the next try is after the longest pause.
+                        // A permanent error needs an operator to fix it, so use the longest retry
+                        // pause.
                         this.warn_if_silent(index, Some(error));
                         failures = MANY_FAILURES;
                     }
@@ -138,7 +140,7 @@ impl Subscriptions {
         Self { events, connected: NodeSet::EMPTY, pending }
     }
 
-    /// Waits until this many nodes are connected, no others can be, or the time is over.
+    /// Waits until `enough` nodes are subscribed, all nodes have answered, or `until` has passed.
     pub(super) async fn connect(&mut self, inner: &RedlockInner, enough: usize, until: Moment) {
         let mut time = inner.runtime.sleep_until(until);
         while self.connected.len() < enough && !self.pending.is_empty() {
@@ -160,7 +162,7 @@ impl Subscriptions {
         }
     }
 
-    /// Discards the notifications that have arrived. The attempt that begins now is newer.
+    /// Discards the buffered notifications, which the next attempt makes obsolete.
     pub(super) fn discard(&mut self) {
         // Limited, because a faulty node may never stop sending.
         for _ in 0..MAX_DISCARDED {
@@ -180,10 +182,10 @@ impl Subscriptions {
     }
 }
 
-/// More failures do not make the pause longer.
+/// A failure count that is high enough to select the longest retry pause.
 const MANY_FAILURES: u32 = 16;
 
-/// A subscription that has lasted for this long was a success.
+/// A subscription that lasts this long resets the failure count.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 
 /// The most events that one call of `discard` skips. The buffers of the nodes usually contain far fewer.

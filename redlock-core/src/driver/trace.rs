@@ -1,4 +1,4 @@
-//! Reports to observers what happens to a call that wants a lock, and to the lock that it gets.
+//! Reports the progress of acquire calls and the life cycle of held locks to observers.
 
 use std::{
     sync::{
@@ -18,8 +18,8 @@ use crate::{
     proto::{Attempt, BlockedBy, Extension, LateResponse, LockEnd, Moment, NodeResponse, Vote},
 };
 
-/// A call that wants a lock, with its attempts. If it is dropped before it has [finished](Self::finish), it was
-/// cancelled.
+/// Tracks one acquire call and its attempts. Dropping it before it has [finished](Self::finish)
+/// reports the call as cancelled.
 ///
 /// Without observers, it is empty, and its methods return at once.
 #[derive(Clone, Default)]
@@ -48,7 +48,7 @@ impl AcquireTrace {
         }))
     }
 
-    /// The call has to wait, or continues to wait.
+    /// Reports that the call has started to wait, unless that has already been reported.
     pub(super) fn waits(&self) {
         if let Some(call) = &self.0
             && call.waits_since.set(call.inner.now()).is_ok()
@@ -58,7 +58,7 @@ impl AcquireTrace {
         }
     }
 
-    /// An attempt has ended.
+    /// Reports a finished attempt.
     pub(super) fn attempted(
         &self,
         lock: &LockId,
@@ -84,7 +84,7 @@ impl AcquireTrace {
         call.inner.observers.notify(|observer| observer.attempted(&event));
     }
 
-    /// The call ends with this result.
+    /// Marks the call as finished, and reports its error, if any.
     pub(super) fn finish<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         if let Some(call) = &self.0 {
             call.is_finished.store(true, Ordering::Relaxed);
@@ -125,7 +125,7 @@ impl Drop for AcquireCall {
     }
 }
 
-/// Since when a lock has been reported as held, and whether its end has been reported.
+/// Tracks when a lock was reported as acquired, and whether its end has been reported.
 #[derive(Default)]
 pub(super) struct HoldTrace {
     started: OnceLock<Moment>,
@@ -133,7 +133,7 @@ pub(super) struct HoldTrace {
 }
 
 impl HoldTrace {
-    /// Whether observers want to know the end of the lock when it happens.
+    /// Whether the lock was reported to observers, which then also expect a report of its end.
     pub(super) fn is_observed(&self) -> bool {
         self.started.get().is_some()
     }
@@ -165,7 +165,7 @@ impl GuardState {
         self.trace.started.get_or_init(|| started);
     }
 
-    /// An extension has succeeded.
+    /// Reports a successful extension.
     pub(super) fn report_extension(
         &self,
         extension: &Extension,
@@ -183,7 +183,7 @@ impl GuardState {
         self.inner.observers.notify(|observer| observer.extended(&event));
     }
 
-    /// An extension has failed, and the lock ends at the same time as before.
+    /// Reports a failed extension, which leaves the expiry of the lock unchanged.
     pub(super) fn report_failed_extension(
         &self,
         extension: &Extension,
@@ -199,7 +199,7 @@ impl GuardState {
         self.inner.observers.notify(|observer| observer.not_extended(&event));
     }
 
-    /// A node that had lost the key has answered the request to set it again.
+    /// Reports that a missing key was restored, if the node granted it and the lock is still held.
     pub(super) fn report_restored_key(
         &self,
         node: usize,
@@ -217,7 +217,7 @@ impl GuardState {
         }
     }
 
-    /// The lock has ended. Only the first call reports it.
+    /// Reports the end of the lock, at most once.
     pub(super) fn report_end(&self, end: Option<LockEnd>, valid_until: Moment) {
         let (Some(started), Some(end)) = (self.trace.started.get(), end) else { return };
         if self.trace.is_over.swap(true, Ordering::Relaxed) {

@@ -27,7 +27,8 @@ use crate::{
 /// A set of resources has its own queue. It competes with locks of single resources, and with overlapping sets, only on
 /// the nodes. So no task waits in one queue while it holds what another queue waits for.
 ///
-/// Tasks that do not wait are not in a queue. If another task is there, they make their attempt without a permit.
+/// Calls that do not wait, such as `try_acquire`, never queue. If the permit is taken, they make
+/// their attempt without it.
 #[derive(Default)]
 pub(super) struct WaitQueues {
     queues: HashMap<ResourceSet, Queue>,
@@ -36,7 +37,7 @@ pub(super) struct WaitQueues {
 
 #[derive(Default)]
 struct Queue {
-    /// `None` if no task has it. Then the queue is only kept because other clients go first.
+    /// `None` if no task has the permit. The queue is then kept only to remember `yields_until`.
     permit: Option<Weak<Permit>>,
     /// Other clients were notified that the lock is free, and go first until this time.
     yields_until: Moment,
@@ -54,21 +55,22 @@ struct Permit {
     state: Mutex<PermitState>,
 }
 
-/// What the tasks with the permit leave to the next one.
+/// The state that is passed from task to task along with the permit.
 #[derive(Default)]
 pub(super) struct PermitState {
     /// The lock that the current task has acquired.
     lock: Weak<GuardState>,
     /// When the current task was last active, or will be active next. Only set while others wait.
     pub(super) last_active: Moment,
-    /// Other clients go first until this time.
+    /// Until this time, the task lets clients in other processes try first.
     pub(super) yields_until: Moment,
     /// How often in a row the lock has changed hands within this process without notifying others.
     handovers: u32,
-    /// The lock was released without notifying others, and no task of this process has used it since. If none does,
-    /// others must still be notified.
+    /// Set if the lock was released silently for a local waiter that has not acquired it yet. If
+    /// all local waiters give up, other clients must be notified of that release.
     pub(super) notification_owed: bool,
-    /// Why the last attempt failed, if not because of another holder. Waiters do not contact the nodes themselves.
+    /// The error of the last attempt, unless it was contention. Queued tasks learn of an outage
+    /// from this, because they send no requests themselves.
     pub(super) outage: Option<Error>,
     pub(super) subscriptions: Option<Subscriptions>,
 }
@@ -98,7 +100,8 @@ impl RedlockInner {
             let lock = state.lock.upgrade();
             drop(state);
             if let Some(lock) = lock {
-                // Otherwise nothing would check when a lock without renewal expires. Its guard may have been leaked.
+                // Schedule an expiry check, so that a leaked guard without renewal cannot block the
+                // queue.
                 lock.schedule();
             }
         }
@@ -113,7 +116,7 @@ impl RedlockInner {
         self.take_permit(&mut locked(&self.queues), resources)
     }
 
-    /// Until when other clients go first for one of these locks.
+    /// The time until which this process lets other clients try first for any of these locks.
     pub(super) fn yields_until(&self, locks: &[ResourceSet]) -> Moment {
         let queues = locked(&self.queues);
         let queues = locks.iter().filter_map(|lock| queues.queues.get(lock));
@@ -151,15 +154,15 @@ impl RedlockInner {
         locked(&self.queues).queues.get(resources)?.current()
     }
 
-    /// These tokens have been deleted from these nodes by a reset. If a task of this process held the resource with one
-    /// of them, its lock is lost, and the next task need not wait until it notices.
+    /// Handles a reset that deleted `tokens` on `nodes`. If a local holder has lost its lock as a
+    /// result, the next task can proceed immediately.
     pub(super) fn tokens_removed(&self, resource: &Resource, tokens: &[Token], nodes: NodeSet) {
         let permits: Vec<QueuePermit> = {
             let queues = locked(&self.queues);
             let queues = queues.queues.iter().filter(|(set, _)| set.contains(resource));
             queues.filter_map(|(_, queue)| queue.current()).collect()
         };
-        // The mutex is unlocked here, because these may be the last clones of the permits.
+        // The mutex must be unlocked by now: dropping the last clone of a permit locks it again.
         for lock in permits.iter().filter_map(QueuePermit::lock) {
             lock.tokens_removed(tokens, nodes);
         }
@@ -201,7 +204,7 @@ impl QueuePermit {
         self.state().lock.upgrade()
     }
 
-    /// The lock has been acquired with this permit.
+    /// Records that `lock` was acquired with this permit.
     pub(super) fn acquired(&self, lock: &Arc<GuardState>) {
         {
             let mut state = self.state();
@@ -216,7 +219,7 @@ impl QueuePermit {
         }
     }
 
-    /// The lock is not released yet, although its guard is gone.
+    /// Records that the guard is gone, but the release is delayed by the minimum hold time.
     pub(super) fn kept(&self) {
         self.state().lock = Weak::new();
     }
@@ -228,7 +231,8 @@ impl QueuePermit {
         }
     }
 
-    /// Whether the lock goes to the next task of this process, so that a release need not notify others.
+    /// Decides whether to hand the lock to the next local task without notifying other clients, and
+    /// records the handover if so.
     pub(super) fn release_silently(&self) -> bool {
         let has_waiters = self.has_waiters();
         let mut state = self.state();
@@ -241,7 +245,7 @@ impl QueuePermit {
         silent
     }
 
-    /// The lock was released, and this many subscribers were notified.
+    /// Records a release that notified this many subscribers, and gives them time to try first.
     pub(super) fn released(&self, notified: u32) {
         let (mut state, inner) = (self.state(), &self.0.inner);
         if state.notification_owed {
@@ -297,8 +301,9 @@ pub(super) struct QueueTicket {
 }
 
 impl QueueTicket {
-    /// Whether this task is the next one, and the task with the permit neither holds the lock nor has been active for
-    /// five seconds. Then it is not polled, or its release hangs.
+    /// Whether this task is the next one, and the task with the permit neither holds the lock nor
+    /// has been active for five seconds. This happens if that task is no longer polled, or its
+    /// release hangs.
     pub(super) fn is_stalled(&self) -> bool {
         let is_next = {
             let queues = locked(&self.inner.queues);
@@ -317,7 +322,8 @@ impl QueueTicket {
         self.current()?.state().outage.clone()
     }
 
-    /// This task has acquired the lock without the permit, and will notify others when it releases it.
+    /// Records that this task acquired the lock without the permit. Its release will notify other
+    /// clients, so no earlier notification is owed.
     pub(super) fn lock_was_used(&mut self) {
         // The permit may have arrived meanwhile.
         let received = self.permit.try_recv().ok().flatten();

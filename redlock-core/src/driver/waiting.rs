@@ -49,7 +49,7 @@ pub(super) async fn acquire_when_free(
     }
     let mut schedule = AttemptSchedule::new(retry);
     if let (Some(timeout), Some(deadline)) = (timeout, deadline) {
-        // Enough for healthy nodes to answer the last attempt.
+        // Reserve enough time before the deadline for healthy nodes to answer a final attempt.
         let last_attempt = inner.rtt.round_trip().saturating_mul(4).max(Duration::from_millis(2));
         let reserve = last_attempt.min(inner.node_timeout(spec.settings.ttl)).min(timeout / 2);
         schedule = AttemptSchedule::until(deadline, reserve, retry);
@@ -81,9 +81,9 @@ pub(super) async fn acquire_when_free(
         let is_contended = matches!(error, Error::Contended(_));
         contender.permit.state().outage = (!is_answered(&error)).then(|| error.clone());
         spec.trace.waits();
-        // Boxed, like everything that a lock without contention does not need.
+        // Boxed to keep the future small when there is no contention.
         if !contender.wait(&error, &mut schedule).boxed().await {
-            // The deadline may have cut the last attempt short. Then the error before is more useful.
+            // If the deadline cut the last attempt short, the previous error is more informative.
             let last = contended.filter(|_| schedule.is_over(inner.now()));
             return Err(failed(last.unwrap_or(error)));
         }
@@ -91,7 +91,7 @@ pub(super) async fn acquire_when_free(
     }
 }
 
-/// Whether this is no outage, because a majority of the nodes answered.
+/// Whether a majority of the nodes answered, which means that the error is not an outage.
 pub(super) fn is_answered(error: &Error) -> bool {
     match error {
         Error::Contended(report) => report.responses().is_answered(),
@@ -106,7 +106,8 @@ pub(super) fn is_answered(error: &Error) -> bool {
 }
 
 fn should_retry(error: &Error, schedule: &AttemptSchedule) -> bool {
-    // If a majority has answered before, a server has changed meanwhile, and may change again.
+    // Retry even permanent errors if a majority answered earlier: a server was reconfigured during
+    // the wait, and may be fixed again.
     error.is_retryable() || (schedule.was_answered() && matches!(error, Error::Unavailable(_)))
 }
 
@@ -119,7 +120,8 @@ async fn wait_in_queue(
     schedule: &mut AttemptSchedule,
 ) -> Result<Either<QueuePermit, Guard>, Error> {
     let mut last_error = None;
-    // During an outage, each waiter counts the attempts of its own retry policy. This is the end of its current pause.
+    // The end of the current retry pause. During an outage, a queued task sends no requests, but
+    // still gives up when its own retry policy is exhausted.
     let mut pause = None;
     let (mut stall_check, mut is_stalled) = (inner.now().after(STALL_CHECK), false);
     loop {
@@ -147,7 +149,8 @@ async fn wait_in_queue(
         if now < stall_check {
             continue;
         }
-        // If the whole process was paused, the task with the permit continues too. So this is checked twice.
+        // Require two checks in a row: just after a process pause, a healthy task also looks
+        // stalled.
         let was_stalled = mem::replace(&mut is_stalled, ticket.is_stalled());
         let is_first = is_stalled && !was_stalled;
         stall_check = now.after(if is_first { SECOND_STALL_CHECK } else { STALL_CHECK });
@@ -181,7 +184,7 @@ pub(super) async fn wait_for_release(
     }
 }
 
-/// The error of a task that has waited behind others of this process all the time.
+/// The error for a task that timed out in the local queue without sending any request.
 pub(super) fn not_asked(inner: &RedlockInner, spec: &LockSpec) -> Error {
     let responses = Responses::not_asked(inner.quorum);
     let (action, resources) = (Action::Acquire, &spec.named());
@@ -211,10 +214,12 @@ impl<'a> Contender<'a> {
         Self { inner, spec, permit, subscriptions, poll_at, history }
     }
 
-    /// Clients of other processes that were notified of the release have their chance before the first attempt.
+    /// Delays the first attempt, so that other processes that were notified of the last release can
+    /// try first.
     async fn let_others_go_first(&mut self, schedule: &mut AttemptSchedule) {
         let until = self.permit.state().yields_until;
-        // Usually there are no others. Then the clock is not read.
+        // `ORIGIN` is the common case, in which no client was notified. It avoids reading the
+        // clock.
         if until == Moment::ORIGIN || until <= self.inner.now() {
             return;
         }
@@ -254,7 +259,7 @@ impl<'a> Contender<'a> {
                 let subscriptions = none.insert(Subscriptions::new(inner, &self.spec.resources));
                 let until = now.after(inner.node_timeout(self.spec.settings.ttl)).min(poll_at);
                 subscriptions.connect(inner, enough, until).await;
-                // A release before the subscription was not notified, so there must be an attempt after it.
+                // Retry at once: the lock may have been released before the subscription began.
                 if !subscriptions.connected.is_empty()
                     && !mutant::is_on(Mutant::SubscribesAfterLastAttempt)
                 {
@@ -299,8 +304,8 @@ impl<'a> Contender<'a> {
         self.continues(schedule)
     }
 
-    /// Whether there is time for another attempt. Waiters must not take this task for stalled while the attempt lasts,
-    /// even if the process was paused before.
+    /// Returns whether there is time for another attempt. Also marks this task as active for the
+    /// duration of that attempt, so that queued tasks do not consider it stalled.
     fn continues(&self, schedule: &AttemptSchedule) -> bool {
         let now = self.inner.now();
         let node_timeout = self.inner.node_timeout(self.spec.settings.ttl);
