@@ -108,7 +108,7 @@ impl<C: Client> Call<'_, C> {
         read_page(answer, prefix).ok_or_else(|| self.unexpected_answer())
     }
 
-    /// The masters of a cluster. A single server has none.
+    /// The masters of the cluster, or an empty list for a standalone server.
     async fn masters(&self) -> Result<Vec<Address>, NodeError> {
         if !self.is_cluster() {
             return Ok(Vec::new());
@@ -209,8 +209,8 @@ fn entry(name: Vec<u8>, token: Vec<u8>, remaining: i64) -> Option<LockEntry> {
 /// of 50 to 1,000 keys. With 120,000 locks, Redis 7.0 needed at most 1.1 ms for a page of 100.
 const KEYS_PER_PAGE: u64 = 100;
 
-/// A listing with more pages fails. They would contain over a billion keys, so the server is probably faulty and never
-/// ends the listing.
+/// The page limit of a listing, enough for a billion keys. It stops a faulty server from making a
+/// listing run forever.
 const MOST_PAGES: u64 = 10_000_000;
 
 #[cfg(test)]

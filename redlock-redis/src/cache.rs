@@ -45,7 +45,7 @@ impl<C: Client> Node<C> {
     }
 }
 
-/// The name is not escaped, so a hash tag in it selects the slot in a cluster.
+/// The Redis key of a cached value. A hash tag in `key` still selects the cluster slot.
 fn cache_key(key: &str) -> String {
     format!("redlocks:cache:{key}")
 }
@@ -62,7 +62,8 @@ fn decode(mut stored: Vec<u8>, remaining: i64) -> Option<CacheEntry> {
     let digits = stored.get(..end).filter(|digits| digits.iter().all(u8::is_ascii_digit))?;
     let stale: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
     let value = stored.split_off(end + 1);
-    // A value without an expiry was not written by a cache. With no time remaining, it is replaced.
+    // A key without an expiry was not written by a cache. Treat it as stale, so that it is
+    // replaced.
     let remaining = Duration::from_millis(u64::try_from(remaining).unwrap_or(0));
     Some(CacheEntry { value, age: CacheAge::of(remaining, Duration::from_millis(stale)) })
 }

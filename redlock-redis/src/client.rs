@@ -6,7 +6,8 @@ use futures::future::BoxFuture;
 
 use crate::{ClientError, Command, ServerUrl, UrlError};
 
-/// The largest reply that locks need, in bytes: one that lists a hundred of them with long names.
+/// The size limit for replies to lock commands, in bytes. It fits a page of 100 locks with long
+/// names.
 pub const LARGEST_REPLY: u64 = 1 << 20;
 
 /// Connects to one server, or to one cluster.
@@ -16,7 +17,7 @@ pub trait Client: Clone + Send + Sync + 'static {
     /// A connection for published messages.
     type Subscriber: Subscriber;
 
-    /// The server at this URL.
+    /// Creates a client for the server at this URL.
     ///
     /// # Errors
     ///
@@ -36,7 +37,7 @@ pub trait Client: Clone + Send + Sync + 'static {
         largest_reply: u64,
     ) -> impl Future<Output = Result<Opened<Self::Connection>, ClientError>> + Send;
 
-    /// The password for the server, so that errors do not show it.
+    /// The server's password, which is needed to redact it from error messages.
     fn password(&self) -> Option<&str> {
         None
     }
@@ -47,7 +48,7 @@ pub trait Client: Clone + Send + Sync + 'static {
         timeout: Duration,
     ) -> impl Future<Output = Result<Self::Subscriber, ClientError>> + Send;
 
-    /// Another server, with the same user, password and TLS settings.
+    /// Returns a client for another address, with the same user, password and TLS settings.
     #[must_use]
     fn with_address(&self, host: &str, port: u16) -> Self;
 
@@ -116,7 +117,7 @@ pub trait Subscriber: Send + 'static {
         channels: &[String],
     ) -> impl Future<Output = Result<(), ClientError>> + Send;
 
-    /// Checks that the server answers. An answer can also be an error.
+    /// Checks that the server responds. An error reply counts as a response.
     ///
     /// # Errors
     ///
@@ -169,7 +170,7 @@ impl Value {
     }
 }
 
-/// Shows nothing, because the value may be a token.
+/// Omits the contents, because they may be a token.
 impl fmt::Debug for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Value")

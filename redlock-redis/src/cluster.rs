@@ -26,7 +26,8 @@ pub(crate) fn masters(answer: Value) -> Result<Vec<Address>, ClientError> {
     Ok(masters)
 }
 
-/// The first server of a range: first slot, last slot, master, replicas.
+/// Extracts the master from a `CLUSTER SLOTS` entry:
+/// `[first slot, last slot, master, replicas...]`.
 fn master(range: Value) -> Option<Address> {
     let Value::Array(range) = range else { return None };
     let Value::Array(master) = range.into_iter().nth(2)? else { return None };
@@ -41,7 +42,7 @@ fn master(range: Value) -> Option<Address> {
 
 /// Returns the name of a key or channel that belongs to a resource and has the same slot in a cluster.
 ///
-/// `kind` consists of letters and colons. Names of different resources or kinds are different.
+/// `kind` must consist of letters and colons. Each pair of kind and resource gets a distinct name.
 ///
 /// * A resource with a hash tag keeps it: `{a}b` becomes `kind={a}b`.
 /// * A resource without a `}` becomes a hash tag: `ab` becomes `kind:{ab}`.
@@ -98,7 +99,7 @@ mod tests {
 
     #[test]
     fn slots_are_those_of_redis() {
-        // As `CLUSTER KEYSLOT` answers.
+        // The expected values match `CLUSTER KEYSLOT`.
         assert_eq!(slot("123456789"), 12_739);
         assert_eq!(slot("{user1000}.following"), slot("user1000"));
         assert_eq!(slot("foo{}{bar}"), crc16(b"foo{}{bar}") % SLOTS);

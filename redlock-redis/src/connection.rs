@@ -58,7 +58,8 @@ impl<C: Connection> Session<C> {
         if health.is_silent.load(Ordering::Relaxed) {
             return Either::Left(future::ready(Err(silent())));
         }
-        // The connection stays open, because commands that were sent on it must be carried out before later ones.
+        // Keep the connection after a timeout: commands on a new one could overtake those already
+        // sent.
         let late = move |_| {
             health.late.notify_one();
             Err(ClientError::TimedOut(limit))
@@ -93,7 +94,8 @@ impl<C: Connection> Session<C> {
                 if asked.elapsed() < LONGEST_SILENCE {
                     continue;
                 }
-                // A server that has just recovered would have answered on this connection too by now.
+                // The server accepted a new connection but still ignores this one, so this one is
+                // dead.
                 if is_replaceable {
                     return;
                 }
@@ -191,7 +193,7 @@ async fn open<C: Client>(
         let checked = pin!(handshake(&opened.connection, config));
         match future::select(checked, &mut opened.task).await {
             Either::Left((info, _)) => info,
-            // The connection has ended. The handshake gets an error.
+            // The connection closed during the handshake. Prefer the handshake's own error.
             Either::Right(((), checked)) => checked
                 .await
                 .and_then(|_| Err(ClientError::closed(io::Error::from(io::ErrorKind::BrokenPipe)))),
@@ -215,6 +217,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// After this time without an answer, a new connection is tried, and commands fail at once.
 ///
-/// Commands on a new connection can overtake those on the old one. This leaves a key behind until its TTL ends, so it
-/// must not happen after a short pause.
+/// Commands on a new connection can overtake those on the old one. A release that overtakes its
+/// acquire leaves a key behind until it expires, so a brief stall must not cause a reconnect.
 const LONGEST_SILENCE: Duration = Duration::from_secs(3);

@@ -12,20 +12,22 @@ macro_rules! define_node {
         }
 
         impl $Node {
-            /// The server at this URL: `redis://[[user]:password@]host[:port][/database]`, `rediss://…` for TLS, or
+            /// Creates a node for the server at this URL:
+            /// `redis://[[user]:password@]host[:port][/database]`, `rediss://…` for TLS, or
             /// `unix:///path?db=…&user=…&pass=…`.
             ///
             /// It connects when it is first needed.
             ///
             /// # Errors
             ///
-            /// [`UrlError`]($crate::UrlError) if the URL is invalid. The message does not contain it.
+            /// [`UrlError`]($crate::UrlError) if the URL is invalid. The message does not contain
+            /// the URL.
             pub fn open(url: &str) -> Result<Self, $crate::UrlError> {
                 let client = <$Client as $crate::Client>::from_url(&$crate::ServerUrl::parse(url)?)?;
                 Ok(Self::with_config($crate::Config::new(client)))
             }
 
-            /// The servers at these URLs, as one node each.
+            /// Creates one node for each URL.
             ///
             /// # Errors
             ///
@@ -49,8 +51,8 @@ macro_rules! define_node {
 
             /// Sets how long the answer to a command can take: 500 ms by default.
             ///
-            /// Locks do not wait that long for one node. After a timeout, the connection stays open, so that commands
-            /// are carried out in order.
+            /// One slow node does not delay a lock if a majority answers. After a timeout, the
+            /// connection stays open, so that commands are carried out in order.
             #[must_use]
             pub fn response_timeout(self, response_timeout: std::time::Duration) -> Self {
                 self.with(|config| config.response_timeout = response_timeout)

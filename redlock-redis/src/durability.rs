@@ -4,7 +4,7 @@ use redlock_core::{Delivery, FailureKind, NodeError};
 
 use crate::{Client, ClientError, Command, Value, node::Call};
 
-/// When a lock counts as granted: only after it has reached replicas or disks.
+/// A requirement that a lock reaches replicas or disks before it counts as granted.
 ///
 /// After acquiring or extending a lock, the node sends `WAIT` or `WAITAOF` on the same connection. **The server
 /// answers no other command on that connection until then**, so all locks of the node wait. If a grant is not
@@ -40,7 +40,7 @@ impl<C: Client> Call<'_, C> {
         let Some(Durability { replicas, is_written, within }) = self.node.config.durability else {
             return Ok(());
         };
-        // Zero would mean no limit.
+        // Send at least 1 ms, because Redis treats a timeout of zero as unlimited.
         let millis = u64::try_from(within.as_millis()).unwrap_or(u64::MAX).clamp(1, AN_HOUR);
         let command = Command::new(if is_written { "WAITAOF" } else { "WAIT" });
         let command = if is_written { command.arg(1) } else { command };
@@ -58,7 +58,7 @@ impl<C: Client> Call<'_, C> {
             Ok(_) => ClientError::unexpected_answer(),
             Err(error) => error,
         };
-        // The lock was granted, so it must be released.
+        // The key was set, so use `Delivery::Unknown` to make the driver release it.
         Err(self.error(error).with_delivery(Delivery::Unknown))
     }
 }

@@ -4,7 +4,7 @@ use std::{error::Error, sync::Arc, time::Duration};
 
 use redlock_core::{Delivery, FailureKind, NodeError};
 
-/// Why a command has no answer, or why there is no connection.
+/// An error from sending a command or from connecting.
 #[derive(Debug)]
 pub enum ClientError {
     /// The server answered with an error.
@@ -23,10 +23,11 @@ pub enum ClientError {
     },
 }
 
-/// An error that a server has answered.
+/// An error reply from a server.
 ///
-/// Servers and proxies may repeat the arguments of a command that they reject, such as a password or a token. So only the
-/// beginning of the text is kept, as far as it is readable.
+/// Servers and proxies may repeat the arguments of a command that they reject, such as a password
+/// or a token. The text is therefore cut off before any arguments, and control characters are
+/// escaped.
 #[derive(Clone, Debug)]
 pub struct ServerError {
     /// The first word, if it is a code like `NOSCRIPT`.
@@ -55,7 +56,7 @@ impl ServerError {
         &self.code
     }
 
-    /// Whether the text contains this word, in capitals or not.
+    /// Whether the text contains this lowercase word, ignoring case.
     pub(crate) fn mentions(&self, word: &str) -> bool {
         self.details.to_lowercase().contains(word)
     }
@@ -66,7 +67,7 @@ impl ServerError {
 fn readable(text: &str) -> String {
     let text = text.split(", with args beginning with").next().unwrap_or_default();
     let is_quote = |character| matches!(character, '\'' | '`' | '"');
-    // An apostrophe within a word is no quote.
+    // An apostrophe inside a word does not start a quotation.
     let begins =
         |(index, _): &(usize, &str)| index == &0 || text[..*index].ends_with([' ', '(', ':']);
     // The first quoted word is the name of the command. Its arguments follow.
@@ -102,13 +103,13 @@ impl ClientError {
     /// An error after which the server may have carried out the command.
     pub fn new(kind: FailureKind, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         let source = source.into();
-        // The error of a client library may contain text of the server.
+        // A client library may quote the server's reply in its error, so sanitize that text too.
         let (text, shown) = (source.to_string(), readable(&source.to_string()));
         let source = if text == shown { source } else { shown.into() };
         Self::Failed { kind, delivery: Delivery::Unknown, source }
     }
 
-    /// The command was not sent, for this reason.
+    /// An error for a command that was never sent.
     pub fn not_sent(kind: FailureKind, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         match Self::new(kind, source) {
             Self::Failed { source, .. } => {
@@ -118,22 +119,23 @@ impl ClientError {
         }
     }
 
-    /// The connection has ended.
+    /// An error for a connection that has closed.
     pub fn closed(source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self::new(FailureKind::Closed, source)
     }
 
-    /// The answer has an unexpected type.
+    /// An error for a reply of an unexpected type.
     pub(crate) fn unexpected_answer() -> Self {
         Self::new(FailureKind::Protocol, "the type of the answer is unexpected")
     }
 
-    /// The key has no expiry or an empty value, so it was not set by a lock.
+    /// An error for a key that is not a lock: it has no expiry, or its value is not a token.
     pub(crate) fn not_a_lock() -> Self {
         Self::Server(ServerError::new(NOT_A_LOCK))
     }
 
-    /// Removes a password or token and everything after it, in case that a server repeats it without quotes.
+    /// Cuts off the message where `secret` begins, in case a server echoes a password or token
+    /// without quotes.
     pub(crate) fn without<S: AsRef<[u8]>>(mut self, secret: Option<S>) -> Self {
         let Some(secret) = secret else { return self };
         let find = |text: &str| find_word(text, secret.as_ref());
@@ -201,7 +203,7 @@ impl ClientError {
     }
 }
 
-/// There is no tokio runtime, or it has ended.
+/// The error for a tokio runtime that is missing or has shut down.
 pub(crate) fn no_runtime(
     label: &Arc<str>,
     reason: impl Into<Box<dyn Error + Send + Sync>>,
@@ -209,7 +211,7 @@ pub(crate) fn no_runtime(
     not_sent(label, FailureKind::Other, reason)
 }
 
-/// The request was not sent, for this reason.
+/// The error for a request that was never sent.
 pub(crate) fn not_sent(
     label: &Arc<str>,
     kind: FailureKind,
@@ -218,14 +220,14 @@ pub(crate) fn not_sent(
     NodeError::new(Arc::clone(label), kind).with_delivery(Delivery::NotSent).with_source(reason)
 }
 
-/// What an error of the server means.
+/// Classifies an error reply: the kind of failure, and whether the command may have taken effect.
 ///
 /// Some errors are returned before the command has any effect. After any other error, the command may have been
 /// carried out: for example, a proxy may forward the command and then lose its connection to the server.
 fn classify(code: &str, details: &str) -> (FailureKind, Delivery) {
     let is_about_url = code == "ERR" && URL_ERRORS.iter().any(|text| details.starts_with(text));
-    // The server rejected a command inside a script. Redis 7 and Valkey word this differently. The scripts set the
-    // key last, so it does not exist.
+    // The server rejected a command inside a script. Redis 7 and Valkey word this differently. The
+    // scripts set the key last, so the lock was not acquired.
     let is_permission_in_script = ["The user executing the script can't", "ACL failure in script"]
         .iter()
         .any(|text| details.contains(text));
@@ -256,7 +258,7 @@ fn describe(code: &str, details: &str) -> String {
     format!("{hint}{code} {details}").trim().to_owned()
 }
 
-/// Longer codes are cut off. None is known that is longer.
+/// Error codes are truncated to this length. All known codes fit.
 const LONGEST_CODE: usize = 32;
 
 const LONGEST_TEXT: usize = 200;
@@ -271,7 +273,7 @@ const PERMANENT: [&str; 6] = ["DENIED", "NOAUTH", "NOPERM", NOT_A_LOCK, "WRONGPA
 const URL_ERRORS: [&str; 5] =
     ["AUTH ", "Client sent AUTH", "invalid password", "DB index", "SELECT is not allowed"];
 
-/// Codes of errors after which nothing has changed.
+/// Error codes that guarantee that the command had no effect.
 const WITHOUT_EFFECT: [&str; 14] = [
     "ASK",
     "BUSY",

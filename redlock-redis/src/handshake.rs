@@ -12,7 +12,8 @@ use crate::{Client, ClientError, Command, Config, Connection, Value, cluster, sc
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ServerInfo {
     pub(crate) id: Option<ServerId>,
-    /// When the server answered, and how long it had been running then, if it forgets locks when it restarts.
+    /// The time of the handshake and the server's uptime at that time. Only set for a server that
+    /// loses its locks in a restart.
     volatile_uptime: Option<(Instant, Duration)>,
 }
 
@@ -62,7 +63,8 @@ async fn cluster_handshake<C: Client>(
             |command| connection.send(Command::for_server(command, &master.host, master.port));
         let memory = send(Command::new("INFO").arg("memory"));
         let scripts = join_all(script_commands().map(send));
-        // A master that hangs must leave time for the others.
+        // Use only part of the connect timeout, so that one hanging master cannot fail the
+        // handshake.
         timeout(config.connect_timeout / 4, join(memory, scripts))
     });
     for (memory, scripts) in join_all(answers).await.into_iter().flatten() {
@@ -91,7 +93,7 @@ fn script_commands<'a>() -> impl Iterator<Item = Command<'a>> {
 /// released.
 fn forbids_scripts(answer: &Result<Value, ClientError>) -> bool {
     match answer {
-        // This error is about the script, although it contains the name too.
+        // A `NOSCRIPT` message also mentions `EVAL`, but only means that the script is not cached.
         Err(error) if error.code() == Some("NOSCRIPT") => false,
         Err(ClientError::Server(error)) => error.mentions("eval"),
         _ => false,
@@ -115,7 +117,8 @@ impl ServerInfo {
     }
 }
 
-/// The answer to a command that a server need not support: permissions may forbid it, and a proxy may not know it.
+/// Reads the reply to an optional command. Returns an empty string if the command was rejected, for
+/// example by an ACL or a proxy.
 ///
 /// Temporary errors are returned, because the command is not repeated on this connection.
 fn optional(answer: Result<Value, ClientError>) -> Result<String, ClientError> {
@@ -147,17 +150,19 @@ fn unsafe_server(reason: impl Into<Box<dyn std::error::Error + Send + Sync>>) ->
     ClientError::new(FailureKind::Rejected, reason)
 }
 
-/// The `run_id` of a server is 40 random hexadecimal digits, and new for each start.
+/// Derives an ID from the server's `run_id`: 40 random hexadecimal digits that change on each
+/// restart.
 fn server_id(info: &str) -> Option<ServerId> {
     let digits = field(info, "run_id")?.get(..32)?;
-    // `from_str_radix` accepts a sign.
+    // Check the digits first, because `from_str_radix` would accept a leading `+`.
     let is_valid = digits.bytes().all(|digit| digit.is_ascii_hexdigit());
     is_valid.then(|| u128::from_str_radix(digits, 16).ok().map(ServerId::new))?
 }
 
-/// The uptime of a server that does not write an append-only file, or fails to.
+/// Returns the server's uptime if its append-only file is disabled or cannot be written.
 ///
-/// A server that writes it may lose the last second too, but `INFO` does not contain `appendfsync`.
+/// Depending on `appendfsync`, other servers can lose recent writes too, but `INFO` does not report
+/// that setting.
 fn volatile_uptime(server: &str, persistence: &str) -> Option<Duration> {
     // While Redis loads the append-only file, it reports that there is none.
     if field(persistence, "loading") == Some("1") {
@@ -177,8 +182,8 @@ fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     info.lines().find_map(|line| line.trim_end().strip_prefix(name)?.strip_prefix(':'))
 }
 
-/// Codes of errors that may pass without a change of settings, and `NOAUTH`, which means that the password is
-/// missing.
+/// Error codes that fail the handshake even for optional commands: temporary conditions, and
+/// `NOAUTH` (a missing password).
 const TEMPORARY: [&str; 5] = ["BUSY", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "NOAUTH"];
 
 #[cfg(test)]

@@ -133,8 +133,8 @@ impl<C: Client> Node<C> {
 }
 
 impl<C: Client> Call<'_, C> {
-    /// Acquires with `SET NX`. If the key exists, reads its value, which is this token if a client library has sent
-    /// the command twice.
+    /// Acquires with `SET NX`. If the key exists, reads it to identify the holder. The key can
+    /// contain our own token if the client library sent the command twice.
     async fn acquire(&self, key: &str, token: &Token, ttl: Ttl) -> Result<Vote, NodeError> {
         let command =
             Command::new("SET").key(key).arg(token).arg("NX").arg("PX").arg(ttl.as_millis());
@@ -147,12 +147,12 @@ impl<C: Client> Call<'_, C> {
         match Box::pin(self.read(Script::INSPECT, key)).await {
             Ok(Some((holder, _))) if holder == token.as_bytes() => Ok(Vote::granted()),
             Ok(Some((holder, remaining))) => self.held_by(&holder, remaining),
-            // The key has expired since then.
+            // The key expired or was released between the `SET` and the read.
             Ok(None) => Ok(Vote::held_by_another(Some(Duration::ZERO))),
             Err(error) => {
                 let is_other_type = error.code() == Some("WRONGTYPE");
                 let error = self.error(error);
-                // The key may have this token, unless it has another type.
+                // Unless the key is not a string, it may contain our token and need a release.
                 Err(if is_other_type { error } else { error.with_delivery(Delivery::Unknown) })
             }
         }
@@ -238,7 +238,8 @@ impl<C: Client> Call<'_, C> {
         let channels: SmallVec<[String; 1]> =
             keys.clone().filter(|_| notify).map(subscriptions::channel).collect();
         let holder = token.fingerprint().bits();
-        // A server of a cluster knows only some of the subscribers.
+        // In a cluster, `PUBLISH` counts only the subscribers of one server, so skip the counting
+        // message.
         let first =
             if self.is_cluster() { format!("{holder} 1") } else { subscriptions::COUNT.to_owned() };
         let command = || {
@@ -271,7 +272,7 @@ impl<C: Client> Call<'_, C> {
         if is_lock { Ok(()) } else { Err(self.error(ClientError::not_a_lock())) }
     }
 
-    /// Reads the answer of a script that has changed nothing.
+    /// Converts the reply of a script that did not succeed into a refusal or an error.
     pub(crate) fn refusal(&self, answer: Result<Value, ClientError>) -> Result<Vote, NodeError> {
         match answer {
             Ok(Value::Nil) => Ok(Vote::not_held()),
@@ -332,7 +333,8 @@ impl<C: Client> Call<'_, C> {
         })
     }
 
-    /// Returns an error if it is already known that the server does not vote.
+    /// Fails without contacting the server if it is known to be in quarantine, or if the request is
+    /// incompatible with a quarantine.
     fn check_quarantine(&self, ttl: Option<Ttl>) -> Result<(), NodeError> {
         if !self.node.has_quarantine() {
             return Ok(());
@@ -388,11 +390,11 @@ impl<C: Client> Call<'_, C> {
 
 /// Whether redlocks uses a key of this name for something other than a lock.
 pub(crate) fn is_reserved(name: &str) -> bool {
-    // `get_or_compute` locks these.
+    // Names that start with `redlocks:compute:` are real locks, used by `get_or_compute`.
     name.strip_prefix("redlocks:").is_some_and(|rest| !rest.starts_with("compute:"))
 }
 
-/// A counter of -1 means that there is none.
+/// Adds the fencing counter to a vote, unless it is -1, which means that there is no counter.
 fn with_fence(vote: Vote, count: i64) -> Vote {
     u64::try_from(count).map_or(vote, |count| vote.with_fence(Fence::new(count)))
 }
@@ -401,10 +403,10 @@ fn fence_key(resource: &Resource) -> String {
     companion("redlocks:fence", resource.as_str())
 }
 
-/// A longer value is not a lock, so only this much of it is read.
+/// The maximum length of a token in bytes. A key with a longer value is not a lock.
 pub(crate) const LONGEST_TOKEN: usize = 1024;
 
-/// What `PTTL` answers: -1 without an expiry, and -2 if the key has just expired.
+/// Converts a `PTTL` reply: -1 (no expiry) becomes `None`, and -2 (no such key) becomes zero.
 fn lifetime(millis: i64) -> Option<Duration> {
     (millis != -1).then(|| Duration::from_millis(u64::try_from(millis).unwrap_or(0)))
 }
@@ -415,5 +417,5 @@ const EPOCH_KEY: &str = "redlocks:epoch";
 /// Lua calculates with floating-point numbers. Sums of values up to this limit are exact.
 const LONGEST_MICROS: u64 = 1 << 52;
 
-/// A hundred years in milliseconds, for the same reason.
+/// A hundred years in milliseconds, which is small enough for exact arithmetic in Lua.
 const LONGEST_RETENTION: u64 = 100 * 366 * 24 * 3600 * 1000;

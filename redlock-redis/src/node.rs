@@ -22,7 +22,7 @@ use crate::{
     subscriptions::{self, Subscriptions},
 };
 
-/// A Redis or Valkey server, a cluster, or the master that sentinels name.
+/// A lock node backed by a Redis or Valkey server, a cluster, or a master managed by Sentinel.
 ///
 /// Adapters wrap it in a node of their own with [`define_node!`](crate::define_node). Clones share the connection.
 #[derive(Clone)]
@@ -31,7 +31,7 @@ pub struct Node<C: Client> {
     connections: Arc<PerRuntime<Session<C::Connection>>>,
     subscriptions: Arc<PerRuntime<Subscriptions>>,
     server: Arc<Mutex<ServerInfo>>,
-    /// The server has answered that it does not vote before this time.
+    /// The end of the server's restart quarantine, as last reported by the server.
     pub(crate) quarantined_until: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -52,7 +52,7 @@ pub struct Config<C> {
     pub counter_retention: Duration,
     /// What happens after a restart of the server.
     pub restart_policy: RestartPolicy,
-    /// When a lock counts as granted, if a vote of the server is not enough.
+    /// The replication or persistence that is required before a lock counts as granted.
     pub durability: Option<Durability>,
     /// The largest reply to accept, in bytes, if the client library can limit them.
     pub largest_reply: u64,
@@ -66,7 +66,7 @@ impl<C: Client> Config<C> {
         Self::with_target(client.label(), Target::Server(client))
     }
 
-    /// The default settings for the master that sentinels name.
+    /// The default settings for a master that is discovered through sentinels.
     ///
     /// # Errors
     ///
@@ -97,7 +97,7 @@ impl<C: Client> Config<C> {
         Ok(Self::with_sentinels(Arc::new(Sentinels { name: name.to_owned(), sentinels, master })))
     }
 
-    /// The default settings for the master that these sentinels name.
+    /// The default settings for the master that these sentinels monitor.
     pub fn with_sentinels(sentinels: Arc<Sentinels<C>>) -> Self {
         Self::with_target(format!("sentinel:{}", sentinels.name), Target::Master(sentinels))
     }
@@ -217,7 +217,7 @@ impl<C: Client> Node<C> {
                 if let Some(subscribed) = connection.subscribe(channel.clone()).await {
                     return subscribed;
                 }
-                // The connection was closed because it was idle. The next one is new.
+                // The connection has just been closed for being idle. Retry with a new one.
             }
             Err(NodeError::new(Arc::clone(label), FailureKind::Closed))
         });
@@ -227,7 +227,7 @@ impl<C: Client> Node<C> {
         }
     }
 
-    /// Connects if necessary.
+    /// Starts a request on this runtime's connection, connecting first if necessary.
     pub(crate) async fn call(&self) -> Result<Call<'_, C>, NodeError> {
         let session = self.session().await?;
         if session.is_idle() {
@@ -237,12 +237,13 @@ impl<C: Client> Node<C> {
         Ok(Call { node: self, session })
     }
 
-    /// Reconnects if the connection has ended during the pause, so that the request does not fail.
+    /// Starts a request after an idle period, reconnecting if the connection has closed meanwhile.
     async fn call_after_pause(
         &self,
         session: Session<C::Connection>,
     ) -> Result<Call<'_, C>, NodeError> {
-        // If the runtime was paused, it may not have read the end of the connection from the socket yet.
+        // Let the connection's task run. If the runtime was paused, it may not have seen the socket
+        // close.
         for _ in 0..3 {
             yield_now().await;
         }
@@ -251,7 +252,7 @@ impl<C: Client> Node<C> {
         }
         drop(session);
         let session = self.session().await?;
-        // Only now: if this call is dropped earlier, the next one has to check the connection.
+        // Record the call last, so that the next call repeats the check if this one is cancelled.
         session.record_call();
         Ok(Call { node: self, session })
     }
@@ -266,7 +267,7 @@ impl<C: Client> Node<C> {
                 *server = info.after(before);
                 drop(server);
                 if before.id.is_some() && before.id != info.id {
-                    // Releases are published on another server now.
+                    // The server has changed, so waiters must subscribe again on the new one.
                     subscriptions.clear();
                 }
             };
@@ -374,7 +375,7 @@ async fn listen<C: Client>(config: Arc<Config<C>>, slot: SlotGuard<Subscriptions
     drop(slot);
 }
 
-/// A distant server needs several round trips.
+/// Long enough for the several round trips that connecting to a distant server takes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 const COUNTER_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);

@@ -18,11 +18,11 @@ use tokio::{
 
 use crate::error::no_runtime;
 
-/// A connection, or something that uses one, for each tokio runtime: a connection works only while the runtime that
-/// opened it is running. Nearly always, there is one runtime.
+/// Stores one value, usually a connection, per tokio runtime. A connection works only while the
+/// runtime that opened it is running.
 ///
-/// Nothing is dropped and no task is spawned while the slots are locked. Either may drop a task of a runtime that is
-/// ending. Its [`SlotGuard`] locks the slots too, which would be a deadlock.
+/// Never drop a slot or spawn a task while `slots` is locked. During a runtime shutdown, either can
+/// drop a [`SlotGuard`], which locks `slots` again and would deadlock.
 pub(crate) struct PerRuntime<T> {
     slots: Mutex<Vec<Slot<T>>>,
     next_id: AtomicU64,
@@ -31,18 +31,18 @@ pub(crate) struct PerRuntime<T> {
 struct Slot<T> {
     runtime: Id,
     id: u64,
-    /// Whether the last value could not be provided, a moment ago.
+    /// Whether this slot replaces one that recently failed to connect.
     is_retry: bool,
     /// `None` until the task of the slot has provided a value, or failed.
     result: watch::Receiver<Option<Result<T, Failure>>>,
 }
 
-/// What is known about the value of the current runtime.
+/// The state of the current runtime's connection.
 pub(crate) enum SlotState {
     Ready,
-    /// It could not be provided a moment ago.
+    /// A recent attempt to connect failed.
     Failed,
-    /// It has to be provided or checked first.
+    /// The connection has yet to be opened or checked.
     Unknown,
 }
 
@@ -108,7 +108,8 @@ impl<T: Clone + Send + Sync + 'static> PerRuntime<T> {
         result
     }
 
-    /// Whether there is a value that passes the check, or the last one could not be provided.
+    /// Returns the state of this runtime's slot. A value is `Ready` only if `is_current` accepts
+    /// it.
     pub(crate) fn state(&self, is_current: impl FnOnce(&T) -> bool) -> SlotState {
         let Ok(runtime) = Handle::try_current() else { return SlotState::Failed };
         let slots = self.slots();

@@ -57,12 +57,12 @@ use crate::{
 pub struct PythonLockNode<C: Client> {
     node: Node<C>,
     signal_lifetime: Ttl,
-    /// Locks that were released without a signal, and may get one soon.
+    /// Resources that were released without a signal, and have a delayed signal scheduled.
     unsignalled: Arc<Mutex<HashSet<Resource>>>,
 }
 
 impl<C: Client> PythonLockNode<C> {
-    /// The server at this URL.
+    /// Creates a node for the server at this URL.
     ///
     /// # Errors
     ///
@@ -71,7 +71,7 @@ impl<C: Client> PythonLockNode<C> {
         Ok(Self::new(&Node::new(Config::new(C::from_url(&ServerUrl::parse(url)?)?))))
     }
 
-    /// The server of this node, with the same settings.
+    /// Creates a Python-compatible node with the server and settings of `node`.
     #[must_use]
     pub fn new(node: &Node<C>) -> Self {
         let signal_lifetime = Ttl::new(Duration::from_secs(1)).expect("a second is a valid TTL");
@@ -127,7 +127,8 @@ impl<C: Client> PythonLockNode<C> {
         }
     }
 
-    /// Releases a lock without a signal. If it is still free soon afterwards, it gets one.
+    /// Releases a lock without waking waiters. They are signalled shortly afterwards if it is still
+    /// free.
     async fn release_quietly(&self, request: &Request) -> Result<Reply, NodeError> {
         // The reminder takes effect even if this call is dropped, because the lock may be released anyway.
         let mut reminder = Reminder { node: self, resource: request.resource(), is_needed: true };
@@ -137,7 +138,8 @@ impl<C: Client> PythonLockNode<C> {
         Ok(reply)
     }
 
-    /// Leaves a signal if the lock is free and has none, with several attempts: another program may wait for it.
+    /// Calls `notify`, retrying on errors, because a Python waiter may block forever without the
+    /// signal.
     async fn make_sure_of_signal(&self, resource: &Resource) {
         for _ in 0..5 {
             if self.notify(resource).await.is_ok() {
@@ -152,7 +154,7 @@ impl<C: Client> PythonLockNode<C> {
     }
 }
 
-/// Leaves a signal a moment after it is dropped, if the lock is free then.
+/// When dropped, schedules a delayed signal that wakes a waiter if the lock is still free.
 struct Reminder<'a, C: Client> {
     node: &'a PythonLockNode<C>,
     resource: &'a Resource,
@@ -162,7 +164,7 @@ struct Reminder<'a, C: Client> {
 impl<C: Client> Drop for Reminder<'_, C> {
     fn drop(&mut self) {
         let Ok(runtime) = Handle::try_current() else { return };
-        // One task is enough for several releases.
+        // Spawn at most one task per resource at a time.
         if !self.is_needed || !self.node.unsignalled().insert(self.resource.clone()) {
             return;
         }
@@ -190,7 +192,7 @@ impl<C: Client> LockNode for PythonLockNode<C> {
             return Err(NodeError::unsupported(self.label()));
         };
         match request.operation {
-            // Fencing is unsupported, because holders in Python would not be counted.
+            // Fencing is unsupported, because Python clients do not increment the counter.
             Operation::Acquire { fence: None, .. } | Operation::Extend { .. } => {
                 self.node.carry_out(&on_key(request)).await
             }
@@ -229,20 +231,21 @@ impl<C: Client> LockNode for PythonLockNode<C> {
         self.node.volatile_uptime()
     }
 
-    /// Waits with `BLPOP`, on a connection of its own. Each release leaves a signal for one waiter, which may also
-    /// subscribe shortly afterwards. Once a second, the lock itself is read, because a holder that dies leaves no
-    /// signal.
+    /// Waits with `BLPOP` on a dedicated connection. Each release wakes one waiter, even one that
+    /// subscribes shortly afterwards. The lock is also polled once a second, because a holder that
+    /// crashes sends no signal.
     async fn subscribe(
         &self,
         resource: &Resource,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
         let label = &self.node.config().label;
         let runtime = Handle::try_current().map_err(|error| no_runtime(label, error))?;
-        // The next signal is taken only after this notification was read.
+        // With a capacity of 1, no further signal is popped until the subscriber has read the last
+        // one.
         let (notifications, receiver) = mpsc::channel(1);
         let (ready, subscribed) = oneshot::channel();
         let waiter = Waiter::new(self.clone(), resource.clone(), notifications);
-        // A task of its own: if the subscriber is dropped while a signal is on its way, the signal is put back.
+        // A separate task can put back a signal that arrives after the subscriber was dropped.
         runtime.spawn(waiter.run(ready));
         subscribed.await.unwrap_or_else(|_| Err(no_runtime(label, "the runtime has ended")))?;
         let notifications = stream::unfold(receiver, |mut receiver| async move {
@@ -270,7 +273,7 @@ impl<C: Client> LockNode for PythonLockNode<C> {
         Ok(LockPage { locks: locks.into_iter().filter_map(named).collect(), next })
     }
 
-    /// Also leaves a signal, even if the lock was free.
+    /// Deletes the lock and signals a waiter, even if the lock was already free.
     async fn reset(&self, resource: &Resource) -> Result<Option<Token>, NodeError> {
         let (lock, signal) = (lock_key(resource), signal_key(resource));
         let command = Command::script(REMOVE, [lock.as_str(), &signal]);
@@ -286,7 +289,7 @@ impl<C: Client> fmt::Debug for PythonLockNode<C> {
     }
 }
 
-/// The same request for the key of the lock.
+/// Returns a copy of the request that uses Python's key name, `lock:{resource}`.
 fn on_key(request: &Request) -> Request {
     Request { resources: lock_key(request.resource()).into(), ..request.clone() }
 }
@@ -301,12 +304,13 @@ fn signal_key(resource: &Resource) -> String {
 
 const LOCK: &str = "lock:";
 
-/// Within this time, the next waiter of the same process takes the lock, unless the server is far away.
+/// How long a local waiter has to take a released lock before other programs are signalled.
 const TIME_FOR_NEXT_WAITER: Duration = Duration::from_millis(25);
 
 // The keys of these scripts are the lock and its signal, and `ARGV[1]` is the lifetime of the signal in milliseconds.
 
-/// Deletes the lock, and leaves the signal. Answers the token. If there is a token `ARGV[2]`, only its lock is deleted.
+/// Deletes the lock, pushes a signal, and returns the deleted token. If `ARGV[2]` is given, the
+/// lock must have that token.
 ///
 /// The lock is deleted first, and errors after that are ignored: a server over its memory limit must still release.
 const REMOVE: Script =

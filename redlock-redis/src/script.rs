@@ -1,6 +1,6 @@
 /// A Lua script that a server runs atomically.
 ///
-/// The scripts of locks have the resources as keys, and the token as first argument. They answer:
+/// Lock scripts take the resources as keys and the token as their first argument. They return:
 ///
 /// * `OK` if they have acquired, extended or released the lock
 /// * nil if a key does not exist
@@ -21,9 +21,10 @@ impl Script {
     pub(crate) const READ: Self =
         Self::new(include_str!("scripts/read.lua"), "a8b2e620764e6577139d15687b49f01019106fdd");
 
-    /// The same, with at most 1,025 bytes of the value. That is enough to see that a longer one is not a token.
+    /// Like `READ`, but returns at most 1,025 bytes, enough to detect a value too long to be a
+    /// token.
     ///
-    /// The scripts of this module that answer the token of another client also shorten it in this way.
+    /// The scripts that return another client's token truncate it in the same way.
     pub(crate) const INSPECT: Self =
         Self::new(include_str!("scripts/inspect.lua"), "f903e7a80c0df42c77cc26d00352b3e68ad783ab");
 
@@ -35,17 +36,18 @@ impl Script {
     pub(crate) const EXTEND: Self =
         Self::new(include_str!("scripts/extend.lua"), "4f159a5741c50524c095e1544ef18577cd4d96ff");
 
-    /// Deletes the keys that have this token. Answers the number of notified subscribers, as a string, if all keys had
-    /// it.
+    /// Deletes the keys that contain this token. If all keys did, returns the number of notified
+    /// subscribers as a string.
     ///
-    /// If there is an `ARGV[2]`, `ARGV[3]` is published for each deleted key. If it is empty, it only counts the
-    /// subscribers, and `ARGV[2]` follows with their number. The channels begin at `ARGV[4]`. If permissions do not allow
-    /// publishing, the keys are deleted anyway.
+    /// To notify waiters, pass the holder's fingerprint in `ARGV[2]`, a message in `ARGV[3]`, and
+    /// one channel per key from `ARGV[4]` on. An empty message only counts the subscribers, and is
+    /// followed by a second one with the fingerprint and that count. The keys are deleted even if
+    /// publishing is not permitted.
     pub(crate) const RELEASE: Self =
         Self::new(include_str!("scripts/release.lua"), "b74921b2314da4a79b840522449996b7789066e4");
 
-    /// Sets all keys to this token for `ARGV[2]` milliseconds, or none of them. If another token has one, answers that
-    /// token and its remaining milliseconds.
+    /// Sets all keys to this token for `ARGV[2]` milliseconds, or none of them. If a key contains
+    /// another token, returns that token and its remaining milliseconds.
     pub(crate) const ACQUIRE_ALL: Self = Self::new(
         include_str!("scripts/acquire_all.lua"),
         "1ee78079457e9c85c533192349ba56fdc6bc3f1a",
@@ -59,7 +61,7 @@ impl Script {
     /// * If `ARGV[5]` is not 0, the server must have been running for that many microseconds. The last key stores
     ///   its `run_id`, and when it was first seen.
     ///
-    /// Answers one of these arrays. A counter of -1 means that there is none.
+    /// Returns one of these arrays. A counter of -1 means that there is none.
     ///
     /// * `GRANTED`, counter
     /// * `HELD`, counter, remaining milliseconds, token of the holder
@@ -69,13 +71,15 @@ impl Script {
         "991c0c47de650c54f59f89265d01f8f93ad8dfe6",
     );
 
-    /// Answers `GRANTED` or `QUARANTINED`, as [`ACQUIRE`](Self::ACQUIRE) does. `KEYS[1]` stores the `run_id`.
+    /// Checks the restart quarantine. Returns `GRANTED` or `QUARANTINED`, as
+    /// [`ACQUIRE`](Self::ACQUIRE) does. `KEYS[1]` stores the `run_id`.
     pub(crate) const CHECK: Self = Self::new(
         concat!(include_str!("scripts/epoch.lua"), include_str!("scripts/check.lua")),
         "38280005f80b357e3fbbafd144b535ea5a82e0ab",
     );
 
-    /// Raises the counter `KEYS[2]` to at least `ARGV[2]` if the key has this token. Answers `GRANTED` and the counter.
+    /// Raises the counter `KEYS[2]` to at least `ARGV[2]` if the key has this token. Returns
+    /// `GRANTED` and the counter.
     pub(crate) const RAISE_FENCE: Self = Self::new(
         include_str!("scripts/raise_fence.lua"),
         "1c6ba6693ba128b6574f00cbbfa5e2b73cde8dbc",
@@ -83,18 +87,18 @@ impl Script {
 
     /// Runs `SCAN` from the cursor `ARGV[2]` with the pattern `ARGV[1]` and the count `ARGV[3]`.
     ///
-    /// Answers the next cursor, and the name, value and remaining milliseconds of each string of at most `ARGV[4]`
-    /// bytes. Strings without an expiry are included only if `ARGV[5]` is 1. A server of a cluster answers an error if
-    /// it does not have all of the keys.
+    /// Returns the next cursor, and the name, value and remaining milliseconds of each string of at
+    /// most `ARGV[4]` bytes. Strings without an expiry are included only if `ARGV[5]` is 1. A
+    /// server of a cluster answers an error if it does not have all of the keys.
     pub(crate) const LIST: Self =
         Self::new(include_str!("scripts/list.lua"), "92ae3519e5ed1636df5507b864ff20c00f6967fe");
 
-    /// Deletes the key, whichever token it has, and notifies the channel `ARGV[1]`, beginning with the message `ARGV[2]`.
-    /// Answers the token. Keys without an expiry are not locks.
+    /// Deletes the key regardless of its token, and returns the token. Publishes `ARGV[2]` on the
+    /// channel `ARGV[1]` in the same way as `RELEASE`. Rejects keys without an expiry.
     pub(crate) const RESET: Self =
         Self::new(include_str!("scripts/reset.lua"), "1a52444fd8f6853642493f510e81a646fdd941ed");
 
-    /// Sets the key to `ARGV[1]` if it does not exist. Answers its value.
+    /// Sets the key to `ARGV[1]` if it does not exist. Returns its value.
     pub(crate) const SHARED_CONFIG: Self = Self::new(
         include_str!("scripts/shared_config.lua"),
         "e9ed9fffe017595eee18dc45a0283e3c1d5e82d1",

@@ -57,7 +57,7 @@ impl Subscriptions {
         let (subscribed, confirmation) = oneshot::channel();
         let waiter = NewWaiter { notifications: sender, subscribed };
         self.0.unbounded_send(Request::Subscribe(channel.clone(), waiter)).ok()?;
-        // Unsubscribes when dropped, also before the confirmation.
+        // Create this before waiting for the confirmation, so that a cancelled call unsubscribes.
         let subscription = Subscription { channel, notifications, requests: self.0.clone() };
         Some(confirmation.await.ok()?.map(|()| subscription))
     }
@@ -197,8 +197,7 @@ impl<S: Subscriber> Hub<S> {
     }
 }
 
-/// Notifies waiters. A waiter whose buffer is full needs no more: it tries again when it reads the earlier
-/// notifications.
+/// Notifies waiters, skipping those with a full buffer: their unread notifications will wake them.
 fn notify(waiters: &mut [mpsc::Sender<Notification>], notification: Notification) {
     for waiter in waiters {
         let _ = waiter.try_send(notification);
@@ -217,11 +216,11 @@ pub(crate) fn channel(resource: &str) -> String {
     companion("redlocks:released", resource)
 }
 
-/// The message that a resource may be free, without a holder.
+/// The message that tells waiters that a resource may be free, without naming who released it.
 pub(crate) const MAY_BE_FREE: &str = "- 1";
 
-/// A message that is ignored. The server answers how many subscribers have received it, which costs less than `PUBSUB
-/// NUMSUB`.
+/// An empty message that waiters ignore. It is published to count the subscribers, which is cheaper
+/// than `PUBSUB NUMSUB`.
 pub(crate) const COUNT: &str = "";
 
 /// Reads the message of a release: the fingerprint of the holder, and the number of subscribers. An invalid message

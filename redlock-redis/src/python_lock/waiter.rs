@@ -22,7 +22,8 @@ pub(super) struct Waiter<C: Client> {
     resource: Resource,
     signal: String,
     notifications: mpsc::Sender<Notification>,
-    /// A signal was taken, and the lock has not been seen to be held since.
+    /// Whether a signal must be put back on exit: one was popped, and no holder has been seen
+    /// since.
     owes_signal: bool,
 }
 
@@ -71,14 +72,14 @@ impl<C: Client> Waiter<C> {
                 client_id
             }
             Err(error) => {
-                // Without an answer, a signal may have been taken.
+                // If the reply was lost, the server may still have popped a signal.
                 self.owes_signal = error.code().is_none();
                 let _ = ready.send(Err(error.of_command(&config.label)));
                 return;
             }
         };
         let notifications = self.notifications.clone();
-        // No signal is taken before the last notification was read.
+        // Wait until the subscriber has read the last notification before popping another signal.
         while let Ok(permit) = notifications.reserve().await {
             drop(permit);
             match self.wait_for_signal(&connection, client_id).await {
@@ -89,7 +90,8 @@ impl<C: Client> Waiter<C> {
         }
     }
 
-    /// Takes a signal if there is one, without waiting. Also returns the number of the connection, if it is known.
+    /// Pops a signal without blocking. Returns the connection's `CLIENT ID`, if available, and
+    /// whether there was a signal.
     async fn take_signal(
         &self,
         connection: &C::Connection,
@@ -128,7 +130,8 @@ impl<C: Client> Waiter<C> {
         let notifications = self.notifications.clone();
         let answer = match future::select(pin!(notifications.closed()), &mut answer).await {
             Either::Right((answer, _)) => answer,
-            // The connection must not just be closed: a signal may be on its way.
+            // Unblock `BLPOP` and read its reply. Closing the connection could lose a popped
+            // signal.
             Either::Left(_) => match future::select(answer, pin!(self.unblock(client_id))).await {
                 Either::Left((answer, _)) => answer,
                 Either::Right(((), answer)) => answer.await,
@@ -155,7 +158,7 @@ impl<C: Client> Waiter<C> {
     async fn check_lock(&mut self) {
         match self.node.inspect(&self.resource).await {
             Ok(KeyState::Free) => self.notify(),
-            // Its holder will leave another signal.
+            // The current holder will push a new signal when it releases the lock.
             Ok(KeyState::Held { .. }) => self.owes_signal = false,
             Err(_) => {}
         }
