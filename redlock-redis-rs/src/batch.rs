@@ -21,8 +21,8 @@ use tokio::{
 
 /// A connection that many tasks share.
 ///
-/// One task sends all commands, those that arrive at about the same time together. With many callers, this doubles the
-/// throughput.
+/// One task sends all commands, and pipelines those that arrive at about the same time. With many
+/// callers, this doubles the throughput.
 #[derive(Clone)]
 pub struct CommandQueue(Arc<Shared>);
 
@@ -36,7 +36,8 @@ struct Shared {
 type Queued = (Cmd, oneshot::Sender<RedisResult<Value>>);
 
 impl CommandQueue {
-    /// Returns the queue and its task, which also runs the driver of the connection, and ends with it.
+    /// Returns the queue and the task that serves it. The task also polls `driver`, and ends when
+    /// `driver` does.
     pub(crate) fn new(
         connection: MultiplexedConnection,
         driver: impl Future<Output = ()> + Send + 'static,
@@ -86,7 +87,7 @@ async fn run(
     poll_fn(|context| {
         while let Poll::Ready(1..) = queue.poll_recv_many(context, &mut queued, LARGEST_BATCH) {}
         if !queued.is_empty() && !batches.is_empty() && !has_yielded {
-            // Other tasks that are ready to run may send something too.
+            // Yield once, so that other ready tasks can add their commands to this batch.
             has_yielded = true;
             context.waker().wake_by_ref();
             return Poll::Pending;
@@ -97,7 +98,7 @@ async fn run(
             let rest = queued.split_off(count.clamp(1, LARGEST_BATCH).min(queued.len()));
             let batch = mem::replace(&mut queued, rest);
             let mut batch = unconstrained(send(&shared, batch)).boxed();
-            // This sends it. The answers arrive when the driver is polled.
+            // The first poll hands the batch to the driver, which is polled below.
             if batch.poll_unpin(context).is_pending() {
                 batches.push_back(batch);
             }
@@ -143,7 +144,8 @@ async fn send(shared: &Shared, batch: Vec<Queued>) {
     }
 }
 
-/// Whether the server may wait before it answers. Other answers must not wait for this one, so it is sent alone.
+/// Whether the command can block on the server. Such a command gets its own batch, so that it does
+/// not hold up the replies to earlier commands.
 fn can_block(command: &Cmd) -> bool {
     matches!(command.args_iter().next(), Some(Arg::Simple(b"BLPOP" | b"WAIT" | b"WAITAOF")))
 }
@@ -167,7 +169,8 @@ mod tests {
     use super::*;
     use crate::client::without_timeouts;
 
-    /// Reads so many commands, and then answers all of them but `WAIT` at once. Returns them in order.
+    /// Reads `count` commands, then answers all except `WAIT` at once. Returns the commands in
+    /// order.
     async fn serve(stream: DuplexStream, count: usize) -> Vec<String> {
         let mut lines = BufReader::new(stream).lines();
         let mut commands = Vec::new();
@@ -206,7 +209,8 @@ mod tests {
         queue.clone().send(command)
     }
 
-    /// There are more than tokio lets a task send without a pause, and the server hangs up right after its answers.
+    /// Sends more commands than tokio's cooperative budget allows in one poll. The server closes
+    /// the connection right after its replies.
     #[tokio::test]
     async fn many_commands_arrive_in_order_and_each_is_answered() {
         let (ours, theirs) = duplex(1 << 20);

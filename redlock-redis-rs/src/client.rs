@@ -47,14 +47,16 @@ impl RedisClient {
         let client = redis::cluster::ClusterClient::builder(self.servers.iter().cloned())
             // With retries, the library would repeat commands that may have been carried out.
             .retries(0)
-            // A server that hangs must leave time for the others.
+            // Use only part of the timeout, so that there is time to try other servers if one
+            // hangs.
             .connection_timeout(timeout / 4)
-            // While the library looks for the masters, a server that hangs delays all commands.
+            // Without this limit, one hanging server would block all commands during master
+            // discovery.
             .response_timeout(timeout)
             .tcp_settings(self.servers[0].tcp_settings().clone())
             .build()?;
         let connection = RedisConnection::Cluster(client.get_async_connection().await?);
-        // The library runs the connections, and replaces them.
+        // The `redis` crate drives and reconnects cluster connections itself, so the task is empty.
         Ok(Opened { connection, task: future::pending().boxed() })
     }
 }
@@ -143,9 +145,9 @@ impl fmt::Debug for RedisClient {
 /// A connection for commands.
 #[derive(Clone)]
 pub enum RedisConnection {
-    /// To one server.
+    /// A connection to one server.
     Server(CommandQueue),
-    /// To the masters of a cluster.
+    /// Connections to the masters of a cluster.
     #[cfg(feature = "cluster")]
     Cluster(redis::cluster_async::ClusterConnection),
 }
@@ -167,7 +169,8 @@ impl Connection for RedisConnection {
         answer.map(|answer| answer.map(value).map_err(command_error))
     }
 
-    /// The library runs connections with TLS and those of a pool, and does not report their end.
+    /// Needed for TLS and pooled connections, which the `redis` crate drives without reporting when
+    /// they close.
     fn is_closed(&self) -> bool {
         match self {
             Self::Server(queue) => queue.is_closed(),
@@ -202,7 +205,8 @@ impl Subscriber for RedisSubscriber {
 
     async fn unsubscribe(&mut self, channels: &[String]) -> Result<(), ClientError> {
         match self.sink.unsubscribe(channels).await.map_err(client_error) {
-            // Without the permission, messages of these channels are ignored.
+            // A rejected `UNSUBSCRIBE` is harmless: messages on channels without waiters are
+            // ignored.
             Ok(()) | Err(ClientError::Server(_)) => Ok(()),
             Err(error) => Err(error),
         }
@@ -226,7 +230,8 @@ impl Subscriber for RedisSubscriber {
     }
 }
 
-/// Connects to one server. The library would run the connection too, but not report at once that it has ended.
+/// Connects to one server. Except with TLS, the returned task drives the connection, so that a
+/// disconnect is noticed immediately.
 async fn connect(
     server: &ConnectionInfo,
     largest_reply: u64,
@@ -285,7 +290,7 @@ async fn open_stream(server: &ConnectionInfo, largest_reply: u64) -> io::Result<
     Ok(Some(Limited { stream, reply: Reply::limited_to(largest_reply) }))
 }
 
-/// The node has timeouts of its own.
+/// Disables the timeouts of the `redis` crate, because the node applies its own.
 pub(crate) fn without_timeouts() -> AsyncConnectionConfig {
     AsyncConnectionConfig::new()
         .set_connection_timeout(None)
@@ -321,9 +326,11 @@ pub(crate) fn connection_info(url: &ServerUrl) -> Result<ConnectionInfo, UrlErro
     Ok(tuned(server.set_redis_settings(settings)))
 }
 
-/// Sets what the user has not set: commands are small and urgent, and a dead connection should be noticed.
+/// Enables `TCP_NODELAY`, and adds default keepalive and user timeout settings to detect dead
+/// connections.
 ///
-/// Without a password, the library would ignore the user, and the default user would log in.
+/// A username without a password gets a placeholder password. Otherwise the `redis` crate would log
+/// in as the default user.
 fn tuned(server: ConnectionInfo) -> ConnectionInfo {
     let login = server.redis_settings().clone();
     let server = match (login.username(), login.password()) {
@@ -343,7 +350,7 @@ fn tuned(server: ConnectionInfo) -> ConnectionInfo {
     server.set_tcp_settings(settings)
 }
 
-/// Without a default provider, the first TLS connection would panic.
+/// Installs a default rustls crypto provider if there is none, since TLS would panic without one.
 fn prepare_tls() {
     #[cfg(feature = "tls")]
     if rustls::crypto::CryptoProvider::get_default().is_none() {
@@ -370,7 +377,8 @@ async fn send_to_cluster(
             cluster.route_command(command.clone(), server).boxed()
         }
     };
-    // Without this, tokio could pause the task before the command is sent, and a later command could overtake it.
+    // Without `unconstrained`, tokio could pause the task before the command is sent, and a later
+    // command could overtake it.
     tokio::task::coop::unconstrained(answer).await?.extract_error()
 }
 
@@ -405,7 +413,8 @@ fn value(value: redis::Value) -> Value {
     }
 }
 
-/// The error of a command. If the connection ends within an answer, the library cannot read it.
+/// Converts the error of a command. A parse error counts as a closed connection, because that is
+/// how the `redis` crate reports a truncated reply.
 fn command_error(error: RedisError) -> ClientError {
     match client_error(error) {
         ClientError::Failed { kind: FailureKind::Protocol, source, .. } => {
@@ -437,11 +446,12 @@ const ANY_PASSWORD: &str = "any";
 /// How many batches of commands can wait for a connection. A full buffer would change their order.
 const BUFFER_SIZE: usize = 1 << 16;
 
-/// A firewall may forget an idle connection.
+/// The idle time before keepalive probes start. They keep firewalls from dropping the connection.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(15);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// After a partition, the kernel repeats packets at intervals of up to minutes. A new connection is faster.
+/// How long sent data may stay unacknowledged. After a partition, reconnecting is faster than
+/// waiting for TCP retransmissions, which can be minutes apart.
 #[cfg(any(target_os = "android", target_os = "fuchsia", target_os = "linux"))]
 const USER_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -96,7 +96,7 @@ pub use self::{
 /// # Ok::<(), redlock_redis_rs::UrlError>(())
 /// ```
 ///
-/// For other settings, convert a [`RedisNode`].
+/// To change the connection settings, configure a [`RedisNode`] and convert it with `From`.
 #[cfg(feature = "python-redis-lock")]
 pub type PythonLockNode = redlock_redis::PythonLockNode<RedisClient>;
 

@@ -9,24 +9,25 @@ use std::{
 use redis::aio::AsyncStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A connection that fails when the server begins a reply that is too large. The library would store all of it.
+/// A stream that fails as soon as a reply exceeds the size limit. The `redis` crate would otherwise
+/// buffer a reply of any size.
 pub(crate) struct Limited {
     pub(crate) stream: Pin<Box<dyn AsyncStream + Send>>,
     pub(crate) reply: Reply,
 }
 
-/// Follows the structure of replies, without storing them.
+/// Tracks the size of the current RESP reply without storing it.
 pub(crate) struct Reply {
     limit: u64,
-    /// The bytes of the current reply, including those that its strings have announced.
+    /// The size of the current reply so far, including the declared length of an unfinished string.
     size: u64,
-    /// How many values the current reply still has.
+    /// The number of values still expected in the current reply.
     values: u64,
     /// How many bytes of the current string are still to come.
     string: u64,
-    /// The type of the current line.
+    /// The RESP type byte of the current line.
     kind: Option<u8>,
-    /// The number in it.
+    /// The length or element count parsed from the current line.
     number: u64,
 }
 
@@ -48,7 +49,7 @@ impl Reply {
                 match (self.kind, byte) {
                     (None, _) => (self.kind, self.number) = (Some(byte), 0),
                     (Some(kind), b'\n') => self.end_line(kind),
-                    // There is no string of a negative length.
+                    // A negative length means nil, so treat the line as a value without a payload.
                     (Some(_), b'-') => self.kind = Some(b'-'),
                     (Some(_), b'0'..=b'9') => {
                         let digit = u64::from(byte - b'0');
@@ -57,7 +58,7 @@ impl Reply {
                     _ => {}
                 }
             }
-            // Each value has at least three bytes.
+            // Each value still expected needs at least three bytes: a type byte and CRLF.
             if self.size.saturating_add(self.values.saturating_mul(3)) > self.limit {
                 return false;
             }
@@ -73,7 +74,7 @@ impl Reply {
         let values = match kind {
             b'*' | b'~' | b'>' => self.number,
             b'%' => self.number.saturating_mul(2),
-            // The value follows its attributes.
+            // A RESP3 attribute has key-value pairs, followed by the value that it describes.
             b'|' => self.number.saturating_mul(2).saturating_add(1),
             _ => 0,
         };

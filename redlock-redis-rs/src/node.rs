@@ -29,7 +29,7 @@ impl RedisNode {
         Self::with_config(Config::new(client.into()))
     }
 
-    /// The master that these sentinels name, as one node.
+    /// Creates a node that follows the master that these sentinels monitor.
     ///
     /// The URLs are those of the sentinels, with port 26379 by default. The node connects to the master without a
     /// password and without TLS. If the master needs them, use [`sentinel_with`](Self::sentinel_with). When the
@@ -58,8 +58,9 @@ impl RedisNode {
     /// Like [`sentinel`](Self::sentinel), with a URL that contains the settings for the master:
     /// `rediss://user:password@master/2`.
     ///
-    /// Host and port of this URL are replaced by those that the sentinels name. With TLS, the certificate must be valid
-    /// for that host, which is often an IP address. `sentinel announce-hostnames yes` makes it a name.
+    /// Host and port of this URL are replaced by those that the sentinels name. With TLS, the
+    /// certificate must be valid for that host, which is often an IP address.
+    /// `sentinel announce-hostnames yes` makes the sentinels report a hostname instead.
     ///
     /// # Errors
     ///

@@ -96,12 +96,12 @@ impl Client for PoolClient {
         limit: Duration,
         _: u64,
     ) -> Result<Opened<RedisConnection>, ClientError> {
-        // The last connection may be dead. It must not take the place of the next one.
+        // Remove the previous connection from the pool, so that a dead one is not handed out again.
         self.remove_last();
         let mut connection = pin!(self.pool.get());
         let connection = match timeout(limit / 4 * 3, &mut connection).await {
             Ok(connection) => connection,
-            // Stop before the connect timeout, to report the reason.
+            // Report an exhausted pool now, before the connect timeout hides the cause.
             Err(_) if self.pool.status().waiting > 0 => Err(PoolError::Timeout(TimeoutType::Wait)),
             Err(_) => connection.await,
         };
@@ -139,7 +139,7 @@ impl Client for PoolClient {
         self.listener.is_some()
     }
 
-    /// The idle connections may lead to the same wrong server as the last one.
+    /// Closes the pool's idle connections, which may have the same problem as the failed one.
     fn discard_idle(&self) {
         self.remove_last();
         self.pool.retain(|_, _| false);
@@ -158,8 +158,8 @@ impl PoolClient {
     }
 }
 
-/// Gives a connection back to the pool, unless the server has yet to answer something: the next user would have to
-/// wait for that.
+/// Returns a connection to the pool when dropped. If replies are outstanding, the connection is
+/// closed instead, because they would delay its next user.
 struct Return {
     lent: Arc<Lent>,
     queue: CommandQueue,
@@ -199,10 +199,10 @@ fn pool_error(error: PoolError) -> ClientError {
     }
 }
 
-/// One for the node, and some for connections that are being replaced.
+/// The default pool size: one connection in use, plus spares for reconnecting.
 const POOL_SIZE: usize = 4;
 
-/// An idle connection that the network has lost must leave time for a new one.
+/// Limits the pool's health check of an idle connection, leaving time to reconnect if it is dead.
 const RECYCLE_TIMEOUT: Duration = Duration::from_millis(200);
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);

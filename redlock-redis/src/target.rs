@@ -1,4 +1,4 @@
-//! Where a node connects to: a server, a cluster, or the master that sentinels name.
+//! Where a node connects to: a server, a cluster, or a master discovered through sentinels.
 
 use std::{collections::HashMap, future::Future, pin::pin, sync::Arc, time::Duration};
 
@@ -20,7 +20,7 @@ use crate::{
 pub enum Target<C> {
     /// A server, or a cluster.
     Server(C),
-    /// The master that sentinels name.
+    /// The current master, as reported by sentinels.
     Master(Arc<Sentinels<C>>),
 }
 
@@ -71,7 +71,7 @@ impl<C: Client> Target<C> {
 impl<C: Client> Sentinels<C> {
     /// Queries all sentinels at once, and returns what the majority of those that answer say.
     ///
-    /// A sentinel that is cut off from the others still names the former master, and one that hangs does not answer.
+    /// One sentinel is not enough: it may hang, or be partitioned and still report the old master.
     async fn find(&self) -> Result<Address, ClientError> {
         let ask = |sentinel| timeout(SENTINEL_TIMEOUT, self.ask(sentinel));
         let mut asked: FuturesUnordered<_> = self.sentinels.iter().map(ask).collect();
@@ -102,7 +102,8 @@ impl<C: Client> Sentinels<C> {
         }
     }
 
-    /// The master that one sentinel names. `None` if it does not know the name.
+    /// Asks one sentinel for the master's address. Returns `None` if it does not monitor that
+    /// master.
     async fn ask(&self, sentinel: &C) -> Result<Option<Address>, ClientError> {
         let opened = sentinel.connect(SENTINEL_TIMEOUT, LARGEST_REPLY).await;
         let Opened { connection, task, .. } =
@@ -118,9 +119,10 @@ impl<C: Client> Sentinels<C> {
         Ok(Some(Address { host, port }))
     }
 
-    /// Completes when most of the sentinels that answer name another master.
+    /// Completes when a majority of the responding sentinels reports a different master.
     ///
-    /// A former master that still runs votes for seconds after the failover. Only the sentinels report that.
+    /// An old master can keep granting locks for seconds after a failover, so only the sentinels
+    /// can reveal the change.
     async fn until_replaced(self: Arc<Self>, master: Address) {
         let watched = self.sentinels.iter().map(|sentinel| self.watch(sentinel, &master).boxed());
         future::select_all(watched).await;
@@ -136,11 +138,12 @@ impl<C: Client> Sentinels<C> {
             });
             if let Ok(Ok(mut news)) = subscribed.await {
                 loop {
-                    // Query them before the first message too: the master may have changed before the subscription.
+                    // Check before the first message too, in case a failover preceded the
+                    // subscription.
                     if self.find().await.is_ok_and(|named| named != *master) {
                         return;
                     }
-                    // A sentinel that hangs sends nothing either, so all are queried from time to time.
+                    // Check again periodically even without a message, in case this sentinel hangs.
                     if let Ok(SubscriberEvent::Closed) = timeout(WATCH_INTERVAL, news.next()).await
                     {
                         break;
@@ -159,7 +162,7 @@ pub(crate) async fn while_running<T>(
 ) -> T {
     match future::select(pin!(work), pin!(task)).await {
         Either::Left((done, _)) => done,
-        // The connection has ended. The work gets an error.
+        // The connection has closed, so `work` will finish with an error.
         Either::Right(((), work)) => work.await,
     }
 }
@@ -181,8 +184,8 @@ fn no_sentinel(failure: Option<ClientError>) -> ClientError {
     }
 }
 
-/// How long a sentinel can take to answer. Together with the connection to the master, this is shorter than the
-/// connect timeout.
+/// How long a sentinel may take to answer. This leaves most of the default connect timeout for
+/// connecting to the master.
 const SENTINEL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long to wait before contacting a failed sentinel again.

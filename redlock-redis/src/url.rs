@@ -9,8 +9,8 @@ use url::{Host, Url};
 /// `redis://[[user]:password@]host[:port][/database]`, `rediss://…` for TLS, or `unix:///path?db=…&user=…&pass=…`.
 /// Each can have `?protocol=resp3`. `valkey` can be used instead of `redis`.
 ///
-/// All adapters parse URLs in the same way. Anything else is rejected, because a setting that only some libraries
-/// understand could lead to two locks with the same name.
+/// All adapters parse URLs in the same way. Anything else is rejected, because clients that
+/// interpret a setting differently might not exclude each other.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ServerUrl {
     /// The address of the server.
@@ -56,7 +56,7 @@ impl ServerUrl {
     ///
     /// # Errors
     ///
-    /// As [`parse`](Self::parse).
+    /// The same as for [`parse`](Self::parse).
     pub fn parse_with_port(text: &str, default_port: u16) -> Result<Self, UrlError> {
         let scheme = text.split_once("://").map_or("", |(scheme, _)| scheme).to_ascii_lowercase();
         let tls = match &*scheme {
@@ -244,7 +244,7 @@ pub struct UrlError {
 }
 
 impl UrlError {
-    /// Adds the index of the URL among several.
+    /// Records the zero-based position of the invalid URL in a list.
     #[must_use]
     pub const fn at(self, index: usize) -> Self {
         Self { position: Some(index.saturating_add(1)), ..self }
@@ -293,7 +293,7 @@ pub enum UrlProblem {
     /// The scheme is unknown.
     #[error("does not start with redis://, rediss:// or unix://")]
     Scheme,
-    /// TLS needs a feature.
+    /// The URL requires TLS, but the `tls` feature is not enabled.
     #[error("starts with rediss://, which needs the feature `tls`")]
     NoTls,
     /// The trusted certificates of this machine cannot be read.
