@@ -58,7 +58,8 @@ impl fmt::Debug for CacheEntry {
     }
 }
 
-/// Why a cache could not be read or written. The message contains the cause, so there is no source.
+/// An error from reading or writing a cache. The message includes the cause, so `source` returns
+/// `None`.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("the cache failed: {cause}")]
 pub struct CacheError {

@@ -20,9 +20,10 @@ pub use warning::Warning;
 
 /// Receives lock events, for example for logs and metrics.
 ///
-/// There is one method for each kind of event, and each does nothing by default. Events never contain a whole
-/// [`Token`](crate::Token), which could release the lock, except that of a holder that others wait for
-/// ([`waiting_long`](Self::waiting_long)). All events of a lock have the same [`Fingerprint`](crate::Fingerprint).
+/// There is one method for each kind of event, and each does nothing by default. Only
+/// [`waiting_long`](Self::waiting_long) exposes a whole [`Token`](crate::Token), which can release
+/// the lock and must be kept secret. All events of a lock have the same
+/// [`Fingerprint`](crate::Fingerprint).
 ///
 /// # Pairs
 ///
@@ -32,7 +33,7 @@ pub use warning::Warning;
 ///   [`released`](Self::released) or [`handed_on`](Self::handed_on). So you can count the held locks.
 /// * Each [`waiting`](Self::waiting) is followed by one [`waited`](Self::waited).
 ///
-/// A process that ends reports nothing more.
+/// If the process exits, the second event of a pair may be missing.
 ///
 /// # Implementing it
 ///
@@ -69,10 +70,10 @@ pub trait Observer: fmt::Debug + Send + Sync + 'static {
     /// A lock was extended.
     fn extended(&self, event: &Extended<'_>) {}
 
-    /// An extension has failed. The lock is held until its previous end.
+    /// An extension has failed. The lock is held until its previous expiry.
     fn not_extended(&self, event: &ExtendFailed<'_>) {}
 
-    /// A node that had lost the key of a held lock has it again.
+    /// The key of a held lock was restored on a node that had lost it.
     fn healed(&self, event: &KeyRestored<'_>) {}
 
     /// A lock was lost, and its holder has been notified.

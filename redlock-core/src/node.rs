@@ -1,4 +1,4 @@
-//! The node port: [`LockNode`], the requests that it receives, and its errors.
+//! The interface to lock stores: [`LockNode`], the requests that it receives, and its errors.
 
 mod error;
 mod key_prefix;
@@ -17,7 +17,8 @@ pub use self::{
 };
 use crate::proto::{KeyState, Notification, Resource, Token, Ttl};
 
-/// One independent store of locks, and one vote on each of them: a Redis server, a database table, a map.
+/// An independent lock store that has one vote in the quorum, such as a Redis server or a database
+/// table.
 ///
 /// Only three methods are required. The others belong to optional features: implement them, and report the
 /// feature in [`supports`](Self::supports).
@@ -213,8 +214,8 @@ pub trait LockNode: fmt::Debug + Send + Sync + 'static {
     /// Stores a text under a name unless it already has one, and returns the stored text
     /// ([`Capability::SharedConfig`]).
     ///
-    /// It has no TTL, is kept apart from the locks, and is atomic: of several clients that call it at the same
-    /// time, all get the same text.
+    /// The text never expires and is stored separately from locks. The operation is atomic, so
+    /// concurrent callers all get the same text.
     ///
     /// # Errors
     ///
@@ -250,14 +251,14 @@ pub enum Capability {
 pub struct ServerId(u128);
 
 impl ServerId {
-    /// 128 bits that no other store has, such as a random number.
+    /// Creates an ID from a value that is unique to the store, such as a random number.
     #[must_use]
     pub const fn new(bits: u128) -> Self {
         Self(bits)
     }
 }
 
-/// Some of the locks that a node stores.
+/// One page of a node's lock listing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LockPage {
     /// The locks.
@@ -266,18 +267,18 @@ pub struct LockPage {
     pub next: Option<Cursor>,
 }
 
-/// Where a page begins. Only the node that created it can read it.
+/// An opaque position in a lock listing. Only the node that created it can interpret it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Cursor(Arc<[u8]>);
 
 impl Cursor {
-    /// A position that the node can find again by these bytes.
+    /// Creates a cursor from bytes in a format of the node's choice.
     #[must_use]
     pub fn new(position: impl Into<Arc<[u8]>>) -> Self {
         Self(position.into())
     }
 
-    /// The bytes.
+    /// The bytes from which the cursor was created.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -290,6 +291,6 @@ pub struct LockEntry {
     pub resource: Resource,
     /// The holder's token.
     pub token: Token,
-    /// How long the key still exists; `None` if it does not expire, or that is not known.
+    /// The time until the key expires, or `None` if it has no known expiry.
     pub remaining: Option<Duration>,
 }

@@ -26,7 +26,7 @@ impl Random for OsRandom {
     }
 }
 
-/// There are no random numbers, so no token could be created.
+/// The error returned when the random source fails, so that no token can be generated.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("the source of randomness failed: {0}")]
 pub struct RandomError(Arc<dyn Error + Send + Sync>);

@@ -1,7 +1,7 @@
 //! Semaphores, reader-writer locks, scheduled jobs and leader election.
 //!
-//! All of them are built from ordinary locks, and use only the public API and `Redlock::lock_any`. So they are as safe as
-//! a lock: a client that may continue holds one, and there is no other shared state.
+//! All of them are built from ordinary locks, and use only the public API and `Redlock::lock_any`.
+//! They keep no other shared state, so they have the same safety guarantees as a lock.
 
 mod leader;
 mod once;

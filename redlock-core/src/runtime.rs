@@ -42,7 +42,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     /// [`NoRuntime`] if there is no runtime to run it on.
     fn spawn(&self, task: BoxFuture<'static, ()>) -> Result<(), NoRuntime>;
 
-    /// Runs a task although the runtime has ended, for example on a thread of its own.
+    /// Runs a task after the runtime has shut down, for example on a new thread.
     ///
     /// Destructors use this to release locks at the end of a program. By default the task is dropped, and the locks are
     /// free when their TTL has passed.

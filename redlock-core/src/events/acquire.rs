@@ -14,12 +14,11 @@ pub struct AttemptFinished<'a> {
     pub number: u32,
     /// Why it has failed; `None` if a majority has granted the lock.
     pub failure: Option<AcquireFailure>,
-    /// The hash of the token of the client that holds the lock. `None` if there is none with a majority, or its token is
-    /// not known.
+    /// The hash of the holder's token. `None` if no client has a majority, or its token is unknown.
     pub holder: Option<Fingerprint>,
     /// How much longer other clients keep the lock without a renewal, if that is known.
     pub remaining: Option<Duration>,
-    /// The answers that had arrived.
+    /// The responses received from the nodes so far.
     pub responses: &'a Responses,
     /// The time since the first request was sent.
     pub took: Duration,
@@ -56,7 +55,7 @@ pub struct WaitFinished<'a> {
     pub time: Duration,
 }
 
-/// A lock was acquired, or that of a lease was adopted: [`Observer::acquired`](super::Observer::acquired),
+/// A lock was acquired, or a lease was adopted: [`Observer::acquired`](super::Observer::acquired),
 /// [`Observer::adopted`](super::Observer::adopted).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
@@ -83,7 +82,8 @@ pub struct AcquireFailed<'a> {
     pub resources: &'a ResourceSet,
     /// Why the last attempt failed.
     pub reason: AcquireFailure,
-    /// The number of attempts that the call has made. 0 if other tasks of this process came first.
+    /// The number of attempts made. Zero if the call spent all its time queued behind other local
+    /// tasks.
     pub attempts: u32,
     /// The time since the call began.
     pub waited: Duration,

@@ -15,11 +15,11 @@ pub struct Extended<'a> {
     pub token: Fingerprint,
     /// The source of the extension.
     pub by: ExtendSource,
-    /// How much validity was left. If the answer of the majority had come this much later, the lock would be lost.
+    /// How much validity was left when a majority confirmed the extension.
     pub margin: Duration,
     /// How long the lock is held without another renewal.
     pub validity: Duration,
-    /// The answers that had arrived.
+    /// The responses received from the nodes so far.
     pub responses: &'a Responses,
 }
 
@@ -35,7 +35,7 @@ pub struct ExtendFailed<'a> {
     pub by: ExtendSource,
     /// How much longer the lock is held.
     pub margin: Duration,
-    /// The answers that had arrived.
+    /// The responses received from the nodes so far.
     pub responses: &'a Responses,
 }
 
@@ -86,7 +86,7 @@ pub struct Released<'a> {
     pub resources: &'a ResourceSet,
     /// The hash of the lock's token.
     pub token: Fingerprint,
-    /// How long it had a guard here.
+    /// How long this guard held the lock.
     pub held: Duration,
     /// How much validity was left.
     pub margin: Duration,
@@ -100,9 +100,9 @@ pub struct ReleaseFinished<'a> {
     pub resources: &'a ResourceSet,
     /// The hash of the lock's token.
     pub token: Fingerprint,
-    /// The result.
+    /// The outcome of the release.
     pub outcome: ReleaseOutcome,
-    /// The answers that had arrived.
+    /// The responses received from the nodes so far.
     pub responses: &'a Responses,
 }
 

@@ -21,7 +21,7 @@ impl Observers {
 
     /// Calls each observer. No mutex may be locked, because an observer can call any method of a lock.
     ///
-    /// Panics are caught. Otherwise one could drop an answer or a clean-up that others wait for.
+    /// Panics are caught, so that a faulty observer cannot interrupt a request or a clean-up.
     pub(crate) fn notify(&self, event: impl Fn(&dyn Observer)) {
         for observer in &self.0 {
             let _ = catch_unwind(AssertUnwindSafe(|| event(&**observer)));

@@ -12,14 +12,14 @@ pub enum Warning {
     NoNotifications {
         /// The label of the node.
         label: Arc<str>,
-        /// Why it does not; `None` if this kind of node never does.
+        /// Why subscribing failed, or `None` if the node does not support notifications.
         error: Option<NodeError>,
     },
     /// This node forgets its locks when it restarts, and it started less than a TTL ago. If that was a restart, two
     /// clients may hold the same lock.
     ///
-    /// [`RestartPolicy::Quarantine`](crate::RestartPolicy) prevents this. A server that was never used before has
-    /// forgotten nothing.
+    /// [`RestartPolicy::Quarantine`](crate::RestartPolicy) prevents this. The warning is harmless
+    /// if the server has started for the first time.
     #[non_exhaustive]
     VolatileServer {
         /// The label of the node.

@@ -2,7 +2,7 @@ use std::{error::Error, fmt, sync::Arc, time::Duration};
 
 use crate::proto::{Delivery, Failure, FailureKind};
 
-/// Why a node gave no answer. The message names the node, the problem and its cause.
+/// An error from a request to a node. The message names the node, the problem and its cause.
 #[derive(Clone, Debug)]
 pub struct NodeError {
     label: Arc<str>,
@@ -23,19 +23,20 @@ impl NodeError {
         Self { label: label.into(), failure, time: None, source: None }
     }
 
-    /// The node does not support the request.
+    /// Creates the error for a request that the node does not support.
     #[must_use]
     pub fn unsupported(label: impl Into<Arc<str>>) -> Self {
         Self::new(label, FailureKind::Unsupported).with_delivery(Delivery::NotSent)
     }
 
-    /// The node did not answer within this time.
+    /// Creates the error for a node that did not answer within `timeout`.
     #[must_use]
     pub fn timed_out(label: impl Into<Arc<str>>, timeout: Duration) -> Self {
         Self { time: Some(timeout), ..Self::new(label, FailureKind::TimedOut) }
     }
 
-    /// The node has restarted, and does not vote for this much longer. It has not carried out the request.
+    /// Creates the error for a request that was refused because the node's restart quarantine lasts
+    /// for another `remaining`.
     #[must_use]
     pub fn quarantined(label: impl Into<Arc<str>>, remaining: Duration) -> Self {
         let error = Self { time: Some(remaining), ..Self::new(label, FailureKind::Quarantined) };
@@ -76,7 +77,7 @@ impl NodeError {
         self.source.as_deref().map(|source| source as _)
     }
 
-    /// How much longer the node does not vote, if it is in quarantine.
+    /// The time left in the node's restart quarantine, if that caused the error.
     pub const fn quarantine(&self) -> Option<Duration> {
         match self.failure.kind {
             FailureKind::Quarantined => self.time,
@@ -84,7 +85,7 @@ impl NodeError {
         }
     }
 
-    /// Kind and delivery, which decide what happens next.
+    /// The kind of failure, and whether the node may have carried out the request.
     pub const fn failure(&self) -> Failure {
         self.failure
     }
@@ -113,7 +114,7 @@ impl fmt::Display for NodeError {
 }
 
 impl Error for NodeError {
-    /// The source of the [`cause`](Self::cause): the message contains the cause itself.
+    /// Skips the [`cause`](Self::cause), which is already in the message, and returns its source.
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         self.cause().and_then(Error::source)
     }

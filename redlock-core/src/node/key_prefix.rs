@@ -48,7 +48,7 @@ impl KeyPrefix {
     }
 }
 
-// A new method of the trait must be added here, or it would bypass the prefix.
+// The lint ensures that every trait method is forwarded, including those with a default.
 #[deny(clippy::missing_trait_methods)]
 #[async_trait]
 impl LockNode for PrefixedNode {

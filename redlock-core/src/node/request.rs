@@ -23,9 +23,10 @@ pub enum Operation {
     /// Granted if the resource is free, or already locked with this token. In the second case the expiry does not
     /// change: a client library may have sent the request twice.
     Acquire {
-        /// How long the key exists.
+        /// The time until the key expires.
         ttl: Ttl,
-        /// Also counts the holders of the resource ([`Fencing`](super::Capability::Fencing)).
+        /// If set, the node also increments its fencing counter
+        /// ([`Fencing`](super::Capability::Fencing)).
         ///
         /// The node stores a counter for each resource. When it sets the key, the counter becomes one more than the
         /// larger of its old value and this one. The vote [contains](Vote::with_fence) the counter, even if it is
@@ -42,11 +43,11 @@ pub enum Operation {
     /// Makes the key exist for at least this long from now. It never shortens the life of a key, and never creates
     /// one.
     Extend {
-        /// The shortest remaining life of the key.
+        /// The minimum time until the key expires.
         ttl: Ttl,
     },
-    /// Deletes the key if it has this token. Of several resources, those with this token are deleted, and the vote
-    /// is granted only if all of them had it.
+    /// Deletes the key if it has this token. With several resources, each key with this token is
+    /// deleted, and the vote is granted only if all of them had it.
     Release {
         /// Also [notifies](super::LockNode::subscribe) subscribers, in the same step
         /// ([`Notifications`](super::Capability::Notifications)). If permissions do not allow that, the key is

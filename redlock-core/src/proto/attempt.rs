@@ -19,12 +19,12 @@ pub struct Attempt {
     ttl: Ttl,
     timing: Timing,
     round: Round,
-    /// The nodes that have not answered. Unlike in the [`Round`], they remain after the timeout.
+    /// The nodes that have not answered. Unlike the [`Round`], this set keeps them after a timeout.
     pending: NodeSet,
     fencing: Fencing,
 }
 
-/// Whether the lock needs a fencing token, and how far this is.
+/// Whether the lock needs a fencing token, and the progress of its confirmation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Fencing {
     Off,
@@ -48,7 +48,7 @@ pub enum AttemptProgress {
     Failed(RoundOutcome),
 }
 
-/// The nodes that must release their key after an attempt without a lock.
+/// The nodes on which to release the key after a failed or cancelled attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct CleanupPlan {
     /// Nodes that may have a key of this attempt. The caller must request its release now.
@@ -75,8 +75,7 @@ impl Attempt {
         }
     }
 
-    /// The same attempt, for a lock with a fencing token. The requests must include the fence
-    /// counter.
+    /// Enables fencing for this attempt. The requests must then include the fence counter.
     #[must_use]
     pub const fn fenced(mut self) -> Self {
         self.fencing = Fencing::On(None);
@@ -187,7 +186,7 @@ impl Attempt {
         };
         let fence = confirmation.fence;
         let outcome = if confirmation.is_confirmed() {
-            // The confirmation took time too.
+            // Check the validity again, because it may have run out during the confirmation.
             let valid_until = self.started.after(self.timing.validity(self.ttl));
             if now < valid_until || mutant::is_on(Mutant::LateGrant) {
                 return AttemptProgress::Granted(self.held_lock(Some(fence)));

@@ -48,7 +48,7 @@ impl CacheLifetime {
         self.fresh_for
     }
 
-    /// How long the value is kept after that.
+    /// How long the value is kept after it becomes stale.
     pub const fn stale_for(self) -> Duration {
         self.stale_for
     }

@@ -2,8 +2,8 @@ use std::{convert::Infallible, sync::Arc};
 
 /// The error for invalid settings. Its message names the problem, and contains no passwords.
 ///
-/// It is returned as early as possible, before any request is sent to a node. Only a server with
-/// two addresses cannot be detected before that.
+/// Most problems are reported before any request is sent. The exception is two nodes that are the
+/// same server, which is only detected after connecting.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("{0}")]
 pub struct ConfigError(Arc<str>);
@@ -16,7 +16,8 @@ impl ConfigError {
     }
 }
 
-/// Converts these kinds of text by the constructor `new`, which returns a [`ConfigError`].
+/// Implements `TryFrom` for the given string types by calling `new`, which can fail with a
+/// [`ConfigError`].
 macro_rules! convert_text {
     ($name:ident from $($text:ty),*) => {
         $(impl TryFrom<$text> for $name {
@@ -30,8 +31,8 @@ macro_rules! convert_text {
 }
 pub(super) use convert_text;
 
-/// Text, or a name that has been checked before: a [`Resource`](super::Resource) or an
-/// [`Owner`](super::Owner). All types that can be converted into `T` have this trait.
+/// Conversion into a validated name: a [`Resource`](super::Resource) or an [`Owner`](super::Owner).
+/// It is implemented for strings and for the name types themselves.
 pub trait IntoName<T> {
     /// Checks the name.
     ///

@@ -24,8 +24,8 @@ pub enum ExtensionStep {
     Undecided,
     /// The lock is valid until this moment.
     Extended(Moment),
-    /// The extension failed. The lock is still valid until its old end. If that is not known, the
-    /// majority may also have answered too late.
+    /// The extension failed, and the lock keeps its previous expiry. For an adopted lock with an
+    /// unknown expiry, this also covers a majority that answered too late.
     Unchanged(RoundOutcome),
     /// The lock is lost and no longer valid. Its nodes can now be released.
     Lost(Loss),
@@ -76,8 +76,8 @@ impl HeldLock {
         if !self.is_valid(now) && !mutant::is_on(Mutant::ExtendedAfterEnd) {
             return Err(self.mark_lost(LossReason::Expired));
         }
-        // A request to restore a key may never be answered. So these nodes are no longer pending:
-        // they extend and release the lock like all others.
+        // Stop waiting for key restores, which may never be answered. From now on, those nodes
+        // receive extensions and releases like the others.
         let HolderNodes { possible, pending, restoring, .. } = self.nodes;
         self.nodes.possible = possible.union(restoring);
         self.nodes.pending = pending.difference(restoring);
@@ -120,13 +120,13 @@ impl HeldLock {
         };
         extension.round.record(node, counted, now);
         if extension.asked.intersection(extension.responses().pending()).is_empty() {
-            // The other nodes have received no request.
+            // Every node that was asked has answered, so no more responses will come.
             extension.round.close(now);
         }
         self.apply(extension, now)
     }
 
-    /// Ends the wait for responses to an extension. It is always decided after this.
+    /// Stops waiting for responses, and decides the extension with those received so far.
     pub fn extension_timed_out(&mut self, extension: &mut Extension, now: Moment) -> ExtensionStep {
         if !self.is_current(extension) {
             return ExtensionStep::Ignored;
@@ -138,8 +138,8 @@ impl HeldLock {
     /// Processes a response that arrives after the extension was decided. Returns a loss if too many
     /// nodes no longer have the key.
     ///
-    /// An extension can fail because of failed requests before the nodes that have lost the key
-    /// answer.
+    /// This matters when node errors decide an extension before the nodes without the key have
+    /// answered.
     pub fn extension_returned(
         &mut self,
         extension: &mut Extension,
@@ -155,11 +155,10 @@ impl HeldLock {
             .then(|| self.mark_lost(LossReason::QuorumLost))
     }
 
-    /// After a successful extension: restores the key on the nodes that answered that it is
-    /// `missing`.
+    /// Plans how to restore the key on the `missing` nodes after a successful extension.
     ///
-    /// A restored key is not a vote; the node's answer to the next extension is. Until then, the
-    /// node is [pending](Self::pending), and its response belongs to
+    /// A restored key counts as a vote only once the node confirms the next extension. The node is
+    /// [pending](Self::pending) during the restore, so pass its response to
     /// [`late_response`](Self::late_response).
     pub fn restore_key(
         &mut self,
@@ -187,8 +186,8 @@ impl HeldLock {
         self.end.is_none() && extension.number == self.latest_extension
     }
 
-    /// Whether so many nodes have lost the key that the others are no majority. Failed requests do
-    /// not count: they do not show whether the node has the key.
+    /// Whether so many nodes have lost the key that the others cannot form a majority. Failed
+    /// requests do not count: they do not show whether the node has the key.
     fn has_lost_majority(&self, responses: &Responses) -> bool {
         responses.refused().len() >= self.quorum.blocking_minority()
             && !mutant::is_on(Mutant::LostQuorumIgnored)

@@ -19,7 +19,7 @@ impl Fence {
         if number > Self::MAX.0 { Self::MAX } else { Self(number) }
     }
 
-    /// The number.
+    /// The fencing token as an integer.
     pub const fn get(self) -> u64 {
         self.0
     }
@@ -90,7 +90,7 @@ impl<T> FencedValue<T> {
         Self::since(Fence::new(0), value)
     }
 
-    /// A restored value, with the largest fencing token that it had [seen](Self::seen).
+    /// Restores a saved value, along with the largest fencing token that it had [seen](Self::seen).
     #[must_use]
     pub const fn since(seen: Fence, value: T) -> Self {
         Self { seen, value }
@@ -135,7 +135,7 @@ pub struct StaleFence {
 }
 
 impl StaleFence {
-    /// The error for `fence`, because the resource has seen `seen`.
+    /// Creates the error for a token `fence` that is smaller than `seen`.
     #[must_use]
     pub const fn new(fence: Fence, seen: Fence) -> Self {
         Self { fence, seen }

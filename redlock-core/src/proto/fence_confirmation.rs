@@ -21,7 +21,8 @@ use super::{
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct FenceConfirmation {
     quorum: Quorum,
-    /// The lock may use it only after it [is confirmed](Self::is_confirmed).
+    /// The chosen fencing token. The lock may use it only after it [is
+    /// confirmed](Self::is_confirmed).
     pub(super) fence: Fence,
     confirmed: NodeSet,
     /// Nodes that have granted the lock with a lower counter, and have not received a request to
@@ -55,7 +56,7 @@ impl FenceConfirmation {
         confirmation
     }
 
-    /// A node has granted the lock. Its counter is `None` if it does not support fencing.
+    /// Records that a node granted the lock. `counter` is `None` if it does not support fencing.
     pub(super) fn granted(&mut self, node: usize, counter: Option<Fence>) {
         let nodes = match counter.map(|counter| counter.cmp(&self.fence)) {
             Some(Ordering::Less) if !mutant::is_on(Mutant::FenceNotConfirmed) => &mut self.below,
@@ -73,7 +74,7 @@ impl FenceConfirmation {
         nodes
     }
 
-    /// A node has answered the request to raise its counter. Only its first answer counts.
+    /// Records a node's answer to the request to raise its counter. Only the first answer counts.
     pub(super) fn raise_answered(&mut self, node: usize, response: NodeResponse) {
         if !self.raise_pending.remove(node) {
             return;
@@ -91,7 +92,7 @@ impl FenceConfirmation {
         }
     }
 
-    /// The nodes that have not answered by now have failed.
+    /// Marks all nodes that still had to raise their counter as failed.
     pub(super) fn close(&mut self) {
         self.failed = self.failed.union(self.raise_pending).union(self.below);
         self.raise_pending = NodeSet::EMPTY;

@@ -17,7 +17,8 @@ pub(super) const FAILED: NodeResponse = failed(Delivery::Unknown);
 /// The request failed before it reached the node.
 pub(super) const NOT_SENT: NodeResponse = failed(Delivery::NotSent);
 
-/// How long a lock with a TTL of 1000 ms is valid: 1 % and 2 ms less, by default.
+/// The validity in milliseconds of a lock with a TTL of 1000 ms and the default drift of 1 % plus 2
+/// ms.
 pub(super) const VALIDITY: u64 = 988;
 
 pub(super) const fn failed(delivery: Delivery) -> NodeResponse {
@@ -41,7 +42,7 @@ pub(super) fn nodes<const N: usize>(nodes: [usize; N]) -> NodeSet {
     nodes.into_iter().collect()
 }
 
-/// The responses of as many nodes, in this order.
+/// Builds `Responses` with one node for each given response.
 pub(super) fn responses(of: &[NodeResponse]) -> Responses {
     let mut responses = Responses::new(quorum(of.len()));
     for (node, response) in of.iter().enumerate() {

@@ -14,7 +14,8 @@ pub struct HeldLock {
     pub(super) quorum: Quorum,
     pub(super) timing: Timing,
     pub(super) valid_until: Moment,
-    /// Whether the lock is lost after `valid_until`, and not only invalid.
+    /// False for an adopted lease with an unknown expiry. `valid_until` is then only an estimate,
+    /// so passing it does not prove that the lock is lost.
     pub(super) is_end_known: bool,
     /// The end of the maximum hold time. No extension goes beyond it.
     pub(super) max_hold_end: Moment,
@@ -56,7 +57,7 @@ pub enum LockEnd {
 /// What to do after a late response to the request that acquired a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum LateResponse {
-    /// Nothing. If the node has the key, it belongs to the lock.
+    /// Do nothing. If the node set the key, it is part of the lock.
     Keep,
     /// The lock has ended, so the caller must request the release of the node's key.
     Release,
@@ -71,7 +72,7 @@ pub enum LossReason {
     /// The lock expired before it was extended: for example, the process was paused, or too few
     /// nodes answered.
     Expired,
-    /// So many nodes have lost the key that the others are no majority: for example, servers
+    /// So many nodes have lost the key that the others cannot form a majority: for example, servers
     /// restarted without persistence, or the lock was force-released.
     QuorumLost,
     /// The lock reached its [maximum hold time](crate::Lock::max_hold).
@@ -111,7 +112,8 @@ impl HeldLock {
         }
     }
 
-    /// The lock of a lease, which [`extend`](Self::extend) takes over. Any node may have its key.
+    /// Rebuilds a lock from a lease, so that [`extend`](Self::extend) can take it over. Any node
+    /// may have its key.
     ///
     /// `until` is when the lease expires. `None` if this process does not know it: then only the nodes
     /// show whether it is still held.
@@ -247,8 +249,8 @@ impl HeldLock {
             .then(|| self.mark_lost(LossReason::Expired))
     }
 
-    /// The key was deleted on these nodes by a force-release. The lock is lost if the other nodes
-    /// that may have the key are no majority.
+    /// Records that a reset deleted the key on these nodes. The lock is lost if the remaining nodes
+    /// cannot form a majority.
     pub fn tokens_removed(&mut self, nodes: NodeSet) -> Option<Loss> {
         if self.end.is_some() {
             return None;
@@ -261,8 +263,8 @@ impl HeldLock {
         None
     }
 
-    /// Ends the lock here, because another holder continues with the same token. Nothing is
-    /// released.
+    /// Gives up the lock without releasing it, so that another holder can continue with the same
+    /// token.
     pub fn detach(&mut self) {
         if self.end.is_none() {
             self.end = Some(LockEnd::Detached);
@@ -278,8 +280,8 @@ impl HeldLock {
         };
     }
 
-    /// Marks the lock as lost, unless it has already ended. If it was lost before, the first reason
-    /// counts.
+    /// Marks the lock as lost, unless it has already ended. If it was lost before, the original
+    /// reason is kept.
     pub(super) fn mark_lost(&mut self, reason: LossReason) -> Loss {
         if let Some(LockEnd::Lost(reason)) = self.end {
             return Loss { reason, release: NodeSet::EMPTY };

@@ -42,7 +42,7 @@ impl Lease {
         }
     }
 
-    /// The same lease, valid for `validity` from now, which is until `until`.
+    /// Sets the remaining validity, and the moment at which it ends.
     #[must_use]
     pub(crate) const fn with_validity(mut self, validity: Duration, until: Moment) -> Self {
         self.validity = validity;
@@ -50,7 +50,7 @@ impl Lease {
         self
     }
 
-    /// The same lease, of a lost lock.
+    /// Marks the lease as lost.
     #[must_use]
     pub(crate) const fn into_lost(mut self, reason: LossReason) -> Self {
         self.validity = Duration::ZERO;
@@ -58,7 +58,7 @@ impl Lease {
         self
     }
 
-    /// The same lease, with this fencing token.
+    /// Sets the fencing token of the lease.
     #[must_use]
     pub const fn fenced(mut self, fence: Fence) -> Self {
         self.fence = Some(fence);

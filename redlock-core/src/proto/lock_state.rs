@@ -188,7 +188,7 @@ mod tests {
         (holder.cloned(), is_majority(free))
     }
 
-    /// All lists of this length with these items.
+    /// All sequences of `length` elements drawn from `items`, with repetition.
     fn lists<T: Clone>(items: &[T], length: usize) -> Vec<Vec<T>> {
         (0..length).fold(vec![Vec::new()], |lists, _| {
             let extended = lists.iter().flat_map(|list| {

@@ -119,7 +119,8 @@ impl NodeSet {
     /// The indexes of the nodes, in ascending order.
     pub fn iter(self) -> impl Iterator<Item = usize> {
         let mut rest = self.0;
-        // Every request iterates over its nodes, so this takes one step per node, not one per bit.
+        // Jump from one set bit to the next instead of testing all 64, because this runs for every
+        // request.
         iter::from_fn(move || {
             let node = rest.trailing_zeros();
             rest &= rest.checked_sub(1)?;

@@ -62,7 +62,7 @@ impl ReleaseRetry {
     }
 
     /// Processes the response to a request to release the key. Returns when to repeat the request;
-    /// `None` if the node has answered, or its key expires before.
+    /// `None` if the node has answered, or the key would expire first.
     pub fn answered(&mut self, response: NodeResponse, now: Moment) -> Option<Moment> {
         let next = now.after(self.pause);
         self.pause = self.pause.saturating_mul(2).min(LONGEST_PAUSE);

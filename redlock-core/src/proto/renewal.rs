@@ -78,8 +78,8 @@ pub struct RenewalSchedule {
 impl RenewalSchedule {
     /// When to renew a lock that was acquired or extended by a request at `sent`.
     ///
-    /// This is up to a tenth of the interval early, selected by `random`, so that locks that were
-    /// acquired together are not renewed together.
+    /// A jitter derived from `random` makes this up to a tenth of the interval earlier, so that
+    /// locks that were acquired together are not renewed together.
     #[must_use]
     pub fn next(self, sent: Moment, random: u32) -> Moment {
         sent.after(self.interval).before(random_below(divide(self.interval, 10), random))
@@ -87,9 +87,9 @@ impl RenewalSchedule {
 
     /// When to try again after a renewal that failed at `now`.
     ///
-    /// The pause is a tenth of the interval, but between a millisecond and a second. Up to half of
-    /// it is subtracted, selected by `random`. Without a pause, the holders of many locks would
-    /// flood nodes that reject requests immediately.
+    /// The pause is a tenth of the interval, but between a millisecond and a second. A jitter
+    /// derived from `random` shortens it by up to half. Without a pause, the holders of many locks
+    /// would flood nodes that reject requests immediately.
     #[must_use]
     pub fn retry_after_failure(self, now: Moment, random: u32) -> Moment {
         let pause = divide(self.interval, 10).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);

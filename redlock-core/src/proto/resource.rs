@@ -28,7 +28,7 @@ impl Resource {
         &self.0
     }
 
-    /// The resource with the same name after this prefix.
+    /// Returns the resource with `prefix` prepended to its name.
     pub(crate) fn with_prefix(&self, prefix: &str) -> Self {
         Self([prefix, &self.0].concat().into())
     }
@@ -60,7 +60,7 @@ impl From<&Self> for Resource {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ResourceSet(Repr);
 
-/// A set of one resource is always `One`, so that equal sets are equal values.
+/// A single resource is always stored as `One`, so that the derived comparisons are correct.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Repr {
     One(Resource),
@@ -126,7 +126,7 @@ impl ResourceSet {
         self.as_slice().binary_search(resource).is_ok()
     }
 
-    /// The set of the same resources, each name with this prefix.
+    /// Returns the set with `prefix` prepended to each name.
     pub(crate) fn with_prefix(&self, prefix: &str) -> Self {
         Self(match &self.0 {
             Repr::One(only) => Repr::One(only.with_prefix(prefix)),

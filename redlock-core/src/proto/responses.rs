@@ -35,7 +35,7 @@ impl Responses {
         }
     }
 
-    /// Nodes that have not answered yet have timed out.
+    /// Marks all nodes that have not answered as timed out.
     pub(crate) fn time_out(&mut self) {
         for node in self.pending().iter() {
             self.record(node, NodeResponse::TIMED_OUT);
@@ -95,7 +95,7 @@ impl Responses {
         times.get(self.quorum.nodes() / 2).copied()
     }
 
-    /// Whether a majority answered: with a vote, or that they will vote when their quarantine has passed.
+    /// Whether a majority of the nodes either voted or reported a restart quarantine.
     pub(crate) fn is_answered(&self) -> bool {
         let answered = self.nodes(|response| match response {
             NodeResponse::Vote(_) => true,

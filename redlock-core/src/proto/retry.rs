@@ -21,7 +21,7 @@ pub struct Retry {
     first: Duration,
     /// Each pause is twice as long as the one before, up to this limit.
     longest: Duration,
-    /// In thousandths of the pause.
+    /// The largest random reduction of a pause, in thousandths.
     jitter: u16,
 }
 
@@ -90,7 +90,7 @@ impl Retry {
         if !(0.0..=1.0).contains(&part) {
             return Err(ConfigError::new(format!("the jitter {part} is not between 0 and 1")));
         }
-        // A whole number up to 1000, so it fits.
+        // The cast is lossless: the value is an integer from 0 to 1000.
         Ok(Self { jitter: (part * 1000.0).round() as u16, ..self })
     }
 
@@ -122,7 +122,7 @@ impl Default for Retry {
     }
 }
 
-/// When a waiter makes its next attempt by itself, and when it gives up.
+/// Schedules the attempts that a waiter makes without a notification, and decides when it gives up.
 ///
 /// While another client holds the lock, only the deadline ends the wait. While too few nodes answer,
 /// it also ends after the attempts of the [`Retry`] policy.
@@ -130,8 +130,8 @@ impl Default for Retry {
 pub struct AttemptSchedule {
     retry: Retry,
     deadline: Option<Moment>,
-    /// How much earlier than the deadline the last attempt begins that no notification has caused.
-    /// After it, the waiter still waits for notifications.
+    /// How long before the deadline the last scheduled attempt starts. A notification can still
+    /// trigger a later one.
     reserve: Duration,
     pauses: u32,
     /// The number of consecutive attempts that too few nodes answered.
@@ -162,8 +162,8 @@ impl AttemptSchedule {
         self.latest(now).map_or(next, |latest| next.min(latest))
     }
 
-    /// The latest time at which to stop waiting: for the last attempt, or at the deadline. `None`
-    /// without a deadline.
+    /// The latest time to wake up: the start of the last attempt or, once that has passed, the
+    /// deadline. `None` without a deadline.
     #[must_use]
     pub fn latest(&self, now: Moment) -> Option<Moment> {
         let deadline = self.deadline?;
@@ -182,23 +182,23 @@ impl AttemptSchedule {
         self.deadline.is_some_and(|deadline| deadline <= now)
     }
 
-    /// A majority of the nodes has answered an attempt. All attempts of the policy are available
-    /// again.
+    /// Records that a majority answered an attempt, which resets the count of failed attempts.
     pub const fn answered(&mut self) {
         self.outages = 0;
         self.was_answered = true;
     }
 
-    /// Whether a majority has answered during this wait. If a node then becomes unusable, it has
-    /// changed, for example by a failover, and may change again.
+    /// Whether a majority has answered at any time during this wait. If so, later errors may be
+    /// temporary, for example during a failover.
     pub const fn was_answered(&self) -> bool {
         self.was_answered
     }
 
-    /// Too few nodes answered an attempt. Returns whether the policy allows another one.
+    /// Records that too few nodes answered an attempt. Returns whether the policy allows another
+    /// one.
     pub fn unanswered(&mut self) -> bool {
         if self.outages == 0 {
-            // The pauses behind a holder may have become long.
+            // Restart the backoff, which may have grown while waiting for the holder.
             self.pauses = 0;
         }
         self.outages = self.outages.saturating_add(1);
@@ -206,7 +206,7 @@ impl AttemptSchedule {
     }
 }
 
-/// Without any pause, the holder might never get a turn on this thread to release the lock.
+/// The minimum pause. Without it, a waiter could starve a holder that runs on the same thread.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ impl Moment {
     /// The origin of the clock.
     pub const ORIGIN: Self = Self(0);
 
-    /// The moment at this time after the origin of the clock, or the last one (584 years after it).
+    /// The moment at this offset from the clock's origin. Saturates at about 584 years.
     #[must_use]
     pub fn at(since_origin: Duration) -> Self {
         Self(nanos(since_origin))
@@ -28,13 +28,13 @@ impl Moment {
         Duration::from_nanos(self.0)
     }
 
-    /// The moment that is later by this much, or the last one.
+    /// Adds a duration, saturating at the latest representable moment.
     #[must_use]
     pub fn after(self, by: Duration) -> Self {
         Self(self.0.saturating_add(nanos(by)))
     }
 
-    /// The moment that is earlier by this much, or the origin.
+    /// Subtracts a duration, saturating at the origin.
     #[must_use]
     pub fn before(self, by: Duration) -> Self {
         Self(self.0.saturating_sub(nanos(by)))
@@ -118,7 +118,7 @@ impl Drift {
                 "the drift factor {factor} is invalid, it must be at least 0 and below 1"
             )));
         }
-        // A whole number below a billion, so it fits.
+        // The cast is lossless: the value is an integer below one billion.
         Ok(Self { ppb: ppb as u32, constant })
     }
 
@@ -137,8 +137,8 @@ impl Drift {
         self.within(ttl.get())
     }
 
-    /// A duration that another clock measured, minus the margin: at least this much time is left.
-    /// Zero if the margin is longer.
+    /// Subtracts the drift margin from a duration measured by another clock, giving a safe lower
+    /// bound. Saturates at zero.
     #[must_use]
     pub fn within(self, time: Duration) -> Duration {
         time.saturating_sub(self.margin(time))
@@ -268,12 +268,12 @@ impl RestartPolicy {
     }
 }
 
-/// The duration in nanoseconds, or the largest number (584 years).
+/// The duration in nanoseconds, saturating at `u64::MAX` (about 584 years).
 pub(super) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The part of a duration that a random number selects: nothing for 0, everything for `u32::MAX`.
+/// Scales a duration by `random / u32::MAX`.
 pub(super) fn random_part(whole: Duration, random: u32) -> Duration {
     const LARGEST: u128 = u32::MAX as u128;
     let part = u128::from(nanos(whole)).saturating_mul(random.into()) / LARGEST;

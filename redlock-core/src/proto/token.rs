@@ -24,8 +24,8 @@ impl Token {
 
     /// The token with these random bytes, written as 40 lowercase hexadecimal digits.
     ///
-    /// Text can be used in a shell and in a log search, and by clients that decode every value as
-    /// text.
+    /// Unlike raw bytes, hexadecimal text works in shells, in log searches, and with clients that
+    /// decode every value as text.
     #[must_use]
     pub fn from_random(random: [u8; Self::RANDOM_BYTES]) -> Self {
         let digits = |byte: u8| [hex_digit(byte >> 4), hex_digit(byte & 15)];
@@ -42,7 +42,7 @@ impl Token {
         if bytes.is_empty() { Err(ConfigError::new("the token is empty")) } else { Ok(Self(bytes)) }
     }
 
-    /// This token with an owner label. It keeps its random part.
+    /// Returns this token with an owner label appended.
     ///
     /// Use this only for a token [from random bytes](Self::from_random), or [`owner`](Self::owner)
     /// does not find the label.
@@ -73,7 +73,7 @@ impl Token {
 
 impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // At most a quarter of the token, so that even a short one stays secret.
+        // Show at most a quarter of the token, so that even a short one stays secret.
         let bytes = self.as_bytes();
         let shown = (bytes.len() / 4).min(6);
         write!(f, "Token({}…", bytes.get(..shown).unwrap_or_default().escape_ascii())?;
@@ -84,8 +84,8 @@ impl fmt::Debug for Token {
     }
 }
 
-/// What follows the digits of a [random token](Token::from_random). `None` if the token is another
-/// client's.
+/// The bytes after the digits of a [random token](Token::from_random), or `None` if the token has a
+/// different format.
 fn after_random_digits(token: &[u8]) -> Option<&[u8]> {
     let (random, rest) = token.split_at_checked(2 * Token::RANDOM_BYTES)?;
     let is_random = random.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));

@@ -4,7 +4,7 @@ use super::{Fence, Fingerprint};
 
 /// A node's answer to a request.
 ///
-/// A refusal is an answer too. If there is none, the request [failed](Failure).
+/// A refusal is also a vote. A request that gets no vote has [failed](Failure).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Vote {
@@ -20,7 +20,7 @@ pub enum Vote {
 }
 
 impl Vote {
-    /// The node did what was requested.
+    /// A vote that grants the request.
     #[must_use]
     pub const fn granted() -> Self {
         Self::Granted { counter: None }
@@ -39,19 +39,19 @@ impl Vote {
         }
     }
 
-    /// The key has another token, and expires after `remaining`, if the node knows when.
+    /// A refusal because another client holds the key, which expires after `remaining`, if known.
     #[must_use]
     pub const fn held_by_another(remaining: Option<Duration>) -> Self {
         Self::Refused(Refusal::HeldByAnother { remaining, holder: None, counter: None })
     }
 
-    /// The key has the token of this holder, and expires after `remaining`, if the node knows when.
+    /// A refusal because `holder` holds the key, which expires after `remaining`, if known.
     #[must_use]
     pub const fn held_by(holder: Fingerprint, remaining: Option<Duration>) -> Self {
         Self::Refused(Refusal::HeldByAnother { remaining, holder: Some(holder), counter: None })
     }
 
-    /// The key does not exist, so it can be neither extended nor deleted.
+    /// A refusal to extend or delete a key that does not exist.
     #[must_use]
     pub const fn not_held() -> Self {
         Self::Refused(Refusal::NotHeld)
@@ -141,11 +141,11 @@ impl fmt::Display for FailureKind {
 /// Whether a node may have carried out a request that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Delivery {
-    /// No: nothing was sent.
+    /// The request was never sent.
     NotSent,
-    /// Possibly: the node may have carried out the request, or may still do so.
+    /// The node may have carried out the request, or may still do so.
     Unknown,
-    /// No: the node answered that it did not carry out the request.
+    /// The node answered that it did not carry out the request.
     Refused,
 }
 

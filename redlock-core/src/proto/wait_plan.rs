@@ -6,7 +6,7 @@ use super::{
     timing::random_part,
 };
 
-/// When a waiter makes its next attempt, after one in which it did not get the lock.
+/// Decides when a waiter tries again after a failed attempt.
 ///
 /// The responses of the failed attempt determine the latest moment. Notifications of releases only
 /// make it earlier. So if a notification is lost, late or duplicated, this changes only how soon
@@ -39,7 +39,7 @@ pub struct WaitContext {
     pub last_attempt_at: Moment,
     /// How long the nodes take to answer a request.
     pub round_trip: Duration,
-    /// Selects the length of random pauses.
+    /// A random number for jitter.
     pub random: u32,
 }
 
@@ -67,16 +67,17 @@ pub struct Notification {
     pub released_by: Option<Fingerprint>,
     /// How many subscribers received the message, including this one; 1 if it is unknown.
     ///
-    /// All of them may try now, so each first waits for a random time that grows with their number.
+    /// Each waiter delays its attempt by a random time that grows with this number, to avoid
+    /// collisions.
     pub subscribers: u32,
 }
 
 /// Why an attempt did not get the lock, according to the responses of the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum BlockedBy {
-    /// This client holds the lock: a majority of the nodes named it.
+    /// A majority of the nodes reported this fingerprint as the holder.
     Holder(Fingerprint),
-    /// Other clients have votes, and not all nodes named them.
+    /// Other clients have votes, but some nodes did not report which client holds their key.
     UnknownHolder,
     /// No client has a majority: several clients tried at the same time and split the votes.
     SplitVote,
@@ -85,7 +86,8 @@ pub enum BlockedBy {
 }
 
 impl WaitPlan {
-    /// The plan after an attempt with these responses. `history` is that of the wait before.
+    /// Plans the wait after an attempt with these responses. `history` comes from the previous
+    /// plan.
     #[must_use]
     pub fn after(responses: &Responses, context: WaitContext, history: WaitHistory) -> Self {
         let WaitContext { now, poll_at, last_attempt_at, round_trip, random, .. } = context;
@@ -120,8 +122,8 @@ impl WaitPlan {
     /// Processes the notification of a node.
     ///
     /// The next attempt is due when the lock is free on a majority of the nodes, after a random
-    /// pause that depends on the number of subscribers. The first notification alone is too early
-    /// for this, but the others may be lost, so it makes the attempt due one round trip later.
+    /// pause that depends on the number of subscribers. Because notifications can be lost, even a
+    /// single one schedules an attempt, but one round trip later.
     ///
     /// After false alarms, there is a pause between attempts, which doubles each time. Otherwise a
     /// client that sends notifications all the time would make all waiters flood the nodes.
@@ -148,7 +150,7 @@ impl WaitPlan {
         // at the same time, and the same one could always be the first.
         let step = round_trip.max(MILLISECOND);
         let longest_pause = step.saturating_mul(others);
-        // The more often a waiter was too late, the shorter is its pause.
+        // For fairness, shorten the pause of a waiter that has lost earlier races.
         let tries = wake_ups_lost.saturating_add(1);
         let longest_pause = longest_pause.checked_div(tries).unwrap_or(longest_pause);
         let is_free = self.free.len() >= self.quorum.majority();
@@ -171,7 +173,7 @@ impl WaitPlan {
         self.due
     }
 
-    /// What the plan after the next attempt has to know.
+    /// The history to pass to the next plan.
     #[must_use]
     pub fn history(&self) -> WaitHistory {
         let released = self.released.or(self.history.released);
@@ -210,7 +212,7 @@ impl BlockedBy {
         match holders.iter().find(|holder| votes(holder) >= quorum.majority()) {
             Some(holder) => Self::Holder(*holder),
             None if responses.as_slice().iter().any(is_held_by_unnamed) => Self::UnknownHolder,
-            // The nodes that work have granted the lock, named different holders, or have no key.
+            // Enough nodes are working, but no client has a majority of them.
             None if responses.failed().len() < quorum.blocking_minority() => Self::SplitVote,
             None => Self::Outage,
         }
@@ -219,7 +221,7 @@ impl BlockedBy {
     /// Whether the missing responses could turn a split vote into a [`Holder`](Self::Holder).
     ///
     /// This happens with an even number of nodes: half of them can refuse an attempt, but half is
-    /// no majority.
+    /// not a majority.
     #[must_use]
     pub fn could_still_change(responses: &Responses) -> bool {
         let pending = responses.pending().len();
@@ -268,7 +270,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 const SHORTEST_BACKOFF: Duration = Duration::from_micros(500);
 const LONGEST_BACKOFF: Duration = Duration::from_millis(500);
 
-/// The number of subscribers comes from the server. Larger numbers would only delay the waiters.
+/// Caps the subscriber count that a server reports, and with it the random delay of waiters.
 const MAX_SUBSCRIBERS: u32 = 100;
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use futures::{Stream, stream::unfold};
 use crate::{Error, Fence, Lock, LockState, LossSignal, Redlock, Retry, RunOutput, Token};
 
 impl Redlock {
-    /// An election: of all processes that take part, one is the leader.
+    /// Creates an election in which one of the participating processes becomes the leader.
     ///
     /// ```
     /// # async fn schedule(_term: redlock_core::Term) {}
@@ -22,8 +22,9 @@ impl Redlock {
 
 /// Elects one leader of several processes. Created by [`Redlock::leader`].
 ///
-/// The leader holds an ordinary lock. If it crashes, the next one is elected when the TTL of the lock has passed, after 10
-/// seconds by default. Give each process an [owner label](crate::RedlockBuilder::owner), by which others know it.
+/// The leader holds an ordinary lock. If it crashes, the next one is elected when the TTL of the
+/// lock has passed, after 10 seconds by default. Give each process an [owner
+/// label](crate::RedlockBuilder::owner) so that others can identify the leader.
 #[derive(Clone, Debug)]
 #[must_use = "this does not take part in the election until it runs"]
 pub struct Election {
@@ -32,7 +33,7 @@ pub struct Election {
     name: Arc<str>,
 }
 
-/// The time in which a process is the leader. Clones are the same term.
+/// One period of leadership. Clones refer to the same term.
 #[derive(Clone, Debug)]
 pub struct Term {
     fence: Fence,
@@ -51,11 +52,13 @@ impl Election {
     /// * To **step down**, return from the body. Another process can become the leader, and this one takes part again.
     /// * To leave the election, drop the future, or return an error from the body.
     ///
-    /// Outages do not end it: the process takes part again as soon as a majority of the nodes answers.
+    /// An outage does not end this call: the process takes part again as soon as a majority of the
+    /// nodes answers.
     ///
     /// # Errors
     ///
-    /// The body's own. Invalid settings, or nodes that cannot be used from the start, as with a wrong password.
+    /// Any error that the body returns. Also fails if the settings are invalid, or if the nodes are
+    /// unusable before the first term, for example because of a wrong password.
     ///
     /// # Cancel safety
     ///
@@ -110,10 +113,10 @@ impl Election {
         Ok(status.token().map(label))
     }
 
-    /// The current [leader](Self::leader), and then each new one. For processes that want to know it, whether they take
-    /// part or not.
+    /// A stream that yields the current [leader](Self::leader) and then each change. A process can
+    /// use it without taking part in the election.
     ///
-    /// This looks once a second. During an outage, the last leader counts.
+    /// The stream polls the nodes once a second, and yields nothing during an outage.
     pub fn changes(&self) -> impl Stream<Item = Option<String>> + Send + use<> {
         unfold((self.clone(), None), |(election, mut last)| async move {
             loop {
@@ -142,7 +145,7 @@ impl Term {
         self.fence
     }
 
-    /// Reports the end of the term to tasks that the body has started. The body itself is dropped.
+    /// A signal with which tasks spawned by the body can detect the end of the term.
     pub fn loss(&self) -> LossSignal {
         self.loss.clone()
     }

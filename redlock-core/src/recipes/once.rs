@@ -5,8 +5,9 @@ use crate::{Error, KeyState, Lease, Lock, LockState, Redlock, Renewal, RunOutput
 impl Redlock {
     /// A job that several hosts start at about the same time, and that must run only once.
     ///
-    /// `tick` identifies this run, and must be the same text on all hosts: the time for which the job was scheduled, not
-    /// the time of the call. After the job has ended, other hosts know for the time `window` that it is done.
+    /// `tick` identifies this run, and must be the same text on all hosts: the time for which the
+    /// job was scheduled, not the time of the call. `window` is how long the nodes remember that
+    /// the job is done.
     ///
     /// ```
     /// use std::time::Duration;
@@ -37,8 +38,9 @@ impl Redlock {
 
 /// A job that runs once, although several hosts start it. Created by [`Redlock::once`].
 ///
-/// A host that gets the lock of the job runs it, and then stores for `window` that it is done. The other hosts wait for
-/// the lock, and find that. If a host crashes during the job, the next one runs it after the TTL of the lock.
+/// The host that acquires the job's lock runs the job, and then marks it as done for the length of
+/// `window`. The other hosts wait for the lock, see the mark, and skip the job. If a host crashes
+/// during the job, the next one runs it when the lock expires.
 ///
 /// A job runs more than once if
 ///
@@ -52,9 +54,9 @@ impl Redlock {
 #[must_use = "nothing runs until you call `run`"]
 pub struct Once {
     redlock: Redlock,
-    /// Held during the job.
+    /// The lock that is held while the job runs.
     job: Lock,
-    /// Held from the end of the job until the window has passed.
+    /// The lock that marks the job as done. It is never released, and expires after the window.
     done: Lock,
     done_name: String,
     errors_count: bool,
@@ -74,12 +76,13 @@ impl Once {
 
     /// Runs the job, unless it is done. Waits while another host is running it. `None` means that another host has run it.
     ///
-    /// The job may return the same as that of [`Lock::run`], and is dropped if the lock is lost.
+    /// The job has the same return types as the body of [`Lock::run`], and is dropped if the lock
+    /// is lost.
     ///
     /// # Errors
     ///
-    /// Those of [`Lock::run`], [`is_done`](Self::is_done) and [`mark_done`](Self::mark_done), and the job's own. The job
-    /// may have run, and may be repeated by another host.
+    /// Any error from [`Lock::run`], [`is_done`](Self::is_done), [`mark_done`](Self::mark_done) or
+    /// the job. After an error, the job may have run, and another host may repeat it.
     ///
     /// # Cancel safety
     ///
@@ -105,7 +108,8 @@ impl Once {
             .await
     }
 
-    /// Whether the job is done. Only for programs that do not use [`run`](Self::run): call it with the lock of the job.
+    /// Whether the job is done. Only for programs that do not use [`run`](Self::run): call it while
+    /// holding the job's lock.
     ///
     /// # Errors
     ///
@@ -127,11 +131,11 @@ impl Once {
         }
     }
 
-    /// Stores that the job is done. Only for programs that do not use [`run`](Self::run).
+    /// Marks the job as done. Only for programs that do not use [`run`](Self::run).
     ///
     /// # Errors
     ///
-    /// Those of awaiting a [`Lock`].
+    /// Any error from awaiting a [`Lock`].
     ///
     /// # Cancel safety
     ///
@@ -147,5 +151,5 @@ impl Once {
     }
 }
 
-/// The lock of the job is still held, so a short outage must not make another host repeat it.
+/// How long to keep trying to mark a job as done, so that a short outage does not cause a repeat.
 const TIME_TO_MARK: Duration = Duration::from_secs(10);

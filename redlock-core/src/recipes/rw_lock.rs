@@ -31,7 +31,8 @@ impl Redlock {
     }
 }
 
-/// Lets several readers in at the same time, or one writer. Created by [`Redlock::rw_lock`].
+/// A distributed lock that allows either several readers or one writer. Created by
+/// [`Redlock::rw_lock`].
 ///
 /// It is a [`Semaphore`](crate::Semaphore) with 32 permits: a reader holds one of them, and a writer all of them
 /// together. Both have an ordinary [`Guard`], which renews itself and can be lost.
@@ -65,11 +66,11 @@ impl RwLock {
         Self { redlock, reader: settings(reader), writer: settings(writer), gate: settings(gate) }
     }
 
-    /// Waits until there is no writer.
+    /// Acquires the lock for reading, waiting until there is no writer.
     ///
     /// # Errors
     ///
-    /// Those of awaiting a [`Lock`].
+    /// Any error from awaiting a [`Lock`].
     ///
     /// # Cancel safety
     ///
@@ -78,12 +79,12 @@ impl RwLock {
         self.reader.clone().await
     }
 
-    /// Acquires the lock for reading, if there is no writer. `None` means that one is there or waits, or that there are
-    /// 32 readers.
+    /// Tries to acquire the lock for reading. Returns `None` if a writer holds it or is waiting for
+    /// it, or if there are already 32 readers.
     ///
     /// # Errors
     ///
-    /// Those of [`Lock::try_acquire`].
+    /// The same as for [`Lock::try_acquire`].
     ///
     /// # Cancel safety
     ///
@@ -92,11 +93,12 @@ impl RwLock {
         self.reader.try_acquire().await
     }
 
-    /// Waits until there are neither readers nor another writer.
+    /// Acquires the lock for writing, waiting until there are no readers and no other writer.
     ///
     /// # Errors
     ///
-    /// Those of awaiting a [`Lock`]. [`Error::Config`] if a node does not support locks on several resources.
+    /// Any error from awaiting a [`Lock`]. [`Error::Config`] if a node does not support locks on
+    /// several resources.
     ///
     /// # Cancel safety
     ///
@@ -112,7 +114,8 @@ impl RwLock {
     ///
     /// # Errors
     ///
-    /// Those of [`Lock::try_acquire`]. [`Error::Config`] if a node does not support locks on several resources.
+    /// Any error from [`Lock::try_acquire`]. [`Error::Config`] if a node does not support locks on
+    /// several resources.
     ///
     /// # Cancel safety
     ///
@@ -124,5 +127,6 @@ impl RwLock {
     }
 }
 
-/// All clients must use the same number, or a writer would not exclude every reader.
+/// The maximum number of readers. All clients must use the same number, or a writer would not
+/// exclude every reader.
 const READERS: usize = 32;

@@ -3,7 +3,8 @@ use std::{fmt, time::Duration};
 use crate::{ConfigError, Error, Guard, Lock, Redlock, Renewal, Resource};
 
 impl Redlock {
-    /// A semaphore: at most `permits` holders at the same time, in all processes together. There can be 1 to 64.
+    /// Creates a semaphore that allows at most `permits` holders across all processes. `permits`
+    /// must be between 1 and 64.
     ///
     /// ```
     /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
@@ -14,7 +15,7 @@ impl Redlock {
     /// # }
     /// ```
     ///
-    /// Creating one sends nothing, so it need not be kept.
+    /// Creating a semaphore sends no requests, so you can create one wherever you need it.
     pub fn semaphore(&self, name: impl AsRef<str>, permits: usize) -> Semaphore {
         let name = name.as_ref();
         Semaphore {
@@ -36,9 +37,9 @@ impl Redlock {
 #[must_use = "a semaphore does nothing until you acquire a permit"]
 pub struct Semaphore {
     redlock: Redlock,
-    /// Any of the permits.
+    /// The lock that acquires any one free permit.
     permit: Lock,
-    /// Only one client at a time collects several permits. Two could wait for each other.
+    /// Held during `acquire_many`, so that two clients cannot deadlock with some permits each.
     gate: Lock,
     permits: usize,
 }
@@ -60,7 +61,7 @@ impl Semaphore {
     ///
     /// # Errors
     ///
-    /// Those of awaiting a [`Lock`]. [`Error::Config`] if the number of permits is invalid.
+    /// Any error from awaiting a [`Lock`]. [`Error::Config`] if the number of permits is invalid.
     ///
     /// # Cancel safety
     ///
@@ -73,7 +74,7 @@ impl Semaphore {
     ///
     /// # Errors
     ///
-    /// Those of [`Lock::try_acquire`]. [`Error::Config`] if the number of permits is invalid.
+    /// Any error from [`Lock::try_acquire`]. [`Error::Config`] if the number of permits is invalid.
     ///
     /// # Cancel safety
     ///
@@ -82,15 +83,16 @@ impl Semaphore {
         self.permit.try_acquire().await
     }
 
-    /// Waits until it has this many permits. It keeps each one that becomes free, so callers that want a single permit
-    /// cannot starve it.
+    /// Acquires this many permits. They are collected one by one as they become free, so callers
+    /// that want a single permit cannot starve this call.
     ///
     /// Do not call this while you hold a permit of the same semaphore: you could wait for yourself.
     ///
     /// # Errors
     ///
-    /// Those of [`acquire`](Self::acquire). [`Error::Config`] if the semaphore has fewer permits. [`Error::Lost`] if an
-    /// outage has interrupted the call. Then nothing is held.
+    /// Any error from [`acquire`](Self::acquire). [`Error::Config`] if the semaphore has fewer
+    /// permits than requested. [`Error::Lost`] if an outage interrupted the call. No permits are
+    /// held after an error.
     ///
     /// # Cancel safety
     ///
@@ -104,7 +106,7 @@ impl Semaphore {
                 let mut guards = Vec::new();
                 while guards.len() < permits {
                     guards.push(self.permit.clone().timeout_since(started).await?);
-                    // An outage can end some of them while this waits for others.
+                    // Permits acquired earlier may have been lost during the wait.
                     guards.retain(Guard::is_valid);
                 }
                 Ok(guards)
@@ -119,7 +121,7 @@ pub(super) fn slots(name: &str, permits: usize) -> Result<Vec<Resource>, ConfigE
     (0..permits).map(|slot| Resource::new(part(name, slot))).collect()
 }
 
-/// The name of a lock that is a part of this semaphore. If the name is empty, the lock reports that.
+/// The name of one of a semaphore's locks. An empty name stays empty, so that the lock rejects it.
 pub(super) fn part(name: &str, part: impl fmt::Display) -> String {
     if name.is_empty() { String::new() } else { format!("{name}#{part}") }
 }
@@ -132,13 +134,15 @@ fn check(given: usize, most: usize) -> Result<(), ConfigError> {
     Err(ConfigError::new(format!("{given} {message} {most}")))
 }
 
-/// The gate, held for as long as necessary. Without it, two clients that need several permits could wait for each other.
+/// Returns the gate with renewal on and no maximum hold time, so that it outlasts any wait for
+/// permits.
 pub(super) fn patient(gate: &Lock) -> Lock {
     gate.clone().renewal(Renewal::default()).max_hold(Duration::MAX)
 }
 
-/// The lock of clients that need several permits.
+/// The name suffix of the lock that a client holds while it acquires several permits.
 pub(super) const GATE: &str = "gate";
 
-/// To find a free permit, a client may have to inspect all of them.
+/// The maximum number of permits. It is small because finding a free one may mean inspecting them
+/// all.
 const MOST_PERMITS: usize = 64;

@@ -7,15 +7,14 @@ use std::{
 
 use crate::proto::Moment;
 
-/// This reading of the clock of the timers as a moment.
+/// Converts an `Instant` to a `Moment`, adding the time for which the machine was suspended.
 pub(super) fn moment_of(now: Instant) -> Moment {
     Moment::at(now.saturating_duration_since(origin())).after(suspended_time(now))
 }
 
-/// When a timer has to fire for this moment. `None` if that is later than the clock can represent.
+/// Converts a deadline to the `Instant` at which a timer must fire. Returns `None` on overflow.
 ///
-/// Does not read the clock. If the machine was suspended since the last reading, the timer is late, as if that had
-/// happened while it was running.
+/// This does not read the clock, so a suspension since the last reading makes the timer late.
 pub(super) fn timer_at(deadline: Moment) -> Option<Instant> {
     origin().checked_add(deadline.before(tracker().suspended()).since_origin())
 }
@@ -29,7 +28,7 @@ fn origin() -> Instant {
     })
 }
 
-/// The time since the first call in which the clock of this process stood still.
+/// The total time for which the monotonic clock has been stopped since the first call.
 ///
 /// On Linux and macOS, [`std::time::Instant`] stops while the machine is suspended. A virtual machine that is restored
 /// from a snapshot, or moved to another host, may miss time on all clocks until its wall clock is corrected. A holder
@@ -46,20 +45,20 @@ fn tracker() -> &'static SuspendTracker {
     TRACKER.get_or_init(|| SuspendTracker::new(ClockOffsets::at(read_clock())))
 }
 
-/// The clock of the timers.
+/// Reads the monotonic clock, which timers use.
 #[expect(clippy::disallowed_methods, reason = "only this module reads the clock")]
 pub(super) fn read_clock() -> Instant {
     Instant::now()
 }
 
-/// How far the other clocks are ahead of the clock of the timers, in nanoseconds.
+/// How far the boot clock and the wall clock are ahead of the monotonic clock, in nanoseconds.
 #[derive(Clone, Copy, Debug)]
 struct ClockOffsets {
     boot: i64,
     wall: i64,
 }
 
-/// The suspended time, and the offsets that it includes. Read whenever the time is read, and rarely written.
+/// The total suspended time, and the clock offsets at its last update.
 #[derive(Debug)]
 struct SuspendTracker(RwLock<(Duration, ClockOffsets)>);
 
@@ -107,7 +106,7 @@ impl ClockOffsets {
     fn at(now: Instant) -> Self {
         static START: OnceLock<Instant> = OnceLock::new();
         let start = *START.get_or_init(|| now);
-        // Another thread may have read the clock before, and got here later.
+        // `now` can be earlier than `start` if another thread initialized `START` in the meantime.
         let own = match now.checked_duration_since(start) {
             Some(since) => nanos(since),
             None => nanos(start.saturating_duration_since(now)).saturating_neg(),
@@ -122,7 +121,7 @@ impl ClockOffsets {
     }
 }
 
-/// The clock that includes suspended time, and the wall clock.
+/// Reads the boot clock, which includes suspended time, and the wall clock.
 #[cfg(any(target_os = "android", target_os = "linux"))]
 fn read_other_clocks() -> (i64, i64) {
     use rustix::time::{ClockId, Timespec, clock_gettime};
@@ -131,7 +130,7 @@ fn read_other_clocks() -> (i64, i64) {
     (nanos(clock_gettime(ClockId::Boottime)), nanos(clock_gettime(ClockId::Realtime)))
 }
 
-/// The wall clock, twice. It includes suspended time.
+/// Reads the wall clock, which also stands in for the boot clock on this platform.
 #[cfg(not(any(target_os = "android", target_os = "linux")))]
 #[expect(clippy::disallowed_methods, reason = "only this module reads the clock")]
 fn read_other_clocks() -> (i64, i64) {
@@ -145,8 +144,8 @@ fn nanos(time: Duration) -> i64 {
     i64::try_from(time.as_nanos()).unwrap_or(i64::MAX)
 }
 
-/// The time between the readings of two clocks, in nanoseconds. Much less than the drift allowance, which has a
-/// constant part of 2 ms.
+/// Offset changes up to this many nanoseconds are ignored as measurement noise. The default drift
+/// allowance of at least 2 ms covers them.
 const MAX_READING_ERROR: u64 = 1_000_000;
 
 #[cfg(test)]
@@ -207,7 +206,7 @@ mod tests {
         // The thread was paused while it read the clocks, twice.
         let interrupted = [offsets(SECOND, SECOND), offsets(0, 2 * SECOND), offsets(0, 0)];
         assert_eq!(tracker.update_from(sequence(&interrupted)), Duration::ZERO);
-        // It was paused while the machine woke up.
+        // The thread was paused between two clock readings just after a real suspension.
         let resumed = [offsets(9 * SECOND, 9 * SECOND), offsets(9 * SECOND, 8 * SECOND)];
         assert_eq!(tracker.update_from(sequence(&resumed)), Duration::from_secs(9));
     }

@@ -23,16 +23,18 @@ use crate::proto::Moment;
 ///
 /// It uses tokio's clock, which tests can pause, and adds the time in which the machine was suspended.
 ///
-/// The background tasks of a `Redlock` run on the runtime on which it was first used. When that has ended, they move to
-/// the one that uses it next. So create one `Redlock` for each runtime, or make sure that the first is never idle.
+/// The background tasks of a `Redlock` run on the runtime on which it was first used. If that
+/// runtime shuts down, they move to the next runtime that uses the `Redlock`. So create one
+/// `Redlock` for each runtime, or make sure that the first is never idle.
 #[derive(Debug, Default)]
 pub struct TokioRuntime {
-    /// Used by threads that are not part of a runtime.
+    /// The fallback runtime for calls from threads outside any runtime.
     home: OnceLock<Handle>,
 }
 
 impl TokioRuntime {
-    /// The runtime of the caller, or of the first use.
+    /// Creates an adapter for the current tokio runtime or, if there is none, the first one that
+    /// uses it.
     #[must_use]
     pub fn new() -> Self {
         let home = OnceLock::new();
@@ -63,7 +65,7 @@ impl Runtime for TokioRuntime {
         match (self.handle(), timer_at(deadline)) {
             (Ok(handle), Some(deadline)) => Box::pin(sleep_anywhere(handle, deadline.into())),
             (Ok(_), None) => Box::pin(std::future::pending()),
-            // Without a runtime, nothing could wake the caller.
+            // Without a runtime there are no timers, so return at once rather than hang.
             (Err(_), _) => Box::pin(std::future::ready(())),
         }
     }
@@ -82,23 +84,24 @@ impl Runtime for TokioRuntime {
         let work = move || {
             if let Ok(runtime) = Builder::new_current_thread().enable_all().build() {
                 runtime.block_on(task);
-                // Dropping it would wait for running DNS queries.
+                // Simply dropping the runtime would block on pending DNS lookups.
                 runtime.shutdown_background();
             }
         };
-        // Without a thread, the task is dropped.
+        // If the thread cannot be spawned, the task is dropped and the locks expire on their own.
         drop(thread::Builder::new().name("redlocks".to_owned()).spawn(work));
     }
 }
 
-/// Whether the runtime was built with `enable_time`. Tokio has no method for that, but its timers panic.
+/// Whether the runtime was built with `enable_time`. Tokio has no query for this, so create a timer
+/// and see whether it panics.
 fn has_timers(handle: &Handle) -> bool {
     let _inside = handle.enter();
     catch_unwind(|| drop(sleep_until(read_clock().into()))).is_ok()
 }
 
-/// Sleeps on this runtime, or on the one that polls the future: the timers of a runtime that has ended panic, and those
-/// of an idle one never fire.
+/// Sleeps until `deadline`, moving the timer to whichever runtime polls the future. A timer left
+/// behind would panic if its runtime shut down, or never fire if that runtime were idle.
 async fn sleep_anywhere(mut on: Handle, deadline: Instant) {
     loop {
         let sleep = {

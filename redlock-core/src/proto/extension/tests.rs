@@ -118,7 +118,7 @@ fn a_lock_is_lost_at_once_when_a_majority_has_lost_its_key() {
         let loss = Loss { reason: LossReason::QuorumLost, release: nodes([0, 1, 2]) };
         assert_eq!(extend(&mut lock, at(100), answers), ExtensionStep::Lost(loss));
         assert!(!lock.is_valid(at(102)));
-        // The first reason counts, although the lock has expired since.
+        // The original reason for the loss is kept, although the lock has since expired.
         let reported_before = Loss { release: NodeSet::EMPTY, ..loss };
         assert_eq!(lock.extend(ttl(1000), at(VALIDITY)), Err(reported_before));
     }
@@ -278,7 +278,7 @@ fn a_node_that_refuses_to_restore_several_keys_may_still_have_some_of_them() {
     assert_eq!(lock.late_response(2, HELD_BY_ANOTHER), LateResponse::Release);
 }
 
-/// The lease was valid until `until`, and one node extends it by a second.
+/// Resumes a lease that was valid until `until`, and extends it by a second on a single node.
 fn resumed(timing: Timing, until: impl Into<Option<u64>>, now: u64) -> (HeldLock, ExtensionStep) {
     let until = until.into().map(at);
     let mut lock = HeldLock::resume(quorum(1), timing, ttl(1000), at(0), until);

@@ -227,7 +227,7 @@ fn notifications_without_a_release_cause_ever_fewer_attempts() {
     }
     assert_eq!(attempts, [1, 2, 5, 12, 27, 58, 121, 248, 503, 1014, 2014, 3014, 4014]);
 
-    // The next holder has released the lock. Its waiters do not suffer.
+    // A new holder resets the false-alarm backoff, so its release wakes the waiter at once.
     let next = responses(&[held_by(B, 60_000); 3]);
     let context = WaitContext { now: at(5000), last_attempt_at: at(90_000), ..context() };
     let mut plan = WaitPlan::after(&next, context, plan.history());
