@@ -34,7 +34,7 @@ pub(crate) struct FredClient {
     pub(crate) config: Config,
 }
 
-/// A connection, or those to the masters of a cluster. `fred` runs them in a task.
+/// A connection to one server, or to all masters of a cluster. `fred` drives it in a task.
 #[derive(Clone)]
 pub(crate) struct FredConnection {
     pub(crate) client: clients::Client,
@@ -55,13 +55,13 @@ impl Drop for TaskGuard {
 impl FredClient {
     /// Connects and logs in.
     ///
-    /// The connection is never replaced. So a command that was sent on it cannot be sent again on the next one.
+    /// Automatic reconnection is off, so `fred` cannot send a command again on a new connection.
     pub(crate) async fn open(
         &self,
         timeout: Duration,
         performance: PerformanceConfig,
     ) -> Result<(FredConnection, TaskGuard), ClientError> {
-        // Without this, `fred` would try again instead of returning an error.
+        // Without `fail_fast`, `fred` would try again instead of returning an error.
         let config = Config { fail_fast: true, ..self.config.clone() };
         let settings = connection_config(timeout, config.server.hosts().len());
         let step = settings.connection_timeout;
@@ -189,8 +189,8 @@ impl Connection for FredConnection {
 }
 
 impl FredConnection {
-    /// Makes sure that a server of the cluster is known. A command for an unknown one would end the connections to all
-    /// others.
+    /// Makes sure that `fred` knows this cluster server, refreshing the topology if necessary. A
+    /// command for an unknown server would close all connections.
     async fn find(&self, server: &Server) -> Result<(), ClientError> {
         let is_known = || {
             let state = self.client.cached_cluster_state();
@@ -220,24 +220,24 @@ impl FredConnection {
 }
 
 fn connection_config(timeout: Duration, hosts: usize) -> ConnectionConfig {
-    // One of several servers that does not answer must leave time for the others.
+    // Split the timeout among the hosts, so that one that hangs leaves time to try the others.
     let steps = if hosts > 1 { hosts + 1 } else { 1 };
-    // Zero would mean no limit.
+    // Use at least 1 ms, because `fred` treats a timeout of zero as unlimited.
     let step = (timeout / u32::try_from(steps).unwrap_or(u32::MAX)).max(Duration::from_millis(1));
     ConnectionConfig {
         connection_timeout: step,
         internal_command_timeout: step,
-        // If the cluster is down, its answer to a command is a more useful error.
+        // If the cluster is down, the first command gives a clearer error than the health check.
         disable_cluster_health_check: true,
         tcp: TcpConfig {
             nodelay: Some(true),
-            // A firewall may have forgotten an idle connection.
+            // Keepalive probes detect an idle connection that a firewall has dropped.
             keepalive: Some(
                 TcpKeepalive::new()
                     .with_time(Duration::from_secs(15))
                     .with_interval(Duration::from_secs(5)),
             ),
-            // After a partition, the kernel would wait for up to minutes before it sends again.
+            // After a partition, reconnect instead of waiting minutes for a TCP retransmission.
             #[cfg(any(target_os = "android", target_os = "fuchsia", target_os = "linux"))]
             user_timeout: Some(Duration::from_secs(1)),
             ..TcpConfig::default()
@@ -274,7 +274,7 @@ fn argument(argument: &Arg<'_>) -> types::Value {
     }
 }
 
-/// An answer of the server, which can be an error.
+/// Converts a reply from the server into a value or an error.
 fn value(frame: Resp3Frame) -> Result<Value, ClientError> {
     Ok(match frame {
         Resp3Frame::SimpleError { data, .. } => {
@@ -296,17 +296,17 @@ fn value(frame: Resp3Frame) -> Result<Value, ClientError> {
     })
 }
 
-/// An error of `fred`. The answers of the server are not among them, except the one that ended the connection: it is
-/// returned for all commands without an answer.
+/// Converts an error from `fred`. It never counts as the server's reply to this command, because
+/// `fred` passes an error that closes the connection to every pending command.
 fn client_error(error: &Error) -> ClientError {
     let kind = match error.kind() {
         ErrorKind::Timeout => FailureKind::TimedOut,
-        // The connection has ended during the login.
+        // This is how `fred` reports a connection that closed during the login.
         ErrorKind::Protocol if error.details() == "Expected string." => FailureKind::Closed,
         ErrorKind::Protocol | ErrorKind::Parse | ErrorKind::NotFound => FailureKind::Protocol,
         ErrorKind::Auth => FailureKind::Misconfigured,
         ErrorKind::Cluster | ErrorKind::InvalidCommand => FailureKind::Rejected,
-        // `Unknown` also means that the task has ended.
+        // `fred` returns `Unknown` when, among other things, its connection task has ended.
         ErrorKind::IO | ErrorKind::Canceled | ErrorKind::Unknown => FailureKind::Closed,
         #[cfg(feature = "tls")]
         ErrorKind::Tls => FailureKind::Closed,
@@ -327,7 +327,8 @@ fn describe(details: &str) -> String {
     message.map_or(details, |(message, _)| message).to_owned()
 }
 
-/// How often a command follows a slot that has moved. The server that redirects a command has not carried it out.
+/// The maximum number of cluster redirections per command. Following one is safe, because the
+/// redirecting server has not run the command.
 const REDIRECTIONS: u32 = 3;
 
 #[cfg(test)]

@@ -19,13 +19,14 @@ define_node! {
 define_cache!(FredCache, FredNode);
 
 impl FredNode {
-    /// The server, sentinels or cluster of this configuration, with its user, password and TLS settings.
+    /// Creates a node for the server, sentinels or cluster in this configuration, with its user,
+    /// password and TLS settings.
     ///
     /// `fail_fast` has no effect.
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] if it cannot be used. The message names the field.
+    /// [`ConfigError`] if the configuration cannot be used. The message names the field.
     pub fn from_config(config: Config) -> Result<Self, ConfigError> {
         check(&config)?;
         Ok(Self::with_config(match &config.server {
@@ -52,11 +53,12 @@ impl FredNode {
         }))
     }
 
-    /// The current master of this name, as the sentinels at these URLs report it. The label is `sentinel:` and the name.
+    /// Creates a node that follows the master that these sentinels monitor. Its label is
+    /// `sentinel:` followed by `name`.
     ///
-    /// The URLs are those of [`open`](Self::open), with port 26379 by default. They contain the user and password for
-    /// the *sentinels*. The master is used without a password, and with TLS if the sentinels are: see
-    /// [`sentinel_with`](Self::sentinel_with).
+    /// The URLs have the same format as for [`open`](Self::open), with port 26379 by default. They
+    /// contain the user and password for the *sentinels*. The master is used without a password,
+    /// and with TLS if the sentinels are: see [`sentinel_with`](Self::sentinel_with).
     ///
     /// # Safety of locks
     ///
@@ -99,7 +101,8 @@ impl FredNode {
 
     /// The cluster that the servers at these URLs belong to. The label is `cluster:` and the first address.
     ///
-    /// One URL is enough to find the others. They can differ only in host and port.
+    /// One URL is enough to discover the other servers. Several URLs may differ only in host and
+    /// port.
     ///
     /// # Safety of locks
     ///

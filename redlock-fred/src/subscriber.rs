@@ -19,8 +19,9 @@ use crate::client::{FredClient, FredConnection, TaskGuard};
 
 /// A connection that receives published messages.
 ///
-/// `fred` discards the answer to SUBSCRIBE. But if it is an error, `fred` takes it for the answer to another command, and
-/// all later answers would belong to the wrong commands. So one command is always left unanswered, for an error to answer.
+/// `fred` discards a successful reply to `SUBSCRIBE`, but assigns an error reply to the next
+/// pending command, which would shift all later replies. This type therefore always keeps one
+/// command pending to receive such an error.
 pub(crate) struct FredSubscriber {
     connection: FredConnection,
     messages: Receiver<Message>,
@@ -93,7 +94,8 @@ impl FredSubscriber {
                     self.unanswered = Some(ping);
                     answer
                 }
-                // Answers come in order, so the connection has ended.
+                // Replies arrive in order, so the `PING` only finishes first if the connection
+                // closed.
                 Either::Right((answer, _)) => answer,
             },
         };
@@ -103,7 +105,8 @@ impl FredSubscriber {
         }
     }
 
-    /// In a cluster, `fred` subscribes on the server that has the slot of the client's ID.
+    /// Creates a command for the server that holds the subscriptions. In a cluster, `fred` chooses
+    /// that server by hashing the client's ID.
     fn command(&self, name: &'static str) -> Command<'_> {
         Command::new(name).to_server_of(self.connection.client.id())
     }
@@ -121,7 +124,7 @@ impl Subscriber for FredSubscriber {
                 .map(|_| answer.clone().map_err(ClientError::Server))
                 .collect());
         }
-        // The server refuses all of them if one is forbidden.
+        // One forbidden channel makes the whole command fail, so retry each channel separately.
         let mut answers = Vec::with_capacity(channels.len());
         for channel in channels.chunks(1) {
             let answer = self.change("SUBSCRIBE", channel).await?;
@@ -131,7 +134,7 @@ impl Subscriber for FredSubscriber {
     }
 
     async fn unsubscribe(&mut self, channels: &[String]) -> Result<(), ClientError> {
-        // Without the permission, messages of these channels are ignored.
+        // A rejected `UNSUBSCRIBE` is harmless: messages on channels without waiters are ignored.
         self.change("UNSUBSCRIBE", channels).await.map(drop)
     }
 
@@ -169,7 +172,7 @@ mod tests {
         subscriber.subscribe(&["a".to_owned()]).await.unwrap()[0].as_ref().unwrap();
         let script = "for i = 1, 1000 do redis.call('PUBLISH', 'a', i) end";
         server.cmd::<()>(&["EVAL", script, "0"]).unwrap();
-        // The answer comes after the messages.
+        // Once the `PING` is answered, all earlier messages have arrived.
         subscriber.ping().await.unwrap();
         assert_eq!(subscriber.next().await, SubscriberEvent::Missed);
         let oldest = (1001 - CAPACITY).to_string().into_bytes();
