@@ -11,7 +11,7 @@ impl Redlock {
     ///
     /// # Errors
     ///
-    /// Those of the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn inspect(&self, resource: impl IntoName<Resource>) -> Result<Status, Error> {
         self.thread().wait(self.thread().redlock.inspect(resource))?
     }
@@ -20,7 +20,7 @@ impl Redlock {
     ///
     /// # Errors
     ///
-    /// Those of the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn is_locked(&self, resource: impl IntoName<Resource>) -> Result<bool, Error> {
         self.thread().wait(self.thread().redlock.is_locked(resource))?
     }
@@ -30,7 +30,7 @@ impl Redlock {
     ///
     /// # Errors
     ///
-    /// Those of the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn reset(&self, resource: impl IntoName<Resource>) -> Result<Reset, Error> {
         self.thread().wait(self.thread().redlock.reset(resource))?
     }
@@ -39,8 +39,8 @@ impl Redlock {
     ///
     /// # Errors
     ///
-    /// Those of the async call, and a [refusal to wait](crate#refusals-to-wait). The iterator returns the errors of
-    /// nodes.
+    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait). The iterator
+    /// returns the errors of nodes.
     pub fn list(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
         let locks = self.thread().wait(async { self.thread().redlock.list(prefix) })??;
         Ok(Listing::new(locks, self.thread()))
@@ -51,8 +51,8 @@ impl Redlock {
     ///
     /// # Errors
     ///
-    /// Those of the async call, and a [refusal to wait](crate#refusals-to-wait). The iterator returns the errors of
-    /// nodes.
+    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait). The iterator
+    /// returns the errors of nodes.
     pub fn reset_all(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
         let locks = self.thread().wait(async { self.thread().redlock.reset_all(prefix) })??;
         Ok(Listing::new(locks, self.thread()))
@@ -65,7 +65,7 @@ impl Redlock {
 /// during a reset, a few locks may be deleted on some nodes only, and the others remain.
 #[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct Listing {
-    /// `None` after the end.
+    /// `None` once the iterator has ended.
     locks: Option<BoxStream<'static, Result<ListedLock, NodeError>>>,
     thread: Arc<RuntimeThread>,
 }

@@ -61,8 +61,8 @@ impl GetOrCompute<'_> {
     ///
     /// # Errors
     ///
-    /// Those of the async call. A [refusal to wait](crate#refusals-to-wait) is a [`ComputeError::Lock`]. Then the
-    /// computation has not started.
+    /// Any error from the async call. A [refusal to wait](crate#refusals-to-wait) is a
+    /// [`ComputeError::Lock`]. Then the computation has not started.
     ///
     /// # Panics
     ///
@@ -84,7 +84,7 @@ impl GetOrCompute<'_> {
     ///
     /// # Errors
     ///
-    /// Those of [`run`](Self::run).
+    /// Any error from [`run`](Self::run).
     ///
     /// # Panics
     ///
@@ -102,7 +102,8 @@ impl GetOrCompute<'_> {
     }
 }
 
-/// Lets the async call request a computation that runs outside of it.
+/// Stands in for the computation inside the async call: asks the calling thread to run it, and
+/// waits for the result.
 struct RemoteCompute<R> {
     request: oneshot::Sender<()>,
     result: oneshot::Receiver<R>,
@@ -121,8 +122,8 @@ impl<R> RemoteCompute<R> {
 
 /// Runs the async call until it requests the computation, then the computation, then the rest of the call.
 ///
-/// The computation must not run inside the future. There, this thread belongs to a runtime, and blocking calls return
-/// an error or panic.
+/// The computation must run outside `block_on`, where it can make blocking calls without an error
+/// or a panic.
 fn alternate<R, Output, F: Future<Output = Output>>(
     thread: &RuntimeThread,
     call: impl FnOnce(RemoteCompute<R>) -> F,
@@ -139,14 +140,14 @@ fn alternate<R, Output, F: Future<Output = Output>>(
     });
     let requested = pin!(async {
         if requested.await.is_err() {
-            // The call needs no computation, and will end without one.
+            // The call has dropped its request, so it will finish without the computation.
             pending().await
         }
     });
     if let Either::Left((output, _)) = thread.wait(select(call.as_mut(), requested))? {
         return Ok(output);
     }
-    // The call still exists, so the receiver does, too.
+    // Sending cannot fail, because `call` still owns the receiver.
     let _ = result_sender.send(compute());
     thread.wait(call.as_mut())
 }

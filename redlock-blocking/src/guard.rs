@@ -55,18 +55,18 @@ macro_rules! guard {
                 self.loss().lost(limit)
             }
 
-            /// Reports the loss of the lock to other threads.
+            /// Returns a handle with which other threads can detect the loss of the lock.
             #[must_use]
             pub fn loss(&self) -> LossSignal {
                 LossSignal { signal: self.inner.guard.loss(), thread: Arc::clone(&self.inner.thread) }
             }
 
-            /// Extends the lock to at least `ttl` from now. It never becomes shorter.
+            /// Extends the lock to at least `ttl` from now. This never shortens the lock.
             ///
             /// # Errors
             ///
-            /// Those of [`Guard::extend`](redlock_core::Guard::extend), and a
-            /// [refusal to wait](crate#refusals-to-wait).
+            /// Any error from [`Guard::extend`](redlock_core::Guard::extend), and a [refusal to
+            /// wait](crate#refusals-to-wait).
             pub fn extend(&mut self, ttl: Duration) -> Result<(), Error> {
                 let GuardInner { guard, thread } = &mut *self.inner;
                 thread.wait(guard.extend(ttl))?

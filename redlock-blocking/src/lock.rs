@@ -65,8 +65,8 @@ impl<G: Blocking> Lock<G> {
     ///
     /// # Errors
     ///
-    /// Those of awaiting the async [`Lock`](redlock_core::Lock), and a
-    /// [refusal to wait](crate#refusals-to-wait).
+    /// Any error from awaiting the async [`Lock`](redlock_core::Lock), and a [refusal to
+    /// wait](crate#refusals-to-wait).
     pub fn lock(&self) -> Result<G, Error> {
         let guard = self.thread.wait(self.lock.clone().into_future())??;
         Ok(G::from_async(guard, &self.thread))
@@ -77,7 +77,7 @@ impl<G: Blocking> Lock<G> {
     ///
     /// # Errors
     ///
-    /// Those of the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn try_lock(&self) -> Result<Option<G>, Error> {
         let guard = self.thread.wait(self.lock.try_acquire())??;
         Ok(guard.map(|guard| G::from_async(guard, &self.thread)))
@@ -88,7 +88,7 @@ impl<G: Blocking> Lock<G> {
     ///
     /// # Errors
     ///
-    /// Those of the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn try_lock_as(&self, token: Token) -> Result<Option<G>, Error> {
         let guard = self.thread.wait(self.lock.try_acquire_as(token))??;
         Ok(guard.map(|guard| G::from_async(guard, &self.thread)))
@@ -102,8 +102,8 @@ impl<G: Blocking> Lock<G> {
     ///
     /// # Errors
     ///
-    /// Those of [`lock`](Self::lock), in which case the body did not run; [`Error::Lost`] if the lock was lost
-    /// before the body ended; and the body's own.
+    /// Any error from [`lock`](Self::lock), in which case the body did not run; [`Error::Lost`] if
+    /// the lock was lost before the body ended; or the error that the body returned.
     ///
     /// # Panics
     ///
@@ -121,7 +121,7 @@ impl<G: Blocking> Lock<G> {
     ///
     /// # Errors
     ///
-    /// Those of [`try_lock`](Self::try_lock) and of [`run`](Self::run).
+    /// The same as for [`try_lock`](Self::try_lock) and [`run`](Self::run).
     ///
     /// # Panics
     ///
@@ -174,7 +174,7 @@ impl Reentrant {
     ///
     /// # Errors
     ///
-    /// Those of the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn lock(&self) -> Result<ReentrantGuard, Error> {
         let guard = self.thread.wait(self.lock.lock())??;
         Ok(ReentrantGuard::new(guard, &self.thread))
@@ -185,7 +185,7 @@ impl Reentrant {
     ///
     /// # Errors
     ///
-    /// Those of the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn try_lock(&self) -> Result<Option<ReentrantGuard>, Error> {
         let guard = self.thread.wait(self.lock.try_lock())??;
         Ok(guard.map(|guard| ReentrantGuard::new(guard, &self.thread)))

@@ -50,7 +50,7 @@ impl Semaphore {
     ///
     /// # Errors
     ///
-    /// Those of the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn acquire(&self) -> Result<Guard, Error> {
         let guard = self.thread.wait(self.semaphore.acquire())??;
         Ok(Guard::new(guard, &self.thread))
@@ -60,24 +60,26 @@ impl Semaphore {
     ///
     /// # Errors
     ///
-    /// Those of the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn try_acquire(&self) -> Result<Option<Guard>, Error> {
         let guard = self.thread.wait(self.semaphore.try_acquire())??;
         Ok(guard.map(|guard| Guard::new(guard, &self.thread)))
     }
 
-    /// Waits until it has this many permits: [`Semaphore::acquire_many`](redlock_core::Semaphore::acquire_many).
+    /// Acquires this many permits, waiting if necessary:
+    /// [`Semaphore::acquire_many`](redlock_core::Semaphore::acquire_many).
     ///
     /// # Errors
     ///
-    /// Those of the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn acquire_many(&self, permits: usize) -> Result<Vec<Guard>, Error> {
         let guards = self.thread.wait(self.semaphore.acquire_many(permits))??;
         Ok(guards.into_iter().map(|guard| Guard::new(guard, &self.thread)).collect())
     }
 }
 
-/// Lets several readers in at the same time, or one writer: [`RwLock`](redlock_core::RwLock).
+/// A distributed lock that allows either several readers or one writer:
+/// [`RwLock`](redlock_core::RwLock).
 #[derive(Clone, Debug)]
 #[must_use = "this holds nothing until you read or write"]
 pub struct RwLock {
@@ -88,11 +90,12 @@ pub struct RwLock {
 settings! { [] RwLock [] around lock: timeout: Duration }
 
 impl RwLock {
-    /// Waits until there is no writer: [`RwLock::read`](redlock_core::RwLock::read).
+    /// Acquires the lock for reading, waiting if necessary:
+    /// [`RwLock::read`](redlock_core::RwLock::read).
     ///
     /// # Errors
     ///
-    /// Those of the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn read(&self) -> Result<Guard, Error> {
         Ok(Guard::new(self.thread.wait(self.lock.read())??, &self.thread))
     }
@@ -101,17 +104,18 @@ impl RwLock {
     ///
     /// # Errors
     ///
-    /// Those of the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn try_read(&self) -> Result<Option<Guard>, Error> {
         let guard = self.thread.wait(self.lock.try_read())??;
         Ok(guard.map(|guard| Guard::new(guard, &self.thread)))
     }
 
-    /// Waits until there are neither readers nor another writer: [`RwLock::write`](redlock_core::RwLock::write).
+    /// Acquires the lock for writing, waiting if necessary:
+    /// [`RwLock::write`](redlock_core::RwLock::write).
     ///
     /// # Errors
     ///
-    /// Those of the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn write(&self) -> Result<Guard, Error> {
         Ok(Guard::new(self.thread.wait(self.lock.write())??, &self.thread))
     }
@@ -120,7 +124,7 @@ impl RwLock {
     ///
     /// # Errors
     ///
-    /// Those of the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn try_write(&self) -> Result<Option<Guard>, Error> {
         let guard = self.thread.wait(self.lock.try_write())??;
         Ok(guard.map(|guard| Guard::new(guard, &self.thread)))
@@ -149,7 +153,7 @@ impl Once {
     ///
     /// # Errors
     ///
-    /// Those of the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     ///
     /// # Panics
     ///
@@ -164,7 +168,7 @@ impl Once {
                 return Ok(None);
             }
             let value = job(guard).into_result()?;
-            // Another host may have repeated the job.
+            // Fail if the lock was lost during the job, because another host may have run it too.
             guard.check()?;
             self.thread.wait(self.once.mark_done())??;
             Ok::<_, E>(Some(value))

@@ -47,8 +47,8 @@ impl Redlock {
     ///
     /// # Errors
     ///
-    /// Those of awaiting the async [`Lock`](redlock_core::Lock), and a
-    /// [refusal to wait](crate#refusals-to-wait).
+    /// Any error from awaiting the async [`Lock`](redlock_core::Lock), and a [refusal to
+    /// wait](crate#refusals-to-wait).
     pub fn lock(&self, resource: impl IntoName<Resource>) -> Result<Guard, Error> {
         self.options(resource).lock()
     }
@@ -57,8 +57,8 @@ impl Redlock {
     ///
     /// # Errors
     ///
-    /// Those of [`Lock::try_acquire`](redlock_core::Lock::try_acquire), and a
-    /// [refusal to wait](crate#refusals-to-wait).
+    /// Any error from [`Lock::try_acquire`](redlock_core::Lock::try_acquire), and a [refusal to
+    /// wait](crate#refusals-to-wait).
     pub fn try_lock(&self, resource: impl IntoName<Resource>) -> Result<Option<Guard>, Error> {
         self.options(resource).try_lock()
     }
@@ -68,7 +68,7 @@ impl Redlock {
     ///
     /// # Errors
     ///
-    /// Those of [`lock`](Self::lock).
+    /// Any error from [`lock`](Self::lock).
     pub fn lock_all(
         &self,
         resources: impl IntoIterator<Item = impl IntoName<Resource>>,
@@ -110,8 +110,8 @@ impl Redlock {
     ///
     /// # Errors
     ///
-    /// Those of [`Redlock::extend`](redlock_core::Redlock::extend), and a
-    /// [refusal to wait](crate#refusals-to-wait).
+    /// Any error from [`Redlock::extend`](redlock_core::Redlock::extend), and a [refusal to
+    /// wait](crate#refusals-to-wait).
     pub fn extend(&self, lease: &Lease, ttl: Duration) -> Result<Lease, Error> {
         self.thread.wait(self.thread.redlock.extend(lease, ttl))?
     }
@@ -120,8 +120,8 @@ impl Redlock {
     ///
     /// # Errors
     ///
-    /// Those of [`Redlock::adopt`](redlock_core::Redlock::adopt), and a
-    /// [refusal to wait](crate#refusals-to-wait).
+    /// Any error from [`Redlock::adopt`](redlock_core::Redlock::adopt), and a [refusal to
+    /// wait](crate#refusals-to-wait).
     pub fn adopt(&self, lease: &Lease) -> Result<Guard, Error> {
         let guard = self.thread.wait(self.thread.redlock.adopt(lease))??;
         Ok(Guard::new(guard, &self.thread))
@@ -136,7 +136,7 @@ impl Redlock {
     ///
     /// # Errors
     ///
-    /// Those of the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn check(&self) -> Result<Report, Error> {
         self.thread.wait(self.thread.redlock.check())?
     }
@@ -162,7 +162,7 @@ impl Redlock {
 ///
 /// # Errors
 ///
-/// Those of the async function, and [`Error::NoThread`].
+/// Any error from the async function, and [`Error::NoThread`].
 #[cfg(feature = "redis-rs")]
 pub fn open<U: AsRef<str>>(urls: impl IntoIterator<Item = U>) -> Result<Redlock, Error> {
     Redlock::start(redlock_redis_rs::open(urls)?)

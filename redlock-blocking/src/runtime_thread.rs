@@ -27,7 +27,8 @@ use tokio::{
 pub struct RuntimeThread {
     pub(crate) redlock: Redlock,
     runtime: Handle,
-    /// The process of the thread. A forked process has a copy of this struct, but no thread. Only tests change it.
+    /// The ID of the process that started the thread, used to detect a fork. It is atomic so that
+    /// tests can change it.
     process: AtomicU32,
     /// Dropping it makes the thread finish pending releases and end.
     stop: Option<oneshot::Sender<()>>,
@@ -49,7 +50,7 @@ impl RuntimeThread {
             };
             drop(started.send(Ok(runtime.handle().clone())));
             runtime.block_on(async {
-                // Returns an error when the sender is dropped.
+                // Wait until the `RuntimeThread` drops its sender.
                 let _ = stopped.await;
                 let _ = timeout(DROP_TIMEOUT, background_redlock.settled()).await;
             });
@@ -66,7 +67,7 @@ impl RuntimeThread {
     /// Polls `work` on the current thread until it is ready. The background thread drives its connections and timers.
     pub(crate) fn wait<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
         if self.is_forked() {
-            // Dropping it could release locks of the parent process.
+            // Dropping `work` could release locks that belong to the parent process.
             mem::forget(work);
             return Err(Error::Forked);
         }
@@ -91,12 +92,12 @@ impl RuntimeThread {
             work.await;
             drop(alive);
         }));
-        // Returns an error when the sender is dropped.
+        // Nothing is sent: this returns when the task drops `alive`, or on timeout.
         let _ = ended.recv_timeout(DROP_TIMEOUT);
     }
 
-    /// Whether this process is a fork of the one with the thread. Then no background task makes progress, and mutexes
-    /// may stay locked forever. The held locks belong to the parent process.
+    /// Whether this process was forked after the thread started. A forked child has no background
+    /// thread, may inherit locked mutexes, and must leave the parent's locks alone.
     pub(crate) fn is_forked(&self) -> bool {
         self.process.load(Ordering::Relaxed) != process::id()
     }
@@ -111,20 +112,20 @@ impl Drop for RuntimeThread {
         drop(self.stop.take());
         if !is_inside_runtime() {
             let ended = self.ended.get_mut().unwrap_or_else(PoisonError::into_inner);
-            // Longer than the thread waits for releases, but not forever: a node could block the thread.
+            // Give the thread time to finish its releases, but do not hang if a node blocks it.
             let _ = ended.recv_timeout(2 * DROP_TIMEOUT);
         }
     }
 }
 
-/// Whether this thread belongs to a runtime. Waiting would block the other tasks there. A thread that is ending belongs
-/// to none.
+/// Whether this thread belongs to an async runtime, where waiting would block other tasks. False
+/// for a thread that is exiting.
 fn is_inside_runtime() -> bool {
     Handle::try_current().is_ok()
 }
 
-/// How long dropping a guard waits for its release, and dropping the last handle for all releases. Healthy nodes
-/// answer much faster, and a program with failing nodes still ends soon.
+/// How long a destructor waits for releases. Healthy nodes answer much sooner, and failing nodes
+/// must not delay the program's exit for long.
 const DROP_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
