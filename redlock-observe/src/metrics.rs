@@ -14,7 +14,7 @@ use crate::label_values;
 /// Install a recorder before the first lock is acquired. Without one, the metrics are lost, and the gauges would miss
 /// locks that are already held.
 ///
-/// Labels have few values: outcomes, reasons, and the labels of the nodes.
+/// All labels have low cardinality: their values are outcomes, reasons and node labels.
 #[derive(Clone)]
 pub struct MetricsObserver {
     resource_label: Option<Arc<ResourceLabel>>,
@@ -129,7 +129,7 @@ impl Observer for MetricsObserver {
         self.add(WAITERS, event.resources, 1.0);
     }
 
-    /// Already counted by `waiting`.
+    /// Records nothing, because `waiting` has already counted this waiter.
     fn waiting_long(&self, _: &LongWait<'_>) {}
 
     fn waited(&self, event: &WaitFinished<'_>) {
@@ -190,15 +190,15 @@ impl Observer for MetricsObserver {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Metric {
-    /// The name.
+    /// The name under which the metric is exported.
     pub name: &'static str,
-    /// The kind.
+    /// Whether the metric is a counter, a gauge or a histogram.
     pub kind: MetricKind,
     /// The names of the labels, without the optional label [`resource`](MetricsObserver::resource_label).
     pub labels: &'static [&'static str],
     /// Whether the metric is about a resource, and can have the label `resource`.
     pub of_resource: bool,
-    /// A description.
+    /// The description that is registered with the recorder.
     pub meaning: &'static str,
 }
 
@@ -208,7 +208,7 @@ pub struct Metric {
 pub enum MetricKind {
     /// A number that only grows.
     Counter,
-    /// A current number.
+    /// A number that can go up and down.
     Gauge,
     /// The distribution of durations.
     Histogram,

@@ -4,7 +4,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Limits repeated warnings. A node that is down fails every request of every lock.
+/// Limits repeated warnings, so that a node that is down does not flood the log.
 #[derive(Debug, Default)]
 pub(crate) struct LogRateLimiter(Mutex<HashMap<&'static str, HashMap<String, Instant>>>);
 
@@ -12,7 +12,7 @@ impl LogRateLimiter {
     /// Returns whether to log an event about a subject: at most once in each [`INTERVAL`]. If so, a new interval
     /// starts now.
     pub(crate) fn should_log(&self, event: &'static str, subject: &str, now: Instant) -> bool {
-        // The map is valid after each statement, so a panic does no harm.
+        // Ignore poisoning: a panic cannot leave the map inconsistent.
         let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let logged = logged.entry(event).or_default();
         match logged.get_mut(subject) {

@@ -58,7 +58,7 @@ impl TracingObserver {
         Self::default()
     }
 
-    /// Locks the map. It is valid after each statement, so a panic does no harm.
+    /// Locks the map of spans. Poisoning is ignored, because a panic cannot leave it inconsistent.
     ///
     /// While the map is locked, do not create, enter or drop a span: that runs code of the subscriber.
     fn held(&self) -> MutexGuard<'_, HashMap<Fingerprint, HeldSpan>> {
