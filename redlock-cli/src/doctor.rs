@@ -23,7 +23,7 @@ use crate::{
 pub(crate) async fn doctor(common: &Common, args: &Doctor) -> Result<Outcome, Outcome> {
     let timeout = timeout(common, args.ttl);
     let (urls, nodes) = (urls(common)?, nodes(common, timeout)?);
-    // Settings that are invalid for a lock are invalid here, too.
+    // Building a `Redlock` validates the settings in the same way as the other commands do.
     let quorum = builder(common, args.ttl)?.build().map_err(Outcome::usage)?.quorum();
     let prefix = format!("{}{}", common.key_prefix.as_deref().unwrap_or_default(), args.prefix);
     let infos =

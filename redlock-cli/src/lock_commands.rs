@@ -50,7 +50,7 @@ pub(crate) async fn lock(common: &Common, args: &Lock) -> Result<Outcome, Outcom
         outcome = outcome.detail("fencing_token", fence.get());
     }
     if let Err(error) = outcome.print(common) {
-        // Without the token, the lock could not be released.
+        // The user could not release the lock without its token, so release it here.
         guard.release().await;
         wait_for_slow_nodes(&redlock).await;
         let message = format!("could not print the token, so the lock was released: {error}");
@@ -58,7 +58,7 @@ pub(crate) async fn lock(common: &Common, args: &Lock) -> Result<Outcome, Outcom
         outcome.print_to_stderr(common);
         return Ok(outcome);
     }
-    // Keeps the lock when this process ends.
+    // Detach the lock from its guard, so that it stays held after this process exits.
     let _lease = guard.into_lease();
     Ok(outcome)
 }
@@ -80,7 +80,8 @@ pub(crate) async fn acquire(
     if let Some(guard) = guard {
         return Ok(guard);
     }
-    // `inspect` needs this time if one node hangs. It fails only if a majority hangs by now.
+    // Look up the holder for the error message. The timeout is long enough for `inspect` to finish
+    // even if a minority of the nodes hangs.
     let status = tokio::time::timeout(2 * TIME_FOR_SLOW_NODES, redlock.inspect(name)).await;
     // The holder may have released the lock in the meantime.
     let status = status.ok().and_then(Result::ok).filter(|status| status.token().is_some());

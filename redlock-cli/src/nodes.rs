@@ -92,14 +92,14 @@ fn split(text: &str) -> Vec<String> {
     parts.filter(|part| !part.is_empty()).map(Into::into).collect()
 }
 
-/// `unlock` does not know the TTL of the lock, and uses this one. It only limits how long a failed release is retried,
-/// and this program ends earlier.
+/// The TTL that `unlock` assumes, since it does not know the real one. The value hardly matters: it
+/// only limits release retries, and the program exits before that limit.
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
 
-/// Enough for a new TLS connection to another continent.
+/// The upper bound of the default node timeout, enough for a TLS connection to another continent.
 const MAX_DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Enough for a connection to a server on the same continent.
+/// How long to wait for slow nodes before exiting, enough to connect within one continent.
 pub(crate) const TIME_FOR_SLOW_NODES: Duration = Duration::from_millis(200);
 
 #[cfg(test)]

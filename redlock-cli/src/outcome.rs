@@ -22,7 +22,7 @@ impl ExitCode {
     /// A local error.
     pub(crate) const FAILED: Self = Self(70);
 
-    /// 128 + n, as in a shell.
+    /// The exit code for termination by a signal: 128 plus its number, as in a shell.
     pub(crate) fn by_signal(signal: i32) -> Self {
         Self(u8::try_from(signal).map_or(u8::MAX, |signal| signal.saturating_add(128)))
     }
@@ -89,7 +89,7 @@ impl Outcome {
         self
     }
 
-    /// Changes the exit code to that of `run`.
+    /// Maps the exit code to the one that `redlock run` uses for the same result.
     #[cfg(unix)]
     pub(crate) fn for_run(mut self) -> Self {
         self.exit_code = self.exit_code.for_run();
@@ -105,7 +105,8 @@ impl Outcome {
         use rustix::process::Signal;
 
         if self.fields.get("signal") == Some(&Signal::INT.as_raw().into()) {
-            // A new program starts without signal handlers. If `sh` cannot be started, `main` returns the exit code.
+            // `exec` resets our SIGINT handler, so the signal terminates the process. If `sh`
+            // cannot be started, `main` returns the exit code instead.
             let _ = Command::new("sh").args(["-c", "kill -INT $$; exit 130"]).exec();
         }
     }
@@ -117,7 +118,7 @@ impl Outcome {
         fields.insert("exit_code".into(), self.exit_code.0.into());
         let mut line = String::new();
         for c in Value::from(fields).to_string().chars() {
-            // Printable characters become one or two characters.
+            // Only characters that `escape_debug` writes as `\u{…}` need further escaping.
             if c.escape_debug().len() <= 2 {
                 line.push(c);
             } else {

@@ -35,13 +35,13 @@ pub(crate) async fn run(common: &Common, args: &Run) -> Result<Outcome, Outcome>
     let grace = args.grace.unwrap_or_else(|| MAX_DEFAULT_GRACE.min(args.ttl / 3));
     let ttl = ttl_without_grace(args.ttl, grace)?;
     let runtime: Arc<dyn Runtime> = Arc::new(TokioRuntime::new());
-    // The guard lives as long as the command, so it needs no other limit.
+    // Set no maximum hold time: the lock is held for as long as the command runs.
     let mut builder = builder(common, ttl)?.grace(grace).max_hold(Duration::MAX);
     if let Some(owner) = args.owner.clone().or_else(default_owner) {
         builder = builder.owner(owner);
     }
     let redlock = builder.runtime(Arc::clone(&runtime)).build().map_err(Outcome::usage)?;
-    // Must come before other threads are started, because they inherit the blocked signals.
+    // Block the signals before any other thread starts, so that all threads inherit the mask.
     terminal::block_signals();
     let signals = Signals::terminating().and_then(|signals| signals.and(&OTHER_FORWARDED));
     let signals = signals.map_err(Outcome::failed)?;
@@ -79,7 +79,8 @@ struct RunCommand<'a> {
 impl RunCommand<'_> {
     /// Acquires the lock, runs the command, and releases the lock.
     async fn run(&mut self, redlock: &Redlock) -> Result<Outcome, Outcome> {
-        // Determine the period before waiting for the lock, because the wait may last until the next one.
+        // Determine the period before waiting for the lock, because the wait may last until the
+        // next period.
         let once = self.args.once_per.map(|period| once(redlock, &self.args.name, period));
         let guard = self.acquire(redlock).await?;
         let release_at = self.runtime.now().after(self.args.hold_at_least.unwrap_or_default());
@@ -139,7 +140,8 @@ impl RunCommand<'_> {
             tokio::select! {
                 () = self.runtime.sleep_until(release_at) => {}
                 _ = next_termination(&mut self.signals) => {
-                    // The nodes keep the lock until its TTL has passed.
+                    // Exit without releasing, since the minimum hold time is not over. The lock
+                    // expires with its TTL.
                     drop(guard.into_lease());
                     return Ok(ended);
                 }
@@ -160,7 +162,8 @@ impl RunCommand<'_> {
 
     async fn acquire(&mut self, redlock: &Redlock) -> Result<Guard, Outcome> {
         let Run { name, fencing, wait, once_per, .. } = self.args;
-        // The host that runs the command may need the whole period.
+        // With `--once-per`, wait up to one period by default, as another host may be running the
+        // command.
         let wait = wait.or(*once_per);
         tokio::select! {
             biased;
@@ -218,7 +221,8 @@ fn lost(message: String) -> Outcome {
     Outcome::new(ExitCode::RUN_LOST, "lost").message(message)
 }
 
-/// The command in the current period, counted from 1970. Cron never starts it before its period begins.
+/// The `Once` job for the current period. Periods are numbered from the Unix epoch, so all hosts
+/// that cron starts in the same period get the same number.
 fn once(redlock: &Redlock, name: &str, period: Duration) -> Once {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let tick = now.as_nanos() / period.as_nanos().max(1);

@@ -9,7 +9,7 @@ pub(crate) fn single_line(text: &str, max_chars: usize) -> String {
             break;
         }
         match c {
-            // `escape_debug` would escape these, too.
+            // Keep quotes and backslashes, which `escape_debug` would escape needlessly.
             '"' | '\'' | '\\' => line.push(c),
             c => line.extend(c.escape_debug()),
         }

@@ -23,7 +23,8 @@ impl Signals {
     /// Adds signals, except those that this process ignores. `nohup` ignores SIGHUP, and a script ignores SIGINT in
     /// its background jobs. They must stay ignored here and in child processes.
     pub(crate) fn and(mut self, signals: &[Signal]) -> io::Result<Self> {
-        // The system call for this needs `unsafe`. Without `/proc`, no signal counts as ignored.
+        // Read `/proc` because `sigaction` needs `unsafe`. Without `/proc`, no signal counts as
+        // ignored.
         let ignored = ignored_signals(&fs::read_to_string("/proc/self/status").unwrap_or_default());
         let numbers = signals.iter().map(|signal| signal.as_raw());
         for number in numbers.filter(|number| ignored & (1 << (number - 1)) == 0) {
@@ -55,11 +56,11 @@ impl Signals {
         Ok(Self())
     }
 
-    /// Returns the number that the next signal has on Unix.
+    /// Waits for Ctrl-C, and returns the Unix signal number of SIGINT.
     pub(crate) async fn next(&mut self) -> i32 {
         match tokio::signal::ctrl_c().await {
             Ok(()) => 2,
-            // No signal can be received.
+            // The handler could not be installed, so no signal will ever arrive.
             Err(_) => std::future::pending().await,
         }
     }

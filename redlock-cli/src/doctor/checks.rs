@@ -89,7 +89,7 @@ fn check_memory(node: &NodeInfo, report: &mut impl FnMut(Kind, String)) {
 
 fn check_persistence(node: &NodeInfo, ttl: Duration, report: &mut impl FnMut(Kind, String)) {
     match (node.field("aof_enabled"), node.field("appendfsync")) {
-        // What is unknown is reported as `Kind::InfoDenied`.
+        // Settings that could not be read are reported separately, as `Kind::InfoDenied`.
         (None, _) | (Some("1"), None | Some("always")) => return,
         (Some("1"), Some(fsync)) => {
             let text = format!(
@@ -181,15 +181,15 @@ fn median_clock(nodes: &[NodeInfo]) -> i64 {
     let mut clocks: Vec<_> = nodes.iter().filter_map(|node| Some(node.clock?.ahead)).collect();
     clocks.push(0);
     if clocks.len().is_multiple_of(2) {
-        // Only an odd number of clocks has one in the middle, so the local clock counts twice.
-        // Otherwise, a single server could be its own median.
+        // Count the local clock twice to get an odd number of clocks. Otherwise, a single server
+        // could be compared with itself.
         clocks.push(0);
     }
     clocks.sort_unstable();
     clocks[clocks.len() / 2]
 }
 
-/// Synchronized clocks differ by less than this.
+/// The largest clock offset that is not reported. Synchronized clocks differ by much less.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_millis(500);
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ pub(super) struct Finding {
     /// The label of the node; `None` if the finding is about all nodes.
     pub(super) node: Option<String>,
     pub(super) text: String,
-    /// Whether the user accepts it. Then it is only shown.
+    /// Whether the user has accepted this finding, so that it does not affect the exit code.
     pub(super) is_accepted: bool,
 }
 

@@ -17,7 +17,7 @@ pub(super) async fn test_lock(
     prefix: &str,
     timeout: Duration,
 ) -> Vec<(Kind, String)> {
-    // Another check reports eviction, which does not matter for such a short lock.
+    // Allow eviction so that the test can run. A separate check reports the eviction policy.
     let node = node.clone().allow_eviction().counter_retention(RETENTION);
     let mut random = [0; Token::RANDOM_BYTES];
     let ttl = Ttl::new(timeout.saturating_mul(8).clamp(RETENTION, Ttl::MAX.get()));

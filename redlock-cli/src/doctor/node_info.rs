@@ -52,7 +52,8 @@ impl NodeInfo {
         this
     }
 
-    /// Returns why the node cannot be used. Stops at a timeout, because other requests would probably time out, too.
+    /// Collects all information about the node, or returns why it is unusable. Stops at the first
+    /// timeout, because later requests would probably time out too.
     async fn read_all(
         &mut self,
         url: &str,
@@ -67,7 +68,7 @@ impl NodeInfo {
             return Err(error.to_string());
         }
         let connection = connect(url, timeout).await;
-        // The first error has more details.
+        // Prefer the error from `node.check()`, which has more details.
         let mut connection = connection.map_err(|second| match error {
             Some(error) => error.to_string(),
             None => second.category().to_owned(),
@@ -75,14 +76,15 @@ impl NodeInfo {
         self.query_server(&mut connection).await.map_err(|_| {
             format!("it answered at first, then timed out after {}", display(timeout))
         })?;
-        // A replica accepts no writes.
+        // Skip the test lock on a replica, which rejects writes.
         if self.field("role") != Some("slave") {
             self.lock_test = test_lock(node, prefix, timeout).await;
         }
         Ok(())
     }
 
-    /// Returns an error if a command times out.
+    /// Reads the server's `INFO`, fsync policy, latency and clock. Fails only if a command times
+    /// out.
     async fn query_server(&mut self, connection: &mut MultiplexedConnection) -> RedisResult<()> {
         match query::<String>(connection, &mut cmd("INFO")).await? {
             None => self.denied.push("its role, memory and persistence (INFO)"),

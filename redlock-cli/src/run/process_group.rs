@@ -34,8 +34,8 @@ use crate::{args::Run, outcome::print_message};
 /// A command in its own process group. Dropping it kills the group.
 #[derive(Debug)]
 pub(super) struct ProcessGroup {
-    /// Also the process id of the command. No other group can get this id while this one has a process. On Linux, the
-    /// command is reaped last, so that there is one until the end.
+    /// The group ID, which is also the command's process ID. On Linux, the command is reaped last,
+    /// which keeps the ID from being reused while signals may still be sent to it.
     id: Pid,
     child_changed: unix::Signal,
     /// The exit code of the command, or the signal that has ended it.
@@ -58,7 +58,8 @@ pub(super) enum CommandEvent {
 impl ProcessGroup {
     /// Starts the command.
     pub(super) fn start(args: &Run, guard: &Guard) -> io::Result<Self> {
-        // Orphans become children of this process, which reaps them. A zombie would look like a running process.
+        // Adopt orphaned descendants in order to reap them. Otherwise, their zombies could make the
+        // group appear to be running.
         #[cfg(target_os = "linux")]
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         let (program, rest) = args.command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
@@ -72,7 +73,7 @@ impl ProcessGroup {
             .env("REDLOCK_DEADLINE", in_seconds(deadline));
         match guard.lease().fence() {
             Some(fence) => command.env("REDLOCK_FENCING_TOKEN", fence.to_string()),
-            // If this is started by another `redlock run`, the variable belongs to that lock.
+            // Do not pass on a token inherited from an outer `redlock run`.
             None => command.env_remove("REDLOCK_FENCING_TOKEN"),
         };
         if !args.pass_nodes {
@@ -85,7 +86,7 @@ impl ProcessGroup {
         // This process may have been started with SIGCHLD ignored. Then children would leave no exit status, and would
         // inherit the setting. So the handler must be installed before the first child is started.
         let child_changed = unix::signal(SignalKind::child())?;
-        // Child processes inherit the blocked signals.
+        // Unblock the signals while spawning, because the child inherits the signal mask.
         let leader = unblock_signals(|| command.process_group(0).spawn())?;
         let id = Pid::from_child(&leader);
         let terminal = Terminal::open(id);
@@ -145,7 +146,7 @@ impl ProcessGroup {
 
     /// Whether any process of the group is running.
     pub(super) fn is_alive(&mut self) -> bool {
-        // `wait` reports errors.
+        // Errors are ignored here because `Self::wait` reports them.
         let _ = self.next_event();
         self.has_ended = self.has_ended || self.check_ended();
         !self.has_ended
@@ -154,7 +155,8 @@ impl ProcessGroup {
     fn check_ended(&mut self) -> bool {
         #[cfg(target_os = "linux")]
         {
-            // All processes that the command has started are descendants of this one.
+            // This process adopts all orphans, so if it has no other children, nothing is left
+            // running.
             if self.status.is_some() && !reap_orphans(self.id) {
                 return true;
             }
@@ -173,8 +175,8 @@ impl ProcessGroup {
         test_kill_process_group(self.id) == Err(Errno::SRCH)
     }
 
-    /// Gives the terminal to a command that was suspended because it needs it. After Ctrl-Z, suspends the job of the
-    /// shell: this process, and the script or pipeline to which it belongs. `fg` sends SIGCONT, which is forwarded.
+    /// Handles a suspended command. If it needs the terminal, moves it to the foreground. After
+    /// Ctrl-Z, suspends this process's own shell job too, until `fg` sends SIGCONT.
     pub(super) fn suspended(&self, signal: i32) {
         // Without a terminal, the command was suspended on purpose. It keeps the lock.
         let Some(terminal) = &self.terminal else { return };
@@ -248,7 +250,7 @@ impl ProcessGroup {
 }
 
 impl Drop for ProcessGroup {
-    /// After a panic, nothing renews the lock, so the command must not continue.
+    /// Kills any remaining processes, so that they do not run without the lock after a panic.
     fn drop(&mut self) {
         if self.is_alive() {
             self.signal(Signal::KILL);
@@ -257,19 +259,19 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// Returns how the command has changed, if it has. Does not reap it.
+/// Returns the command's status if it has exited or been suspended. Does not reap it.
 #[cfg(target_os = "linux")]
 fn command_status(id: Pid) -> rustix::io::Result<Option<WaitIdStatus>> {
     let any = WaitIdOptions::EXITED | WaitIdOptions::STOPPED;
     let status = waitid(WaitId::Pid(id), any | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT)?;
     if status.as_ref().is_some_and(WaitIdStatus::stopped) {
-        // Each suspension is returned once.
+        // Consume the stop event, so that it is reported only once.
         let _ = waitid(WaitId::Pid(id), WaitIdOptions::STOPPED | WaitIdOptions::NOHANG);
     }
     Ok(status)
 }
 
-/// Returns how the command has changed, if it has. Reaps it if it has ended.
+/// Returns the command's status if it has exited or been suspended. Reaps it if it has exited.
 #[cfg(not(target_os = "linux"))]
 fn command_status(id: Pid) -> rustix::io::Result<Option<rustix::process::WaitStatus>> {
     let status = waitpid(Some(id), WaitOptions::NOHANG | WaitOptions::UNTRACED)?;
@@ -284,7 +286,7 @@ const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 const REAP_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A process that still exists this long after SIGKILL is in uninterruptible I/O.
+/// How long to wait after SIGKILL. A process that survives this is probably in uninterruptible I/O.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ pub(super) fn reap_orphans(except: Pid) -> bool {
         if others.iter().filter(|id| is_reaped(id)).count() == 0 {
             return !others.is_empty();
         }
-        // The children of a process that has ended are now children of this one.
+        // Check again: this process has adopted the children of those that were just reaped.
     }
 }
 
@@ -72,7 +72,7 @@ impl GroupMembers {
                 }
             }
         }
-        // Without any member, this is the `/proc` of another PID namespace.
+        // Finding no member at all means that `/proc` belongs to another PID namespace.
         has_zombie.then_some(true)
     }
 
@@ -95,13 +95,13 @@ fn may_hide_processes() -> bool {
 
 /// Parses `/proc/pid/stat`, which is described in proc(5).
 fn parse_state(stat: &str, group: Pid) -> ProcessState {
-    // The name comes first, and may contain any character.
+    // Split at the last `) `, because the process name before it may contain any character.
     let Some((_, fields)) = stat.rsplit_once(") ") else { return ProcessState::Alive };
     let fields: Vec<_> = fields.split(' ').collect();
     let number = |index: usize| fields.get(index)?.parse::<i32>().ok();
     match (fields.first(), number(GROUP), number(THREADS)) {
         (_, Some(other), _) if other != group.as_raw_pid() => ProcessState::NotInGroup,
-        // The state is that of the main thread, which may end before the others.
+        // The state describes only the main thread, so also check that no other thread is left.
         (Some(&("Z" | "X")), Some(_), Some(..=1)) => ProcessState::Zombie,
         _ => ProcessState::Alive,
     }

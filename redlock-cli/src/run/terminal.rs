@@ -27,9 +27,9 @@ impl Terminal {
         Some(Self { device, command })
     }
 
-    /// Moves the command to the foreground, unless another program may need the terminal at the same time: a pager
-    /// that reads the output, or the script that has started this process in the background. Then the command gets the
-    /// terminal when it reads from it.
+    /// Moves the command to the foreground, unless another program may need the terminal at the
+    /// same time: a pager that reads the output, or the script that has started this process in the
+    /// background. In those cases, the command gets the terminal only when it tries to read.
     pub(super) fn offer(&self) {
         let is_piped = fs::metadata("/dev/stdout").is_ok_and(|file| file.file_type().is_fifo());
         if stdin().is_terminal() && !is_piped {
@@ -37,12 +37,13 @@ impl Terminal {
         }
     }
 
-    /// Moves the command to the foreground, if this process is there. Returns whether the command is there now.
+    /// Hands the foreground from this process to the command. Returns whether the command is now in
+    /// the foreground.
     pub(super) fn give(&self) -> bool {
         self.is_given() || self.move_foreground(getpgrp(), self.command)
     }
 
-    /// Moves this process to the foreground, if the command is there.
+    /// Takes the foreground back from the command, if the command has it.
     pub(super) fn take_back(&self) {
         self.move_foreground(self.command, getpgrp());
     }
