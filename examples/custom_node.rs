@@ -52,7 +52,7 @@ impl SqliteNode {
         &self,
         work: impl FnOnce(&Connection) -> Result<T, BoxError> + Send + 'static,
     ) -> Result<T, NodeError> {
-        // The task owns the guard: a release waits for the acquire before it, even if its future was dropped.
+        // The blocking task owns the mutex guard, so a release cannot overtake a cancelled acquire.
         let mut db = Arc::clone(&self.db).lock_owned().await;
         let task = spawn_blocking(move || {
             // Locks the file before it is read, so that no other process can change it in between.

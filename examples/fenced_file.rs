@@ -14,7 +14,8 @@ use std::{
 use redlocks::testkit::MemoryNode;
 use redlocks::{Fence, Redlock, Renewal, fencing::StaleFence};
 
-/// A folder with the files `<fence>.holder`, which registers a holder, and `<fence>.value`, which it has written.
+/// A folder with two kinds of files: `<fence>.holder` registers a holder, and `<fence>.value`
+/// contains the value that it wrote.
 ///
 /// A file system cannot compare a number and rename a file in one step. But a late write creates a file with a smaller
 /// number, which is ignored.
@@ -35,7 +36,7 @@ impl Versions {
             let Some(newest) = self.largest(&[VALUE])? else { return Ok(None) };
             match fs::read(self.path(newest, VALUE)) {
                 Ok(value) => return Ok(Some(value)),
-                // Removed in between, so there is a newer version.
+                // A newer holder has just replaced this version, so look again.
                 Err(gone) if gone.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
             }
@@ -61,7 +62,7 @@ impl Versions {
             return Ok(Err(stale));
         }
         match self.put(fence, value) {
-            // A later holder has removed the unfinished file. The next check finds this holder.
+            // A later holder has removed the unfinished file. The check below rejects this write.
             Err(gone) if gone.kind() == io::ErrorKind::NotFound => {}
             put => put?,
         }
@@ -132,7 +133,7 @@ impl Versions {
 const HOLDER: &str = "holder";
 const VALUE: &str = "value";
 
-/// Writes the names of new files to disk.
+/// Flushes the folder's entries to disk, so that new files survive a crash.
 fn sync(folder: &Path) -> io::Result<()> {
     if cfg!(unix) { File::open(folder)?.sync_all() } else { Ok(()) }
 }
@@ -151,7 +152,7 @@ async fn run(report: &Versions) -> Result<(), Box<dyn Error>> {
     let client = || Redlock::builder().nodes(nodes.clone()).build();
     let (first_client, second_client) = (client()?, client()?);
 
-    // A paused process does not renew its lock.
+    // Turn renewal off to simulate a paused process.
     let lock = first_client.lock("report").ttl(Duration::from_secs(10)).renewal(Renewal::off());
     let first_guard = lock.fenced().await?;
     let first_fence = first_guard.fence();

@@ -51,7 +51,7 @@ mod value {
         Ok(check(fence, reply).map(drop))
     }
 
-    /// The reply contains the largest fence that has been registered.
+    /// Interprets the script's reply, which contains the largest fence registered so far.
     fn check(
         fence: Fence,
         (largest, value): (u64, Option<Vec<u8>>),
@@ -77,7 +77,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let client = || Redlock::builder().nodes(nodes.clone()).build();
     let (first_client, second_client) = (client()?, client()?);
 
-    // A paused process does not renew its lock.
+    // Turn renewal off to simulate a paused process.
     let lock = first_client.lock("cart").ttl(Duration::from_secs(1)).renewal(Renewal::off());
     let first_guard = lock.fenced().await?;
     let first_fence = first_guard.fence();

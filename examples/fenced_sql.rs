@@ -33,7 +33,7 @@ pub(crate) fn write(
     if changed == 1 {
         return Ok(Ok(()));
     }
-    // Returns an error if there is no such row.
+    // Nothing was updated: either the fence is stale, or the row is missing and this query fails.
     let find = "SELECT fence FROM documents WHERE id = ?1";
     let seen = database.query_row(find, [id], fence_of)?;
     Ok(Err(StaleFence::new(fence, seen)))
@@ -91,7 +91,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let client = || Redlock::builder().nodes(nodes.clone()).build();
     let (first_client, second_client) = (client()?, client()?);
 
-    // A paused process does not renew its lock.
+    // Turn renewal off to simulate a paused process.
     let lock = first_client.lock("accounts").ttl(Duration::from_secs(10)).renewal(Renewal::off());
     let first_guard = lock.fenced().await?;
     let first_fence = first_guard.fence();

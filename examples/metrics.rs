@@ -14,7 +14,7 @@ use redlocks::{Redlock, node::Resource, observe::MetricsObserver};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // Buckets can be summed over several processes.
+    // Export histograms, which unlike the default summaries can be aggregated across processes.
     let prometheus = PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &BUCKETS)?
         .install_recorder()?;

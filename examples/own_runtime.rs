@@ -19,14 +19,14 @@ use redlocks::{
     runtime::{Moment, NoRuntime, Runtime},
 };
 
-/// One thread for all timers, and one for each of the two background tasks of a redlock.
+/// A runtime with one thread for all timers, and one thread for each spawned task.
 #[derive(Debug)]
 struct ThreadRuntime {
     origin: Instant,
     timers: Sender<Timer>,
 }
 
-/// When to wake a task, and how.
+/// A deadline, and the channel that wakes the sleeping task.
 type Timer = (Instant, oneshot::Sender<()>);
 
 impl ThreadRuntime {
@@ -47,7 +47,7 @@ impl Runtime for ThreadRuntime {
         match self.origin.checked_add(deadline.since_origin()) {
             // This cannot fail, because the timer thread runs until `timers` is dropped.
             Some(at) => drop(self.timers.send((at, wake))),
-            // The clock cannot represent this time.
+            // The deadline is too far away for `Instant`, so sleep forever.
             None => return std::future::pending().boxed(),
         }
         woken.map(drop).boxed()
