@@ -49,6 +49,8 @@
 //! | `conformance` | tests for nodes that you write yourself |
 //! | `full` | all of these |
 
+#![cfg_attr(docsrs, feature(doc_cfg))]
+
 #[cfg(feature = "blocking")]
 pub mod blocking;
 

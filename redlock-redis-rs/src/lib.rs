@@ -60,6 +60,7 @@
 //!
 //! Without the permissions for waking, locks work, but waiters poll.
 
+#![cfg_attr(docsrs, feature(doc_cfg))]
 #![allow(
     missing_debug_implementations,
     unnameable_types,
