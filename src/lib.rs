@@ -16,7 +16,7 @@
 //! The lock renews itself while the guard exists. Dropping the guard releases the lock. If the process crashes, others
 //! get the lock when its TTL has passed: 10 seconds by default.
 //!
-//! **One server is fine to avoid duplicate work. Use three or five to survive outages. Add [fencing](Lock::fenced) if
+//! **One server is enough to avoid duplicate work. Use three or five to survive outages. Add [fencing](Lock::fenced) if
 //! data must never be corrupted.**
 //!
 //! * [`Redlock`] connects to the servers. Create one at the start of the program and clone it.
@@ -34,18 +34,18 @@
 //!
 //! | feature | what it adds |
 //! |---|---|
-//! | `redis-rs` (default) | [`open`], and nodes over the `redis` crate: `redis_rs::RedisNode` |
+//! | `redis-rs` (default) | [`open`], and nodes that use the `redis` crate: `redis_rs::RedisNode` |
 //! | `tokio` (default) | timers and background tasks on tokio |
 //! | `blocking` | [`blocking`]: locks for code that is not async |
 //! | `tls` | `rediss://` URLs, with rustls |
-//! | `deadpool` | nodes over a pool of `deadpool-redis`: `redis_rs::PooledNode` |
-//! | `fred` | nodes over the `fred` client: `fred::FredNode` |
+//! | `deadpool` | nodes that use a `deadpool-redis` pool: `redis_rs::PooledNode` |
+//! | `fred` | nodes that use the `fred` client: `fred::FredNode` |
 //! | `sentinel`, `cluster` | connect through Redis Sentinel, or to a Redis Cluster |
 //! | `python-redis-lock` | a node that shares its locks with the Python package `python-redis-lock` |
 //! | `tracing`, `metrics` | observers for these crates, in [`observe`] |
-//! | `serde` | a [`Lease`] can be serialized |
+//! | `serde` | serialization for [`Lease`] |
 //! | `smol` | timers and background tasks on smol: [`runtime`]. Redis clients still need tokio |
-//! | `testkit` | locks in memory for your tests: `testkit::redlock` |
+//! | `testkit` | in-memory locks for your tests: `testkit::redlock` |
 //! | `conformance` | tests for nodes that you write yourself |
 //! | `full` | all of these |
 
@@ -83,12 +83,12 @@ pub mod cache {
     };
 }
 
-/// What a storage needs to reject the writes of earlier holders.
+/// Types that let your storage reject writes from earlier holders.
 pub mod fencing {
     pub use redlock_core::{FencedValue, StaleFence};
 }
 
-/// A node is one server that stores locks. Implement [`LockNode`](node::LockNode) to keep them in another store.
+/// A node is one server that stores locks. Implement [`LockNode`](node::LockNode) to use another store.
 pub mod node {
     pub use redlock_core::{
         Capability, Cursor, Delivery, Failure, FailureKind, Fingerprint, IntoName, KeyState,
@@ -97,7 +97,7 @@ pub mod node {
     };
 }
 
-/// Events around locks, for logs and metrics.
+/// Lock events, for logs and metrics.
 pub mod observe {
     pub use redlock_core::{
         AcquireFailed, AcquireFailure, Acquired, AttemptFinished, ExtendFailed, ExtendSource,
