@@ -250,10 +250,8 @@ impl<C: Client> Call<'_, C> {
             command.arg(holder).arg(&*first).args(channels.iter().map(String::as_str))
         };
         match self.run(command).await {
-            Ok(Value::Bytes(subscribers)) => {
-                let subscribers =
-                    str::from_utf8(&subscribers).ok().and_then(|digits| digits.parse().ok());
-                let subscribers = subscribers.ok_or_else(|| self.unexpected_answer())?;
+            Ok(Value::Int(code @ ..=-2)) => {
+                let subscribers = u32::try_from(-2 - code).map_err(|_| self.unexpected_answer())?;
                 Ok(Reply { vote: Vote::granted(), subscribers })
             }
             answer => self.refusal(answer).map(Into::into),

@@ -2,7 +2,7 @@
 ///
 /// Lock scripts take the resources as keys and the token as their first argument. They return:
 ///
-/// * `OK` if they have acquired, extended or released the lock
+/// * `OK` if they have acquired or extended the lock
 /// * nil if a key does not exist
 /// * an integer if another token has the lock: the remaining milliseconds, or -1 if it does not expire
 /// * an error. Errors inside a script are returned, not raised, because old servers hide their codes otherwise.
@@ -36,15 +36,15 @@ impl Script {
     pub(crate) const EXTEND: Self =
         Self::new(include_str!("scripts/extend.lua"), "4f159a5741c50524c095e1544ef18577cd4d96ff");
 
-    /// Deletes the keys that contain this token. If all keys did, returns the number of notified
-    /// subscribers as a string.
+    /// Deletes the keys that contain this token. If all keys did, returns -2 minus the number of
+    /// notified subscribers. An integer is the cheapest reply, and those from -1 up are refusals.
     ///
     /// To notify waiters, pass the holder's fingerprint in `ARGV[2]`, a message in `ARGV[3]`, and
     /// one channel per key from `ARGV[4]` on. An empty message only counts the subscribers, and is
     /// followed by a second one with the fingerprint and that count. The keys are deleted even if
     /// publishing is not permitted.
     pub(crate) const RELEASE: Self =
-        Self::new(include_str!("scripts/release.lua"), "b74921b2314da4a79b840522449996b7789066e4");
+        Self::new(include_str!("scripts/release.lua"), "d3010dd581dbd5e03e0a24281dfb35e835dec1e5");
 
     /// Sets all keys to this token for `ARGV[2]` milliseconds, or none of them. If a key contains
     /// another token, returns that token and its remaining milliseconds.

@@ -30,4 +30,4 @@ end
 if missing then
   return false
 end
-return tostring(subscribers)
+return -2 - subscribers
