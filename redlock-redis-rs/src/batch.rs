@@ -3,7 +3,7 @@
 use std::{
     collections::VecDeque,
     future::{Future, poll_fn},
-    io, mem,
+    io,
     pin::pin,
     sync::{
         Arc,
@@ -12,8 +12,8 @@ use std::{
     task::Poll,
 };
 
-use futures::{FutureExt, future::BoxFuture};
-use redis::{Arg, Cmd, Pipeline, RedisError, RedisResult, Value, aio::MultiplexedConnection};
+use futures::{FutureExt, TryFutureExt, future::BoxFuture};
+use redis::{Arg, Cmd, Pipeline, RedisResult, Value, aio::MultiplexedConnection};
 use tokio::{
     sync::{mpsc, oneshot},
     task::coop::unconstrained,
@@ -21,19 +21,18 @@ use tokio::{
 
 /// A connection that many tasks share.
 ///
-/// One task sends all commands, and pipelines those that arrive at about the same time. With many
-/// callers, this doubles the throughput.
+/// One task sends all commands, and pipelines those that arrive at about the same time.
 #[derive(Clone)]
 pub struct CommandQueue(Arc<Shared>);
 
 struct Shared {
     connection: MultiplexedConnection,
-    queue: mpsc::UnboundedSender<Queued>,
+    queue: mpsc::UnboundedSender<(Cmd, Caller)>,
     /// The number of commands that the server has not answered, even if their callers were dropped.
     unanswered: AtomicUsize,
 }
 
-type Queued = (Cmd, oneshot::Sender<RedisResult<Value>>);
+type Caller = oneshot::Sender<RedisResult<Value>>;
 
 impl CommandQueue {
     /// Returns the queue and the task that serves it. The task also polls `driver`, and ends when
@@ -48,14 +47,13 @@ impl CommandQueue {
         (Self(shared), task)
     }
 
-    /// Sends a command and waits for the answer.
-    pub(crate) async fn send(self, command: Cmd) -> RedisResult<Value> {
+    /// Queues a command, and returns a future for the answer.
+    pub(crate) fn send(&self, command: Cmd) -> impl Future<Output = RedisResult<Value>> + use<> {
         let (answer, answered) = oneshot::channel();
         self.0.unanswered.fetch_add(1, Ordering::AcqRel);
         // If the task has ended, this drops the command, and the answer is an error.
         let _ = self.0.queue.send((command, answer));
-        let closed = |_| Err(RedisError::from(io::Error::from(io::ErrorKind::BrokenPipe)));
-        answered.await.unwrap_or_else(closed)
+        answered.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::BrokenPipe).into()))
     }
 
     /// Whether the task of the client library has ended.
@@ -78,26 +76,23 @@ impl CommandQueue {
 async fn run(
     shared: Arc<Shared>,
     driver: impl Future<Output = ()>,
-    mut queue: mpsc::UnboundedReceiver<Queued>,
+    mut queue: mpsc::UnboundedReceiver<(Cmd, Caller)>,
 ) {
     let mut driver = pin!(driver);
     let mut batches: VecDeque<BoxFuture<'_, ()>> = VecDeque::new();
     let mut queued = Vec::new();
-    let mut has_yielded = false;
     poll_fn(|context| {
-        while let Poll::Ready(1..) = queue.poll_recv_many(context, &mut queued, LARGEST_BATCH) {}
-        if !queued.is_empty() && !batches.is_empty() && !has_yielded {
-            // Yield once, so that other ready tasks can add their commands to this batch.
-            has_yielded = true;
-            context.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-        has_yielded = false;
+        while let Poll::Ready(1..) = queue.poll_recv_many(context, &mut queued, usize::MAX) {}
         while !queued.is_empty() && batches.len() < MOST_BATCHES {
-            let count = queued.iter().take_while(|(command, _)| !can_block(command)).count();
-            let rest = queued.split_off(count.clamp(1, LARGEST_BATCH).min(queued.len()));
-            let batch = mem::replace(&mut queued, rest);
-            let mut batch = unconstrained(send(&shared, batch)).boxed();
+            let commands = queued.iter().take(LARGEST_BATCH);
+            let count = commands.take_while(|(command, _)| !can_block(command)).count().max(1);
+            let mut pipeline = Pipeline::with_capacity(count);
+            let mut callers = Vec::with_capacity(count);
+            for (command, caller) in queued.drain(..count) {
+                pipeline.add_command(command);
+                callers.push(caller);
+            }
+            let mut batch = unconstrained(send(&shared, pipeline, callers)).boxed();
             // The first poll hands the batch to the driver, which is polled below.
             if batch.poll_unpin(context).is_pending() {
                 batches.push_back(batch);
@@ -115,19 +110,9 @@ async fn run(
     .await;
 }
 
-async fn send(shared: &Shared, batch: Vec<Queued>) {
+async fn send(shared: &Shared, pipeline: Pipeline, callers: Vec<Caller>) {
     let mut connection = shared.connection.clone();
-    let (commands, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-    let values = match commands.as_slice() {
-        [command] => connection.send_packed_command(command).await.map(|value| vec![value]),
-        _ => {
-            let mut pipeline = Pipeline::with_capacity(commands.len());
-            for command in commands {
-                pipeline.add_command(command);
-            }
-            connection.send_packed_commands(&pipeline, 0, callers.len()).await
-        }
-    };
+    let values = connection.send_packed_commands(&pipeline, 0, callers.len()).await;
     shared.unanswered.fetch_sub(callers.len(), Ordering::AcqRel);
     match values {
         Ok(values) => {
@@ -206,7 +191,7 @@ mod tests {
     ) -> impl Future<Output = RedisResult<Value>> + use<> {
         let mut command = redis::cmd("GET");
         command.arg(number);
-        queue.clone().send(command)
+        queue.send(command)
     }
 
     /// Sends more commands than tokio's cooperative budget allows in one poll. The server closes
@@ -244,7 +229,7 @@ mod tests {
         tokio::spawn(serve(theirs, 4));
         let queue = connect(ours).await;
         let (first, second) = (get(&queue, 1), get(&queue, 2));
-        let (wait, last) = (queue.clone().send(redis::cmd("WAIT")), get(&queue, 3));
+        let (wait, last) = (queue.send(redis::cmd("WAIT")), get(&queue, 3));
         let (first, second, wait, last) = tokio::join!(first, second, wait, last);
         assert_eq!((first, second), (Ok(Value::Okay), Ok(Value::Okay)));
         assert!(wait.is_err() && last.is_err());

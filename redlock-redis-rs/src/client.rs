@@ -159,7 +159,7 @@ impl Connection for RedisConnection {
     ) -> impl Future<Output = Result<Value, ClientError>> + Send + use<> {
         let packed = packed(&command);
         let answer: Either<_, BoxFuture<'static, RedisResult<redis::Value>>> = match self {
-            Self::Server(queue) => Either::Left(queue.clone().send(packed)),
+            Self::Server(queue) => Either::Left(queue.send(packed)),
             #[cfg(feature = "cluster")]
             Self::Cluster(cluster) => {
                 let server = command.server().map(|(host, port)| (host.to_owned(), port));

@@ -83,7 +83,8 @@ pub struct Opened<C> {
 pub trait Connection: Clone + Send + Sync + 'static {
     /// Sends a command, at most once, and waits for the answer.
     ///
-    /// Commands are sent in the order in which their futures are first polled.
+    /// The command is queued by this call or when the future is first polled, and is sent before
+    /// any command that is queued later.
     fn send(
         &self,
         command: Command<'_>,

@@ -28,31 +28,31 @@ pub enum Arg<'a> {
 impl<'a> Command<'a> {
     /// A command without arguments.
     #[must_use]
+    #[inline]
     pub fn new(name: &'static str) -> Self {
         Self { name, key: "", server: None, args: SmallVec::new(), script: None, token: None }
     }
 
     /// Runs a script by its digest (`EVALSHA`), which works if the server already knows the script.
     pub(crate) fn script(script: Script, keys: impl IntoIterator<Item = &'a str>) -> Self {
-        let mut command = Self::new("EVALSHA").arg(script.sha1).arg(0);
-        command.script = Some(script);
-        let mut count = 0;
-        for key in keys {
-            command = if count == 0 { command.key(key) } else { command.arg(key) };
-            count += 1;
-        }
-        command.args[1] = Arg::Number(count);
+        let mut command = Self { script: Some(script), ..Self::new("EVALSHA") };
+        command.args.extend([script.sha1.into(), Arg::Number(0)]);
+        // All keys of a script are on the same server.
+        command.args.extend(keys.into_iter().inspect(|key| command.key = key).map(Arg::from));
+        command.args[1] = Arg::Number(command.args.len() as u64 - 2);
         command
     }
 
     /// Adds a key as an argument. In a cluster, the command is sent to the server that has this key.
     #[must_use]
+    #[inline]
     pub fn key(self, key: &'a str) -> Self {
         self.to_server_of(key).arg(key)
     }
 
     /// In a cluster, sends the command to the server that has this key.
     #[must_use]
+    #[inline]
     pub fn to_server_of(mut self, key: &'a str) -> Self {
         self.key = key;
         self
@@ -65,12 +65,14 @@ impl<'a> Command<'a> {
 
     /// Adds an argument.
     #[must_use]
+    #[inline]
     pub fn arg(mut self, arg: impl Into<Arg<'a>>) -> Self {
         self.args.push(arg.into());
         self
     }
 
     /// Adds the token of a lock. It is removed from errors.
+    #[inline]
     pub(crate) fn token(self, token: &'a Token) -> Self {
         Self { token: Some(token), ..self.arg(token) }
     }

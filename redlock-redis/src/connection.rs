@@ -29,15 +29,10 @@ use crate::{
 };
 
 /// A connection that all calls of one runtime share.
-#[derive(Clone)]
 pub(crate) struct Session<C> {
     connection: C,
     pub(crate) id: u64,
     response_timeout: Duration,
-    health: Arc<Health>,
-}
-
-struct Health {
     opened: Instant,
     /// When the connection was last needed, in milliseconds after it was opened.
     last_call: AtomicU64,
@@ -49,34 +44,43 @@ struct Health {
 
 impl<C: Connection> Session<C> {
     /// Sends a command, and waits for the answer until the response timeout.
-    pub(crate) fn send(
-        &self,
+    pub(crate) fn send<'a>(
+        &'a self,
         command: Command<'_>,
-    ) -> impl Future<Output = Result<Value, ClientError>> + Send + use<C> {
-        let (health, limit) = (Arc::clone(&self.health), self.response_timeout);
+    ) -> impl Future<Output = Result<Value, ClientError>> + Send + use<'a, C> {
         // Queueing more commands for a server that hangs would only use up memory.
-        if health.is_silent.load(Ordering::Relaxed) {
+        if self.is_silent.load(Ordering::Relaxed) {
             return Either::Left(future::ready(Err(silent())));
         }
         // Keep the connection after a timeout: commands on a new one could overtake those already
         // sent.
         let late = move |_| {
-            health.late.notify_one();
-            Err(ClientError::TimedOut(limit))
+            self.late.notify_one();
+            Err(ClientError::TimedOut(self.response_timeout))
         };
-        let answer = timeout(limit, self.connection.send(command));
-        Either::Right(answer.map(|answer| answer.unwrap_or_else(late)))
+        let answer = timeout(self.response_timeout, self.connection.send(command));
+        Either::Right(answer.map(move |answer| answer.unwrap_or_else(late)))
     }
 
-    /// Whether the connection has been idle for so long that it may have ended unnoticed.
-    pub(crate) fn is_idle(&self) -> bool {
-        let last = Duration::from_millis(self.health.last_call.load(Ordering::Relaxed));
-        self.health.opened.elapsed().saturating_sub(last) >= LONG_PAUSE
+    /// Records a call, unless the connection has been idle for so long that it may have ended
+    /// unnoticed. Returns whether the call can proceed without checking the connection.
+    pub(crate) fn try_call(&self) -> bool {
+        let (now, last) = (self.age(), self.last_call.load(Ordering::Relaxed));
+        let is_active = Duration::from_millis(now.saturating_sub(last)) < LONG_PAUSE;
+        if is_active && now > last {
+            self.last_call.store(now, Ordering::Relaxed);
+        }
+        is_active
     }
 
-    pub(crate) fn record_call(&self) {
-        let now = u64::try_from(self.health.opened.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.health.last_call.store(now, Ordering::Relaxed);
+    /// Records that the connection has been checked.
+    pub(crate) fn checked(&self) {
+        self.last_call.store(self.age(), Ordering::Relaxed);
+    }
+
+    /// The milliseconds since the connection was opened.
+    fn age(&self) -> u64 {
+        u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -86,7 +90,7 @@ impl<C: Connection> Session<C> {
     /// Completes when the server no longer answers on this connection, but does on a new one.
     async fn until_dead<T: Client>(&self, config: &Config<T>) {
         loop {
-            self.health.late.notified().await;
+            self.late.notified().await;
             let asked = Instant::now();
             let mut answer = pin!(self.connection.send(Command::new("PING")));
             let mut is_replaceable = false;
@@ -99,26 +103,26 @@ impl<C: Connection> Session<C> {
                 if is_replaceable {
                     return;
                 }
-                self.health.is_silent.store(true, Ordering::Relaxed);
+                self.is_silent.store(true, Ordering::Relaxed);
                 let new = timeout(config.connect_timeout, open(config)).await;
                 is_replaceable = new.is_ok_and(|new| new.is_ok());
             }
-            self.health.is_silent.store(false, Ordering::Relaxed);
+            self.is_silent.store(false, Ordering::Relaxed);
         }
     }
 
     /// Completes when the connection has been idle for this long and the server has answered every command.
-    async fn until_idle(&self, idle_timeout: Option<Duration>) {
+    async fn until_idle(self: &Arc<Self>, idle_timeout: Option<Duration>) {
         let Some(limit) = idle_timeout else { return future::pending().await };
         loop {
             sleep(limit).await;
             // This task and the slot have one reference each. Any other belongs to a caller.
-            if Arc::strong_count(&self.health) > 2 {
+            if Arc::strong_count(self) > 2 {
                 continue;
             }
             // The server may still be processing a command whose future was dropped.
             if self.connection.send(Command::new("PING")).await.is_ok()
-                && Arc::strong_count(&self.health) <= 2
+                && Arc::strong_count(self) <= 2
             {
                 return;
             }
@@ -126,8 +130,8 @@ impl<C: Connection> Session<C> {
     }
 
     /// Completes when this is the only handle to the connection.
-    async fn until_unused(&self) {
-        while Arc::strong_count(&self.health) > 1 {
+    async fn until_unused(self: &Arc<Self>) {
+        while Arc::strong_count(self) > 1 {
             sleep(Duration::from_millis(10)).await;
         }
     }
@@ -138,7 +142,7 @@ impl<C: Connection> Session<C> {
 /// This runs in its own task, because a caller may be dropped while others wait for the same connection.
 pub(crate) async fn run<C: Client>(
     config: Arc<Config<C>>,
-    slot: SlotGuard<Session<C::Connection>>,
+    slot: SlotGuard<Arc<Session<C::Connection>>>,
     connected: impl FnOnce(ServerInfo) + Send,
 ) {
     let limit = config.connect_timeout;
@@ -148,18 +152,16 @@ pub(crate) async fn run<C: Client>(
         Err(error) => return slot.fail(config.connecting_failed(error)),
     };
     connected(info);
-    let session = Session {
+    let session = Arc::new(Session {
         connection: opened.connection,
         id: slot.id(),
         response_timeout: config.response_timeout,
-        health: Arc::new(Health {
-            opened: Instant::now(),
-            last_call: AtomicU64::new(0),
-            late: Notify::new(),
-            is_silent: AtomicBool::new(false),
-        }),
-    };
-    slot.ready(session.clone());
+        opened: Instant::now(),
+        last_call: AtomicU64::new(0),
+        late: Notify::new(),
+        is_silent: AtomicBool::new(false),
+    });
+    slot.ready(Arc::clone(&session));
     let client = config.target.client();
     let until_dead = async {
         // The client of a cluster replaces its connections by itself.

@@ -28,7 +28,7 @@ use crate::{
 #[derive(Clone)]
 pub struct Node<C: Client> {
     pub(crate) config: Arc<Config<C>>,
-    connections: Arc<PerRuntime<Session<C::Connection>>>,
+    connections: Arc<PerRuntime<Arc<Session<C::Connection>>>>,
     subscriptions: Arc<PerRuntime<Subscriptions>>,
     server: Arc<Mutex<ServerInfo>>,
     /// The end of the server's restart quarantine, as last reported by the server.
@@ -154,14 +154,14 @@ impl<C: Client> Node<C> {
     /// Returns an error at once after a recent failure, because a server that is down may let each attempt wait for the
     /// whole timeout. The next request connects in the background.
     pub fn connect(&self) -> Option<Connecting<'_>> {
-        match self.connections.state(|session| !session.is_idle()) {
-            SlotState::Ready => None,
+        match self.connections.state() {
+            SlotState::Ready(session) if session.try_call() => None,
             SlotState::Failed => {
                 let error =
                     NodeError::new(Arc::clone(&self.config.label), FailureKind::Unreachable);
                 Some(ready(Err(error.with_delivery(Delivery::NotSent))).boxed())
             }
-            SlotState::Unknown => Some(self.call().map_ok(drop).boxed()),
+            _ => Some(self.call().map_ok(drop).boxed()),
         }
     }
 
@@ -229,19 +229,20 @@ impl<C: Client> Node<C> {
 
     /// Starts a request on this runtime's connection, connecting first if necessary.
     pub(crate) async fn call(&self) -> Result<Call<'_, C>, NodeError> {
-        let session = self.session().await?;
-        if session.is_idle() {
-            return Box::pin(self.call_after_pause(session)).await;
-        }
-        session.record_call();
+        let session = match self.connections.state() {
+            SlotState::Ready(session) if session.try_call() => session,
+            // Boxed, because it is rare.
+            _ => Box::pin(self.checked_session()).await?,
+        };
         Ok(Call { node: self, session })
     }
 
-    /// Starts a request after an idle period, reconnecting if the connection has closed meanwhile.
-    async fn call_after_pause(
-        &self,
-        session: Session<C::Connection>,
-    ) -> Result<Call<'_, C>, NodeError> {
+    /// Connects, or checks an idle connection and replaces it if it has closed meanwhile.
+    async fn checked_session(&self) -> Result<Arc<Session<C::Connection>>, NodeError> {
+        let session = self.session().await?;
+        if session.try_call() {
+            return Ok(session);
+        }
         // Let the connection's task run. If the runtime was paused, it may not have seen the socket
         // close.
         for _ in 0..3 {
@@ -251,13 +252,11 @@ impl<C: Client> Node<C> {
             self.connections.remove(session.id);
         }
         drop(session);
-        let session = self.session().await?;
-        // Record the call last, so that the next call repeats the check if this one is cancelled.
-        session.record_call();
-        Ok(Call { node: self, session })
+        // Record the check last, so that the next call repeats it if this one is cancelled.
+        self.session().await.inspect(|session| session.checked())
     }
 
-    async fn session(&self) -> Result<Session<C::Connection>, NodeError> {
+    async fn session(&self) -> Result<Arc<Session<C::Connection>>, NodeError> {
         let start = |slot| {
             let (server, subscriptions) =
                 (Arc::clone(&self.server), Arc::clone(&self.subscriptions));
@@ -284,7 +283,7 @@ impl<C: Client> Node<C> {
 /// The commands of one request, which go over the same connection.
 pub(crate) struct Call<'a, C: Client> {
     pub(crate) node: &'a Node<C>,
-    session: Session<C::Connection>,
+    session: Arc<Session<C::Connection>>,
 }
 
 impl<'n, C: Client> Call<'n, C> {

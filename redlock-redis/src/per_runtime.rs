@@ -38,11 +38,11 @@ struct Slot<T> {
 }
 
 /// The state of the current runtime's connection.
-pub(crate) enum SlotState {
-    Ready,
+pub(crate) enum SlotState<T> {
+    Ready(T),
     /// A recent attempt to connect failed.
     Failed,
-    /// The connection has yet to be opened or checked.
+    /// The value has not been provided yet.
     Unknown,
 }
 
@@ -108,16 +108,15 @@ impl<T: Clone + Send + Sync + 'static> PerRuntime<T> {
         result
     }
 
-    /// Returns the state of this runtime's slot. A value is `Ready` only if `is_current` accepts
-    /// it.
-    pub(crate) fn state(&self, is_current: impl FnOnce(&T) -> bool) -> SlotState {
+    /// Returns the value for this runtime if it is ready. Never starts a task.
+    pub(crate) fn state(&self) -> SlotState<T> {
         let Ok(runtime) = Handle::try_current() else { return SlotState::Failed };
         let slots = self.slots();
         let Some(slot) = slots.iter().find(|slot| slot.runtime == runtime.id()) else {
             return SlotState::Unknown;
         };
         match &*slot.result.borrow() {
-            Some(Ok(value)) if is_current(value) => SlotState::Ready,
+            Some(Ok(value)) => SlotState::Ready(value.clone()),
             Some(Err(failure)) if failure.at.elapsed() < OUTAGE => SlotState::Failed,
             None if slot.is_retry => SlotState::Failed,
             _ => SlotState::Unknown,
