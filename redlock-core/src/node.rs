@@ -110,7 +110,7 @@ pub trait LockNode: fmt::Debug + Send + Sync + 'static {
     /// [`NodeError`] if the node did not answer.
     async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError>;
 
-    /// Connects. Returns `None` if no connection is needed, or if the last one could not be opened.
+    /// Connects. Returns `None` if the node is already connected, or needs no connection.
     ///
     /// Before the first request for a lock, a majority of the nodes is connected. This does not count against the node
     /// timeout, so the future must have a time limit of its own. A node that connects within

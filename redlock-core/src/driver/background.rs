@@ -1,5 +1,4 @@
 use std::{
-    collections::HashMap,
     mem,
     panic::AssertUnwindSafe,
     pin::pin,
@@ -7,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use fnv::FnvHashMap;
 use futures::{
     FutureExt, StreamExt,
     channel::mpsc::{TrySendError, UnboundedReceiver, UnboundedSender, unbounded},
@@ -48,7 +48,7 @@ struct Jobs {
 #[derive(Debug, Default)]
 struct State {
     /// The unfinished jobs by number, each with a signal that fires when the job ends.
-    unfinished: HashMap<u64, DropSignal>,
+    unfinished: FnvHashMap<u64, DropSignal>,
     next_number: u64,
     /// Locks whose release was dropped together with its runtime.
     abandoned: Vec<Arc<LockId>>,
@@ -104,10 +104,6 @@ impl Background {
         Ok(())
     }
 
-    fn running_queue(&self) -> Option<UnboundedSender<Job>> {
-        locked(&self.queue).clone().filter(|queue| !queue.is_closed())
-    }
-
     /// Runs a job in the background. If the runtime shuts down first, the job is simply dropped.
     pub(super) fn run(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.add(Box::pin(work), None);
@@ -131,7 +127,7 @@ impl Background {
         drop(state);
         let job = Job { work, guard: JobGuard { number, releases, jobs: Arc::clone(&self.jobs) } };
         // The task may not have been started yet if the lock was acquired by another process.
-        let rejected = match self.start().ok().and_then(|()| self.running_queue()) {
+        let rejected = match self.start().ok().and_then(|()| locked(&self.queue).clone()) {
             Some(queue) => queue.unbounded_send(job).err().map(TrySendError::into_inner),
             None => Some(job),
         };

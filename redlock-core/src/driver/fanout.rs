@@ -95,20 +95,21 @@ impl RedlockInner {
 
     fn call(self: &Arc<Self>, index: usize, lock: &Arc<LockId>, operation: Operation) -> Call {
         let (inner, id) = (Arc::clone(self), Arc::clone(lock));
-        let call = async move {
-            let node = &*inner.nodes[index];
-            // Releases skip the check, so that they work even if the shared configuration differs.
-            if let Some(config) = &inner.shared_config
-                && !matches!(operation, Operation::Release { .. })
-                && let Some(check) = config.check(index, node)
-            {
-                check.await?;
-            }
-            let reply = node.call(&id.request(node, operation)).await?;
-            check_counter(&inner.labels[index], NodeResponse::Vote(reply.vote))?;
-            Ok(reply)
-        };
-        let call = catch_panic(Arc::clone(&self.labels[index]), call).boxed();
+        let call = Box::pin(async move {
+            let (node, label) = (&*inner.nodes[index], &inner.labels[index]);
+            let call = pin!(async {
+                // A release is sent even if the shared configuration differs.
+                if let Some(config) = &inner.shared_config
+                    && !matches!(operation, Operation::Release { .. })
+                    && let Some(check) = config.check(index, node)
+                {
+                    check.await?;
+                }
+                node.call(&id.request(node, operation)).await
+            });
+            let reply = catch_panic(label, call).await?;
+            check_counter(label, NodeResponse::Vote(reply.vote)).map(|()| reply)
+        });
         if self.observers.is_enabled() {
             Arc::clone(self).report_if_late(index, Arc::clone(lock), call).boxed()
         } else {
@@ -150,7 +151,7 @@ impl RedlockInner {
     pub(super) async fn connect(self: &Arc<Self>, deadline: Option<Moment>) {
         let connect = |index: usize| {
             let connected = self.nodes[index].connect()?;
-            Some(catch_panic(Arc::clone(&self.labels[index]), connected))
+            Some(catch_panic(&self.labels[index], connected))
         };
         // If all are connected, nothing is allocated.
         let connecting: Vec<_> = (0..self.nodes.len()).filter_map(connect).collect();
@@ -187,9 +188,9 @@ impl RedlockInner {
         let (label, timeout) = (&self.labels[index], self.longest_node_timeout());
         if let Some(connected) = self.nodes[index].connect() {
             // If connecting fails, the request below reports the error.
-            let _ = catch_panic(Arc::clone(label), connected).await;
+            let _ = catch_panic(label, connected).await;
         }
-        let answer = pin!(catch_panic(Arc::clone(label), answer));
+        let answer = pin!(catch_panic(label, answer));
         let timer = LazyTimer::new(self, self.now().after(timeout));
         let answer = match select(answer, timer).await {
             Either::Left((answer, _)) => answer,
@@ -324,11 +325,11 @@ fn check_counter(label: &Arc<str>, response: NodeResponse) -> Result<(), NodeErr
 
 /// Turns a panic in a call to a node into a `NodeError`.
 pub(super) fn catch_panic<T>(
-    label: Arc<str>,
+    label: &str,
     call: impl Future<Output = Result<T, NodeError>>,
 ) -> impl Future<Output = Result<T, NodeError>> {
     // Unwind safety: the call is not polled again after a panic.
-    AssertUnwindSafe(call).catch_unwind().map(|result| {
+    AssertUnwindSafe(call).catch_unwind().map(move |result| {
         result.unwrap_or_else(|_| {
             Err(NodeError::new(label, FailureKind::Other).with_source("the node panicked"))
         })

@@ -42,7 +42,7 @@ impl RedlockInner {
         let nodes = self.nodes.iter().zip(&*self.labels);
         let nodes = nodes.filter(|(node, _)| node.supports(Capability::Notifications));
         let calls = nodes.flat_map(|(node, label)| {
-            let notify = |resource| catch_panic(Arc::clone(label), node.notify(resource));
+            let notify = |resource| catch_panic(label, node.notify(resource));
             resources.iter().map(notify)
         });
         let calls = calls.collect::<FuturesUnordered<_>>().collect::<Vec<_>>();
@@ -86,7 +86,7 @@ impl RedlockInner {
                 let _ = pause.catch_unwind().await;
             }
             let (node, label) = (&this.nodes[index], &this.labels[index]);
-            let subscribe = |resource| catch_panic(Arc::clone(label), node.subscribe(resource));
+            let subscribe = |resource| catch_panic(label, node.subscribe(resource));
             let mut since = None;
             let events = match try_join_all(resources.iter().map(subscribe)).await {
                 Ok(notifications) => {
