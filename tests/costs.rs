@@ -149,7 +149,7 @@ fn the_cost_of_an_acquire_and_a_release_is_unchanged() {
         };
         let measured = cost_of(nodes, with_defaults);
         assert!(measured.matches(expected), "{nodes} nodes: {measured:?}, expected {expected:?}");
-        // An observer and an additional node must both be noticed.
+        // The measurement must detect the extra cost of an observer, and of an additional node.
         let observed = cost_of(nodes, with_observer);
         assert!(!observed.matches(expected), "{nodes} nodes: {observed:?}");
         let larger = cost_of(nodes + 1, with_defaults);
@@ -181,7 +181,7 @@ fn an_observer_has_a_measurable_cost() {
 /// The memory of each of many locks or waiters, including that of the nodes.
 #[derive(Clone, Copy, Debug)]
 struct Memory {
-    /// Per hundred locks or waiters, because some allocations are shared.
+    /// Allocations per hundred locks or waiters, because some allocations are shared.
     allocations: i64,
     bytes: i64,
 }

@@ -15,7 +15,7 @@ const DOWN: Fault = Fault::Fail { kind: FailureKind::Unreachable, delivery: Deli
 struct Setup {
     nodes: Vec<Arc<FaultyNode<MemoryNode>>>,
     redlock: Redlock,
-    /// The clock of delayed requests. It stands still until a test advances it.
+    /// The clock that times delayed requests. It only moves when a test advances it.
     delays: SimRuntime,
 }
 
@@ -57,7 +57,7 @@ fn count_on(label: &str, listed: &[ListedLock]) -> usize {
     resources.collect::<BTreeSet<_>>().len()
 }
 
-/// How many resources were listed on each node, and the number of errors, which all must come from `b`.
+/// The number of resources listed on each node, and the number of errors. Only node `b` may fail.
 struct Counts {
     a: usize,
     b: usize,
@@ -84,7 +84,7 @@ fn pages_are_requested_when_they_are_needed() {
     for _ in 0..6 {
         listing.next().unwrap().unwrap();
     }
-    // One page of each node, and the next one if a page was read to its end.
+    // At most two pages per node: the first, and the second if the first was used up.
     assert!(setup.pages() <= 6, "{} pages", setup.pages());
     let rest = listing.by_ref().count();
     assert_eq!(rest, 3 * PER_NODE - 6);
@@ -99,8 +99,9 @@ fn a_listing_continues_after_the_error_of_a_node() {
     assert_eq!((counts.a, counts.b, counts.c, counts.errors_of_b), (PER_NODE, 0, PER_NODE, 1));
 }
 
-/// A reset reports a failing node for each lock that the node itself has listed, and once more if a lock was first
-/// found on another node. So the test runs in both orders.
+/// The number of errors depends on which node answers first, so the test tries both orders. A
+/// failing node causes one error per lock that it listed, plus one if another node listed a lock
+/// first.
 #[test]
 fn a_reset_reports_each_lock_that_a_node_lists_and_does_not_delete() {
     let [others, failing] = [&[0, 2][..], &[1]];
@@ -116,7 +117,7 @@ fn a_reset_reports_each_lock_that_a_node_lists_and_does_not_delete() {
         setup.delays.advance(LONG);
         let counts = count([first].into_iter().chain(reset));
         assert_eq!((counts.a, counts.b, counts.c), (PER_NODE, 0, PER_NODE), "{delayed:?}");
-        // After its first error, the node only receives requests to delete locks that it has listed itself.
+        // Once a node has failed, it is only asked to delete the locks that it listed itself.
         assert_eq!(counts.errors_of_b, errors, "{delayed:?}");
         assert_eq!(setup.keys(), PER_NODE);
     }

@@ -1,7 +1,8 @@
-//! Every public method of the async handles exists here under the same name, or the page on blocking calls lists it.
+//! Checks that every public async method has a blocking method of the same name, unless the
+//! documentation lists it as an exception.
 //!
-//! The async methods are read from the source of the core, so a new one fails this test. The blocking ones are
-//! checked by the compiler.
+//! The async methods are parsed from the source of `redlock-core`, so adding one fails this test.
+//! The compiler checks that the blocking methods exist.
 
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
 
@@ -69,14 +70,15 @@ blocking_methods! {
     }
 }
 
-/// Async methods without a blocking one.
+/// Async methods that have no blocking counterpart.
 const MISSING: [(&str, &str); 1] = [("Redlock", "builder")];
 
-/// Methods that exist only here, because `lock` acquires at once.
+/// Methods that only the blocking API needs, because its `lock` acquires the lock instead of
+/// returning a builder.
 const ADDED: [(&str, &str); 4] =
     [("Redlock", "try_lock"), ("Redlock", "options"), ("Redlock", "options_all"), ("Lock", "lock")];
 
-/// Methods with the names that `std::sync::Mutex` has for them.
+/// Methods that the blocking API renames to match `std::sync::Mutex`.
 const RENAMED: [(&str, &str); 2] = [("try_acquire", "try_lock"), ("try_acquire_as", "try_lock_as")];
 
 fn token() -> Token {
@@ -112,7 +114,7 @@ fn parse_methods(source: &str) -> Vec<(String, String, bool)> {
     found
 }
 
-/// The public methods of the core's handles, with the names that they have here.
+/// The public async methods, translated to their names in the blocking API.
 fn async_methods() -> Methods {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../redlock-core/src/driver");
     let mut methods: Methods =
@@ -124,7 +126,7 @@ fn async_methods() -> Methods {
         }
         for (type_name, name, takes_ref) in parse_methods(&fs::read_to_string(path).unwrap()) {
             if type_name == "Guard" && takes_ref {
-                // `ReentrantGuard` has these by `Deref`.
+                // `ReentrantGuard` gets these methods through `Deref`.
                 methods.get_mut("ReentrantGuard").unwrap().insert(name.clone());
             }
             let renamed = RENAMED.iter().find(|(original, _)| *original == name);

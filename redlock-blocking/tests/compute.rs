@@ -18,7 +18,7 @@ use redlock_testkit::{CacheFault, MemoryCache, MemoryNode};
 
 const MS: Duration = Duration::from_millis(1);
 const LONG: Duration = Duration::from_secs(60);
-/// The resource of the key `k`.
+/// The resource that is locked while the cache key `k` is computed.
 const RESOURCE: &str = "redlocks:compute:k";
 
 fn setup() -> (Vec<MemoryNode>, Redlock, MemoryCache) {

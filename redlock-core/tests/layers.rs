@@ -59,7 +59,7 @@ impl Layer {
         }
     }
 
-    /// What this source text must not contain in this layer.
+    /// Lists everything in this source text that the layer forbids.
     fn violations(self, text: &str) -> Vec<String> {
         let code = shipped_code(text);
         let imports = crate_imports(&code).into_iter().filter(|module| !self.may_import(module));
@@ -205,7 +205,7 @@ fn exports(list_of_modules: &str) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// The other modules of a folder that each module imports.
+/// Maps each module in a folder to the sibling modules that it imports.
 fn module_imports(
     modules: &BTreeMap<String, String>,
     exports: &BTreeMap<String, String>,

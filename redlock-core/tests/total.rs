@@ -65,7 +65,7 @@ proptest! {
         let next = schedule.next(now, random);
         let retry = schedule.retry_after_failure(now, random);
         prop_assert!(retry <= now.after(Duration::from_secs(1)));
-        // Close to the last moment of the clock, there is no later one.
+        // Skip this check near the clock's maximum, where time cannot advance any further.
         if now.since_origin() < Moment::at(Duration::MAX).since_origin() / 2 {
             prop_assert!(next >= now && retry >= now);
             // The driver rejects a node timeout that is not below the validity.
@@ -169,8 +169,8 @@ impl Client {
                 prop_assert!(self.fenced && !nodes.is_empty());
             }
             AttemptProgress::Granted(held) => {
-                // The driver rejects a maximum hold time below the TTL. Here, it may be over
-                // already.
+                // Unlike the driver, this test allows a maximum hold time below the TTL, so that
+                // time may already have passed.
                 let is_at_max_hold = held.valid_until() >= self.max_hold_end;
                 prop_assert!(held.is_valid(self.now) || is_at_max_hold, "granted too late");
                 prop_assert!(held.confirmed().len() >= self.quorum.majority());
@@ -320,7 +320,7 @@ fn durations() -> impl Strategy<Value = Duration> {
     ]
 }
 
-/// Any moment, and often the first or the last one.
+/// Arbitrary moments, biased towards the minimum and the maximum.
 fn moments() -> impl Strategy<Value = Moment> {
     prop_oneof![Just(0), any::<u64>(), Just(u64::MAX)]
         .prop_map(|nanos| Moment::at(Duration::from_nanos(nanos)))

@@ -26,7 +26,7 @@ struct Recorded {
     units: BTreeSet<String>,
     descriptions: BTreeSet<String>,
     labels: BTreeSet<Vec<String>>,
-    /// The sum of the values, by the values of the labels.
+    /// The sum of the recorded values for each combination of labels.
     series: BTreeMap<Vec<String>, f64>,
 }
 

@@ -14,8 +14,8 @@ use redlock_core::{
 
 /// A cache in the memory of this process. Its calls can be made to fail.
 ///
-/// Values expire on the clock of the [`Runtime`] that the cache was created with, so a test with paused or simulated
-/// time never sleeps. Clones are handles of the same cache.
+/// Values expire on the clock of the [`Runtime`] that the cache was created with, so a test with
+/// paused or simulated time never sleeps. Clones refer to the same cache.
 ///
 /// ```
 /// use std::time::Duration;

@@ -1,4 +1,4 @@
-//! A simulated clock, which can run at another rate than other clocks, and jump.
+//! A simulated clock that can drift and jump.
 
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ impl SteppableClock {
         Self::starting(now, START)
     }
 
-    /// The same, with this reading at `now`.
+    /// A clock that runs as fast as true time and shows `reading` at `now`.
     pub(crate) const fn starting(now: Moment, reading: ServerTime) -> Self {
         Self { changed_at: now, reading, rate: ClockRate(SECOND) }
     }
@@ -82,7 +82,8 @@ impl SteppableClock {
 
     /// The first moment since the last change at which the reading is at least `time`.
     ///
-    /// A clock with the rate 0 may never reach it. Then the moment is later than the end of any simulation.
+    /// A stopped clock may never reach `time`. In that case, the result is later than the end of
+    /// any simulation.
     pub(crate) fn when(&self, time: ServerTime) -> Moment {
         let ahead = time.0.saturating_sub(self.reading.0);
         let ahead = match (ahead, self.rate.0) {

@@ -62,8 +62,8 @@ pub use self::{
 
 /// A store and its nodes.
 ///
-/// Only two methods are required. The others prepare special situations: without them, the rules that need them are
-/// not applicable.
+/// Only two methods are required. The others set up special situations. If you omit one, the rules
+/// that depend on it are reported as not applicable.
 ///
 /// Each rule gets its own subject, with an empty store.
 #[async_trait]
@@ -84,7 +84,7 @@ pub trait Subject: Send + Sync {
         Err(Lacking::because("the node has no password"))
     }
 
-    /// Stores a key with the name of this resource that was not set by a lock.
+    /// Stores unrelated data, not a lock, under this resource's key.
     async fn put_foreign(&self, _resource: &Resource) -> Result<(), Lacking> {
         Err(Lacking::because("the subject cannot store other keys"))
     }
@@ -99,7 +99,7 @@ pub trait Subject: Send + Sync {
         Err(Lacking::because("the subject cannot store locks without an expiry"))
     }
 
-    /// Makes the store lose what nodes have prepared in it, such as scripts.
+    /// Clears any state that nodes have cached in the store, such as scripts.
     async fn forget_prepared(&self) -> Result<(), Lacking> {
         Err(Lacking::because("nothing is prepared in the store"))
     }
@@ -126,7 +126,7 @@ pub trait Subject: Send + Sync {
 pub struct Lacking(Cow<'static, str>);
 
 impl Lacking {
-    /// The report shows this reason.
+    /// Creates a value with the reason to show in the report.
     #[must_use]
     pub fn because(reason: impl Into<Cow<'static, str>>) -> Self {
         Self(reason.into())

@@ -54,13 +54,14 @@ pub struct FaultyNode<N> {
 }
 
 impl<N: LockNode> FaultyNode<N> {
-    /// Wraps a node, without any faults. Delays are slept on `runtime`.
+    /// Wraps a node, initially without faults. Delays use the timers of `runtime`.
     #[must_use]
     pub fn new(inner: N, runtime: Arc<dyn Runtime>) -> Self {
         Self { inner, runtime, plan: Mutex::default() }
     }
 
-    /// The next requests of this kind get these faults, one each. Faults that were scripted before come first.
+    /// Queues one fault for each upcoming request of this kind, after any faults that are already
+    /// queued.
     pub fn script(&self, kind: RequestKind, faults: impl IntoIterator<Item = Fault>) {
         self.plan().script(kind, faults);
     }
@@ -187,7 +188,7 @@ impl<N: LockNode> LockNode for FaultyNode<N> {
         self.inner.volatile_uptime()
     }
 
-    /// Faults concern the subscription, not the notifications in the stream.
+    /// Faults affect the call to subscribe, not the notifications that follow.
     async fn subscribe(
         &self,
         resource: &Resource,

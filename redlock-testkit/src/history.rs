@@ -17,7 +17,7 @@ pub use self::{
 };
 use self::{check::check, record::Events};
 
-/// A record of what clients did while they held locks, and a check of it afterwards.
+/// Records what clients do while they hold locks, so that a test can check it afterwards.
 ///
 /// It works for any lock and any nodes, including real servers. All clients must read the same clock. Threads of one
 /// process do; holds of other processes on the same machine can be added with [`add_hold`](Self::add_hold).
@@ -135,7 +135,7 @@ impl History {
         }
     }
 
-    /// Returns everything that a correct lock does not allow.
+    /// Returns all anomalies in the history. A correct lock produces none.
     #[must_use]
     pub fn check(&self) -> Vec<Anomaly> {
         check(&self.events())

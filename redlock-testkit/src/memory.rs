@@ -43,7 +43,7 @@ use crate::{
 /// Keys expire on the clock of the [`Runtime`] that the node was created with, so a test with paused or simulated
 /// time never sleeps. The node supports every [`Capability`], until one is [disabled](Self::disable).
 ///
-/// Clones are handles of the same node. Give one to the redlock, and keep another for the test.
+/// Clones refer to the same node. Give one to the redlock, and keep another for the test.
 ///
 /// ```
 /// use redlock_core::{Resource, Token, Ttl, Vote};
@@ -295,7 +295,7 @@ impl fmt::Debug for MemoryNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut debug = f.debug_struct("MemoryNode");
         debug.field("label", &self.0.label);
-        // Never waits for the lock: the node may be printed by a panic that happened while it was locked.
+        // Use `try_lock`, because a panic may format the node while its mutex is held.
         if let Ok(state) = self.0.state.try_lock() {
             debug.field("health", &state.health);
         }

@@ -56,7 +56,7 @@ mockall::mock! {
     }
 }
 
-// Not generated, because `mockall` cannot mock the parameter `from` of `list`.
+// Written by hand, because `mockall` cannot mock the `from` parameter of `list`.
 #[deny(clippy::missing_trait_methods)]
 #[async_trait]
 impl LockNode for MockLockNode {

@@ -43,7 +43,7 @@ impl PartialEq for SinkHandle {
 }
 
 impl fmt::Debug for SinkHandle {
-    /// Without an address, so that the logs of equal runs are equal.
+    /// Omits the pointer address, so that identical runs produce identical logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("SinkHandle")
     }
@@ -111,7 +111,8 @@ impl NotificationBuffer {
         }
         let former = state.reader.replace(waker.clone());
         drop(state);
-        // This may drop the last handle of a task, and with it anything that the task owns.
+        // Dropping a waker can drop its task and everything the task owns, so do it outside the
+        // mutex.
         drop(former);
         Poll::Pending
     }

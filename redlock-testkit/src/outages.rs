@@ -1,4 +1,5 @@
-//! Tests a node for Redis in [`Outage`]s of a real server behind a [`Proxy`](crate::server::Proxy).
+//! Tests how a Redis node handles each [`Outage`], using a real server behind a
+//! [`Proxy`](crate::server::Proxy).
 //!
 //! ```ignore
 //! async fn connect(url: String) -> Result<Arc<dyn LockNode>, Box<dyn Error + Send + Sync>> {
@@ -11,7 +12,7 @@
 //!
 //! Each test checks that
 //!
-//! * no request is carried out twice, or although the node has reported that it was not;
+//! * no request is carried out twice, and none is carried out if the node reported that it was not;
 //! * the node votes again within a [second](OutageReport::returned) after the outage;
 //! * no key, no connection and no task is left at the end.
 
@@ -52,9 +53,9 @@ pub enum Outage {
     Failover,
     /// The server is so far away that connecting takes longer than the default node timeout.
     Distant,
-    /// The connection is closed while no request is waiting. This costs no request.
+    /// The connection is closed while idle. The next request must still succeed.
     ClosedWhileIdle,
-    /// The connection no longer carries requests, but new ones do.
+    /// The existing connection stops delivering requests, but new connections work.
     DeadConnection,
     /// Subscriptions are rejected for a while.
     RejectedSubscriptions,
@@ -92,7 +93,7 @@ pub struct OutageReport {
     pub outage: Outage,
     /// The time from the end of the outage to the node's next vote.
     pub returned: Duration,
-    /// The number of connections after that.
+    /// The number of open connections after recovery.
     pub connections: usize,
     /// The number of requests that were carried out without an answer.
     pub unknown: u32,
@@ -123,7 +124,7 @@ pub type Failed = Box<dyn Error + Send + Sync>;
 ///
 /// # Errors
 ///
-/// A sentence that describes what the node did wrong, or why there is no server.
+/// Returns a description of what the node did wrong, or of why the server could not start.
 ///
 /// # Cancel safety
 ///

@@ -49,7 +49,8 @@ use crate::SimRandom;
 /// * [`after_each_step`](Self::after_each_step) checks invariants.
 /// * [`log_hash`](Self::log_hash) identifies a run.
 ///
-/// Clones are handles of the same runtime. Tasks that never end keep it in memory until [`shut_down`](Self::shut_down).
+/// Clones refer to the same runtime. Tasks that never end keep it in memory until
+/// [`shut_down`](Self::shut_down).
 ///
 /// ```
 /// use std::time::Duration;
@@ -139,7 +140,7 @@ impl SimRuntime {
         self.0.state().move_to(end);
     }
 
-    /// Calls `look` in a single moment: reading clocks causes no [stalls](Self::stalls).
+    /// Calls `look` without letting time pass: reading a clock causes no [stalls](Self::stalls).
     pub fn at_once<T>(&self, look: impl FnOnce() -> T) -> T {
         self.0.without_stalls(look)
     }

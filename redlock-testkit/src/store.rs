@@ -1,4 +1,5 @@
-//! The data of one node: keys, fence counters and shared configurations. Pure functions of the time.
+//! The data of one node: keys, fence counters and shared configurations. The caller passes in the
+//! current time.
 
 mod fences;
 
@@ -31,7 +32,7 @@ struct StoredKey {
 }
 
 impl Store {
-    /// The keys that exist now, sorted by name. Each has its token and the time from which it is gone.
+    /// The keys that exist now, sorted by name, each with its token and expiry time.
     pub(crate) fn keys(
         &self,
         now: ServerTime,
@@ -40,7 +41,7 @@ impl Store {
         live.map(|(resource, entry)| (resource, &entry.token, entry.end()))
     }
 
-    /// The time from which the key of this resource and token is gone. `None` if there is no such key.
+    /// When the key with this resource and token expires. `None` if there is no such key.
     pub(crate) fn end(&self, resource: &Resource, token: &Token) -> Option<ServerTime> {
         let entry = self.keys.get(resource)?;
         (entry.token == *token).then(|| entry.end())
@@ -82,7 +83,8 @@ impl Store {
         Vote::granted()
     }
 
-    /// As [`acquire`](Self::acquire), with a fence. `None` if the counter has no larger value.
+    /// Like [`acquire`](Self::acquire), but with a fence. Returns `None` if the counter would
+    /// overflow.
     pub(crate) fn acquire_fenced(
         &mut self,
         resource: &Resource,
@@ -94,7 +96,7 @@ impl Store {
         let counter = if self.entry(resource, now).is_some() {
             self.fences.touch(resource, now)
         } else {
-            // The counter is increased before the key is set, because without a fence there is no lock.
+            // Increment the counter first, so that no key is set if it overflows.
             Some(self.fences.increment(resource, fence, now)?)
         };
         let vote = self.acquire(&resource.into(), token, ttl, now);
@@ -172,7 +174,7 @@ impl Store {
             Some(last) => self.keys.range((Bound::Excluded(last), Bound::Unbounded)),
             None => self.keys.range::<Resource, _>(..),
         };
-        // Keys with another prefix count too, as on a server.
+        // Keys with other prefixes also count towards the page size, as with `SCAN`.
         let seen: Vec<_> = rest.take(PAGE).collect();
         let next = seen.get(PAGE - 1).map(|(last, _)| Cursor::new(last.as_str().as_bytes()));
         let matching = seen
@@ -201,7 +203,7 @@ impl Store {
         }
     }
 
-    /// The refusal because of the first resource that another token has.
+    /// Returns a refusal for the first resource that another token holds, if any.
     fn other_holder(
         &self,
         resources: &ResourceSet,
@@ -235,7 +237,7 @@ impl StoredKey {
     }
 }
 
-/// How many keys one page looks at: few, so that tests see several pages.
+/// How many keys one page scans. Kept small so that tests see several pages.
 const PAGE: usize = 8;
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ pub(crate) struct OnServer {
     server: Mutex<Server>,
     other: OnceLock<Server>,
     open: Open,
-    /// Why the node has no quarantine, if that is so.
+    /// If the node does not support a quarantine, the reason why.
     no_quarantine: Option<&'static str>,
     /// The prefix of the keys.
     prefix: &'static str,
@@ -104,7 +104,7 @@ impl Subject for OnServer {
 
     async fn cut_connections(&self) -> Result<(), Lacking> {
         self.cmd(&["CLIENT", "KILL", "TYPE", "normal"]);
-        // Subscriptions are of another type.
+        // Redis treats subscribers as a separate client type.
         self.cmd(&["CLIENT", "KILL", "TYPE", "pubsub"]);
         Ok(())
     }

@@ -83,7 +83,7 @@ impl Subject for Sqlite {
 
 impl Drop for Sqlite {
     fn drop(&mut self) {
-        // Anything left behind is in the folder for temporary files.
+        // Ignore errors: any leftovers are in the system's temporary directory.
         let _ = fs::remove_dir_all(&self.folder);
     }
 }

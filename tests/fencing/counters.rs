@@ -43,9 +43,9 @@ async fn with_different_clocks_a_new_client_can_get_a_smaller_fence() {
     nodes[1].step_clock_forward(HOUR);
     let first = client(&nodes);
     let before = lose_the_counter_of_a_majority(&nodes, &first).await;
-    // A client that has had no fence before cannot notice it.
+    // A client that has never seen a fence cannot detect the regression.
     assert!(next_fence(&client(&nodes)).await.unwrap() < before);
-    // A client that has had one raises the counters for all clients.
+    // A client that remembers an earlier fence raises the counters, which helps all clients.
     let after = next_fence(&first).await.unwrap();
     assert!(after > before);
     assert!(next_fence(&client(&nodes)).await.unwrap() > after);

@@ -1,4 +1,4 @@
-//! Each holder has one fence, however it holds the lock.
+//! Every way of holding a lock gives the holder exactly one fence.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ async fn a_holder_keeps_its_fence() {
     guard.extend(Duration::from_secs(60)).await.unwrap();
     assert_eq!(guard.lease().fence(), Some(fence));
 
-    // In a process that uses no fences itself.
+    // The other process does not use fencing itself.
     let other = Redlock::builder().nodes(nodes).build().unwrap();
     let lease = guard.into_lease();
     assert_eq!(lease.fence(), Some(fence));

@@ -57,7 +57,7 @@ fn increment_twice(registers_before_reading: bool) -> (Result<(), StaleFence>, u
     (late, *value.get())
 }
 
-/// So a holder must register its fence before it reads.
+/// This is why a holder must register its fence before it reads.
 #[test]
 fn an_update_is_lost_if_the_fence_is_registered_only_by_the_write() {
     let stale = StaleFence::new(Fence::new(33), Fence::new(34));

@@ -129,7 +129,7 @@ fn a_rejected_transfer_changes_nothing() {
     assert_eq!(savings(&database), 0);
 }
 
-/// This includes transactions with a larger fence, so that updates are not lost.
+/// Even a transaction with a larger fence must wait, or updates could be lost.
 #[test]
 fn a_transaction_blocks_others_until_it_ends() {
     let file = env::temp_dir().join(format!("redlocks-fenced-sql-{}.db", process::id()));

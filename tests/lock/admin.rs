@@ -115,7 +115,7 @@ async fn a_reset_reports_the_removed_keys_and_notifies_waiters() {
     let waiting = tokio::spawn(async move { other.lock("r").timeout(30 * SECOND).await });
     tokio::time::sleep(100 * MS).await;
 
-    // As in another process.
+    // A separate redlock simulates another process.
     let operator = nodes.redlock();
     let reset = operator.reset("r").await.unwrap();
     assert_eq!((reset.removed(), reset.is_complete()), (2, false));
@@ -123,7 +123,8 @@ async fn a_reset_reports_the_removed_keys_and_notifies_waiters() {
     assert_eq!(reset.nodes()[2].error().unwrap().kind(), FailureKind::Unreachable);
     assert_eq!(reset.to_string(), "reset \"r\": removed on 2 of 3 nodes: a, b; c unreachable");
 
-    // The waiter is notified: the next retry would be seconds later, and the TTL is a minute.
+    // Only a notification can wake the waiter this soon: its next retry is seconds away, and the
+    // TTL is a minute.
     let next: Guard = waiting.await.unwrap().unwrap();
     assert!(start.elapsed() < 2 * SECOND, "{:?}", start.elapsed());
     // The old holder notices at its next renewal, long before the lock would have expired.
@@ -265,7 +266,8 @@ fn without_a_runtime_no_request_is_sent() {
     assert!(matches!(inspected, Err(Error::NoRuntime(_))));
 }
 
-/// An extension in between restores the key on the first nodes before the last one deletes it.
+/// A concurrent extension restores the key on the first nodes before the reset reaches the last
+/// node.
 #[tokio::test(start_paused = true)]
 async fn a_reset_removes_a_lock_that_is_being_extended() {
     let nodes = Nodes::new(3);
@@ -293,7 +295,7 @@ async fn a_reset_removes_a_lock_that_is_being_extended() {
     assert_eq!(nodes.count_keys(), 0);
 }
 
-/// There is a new holder when the reset checks that the old one is gone.
+/// A new holder acquires the lock before the reset verifies that the old holder is gone.
 #[tokio::test(start_paused = true)]
 async fn a_reset_does_not_remove_the_next_holder() {
     let nodes = Nodes::new(3);

@@ -1,4 +1,4 @@
-//! Each outcome of an attempt. None leaves a key on any node.
+//! Every outcome of an attempt. No outcome may leave a key behind.
 
 use std::{
     pin::pin,
@@ -91,7 +91,8 @@ async fn the_lock_is_granted_too_late() {
     let lock = redlock.lock("r");
     let mut attempt = pin!(lock.try_acquire());
     assert!((&mut attempt).now_or_never().is_none());
-    // The process is paused until the validity has ended, but not the TTL. Then the replies are there.
+    // Pause the process past the validity but within the TTL. The replies are waiting when it
+    // resumes.
     advance(VALIDITY + MS).await;
     let error = attempt.await.unwrap_err();
     assert!(matches!(error, Error::TooSlow(_)), "{error}");
@@ -114,7 +115,7 @@ async fn the_timeout_passes_while_nodes_hang() {
     assert_eq!(*timeout, 20 * MS);
     assert!(matches!(**last, Error::Unavailable(_)), "{error}");
     assert!(!error.is_contended());
-    // The nodes continue, grant the lock, and are released.
+    // The nodes resume and grant the lock late, so their keys must be released.
     for node in 0..3 {
         nodes.memory(node).resume();
     }
@@ -163,7 +164,7 @@ async fn a_failure_after_the_decision_turns_a_refusal_into_an_outage() {
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
 }
 
-/// `main` prints an error that it returns with `Debug`.
+/// An error returned from `main` is printed with `Debug`.
 #[tokio::test(start_paused = true)]
 async fn debug_and_display_print_the_same_sentence() {
     let nodes = Nodes::new(3);

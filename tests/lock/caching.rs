@@ -54,7 +54,7 @@ impl Setup {
         redlock.get_or_compute(&self.cache, "k", SECOND).locked(|lock| lock.ttl(SECOND))
     }
 
-    /// Returns `1`, `2`, `3` … after this time.
+    /// Takes this long, and returns the number of the computation: `1`, `2`, `3` and so on.
     pub(crate) async fn compute(&self, time: Duration) -> Result<String, &'static str> {
         let count = self.computed.fetch_add(1, Ordering::Relaxed) + 1;
         sleep(time).await;
@@ -116,13 +116,13 @@ async fn fifty_callers_of_one_process_compute_once_and_do_not_queue_for_the_lock
     assert_eq!(setup.computed(), 1);
     let computed = all.iter().filter(|got| got.as_ref().unwrap().is_computed()).count();
     assert_eq!(computed, 1);
-    // The computing task, and perhaps the next one in the queue.
+    // Only the computing task makes an attempt, and perhaps the next task in the queue.
     let attempts = setup.nodes.memory(0).calls().acquire;
     assert!(attempts <= 2, "{attempts} attempts");
     setup.assert_clean().await;
 }
 
-/// With a computation that is longer than the interval at which waiting tasks read the cache.
+/// The computation takes longer than the interval at which waiting tasks poll the cache.
 #[tokio::test(start_paused = true)]
 async fn waiting_tasks_of_one_process_get_the_value_immediately() {
     let setup = Setup::new();
@@ -194,7 +194,7 @@ async fn a_stale_value_is_returned_while_another_caller_computes() {
         let got = setup.get(setup.request_by(redlock).stale_for(60 * SECOND)).await;
         (got.unwrap(), start.elapsed())
     };
-    // When the first one is computing.
+    // The other callers start while the first is still computing.
     let later = 20 * MS;
     let ((first, _), (here, took_here), (there, took_there)) = tokio::join!(
         get(&setup.redlock, Duration::ZERO),

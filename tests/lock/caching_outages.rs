@@ -131,7 +131,8 @@ async fn a_lock_granted_too_late_counts_as_an_outage() {
     assert!(matches!(found.source(), ValueSource::Unlocked(StoreResult::Yes)), "{found:?}");
 }
 
-/// The one remaining node refuses all but one of them. That must not count as a held lock.
+/// The only remaining node refuses all callers but one. They must not conclude that the lock is
+/// held.
 #[tokio::test(start_paused = true)]
 async fn many_callers_compute_without_the_lock_during_an_outage() {
     let setup = Setup::new();

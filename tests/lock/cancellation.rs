@@ -10,7 +10,8 @@ use futures::FutureExt;
 use redlock_testkit::{CacheFault, Fault, MemoryCache, RequestKind};
 use tokio::time::sleep;
 
-/// For each number of polls: polls that often, drops the future, and checks the nodes. Returns how many it takes.
+/// Drops the future after each possible number of polls, and checks the nodes each time. Returns
+/// the number of polls that the future needs to complete.
 async fn cancel_everywhere<T, F: Future<Output = T>>(
     mut begin: impl AsyncFnMut() -> (Nodes, redlocks::Redlock),
     run: impl Fn(redlocks::Redlock) -> F,
@@ -126,7 +127,7 @@ async fn dropping_a_waiting_get_or_compute_leaves_no_key() {
 async fn dropping_lock_all_leaves_no_key() {
     let occupied = async || {
         let (nodes, redlock) = slow_nodes().await;
-        // The lock is also dropped while it waits.
+        // Hold one resource, so that the call is also cancelled while it waits.
         nodes.occupy([0, 2], "b", 30 * MS).await;
         (nodes, redlock)
     };

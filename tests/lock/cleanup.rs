@@ -247,7 +247,7 @@ async fn many_guards_dropped_at_once_are_all_released() {
     drop_at_once(2_000).await;
 }
 
-/// With more guards than the number of clean-ups that may run for one node at the same time.
+/// Drops more guards than the per-node limit on concurrent clean-ups.
 #[tokio::test(start_paused = true)]
 #[ignore = "slow"]
 async fn thousands_of_guards_dropped_at_once_are_all_released() {

@@ -86,7 +86,7 @@ async fn invalid_settings_of_a_lock_are_rejected_before_any_request() {
     assert_eq!(nodes.memory(0).calls().total(), 0);
 }
 
-/// A second name of another node.
+/// The same node under a different name.
 #[derive(Debug)]
 struct Alias(MemoryNode);
 
@@ -165,7 +165,7 @@ async fn a_duplicate_server_does_not_release_a_lease() {
     assert!(correct.adopt(&lease).await.unwrap().is_valid());
 }
 
-/// Two servers, of which one has two names.
+/// Two servers, one of which is configured under two names.
 pub(crate) fn with_alias() -> RedlockBuilder {
     aliased(&MemoryNode::named("a"), &MemoryNode::named("b"))
 }

@@ -132,7 +132,7 @@ async fn get_or_compute_reports_one_wait_with_many_attempts() {
     assert!(count("attempted") > 1, "{events:?}");
 }
 
-/// At the latest when it tries again, every five seconds.
+/// The caller notices no later than its next attempt, which it makes every five seconds.
 #[tokio::test(start_paused = true)]
 async fn a_waiting_caller_notices_an_outage() {
     let nodes = Nodes::new(3);

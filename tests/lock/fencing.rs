@@ -36,7 +36,7 @@ async fn each_holder_gets_a_larger_fence_in_one_round() {
         guard.release().await;
         redlock.settled().await;
     }
-    // The first counters may differ, because they come from clocks.
+    // The counters may differ at first, because each starts from its node's clock.
     let raises: u64 = (0..3).map(|node| nodes.memory(node).calls().raise_fence).sum();
     assert!(raises <= 2, "{raises} raises");
     assert_eq!(nodes.memory(0).calls().acquire, 20);
@@ -58,7 +58,7 @@ async fn different_counters_are_raised_in_a_second_round() {
         node.acquire_fenced(&name, &token, ttl, Fence::default()).await.unwrap();
         node.release(&name, &token).await.unwrap();
     }
-    // A client that has had no fence before.
+    // A new client, which has not seen any fence yet.
     let other_client = fenced(&nodes);
     let guard = other_client.lock("r").fenced().await.unwrap();
     let raised: u64 = (0..3).map(|node| nodes.memory(node).calls().raise_fence).sum();
@@ -77,7 +77,7 @@ async fn different_counters_are_raised_in_a_second_round() {
     nodes.assert_clean(&redlock).await;
 }
 
-/// Whether by a fault or on purpose: the counter of one node is near its end.
+/// One node's counter is close to the maximum, through a fault or an attack.
 #[tokio::test(start_paused = true)]
 async fn a_node_with_a_false_counter_has_no_vote_and_changes_no_other_counter() {
     let nodes = Nodes::new(3);
@@ -219,7 +219,7 @@ async fn the_second_round_ends_with_the_node_timeout() {
     let start = Instant::now();
     let error = redlock.lock("r").fenced().try_acquire().await.unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
-    // The node with the highest counter has confirmed it.
+    // Only b and c time out. Node a has the highest counter, so it has already confirmed the fence.
     assert!(
         error.to_string().ends_with("b timed out after 50 ms; c timed out after 50 ms"),
         "{error}"

@@ -54,7 +54,7 @@ async fn extending_an_expired_guard_sends_no_request() {
     assert!(matches!(lost, Error::Lost { reason: LossReason::Expired, report: None, .. }));
     assert_eq!(nodes.memory(0).calls().extend, 0);
     assert_eq!(lost.to_string(), r#"lost "r": it expired before it was extended"#);
-    // Nodes still store the key for a moment. It is removed.
+    // The key briefly outlives the validity, and the clean-up removes it.
     redlock.settled().await;
     assert_eq!(nodes.count_keys(), 0);
 }
@@ -144,7 +144,7 @@ async fn a_lease_extended_by_less_is_released_until_its_first_end() {
     }
 }
 
-/// Nodes never shorten the TTL of a key. So nothing is lost, even if the future is polled too late.
+/// Nodes never shorten a key's TTL, so the lease stays valid even if the future is polled too late.
 #[tokio::test(start_paused = true)]
 async fn a_shorter_extension_that_is_polled_late_does_not_change_the_lease() {
     for from_another_process in [false, true] {
@@ -194,7 +194,8 @@ async fn a_lease_taken_after_the_loss_was_reported_is_lost() {
     nodes.assert_clean(&redlock).await;
 }
 
-/// Nodes still store the key during the grace period, so the lease itself must contain the loss.
+/// Nodes keep the key during the grace period, so the lease itself must record that the lock was
+/// lost.
 #[tokio::test(start_paused = true)]
 async fn a_lost_lease_is_lost_in_other_processes_too() {
     for extended in [false, true] {
@@ -392,7 +393,7 @@ async fn adopting_a_lost_lease_removes_its_keys() {
     nodes.assert_clean(&redlock).await;
 }
 
-/// An extension that was not sent does not mean that the node has no key.
+/// A node that never received the extension may still have the key from the acquire.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_did_not_receive_the_extension_is_released_too() {
     let nodes = Nodes::new(2);

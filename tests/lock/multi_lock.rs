@@ -98,7 +98,7 @@ async fn a_waiter_is_notified_of_each_of_its_resources() {
     for node in 0..3 {
         calls = calls.max(nodes.memory(node).calls().acquire);
     }
-    // The other client made two of them.
+    // The count includes two calls by the other client.
     assert!(calls < 10, "{calls} calls: the waiter was polling");
     drop(guard);
     nodes.assert_clean(&redlock).await;
@@ -255,7 +255,7 @@ async fn lock_all_with_one_resource_is_a_plain_lock() {
     let guard = redlock.lock_all(["a", "a"]).fenced().await.unwrap();
     assert!(guard.fence() > Fence::default());
     assert_eq!(names(&guard), ["a"]);
-    // Both kinds wait in the same queue.
+    // `lock` and `lock_all` with a single resource share a queue.
     let next = tokio::spawn({
         let lock = redlock.lock("a");
         async move { lock.clone().timeout(SECOND).await.unwrap() }

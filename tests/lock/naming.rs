@@ -20,7 +20,7 @@ async fn the_owner_is_visible_and_the_token_is_still_random() {
     assert_eq!(second.owner(), Some("me@host"));
     assert_ne!(first.token().as_bytes()[..40], second.token().as_bytes()[..40]);
 
-    // Other clients see it.
+    // Other clients can see the owner label.
     let status = nodes.redlock().inspect("a").await.unwrap();
     assert_eq!(status.owner(), Some("host/1/backup"));
     assert!(status.to_string().starts_with("\"a\" is held by host/1/backup for "), "{status}");

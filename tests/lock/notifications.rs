@@ -53,7 +53,8 @@ async fn a_dropped_guard_and_a_lost_lock_wake_waiters() {
     let guard = waiting.await.unwrap().unwrap();
     assert!(start.elapsed() < 10 * MS, "{:?}", start.elapsed());
 
-    // Two nodes lose the key. The holder notices when it extends the lock, and releases the third.
+    // Two nodes lose the key. The holder notices when it extends the lock, and deletes the key on
+    // the third node.
     let waiting = tokio::spawn(async move { here.lock("r").timeout(SECOND).await });
     sleep(10 * MS).await;
     nodes.memory(0).evict(&resource("r"));
@@ -117,7 +118,7 @@ async fn late_and_repeated_notifications_only_cause_attempts() {
     drop(again.await.unwrap().unwrap());
 }
 
-/// The release was not notified, because there was no subscription.
+/// The waiter missed the release, because it had no subscription at the time.
 #[tokio::test(start_paused = true)]
 async fn a_waiter_tries_again_after_it_has_resubscribed() {
     let nodes = Nodes::new(3);

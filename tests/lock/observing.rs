@@ -123,14 +123,14 @@ async fn waiting_in_the_queue_of_this_process() {
 async fn cancelled_calls() {
     let nodes = Nodes::new(3);
     let (redlock, log) = observed(&nodes, Renewal::off());
-    // During an attempt.
+    // Cancel the call during an attempt.
     (0..3).for_each(|node| nodes.memory(node).hang());
     let lock = redlock.lock("r");
     assert!(tokio::time::timeout(10 * MS, lock.clone().into_future()).await.is_err());
     assert_eq!(log.read(), ["attempted 1 cancelled", "gave up cancelled after 1 in 10ms"]);
     (0..3).for_each(|node| nodes.memory(node).resume());
     redlock.settled().await;
-    // While waiting for another client, and in the queue of this process.
+    // Cancel calls while they wait for another client, and while they are queued in this process.
     nodes.occupy(0..3, "r", 10 * SECOND).await;
     let guard = redlock.lock("s").await.unwrap();
     log.read();
@@ -178,7 +178,7 @@ async fn a_hanging_node_is_reported_when_the_node_timeout_passes() {
     assert_eq!(log.read(), [""; 0]);
     sleep(2 * MS).await;
     assert_eq!(log.read(), ["failed c TimedOut"]);
-    // It is not reported again when the call fails later.
+    // The node is not reported a second time when its call fails later.
     nodes.memory(2).crash();
     sleep(10 * MS).await;
     assert_eq!(log.read(), [""; 0]);
@@ -413,7 +413,7 @@ async fn a_panicking_observer_affects_neither_locks_nor_other_observers() {
     assert_eq!(releases(&nodes), releases(&unobserved));
 }
 
-/// With many concurrent calls of all kinds.
+/// Runs many concurrent calls of all kinds.
 #[tokio::test(start_paused = true)]
 async fn gauges_return_to_zero() {
     let nodes = Nodes::new(3);

@@ -1,4 +1,4 @@
-//! The queue permit: the waiter of this process that has it may contact the nodes.
+//! The queue permit, which decides which waiter of a process may contact the nodes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -46,7 +46,8 @@ async fn a_handoff_by_a_reentrant_owner_notifies_others_if_it_is_not_used() {
     assert_others_are_notified(&here, there, two.unwrap().release()).await;
 }
 
-/// The task with the permit was stalled, another one acquired the lock without it, and then the first one continued.
+/// The task with the queue permit stalls, another task acquires the lock without the permit, and
+/// then the first task resumes.
 #[tokio::test(start_paused = true)]
 async fn a_handoff_by_a_stalled_task_notifies_others_if_it_is_not_used() {
     let nodes = Nodes::new(3);
@@ -80,7 +81,7 @@ async fn assert_others_are_notified(here: &Redlock, there: Redlock, release: imp
     assert!(waited < 100 * MS, "not notified: {waited:?}");
 }
 
-/// This includes waiters that have not contacted any node.
+/// Even waiters that have not contacted any node must report the outage.
 #[tokio::test(start_paused = true)]
 async fn waiters_in_the_queue_report_an_outage_and_not_contention() {
     let nodes = Nodes::new(3);
@@ -221,7 +222,7 @@ async fn the_next_waiter_gets_the_permit_after_an_error() {
     nodes.assert_clean(&redlock).await;
 }
 
-/// The holder needs the same thread.
+/// The waiter must yield, because the holder runs on the same thread.
 #[test]
 fn a_retry_policy_without_pauses_does_not_block_the_thread() {
     /// A runtime whose expired timers are ready immediately.
@@ -241,7 +242,7 @@ fn a_retry_policy_without_pauses_does_not_block_the_thread() {
             self.0.spawn(task)
         }
     }
-    // Waiting in the queue of the holder, and as another client.
+    // Wait once in the holder's own queue, and once as a separate client.
     for queued in [true, false] {
         let (done, over) = std::sync::mpsc::channel();
         std::thread::spawn(move || {

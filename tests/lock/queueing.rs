@@ -154,7 +154,7 @@ async fn a_client_that_acquires_in_a_loop_lets_other_clients_go_first() {
     assert!((5..=20).contains(&count), "{count} to 10");
 }
 
-/// With slow nodes, it would otherwise wait for longer.
+/// Without this cap, slow nodes would make the client hold back for longer.
 #[tokio::test(start_paused = true)]
 async fn a_client_lets_others_go_first_for_one_pause_of_its_retry_policy_at_most() {
     let nodes = Nodes::new(3);
@@ -313,7 +313,7 @@ async fn clients_that_split_the_votes_retry_soon() {
     let redlocks: Vec<_> = (0..6).map(|_| nodes.redlock()).collect();
     for node in 0..3_usize {
         for (client, _) in redlocks.iter().enumerate() {
-            // Each client reaches another node first.
+            // Each client reaches a different node first.
             let by = if client % 3 == node { Duration::ZERO } else { MS };
             nodes.script(node, RequestKind::Acquire, Fault::DelayRequest(by));
         }

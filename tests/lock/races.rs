@@ -1,4 +1,4 @@
-//! Races with the end, the detachment and the renewal of a lock.
+//! Races that involve releasing, detaching or renewing a lock.
 
 use std::{
     sync::{Arc, Mutex, PoisonError, mpsc},
@@ -70,7 +70,7 @@ async fn a_lock_detached_while_it_waits_for_renewal_is_not_released() {
         guards.push(redlock.lock(format!("r{number}")).await.unwrap());
     }
     (0..2).for_each(|node| nodes.memory(node).hang());
-    // Now some locks are being renewed, and others wait for it.
+    // Now some renewals are in progress, and the others are queued.
     sleep(SECOND / 3).await;
     let losses: Vec<_> = guards.iter().map(Guard::loss).collect();
     let leases: Vec<_> = guards.into_iter().map(Guard::into_lease).collect();
@@ -142,7 +142,7 @@ async fn a_panicking_waker_does_not_affect_other_locks_and_tasks() {
     let mut waiting = async move { loss.lost().await }.map(drop).boxed();
     let waker = Waker::from(Arc::new(PanickingWaker));
     assert!(waiting.poll_unpin(&mut Context::from_waker(&waker)).is_pending());
-    // The next renewal reports this loss, not a timer of a waiting task.
+    // The loss must be reported by the next renewal, not by a waiting task's timer.
     (0..2).for_each(|node| nodes.memory(node).evict(ends.resource()));
     let loss = ends.loss();
     let reported = tokio::spawn(async move { loss.lost().await });
@@ -153,7 +153,7 @@ async fn a_panicking_waker_does_not_affect_other_locks_and_tasks() {
     assert_eq!(nodes.count_keys(), 3, "the lost one has not been released");
 }
 
-/// The nodes answer immediately.
+/// The nodes answer immediately, so waiting for them never makes the renewal task yield.
 #[test]
 fn renewals_that_are_always_due_do_not_block_the_thread() {
     run_with_timeout(60 * SECOND, || {
@@ -235,7 +235,7 @@ async fn concurrent_renewals_lose_no_lock_and_leave_no_key() {
     redlock.settled().await;
     assert_eq!(nodes.count_keys(), 0);
     let extended = nodes.memory(0).calls().extend;
-    // 1400 of them are calls of `extend` and `adopt`.
+    // Calls to `extend` and `adopt` account for 1400 extensions. The rest are renewals.
     assert!(extended > 2400, "only {extended} extensions, so there were too few renewals");
     sleep(50 * MS).await;
     assert_eq!(nodes.memory(0).calls().extend, extended, "renewed after the release");
@@ -265,7 +265,7 @@ fn a_lock_is_renewed_on_the_next_runtime() {
     });
     drop(first);
     second.block_on(async {
-        // This clock has not advanced while the first runtime was running.
+        // Catch up: the second runtime's clock stood still while the first runtime was running.
         sleep(200 * MS).await;
         (0..3).for_each(|node| nodes.memory(node).resume());
         let other = redlock.lock("other").await.unwrap();

@@ -194,7 +194,7 @@ async fn an_attempt_is_released_when_all_its_calls_are_dropped() {
     assert!(owner.lock().await.unwrap().release().await.unwrap().is_released());
 }
 
-/// The joined attempt may have a later deadline.
+/// The attempt that a call joins may have a later deadline than the call itself.
 #[tokio::test(start_paused = true)]
 async fn a_call_that_joined_an_attempt_has_its_own_timeout() {
     let nodes = Nodes::new(3);

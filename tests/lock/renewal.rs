@@ -153,7 +153,7 @@ async fn a_lock_is_lost_at_its_maximum_hold_time() {
     assert!(start.elapsed() <= 5 * SECOND && start.elapsed() > 5 * SECOND - LEAD);
     nodes.assert_clean(&redlock).await;
 
-    // This includes locks with a forgotten guard.
+    // The maximum hold time also applies to a leaked guard.
     std::mem::forget(redlock.lock("r").max_hold(5 * SECOND).await.unwrap());
     sleep(4 * SECOND).await;
     assert!(redlock.lock("r").try_acquire().await.unwrap().is_none());
@@ -336,7 +336,7 @@ async fn a_minimum_hold_time_above_the_ttl_is_rejected_before_any_request() {
     assert_eq!(nodes.memory(0).calls().acquire, 0);
 }
 
-/// A clock that includes suspended time, with timers that do not.
+/// A runtime whose clock advances during a system suspend, while its timers do not.
 #[derive(Debug, Default)]
 struct SuspendableRuntime {
     timers: TokioRuntime,

@@ -96,7 +96,8 @@ async fn reset_all_does_not_remove_the_next_holder() {
     let holder = nodes.builder().ttl(60 * SECOND).node_timeout(2 * SECOND).build().unwrap();
     let _guard = holder.lock("order:1").await.unwrap();
     holder.settled().await;
-    // The reply of the last node has the old holder, and arrives when there is a new one.
+    // The last node's reply names the old holder, but arrives after a new holder has acquired the
+    // lock.
     nodes.script(2, RequestKind::List, Fault::DelayReply(SECOND));
     let operator = nodes.builder().node_timeout(2 * SECOND).build().unwrap();
     let next = async {
@@ -126,7 +127,7 @@ async fn start_waiter(redlock: &Redlock) -> JoinHandle<Result<Guard, Error>> {
     waiting
 }
 
-/// The next renewal is due in 20 s, and the queue would check the lock after 5 s.
+/// Without a notification, the holder would notice only after 20 s, and the waiter after 5 s.
 #[tokio::test(start_paused = true)]
 async fn a_reset_notifies_the_holder_and_the_waiter_of_the_same_redlock() {
     for (all, renewal) in [

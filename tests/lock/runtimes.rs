@@ -37,7 +37,8 @@ struct TwoRuntimes {
     redlock: Redlock,
 }
 
-/// Blocks requests of this kind until the sender is dropped. A timer would stop with its runtime.
+/// Blocks requests of this kind until the sender is dropped. A timer would not work here, because
+/// it stops with its runtime.
 type Gate = (RequestKind, Shared<oneshot::Receiver<()>>);
 
 impl TwoRuntimes {
@@ -165,7 +166,8 @@ fn a_timer_of_an_idle_runtime_wakes_a_task_on_another_runtime() {
     assert!(matches!(first_to_complete, Either::Left(_)), "the timer did not wake the task");
 }
 
-/// Does in virtual time what remains after the end of the runtime, and reports whether that takes less than a minute.
+/// Runs the clean-up that remains after a runtime shuts down, in virtual time. Reports whether it
+/// finished within a minute.
 #[derive(Debug)]
 struct VirtualExit {
     runtime: TokioRuntime,

@@ -107,7 +107,7 @@ async fn clients_with_any_other_difference_are_rejected() {
     for other in [SharedConfig::named("jobs"), minute().servers("x"), minute().max_ttl(59 * SECOND)]
     {
         let redlock = client_with(&nodes, other.clone());
-        // For each kind of lock.
+        // Every kind of lock is rejected.
         for error in [
             redlock.lock("r").try_acquire().await.unwrap_err(),
             redlock.lock("r").fenced().try_acquire().await.unwrap_err(),
@@ -166,7 +166,7 @@ async fn the_configuration_is_stored_again_after_a_restart() {
     assert_eq!(nodes.memory(1).stored_config(&jobs()), stored);
     assert_eq!(calls(&nodes), [(1, 3), (2, 3), (1, 3)]);
 
-    // A node that has restarted with its data is checked too, because the client cannot know that.
+    // A restarted node is checked again even if it kept its data, because the client cannot tell.
     nodes.memory(2).crash();
     nodes.memory(2).restart();
     lock(&redlock).await;
@@ -184,7 +184,7 @@ async fn a_minority_with_another_configuration_has_no_votes_until_corrected() {
     assert_eq!(has(&nodes), [true, true, false]);
     guard.release().await;
 
-    // An operator corrects it, without restarting anything.
+    // An operator deletes the wrong configuration. No restart is needed.
     nodes.memory(2).delete_config(&jobs());
     let guard = redlock.lock("r").try_acquire().await.unwrap().unwrap();
     redlock.settled().await;

@@ -55,7 +55,7 @@ impl Nodes {
         self.0.iter().map(|node| node.inner().keys().len()).sum()
     }
 
-    /// Waits for the clean-up, and checks that it has removed all keys before their TTL did.
+    /// Waits for the clean-up, and checks that it removed all keys before they could expire.
     pub(crate) async fn assert_clean(&self, redlock: &Redlock) {
         let before = TokioRuntime::new().now();
         redlock.settled().await;
@@ -101,7 +101,7 @@ fn other_client() -> Token {
 pub(crate) const MS: Duration = Duration::from_millis(1);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
-/// The validity of a lock with a TTL of one second: 1 % and 2 ms less.
+/// The validity of a lock with a TTL of one second, after a drift allowance of 1 % plus 2 ms.
 pub(crate) const VALIDITY: Duration = Duration::from_millis(988);
 /// How long before the end of the validity a loss is reported, at most.
 pub(crate) const LEAD: Duration = Duration::from_millis(16);

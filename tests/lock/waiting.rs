@@ -169,7 +169,7 @@ async fn an_error_is_one_sentence_that_names_all_nodes() {
     assert!(error.to_string().starts_with("could not acquire \"orders:42\" within 500ms: "));
 }
 
-/// This includes timeouts that are not much longer than the node timeout.
+/// Also covers timeouts that are only slightly longer than the node timeout.
 #[tokio::test(start_paused = true)]
 async fn a_waiter_uses_its_full_timeout() {
     let nodes = Nodes::new(3);
@@ -186,14 +186,14 @@ async fn a_waiter_uses_its_full_timeout() {
     waiting.await.unwrap().unwrap().release().await;
 }
 
-/// They do not notify anyone when they release a lock.
+/// Clients of other libraries send no notification when they release a lock.
 #[tokio::test(start_paused = true)]
 async fn a_waiter_gets_its_turn_among_clients_of_other_libraries() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     for client in 0..4_u32 {
         let nodes = nodes.0.clone();
-        // Ends with the runtime.
+        // This task runs until the runtime shuts down.
         tokio::spawn(async move {
             let (resource, ttl) = (Resource::new("r").unwrap(), Ttl::new(10 * SECOND).unwrap());
             for attempt in 0_u32.. {
@@ -244,7 +244,7 @@ async fn notifications_that_lead_to_nothing_cause_few_attempts() {
     assert!(start.elapsed() <= SECOND, "{:?}", start.elapsed());
 }
 
-/// Without a node timeout from the user.
+/// Applies when the user has not set a node timeout.
 #[tokio::test(start_paused = true)]
 async fn the_node_timeout_follows_the_distance_of_the_nodes() {
     let nodes = Nodes::new(3);
@@ -266,7 +266,7 @@ async fn the_node_timeout_follows_the_distance_of_the_nodes() {
     assert!((320 * MS..400 * MS).contains(&start.elapsed()), "{:?}", start.elapsed());
     redlock.settled().await;
 
-    // Nodes that move away time out once. Then the new distance is measured.
+    // When the latency rises, the nodes time out once. The timeout then adapts to the new latency.
     answer_after(MS);
     for _ in 0..50 {
         acquire().await.unwrap().release().await;

@@ -1,5 +1,5 @@
-//! One host of several. It takes part in an election, or runs a job unless another host has run it. It prints when it is
-//! at work.
+//! A program that simulates one of several hosts. It either takes part in an election, or runs a
+//! job that no other host has run. It prints its activity.
 
 use std::{
     env,
@@ -28,7 +28,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
 /// Prints the fencing token and the time, again and again while this host is the leader.
 async fn lead(redlock: &Redlock, name: &str) -> Result<(), Box<dyn Error>> {
     let report = async |term: Term| {
-        // The clock first: a leader that is valid afterwards was valid at this time.
+        // Read the clock first: if the guard is still valid afterwards, it was also valid at this
+        // time.
         let mut now = SystemTime::now();
         while term.loss().is_valid() {
             let micros = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();

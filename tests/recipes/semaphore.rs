@@ -36,7 +36,7 @@ async fn a_free_permit_is_found_in_one_attempt_or_after_one_question() {
     let first = here.semaphore("s", 20).acquire().await.unwrap();
     let calls = nodes.memory(0).calls();
     assert_eq!((calls.acquire, calls.inspect), (1, 0));
-    // 19 of 20 are free.
+    // Another client takes the remaining 19 permits.
     let mut others: Vec<Guard> = Vec::new();
     for _ in 0..19 {
         others.push(there.semaphore("s", 20).acquire().await.unwrap());
@@ -91,7 +91,7 @@ async fn the_permit_of_a_crashed_holder_is_free_after_its_ttl() {
     drop(other);
 }
 
-/// With one permit that never becomes free for long, others would always be faster.
+/// Other callers keep taking single permits, so the permits are never all free by chance.
 #[tokio::test(start_paused = true)]
 async fn a_caller_that_wants_all_permits_is_not_starved() {
     let nodes = Nodes::new(3);
@@ -183,7 +183,7 @@ async fn invalid_numbers_and_names_are_rejected_before_any_request() {
     assert_eq!(error.to_string(), expected);
 }
 
-/// Counters would be wrong if the events named all permits, or if a wait were several calls.
+/// Metrics would be wrong if events named every permit, or if one wait counted as several calls.
 #[tokio::test(start_paused = true)]
 async fn observers_see_one_call_and_the_permit() {
     #[derive(Debug, Default)]

@@ -10,7 +10,7 @@ pub(crate) async fn only_one_client_holds_the_lock<C: Client>(nodes: &Nodes, cli
     assert!(guard.is_valid());
     assert!(guard.remaining() <= 2 * SECOND);
     assert_eq!((guard.margin(), nodes.count_keys("r")), (1, 3));
-    // Other resources are not affected.
+    // The held resource cannot be locked again, but other resources can.
     for lock in [lock.clone(), client.lock("r")] {
         assert!(lock.try_lock().await.unwrap().is_none());
     }

@@ -1,4 +1,4 @@
-//! The blocking API. Its calls have completed when they return.
+//! The adapter for the blocking API. Each call blocks until it is complete.
 
 use std::{thread, time::Duration};
 

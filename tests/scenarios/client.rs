@@ -84,7 +84,7 @@ pub(crate) trait Held {
     fn signal(&self) -> (bool, Duration);
     /// Waits for the loss; `None` if the lock is still held after this time.
     async fn lost(&self, limit: Duration) -> Option<LossReason>;
-    /// The same with the [`LossSignal`](redlocks::LossSignal).
+    /// Like `lost`, but waits through the [`LossSignal`](redlocks::LossSignal).
     async fn signalled(&self, limit: Duration) -> Option<LossReason>;
     async fn extend(&mut self, ttl: Duration) -> Result<(), Error>;
 }

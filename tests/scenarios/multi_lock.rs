@@ -15,7 +15,7 @@ pub(crate) async fn resources_are_locked_and_released_together<C: Client>(
     let mut guard = client.lock_all(&["b", "a", "b"]).ttl(LONG).lock().await.unwrap();
     assert_eq!(names(&guard), ["a", "b"]);
     assert_eq!((nodes.count_keys("a"), nodes.count_keys("b")), (3, 3));
-    // Another client that needs one of them gets none of its resources.
+    // A client that needs one of the held resources acquires nothing.
     for other in [client.lock("b"), client.lock_all(&["b", "c"])] {
         assert!(other.try_lock().await.unwrap().is_none());
     }
@@ -24,7 +24,7 @@ pub(crate) async fn resources_are_locked_and_released_together<C: Client>(
     guard.extend(2 * LONG).await.unwrap();
     assert!(nodes.all().flat_map(|node| node.keys()).all(|key| key.remaining > LONG));
 
-    // The lease contains both.
+    // The lease contains both resources.
     let lease = guard.into_lease();
     assert_eq!(lease.resources().len(), 2);
     let guard = client.adopt(&lease).await.unwrap();

@@ -32,7 +32,7 @@ pub(crate) async fn run_returns_an_error_if_the_lock_expires<C: Client>(_: &Node
 pub(crate) async fn the_body_does_not_run_without_the_lock<C: Client>(_: &Nodes, client: &C) {
     let guard = client.lock("r").ttl(LONG).lock().await.unwrap();
     let lock = client.lock("r").timeout(20 * MS);
-    // The test would take this long.
+    // If the body ran, the test would hang for this long.
     let error = lock.run(10 * LONG).await.unwrap_err();
     assert!(matches!(error, Error::TimedOut { .. }) && error.is_contended(), "{error}");
     guard.release().await;

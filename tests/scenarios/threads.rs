@@ -132,7 +132,7 @@ fn a_redlock_can_be_created_and_dropped_inside_an_async_runtime() {
         drop(blocking(&nodes));
         (blocking(&nodes), blocking(&nodes).options("second"))
     });
-    // The runtime in which it was created has ended.
+    // The redlock still works after the runtime that created it has shut down.
     let guard = first.options("r").renewal(Renewal::every(50 * MS)).lock().unwrap();
     while nodes.node(0).calls().extend == 0 {
         guard.check().unwrap();
@@ -141,7 +141,7 @@ fn a_redlock_can_be_created_and_dropped_inside_an_async_runtime() {
     assert!(second.lock().unwrap().release().unwrap().is_released());
 }
 
-/// Calls a function when it is dropped: here, by the destructors of a thread.
+/// Calls a function when dropped. Used here to run code in a thread-local destructor.
 struct OnDrop(Option<Box<dyn FnOnce()>>);
 
 impl Drop for OnDrop {
@@ -155,8 +155,8 @@ thread_local! {
     static SECOND_VALUE: RefCell<Option<OnDrop>> = const { RefCell::new(None) };
 }
 
-/// One thread-local value is created before those of tokio, and one after them. So one of the two destructors runs
-/// after those of tokio, in any order.
+/// One thread-local is created before tokio's and one after. Whatever the order of destruction, one
+/// of them is dropped after tokio's.
 #[test]
 fn blocking_calls_in_a_destructor_of_an_ending_thread_work_or_return_an_error() {
     let nodes = Nodes::new();

@@ -53,7 +53,8 @@ fn clients(servers: &[Server]) -> (Vec<Client>, Arc<AtomicUsize>) {
 async fn one_of_fifty_clients_computes_a_missing_or_stale_value() {
     let servers = five();
     let (clients, computed) = clients(&servers);
-    // One after the other: on a busy machine, connecting all of them at once takes longer than the node timeout.
+    // Connect the clients one at a time. On a busy machine, connecting all at once takes longer
+    // than the node timeout.
     for client in &clients {
         client.redlock.check().await.unwrap();
     }
@@ -130,6 +131,6 @@ async fn the_lock_of_a_computation_can_be_listed_and_reset() {
     assert!(listed.len() >= 3 && removed.len() >= 3, "{listed:?} {removed:?}");
     assert_eq!(found.value(), "1");
     redlock.settled().await;
-    // Both values are there, or the second was not written because the reset was noticed.
+    // The second value is only cached if its computation did not notice the reset.
     assert!((1..=2).contains(&count_keys(&servers)));
 }

@@ -20,8 +20,8 @@ pub(crate) fn five() -> Servers {
 
 /// A builder for a redlock on these servers. `node` creates a node from an index and a URL.
 ///
-/// The TTL is longer than servers hang in these tests. Otherwise a server could carry out requests after the client
-/// has abandoned them, and keep their keys.
+/// The TTL is longer than any hang in these tests. Otherwise, a server could carry out requests
+/// after the client has given up on them, and keep their keys.
 pub(crate) fn builder(
     urls: impl IntoIterator<Item = String>,
     node: fn(usize, &str) -> Arc<dyn LockNode>,
@@ -38,8 +38,8 @@ pub(crate) fn over(
     builder(urls, node).build().unwrap()
 }
 
-/// A redlock with a node timeout that is shorter than servers are stopped. On a busy machine, single attempts may
-/// fail.
+/// A redlock whose node timeout is shorter than the servers' outages. On a busy machine, individual
+/// attempts may fail.
 pub(crate) fn with_short_timeout(
     servers: &[Server],
     node: fn(usize, &str) -> Arc<dyn LockNode>,

@@ -129,7 +129,7 @@ fn a_scheduled_job_is_sent_by_one_host() {
         assert_eq!(output, "sending the report\ndone\n");
         let mut again = Command::new(example("scheduled_job"));
         let output = stdout(again.args(servers.iter().map(Server::url)).output().unwrap());
-        // The hour may just have ended.
+        // The job runs again if a new hour began between the two runs.
         let is_expected =
             output == "another host has sent the report\n" || output.ends_with("done\n");
         assert!(is_expected, "{output}");
@@ -238,7 +238,7 @@ fn own_runtime_renews_a_lock() {
     });
 }
 
-/// Its `main` returns while it holds a guard.
+/// The example returns from `main` while it still holds a guard.
 #[test]
 fn a_blocking_program_leaves_no_key_when_main_returns() {
     run_example(&example("blocking"), 5, |output, servers| {

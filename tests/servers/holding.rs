@@ -20,8 +20,8 @@ fn redlock(servers: &[Server]) -> RedlockBuilder {
     builder(servers.iter().map(Server::url), node)
 }
 
-/// Servers store the keys for a grace after the end of the validity, which is longer than the pauses that this test
-/// allows. The tests in virtual time check the exact time of the report.
+/// The keys outlive the validity by a grace period that is longer than any machine pause this test
+/// tolerates. The virtual-time tests check exactly when the loss is reported.
 #[test]
 fn when_all_servers_hang_each_loss_is_reported_before_the_keys_expire() {
     without_long_pauses(300 * MS, async || {
@@ -150,7 +150,7 @@ async fn the_lock_of_a_killed_process_is_free_after_ttl_and_grace() {
             Ok(Some(guard)) => break drop(guard.release().await),
             refused => assert!(!is_free, "{refused:?}"),
         }
-        // Otherwise votes of this attempt could block the next one.
+        // Wait for the clean-up, or keys from this attempt could block the next one.
         redlock.settled().await;
     }
     let free = killed.elapsed();

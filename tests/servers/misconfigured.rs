@@ -15,7 +15,7 @@ use redlocks::{
     redis_rs::{PooledNode, RedisNode},
 };
 
-/// A redlock that does not retry: the pause before a second attempt would never end.
+/// A redlock that effectively never retries, because its retry pause is endless.
 fn lock_once(node: impl LockNode) -> Redlock {
     let retry = Retry::fixed(Duration::MAX);
     let timeout = Duration::from_secs(2);

@@ -96,7 +96,7 @@ async fn overlapping_groups_of_resources_exclude_each_other_without_deadlocks() 
     assert_eq!(counted, expected, "two tasks held the same resource");
 }
 
-/// The error comes from the client: there is no server.
+/// No server is running, so the error must come from the client's own check.
 #[tokio::test]
 async fn a_node_with_a_quarantine_cannot_lock_several_resources() {
     let policy = RestartPolicy::Quarantine { max_ttl: Ttl::new(TIMEOUT).unwrap() };
@@ -113,5 +113,5 @@ const GROUPS: [&[usize]; 5] = [&[0, 1], &[1, 2], &[0], &[1], &[2]];
 
 const TASKS: usize = 16;
 
-/// The limit for a wait. A longer one is a deadlock.
+/// A wait longer than this is treated as a deadlock.
 const TIMEOUT: Duration = Duration::from_secs(60);

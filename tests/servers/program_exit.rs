@@ -19,7 +19,8 @@ fn a_lock_is_released_when_main_returns() {
     for how in ["return", "one-thread", "error", "panic", "blocking"] {
         for count in [1, 3] {
             let servers = Servers::start(count).unwrap();
-            // After a majority, the program waits only 100 ms for the others.
+            // Once a majority has confirmed the release, the program waits only 100 ms for the
+            // other servers.
             without_pauses(Duration::from_millis(20), || {
                 servers.iter().for_each(|server| server.cmd::<()>(&["FLUSHALL"]).unwrap());
                 assert_eq!(keys_after_exit(how, &servers), 0, "{how} left the lock behind");

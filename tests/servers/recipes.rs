@@ -39,11 +39,12 @@ async fn hold_repeatedly(
     let (mut holds, mut began) = (Vec::new(), Instant::now());
     while !done.load(Ordering::Relaxed) {
         let semaphore = redlock.semaphore("render", PERMITS);
-        // An error is an outage, and part of the wait.
+        // An error means an outage. Retry, and count the time as part of the wait.
         let Ok(guard) = semaphore.timeout(Duration::from_secs(5)).acquire().await else { continue };
         let mut hold: Option<Hold> = None;
         for _ in 0..5 {
-            // The clock first: a guard that is valid afterwards was valid at this time.
+            // Read the clock first: if the guard is still valid afterwards, it was also valid at
+            // this time.
             let now = Instant::now();
             if guard.is_valid() {
                 hold.get_or_insert(Hold { from: now, to: now, waited: now - began }).to = now;
@@ -188,7 +189,7 @@ async fn two_hundred_ticks_are_two_hundred_runs() {
 struct Host(Child);
 
 impl Host {
-    /// Starts the program, and sends each line that it prints, with its number.
+    /// Starts the program, and forwards each line of its output together with the host's number.
     fn start(
         number: usize,
         arguments: [&str; 2],
@@ -199,7 +200,7 @@ impl Host {
         let program = program.args(arguments).args(servers.urls()).stdout(Stdio::piped());
         let mut child = program.spawn().unwrap();
         let (output, lines) = (BufReader::new(child.stdout.take().unwrap()), lines.clone());
-        // Ends with the program.
+        // This thread ends when the program exits.
         thread::spawn(move || {
             for line in output.lines().map_while(Result::ok) {
                 drop(lines.send((number, line)));
@@ -237,7 +238,7 @@ fn another_host_runs_the_job_of_a_killed_one() {
     }
 }
 
-/// Kills the leader again and again. Its records, and those of the next one, must not overlap.
+/// Repeatedly kills the leader, and checks that its term does not overlap with its successor's.
 fn kill_leaders(times: usize) {
     let servers = five();
     let (lines, printed) = channel();

@@ -159,7 +159,7 @@ async fn soak(seconds: u64) {
     assert_eq!(keys, 0, "keys are left");
     assert_eq!(left, 0, "tasks are left");
     assert!(connections.iter().all(|count| *count <= CONNECTIONS), "{connections:?}");
-    // A task that is not woken waits much longer.
+    // A task that missed its wake-up would wait much longer than this.
     assert!(all.longest_wait < TIMEOUT + NODE_TIMEOUT, "{:?}", all.longest_wait);
     assert!(shared.acquired() > MIN_ACQUIRED, "only {} locks were acquired", shared.acquired());
 }

@@ -31,8 +31,8 @@ fn found(cli: &TestCli, output: &CommandOutput) -> Vec<(String, Option<usize>)> 
 }
 
 fn names(cli: &TestCli, args: &[&str]) -> (Option<i32>, Vec<(String, Option<usize>)>) {
-    // The servers have usually started less than a TTL ago. On a slow machine it may be more, so this finding is
-    // ignored.
+    // Whether the servers count as recently restarted depends on the speed of the machine, so that
+    // finding is ignored.
     let mut all = vec!["doctor", "--json", "--accept", "restarted", "--ttl", "1m"];
     if !args.contains(&"--timeout") {
         // A busy machine must not make a server look slow.

@@ -1,4 +1,4 @@
-//! The examples of the READMEs, the documentation and the help.
+//! Checks the examples in the READMEs, the documentation and the help text.
 
 use std::{
     fs,
@@ -65,7 +65,7 @@ fn the_examples_of_the_help_succeed() {
 fn the_help_of_every_command_is_tested() {
     let help = CommandOutput::new(redlock(&["--help"]).output().unwrap()).stdout;
     let listed = help.split("Commands:").nth(1).unwrap().split("Options:").next().unwrap();
-    // Continued lines have a larger indent.
+    // Continuation lines are indented further.
     let lines = listed.lines().filter_map(|line| line.strip_prefix("  "));
     let names: Vec<_> = lines
         .filter(|line| !line.starts_with(' '))

@@ -1,10 +1,10 @@
-//! Commands end when their result is known, although one of three nodes does not answer.
+//! Commands exit as soon as their result is known, even if one of three nodes hangs.
 
 use std::{fs, process::Command};
 
 use crate::support::{RunningCommand, TestCli, wait_until};
 
-/// Runs a command with a timeout that is longer than the test waits.
+/// Runs a command with such a long node timeout that waiting for it would fail the test.
 fn run(command: &mut Command) -> (Option<i32>, String) {
     RunningCommand::start(command.args(["--timeout", "2m"])).wait()
 }
@@ -17,7 +17,7 @@ fn no_command_waits_for_a_server_that_hangs() {
     let mut lock = RunningCommand::start(&mut lock);
     let token = lock.next_line();
     assert_eq!(lock.wait(), (Some(0), String::new()));
-    // On a busy machine, the holder is left out if two nodes answer too late.
+    // Retry, because the message omits the holder if a busy machine delays the nodes' answers.
     wait_until("the message shows the holder", || {
         let (code, stderr) = run(&mut cli.command(&["lock", "a", "10m"]));
         assert_eq!(code, Some(1), "{stderr}");

@@ -30,11 +30,12 @@ fn twenty_commands_have_ended_before_their_locks_expire() {
 
 /// Stops all servers, so that no lock is renewed.
 ///
-/// The commands are killed half a second before the TTL ends, which is the maximum. On a busy machine this may be too
-/// short, so a trial is repeated if the machine paused.
+/// The commands are killed only half a second before the TTL expires. A busy machine can use up
+/// that margin, so a trial is repeated if the machine paused.
 fn nothing_is_left_when_the_ttl_ends(count: usize) {
     without_pauses(Duration::from_millis(150), || {
-        // Dropped after the servers. Then the commands of a failed trial end on their own.
+        // Declared first so that the servers are dropped first, which makes the commands of a
+        // failed trial exit.
         let mut trials: Vec<Trial> = Vec::new();
         let cli = TestCli::start();
         trials.extend((0..count).map(|trial| Trial::start(&cli, trial)));

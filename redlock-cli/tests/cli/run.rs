@@ -35,11 +35,11 @@ fn run_returns_the_exit_code_of_the_command() {
     }
 }
 
-/// Like two hosts on which cron starts the same command.
+/// Simulates cron starting the same command on two hosts.
 #[test]
 fn once_per_runs_the_command_on_one_host() {
     let cli = TestCli::start();
-    // The period of the test does not end soon.
+    // Use a long period, so that both runs fall within it.
     let run = |name: &str, script: &str| {
         cli.run(&["run", name, "--once-per", "1000d", "--", "sh", "-c", script])
     };
@@ -206,7 +206,8 @@ fn ignored_signals_stay_ignored() {
         drop(command);
         assert_eq!(running.next_line(), "ready", "{name}");
         running.signal(signal);
-        // This signal is forwarded. The ignored one would have been forwarded before it.
+        // This signal is forwarded. If the ignored signal had been forwarded too, it would arrive
+        // first.
         running.signal(Signal::WINCH);
         drop(writer);
         assert_eq!(running.next_line(), "survived", "{name}");
@@ -221,7 +222,8 @@ fn the_exit_code_is_read_even_if_sigchld_was_ignored_or_blocked() {
     for option in ["--ignore-signal=CHLD", "--block-signal=CHLD"] {
         let mut command = Command::new("env");
         command.args([option, env!("CARGO_BIN_EXE_redlock"), "run", "a", "--ttl", "3s", "--"]);
-        // The command must not inherit the setting, or it could not wait for its own children.
+        // The command must not inherit an ignored SIGCHLD, or it could not wait for its own
+        // children.
         command.args(["sh", "-c", "grep SigIgn /proc/$$/status; exit 3"]);
         command.env("REDLOCK_NODES", cli.servers.urls().join(" "));
         let mut running = RunningCommand::start(&mut command);
@@ -238,7 +240,7 @@ fn the_exit_code_is_read_even_if_sigchld_was_ignored_or_blocked() {
 #[test]
 fn orphans_that_end_while_the_command_runs_are_reaped() {
     let cli = TestCli::start();
-    // `redlock` is the parent of both. One stays in the group, one leaves it.
+    // `redlock` adopts both orphans. One stays in the process group, and the other leaves it.
     let script = "(sleep 0 & echo $!) & (setsid true & echo $!) & wait; read end; exit 4";
     let (reader, writer) = std::io::pipe().unwrap();
     let mut command = cli.command(&["run", "a", "--", "sh", "-c", script]);
@@ -251,7 +253,8 @@ fn orphans_that_end_while_the_command_runs_are_reaped() {
     assert_eq!(running.wait().0, Some(4));
 }
 
-/// Otherwise, another process group could get the id, and the signals.
+/// Reaping the command earlier would free its id. An unrelated process group could then reuse the
+/// id and receive the signals.
 #[cfg(target_os = "linux")]
 #[test]
 fn the_command_is_reaped_after_its_background_processes() {
@@ -271,8 +274,8 @@ fn the_command_is_reaped_after_its_background_processes() {
     assert_eq!(running.wait().0, Some(0));
 }
 
-/// The parent of the process has left the group, and traces the process so that it hangs when it ends. SIGKILL has no
-/// effect there, as in uninterruptible I/O.
+/// Simulates a process stuck in uninterruptible I/O. Its parent leaves the process group and uses
+/// ptrace to hold it at exit, where SIGKILL has no effect.
 #[cfg(target_os = "linux")]
 #[test]
 fn the_lock_is_kept_if_a_process_cannot_be_killed() {
@@ -333,7 +336,8 @@ fn a_zombie_does_not_keep_the_lock() {
 #[test]
 fn a_suspended_command_keeps_its_lock_and_can_be_terminated() {
     let cli = TestCli::start();
-    // `exec`, because a shell that is suspended while it starts a process does not show the state T.
+    // Use `exec`: a shell that is suspended while starting a child does not show up as stopped
+    // (state T).
     let script = "echo $$; exec sleep 100";
     let args = ["run", "a", "--ttl", "7s", "--grace", "1s", "--", "sh", "-c", script];
     let mut running = RunningCommand::start(&mut cli.command(&args));
@@ -364,7 +368,7 @@ fn background_processes_are_stopped_before_the_release() {
     while is_alive(&group) {
         let holders = cli.holders("a");
         let held = holders.iter().flatten().count() > 1;
-        // The processes may have ended, and the lock may be released, since the loop condition.
+        // The processes may have exited and released the lock since the loop condition was checked.
         assert!(held || !is_alive(&group), "{holders:?}");
     }
     let (code, stderr) = running.wait();

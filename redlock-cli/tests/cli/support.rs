@@ -66,7 +66,8 @@ impl TestCli {
 
     /// Waits until a held lock has been renewed on every server.
     pub(crate) fn wait_for_renewal(&self, name: &str, ttl: Duration) {
-        // Without a renewal, the keys expire by then. Servers round to milliseconds.
+        // Without renewal, the keys would have expired by this time. The margin covers the servers'
+        // rounding to milliseconds.
         let first_end = Instant::now() + ttl + Duration::from_millis(10);
         wait_until("the lock is renewed", || {
             let now = Instant::now();
@@ -111,8 +112,8 @@ impl CommandOutput {
 
 /// Prepares a command without servers. Settings of the test's environment do not affect it.
 pub(crate) fn redlock(args: &[&str]) -> Command {
-    // The tests may run in a terminal, under `nohup`, which ignores SIGHUP, or in the background of a script, which
-    // ignores SIGINT.
+    // Isolate the command from how the tests were started: in a terminal, under `nohup` (which
+    // ignores SIGHUP), or as a background job (which ignores SIGINT).
     let mut command = Command::new("setsid");
     command.args(["env", "--default-signal", env!("CARGO_BIN_EXE_redlock")]).args(args);
     for variable in ["REDLOCK_NODES", "REDLOCK_KEY_PREFIX", "REDLOCK_OWNER"] {
@@ -134,7 +135,7 @@ impl RunningCommand {
         let mut process = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let stdout = BufReader::new(process.stdout.take().unwrap());
         let (sender, lines) = channel();
-        // Reading from a pipe has no timeout, but receiving from a channel has.
+        // Pass the lines through a channel, because a read from a pipe cannot time out.
         thread::spawn(move || stdout.lines().try_for_each(|line| sender.send(line.unwrap())));
         Self { process, lines }
     }
@@ -153,7 +154,8 @@ impl RunningCommand {
         rustix::process::kill_process(pid, signal).unwrap();
     }
 
-    /// Waits for the end of the process. Returns its exit code and standard error. Ends it if it takes too long.
+    /// Waits for the process to exit, and returns its exit code and standard error. Terminates the
+    /// process if it takes too long.
     pub(crate) fn wait(&mut self) -> (Option<i32>, String) {
         let start = Instant::now();
         let code = loop {

@@ -18,7 +18,8 @@ fn start_in_terminal(cli: &TestCli, shell_command: &str) -> (RunningCommand, Pip
     (RunningCommand::start(&mut command), keyboard)
 }
 
-/// Waits for a line that starts with this text. Skips others: the terminal also shows what is typed.
+/// Waits for a line that starts with this text. Other lines are skipped, because the terminal
+/// echoes its input.
 fn wait_for_line(running: &mut RunningCommand, start: &str) {
     while !running.next_line().starts_with(start) {}
 }
@@ -84,7 +85,8 @@ fn a_suspended_command_is_stopped_if_its_lock_has_ended() {
     assert_eq!(running.wait().0, Some(76));
 }
 
-/// A process in the background of the terminal gets this signal when another one of the same pipeline reads from it.
+/// A background process receives SIGTTIN when another process in its pipeline reads from the
+/// terminal.
 #[test]
 fn the_lock_is_not_suspended_if_another_program_needs_the_terminal() {
     let cli = TestCli::start();

@@ -1,4 +1,4 @@
-//! A client: does what the driver does with the results of the rules.
+//! The model's client, which acts on the decisions of the protocol rules as the real driver does.
 
 use std::{mem, time::Duration};
 
@@ -153,7 +153,7 @@ impl World {
         }
     }
 
-    /// Lets the rules process a response to an extension, and checks what they do.
+    /// Passes a node's response to the extension rules, and checks their decision.
     fn extension_step(
         &self,
         state: &mut State,
@@ -200,7 +200,7 @@ impl World {
             && let Some(restore) = lock.restore_key(&running.extension, missing, now)
         {
             let units = restore.ttl.get().as_nanos() / UNIT.as_nanos();
-            // One unit less, because the clock of the node may be fast.
+            // Subtract one unit, because the node's clock may run fast.
             let units = u8::try_from(units).unwrap_or(u8::MAX).saturating_sub(1);
             state.send(i, Operation::RestoreKey(units), restore.nodes);
         }
@@ -215,7 +215,8 @@ impl State {
         }
     }
 
-    /// Makes a client idle. These nodes are released now, and others when they have answered.
+    /// Makes a client idle. Sends a release to the given nodes now, and to the others once they
+    /// have answered.
     fn clean_up(&mut self, i: usize, after: Ended, release_now: NodeSet) {
         let client = &mut self.clients[i];
         let token = token(i, client.attempts);
@@ -238,7 +239,7 @@ impl State {
 }
 
 impl Cleanup {
-    /// Whether the answer to this request can show that the node must be released.
+    /// Whether cleanup needs this request's answer to decide if the node must get a release.
     pub(crate) fn awaits(&self, call: &Call) -> bool {
         self.token == call.token
             && match &self.after {
@@ -247,7 +248,7 @@ impl Cleanup {
             }
     }
 
-    /// Processes the late response of a node. Returns whether it must be released.
+    /// Processes a node's late response. Returns whether the node must get a release.
     fn must_release(&mut self, node: usize, response: NodeResponse) -> bool {
         match &mut self.after {
             Ended::Attempt(pending) => {

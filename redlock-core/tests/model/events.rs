@@ -1,4 +1,4 @@
-//! What can happen in a state, and the state that follows.
+//! The events that are possible in each state, and their effects.
 
 use redlock_core::proto::{Delivery, Failure, FailureKind, Mutant, NodeResponse};
 use stateright::{Model, Property};
@@ -15,13 +15,13 @@ pub(crate) enum Event {
     Tick,
     /// A client starts an attempt.
     Start(usize),
-    /// The nodes have had their time to answer an attempt.
+    /// The node timeout of an attempt expires.
     TimeOut(usize),
     /// A client gives up an attempt.
     Cancel(usize),
     /// A client starts to extend its lock.
     Extend(usize),
-    /// The nodes have had their time to answer an extension.
+    /// The node timeout of an extension expires.
     ExtensionTimeOut(usize),
     /// A client releases its lock.
     Release(usize),
@@ -37,7 +37,7 @@ pub(crate) enum Event {
     Restart(usize),
 }
 
-/// What the node finds if the key may have expired.
+/// Whether a key that is old enough to expire has actually expired when a request arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expiry {
     NotExpired,
@@ -153,7 +153,7 @@ impl World {
     fn client_events(&self, state: &State, i: usize, events: &mut Vec<Event>) {
         let Client { attempts, phase, .. } = &state.clients[i];
         match phase {
-            // The first client starts first. Otherwise, the clients would only swap their names.
+            // Client 0 always starts first. The other order is symmetric and adds no new behaviour.
             Phase::Idle if i > 0 && state.clients[0].attempts == 0 => {}
             Phase::Idle if *attempts < self.attempts[i] => events.push(Event::Start(i)),
             Phase::Idle | Phase::Crashed => {}
@@ -204,9 +204,9 @@ impl World {
         }
     }
 
-    /// Whether the node can receive this request now. Unless requests arrive in
-    /// [any order](Order::Any), it must first receive the one that acquires the lock, and before a
-    /// release also those that restore its key.
+    /// Whether this request can be delivered now. Unless requests arrive in
+    /// [any order](Order::Any), the acquire is delivered first, and a release comes after all
+    /// requests that restore the key.
     fn can_arrive(&self, state: &State, call: &Call) -> bool {
         let must_arrive_first = |other: &Call| {
             (other.operation == Operation::Acquire
@@ -277,7 +277,7 @@ impl World {
     }
 }
 
-/// Removing what cannot influence the future keeps the number of states small.
+/// Keeps the state space small by discarding details that cannot affect later events.
 impl World {
     fn simplify(&self, state: &mut State) {
         for node in &mut state.nodes {

@@ -25,8 +25,8 @@ pub(crate) trait Explored: Copy
     fn name(&self) -> &'static str;
 }
 
-/// Explores each world completely. Exactly these properties must be found: those that must be
-/// possible, and those that the world violates.
+/// Explores each world exhaustively. The checker must find exactly the listed properties: the
+/// situations that must be reachable, and the violations expected in that world.
 pub(crate) fn explore<W: Explored>(title: &str, worlds: &[(W, &'static [&'static str])]) {
     print_header(title);
     for (world, expected) in worlds {
@@ -79,7 +79,7 @@ impl Exploration {
         #[allow(clippy::disallowed_methods, reason = "measures the exploration, decides nothing")]
         let now = Instant::now;
         let started = now();
-        // There is no such property, so this never ends the exploration.
+        // The default names no real property, so the exploration never stops early.
         let properties = until_found.unwrap_or(&["all states"]);
         let checker = world
             .checker()
@@ -117,9 +117,8 @@ impl Exploration {
     }
 }
 
-/// The model checker explores only one of several states with the same hash. Checks that this
-/// misses nothing: all of them satisfy the same properties, and lead to states with the same
-/// hashes.
+/// Checks that the symmetry reduction is sound. The model checker explores one state per hash, so
+/// states with equal hashes must satisfy the same properties and have equivalent successors.
 pub(crate) fn check_symmetry<W: Explored>(worlds: &[W]) {
     print("\nworld | states | different hashes\n---|--:|--:");
     for world in worlds {

@@ -18,7 +18,7 @@ use crate::{
     explore::{check_symmetry, explore, find_violations, print_header},
 };
 
-/// What must be possible in every world.
+/// Situations that must be reachable in every world.
 const POSSIBLE: &[&str] = &[HELD, HELD_IN_TURN, AFTER_RAISE, CONCURRENT];
 
 /// Deliberate bugs, each with a world in which it causes damage, and the properties that it

@@ -32,7 +32,7 @@ use crate::{
     world::{Data, THREE_NODES, TWO_NODES, World},
 };
 
-// What must be possible in a world with two nodes, and in one with three.
+// Situations that must be reachable in the worlds with two and three nodes.
 const TWO_RETRY: &[&str] = &[HELD, HELD_IN_TURN, RETRIED];
 const TWO_EXTEND: &[&str] = &[HELD, HELD_IN_TURN, EXTENDED];
 const THREE: &[&str] = &[HELD, HELD_IN_TURN, LATE_VOTE];
@@ -162,8 +162,8 @@ fn a_quarantine_protects_locks_on_nodes_without_persistence() {
     );
 }
 
-/// The safety of the lock depends on assumptions. If one of them is broken, the model checker must
-/// find the damage.
+/// The lock is only safe under certain assumptions. Breaking any of them must lead to a violation
+/// that the model checker finds.
 #[test]
 #[ignore = "slow"]
 fn broken_assumptions_cause_the_expected_damage() {

@@ -1,4 +1,4 @@
-//! What must always be true, and what must be possible.
+//! The invariants of the model, and the situations that must be reachable.
 
 use redlock_core::proto::Moment;
 use stateright::Property;
@@ -22,7 +22,7 @@ pub(crate) const NOT_EXTENDED_AFTER_END: &str = "an expired lock is not extended
 pub(crate) const ONLY_KEYS_COUNT: &str = "only nodes with the key count for an extension";
 pub(crate) const MAX_HOLD: &str = "a lock is not held beyond its maximum hold time";
 
-/// What must always be true.
+/// Invariants that must hold in every state.
 pub(crate) const REQUIRED: &[&str] = &[
     EXCLUSION,
     MAJORITY_HAS_KEY,
@@ -38,7 +38,8 @@ pub(crate) const REQUIRED: &[&str] = &[
     MAX_HOLD,
 ];
 
-// What must be possible. Otherwise, the properties above could be true because nothing happens.
+// Situations that must be reachable. Without these, a model in which nothing happens would satisfy
+// the invariants.
 pub(crate) const HELD: &str = "a client holds the lock";
 pub(crate) const HELD_IN_TURN: &str = "the second client holds the lock after the first";
 pub(crate) const EXTENDED: &str = "the lock is extended";
@@ -113,7 +114,7 @@ pub(crate) fn all() -> Vec<Property<World>> {
     ]
 }
 
-/// The end of the first client's first lock, which was requested at zero.
+/// When the first client's first lock expires. That lock is always requested at time zero.
 fn first_lock(state: &State) -> Option<Moment> {
     let lock = state.valid_lock(0).filter(|_| state.clients[0].attempts == 1);
     lock.map(|lock| lock.valid_until())
@@ -130,8 +131,8 @@ fn majority_has_key(world: &World, state: &State, client: usize) -> bool {
     keys.count() > world.nodes / 2
 }
 
-/// Whether something has happened that no client can clean up: a client that crashed cannot, and a
-/// duplicated request may arrive after the release.
+/// Whether leftover keys are excusable: a crashed client cannot clean up, and a duplicated request
+/// may arrive after the release.
 fn keys_may_be_left(world: &World, state: &State) -> bool {
     world.may_leave_keys
         && (state.faults.crashes < world.faults.crashes

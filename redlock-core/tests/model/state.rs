@@ -85,8 +85,9 @@ pub(crate) struct Node {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Key {
     pub(crate) token: Token,
-    /// The earliest time at which the key can expire: on a node with the fastest clock that the
-    /// drift allows. From then on, this is zero, and the key may or may not still exist.
+    /// The earliest time at which the key can expire, assuming the fastest clock within the drift
+    /// allowance. Once that time is reached, the field is set to zero and the key may expire at any
+    /// step.
     pub(crate) expires_at: u8,
 }
 
@@ -103,7 +104,7 @@ impl Node {
         }
     }
 
-    /// Prolongs the life of the key, if it has this token.
+    /// Extends the key's TTL if the key has this token.
     pub(crate) fn extend(
         &mut self,
         token: Token,
@@ -189,7 +190,7 @@ impl From<Answer> for NodeResponse {
     }
 }
 
-/// A client that follows the rules like the driver: it makes attempts, and cleans up after them.
+/// A client that makes attempts and cleans up after them, as the real driver does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Client {
     /// The number of attempts so far.
@@ -230,7 +231,7 @@ pub(crate) struct Cleanup {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Ended {
-    /// An attempt, with the nodes that must be released when they have answered.
+    /// An attempt, with the nodes that must get a release once they have answered.
     Attempt(NodeSet),
     Lock(HeldLock),
 }
@@ -259,7 +260,7 @@ impl State {
         self.calls.is_empty() && self.clients.iter().all(is_done)
     }
 
-    /// A hash of everything about one node that can influence the future.
+    /// Hashes the parts of a node's state that can affect later events.
     fn hash_of_node(&self, node: usize) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.nodes[node].hash(&mut hasher);

@@ -9,7 +9,7 @@ use crate::{
     state::{Faults, Token, UNIT},
 };
 
-/// A small world, of which every possible history is explored. Durations are in time units.
+/// A system small enough to explore every possible history. Durations are in time units.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct World {
     pub(crate) name: &'static str,
@@ -23,14 +23,14 @@ pub(crate) struct World {
     pub(crate) max_hold: u8,
     /// Whether clients restore the key on nodes that have lost it.
     pub(crate) restores_keys: bool,
-    /// The last moment.
+    /// The time at which the clock stops.
     pub(crate) end: u8,
     /// The number of attempts of each client.
     pub(crate) attempts: [u8; 2],
     /// The number of extensions of each lock.
     pub(crate) extensions: u8,
     pub(crate) faults: Faults,
-    /// Whether a request can still arrive after it has failed for the client.
+    /// Whether a request can still reach the node after the client has seen it fail.
     pub(crate) delayed_requests: bool,
     pub(crate) order: Order,
     /// What a node still has after a restart.
@@ -78,7 +78,7 @@ pub(crate) const TWO_NODES: World = World {
     mutant: None,
 };
 
-/// Two nodes are enough for a lock, and the third may answer when everything is over.
+/// Two nodes form a majority, so the third may answer after the lock has been released.
 pub(crate) const THREE_NODES: World = World { name: "3 nodes", nodes: 3, ..TWO_NODES };
 
 /// Variants of a world.
@@ -96,8 +96,8 @@ impl World {
         Self { attempts: [first, self.attempts[1]], ..self }
     }
 
-    /// Each lock can be extended this often. The validity is two units, so that there is time for
-    /// it.
+    /// Allows this many extensions per lock, and raises the validity to two units to leave time for
+    /// them.
     pub(crate) fn extensions(self, extensions: u8, end: u8) -> Self {
         Self { validity: 2, extended_validity: 2, extensions, end, ..self }
     }

@@ -1,5 +1,5 @@
-//! What `fred` does not protect from. If this test fails, it does: then change the documentation of `FredNode`, and
-//! `UNLIMITED` in `common`.
+//! Known limitations of `fred`. If this test fails, `fred` has fixed the limitation: update the
+//! documentation of `FredNode`, and `UNLIMITED` in `common`.
 
 use std::{env, process::Command};
 
@@ -8,7 +8,8 @@ use redlock_testkit::server::{Answer, FakeServer, Server};
 
 use crate::common::{open, resource};
 
-/// `fred` reads arrays within arrays by recursion. This ends the process, so the test runs itself in another one.
+/// `fred` parses nested arrays recursively and overflows the stack, so the test runs itself in a
+/// child process.
 #[tokio::test]
 async fn nested_arrays_from_a_server_end_the_process() {
     const IS_CHILD: &str = "REDLOCKS_TEST_NESTED_ARRAYS";

@@ -60,7 +60,7 @@ async fn a_rejected_subscription_does_not_affect_others() {
             expect_notification(&node, "allowed", &mut notifications).await;
             drop(also);
         }
-        // One for commands, and one for notifications.
+        // One connection for commands, and one for notifications.
         assert_eq!(server.connections().unwrap().len(), 2);
         drop((node, notifications));
         until(PATIENCE, || async { server.connections().unwrap().is_empty() }).await;
@@ -214,12 +214,12 @@ async fn without_subscriptions_no_task_and_no_connection_is_left() {
     let tasks = || Handle::current().metrics().num_alive_tasks();
     let node = node(&server);
     for polls in [0, 1, 2, 3, 10] {
-        // Before, while and after the node connects.
+        // Cancel the subscription before, during and after connecting.
         poll_and_drop(subscribe(&node, "r"), polls).await;
         until(PATIENCE, || async { tasks() == 0 }).await;
         until(PATIENCE, || async { server.connections().unwrap().is_empty() }).await;
     }
-    // A subscription does not need its node.
+    // A subscription keeps working after its node is dropped.
     let mut notifications = subscribe(&node, "r").await.unwrap();
     drop(node);
     expect_notification(&crate::common::node(&server), "r", &mut notifications).await;

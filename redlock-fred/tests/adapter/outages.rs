@@ -14,7 +14,8 @@ async fn dropping_the_last_clone_ends_all_tasks_and_connections() {
     for round in 0..6 {
         let node = node(&server);
         match round {
-            // Connected, still connecting, connected again, and without a server.
+            // Drop nodes in each state: connected, connecting, reconnected, and unable to reach the
+            // server.
             0 | 1 => assert!(votes(&node).await),
             2 => assert!(!poll_and_drop(node.inspect(&resource("r")), 2).await),
             _ => assert_eq!(votes(&node).await, round == 3),

@@ -39,7 +39,7 @@ async fn a_dropped_command_is_not_sent_again_after_a_restart() {
     server.kill();
     server.restart().unwrap();
     until(PATIENCE, || votes(&node)).await;
-    // This is carried out after all earlier commands.
+    // Commands run in order, so all earlier ones have finished when this one returns.
     assert_eq!(node.inspect(&resource("r")).await.unwrap(), KeyState::Free);
     let keys: u64 = server.cmd(&["DBSIZE"]).unwrap();
     assert_eq!(server.calls("set").unwrap(), keys, "a command was sent again after the restart");

@@ -55,7 +55,7 @@ async fn after_a_short_hang_the_connection_and_the_order_are_kept() {
     assert_eq!(late.kind(), FailureKind::TimedOut, "{late}");
     let late = node.release(&name, &mine).await.unwrap_err();
     assert_eq!(late.kind(), FailureKind::TimedOut, "{late}");
-    // Enough time to replace the connection, which must not happen.
+    // Wait long enough for an unwanted reconnect to show up.
     tokio::time::sleep(Duration::from_millis(300)).await;
     master.cont();
     until(PATIENCE, || votes(&node)).await;

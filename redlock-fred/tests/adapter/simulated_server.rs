@@ -1,4 +1,4 @@
-//! A simulated server, for answers that a real one does not give on request.
+//! A simulated server, for answers that are hard to provoke from a real one.
 
 use std::{
     collections::HashSet,
@@ -8,7 +8,8 @@ use std::{
     time::Duration,
 };
 
-/// Starts a server that rejects subscriptions to some channels. The answer to the next command has this delay.
+/// Starts a server that rejects subscriptions to the `forbidden` channels, and then delays its next
+/// answer by `late`.
 pub(crate) fn refusing(forbidden: &'static str, late: Duration) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();

@@ -69,7 +69,7 @@ async fn after_a_failover_the_new_master_votes() {
     let error = node.acquire(&resource("x"), &mine, ttl(HOUR)).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
     assert!(error.to_string().contains("READONLY"), "{error}");
-    // The sentinel still names it, but the node checks its role.
+    // The sentinel still reports the demoted server as master, but the node checks the role itself.
     let error = node.acquire(&resource("x"), &mine, ttl(HOUR)).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
     assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
@@ -108,9 +108,9 @@ async fn a_sentinel_that_hangs_does_not_delay_the_others() {
     for password in [None, Some("s-pass")] {
         let deployment = start_with_passwords(0, password).await;
         let urls = [at_port(&deployment, silent), deployment.urls().swap_remove(0)];
-        // This node has the default timeouts, because the first sentinel does not answer.
+        // Keep the short default timeouts, so that the node soon gives up on the silent sentinel.
         let node = FredNode::sentinel_with(Sentinel::NAME, &urls, MASTER).unwrap();
-        // There can be a second attempt after a pause.
+        // Allow time for a pause and a second attempt.
         until(2 * RETURN, || votes(&node)).await;
     }
 }
@@ -146,7 +146,7 @@ async fn a_cluster_is_one_node_for_all_its_masters() {
 
     // The cluster votes only while all masters answer.
     drop(node);
-    // This node has the default timeouts, because a suspended master does not answer.
+    // Keep the short default timeouts, so that the node soon gives up on the suspended master.
     let node = FredNode::cluster([servers[0].url()]).unwrap();
     until(PATIENCE, || votes_everywhere(&node)).await;
     servers[2].stop();

@@ -1,4 +1,4 @@
-//! URLs that only `fred` does not support.
+//! URLs that the other adapters support, but `fred` does not.
 
 use redlock_fred::{FredNode, UrlProblem};
 

@@ -11,7 +11,7 @@ use redlock_fred::fred::types::config::TlsConnector;
 use redlock_fred::fred::types::config::{Config, ServerConfig};
 use redlock_testkit::server::{Answer, Server};
 
-/// A node that trusts the certificate of the server, and uses the protocol that these tests are for.
+/// A node that trusts the server's certificate and uses the RESP version under test.
 pub(crate) fn node(server: &Server) -> Node {
     let protocol = if module_path!().starts_with("resp3") { "resp3" } else { "resp2" };
     match server.certificate() {

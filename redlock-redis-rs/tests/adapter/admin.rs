@@ -73,7 +73,7 @@ async fn a_redlock_lists_a_hundred_thousand_locks_with_bounded_memory() {
     list_with_bounded_memory(100_000).await;
 }
 
-/// There are this many locks on each of two nodes.
+/// `locks` is the number of locks on each of the two nodes.
 async fn list_with_bounded_memory(locks: usize) {
     let servers = Servers::start(2).unwrap();
     let mut nodes = Vec::new();

@@ -20,7 +20,7 @@ fn node(cluster: &Cluster) -> RedisNode {
     patient(RedisNode::cluster(cluster.urls()).unwrap())
 }
 
-/// A cluster with masters that work without each other.
+/// A cluster whose masters keep serving when another master is down.
 fn partial() -> Cluster {
     let options = Options::new().args(["--cluster-require-full-coverage", "no"]);
     Cluster::with(3, &options).unwrap()
@@ -134,7 +134,7 @@ async fn resources_on_all_masters_can_be_locked() {
         assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
     }
     assert_eq!(masters.len(), 3);
-    // The scripts were there beforehand, on each of them.
+    // The scripts were preloaded on every master, so no request had to fall back to `EVAL`.
     let scripts = cluster.iter().map(|server| server.calls("eval").unwrap()).sum::<u64>();
     assert_eq!(scripts, 1, "only the check of a new connection");
     assert_eq!(node.server_id(), None);
@@ -255,7 +255,7 @@ async fn a_cluster_with_a_master_that_may_evict_locks_is_rejected() {
 #[tokio::test]
 async fn a_release_on_one_master_notifies_subscribers_on_all() {
     let cluster = Cluster::start().unwrap();
-    // Each is connected to one server: the first that answers.
+    // Each node subscribes on the first server that answers.
     let (holder, waiters) = (node(&cluster), [0, 1, 2].map(|_| node(&cluster)));
     let mut names: Vec<_> = (0..3).map(|place| name_on(&cluster, place)).collect();
     names.extend(["{a}b", "a}b{", "{}"].map(String::from));

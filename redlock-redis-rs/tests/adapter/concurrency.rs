@@ -55,7 +55,7 @@ async fn a_dropped_acquire_is_carried_out_before_its_release() {
     let mut acquires: Vec<_> =
         claims().map(|(name, token)| Box::pin(node.acquire(name, token, ttl(HOUR)))).collect();
     for (number, acquire) in acquires.iter_mut().enumerate() {
-        // Some are dropped while they are in the queue, others after they were sent.
+        // Some requests are dropped while still queued, others after they were sent.
         assert!(futures::poll!(acquire).is_pending());
         if number % 50 == 0 {
             tokio::task::yield_now().await;

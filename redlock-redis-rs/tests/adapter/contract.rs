@@ -189,7 +189,7 @@ async fn one_of_many_concurrent_acquires_is_granted() {
     let votes = futures::future::join_all(asked).await;
     assert_eq!(votes.into_iter().filter(|granted| *granted.as_ref().unwrap()).count(), 1);
     let clients: String = server.cmd(&["CLIENT", "LIST"]).unwrap();
-    // The connection of the node, and that of this command.
+    // Two connections: the node's, and the one that lists the clients.
     assert_eq!(clients.lines().count(), 2, "{clients}");
 }
 

@@ -18,7 +18,7 @@ async fn a_restart_changes_the_identity_of_a_server() {
     assert_ne!(node.server_id(), before);
 }
 
-/// On a new connection, later commands could overtake earlier ones.
+/// The node must not reconnect: commands on a new connection could overtake those on the old one.
 #[tokio::test]
 async fn a_connection_survives_when_the_server_hangs_for_seconds() {
     let server = Server::start().unwrap();

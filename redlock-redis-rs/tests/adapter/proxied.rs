@@ -25,7 +25,7 @@ mod broken {
 
     #[derive(Clone, Copy, Debug, PartialEq)]
     enum Defect {
-        /// Repeats an acquire without an answer.
+        /// Resends an acquire that got no answer.
         Repeats,
         /// Reports for each failure that nothing was sent.
         ReportsNotSent,
@@ -33,7 +33,7 @@ mod broken {
         InventsVotes,
         /// Reports a release without carrying it out.
         KeepsKeys,
-        /// Starts a task with each request, and does not end it.
+        /// Leaks a task with each request.
         LeavesTasks,
     }
 
@@ -77,7 +77,7 @@ mod broken {
     impl Drop for Broken {
         fn drop(&mut self) {
             if self.1 == Defect::LeavesTasks {
-                // The runtime is idle, so the timeout of the suite expires at once.
+                // With time paused, the idle runtime skips straight to the suite's timeout.
                 tokio::time::pause();
             }
         }

@@ -58,8 +58,8 @@ pub(crate) fn blocked(server: &Server) -> u64 {
     line.trim_end().parse().unwrap()
 }
 
-/// Waits until all waiters have ended and returned their signals. The remaining task is that of the connection for
-/// commands.
+/// Waits until all waiter tasks have exited and put back their unused signals. Only the task that
+/// drives the command connection remains.
 pub(crate) async fn settled() {
     let tasks = tokio::runtime::Handle::current();
     until(PATIENCE, async || tasks.metrics().num_alive_tasks() == 1).await;
@@ -256,7 +256,7 @@ async fn a_redlock_acquires_a_lock_that_has_expired() {
 async fn a_cancelled_waiter_leaves_the_signal_to_others() {
     for round in 0..20 {
         let server = Server::start().unwrap();
-        // Waiters of one redlock would queue locally.
+        // Use two redlocks, because waiters that share one would queue inside the process.
         let (redlock, other) = (redlock(&server), redlock(&server));
         let holder = redlock.lock("r").timeout(PATIENCE).await.unwrap();
         let lock = other.lock("r");

@@ -167,7 +167,7 @@ async fn no_signal_is_lost_when_a_waiter_is_dropped_during_a_release() {
         take(&node, "mine").await;
         let other = blocked_client(&server).await;
         let going = tokio::spawn(async move {
-            // Before, while and after the signal arrives.
+            // Vary the timing: before, during and after the arrival of the signal.
             for _ in 0..round % 50 {
                 tokio::task::yield_now().await;
             }
@@ -276,7 +276,7 @@ async fn a_subscription_ends_when_the_server_hangs() {
     take(&node, "mine").await;
     let mut notifications = waiting(&node, &server).await;
     server.stop();
-    // The runtime is idle, so all timeouts expire at once.
+    // With time paused, the idle runtime skips straight to each timeout.
     tokio::time::pause();
     assert_eq!(notifications.next().await, None);
     let error = node.subscribe(&resource("r")).await.err().unwrap();

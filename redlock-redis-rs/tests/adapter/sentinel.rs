@@ -109,7 +109,7 @@ async fn after_a_short_hang_the_connection_and_the_order_are_kept() {
         let others = clients.lines().filter(|line| !line.contains("cmd=client"));
         others.map(|line| line[3..].split(' ').next().unwrap().parse().unwrap()).collect()
     };
-    // The sentinels have connected earlier.
+    // The node's connection is the newest one, because the sentinels connected earlier.
     let own = connections().into_iter().max().unwrap();
     let (name, mine) = (resource("r"), token("mine"));
     master.stop();
@@ -117,7 +117,7 @@ async fn after_a_short_hang_the_connection_and_the_order_are_kept() {
     assert_eq!(late.kind(), FailureKind::TimedOut, "{late}");
     let late = node.release(&name, &mine).await.unwrap_err();
     assert_eq!(late.kind(), FailureKind::TimedOut, "{late}");
-    // Enough time to replace the connection, which must not happen.
+    // Wait long enough for an unwanted reconnect to show up.
     tokio::time::sleep(Duration::from_millis(400)).await;
     master.cont();
     until(PATIENCE, || votes(&node)).await;
@@ -134,7 +134,7 @@ async fn hung_and_dead_sentinels_cause_no_delay() {
         let node = node(&deployment);
         until(RETURN, || votes(&node)).await;
     }
-    // Fewer than half of them answer.
+    // Now fewer than half of the sentinels answer.
     deployment.sentinels()[2].stop();
     let node = node(&deployment);
     until(RETURN, || votes(&node)).await;
@@ -240,7 +240,7 @@ async fn subscriptions_to_a_healthy_former_master_end() {
     sentinel.cmd::<()>(&["SENTINEL", "REMOVE", Sentinel::NAME]).unwrap();
     let monitor = ["SENTINEL", "MONITOR", Sentinel::NAME, "127.0.0.1", &port, "1"];
     sentinel.cmd::<()>(&monitor).unwrap();
-    // The time after which the node queries the sentinel.
+    // Skip ahead to the node's next periodic query of the sentinel.
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(6)).await;
     tokio::time::resume();

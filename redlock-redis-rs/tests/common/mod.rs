@@ -13,7 +13,7 @@ use redlock_redis_rs::redis::TlsCertificates;
 use redlock_redis_rs::redis::{Client, IntoConnectionInfo};
 use redlock_testkit::server::{Answer, Server};
 
-/// A node that trusts the certificate of the server, and uses the protocol that these tests are for.
+/// A node that trusts the server's certificate and uses the RESP version under test.
 pub(crate) fn node(server: &Server) -> Node {
     let protocol = if module_path!().starts_with("resp3") { "resp3" } else { "resp2" };
     match server.certificate() {
@@ -58,7 +58,7 @@ pub(crate) const UNLIMITED: &[Answer] = &[];
 pub(crate) async fn ends_when_the_server_hangs(node: &Node, server: &Server) {
     let mut notifications = node.subscribe(&resource("r")).await.unwrap();
     server.stop();
-    // The runtime is idle, so all timeouts expire at once.
+    // With time paused, the idle runtime skips straight to each timeout.
     tokio::time::pause();
     assert_eq!(notifications.next().await, None);
     tokio::time::resume();

@@ -43,7 +43,7 @@ pub(crate) fn patient(node: Node) -> Node {
 pub(crate) async fn ends_when_the_server_hangs(node: &Node, server: &Server) {
     let mut notifications = node.subscribe(&resource("r")).await.unwrap();
     server.stop();
-    // The runtime is idle, so all timeouts expire at once.
+    // With time paused, the idle runtime skips straight to each timeout.
     tokio::time::pause();
     assert_eq!(notifications.next().await, None);
     tokio::time::resume();

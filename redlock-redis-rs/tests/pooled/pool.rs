@@ -99,7 +99,7 @@ async fn a_pool_without_free_connections_times_out() {
     let pool = pool(&server.url(), 2);
     let node = patient(PooledNode::from_pool("n", pool.clone()));
     let taken = (pool.get().await.unwrap(), pool.get().await.unwrap());
-    // The runtime is idle, so the timeout expires at once.
+    // With time paused, the idle runtime skips straight to the timeout.
     tokio::time::pause();
     let error = node.acquire(&resource("r"), &token("t"), ttl(HOUR)).await.unwrap_err();
     tokio::time::resume();
@@ -166,7 +166,8 @@ async fn errors_are_classified_as_without_a_pool() {
     assert_eq!(error.delivery(), Delivery::Refused, "{error}");
 }
 
-/// Delays an acquire of `one`, and releases with `other`, which can be the same node. Returns whether the key is left.
+/// Delays an acquire sent through `one`, then releases through `other`, which may be the same node.
+/// Returns whether the key is left behind.
 async fn is_left(server: &Server, proxy: &Proxy, one: &dyn LockNode, other: &dyn LockNode) -> bool {
     let (name, mine) = (resource("r"), token("mine"));
     proxy.freeze();
@@ -225,7 +226,8 @@ async fn a_release_never_overtakes_a_dropped_or_unfinished_acquire() {
         let under_way =
             async { if drops { drop(acquire) } else { assert!(acquire.await.is_ok()) } };
         let opened = async {
-            // On another connection, the release would be carried out meanwhile.
+            // Give the release time to overtake the acquire, which it can if it uses another
+            // connection.
             tokio::time::sleep(SHORT).await;
             proxy.deliver();
         };

@@ -10,5 +10,5 @@ async fn connect(url: String) -> Result<Arc<dyn LockNode>, Failed> {
     Ok(Arc::new(PooledNode::open(&url)?))
 }
 
-// Four in the pool, and four that were removed because the server did not answer in time.
+// Up to four connections in the pool, plus four that were removed from it after a timeout.
 redlock_testkit::outage_tests!(connect, connections: 8);

@@ -93,7 +93,7 @@ async fn both_sides_exclude_each_other() {
 #[ignore = "run by scripts/python-redis-lock"]
 async fn a_release_in_rust_wakes_python() {
     let server = Server::start().unwrap();
-    // Without an expiry, Python waits until there is a signal.
+    // The lock has no expiry, so only a signal can wake the Python program.
     let (node, mut python) = (node(&server), Program::start(&server, "").await);
     // With and without a notification.
     for held in [true, false] {

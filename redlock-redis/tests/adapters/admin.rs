@@ -1,4 +1,4 @@
-//! Listing and resetting locks. Each adapter includes these tests, next to `common`.
+//! Listing and resetting locks. Every adapter runs these tests with its own `common` module.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -72,8 +72,8 @@ async fn list_without_blocking(locks: usize) {
 
     let (mut found, mut from, mut pages) = (BTreeMap::new(), None, 0);
     loop {
-        // The log contains elapsed time, so on a busy machine any command can be slow. A page that is really slow
-        // is slow each time.
+        // The slow log measures wall-clock time, so a busy machine can make any command look slow.
+        // Retry: a page that is really slow is slow every time.
         let mut tries = 0;
         let page = loop {
             let before = work(&server);
@@ -191,7 +191,7 @@ async fn locks_can_be_reset_without_permission_to_publish() {
         assert!(!exists(&server, "r"));
         assert_eq!(node.reset(&name).await.unwrap(), None);
     }
-    // Without permission to count subscribers, the last user publishes in any case.
+    // The last user is not allowed to count subscribers, so its reset publishes unconditionally.
     assert!(notifications.next().await.is_some());
 }
 
@@ -229,7 +229,7 @@ async fn a_listing_ends_even_if_the_server_never_reports_the_end() {
     let page = node.list("", None).await.unwrap();
     let error = node.list("", page.next.as_ref()).await.unwrap_err();
     assert!(error.to_string().contains("never reports the end"), "{error}");
-    // The cursors of this one differ.
+    // A scan that keeps returning new cursors must also stop, at the page limit.
     let last = redlock_core::Cursor::new(*b"7 10000000 0 ");
     let error = node.list("", Some(&last)).await.unwrap_err();
     assert!(error.to_string().contains("never reports the end"), "{error}");

@@ -58,7 +58,7 @@ async fn a_value_becomes_stale_and_then_expires() {
     let key = "redlocks:cache:k";
     assert!(has_ttl(&server, key, 3 * HOUR));
     assert_eq!(age(&cache, "k").await, Some(CacheAge::Fresh));
-    // Shorter TTLs have the same effect as waiting for one hour, and for three.
+    // Shorten the TTL to simulate that one hour has passed, and then three.
     server.cmd::<u64>(&["PEXPIRE", key, &(2 * HOUR).to_string()]).unwrap();
     assert_eq!(age(&cache, "k").await, Some(CacheAge::Stale));
     server.cmd::<u64>(&["PEXPIRE", key, "0"]).unwrap();

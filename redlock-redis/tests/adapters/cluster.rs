@@ -20,13 +20,13 @@ fn node(cluster: &Cluster) -> Node {
     patient(Node::cluster(cluster.urls()).unwrap())
 }
 
-/// A cluster with masters that work without each other.
+/// A cluster whose masters keep serving when another master is down.
 fn partial() -> Cluster {
     let options = Options::new().args(["--cluster-require-full-coverage", "no"]);
     Cluster::with(3, &options).unwrap()
 }
 
-/// The indices of the masters in the order of their addresses, which is that of a list.
+/// The indices of the masters, sorted by address. Listing visits them in this order.
 fn masters_in_order(cluster: &Cluster) -> Vec<usize> {
     let mut places: Vec<_> = (0..cluster.len()).collect();
     places.sort_by_key(|&place| address(&cluster[place]));
@@ -214,7 +214,7 @@ async fn a_cursor_for_other_masters_is_rejected() {
     let held = hold(&node, 600).await;
     let from = String::from_utf8(second_page(&node).await.as_bytes().to_vec()).unwrap();
 
-    // Accepts connections, if there are any.
+    // This listener detects any attempt to connect to an address outside the cluster.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
     let elsewhere = listener.local_addr().unwrap().to_string();
@@ -300,7 +300,7 @@ async fn a_failed_listing_keeps_the_connections() {
         assert!(votes(&node).await);
     }
     let after = cluster[third].connections().unwrap();
-    // The library may have opened another one to look for masters.
+    // The client library may have opened an extra connection to discover masters.
     assert!(before.iter().any(|connection| after.contains(connection)), "{before:?}, {after:?}");
 }
 

@@ -1,4 +1,4 @@
-//! Grants that must reach replicas. Each adapter includes these tests, next to `common`.
+//! Grants that must reach replicas. Every adapter runs these tests with its own `common` module.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Counters for fencing tokens. Each adapter includes these tests, next to `common`.
+//! Counters for fencing tokens. Every adapter runs these tests with its own `common` module.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -153,7 +153,7 @@ async fn a_counter_is_kept_for_its_retention() {
     let node = node(&server).counter_retention(Duration::from_secs(1));
     acquire_fenced(&node, "b", Fence::default()).await;
     assert!(has_ttl(&server, COUNTER, HOUR + 1_000));
-    // A refused request can extend the retention too.
+    // Even a refused request can extend how long the counter is kept.
     acquire_fenced(&by_default, "c", Fence::default()).await;
     assert!(has_ttl(&server, COUNTER, week));
 }

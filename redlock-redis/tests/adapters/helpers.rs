@@ -85,8 +85,8 @@ pub(crate) async fn poll_and_drop<T>(call: impl Future<Output = T>, polls: usize
     false
 }
 
-/// Drops the requests of a lock after each possible number of polls, and then calls `check`. The lock can always be
-/// released.
+/// Cancels a lock's requests after every possible number of polls, and calls `check` each time.
+/// Releasing the lock must always work afterwards.
 pub(crate) async fn drop_requests_at_any_poll(node: &dyn LockNode, check: impl Fn()) {
     let (name, mine, theirs) = (resource("r"), token("mine"), token("theirs"));
     for polls in 0..10_000 {
@@ -129,7 +129,7 @@ pub(crate) async fn death_ends_a_request(node: &dyn LockNode, mut server: Server
         tokio::task::yield_now().await;
     }
     server.kill();
-    // Without the error, the request would time out.
+    // The node must report the closed connection instead of waiting for its timeout.
     let error = acquire.await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Closed, "{error}");
     assert_eq!(error.delivery(), Delivery::Unknown);
@@ -146,7 +146,7 @@ pub(crate) async fn close_connections_repeatedly(node: &dyn LockNode, server: &S
 
 /// A server that is loading its append-only file, for about 20 seconds or until [`load_quickly`].
 pub(crate) fn start_loading() -> Server {
-    // In microseconds.
+    // The delay is in microseconds.
     let slow = Options::new().persistent().args(["--key-load-delay", "200"]);
     let mut server = slow.start().unwrap();
     let fill = "for i = 1, 100000 do redis.call('SET', i, i) end";
@@ -175,7 +175,8 @@ pub(crate) fn create_locks(server: &Server, prefix: &str, locks: usize) {
     }
 }
 
-/// Repeats `probe` until it returns `true`. Panics after `limit`, which is longer on a busy machine.
+/// Calls `probe` until it returns `true`. Panics after `limit`, with extra time allowed on a busy
+/// machine.
 pub(crate) async fn until<F, P>(limit: Duration, mut probe: P) -> Duration
 where
     F: Future<Output = bool>,

@@ -1,4 +1,5 @@
-//! A server that answers with anything. Each adapter includes these tests, next to `common`.
+//! A server that sends arbitrary replies. Every adapter runs these tests with its own `common`
+//! module.
 
 use std::{fs, time::Duration};
 
@@ -42,7 +43,7 @@ async fn a_hostile_server_harms_neither_the_process_nor_the_other_servers() {
     let servers = Servers::start(3).unwrap();
     let answers = Answer::HOSTILE.into_iter().filter(|answer| !UNLIMITED.contains(answer));
     for answer in answers {
-        // From the first command on, or only when the node is connected.
+        // The server misbehaves either from the first command, or only after the handshake.
         for commands in [&[""][..], &["EVAL", "EVALSHA", "SET", "SUBSCRIBE"]] {
             let fake = FakeServer::start(&servers[2]).unwrap();
             let hostile = Node::open(&fake.url()).unwrap();

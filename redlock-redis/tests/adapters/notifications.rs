@@ -1,4 +1,4 @@
-//! Notifications of releases. Each adapter includes these tests, next to `common`.
+//! Notifications of releases. Every adapter runs these tests with its own `common` module.
 
 use std::{
     collections::HashSet,
@@ -84,7 +84,7 @@ async fn a_refused_release_notifies_nobody() {
     let error = node.release_and_notify(&name, &mine).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
     server.cmd::<()>(&["DEL", "r"]).unwrap();
-    // The first notification is that of this release.
+    // No notification may arrive before the one for this release.
     acquire_and_release(&node, "r").await;
     assert_eq!(next(&mut notifications).await, notification_of("r", 1));
 }
@@ -390,7 +390,7 @@ async fn without_permission_to_unsubscribe_other_subscriptions_continue() {
     let node = user(&server, &["+@all", "-unsubscribe", "allchannels"]);
     let mut stays = subscribe(&node, "stays").await.unwrap();
     drop(subscribe(&node, "leaves").await.unwrap());
-    // The next subscription is confirmed after the rejected command.
+    // Once this subscription is confirmed, the server has already rejected the `UNSUBSCRIBE`.
     let _later = subscribe(&node, "later").await.unwrap();
     acquire_and_release(&node, "stays").await;
     assert_eq!(next(&mut stays).await, notification_of("stays", 1));

@@ -1,4 +1,5 @@
-//! Outages and dropped requests, for nodes with one connection. Each adapter includes these tests, next to `common`.
+//! Outages and dropped requests, for nodes with one connection. Every adapter runs these tests with
+//! its own `common` module.
 
 use std::{
     net::TcpListener,

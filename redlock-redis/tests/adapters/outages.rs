@@ -1,4 +1,5 @@
-//! Restarts of servers, and several runtimes. Each adapter includes these tests, next to `common`.
+//! Restarts of servers, and several runtimes. Every adapter runs these tests with its own `common`
+//! module.
 
 use std::thread;
 

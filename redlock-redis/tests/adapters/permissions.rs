@@ -1,5 +1,5 @@
-//! The documented user that can change only the locks of its application. Each adapter includes these tests, next to
-//! `common`.
+//! The documented user that can change only the locks of its application. Every adapter runs these
+//! tests with its own `common` module.
 
 use redlock_core::{FailureKind, LockNode, Redlock};
 use redlock_testkit::{NodeExt, server::Server};

@@ -12,8 +12,8 @@ use tokio::task::spawn_blocking;
 use super::node;
 use crate::common::{PATIENCE, exists, resource, token, ttl, until};
 
-/// The replica does not have two locks when it is promoted. Without a quarantine, another client gets the first at once.
-/// With a quarantine, the second is granted after its TTL.
+/// The promoted replica is missing two locks. Without a quarantine, another client acquires the
+/// first lock immediately. With a quarantine, the second lock is only granted after its TTL.
 #[tokio::test]
 #[ignore = "slow"]
 async fn with_a_quarantine_a_promoted_replica_waits_for_lost_locks() {

@@ -1,4 +1,4 @@
-//! Servers that may have lost locks. Each adapter includes these tests, next to `common`.
+//! Servers that may have lost locks. Every adapter runs these tests with its own `common` module.
 
 use std::time::{Duration, Instant};
 
@@ -30,7 +30,7 @@ fn after_quarantine(server: &Server) -> Node {
     with_quarantine(server)
 }
 
-/// Stores that the server has been running for a day.
+/// Ends the quarantine by recording that the server has been running for a day.
 fn end_quarantine(server: &Server) {
     let info: String = server.cmd(&["INFO", "server"]).unwrap();
     let id = info.lines().find_map(|line| line.strip_prefix("run_id:")).unwrap();

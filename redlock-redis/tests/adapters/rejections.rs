@@ -1,4 +1,4 @@
-//! Errors of servers. Each adapter includes these tests, next to `common`.
+//! Errors of servers. Every adapter runs these tests with its own `common` module.
 
 use std::{
     fs,
@@ -22,12 +22,12 @@ async fn acquire(node: &Node) -> Result<Vote, NodeError> {
     node.acquire(&resource("r"), &token("mine"), ttl(HOUR)).await
 }
 
-/// Checks that the server rejects an acquire for now, with this message.
+/// Checks that an acquire fails with a temporary error that contains `words`.
 async fn is_rejected(node: &Node, words: &str) {
     fails_with(node, words, (FailureKind::Rejected, Delivery::Refused)).await;
 }
 
-/// Checks that the settings must be changed.
+/// Checks that an acquire fails with a configuration error that contains `words`.
 async fn is_misconfigured(node: &Node, words: &str) {
     fails_with(node, words, (FailureKind::Misconfigured, Delivery::Refused)).await;
 }
@@ -166,7 +166,7 @@ async fn a_server_without_enough_replicas_rejects_requests() {
 async fn a_server_that_cannot_save_rejects_requests() {
     let server = Server::start().unwrap();
     let node = node(&server);
-    // Later, the node could not connect.
+    // Connect now: once saving has failed, the server would reject the handshake.
     node.inspect(&resource("r")).await.unwrap();
     server.cmd::<()>(&["CONFIG", "SET", "save", "3600 1"]).unwrap();
     fs::remove_dir_all(server.folder()).unwrap();
@@ -203,7 +203,7 @@ async fn a_busy_server_rejects_requests() {
     assert!(!exists(&server, "r"));
 }
 
-/// The checks are made only once per connection.
+/// A server is only checked once per connection, so the check must not be skipped while it is busy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_was_busy_is_checked_before_it_votes() {
     let evicting = ["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"];
@@ -266,7 +266,7 @@ async fn fails_within(limit: Duration, address: SocketAddr, kind: FailureKind) {
     let error = acquire(&node).await.unwrap_err();
     assert_eq!(error.kind(), kind, "{error}");
     assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
-    // The error is repeated without a new attempt.
+    // The node returns the same error without trying to connect again.
     assert_eq!(acquire(&node).await.unwrap_err().kind(), kind);
 }
 

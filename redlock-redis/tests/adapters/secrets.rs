@@ -1,4 +1,4 @@
-//! Passwords are not shown. Each adapter includes these tests, next to `common`.
+//! Passwords are not shown. Every adapter runs these tests with its own `common` module.
 
 use std::error::Error;
 

@@ -75,7 +75,7 @@ async fn an_existing_configuration_is_kept_and_returned() {
     let key = "redlocks:cfg:{jobs}*é";
     assert_eq!(node.shared_config(&name, "mine").await.unwrap(), "mine");
     assert_eq!(node.shared_config(&name, "theirs").await.unwrap(), "mine");
-    // The script can be lost.
+    // This still works after the server has lost the script.
     server.cmd::<()>(&["SCRIPT", "FLUSH"]).unwrap();
     assert_eq!(node.shared_config(&name, "").await.unwrap(), "mine");
     assert_eq!(pttl(&server, key), -1);
@@ -87,7 +87,7 @@ async fn an_existing_configuration_is_kept_and_returned() {
     assert_eq!(page.locks.len(), 1, "{page:?}");
     assert_eq!(node.shared_config(&name, "theirs").await.unwrap(), "mine");
 
-    // Any other data can be stored there.
+    // The key may contain arbitrary data, such as an empty string or invalid UTF-8.
     server.cmd::<()>(&["SET", key, ""]).unwrap();
     assert_eq!(node.shared_config(&name, "mine").await.unwrap(), "");
     server.cmd::<()>(&["EVAL", r"redis.call('SET', KEYS[1], 'a\255b')", "1", key]).unwrap();

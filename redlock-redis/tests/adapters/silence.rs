@@ -1,5 +1,5 @@
-//! Connections that have ended, no longer answer, or lead to the wrong server. Each adapter includes these tests, next to
-//! `common`.
+//! Connections that have ended, no longer answer, or lead to the wrong server. Every adapter runs
+//! these tests with its own `common` module.
 
 use std::{
     thread,
@@ -38,7 +38,7 @@ async fn a_connection_that_the_server_closes_while_idle_costs_no_request() {
     }
 }
 
-/// A program that is not async may run its runtime only for its locks.
+/// A synchronous program may run its runtime only while it uses a lock.
 #[test]
 fn a_connection_that_ends_while_the_runtime_is_not_running_costs_no_request() {
     for server in servers(&Options::new()) {
@@ -61,7 +61,8 @@ async fn a_dead_connection_is_replaced_if_new_ones_work() {
     proxy.freeze();
     let start = Instant::now();
     until(PATIENCE, || votes(&node)).await;
-    // After a short pause, a command on the new connection could overtake one on the old one.
+    // The node must not reconnect too soon, or a new command could overtake one on the old
+    // connection.
     assert!(start.elapsed() > Duration::from_secs(2), "{:?}", start.elapsed());
     proxy.deliver();
     until(PATIENCE, async || server.connections().unwrap().len() == 1).await;

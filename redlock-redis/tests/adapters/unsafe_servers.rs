@@ -1,4 +1,5 @@
-//! Servers that answer, but must not vote. Each adapter includes these tests, next to `common`.
+//! Servers that answer, but must not vote. Every adapter runs these tests with its own `common`
+//! module.
 
 use crate::common::{
     HOUR, Node, PATIENCE, RETURN, exists, node, open, resource, token, ttl, until, votes,

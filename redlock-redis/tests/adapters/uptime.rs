@@ -1,4 +1,5 @@
-//! The uptime of servers that forget locks when they restart. Each adapter includes these tests, next to `common`.
+//! The uptime of servers that forget locks when they restart. Every adapter runs these tests with
+//! its own `common` module.
 
 use std::{
     sync::{Arc, Mutex},
@@ -83,7 +84,7 @@ async fn a_volatile_server_causes_a_warning_after_its_restart() {
     server.restart().unwrap();
     until(PATIENCE, || votes(&node)).await;
     lock_with_retries(&redlock).await;
-    // On a busy machine, the restart may be longer ago.
+    // On a busy machine, the restart may no longer be recent.
     if node.volatile_uptime().unwrap() < Duration::from_secs(2) {
         assert_eq!(log.warnings().len(), 1);
     }
@@ -112,7 +113,7 @@ async fn persistent_and_quarantined_servers_cause_no_warning() {
     assert_eq!(log.warnings(), Vec::<String>::new());
 }
 
-/// While Redis loads its append-only file, it reports that there is none.
+/// While Redis loads its append-only file, it reports that the file is disabled.
 #[tokio::test]
 async fn a_server_that_is_loading_its_file_causes_no_warning() {
     let server = start_loading();
@@ -138,6 +139,6 @@ async fn the_uptime_is_read_only_once_per_connection() {
     for _ in 0..10 {
         lock(&redlock).await;
     }
-    // Reading the number of calls is one more call.
+    // Reading the statistics adds one `INFO` call itself.
     assert_eq!(server.calls("info").unwrap(), asked + 1);
 }

@@ -1,4 +1,4 @@
-//! URLs and labels. Each adapter includes these tests, next to `common`.
+//! URLs and labels. Every adapter runs these tests with its own `common` module.
 
 use redlock_core::LockNode;
 use redlock_redis::UrlProblem;

@@ -119,7 +119,7 @@ pub(super) async fn a_list_is_complete_while_other_locks_change(
 ) -> RuleResult {
     let mine = token("mine");
     for number in 0..MANY {
-        // Alternating, because a store can list its keys in any order.
+        // Interleave the two kinds of locks, because a store may list its keys in any order.
         let kind = if number % 4 == 0 { "stays" } else { "is reset" };
         context.acquire(&resource(format!("{number} {kind}")), &mine).await?;
     }
@@ -207,7 +207,7 @@ pub(super) async fn listing_an_unreachable_store_is_an_error(context: &Context<'
     failed(node, "reset", node.reset(&resource("r")).await)
 }
 
-/// One page. Some nodes can reset locks, but cannot list them.
+/// Fetches one page. Some nodes can reset locks but cannot list them.
 async fn page(context: &Context<'_>, prefix: &str, from: Option<&Cursor>) -> RuleResult<LockPage> {
     match context.node.list(prefix, from).await {
         Err(error) if error.kind() == FailureKind::Unsupported => {

@@ -1,4 +1,4 @@
-//! Requests at the same time, and dropped calls.
+//! Concurrent requests and cancelled calls.
 
 use std::{
     sync::{
@@ -128,7 +128,8 @@ fn acquire_when_free(
 ) -> BoxFuture<'static, Result<Vote, NodeError>> {
     let (node, name, token) = (Arc::clone(&context.node), name.clone(), token.clone());
     async move {
-        // A limited number of attempts: a timeout would never end in paused time.
+        // Limit the attempts instead of the time, because a paused clock would never reach a
+        // timeout.
         for _ in 0..100_000 {
             match node.acquire(&name, &token, *MINUTE).await? {
                 Vote::Refused(_) => yield_now().await,
@@ -146,7 +147,7 @@ async fn yield_times(times: u32) {
     }
 }
 
-/// How often each of two calls yields first, so that either can come first.
+/// How many times each of two racing calls yields before it starts, so that either can win.
 const DELAYS: [[u32; 2]; 8] = [[0, 0], [0, 1], [1, 0], [0, 2], [2, 0], [0, 4], [4, 0], [0, 8]];
 
 /// Drops each call before its first poll, after it, and so on until the call returns.
@@ -202,7 +203,7 @@ pub(super) async fn a_call_may_be_dropped_at_any_poll(context: &Context<'_>) -> 
     Ok(())
 }
 
-/// Uses a node that is connected, and new ones that connect with the dropped call.
+/// Tests both a connected node and new nodes, for which the dropped call also opens the connection.
 pub(super) async fn a_dropped_acquire_does_not_overtake_its_release(
     context: &Context<'_>,
 ) -> RuleResult {

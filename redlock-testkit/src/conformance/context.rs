@@ -13,7 +13,7 @@ use redlock_core::{
 use super::{Lacking, Subject};
 use crate::NodeExt;
 
-/// What a rule is checked with.
+/// The subject, node and helpers that a rule's check uses.
 pub(super) struct Context<'a> {
     pub(super) subject: &'a dyn Subject,
     pub(super) node: Arc<dyn LockNode>,
@@ -24,7 +24,7 @@ pub(super) type RuleResult<T = ()> = Result<T, RuleFailure>;
 
 /// Why a rule does not hold.
 pub(super) enum RuleFailure {
-    /// What the node did instead: a sentence.
+    /// A sentence that describes what the node did wrong.
     Violated(String),
     /// Why the rule cannot be checked.
     NotApplicable(String),
@@ -87,7 +87,7 @@ impl<'a> Context<'a> {
         Ok(())
     }
 
-    /// Waits until the resource is free, but not for long. Returns when it was seen to be free.
+    /// Waits a limited time for the resource to become free. Returns when it was first seen free.
     pub(super) async fn wait_until_free(&self, resource: &Resource) -> RuleResult<Moment> {
         let start = self.now();
         loop {
@@ -101,7 +101,8 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Sleeps in a loop that has waited for something since `start`: a millisecond, and longer after a second.
+    /// Sleeps between the iterations of a polling loop that began at `start`. The pause is one
+    /// millisecond during the first second, and longer afterwards.
     pub(super) async fn pause(&self, start: Moment) {
         let waited = self.now().since(start);
         let is_short = waited < Duration::from_secs(1);
@@ -198,7 +199,7 @@ pub(super) async fn yield_now() {
     .await;
 }
 
-/// Polls a future at most this often, each time after it was woken, and drops it.
+/// Polls a future at most `polls` times, waiting for a wake-up between polls, and then drops it.
 pub(super) async fn poll_at_most<F: Future>(future: F, mut polls: u32) -> Option<F::Output> {
     let mut future = Box::pin(future);
     poll_fn(move |context| {
@@ -238,12 +239,12 @@ pub(super) static HOUR: LazyLock<Ttl> = LazyLock::new(|| millis(3_600_000));
 /// A working node answers sooner than this, even on a busy machine.
 pub(super) const SLOWEST: Duration = Duration::from_secs(20);
 
-/// The difference that two readings of a remaining time can have: stores count whole milliseconds, and clocks are
-/// adjusted.
+/// The tolerance for comparing remaining times. Stores round to milliseconds, and their clocks may
+/// be adjusted.
 const PRECISION: Duration = Duration::from_millis(3);
 
 /// How many times to try a check that can also fail because the machine is busy.
 pub(super) const ATTEMPTS: u32 = 10;
 
-/// A call that has not returned after this many polls never returns.
+/// A call that is still pending after this many polls is considered stuck.
 pub(super) const MOST_POLLS: u32 = 1_000;

@@ -62,7 +62,7 @@ pub(super) async fn the_counter_outlives_the_lock(context: &Context<'_>) -> Rule
     Ok(())
 }
 
-/// The clock of the store is not known, but it is roughly right.
+/// The store's clock cannot be read directly, so the check assumes that it is roughly correct.
 pub(super) async fn a_new_counter_starts_from_the_clock(context: &Context<'_>) -> RuleResult {
     let (mine, start) = (token("mine"), context.now());
     let first = acquire(context, &resource("first"), &mine, Fence::default()).await?;
@@ -172,7 +172,7 @@ pub(super) async fn fenced_and_plain_locks_exclude_each_other(context: &Context<
     Ok(())
 }
 
-/// The names are those under which a node could store the counter of another resource.
+/// Uses resource names that could collide with the key of another resource's counter.
 pub(super) async fn each_resource_has_its_own_counter(context: &Context<'_>) -> RuleResult {
     let (mine, first) = (token("mine"), resource("r"));
     let counter = acquire(context, &first, &mine, Fence::default()).await?;

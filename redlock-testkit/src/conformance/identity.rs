@@ -1,4 +1,4 @@
-//! Tokens and names of any kind, labels, and what identifies a store.
+//! Arbitrary tokens and resource names, node labels, and server ids.
 
 use std::{sync::Arc, time::Duration};
 
@@ -79,7 +79,7 @@ pub(super) async fn resources_are_independent(context: &Context<'_>) -> RuleResu
     Ok(())
 }
 
-/// Makes every call for one lock.
+/// Runs every operation on one lock.
 async fn use_lock(context: &Context<'_>, name: &Resource, mine: &Token) -> RuleResult {
     let theirs = token("theirs");
     context.acquire(name, mine).await?;

@@ -43,7 +43,8 @@ pub(super) async fn a_repeated_acquire_keeps_the_expiry(context: &Context<'_>) -
         let (name, start) = (resource(format!("longer {attempt}")), context.now());
         context.acquire_for(&name, &mine, first).await?;
         context.node.acquire(&name, &mine, *HOUR).await?;
-        // On a slow machine, the lock may have expired before, and the second acquire was not a repeated one.
+        // On a slow machine, the lock may have expired between the two acquires. The second one
+        // then creates a new key, which proves nothing.
         if context.now().since(start) < first.get() {
             context.wait_until_free(&name).await?;
             return Ok(());
@@ -92,13 +93,14 @@ pub(super) async fn a_lock_exists_for_its_whole_ttl(context: &Context<'_>) -> Ru
     let mine = token("mine");
     for nanos in [1_000_000, 1_000_001, 20_000_000, 60_500_001] {
         let (name, ttl) = (resource(format!("{nanos}")), ttl(Duration::from_nanos(nanos)));
-        // Read before the request: the TTL starts later.
+        // Read the clock before sending the request, so that the TTL cannot start before `start`.
         let start = context.now();
         context.acquire_for(&name, &mine, ttl).await?;
         let existed = context.wait_until_free(&name).await?.since(start);
         ensure!(existed >= ttl.get(), "a lock for {:?} was gone after {existed:?}.", ttl.get());
     }
-    // Errors that grow with the TTL are too small in a short test, but the remaining time shows them.
+    // An error proportional to the TTL is too small to see with a short TTL. Check the remaining
+    // time of a long one instead.
     let (name, start) = (resource("long"), context.now());
     context.acquire_for(&name, &mine, *HOUR).await?;
     match context.expect_held(&name, &mine).await? {
@@ -167,7 +169,7 @@ pub(super) async fn an_extension_never_shortens_the_lock(context: &Context<'_>) 
     // In any order of TTLs, the expiry never moves to an earlier time.
     let (mut latest, mut random) = (start, 0x9e37_79b9_7f4a_7c15_u64);
     for _ in 0..50 {
-        // Xorshift: the same numbers each time, from a millisecond to ten minutes.
+        // A fixed xorshift sequence of TTLs between one millisecond and ten minutes.
         random ^= random << 13;
         random ^= random >> 7;
         random ^= random << 17;
@@ -217,7 +219,8 @@ pub(super) async fn an_extension_adds_no_expiry(context: &Context<'_>) -> RuleRe
     context.subject.put_endless(&name, &mine).await?;
     granted("an extension", context.node.extend(&name, &mine, millis(5)).await?)?;
     context.sleep(Duration::from_millis(30)).await;
-    // A node may report that such a key is not a lock, so its state is not read.
+    // Extend again to prove that the key still exists. `inspect` may not treat a key without an
+    // expiry as a lock.
     granted("a second extension", context.node.extend(&name, &mine, millis(5)).await?)
 }
 
@@ -295,7 +298,7 @@ pub(super) async fn an_inspection_changes_nothing(context: &Context<'_>) -> Rule
     Ok(())
 }
 
-/// Tokens that a wrong comparison could take for `theirs`.
+/// Tokens that a faulty comparison could mistake for `theirs`.
 const SIMILAR_TO_THEIRS: [&str; 5] = ["mine", "their", "theirs!", "THEIRS", "theirs\0"];
 
 /// Some stores know remaining times only in whole seconds, and machines pause.

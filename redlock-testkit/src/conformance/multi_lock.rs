@@ -130,7 +130,7 @@ pub(super) async fn locks_with_a_common_resource_exclude_each_other(
     context: &Context<'_>,
 ) -> RuleResult {
     let nodes = [Arc::clone(&context.node), context.subject.open().await];
-    // How many tokens have each of the resources a, b and c.
+    // The current number of holders of the resources a, b and c.
     let holders: Arc<[AtomicUsize; 3]> = Arc::default();
     let workers = (0..10).map(|number| {
         let (node, holders) = (Arc::clone(&nodes[number % 2]), Arc::clone(&holders));

@@ -46,7 +46,8 @@ pub(super) async fn nothing_is_granted_in_quarantine(context: &Context<'_>) -> R
     Ok(())
 }
 
-/// This also applies before a restart. Otherwise, the lock could outlast the quarantine after the restart.
+/// The limit must apply even before a restart. Otherwise, an existing lock could outlast a later
+/// quarantine.
 pub(super) async fn a_ttl_longer_than_the_quarantine_is_rejected(
     context: &Context<'_>,
 ) -> RuleResult {

@@ -67,7 +67,8 @@ impl Rule {
         }
     }
 
-    /// Whether a word under `lacking` means this rule: its name, or a feature that it needs.
+    /// Whether an entry of the `lacking` list covers this rule, either by name or through a feature
+    /// that the rule needs.
     pub(super) fn is_meant_by(self, word: &str) -> bool {
         let is_quarantine = self.module == "quarantine" && word == "quarantine";
         let is_needed = self.needs().iter().any(|capability| match capability {

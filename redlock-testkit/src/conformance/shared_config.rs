@@ -94,7 +94,7 @@ pub(super) async fn a_configuration_on_an_unreachable_store_is_an_error(
     failed(node, "shared_config", node.shared_config(&resource("fleet"), "first").await)
 }
 
-/// Calls `shared_config`, and checks what is stored then.
+/// Calls `shared_config`, and checks which configuration is stored afterwards.
 async fn store(context: &Context<'_>, name: &str, config: &str, expected: &str) -> RuleResult {
     let found = context.node.shared_config(&resource(name), config).await?;
     ensure!(found == expected, "the answer to {config:?} for {name:?} was {found:?}.");

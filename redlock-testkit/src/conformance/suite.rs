@@ -7,7 +7,7 @@ use super::{Finding, Rule, Subject, check};
 /// * if the node breaks the rule;
 /// * if the rule is not applicable, but not listed as `lacking`;
 /// * if the rule is listed as `lacking`, but holds;
-/// * if there is no rule with one of the names.
+/// * if one of the names matches no rule.
 pub async fn assert_conforms(name: &str, subject: &dyn Subject, lacking: &[&str]) {
     for word in lacking {
         let is_known = Rule::ALL.iter().any(|rule| rule.is_meant_by(word));

@@ -67,14 +67,15 @@ pub enum Fault {
     Hang,
     /// The node carries out the request, and the call never returns.
     HangAfter,
-    /// The node is not called. An acquire is refused because another token has the lock, and an extension, a
-    /// release or a raised fence because no token has it. Other requests are rejected.
+    /// The node is not called. An acquire is refused as if another token held the lock. Extending,
+    /// releasing or raising a fence is refused as if the lock were free. Other requests are
+    /// rejected.
     Refuse,
     /// The call fails with this error, and the node is not called.
     Fail {
         /// The kind of the error.
         kind: FailureKind,
-        /// The delivery according to the error.
+        /// What the error reports about the delivery of the request.
         delivery: Delivery,
     },
 }
@@ -108,7 +109,7 @@ pub struct Chances {
 }
 
 impl Chances {
-    /// Returns random faults without end.
+    /// Returns a function that draws a random fault on each call.
     pub(super) fn seeded(self, seed: u64) -> impl Fn() -> Fault + Send + 'static {
         let random = SimRandom::new(seed);
         move || self.draw(&random)

@@ -124,8 +124,8 @@ fn check_updates(updates: &[&Update], anomalies: &mut Vec<Anomaly>) {
     }
 }
 
-/// The fences of successful writes must never decrease. A rejected write must follow one with a larger fence. The
-/// outcome of that one may be unknown.
+/// The fences of successful writes must never decrease. A write may only be rejected after a write
+/// with a larger fence that succeeded or may have succeeded.
 fn check_writes(writes: &[&Write], anomalies: &mut Vec<Anomaly>) {
     let (mut certain, mut possible) = (None::<u64>, None::<u64>);
     for write in writes {

@@ -76,9 +76,10 @@ impl Hold {
 }
 
 impl Grant {
-    /// The client requested the lock at `requested` or later, and had it with this fence at `granted`.
+    /// The client requested the lock no earlier than `requested`, and held it with this fence at
+    /// `granted`.
     ///
-    /// Attempts with an unknown outcome are not grants. They can only skip numbers.
+    /// Do not record attempts with an unknown outcome. At most, they leave gaps between fences.
     #[must_use]
     pub fn new(
         client: impl Into<Arc<str>>,

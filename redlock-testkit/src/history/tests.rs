@@ -44,7 +44,7 @@ fn overlapping_holds_are_reported() {
     assert_eq!(check_holds([hold("a", 0, 10), hold("b", 9, 20)]), [overlap(9)]);
     assert_eq!(check_holds([hold("a", 0, 10), hold("b", 10, 20)]), [overlap(10)]);
     assert_eq!(check_holds([hold("b", 3, 4), hold("a", 0, 10)]), [overlap(3)]);
-    // A long hold also overlaps with later ones that its successor does not reach.
+    // A long hold is compared with all later holds, not just the next one.
     let found = check_holds([hold("a", 0, 100), hold("c", 10, 20), hold("b", 50, 60)]);
     assert_eq!(found.len(), 2);
     assert_eq!(found[1], overlap(50));
@@ -61,7 +61,7 @@ fn a_hold_ends_at_its_last_confirmation() {
     sim.advance(Duration::from_millis(10));
     assert!(!first.confirm(|| valid.get()));
     assert!(history.begin("c", &resource(), || false).is_none());
-    // The first hold was not confirmed since, so it does not overlap with this one.
+    // The first hold ends at its last confirmation, so it does not overlap with this one.
     let second = history.begin("b", &resource(), || true).unwrap();
     assert!(history.check().is_empty());
     assert_eq!(history.holds(), 2);
@@ -164,7 +164,7 @@ fn remaining_keys_are_reported_and_crashed_nodes_are_skipped() {
 }
 
 proptest! {
-    /// Compares the check with the definition, in quadratic time.
+    /// Compares the checker with a brute-force search over all pairs.
     #[test]
     fn an_overlap_is_reported_exactly_if_two_holds_share_a_moment(
         holds in prop::collection::vec((0_u64..40, 0_u64..6), 0..12),

@@ -1,4 +1,4 @@
-//! What a test can do to a [`MemoryNode`], and what it can see of it.
+//! Methods that let tests control and inspect a [`MemoryNode`].
 
 use std::time::Duration;
 
@@ -67,12 +67,12 @@ impl CallCounts {
 
 /// Failures of the server.
 impl MemoryNode {
-    /// Stops the server, as `kill -9` does. All its data is on disk.
+    /// Stops the server, as `kill -9` does. Its data survives, as if stored on disk.
     ///
     /// Calls fail with [`FailureKind::Unreachable`](redlock_core::FailureKind::Unreachable). Requests that were
     /// waiting because the server hung are lost, and subscriptions end. Keys still expire.
     pub fn crash(&self) {
-        // Calls that waited end when their requests are dropped, which must not happen while the node is locked.
+        // Dropping the queued requests wakes their callers, so do it after the mutex is released.
         drop(self.update(|state| state.crash()));
     }
 
@@ -113,7 +113,7 @@ impl MemoryNode {
         }
     }
 
-    /// Continues a server that hung, first with the requests that waited.
+    /// Resumes a hung server, which first carries out the queued requests.
     pub fn resume(&self) {
         let delayed = self.state().resume();
         delayed.into_iter().for_each(|request| request(self));
@@ -149,15 +149,15 @@ impl MemoryNode {
         self.state().clock.set_rate(now, rate);
     }
 
-    /// Carries out the last [`Request`](redlock_core::Request) again, as a client library may that got no answer.
-    /// Returns whether there was one.
+    /// Carries out the last [`Request`](redlock_core::Request) again, as if a client library had
+    /// resent it. Returns `false` if there has been no request.
     pub fn replay_last(&self) -> bool {
         let last = self.state().last_request.take();
         last.map(|request| self.execute(|state, now| state.call(&request, now))).is_some()
     }
 }
 
-/// Its data and features.
+/// Stored data and supported features.
 impl MemoryNode {
     /// From now on, the node does not [support](redlock_core::LockNode::supports) this feature. At first, it
     /// supports all of them.
@@ -239,7 +239,7 @@ impl MemoryNode {
     }
 }
 
-/// Its notifications.
+/// Notification faults and subscriptions.
 impl MemoryNode {
     /// The permissions of the server no longer allow notifications: `subscribe` and `notify` are rejected, and
     /// releases send no notifications. Subscriptions end.
@@ -255,12 +255,13 @@ impl MemoryNode {
         self.state().subscribers.forbidden = false;
     }
 
-    /// Loses the next notifications that have subscribers.
+    /// Drops the next `count` notifications. Notifications without subscribers do not count.
     pub fn lose_notifications(&self, count: u64) {
         self.state().subscribers.lose = count;
     }
 
-    /// Sends the next notifications twice that have subscribers and are not lost.
+    /// Duplicates the next `count` notifications. Notifications that are lost or have no
+    /// subscribers do not count.
     pub fn repeat_notifications(&self, count: u64) {
         self.state().subscribers.repeat = count;
     }
@@ -271,7 +272,7 @@ impl MemoryNode {
         self.state().subscribers.hold_back();
     }
 
-    /// Sends the notifications that were held back, in order, and later ones at once.
+    /// Delivers the held notifications in order, and stops holding back new ones.
     pub fn deliver_notifications(&self) {
         self.update(|state| state.subscribers.deliver());
     }

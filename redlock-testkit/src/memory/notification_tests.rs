@@ -246,7 +246,7 @@ fn a_repeated_request_subscribes_once_and_not_after_the_subscriber_has_gone() {
     assert_eq!(subscribe(), 0);
 }
 
-/// Uses the node when it is woken, which would never return while the node is locked.
+/// A waker that calls the node. It deadlocks if it is woken while the node's mutex is held.
 struct ReentrantWaker(MemoryNode, Resource);
 
 impl std::task::Wake for ReentrantWaker {

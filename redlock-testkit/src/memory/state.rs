@@ -12,7 +12,7 @@ use crate::{
     store::Store,
 };
 
-/// What a node consists of, apart from its identity.
+/// The mutable state of a node.
 pub(super) struct State {
     label: Arc<str>,
     pub(super) store: Store,
@@ -22,7 +22,7 @@ pub(super) struct State {
     pub(super) calls: CallCounts,
     pub(super) capabilities: Vec<Capability>,
     pub(super) restart_policy: RestartPolicy,
-    /// Whether the node reports its uptime, as a server does that may have forgotten locks when it started.
+    /// Whether the node reports its uptime, like a server without persistence.
     pub(super) reports_uptime: bool,
     /// How many times the node was started.
     pub(super) starts: u64,
@@ -37,7 +37,7 @@ pub(super) struct State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Health {
     Up,
-    /// Requests are received, and wait.
+    /// Requests are queued until the node resumes.
     Hung,
     /// No request is received.
     Down,
@@ -84,7 +84,7 @@ impl State {
         mem::take(&mut self.delayed)
     }
 
-    /// Returns the requests that are lost. To drop them ends their calls.
+    /// Returns the queued requests, which are lost. Dropping them makes their calls fail.
     pub(super) fn crash(&mut self) -> Vec<DelayedRequest> {
         self.health = Health::Down;
         self.subscribers.end_all();
@@ -211,7 +211,8 @@ impl State {
         }
     }
 
-    /// Rejects what could outlive a quarantine, and everything that sets keys during one.
+    /// Rejects TTLs that could outlast a quarantine. During a quarantine, also rejects every
+    /// operation that sets keys.
     fn check_restart_policy(&self, operation: Operation, now: ServerTime) -> Result<(), NodeError> {
         let (Operation::Acquire { ttl, .. } | Operation::Extend { ttl }) = operation else {
             return Ok(());

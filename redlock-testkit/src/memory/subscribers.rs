@@ -14,13 +14,14 @@ pub(super) struct Subscribers {
     pub(super) lose: u64,
     /// How many of the next notifications are sent twice.
     pub(super) repeat: u64,
-    /// Notifications that are held back, if they are.
+    /// The notifications held back so far. `None` while notifications are delivered normally.
     held_back: Option<Vec<Message>>,
-    /// What is sent as soon as the node is unlocked.
+    /// Messages to send once the node's mutex is released.
     outgoing: Vec<Message>,
 }
 
-/// A message for subscribers. It must be sent while the node is unlocked, because subscribers may use the node.
+/// A message for subscribers. Release the node's mutex before sending it, because subscribers may
+/// call the node.
 #[derive(Clone, Debug)]
 pub(super) enum Message {
     Notification(Notification, Vec<SinkHandle>),
@@ -77,7 +78,7 @@ impl Subscribers {
         self.held_back.get_or_insert_default();
     }
 
-    /// Sends what was held back, and holds nothing back any more.
+    /// Delivers the held notifications, and stops holding back new ones.
     pub(super) fn deliver(&mut self) {
         self.outgoing.extend(self.held_back.take().unwrap_or_default());
     }

@@ -252,7 +252,7 @@ fn a_node_in_quarantine_grants_nothing_until_forgotten_locks_have_expired() {
         }
         fixture.sim.advance(500 * MS);
         fixture.node.restart();
-        // The longest TTL, the difference that clocks may have, and a second.
+        // The quarantine lasts for the maximum TTL, plus the drift allowance, plus one second.
         fixture.sim.advance(2011 * MS);
         let error = fixture.acquire("u").unwrap_err();
         assert_eq!((error.kind(), error.delivery()), (FailureKind::Quarantined, Delivery::Refused));

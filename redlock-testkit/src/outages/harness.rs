@@ -1,4 +1,4 @@
-//! One server behind a proxy, and the checks of every outage.
+//! A server behind a proxy, and the checks that all outage tests share.
 
 use std::{error::Error, future::Future, sync::Arc, time::Duration};
 
@@ -178,12 +178,13 @@ pub(super) async fn expect_granted(
     operation: Operation,
 ) -> Result<(), Failed> {
     let (vote, attempts) = send_until_answered(node, name, operation).await?;
-    // The first attempt of a repeated release may have been carried out.
+    // If the release was retried, the first attempt may already have deleted the key.
     let granted = vote == Vote::granted() || attempts > 1 && vote == Vote::not_held();
     ensure(granted, || format!("the answer to {operation:?} was {vote:?}"))
 }
 
-/// Repeats a request that times out, because the machine may be slow. Returns the vote and the number of attempts.
+/// Sends a request, and retries after a timeout in case the machine is slow. Returns the vote and
+/// the number of attempts.
 async fn send_until_answered(
     node: &dyn LockNode,
     name: &str,

@@ -130,8 +130,8 @@ async fn lost_requests(harness: &mut Harness, node: &dyn LockNode) -> Result<(),
     Ok(())
 }
 
-/// The late acquire leaves a key until its TTL ends or it is released again, which no node can prevent. But a node must
-/// not send the request twice.
+/// No node can stop a late acquire from leaving a key until it expires or is released again.
+/// However, the node must not send the request twice.
 async fn late_request(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
     harness.warm_up(node).await?;
     harness.proxy.when_request_has(TOKEN, Direction::Requests, Flow::Hold);
@@ -140,7 +140,8 @@ async fn late_request(harness: &mut Harness, node: &dyn LockNode) -> Result<(), 
     let strand = async {
         until("a request", || {
             let now = proxy.traffic().requests;
-            // The proxy holds everything that has arrived since, because the node makes one call at a time.
+            // The node makes one call at a time, so any new bytes that the proxy holds belong to
+            // this request.
             Ok(now.arrived > arrived.arrived && now.arrived > now.passed + now.lost)
         })
         .await?;
@@ -187,8 +188,8 @@ async fn failover(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Fail
     harness.expect_recovery(node).await
 }
 
-/// Acquires the first lock of a program, with the default settings. Connecting takes longer than the node timeout, but is
-/// not a part of it.
+/// Acquires a program's first lock with the default settings. Connecting takes longer than the node
+/// timeout, and must not count towards it.
 pub(super) async fn first_locks_on_a_distant_server<C, F>(
     harness: &Harness,
     connect: &C,
@@ -212,7 +213,8 @@ where
                 guard.release().await;
                 break;
             }
-            // On a busy machine, the answer may be late. Then another node is tried, which has to connect too.
+            // On a busy machine, the answer may be late. Retry with a new node, which has to
+            // connect again.
             ensure(start.elapsed() < TIMEOUT, || format!("the first lock: {first:?}"))?;
         }
     }
@@ -231,7 +233,8 @@ async fn dead_connection(harness: &mut Harness, node: &dyn LockNode) -> Result<(
     harness.warm_up(node).await?;
     harness.proxy.freeze();
     let start = Instant::now();
-    // A node may wait for some seconds, because requests on a new connection can overtake those on the old one.
+    // A node may wait a few seconds before it reconnects, so that new requests do not overtake
+    // those on the old connection.
     while let Err(error) = in_time(send(node, "r", ACQUIRE)).await? {
         ensure(start.elapsed() < TIMEOUT, || format!("the connection is not replaced: {error}"))?;
         sleep(PAUSE).await;
@@ -275,7 +278,7 @@ async fn rejected_queries(harness: &mut Harness, node: &dyn LockNode) -> Result<
     harness.expect_recovery(node).await
 }
 
-/// Makes the next request with this operation one that is granted.
+/// Sets up the key so that the next request with this operation is granted.
 async fn prepare(
     harness: &Harness,
     node: &dyn LockNode,
@@ -285,13 +288,13 @@ async fn prepare(
     if operation == ACQUIRE { Ok(()) } else { expect_granted(node, "r", ACQUIRE).await }
 }
 
-/// Sends an acquire while the server cannot report how many it has carried out.
+/// Checks that an acquire fails. Used when the server's command statistics are unavailable.
 async fn expect_no_answer(node: &dyn LockNode) -> Result<(), Failed> {
     let answer = in_time(send(node, "r", ACQUIRE)).await?;
     ensure(answer.is_err(), || format!("answered in an outage: {answer:?}"))
 }
 
-/// How long a message takes to the distant server, and back.
+/// The latency of the distant server in each direction.
 const DISTANCE: Duration = Duration::from_millis(40);
 
 /// Longer than a node may take to notice that its connection has ended.

@@ -15,15 +15,17 @@ pub(super) struct Certificate {
 }
 
 impl Certificate {
-    /// Runs `openssl`. A library would have to be compiled for all users of this crate.
+    /// Runs the `openssl` program, so that users of this crate need not compile a certificate
+    /// library.
     pub(super) fn create(dir: &Path) -> Result<Self, ServerError> {
         let created = Self { certificate: dir.join("cert.pem"), key: dir.join("key.pem") };
         let output = Command::new("openssl")
-            // An elliptic curve takes milliseconds, an RSA key seconds.
+            // Generating an elliptic-curve key takes milliseconds, while an RSA key can take
+            // seconds.
             .args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1"])
             .args(["-nodes", "-days", "2", "-subj", "/CN=localhost"])
             .args(["-addext", "subjectAltName=DNS:localhost,IP:127.0.0.1"])
-            // Clients do not accept the certificate of an authority from a server.
+            // Clients reject a CA certificate that is used as a server certificate.
             .args(["-addext", "basicConstraints=critical,CA:FALSE"])
             .arg("-keyout")
             .arg(&created.key)

@@ -48,7 +48,7 @@ impl Cluster {
         let (buses, servers): (Vec<_>, Vec<_>) = started.into_iter().unzip();
         let cluster = Self(Servers::from(servers));
         cluster.share_slots()?;
-        // Two masters with the same epoch would first have to resolve this conflict.
+        // Give each master its own epoch, so that no time is spent resolving epoch collisions.
         for (index, server) in cluster.iter().enumerate() {
             server.cmd::<()>(&["CLUSTER", "SET-CONFIG-EPOCH", &(index + 1).to_string()])?;
         }
@@ -68,8 +68,8 @@ impl Cluster {
         self.0.urls()
     }
 
-    /// Waits until the cluster is ready, for example after a restart: each server reports that it is, and is connected
-    /// to all others. Before that, the servers do not forward published messages.
+    /// Waits until every server reports a healthy cluster and is connected to all others, for
+    /// example after a restart. Until then, the servers do not forward published messages.
     ///
     /// # Errors
     ///
@@ -145,7 +145,8 @@ impl Cluster {
             source.cmd::<()>(&["MIGRATE", "127.0.0.1", &port, key, "0", "5000"])?;
         }
         let id = id(target)?;
-        // The new master is the first. Otherwise, a failure in between would leave the slot without an owner.
+        // Update the new master first. Otherwise, a failure midway would leave the slot without an
+        // owner.
         for server in [target, source].into_iter().chain(self.iter()) {
             server.cmd::<()>(&["CLUSTER", "SETSLOT", &slot, "NODE", &id])?;
         }
@@ -177,7 +178,7 @@ impl Cluster {
         wait::until(all(), "the master of the new server", || {
             new.cmd::<()>(&["CLUSTER", "REPLICATE", &id]).ok()
         })?;
-        // The new server needs the votes of the others, which must know it.
+        // The other masters must know the new server before they can vote for it.
         let line = format!("slave {id}");
         let knows_new = |server: &Server| {
             let nodes = server.cmd::<String>(&["CLUSTER", "NODES"]);

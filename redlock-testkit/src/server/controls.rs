@@ -7,7 +7,7 @@ use std::{
 
 use super::{Server, ServerError, process::CONNECTION_NAME};
 
-/// Changes of its state.
+/// Methods that change the server's state.
 impl Server {
     /// Deletes all scripts that the server has cached.
     ///
@@ -96,7 +96,7 @@ impl Server {
     }
 }
 
-/// Its keys, connections and calls.
+/// Methods that inspect keys, connections and command counts.
 impl Server {
     /// The names of all keys, sorted.
     ///
@@ -109,7 +109,8 @@ impl Server {
         Ok(keys)
     }
 
-    /// The ids of all client connections. Those of this crate, of replicas and of the master are left out.
+    /// The ids of all client connections, excluding replication links and this crate's own
+    /// connections.
     ///
     /// # Errors
     ///

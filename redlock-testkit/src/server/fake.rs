@@ -15,7 +15,8 @@ use std::{
 
 use super::{Server, ServerError};
 
-/// Stands in front of a real server, and answers some commands itself. Clients connect to [`url`](Self::url).
+/// A proxy for a real server that intercepts chosen commands and answers them itself. Clients
+/// connect to [`url`](Self::url).
 ///
 /// ```no_run
 /// use redlock_testkit::server::{Answer, FakeServer, Server};
@@ -39,9 +40,9 @@ pub enum Answer {
     Bytes(&'static [u8]),
     /// An error that repeats the arguments of the command in quotes, as Redis does for an unknown command.
     QuotedArguments,
-    /// An error that repeats them without quotes.
+    /// An error that repeats the command's arguments without quotes.
     PlainArguments,
-    /// 64 KB of arrays that contain each other.
+    /// 64 KB of deeply nested arrays.
     Nested,
     /// A string that does not end.
     EndlessString,
@@ -49,11 +50,11 @@ pub enum Answer {
     EndlessArray,
     /// An error that does not end.
     EndlessError,
-    /// Replies without a request, without an end.
+    /// An endless stream of unsolicited replies.
     Flood,
     /// The answer of the real server, after five seconds.
     Late,
-    /// None.
+    /// No answer at all.
     Silence,
     /// The connection is closed.
     Closed,
@@ -162,7 +163,7 @@ impl FakeServer {
         self.url.clone()
     }
 
-    /// From now on, answers this command in this way. An empty name means all other commands.
+    /// Sets the answer to this command. An empty name sets the default for all other commands.
     pub fn answer(&self, command: &str, answer: Answer) {
         self.shared.answers().insert(command.to_owned(), answer);
     }
@@ -200,8 +201,8 @@ impl Shared {
     fn serve(&self, client: &TcpStream) -> io::Result<()> {
         let server = TcpStream::connect(self.target)?;
         let result = self.forward(client, &server);
-        // Closing the sockets is not enough: another thread may just have forked a process, which has copies until it
-        // runs its program.
+        // Closing the sockets is not enough: a child that another thread has just forked holds
+        // copies of them until it calls `exec`.
         let _ = server.shutdown(Shutdown::Both);
         let _ = client.shutdown(Shutdown::Both);
         result

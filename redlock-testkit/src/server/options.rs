@@ -119,7 +119,7 @@ impl Options {
     }
 }
 
-/// Without the passwords.
+/// Omits the passwords.
 impl fmt::Debug for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Options")
@@ -132,7 +132,7 @@ impl fmt::Debug for Options {
     }
 }
 
-/// Without the password.
+/// Omits the password.
 impl fmt::Debug for AclUser {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AclUser")

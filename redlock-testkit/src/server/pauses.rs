@@ -8,10 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Checks an upper limit of real time, and allows for a busy machine.
+/// Checks a wall-clock time limit in a way that tolerates a busy machine.
 ///
-/// If the machine has paused for more than 10 ms, the elapsed time is no measure of the code under test. Then the limit
-/// is at least a minute, which only a test that hangs exceeds.
+/// If the machine has paused for more than 10 ms, the elapsed time says little about the code under
+/// test. The limit is then raised to at least a minute, so that only a hung test exceeds it.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -75,7 +75,7 @@ pub fn without_pauses<T>(allowed: Duration, mut trial: impl FnMut() -> T) -> T {
     panic!("the machine paused for more than {allowed:?} in each of {MOST_TRIALS} trials")
 }
 
-/// Measures how long this machine keeps a thread that is ready from running.
+/// Measures scheduling delays: how long a runnable thread has to wait for a processor.
 #[derive(Debug)]
 struct PauseMeter(Arc<MeterState>);
 
@@ -138,7 +138,7 @@ const STEP: Duration = Duration::from_millis(1);
 const MOST_TRIALS: u32 = 20;
 /// Longer pauses show that the machine is busy.
 const UNDISTURBED: Duration = Duration::from_millis(10);
-/// A test that takes this long hangs, on any machine.
+/// A test that takes this long is considered hung, however slow the machine is.
 const TOO_LONG: Duration = Duration::from_secs(60);
 
 #[cfg(test)]

@@ -77,7 +77,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// As [`Server::start`].
+    /// The same errors as [`Server::start`].
     pub fn restart(&mut self) -> Result<(), ServerError> {
         self.respawn()?;
         self.wait_until_ready(true)
@@ -87,7 +87,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// As [`Server::start`].
+    /// The same errors as [`Server::start`].
     pub fn restart_loading(&mut self) -> Result<(), ServerError> {
         self.respawn()?;
         self.wait_until_ready(false)
@@ -180,7 +180,7 @@ impl Server {
             settings = settings.set_password(password);
         }
         let address = if self.options.tls {
-            // TLS in this crate would have to be compiled for all its users.
+            // Use the Unix socket, so that users of this crate need not compile a TLS library.
             ConnectionAddr::Unix(socket(self.dir.path()))
         } else {
             ConnectionAddr::Tcp("127.0.0.1".into(), self.port)
@@ -188,16 +188,17 @@ impl Server {
         let info = address.into_connection_info()?.set_redis_settings(settings);
         let mut connection = redis::Client::open(info)?.get_connection_with_timeout(TIMEOUT)?;
         connection.set_read_timeout(Some(TIMEOUT))?;
-        // The name distinguishes this connection from those of clients, even if the server notices its end late. While
-        // a script runs, the server rejects this command, but accepts `SCRIPT KILL`.
+        // Name the connection so that it is never counted as a client, even if the server is slow
+        // to notice that it closed. A server that is busy with a script rejects this command, but
+        // still accepts `SCRIPT KILL`.
         match redis::cmd("CLIENT").arg("SETNAME").arg(CONNECTION_NAME).exec(&mut connection) {
             Err(error) if error.code().is_none() => Err(error),
             _ => Ok(connection),
         }
     }
 
-    /// Waits until this process answers, not another one on the same port. With `loaded`, also until it has loaded its
-    /// data.
+    /// Waits until this process answers, as opposed to another process on the same port. If
+    /// `loaded` is set, also waits until it has loaded its data.
     fn wait_until_ready(&mut self, loaded: bool) -> Result<(), ServerError> {
         let process = format!("process_id:{}", self.child.id());
         let deadline = Instant::now() + TIMEOUT;
@@ -207,7 +208,7 @@ impl Server {
                 let info = self.cmd::<String>(&["INFO"]).unwrap_or_default();
                 let contains =
                     |expected: &str| info.lines().any(|line| line.trim_end() == expected);
-                // A sentinel does not have this field, so it must not be required.
+                // Sentinels do not report the `loading` field, so its absence counts as loaded.
                 if contains(&process) && !(loaded && contains("loading:1")) {
                     return Ok(());
                 }
@@ -231,8 +232,8 @@ impl Server {
     }
 
     fn signal(&self, signal: Signal) {
-        // The id cannot belong to another process, because this one was not waited for. An error means that the process
-        // has ended.
+        // The child has not been reaped, so its id cannot have been reused. An error means that it
+        // has already exited.
         let _ = kill_process(Pid::from_child(&self.child), signal);
     }
 
@@ -318,7 +319,7 @@ fn url_encoded(text: &str) -> String {
     encoded
 }
 
-/// The name of connections that are not those of clients.
+/// The client name of this crate's own connections.
 pub(super) const CONNECTION_NAME: &str = "redlocks-testkit";
 const LOG: &str = "server.log";
 const PORTS_TO_TRY: u32 = 5;

@@ -18,8 +18,8 @@ use super::{Server, ServerError, port};
 
 /// A proxy in front of a server, which can delay, hold back and lose data. Clients connect to [`url`](Self::url).
 ///
-/// After bytes were [lost](Flow::Lose), no others follow on the same connection. Otherwise, a client could assign
-/// replies to the wrong requests.
+/// Once a connection has [lost](Flow::Lose) bytes, it forwards no later ones. Otherwise, a client
+/// could match replies to the wrong requests.
 ///
 /// ```no_run
 /// use redlock_testkit::server::{Direction, Flow, Proxy, Server};
@@ -143,7 +143,7 @@ impl Proxy {
     ///
     /// # Errors
     ///
-    /// As [`accept`](Self::accept).
+    /// The same errors as [`accept`](Self::accept).
     pub fn heal(&self) -> Result<(), ServerError> {
         self.state.heal();
         self.accept()
@@ -192,7 +192,7 @@ impl Drop for Proxy {
     }
 }
 
-/// Without the URL, which can contain a password.
+/// Omits the URL, which can contain a password.
 impl fmt::Debug for Proxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Proxy")

@@ -31,9 +31,9 @@ impl Sentinel {
 
     /// Starts a master with this many replicas and sentinels, and waits until they are ready.
     ///
-    /// A failover needs a majority of the sentinels and a replica, and takes one to three seconds. It only happens
-    /// while a test [waits for it](Self::wait_for_promotion), because on a busy machine the master may not answer for
-    /// some time.
+    /// A failover needs a replica and a majority of the sentinels, and takes one to three seconds.
+    /// It only happens while a test [waits for it](Self::wait_for_promotion), so that a busy
+    /// machine cannot trigger one by accident.
     ///
     /// # Errors
     ///
@@ -47,7 +47,7 @@ impl Sentinel {
     ///
     /// # Errors
     ///
-    /// As [`Sentinel::start`].
+    /// The same errors as [`Sentinel::start`].
     pub fn with(
         replicas: usize,
         sentinels: usize,
@@ -117,11 +117,11 @@ impl Sentinel {
         self.index_of_master().map(|index| &self.servers[index])
     }
 
-    /// As [`master`](Self::master), for changes.
+    /// Like [`master`](Self::master), but returns a mutable reference.
     ///
     /// # Errors
     ///
-    /// As [`Sentinel::master`].
+    /// The same errors as [`Sentinel::master`].
     pub fn master_mut(&mut self) -> Result<&mut Server, ServerError> {
         self.index_of_master().map(|index| &mut self.servers[index])
     }
@@ -147,15 +147,15 @@ impl Sentinel {
         self.sentinels[0].cmd(&["SENTINEL", "FAILOVER", Self::NAME])
     }
 
-    /// Waits until another server than the one on the port `former` is the master. Meanwhile, the sentinels replace a
-    /// master that does not answer for half a second.
+    /// Waits until the master is no longer the server on port `former`. During the wait, the
+    /// sentinels replace a master that is silent for half a second.
     ///
     /// # Errors
     ///
     /// [`ServerError::NotAgreed`] if no replica is promoted.
     pub fn wait_for_promotion(&self, former: u16) -> Result<&Server, ServerError> {
         let index = wait::until(self.sentinels.iter(), "a new master", || {
-            // Repeated, because a sentinel may not have answered the last time.
+            // Set this on every iteration, because a sentinel may have missed the previous command.
             self.set_down_after(SHORT_SILENCE);
             let index = self.index_reported_by_majority()?;
             let server = &self.servers[index];
@@ -166,7 +166,7 @@ impl Sentinel {
         Ok(&self.servers[index?])
     }
 
-    /// Sets how long a master may not answer until the sentinels replace it.
+    /// Sets how long a master can be silent before the sentinels replace it.
     fn set_down_after(&self, silence: Duration) {
         let millis = silence.as_millis().to_string();
         let set = ["SENTINEL", "SET", Self::NAME, "down-after-milliseconds", &millis];
@@ -217,7 +217,7 @@ fn master_port(sentinel: &Server) -> redis::RedisResult<u16> {
     Ok(port)
 }
 
-/// Sends a command to a sentinel that may have been stopped. It has a short timeout.
+/// Sends a command with a short timeout, because the sentinel may be suspended.
 fn send<T: FromRedisValue>(sentinel: &Server, words: &[&str]) -> redis::RedisResult<T> {
     let mut connection =
         redis::Client::open(sentinel.url())?.get_connection_with_timeout(SENTINEL_TIMEOUT)?;
@@ -272,12 +272,13 @@ fn shorten_periods(sentinel: &Server) {
     }
 }
 
-/// The new name of the command with which sentinels make a server a replica. The port of a killed server may belong to
-/// the server of another test by now, which must not accept this command.
+/// Sentinels and their servers use this name for `SLAVEOF`. Another test's server may reuse the
+/// port of a killed server, and the sentinels must not turn it into a replica.
 const SLAVEOF: &str = "SLAVEOF-OF-REDLOCKS-TESTS";
 
 const SENTINEL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long a master may not answer, usually and while a test waits for a failover.
+/// How long a master can be silent before it is replaced. The short limit applies while a test
+/// waits for a failover.
 const LONG_SILENCE: Duration = Duration::from_secs(60);
 const SHORT_SILENCE: Duration = Duration::from_millis(500);

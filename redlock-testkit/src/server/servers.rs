@@ -11,7 +11,7 @@ impl Servers {
     ///
     /// # Errors
     ///
-    /// As [`Server::start`].
+    /// The same errors as [`Server::start`].
     pub fn start(count: usize) -> Result<Self, ServerError> {
         Self::with(count, &Options::new())
     }
@@ -20,7 +20,7 @@ impl Servers {
     ///
     /// # Errors
     ///
-    /// As [`Options::start`].
+    /// The same errors as [`Options::start`].
     pub fn with(count: usize, options: &Options) -> Result<Self, ServerError> {
         (0..count).map(|_| options.clone().start()).collect::<Result<_, _>>().map(Self)
     }

@@ -17,7 +17,7 @@ impl TempDir {
             let path = parent().join(format!("redlocks-{}-{number}", process::id()));
             match fs::create_dir(&path) {
                 Ok(()) => return Ok(Self(path)),
-                // From an earlier process with the same id.
+                // Left over from an earlier process with the same id.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(error) => return Err(error),
             }
@@ -29,7 +29,8 @@ impl TempDir {
     }
 }
 
-/// In memory if possible: a persistent server writes each change before it answers, and a disk can be slow.
+/// Prefers a RAM-backed directory, because a persistent server writes each change before it answers
+/// and disks can be slow.
 fn parent() -> PathBuf {
     let memory = Path::new("/dev/shm");
     if memory.is_dir() { memory.to_owned() } else { env::temp_dir() }

@@ -27,6 +27,6 @@ pub(super) fn until<'a, T>(
     }
 }
 
-/// After a split vote, the next election begins some seconds later. On a busy machine, several can fail. A sentinel
-/// that was paused for two seconds does nothing for half a minute.
+/// Generous, because Sentinel elections can fail repeatedly on a busy machine, and each retry takes
+/// seconds. A sentinel that was paused for two seconds also stays inactive for half a minute.
 const TIMEOUT: Duration = Duration::from_secs(120);

@@ -9,7 +9,7 @@ use crate::clock::ClockRate;
 /// A simulated process, with its own clock and its own tasks. Created by
 /// [`SimRuntime::client`](super::SimRuntime::client).
 ///
-/// It is a [`Runtime`] for a redlock. Clones are handles of the same process.
+/// It is a [`Runtime`] for a redlock. Clones refer to the same process.
 #[derive(Clone)]
 pub struct SimClient {
     executor: Arc<Executor>,

@@ -196,7 +196,7 @@ impl Executor {
         &self.random
     }
 
-    /// Whether to run an event that is due before the tasks that are ready. The decision is random.
+    /// Decides at random whether a due event runs before the ready tasks.
     fn event_is_next(&self) -> bool {
         let state = self.state();
         let due = state.next_event().is_some_and(|at| at <= state.now());

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{MemoryNode, notifications::SinkHandle};
 
-/// A node as one client reaches it, over the connections of a simulated network. Created by
+/// One client's view of a node through the simulated network. Created by
 /// [`SimCluster::links`](super::SimCluster::links).
 ///
 /// Clones use the same connections.
@@ -45,7 +45,7 @@ pub(super) enum MessageKind {
     Notification = 2,
 }
 
-/// How a node is called when a request with these arguments arrives.
+/// The function that calls the node when a request arrives.
 type Call<A, T> = fn(MemoryNode, A) -> BoxFuture<'static, Result<T, NodeError>>;
 
 type ReplySender<T> = oneshot::Sender<Result<T, NodeError>>;
@@ -67,7 +67,7 @@ impl SimLink {
         self.0.cut.store(true, Ordering::Relaxed);
     }
 
-    /// Messages arrive again.
+    /// Restores a link that was cut.
     pub fn mend(&self) {
         self.0.cut.store(false, Ordering::Relaxed);
     }
@@ -222,7 +222,8 @@ impl LinkState {
                     // The node hangs.
                     let waiting = Arc::clone(&link);
                     let task = async move { waiting.answer(connection, answer.await, reply) };
-                    // This fails after the end of the simulation. Then the answer is not needed.
+                    // Spawning only fails after the simulation has ended, when the answer no longer
+                    // matters.
                     let _ = link.sim.spawn(task);
                 }
             }
@@ -243,7 +244,8 @@ impl LinkState {
         } else if self.sim.random().chance(self.network().lose_reply) {
             self.lose(reply);
         } else {
-            // The request was sent, so an error of the node counts only if the node has refused the request.
+            // The request has already been sent, so the caller sees every error except a refusal as
+            // a closed connection.
             let result = result.map_err(|error| match error.delivery() {
                 Delivery::Refused => error,
                 Delivery::NotSent | Delivery::Unknown => self.node.error(FailureKind::Closed),

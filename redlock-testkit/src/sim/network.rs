@@ -43,7 +43,8 @@ pub struct Network {
     pub duplicate: f64,
     /// The probability that a notification is lost on the way to one subscriber.
     ///
-    /// On the same [connection](Self::connections), notifications keep their order, but not relative to replies.
+    /// Notifications on the same [connection](Self::connections) stay in order, but can be
+    /// reordered relative to replies.
     pub lose_notification: f64,
     /// The probability that a notification arrives twice.
     pub duplicate_notification: f64,

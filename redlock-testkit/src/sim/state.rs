@@ -92,7 +92,8 @@ impl SimState {
         self.log.numbers([kind, id, now]);
     }
 
-    /// Adds an event. Returns it if it would never happen, because it must not be dropped while the state is locked.
+    /// Schedules an event. An event that would never fire is returned, so that the caller can drop
+    /// it after unlocking the state.
     pub(super) fn add_event(
         &mut self,
         at: Moment,
@@ -134,7 +135,8 @@ impl SimState {
         std::mem::take(&mut self.events)
     }
 
-    /// Adds a client. Each has another first reading, so that a test notices if clocks are mixed up.
+    /// Adds a client. Each client's clock starts at a different value, so that tests notice if
+    /// clocks are mixed up.
     pub(super) fn add_client(&mut self) -> ClientId {
         let id = self.clients.len();
         let days = u64::try_from(id).unwrap_or(u64::MAX);
@@ -197,7 +199,7 @@ impl SimState {
         }
     }
 
-    /// Defers a task if its client is frozen. Returns whether it is.
+    /// Defers a task if its client is frozen. Returns whether the task was deferred.
     pub(super) fn defer_if_frozen(&mut self, task: TaskId, client: ClientId) -> bool {
         match self.clients.get_mut(client) {
             Some(client) if client.frozen_until.is_some() => {
@@ -217,11 +219,11 @@ impl SimState {
     }
 }
 
-/// The tasks of the runtime itself.
+/// The client that owns the tasks spawned directly on the runtime.
 pub(super) const MAIN_CLIENT: ClientId = 0;
 
 /// The first reading of the clock. It leaves room for moments before the start.
 const START: Duration = Duration::from_secs(3600);
 
-/// Later timers never fire.
+/// Timers set beyond this time never fire.
 const NEVER: Duration = Duration::from_secs(300 * 365 * 24 * 3600);

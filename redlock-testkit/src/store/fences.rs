@@ -43,14 +43,14 @@ impl FenceCounters {
         kept.then_some(counter.value)
     }
 
-    /// Reads the counter of an existing key. It is kept for the whole retention from now on.
+    /// Reads the counter of an existing key, and restarts its retention period.
     pub(super) fn touch(&mut self, resource: &Resource, now: ServerTime) -> Option<Fence> {
         let value = self.read(resource, true, now)?;
         Some(self.set(resource, value, now))
     }
 
-    /// Sets the counter to one more than the larger of its value and `fence`, because a key is about to be set.
-    /// `None` if there is no larger value: then nothing changes.
+    /// Sets the counter to `max(counter, fence) + 1` for a new key. On overflow, returns `None` and
+    /// changes nothing.
     pub(super) fn increment(
         &mut self,
         resource: &Resource,
@@ -80,7 +80,7 @@ impl FenceCounters {
     }
 }
 
-/// Whether a counter of another node with about the same time can have this value.
+/// Whether this fence could come from a node whose clock roughly agrees with this one.
 fn is_plausible(fence: Fence, now: ServerTime) -> bool {
     fence.get() <= now.micros().saturating_add(DAY)
 }
@@ -110,7 +110,8 @@ mod tests {
         ServerTime::from_nanos((START + micros) * 1000)
     }
 
-    /// The counter in the vote on an acquire with this fence. The outer `None` means that the counter is exhausted.
+    /// Acquires with this fence, and returns the counter from the vote. The outer `None` means that
+    /// the counter is exhausted.
     fn acquire(store: &mut Store, name: &str, fence: u64, now: u64) -> Option<Option<u64>> {
         let ttl = Ttl::new(SECOND).unwrap();
         let fence = Fence::new(fence);

@@ -67,7 +67,7 @@ impl Node {
         Ok(token)
     }
 
-    /// A page that begins at an index. If locks before it are deleted, others get another index.
+    /// Pages by index, which is a defect: deleting earlier locks shifts the later ones.
     async fn page_by_index(
         &self,
         prefix: &str,

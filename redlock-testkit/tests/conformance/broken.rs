@@ -22,7 +22,8 @@ async fn a_node_without_a_defect_follows_every_rule() {
     assert!(report.is_sound());
 }
 
-/// Checks the first rule of each defect, and each rule once.
+/// Checks each defect against the first rule that it should break, and covers every rule at least
+/// once.
 #[tokio::test(start_paused = true)]
 async fn defects_break_the_expected_rules() {
     let mut checked = BTreeSet::new();

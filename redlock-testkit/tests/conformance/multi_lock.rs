@@ -140,7 +140,7 @@ impl Node {
         token: &Token,
     ) -> Result<(Vote, Vec<Resource>), NodeError> {
         let locks = &self.store.locks;
-        // A key that was not set by a lock is an error, but the others are released.
+        // A key that is not a lock causes an error, but the other keys are still released.
         let (mut reached, mut failed) = (Vec::new(), None);
         for resource in resources {
             match self.reach_all(&resource.clone().into()).await {

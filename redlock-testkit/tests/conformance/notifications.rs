@@ -128,7 +128,7 @@ impl Drop for EndsAllStreams {
     }
 }
 
-/// Adds a subscription that never ends when it is dropped.
+/// When dropped, adds a subscription that is never removed.
 struct LeaksSubscription(Option<(Arc<Store>, Resource)>);
 
 impl LeaksSubscription {

@@ -11,7 +11,8 @@ impl Node {
         name: &Resource,
         config: &str,
     ) -> Result<String, NodeError> {
-        // Defects of resource names do not concern configurations.
+        // Use a dummy resource, so that defects in handling resource names do not affect
+        // configurations.
         let nothing = Resource::new("\u{1}nothing").expect("it is not empty");
         let locks = &self.store.locks;
         let shared = Resource::new("shared").expect("it is not empty");

@@ -63,7 +63,7 @@ pub(crate) struct Extras {
     pub(crate) endless: BTreeMap<Resource, Token>,
     /// The last holder of each resource.
     pub(crate) last: BTreeMap<Resource, Token>,
-    /// The limit of the quarantine.
+    /// The maximum TTL that the quarantine allows.
     pub(crate) max_ttl: Option<Ttl>,
     /// The largest fence of any holder.
     pub(crate) largest: Fence,

@@ -1,6 +1,6 @@
 //! The simulation must detect each [`Mutant`]: a deliberate bug in the rules or in the driver.
 //!
-//! This is another process than the simulation, because a mutant is switched on for the whole process.
+//! These tests are a separate program, because enabling a mutant affects the whole process.
 
 #![allow(dead_code, reason = "only some parts of the simulation are used")]
 
@@ -42,7 +42,7 @@ use redlock_testkit::SimRandom;
 use run::{RunOutcome, run};
 use scenario::{BrokenAssumption, Scenario};
 
-/// The part of the simulation that detects a mutant. The text is a part of the expected violation.
+/// The simulation that detects a mutant. The string must appear in the reported violation.
 enum MutantTest {
     Run(fn(&SimRandom) -> Scenario, &'static str),
     Properties,
@@ -53,7 +53,7 @@ enum MutantTest {
 impl MutantTest {
     fn of(mutant: Mutant) -> Self {
         match mutant {
-            // Without data loss, no valid lock ever loses a vote.
+            // This mutant needs data loss: otherwise, a valid lock never loses a vote.
             Mutant::LostQuorumIgnored => Self::Run(with_data_loss, "but the error was another one"),
             Mutant::LossSignalWithheld => Self::Run(with_data_loss, "was not reported in time"),
             Mutant::MinHoldIgnored => Self::Run(Scenario::valid, "within the minimum hold time"),

@@ -192,8 +192,8 @@ fn a_dropped_release_of_a_lease_leaves_no_key() {
     });
 }
 
-/// A lease does not contain pending votes. If a node receives the release before a delayed acquire, the key exists
-/// until its TTL ends.
+/// A lease does not track pending requests. If its release overtakes a delayed acquire, the key
+/// stays until its TTL expires.
 #[test]
 fn a_vote_after_the_release_of_a_lease_expires_with_its_ttl() {
     let delays =

@@ -73,7 +73,8 @@ impl ClientWorkload {
         }
     }
 
-    /// If so many nodes have refused an extension that no quorum can keep the lock, the error must be a loss.
+    /// Checks that the error reports a lost lock if so many nodes refused the extension that no
+    /// quorum remains.
     pub(crate) fn expect_loss_if_certain(&self, error: &Error) {
         let refused = |node: &&NodeAnswer<NodeResponse>| {
             matches!(node.answer(), Ok(NodeResponse::Vote(Vote::Refused(_))))

@@ -1,4 +1,4 @@
-//! Faults besides those of the network.
+//! Node and client faults. Network faults are configured separately.
 
 use std::{
     sync::{
@@ -66,7 +66,8 @@ pub(crate) fn schedule(
             1 => {
                 let hung = node.clone();
                 at(start, Box::new(move || node.hang()));
-                // After a longer time, all delayed requests would be outdated.
+                // Keep the hang short, or all queued requests would be obsolete when the node
+                // resumes.
                 sim.at(start.after(duration / 2), move || hung.resume());
             }
             2 if !scenario.calls_return() => {
@@ -111,7 +112,7 @@ fn break_assumption(
                         node.restart();
                     }
                     BrokenAssumption::SmallDrift => node.clock_rate(1.3),
-                    // The links refuse releases.
+                    // Nothing to schedule: the links are already set up to refuse releases.
                     BrokenAssumption::ReleasesAreCarriedOut => {}
                 }
             }

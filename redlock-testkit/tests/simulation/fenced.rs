@@ -73,13 +73,14 @@ fn fences_grow_and_prevent_lost_updates_without_timing_assumptions() {
         total.rejected_writes
     ));
     if seeds >= 100 {
-        // Otherwise, the locks do not fail often enough for this test.
+        // The test is only meaningful if the lock alone loses updates often enough.
         assert!(seeds_with_losses >= seeds / 5, "updates were lost in {seeds_with_losses} seeds");
         assert!(total.holders >= seeds * 5 && total.rejected_writes >= seeds / 5, "{total:?}");
     }
 }
 
-/// A client that has had a larger fence gets an error. Otherwise, the history shows the wrong order.
+/// A client that has already seen a larger fence gets an error. For other clients, the history
+/// check finds the fences out of order.
 #[test]
 #[ignore = "slow"]
 fn lost_fence_counters_are_detected() {

@@ -61,7 +61,7 @@ impl ClientWorkload {
 
     async fn extend(&self, guard: &mut Guard) {
         let ttl = self.random().between(self.scenario.ttl / 2, self.scenario.ttl * 2);
-        // A shorter TTL could be invalid for the node timeout.
+        // A shorter TTL might be rejected as too short for the node timeout.
         let ttl = ttl.max(self.scenario.ttl);
         let (before, timeout) = (self.until(guard), self.scenario.node_timeout);
         let cancel = self.cancel_point();

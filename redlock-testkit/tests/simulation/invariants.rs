@@ -91,8 +91,8 @@ impl Invariants {
         }
     }
 
-    /// The task that waits for the loss was notified. Returns whether that was after the end of validity, which is only
-    /// allowed after a pause.
+    /// Records that the task waiting for the loss was notified. Returns whether the validity had
+    /// already ended, which is only allowed if the process was paused.
     pub(crate) fn loss_reported(&self, number: u64, reason: Option<LossReason>) -> bool {
         let mut late = false;
         let violation = self.sim.at_once(|| {
@@ -140,7 +140,7 @@ impl Invariants {
             // A lock that was lost before cannot be detached.
             let detached = end == HoldEnd::Detached && hold.signal.is_valid();
             hold.end = Some(if detached { end } else { HoldEnd::Released });
-            // The grace protects only a holder that does not know of its loss.
+            // The grace period only protects a holder that is unaware of having lost the lock.
             reservations.retain(|reservation| reservation.number != number);
             let min_hold = hold.min_hold.min(self.validity(ttl(self.scenario.ttl)));
             if end == HoldEnd::Released && !min_hold.is_zero() && self.scenario.checks_nodes {
@@ -163,18 +163,18 @@ impl Invariants {
         drop(holds);
     }
 
-    /// The body of a `run` is about to be polled. Then no other client may hold the resource, and a quorum of nodes
-    /// must keep the key for at least the drift allowance and the grace.
+    /// Called before each poll of a `run` body. No other client may hold the resource, and a quorum
+    /// must keep the key for at least the drift allowance plus the grace period.
     pub(crate) fn body_polled(&self, client: usize, resource: &Resource, token: &Token) {
         self.state().timings.body_polls += 1;
         let Scenario { stalls, grace, .. } = *self.scenario;
         let kept_for = if stalls == 0.0 {
             let drift = Drift::default().allowance(ttl(self.scenario.ttl));
-            // Clocks that are wrong use up the allowance.
+            // Drifting clocks may use up the whole drift allowance.
             let drift = if self.scenario.clock_error == 0.0 { drift } else { Duration::ZERO };
             self.reliable_grace() + drift
         } else if grace > self.scenario.longest_stall() {
-            // The reading of the clock may be as old as the longest stall.
+            // Require no margin, because the client may have stalled since it read its clock.
             Duration::ZERO
         } else {
             return;
@@ -304,7 +304,7 @@ impl Invariants {
         self.nodes.iter().filter(keeps).count() > self.nodes.len() / 2
     }
 
-    /// The grace after the loss of a lock, in which no other client may hold it yet.
+    /// The grace period after a lock is lost, during which no other client may hold it.
     fn grace_after(&self, number: u64, hold: &TrackedHold, now: Moment) -> Option<Reservation> {
         if hold.end.is_some() || self.scenario.grace.is_zero() || !self.scenario.checks_nodes {
             return None;
@@ -313,7 +313,7 @@ impl Invariants {
         Some(hold.reservation(number, until, "within the grace"))
     }
 
-    /// The part of the grace that remains with the fastest clock.
+    /// How long the grace period lasts in true time on a node with the fastest possible clock.
     fn reliable_grace(&self) -> Duration {
         if self.scenario.clock_error == 0.0 {
             return self.scenario.grace;
@@ -348,7 +348,7 @@ fn ttl(ttl: Duration) -> Ttl {
     Ttl::new(ttl).expect("the scenario is valid")
 }
 
-/// Many times as many as any run needs.
+/// Far more steps than any run needs.
 const MOST_STEPS: u64 = 1_000_000;
 
 /// How long before the end of validity a loss is reported.

@@ -80,7 +80,7 @@ fn seeds_violate_no_invariant() {
     let Some(totals) = run_seeds(seeds, ("seeds", run_valid)) else { return };
     print_uncaptured(format_args!("{totals}"));
     totals.expect_events(&EXPECTED_EVENTS);
-    // Many split votes in a row are rare.
+    // This event needs many consecutive split votes, so it only occurs in large runs.
     if seeds >= 50_000 {
         totals.expect_events(&["contended"]);
     }
@@ -269,7 +269,7 @@ fn a_seed_always_gives_the_same_run() {
     }
 }
 
-/// Another process has other addresses and other keys of hash maps.
+/// Memory addresses and hash map seeds differ between processes, and must not affect a run.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {
     let hashes: Vec<String> = (0..number_from_environment("SIM_SEEDS").unwrap_or(50).min(50))
@@ -299,7 +299,8 @@ fn is_detected(scenario: fn(&SimRandom) -> Scenario, violation: &str) -> bool {
     })
 }
 
-// The next tests show that the invariants can fail: without an assumption of the lock, there are violations.
+// The following tests show that the invariants can fail: each breaks an assumption of the lock and
+// expects a violation.
 
 #[test]
 fn a_large_clock_jump_causes_two_holders() {
@@ -341,7 +342,7 @@ const THREADS: usize = 2;
 const SEEDS_OF_PROPERTIES: u64 = 200;
 const MOST_FAILURES: usize = 5;
 
-/// Events that occur in a thousand seeds.
+/// Events that must occur at least once in a thousand seeds.
 const EXPECTED_EVENTS: [&str; 28] = [
     "acquired",
     "acquire cancelled",
@@ -373,7 +374,7 @@ const EXPECTED_EVENTS: [&str; 28] = [
     "unavailable",
 ];
 
-/// The same for tasks that wait.
+/// Events that must occur in the simulation of waiting tasks.
 const EXPECTED_EVENTS_OF_WAITERS: [&str; 10] = [
     "acquired",
     "cancelled",

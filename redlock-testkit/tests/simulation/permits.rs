@@ -38,9 +38,10 @@ pub(crate) enum Shared {
 /// How nodes vote for permits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Votes {
-    /// For the permit that was requested.
+    /// Nodes vote for the permit that was requested.
     ForOnePermit,
-    /// For any permit that is free. So clients add up votes for different permits, as some libraries do.
+    /// Nodes vote for any free permit, so clients add up votes for different permits. Some
+    /// libraries have this bug.
     ForAnyPermit,
 }
 
@@ -116,7 +117,7 @@ pub(crate) fn run(seed: u64, shared: Shared, votes: Votes, verbose: bool) -> Run
             sim.stalls(0.0, Duration::ZERO);
             sim.step_time(Duration::ZERO);
             cluster.heal();
-            // Shorter than the node timeout, however short that is.
+            // Keep the latency below even the shortest node timeout.
             let longest_latency = (scenario.node_timeout / 4).min(scenario.ttl / 100);
             let shortest_latency = longest_latency / 10;
             cluster.network(Network { shortest_latency, longest_latency, ..Network::default() });
@@ -124,7 +125,7 @@ pub(crate) fn run(seed: u64, shared: Shared, votes: Votes, verbose: bool) -> Run
             for_each(&tasks, |task| async move { task.last_round().await }).await;
             join_all(redlocks.iter().map(Redlock::settled)).await;
             if !scenario.cleanup_is_complete() {
-                // The remaining keys expire.
+                // Wait for the remaining keys to expire.
                 let expiry = scenario.network.longest_spike + scenario.ttl * 3 + scenario.grace;
                 sim.sleep(expiry + expiry / 50).await;
             }
@@ -204,8 +205,8 @@ impl Holders {
         alarm
     }
 
-    /// Adds a permit, and checks that there are not too many. A permit that has ended cannot become valid again, so this is
-    /// the only moment at which there can be one more.
+    /// Records a permit, and checks the limit. Checking here is enough, because an expired permit
+    /// never becomes valid again.
     fn add(&self, task: usize, guard: &Guard, is_writer: bool) -> u64 {
         let (number, violation) = self.sim.at_once(|| {
             let mut state = self.state();
@@ -349,7 +350,8 @@ impl Task {
         }
     }
 
-    /// Without faults, every task gets a permit, and then all of them.
+    /// After the faults have ended, every task must be able to acquire one permit, and then all
+    /// permits.
     async fn last_round(&self) {
         // Without renewal, a task that waits for all permits would lose the first ones.
         let patient = |lock: redlock_core::Lock| {
@@ -362,7 +364,7 @@ impl Task {
         };
         for is_alone in [false, self.number == 0] {
             let mut acquired = patient.acquire(ENOUGH_FOR_ALL, is_alone, false).await;
-            // In a slow network, a gate with a short TTL can expire before it is renewed.
+            // Retry: on a slow network, the semaphore's gate lock can expire before it is renewed.
             for _ in 0..20 {
                 if matches!(acquired, Err(Error::Lost { .. })) {
                     acquired = patient.acquire(ENOUGH_FOR_ALL, is_alone, false).await;
@@ -446,13 +448,13 @@ impl LockNode for PermitNode {
     }
 }
 
-/// How often a task wants a permit while there are faults.
+/// How many times each task tries to acquire a permit while faults occur.
 const ROUNDS: usize = 2;
 
 /// Enough for all tasks to hold a permit one after the other.
 const ENOUGH_FOR_ALL: Duration = Duration::from_secs(3600);
 
-/// Events that occur in a thousand seeds.
+/// Events that must occur at least once in a thousand seeds.
 pub(crate) const EXPECTED_EVENTS: [&str; 10] = [
     "all acquired",
     "cancelled",

@@ -194,7 +194,7 @@ impl SimRun {
             self.invariants.fail(format!("cleanup {when} took {took:?}, longer than {limit:?}"));
         }
         if !self.scenario.cleanup_is_complete() {
-            // The remaining keys expire.
+            // Wait for the remaining keys to expire.
             let Scenario { network, ttl, grace, .. } = &*self.scenario;
             let expiry = network.longest_spike + *ttl * 3 + *grace;
             self.sim.sleep(expiry + expiry / 50).await;
@@ -215,9 +215,10 @@ impl SimRun {
         });
         let frozen = frozen.max().unwrap_or_default();
         let messages = (network.longest_spike + network.longest_latency) * 2;
-        // The longest pause between two attempts to release, and the attempts.
+        // Allow for the longest pause between release retries, plus the time of the retries
+        // themselves.
         let mut longest = Duration::from_secs(1) + MS * 10 + messages + frozen;
-        // A lock with a minimum hold time or a grace is released after it.
+        // The release is postponed until the minimum hold time or the grace period is over.
         longest += *min_hold.max(grace);
         if !self.scenario.calls_return() {
             // For a call that never returns, cleanup waits until the key must have expired.

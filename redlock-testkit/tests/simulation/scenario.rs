@@ -64,7 +64,7 @@ impl Scenario {
             .runtime(client.shared())
     }
 
-    /// Everything that a lock must withstand.
+    /// A scenario with any faults that the lock is designed to tolerate.
     pub(crate) fn valid(random: &SimRandom) -> Self {
         let ttl = one_of(random, &[60, 300, 2_000, 20_000]);
         let ttl = random.between(ttl / 2, ttl);
@@ -72,7 +72,7 @@ impl Scenario {
         let node_timeout = match random.below(3) {
             0 => Duration::from_millis(100).min(ttl / 4),
             1 => random.between(MS, validity / 4),
-            // Up to the longest valid one.
+            // Up to the longest node timeout that is accepted.
             _ => validity - random.between(Duration::from_nanos(1), validity / 2),
         };
         Self {
@@ -120,7 +120,8 @@ impl Scenario {
     ///
     /// * a request reaches its node after its call has returned, or after cleanup has given up;
     /// * releases fail, and the TTL is too short for another attempt;
-    /// * a lock was taken out of its guard. The lease does not contain pending votes and failed extensions.
+    /// * a guard was turned into a lease, which does not track pending requests or failed
+    ///   extensions.
     pub(crate) fn cleanup_is_complete(&self) -> bool {
         let network = &self.network;
         let calls_know_the_outcome = network.close_early == 0.0 && network.duplicate == 0.0;

@@ -64,7 +64,7 @@ pub(crate) fn run_with(seed: u64, persistence: Persistence, verbose: bool) -> Ru
     }
     let (violation, coverage) = {
         let mut state = holders.state();
-        // These signals refer to the simulation.
+        // Break the reference cycle between these signals and the simulation.
         state.by_resource.clear();
         (state.violation.take(), std::mem::take(&mut state.coverage))
     };
@@ -313,7 +313,7 @@ fn index(random: &SimRandom, bound: u64) -> usize {
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 const MS: Duration = Duration::from_millis(1);
 
-/// Events that occur in a thousand seeds.
+/// Events that must occur at least once in a thousand seeds.
 pub(crate) const EXPECTED_EVENTS: [&str; 12] = [
     "a set acquired",
     "a set extended",

@@ -26,7 +26,7 @@ impl TokenLog {
 impl Random for TokenLog {
     fn fill(&self, bytes: &mut [u8]) -> Result<(), RandomError> {
         self.random.fill(bytes)?;
-        // Requests for other lengths are for jitter.
+        // Random bytes of any other length are used for jitter, not for tokens.
         if let Ok(bits) = <[u8; Token::RANDOM_BYTES]>::try_from(&*bytes) {
             let token = Token::from_random(bits);
             self.tokens.lock().unwrap_or_else(PoisonError::into_inner).insert(token);

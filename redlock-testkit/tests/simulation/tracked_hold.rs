@@ -22,7 +22,7 @@ impl LossTimings {
     }
 }
 
-/// A lock that a client holds, or believes to hold.
+/// A lock that a client holds, or believes that it holds.
 pub(crate) struct TrackedHold {
     pub(crate) client: SimClient,
     pub(crate) client_number: usize,
@@ -61,7 +61,7 @@ pub(crate) enum LossListener {
     Notified,
 }
 
-/// A time in which no other client may hold a resource after its last holder.
+/// A period after a hold during which no other client may acquire the resource.
 pub(crate) struct Reservation {
     /// The number of the hold.
     pub(crate) number: u64,

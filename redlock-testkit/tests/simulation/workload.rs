@@ -73,7 +73,7 @@ impl ClientWorkload {
     /// Acquires each lock after all faults have ended.
     pub(crate) async fn acquire_each(&self) {
         for resource in &*self.resources {
-            // Unlimited, because messages can still take longer than the node timeout.
+            // Retry without limit, because messages can still take longer than the node timeout.
             let lock = self.redlock.lock(resource).retry(Retry::default().unlimited());
             match lock.timeout(ENOUGH_FOR_ALL).await {
                 Ok(guard) => self.hold_and_release(guard).await,
@@ -98,7 +98,7 @@ impl ClientWorkload {
         let timeout = self.scenario.node_timeout;
         let result = match self.random().below(3) {
             0 => {
-                // After a split vote, this repeats the attempt.
+                // The limit allows for the retries that follow split votes.
                 let limit = (timeout * 2 + SPLIT_VOTE_PAUSE) * MOST_SPLIT_VOTES;
                 match self.limited("try_acquire", cancel, limit, lock.try_acquire()).await {
                     Some(Ok(None)) => return self.saw("held by another"),

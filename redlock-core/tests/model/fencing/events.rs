@@ -1,4 +1,4 @@
-//! What can happen in a world with fencing tokens, and the state that follows.
+//! The events that are possible in a world with fencing tokens, and their effects.
 
 use std::{mem, time::Duration};
 
@@ -25,7 +25,7 @@ const NOW: Moment = Moment::ORIGIN;
 pub(crate) enum Event {
     /// A client starts an attempt.
     Start(usize),
-    /// The nodes have had their time to answer an attempt.
+    /// The node timeout of an attempt expires.
     TimeOut(usize),
     /// A node receives a request.
     Deliver(Request),
@@ -55,7 +55,8 @@ impl Model for World {
 
     fn actions(&self, state: &State, events: &mut Vec<Event>) {
         for (i, client) in state.clients.iter().enumerate() {
-            // A timeout of the last attempt changes nothing for the others.
+            // A client's last attempt need not time out, because that would not affect other
+            // clients.
             let has_attempts_left = client.attempts < self.attempts[i];
             // The first client always starts first. If both have the same number of attempts, the
             // other order differs only in the names of the clients.
@@ -143,9 +144,9 @@ impl World {
         }
     }
 
-    /// Whether an answer can lead to a lock. With repeated requests, all other answers are left
-    /// out, because a client that receives none of them can do the same. This avoids most of the
-    /// states.
+    /// Whether an answer can help the client acquire the lock. Worlds with repeated requests
+    /// discard all other answers, which removes most states. This is safe, because a client can
+    /// take the same steps without those answers.
     fn can_help(&self, reply: Reply) -> bool {
         match (reply.request.operation, reply.answer) {
             (Operation::Acquire(_), Answer::Granted(_)) => true,

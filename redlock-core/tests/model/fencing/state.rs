@@ -98,7 +98,7 @@ impl From<Answer> for NodeResponse {
     }
 }
 
-/// A client that follows the rules like the driver.
+/// A client that applies the protocol rules as the real driver does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Client {
     /// The number of attempts so far.
@@ -114,10 +114,10 @@ pub(crate) struct RunningAttempt {
     pub(crate) attempt: Attempt,
     /// The highest fence of all locks before this attempt.
     pub(crate) highest_before: u8,
-    /// The fence in the requests to raise a counter.
+    /// The fence to which the client asked nodes to raise their counters.
     pub(crate) raised_to: Option<Fence>,
-    /// The nodes with such a request, those that have not answered it, and those that confirmed the
-    /// fence.
+    /// The nodes that were asked to raise their counters. The next two fields hold the nodes that
+    /// have yet to answer, and the nodes that confirmed the fence.
     pub(crate) asked: NodeSet,
     pub(crate) pending: NodeSet,
     pub(crate) confirmed: NodeSet,
@@ -152,7 +152,7 @@ impl State {
         })
     }
 
-    /// A hash of everything about one node that can influence the future.
+    /// Hashes the parts of a node's state that can affect later events.
     fn hash_of_node(&self, node: usize) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.nodes[node].hash(&mut hasher);

@@ -78,10 +78,10 @@ pub(crate) const INCREASING: &str =
     "a lock has a larger fence than all locks that were held before its attempt";
 pub(crate) const COUNTERS_GROW: &str = "a counter never decreases";
 
-/// What must always be true.
+/// Invariants that must hold in every state.
 pub(crate) const REQUIRED: &[&str] = &[UNIQUE, INCREASING, COUNTERS_GROW];
 
-// What must be possible.
+// Situations that must be reachable.
 pub(crate) const HELD: &str = "a client holds a lock with a fence";
 pub(crate) const HELD_IN_TURN: &str = "a client holds a lock after another";
 pub(crate) const AFTER_RAISE: &str = "a fence is confirmed after nodes have raised their counters";

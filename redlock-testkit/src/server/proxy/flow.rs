@@ -13,12 +13,12 @@ pub enum Direction {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Flow {
-    /// They are forwarded.
+    /// Bytes are forwarded.
     #[default]
     Pass,
-    /// They are held back until the flow changes.
+    /// Bytes are held back until the flow changes.
     Hold,
-    /// They are lost. The connection stays open until the flow changes, and ends then.
+    /// Bytes are discarded. The connection stays open until the flow changes, and is then closed.
     ///
     /// If requests are lost, the server seems to accept connections and never answer.
     Lose,
@@ -26,9 +26,10 @@ pub enum Flow {
     ///
     /// This happens to one connection. Then the flow is [`Pass`](Self::Pass) again.
     CutAfter(usize),
-    /// They are forwarded after this delay. Only then does the delay of bytes that have arrived meanwhile begin.
+    /// Bytes are forwarded after this delay. Bytes that arrive in the meantime start their own
+    /// delay afterwards.
     Delay(Duration),
-    /// This many bytes per second are forwarded on each connection, one after the other.
+    /// Each connection forwards single bytes at this rate per second.
     Throttle(NonZeroU32),
 }
 
@@ -50,8 +51,8 @@ pub struct Traffic {
 pub struct Count {
     /// Bytes that the proxy has received.
     pub arrived: u64,
-    /// Bytes that the proxy has forwarded. They are counted after that, so the reply may arrive before the request is
-    /// counted.
+    /// Bytes that the proxy has forwarded. The count is updated afterwards, so a reply may arrive
+    /// before its request is counted.
     pub passed: u64,
     /// Bytes that were [lost](Flow::Lose).
     pub lost: u64,

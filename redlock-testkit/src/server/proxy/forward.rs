@@ -1,4 +1,4 @@
-//! The threads of a proxy: one accepts connections, and two forward the data of each.
+//! The proxy's threads: one that accepts connections, and two per connection that forward data.
 
 use std::{
     io::{Read, Write},
@@ -17,8 +17,8 @@ use super::{
 pub(super) fn accept(listener: &TcpListener, state: &Arc<ProxyState>) {
     for client in listener.incoming() {
         if state.is_closed() {
-            // Closing the socket is not enough: another thread may just have forked a process, which has a copy until
-            // it executes its program.
+            // Closing the socket is not enough: a child that another thread has just forked holds a
+            // copy of it until it calls `exec`.
             let _ = rustix::net::shutdown(listener, rustix::net::Shutdown::Both);
             return;
         }
@@ -90,5 +90,5 @@ fn forward(
     let _ = to.shutdown(Shutdown::Write);
 }
 
-/// Long enough for a busy machine. The server is on the same one.
+/// Long enough to reach a local server on a busy machine.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);

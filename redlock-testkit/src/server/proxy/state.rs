@@ -247,7 +247,7 @@ impl ProxyState {
         });
     }
 
-    /// Waits until the thread can continue with its next `count` bytes, which it has had since `since`.
+    /// Blocks until it is time to handle the `count` bytes that the thread received at `since`.
     pub(super) fn next_step(
         &self,
         id: u64,

@@ -100,7 +100,7 @@ fn a_call_can_fail_before_its_request_arrives() {
     assert_eq!(fixture.tokens(), [token("a")]);
 }
 
-/// Whether a release arrives before an earlier acquire, in one of many attempts.
+/// Whether a release overtakes an earlier acquire at least once in many attempts.
 fn overtakes(connections: usize) -> bool {
     (0..100).any(|_| {
         let fixture = fixture(Network { connections, ..Network::default() });

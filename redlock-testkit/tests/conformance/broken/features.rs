@@ -304,7 +304,7 @@ pub(super) const EXPECTED: Expected = &[
     (ConfigsAreListed, &["a_list_contains_no_configurations"]),
 ];
 
-/// The rules that need counters with the right numbers.
+/// The rules that depend on correct counter values.
 const COUNTERS: &[&str] = &[
     "each_new_holder_increases_the_counter",
     "a_repeated_acquire_keeps_the_counter",
@@ -318,7 +318,7 @@ const COUNTERS: &[&str] = &[
     "no_two_holders_have_the_same_fence",
 ];
 
-/// The rules that need each of several resources to be locked.
+/// The rules that depend on every resource of a set being locked.
 const SEVERAL_RESOURCES: &[&str] = &[
     "several_resources_are_acquired_together",
     "several_resources_are_acquired_all_or_none",
@@ -331,7 +331,7 @@ const SEVERAL_RESOURCES: &[&str] = &[
     "a_release_of_several_resources_notifies_for_each",
 ];
 
-/// The rules that need a configuration to stay the first one.
+/// The rules that depend on the first configuration never being replaced.
 const CONFIGS: &[&str] = &[
     "the_first_configuration_is_returned_to_all",
     "concurrent_clients_get_the_same_configuration",

@@ -1,4 +1,4 @@
-//! Defects that concern every node.
+//! Defects in the operations that every node supports.
 
 use super::Expected;
 use crate::defect::Defect::*;

@@ -85,7 +85,7 @@ async fn hold(
     for _ in 0..sim.random().below(20) {
         client.sleep(sim.random().between(Duration::ZERO, guard.lease().ttl().get() / 5)).await;
         if sim.random().chance(0.1) {
-            // If this fails, the lock is lost, or its validity does not change.
+            // A failed extension either loses the lock or leaves its validity unchanged.
             let ttl = guard.lease().ttl().get();
             drop(guard.extend(ttl).await);
         }

@@ -64,7 +64,8 @@ fn between(sim: &SimRuntime, node: MemoryNode, begin: Change, end: Change) {
     sim.at(end.0, move || end.1(&failed));
 }
 
-/// Usually some TTLs. Sometimes so long that the fences of other nodes become implausible.
+/// Usually a few TTLs, but sometimes so far that the node considers other nodes' fences
+/// implausible.
 fn clock_jump(random: &SimRandom, ttl: Duration) -> Duration {
     if random.chance(0.1) { DAY * 2 } else { random.between(Duration::ZERO, ttl * 3) }
 }

@@ -208,7 +208,8 @@ fn slow_network(random: &SimRandom, ttl: Duration) -> Network {
     }
 }
 
-/// Most messages are fast, so that much happens while one is late. All requests are duplicated.
+/// Most messages are fast, so that many events can overtake a delayed one. Every request is
+/// duplicated.
 fn fast_network(ttl: Duration) -> Network {
     Network {
         shortest_latency: ttl / 200,

@@ -9,7 +9,7 @@ use redlock_testkit::{History, Outcome, SimRuntime, Update, Write};
 
 /// Two counters that clients read and write while they hold a lock. One of them checks fencing tokens.
 ///
-/// They have their own network, in which messages can be slow, but are not lost.
+/// Clients reach the counters over a separate network, which delays messages but never loses them.
 #[derive(Clone)]
 pub(super) struct ProtectedResource {
     sim: SimRuntime,
@@ -42,8 +42,8 @@ impl ProtectedResource {
 
     /// Reads both counters.
     ///
-    /// The fenced one rejects smaller fences after this. If it compared fences only in writes, an earlier holder could
-    /// write after the next one has read.
+    /// After this read, the fenced counter rejects smaller fences. If only writes were checked, an
+    /// earlier holder could still write after the next holder has read.
     pub(super) async fn read(&self, fence: u64) -> Counters {
         self.send(move |state, _| {
             let fenced = (fence >= state.largest_fence).then(|| {

@@ -6,7 +6,7 @@ use redlock_core::{Error, LossReason, Renewal};
 
 use super::{CheckResult, HoldingTest, LONG_TTL, NODE_TIMEOUT, PAUSE, TTL, check};
 
-/// The lock of a guard that was forgotten is renewed until the longest hold ends.
+/// The lock of a leaked guard is renewed until its maximum hold time.
 pub(crate) fn ends_at_max_hold_if_forgotten(seed: u64) -> CheckResult {
     let fixture = HoldingTest::new(seed, 3);
     let (_, redlock) = fixture.client();
@@ -23,7 +23,8 @@ pub(crate) fn ends_at_max_hold_if_forgotten(seed: u64) -> CheckResult {
     check(reason == Some(LossReason::HeldTooLong), || format!("the loss was {reason:?}"))
 }
 
-/// If the process of the holder ends, the lock is free after the TTL and the grace, at most 5 % later.
+/// If the holder crashes, the lock becomes free after the TTL plus the grace period, with a
+/// tolerance of 5 %.
 pub(crate) fn expires_after_a_crash(seed: u64) -> CheckResult {
     let fixture = HoldingTest::new(seed, 5);
     let random = fixture.random();
@@ -106,8 +107,8 @@ pub(crate) fn is_not_renewed_without_its_guard(seed: u64) -> CheckResult {
     check(fixture.extends() == before, || "the lock was renewed after its end".to_owned())
 }
 
-/// After its machine was suspended, a process notices at once that its locks have expired, and tasks that wait for the
-/// loss are notified although their timers have not fired.
+/// After a system suspend, a process immediately sees that its locks have expired. Tasks waiting
+/// for the loss are notified even though their timers have not fired.
 pub(crate) fn expires_during_a_suspend(seed: u64) -> CheckResult {
     let fixture = HoldingTest::new(seed, 3);
     let (client, redlock) = fixture.client();
@@ -136,7 +137,7 @@ pub(crate) fn reports_a_lost_quorum(seed: u64) -> CheckResult {
     let lost = client.run(async move { loss.lost().await });
     fixture.sim.advance(fixture.random().between(Duration::ZERO, TTL * 2));
     let evicted = fixture.sim.now();
-    // Twice, because a renewal that has already begun can restore the keys.
+    // Delete the keys twice, because a renewal in progress can restore them.
     for _ in 0..2 {
         fixture.cluster.nodes()[1..].iter().for_each(|node| node.evict(guard.resource()));
         fixture.sim.advance(PAUSE);

@@ -122,7 +122,7 @@ pub(crate) fn counts_only_kept_keys(seed: u64) -> CheckResult {
     result.clone()
 }
 
-/// Renewal continues after extensions that are shorter or longer than its own.
+/// Renewal continues after a manual extension with a shorter or longer TTL.
 pub(crate) fn is_renewed_after_each_extension(seed: u64) -> CheckResult {
     let fixture = HoldingTest::new(seed, 3);
     let random = fixture.random();
@@ -140,7 +140,7 @@ pub(crate) fn is_renewed_after_each_extension(seed: u64) -> CheckResult {
     check(guard.is_valid(), || "the lock was lost without a fault".to_owned())
 }
 
-/// The node timeout of an extension depends on its own TTL, not on that of renewals at the same time.
+/// An extension derives its node timeout from its own TTL, not from the TTL of concurrent renewals.
 pub(crate) fn can_be_extended_while_renewed(seed: u64) -> CheckResult {
     let fixture = HoldingTest::new(seed, 3);
     let client = fixture.sim.client();

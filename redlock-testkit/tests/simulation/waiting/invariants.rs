@@ -45,7 +45,7 @@ struct ResourceState {
     acquired: BTreeSet<Token>,
     /// The tokens of locks that were released while they were valid.
     released: BTreeSet<Token>,
-    /// When there last was a holder.
+    /// When the resource was last held.
     last_held: Moment,
     clients: BTreeMap<usize, ClientState>,
 }
@@ -53,9 +53,9 @@ struct ResourceState {
 /// What a client has done for one resource.
 #[derive(Clone, Copy, Default)]
 struct ClientState {
-    /// The last attempt or change of its queue.
+    /// When the client last made an attempt, or its queue last changed.
     last_active: Moment,
-    /// The number of attempts since there was a holder.
+    /// The number of attempts since the resource was last held.
     attempts: u32,
     /// How many of its tasks have stopped waiting without the lock.
     gave_up: u64,
@@ -112,7 +112,7 @@ impl WaitInvariants {
         }
     }
 
-    /// Subscriptions are cut now.
+    /// Records that subscriptions have just been cut.
     pub(super) fn subscriptions_cut(&self) {
         let now = self.sim.now();
         self.state().cuts.add(now);
@@ -212,8 +212,8 @@ impl WaitInvariants {
         }
     }
 
-    /// A client notifies all waiting clients, because a task that was next did not use the lock. This must not happen
-    /// more often than tasks have given up.
+    /// Records that a client notified all waiters because the next task in its queue did not take
+    /// the lock. This may happen at most once per task that gave up.
     pub(super) fn notified_all(&self, client: usize, resource: &Resource) {
         let mut state = self.state();
         let counts = state.resource(resource).clients.entry(client).or_default();
@@ -310,8 +310,8 @@ impl State {
 }
 
 impl ResourceState {
-    /// Returns a violation if the resource is free, tasks wait for it, and there was no attempt for too long. `longest`
-    /// returns the longest time after a number of attempts.
+    /// Returns a violation if tasks wait for a free resource for too long without making an
+    /// attempt. `longest` gives the allowed delay for a given number of earlier attempts.
     fn overdue(
         &self,
         name: &Resource,
@@ -324,8 +324,8 @@ impl ResourceState {
         if free_since >= now {
             return None;
         }
-        // For each client: the time since which its first waiting task should have made an attempt, and the number of
-        // attempts.
+        // For each client: since when its first waiter has been due to make an attempt, and how
+        // many attempts it has made.
         let mut idle: BTreeMap<usize, (Moment, u32)> = BTreeMap::new();
         for WaitingTask { client, since } in self.waiting.values() {
             idle.entry(*client).or_insert_with(|| {

@@ -9,7 +9,7 @@ use super::scenario::{MS, Notifications, SECOND, WaitScenario};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MaxWait {
-    /// The part that does not depend on earlier attempts and cuts.
+    /// The part of the limit that does not depend on failed attempts or cut subscriptions.
     base: Duration,
     /// The largest round-trip time that a client may have measured.
     measured_round_trip: Duration,
@@ -20,7 +20,7 @@ pub(super) struct MaxWait {
 }
 
 impl MaxWait {
-    /// While faults occur.
+    /// The limit while faults occur.
     pub(super) fn of(scenario: &WaitScenario) -> Self {
         match scenario.notifications {
             Notifications::Reliable => Self::with_notifications(
@@ -32,13 +32,14 @@ impl MaxWait {
         }
     }
 
-    /// After all faults have ended.
+    /// The limit after all faults have ended.
     pub(super) fn after_faults(scenario: &WaitScenario) -> Self {
         let latency = redlock_testkit::Network::default().longest_latency;
         Self::with_notifications(scenario, latency, scenario.node_timeout)
     }
 
-    /// From a release, or the last attempt of any client, to the next attempt of any client. It contains
+    /// The longest time from a release, or from any client's last attempt, until some client makes
+    /// the next attempt. It is the sum of:
     ///
     /// 1. the release and its notification;
     /// 2. an attempt that has already begun, its cleanup, and the first subscription of its client. A client that gets
@@ -53,11 +54,11 @@ impl MaxWait {
         let round_trip = latency * 2;
         let measured_round_trip = match scenario.notifications {
             Notifications::Reliable => round_trip.max(MS),
-            // Earlier measurements of slow nodes still count.
+            // The client's estimate may still include measurements from when the nodes were slow.
             Notifications::Unreliable => node_timeout.max(MS),
         };
         let clients = u32::try_from(scenario.clients).unwrap_or(u32::MAX);
-        // A node can count subscribers that have gone, so there can be twice as many.
+        // A node may still count subscribers that have left, so allow for twice as many.
         let notified = round_trip + measured_round_trip * (1 + clients * 2);
         let begun_attempt = round_trip * 2 + round_trip + round_trip;
         let others_first = OTHERS_FIRST.min(measured_round_trip * (clients * 2 + 2));
@@ -65,8 +66,8 @@ impl MaxWait {
         Self { base, measured_round_trip, round_trip, notifications: Notifications::Reliable }
     }
 
-    /// From the expiry of the last key, or the last attempt of a client, to the next attempt of the same client. It
-    /// contains
+    /// The longest time from the expiry of the last key, or from a client's last attempt, until
+    /// that client makes its next attempt. It is the sum of:
     ///
     /// * four node timeouts: for an attempt that has already begun, its cleanup, a subscription without an answer, and
     ///   the release of another task in the same process;
@@ -81,13 +82,14 @@ impl MaxWait {
         Self {
             base,
             measured_round_trip: scenario.node_timeout,
-            // Subscriptions do not count.
+            // This limit does not depend on the time to resubscribe.
             round_trip: Duration::ZERO,
             notifications: Notifications::Unreliable,
         }
     }
 
-    /// The time after this many failed attempts and these cuts. After split votes, the pauses double.
+    /// The limit after this many failed attempts and these subscription cuts. The pause doubles
+    /// after each split vote.
     pub(super) fn after(&self, attempts: u32, cuts: &SubscriptionCuts) -> Duration {
         let split_vote = (self.measured_round_trip * 4)
             .saturating_mul(1 << attempts.min(16))
@@ -114,7 +116,7 @@ pub(super) struct SubscriptionCuts {
 
 impl SubscriptionCuts {
     pub(super) fn add(&mut self, now: Moment) {
-        // The connection was made again at some time during the pause.
+        // The client may have reconnected at any time during the pause.
         let was_stable = now.since(self.last) > self.pause() + STABLE;
         self.count = if was_stable { 1 } else { self.count + 1 };
         self.last = now;
@@ -130,8 +132,8 @@ const OTHERS_FIRST: Duration = Duration::from_millis(50);
 const LONGEST_SPLIT_VOTE_PAUSE: Duration = Duration::from_millis(500);
 /// The first pause before a client reconnects its subscriptions.
 const RECONNECT: Duration = Duration::from_millis(20);
-/// After this time, the pause before a reconnect is short again. It includes the latency of the subscription.
+/// A connection that lasts this long resets the reconnect backoff. Includes the time to subscribe.
 const STABLE: Duration = Duration::from_millis(1100);
-/// By then, one of several competing clients has acquired the lock.
+/// One of the competing clients must acquire the lock within this many attempts.
 pub(super) const MOST_ATTEMPTS: u32 = 100;
 pub(super) const ENOUGH_FOR_ALL: Duration = SECOND.saturating_mul(300);

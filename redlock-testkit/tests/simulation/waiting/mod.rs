@@ -63,7 +63,7 @@ pub(crate) fn run(seed: u64, verbose: bool) -> RunOutcome {
     let mut coverage = BTreeMap::new();
     for waiter in &run.waiters {
         waiter.coverage.add_to(&mut coverage);
-        // These guards refer to the simulation.
+        // Break the reference cycle between these guards and the simulation.
         let forgotten = std::mem::take(&mut *waiter.forgotten.lock().expect("no user panics"));
         drop(forgotten);
     }
@@ -231,7 +231,7 @@ impl WaitRun {
         let network = &self.scenario.network;
         let mut pause = network.longest_latency.max(network.longest_spike) * 2;
         if self.scenario.notifications == Notifications::Unreliable {
-            // Keys that cleanup did not know of expire.
+            // Wait for the expiry of keys that cleanup did not know about.
             pause += self.scenario.ttl * 3;
         }
         self.sim.sleep(pause + pause / 20 + Duration::from_millis(5)).await;

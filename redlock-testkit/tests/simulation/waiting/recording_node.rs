@@ -14,7 +14,8 @@ use super::invariants::WaitInvariants;
 pub(super) struct RecordingNode {
     pub(super) link: SimLink,
     pub(super) client: usize,
-    /// Each attempt sends requests to all nodes. Only the first one is reported.
+    /// Whether this is the first node. Each attempt goes to all nodes, so only the first reports
+    /// it.
     pub(super) is_first: bool,
     pub(super) invariants: Arc<WaitInvariants>,
 }

@@ -47,7 +47,8 @@ impl WaitScenario {
         let notifications =
             if is_reliable { Notifications::Reliable } else { Notifications::Unreliable };
         let ttl = match notifications {
-            // So long that no lock expires, and no task checks whether the one before it is stalled.
+            // Long enough that no lock expires, and no task suspects the one ahead of it of having
+            // stalled.
             Notifications::Reliable => random.between(SECOND * 10, SECOND * 30),
             Notifications::Unreliable => random.between(MS * 200, SECOND * 10),
         };

@@ -216,7 +216,7 @@ impl Waiter {
         }
     }
 
-    /// Usually the time of some messages, and sometimes much longer.
+    /// Usually a few message latencies, and sometimes much longer.
     fn pause(&self) -> Duration {
         let messages = self.scenario.network.longest_latency * 6;
         let longest =
