@@ -143,4 +143,10 @@ mod tests {
             assert!(decode(other.to_vec(), 1).is_none());
         }
     }
+
+    #[test]
+    fn lifetimes_are_rounded_up_to_milliseconds() {
+        let times = [0, 1, 7_000_000, 7_000_001].map(Duration::from_nanos);
+        assert_eq!(times.map(millis), [0, 1, 7, 8]);
+    }
 }

@@ -134,4 +134,11 @@ mod tests {
             .collect();
         assert_eq!(slots.len(), usize::from(SLOTS));
     }
+
+    /// Clients of different versions must use the same counters and channels.
+    #[test]
+    fn companions_have_the_documented_names() {
+        let names = ["ab", "a{b", "{a}b", "a}b"].map(|name| companion("kind", name));
+        assert_eq!(names, ["kind:{ab}", "kind:{a{b}", "kind={a}b", "kind#{BFBI}a}b"]);
+    }
 }

@@ -150,3 +150,16 @@ impl fmt::Debug for Command<'_> {
         write!(f, "{} with {} arguments", self.name, self.args.len())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Value;
+
+    #[test]
+    fn debug_output_omits_arguments_and_replies() {
+        let command = Command::new("SET").key("r").arg("secret");
+        assert_eq!(format!("{command:?}"), "SET with 2 arguments");
+        assert_eq!(format!("{:?}", Value::Bytes(b"secret".to_vec())), "Value");
+    }
+}

@@ -452,3 +452,31 @@ impl<E: fmt::Debug + fmt::Display> std::error::Error for ComputeError<E> {}
 
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_notification_reaches_only_the_current_watchers_of_its_resource() {
+        let watchers = ValueWatchers::default();
+        let [a, b] = ["a", "b"].map(|name| Resource::new(name).unwrap());
+        let [first, second, other] = [&a, &a, &b].map(|name| watchers.watch(name));
+        watchers.notify(&a);
+        let later = watchers.watch(&a);
+        // A notification drops the sender.
+        let notified = [first, second, other, later].map(|mut one| one.try_recv().is_err());
+        assert_eq!(notified, [true, true, false, false]);
+    }
+
+    #[test]
+    fn dropped_watchers_do_not_accumulate() {
+        let watchers = ValueWatchers::default();
+        let mut kept = watchers.watch(&Resource::new("kept").unwrap());
+        for number in 0..1_000 {
+            drop(watchers.watch(&Resource::new(number.to_string()).unwrap()));
+        }
+        assert!(locked(&watchers.0).len() < 100);
+        assert_eq!(kept.try_recv(), Ok(None));
+    }
+}

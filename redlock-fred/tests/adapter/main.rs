@@ -20,6 +20,7 @@ mod every_adapter {
     mod permissions;
     mod quarantine;
     mod rejections;
+    mod replies;
     mod secrets;
     mod shared_config;
     mod silence;

@@ -265,3 +265,22 @@ fn invalid_urls_are_reported_when_the_node_is_created() {
     let error = RedisNode::sentinel("", ["redis://h"]).unwrap_err().to_string();
     assert!(error.starts_with("the url of the node is for a master without a name"), "{error}");
 }
+
+#[tokio::test]
+async fn more_than_half_of_the_sentinels_must_name_the_same_master() {
+    let (one, other) = (Sentinel::start(0, 2).unwrap(), Sentinel::start(0, 1).unwrap());
+    let urls = [other.urls(), one.urls()].concat();
+    let acquire = async |urls: &[String], name: &str| {
+        let node = patient(RedisNode::sentinel(Sentinel::NAME, urls).unwrap());
+        node.acquire(&resource(name), &token("mine"), ttl(HOUR)).await
+    };
+    // Both checks retry, because a sentinel that answers late on a busy machine is not counted.
+    until(PATIENCE, || async {
+        acquire(&urls[..2], "tie").await.is_err_and(|error| error.to_string().contains("disagree"))
+    })
+    .await;
+    until(PATIENCE, || async {
+        acquire(&urls, "r").await.is_ok() && one.master().is_ok_and(|master| exists(master, "r"))
+    })
+    .await;
+}

@@ -1,0 +1,104 @@
+//! How a node interprets replies that are hard to provoke from a real server. Every adapter runs
+//! these tests with its own `common` module.
+
+use std::time::Duration;
+
+use redlock_core::{Delivery, FailureKind, Fence, NodeError, Vote};
+use redlock_testkit::{
+    NodeExt,
+    server::{Answer, FakeServer, Server},
+};
+
+use crate::{
+    Durability,
+    common::{HOUR, Node, open, resource, token, ttl, votes},
+};
+
+const NIL: Answer = Answer::Bytes(b"$-1\r\n");
+
+/// A fake server, and a node that has finished its handshake with it.
+async fn connect(server: &Server) -> (FakeServer, Node) {
+    let fake = FakeServer::start(server).unwrap();
+    let node = open(&fake.url());
+    assert!(votes(&node).await);
+    (fake, node)
+}
+
+async fn acquire(node: &Node) -> Result<Vote, NodeError> {
+    node.acquire(&resource("r"), &token("mine"), ttl(HOUR)).await
+}
+
+#[tokio::test]
+async fn a_key_that_expires_right_after_a_refusal_has_no_time_left() {
+    let server = Server::start().unwrap();
+    let (fake, node) = connect(&server).await;
+    fake.answer("SET", NIL);
+    assert_eq!(acquire(&node).await.unwrap(), Vote::held_by_another(Some(Duration::ZERO)));
+}
+
+/// The key may contain this client's token, so the clean-up must not skip the node.
+#[tokio::test]
+async fn an_acquire_has_an_unknown_outcome_if_the_holder_cannot_be_read() {
+    let server = Server::start().unwrap();
+    let (fake, node) = connect(&server).await;
+    fake.answer("SET", NIL);
+    fake.answer("EVALSHA", Answer::Bytes(b"-WRONGTYPE not a string\r\n"));
+    assert_eq!(acquire(&node).await.unwrap_err().delivery(), Delivery::Refused);
+    fake.answer("EVALSHA", Answer::Bytes(b"-NOPERM no permission\r\n"));
+    assert_eq!(acquire(&node).await.unwrap_err().delivery(), Delivery::Unknown);
+}
+
+#[tokio::test]
+async fn a_script_that_is_still_missing_after_it_was_sent_is_an_error() {
+    let server = Server::start().unwrap();
+    let (fake, node) = connect(&server).await;
+    server.flush_scripts().unwrap();
+    let before = server.calls("evalsha").unwrap();
+    fake.answer("EVAL", Answer::Bytes(b"-NOSCRIPT no matching script\r\n"));
+    let error = node.release(&resource("r"), &token("mine")).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
+    assert_eq!(server.calls("evalsha").unwrap(), before + 1);
+}
+
+#[tokio::test]
+async fn a_reply_of_the_wrong_type_is_a_protocol_error() {
+    let server = Server::start().unwrap();
+    for reply in [":1\r\n", "$3\r\nyes\r\n", "*1\r\n:1\r\n"] {
+        let (fake, node) = connect(&server).await;
+        fake.answer("SET", Answer::Bytes(reply.as_bytes()));
+        let error = acquire(&node).await.unwrap_err();
+        assert_eq!((error.kind(), error.delivery()), (FailureKind::Protocol, Delivery::Unknown));
+    }
+}
+
+#[tokio::test]
+async fn an_incomplete_reply_to_a_fenced_acquire_is_a_protocol_error() {
+    let server = Server::start().unwrap();
+    let (name, mine) = (resource("r"), token("mine"));
+    for reply in [
+        "*1\r\n$7\r\nGRANTED\r\n",
+        "*2\r\n$4\r\nHELD\r\n:9\r\n",
+        "*2\r\n$11\r\nQUARANTINED\r\n:0\r\n",
+    ] {
+        let (fake, node) = connect(&server).await;
+        fake.answer("EVALSHA", Answer::Bytes(reply.as_bytes()));
+        let vote = node.acquire_fenced(&name, &mine, ttl(HOUR), Fence::default()).await;
+        assert_eq!(vote.unwrap_err().kind(), FailureKind::Protocol, "{reply:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_written_grant_needs_the_disks_of_the_master_and_of_enough_replicas() {
+    let server = Server::start().unwrap();
+    let fake = FakeServer::start(&server).unwrap();
+    let node = open(&fake.url()).durable(Durability::written(2, Duration::from_secs(1)));
+    for (reply, expected) in [
+        ("*2\r\n:1\r\n:2\r\n", Ok(Vote::granted())),
+        ("*2\r\n:1\r\n:3\r\n", Ok(Vote::granted())),
+        ("*2\r\n:0\r\n:2\r\n", Err(Delivery::Unknown)),
+        ("*2\r\n:1\r\n:1\r\n", Err(Delivery::Unknown)),
+    ] {
+        fake.answer("WAITAOF", Answer::Bytes(reply.as_bytes()));
+        assert_eq!(acquire(&node).await.map_err(|error| error.delivery()), expected, "{reply:?}");
+    }
+}
