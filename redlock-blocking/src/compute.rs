@@ -30,7 +30,7 @@ impl Redlock {
     }
 }
 
-/// A value that is read from a cache or computed. Created by [`Redlock::get_or_compute`].
+/// A request to read a value from a cache, or compute it. Created by [`Redlock::get_or_compute`].
 ///
 /// The settings are those of the async [`GetOrCompute`](redlock_core::GetOrCompute).
 #[derive(Clone, Debug)]
@@ -79,7 +79,7 @@ impl GetOrCompute<'_> {
         alternate(&thread, run, compute).unwrap_or_else(|error| Err(ComputeError::Lock(error)))
     }
 
-    /// [`run`](Self::run) for a computation that may find no value:
+    /// Reads or computes a value like [`run`](Self::run), but the computation may return `None`:
     /// [`GetOrCompute::run_optional`](redlock_core::GetOrCompute::run_optional).
     ///
     /// # Errors

@@ -49,7 +49,7 @@ impl Lock {
 }
 
 impl<G: Blocking> Lock<G> {
-    /// An owner that can acquire this lock again while it holds it:
+    /// Creates an owner that can acquire this lock again while it holds it:
     /// [`Lock::reentrant`](redlock_core::Lock::reentrant).
     #[must_use]
     pub fn reentrant(&self) -> Reentrant {
@@ -61,7 +61,7 @@ impl<G: Blocking> Lock<G> {
         Self { lock: self.lock.owner(owner), thread: self.thread }
     }
 
-    /// Waits until the lock is free, at most for the [timeout](Self::timeout).
+    /// Acquires the lock, waiting no longer than the [timeout](Self::timeout).
     ///
     /// # Errors
     ///
@@ -83,7 +83,7 @@ impl<G: Blocking> Lock<G> {
         Ok(guard.map(|guard| G::from_async(guard, &self.thread)))
     }
 
-    /// [`try_lock`](Self::try_lock) with a token that you choose:
+    /// Acquires the lock if it is free, using a token that you choose:
     /// [`Lock::try_acquire_as`](redlock_core::Lock::try_acquire_as).
     ///
     /// # Errors
@@ -116,8 +116,8 @@ impl<G: Blocking> Lock<G> {
         run_under(self.lock()?, body)
     }
 
-    /// [`run`](Self::run), but only if the lock is free. `None` means that another client holds it, and the
-    /// body did not run.
+    /// [Runs](Self::run) `body` under the lock, but only if the lock is free. `None` means that another client holds
+    /// it, and the body did not run.
     ///
     /// # Errors
     ///

@@ -46,7 +46,7 @@ pub struct Semaphore {
 settings! { [] Semaphore [] around semaphore: timeout: Duration }
 
 impl Semaphore {
-    /// Waits until a permit is free: [`Semaphore::acquire`](redlock_core::Semaphore::acquire).
+    /// Acquires a permit, waiting until one is free: [`Semaphore::acquire`](redlock_core::Semaphore::acquire).
     ///
     /// # Errors
     ///

@@ -89,7 +89,7 @@ impl Redlock {
         Lock::new(self.thread.redlock.lock(resource), &self.thread)
     }
 
-    /// [`options`](Self::options) for several resources that are locked together.
+    /// Returns a lock with its own [settings](Self::options) for several resources that are locked together.
     pub fn options_all(
         &self,
         resources: impl IntoIterator<Item = impl IntoName<Resource>>,

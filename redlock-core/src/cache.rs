@@ -73,13 +73,14 @@ impl CacheError {
         Self { cause: Arc::from(cause.into()) }
     }
 
-    /// The cache did not answer within this time.
+    /// Creates the error for a cache that did not answer within this time.
     #[must_use]
     pub fn timed_out(timeout: Duration) -> Self {
         Self::new(format!("no answer within {timeout:?}"))
     }
 
-    /// The cause. It can be downcast: the Redis caches of this project return a [`NodeError`](crate::NodeError).
+    /// The underlying error. It can be downcast: the Redis caches of this project return a
+    /// [`NodeError`](crate::NodeError).
     pub fn cause(&self) -> &(dyn Error + Send + Sync + 'static) {
         &*self.cause
     }

@@ -110,7 +110,7 @@ pub trait LockNode: fmt::Debug + Send + Sync + 'static {
     /// [`NodeError`] if the node did not answer.
     async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError>;
 
-    /// Connects. Returns `None` if the node is already connected, or needs no connection.
+    /// Opens a connection to the store. Returns `None` if the node is already connected, or needs no connection.
     ///
     /// Before the first request for a lock, a majority of the nodes is connected. This does not count against the node
     /// timeout, so the future must have a time limit of its own. A node that connects within
@@ -238,11 +238,11 @@ pub enum Capability {
     /// [Fencing tokens](crate::Lock::fenced): [`Operation::Acquire`] with a fence, and
     /// [`Operation::RaiseFence`].
     Fencing,
-    /// [`LockNode::subscribe`], [`LockNode::notify`], and a release that notifies subscribers.
+    /// Notifying waiters: [`LockNode::subscribe`], [`LockNode::notify`], and a release that notifies subscribers.
     Notifications,
-    /// [`LockNode::list`] and [`LockNode::reset`].
+    /// Listing and removing locks: [`LockNode::list`] and [`LockNode::reset`].
     Admin,
-    /// [`LockNode::shared_config`].
+    /// Storing the settings that clients must share: [`LockNode::shared_config`].
     SharedConfig,
 }
 
@@ -261,7 +261,7 @@ impl ServerId {
 /// One page of a node's lock listing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LockPage {
-    /// The locks.
+    /// The locks on this page.
     pub locks: Vec<LockEntry>,
     /// Where the next page begins; `None` after the last one.
     pub next: Option<Cursor>,

@@ -51,7 +51,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     }
 }
 
-/// There is no async runtime, or it has no timers.
+/// The error returned when there is no async runtime, or it has no timers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a lock needs an async runtime with timers, and none is running here")]
 pub struct NoRuntime;

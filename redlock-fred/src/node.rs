@@ -81,7 +81,8 @@ impl FredNode {
         Self::sentinel_with(name, sentinels, &format!("{scheme}://master"))
     }
 
-    /// Like [`sentinel`](Self::sentinel), with a URL for the master, such as `rediss://user:password@master/2`.
+    /// Creates a [`sentinel`](Self::sentinel) node with a URL for the master, such as
+    /// `rediss://user:password@master/2`.
     ///
     /// Its host and port are replaced by those that the sentinels report. With TLS, the certificate must be valid for
     /// that host, which is often an IP address.
@@ -99,7 +100,8 @@ impl FredNode {
         redlock_redis::Config::sentinel(name, sentinels, master).map(Self::with_config)
     }
 
-    /// The cluster that the servers at these URLs belong to. The label is `cluster:` and the first address.
+    /// Creates one node for the cluster that the servers at these URLs belong to. The label is `cluster:` and the first
+    /// address.
     ///
     /// One URL is enough to discover the other servers. Several URLs may differ only in host and
     /// port.
@@ -143,7 +145,7 @@ impl Default for FredNode {
     }
 }
 
-/// A configuration of `fred` that cannot be used for a node.
+/// The error for a `fred` configuration that cannot be used for a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the field `{field}` of the configuration {problem}")]
 pub struct ConfigError {

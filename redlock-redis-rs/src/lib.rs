@@ -108,7 +108,7 @@ impl From<RedisNode> for PythonLockNode {
     }
 }
 
-/// A [`Redlock`] over one or several independent servers, with the default settings.
+/// Creates a [`Redlock`] for one or several independent servers, with the default settings.
 ///
 /// ```
 /// # fn main() -> Result<(), redlock_core::Error> {

@@ -55,7 +55,7 @@ impl RedisNode {
         Self::sentinel_with(name, sentinels, "redis://master")
     }
 
-    /// Like [`sentinel`](Self::sentinel), with a URL that contains the settings for the master:
+    /// Creates a [`sentinel`](Self::sentinel) node with a URL that contains the settings for the master:
     /// `rediss://user:password@master/2`.
     ///
     /// Host and port of this URL are replaced by those that the sentinels name. With TLS, the
@@ -74,7 +74,7 @@ impl RedisNode {
         Config::sentinel(name, sentinels, master).map(Self::with_config)
     }
 
-    /// The cluster of these servers, as **one** node with one vote.
+    /// Creates **one** node, with one vote, for the cluster that these servers belong to.
     ///
     /// A majority needs several clusters, or other nodes. One URL is enough. Further URLs help if the first server is
     /// down. All must have the same user, password and TLS. The label is `cluster:` and the first address.

@@ -148,7 +148,7 @@ pub enum SubscriberEvent {
 /// The answer to a command.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Value {
-    /// Nil.
+    /// No value, for example because the key does not exist.
     Nil,
     /// The status `OK`.
     Okay,

@@ -234,7 +234,7 @@ fn decode(text: &str) -> Result<String, UrlProblem> {
     Ok(text.into_owned())
 }
 
-/// A URL that cannot be used for a node.
+/// The error for a URL that cannot be used for a node.
 ///
 /// The message contains no part of the URL, because any part of an invalid URL may belong to a password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

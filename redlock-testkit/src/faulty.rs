@@ -66,7 +66,7 @@ impl<N: LockNode> FaultyNode<N> {
         self.plan().script(kind, faults);
     }
 
-    /// Requests without a scripted fault get the one that `rule` returns. The rule must not call this node.
+    /// Sets a rule that chooses the fault for requests without a scripted one. The rule must not call this node.
     ///
     /// If a request has several resources, the rule receives the first. For [`RequestKind::List`], it receives the
     /// prefix, or `*` if the prefix is empty.
@@ -74,7 +74,8 @@ impl<N: LockNode> FaultyNode<N> {
         self.plan().set_rule(Box::new(rule));
     }
 
-    /// Requests without a scripted fault get a random one. The same seed gives the same faults for the same calls.
+    /// Injects random faults into requests without a scripted one. The same seed gives the same faults for the same
+    /// calls.
     pub fn chances(&self, chances: Chances, seed: u64) {
         let draw = chances.seeded(seed);
         self.plan().set_rule(Box::new(move |_, _| draw()));

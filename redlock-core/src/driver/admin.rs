@@ -211,7 +211,7 @@ pub struct Reset {
 }
 
 impl Reset {
-    /// The resource.
+    /// The resource whose lock was reset.
     pub const fn resource(&self) -> &Resource {
         &self.resource
     }

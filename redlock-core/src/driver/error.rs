@@ -44,7 +44,7 @@ pub enum Error {
     TimedOut {
         /// The resources of the lock.
         resources: ResourceSet,
-        /// The timeout.
+        /// How long the call was allowed to wait.
         timeout: Duration,
         /// Why the last attempt failed.
         last: Box<Self>,

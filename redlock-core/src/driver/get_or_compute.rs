@@ -67,7 +67,7 @@ impl Redlock {
     }
 }
 
-/// A value that is read from a cache, or computed by one client. Created by [`Redlock::get_or_compute`].
+/// A request to read a value from a cache, or have one client compute it. Created by [`Redlock::get_or_compute`].
 ///
 /// | setting | default |
 /// |---|---|
@@ -211,7 +211,7 @@ impl GetOrCompute<'_> {
         self.run_with(compute, |value| Some(value), |value| value).await
     }
 
-    /// [`run`](Self::run) for a computation that may find no value. `None` is not stored.
+    /// Reads or computes a value like [`run`](Self::run), but the computation may return `None`. `None` is not stored.
     ///
     /// # Errors
     ///
@@ -416,7 +416,7 @@ impl ValueWatchers {
 }
 
 impl<T> CachedResult<T> {
-    /// The value.
+    /// The cached or computed value.
     pub const fn value(&self) -> &T {
         &self.value
     }

@@ -26,7 +26,7 @@ use crate::{
     proto::{BlockedBy, Moment, split_backoff},
 };
 
-/// A lock that can be acquired. Awaiting it waits until the lock is free:
+/// A named lock and its settings, not yet acquired. Awaiting it waits until the lock is free:
 ///
 /// ```
 /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
@@ -105,7 +105,7 @@ impl<G> Lock<G> {
         Lock { inner, resources, settings, retry, timeout, owner, any_of, guard: PhantomData }
     }
 
-    /// Waits for at most this long. Default: the [builder's](super::RedlockBuilder::timeout), or no
+    /// Sets how long to wait for the lock. Default: the [builder's](super::RedlockBuilder::timeout), or no
     /// limit.
     ///
     /// If the lock is not free by then, the result is [`Error::TimedOut`].
@@ -215,8 +215,9 @@ impl<G: LockGuard> Lock<G> {
         self.try_spec(self.spec()?).await
     }
 
-    /// [`try_acquire`](Self::try_acquire) with a token that you choose, because another program knows it or
-    /// has to know it. The [owner label](Self::owner) is not added to it.
+    /// Acquires the lock if it is free, using a token that you choose. Use it instead of
+    /// [`try_acquire`](Self::try_acquire) if another program must know the token. The [owner label](Self::owner) is not
+    /// added to it.
     ///
     /// * Use another token for each attempt, even after a failed one: the release of the first attempt may still be
     ///   under way, and would remove the votes of the second.
@@ -266,8 +267,8 @@ impl<G: LockGuard> Lock<G> {
         run_under(self.clone().acquire().await?, body).await
     }
 
-    /// [`run`](Self::run), but only if the lock is free. `None` means that another client holds it, and the
-    /// body did not run.
+    /// [Runs](Self::run) `body` under the lock, but only if the lock is free. `None` means that another client holds
+    /// it, and the body did not run.
     ///
     /// # Errors
     ///

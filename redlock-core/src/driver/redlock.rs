@@ -30,7 +30,7 @@ impl Redlock {
         Self { inner: Arc::new(inner) }
     }
 
-    /// The lock of a resource. Nothing is locked until you await it.
+    /// Creates a [`Lock`] for a resource. Nothing is locked until you await it.
     ///
     /// If the name is invalid, awaiting the lock returns [`Error::Config`].
     pub fn lock(&self, resource: impl IntoName<Resource>) -> Lock {
@@ -38,7 +38,7 @@ impl Redlock {
         Lock::new(&self.inner, resource.map(ResourceSet::from))
     }
 
-    /// The lock of several resources, which are locked together or not at all.
+    /// Creates a [`Lock`] for several resources, which are locked together or not at all.
     ///
     /// It excludes every other lock that contains one of the resources. No client holds some of them while it waits for
     /// the others, so overlapping sets cannot cause a deadlock. The order of the names does not matter, and duplicates

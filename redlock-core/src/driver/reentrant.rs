@@ -59,7 +59,7 @@ struct SharedGuard {
 }
 
 impl<G> Lock<G> {
-    /// An owner that can acquire this lock again while it holds it.
+    /// Creates an owner that can acquire this lock again while it holds it.
     ///
     /// The fencing token of a [fenced](Self::fenced) lock is in [`Guard::lease`].
     pub fn reentrant(&self) -> Reentrant {
@@ -68,7 +68,7 @@ impl<G> Lock<G> {
 }
 
 impl Reentrant {
-    /// Waits for the lock. If this owner holds it already, this returns at once.
+    /// Acquires the lock, waiting if necessary. If this owner holds it already, this returns at once.
     ///
     /// # Errors
     ///

@@ -162,7 +162,7 @@ pub struct NodeAnswer<T> {
 }
 
 impl Status {
-    /// The resource.
+    /// The resource that was inspected.
     pub const fn resource(&self) -> &Resource {
         &self.resource
     }

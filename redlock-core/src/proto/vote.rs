@@ -78,7 +78,7 @@ pub enum Refusal {
     NotHeld,
 }
 
-/// A request to a node failed, so there is no [`Vote`].
+/// A failed request to a node, which produced no [`Vote`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Failure {
     /// What went wrong.

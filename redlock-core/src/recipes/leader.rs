@@ -20,7 +20,7 @@ impl Redlock {
     }
 }
 
-/// Elects one leader of several processes. Created by [`Redlock::leader`].
+/// An election that picks one leader among several processes. Created by [`Redlock::leader`].
 ///
 /// The leader holds an ordinary lock. If it crashes, the next one is elected when the TTL of the
 /// lock has passed, after 10 seconds by default. Give each process an [owner

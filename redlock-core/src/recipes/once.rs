@@ -3,7 +3,7 @@ use std::{fmt, time::Duration};
 use crate::{Error, KeyState, Lease, Lock, LockState, Redlock, Renewal, RunOutput};
 
 impl Redlock {
-    /// A job that several hosts start at about the same time, and that must run only once.
+    /// Creates a job that several hosts start at about the same time, and that must run only once.
     ///
     /// `tick` identifies this run, and must be the same text on all hosts: the time for which the
     /// job was scheduled, not the time of the call. `window` is how long the nodes remember that
@@ -63,7 +63,7 @@ pub struct Once {
 }
 
 impl Once {
-    /// A job that returns an error counts as done. By default, the next host tries it again.
+    /// Marks the job as done even if it returns an error. By default, the next host tries it again.
     pub fn errors_count_as_done(self) -> Self {
         Self { errors_count: true, ..self }
     }

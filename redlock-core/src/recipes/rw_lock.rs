@@ -55,7 +55,7 @@ pub struct RwLock {
 }
 
 impl RwLock {
-    /// Waits for at most this long. Default: the [builder's](crate::RedlockBuilder::timeout), or no limit.
+    /// Sets how long to wait for the lock. Default: the [builder's](crate::RedlockBuilder::timeout), or no limit.
     pub fn timeout(self, timeout: Duration) -> Self {
         self.locked(|lock| lock.timeout(timeout))
     }

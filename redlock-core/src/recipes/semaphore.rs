@@ -45,7 +45,7 @@ pub struct Semaphore {
 }
 
 impl Semaphore {
-    /// Waits for at most this long. Default: the [builder's](crate::RedlockBuilder::timeout), or no limit.
+    /// Sets how long to wait for permits. Default: the [builder's](crate::RedlockBuilder::timeout), or no limit.
     pub fn timeout(self, timeout: Duration) -> Self {
         self.locked(|lock| lock.timeout(timeout))
     }
@@ -55,7 +55,7 @@ impl Semaphore {
         Self { permit: settings(self.permit), gate: settings(self.gate), ..self }
     }
 
-    /// Waits until a permit is free. Dropping the guard returns it.
+    /// Acquires a permit, waiting until one is free. Dropping the guard returns it.
     ///
     /// Tasks of one process get permits in the order in which they started to wait.
     ///

@@ -12,25 +12,25 @@ use crate::SimRandom;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum RequestKind {
-    /// [`Operation::Acquire`], with and without a fence.
+    /// A request for [`Operation::Acquire`], with and without a fence.
     Acquire,
-    /// [`Operation::RaiseFence`]
+    /// A request for [`Operation::RaiseFence`].
     RaiseFence,
-    /// [`Operation::Extend`]
+    /// A request for [`Operation::Extend`].
     Extend,
-    /// [`Operation::Release`]
+    /// A request for [`Operation::Release`].
     Release,
-    /// [`LockNode::inspect`](redlock_core::LockNode::inspect)
+    /// A call to [`LockNode::inspect`](redlock_core::LockNode::inspect).
     Inspect,
-    /// [`LockNode::subscribe`](redlock_core::LockNode::subscribe)
+    /// A call to [`LockNode::subscribe`](redlock_core::LockNode::subscribe).
     Subscribe,
-    /// [`LockNode::notify`](redlock_core::LockNode::notify)
+    /// A call to [`LockNode::notify`](redlock_core::LockNode::notify).
     Notify,
-    /// [`LockNode::list`](redlock_core::LockNode::list)
+    /// A call to [`LockNode::list`](redlock_core::LockNode::list).
     List,
-    /// [`LockNode::reset`](redlock_core::LockNode::reset)
+    /// A call to [`LockNode::reset`](redlock_core::LockNode::reset).
     Reset,
-    /// [`LockNode::shared_config`](redlock_core::LockNode::shared_config)
+    /// A call to [`LockNode::shared_config`](redlock_core::LockNode::shared_config).
     SharedConfig,
 }
 
@@ -67,9 +67,8 @@ pub enum Fault {
     Hang,
     /// The node carries out the request, and the call never returns.
     HangAfter,
-    /// The node is not called. An acquire is refused as if another token held the lock. Extending,
-    /// releasing or raising a fence is refused as if the lock were free. Other requests are
-    /// rejected.
+    /// The request is refused without calling the node. An acquire is refused as if another token held the lock.
+    /// Extending, releasing or raising a fence is refused as if the lock were free. Other requests are rejected.
     Refuse,
     /// The call fails with this error, and the node is not called.
     Fail {
@@ -92,17 +91,17 @@ pub enum Fault {
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Chances {
-    /// [`Fault::LoseRequest`]
+    /// The probability of [`Fault::LoseRequest`].
     pub lose_request: f64,
-    /// [`Fault::LoseReply`]
+    /// The probability of [`Fault::LoseReply`].
     pub lose_reply: f64,
-    /// [`Fault::Duplicate`]
+    /// The probability of [`Fault::Duplicate`].
     pub duplicate: f64,
-    /// [`Fault::Hang`] or [`Fault::HangAfter`], equally often.
+    /// The probability of [`Fault::Hang`] or [`Fault::HangAfter`], equally often.
     pub hang: f64,
-    /// [`Fault::Refuse`]
+    /// The probability of [`Fault::Refuse`].
     pub refuse: f64,
-    /// [`Fault::DelayRequest`] or [`Fault::DelayReply`], equally often.
+    /// The probability of [`Fault::DelayRequest`] or [`Fault::DelayReply`], equally often.
     pub delay: f64,
     /// The longest delay. Delays are distributed evenly.
     pub longest_delay: Duration,

@@ -62,7 +62,7 @@ pub(super) struct Events {
 }
 
 impl Hold {
-    /// The client held the resource from `from` to `to`, both included.
+    /// Creates a record that the client held the resource from `from` to `to`, both included.
     #[must_use]
     pub fn new(client: impl Into<Arc<str>>, resource: Resource, from: Moment, to: Moment) -> Self {
         Self { client: client.into(), resource, from, to: to.max(from), fence: None }
@@ -76,7 +76,7 @@ impl Hold {
 }
 
 impl Grant {
-    /// The client requested the lock no earlier than `requested`, and held it with this fence at
+    /// Creates a record that the client requested the lock no earlier than `requested`, and held it with this fence at
     /// `granted`.
     ///
     /// Do not record attempts with an unknown outcome. At most, they leave gaps between fences.
@@ -94,7 +94,7 @@ impl Grant {
 }
 
 impl Update {
-    /// The client read this number and wrote the next one.
+    /// Creates a record that the client read this number and wrote the next one.
     #[must_use]
     pub fn new(
         client: impl Into<Arc<str>>,
@@ -107,7 +107,7 @@ impl Update {
 }
 
 impl Write {
-    /// The client sent this fencing token with the write.
+    /// Creates a record that the client sent this fencing token with the write.
     #[must_use]
     pub fn new(
         client: impl Into<Arc<str>>,

@@ -23,25 +23,25 @@ pub struct Key {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CallCounts {
-    /// [`Operation::Acquire`]
+    /// The number of requests for [`Operation::Acquire`].
     pub acquire: u64,
-    /// [`Operation::RaiseFence`]
+    /// The number of requests for [`Operation::RaiseFence`].
     pub raise_fence: u64,
-    /// [`Operation::Extend`]
+    /// The number of requests for [`Operation::Extend`].
     pub extend: u64,
-    /// [`Operation::Release`]
+    /// The number of requests for [`Operation::Release`].
     pub release: u64,
-    /// [`LockNode::inspect`](redlock_core::LockNode::inspect)
+    /// The number of calls to [`LockNode::inspect`](redlock_core::LockNode::inspect).
     pub inspect: u64,
-    /// [`LockNode::subscribe`](redlock_core::LockNode::subscribe)
+    /// The number of calls to [`LockNode::subscribe`](redlock_core::LockNode::subscribe).
     pub subscribe: u64,
-    /// [`LockNode::notify`](redlock_core::LockNode::notify)
+    /// The number of calls to [`LockNode::notify`](redlock_core::LockNode::notify).
     pub notify: u64,
-    /// [`LockNode::list`](redlock_core::LockNode::list): one for each page.
+    /// The number of calls to [`LockNode::list`](redlock_core::LockNode::list): one for each page.
     pub list: u64,
-    /// [`LockNode::reset`](redlock_core::LockNode::reset)
+    /// The number of calls to [`LockNode::reset`](redlock_core::LockNode::reset).
     pub reset: u64,
-    /// [`LockNode::shared_config`](redlock_core::LockNode::shared_config)
+    /// The number of calls to [`LockNode::shared_config`](redlock_core::LockNode::shared_config).
     pub shared_config: u64,
 }
 
@@ -56,7 +56,7 @@ impl CallCounts {
         }
     }
 
-    /// All calls.
+    /// The total number of calls.
     #[must_use]
     pub const fn total(self) -> u64 {
         let requests = self.acquire + self.raise_fence + self.extend + self.release;
@@ -102,7 +102,7 @@ impl MemoryNode {
         self.state().reports_uptime = true;
     }
 
-    /// The server stops answering, as after `SIGSTOP`, but its machine still accepts requests.
+    /// Makes the server stop answering, as after `SIGSTOP`, but its machine still accepts requests.
     ///
     /// They wait until the server [resumes](Self::resume), and are then carried out in order, even if their callers
     /// have given up. Keys still expire.
@@ -125,13 +125,13 @@ impl MemoryNode {
         self.state().health == Health::Up
     }
 
-    /// The server's clock jumps forward: all keys expire this much earlier.
+    /// Moves the server's clock forward: all keys expire this much earlier.
     pub fn step_clock_forward(&self, by: Duration) {
         let now = self.now();
         self.state().clock.step_forward(now, by);
     }
 
-    /// The server's clock jumps back: all keys expire this much later.
+    /// Moves the server's clock back: all keys expire this much later.
     pub fn step_clock_back(&self, by: Duration) {
         let now = self.now();
         self.state().clock.step_back(now, by);
@@ -241,7 +241,7 @@ impl MemoryNode {
 
 /// Notification faults and subscriptions.
 impl MemoryNode {
-    /// The permissions of the server no longer allow notifications: `subscribe` and `notify` are rejected, and
+    /// Revokes the permissions for notifications: `subscribe` and `notify` are rejected, and
     /// releases send no notifications. Subscriptions end.
     pub fn forbid_notifications(&self) {
         self.update(|state| {
@@ -250,7 +250,7 @@ impl MemoryNode {
         });
     }
 
-    /// The permissions allow notifications again.
+    /// Restores the permissions for notifications.
     pub fn allow_notifications(&self) {
         self.state().subscribers.forbidden = false;
     }

@@ -40,7 +40,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// A server without password and persistence, on a port of 127.0.0.1.
+    /// Creates the options for a server without password and persistence, on a port of 127.0.0.1.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -60,22 +60,22 @@ impl Options {
         self
     }
 
-    /// The server writes each change to disk before it answers, so it has all its data after a restart.
+    /// Makes the server write each change to disk before it answers, so it has all its data after a restart.
     #[must_use]
     pub const fn persistent(mut self) -> Self {
         self.persistent = true;
         self
     }
 
-    /// The server also listens on a [Unix socket](Server::unix_socket).
+    /// Makes the server also listen on a [Unix socket](Server::unix_socket).
     #[must_use]
     pub const fn unix_socket(mut self) -> Self {
         self.unix_socket = true;
         self
     }
 
-    /// The port accepts only TLS. Clients must trust the [certificate](Server::certificate), which is created for this
-    /// server.
+    /// Makes the port accept only TLS. Clients must trust the [certificate](Server::certificate), which is created for
+    /// this server.
     ///
     /// This needs `openssl`, and a server that was built with TLS, such as Debian's.
     #[must_use]

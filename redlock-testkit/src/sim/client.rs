@@ -35,7 +35,7 @@ impl SimClient {
         self.executor.state().set_rate(self.id, rate);
     }
 
-    /// The clock jumps forward, but existing timers fire when they would have fired before. This is what a process
+    /// Moves the clock forward, but existing timers fire when they would have fired before. This is what a process
     /// observes after its machine was suspended.
     pub fn step_clock_forward(&self, by: Duration) {
         self.executor.state().step_clock_forward(self.id, by);

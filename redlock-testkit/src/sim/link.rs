@@ -62,7 +62,7 @@ impl SimLink {
         }))
     }
 
-    /// From now on, messages are lost in both directions. Those that were sent before still arrive.
+    /// Cuts the link, so that messages are lost in both directions. Those that were sent before still arrive.
     pub fn cut(&self) {
         self.0.cut.store(true, Ordering::Relaxed);
     }
