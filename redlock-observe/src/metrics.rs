@@ -1,6 +1,6 @@
 use std::{fmt, sync::Arc, time::Duration};
 
-use metrics::{Label, SharedString, Unit, describe_counter, describe_gauge, describe_histogram};
+use metrics::{Counter, Gauge, Histogram, Label, SharedString, Unit};
 use redlock_core::{
     AcquireFailed, AcquireFailure, Acquired, AttemptFinished, ExtendFailed, Extended, KeyRestored,
     LongWait, Lost, NodeFailed, Observer, ReleaseFinished, Released, Resource, ResourceSet,
@@ -22,15 +22,18 @@ pub struct MetricsObserver {
 
 type ResourceLabel = dyn Fn(&Resource) -> String + Send + Sync;
 
+/// One value for each of [`Metric::labels`].
+type LabelValues<'a> = &'a [&'static str];
+
 impl MetricsObserver {
     /// Creates an observer, and registers the descriptions of the metrics. Install the recorder first.
     #[must_use]
     pub fn new() -> Self {
         for Metric { name, kind, meaning, .. } in METRICS.iter().copied() {
             match kind {
-                MetricKind::Counter => describe_counter!(name, Unit::Count, meaning),
-                MetricKind::Gauge => describe_gauge!(name, Unit::Count, meaning),
-                MetricKind::Histogram => describe_histogram!(name, Unit::Seconds, meaning),
+                MetricKind::Counter => metrics::describe_counter!(name, Unit::Count, meaning),
+                MetricKind::Gauge => metrics::describe_gauge!(name, Unit::Count, meaning),
+                MetricKind::Histogram => metrics::describe_histogram!(name, Unit::Seconds, meaning),
             }
         }
         Self { resource_label: None }
@@ -52,44 +55,28 @@ impl MetricsObserver {
         self
     }
 
-    fn count<const N: usize>(
-        &self,
-        metric: Metric,
-        resources: &ResourceSet,
-        values: [&'static str; N],
-    ) {
-        metrics::counter!(metric.name, self.labels(metric, resources, values)).increment(1);
+    fn counter(&self, metric: Metric, resources: &ResourceSet, values: LabelValues) -> Counter {
+        metrics::counter!(metric.name, self.labels(metric, resources, values))
     }
 
-    fn add(&self, metric: Metric, resources: &ResourceSet, difference: f64) {
-        metrics::gauge!(metric.name, self.labels(metric, resources, [])).increment(difference);
+    fn gauge(&self, metric: Metric, resources: &ResourceSet) -> Gauge {
+        metrics::gauge!(metric.name, self.labels(metric, resources, &[]))
     }
 
-    fn record<const N: usize>(
-        &self,
-        metric: Metric,
-        resources: &ResourceSet,
-        values: [&'static str; N],
-        time: Duration,
-    ) {
-        metrics::histogram!(metric.name, self.labels(metric, resources, values)).record(time);
+    fn histogram(&self, metric: Metric, resources: &ResourceSet, values: LabelValues) -> Histogram {
+        metrics::histogram!(metric.name, self.labels(metric, resources, values))
     }
 
-    fn labels<const N: usize>(
-        &self,
-        metric: Metric,
-        resources: &ResourceSet,
-        values: [&'static str; N],
-    ) -> Vec<Label> {
+    fn labels(&self, metric: Metric, resources: &ResourceSet, values: LabelValues) -> Vec<Label> {
         let own = metric.labels.iter().zip(values);
-        let own = own.map(|(&name, value)| Label::from_static_parts(name, value));
+        let own = own.map(|(&name, &value)| Label::from_static_parts(name, value));
         let label = self.resource_label.as_ref().map(|label| label(resources.first()));
         own.chain(label.map(|label| Label::new("resource", label))).collect()
     }
 
     fn record_end(&self, resources: &ResourceSet, ending: &'static str, held: Duration) {
-        self.add(HELD, resources, -1.0);
-        self.record(HOLD_SECONDS, resources, [ending], held);
+        self.gauge(HELD, resources).decrement(1.0);
+        self.histogram(HOLD_SECONDS, resources, &[ending]).record(held);
     }
 }
 
@@ -121,41 +108,41 @@ impl Observer for MetricsObserver {
 
     fn attempted(&self, event: &AttemptFinished<'_>) {
         let outcome = event.failure.map_or("granted", AcquireFailure::name);
-        self.count(ATTEMPTS, event.resources, [outcome]);
-        self.record(ATTEMPT_SECONDS, event.resources, [], event.took);
+        self.counter(ATTEMPTS, event.resources, &[outcome]).increment(1);
+        self.histogram(ATTEMPT_SECONDS, event.resources, &[]).record(event.took);
     }
 
     fn waiting(&self, event: &WaitStarted<'_>) {
-        self.add(WAITERS, event.resources, 1.0);
+        self.gauge(WAITERS, event.resources).increment(1.0);
     }
 
     /// Records nothing, because `waiting` has already counted this waiter.
     fn waiting_long(&self, _: &LongWait<'_>) {}
 
     fn waited(&self, event: &WaitFinished<'_>) {
-        self.add(WAITERS, event.resources, -1.0);
+        self.gauge(WAITERS, event.resources).decrement(1.0);
     }
 
     fn acquired(&self, event: &Acquired<'_>) {
-        self.record(WAIT_SECONDS, event.resources, [], event.waited);
-        self.add(HELD, event.resources, 1.0);
+        self.histogram(WAIT_SECONDS, event.resources, &[]).record(event.waited);
+        self.gauge(HELD, event.resources).increment(1.0);
     }
 
     fn gave_up(&self, event: &AcquireFailed<'_>) {
-        self.count(FAILURES, event.resources, [event.reason.name()]);
+        self.counter(FAILURES, event.resources, &[event.reason.name()]).increment(1);
     }
 
     fn adopted(&self, event: &Acquired<'_>) {
-        self.add(HELD, event.resources, 1.0);
+        self.gauge(HELD, event.resources).increment(1.0);
     }
 
     fn extended(&self, event: &Extended<'_>) {
-        self.count(EXTENSIONS, event.resources, [event.by.name(), "extended"]);
-        self.record(MARGIN_SECONDS, event.resources, [], event.margin);
+        self.counter(EXTENSIONS, event.resources, &[event.by.name(), "extended"]).increment(1);
+        self.histogram(MARGIN_SECONDS, event.resources, &[]).record(event.margin);
     }
 
     fn not_extended(&self, event: &ExtendFailed<'_>) {
-        self.count(EXTENSIONS, event.resources, [event.by.name(), "failed"]);
+        self.counter(EXTENSIONS, event.resources, &[event.by.name(), "failed"]).increment(1);
     }
 
     fn healed(&self, event: &KeyRestored<'_>) {
@@ -163,7 +150,7 @@ impl Observer for MetricsObserver {
     }
 
     fn lost(&self, event: &Lost<'_>) {
-        self.count(LOSSES, event.resources, [label_values::loss(event.reason)]);
+        self.counter(LOSSES, event.resources, &[label_values::loss(event.reason)]).increment(1);
         self.record_end(event.resources, "lost", event.held);
     }
 
@@ -176,7 +163,8 @@ impl Observer for MetricsObserver {
     }
 
     fn freed(&self, event: &ReleaseFinished<'_>) {
-        self.count(RELEASES, event.resources, [label_values::release(event.outcome)]);
+        self.counter(RELEASES, event.resources, &[label_values::release(event.outcome)])
+            .increment(1);
     }
 
     fn node_failed(&self, event: &NodeFailed<'_>) {
@@ -216,77 +204,44 @@ pub enum MetricKind {
 
 /// Defines the metrics, and the list of all of them.
 macro_rules! metrics {
-    ($($name:ident = $metric:expr;)*) => {
-        $(const $name: Metric = $metric;)*
+    ($($constant:ident: $kind:ident, $name:literal, $labels:expr, $meaning:literal;)*) => {
+        $(const $constant: Metric = Metric {
+            name: $name,
+            kind: MetricKind::$kind,
+            labels: &$labels,
+            of_resource: !is_about_node(&$labels),
+            meaning: $meaning,
+        };)*
 
         /// All metrics.
-        pub const METRICS: &[Metric] = &[$($name),*];
+        pub const METRICS: &[Metric] = &[$($constant),*];
     };
 }
 
 metrics! {
-    ATTEMPTS = counter("redlock_attempts_total", &["outcome"], "attempts to acquire a lock");
-    ATTEMPT_SECONDS = histogram("redlock_attempt_seconds", &[], "duration of an attempt");
-    WAIT_SECONDS =
-        histogram("redlock_wait_seconds", &[], "time from the call until the lock was acquired");
-    FAILURES = counter("redlock_failures_total", &["reason"], "calls that ended without a lock");
-    WAITERS = gauge("redlock_waiters", "calls that wait for a lock");
-    HELD = gauge("redlock_held", "locks that are held");
-    HOLD_SECONDS = histogram("redlock_hold_seconds", &["ending"], "how long locks were held");
-    EXTENSIONS = counter(
-        "redlock_extensions_total",
-        &["by", "outcome"],
-        "extensions, by the renewal or by the holder",
-    );
-    MARGIN_SECONDS =
-        histogram("redlock_margin_seconds", &[], "validity that was left when a lock was extended");
-    LOSSES = counter("redlock_losses_total", &["reason"], "locks that were lost");
-    RELEASES = counter(
-        "redlock_releases_total",
-        &["outcome"],
-        "results of releases, if the program waited for them",
-    );
-    HEALS = of_node(
-        "redlock_heals_total",
-        &["node"],
-        "keys of held locks that were restored on a node",
-    );
-    NODE_FAILURES = of_node(
-        "redlock_node_failures_total",
-        &["node", "kind"],
-        "requests that failed or timed out",
-    );
-    WARNINGS = of_node(
-        "redlock_warnings_total",
-        &["node", "kind"],
-        "problems of nodes that an operator should fix",
-    );
+    ATTEMPTS: Counter, "redlock_attempts_total", ["outcome"], "attempts to acquire a lock";
+    ATTEMPT_SECONDS: Histogram, "redlock_attempt_seconds", [], "duration of an attempt";
+    WAIT_SECONDS: Histogram, "redlock_wait_seconds", [],
+        "time from the call until the lock was acquired";
+    FAILURES: Counter, "redlock_failures_total", ["reason"], "calls that ended without a lock";
+    WAITERS: Gauge, "redlock_waiters", [], "calls that wait for a lock";
+    HELD: Gauge, "redlock_held", [], "locks that are held";
+    HOLD_SECONDS: Histogram, "redlock_hold_seconds", ["ending"], "how long locks were held";
+    EXTENSIONS: Counter, "redlock_extensions_total", ["by", "outcome"],
+        "extensions, by the renewal or by the holder";
+    MARGIN_SECONDS: Histogram, "redlock_margin_seconds", [],
+        "validity that was left when a lock was extended";
+    LOSSES: Counter, "redlock_losses_total", ["reason"], "locks that were lost";
+    RELEASES: Counter, "redlock_releases_total", ["outcome"],
+        "results of releases, if the program waited for them";
+    HEALS: Counter, "redlock_heals_total", ["node"],
+        "keys of held locks that were restored on a node";
+    NODE_FAILURES: Counter, "redlock_node_failures_total", ["node", "kind"],
+        "requests that failed or timed out";
+    WARNINGS: Counter, "redlock_warnings_total", ["node", "kind"],
+        "problems of nodes that an operator should fix";
 }
 
-const fn counter(
-    name: &'static str,
-    labels: &'static [&'static str],
-    meaning: &'static str,
-) -> Metric {
-    Metric { name, kind: MetricKind::Counter, labels, of_resource: true, meaning }
-}
-
-const fn gauge(name: &'static str, meaning: &'static str) -> Metric {
-    Metric { name, kind: MetricKind::Gauge, labels: &[], of_resource: true, meaning }
-}
-
-const fn histogram(
-    name: &'static str,
-    labels: &'static [&'static str],
-    meaning: &'static str,
-) -> Metric {
-    Metric { name, kind: MetricKind::Histogram, labels, of_resource: true, meaning }
-}
-
-const fn of_node(
-    name: &'static str,
-    labels: &'static [&'static str],
-    meaning: &'static str,
-) -> Metric {
-    Metric { of_resource: false, ..counter(name, labels, meaning) }
+const fn is_about_node(labels: &[&str]) -> bool {
+    !labels.is_empty() && matches!(labels[0].as_bytes(), b"node")
 }

@@ -15,17 +15,11 @@ impl LogRateLimiter {
         // Ignore poisoning: a panic cannot leave the map inconsistent.
         let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let logged = logged.entry(event).or_default();
-        match logged.get_mut(subject) {
-            Some(last) if now.saturating_duration_since(*last) < INTERVAL => false,
-            Some(last) => {
-                *last = now;
-                true
-            }
-            None => {
-                logged.insert(subject.to_owned(), now);
-                true
-            }
+        let is_due = logged.get(subject).is_none_or(|last| now >= *last + INTERVAL);
+        if is_due {
+            logged.insert(subject.to_owned(), now);
         }
+        is_due
     }
 }
 

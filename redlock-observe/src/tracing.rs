@@ -42,13 +42,8 @@ pub struct TracingObserver {
 #[derive(Clone, Debug)]
 struct HeldSpan {
     span: Span,
-    last_extension: LastExtension,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LastExtension {
-    Succeeded,
-    Failed,
+    /// Whether the last extension has failed.
+    is_failing: bool,
 }
 
 impl TracingObserver {
@@ -68,7 +63,7 @@ impl TracingObserver {
     fn begin(&self, resources: &ResourceSet, token: Fingerprint) -> Span {
         let (name, hash) = (name_of(resources), TokenHash(token));
         let span = debug_span!(target: "redlocks", "held", resource = &*name, token = %hash);
-        let held = HeldSpan { span: span.clone(), last_extension: LastExtension::Succeeded };
+        let held = HeldSpan { span: span.clone(), is_failing: false };
         let previous = self.held().insert(token, held);
         drop(previous);
         span
@@ -83,13 +78,6 @@ impl TracingObserver {
     fn end(&self, token: Fingerprint) -> Span {
         let held = self.held().remove(&token);
         held.map_or_else(Span::none, |held| held.span)
-    }
-
-    /// Records the result of an extension, and returns the previous one.
-    fn record_extension(&self, token: Fingerprint, result: LastExtension) -> LastExtension {
-        self.held()
-            .get_mut(&token)
-            .map_or(LastExtension::Succeeded, |held| mem::replace(&mut held.last_extension, result))
     }
 }
 
@@ -130,8 +118,7 @@ impl fmt::Display for VoteCounts<'_> {
 /// Logs an event with its resources and the hash of its token.
 macro_rules! log {
     ($level:ident, $event:ident, $message:literal $(, $($field:tt)+)?) => {{
-        let (name, token) = (name_of($event.resources), TokenHash($event.token));
-        let resource = &*name;
+        let (resource, token) = (&*name_of($event.resources), TokenHash($event.token));
         $level!(target: "redlocks", resource, %token, $($($field)+,)? $message);
     }};
 }
@@ -156,8 +143,7 @@ impl Observer for TracingObserver {
     }
 
     fn waiting_long(&self, event: &LongWait<'_>) {
-        let (name, time) = (name_of(event.resources), event.time);
-        let resource = &*name;
+        let (resource, time) = (&*name_of(event.resources), event.time);
         let holder = event.holder.map(|token| TokenHash(token.fingerprint()));
         let holder = holder.as_ref().map(tracing::field::display);
         let owner = event.holder.and_then(redlock_core::Token::owner);
@@ -165,8 +151,8 @@ impl Observer for TracingObserver {
     }
 
     fn waited(&self, event: &WaitFinished<'_>) {
-        let (name, time) = (name_of(event.resources), event.time);
-        debug!(target: "redlocks", resource = &*name, ?time, "waited");
+        let (resource, time) = (&*name_of(event.resources), event.time);
+        debug!(target: "redlocks", resource, ?time, "waited");
     }
 
     fn acquired(&self, event: &Acquired<'_>) {
@@ -179,8 +165,7 @@ impl Observer for TracingObserver {
 
     fn gave_up(&self, event: &AcquireFailed<'_>) {
         let AcquireFailed { attempts, waited, .. } = *event;
-        let (name, reason) = (name_of(event.resources), event.reason.name());
-        let resource = &*name;
+        let (resource, reason) = (&*name_of(event.resources), event.reason.name());
         let is_expected =
             matches!(event.reason, AcquireFailure::Contended | AcquireFailure::Cancelled);
         if is_expected || !self.warnings.should_log("not acquired", reason, Instant::now()) {
@@ -199,7 +184,7 @@ impl Observer for TracingObserver {
     fn extended(&self, event: &Extended<'_>) {
         let Extended { margin, validity, .. } = *event;
         let (by, responses) = (event.by.name(), VoteCounts(event.responses));
-        self.record_extension(event.token, LastExtension::Succeeded);
+        self.held().entry(event.token).and_modify(|held| held.is_failing = false);
         self.span(event.token)
             .in_scope(|| log!(debug, event, "extended", by, ?margin, ?validity, %responses));
     }
@@ -207,14 +192,14 @@ impl Observer for TracingObserver {
     fn not_extended(&self, event: &ExtendFailed<'_>) {
         let (by, margin) = (event.by.name(), event.margin);
         let responses = VoteCounts(event.responses);
-        let previous = self.record_extension(event.token, LastExtension::Failed);
-        self.span(event.token).in_scope(|| {
-            if previous == LastExtension::Succeeded {
-                log!(warn, event, "not extended", by, ?margin, %responses);
-            } else {
-                log!(debug, event, "not extended", by, ?margin, %responses);
-            }
-        });
+        let mark_failing = |held: &mut HeldSpan| mem::replace(&mut held.is_failing, true);
+        let was_failing = self.held().get_mut(&event.token).is_some_and(mark_failing);
+        let _span = self.span(event.token).entered();
+        if was_failing {
+            log!(debug, event, "not extended", by, ?margin, %responses);
+        } else {
+            log!(warn, event, "not extended", by, ?margin, %responses);
+        }
     }
 
     fn healed(&self, event: &KeyRestored<'_>) {
