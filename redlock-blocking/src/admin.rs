@@ -98,14 +98,13 @@ impl Iterator for Listing {
     /// Waits for the next lock, at most for the [node timeout](redlock_core::RedlockBuilder::node_timeout) of each
     /// page or reset that is needed.
     fn next(&mut self) -> Option<Self::Item> {
-        let next = match self.thread.wait(self.locks.as_mut()?.next()) {
-            Ok(next) => next.map(|lock| lock.map_err(ListingError::Node)),
-            Err(refusal) => Some(Err(ListingError::Refused(refusal))),
+        let mut locks = self.locks.take()?;
+        let next = match self.thread.wait(locks.next()) {
+            Ok(next) => next?,
+            Err(refusal) => return Some(Err(ListingError::Refused(refusal))),
         };
-        if !matches!(next, Some(Ok(_) | Err(ListingError::Node(_)))) {
-            self.locks = None;
-        }
-        next
+        self.locks = Some(locks);
+        Some(next.map_err(ListingError::Node))
     }
 }
 

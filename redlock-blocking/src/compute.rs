@@ -1,13 +1,12 @@
 use std::{
     future::{Future, pending},
     mem,
-    pin::pin,
     sync::Arc,
     time::Duration,
 };
 
-use futures::future::{Either, select};
-use redlock_core::{Cache, CacheValue, CachedResult, ComputeError, Error, OnOutage};
+use futures::future::{Either, LocalBoxFuture, select};
+use redlock_core::{Cache, CacheValue, CachedResult, ComputeError, OnOutage};
 use tokio::sync::oneshot;
 
 use crate::{Lock, Redlock, runtime_thread::RuntimeThread, settings::settings};
@@ -49,7 +48,7 @@ impl GetOrCompute<'_> {
     #[must_use]
     pub fn locked(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         let Self { inner, thread } = self;
-        let inner = inner.locked(|lock| settings(Lock::new(lock, &thread)).into_async());
+        let inner = inner.locked(|lock| settings(Lock::new(lock, &thread)).lock);
         Self { inner, thread }
     }
 
@@ -74,9 +73,7 @@ impl GetOrCompute<'_> {
     where
         T: CacheValue,
     {
-        let Self { inner, thread } = self;
-        let run = |remote: RemoteCompute<_>| inner.run(|| remote.result());
-        alternate(&thread, run, compute).unwrap_or_else(|error| Err(ComputeError::Lock(error)))
+        alternate(&self.thread, |result| self.inner.run(|| result), compute)
     }
 
     /// Reads or computes a value like [`run`](Self::run), but the computation may return `None`:
@@ -96,27 +93,7 @@ impl GetOrCompute<'_> {
     where
         T: CacheValue,
     {
-        let Self { inner, thread } = self;
-        let run = |remote: RemoteCompute<_>| inner.run_optional(|| remote.result());
-        alternate(&thread, run, compute).unwrap_or_else(|error| Err(ComputeError::Lock(error)))
-    }
-}
-
-/// Stands in for the computation inside the async call: asks the calling thread to run it, and
-/// waits for the result.
-struct RemoteCompute<R> {
-    request: oneshot::Sender<()>,
-    result: oneshot::Receiver<R>,
-}
-
-impl<R> RemoteCompute<R> {
-    async fn result(self) -> R {
-        let _ = self.request.send(());
-        match self.result.await {
-            Ok(result) => result,
-            // The computation has panicked, and this future is about to be dropped.
-            Err(_) => pending().await,
-        }
+        alternate(&self.thread, |result| self.inner.run_optional(|| result), compute)
     }
 }
 
@@ -124,30 +101,33 @@ impl<R> RemoteCompute<R> {
 ///
 /// The computation must run outside `block_on`, where it can make blocking calls without an error
 /// or a panic.
-fn alternate<R, Output, F: Future<Output = Output>>(
+///
+/// `call` gets a future that stands in for the computation: it sends the request, and waits for the result.
+fn alternate<'a, R: 'a, T, E, F: Future<Output = Result<T, ComputeError<E>>>>(
     thread: &RuntimeThread,
-    call: impl FnOnce(RemoteCompute<R>) -> F,
+    call: impl FnOnce(LocalBoxFuture<'a, R>) -> F,
     compute: impl FnOnce() -> R,
-) -> Result<Output, Error> {
+) -> Result<T, ComputeError<E>> {
     let (request, requested) = oneshot::channel();
     let (result_sender, result) = oneshot::channel();
+    let computed = Box::pin(async move {
+        let _ = request.send(());
+        // Without a result, the computation has panicked, and this future is about to be dropped.
+        let Ok(result) = result.await else { return pending().await };
+        result
+    });
     // The computation may fork. In the child, dropping the call would release the lock of the parent.
-    let call = Box::pin(call(RemoteCompute { request, result }));
-    let mut call = scopeguard::guard(call, |call| {
+    let mut call = scopeguard::guard(Box::pin(call(computed)), |call| {
         if thread.is_forked() {
             mem::forget(call);
         }
     });
-    let requested = pin!(async {
-        if requested.await.is_err() {
-            // The call has dropped its request, so it will finish without the computation.
-            pending().await
-        }
-    });
-    if let Either::Left((output, _)) = thread.wait(select(call.as_mut(), requested))? {
-        return Ok(output);
+    match thread.wait(select(call.as_mut(), requested)).map_err(ComputeError::Lock)? {
+        Either::Left((output, _)) => return output,
+        // Sending cannot fail, because `call` still owns the receiver.
+        Either::Right((Ok(()), _)) => drop(result_sender.send(compute())),
+        // The call has dropped its request, so it will finish without the computation.
+        Either::Right((Err(_), _)) => {}
     }
-    // Sending cannot fail, because `call` still owns the receiver.
-    let _ = result_sender.send(compute());
-    thread.wait(call.as_mut())
+    thread.wait(call.as_mut()).map_err(ComputeError::Lock)?
 }

@@ -147,13 +147,9 @@ impl ReentrantGuard {
         let GuardInner { guard, thread } = ScopeGuard::into_inner(self.inner);
         thread.wait(guard.release())
     }
-
-    /// How many guards the owner has, including this one.
-    #[must_use]
-    pub fn depth(&self) -> usize {
-        self.inner.guard.depth()
-    }
 }
+
+getters! { ReentrantGuard like ReentrantGuard, guard => guard.inner.guard; depth -> usize }
 
 /// A held lock with a fencing token. It has all methods of a [`Guard`].
 #[must_use = "dropping the guard releases the lock at once"]

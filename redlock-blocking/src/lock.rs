@@ -20,11 +20,8 @@ use crate::{
 ///
 /// The settings are those of the async [`Lock`](redlock_core::Lock).
 #[must_use = "this only has settings: call `lock` or `try_lock`"]
-pub struct Lock<G = Guard>
-where
-    G: Blocking,
-{
-    lock: redlock_core::Lock<G::Held>,
+pub struct Lock<G: Blocking = Guard> {
+    pub(crate) lock: redlock_core::Lock<G::Held>,
     thread: Arc<RuntimeThread>,
 }
 
@@ -36,10 +33,6 @@ settings! { [<G: Blocking>] Lock [<G>] around lock:
 impl Lock {
     pub(crate) fn new(lock: redlock_core::Lock, thread: &Arc<RuntimeThread>) -> Self {
         Self { lock, thread: Arc::clone(thread) }
-    }
-
-    pub(crate) fn into_async(self) -> redlock_core::Lock {
-        self.lock
     }
 
     /// Adds a fencing token: [`Lock::fenced`](redlock_core::Lock::fenced).
@@ -113,7 +106,7 @@ impl<G: Blocking> Lock<G> {
         R: RunOutput<T, E>,
         E: From<Error>,
     {
-        run_under(self.lock()?, body)
+        run_under(self.lock()?, body)?.into_result()
     }
 
     /// [Runs](Self::run) `body` under the lock, but only if the lock is free. `None` means that another client holds
@@ -131,20 +124,15 @@ impl<G: Blocking> Lock<G> {
         R: RunOutput<T, E>,
         E: From<Error>,
     {
-        self.try_lock()?.map(|guard| run_under(guard, body)).transpose()
+        self.try_lock()?.map(|guard| run_under(guard, body)?.into_result()).transpose()
     }
 }
 
-fn run_under<G, R, T, E>(guard: G, body: impl FnOnce(&G) -> R) -> Result<T, E>
-where
-    G: Blocking,
-    R: RunOutput<T, E>,
-    E: From<Error>,
-{
+/// Runs `body`, and releases the lock. Fails if the lock was lost meanwhile.
+fn run_under<G: Blocking, R>(guard: G, body: impl FnOnce(&G) -> R) -> Result<R, Error> {
     let value = body(&guard);
     guard.check_held()?;
-    drop(guard);
-    value.into_result()
+    Ok(value)
 }
 
 impl<G: Blocking> Clone for Lock<G> {
