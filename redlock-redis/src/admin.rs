@@ -65,7 +65,7 @@ impl<C: Client> Node<C> {
         let command = Command::script(Script::RESET, [resource.as_str()])
             .arg(&*channel)
             .arg(if call.is_cluster() { subscriptions::MAY_BE_FREE } else { subscriptions::COUNT });
-        call.removed(call.run(|| command.clone()).await)
+        call.removed(call.eval(&command).await?)
     }
 
     /// Implements [`LockNode::shared_config`](redlock_core::LockNode::shared_config). The key is `redlocks:cfg:` and
@@ -77,10 +77,9 @@ impl<C: Client> Node<C> {
     pub async fn shared_config(&self, name: &Resource, config: &str) -> Result<String, NodeError> {
         let call = self.call().await?;
         let key = format!("redlocks:cfg:{name}");
-        match call.run(|| Command::script(Script::SHARED_CONFIG, [&*key]).arg(config)).await {
-            Ok(Value::Bytes(stored)) => Ok(String::from_utf8_lossy(&stored).into_owned()),
-            Ok(_) => Err(call.unexpected_answer()),
-            Err(error) => Err(call.error(error)),
+        match call.eval(&Command::script(Script::SHARED_CONFIG, [&*key]).arg(config)).await? {
+            Value::Bytes(stored) => Ok(String::from_utf8_lossy(&stored).into_owned()),
+            _ => Err(call.unexpected_answer()),
         }
     }
 }
@@ -104,8 +103,7 @@ impl<C: Client> Call<'_, C> {
             Some(Address { host, port }) => command.for_server(host, *port),
             None => command,
         };
-        let answer = self.run(|| command.clone()).await.map_err(|error| self.error(error))?;
-        read_page(answer, prefix).ok_or_else(|| self.unexpected_answer())
+        read_page(self.eval(&command).await?, prefix).ok_or_else(|| self.unexpected_answer())
     }
 
     /// The masters of the cluster, or an empty list for a standalone server.
@@ -118,18 +116,13 @@ impl<C: Client> Call<'_, C> {
     }
 
     /// Reads the answer to a script that removes a lock: the token of the lock, or nil if there was none.
-    pub(crate) fn removed(
-        &self,
-        answer: Result<Value, ClientError>,
-    ) -> Result<Option<Token>, NodeError> {
-        match answer {
-            Ok(Value::Nil) => Ok(None),
-            Ok(Value::Bytes(token)) => {
-                Token::from_bytes(token).map(Some).map_err(|_| self.unexpected_answer())
-            }
-            Ok(_) => Err(self.unexpected_answer()),
-            Err(error) => Err(self.error(error)),
-        }
+    pub(crate) fn removed(&self, answer: Value) -> Result<Option<Token>, NodeError> {
+        let token = match answer {
+            Value::Nil => return Ok(None),
+            Value::Bytes(token) => Token::from_bytes(token).ok(),
+            _ => None,
+        };
+        token.map(Some).ok_or_else(|| self.unexpected_answer())
     }
 
     fn invalid_cursor(&self) -> NodeError {
@@ -178,8 +171,7 @@ fn pattern(prefix: &str) -> String {
 
 /// Reads a page: the next cursor, then the name, value and remaining milliseconds of each key.
 fn read_page(answer: Value, prefix: &str) -> Option<(Vec<LockEntry>, u64)> {
-    let Value::Array(values) = answer else { return None };
-    let mut values = values.into_iter();
+    let mut values = answer.into_array()?.into_iter();
     let next = values.next()?.into_text()?.parse().ok()?;
     let mut locks = Vec::with_capacity(values.len() / 3);
     while let Some(name) = values.next() {
@@ -188,10 +180,9 @@ fn read_page(answer: Value, prefix: &str) -> Option<(Vec<LockEntry>, u64)> {
         else {
             return None;
         };
-        locks.extend(
-            entry(name, token, remaining).filter(|lock| lock.resource.as_str().starts_with(prefix)),
-        );
+        locks.extend(entry(name, token, remaining));
     }
+    locks.retain(|lock| lock.resource.as_str().starts_with(prefix));
     Some((locks, next))
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redlock_core::{CacheAge, CacheEntry, CacheError, CacheLifetime};
 
-use crate::{Client, ClientError, Command, Node, Value, script::Script};
+use crate::{Client, Command, Node, Value, script::Script};
 
 impl<C: Client> Node<C> {
     /// Implements [`Cache::read`](redlock_core::Cache::read). A value that was not written by a cache counts as
@@ -39,7 +39,7 @@ impl<C: Client> Node<C> {
         let command = Command::new("SET").key(&key).arg(&*stored).arg("PX").arg(ttl);
         match call.send(command).await {
             Ok(Value::Okay) => Ok(()),
-            Ok(_) => Err(CacheError::new(call.error(ClientError::unexpected_answer()))),
+            Ok(_) => Err(CacheError::new(call.unexpected_answer())),
             Err(error) => Err(CacheError::new(call.error(error))),
         }
     }
@@ -52,9 +52,7 @@ fn cache_key(key: &str) -> String {
 
 /// Adds a first line to the value: how many milliseconds before its expiry the value becomes stale.
 fn encode(value: &[u8], stale: u64) -> Vec<u8> {
-    let mut stored = format!("{stale}\n").into_bytes();
-    stored.extend_from_slice(value);
-    stored
+    [format!("{stale}\n").as_bytes(), value].concat()
 }
 
 fn decode(mut stored: Vec<u8>, remaining: i64) -> Option<CacheEntry> {

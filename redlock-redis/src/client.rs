@@ -164,10 +164,13 @@ pub enum Value {
 
 impl Value {
     pub(crate) fn into_text(self) -> Option<String> {
-        match self {
-            Self::Bytes(bytes) => String::from_utf8(bytes).ok(),
-            _ => None,
-        }
+        let Self::Bytes(bytes) = self else { return None };
+        String::from_utf8(bytes).ok()
+    }
+
+    pub(crate) fn into_array(self) -> Option<Vec<Self>> {
+        let Self::Array(values) = self else { return None };
+        Some(values)
     }
 }
 

@@ -1,5 +1,7 @@
 //! The hash slots and masters of a cluster.
 
+use std::collections::BTreeSet;
+
 use crate::{ClientError, Command, Value};
 
 /// The address of a server.
@@ -16,28 +18,18 @@ pub(crate) fn slots_command() -> Command<'static> {
 
 /// The masters in the answer to [`slots_command`], in order.
 pub(crate) fn masters(answer: Value) -> Result<Vec<Address>, ClientError> {
-    let Value::Array(ranges) = answer else { return Err(ClientError::unexpected_answer()) };
-    let mut masters = ranges
-        .into_iter()
-        .map(|range| master(range).ok_or_else(ClientError::unexpected_answer))
-        .collect::<Result<Vec<_>, _>>()?;
-    masters.sort();
-    masters.dedup();
-    Ok(masters)
+    let ranges = answer.into_array().ok_or_else(ClientError::unexpected_answer)?;
+    let masters: Option<BTreeSet<_>> = ranges.into_iter().map(master).collect();
+    masters.map(Vec::from_iter).ok_or_else(ClientError::unexpected_answer)
 }
 
 /// Extracts the master from a `CLUSTER SLOTS` entry:
 /// `[first slot, last slot, master, replicas...]`.
 fn master(range: Value) -> Option<Address> {
-    let Value::Array(range) = range else { return None };
-    let Value::Array(master) = range.into_iter().nth(2)? else { return None };
-    let mut master = master.into_iter();
-    match (master.next()?, master.next()?) {
-        (Value::Bytes(host), Value::Int(port)) if !host.is_empty() => {
-            Some(Address { host: String::from_utf8(host).ok()?, port: u16::try_from(port).ok()? })
-        }
-        _ => None,
-    }
+    let mut master = range.into_array()?.into_iter().nth(2)?.into_array()?.into_iter();
+    let host = master.next()?.into_text().filter(|host| !host.is_empty())?;
+    let Value::Int(port) = master.next()? else { return None };
+    Some(Address { host, port: u16::try_from(port).ok()? })
 }
 
 /// Returns the name of a key or channel that belongs to a resource and has the same slot in a cluster.

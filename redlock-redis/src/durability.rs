@@ -45,27 +45,23 @@ impl<C: Client> Call<'_, C> {
         let command = Command::new(if is_written { "WAITAOF" } else { "WAIT" });
         let command = if is_written { command.arg(1) } else { command };
         let answer = self.send(command.arg(u64::from(replicas)).arg(millis)).await;
-        let required = i64::from(replicas);
-        let error = match answer {
-            Ok(Value::Int(count)) if count >= required => return Ok(()),
-            Ok(Value::Array(counts)) => match counts.as_slice() {
-                [Value::Int(local), Value::Int(count)] if *local >= 1 && *count >= required => {
-                    return Ok(());
-                }
-                _ => too_late(within),
-            },
-            Ok(Value::Int(_)) => too_late(within),
-            Ok(_) => ClientError::unexpected_answer(),
-            Err(error) => error,
-        };
         // The key was set, so use `Delivery::Unknown` to make the driver release it.
-        Err(self.error(error).with_delivery(Delivery::Unknown))
+        let failed = |error| self.error(error).with_delivery(Delivery::Unknown);
+        let required = i64::from(replicas);
+        let is_durable = match answer.map_err(failed)? {
+            Value::Int(count) => count >= required,
+            // `WAITAOF` counts the server itself, and then its replicas.
+            Value::Array(counts) => {
+                matches!(counts[..], [Value::Int(1..), Value::Int(count)] if count >= required)
+            }
+            _ => return Err(failed(ClientError::unexpected_answer())),
+        };
+        if is_durable {
+            return Ok(());
+        }
+        let reason = format!("the lock has not reached enough replicas or disks within {within:?}");
+        Err(failed(ClientError::new(FailureKind::Other, reason)))
     }
-}
-
-fn too_late(within: Duration) -> ClientError {
-    let reason = format!("the lock has not reached enough replicas or disks within {within:?}");
-    ClientError::new(FailureKind::Other, reason)
 }
 
 const AN_HOUR: u64 = 3_600_000;

@@ -4,6 +4,8 @@ use std::{error::Error, sync::Arc, time::Duration};
 
 use redlock_core::{Delivery, FailureKind, NodeError};
 
+type Cause = Box<dyn Error + Send + Sync>;
+
 /// An error from sending a command or from connecting.
 #[derive(Debug)]
 pub enum ClientError {
@@ -19,7 +21,7 @@ pub enum ClientError {
         /// Whether the server may have received the command.
         delivery: Delivery,
         /// The cause.
-        source: Box<dyn Error + Send + Sync>,
+        source: Cause,
     },
 }
 
@@ -101,26 +103,24 @@ fn find_word(text: &str, word: &[u8]) -> Option<usize> {
 
 impl ClientError {
     /// An error after which the server may have carried out the command.
-    pub fn new(kind: FailureKind, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        let source = source.into();
-        // A client library may quote the server's reply in its error, so sanitize that text too.
-        let (text, shown) = (source.to_string(), readable(&source.to_string()));
-        let source = if text == shown { source } else { shown.into() };
-        Self::Failed { kind, delivery: Delivery::Unknown, source }
+    pub fn new(kind: FailureKind, source: impl Into<Cause>) -> Self {
+        Self::failed(kind, Delivery::Unknown, source.into())
     }
 
     /// An error for a command that was never sent.
-    pub fn not_sent(kind: FailureKind, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        match Self::new(kind, source) {
-            Self::Failed { source, .. } => {
-                Self::Failed { kind, delivery: Delivery::NotSent, source }
-            }
-            other => other,
-        }
+    pub fn not_sent(kind: FailureKind, source: impl Into<Cause>) -> Self {
+        Self::failed(kind, Delivery::NotSent, source.into())
+    }
+
+    fn failed(kind: FailureKind, delivery: Delivery, source: Cause) -> Self {
+        // A client library may quote the server's reply in its error, so sanitize that text too.
+        let shown = readable(&source.to_string());
+        let source = if source.to_string() == shown { source } else { shown.into() };
+        Self::Failed { kind, delivery, source }
     }
 
     /// An error for a connection that has closed.
-    pub fn closed(source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+    pub fn closed(source: impl Into<Cause>) -> Self {
         Self::new(FailureKind::Closed, source)
     }
 
@@ -165,13 +165,11 @@ impl ClientError {
     /// Whether a new connection is needed. A server that has become a replica answers `READONLY` or `MASTERDOWN`, and
     /// its address may lead to the master by now.
     pub(crate) fn ends_connection(&self) -> bool {
-        match self {
-            Self::Server(_) => matches!(self.code(), Some("READONLY" | "MASTERDOWN")),
-            Self::TimedOut(_) => false,
-            Self::Failed { kind, .. } => {
-                matches!(kind, FailureKind::Closed | FailureKind::Protocol)
-            }
-        }
+        matches!(self.code(), Some("READONLY" | "MASTERDOWN"))
+            || matches!(
+                self,
+                Self::Failed { kind: FailureKind::Closed | FailureKind::Protocol, .. }
+            )
     }
 
     /// Converts the error of a command.
@@ -204,19 +202,12 @@ impl ClientError {
 }
 
 /// The error for a tokio runtime that is missing or has shut down.
-pub(crate) fn no_runtime(
-    label: &Arc<str>,
-    reason: impl Into<Box<dyn Error + Send + Sync>>,
-) -> NodeError {
+pub(crate) fn no_runtime(label: &Arc<str>, reason: impl Into<Cause>) -> NodeError {
     not_sent(label, FailureKind::Other, reason)
 }
 
 /// The error for a request that was never sent.
-pub(crate) fn not_sent(
-    label: &Arc<str>,
-    kind: FailureKind,
-    reason: impl Into<Box<dyn Error + Send + Sync>>,
-) -> NodeError {
+pub(crate) fn not_sent(label: &Arc<str>, kind: FailureKind, reason: impl Into<Cause>) -> NodeError {
     NodeError::new(Arc::clone(label), kind).with_delivery(Delivery::NotSent).with_source(reason)
 }
 

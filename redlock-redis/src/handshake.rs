@@ -45,11 +45,8 @@ pub(crate) async fn handshake<C: Client>(
             optional(answer)?;
         }
     }
-    let uptime = volatile_uptime(&server, &persistence);
-    Ok(ServerInfo {
-        id: server_id(&server),
-        volatile_uptime: uptime.map(|uptime| (Instant::now(), uptime)),
-    })
+    let uptime = volatile_uptime(&server, &persistence).map(|uptime| (Instant::now(), uptime));
+    Ok(ServerInfo { id: server_id(&server), volatile_uptime: uptime })
 }
 
 /// Checks the masters of a cluster, and loads the scripts. Masters that do not answer in time are skipped.
@@ -92,12 +89,9 @@ fn script_commands<'a>() -> impl Iterator<Item = Command<'a>> {
 /// Whether the server rejects `EVAL` or `EVALSHA` itself, not only the key. Its locks could be neither extended nor
 /// released.
 fn forbids_scripts(answer: &Result<Value, ClientError>) -> bool {
-    match answer {
-        // A `NOSCRIPT` message also mentions `EVAL`, but only means that the script is not cached.
-        Err(error) if error.code() == Some("NOSCRIPT") => false,
-        Err(ClientError::Server(error)) => error.mentions("eval"),
-        _ => false,
-    }
+    let Err(ClientError::Server(error)) = answer else { return false };
+    // A `NOSCRIPT` message also mentions `EVAL`, but only means that the script is not cached.
+    error.code() != "NOSCRIPT" && error.mentions("eval")
 }
 
 impl ServerInfo {
@@ -124,10 +118,7 @@ impl ServerInfo {
 fn optional(answer: Result<Value, ClientError>) -> Result<String, ClientError> {
     match answer {
         Ok(value) => Ok(value.into_text().unwrap_or_default()),
-        Err(error @ ClientError::Server(_)) => {
-            let is_temporary = error.code().is_some_and(|code| TEMPORARY.contains(&code));
-            if is_temporary { Err(error) } else { Ok(String::new()) }
-        }
+        Err(ClientError::Server(error)) if !TEMPORARY.contains(&error.code()) => Ok(String::new()),
         Err(error) => Err(error),
     }
 }
@@ -168,10 +159,8 @@ fn volatile_uptime(server: &str, persistence: &str) -> Option<Duration> {
     if field(persistence, "loading") == Some("1") {
         return None;
     }
-    let is_written = match field(persistence, "aof_enabled")? {
-        "0" => false,
-        _ => field(persistence, "aof_last_write_status") != Some("err"),
-    };
+    let is_written = field(persistence, "aof_enabled")? != "0"
+        && field(persistence, "aof_last_write_status") != Some("err");
     let seconds = field(server, "uptime_in_seconds")?.parse().ok()?;
     // The server reports whole seconds, so the uptime may be up to a second too long.
     (!is_written).then(|| Duration::from_secs(seconds).saturating_sub(Duration::from_secs(1)))

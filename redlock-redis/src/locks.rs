@@ -5,7 +5,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::future::BoxFuture;
 use redlock_core::{
     Delivery, Drift, FailureKind, Fence, Fingerprint, KeyState, NodeError, Operation, Reply,
     Request, Resource, ResourceSet, Token, Ttl, Vote,
@@ -30,9 +29,8 @@ impl<C: Client> Node<C> {
         let call = self.call().await?;
         let Request { resources, token, operation } = request;
         if token.as_bytes().len() > LONGEST_TOKEN {
-            return Err(
-                call.not_sent(FailureKind::Rejected, "the token is longer than 1,024 bytes")
-            );
+            let reason = "the token is longer than 1,024 bytes";
+            return Err(call.not_sent(FailureKind::Rejected, reason));
         }
         if resources.only().is_none() {
             call.check_resources(resources)?;
@@ -52,18 +50,16 @@ impl<C: Client> Node<C> {
                 call.acquire(resource.as_str(), token, ttl).await?
             }
             // Rare requests are boxed, so that the future of the common ones stays small.
-            (Operation::Acquire { ttl, fence }, Some(resource)) => {
-                Box::pin(call.acquire_with_script(resource, token, ttl, fence)).await?
+            (Operation::Acquire { ttl, fence }, Some(_)) => {
+                Box::pin(call.acquire_with_script(request, ttl, fence)).await?
             }
             (Operation::Acquire { ttl, fence: None }, None) => {
-                Box::pin(call.acquire_all(resources, token, ttl)).await?
+                Box::pin(call.acquire_all(request, ttl)).await?
             }
-            (Operation::Extend { ttl }, _) => Box::pin(call.extend(resources, token, ttl)).await?,
-            (Operation::Release { notify }, _) => {
-                return call.release(resources, token, notify).await;
-            }
-            (Operation::RaiseFence(fence), Some(resource)) => {
-                Box::pin(call.raise_fence(resource, token, fence)).await?
+            (Operation::Extend { ttl }, _) => Box::pin(call.extend(request, ttl)).await?,
+            (Operation::Release { notify }, _) => return call.release(request, notify).await,
+            (Operation::RaiseFence(fence), Some(_)) => {
+                Box::pin(call.raise_fence(request, fence)).await?
             }
             _ => return Err(NodeError::unsupported(Arc::clone(call.label()))),
         };
@@ -80,15 +76,12 @@ impl<C: Client> Node<C> {
     /// [`NodeError`] if the server did not answer.
     pub async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
         let call = self.call().await?;
-        match call.read(Script::INSPECT, resource.as_str()).await {
-            Ok(None) => Ok(KeyState::Free),
-            Ok(Some((value, remaining))) => {
-                call.check_lock(&value, remaining)?;
-                let token = Token::from_bytes(value).map_err(|_| call.unexpected_answer())?;
-                Ok(KeyState::Held { token, remaining: lifetime(remaining) })
-            }
-            Err(error) => Err(call.error(error)),
-        }
+        let stored = call.read(Script::INSPECT, resource.as_str()).await;
+        let stored = stored.map_err(|error| call.error(error))?;
+        let Some((value, remaining)) = stored else { return Ok(KeyState::Free) };
+        call.check_lock(&value, remaining)?;
+        let token = Token::from_bytes(value).map_err(|_| call.unexpected_answer())?;
+        Ok(KeyState::Held { token, remaining: lifetime(remaining) })
     }
 
     /// Implements [`LockNode::notify`](redlock_core::LockNode::notify).
@@ -117,7 +110,7 @@ impl<C: Client> Node<C> {
         }
         call.check_quarantine(None)?;
         let command = Command::script(Script::CHECK, [EPOCH_KEY]).arg(self.quarantine_micros());
-        call.vote_of_script(command).await.map(drop)
+        call.vote_of_script(&command).await.map(drop)
     }
 
     /// How long a server does not vote after a restart; 0 without a quarantine.
@@ -158,92 +151,65 @@ impl<C: Client> Call<'_, C> {
         }
     }
 
-    async fn acquire_all(
-        &self,
-        resources: &ResourceSet,
-        token: &Token,
-        ttl: Ttl,
-    ) -> Result<Vote, NodeError> {
-        let command = Command::script(Script::ACQUIRE_ALL, resources.iter().map(Resource::as_str));
-        let command = command.token(token).arg(ttl.as_millis());
-        match self.run(|| command.clone()).await {
-            Ok(Value::Okay) => Ok(Vote::granted()),
-            Ok(Value::Array(holder)) => match holder.as_slice() {
-                [Value::Bytes(holder), Value::Int(remaining)] => self.held_by(holder, *remaining),
-                _ => Err(self.unexpected_answer()),
-            },
-            Ok(_) => Err(self.unexpected_answer()),
-            Err(error) => Err(self.error(error)),
+    async fn acquire_all(&self, request: &Request, ttl: Ttl) -> Result<Vote, NodeError> {
+        let command = lock_script(Script::ACQUIRE_ALL, request).arg(ttl.as_millis());
+        let answer = self.eval(&command).await?;
+        if answer == Value::Okay {
+            return Ok(Vote::granted());
         }
+        let (holder, remaining) = value_and_ttl(answer).ok_or_else(|| self.unexpected_answer())?;
+        self.held_by(&holder, remaining)
     }
 
     /// Acquires with the script that issues fencing tokens and checks the quarantine.
     async fn acquire_with_script(
         &self,
-        resource: &Resource,
-        token: &Token,
+        request: &Request,
         ttl: Ttl,
         fence: Option<Fence>,
     ) -> Result<Vote, NodeError> {
         self.check_quarantine(Some(ttl))?;
+        let resource = request.resource();
         let counter = fence.map(|_| fence_key(resource));
         let epoch = self.node.has_quarantine().then_some(EPOCH_KEY);
         let keys = [Some(resource.as_str()), counter.as_deref(), epoch].into_iter().flatten();
         let command = Command::script(Script::ACQUIRE, keys)
-            .token(token)
+            .token(&request.token)
             .arg(ttl.as_millis())
             .arg(fence.map_or(0, Fence::get))
             .arg(fence.map_or(0, |_| self.node.retention_millis()))
             .arg(self.node.quarantine_micros());
-        self.vote_of_script(command).await
+        self.vote_of_script(&command).await
     }
 
-    async fn raise_fence(
-        &self,
-        resource: &Resource,
-        token: &Token,
-        fence: Fence,
-    ) -> Result<Vote, NodeError> {
-        let counter = fence_key(resource);
-        let command = Command::script(Script::RAISE_FENCE, [resource.as_str(), &counter])
-            .token(token)
+    async fn raise_fence(&self, request: &Request, fence: Fence) -> Result<Vote, NodeError> {
+        let counter = fence_key(request.resource());
+        let command = Command::script(Script::RAISE_FENCE, [request.resource().as_str(), &counter])
+            .token(&request.token)
             .arg(fence.get())
             .arg(self.node.retention_millis());
-        self.vote_of_script(command).await
+        self.vote_of_script(&command).await
     }
 
-    async fn extend(
-        &self,
-        resources: &ResourceSet,
-        token: &Token,
-        ttl: Ttl,
-    ) -> Result<Vote, NodeError> {
+    async fn extend(&self, request: &Request, ttl: Ttl) -> Result<Vote, NodeError> {
         self.check_ttl(ttl)?;
-        let keys = resources.iter().map(Resource::as_str);
-        let command =
-            || Command::script(Script::EXTEND, keys.clone()).token(token).arg(ttl.as_millis());
-        match self.run(command).await {
+        match self.run(|| lock_script(Script::EXTEND, request).arg(ttl.as_millis())).await {
             Ok(Value::Okay) => Ok(Vote::granted()),
             answer => self.refusal(answer),
         }
     }
 
-    async fn release(
-        &self,
-        resources: &ResourceSet,
-        token: &Token,
-        notify: bool,
-    ) -> Result<Reply, NodeError> {
-        let keys = resources.iter().map(Resource::as_str);
+    async fn release(&self, request: &Request, notify: bool) -> Result<Reply, NodeError> {
+        let keys = request.resources.iter().map(Resource::as_str);
         let channels: SmallVec<[String; 1]> =
-            keys.clone().filter(|_| notify).map(subscriptions::channel).collect();
-        let holder = token.fingerprint().bits();
+            keys.filter(|_| notify).map(subscriptions::channel).collect();
+        let holder = request.token.fingerprint().bits();
         // In a cluster, `PUBLISH` counts only the subscribers of one server, so skip the counting
         // message.
         let first =
             if self.is_cluster() { format!("{holder} 1") } else { subscriptions::COUNT.to_owned() };
         let command = || {
-            let command = Command::script(Script::RELEASE, keys.clone()).token(token);
+            let command = lock_script(Script::RELEASE, request);
             if channels.is_empty() {
                 return command;
             }
@@ -280,6 +246,11 @@ impl<C: Client> Call<'_, C> {
         }
     }
 
+    /// Runs a script whose errors need no special handling.
+    pub(crate) async fn eval(&self, command: &Command<'_>) -> Result<Value, NodeError> {
+        self.run(|| command.clone()).await.map_err(|error| self.error(error))
+    }
+
     /// The value of a key, and its remaining milliseconds.
     pub(crate) async fn read(
         &self,
@@ -288,47 +259,38 @@ impl<C: Client> Call<'_, C> {
     ) -> Result<Option<(Vec<u8>, i64)>, ClientError> {
         match self.run(|| Command::script(script, [key])).await? {
             Value::Nil => Ok(None),
-            Value::Array(values) => match <[Value; 2]>::try_from(values) {
-                Ok([Value::Bytes(value), Value::Int(remaining)]) => Ok(Some((value, remaining))),
-                _ => Err(ClientError::unexpected_answer()),
-            },
-            _ => Err(ClientError::unexpected_answer()),
+            answer => value_and_ttl(answer).map(Some).ok_or_else(ClientError::unexpected_answer),
         }
     }
 
     /// Runs a script that answers `GRANTED`, `HELD` or `QUARANTINED`.
-    fn vote_of_script<'a>(
-        &'a self,
-        command: Command<'a>,
-    ) -> BoxFuture<'a, Result<Vote, NodeError>> {
-        Box::pin(async move {
-            let values = match self.run(|| command.clone()).await {
-                Ok(Value::Array(values)) => values,
-                answer => return self.refusal(answer),
-            };
-            match values.as_slice() {
-                [Value::Bytes(word), Value::Int(count)] if word == b"GRANTED" => {
-                    Ok(with_fence(Vote::granted(), *count))
-                }
-                [
-                    Value::Bytes(word),
-                    Value::Int(count),
-                    Value::Int(remaining),
-                    Value::Bytes(holder),
-                ] if word == b"HELD" => Ok(with_fence(self.held_by(holder, *remaining)?, *count)),
-                [Value::Bytes(word), Value::Int(has_key), Value::Int(remaining)]
-                    if word == b"QUARANTINED" =>
-                {
-                    let remaining = Duration::from_millis(u64::try_from(*remaining).unwrap_or(0));
-                    *self.node.quarantined_until.lock().unwrap_or_else(PoisonError::into_inner) =
-                        Instant::now().checked_add(remaining);
-                    let error = NodeError::quarantined(Arc::clone(self.label()), remaining);
-                    // A key with this token may still exist, and must be released.
-                    Err(if *has_key == 1 { error.with_delivery(Delivery::Unknown) } else { error })
-                }
-                _ => Err(self.unexpected_answer()),
+    async fn vote_of_script(&self, command: &Command<'_>) -> Result<Vote, NodeError> {
+        let values = match self.run(|| command.clone()).await {
+            Ok(Value::Array(values)) => values,
+            answer => return self.refusal(answer),
+        };
+        match values.as_slice() {
+            [Value::Bytes(word), Value::Int(count)] if word == b"GRANTED" => {
+                Ok(with_fence(Vote::granted(), *count))
             }
-        })
+            [
+                Value::Bytes(word),
+                Value::Int(count),
+                Value::Int(remaining),
+                Value::Bytes(holder),
+            ] if word == b"HELD" => Ok(with_fence(self.held_by(holder, *remaining)?, *count)),
+            [Value::Bytes(word), Value::Int(has_key), Value::Int(remaining)]
+                if word == b"QUARANTINED" =>
+            {
+                let remaining = Duration::from_millis(u64::try_from(*remaining).unwrap_or(0));
+                *self.node.quarantined_until.lock().unwrap_or_else(PoisonError::into_inner) =
+                    Instant::now().checked_add(remaining);
+                let error = NodeError::quarantined(Arc::clone(self.label()), remaining);
+                // A key with this token may still exist, and must be released.
+                Err(if *has_key == 1 { error.with_delivery(Delivery::Unknown) } else { error })
+            }
+            _ => Err(self.unexpected_answer()),
+        }
     }
 
     /// Fails without contacting the server if it is known to be in quarantine, or if the request is
@@ -354,15 +316,11 @@ impl<C: Client> Call<'_, C> {
 
     /// Rejects a TTL that is longer than the quarantine allows.
     fn check_ttl(&self, ttl: Ttl) -> Result<(), NodeError> {
-        match self.node.config.restart_policy.max_ttl() {
-            Some(longest) if ttl > longest => {
-                let (ttl, longest) = (ttl.get(), longest.get());
-                let reason =
-                    format!("a TTL of {ttl:?} is longer than the quarantine allows, {longest:?}");
-                Err(self.not_sent(FailureKind::Rejected, reason))
-            }
-            _ => Ok(()),
-        }
+        let exceeded = self.node.config.restart_policy.max_ttl().filter(|longest| ttl > *longest);
+        let Some(longest) = exceeded else { return Ok(()) };
+        let (ttl, longest) = (ttl.get(), longest.get());
+        let reason = format!("a TTL of {ttl:?} is longer than the quarantine allows, {longest:?}");
+        Err(self.not_sent(FailureKind::Rejected, reason))
     }
 
     /// Several resources can be locked together only on one server, and not under a quarantine.
@@ -373,16 +331,13 @@ impl<C: Client> Call<'_, C> {
         }
         let first = resources.first();
         let is_elsewhere = |other: &&Resource| slot(other.as_str()) != slot(first.as_str());
-        match resources.iter().find(is_elsewhere).filter(|_| self.is_cluster()) {
-            Some(other) => {
-                let reason = format!(
-                    "{first:?} and {other:?} lie in different slots of the cluster, so they cannot be locked together: \
-                     names with the same part in braces, as in \"{{shop}}:a\" and \"{{shop}}:b\", share a slot"
-                );
-                Err(self.not_sent(FailureKind::Rejected, reason))
-            }
-            None => Ok(()),
-        }
+        let other = resources.iter().find(is_elsewhere).filter(|_| self.is_cluster());
+        let Some(other) = other else { return Ok(()) };
+        let reason = format!(
+            "{first:?} and {other:?} lie in different slots of the cluster, so they cannot be locked together: \
+             names with the same part in braces, as in \"{{shop}}:a\" and \"{{shop}}:b\", share a slot"
+        );
+        Err(self.not_sent(FailureKind::Rejected, reason))
     }
 }
 
@@ -390,6 +345,19 @@ impl<C: Client> Call<'_, C> {
 pub(crate) fn is_reserved(name: &str) -> bool {
     // Names that start with `redlocks:compute:` are real locks, used by `get_or_compute`.
     name.strip_prefix("redlocks:").is_some_and(|rest| !rest.starts_with("compute:"))
+}
+
+/// A script with the resources of a request as its keys, and the token as its first argument.
+fn lock_script(script: Script, request: &Request) -> Command<'_> {
+    Command::script(script, request.resources.iter().map(Resource::as_str)).token(&request.token)
+}
+
+/// Reads the value of a key and its remaining milliseconds from the reply of a script.
+fn value_and_ttl(answer: Value) -> Option<(Vec<u8>, i64)> {
+    match <[Value; 2]>::try_from(answer.into_array()?) {
+        Ok([Value::Bytes(value), Value::Int(remaining)]) => Some((value, remaining)),
+        _ => None,
+    }
 }
 
 /// Adds the fencing counter to a vote, unless it is -1, which means that there is no counter.

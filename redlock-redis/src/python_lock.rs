@@ -10,21 +10,17 @@ use std::{
 };
 
 use async_trait::async_trait;
-use futures::{
-    StreamExt,
-    channel::oneshot,
-    stream::{self, BoxStream},
-};
+use futures::{StreamExt, channel::oneshot, stream};
 use redlock_core::{
-    Capability, Cursor, KeyState, LockEntry, LockNode, LockPage, NodeError, Notification,
-    Operation, Reply, Request, Resource, ServerId, Token, Ttl, Vote,
+    Capability, Cursor, KeyState, LockEntry, LockNode, LockPage, NodeError, Operation, Reply,
+    Request, Resource, ServerId, Token, Ttl, Vote,
 };
 use tokio::{runtime::Handle, sync::mpsc, time::sleep};
 
 use self::waiter::Waiter;
 use crate::{
-    Client, Command, Config, Connecting, Node, ServerUrl, UrlError, Value, error::no_runtime,
-    script::Script,
+    Client, Command, Config, Connecting, Node, Notifications, ServerUrl, UrlError, Value,
+    error::no_runtime, script::Script,
 };
 
 /// A server whose locks are shared with programs that use the Python package [python-redis-lock]. Rust and Python
@@ -110,20 +106,16 @@ impl<C: Client> PythonLockNode<C> {
         }
     }
 
-    /// Deletes the lock, and leaves a signal. `None` if permissions do not allow the signal.
-    async fn release_with_signal(
-        &self,
-        resource: &Resource,
-        token: &Token,
-    ) -> Result<Option<Vote>, NodeError> {
-        let (lock, signal) = (lock_key(resource), signal_key(resource));
+    /// Deletes the lock, and leaves a signal if permissions allow it.
+    async fn release_with_signal(&self, request: &Request) -> Result<Reply, NodeError> {
+        let (lock, signal) = (lock_key(request.resource()), signal_key(request.resource()));
         let command = Command::script(REMOVE, [lock.as_str(), &signal]);
+        let command = command.arg(self.signal_lifetime.as_millis()).token(&request.token);
         let call = self.node.call().await?;
-        let command = command.arg(self.signal_lifetime.as_millis()).token(token);
         match call.run(|| command.clone()).await {
-            Ok(Value::Bytes(_)) => Ok(Some(Vote::granted())),
-            Err(error) if error.code() == Some("NOPERM") => Ok(None),
-            answer => call.refusal(answer).map(Some),
+            Ok(Value::Bytes(_)) => Ok(Vote::granted().into()),
+            Err(error) if error.code() == Some("NOPERM") => self.release_quietly(request).await,
+            answer => call.refusal(answer).map(Reply::from),
         }
     }
 
@@ -184,25 +176,17 @@ impl<C: Client> LockNode for PythonLockNode<C> {
     }
 
     async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
-        if self.node.config().target.client().is_cluster() {
-            // The lock and its signal would be on different servers.
+        // In a cluster, the lock and its signal would be on different servers.
+        if self.node.config().target.client().is_cluster() || request.resources.only().is_none() {
             return Err(NodeError::unsupported(self.label()));
         }
-        let Some(resource) = request.resources.only() else {
-            return Err(NodeError::unsupported(self.label()));
-        };
         match request.operation {
             // Fencing is unsupported, because Python clients do not increment the counter.
             Operation::Acquire { fence: None, .. } | Operation::Extend { .. } => {
                 self.node.carry_out(&on_key(request)).await
             }
             Operation::Release { notify: false } => self.release_quietly(request).await,
-            Operation::Release { notify: true } => {
-                match self.release_with_signal(resource, &request.token).await? {
-                    Some(vote) => Ok(vote.into()),
-                    None => self.release_quietly(request).await,
-                }
-            }
+            Operation::Release { notify: true } => self.release_with_signal(request).await,
             _ => Err(NodeError::unsupported(self.label())),
         }
     }
@@ -234,24 +218,18 @@ impl<C: Client> LockNode for PythonLockNode<C> {
     /// Waits with `BLPOP` on a dedicated connection. Each release wakes one waiter, even one that
     /// subscribes shortly afterwards. The lock is also polled once a second, because a holder that
     /// crashes sends no signal.
-    async fn subscribe(
-        &self,
-        resource: &Resource,
-    ) -> Result<BoxStream<'static, Notification>, NodeError> {
+    async fn subscribe(&self, resource: &Resource) -> Result<Notifications, NodeError> {
         let label = &self.node.config().label;
         let runtime = Handle::try_current().map_err(|error| no_runtime(label, error))?;
         // With a capacity of 1, no further signal is popped until the subscriber has read the last
         // one.
-        let (notifications, receiver) = mpsc::channel(1);
+        let (notifications, mut receiver) = mpsc::channel(1);
         let (ready, subscribed) = oneshot::channel();
         let waiter = Waiter::new(self.clone(), resource.clone(), notifications);
         // A separate task can put back a signal that arrives after the subscriber was dropped.
         runtime.spawn(waiter.run(ready));
         subscribed.await.unwrap_or_else(|_| Err(no_runtime(label, "the runtime has ended")))?;
-        let notifications = stream::unfold(receiver, |mut receiver| async move {
-            receiver.recv().await.map(|notification| (notification, receiver))
-        });
-        Ok(notifications.boxed())
+        Ok(stream::poll_fn(move |context| receiver.poll_recv(context)).boxed())
     }
 
     /// Leaves a signal if the lock is free and has none.
@@ -259,9 +237,7 @@ impl<C: Client> LockNode for PythonLockNode<C> {
         let (lock, signal) = (lock_key(resource), signal_key(resource));
         let command = Command::script(SIGNAL, [lock.as_str(), &signal]);
         let call = self.node.call().await?;
-        let command = command.arg(self.signal_lifetime.as_millis());
-        let answer = call.run(|| command.clone()).await;
-        answer.map(drop).map_err(|error| call.error(error))
+        call.eval(&command.arg(self.signal_lifetime.as_millis())).await.map(drop)
     }
 
     async fn list(&self, prefix: &str, from: Option<&Cursor>) -> Result<LockPage, NodeError> {
@@ -278,8 +254,7 @@ impl<C: Client> LockNode for PythonLockNode<C> {
         let (lock, signal) = (lock_key(resource), signal_key(resource));
         let command = Command::script(REMOVE, [lock.as_str(), &signal]);
         let call = self.node.call().await?;
-        let command = command.arg(self.signal_lifetime.as_millis());
-        call.removed(call.run(|| command.clone()).await)
+        call.removed(call.eval(&command.arg(self.signal_lifetime.as_millis())).await?)
     }
 }
 

@@ -1,18 +1,11 @@
 //! Notifications of released locks. One task owns a connection, and many waiters share it.
 
-use std::{
-    collections::HashMap,
-    future::Future,
-    mem,
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll},
-    time::Duration,
-};
+use std::{collections::HashMap, future::Future, iter, mem, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, Stream, StreamExt,
     channel::{mpsc, oneshot},
+    stream,
 };
 use redlock_core::{Fingerprint, NodeError, Notification};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -30,20 +23,22 @@ pub(crate) enum Request {
     Unsubscribe(String),
 }
 
+type Requests = mpsc::UnboundedReceiver<Request>;
+
 pub(crate) struct NewWaiter {
     notifications: mpsc::Sender<Notification>,
     subscribed: oneshot::Sender<Result<(), NodeError>>,
 }
 
 /// The notifications for one waiter. Ends with the connection.
-pub(crate) struct Subscription {
+struct Subscription {
     channel: String,
     notifications: mpsc::Receiver<Notification>,
     requests: mpsc::UnboundedSender<Request>,
 }
 
 impl Subscriptions {
-    pub(crate) fn new() -> (Self, mpsc::UnboundedReceiver<Request>) {
+    pub(crate) fn new() -> (Self, Requests) {
         let (sender, receiver) = mpsc::unbounded();
         (Self(sender), receiver)
     }
@@ -52,25 +47,15 @@ impl Subscriptions {
     pub(crate) async fn subscribe(
         &self,
         channel: String,
-    ) -> Option<Result<Subscription, NodeError>> {
+    ) -> Option<Result<impl Stream<Item = Notification> + use<>, NodeError>> {
         let (sender, notifications) = mpsc::channel(CAPACITY);
         let (subscribed, confirmation) = oneshot::channel();
         let waiter = NewWaiter { notifications: sender, subscribed };
         self.0.unbounded_send(Request::Subscribe(channel.clone(), waiter)).ok()?;
         // Create this before waiting for the confirmation, so that a cancelled call unsubscribes.
-        let subscription = Subscription { channel, notifications, requests: self.0.clone() };
-        Some(confirmation.await.ok()?.map(|()| subscription))
-    }
-}
-
-impl Stream for Subscription {
-    type Item = Notification;
-
-    fn poll_next(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Notification>> {
-        self.notifications.poll_next_unpin(context)
+        let mut subscription = Subscription { channel, notifications, requests: self.0.clone() };
+        let stream = stream::poll_fn(move |cx| subscription.notifications.poll_next_unpin(cx));
+        Some(confirmation.await.ok()?.map(|()| stream))
     }
 }
 
@@ -84,7 +69,7 @@ impl Drop for Subscription {
 /// Serves the waiters until the connection ends, or none is left.
 pub(crate) async fn serve(
     subscriber: impl Subscriber,
-    requests: &mut mpsc::UnboundedReceiver<Request>,
+    requests: &mut Requests,
     label: Arc<str>,
     response_timeout: Duration,
 ) {
@@ -105,10 +90,7 @@ struct Hub<S> {
 }
 
 impl<S: Subscriber> Hub<S> {
-    async fn serve(
-        &mut self,
-        requests: &mut mpsc::UnboundedReceiver<Request>,
-    ) -> Result<(), ClientError> {
+    async fn serve(&mut self, requests: &mut Requests) -> Result<(), ClientError> {
         loop {
             let is_idle = self.channels.is_empty();
             let limit = if is_idle { IDLE_TIMEOUT } else { PING_INTERVAL };
@@ -131,11 +113,8 @@ impl<S: Subscriber> Hub<S> {
                 }
                 request = requests.next() => {
                     let Some(first) = request else { return Ok(()) };
-                    let mut batch = vec![first];
-                    while let Some(Some(request)) = requests.next().now_or_never() {
-                        batch.push(request);
-                    }
-                    self.carry_out(batch).await?;
+                    let queued = iter::from_fn(|| requests.next().now_or_never().flatten());
+                    self.carry_out(iter::once(first).chain(queued).collect()).await?;
                 }
                 () = sleep_until(self.heard + limit) => {
                     if is_idle {
@@ -171,10 +150,8 @@ impl<S: Subscriber> Hub<S> {
                 let answer = answer.map_err(|error| error.of_command(&self.label));
                 for waiter in waiters {
                     if answer.is_ok() {
-                        self.channels
-                            .entry(channel.clone())
-                            .or_default()
-                            .push(waiter.notifications);
+                        let confirmed = self.channels.entry(channel.clone()).or_default();
+                        confirmed.push(waiter.notifications);
                     }
                     let _ = waiter.subscribed.send(answer.clone());
                 }

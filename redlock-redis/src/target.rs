@@ -81,10 +81,10 @@ impl<C: Client> Sentinels<C> {
             match answer {
                 Ok(Ok(master)) => {
                     answers += 1;
-                    let count = votes.entry(master.clone()).or_default();
+                    let count = votes.entry(master).or_default();
                     *count += 1;
                     if *count * 2 > self.sentinels.len() {
-                        return master.ok_or_else(unknown_master);
+                        break;
                     }
                 }
                 Ok(Err(error)) => failure = failure.or(Some(error)),
@@ -94,22 +94,21 @@ impl<C: Client> Sentinels<C> {
         if answers == 0 {
             return Err(no_sentinel(failure));
         }
-        match votes.into_iter().find(|(_, count)| count * 2 > answers) {
-            Some((master, _)) => master.ok_or_else(unknown_master),
-            None => {
-                Err(ClientError::new(FailureKind::Other, "its sentinels disagree about who it is"))
-            }
-        }
+        let (kind, reason) = match votes.into_iter().find(|(_, count)| count * 2 > answers) {
+            Some((Some(master), _)) => return Ok(master),
+            Some((None, _)) => (FailureKind::Rejected, "its sentinels know no master of this name"),
+            None => (FailureKind::Other, "its sentinels disagree about who it is"),
+        };
+        Err(ClientError::new(kind, reason))
     }
 
     /// Asks one sentinel for the master's address. Returns `None` if it does not monitor that
     /// master.
     async fn ask(&self, sentinel: &C) -> Result<Option<Address>, ClientError> {
         let opened = sentinel.connect(SENTINEL_TIMEOUT, LARGEST_REPLY).await;
-        let Opened { connection, task, .. } =
-            opened.map_err(|error| error.without(sentinel.password()))?;
+        let opened = opened.map_err(|error| error.without(sentinel.password()))?;
         let question = Command::new("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(&*self.name);
-        let answer = while_running(task, connection.send(question)).await?;
+        let answer = while_running(opened.task, opened.connection.send(question)).await?;
         let Value::Array(address) = answer else { return Ok(None) };
         let mut parts = address.into_iter().map(Value::into_text);
         let (Some(Some(host)), Some(Some(port))) = (parts.next(), parts.next()) else {
@@ -155,33 +154,28 @@ impl<C: Client> Sentinels<C> {
     }
 }
 
-/// Runs `work` on a connection, together with the task that drives the connection.
+/// Runs `work` to its end, together with a task that it needs, such as the one that drives its connection.
 pub(crate) async fn while_running<T>(
     task: impl Future<Output = ()>,
     work: impl Future<Output = T>,
 ) -> T {
     match future::select(pin!(work), pin!(task)).await {
         Either::Left((done, _)) => done,
-        // The connection has closed, so `work` will finish with an error.
+        // If a connection has closed, `work` will finish with an error.
         Either::Right(((), work)) => work.await,
     }
 }
 
-fn unknown_master() -> ClientError {
-    ClientError::new(FailureKind::Rejected, "its sentinels know no master of this name")
-}
-
 fn no_sentinel(failure: Option<ClientError>) -> ClientError {
-    match failure {
-        None => {
-            ClientError::new(FailureKind::TimedOut, "none of its sentinels has answered in time")
-        }
-        Some(error) => {
-            let error = error.of_connecting(&"a sentinel".into());
-            let reason = format!("none of its sentinels has answered: {error}");
-            ClientError::new(FailureKind::Unreachable, reason)
-        }
-    }
+    let Some(error) = failure else {
+        return ClientError::new(
+            FailureKind::TimedOut,
+            "none of its sentinels has answered in time",
+        );
+    };
+    let error = error.of_connecting(&"a sentinel".into());
+    let reason = format!("none of its sentinels has answered: {error}");
+    ClientError::new(FailureKind::Unreachable, reason)
 }
 
 /// How long a sentinel may take to answer. This leaves most of the default connect timeout for

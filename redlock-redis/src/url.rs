@@ -1,4 +1,4 @@
-use std::fmt;
+use std::{collections::HashSet, fmt};
 
 use percent_encoding::percent_decode_str;
 use redlock_core::{ConfigError, Error};
@@ -98,13 +98,9 @@ impl ServerUrl {
     ) -> Result<Vec<Self>, UrlError> {
         let urls = Self::parse_all(urls, 6379)?;
         for (index, url) in urls.iter().enumerate() {
-            let problem = match (&url.address, &urls[0].address) {
-                (ServerAddress::Socket(_), _) => UrlProblem::Socket,
-                (ServerAddress::Host { tls, .. }, ServerAddress::Host { tls: first, .. })
-                    if tls != first =>
-                {
-                    UrlProblem::Mixed
-                }
+            let problem = match url.address {
+                ServerAddress::Socket(_) => UrlProblem::Socket,
+                _ if url.has_tls() != urls[0].has_tls() => UrlProblem::Mixed,
                 _ if url.database != 0 => UrlProblem::ClusterDatabase,
                 _ if (Self { address: urls[0].address.clone(), ..url.clone() }) != urls[0] => {
                     UrlProblem::Mixed
@@ -217,11 +213,8 @@ fn check_fragment(url: &Url) -> Result<(), UrlProblem> {
 
 /// Each parameter must be known, and occur once.
 fn check_query(url: &Url, known: &[&str]) -> Result<(), UrlProblem> {
-    let mut names: Vec<_> = url.query_pairs().map(|(name, _)| name).collect();
-    let count = names.len();
-    names.sort();
-    names.dedup();
-    let is_valid = names.len() == count && names.iter().all(|name| known.contains(&&**name));
+    let mut unused: HashSet<_> = known.iter().copied().collect();
+    let is_valid = url.query_pairs().all(|(name, _)| unused.remove(&*name));
     if is_valid { Ok(()) } else { Err(UrlProblem::Query) }
 }
 

@@ -2,7 +2,7 @@ use std::{io, pin::pin, time::Duration};
 
 use futures::{
     channel::oneshot,
-    future::{self, Either, join_all},
+    future::{self, Either, join4},
 };
 use redlock_core::{KeyState, LockNode, NodeError, Notification, Resource};
 use tokio::{
@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::{PythonLockNode, signal_key};
-use crate::{Client, ClientError, Command, Connection, Opened, Value, target::while_running};
+use crate::{Client, ClientError, Command, Connection, Value, target::while_running};
 
 /// Waits for the signal of one lock, on a connection of its own.
 ///
@@ -27,6 +27,9 @@ pub(super) struct Waiter<C: Client> {
     owes_signal: bool,
 }
 
+/// Reports whether the subscription has succeeded.
+type Ready = oneshot::Sender<Result<(), NodeError>>;
+
 impl<C: Client> Waiter<C> {
     pub(super) fn new(
         node: PythonLockNode<C>,
@@ -38,28 +41,21 @@ impl<C: Client> Waiter<C> {
     }
 
     /// Connects, reports the result, and waits until the connection ends or the subscriber is dropped.
-    pub(super) async fn run(mut self, ready: oneshot::Sender<Result<(), NodeError>>) {
+    pub(super) async fn run(mut self, ready: Ready) {
         let config = self.node.node.config().clone();
         let limit = config.connect_timeout;
         let opened = timeout(limit, config.target.connect(limit, config.largest_reply)).await;
-        match opened.unwrap_or(Err(ClientError::TimedOut(limit))) {
-            Ok(Opened { connection, task, .. }) => {
-                while_running(task, self.wait(connection, ready)).await;
-                if self.owes_signal {
-                    self.node.make_sure_of_signal(&self.resource).await;
-                }
-            }
-            Err(error) => {
-                let _ = ready.send(Err(config.connecting_failed(error)));
-            }
+        let opened = match opened.unwrap_or(Err(ClientError::TimedOut(limit))) {
+            Ok(opened) => opened,
+            Err(error) => return drop(ready.send(Err(config.connecting_failed(error)))),
+        };
+        while_running(opened.task, self.wait(opened.connection, ready)).await;
+        if self.owes_signal {
+            self.node.make_sure_of_signal(&self.resource).await;
         }
     }
 
-    async fn wait(
-        &mut self,
-        connection: C::Connection,
-        ready: oneshot::Sender<Result<(), NodeError>>,
-    ) {
+    async fn wait(&mut self, connection: C::Connection, ready: Ready) {
         let config = self.node.node.config();
         let limit = config.response_timeout;
         let first = timeout(limit, self.take_signal(&connection)).await;
@@ -97,26 +93,16 @@ impl<C: Client> Waiter<C> {
         connection: &C::Connection,
     ) -> Result<(Option<u64>, bool), ClientError> {
         // Within a transaction, `BLPOP` does not wait.
-        let commands = [
-            Command::new("CLIENT").arg("ID"),
-            Command::new("MULTI"),
-            self.blpop(),
-            Command::new("EXEC"),
-        ];
-        let mut answers =
-            join_all(commands.map(|command| connection.send(command))).await.into_iter();
-        let mut next = || answers.next().unwrap_or(Err(ClientError::unexpected_answer()));
-        let client_id = match next() {
+        let id = connection.send(Command::new("CLIENT").arg("ID"));
+        let transaction = [Command::new("MULTI"), self.blpop(), Command::new("EXEC")];
+        let [multi, blpop, exec] = transaction.map(|command| connection.send(command));
+        let (id, multi, blpop, exec) = join4(id, multi, blpop, exec).await;
+        let client_id = match id {
             Ok(Value::Int(id)) => u64::try_from(id).ok(),
             _ => None,
         };
-        next()?;
-        next()?;
-        let was_taken = match next()? {
-            Value::Array(mut answers) => answers.pop().is_some_and(|answer| answer != Value::Nil),
-            _ => false,
-        };
-        Ok((client_id, was_taken))
+        let answers = multi.and(blpop).and(exec)?.into_array().unwrap_or_default();
+        Ok((client_id, answers.last().is_some_and(|answer| *answer != Value::Nil)))
     }
 
     /// Waits for a signal for about a second, or until the subscriber is dropped. Returns whether there was one.
@@ -132,10 +118,7 @@ impl<C: Client> Waiter<C> {
             Either::Right((answer, _)) => answer,
             // Unblock `BLPOP` and read its reply. Closing the connection could lose a popped
             // signal.
-            Either::Left(_) => match future::select(answer, pin!(self.unblock(client_id))).await {
-                Either::Left((answer, _)) => answer,
-                Either::Right(((), answer)) => answer.await,
-            },
+            Either::Left(_) => while_running(self.unblock(client_id), answer).await,
         };
         let late = |_| Err(ClientError::closed(io::Error::from(io::ErrorKind::TimedOut)));
         let was_taken = answer.unwrap_or_else(late).map(|answer| answer != Value::Nil);
