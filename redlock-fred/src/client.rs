@@ -44,13 +44,7 @@ pub(crate) struct FredConnection {
 }
 
 /// Ends the task of a connection when dropped.
-pub(crate) struct TaskGuard(AbortHandle);
-
-impl Drop for TaskGuard {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
+pub(crate) type TaskGuard = scopeguard::ScopeGuard<AbortHandle, fn(AbortHandle)>;
 
 impl FredClient {
     /// Connects and logs in.
@@ -70,7 +64,7 @@ impl FredClient {
         // This future reports only what happens after its first poll, so poll it before connecting.
         let _ = futures::poll!(&mut connected);
         let task = client.connect();
-        let guard = TaskGuard(task.abort_handle());
+        let guard: TaskGuard = scopeguard::guard(task.abort_handle(), |task| task.abort());
         connected.await.map_err(|error| match error.kind() {
             ErrorKind::Timeout => ClientError::TimedOut(step),
             // While it connects, `fred` wraps the errors of the server.
@@ -120,15 +114,12 @@ impl Client for FredClient {
             None | Some(0) => String::new(),
             Some(number) => format!("/{number}"),
         };
+        let first = self.config.server.hosts().first().map(address).unwrap_or_default();
         match &self.config.server {
-            ServerConfig::Clustered { hosts, .. } => {
-                format!("cluster:{}", hosts.first().map(address).unwrap_or_default())
-            }
+            ServerConfig::Clustered { .. } => format!("cluster:{first}"),
             #[cfg(unix)]
             ServerConfig::Unix { path } => format!("unix:{}{database}", path.display()),
-            server => {
-                format!("{}{database}", server.hosts().first().map(address).unwrap_or_default())
-            }
+            _ => format!("{first}{database}"),
         }
     }
 
@@ -139,11 +130,8 @@ impl Client for FredClient {
         _: u64,
     ) -> Result<Opened<FredConnection>, ClientError> {
         let (connection, guard) = self.open(timeout, PerformanceConfig::default()).await?;
-        let ended = connection.ended.clone();
-        let task = async move {
-            let _guard = guard;
-            ended.await;
-        };
+        // The future owns the guard, so dropping it closes the connection.
+        let task = connection.ended.clone().map(move |()| drop(guard));
         Ok(Opened { connection, task: task.boxed() })
     }
 
@@ -276,13 +264,10 @@ fn argument(argument: &Arg<'_>) -> types::Value {
 
 /// Converts a reply from the server into a value or an error.
 fn value(frame: Resp3Frame) -> Result<Value, ClientError> {
+    let rejected = |text: &str| Err(ClientError::Server(ServerError::new(text)));
     Ok(match frame {
-        Resp3Frame::SimpleError { data, .. } => {
-            return Err(ClientError::Server(ServerError::new(&data)));
-        }
-        Resp3Frame::BlobError { data, .. } => {
-            return Err(ClientError::Server(ServerError::new(&String::from_utf8_lossy(&data))));
-        }
+        Resp3Frame::SimpleError { data, .. } => return rejected(&data),
+        Resp3Frame::BlobError { data, .. } => return rejected(&String::from_utf8_lossy(&data)),
         Resp3Frame::Null => Value::Nil,
         Resp3Frame::SimpleString { data, .. } if &data[..] == b"OK" => Value::Okay,
         Resp3Frame::Number { data, .. } => Value::Int(data),

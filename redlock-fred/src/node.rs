@@ -43,11 +43,9 @@ impl FredNode {
                     },
                 };
                 let sentinels = hosts.iter().map(sentinel).collect();
-                let name = service_name.clone();
-                redlock_redis::Config::with_sentinels(
-                    redlock_redis::Sentinels { name, sentinels, master: FredClient { config } }
-                        .into(),
-                )
+                let (name, master) = (service_name.clone(), FredClient { config });
+                let sentinels = redlock_redis::Sentinels { name, sentinels, master };
+                redlock_redis::Config::with_sentinels(sentinels.into())
             }
             _ => redlock_redis::Config::new(FredClient { config }),
         }))
@@ -126,13 +124,10 @@ impl FredNode {
         let urls = ServerUrl::parse_cluster(urls)?;
         let FredClient { config } = FredClient::from_url(&urls[0])?;
         let hosts = urls.iter().filter_map(|url| match &url.address {
-            ServerAddress::Host { host, port, .. } => {
-                Some(fred::types::config::Server::new(host, *port))
-            }
+            ServerAddress::Host { host, port, .. } => Some((host, *port)),
             ServerAddress::Socket(_) => None,
         });
-        let hosts = hosts.collect();
-        let server = ServerConfig::Clustered { hosts, policy: Default::default() };
+        let server = ServerConfig::new_clustered(hosts.collect());
         let client = FredClient { config: Config { server, ..config } };
         Ok(Self::with_config(redlock_redis::Config::new(client)))
     }

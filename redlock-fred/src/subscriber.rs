@@ -52,14 +52,10 @@ impl FredSubscriber {
     ) -> Result<Result<(), ServerError>, ClientError> {
         if self.unanswered.is_some() {
             let (client, channels) = (&self.connection.client, channels.to_vec());
-            self.connection
-                .wait_for(async {
-                    match name {
-                        "SUBSCRIBE" => client.subscribe(channels).await,
-                        _ => client.unsubscribe(channels).await,
-                    }
-                })
-                .await?;
+            match name {
+                "SUBSCRIBE" => self.connection.wait_for(client.subscribe(channels)).await?,
+                _ => self.connection.wait_for(client.unsubscribe(channels)).await?,
+            }
         } else {
             let command = self.command(name);
             let command = channels.iter().fold(command, |command, channel| command.arg(&**channel));

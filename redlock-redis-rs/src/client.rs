@@ -8,7 +8,7 @@ use futures::{
 };
 use redis::{
     AsyncConnectionConfig, Cmd, ConnectionAddr, ConnectionInfo, ErrorKind, ProtocolVersion,
-    RedisConnectionInfo, RedisError, RedisResult, RedisWrite,
+    RedisConnectionInfo, RedisError, RedisResult,
     aio::{AsyncStream, MultiplexedConnection, PubSub, PubSubSink, PubSubStream},
     io::tcp::socket2::{SockRef, TcpKeepalive},
 };
@@ -194,29 +194,18 @@ impl Subscriber for RedisSubscriber {
         // One command for each channel, because permissions may allow only some of them.
         let subscribed = join_all(channels.iter().map(|channel| {
             let mut sink = self.sink.clone();
-            async move { sink.subscribe(channel).await.map_err(client_error) }
+            async move { answered(sink.subscribe(channel).await) }
         }));
-        let answers = subscribed.await.into_iter().map(|answer| match answer {
-            Ok(()) | Err(ClientError::Server(_)) => Ok(answer),
-            Err(error) => Err(error),
-        });
-        answers.collect()
+        subscribed.await.into_iter().collect()
     }
 
     async fn unsubscribe(&mut self, channels: &[String]) -> Result<(), ClientError> {
-        match self.sink.unsubscribe(channels).await.map_err(client_error) {
-            // A rejected `UNSUBSCRIBE` is harmless: messages on channels without waiters are
-            // ignored.
-            Ok(()) | Err(ClientError::Server(_)) => Ok(()),
-            Err(error) => Err(error),
-        }
+        // A rejected `UNSUBSCRIBE` is harmless: messages on channels without waiters are ignored.
+        answered(self.sink.unsubscribe(channels).await).map(drop)
     }
 
     async fn ping(&mut self) -> Result<(), ClientError> {
-        match self.sink.ping::<redis::Value>().await.map_err(client_error) {
-            Ok(_) | Err(ClientError::Server(_)) => Ok(()),
-            Err(error) => Err(error),
-        }
+        answered(self.sink.ping::<redis::Value>().await).map(drop)
     }
 
     async fn next(&mut self) -> SubscriberEvent {
@@ -389,14 +378,12 @@ fn packed(command: &Command<'_>) -> Cmd {
     });
     let size = command.name().len() + size.sum::<usize>();
     let mut packed = Cmd::with_capacity(1 + command.arguments().len(), size);
-    packed.write_arg(command.name().as_bytes());
+    packed.arg(command.name());
     for argument in command.arguments() {
         match *argument {
-            Arg::Bytes(bytes) => packed.write_arg(bytes),
-            Arg::Number(number) => {
-                packed.arg(number);
-            }
-        }
+            Arg::Bytes(bytes) => packed.arg(bytes),
+            Arg::Number(number) => packed.arg(number),
+        };
     }
     packed
 }
@@ -410,6 +397,14 @@ fn value(value: redis::Value) -> Value {
         redis::Value::VerbatimString { text, .. } => Value::Bytes(text.into_bytes()),
         redis::Value::Array(values) => Value::Array(values.into_iter().map(self::value).collect()),
         _ => Value::Other,
+    }
+}
+
+/// Returns the answer of the server, which can be an error. Fails if there was no answer.
+fn answered<T>(result: RedisResult<T>) -> Result<Result<T, ClientError>, ClientError> {
+    match result.map_err(client_error) {
+        answer @ (Ok(_) | Err(ClientError::Server(_))) => Ok(answer),
+        Err(error) => Err(error),
     }
 }
 

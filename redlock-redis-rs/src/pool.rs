@@ -111,7 +111,12 @@ impl Client for PoolClient {
         let lent = Arc::new(Mutex::new(Some(connection)));
         *lock(&self.last) = Arc::downgrade(&lent);
         let (queue, task) = CommandQueue::new(handle, future::pending());
-        let returned = Return { lent, queue: queue.clone() };
+        // A connection with outstanding replies must not go back to the pool: they would delay its next user.
+        let returned = scopeguard::guard(queue.clone(), move |queue| {
+            if queue.is_waiting() {
+                remove_from_pool(&lent);
+            }
+        });
         let task = async move {
             let _returned = returned;
             task.await;
@@ -158,21 +163,6 @@ impl PoolClient {
     }
 }
 
-/// Returns a connection to the pool when dropped. If replies are outstanding, the connection is
-/// closed instead, because they would delay its next user.
-struct Return {
-    lent: Arc<Lent>,
-    queue: CommandQueue,
-}
-
-impl Drop for Return {
-    fn drop(&mut self) {
-        if self.queue.is_waiting() {
-            remove_from_pool(&self.lent);
-        }
-    }
-}
-
 fn remove_from_pool(lent: &Lent) {
     let connection = lock(lent).take();
     drop(connection.map(Connection::take));
@@ -183,18 +173,16 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 fn pool_error(error: PoolError) -> ClientError {
+    let timed_out = |reason| ClientError::new(FailureKind::TimedOut, reason);
     match error {
         PoolError::Backend(error) | PoolError::PostCreateHook(HookError::Backend(error)) => {
             client_error(error)
         }
         PoolError::Timeout(TimeoutType::Wait) => {
-            ClientError::new(FailureKind::TimedOut, "every connection of the pool is in use")
+            timed_out("every connection of the pool is in use")
         }
-        PoolError::Timeout(_) => ClientError::new(
-            FailureKind::TimedOut,
-            "the pool could not connect within its own timeout",
-        ),
-        PoolError::Closed => ClientError::new(FailureKind::Closed, "the pool has been closed"),
+        PoolError::Timeout(_) => timed_out("the pool could not connect within its own timeout"),
+        PoolError::Closed => ClientError::closed("the pool has been closed"),
         error => ClientError::new(FailureKind::Other, error),
     }
 }
