@@ -1,19 +1,10 @@
 //! The command line.
 
-mod admin;
-mod lock;
-
-use std::time::Duration;
+use std::{ffi::OsString, time::Duration};
 
 use clap::{Args, Parser, Subcommand};
 
-#[cfg(unix)]
-pub(crate) use self::lock::Run;
-pub(crate) use self::{
-    admin::{Doctor, List, Reset, Status},
-    lock::{Extend, Lock, Unlock},
-};
-use crate::duration;
+use crate::{doctor::Kind, duration};
 
 /// Acquire, release and inspect distributed locks on independent Redis or Valkey servers.
 ///
@@ -69,6 +60,220 @@ pub(crate) enum Command {
     List(List),
     Reset(Reset),
     Doctor(Doctor),
+}
+
+/// Acquire a lock and print its token, which is needed to extend and to release it
+///
+/// Nothing renews the lock: it ends when its TTL has passed, unless you extend it.
+#[derive(Args, Debug)]
+#[command(after_long_help = "\
+Examples:
+  $ token=$(redlock lock nightly-report 30s)
+  $ redlock unlock nightly-report \"$token\"
+
+Exit codes: 0 acquired, 1 another client holds the lock, 2 usage, 3 too few nodes answered.")]
+pub(crate) struct Lock {
+    /// The name of the lock: any text
+    pub(crate) name: String,
+    /// How long the nodes keep the lock
+    #[arg(value_parser = duration::parse)]
+    pub(crate) ttl: Duration,
+    /// Wait for the lock, at most this long
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    pub(crate) wait: Option<Duration>,
+    /// A label that shows the holder of the lock: up to 128 visible ASCII characters. It is part of
+    /// the token
+    #[arg(long, value_name = "TEXT", env = "REDLOCK_OWNER")]
+    pub(crate) owner: Option<String>,
+    /// Add a fencing token, which is shown with --json: a number that is larger than that of every
+    /// earlier holder, so that a storage can reject their writes
+    #[arg(long)]
+    pub(crate) fencing: bool,
+}
+
+/// Release a lock
+///
+/// Fails if the lock was not held by this token.
+#[derive(Args, Debug)]
+#[command(after_long_help = "\
+Examples:
+  $ token=$(redlock lock nightly-report 30s)
+  $ redlock unlock nightly-report \"$token\"
+  $ export JOB_TOKEN=$(redlock lock nightly-report 30s)
+  $ redlock unlock nightly-report env:JOB_TOKEN
+
+Exit codes: 0 released, 1 not held by this token, 2 usage, 3 too few nodes answered.")]
+pub(crate) struct Unlock {
+    /// The name of the lock
+    pub(crate) name: String,
+    /// The token that `lock` printed; `-` reads it from standard input, without the last line break,
+    /// and `env:VARIABLE` from a variable
+    pub(crate) token: OsString,
+}
+
+/// Extend a lock to at least this long from now. It never becomes shorter
+#[derive(Args, Debug)]
+#[command(after_long_help = "\
+Examples:
+  $ token=$(redlock lock nightly-report 10s)
+  $ redlock extend nightly-report \"$token\" 30s
+  $ echo \"$token\" | redlock unlock nightly-report -
+
+Exit codes: 0 extended, 1 not held by this token, 2 usage, 3 too few nodes answered.")]
+pub(crate) struct Extend {
+    /// The name of the lock
+    pub(crate) name: String,
+    /// The token that `lock` printed; `-` reads it from standard input, without the last line break,
+    /// and `env:VARIABLE` from a variable
+    pub(crate) token: OsString,
+    /// How long the nodes keep the lock from now
+    #[arg(value_parser = duration::parse)]
+    pub(crate) ttl: Duration,
+}
+
+/// Run a command while holding a lock, and stop it if the lock is lost
+///
+/// The command starts when the lock is held, in its own process group, and the lock is renewed while
+/// it runs. The signals HUP, INT, QUIT, TERM, USR1, USR2, ALRM, WINCH, TSTP and CONT are passed on to
+/// the group. If the lock is lost, the group gets SIGTERM, and SIGKILL before the lock expires on the
+/// nodes. Background processes in the group are stopped in the same way before the lock is released.
+///
+/// The command gets these environment variables: REDLOCK_RESOURCE, the name of the lock;
+/// REDLOCK_TOKEN; REDLOCK_DEADLINE, when the lock ends if it is not renewed, as it was at the start,
+/// in seconds since 1970 with three decimals; with --fencing REDLOCK_FENCING_TOKEN. It gets
+/// REDLOCK_NODES only with --pass-nodes.
+///
+/// The lock is held as long as the command runs. The command can read from the terminal. Ctrl-Z
+/// suspends the command and `redlock`, so the lock is no longer renewed. If you continue them after
+/// the lock has ended, the command is stopped.
+#[cfg(unix)]
+#[derive(Args, Debug)]
+#[command(after_long_help = "\
+Examples:
+  $ redlock run nightly-report -- echo \"the report\"
+  $ redlock run nightly-report --ttl 10s --wait 5s -- sh -c 'echo \"until $REDLOCK_DEADLINE\"'
+  $ redlock run hourly-report --once-per 1h -- echo \"the report\"
+
+Exit codes: that of the command, or 128 + n if signal n ended it. Others: 2 usage, 69 too few nodes \
+answered, 75 another client holds the lock, 76 the lock was lost, or is kept because processes of the \
+command could not be killed, 126 the command cannot be started, 127 it does not exist, 128 + n signal \
+n arrived before the command was started.")]
+pub(crate) struct Run {
+    /// The name of the lock: any text
+    pub(crate) name: String,
+    /// How long the nodes keep the lock if it is not renewed. The command is stopped before this ends
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "30s")]
+    pub(crate) ttl: Duration,
+    /// Wait for the lock, at most this long
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    pub(crate) wait: Option<Duration>,
+    /// The part of the TTL that is reserved for stopping the command: the time between SIGTERM and
+    /// SIGKILL, and a margin. The default is 5s, or a third of the TTL if that is less
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    pub(crate) grace: Option<Duration>,
+    /// Hold the lock at least this long. If the command ends earlier, `redlock` waits before it releases
+    /// the lock. Otherwise, hosts whose clocks differ may run the same short job one after the other
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    pub(crate) hold_at_least: Option<Duration>,
+    /// Run the command once per hour, for example, although cron starts it on several hosts. Another host
+    /// that starts it meanwhile waits, and does not run it again in the same hour of the clock. A
+    /// command that fails is run again by the next host
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, conflicts_with = "hold_at_least")]
+    pub(crate) once_per: Option<Duration>,
+    /// Keep REDLOCK_NODES in the environment of the command. By default, it is removed, because it may
+    /// contain passwords
+    #[arg(long)]
+    pub(crate) pass_nodes: bool,
+    /// A label that shows the holder of the lock: up to 128 visible ASCII characters. It is part of
+    /// the token. The default is host/pid
+    #[arg(long, value_name = "TEXT", env = "REDLOCK_OWNER")]
+    pub(crate) owner: Option<String>,
+    /// Add a fencing token: a number that is larger than that of every earlier holder, so that a
+    /// storage can reject their writes
+    #[arg(long)]
+    pub(crate) fencing: bool,
+    /// The command and its arguments
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    pub(crate) command: Vec<OsString>,
+}
+
+/// Show whether a lock is held, according to a majority of the nodes
+///
+/// The answer may be outdated when you read it. To be sure that you have the lock, acquire it.
+#[derive(Args, Debug)]
+#[command(after_long_help = "\
+Examples:
+  $ token=$(redlock lock nightly-report 30s --owner build-7)
+  $ redlock status nightly-report
+
+Exit codes: 0 held, 1 not held, 2 usage, 3 unknown, because too few nodes answered.")]
+pub(crate) struct Status {
+    /// The name of the lock
+    pub(crate) name: String,
+}
+
+/// List the held locks: name, owner, remaining time and number of nodes
+///
+/// Nodes do not know which keys are locks, so this shows every string with a TTL. If they store other
+/// data too, give your locks a common prefix. Locks that are acquired or released during the listing
+/// may be missing.
+#[derive(Args, Debug)]
+#[command(after_long_help = "\
+Examples:
+  $ token=$(redlock lock nightly-report 30s)
+  $ redlock list nightly-
+  $ redlock list --all --json
+
+Exit codes: 0 listed, 2 usage, 3 too few nodes answered.")]
+pub(crate) struct List {
+    /// Only names that begin with this
+    #[arg(default_value = "", hide_default_value = true)]
+    pub(crate) prefix: String,
+    /// Also show keys on less than a majority of the nodes, which are not held locks
+    #[arg(long)]
+    pub(crate) all: bool,
+}
+
+/// Take a lock away from its holder, and notify waiters
+///
+/// This breaks mutual exclusion if the holder is still running: it continues to work until its next
+/// renewal. Use it only if the holder has stopped.
+#[derive(Args, Debug)]
+#[command(after_long_help = "\
+Examples:
+  $ token=$(redlock lock nightly-report 30s)
+  $ redlock reset nightly-report
+
+Exit codes: 0 removed, and free on a majority of the nodes, 1 not held, 2 usage, 3 too few nodes \
+answered.")]
+pub(crate) struct Reset {
+    /// The name of the lock
+    pub(crate) name: String,
+}
+
+/// Check each node, and report problems and risks
+///
+/// Reads the INFO, the configuration and the clock of each node, and acquires and releases a lock with
+/// a random name. With a problem, a node cannot vote, or its votes are worthless. With a risk, two
+/// clients may hold the same lock, or locks are slower than necessary. A note is for your information.
+#[derive(Args, Debug)]
+#[command(after_long_help = "\
+Examples:
+  $ redlock doctor --accept no-persistence
+  $ redlock doctor --ttl 30s --accept no-persistence --json
+
+Exit codes: 0 no problems, and all risks are accepted, 1 problems or risks, 2 usage, 3 a majority of \
+the nodes cannot be used.")]
+pub(crate) struct Doctor {
+    /// The TTL of your locks, which some checks depend on
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "10s")]
+    pub(crate) ttl: Duration,
+    /// The prefix of the test lock's name, if the user may only access some keys
+    #[arg(long, value_name = "TEXT", default_value = "redlock-doctor:")]
+    pub(crate) prefix: String,
+    /// Accept a risk, by its name in brackets. It is still shown, but does not change the exit code
+    #[arg(long, value_name = "NAME", value_parser = Kind::parse_risk)]
+    pub(crate) accept: Vec<Kind>,
 }
 
 const EXIT_CODES: &str = "\

@@ -13,7 +13,7 @@ use crate::{
     nodes::{TIME_FOR_SLOW_NODES, builder, default_ttl, responses_to_json, wait_for_slow_nodes},
     outcome::{ExitCode, Outcome},
     signals::Signals,
-    token_arg::{read_token, to_json},
+    token_arg::read_token,
 };
 
 /// Acquires a lock and prints its token. The caller must print an `Err`, but not an `Ok`.
@@ -40,12 +40,14 @@ pub(crate) async fn lock(common: &Common, args: &Lock) -> Result<Outcome, Outcom
         result = acquiring => result.map_err(|outcome| outcome.detail("resource", &*args.name))?,
     };
     let lease = guard.lease();
+    // Generated tokens are ASCII.
+    let token = String::from_utf8_lossy(lease.token().as_bytes());
     let mut outcome = Outcome::new(ExitCode::DONE, "acquired")
         .detail("resource", lease.resource().as_str())
-        .detail("token", to_json(lease.token()))
+        .detail("token", &*token)
         .detail("ttl_ms", as_millis(lease.ttl().get()))
         .detail("validity_ms", as_millis(lease.validity()))
-        .output(String::from_utf8_lossy(lease.token().as_bytes()));
+        .output(token);
     if let Some(fence) = lease.fence() {
         outcome = outcome.detail("fencing_token", fence.get());
     }

@@ -5,7 +5,7 @@ use std::{env, time::Duration};
 use redlocks::{
     Redlock, RedlockBuilder,
     node::{NodeResponse, Refusal, Report, Vote},
-    redis_rs::{RedisNode, UrlError},
+    redis_rs::RedisNode,
 };
 use serde_json::{Value, json};
 
@@ -29,8 +29,7 @@ pub(crate) fn urls(common: &Common) -> Result<Vec<String>, Outcome> {
 }
 
 pub(crate) fn nodes(common: &Common, timeout: Duration) -> Result<Vec<RedisNode>, Outcome> {
-    let nodes: Result<Vec<_>, UrlError> = RedisNode::open_all(urls(common)?);
-    let nodes = nodes.map_err(Outcome::usage)?;
+    let nodes = RedisNode::open_all(urls(common)?).map_err(Outcome::usage)?;
     let configure = |node: RedisNode| {
         let node = node.connect_timeout(timeout).response_timeout(timeout);
         if common.allow_eviction { node.allow_eviction() } else { node }
@@ -67,24 +66,21 @@ pub(crate) async fn wait_for_slow_nodes(redlock: &Redlock) {
 
 /// Converts each node's answer to JSON.
 pub(crate) fn responses_to_json(report: &Report) -> Value {
-    report
-        .nodes()
-        .iter()
-        .map(|node| {
-            let answer = match node.answer() {
-                Ok(NodeResponse::Vote(Vote::Granted { .. })) => "granted",
-                Ok(NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother { .. }))) => {
-                    "held_by_another"
-                }
-                Ok(NodeResponse::Vote(_)) => "not_held",
-                Ok(NodeResponse::Failed(_)) | Err(_) => "failed",
-                Ok(NodeResponse::Pending) => "no_answer_yet",
-                Ok(NodeResponse::NotAsked) => "not_asked",
-            };
-            let error = node.error().map(ToString::to_string);
-            json!({"node": node.label(), "answer": answer, "error": error})
-        })
-        .collect()
+    let nodes = report.nodes().iter().map(|node| {
+        let answer = match node.answer() {
+            Ok(NodeResponse::Vote(Vote::Granted { .. })) => "granted",
+            Ok(NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother { .. }))) => {
+                "held_by_another"
+            }
+            Ok(NodeResponse::Vote(_)) => "not_held",
+            Ok(NodeResponse::Failed(_)) | Err(_) => "failed",
+            Ok(NodeResponse::Pending) => "no_answer_yet",
+            Ok(NodeResponse::NotAsked) => "not_asked",
+        };
+        let error = node.error().map(ToString::to_string);
+        json!({"node": node.label(), "answer": answer, "error": error})
+    });
+    nodes.collect()
 }
 
 fn split(text: &str) -> Vec<String> {

@@ -34,15 +34,6 @@ impl ExitCode {
     pub(crate) const RUN_LOST: Self = Self(76);
     pub(crate) const CANNOT_START: Self = Self(126);
     pub(crate) const NO_SUCH_COMMAND: Self = Self(127);
-
-    /// The exit code with which `run` reports the same result.
-    const fn for_run(self) -> Self {
-        match self {
-            Self::NOT_HELD => Self(75),
-            Self::NO_QUORUM => Self(69),
-            other => other,
-        }
-    }
 }
 
 /// The result of a command, as text, as JSON and as an exit code.
@@ -92,7 +83,11 @@ impl Outcome {
     /// Maps the exit code to the one that `redlock run` uses for the same result.
     #[cfg(unix)]
     pub(crate) fn for_run(mut self) -> Self {
-        self.exit_code = self.exit_code.for_run();
+        self.exit_code = match self.exit_code {
+            ExitCode::NOT_HELD => ExitCode(75),
+            ExitCode::NO_QUORUM => ExitCode(69),
+            other => other,
+        };
         self
     }
 
@@ -193,7 +188,7 @@ mod tests {
     #[cfg(unix)]
     fn run_has_its_own_exit_codes() {
         for (code, for_run) in [(1, 75), (3, 69), (0, 0), (2, 2), (70, 70)] {
-            assert_eq!(ExitCode(code).for_run(), ExitCode(for_run));
+            assert_eq!(Outcome::new(ExitCode(code), "").for_run().exit_code, ExitCode(for_run));
         }
     }
 

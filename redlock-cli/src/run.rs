@@ -6,7 +6,7 @@ mod procfs;
 mod terminal;
 
 use std::{
-    io, iter, process,
+    io, process,
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -21,7 +21,7 @@ use redlocks::{
 use rustix::process::Signal;
 use tokio::task::yield_now;
 
-use self::process_group::{CommandEvent, ProcessGroup};
+use self::process_group::ProcessGroup;
 use crate::{
     args::{Common, Run},
     duration::display,
@@ -95,7 +95,7 @@ impl RunCommand<'_> {
         }
         // Signals that have already arrived end this process. Later ones are forwarded to the command.
         yield_now().await;
-        if let Some(signal) = pending_termination(&mut self.signals) {
+        if let Some(signal) = next_termination(&mut self.signals).now_or_never() {
             guard.release().await;
             return Err(Outcome::interrupted(signal));
         }
@@ -179,10 +179,7 @@ impl RunCommand<'_> {
                 biased;
                 reason = guard.lost() => return Some(reason),
                 signal = self.signals.next() => group.forward(signal),
-                event = group.wait() => match event {
-                    CommandEvent::Ended => return guard.loss().reason(),
-                    CommandEvent::Suspended(signal) => group.suspended(signal),
-                },
+                () = group.wait() => return guard.loss().reason(),
             }
         }
     }
@@ -242,21 +239,13 @@ fn ended(group: &ProcessGroup) -> Outcome {
 
 /// Waits for a signal that ends a program. Ignores the others, because there is no command that could receive them.
 async fn next_termination(signals: &mut Signals) -> i32 {
-    let mut signal = signals.next().await;
-    while !terminates(signal) {
-        signal = signals.next().await;
+    let ignored = [Signal::WINCH, Signal::CONT, Signal::TSTP].map(Signal::as_raw);
+    loop {
+        let signal = signals.next().await;
+        if !ignored.contains(&signal) {
+            return signal;
+        }
     }
-    signal
-}
-
-/// Returns the first terminating signal that has already arrived. Discards the others.
-fn pending_termination(signals: &mut Signals) -> Option<i32> {
-    iter::from_fn(|| signals.next().now_or_never()).find(|signal| terminates(*signal))
-}
-
-/// Whether a signal ends a program by default.
-fn terminates(signal: i32) -> bool {
-    ![Signal::WINCH, Signal::CONT, Signal::TSTP].map(Signal::as_raw).contains(&signal)
 }
 
 /// How long before the end of the grace the processes are killed. On a busy machine, this process may wake up late, and
@@ -296,7 +285,7 @@ mod tests {
         {
             rustix::process::kill_process(rustix::process::getpid(), signal).unwrap();
             assert_eq!(arrived.next().await, signal.as_raw());
-            assert_eq!(pending_termination(&mut signals), expected.map(Signal::as_raw));
+            assert_eq!(next_termination(&mut signals).now_or_never(), expected.map(Signal::as_raw));
         }
     }
 

@@ -1,9 +1,8 @@
-//! Tokens on the command line and in the output.
+//! Tokens on the command line.
 
-use std::{ffi::OsStr, io::Read, str};
+use std::{ffi::OsStr, io::Read};
 
 use redlocks::node::Token;
-use serde_json::{Value, json};
 
 /// Parses a token argument. `-` reads standard input without its final line break, and `env:VARIABLE` reads an
 /// environment variable. Anything else is the token itself.
@@ -25,14 +24,6 @@ pub(crate) fn read_token(argument: &OsStr, mut stdin: impl Read) -> Result<Token
             value.ok_or_else(|| format!("the variable {name} is not set"))?.into_encoded_bytes();
     }
     Token::from_bytes(bytes).map_err(|error| error.to_string())
-}
-
-/// Converts a token to a string, or to an array of bytes if it is not UTF-8.
-pub(crate) fn to_json(token: &Token) -> Value {
-    match str::from_utf8(token.as_bytes()) {
-        Ok(text) => json!(text),
-        Err(_) => json!(token.as_bytes()),
-    }
 }
 
 /// The line break that `echo` appends.

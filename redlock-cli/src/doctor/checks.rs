@@ -35,14 +35,16 @@ pub(super) fn run_checks(nodes: &[NodeInfo], ttl: Duration, timeout: Duration) -
         }
         node.lock_test.iter().cloned().for_each(|(kind, text)| report(kind, text));
     }
-    let general = check_count(nodes.len());
-    let general =
-        general.map(|(kind, text)| Finding { kind, node: None, text, is_accepted: false });
-    findings.extend(general);
+    if let Some((kind, text)) = check_count(nodes.len()) {
+        findings.push(Finding { kind, node: None, text, is_accepted: false });
+    }
     findings
 }
 
-fn check_identity(node: &NodeInfo, earlier: &[NodeInfo], report: &mut impl FnMut(Kind, String)) {
+/// Records a finding about the node that is being checked.
+type Report<'a> = &'a mut dyn FnMut(Kind, String);
+
+fn check_identity(node: &NodeInfo, earlier: &[NodeInfo], report: Report<'_>) {
     let Some(id) = node.field("run_id") else { return };
     if let Some(other) = earlier.iter().find(|other| other.field("run_id") == Some(id)) {
         let text = format!("it is the same server as {}, and would have two votes", other.label);
@@ -50,7 +52,7 @@ fn check_identity(node: &NodeInfo, earlier: &[NodeInfo], report: &mut impl FnMut
     }
 }
 
-fn check_role(node: &NodeInfo, report: &mut impl FnMut(Kind, String)) {
+fn check_role(node: &NodeInfo, report: Report<'_>) {
     if node.field("role") == Some("slave") {
         let text = "it is a replica, which accepts no writes: only masters can vote";
         report(Kind::Replica, text.to_owned());
@@ -69,7 +71,7 @@ fn check_role(node: &NodeInfo, report: &mut impl FnMut(Kind, String)) {
     }
 }
 
-fn check_memory(node: &NodeInfo, report: &mut impl FnMut(Kind, String)) {
+fn check_memory(node: &NodeInfo, report: Report<'_>) {
     let Some(limit) = node.number("maxmemory").filter(|limit| *limit > 0) else { return };
     let policy = node.field("maxmemory_policy").unwrap_or("noeviction");
     if policy != "noeviction" {
@@ -87,7 +89,7 @@ fn check_memory(node: &NodeInfo, report: &mut impl FnMut(Kind, String)) {
     }
 }
 
-fn check_persistence(node: &NodeInfo, ttl: Duration, report: &mut impl FnMut(Kind, String)) {
+fn check_persistence(node: &NodeInfo, ttl: Duration, report: Report<'_>) {
     match (node.field("aof_enabled"), node.field("appendfsync")) {
         // Settings that could not be read are reported separately, as `Kind::InfoDenied`.
         (None, _) | (Some("1"), None | Some("always")) => return,
@@ -116,7 +118,7 @@ fn check_persistence(node: &NodeInfo, ttl: Duration, report: &mut impl FnMut(Kin
     }
 }
 
-fn check_version(node: &NodeInfo, report: &mut impl FnMut(Kind, String)) {
+fn check_version(node: &NodeInfo, report: Report<'_>) {
     let Some(version) = node.field("redis_version") else { return };
     let numbers: Option<Vec<u32>> = version.split('.').map(|part| part.parse().ok()).collect();
     let Some(numbers) = numbers else { return };
@@ -126,12 +128,7 @@ fn check_version(node: &NodeInfo, report: &mut impl FnMut(Kind, String)) {
     }
 }
 
-fn check_latency(
-    node: &NodeInfo,
-    ttl: Duration,
-    timeout: Duration,
-    report: &mut impl FnMut(Kind, String),
-) {
+fn check_latency(node: &NodeInfo, ttl: Duration, timeout: Duration, report: Report<'_>) {
     let Some(latency) = node.latency else { return };
     let time = display(latency);
     if latency > timeout / 2 {
@@ -146,7 +143,7 @@ fn check_latency(
     }
 }
 
-fn check_clock(clock: ClockOffset, median: i64, report: &mut impl FnMut(Kind, String)) {
+fn check_clock(clock: ClockOffset, median: i64, report: Report<'_>) {
     let difference = Duration::from_micros(clock.ahead.saturating_sub(median).unsigned_abs());
     if difference > MAX_CLOCK_DIFFERENCE + clock.uncertainty {
         let direction = if clock.ahead > median { "ahead" } else { "behind" };

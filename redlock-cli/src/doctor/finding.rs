@@ -17,7 +17,7 @@ pub(super) struct Finding {
     pub(super) is_accepted: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Severity {
     /// The node cannot vote, or its votes are worthless.
     Problem,
@@ -56,10 +56,6 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    fn name(self) -> String {
-        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
-    }
-
     fn severity(self) -> Severity {
         // The variants are sorted by severity.
         if self < Self::NoPersistence {
@@ -75,21 +71,16 @@ impl Kind {
     pub(crate) fn parse_risk(name: &str) -> Result<Self, String> {
         let kinds = Self::value_variants().iter().copied();
         let risks: Vec<_> = kinds.filter(|kind| kind.severity() == Severity::Risk).collect();
-        risks.iter().copied().find(|kind| kind.name() == name).ok_or_else(|| {
-            let names: Vec<_> = risks.iter().map(|kind| kind.name()).collect();
+        risks.iter().copied().find(|kind| name_of(*kind) == name).ok_or_else(|| {
+            let names: Vec<_> = risks.iter().map(|kind| name_of(*kind)).collect();
             format!("the risks are {}", names.join(", "))
         })
     }
 }
 
-impl Severity {
-    const fn name(self) -> &'static str {
-        match self {
-            Self::Problem => "problem",
-            Self::Risk => "risk",
-            Self::Note => "note",
-        }
-    }
+/// The name of a variant in kebab case.
+fn name_of(variant: impl ValueEnum) -> String {
+    variant.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
 impl Finding {
@@ -105,7 +96,7 @@ impl Finding {
             Severity::Risk => AnsiColor::Yellow.on_default(),
             Severity::Note => Style::new().dimmed(),
         };
-        let (severity, name) = (self.kind.severity().name(), self.kind.name());
+        let (severity, name) = (name_of(self.kind.severity()), name_of(self.kind));
         let accepted = if self.is_accepted { ", accepted" } else { "" };
         let text = single_line(&self.text, MAX_FINDING);
         format!("  {style}{severity} [{name}]{accepted}{style:#}: {text}")
@@ -113,8 +104,8 @@ impl Finding {
 
     pub(super) fn to_json(&self) -> Value {
         json!({
-            "severity": self.kind.severity().name(),
-            "name": self.kind.name(),
+            "severity": name_of(self.kind.severity()),
+            "name": name_of(self.kind),
             "node": self.node,
             "text": self.text,
             "accepted": self.is_accepted,

@@ -61,12 +61,10 @@ impl NodeInfo {
         prefix: &str,
         timeout: Duration,
     ) -> Result<(), String> {
-        let error = node.check().await.err();
-        if let Some(error) = &error
-            && error.kind() == FailureKind::TimedOut
-        {
-            return Err(error.to_string());
-        }
+        let error = match node.check().await {
+            Err(error) if error.kind() == FailureKind::TimedOut => return Err(error.to_string()),
+            checked => checked.err(),
+        };
         let connection = connect(url, timeout).await;
         // Prefer the error from `node.check()`, which has more details.
         let mut connection = connection.map_err(|second| match error {
@@ -128,19 +126,16 @@ impl NodeInfo {
     }
 
     fn version(&self) -> Option<String> {
-        if let Some(version) = self.field("valkey_version") {
-            return Some(format!("Valkey {version}"));
-        }
-        self.field("redis_version").map(|version| format!("Redis {version}"))
+        let valkey = self.field("valkey_version").map(|version| format!("Valkey {version}"));
+        valkey.or_else(|| self.field("redis_version").map(|version| format!("Redis {version}")))
     }
 
     /// Formats the label, version, latency and uptime for a terminal.
     pub(super) fn line(&self) -> String {
         let mut parts = vec![self.label.clone()];
         parts.extend(self.version());
-        parts.extend(
-            self.latency.map(|latency| format!("answers in {:.1} ms", latency.as_secs_f64() * 1e3)),
-        );
+        let millis = self.latency.map(|latency| latency.as_secs_f64() * 1e3);
+        parts.extend(millis.map(|millis| format!("answers in {millis:.1} ms")));
         let uptime = self.number("uptime_in_seconds").map(Duration::from_secs);
         parts.extend(uptime.map(|uptime| format!("up for {}", display(uptime))));
         parts.join(", ")

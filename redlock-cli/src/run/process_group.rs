@@ -48,13 +48,6 @@ pub(super) struct ProcessGroup {
     members: GroupMembers,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CommandEvent {
-    Ended,
-    /// The command was suspended by this signal.
-    Suspended(i32),
-}
-
 impl ProcessGroup {
     /// Starts the command.
     pub(super) fn start(args: &Run, guard: &Guard) -> io::Result<Self> {
@@ -89,35 +82,31 @@ impl ProcessGroup {
         // Unblock the signals while spawning, because the child inherits the signal mask.
         let leader = unblock_signals(|| command.process_group(0).spawn())?;
         let id = Pid::from_child(&leader);
-        let terminal = Terminal::open(id);
-        if let Some(terminal) = &terminal {
-            terminal.offer();
-        }
         Ok(Self {
             id,
             child_changed,
             status: None,
             has_ended: false,
-            terminal,
+            terminal: Terminal::open(id).inspect(Terminal::offer),
             #[cfg(target_os = "linux")]
             members: GroupMembers::new(id),
         })
     }
 
-    /// Waits until the command has ended or is suspended, and reaps other children meanwhile. If waiting fails, this
-    /// prints the error and returns [`CommandEvent::Ended`], and the status stays unknown.
+    /// Waits until the command has ended. Meanwhile, handles its suspensions and reaps other children. If waiting
+    /// fails, this prints the error and returns, and the status stays unknown.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, this can be called again.
-    pub(super) async fn wait(&mut self) -> CommandEvent {
+    pub(super) async fn wait(&mut self) {
         loop {
-            match self.next_event() {
-                Ok(Some(event)) => return event,
+            match self.update_status() {
+                Ok(Some(signal)) => self.suspended(signal),
+                Ok(None) if self.status.is_some() => return,
                 Ok(None) => {}
                 Err(error) => {
-                    print_message(format_args!("cannot wait for the command: {error}"));
-                    return CommandEvent::Ended;
+                    return print_message(format_args!("cannot wait for the command: {error}"));
                 }
             }
             // This process may have been started with SIGCHLD blocked, so it cannot rely on the signal.
@@ -130,24 +119,23 @@ impl ProcessGroup {
         self.status
     }
 
-    fn next_event(&mut self) -> io::Result<Option<CommandEvent>> {
+    /// Records the status if the command has ended. If it was suspended, returns the signal.
+    fn update_status(&mut self) -> io::Result<Option<i32>> {
         #[cfg(target_os = "linux")]
         reap_orphans(self.id);
-        if self.status.is_none() {
-            let Some(status) = command_status(self.id)? else { return Ok(None) };
-            if let Some(signal) = status.stopping_signal() {
-                return Ok(Some(CommandEvent::Suspended(signal)));
-            }
-            let code = status.exit_status().map(|code| Ok(u8::try_from(code).unwrap_or(u8::MAX)));
-            self.status = code.or(status.terminating_signal().map(Err));
+        if self.status.is_some() {
+            return Ok(None);
         }
-        Ok(self.status.map(|_| CommandEvent::Ended))
+        let Some(status) = command_status(self.id)? else { return Ok(None) };
+        let code = status.exit_status().map(|code| Ok(u8::try_from(code).unwrap_or(u8::MAX)));
+        self.status = code.or(status.terminating_signal().map(Err));
+        Ok(status.stopping_signal())
     }
 
     /// Whether any process of the group is running.
     pub(super) fn is_alive(&mut self) -> bool {
         // Errors are ignored here because `Self::wait` reports them.
-        let _ = self.next_event();
+        let _ = self.update_status();
         self.has_ended = self.has_ended || self.check_ended();
         !self.has_ended
     }
@@ -177,7 +165,7 @@ impl ProcessGroup {
 
     /// Handles a suspended command. If it needs the terminal, moves it to the foreground. After
     /// Ctrl-Z, suspends this process's own shell job too, until `fg` sends SIGCONT.
-    pub(super) fn suspended(&self, signal: i32) {
+    fn suspended(&self, signal: i32) {
         // Without a terminal, the command was suspended on purpose. It keeps the lock.
         let Some(terminal) = &self.terminal else { return };
         if [Signal::TTIN, Signal::TTOU].map(Signal::as_raw).contains(&signal) {
