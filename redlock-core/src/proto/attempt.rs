@@ -149,7 +149,7 @@ impl Attempt {
 
     /// The responses of all nodes, including those that arrived after the attempt was decided.
     pub const fn responses(&self) -> &Responses {
-        self.round.responses()
+        &self.round.responses
     }
 
     /// When the attempt started. The lock's validity is counted from this moment.
@@ -163,7 +163,7 @@ impl Attempt {
     }
 
     const fn quorum(&self) -> Quorum {
-        self.round.responses().quorum()
+        self.round.responses.quorum()
     }
 
     fn progress(&mut self, now: Moment) -> AttemptProgress {
@@ -181,7 +181,7 @@ impl Attempt {
             Fencing::Off => return AttemptProgress::Granted(self.held_lock(None)),
             Fencing::Failed(outcome) => return AttemptProgress::Failed(*outcome),
             Fencing::On(confirmation) => {
-                confirmation.get_or_insert_with(|| FenceConfirmation::new(self.round.responses()))
+                confirmation.get_or_insert_with(|| FenceConfirmation::new(&self.round.responses))
             }
         };
         let fence = confirmation.fence;
@@ -192,7 +192,7 @@ impl Attempt {
                 return AttemptProgress::Granted(self.held_lock(Some(fence)));
             }
             RoundOutcome::TooLate
-        } else if confirmation.is_possible(self.round.responses().pending()) {
+        } else if confirmation.is_possible(self.round.responses.pending()) {
             let nodes = confirmation.nodes_to_raise();
             return if nodes.is_empty() {
                 AttemptProgress::Undecided
@@ -200,7 +200,7 @@ impl Attempt {
                 AttemptProgress::RaiseFence(nodes, fence)
             };
         } else {
-            let failed = self.round.responses().failed().union(confirmation.failed);
+            let failed = self.round.responses.failed().union(confirmation.failed);
             if failed.len() >= self.quorum().blocking_minority() {
                 RoundOutcome::Unavailable
             } else {

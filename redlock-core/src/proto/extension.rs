@@ -56,7 +56,7 @@ impl Extension {
 
     /// The responses so far.
     pub const fn responses(&self) -> &Responses {
-        self.round.responses()
+        &self.round.responses
     }
 
     /// Whether a majority has extended the lock in time.
@@ -146,7 +146,7 @@ impl HeldLock {
         node: usize,
         response: NodeResponse,
     ) -> Option<Loss> {
-        extension.round.record_late(node, response);
+        extension.round.responses.record(node, response);
         if self.end.is_some() {
             return None;
         }

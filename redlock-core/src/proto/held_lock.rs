@@ -266,9 +266,7 @@ impl HeldLock {
     /// Gives up the lock without releasing it, so that another holder can continue with the same
     /// token.
     pub fn detach(&mut self) {
-        if self.end.is_none() {
-            self.end = Some(LockEnd::Detached);
-        }
+        self.end.get_or_insert(LockEnd::Detached);
     }
 
     /// Records whether a node has the key, if its response shows that.

@@ -6,7 +6,6 @@
 //!
 //! Without the feature `mutants`, [`is_on`] is the constant `false`, and no mutant is compiled in.
 
-#[cfg(feature = "mutants")]
 use std::sync::atomic::{AtomicU8, Ordering};
 
 macro_rules! mutants {
@@ -149,21 +148,13 @@ impl Mutant {
     }
 }
 
-/// Whether this mutant is switched on.
-#[cfg(feature = "mutants")]
-pub(crate) fn is_on(mutant: Mutant) -> bool {
-    ACTIVE.load(Ordering::Relaxed) == mutant as u8
-}
-
 /// Whether this mutant is switched on: never, without the feature `mutants`.
-#[cfg(not(feature = "mutants"))]
-pub(crate) const fn is_on(_: Mutant) -> bool {
-    false
+#[inline]
+pub(crate) fn is_on(mutant: Mutant) -> bool {
+    cfg!(feature = "mutants") && ACTIVE.load(Ordering::Relaxed) == mutant as u8
 }
 
 /// The active mutant. It is global because the model checker has several threads.
-#[cfg(feature = "mutants")]
 static ACTIVE: AtomicU8 = AtomicU8::new(NONE);
 
-#[cfg(feature = "mutants")]
 const NONE: u8 = u8::MAX;

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use super::{
-    Moment, NodeResponse, Refusal, Responses, Vote,
+    Moment, NodeResponse, Responses,
     mutant::{self, Mutant},
 };
 
@@ -31,9 +31,7 @@ impl ReleaseOutcome {
         if responses.granted().len() >= quorum.majority() {
             Some(Self::Released)
         } else if responses.refused().len() >= quorum.blocking_minority() {
-            let is_taken = responses.as_slice().iter().any(|response| {
-                matches!(response, NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother { .. })))
-            });
+            let is_taken = responses.refused() != responses.missing_key();
             Some(if is_taken { Self::TakenByAnother } else { Self::Expired })
         } else if responses.pending().is_empty() {
             Some(Self::Unknown)

@@ -58,14 +58,11 @@ impl From<&Self> for Resource {
 ///
 /// The resources are sorted by name, without duplicates. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ResourceSet(Repr);
-
-/// A single resource is always stored as `One`, so that the derived comparisons are correct.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum Repr {
-    One(Resource),
-    /// The first resource, and all resources including the first.
-    Many(Resource, Arc<[Resource]>),
+pub struct ResourceSet {
+    /// All resources, including the first. Always `None` for a single resource, which saves an
+    /// allocation and keeps the derived comparisons correct.
+    several: Option<Arc<[Resource]>>,
+    first: Resource,
 }
 
 impl ResourceSet {
@@ -81,16 +78,13 @@ impl ResourceSet {
         match resources.first().cloned() {
             None => Err(ConfigError::new("no resource was given, a lock needs at least one")),
             Some(only) if resources.len() == 1 => Ok(only.into()),
-            Some(first) => Ok(Self(Repr::Many(first, resources.into()))),
+            Some(first) => Ok(Self { several: Some(resources.into()), first }),
         }
     }
 
     /// The resources, sorted by name.
     pub fn as_slice(&self) -> &[Resource] {
-        match &self.0 {
-            Repr::One(only) => slice::from_ref(only),
-            Repr::Many(_, all) => all,
-        }
+        self.several.as_deref().unwrap_or(slice::from_ref(&self.first))
     }
 
     /// Iterates over the resources, sorted by name.
@@ -100,17 +94,12 @@ impl ResourceSet {
 
     /// The first resource by name.
     pub const fn first(&self) -> &Resource {
-        match &self.0 {
-            Repr::One(first) | Repr::Many(first, _) => first,
-        }
+        &self.first
     }
 
     /// The resource, if there is exactly one.
     pub const fn only(&self) -> Option<&Resource> {
-        match &self.0 {
-            Repr::One(only) => Some(only),
-            Repr::Many(..) => None,
-        }
+        if self.several.is_none() { Some(&self.first) } else { None }
     }
 
     /// The number of resources, at least 1.
@@ -128,20 +117,16 @@ impl ResourceSet {
 
     /// Returns the set with `prefix` prepended to each name.
     pub(crate) fn with_prefix(&self, prefix: &str) -> Self {
-        Self(match &self.0 {
-            Repr::One(only) => Repr::One(only.with_prefix(prefix)),
-            // A common prefix does not change the order.
-            Repr::Many(first, all) => Repr::Many(
-                first.with_prefix(prefix),
-                all.iter().map(|resource| resource.with_prefix(prefix)).collect(),
-            ),
-        })
+        let add = |resource: &Resource| resource.with_prefix(prefix);
+        // A common prefix does not change the order.
+        let several = self.several.as_ref().map(|all| all.iter().map(add).collect());
+        Self { several, first: add(&self.first) }
     }
 }
 
 impl From<Resource> for ResourceSet {
     fn from(resource: Resource) -> Self {
-        Self(Repr::One(resource))
+        Self { several: None, first: resource }
     }
 }
 

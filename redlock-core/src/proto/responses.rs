@@ -64,9 +64,7 @@ impl Responses {
 
     /// The nodes that refused the request because the key does not exist.
     pub fn missing_key(&self) -> NodeSet {
-        self.nodes(|response| {
-            matches!(response, NodeResponse::Vote(Vote::Refused(Refusal::NotHeld)))
-        })
+        self.nodes(|response| *response == NodeResponse::Vote(Vote::not_held()))
     }
 
     /// The nodes that may have stored the key.
@@ -125,7 +123,7 @@ fn free_in(response: &NodeResponse) -> Option<Duration> {
 /// or a majority has become impossible.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Round {
-    responses: Responses,
+    pub(super) responses: Responses,
     deadline: Option<Moment>,
     outcome: RoundOutcome,
 }
@@ -163,15 +161,6 @@ impl Round {
     pub(super) fn close(&mut self, now: Moment) {
         self.responses.time_out();
         self.decide(now);
-    }
-
-    /// Records a response that arrived after the round was decided.
-    pub(super) fn record_late(&mut self, node: usize, response: NodeResponse) {
-        self.responses.record(node, response);
-    }
-
-    pub(super) const fn responses(&self) -> &Responses {
-        &self.responses
     }
 
     /// The outcome. Once it is not [`Undecided`](RoundOutcome::Undecided), it never changes.
@@ -286,7 +275,7 @@ mod tests {
     #[test]
     fn a_round_is_decided_as_early_as_possible_and_never_changes_its_outcome() {
         fn check(round: &Round, unanswered: usize) {
-            let responses = round.responses();
+            let responses = &round.responses;
             let quorum = responses.quorum();
             let granted = responses.granted().len();
             let is_possible = granted + unanswered >= quorum.majority();
@@ -328,8 +317,8 @@ mod tests {
         round.record(1, HELD_BY_ANOTHER, at(0));
         round.close(at(0));
         assert_eq!(round.outcome(), RoundOutcome::Unavailable);
-        assert_eq!(round.responses().failed(), nodes([2, 3, 4]));
-        assert!(round.responses().pending().is_empty());
+        assert_eq!(round.responses.failed(), nodes([2, 3, 4]));
+        assert!(round.responses.pending().is_empty());
 
         let mut decided = Round::new(quorum(1), None);
         decided.record(0, GRANTED, at(0));
