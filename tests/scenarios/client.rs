@@ -201,7 +201,7 @@ macro_rules! scenario_tests {
             fn on_smol() {
                 client::without_long_pauses(|| {
                     let nodes = Nodes::new();
-                    let runtime = redlocks::runtime::SmolRuntime::new();
+                    let runtime = redlocks::runtime::SmolRuntime;
                     let client = nodes.builder().runtime(runtime).build().unwrap();
                     smol::block_on($module::$scenario(&nodes, &client));
                 });

@@ -16,14 +16,6 @@ use crate::proto::Moment;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SmolRuntime;
 
-impl SmolRuntime {
-    /// The global executor.
-    #[must_use]
-    pub const fn new() -> Self {
-        Self
-    }
-}
-
 impl Runtime for SmolRuntime {
     fn now(&self) -> Moment {
         moment_of(read_clock())

@@ -1,7 +1,7 @@
 //! The clock of the runtimes, which includes the time in which the machine was suspended.
 
 use std::{
-    sync::{OnceLock, PoisonError, RwLock},
+    sync::{LazyLock, PoisonError, RwLock},
     time::{Duration, Instant},
 };
 
@@ -9,24 +9,21 @@ use crate::proto::Moment;
 
 /// Converts an `Instant` to a `Moment`, adding the time for which the machine was suspended.
 pub(super) fn moment_of(now: Instant) -> Moment {
-    Moment::at(now.saturating_duration_since(origin())).after(suspended_time(now))
+    Moment::at(now.saturating_duration_since(*ORIGIN)).after(suspended_time(now))
 }
 
 /// Converts a deadline to the `Instant` at which a timer must fire. Returns `None` on overflow.
 ///
 /// This does not read the clock, so a suspension since the last reading makes the timer late.
 pub(super) fn timer_at(deadline: Moment) -> Option<Instant> {
-    origin().checked_add(deadline.before(tracker().suspended()).since_origin())
+    ORIGIN.checked_add(deadline.before(TRACKER.suspended()).since_origin())
 }
 
 /// Moment zero: an hour before the first use, so that earlier moments can be represented.
-fn origin() -> Instant {
-    static ORIGIN: OnceLock<Instant> = OnceLock::new();
-    *ORIGIN.get_or_init(|| {
-        let now = read_clock();
-        now.checked_sub(Duration::from_secs(3600)).unwrap_or(now)
-    })
-}
+static ORIGIN: LazyLock<Instant> = LazyLock::new(|| {
+    let now = read_clock();
+    now.checked_sub(Duration::from_secs(3600)).unwrap_or(now)
+});
 
 /// The total time for which the monotonic clock has been stopped since the first call.
 ///
@@ -37,13 +34,11 @@ fn origin() -> Instant {
 ///
 /// `now` is a current reading of the clock, so that this function need not read it again.
 fn suspended_time(now: Instant) -> Duration {
-    tracker().update(ClockOffsets::at(now), || ClockOffsets::at(read_clock()))
+    TRACKER.update(ClockOffsets::at(now), || ClockOffsets::at(read_clock()))
 }
 
-fn tracker() -> &'static SuspendTracker {
-    static TRACKER: OnceLock<SuspendTracker> = OnceLock::new();
-    TRACKER.get_or_init(|| SuspendTracker::new(ClockOffsets::at(read_clock())))
-}
+static TRACKER: LazyLock<SuspendTracker> =
+    LazyLock::new(|| SuspendTracker::new(ClockOffsets::at(read_clock())));
 
 /// Reads the monotonic clock, which timers use.
 #[expect(clippy::disallowed_methods, reason = "only this module reads the clock")]
@@ -104,13 +99,7 @@ impl SuspendTracker {
 impl ClockOffsets {
     /// Reads the other clocks, and compares them with `now`.
     fn at(now: Instant) -> Self {
-        static START: OnceLock<Instant> = OnceLock::new();
-        let start = *START.get_or_init(|| now);
-        // `now` can be earlier than `start` if another thread initialized `START` in the meantime.
-        let own = match now.checked_duration_since(start) {
-            Some(since) => nanos(since),
-            None => nanos(start.saturating_duration_since(now)).saturating_neg(),
-        };
+        let own = nanos(now.saturating_duration_since(*ORIGIN));
         let (boot, wall) = read_other_clocks();
         Self { boot: boot.saturating_sub(own), wall: wall.saturating_sub(own) }
     }

@@ -1,11 +1,4 @@
-use std::{
-    future::{Future, poll_fn},
-    panic::catch_unwind,
-    pin::pin,
-    sync::OnceLock,
-    task::Poll,
-    thread,
-};
+use std::{future::poll_fn, panic::catch_unwind, pin::pin, sync::OnceLock, task::Poll, thread};
 
 use futures::future::BoxFuture;
 use tokio::{
@@ -37,11 +30,7 @@ impl TokioRuntime {
     /// uses it.
     #[must_use]
     pub fn new() -> Self {
-        let home = OnceLock::new();
-        if let Ok(here) = Handle::try_current() {
-            home.get_or_init(|| here);
-        }
-        Self { home }
+        Self { home: Handle::try_current().map(OnceLock::from).unwrap_or_default() }
     }
 
     fn handle(&self) -> Result<Handle, NoRuntime> {
