@@ -43,8 +43,8 @@ pub(super) async fn attempt(
     }
     inner.background.start()?;
     inner.connect(deadline).await;
-    let lock = LockId { resources: spec.resources.clone(), token: inner.token(&spec.token)? };
-    let lock = Arc::new(lock);
+    let token = spec.token.clone().map_or_else(|| inner.random_token(spec.owner.as_ref()), Ok)?;
+    let lock = Arc::new(LockId { resources: spec.resources.clone(), token });
     // The validity of the lock is measured from here, before any request is sent.
     let started = inner.now();
     let mut rules = Attempt::start(inner.quorum, spec.settings.ttl, spec.settings.timing, started);

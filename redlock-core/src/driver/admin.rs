@@ -91,7 +91,7 @@ impl Redlock {
         for (node, found) in nodes.iter_mut().zip(found) {
             match (found, &mut node.answer) {
                 (Err(error), answer) => *answer = Err(error),
-                (Ok(found), Ok(removed @ None)) => *removed = found.into_iter().next(),
+                (Ok(found), Ok(removed @ None)) => *removed = found,
                 (Ok(_), _) => {}
             }
         }
@@ -211,11 +211,6 @@ pub struct Reset {
 }
 
 impl Reset {
-    /// The resource whose lock was reset.
-    pub const fn resource(&self) -> &Resource {
-        &self.resource
-    }
-
     /// The token that each node has deleted, in the order in which the nodes were given. `None` if the resource was free
     /// there.
     pub fn nodes(&self) -> &[NodeAnswer<Option<Token>>] {
@@ -277,7 +272,7 @@ async fn remove_everywhere(
                 locked(failed).remove(node);
             }
             // Nothing to report if the lock was gone.
-            removed.first()?;
+            removed?;
             let remaining = lock.remaining.filter(|_| node == found_on);
             let lock = LockEntry { remaining, ..lock.clone() };
             Some(Ok(ListedLock { label: Arc::clone(&inner.labels[node]), lock }))
@@ -290,9 +285,6 @@ async fn remove_everywhere(
     listed.collect()
 }
 
-/// For each node, the tokens that were found and deleted, or its error.
-type RemovedTokens = Vec<Result<Vec<Token>, NodeError>>;
-
 /// Deletes the locks with these tokens until no node has one of them.
 ///
 /// Nodes carry out a reset one after the other. If the holder renews the lock in between, it still has a majority, and
@@ -300,13 +292,15 @@ type RemovedTokens = Vec<Result<Vec<Token>, NodeError>>;
 /// tokens are left alone.
 ///
 /// No requests are sent to the nodes in `skipped`, which have already failed.
+///
+/// Returns, for each node, the token that it deleted last, or its error.
 async fn remove_until_gone(
     inner: &Arc<RedlockInner>,
     resource: &Resource,
     tokens: &[Token],
     mut skipped: NodeSet,
-) -> RemovedTokens {
-    let mut removed: RemovedTokens = inner.nodes.iter().map(|_| Ok(Vec::new())).collect();
+) -> Vec<Result<Option<Token>, NodeError>> {
+    let mut removed = vec![Ok(None); inner.nodes.len()];
     if tokens.is_empty() {
         return removed;
     }
@@ -319,25 +313,18 @@ async fn remove_until_gone(
         let nodes = inner.quorum.all().difference(skipped);
         let mut is_gone = true;
         for (node, found) in join_all(nodes.iter().map(remove)).await {
-            match found {
-                Ok(found) if found.is_empty() => {}
-                Ok(_) if round == MAX_ROUNDS => {
+            removed[node] = match found {
+                Ok(None) => continue,
+                Ok(Some(_)) if round == MAX_ROUNDS => {
                     let error = NodeError::new(Arc::clone(&inner.labels[node]), FailureKind::Other);
-                    removed[node] = Err(error.with_source("the holder keeps renewing the lock"));
-                    skipped.insert(node);
+                    Err(error.with_source("the holder keeps renewing the lock"))
                 }
-                Ok(found) => {
-                    is_gone = false;
-                    if let Ok(removed) = &mut removed[node] {
-                        removed.extend(found);
-                        removed.sort_unstable();
-                        removed.dedup();
-                    }
-                }
-                Err(error) => {
-                    removed[node] = Err(error);
-                    skipped.insert(node);
-                }
+                found => found,
+            };
+            if removed[node].is_ok() {
+                is_gone = false;
+            } else {
+                skipped.insert(node);
             }
         }
         if is_gone {
@@ -348,18 +335,18 @@ async fn remove_until_gone(
     removed
 }
 
-/// Deletes the locks with these tokens on one node, and returns the tokens that it had.
+/// Deletes the locks with these tokens on one node, and returns the token that it had.
 async fn remove_tokens(
     node: &dyn LockNode,
     resources: &ResourceSet,
     tokens: &[Token],
-) -> Result<Vec<Token>, NodeError> {
-    let mut found = Vec::new();
+) -> Result<Option<Token>, NodeError> {
+    let mut found = None;
     for token in tokens {
         let lock = LockId { resources: resources.clone(), token: token.clone() };
         let request = lock.request(node, Operation::Release { notify: true });
         if let Vote::Granted { .. } = node.call(&request).await?.vote {
-            found.push(lock.token);
+            found = Some(lock.token);
         }
     }
     Ok(found)

@@ -202,9 +202,14 @@ impl RedlockBuilder {
         settings.check(settings.lock)?;
         let shared_config =
             self.shared_config.map(|config| SharedConfigCheck::new(config, &nodes)).transpose()?;
-        let runtime = self.runtime.map_or_else(default_runtime, Ok)?;
+        let runtime = self.runtime;
+        #[cfg(feature = "tokio")]
+        let runtime = runtime.or_else(|| Some(Arc::new(crate::TokioRuntime::new())));
+        let runtime = runtime.ok_or_else(|| {
+            ConfigError::new("no runtime was given, and the default one needs the feature `tokio`")
+        })?;
         let renewals = Arc::<RenewalQueue>::default();
-        Ok(Redlock::new(RedlockInner {
+        let inner = RedlockInner {
             background: Background::new(Arc::clone(&runtime), &nodes, Arc::clone(&renewals)),
             nodes,
             labels,
@@ -223,19 +228,8 @@ impl RedlockBuilder {
             shared_config,
             warned_volatile: Default::default(),
             warned_silent: Default::default(),
-            #[cfg(feature = "mutants")]
             reused_token: Default::default(),
-        }))
+        };
+        Ok(Redlock { inner: Arc::new(inner) })
     }
-}
-
-#[cfg(feature = "tokio")]
-#[expect(clippy::unnecessary_wraps, reason = "without the feature, there may be none")]
-fn default_runtime() -> Result<Arc<dyn Runtime>, ConfigError> {
-    Ok(Arc::new(crate::TokioRuntime::new()))
-}
-
-#[cfg(not(feature = "tokio"))]
-fn default_runtime() -> Result<Arc<dyn Runtime>, ConfigError> {
-    Err(ConfigError::new("no runtime was given, and the default one needs the feature `tokio`"))
 }

@@ -9,14 +9,14 @@ use super::{
     guard_state::GuardState,
     inner::RedlockInner,
     report::{Action, Report},
-    settings::LockSpec,
+    settings::LockSettings,
 };
 use crate::{
     Lease, Operation, Ttl, Vote,
     events::ExtendSource,
     proto::{
-        Extension, ExtensionStep, HeldLock, KeyRestore, LateResponse, LockEnd, NodeResponse,
-        NodeSet, RoundOutcome,
+        Extension, ExtensionStep, HeldLock, KeyRestore, LateResponse, NodeResponse, NodeSet,
+        RoundOutcome,
     },
 };
 
@@ -35,10 +35,8 @@ pub(super) async fn extend(
     let started = inner.now();
     let old_end = lock.state().held.valid_until();
     let extension = lock.state().held.extend(ttl, started);
-    let extension = match extension {
-        Ok(extension) => extension,
-        Err(loss) => return Err(Error::lost(&id.resources, lock.mark_lost(loss), None)),
-    };
+    let extension =
+        extension.map_err(|loss| Error::lost(&id.resources, lock.mark_lost(loss), None))?;
     // Stop waiting in time to report the loss. An extension does not count once the lock has
     // expired.
     let deadline = started.after(inner.node_timeout(ttl)).min(lock.report_loss_at().max(started));
@@ -76,7 +74,7 @@ pub(super) async fn extend(
             if until > old_end {
                 lock.state().ttl = ttl;
             }
-            lock.report_extension(&running.extension, by, old_end, until);
+            lock.report_extension(&running.extension, by, old_end, Some(until));
             restore_key(lock, &running.extension, running.extension.responses().missing_key());
             return Ok(());
         }
@@ -84,10 +82,7 @@ pub(super) async fn extend(
         // The lock is being adopted and its expiry is unknown, so it may still be held.
         ExtensionStep::Unchanged(RoundOutcome::TooLate) => None,
         // If the response was ignored, a newer extension has replaced this one, or the lock has ended.
-        _ => match lock.check_end() {
-            Some(LockEnd::Lost(reason)) => Some(reason),
-            _ => None,
-        },
+        _ => lock.check_loss(),
     };
     let (resources, responses) = (&id.resources, running.extension.responses().clone());
     let timeout = deadline.since(started);
@@ -98,9 +93,7 @@ pub(super) async fn extend(
     let report = Box::new(report);
     match step {
         ExtensionStep::Unchanged(RoundOutcome::TooLate) => return Err(Error::TooSlow(report)),
-        ExtensionStep::Unchanged(_) => {
-            lock.report_failed_extension(&running.extension, by, old_end);
-        }
+        ExtensionStep::Unchanged(_) => lock.report_extension(&running.extension, by, old_end, None),
         _ => {}
     }
     Err(Error::Unavailable(report))
@@ -114,8 +107,10 @@ pub(super) async fn extend(
 pub(super) async fn adopt(
     inner: &Arc<RedlockInner>,
     lease: &Lease,
-    spec: &LockSpec,
+    settings: LockSettings,
 ) -> Result<Guard, Error> {
+    let spec = &inner.settings.spec(lease.resources().clone(), settings)?;
+    inner.check_support(lease.resources(), false)?;
     inner.background.start()?;
     if let Some(reason) = lease.lost() {
         // The previous holder is already releasing the remaining keys.
@@ -192,7 +187,9 @@ fn restore_key(lock: &Arc<GuardState>, extension: &Extension, missing: NodeSet) 
     let release = Operation::Release { notify: false };
     inner.background.run(calls.finish(expired_at, release, move |node, response| {
         let action = late.late_response(node, response);
-        late.report_restored_key(node, response, action);
+        if let (NodeResponse::Vote(Vote::Granted { .. }), LateResponse::Keep) = (response, action) {
+            late.report_restored_key(node);
+        }
         action
     }));
 }

@@ -1,7 +1,6 @@
 use std::{
     collections::HashMap,
     fmt,
-    future::Future,
     pin::pin,
     sync::{Arc, Mutex},
     time::Duration,
@@ -294,12 +293,10 @@ impl GetOrCompute<'_> {
         }
 
         let computed = compute().await;
-        let stored = match &computed {
-            Ok(value) => {
-                let value = to_store(value);
-                self.store(value, lifetime, read_error, guard.as_ref()).await
-            }
-            Err(_) => StoreResult::Nothing,
+        let stored = match (computed.as_ref().ok().and_then(to_store), read_error) {
+            (None, _) => StoreResult::Nothing,
+            (Some(_), Some(error)) => StoreResult::Failed(error),
+            (Some(value), None) => self.store(value, lifetime, guard.as_ref()).await,
         };
         let is_locked = guard.is_some();
         if let Some(guard) = guard {
@@ -349,15 +346,10 @@ impl GetOrCompute<'_> {
     /// Stores a value, if the lock is still held.
     async fn store<T: CacheValue>(
         &self,
-        value: Option<&T>,
+        value: &T,
         lifetime: CacheLifetime,
-        read_error: Option<CacheError>,
         guard: Option<&Guard>,
     ) -> StoreResult {
-        let Some(value) = value else { return StoreResult::Nothing };
-        if let Some(error) = read_error {
-            return StoreResult::Failed(error);
-        }
         let bytes = match value.to_bytes() {
             Ok(bytes) => bytes,
             Err(error) => return StoreResult::Failed(CacheError::new(error)),
@@ -365,7 +357,7 @@ impl GetOrCompute<'_> {
         let write = pin!(self.with_timeout(self.cache.write(&self.key, &bytes, lifetime)));
         let result = match guard {
             None => write.await,
-            Some(guard) => match select(pin!(guard.loss().until_end()), write).await {
+            Some(guard) => match select(pin!(guard.lost()), write).await {
                 Either::Left(_) => return StoreResult::TooLate,
                 Either::Right((result, _)) => result,
             },

@@ -1,6 +1,6 @@
 use std::{
     fmt,
-    future::{Future, poll_fn},
+    future::poll_fn,
     ops::{Deref, DerefMut},
     pin::pin,
     sync::Arc,
@@ -22,7 +22,7 @@ use crate::{
     Fence, Lease, ReleaseOutcome, Renewal, Resource, ResourceSet, Token,
     events::ExtendSource,
     proto::{
-        LockEnd, LossReason,
+        LossReason,
         mutant::{self, Mutant},
     },
 };
@@ -92,9 +92,9 @@ impl Guard {
     /// Marks the lease as lost if the lock is, so that it cannot be adopted while its keys are
     /// being deleted.
     fn mark_if_lost(&self, lease: Lease) -> Lease {
-        match self.state.end() {
-            Some(LockEnd::Lost(reason)) => lease.into_lost(reason),
-            _ => lease,
+        match self.state.loss() {
+            Some(reason) => lease.into_lost(reason),
+            None => lease,
         }
     }
 
@@ -147,13 +147,12 @@ impl Guard {
     ///
     /// [`Error::Lost`].
     pub fn check(&self) -> Result<(), Error> {
-        self.state.check_end().map_or(Ok(()), |end| Err(self.lost_error(end)))
+        self.state.check_loss().map_or(Ok(()), |reason| Err(self.lost_error(reason)))
     }
 
     /// Polls `body` only while the lock is held. If the lock is lost, the body is dropped.
     pub(crate) async fn while_held<T>(&self, body: impl Future<Output = T>) -> Result<T, Error> {
-        let loss = self.loss();
-        let (mut end, mut body) = (pin!(loss.until_end()), pin!(body));
+        let (mut lost, mut body) = (pin!(self.lost()), pin!(body));
         poll_fn(|cx| {
             // Check before polling the body: the lock may have expired while the process was
             // paused.
@@ -162,17 +161,12 @@ impl Guard {
                 // The last poll of the body may have outlasted the lock.
                 return Poll::Ready(self.check().map(|()| value));
             }
-            end.as_mut().poll(cx).map(|end| Err(self.lost_error(end)))
+            lost.as_mut().poll(cx).map(|reason| Err(self.lost_error(reason)))
         })
         .await
     }
 
-    fn lost_error(&self, end: LockEnd) -> Error {
-        let reason = match end {
-            LockEnd::Lost(reason) => reason,
-            // Unreachable: releasing or detaching a lock consumes its guard.
-            LockEnd::Released | LockEnd::Detached => LossReason::Expired,
-        };
+    fn lost_error(&self, reason: LossReason) -> Error {
         Error::lost(self.resources(), reason, None)
     }
 
@@ -360,18 +354,25 @@ impl LossSignal {
     ///
     /// Dropping the future changes nothing.
     pub async fn lost(&self) -> Option<LossReason> {
-        match self.until_end().await {
-            LockEnd::Lost(reason) => Some(reason),
-            _ => None,
+        let state = &self.state;
+        while state.check_end().is_none() {
+            // Have the background task watch the clock too: timers stop while the machine is
+            // suspended.
+            state.schedule();
+            // The lock may have ended since the check.
+            let Some(signal) = state.subscribe_end() else { continue };
+            // This needs its own timer, because the runtime of the background task may have ended.
+            select(signal, state.inner.runtime.sleep_until(state.report_loss_at())).await;
+            if mutant::is_on(Mutant::LossReportedEarly) {
+                return Some(LossReason::Expired);
+            }
         }
+        state.loss()
     }
 
     /// The reason for the loss, or `None` if the lock has not been lost.
     pub fn reason(&self) -> Option<LossReason> {
-        match self.state.check_end() {
-            Some(LockEnd::Lost(reason)) => Some(reason),
-            _ => None,
-        }
+        self.state.check_loss()
     }
 
     /// Whether the lock is held now.
@@ -383,26 +384,6 @@ impl LossSignal {
     /// How much longer the lock is held without another renewal; zero if it has ended.
     pub fn remaining(&self) -> Duration {
         self.state.state().held.remaining(self.state.inner.now())
-    }
-
-    /// Waits until the lock has ended. This has its own timer, because the runtime of the background task may have
-    /// ended.
-    pub(super) async fn until_end(&self) -> LockEnd {
-        let state = &self.state;
-        loop {
-            if let Some(end) = state.check_end() {
-                return end;
-            }
-            // Have the background task watch the clock too: timers stop while the machine is
-            // suspended.
-            state.schedule();
-            // The lock may have ended since the check.
-            let Some(signal) = state.subscribe_end() else { continue };
-            select(signal, state.inner.runtime.sleep_until(state.report_loss_at())).await;
-            if mutant::is_on(Mutant::LossReportedEarly) {
-                return LockEnd::Lost(LossReason::Expired);
-            }
-        }
     }
 }
 

@@ -1,6 +1,6 @@
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -13,7 +13,6 @@ use super::{
     release::{ReleaseSpec, release_completely},
     renewal::Key,
     settings::{LockSpec, ValidSettings},
-    trace::HoldTrace,
     wait_queue::QueuePermit,
 };
 use crate::{
@@ -34,7 +33,9 @@ pub(super) struct GuardState {
     keep_until: Moment,
     /// How long before expiry a loss is reported, to allow for timers that fire late.
     report_early: Duration,
-    pub(super) trace: HoldTrace,
+    /// When the lock was reported to observers, which then also expect a report of its end.
+    pub(super) observed_since: OnceLock<Moment>,
+    pub(super) is_end_reported: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -76,7 +77,8 @@ impl GuardState {
             settings: spec.settings,
             keep_until: started.after(hold_at_least),
             report_early: report_early(timing.validity(ttl)),
-            trace: HoldTrace::default(),
+            observed_since: OnceLock::new(),
+            is_end_reported: AtomicBool::new(false),
             state: Mutex::new(State {
                 held,
                 ttl,
@@ -94,7 +96,7 @@ impl GuardState {
     pub(super) fn start(self: &Arc<Self>, spec: &LockSpec, permit: Option<QueuePermit>) {
         self.state().permit = permit.clone();
         self.report_start(&spec.trace);
-        if self.settings.renewal.is_some() || self.trace.is_observed() {
+        if self.settings.renewal.is_some() || self.inner.observers.is_enabled() {
             self.schedule();
         }
         if let Some(permit) = permit {
@@ -150,6 +152,17 @@ impl GuardState {
     /// How the lock ended, if it has. Unlike `check_end`, this does not check the clock for expiry.
     pub(super) fn end(&self) -> Option<LockEnd> {
         self.state().held.end()
+    }
+
+    /// Why the lock was lost, if it was. This does not check the clock for expiry.
+    pub(super) fn loss(&self) -> Option<LossReason> {
+        let LockEnd::Lost(reason) = self.end()? else { return None };
+        Some(reason)
+    }
+
+    /// Why the lock was lost, if it was. Reads the clock, and marks an expired lock as lost.
+    pub(super) fn check_loss(&self) -> Option<LossReason> {
+        self.check_end().and_then(|_| self.loss())
     }
 
     /// Reports the loss, and releases the remaining keys when the grace has passed.
@@ -221,16 +234,13 @@ impl GuardState {
     /// Releases these nodes in the background, when the minimum hold time has passed.
     pub(super) fn release_in_background(&self, nodes: NodeSet, now: Moment) {
         let permit = self.take_permit();
-        let is_kept = self.is_kept(now);
-        if let Some(permit) = permit.as_ref().filter(|_| is_kept) {
-            permit.kept();
-        }
-        let release = self.release_after(self.keep_until, nodes, permit);
-        if is_kept {
+        if self.is_kept(now) {
+            permit.iter().for_each(QueuePermit::kept);
             // If the program exits before the minimum hold time is over, the keys are left to
             // expire.
-            self.inner.background.run(release);
+            self.inner.background.run(self.release_after(self.keep_until, nodes, permit));
         } else {
+            let release = self.release_after(self.keep_until, nodes, permit);
             self.inner.background.release(&self.id, release.boxed());
         }
     }
@@ -261,13 +271,8 @@ impl GuardState {
         permit: Option<QueuePermit>,
     ) -> ReleaseSpec {
         let expired_at = self.state().held.expired_everywhere_at();
-        ReleaseSpec {
-            nodes,
-            started: now,
-            expired_at,
-            node_timeout: self.inner.node_timeout(self.settings.ttl),
-            permit,
-        }
+        let node_timeout = self.inner.node_timeout(self.settings.ttl);
+        ReleaseSpec { nodes, started: now, expired_at, node_timeout, permit }
     }
 
     /// Returns a future that resolves when the lock ends, or `None` if it has already ended.

@@ -1,5 +1,5 @@
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::Duration,
 };
 
@@ -10,17 +10,18 @@ use super::{
     get_or_compute::ValueWatchers,
     node_stats::{FenceCache, RttEstimate},
     renewal::RenewalQueue,
-    settings::{Settings, TokenSource},
+    settings::Settings,
     shared_config::SharedConfigCheck,
     wait_queue::WaitQueues,
 };
-#[cfg(feature = "mutants")]
-use crate::proto::mutant::{self, Mutant};
 use crate::{
     Capability, ConfigError, LockNode, Moment, NodeError, Owner, Quorum, Random, RandomError,
     ResourceSet, Runtime, ServerId, Token, Ttl, Vote, Warning,
     events::{NodeFailed, Observers},
-    proto::{NodeResponse, NodeSet},
+    proto::{
+        NodeResponse, NodeSet,
+        mutant::{self, Mutant},
+    },
 };
 
 /// The state shared by all locks, guards and background jobs of one `Redlock`.
@@ -47,8 +48,8 @@ pub(super) struct RedlockInner {
     pub(super) warned_volatile: Mutex<NodeSet>,
     /// The nodes for which `Warning::NoNotifications` has already been reported.
     pub(super) warned_silent: Mutex<NodeSet>,
-    #[cfg(feature = "mutants")]
-    pub(super) reused_token: std::sync::OnceLock<Token>,
+    /// Only set by `Mutant::TokenReused`.
+    pub(super) reused_token: OnceLock<Token>,
 }
 
 impl RedlockInner {
@@ -56,24 +57,15 @@ impl RedlockInner {
         self.runtime.now()
     }
 
-    /// The token of an attempt.
-    pub(super) fn token(&self, source: &TokenSource) -> Result<Token, RandomError> {
-        match source {
-            TokenSource::Random(None) => self.random_token(),
-            TokenSource::Random(Some(owner)) => Ok(self.random_token()?.owned_by(owner)),
-            TokenSource::Given(token) => Ok(token.clone()),
-        }
-    }
-
-    fn random_token(&self) -> Result<Token, RandomError> {
+    /// A new token for an attempt.
+    pub(super) fn random_token(&self, owner: Option<&Owner>) -> Result<Token, RandomError> {
         let mut bits = [0; Token::RANDOM_BYTES];
         self.random.fill(&mut bits)?;
-        let token = Token::from_random(bits);
-        #[cfg(feature = "mutants")]
+        let mut token = Token::from_random(bits);
         if mutant::is_on(Mutant::TokenReused) {
-            return Ok(self.reused_token.get_or_init(|| token).clone());
+            token = self.reused_token.get_or_init(|| token).clone();
         }
-        Ok(token)
+        Ok(owner.map(|owner| token.owned_by(owner)).unwrap_or(token))
     }
 
     /// Random bits for jitter. If the source fails, this returns 0, and pauses are no longer random.

@@ -1,7 +1,4 @@
-use std::{
-    convert::Infallible, fmt, future::IntoFuture, marker::PhantomData, pin::pin, sync::Arc,
-    time::Duration,
-};
+use std::{convert::Infallible, fmt, marker::PhantomData, pin::pin, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt,
@@ -15,7 +12,7 @@ use super::{
     guard::{FencedGuard, Guard, LockGuard},
     inner::RedlockInner,
     sealed::Sealed,
-    settings::{LockSettings, LockSpec, TokenSource},
+    settings::{LockSettings, LockSpec},
     status::{TIME_FOR_SLOW_NODES, inspect},
     trace::AcquireTrace,
     waiting::{acquire_when_free, wait_for_release},
@@ -186,7 +183,7 @@ impl<G> Lock<G> {
     /// Checks the settings, before anything is sent.
     pub(super) fn spec(&self) -> Result<LockSpec, ConfigError> {
         let mut spec = self.inner.settings.spec(self.resources.clone()?, self.settings)?;
-        spec.token = TokenSource::Random(self.owner.clone()?);
+        spec.owner = self.owner.clone()?;
         spec.any_of = self.any_of.as_ref().map(AnyOf::new);
         // An `any_of` lock acquires one resource at a time, so it needs no multi-lock support.
         if spec.any_of.is_none() || spec.settings.fencing {
@@ -232,7 +229,7 @@ impl<G: LockGuard> Lock<G> {
     ///
     /// If the future is dropped, whatever it has acquired is released in the background.
     pub async fn try_acquire_as(&self, token: Token) -> Result<Option<G>, Error> {
-        self.try_spec(LockSpec { token: TokenSource::Given(token), ..self.spec()? }).await
+        self.try_spec(LockSpec { token: Some(token), ..self.spec()? }).await
     }
 
     /// Waits for the lock, runs `body`, and releases the lock, even if the body fails or panics.
@@ -264,7 +261,7 @@ impl<G: LockGuard> Lock<G> {
         R: RunOutput<T, E>,
         E: From<Error>,
     {
-        run_under(self.clone().acquire().await?, body).await
+        run_under(self.clone().acquire().await?.into(), body).await
     }
 
     /// [Runs](Self::run) `body` under the lock, but only if the lock is free. `None` means that another client holds
@@ -283,10 +280,8 @@ impl<G: LockGuard> Lock<G> {
         R: RunOutput<T, E>,
         E: From<Error>,
     {
-        match self.try_acquire().await? {
-            Some(guard) => run_under(guard, body).await.map(Some),
-            None => Ok(None),
-        }
+        let Some(guard) = self.try_acquire().await? else { return Ok(None) };
+        run_under(guard.into(), body).await.map(Some)
     }
 
     /// Makes an attempt, and repeats it if competing clients have split the votes.
@@ -294,8 +289,7 @@ impl<G: LockGuard> Lock<G> {
         let inner = &self.inner;
         spec.trace = AcquireTrace::start(inner, &spec.named());
         // A token chosen by the caller must not be reused, so it gets no retries.
-        let retries =
-            if matches!(spec.token, TokenSource::Random(_)) { MAX_SPLIT_VOTES } else { 0 };
+        let retries = if spec.token.is_none() { MAX_SPLIT_VOTES } else { 0 };
         if let Some(any_of) = &spec.any_of
             && let Some(guard) = any_of.guess(inner, &spec, None).await
         {
@@ -374,14 +368,12 @@ impl<G: LockGuard> IntoFuture for Lock<G> {
 }
 
 /// Runs the body for as long as the guard is valid, and releases the lock.
-async fn run_under<G, F, R, T, E>(guard: G, body: F) -> Result<T, E>
+async fn run_under<F, R, T, E>(guard: Guard, body: F) -> Result<T, E>
 where
-    G: LockGuard,
     F: AsyncFnOnce(Lease) -> R,
     R: RunOutput<T, E>,
     E: From<Error>,
 {
-    let guard: Guard = guard.into();
     let value = guard.while_held(body(guard.lease())).await?;
     guard.release().await;
     value.into_result()
@@ -429,12 +421,9 @@ impl<G> Clone for Lock<G> {
         Self {
             inner: Arc::clone(&self.inner),
             resources: self.resources.clone(),
-            settings: self.settings,
-            retry: self.retry,
-            timeout: self.timeout,
             owner: self.owner.clone(),
             any_of: self.any_of.clone(),
-            guard: PhantomData,
+            ..*self
         }
     }
 }

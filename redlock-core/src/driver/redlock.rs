@@ -26,11 +26,7 @@ pub struct Redlock {
 }
 
 impl Redlock {
-    pub(super) fn new(inner: RedlockInner) -> Self {
-        Self { inner: Arc::new(inner) }
-    }
-
-    /// Creates a [`Lock`] for a resource. Nothing is locked until you await it.
+    /// The lock of a resource. Nothing is locked until you await it.
     ///
     /// If the name is invalid, awaiting the lock returns [`Error::Config`].
     pub fn lock(&self, resource: impl IntoName<Resource>) -> Lock {
@@ -87,9 +83,7 @@ impl Redlock {
     pub async fn extend(&self, lease: &Lease, ttl: Duration) -> Result<Lease, Error> {
         let (renewal, max_hold) = (Renewal::off(), Some(Duration::MAX));
         let settings = LockSettings { ttl, renewal, max_hold, ..LockSettings::default() };
-        let spec = self.inner.settings.spec(lease.resources().clone(), settings)?;
-        self.inner.check_support(lease.resources(), false)?;
-        let extended = adopt(&self.inner, lease, &spec).await?.into_lease();
+        let extended = adopt(&self.inner, lease, settings).await?.into_lease();
         if let Some(reason) = extended.lost() {
             return Err(Error::lost(lease.resources(), reason, None));
         }
@@ -123,17 +117,15 @@ impl Redlock {
     /// If the future is dropped, the lock is held at least until its previous expiry.
     pub async fn adopt(&self, lease: &Lease) -> Result<Guard, Error> {
         let longest = self.inner.settings.lock.ttl.max(LONGEST_ADOPTED_TTL);
-        if lease.ttl().get() > longest {
-            let ttl = lease.ttl().get();
+        let ttl = lease.ttl().get();
+        if ttl > longest {
             let error =
                 format!("the lease has a ttl of {ttl:?}, at most {longest:?} can be adopted");
             return Err(ConfigError::new(error).into());
         }
         lease.fence().map_or(Ok(()), check_fence)?;
-        let settings = LockSettings { ttl: lease.ttl().get(), ..self.inner.settings.lock };
-        let spec = self.inner.settings.spec(lease.resources().clone(), settings)?;
-        self.inner.check_support(lease.resources(), false)?;
-        adopt(&self.inner, lease, &spec).await
+        let settings = LockSettings { ttl, ..self.inner.settings.lock };
+        adopt(&self.inner, lease, settings).await
     }
 
     pub(crate) fn runtime(&self) -> &dyn Runtime {

@@ -199,10 +199,8 @@ impl ReentrantGuard {
     ///
     /// If the future is dropped, the release continues in the background.
     pub async fn release(self) -> Option<Release> {
-        match Arc::into_inner(self.shared) {
-            Some(shared) => Some(shared.guard.release().await),
-            None => None,
-        }
+        let shared = Arc::into_inner(self.shared)?;
+        Some(shared.guard.release().await)
     }
 
     /// How many guards this owner has, including this one. Other tasks may change the number at any time.

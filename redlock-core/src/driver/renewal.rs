@@ -15,9 +15,7 @@ use futures::{
     stream::FuturesUnordered,
 };
 
-use super::{
-    error::Error, extend::extend, guard_state::GuardState, inner::locked, settings::ValidSettings,
-};
+use super::{error::Error, extend::extend, guard_state::GuardState, inner::locked};
 use crate::{
     Runtime,
     events::ExtendSource,
@@ -159,8 +157,7 @@ impl GuardState {
 ///
 /// If too few nodes answer, the lock is neither extended nor lost. The renewal is repeated until the lock ends.
 async fn renew(lock: &Arc<GuardState>) {
-    let ValidSettings { ttl, renewal, .. } = lock.settings;
-    let Some(schedule) = renewal else { return };
+    let Some(schedule) = lock.settings.renewal else { return };
     let started = lock.inner.now();
     if !lock.needs_renewal(started) {
         return;
@@ -170,7 +167,7 @@ async fn renew(lock: &Arc<GuardState>) {
     // Skip the renewal during a `Guard::extend` call, unless that call is past its deadline.
     let is_extending = lock.state().extending_until.is_some_and(|until| started < until)
         && !mutant::is_on(Mutant::RenewalOverridesExtend);
-    let extended = (!is_extending).then(|| extend(lock, ttl, ExtendSource::Renewal));
+    let extended = (!is_extending).then(|| extend(lock, lock.settings.ttl, ExtendSource::Renewal));
     let result = OptionFuture::from(extended).await;
     let jitter = lock.inner.random_u32();
     let renew_at = match result {

@@ -6,8 +6,8 @@ use std::{
 
 use super::{inner::RedlockInner, status::NodeAnswer};
 use crate::{
-    NodeError, Quorum, Resource, ResourceSet,
-    proto::{NodeResponse, Refusal, Responses, Vote},
+    NodeError, Quorum, ResourceSet,
+    proto::{NodeResponse, NodeSet, Responses},
 };
 
 /// The answers of all nodes to one request. `Display` prints them as one sentence.
@@ -47,13 +47,7 @@ impl Report {
         Self { action, resources, labels, responses, errors, timeout, nodes: OnceLock::new() }
     }
 
-    /// The resource of the lock, or the alphabetically first one if there are
-    /// [several](Self::resources).
-    pub const fn resource(&self) -> &Resource {
-        self.resources.first()
-    }
-
-    /// All resources of the lock.
+    /// The resources of the lock.
     pub const fn resources(&self) -> &ResourceSet {
         &self.resources
     }
@@ -100,14 +94,6 @@ impl Report {
     pub(super) const fn responses(&self) -> &Responses {
         &self.responses
     }
-
-    /// The comma-separated labels of the nodes whose response matches, or `None` if none does.
-    fn labels(&self, matches: impl Fn(NodeResponse) -> bool) -> Option<String> {
-        let nodes = self.labels.iter().zip(self.responses.as_slice());
-        let nodes = nodes.filter(|(_, response)| matches(**response));
-        let labels: Vec<&str> = nodes.map(|(label, _)| &**label).collect();
-        (!labels.is_empty()).then(|| labels.join(", "))
-    }
 }
 
 impl fmt::Debug for Report {
@@ -124,19 +110,16 @@ impl fmt::Debug for Report {
 impl fmt::Display for Report {
     /// How many nodes agreed, how many were needed, and what the others answered. With a single node, only its answer.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let refused = |by: fn(Refusal) -> bool| {
-            self.labels(
-                |response| matches!(response, NodeResponse::Vote(Vote::Refused(why)) if by(why)),
-            )
+        let list = |text: &str, nodes: NodeSet| {
+            let labels: Vec<&str> = nodes.iter().map(|node| &*self.labels[node]).collect();
+            (!labels.is_empty()).then(|| format!("{text} {}", labels.join(", ")))
         };
+        let not_held = self.responses.missing_key();
         let mut parts = Vec::new();
-        let labels = refused(|why| matches!(why, Refusal::HeldByAnother { .. }));
-        parts.extend(labels.map(|labels| format!("held by another at {labels}")));
-        let labels = refused(|why| why == Refusal::NotHeld);
-        parts.extend(labels.map(|labels| format!("not held at {labels}")));
+        parts.extend(list("held by another at", self.responses.refused().difference(not_held)));
+        parts.extend(list("not held at", not_held));
         parts.extend(self.nodes().iter().filter_map(NodeAnswer::error).map(ToString::to_string));
-        let labels = self.labels(|response| response == NodeResponse::Pending);
-        parts.extend(labels.map(|labels| format!("no answer yet from {labels}")));
+        parts.extend(list("no answer yet from", self.responses.pending()));
         if self.responses.as_slice().iter().all(|response| *response == NodeResponse::NotAsked) {
             let none = "no request was sent, because other waiters of this process come first";
             parts.push(none.to_owned());

@@ -36,7 +36,10 @@ pub(super) struct LockSettings {
 pub(super) struct LockSpec {
     pub(super) resources: ResourceSet,
     pub(super) settings: ValidSettings,
-    pub(super) token: TokenSource,
+    /// The caller's token, for a single attempt. If `None`, each attempt gets a random one.
+    pub(super) token: Option<Token>,
+    /// The label of random tokens.
+    pub(super) owner: Option<Owner>,
     pub(super) trace: AcquireTrace,
     /// Set if the lock needs any one of its resources rather than all of them.
     pub(super) any_of: Option<AnyOf>,
@@ -57,19 +60,11 @@ impl LockSpec {
             resources: resource.clone(),
             settings: self.settings,
             token: self.token.clone(),
+            owner: self.owner.clone(),
             trace: self.trace.clone(),
             any_of: None,
         }
     }
-}
-
-/// Where the token of an attempt comes from.
-#[derive(Clone, Debug)]
-pub(super) enum TokenSource {
-    /// A new random token for each attempt, with this label.
-    Random(Option<Owner>),
-    /// The token of the caller, for a single attempt.
-    Given(Token),
 }
 
 /// Lock settings that have passed validation.
@@ -90,8 +85,8 @@ impl Settings {
         resources: ResourceSet,
         lock: LockSettings,
     ) -> Result<LockSpec, ConfigError> {
-        let (token, trace) = (TokenSource::Random(None), AcquireTrace::default());
-        Ok(LockSpec { resources, settings: self.check(lock)?, token, trace, any_of: None })
+        let (settings, trace) = (self.check(lock)?, AcquireTrace::default());
+        Ok(LockSpec { resources, settings, token: None, owner: None, trace, any_of: None })
     }
 
     pub(super) fn check(&self, lock: LockSettings) -> Result<ValidSettings, ConfigError> {

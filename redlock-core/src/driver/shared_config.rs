@@ -92,10 +92,8 @@ impl SharedConfigCheck {
     ) -> Result<Self, ConfigError> {
         let text = config.to_text(nodes.len())?;
         if let Some(node) = nodes.iter().find(|node| !node.supports(Capability::SharedConfig)) {
-            let label = node.label();
-            return Err(ConfigError::new(format!(
-                "{label} does not support a shared configuration"
-            )));
+            let problem = format!("{} does not support a shared configuration", node.label());
+            return Err(ConfigError::new(problem));
         }
         let checked = nodes.iter().map(|_| Mutex::default()).collect();
         Ok(Self { name: config.name?, config: text, checked })

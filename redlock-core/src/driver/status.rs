@@ -10,7 +10,7 @@ use super::{
     report::{Action, Report},
 };
 use crate::{
-    IntoName, KeyState, LockState, NodeError, Quorum, Resource, ResourceSet, Token, Vote,
+    IntoName, KeyState, LockState, NodeError, Resource, ResourceSet, Token, Vote,
     proto::{AttemptSchedule, NodeResponse, Responses},
 };
 
@@ -140,7 +140,7 @@ pub(super) async fn inspect(
         answer: answer.unwrap_or_else(|| Err(NodeError::timed_out(Arc::clone(label), age))),
     };
     let nodes = inner.labels.iter().zip(answers).map(node).collect();
-    Ok(Status { resource, quorum: inner.quorum, state, nodes })
+    Ok(Status { resource, state, nodes })
 }
 
 /// The state of a lock, and the answer of each node.
@@ -149,7 +149,6 @@ pub(super) async fn inspect(
 #[derive(Clone, Debug)]
 pub struct Status {
     resource: Resource,
-    quorum: Quorum,
     state: LockState,
     nodes: Vec<NodeAnswer<KeyState>>,
 }
@@ -165,11 +164,6 @@ impl Status {
     /// The resource that was inspected.
     pub const fn resource(&self) -> &Resource {
         &self.resource
-    }
-
-    /// The number of nodes, and how many of them are a majority.
-    pub const fn quorum(&self) -> Quorum {
-        self.quorum
     }
 
     /// The state of the lock according to a majority of the nodes.
@@ -233,7 +227,7 @@ impl<T> NodeAnswer<T> {
 
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (resource, nodes) = (&self.resource, self.quorum.nodes());
+        let (resource, nodes) = (&self.resource, self.nodes.len());
         let free = self.count(|state| *state == KeyState::Free);
         let held = self.count(|state| *state != KeyState::Free);
         match &self.state {

@@ -15,7 +15,7 @@ use crate::{
         AcquireFailed, AcquireFailure, Acquired, AttemptFinished, ExtendFailed, ExtendSource,
         Extended, KeyRestored, Lost, Released, WaitFinished, WaitStarted,
     },
-    proto::{Attempt, BlockedBy, Extension, LateResponse, LockEnd, Moment, NodeResponse, Vote},
+    proto::{Attempt, BlockedBy, Extension, LockEnd, Moment},
 };
 
 /// Tracks one acquire call and its attempts. Dropping it before it has [finished](Self::finish)
@@ -125,20 +125,6 @@ impl Drop for AcquireCall {
     }
 }
 
-/// Tracks when a lock was reported as acquired, and whether its end has been reported.
-#[derive(Default)]
-pub(super) struct HoldTrace {
-    started: OnceLock<Moment>,
-    is_over: AtomicBool,
-}
-
-impl HoldTrace {
-    /// Whether the lock was reported to observers, which then also expect a report of its end.
-    pub(super) fn is_observed(&self) -> bool {
-        self.started.get().is_some()
-    }
-}
-
 impl GuardState {
     /// Reports that the lock has been acquired by this call, or adopted.
     pub(super) fn report_start(&self, call: &AcquireTrace) {
@@ -162,55 +148,36 @@ impl GuardState {
         } else {
             inner.observers.notify(|observer| observer.adopted(&event));
         }
-        self.trace.started.get_or_init(|| started);
+        self.observed_since.get_or_init(|| started);
     }
 
-    /// Reports a successful extension.
+    /// Reports an extension. `new_end` is `None` if it failed, which leaves the expiry unchanged.
     pub(super) fn report_extension(
         &self,
         extension: &Extension,
         by: ExtendSource,
         old_end: Moment,
-        new_end: Moment,
+        new_end: Option<Moment>,
     ) {
-        if !self.trace.is_observed() {
+        if self.observed_since.get().is_none() {
             return;
         }
         let (resources, token) = (&self.id.resources, self.id.token.fingerprint());
         let (now, responses) = (self.inner.now(), extension.responses());
-        let (margin, validity) = (old_end.since(now), new_end.since(now));
-        let event = Extended { resources, token, by, margin, validity, responses };
-        self.inner.observers.notify(|observer| observer.extended(&event));
+        let margin = old_end.since(now);
+        self.inner.observers.notify(|observer| match new_end.map(|end| end.since(now)) {
+            Some(validity) => {
+                observer.extended(&Extended { resources, token, by, margin, validity, responses });
+            }
+            None => {
+                observer.not_extended(&ExtendFailed { resources, token, by, margin, responses })
+            }
+        });
     }
 
-    /// Reports a failed extension, which leaves the expiry of the lock unchanged.
-    pub(super) fn report_failed_extension(
-        &self,
-        extension: &Extension,
-        by: ExtendSource,
-        end: Moment,
-    ) {
-        if !self.trace.is_observed() {
-            return;
-        }
-        let (resources, token) = (&self.id.resources, self.id.token.fingerprint());
-        let (margin, responses) = (end.since(self.inner.now()), extension.responses());
-        let event = ExtendFailed { resources, token, by, margin, responses };
-        self.inner.observers.notify(|observer| observer.not_extended(&event));
-    }
-
-    /// Reports that a missing key was restored, if the node granted it and the lock is still held.
-    pub(super) fn report_restored_key(
-        &self,
-        node: usize,
-        response: NodeResponse,
-        action: LateResponse,
-    ) {
-        if self.trace.is_observed()
-            && matches!(response, NodeResponse::Vote(Vote::Granted { .. }))
-            && action == LateResponse::Keep
-            && !self.trace.is_over.load(Ordering::Relaxed)
-        {
+    /// Reports that a missing key was restored, if the lock is still held.
+    pub(super) fn report_restored_key(&self, node: usize) {
+        if self.observed_since.get().is_some() && !self.is_end_reported.load(Ordering::Relaxed) {
             let (resources, token) = (&self.id.resources, self.id.token.fingerprint());
             let event = KeyRestored { resources, token, label: &self.inner.labels[node] };
             self.inner.observers.notify(|observer| observer.healed(&event));
@@ -219,8 +186,8 @@ impl GuardState {
 
     /// Reports the end of the lock, at most once.
     pub(super) fn report_end(&self, end: Option<LockEnd>, valid_until: Moment) {
-        let (Some(started), Some(end)) = (self.trace.started.get(), end) else { return };
-        if self.trace.is_over.swap(true, Ordering::Relaxed) {
+        let (Some(started), Some(end)) = (self.observed_since.get(), end) else { return };
+        if self.is_end_reported.swap(true, Ordering::Relaxed) {
             return;
         }
         let now = self.inner.now();
