@@ -227,7 +227,7 @@ async fn connect(
 ) -> RedisResult<Opened<RedisConnection>> {
     let (queue, task) = match open_stream(server, largest_reply).await? {
         Some(stream) => {
-            let settings = server.redis_settings();
+            let (settings, stream) = (server.redis_settings(), stream.for_commands());
             let (connection, driver) =
                 MultiplexedConnection::new_with_config(settings, stream, without_timeouts())
                     .await?;

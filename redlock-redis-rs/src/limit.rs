@@ -1,4 +1,6 @@
-//! Limits the size of replies: [`Limited`].
+//! Limits the size and the number of replies: [`Limited`].
+
+mod reply;
 
 use std::{
     io,
@@ -9,6 +11,8 @@ use std::{
 use redis::aio::AsyncStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+pub(crate) use self::reply::Reply;
+
 /// A stream that fails as soon as a reply exceeds the size limit. The `redis` crate would otherwise
 /// buffer a reply of any size.
 pub(crate) struct Limited {
@@ -16,73 +20,13 @@ pub(crate) struct Limited {
     pub(crate) reply: Reply,
 }
 
-/// Tracks the size of the current RESP reply without storing it.
-pub(crate) struct Reply {
-    limit: u64,
-    /// The size of the current reply so far, including the declared length of an unfinished string.
-    size: u64,
-    /// The number of values still expected in the current reply.
-    values: u64,
-    /// How many bytes of the current string are still to come.
-    string: u64,
-    /// The RESP type byte of the current line.
-    kind: Option<u8>,
-    /// The length or element count parsed from the current line.
-    number: u64,
-}
-
-impl Reply {
-    pub(crate) const fn limited_to(limit: u64) -> Self {
-        Self { limit, size: 0, values: 0, string: 0, kind: None, number: 0 }
-    }
-
-    /// Returns whether the reply is still small enough after these bytes.
-    fn accepts(&mut self, mut bytes: &[u8]) -> bool {
-        while let Some((&byte, rest)) = bytes.split_first() {
-            if self.string > 0 {
-                let skipped = bytes.len().min(usize::try_from(self.string).unwrap_or(usize::MAX));
-                self.string -= skipped as u64;
-                bytes = &bytes[skipped..];
-            } else {
-                self.size += 1;
-                bytes = rest;
-                match (self.kind, byte) {
-                    (None, _) => (self.kind, self.number) = (Some(byte), 0),
-                    (Some(kind), b'\n') => self.end_line(kind),
-                    // A negative length means nil, so treat the line as a value without a payload.
-                    (Some(_), b'-') => self.kind = Some(b'-'),
-                    (Some(_), b'0'..=b'9') => {
-                        let digit = u64::from(byte - b'0');
-                        self.number = self.number.saturating_mul(10).saturating_add(digit);
-                    }
-                    _ => {}
-                }
-            }
-            // Each value still expected needs at least three bytes: a type byte and CRLF.
-            if self.size.saturating_add(self.values.saturating_mul(3)) > self.limit {
-                return false;
-            }
-            if self.values == 0 && self.string == 0 && self.kind.is_none() {
-                self.size = 0;
-            }
-        }
-        true
-    }
-
-    fn end_line(&mut self, kind: u8) {
-        self.kind = None;
-        let values = match kind {
-            b'*' | b'~' | b'>' => self.number,
-            b'%' => self.number.saturating_mul(2),
-            // A RESP3 attribute has key-value pairs, followed by the value that it describes.
-            b'|' => self.number.saturating_mul(2).saturating_add(1),
-            _ => 0,
-        };
-        self.values = self.values.saturating_sub(1).saturating_add(values);
-        if matches!(kind, b'$' | b'=' | b'!') {
-            self.string = self.number.saturating_add(2);
-            self.size = self.size.saturating_add(self.string);
-        }
+impl Limited {
+    /// Also fails when the server sends more replies than it has received commands. The library would read and discard
+    /// them, which keeps a processor busy.
+    pub(crate) const fn for_commands(mut self) -> Self {
+        // A server that rejects a connection sends an error before the first command.
+        self.reply.expected = 1;
+        self
     }
 }
 
@@ -98,7 +42,11 @@ impl AsyncRead for Limited {
             return Poll::Ready(Ok(()));
         }
         buffer.set_filled(before);
-        Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, "the reply is too large")))
+        let reason = match self.reply.expected {
+            0 => "the server has sent a reply without a request",
+            _ => "the reply is too large",
+        };
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, reason)))
     }
 }
 
@@ -108,7 +56,11 @@ impl AsyncWrite for Limited {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.stream.as_mut().poll_write(context, bytes)
+        let written = ready!(self.stream.as_mut().poll_write(context, bytes))?;
+        // Each command begins with `*`. Arguments can contain more of them, but an upper bound is enough.
+        let commands = bytes[..written].iter().filter(|byte| **byte == b'*').count();
+        self.reply.expected = self.reply.expected.saturating_add(commands as u64);
+        Poll::Ready(Ok(written))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -117,51 +69,5 @@ impl AsyncWrite for Limited {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.stream.as_mut().poll_shutdown(context)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Reads the bytes one by one, and in one piece.
-    fn accepts(replies: &str) -> bool {
-        let (mut one, mut all) = (Reply::limited_to(30), Reply::limited_to(30));
-        let accepted = replies.bytes().all(|byte| one.accepts(&[byte]));
-        assert_eq!(accepted, all.accepts(replies.as_bytes()), "{replies:?}");
-        accepted
-    }
-
-    #[test]
-    fn each_reply_has_the_whole_limit() {
-        for reply in [
-            "+OK\r\n",
-            ":-12345678901234567890\r\n",
-            "$-1\r\n",
-            "*-1\r\n",
-            "*0\r\n",
-            "$15\r\n*999\r\n:1\r\n-ERR1\r\n",
-            "*2\r\n$3\r\na\r\n\r\n*1\r\n:5\r\n",
-            "%1\r\n+a\r\n#t\r\n",
-            "|1\r\n+a\r\n+b\r\n+OK\r\n",
-            "-ERR 999999999\r\n",
-        ] {
-            assert!(accepts(&reply.repeat(100)), "{reply:?}");
-        }
-    }
-
-    #[test]
-    fn large_replies_are_rejected_before_they_arrive() {
-        for beginning in [
-            "$31\r\n",
-            "$99999999999999999999999\r\n",
-            "*10\r\n",
-            "%99999999999999999999999\r\n",
-            "*2\r\n$20\r\n",
-            "+aaaaaaaaaaaaaaaaaaaaaaaaaaaaaa",
-            "*1\r\n*1\r\n*1\r\n*1\r\n*1\r\n*1\r\n*1\r\n*1\r\n",
-        ] {
-            assert!(!accepts(beginning), "{beginning:?}");
-        }
     }
 }

@@ -33,6 +33,7 @@ mod every_adapter {
 }
 mod admin;
 mod concurrency;
+mod flood;
 mod notifications;
 mod outages;
 mod proxied;

@@ -1,15 +1,17 @@
 //! A server that sends arbitrary replies. Every adapter runs these tests with its own `common`
 //! module.
 
-use std::{fs, time::Duration};
+use std::{env, fs, process::Command, time::Duration};
 
 use redlock_core::{LockNode, Redlock};
 use redlock_testkit::{
     NodeExt,
-    server::{Answer, FakeServer, Servers},
+    server::{Answer, FakeServer, Server, Servers},
 };
 
-use crate::common::{HOUR, Node, PATIENCE, UNLIMITED, node, resource, token, ttl, until, votes};
+use crate::common::{
+    HOUR, Node, PATIENCE, UNLIMITED, node, open, resource, token, ttl, until, votes,
+};
 
 const SHORT: Duration = Duration::from_millis(200);
 
@@ -18,6 +20,19 @@ fn memory() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
     line.trim().strip_suffix(" kB").unwrap().parse::<u64>().unwrap() / 1024
+}
+
+/// Runs a test of this module in its own process, and returns `true`. In that process, returns `false`.
+fn passed_in_own_process(test: &str) -> bool {
+    const IS_CHILD: &str = "REDLOCKS_TEST_OWN_PROCESS";
+    if env::var_os(IS_CHILD).is_some() {
+        return false;
+    }
+    let mut child = Command::new(env::current_exe().unwrap());
+    let output = child.arg(format!("hostile::{test}")).env(IS_CHILD, "").output().unwrap();
+    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && text.contains(" 1 passed"), "{text}");
+    true
 }
 
 /// Checks that all calls return, and that their errors can be shown.
@@ -40,6 +55,10 @@ async fn expect_harmless_errors(node: &Node) {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_hostile_server_harms_neither_the_process_nor_the_other_servers() {
+    // The memory of other tests must not count.
+    if passed_in_own_process("a_hostile_server_harms_neither") {
+        return;
+    }
     let servers = Servers::start(3).unwrap();
     let answers = Answer::HOSTILE.into_iter().filter(|answer| !UNLIMITED.contains(answer));
     for answer in answers {
@@ -57,8 +76,10 @@ async fn a_hostile_server_harms_neither_the_process_nor_the_other_servers() {
             // The other servers may be slow, because the machine is busy.
             let redlock = redlock.node(hostile.clone()).node_timeout(PATIENCE).ttl(10 * PATIENCE);
             let redlock = redlock.build().unwrap();
+            // The last release of the previous case may not have reached all servers.
+            let name = format!("{answer:?} {commands:?}");
             for _ in 0..3 {
-                let guard = redlock.lock("majority").await.unwrap();
+                let guard = redlock.lock(&name).await.unwrap();
                 guard.release().await;
             }
             expect_harmless_errors(&hostile).await;
@@ -66,4 +87,17 @@ async fn a_hostile_server_harms_neither_the_process_nor_the_other_servers() {
             assert!(after < before + 64, "{answer:?}: from {before} to {after} MB");
         }
     }
+}
+
+/// If this fails for a client without a limit, it has one now: change `UNLIMITED` and `docs/security.md`.
+#[tokio::test]
+async fn a_large_reply_is_rejected_if_the_client_has_a_limit() {
+    let server = Server::start().unwrap();
+    let fake = FakeServer::start(&server).unwrap();
+    let node = open(&fake.url());
+    node.check().await.unwrap();
+    let reply = format!("$2000000\r\n{}\r\n", "x".repeat(2_000_000));
+    fake.answer("EVALSHA", Answer::Bytes(reply.leak().as_bytes()));
+    let is_accepted = node.shared_config(&resource("r"), "config").await.is_ok();
+    assert_eq!(is_accepted, UNLIMITED.contains(&Answer::EndlessString));
 }

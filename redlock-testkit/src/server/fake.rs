@@ -62,7 +62,7 @@ pub enum Answer {
 
 impl Answer {
     /// Answers that a client must survive.
-    pub const HOSTILE: [Self; 22] = [
+    pub const HOSTILE: [Self; 24] = [
         Self::Bytes(b"+OK\r\n"),
         Self::Bytes(b"+\r\n"),
         Self::Bytes(b":-9223372036854775808\r\n"),
@@ -72,6 +72,7 @@ impl Answer {
         Self::Bytes(b"*-1\r\n"),
         Self::Bytes(b"*0\r\n"),
         Self::Bytes(b"*2\r\n$1\r\na\r\n:-5\r\n"),
+        Self::Bytes(b"*2\r\n$7\r\nGRANTED\r\n:9007199254740991\r\n"),
         Self::Bytes(b"*2000000000\r\n"),
         Self::Bytes(b"-\r\n"),
         Self::Bytes(b"-ERR \x1b[2J\x07\r\n"),
@@ -83,6 +84,7 @@ impl Answer {
         Self::EndlessArray,
         Self::EndlessError,
         Self::Flood,
+        Self::Late,
         Self::Silence,
         Self::Closed,
     ];

@@ -1,0 +1,147 @@
+//! Finds the end and the size of each reply: [`Reply`].
+
+/// Tracks the size of the current RESP reply without storing it.
+pub(crate) struct Reply {
+    limit: u64,
+    /// How many more replies the server may send.
+    pub(crate) expected: u64,
+    /// The size of the current reply so far, including the declared length of an unfinished string.
+    size: u64,
+    /// The number of values still expected in the current reply.
+    values: u64,
+    /// How many bytes of the current string are still to come.
+    string: u64,
+    /// The RESP type byte of the current line.
+    kind: Option<u8>,
+    /// The length or element count parsed from the current line.
+    number: u64,
+    is_negative: bool,
+    /// The last byte of the current line.
+    previous: u8,
+}
+
+impl Reply {
+    pub(crate) const fn limited_to(limit: u64) -> Self {
+        Self {
+            limit,
+            expected: u64::MAX,
+            size: 0,
+            values: 0,
+            string: 0,
+            kind: None,
+            number: 0,
+            is_negative: false,
+            previous: 0,
+        }
+    }
+
+    /// Returns whether the reply is expected, and still small enough after these bytes.
+    pub(crate) fn accepts(&mut self, mut bytes: &[u8]) -> bool {
+        while let Some((&byte, rest)) = bytes.split_first() {
+            if self.string > 0 {
+                let skipped = bytes.len().min(usize::try_from(self.string).unwrap_or(usize::MAX));
+                self.string -= skipped as u64;
+                bytes = &bytes[skipped..];
+            } else {
+                self.size += 1;
+                bytes = rest;
+                match (self.kind, byte) {
+                    (None, _) => {
+                        (self.kind, self.number, self.is_negative) = (Some(byte), 0, false)
+                    }
+                    (Some(kind), b'\n') if self.previous == b'\r' => self.end_line(kind),
+                    (Some(_), b'-') => self.is_negative = true,
+                    (Some(_), b'0'..=b'9') => {
+                        let digit = u64::from(byte - b'0');
+                        self.number = self.number.saturating_mul(10).saturating_add(digit);
+                    }
+                    _ => {}
+                }
+                self.previous = byte;
+            }
+            // Each value still expected needs at least three bytes: a type byte and CRLF.
+            let size = self.size.saturating_add(self.values.saturating_mul(3));
+            if size > self.limit || self.expected == 0 {
+                return false;
+            }
+            if self.values == 0 && self.string == 0 && self.kind.is_none() {
+                self.size = 0;
+                self.expected -= 1;
+            }
+        }
+        true
+    }
+
+    fn end_line(&mut self, mut kind: u8) {
+        self.kind = None;
+        match (self.is_negative, kind, self.number) {
+            // Nil.
+            (true, b'$' | b'*', 1) => kind = b'_',
+            // The library reads some other negative lengths as huge ones.
+            (true, ..) => self.number = u64::MAX,
+            _ => {}
+        }
+        let values = match kind {
+            b'*' | b'~' | b'>' => self.number,
+            b'%' => self.number.saturating_mul(2),
+            // A RESP3 attribute has key-value pairs, followed by the value that it describes.
+            b'|' => self.number.saturating_mul(2).saturating_add(1),
+            _ => 0,
+        };
+        self.values = self.values.saturating_sub(1).saturating_add(values);
+        if matches!(kind, b'$' | b'=' | b'!') {
+            self.string = self.number.saturating_add(2);
+            self.size = self.size.saturating_add(self.string);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Reads the bytes one by one, and in one piece.
+    fn accepts(replies: &str) -> bool {
+        let (mut one, mut all) = (Reply::limited_to(30), Reply::limited_to(30));
+        let accepted = replies.bytes().all(|byte| one.accepts(&[byte]));
+        assert_eq!(accepted, all.accepts(replies.as_bytes()), "{replies:?}");
+        accepted
+    }
+
+    #[test]
+    fn each_reply_has_the_whole_limit() {
+        for reply in [
+            "+OK\r\n",
+            ":-12345678901234567890\r\n",
+            "$-1\r\n",
+            "*-1\r\n",
+            "*0\r\n",
+            "$15\r\n*999\r\n:1\r\n-ERR1\r\n",
+            "*2\r\n$3\r\na\r\n\r\n*1\r\n:5\r\n",
+            "%1\r\n+a\r\n#t\r\n",
+            "|1\r\n+a\r\n+b\r\n+OK\r\n",
+            "-ERR 999999999\r\n",
+        ] {
+            assert!(accepts(&reply.repeat(100)), "{reply:?}");
+        }
+    }
+
+    #[test]
+    fn large_replies_are_rejected_before_they_arrive() {
+        for beginning in [
+            "$31\r\n",
+            "$99999999999999999999999\r\n",
+            "*10\r\n",
+            "=-1\r\n",
+            "!-5\r\n",
+            "$-0\r\n",
+            "+aaaaaaaaa\n+aaaaaaaaa\n+aaaaaaaaa\n",
+            "%99999999999999999999999\r\n",
+            "*2\r\n$20\r\n",
+            "+aaaaaaaaaaaaaaaaaaaaaaaaaaaaaa",
+            "*1\r\n*1\r\n*1\r\n*1\r\n*1\r\n*1\r\n*1\r\n*1\r\n",
+        ] {
+            assert!(!accepts(beginning), "{beginning:?}");
+        }
+    }
+}
