@@ -28,6 +28,8 @@ define_node! {
     ///
     /// All calls of a tokio runtime share one connection of the pool, so that a release cannot overtake its acquire. It
     /// goes back to the pool about a second after the last call. A node that is used all the time keeps it.
+    ///
+    /// The pool does not limit replies, so a faulty or hostile server can use up the memory of the process.
     PooledNode, PoolClient
 }
 

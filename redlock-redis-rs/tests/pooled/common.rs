@@ -8,7 +8,11 @@ use futures::StreamExt;
 pub(crate) use helpers::*;
 use redlock_core::LockNode;
 pub(crate) use redlock_redis_rs::PooledNode as Node;
-use redlock_testkit::server::Server;
+use redlock_testkit::server::{Answer, Server};
+
+/// Answers that can use up the memory or a processor. The pool opens the connections, so the node cannot limit them.
+pub(crate) const UNLIMITED: &[Answer] =
+    &[Answer::EndlessString, Answer::EndlessArray, Answer::EndlessError, Answer::Flood];
 
 /// A node that trusts the certificate of the server.
 pub(crate) fn node(server: &Server) -> Node {

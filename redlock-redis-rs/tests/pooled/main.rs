@@ -7,6 +7,7 @@ mod every_adapter {
     mod admin;
     mod durability;
     mod fencing;
+    mod hostile;
     mod notifications;
     mod outages;
     mod quarantine;
