@@ -92,7 +92,9 @@ impl NodeInfo {
             }
         }
         let settings = query(connection, cmd("CONFIG").arg("GET").arg("appendfsync")).await?;
-        self.info.extend(settings.unwrap_or_else(HashMap::new));
+        let fsync =
+            settings.and_then(|mut all: HashMap<String, String>| all.remove_entry("appendfsync"));
+        self.info.extend(fsync.map(|(name, value)| (name, sanitize(&value))));
         if self.field("appendfsync").is_none() {
             self.denied.push("when it writes to disk (CONFIG GET appendfsync)");
         }

@@ -238,6 +238,17 @@ fn errors_of_servers_are_safe_to_print() {
 }
 
 #[test]
+fn settings_that_were_not_requested_are_ignored() {
+    let fake = FakeServer::start(|command| {
+        let settings = "*2\r\n$13\r\nredis_version\r\n$4\r\n\u{1b}[2J\r\n";
+        Some(if command.starts_with("CONFIG") { settings } else { "-ERR no\r\n" }.to_owned())
+    });
+    let output = redlock(&["doctor"]).env("REDLOCK_NODES", fake.url()).output().unwrap();
+    let output = CommandOutput::new(output);
+    assert!(fake.received("CONFIG").len() == 1 && !output.stdout.contains("[2J"), "{output:?}");
+}
+
+#[test]
 fn after_a_timeout_no_more_requests_are_sent() {
     let silent = FakeServer::start(|command| {
         (!command.starts_with("INFO")).then(|| "-ERR no\r\n".to_owned())
