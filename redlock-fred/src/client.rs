@@ -106,6 +106,9 @@ impl Client for FredClient {
             version: if url.resp3 { RespVersion::RESP3 } else { RespVersion::RESP2 },
             ..Config::default()
         };
+        if !can_send_login(&config) {
+            return Err(UrlProblem::Settings.into());
+        }
         Ok(Self { config: if url.has_tls() { with_tls(config)? } else { config } })
     }
 
@@ -205,6 +208,14 @@ impl FredConnection {
             Either::Right(_) => Err(ClientError::closed("the connection has been closed")),
         }
     }
+}
+
+/// With RESP3, `fred` sends the login as one line of words without quotes. The server could read another password, and
+/// repeat a part of it in an error.
+pub(crate) fn can_send_login(config: &Config) -> bool {
+    let is_special = |c: char| c.is_ascii_control() || matches!(c, ' ' | '"' | '\'');
+    let mut login = config.username.iter().chain(&config.password);
+    config.version == RespVersion::RESP2 || !login.any(|word| word.contains(is_special))
 }
 
 fn connection_config(timeout: Duration, hosts: usize) -> ConnectionConfig {

@@ -3,7 +3,7 @@
 use fred::types::config::{Config, ServerConfig};
 use redlock_redis::{define_cache, define_node};
 
-use crate::client::FredClient;
+use crate::client::{FredClient, can_send_login};
 
 define_node! {
     /// A Redis or Valkey server as a node, through `fred`.
@@ -170,6 +170,9 @@ fn check(config: &Config) -> Result<(), ConfigError> {
     }
     match (&config.username, &config.password) {
         (Some(_), None) => fail("username", "is set without a `password`, so it is not used"),
+        _ if !can_send_login(config) => {
+            fail("version", "is RESP3, which supports no spaces or quotes in the login")
+        }
         _ => Ok(()),
     }
 }
@@ -183,7 +186,9 @@ mod tests {
         let none: Vec<(&str, u16)> = Vec::new();
         let with = |server| Config { server, ..Config::default() };
         let cluster = with(ServerConfig::default_clustered());
+        let resp3 = Config { version: fred::types::RespVersion::RESP3, ..Config::default() };
         for (config, field) in [
+            (Config { password: Some("a b".to_owned()), ..resp3 }, "`version`"),
             (with(ServerConfig::new_centralized("", 1)), "`server`"),
             (with(ServerConfig::new_clustered(none.clone())), "`server.hosts`"),
             #[cfg(feature = "sentinel")]
