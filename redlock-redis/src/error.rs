@@ -90,14 +90,16 @@ fn printable(text: &str) -> String {
 }
 
 /// Finds an argument of a command. Searches only for the first eight bytes, because servers may shorten long arguments.
+///
+/// A shorter argument must be a whole word, because it could be part of any other word.
 fn find_word(text: &str, word: &[u8]) -> Option<usize> {
     let beginning = String::from_utf8_lossy(word.get(..8).unwrap_or(word));
-    let beginning = beginning.trim_end_matches(char::REPLACEMENT_CHARACTER);
+    let beginning = printable(beginning.trim_end_matches(char::REPLACEMENT_CHARACTER));
     let is_word = |(start, found): &(usize, &str)| {
         let ends = !text[start + found.len()..].starts_with(char::is_alphanumeric);
-        !text[..*start].ends_with(char::is_alphanumeric) && (ends || word.len() > 8)
+        word.len() >= 8 || ends && !text[..*start].ends_with(char::is_alphanumeric)
     };
-    let mut found = text.match_indices(beginning).filter(|(_, found)| !found.is_empty());
+    let mut found = text.match_indices(&beginning).filter(|(_, found)| !found.is_empty());
     found.find(is_word).map(|(start, _)| start)
 }
 
@@ -140,7 +142,8 @@ impl ClientError {
         let Some(secret) = secret else { return self };
         let find = |text: &str| find_word(text, secret.as_ref());
         match &mut self {
-            Self::Server(ServerError { details, .. }) => {
+            Self::Server(ServerError { code, details, .. }) => {
+                code.truncate(find(code).unwrap_or(code.len()));
                 details.truncate(find(details).unwrap_or(details.len()));
             }
             Self::Failed { source, .. } => {
@@ -347,6 +350,18 @@ mod tests {
         let error = ClientError::Server(ServerError::new("ERR unknown command 'EVAL'"));
         let error = error.without(Some("unknown")).of_command(&"a".into());
         assert_eq!(error.kind(), FailureKind::Unsupported);
+    }
+
+    #[test]
+    fn a_secret_is_removed_from_any_part_of_the_text() {
+        for (text, secret) in [
+            ("ERR SETr12345678NX", "12345678"),
+            ("12345678 is wrong", "12345678"),
+            ("ERR a\t12345678", "a\t12345678"),
+        ] {
+            let error = ClientError::Server(ServerError::new(text)).without(Some(secret));
+            assert!(!format!("{error:?}").contains("1234"), "{error:?}");
+        }
     }
 
     #[test]

@@ -166,6 +166,10 @@ impl ServerUrl {
         password: Option<String>,
         database: u32,
     ) -> Result<Self, UrlProblem> {
+        // The address is the label of the node, and appears in logs.
+        if address.to_string().contains(char::is_control) {
+            return Err(UrlProblem::Settings);
+        }
         let resp3 = match query(url, "protocol").as_deref().unwrap_or("resp2") {
             "2" | "resp2" => false,
             "3" | "resp3" => true,

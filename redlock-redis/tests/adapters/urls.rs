@@ -38,6 +38,7 @@ fn errors_name_the_problem_but_do_not_show_the_url() {
         ("redis://u:123/secret@h", UrlProblem::Unescaped),
         ("redis://h/secret", UrlProblem::Database),
         ("redis://h?protocol=secret", UrlProblem::Settings),
+        ("redis://h%1B", UrlProblem::Settings),
         ("redis://:%FFsecret@h", UrlProblem::Settings),
         #[cfg(unix)]
         ("unix:///path?db=secret", UrlProblem::SocketPath),
