@@ -61,6 +61,10 @@ impl<C: Client> Node<C> {
     /// [`NodeError`] if the server did not answer, or the key is not a lock: for example, it has no expiry.
     pub async fn reset(&self, resource: &Resource) -> Result<Option<Token>, NodeError> {
         let call = self.call().await?;
+        if is_reserved(resource.as_str()) {
+            let reason = "the name is reserved, because redlocks uses such keys itself";
+            return Err(call.not_sent(FailureKind::Misconfigured, reason));
+        }
         let channel = subscriptions::channel(resource.as_str());
         let command = Command::script(Script::RESET, [resource.as_str()])
             .arg(&*channel)

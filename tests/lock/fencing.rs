@@ -165,6 +165,8 @@ async fn a_lease_with_an_impossible_ttl_or_fence_is_not_adopted() {
             "{error}"
         );
     }
+    let extended = redlock.extend(&lease.clone().fenced(Fence::MAX), SECOND).await;
+    assert!(matches!(extended, Err(Error::Config(_))), "{extended:?}");
     redlock.adopt(&lease).await.unwrap().release().await;
     nodes.assert_clean(&redlock).await;
 }

@@ -81,6 +81,7 @@ impl Redlock {
     ///
     /// If the future is dropped, the lock is held at least until its previous expiry.
     pub async fn extend(&self, lease: &Lease, ttl: Duration) -> Result<Lease, Error> {
+        lease.fence().map_or(Ok(()), check_fence)?;
         let (renewal, max_hold) = (Renewal::off(), Some(Duration::MAX));
         let settings = LockSettings { ttl, renewal, max_hold, ..LockSettings::default() };
         let extended = adopt(&self.inner, lease, settings).await?.into_lease();

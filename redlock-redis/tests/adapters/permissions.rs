@@ -6,16 +6,16 @@ use redlock_testkit::{NodeExt, server::Server};
 
 use crate::common::{HOUR, PATIENCE, node, open, resource, token, ttl, until};
 
-/// Creates the user from the documentation, and returns its URL.
-fn documented_user(server: &Server) -> String {
+/// Creates this user from the documentation, and returns its URL.
+fn documented_user(server: &Server, user: &str) -> String {
     let page = include_str!("../../../docs/operating.md");
     let commands: Vec<_> =
-        page.lines().filter(|line| line.starts_with("ACL SETUSER app ")).collect();
-    assert!(!commands.is_empty(), "the page has no user for one application");
+        page.lines().filter(|line| line.starts_with(&format!("ACL SETUSER {user} "))).collect();
+    assert!(!commands.is_empty(), "the page has no user {user}");
     for command in commands {
         server.cmd::<()>(&command.split(' ').collect::<Vec<_>>()).unwrap();
     }
-    format!("redis://app:secret@127.0.0.1:{}", server.port())
+    format!("redis://{user}:secret@127.0.0.1:{}", server.port())
 }
 
 fn redlock(node: impl LockNode, prefix: &str) -> Redlock {
@@ -24,17 +24,23 @@ fn redlock(node: impl LockNode, prefix: &str) -> Redlock {
 }
 
 #[tokio::test]
-async fn the_documented_user_of_an_application_can_use_all_of_its_locks() {
+async fn the_documented_users_can_use_all_of_their_locks() {
+    use_locks("locks", "any:", "redlocks:released:{any:r}").await;
+    use_locks("app", "app:", "redlocks:released:{app:r}").await;
+    use_locks("tagged", "{app}:", "redlocks:released={app}:r").await;
+}
+
+async fn use_locks(user: &str, prefix: &str, channel: &str) {
     let server = Server::start().unwrap();
-    let url = documented_user(&server);
-    let clients = [redlock(open(&url), "app:"), redlock(open(&url), "app:")];
+    let url = documented_user(&server, user);
+    let clients = [redlock(open(&url), prefix), redlock(open(&url), prefix)];
     clients[0].check().await.unwrap();
     let holder = clients[0].lock("r").fenced().await.unwrap();
     let other = clients[1].lock("r").timeout(PATIENCE);
     let waiting = tokio::spawn(async move { other.await.map(drop) });
     until(PATIENCE, async || {
         let channels: Vec<String> = server.cmd(&["PUBSUB", "CHANNELS", "*"]).unwrap();
-        channels == ["redlocks:released:{app:r}"]
+        channels == [channel]
     })
     .await;
     holder.release().await;
@@ -45,7 +51,7 @@ async fn the_documented_user_of_an_application_can_use_all_of_its_locks() {
 #[tokio::test]
 async fn the_documented_user_cannot_change_the_locks_of_others() {
     let server = Server::start().unwrap();
-    let url = documented_user(&server);
+    let url = documented_user(&server, "app");
     let theirs = redlock(node(&server), "other:");
     let held = theirs.lock("r").fenced().await.unwrap();
     let error = redlock(open(&url), "other:").lock("r").try_acquire().await.unwrap_err();
@@ -72,6 +78,8 @@ async fn names_of_internal_keys_are_rejected() {
     for name in ["redlocks:fence:{pay}", "redlocks:epoch", "redlocks:cfg:jobs"] {
         let error = node.acquire(&resource(name), &token("mine"), ttl(HOUR)).await.unwrap_err();
         assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+        assert!(error.to_string().contains("reserved"), "{error}");
+        let error = node.reset(&resource(name)).await.unwrap_err();
         assert!(error.to_string().contains("reserved"), "{error}");
     }
     assert!(server.keys().unwrap().is_empty());
