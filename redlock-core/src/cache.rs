@@ -70,7 +70,9 @@ impl CacheError {
     /// An error with this cause, which must not contain passwords.
     #[must_use]
     pub fn new(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self { cause: Arc::from(cause.into()) }
+        let cause = cause.into();
+        search_for_secrets!("{cause} {cause:?}");
+        Self { cause: Arc::from(cause) }
     }
 
     /// Creates the error for a cache that did not answer within this time.

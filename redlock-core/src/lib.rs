@@ -1,6 +1,14 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+/// Lets this project's tests search a text for passwords and tokens. Does nothing without the feature `mutants`.
+macro_rules! search_for_secrets {
+    ($($text:tt)*) => {
+        #[cfg(feature = "mutants")]
+        crate::secret_search::search(format_args!($($text)*));
+    };
+}
+
 pub mod proto;
 
 mod cache;
@@ -10,6 +18,8 @@ mod node;
 mod random;
 mod recipes;
 mod runtime;
+#[cfg(feature = "mutants")]
+mod secret_search;
 
 pub use async_trait::async_trait;
 pub use cache::{Cache, CacheEntry, CacheError, CacheValue};

@@ -42,7 +42,7 @@ impl Layer {
             "lib" => None,
             "proto" => Some(Self::Proto),
             "cache" | "node" | "random" | "runtime" => Some(Self::Port),
-            "events" => Some(Self::Events),
+            "events" | "secret_search" => Some(Self::Events),
             "driver" => Some(Self::Driver),
             "recipes" => Some(Self::Recipes),
             other => panic!("add `{other}` to a layer"),
@@ -52,7 +52,7 @@ impl Layer {
     fn may_import(self, module: &str) -> bool {
         match self {
             Self::Proto | Self::Port => module == "proto",
-            Self::Events => ["events", "node", "proto"].contains(&module),
+            Self::Events => ["events", "node", "proto", "secret_search"].contains(&module),
             Self::Driver => module != "recipes",
             // Modules are in lower case, and exported types are not.
             Self::Recipes => module.starts_with(char::is_uppercase),

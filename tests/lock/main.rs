@@ -27,6 +27,7 @@ mod renewal;
 mod resets;
 mod run;
 mod runtimes;
+mod secrets;
 mod shared_config;
 mod subscriptions;
 mod support;

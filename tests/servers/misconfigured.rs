@@ -42,7 +42,7 @@ async fn assert_fails_immediately(url: &str, message: &str) {
 
 #[tokio::test]
 async fn a_wrong_password_ends_a_wait_immediately() {
-    let server = Options::new().password("right").start().unwrap();
+    let server = Options::new().password("s3same").start().unwrap();
     let url = format!("redis://:secret@127.0.0.1:{}", server.port());
     assert_fails_immediately(&url, "cannot be used").await;
 }
@@ -77,7 +77,7 @@ async fn a_key_that_is_not_a_lock_ends_a_wait_immediately() {
 #[tokio::test]
 async fn one_misconfigured_server_of_three_ends_no_wait() {
     let right = Servers::start(2).unwrap();
-    let wrong = Options::new().password("right").start().unwrap();
+    let wrong = Options::new().password("s3same").start().unwrap();
     let mut urls = right.urls();
     urls.push(format!("redis://127.0.0.1:{}", wrong.port()));
     let nodes = RedisNode::open_all(urls).unwrap();

@@ -174,7 +174,7 @@ fn a_server_with_two_addresses_is_found() {
 fn missing_permissions_are_found() {
     let options = Options::new().persistent().user(
         "job",
-        "hidden",
+        "secret",
         ["~job:*", "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha"],
     );
     let cli = TestCli { servers: Servers::with(3, &options).unwrap() };
@@ -191,8 +191,8 @@ fn missing_permissions_are_found() {
     for name in ["info-denied", "no-notifications", "no-fencing"] {
         assert!(names.contains(&(name.to_owned(), Some(0))), "{name}: {names:?}");
     }
-    assert!(!format!("{refused:?}{allowed:?}").contains("hidden"));
-    let wrong = urls[0].replace("hidden", "mistaken");
+    assert!(!format!("{refused:?}{allowed:?}").contains("secret"));
+    let wrong = urls[0].replace("secret", "mistaken");
     let wrong = redlock(&["doctor"]).env("REDLOCK_NODES", wrong).output().unwrap();
     let wrong = CommandOutput::new(wrong);
     assert_eq!(wrong.code, Some(3), "{wrong:?}");

@@ -191,11 +191,11 @@ fn node_urls_that_are_not_utf8_are_reported() {
 #[test]
 fn passwords_are_never_printed() {
     let cli = TestCli::start();
-    let url = format!("redis://:hidden@127.0.0.1:{}", cli.servers[0].port());
+    let url = format!("redis://:secret@127.0.0.1:{}", cli.servers[0].port());
     for args in [&["lock", "a", "10s"][..], &["lock", "a", "10s", "--json"], &["lock", "--help"]] {
         let output = CommandOutput::new(redlock(args).env("REDLOCK_NODES", &url).output().unwrap());
         let shown = format!("{output:?}");
-        assert!(!shown.contains("hidden"), "{shown}");
+        assert!(!shown.contains("secret"), "{shown}");
     }
 }
 

@@ -185,6 +185,7 @@ impl RedlockBuilder {
     /// together or are not supported by a node.
     pub fn build(self) -> Result<Redlock, ConfigError> {
         let Self { nodes, settings, observers, .. } = self;
+        search_for_secrets!("{nodes:?}");
         let (quorum, owner) = (Quorum::of(nodes.len())?, self.owner.transpose()?);
         let key_prefix = KeyPrefix::new(self.key_prefix)?;
         let nodes = match &key_prefix {

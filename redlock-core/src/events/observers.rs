@@ -23,6 +23,8 @@ impl Observers {
     ///
     /// Panics are caught, so that a faulty observer cannot interrupt a request or a clean-up.
     pub(crate) fn notify(&self, event: impl Fn(&dyn Observer)) {
+        #[cfg(feature = "mutants")]
+        event(&crate::secret_search::EventSearch);
         for observer in &self.0 {
             let _ = catch_unwind(AssertUnwindSafe(|| event(&**observer)));
         }

@@ -12,7 +12,9 @@ impl ConfigError {
     /// The error with this message: one sentence without a full stop.
     #[must_use]
     pub fn new(message: impl Into<Arc<str>>) -> Self {
-        Self(message.into())
+        let message = message.into();
+        search_for_secrets!("{message}");
+        Self(message)
     }
 }
 

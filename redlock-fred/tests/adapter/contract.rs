@@ -253,17 +253,17 @@ async fn a_server_has_the_same_identity_under_each_of_its_names() {
 #[tokio::test]
 async fn a_url_can_name_a_socket_a_user_a_database_and_the_protocol() {
     let server = Options::new().unix_socket().start().unwrap();
-    server.cmd::<()>(&["ACL", "SETUSER", "u", "on", ">p@ss", "~*", "+@all"]).unwrap();
+    server.cmd::<()>(&["ACL", "SETUSER", "u", "on", ">p@ssw0rd", "~*", "+@all"]).unwrap();
     server.cmd::<()>(&["ACL", "SETUSER", "free", "on", "nopass", "~*", "+@all"]).unwrap();
     let socket = server.unix_socket().unwrap();
     let port = server.port();
     let path = socket.display();
     for (url, label, user) in [
-        (format!("unix://{path}?db=2&user=u&pass=p%40ss"), format!("unix:{path}/2"), "u"),
+        (format!("unix://{path}?db=2&user=u&pass=p%40ssw0rd"), format!("unix:{path}/2"), "u"),
         (format!("unix://{path}?db=3&protocol=resp3"), format!("unix:{path}/3"), "default"),
-        (format!("redis://u:p%40ss@127.0.0.1:{port}/4"), format!("127.0.0.1:{port}/4"), "u"),
+        (format!("redis://u:p%40ssw0rd@127.0.0.1:{port}/4"), format!("127.0.0.1:{port}/4"), "u"),
         (
-            format!("redis://u:p%40ss@127.0.0.1:{port}/5?protocol=resp3"),
+            format!("redis://u:p%40ssw0rd@127.0.0.1:{port}/5?protocol=resp3"),
             format!("127.0.0.1:{port}/5"),
             "u",
         ),

@@ -38,11 +38,11 @@ async fn expect_notification(node: &Node, name: &str, notifications: &mut Notifi
 
 /// A node for each version of the protocol, with a user that can subscribe to some channels only.
 fn restricted_users(server: &Server) -> [Node; 2] {
-    let user = ["ACL", "SETUSER", "u", "on", ">p", "~*", "+@all", "resetchannels"];
+    let user = ["ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all", "resetchannels"];
     let channels = ["&redlocks:released:{allowed*", "&redlocks:released:{also*"];
     server.cmd::<()>(&[&user[..], &channels].concat()).unwrap();
     ["resp2", "resp3"].map(|version| {
-        let url = format!("redis://u:p@127.0.0.1:{}?protocol={version}", server.port());
+        let url = format!("redis://u:secret@127.0.0.1:{}?protocol={version}", server.port());
         open(&url)
     })
 }
@@ -70,12 +70,12 @@ async fn a_rejected_subscription_does_not_affect_others() {
 #[tokio::test]
 async fn users_need_only_the_permissions_that_they_use() {
     let server = Server::start().unwrap();
-    let user = ["ACL", "SETUSER", "subscriber", "on", ">p", "resetchannels", "&redlocks:*"];
+    let user = ["ACL", "SETUSER", "subscriber", "on", ">secret", "resetchannels", "&redlocks:*"];
     server.cmd::<()>(&[&user[..], &["+subscribe", "+unsubscribe", "+ping"]].concat()).unwrap();
-    let user = ["ACL", "SETUSER", "publisher", "on", ">p", "allkeys", "allchannels", "+@all"];
+    let user = ["ACL", "SETUSER", "publisher", "on", ">secret", "allkeys", "allchannels", "+@all"];
     server.cmd::<()>(&[&user[..], &["-subscribe", "-unsubscribe", "-ping"]].concat()).unwrap();
     let [subscriber, publisher] = ["subscriber", "publisher"]
-        .map(|name| open(&format!("redis://{name}:p@127.0.0.1:{}", server.port())));
+        .map(|name| open(&format!("redis://{name}:secret@127.0.0.1:{}", server.port())));
     let mut notifications = subscribe(&subscriber, "r").await.unwrap();
     expect_notification(&publisher, "r", &mut notifications).await;
     drop((notifications, subscribe(&subscriber, "other").await.unwrap()));

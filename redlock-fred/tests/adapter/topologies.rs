@@ -20,7 +20,7 @@ use crate::common::{HOUR, PATIENCE, RETURN, exists, patient, resource, token, tt
 async fn start_with_passwords(replicas: usize, password: Option<&str>) -> Sentinel {
     let of_sentinels = password.map_or_else(Options::new, |word| Options::new().password(word));
     let start =
-        move || Sentinel::with(replicas, 1, &Options::new().password("m-pass"), &of_sentinels);
+        move || Sentinel::with(replicas, 1, &Options::new().password("m-secret"), &of_sentinels);
     spawn_blocking(start).await.unwrap().unwrap()
 }
 
@@ -41,7 +41,7 @@ const NOWHERE: u16 = 1;
 
 #[tokio::test]
 async fn after_a_failover_the_new_master_votes() {
-    let mut deployment = start_with_passwords(1, Some("s-pass")).await;
+    let mut deployment = start_with_passwords(1, Some("s-secret")).await;
     // The first sentinel is unreachable.
     let node = open_master(&[&at_port(&deployment, NOWHERE), &deployment.urls()[0]]);
     assert_eq!(node.inspect(&resource("r")).await.unwrap(), KeyState::Free);
@@ -78,7 +78,7 @@ async fn after_a_failover_the_new_master_votes() {
 
 #[tokio::test]
 async fn unreachable_sentinels_and_unknown_names_are_errors() {
-    let deployment = start_with_passwords(0, Some("s-pass")).await;
+    let deployment = start_with_passwords(0, Some("s-secret")).await;
     let sentinel = &*deployment.urls()[0];
     let node = open_master(&[sentinel]);
     assert!(votes(&node).await);
@@ -105,7 +105,7 @@ async fn a_sentinel_that_hangs_does_not_delay_the_others() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let silent = silent.local_addr().unwrap().port();
     // Without a password, the first command is a query, otherwise a login.
-    for password in [None, Some("s-pass")] {
+    for password in [None, Some("s-secret")] {
         let deployment = start_with_passwords(0, password).await;
         let urls = [at_port(&deployment, silent), deployment.urls().swap_remove(0)];
         // Keep the short default timeouts, so that the node soon gives up on the silent sentinel.
@@ -202,6 +202,6 @@ async fn votes_everywhere(node: &FredNode) -> bool {
     true
 }
 
-const MASTER: &str = "redis://:m-pass@master";
+const MASTER: &str = "redis://:m-secret@master";
 /// The sentinel has a connection for commands and one for messages.
 const OF_THE_SENTINEL: usize = 2;

@@ -188,10 +188,10 @@ async fn without_permission_for_signals_locks_can_be_released() {
     let extra = ["+exists", "+rpush", "+blpop", "+multi", "+exec"];
     let keys = ["~lock:*", "~lock-signal:*"];
     let server = Options::new()
-        .user("signal", "p", keys[..1].iter().chain(&base).chain(&extra).copied())
-        .user("push", "p", keys.iter().chain(&base).copied())
-        .user("end", "p", keys.iter().chain(&base).chain(&extra).copied().chain(["-pexpire"]))
-        .user("enough", "p", keys.iter().chain(&base).chain(&extra).copied())
+        .user("signal", "secret", keys[..1].iter().chain(&base).chain(&extra).copied())
+        .user("push", "secret", keys.iter().chain(&base).copied())
+        .user("end", "secret", keys.iter().chain(&base).chain(&extra).copied().chain(["-pexpire"]))
+        .user("enough", "secret", keys.iter().chain(&base).chain(&extra).copied())
         .start()
         .unwrap();
     for user in ["signal", "push", "end", "enough"] {

@@ -162,18 +162,19 @@ async fn without_sentinels_the_node_is_unreachable() {
 
 #[tokio::test]
 async fn sentinels_and_master_have_separate_passwords() {
-    let (of_servers, of_sentinels) = (Options::new().password("p"), Options::new().password("q"));
+    let (of_servers, of_sentinels) =
+        (Options::new().password("secret"), Options::new().password("w0rd"));
     let deployment = Sentinel::with(0, 1, &of_servers, &of_sentinels).unwrap();
     let urls = deployment.urls();
     let open = |master| patient(RedisNode::sentinel_with(Sentinel::NAME, &urls, master).unwrap());
-    assert!(votes(&open("redis://:p@master/3")).await);
+    assert!(votes(&open("redis://:secret@master/3")).await);
     let (name, mine) = (resource("r"), token("mine"));
-    let error = open("redis://:q@master").acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+    let error = open("redis://:w0rd@master").acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
 
     let keyless =
         [format!("redis://127.0.0.1:{}", deployment.urls()[0].rsplit(':').next().unwrap())];
-    let node = RedisNode::sentinel_with(Sentinel::NAME, keyless, "redis://:p@master").unwrap();
+    let node = RedisNode::sentinel_with(Sentinel::NAME, keyless, "redis://:secret@master").unwrap();
     let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
     assert!(error.to_string().contains("none of its sentinels has answered"), "{error}");

@@ -152,8 +152,8 @@ async fn a_closed_pool_is_reported() {
 
 #[tokio::test]
 async fn errors_are_classified_as_without_a_pool() {
-    let server = Options::new().password("right").start().unwrap();
-    let wrong = format!("redis://:wrong@127.0.0.1:{}", server.port());
+    let server = Options::new().password("s3same").start().unwrap();
+    let wrong = format!("redis://:w0rd@127.0.0.1:{}", server.port());
     let name = resource("r");
     let error = open(&wrong).inspect(&name).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured);
@@ -342,7 +342,7 @@ async fn a_restart_between_two_requests_costs_no_vote() {
 
 #[tokio::test]
 async fn the_password_is_never_shown() {
-    let server = Options::new().password("pass").start().unwrap();
+    let server = Options::new().password("s3same").start().unwrap();
     let wrong = PooledNode::open(&format!("redis://w0rd:w0rd@127.0.0.1:{}", server.port()));
     let wrong = wrong.unwrap();
     let error = wrong.inspect(&resource("r")).await.unwrap_err();

@@ -170,9 +170,9 @@ async fn data_without_an_expiry_is_not_a_lock_and_stays() {
 
 fn user(server: &Server, rules: &[&str]) -> Node {
     server
-        .cmd::<()>(&[&["ACL", "SETUSER", "u", "reset", "on", ">p", "~*"], rules].concat())
+        .cmd::<()>(&[&["ACL", "SETUSER", "u", "reset", "on", ">secret", "~*"], rules].concat())
         .unwrap();
-    open(&format!("redis://u:p@127.0.0.1:{}", server.port()))
+    open(&format!("redis://u:secret@127.0.0.1:{}", server.port()))
 }
 
 #[tokio::test]

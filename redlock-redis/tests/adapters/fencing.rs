@@ -226,9 +226,9 @@ async fn fenced_locks_need_time_and_the_keys_of_counters() {
         enough.iter().copied().filter(|rule| *rule != left_out).collect::<Vec<_>>()
     };
     let server = Options::new()
-        .user("full", "pw", enough.clone())
-        .user("timeless", "pw", without("+time"))
-        .user("keyless", "pw", without("~redlocks:fence*"))
+        .user("full", "secret", enough.clone())
+        .user("timeless", "secret", without("+time"))
+        .user("keyless", "secret", without("~redlocks:fence*"))
         .start()
         .unwrap();
     let url = |name| server.url_of(name).unwrap();

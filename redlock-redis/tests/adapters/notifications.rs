@@ -47,9 +47,9 @@ fn subscribed_connections(server: &Server) -> usize {
 
 fn user(server: &Server, rules: &[&str]) -> Node {
     server
-        .cmd::<()>(&[&["ACL", "SETUSER", "u", "reset", "on", ">p", "~*"], rules].concat())
+        .cmd::<()>(&[&["ACL", "SETUSER", "u", "reset", "on", ">secret", "~*"], rules].concat())
         .unwrap();
-    open(&format!("redis://u:p@127.0.0.1:{}", server.port()))
+    open(&format!("redis://u:secret@127.0.0.1:{}", server.port()))
 }
 
 #[tokio::test]

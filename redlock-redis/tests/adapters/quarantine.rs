@@ -192,7 +192,7 @@ async fn fenced_locks_work_with_a_quarantine() {
 #[tokio::test]
 async fn a_quarantine_needs_permission_for_info() {
     let rules = ["~*", "&*", "+@all", "-@dangerous"];
-    let server = Options::new().user("poor", "pw", rules).start().unwrap();
+    let server = Options::new().user("poor", "secret", rules).start().unwrap();
     end_quarantine(&server);
     let url = server.url_of("poor").unwrap();
     let node = open(&url);

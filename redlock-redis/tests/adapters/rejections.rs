@@ -41,8 +41,8 @@ async fn fails_with(node: &Node, words: &str, (kind, delivery): (FailureKind, De
 
 #[tokio::test]
 async fn a_wrong_password_is_a_configuration_error() {
-    let server = Options::new().password("right").start().unwrap();
-    let url = format!("redis://:wrong@127.0.0.1:{}", server.port());
+    let server = Options::new().password("s3same").start().unwrap();
+    let url = format!("redis://:w0rd@127.0.0.1:{}", server.port());
     let error = acquire(&open(&url)).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured);
     assert_eq!(error.delivery(), Delivery::NotSent);
@@ -51,7 +51,7 @@ async fn a_wrong_password_is_a_configuration_error() {
 
 #[tokio::test]
 async fn a_missing_password_is_a_configuration_error() {
-    let server = Options::new().password("right").start().unwrap();
+    let server = Options::new().password("s3same").start().unwrap();
     let url = format!("redis://127.0.0.1:{}", server.port());
     fails_with(&open(&url), "NOAUTH", (FailureKind::Misconfigured, Delivery::NotSent)).await;
     assert!(!exists(&server, "r"));
@@ -61,9 +61,9 @@ async fn a_missing_password_is_a_configuration_error() {
 #[tokio::test]
 async fn a_missing_permission_is_a_configuration_error() {
     let server = Server::start().unwrap();
-    let user = ["ACL", "SETUSER", "u", "on", ">p", "~*", "+@all", "-set"];
+    let user = ["ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all", "-set"];
     server.cmd::<()>(&user).unwrap();
-    let url = format!("redis://u:p@127.0.0.1:{}", server.port());
+    let url = format!("redis://u:secret@127.0.0.1:{}", server.port());
     is_misconfigured(&open(&url), "permissions").await;
     assert!(!exists(&server, "r"));
 }
@@ -71,10 +71,10 @@ async fn a_missing_permission_is_a_configuration_error() {
 #[tokio::test]
 async fn the_documented_permissions_are_sufficient() {
     let server = Server::start().unwrap();
-    let mut user = vec!["ACL", "SETUSER", "u", "on", ">p", "~lock:*"];
+    let mut user = vec!["ACL", "SETUSER", "u", "on", ">secret", "~lock:*"];
     user.extend(["+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha"]);
     server.cmd::<()>(&user).unwrap();
-    let url = format!("redis://u:p@127.0.0.1:{}", server.port());
+    let url = format!("redis://u:secret@127.0.0.1:{}", server.port());
     let node = open(&url);
     let (name, mine, theirs) = (resource("lock:r"), token("mine"), token("theirs"));
     assert_eq!(node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
@@ -91,9 +91,9 @@ async fn the_documented_permissions_are_sufficient() {
 #[tokio::test]
 async fn without_permission_to_delete_a_release_fails() {
     let server = Server::start().unwrap();
-    let user = ["ACL", "SETUSER", "u", "on", ">p", "~*", "+@all", "-del"];
+    let user = ["ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all", "-del"];
     server.cmd::<()>(&user).unwrap();
-    let url = format!("redis://u:p@127.0.0.1:{}", server.port());
+    let url = format!("redis://u:secret@127.0.0.1:{}", server.port());
     let node = open(&url);
     acquire(&node).await.unwrap();
     let error = node.release(&resource("r"), &token("mine")).await.unwrap_err();
@@ -122,10 +122,10 @@ async fn a_server_that_becomes_a_replica_is_rejected() {
 #[tokio::test]
 async fn requests_to_a_replica_fail_without_permission_for_info() {
     let server = Server::start().unwrap();
-    let user = ["ACL", "SETUSER", "u", "on", ">p", "~*", "+@all", "-info"];
+    let user = ["ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all", "-info"];
     server.cmd::<()>(&user).unwrap();
     // Without `INFO`, the node does not know that the server is a replica.
-    let node = open(&format!("redis://u:p@127.0.0.1:{}", server.port()));
+    let node = open(&format!("redis://u:secret@127.0.0.1:{}", server.port()));
     assert_eq!(acquire(&node).await.unwrap(), Vote::granted());
     server.make_read_only().unwrap();
     is_rejected(&node, "READONLY You can't write").await;

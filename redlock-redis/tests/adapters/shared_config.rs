@@ -119,9 +119,9 @@ async fn the_documented_permissions_are_sufficient() {
     let server = Server::start().unwrap();
     let user = |keys: &[&str]| {
         let lock = ["+set", "+get", "+del", "+pttl", "+eval", "+evalsha"];
-        let rules = [&["ACL", "SETUSER", "u", "reset", "on", ">p"][..], keys, &lock].concat();
+        let rules = [&["ACL", "SETUSER", "u", "reset", "on", ">secret"][..], keys, &lock].concat();
         server.cmd::<()>(&rules).unwrap();
-        open(&format!("redis://u:p@127.0.0.1:{}", server.port()))
+        open(&format!("redis://u:secret@127.0.0.1:{}", server.port()))
     };
     let able = user(&["~app:*", "~redlocks:cfg:*"]);
     assert_eq!(able.shared_config(&resource("jobs"), "mine").await.unwrap(), "mine");

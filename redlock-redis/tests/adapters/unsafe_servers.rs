@@ -56,8 +56,8 @@ async fn each_new_connection_checks_the_eviction_policy() {
 async fn an_unknown_eviction_policy_is_accepted() {
     let words = ["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"];
     let server = Options::new().args(words).start().unwrap();
-    server.cmd::<()>(&["ACL", "SETUSER", "u", "on", ">p", "~*", "+@all", "-info"]).unwrap();
-    let url = format!("redis://u:p@127.0.0.1:{}", server.port());
+    server.cmd::<()>(&["ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all", "-info"]).unwrap();
+    let url = format!("redis://u:secret@127.0.0.1:{}", server.port());
     assert!(votes(&open(&url)).await);
 }
 
@@ -99,7 +99,7 @@ async fn a_full_server_extends_and_releases_but_grants_no_new_lock() {
 
 #[tokio::test]
 async fn a_server_that_forbids_scripts_grants_no_lock() {
-    let user = |server: Options, rule| server.user(rule, "p", ["~*", "&*", "+@all", rule]);
+    let user = |server: Options, rule| server.user(rule, "secret", ["~*", "&*", "+@all", rule]);
     let rules = ["-eval", "-evalsha", "-@scripting"];
     let server = rules.into_iter().fold(Options::new(), user).start().unwrap();
     for rule in rules {
@@ -141,7 +141,7 @@ async fn errors_never_show_a_token() {
 #[tokio::test]
 async fn a_server_that_has_become_a_replica_grants_nothing() {
     let rules = ["~*", "&*", "+@all", "-info"];
-    let server = Options::new().user("u", "p", rules).start().unwrap();
+    let server = Options::new().user("u", "secret", rules).start().unwrap();
     // Without `INFO`, the node does not know that the server is a replica.
     let node = open(&server.url_of("u").unwrap());
     let names = ["a", "b"].map(resource);

@@ -94,7 +94,7 @@ async fn a_volatile_server_causes_a_warning_after_its_restart() {
 async fn persistent_and_quarantined_servers_cause_no_warning() {
     let mut persistent = Options::new().persistent().start().unwrap();
     let rules = ["~*", "&*", "+@all", "-info"];
-    let silent = Options::new().user("poor", "pw", rules).start().unwrap();
+    let silent = Options::new().user("poor", "secret", rules).start().unwrap();
     let plain = Server::start().unwrap();
     let cautious = node(&plain).restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(60_000) });
     cautious.check().await.unwrap_err();

@@ -234,7 +234,7 @@ pub(super) async fn in_time<T>(call: impl Future<Output = T>) -> Result<T, Faile
 
 /// The proxy recognizes requests by this token.
 pub(super) const TOKEN: &str = "token-of-the-test";
-const PASSWORD: &str = "password";
+const PASSWORD: &str = "passw0rd";
 /// No key expires during the test.
 const LONG: Ttl = Ttl::MAX;
 const RECOVERY: Duration = Duration::from_secs(1);

@@ -1,0 +1,80 @@
+//! Searches errors and events for passwords and tokens while this project's tests run.
+//!
+//! The search is on if the variable `REDLOCKS_LEAKS` names a file. Each text with a secret is appended to that file.
+//! A panic would not be enough, because panics of nodes and observers are caught.
+
+use std::{env, ffi::OsString, fmt, fs::File, io::Write, sync::LazyLock};
+
+use crate::events::*;
+
+/// The passwords with which tests log in contain one of these words.
+const PASSWORDS: [&str; 3] = ["secret", "w0rd", "s3same"];
+
+/// The digest of a script looks like a token. In errors of servers, it follows one of these texts.
+const BEFORE_DIGEST: [&str; 3] = ["EVALSHA ", "script: ", "f_"];
+
+/// Test programs that count allocations, or that the search would slow down too much.
+const SKIPPED: [&str; 4] = ["costs-", "model-", "mutants-", "simulation-"];
+
+static LEAKS: LazyLock<Option<OsString>> = LazyLock::new(|| {
+    let (file, program) = (env::var_os("REDLOCKS_LEAKS")?, env::current_exe().ok()?);
+    let program = program.file_name()?.to_str()?;
+    (!SKIPPED.iter().any(|name| program.starts_with(name))).then_some(file)
+});
+
+pub(crate) fn search(text: fmt::Arguments<'_>) {
+    let Some(file) = &*LEAKS else { return };
+    let text = text.to_string();
+    if PASSWORDS.iter().any(|word| text.contains(word)) || contains_token(&text) {
+        let line = format!("{}: {text}\n", std::thread::current().name().unwrap_or_default());
+        let file = File::options().create(true).append(true).open(file);
+        if file.and_then(|mut file| file.write_all(line.as_bytes())).is_err() {
+            std::process::abort();
+        }
+    }
+}
+
+/// Whether the text contains a number of 40 hexadecimal digits that is not a digest.
+fn contains_token(text: &str) -> bool {
+    let mut start = 0;
+    text.as_bytes().split(|byte| !matches!(byte, b'0'..=b'9' | b'a'..=b'f')).any(|digits| {
+        let is_token =
+            digits.len() == 40 && !BEFORE_DIGEST.iter().any(|end| text[..start].ends_with(end));
+        start += digits.len() + 1;
+        is_token
+    })
+}
+
+/// Searches all fields of each event.
+#[derive(Debug)]
+pub(crate) struct EventSearch;
+
+macro_rules! search_events {
+    ($($method:ident: $Event:ty,)*) => {
+        #[warn(clippy::missing_trait_methods, reason = "new events must be searched too")]
+        impl Observer for EventSearch {
+            $(fn $method(&self, event: &$Event) {
+                search(format_args!("{event:?}"));
+            })*
+        }
+    };
+}
+
+search_events! {
+    warned: Warning,
+    attempted: AttemptFinished<'_>,
+    waiting: WaitStarted<'_>,
+    waiting_long: LongWait<'_>,
+    waited: WaitFinished<'_>,
+    acquired: Acquired<'_>,
+    gave_up: AcquireFailed<'_>,
+    adopted: Acquired<'_>,
+    extended: Extended<'_>,
+    not_extended: ExtendFailed<'_>,
+    healed: KeyRestored<'_>,
+    lost: Lost<'_>,
+    released: Released<'_>,
+    handed_on: Released<'_>,
+    freed: ReleaseFinished<'_>,
+    node_failed: NodeFailed<'_>,
+}
