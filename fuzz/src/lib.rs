@@ -1,0 +1,197 @@
+//! One function for each fuzz target. A panic is a finding.
+
+#[path = "../../redlock-redis-rs/src/limit/reply.rs"]
+mod limit;
+#[allow(dead_code, reason = "the targets need only some settings of a node")]
+mod server;
+
+use std::{
+    fmt::Display,
+    iter,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
+
+use futures::StreamExt;
+use redlock_core::{Cursor, Lease, LockNode, Operation, Redlock, Request, Resource, Token, Ttl};
+use redlock_redis::{Arg, ClientError, Durability, ServerError, ServerUrl, Value};
+
+use crate::server::{Answer, FakeNode};
+
+const SECOND: Duration = Duration::from_secs(1);
+const SECRET: &str = "0123456789abcdef0123456789abcdeffedcba98";
+
+/// The first byte selects a call. The rest are replies in RESP: the first for `INFO`, and then one for each other command.
+///
+/// In an error, `@` stands for the token of the command.
+pub fn replies(input: &[u8]) {
+    let Some((call, bytes)) = input.split_first() else { return };
+    check_limit(bytes);
+    if contains_secret(input) {
+        return;
+    }
+    let (mut parser, mut rest) = (redis::Parser::new(), bytes);
+    let replies: Vec<_> = iter::from_fn(|| parser.parse_value(&mut rest).ok()).collect();
+    let mut replies = replies.into_iter();
+    let info = replies.next();
+    let node = FakeNode::new(Vec::new(), move |command| {
+        let reply = if command.name() == "INFO" { info.clone() } else { replies.next() };
+        let has_token = command.arguments().contains(&Arg::Bytes(SECRET.as_bytes()));
+        let reply = reply.ok_or_else(|| ClientError::closed("no more replies"))?;
+        answer(reply, if has_token { SECRET } else { "" })
+    });
+    let (name, ttl) = (Resource::new("r").unwrap(), Ttl::new(SECOND).unwrap());
+    let token = Token::from_bytes(SECRET).unwrap();
+    let request = |operation| Request { resources: (&name).into(), token, operation };
+    let acquire = Operation::Acquire { ttl, fence: None };
+    run(async {
+        let redlock = redlock(node.clone());
+        match call {
+            b'a' => check_error(node.call(&request(acquire)).await),
+            b'c' => check_error(node.shared_config(&name, "config").await),
+            b'd' => {
+                let node = node.durable(Durability::written(1, SECOND));
+                check_error(node.call(&request(acquire)).await);
+            }
+            b'e' => check_error(node.call(&request(Operation::Extend { ttl })).await),
+            b'f' => check_error(redlock.lock("r").fenced().await),
+            b'g' => check_error(node.node.read_cached("r").await),
+            b'i' => check_error(redlock.is_locked("r").await),
+            b'l' => redlock.list("").unwrap().map(check_error).collect().await,
+            b'm' => check_error(redlock.lock_all(["r", "s"]).await),
+            b'r' => check_error(node.call(&request(Operation::Release { notify: true })).await),
+            b'w' => check_error(redlock.lock("r").await),
+            b'x' => check_error(redlock.reset("r").await),
+            _ => {}
+        }
+    });
+}
+
+/// Each line is a message to a waiter whose lock is never released. It must make few attempts, and time out.
+pub fn notifications(input: &[u8]) {
+    let lines = input.split(|byte| *byte == b'\n').map(<[u8]>::to_vec);
+    let attempts = Arc::new(AtomicU32::new(0));
+    let counted = Arc::clone(&attempts);
+    let node = FakeNode::new(lines.cycle().take(200).collect(), move |command| {
+        if command.name() == "SET" {
+            counted.fetch_add(1, Ordering::Relaxed);
+            return Ok(Value::Nil);
+        }
+        Ok(Value::Array(vec![Value::Bytes(SECRET.into()), Value::Int(60_000)]))
+    });
+    run(async { assert!(redlock(node).lock("r").await.unwrap_err().is_contended()) });
+    let attempts = attempts.load(Ordering::Relaxed);
+    assert!(attempts <= 50, "{attempts} attempts after 200 false notifications");
+}
+
+/// The input is a URL, and then the password of a URL. Neither labels nor errors may show a password.
+pub fn urls(input: &[u8]) {
+    let Ok(text) = str::from_utf8(input) else { return };
+    if contains_secret(input) {
+        return;
+    }
+    for url in [text.to_owned(), format!("redis://user:{SECRET}{text}{SECRET}@host")] {
+        let url = ServerUrl::parse(&url);
+        check_text(&format!("{url:?}"));
+        check_error(url);
+    }
+    check_error(ServerUrl::parse_cluster(text.split(',')));
+}
+
+/// The input is a lease in JSON, for a node that grants everything. Its TTL and fencing token must have limits.
+pub fn leases(input: &[u8]) {
+    let Ok(lease) = serde_json::from_slice::<Lease>(input) else { return };
+    let json = serde_json::to_string(&lease).unwrap();
+    assert_eq!(serde_json::from_str::<Lease>(&json).unwrap(), lease);
+    // Counters follow the clock, which reaches this number in the year 2112.
+    let is_usable = lease.lost().is_none() && lease.fence().is_none_or(|it| it.get() < 1 << 52);
+    run(async {
+        let redlock = redlock(FakeNode::new(Vec::new(), |_| Ok(Value::Okay)));
+        if let Ok(guard) = redlock.adopt(&lease).await {
+            assert!(is_usable && guard.remaining() <= 24 * 3600 * SECOND, "adopted {json}");
+        }
+        assert!(redlock.extend(&lease, SECOND).await.is_err() || is_usable, "extended {json}");
+        redlock.release(&lease).await;
+    });
+}
+
+/// The input is the cursor of a caller, a line feed, and the cursor that the server always returns. The listing must end.
+pub fn cursors(input: &[u8]) {
+    let mut lines = input.splitn(2, |byte| *byte == b'\n').map(<[u8]>::to_vec);
+    let mut cursor = lines.next().filter(|line| !line.is_empty()).map(Cursor::new);
+    let page = Value::Array(lines.map(Value::Bytes).collect());
+    let node = FakeNode::new(Vec::new(), move |_| Ok(page.clone()));
+    run(async {
+        for _ in 0..2 {
+            match node.list("", cursor.as_ref()).await {
+                Ok(page) if page.next.is_some() => cursor = page.next,
+                end => return check_error(end),
+            }
+        }
+        panic!("the listing does not end");
+    });
+}
+
+/// Compares the limit for replies with the parser that it protects.
+fn check_limit(bytes: &[u8]) {
+    const LIMIT: usize = 64;
+    let limit = || limit::Reply::limited_to(LIMIT as u64);
+    let mut one_by_one = limit();
+    let accepted = bytes.iter().take_while(|byte| one_by_one.accepts(&[**byte])).count();
+    assert_eq!(limit().accepts(bytes), accepted == bytes.len(), "the size of reads matters");
+    if accepted > LIMIT {
+        // The parser must have finished or rejected the first reply, without asking for more.
+        let first = redis::parse_redis_value(&bytes[..LIMIT]);
+        assert!(!first.is_err_and(|error| error.is_io_error()), "a large reply has passed");
+    }
+}
+
+fn answer(reply: redis::Value, token: &str) -> Answer {
+    Ok(match reply {
+        redis::Value::Nil => Value::Nil,
+        redis::Value::Okay => Value::Okay,
+        redis::Value::Int(number) => Value::Int(number),
+        redis::Value::BulkString(bytes) => Value::Bytes(bytes),
+        redis::Value::Array(all) => {
+            Value::Array(all.into_iter().map(|it| answer(it, token)).collect::<Result<_, _>>()?)
+        }
+        redis::Value::ServerError(error) => {
+            let text = format!("{} {}", error.code(), error.details().unwrap_or_default());
+            return Err(ClientError::Server(ServerError::new(&text.replace('@', token))));
+        }
+        _ => Value::Other,
+    })
+}
+
+/// The fuzzer learns the secret from comparisons. If it is part of the input, showing it is no leak.
+fn contains_secret(input: &[u8]) -> bool {
+    SECRET.as_bytes().chunks(8).any(|part| input.windows(8).any(|window| window == part))
+}
+
+fn check_error<T>(result: Result<T, impl Display>) {
+    if let Err(error) = result {
+        let text = error.to_string();
+        assert!(text.chars().count() < 600, "too long: {text:?}");
+        check_text(&text);
+    }
+}
+
+fn check_text(text: &str) {
+    assert!(!text.contains(SECRET), "a secret: {text:?}");
+    assert!(!text.contains(char::is_control), "a control character: {text:?}");
+}
+
+fn redlock(node: FakeNode) -> Redlock {
+    Redlock::builder().node(node).timeout(SECOND).build().unwrap()
+}
+
+/// Runs calls in virtual time. They must end within a minute.
+fn run(calls: impl Future<Output = ()>) {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().start_paused(true).build().unwrap();
+    runtime
+        .block_on(async { tokio::time::timeout(60 * SECOND, calls).await.expect("a call hangs") });
+}
