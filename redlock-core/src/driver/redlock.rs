@@ -26,7 +26,7 @@ pub struct Redlock {
 }
 
 impl Redlock {
-    /// The lock of a resource. Nothing is locked until you await it.
+    /// Creates a [`Lock`] for a resource. Nothing is locked until you await it.
     ///
     /// If the name is invalid, awaiting the lock returns [`Error::Config`].
     pub fn lock(&self, resource: impl IntoName<Resource>) -> Lock {
