@@ -181,7 +181,7 @@ fn an_observer_has_a_measurable_cost() {
 /// The memory of each of many locks or waiters, including that of the nodes.
 #[derive(Clone, Copy, Debug)]
 struct Memory {
-    /// Allocations per hundred locks or waiters, because some allocations are shared.
+    /// Allocations per 100 locks or waiters. Some are shared, so the count for one is a fraction.
     allocations: i64,
     bytes: i64,
 }

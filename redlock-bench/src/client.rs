@@ -104,7 +104,7 @@ impl ClientKind {
         }
     }
 
-    /// The raw loop over the same client library, if this is `redlocks`.
+    /// The baseline of a `redlocks` client: the raw loop over the same client library.
     pub(crate) const fn raw(self) -> Option<Self> {
         match self {
             Self::Redlocks => Some(Self::Raw),

@@ -95,8 +95,8 @@ impl Listing {
 impl Iterator for Listing {
     type Item = Result<ListedLock, ListingError>;
 
-    /// Waits for the next lock, at most for the [node timeout](redlock_core::RedlockBuilder::node_timeout) of each
-    /// page or reset that is needed.
+    /// Blocks until the next lock is listed. This may take several requests, each limited by the
+    /// [node timeout](redlock_core::RedlockBuilder::node_timeout).
     fn next(&mut self) -> Option<Self::Item> {
         let mut locks = self.locks.take()?;
         let next = match self.thread.wait(locks.next()) {

@@ -107,7 +107,7 @@ impl Client for FredClient {
             ..Config::default()
         };
         if !can_send_login(&config) {
-            return Err(UrlProblem::Settings.into());
+            return Err(UrlProblem::Login.into());
         }
         Ok(Self { config: if url.has_tls() { with_tls(config)? } else { config } })
     }

@@ -331,6 +331,9 @@ pub enum UrlProblem {
     /// The client library rejects the URL.
     #[error("has a host, a user, a password or a protocol that cannot be used")]
     Settings,
+    /// The client library cannot send this user or password with RESP3.
+    #[error("has a space, a quote or a control character in its login, which needs RESP2")]
+    Login,
     /// There must be at least one URL.
     #[error("is missing: there must be at least one")]
     Missing,

@@ -267,8 +267,8 @@ impl Fanout {
     /// `decide` returns [`LateResponse::Release`]. The release is sent after the call has returned, so it cannot
     /// overtake it.
     ///
-    /// If a call has not returned at `expired_at`, when a key that was set in time has expired, one release is sent to
-    /// its node, and the rest is left to the TTL.
+    /// Stops waiting at `expired_at`, when the lock's keys should have expired. A node that still has
+    /// not answered gets one release. Any key that it sets later expires with its TTL.
     pub(super) async fn finish(
         self,
         expired_at: Moment,

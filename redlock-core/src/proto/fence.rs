@@ -37,6 +37,12 @@ impl fmt::Display for Fence {
     }
 }
 
+impl From<Fence> for u64 {
+    fn from(fence: Fence) -> Self {
+        fence.0
+    }
+}
+
 /// For signed database columns.
 impl From<Fence> for i64 {
     fn from(fence: Fence) -> Self {
@@ -147,7 +153,7 @@ mod tests {
         assert_eq!(Fence::new(u64::MAX), Fence::MAX);
         assert_eq!(Fence::MAX.get() as f64 as u64, Fence::MAX.get());
         assert_eq!(i64::from(Fence::MAX), 9_007_199_254_740_991);
-        assert_eq!(Fence::new(7).get(), 7);
+        assert_eq!(u64::from(Fence::new(7)), 7);
         assert_eq!(Fence::default().before(), Fence::default());
         assert_eq!(Fence::new(7).before(), Fence::new(6));
         assert_eq!(Fence::new(7).to_string(), "7");

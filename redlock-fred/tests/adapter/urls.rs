@@ -9,8 +9,8 @@ fn urls_that_fred_cannot_use_are_invalid() {
     for (url, problem) in [
         ("redis://:secret@h/256", UrlProblem::HighDatabase),
         ("rediss://:secret@h#insecure", UrlProblem::Insecure),
-        ("redis://:a%20secret@h?protocol=resp3", UrlProblem::Settings),
-        ("redis://:a%22secret@h?protocol=resp3", UrlProblem::Settings),
+        ("redis://:a%20secret@h?protocol=resp3", UrlProblem::Login),
+        ("redis://:a%22secret@h?protocol=resp3", UrlProblem::Login),
         ("redis://%FFsecret@h", UrlProblem::Settings),
         #[cfg(unix)]
         ("unix:///path?db=256&pass=secret", UrlProblem::HighDatabase),

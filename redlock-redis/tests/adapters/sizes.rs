@@ -1,4 +1,4 @@
-//! The size of boxed futures, which affects the speed.
+//! Checks that a request's future stays small, because every call allocates one.
 
 use redlock_core::{LockNode, Operation, Request};
 

@@ -92,7 +92,7 @@ impl SimLink {
         self.0.send(name, arguments, call, reply);
         match answer.await {
             Ok(result) => result,
-            // The reply was lost without an error.
+            // The network dropped the message, so the call hangs until its caller times out.
             Err(oneshot::Canceled) => std::future::pending().await,
         }
     }

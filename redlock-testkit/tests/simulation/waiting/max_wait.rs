@@ -71,7 +71,7 @@ impl MaxWait {
     ///
     /// * four node timeouts: for an attempt that has already begun, its cleanup, a subscription without an answer, and
     ///   the release of another task in the same process;
-    /// * the latency of the reply with the remaining time, and the difference of the clocks;
+    /// * the latency of the reply that reports the key's remaining TTL, plus clock drift;
     /// * a pause of the retry policy, for attempts that too few nodes answer.
     fn without_notifications(scenario: &WaitScenario) -> Self {
         let latency = scenario.network.longest_latency.max(scenario.network.longest_spike);
