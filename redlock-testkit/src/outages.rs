@@ -145,7 +145,7 @@ where
     }
     let node = connect(harness.url()).await?;
     scenarios::run(outage, &mut harness, &*node).await?;
-    let report = harness.report(connections)?;
+    let report = harness.report(connections).await?;
     drop(node);
     harness.expect_nothing_left(tasks).await?;
     Ok(report)

@@ -153,9 +153,14 @@ impl Harness {
         ensure(keys.is_empty(), || format!("keys are left after their release: {keys:?}"))
     }
 
-    pub(super) fn report(&self, most: usize) -> Result<OutageReport, Failed> {
-        let connections = self.server.connections()?.len();
-        ensure(connections <= most, || format!("{connections} connections, {most} are allowed"))?;
+    pub(super) async fn report(&self, most: usize) -> Result<OutageReport, Failed> {
+        let mut connections = 0;
+        // The proxy may still be closing connections that the node has given up.
+        let has_few = || {
+            connections = self.server.connections()?.len();
+            Ok(connections <= most)
+        };
+        until(&format!("closing all but {most} connections"), has_few).await?;
         let returned = self.returned.ok_or("the outage has not ended")?;
         Ok(OutageReport { outage: self.outage, returned, connections, unknown: self.unknown })
     }

@@ -238,13 +238,15 @@ impl DerefMut for Cluster {
 /// The default bus port is the server's port plus 10000, which may be taken, or above 65535.
 fn member(options: &Options) -> Result<(u16, Server), ServerError> {
     let bus = port::free().ok_or_else(port::none_free)?;
-    let port = bus.to_string();
+    let port = bus.number.to_string();
     let defaults =
         ["--cluster-enabled", "yes", "--cluster-node-timeout", "10000", "--cluster-port", &port];
     let mut member = options.clone();
     // Later arguments override earlier ones.
     member.args.splice(..0, defaults.map(String::from));
-    Ok((bus, member.start()?))
+    let (number, mut server) = (bus.number, member.start()?);
+    server.reserved.push(bus);
+    Ok((number, server))
 }
 
 fn id(server: &Server) -> Result<String, ServerError> {

@@ -10,8 +10,8 @@ use std::{
 
 /// Checks a wall-clock time limit in a way that tolerates a busy machine.
 ///
-/// If the machine has paused for more than 10 ms, the elapsed time says little about the code under
-/// test. The limit is then raised to at least a minute, so that only a hung test exceeds it.
+/// If the machine has paused for more than 10 ms in total, the elapsed time is no measure of the code under test. Then
+/// the limit is at least a minute, which only a test that hangs exceeds.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -42,37 +42,45 @@ impl Stopwatch {
         self.start.elapsed()
     }
 
+    /// How long the machine has paused since the start, in total.
+    #[must_use]
+    pub fn paused(&self) -> Duration {
+        self.meter.total()
+    }
+
     /// Whether more than `limit` has passed since the start, and not because the machine has paused.
     #[must_use]
     pub fn exceeds(&self, limit: Duration) -> bool {
         let elapsed = self.elapsed();
-        let is_strict = self.meter.longest() <= UNDISTURBED;
+        let is_strict = self.paused() <= UNDISTURBED;
         elapsed > if is_strict { limit } else { limit.max(TOO_LONG) }
     }
 }
 
-/// Runs a trial that depends on real time, and repeats it if the machine has paused meanwhile.
+/// Runs a trial that depends on real time, and repeats it if it fails while the machine pauses.
 ///
-/// During the trial, another thread measures how long the machine pauses. If no pause was longer than `allowed`, this
-/// returns the value of the trial, or panics as the trial did. Otherwise, the result is ignored and the trial is
-/// repeated.
-///
-/// A trial without such a pause must pass the first time.
+/// During the trial, another thread adds up the pauses of the machine. If the trial panics and the pauses were longer
+/// than `allowed` in total, the trial is repeated. Without such pauses, it must pass the first time.
 ///
 /// # Panics
 ///
-/// If the trial panics without a pause, or the machine paused in each of 20 trials.
-pub fn without_pauses<T>(allowed: Duration, mut trial: impl FnMut() -> T) -> T {
-    for number in 1..=MOST_TRIALS {
-        let meter = PauseMeter::start();
+/// As the trial does, if it fails without such pauses, or 20 times in a row.
+pub fn without_pauses<T>(allowed: Duration, trial: impl FnMut() -> T) -> T {
+    let meter = PauseMeter::start();
+    repeat(allowed, || meter.total(), trial)
+}
+
+fn repeat<T>(allowed: Duration, total: impl Fn() -> Duration, mut trial: impl FnMut() -> T) -> T {
+    for number in 1..MOST_TRIALS {
+        let before = total();
         let outcome = catch_unwind(AssertUnwindSafe(&mut trial));
-        let longest = meter.longest();
-        if longest <= allowed {
+        let paused = total().saturating_sub(before);
+        if outcome.is_ok() || paused <= allowed {
             return outcome.unwrap_or_else(|panic| resume_unwind(panic));
         }
-        println!("trial {number} does not count: the machine paused for {longest:?}");
+        println!("trial {number} does not count: the machine paused for {paused:?}");
     }
-    panic!("the machine paused for more than {allowed:?} in each of {MOST_TRIALS} trials")
+    trial()
 }
 
 /// Measures scheduling delays: how long a runnable thread has to wait for a processor.
@@ -85,8 +93,8 @@ struct MeterState {
     stopped: AtomicBool,
     /// When the thread last ran, in nanoseconds since the start.
     last: AtomicU64,
-    /// The longest pause that has ended, in nanoseconds.
-    longest: AtomicU64,
+    /// The sum of the pauses that have ended, in nanoseconds.
+    total: AtomicU64,
 }
 
 impl PauseMeter {
@@ -95,13 +103,13 @@ impl PauseMeter {
             start: Instant::now(),
             stopped: AtomicBool::new(false),
             last: AtomicU64::new(0),
-            longest: AtomicU64::new(0),
+            total: AtomicU64::new(0),
         });
         let shared = Arc::clone(&state);
         thread::spawn(move || {
             while !shared.stopped.load(Ordering::Relaxed) {
                 let pause = shared.pause();
-                shared.longest.fetch_max(pause, Ordering::Relaxed);
+                shared.total.fetch_add(pause, Ordering::Relaxed);
                 shared.last.store(nanos(shared.start.elapsed()), Ordering::Relaxed);
                 thread::sleep(STEP);
             }
@@ -109,10 +117,10 @@ impl PauseMeter {
         Self(state)
     }
 
-    /// The longest pause since the start, including the current one.
-    fn longest(&self) -> Duration {
+    /// The sum of the pauses since the start, including the current one.
+    fn total(&self) -> Duration {
         let current = self.0.pause();
-        Duration::from_nanos(self.0.longest.load(Ordering::Relaxed).max(current))
+        Duration::from_nanos(self.0.total.load(Ordering::Relaxed).saturating_add(current))
     }
 }
 
@@ -126,7 +134,8 @@ impl MeterState {
     /// How long the thread has been ready and not running, in nanoseconds.
     fn pause(&self) -> u64 {
         let last = self.last.load(Ordering::Relaxed);
-        nanos(self.start.elapsed()).saturating_sub(last.saturating_add(nanos(STEP)))
+        let late = nanos(self.start.elapsed()).saturating_sub(last.saturating_add(nanos(STEP)));
+        if late > nanos(TIMER_ERROR) { late } else { 0 }
     }
 }
 
@@ -134,7 +143,9 @@ fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-const STEP: Duration = Duration::from_millis(1);
+const STEP: Duration = Duration::from_millis(2);
+/// A sleep can end this late even on an idle machine.
+const TIMER_ERROR: Duration = Duration::from_millis(2);
 const MOST_TRIALS: u32 = 20;
 /// Longer pauses show that the machine is busy.
 const UNDISTURBED: Duration = Duration::from_millis(10);
@@ -143,6 +154,8 @@ const TOO_LONG: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use super::*;
 
     #[test]
@@ -163,28 +176,30 @@ mod tests {
     }
 
     #[test]
-    fn trials_with_a_pause_are_repeated_and_ignored() {
-        let mut trials = 0;
-        // No sleep is exact to the nanosecond, so there is a pause in each trial.
-        let paused = || {
-            without_pauses(Duration::ZERO, || {
-                trials += 1;
-                thread::sleep(5 * STEP);
-            });
-        };
-        assert!(catch_unwind(AssertUnwindSafe(paused)).is_err());
-        assert_eq!(trials, MOST_TRIALS);
+    fn only_trials_that_fail_with_a_pause_are_repeated() {
+        for (pause, failures, expected) in [
+            (STEP, 0, (true, 1)),
+            (STEP, 2, (true, 3)),
+            (STEP, u32::MAX, (false, MOST_TRIALS)),
+            (Duration::ZERO, 1, (false, 1)),
+        ] {
+            let trials = Cell::new(0);
+            let trial = || assert!(trials.replace(trials.get() + 1) >= failures);
+            let run = || repeat(Duration::ZERO, || pause * trials.get(), trial);
+            let passed = catch_unwind(AssertUnwindSafe(run)).is_ok();
+            assert_eq!((passed, trials.get()), expected);
+        }
     }
 
-    /// A stopwatch with this longest pause and this elapsed time.
-    fn stopwatch(longest: Duration, elapsed: Duration) -> Stopwatch {
+    /// A stopwatch with this sum of pauses and this elapsed time.
+    fn stopwatch(total: Duration, elapsed: Duration) -> Stopwatch {
         let now = Instant::now();
         let state = MeterState {
             start: now,
             stopped: AtomicBool::new(false),
             // The thread is running.
             last: AtomicU64::new(u64::MAX),
-            longest: AtomicU64::new(nanos(longest)),
+            total: AtomicU64::new(nanos(total)),
         };
         Stopwatch { start: now.checked_sub(elapsed).unwrap(), meter: PauseMeter(Arc::new(state)) }
     }
@@ -207,6 +222,6 @@ mod tests {
         let watch = stopwatch(Duration::ZERO, Duration::ZERO);
         watch.meter.0.last.store(0, Ordering::Relaxed);
         thread::sleep(5 * STEP);
-        assert!(watch.meter.longest() >= 4 * STEP);
+        assert!(watch.meter.total() >= 4 * STEP);
     }
 }

@@ -1,29 +1,45 @@
 use std::{
     io,
-    net::TcpListener,
+    net::{SocketAddr, TcpStream, UdpSocket},
     process,
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering},
     },
+    time::Duration,
 };
 
 use super::ServerError;
 
-/// Finds a port that is free now. Another process can still take it, so the caller must check which process answers.
+/// A TCP port that no other test gets until this is dropped, not even while its server is down.
+#[derive(Debug)]
+pub(super) struct Port {
+    pub(super) number: u16,
+    /// The UDP port with the same number. Only one process can bind it, and it is free again if that process dies.
+    _reservation: UdpSocket,
+}
+
+/// Reserves a free port. Programs other than tests can still take it, so the caller must check which process answers.
 ///
-/// The port is below the ephemeral range. Otherwise, a client that reconnects while the server is
-/// down could be assigned the same port and connect to itself.
-pub(super) fn free() -> Option<u16> {
+/// The port is below the range of outgoing connections. Otherwise, while a server is killed, a client that reconnects
+/// to its port could connect to itself.
+pub(super) fn free() -> Option<Port> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     // A multiplicative hash, so that parallel processes begin at different ports.
     let start = process::id().wrapping_mul(2_654_435_761);
     (0..SPAN).find_map(|_| {
         let step = NEXT.fetch_add(1, Ordering::Relaxed);
         let offset = start.wrapping_add(step) % SPAN;
-        let port = u16::try_from(FIRST + offset).ok()?;
-        TcpListener::bind(("127.0.0.1", port)).ok().map(|_| port)
+        reserve(u16::try_from(FIRST + offset).ok()?)
     })
+}
+
+fn reserve(number: u16) -> Option<Port> {
+    let address = SocketAddr::from(([127, 0, 0, 1], number));
+    let port = Port { number, _reservation: UdpSocket::bind(address).ok()? };
+    // Binding the port as a check could block it: a process that another thread is starting has a copy of each socket.
+    let error = TcpStream::connect_timeout(&address, Duration::from_secs(1)).err()?;
+    (error.kind() == io::ErrorKind::ConnectionRefused).then_some(port)
 }
 
 /// The error if there is no free port.
@@ -33,3 +49,24 @@ pub(super) fn none_free() -> ServerError {
 
 const FIRST: u32 = 20_000;
 const SPAN: u32 = 12_000;
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+    use crate::server::Server;
+
+    #[test]
+    fn the_port_of_a_killed_server_stays_reserved() {
+        let mut server = Server::start().unwrap();
+        server.kill();
+        assert!(reserve(server.port()).is_none());
+    }
+
+    #[test]
+    fn the_port_of_another_program_is_not_free() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        assert!(reserve(listener.local_addr().unwrap().port()).is_none());
+    }
+}

@@ -1,6 +1,5 @@
 use std::{
     fs, io,
-    net::{SocketAddr, TcpStream},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     sync::Arc,
@@ -11,7 +10,12 @@ use std::{
 use redis::{ConnectionAddr, FromRedisValue, IntoConnectionInfo, RedisConnectionInfo};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{Options, ServerError, certificate::Certificate, port, temp_dir::TempDir};
+use super::{
+    Options, ServerError,
+    certificate::Certificate,
+    port::{self, Port},
+    temp_dir::TempDir,
+};
 
 /// A server process. It ends when this is dropped, even by a panic.
 #[derive(Debug)]
@@ -21,6 +25,8 @@ pub struct Server {
     dir: Arc<TempDir>,
     certificate: Option<Certificate>,
     child: Child,
+    /// All ports of the server, including that of the cluster bus.
+    pub(super) reserved: Vec<Port>,
 }
 
 impl Server {
@@ -41,7 +47,8 @@ impl Server {
         let mut last = None;
         // Another process may take the port before the server does.
         for _ in 0..PORTS_TO_TRY {
-            let Some(port) = port::free() else { break };
+            let Some(reserved) = port::free() else { break };
+            let port = reserved.number;
             let child = spawn(&options, certificate.as_ref(), port, dir.path())?;
             let mut server = Self {
                 options: options.clone(),
@@ -49,6 +56,7 @@ impl Server {
                 dir: Arc::clone(&dir),
                 certificate: certificate.clone(),
                 child,
+                reserved: vec![reserved],
             };
             match server.wait_until_ready(true) {
                 Ok(()) => return Ok(server),
@@ -175,7 +183,7 @@ impl Server {
     }
 
     pub(super) fn connection(&self) -> redis::RedisResult<redis::Connection> {
-        let mut settings = RedisConnectionInfo::default();
+        let mut settings = RedisConnectionInfo::default().set_skip_set_lib_name();
         if let Some(password) = &self.options.password {
             settings = settings.set_password(password);
         }
@@ -203,15 +211,11 @@ impl Server {
         let process = format!("process_id:{}", self.child.id());
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline && matches!(self.child.try_wait(), Ok(None)) {
-            let address = SocketAddr::from(([127, 0, 0, 1], self.port));
-            if TcpStream::connect_timeout(&address, TIMEOUT).is_ok() {
-                let info = self.cmd::<String>(&["INFO"]).unwrap_or_default();
-                let contains =
-                    |expected: &str| info.lines().any(|line| line.trim_end() == expected);
-                // Sentinels do not report the `loading` field, so its absence counts as loaded.
-                if contains(&process) && !(loaded && contains("loading:1")) {
-                    return Ok(());
-                }
+            let info = self.cmd::<String>(&["INFO"]).unwrap_or_default();
+            let contains = |expected: &str| info.lines().any(|line| line.trim_end() == expected);
+            // A sentinel does not have this field, so it must not be required.
+            if contains(&process) && !(loaded && contains("loading:1")) {
+                return Ok(());
             }
             thread::sleep(Duration::from_millis(5));
         }

@@ -14,7 +14,10 @@ use std::{
 
 pub use self::flow::{Count, Direction, Flow, Traffic};
 use self::state::ProxyState;
-use super::{Server, ServerError, port};
+use super::{
+    Server, ServerError,
+    port::{self, Port},
+};
 
 /// A proxy in front of a server, which can delay, hold back and lose data. Clients connect to [`url`](Self::url).
 ///
@@ -34,7 +37,7 @@ use super::{Server, ServerError, port};
 /// Dropping the proxy closes all its connections.
 pub struct Proxy {
     url: String,
-    port: u16,
+    port: Port,
     state: Arc<ProxyState>,
     listener: Mutex<Option<JoinHandle<()>>>,
 }
@@ -54,7 +57,7 @@ impl Proxy {
             let listener = Mutex::new(None);
             let target = SocketAddr::from(([127, 0, 0, 1], server.port()));
             let state = Arc::new(ProxyState::new(target));
-            let proxy = Self { url: server.url_at(port), port, state, listener };
+            let proxy = Self { url: server.url_at(port.number), port, state, listener };
             match proxy.listen() {
                 Ok(()) => return Ok(proxy),
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
@@ -73,7 +76,7 @@ impl Proxy {
     /// The port on 127.0.0.1.
     #[must_use]
     pub const fn port(&self) -> u16 {
-        self.port
+        self.port.number
     }
 
     /// Sets what happens to bytes in this direction, on all connections.
@@ -181,7 +184,7 @@ impl Proxy {
     }
 
     fn address(&self) -> SocketAddr {
-        SocketAddr::from(([127, 0, 0, 1], self.port))
+        SocketAddr::from(([127, 0, 0, 1], self.port.number))
     }
 }
 
@@ -196,7 +199,7 @@ impl Drop for Proxy {
 impl fmt::Debug for Proxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Proxy")
-            .field("port", &self.port)
+            .field("port", &self.port.number)
             .field("traffic", &self.traffic())
             .finish_non_exhaustive()
     }

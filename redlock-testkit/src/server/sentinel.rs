@@ -138,13 +138,21 @@ impl Sentinel {
         self.wait_for_promotion(port)
     }
 
-    /// Starts a planned failover: a replica becomes the master, and the master a replica. No server is killed.
+    /// Makes a planned failover: a replica becomes the master, and the master a replica. No server is killed.
     ///
     /// # Errors
     ///
-    /// [`ServerError::Command`] if there is no replica, or the last failover was only some seconds ago.
+    /// [`ServerError::NotAgreed`] if no replica is promoted.
     pub fn switch(&self) -> Result<(), ServerError> {
-        self.sentinels[0].cmd(&["SENTINEL", "FAILOVER", Self::NAME])
+        let (sentinel, former) = (&self.sentinels[0], self.master()?.port());
+        wait::until([sentinel], "a planned failover", || {
+            if master_port(sentinel).ok()? != former {
+                return Some(());
+            }
+            // Repeated, because the sentinel rejects or aborts the failover if the replica is slow.
+            let _ = sentinel.cmd::<()>(&["SENTINEL", "FAILOVER", Self::NAME]);
+            None
+        })
     }
 
     /// Waits until the master is no longer the server on port `former`. During the wait, the

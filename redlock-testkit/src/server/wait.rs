@@ -23,7 +23,7 @@ pub(super) fn until<'a, T>(
                 what: what.to_owned(),
             });
         }
-        thread::sleep(Duration::from_millis(20));
+        thread::sleep(Duration::from_millis(50));
     }
 }
 
