@@ -2,11 +2,11 @@
 
 use redlocks::fred::{FredNode, fred::types::config::Config};
 
-use crate::on_server::{OnServer, node};
+use crate::on_server::{OnServer, node, patient};
 
 pub(crate) fn url() -> OnServer {
     OnServer::start(|url, policy| {
-        node(async move { FredNode::open(&url).unwrap().restart_policy(policy) })
+        node(async move { patient!(FredNode::open(&url).unwrap()).restart_policy(policy) })
     })
 }
 
@@ -14,7 +14,7 @@ pub(crate) fn resp3() -> OnServer {
     OnServer::start(|url, policy| {
         node(async move {
             let url = format!("{url}?protocol=resp3");
-            FredNode::open(&url).unwrap().restart_policy(policy)
+            patient!(FredNode::open(&url).unwrap()).restart_policy(policy)
         })
     })
 }
@@ -23,7 +23,7 @@ pub(crate) fn config() -> OnServer {
     OnServer::start(|url, policy| {
         node(async move {
             let config = Config::from_url(&url).unwrap();
-            FredNode::from_config(config).unwrap().restart_policy(policy)
+            patient!(FredNode::from_config(config).unwrap()).restart_policy(policy)
         })
     })
 }

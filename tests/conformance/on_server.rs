@@ -127,6 +127,15 @@ impl Subject for OnServer {
     }
 }
 
+/// Gives a node timeouts that are long enough for a busy machine.
+macro_rules! patient {
+    ($node:expr) => {{
+        let timeout = std::time::Duration::from_secs(60);
+        $node.connect_timeout(timeout).response_timeout(timeout)
+    }};
+}
+pub(crate) use patient;
+
 /// Boxes the future of a node.
 pub(crate) fn node<N: LockNode>(
     node: impl Future<Output = N> + Send + 'static,

@@ -2,11 +2,11 @@
 
 use redlocks::redis_rs::{PooledNode, deadpool_redis::Config, redis::Client};
 
-use crate::on_server::{OnServer, node};
+use crate::on_server::{OnServer, node, patient};
 
 pub(crate) fn url() -> OnServer {
     OnServer::start(|url, policy| {
-        node(async move { PooledNode::open(&url).unwrap().restart_policy(policy) })
+        node(async move { patient!(PooledNode::open(&url).unwrap()).restart_policy(policy) })
     })
 }
 
@@ -15,7 +15,8 @@ pub(crate) fn pool() -> OnServer {
         node(async move {
             let client = Client::open(url.as_str()).unwrap();
             let pool = Config::from_url(url).create_pool(None).unwrap();
-            PooledNode::from_pool("pool", pool).listening_with(client).restart_policy(policy)
+            patient!(PooledNode::from_pool("pool", pool).listening_with(client))
+                .restart_policy(policy)
         })
     })
 }

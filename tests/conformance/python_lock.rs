@@ -1,11 +1,13 @@
 //! `PythonLockNode`. Its keys have a prefix.
 
-use redlocks::redis_rs::PythonLockNode;
+use redlocks::redis_rs::{PythonLockNode, RedisNode};
 
-use crate::on_server::{OnServer, node};
+use crate::on_server::{OnServer, node, patient};
 
 pub(crate) fn subject() -> OnServer {
-    let open = |url: String, _| node(async move { PythonLockNode::open(&url).unwrap() });
+    let open = |url: String, _| {
+        node(async move { PythonLockNode::from(patient!(RedisNode::open(&url).unwrap())) })
+    };
     let subject = OnServer::start(open).with_prefix("lock:");
     subject.without_quarantine("python-redis-lock does not detect restarts")
 }

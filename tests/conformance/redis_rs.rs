@@ -2,11 +2,11 @@
 
 use redlocks::redis_rs::{RedisNode, redis::Client};
 
-use crate::on_server::{OnServer, node};
+use crate::on_server::{OnServer, node, patient};
 
 pub(crate) fn url() -> OnServer {
     OnServer::start(|url, policy| {
-        node(async move { RedisNode::open(&url).unwrap().restart_policy(policy) })
+        node(async move { patient!(RedisNode::open(&url).unwrap()).restart_policy(policy) })
     })
 }
 
@@ -14,16 +14,16 @@ pub(crate) fn resp3() -> OnServer {
     OnServer::start(|url, policy| {
         node(async move {
             let url = format!("{url}?protocol=resp3");
-            RedisNode::open(&url).unwrap().restart_policy(policy)
+            patient!(RedisNode::open(&url).unwrap()).restart_policy(policy)
         })
     })
 }
 
 pub(crate) fn client() -> OnServer {
     OnServer::start(|url, policy| {
-        node(
-            async move { RedisNode::from_client(Client::open(url).unwrap()).restart_policy(policy) },
-        )
+        node(async move {
+            patient!(RedisNode::from_client(Client::open(url).unwrap())).restart_policy(policy)
+        })
     })
 }
 

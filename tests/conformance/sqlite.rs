@@ -1,7 +1,7 @@
 //! The node of the example `custom_node`.
 
 use std::{
-    env, fs,
+    fs,
     path::PathBuf,
     process,
     sync::{
@@ -27,7 +27,8 @@ impl Sqlite {
     pub(crate) fn new() -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let folder = env::temp_dir().join(format!("redlocks-sqlite-{}-{number}", process::id()));
+        let folder =
+            redlocks_tests::temp_dir().join(format!("redlocks-sqlite-{}-{number}", process::id()));
         fs::create_dir_all(&folder).unwrap();
         Self { folder }
     }

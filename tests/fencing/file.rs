@@ -1,7 +1,7 @@
 //! The versioned files of the example `fenced_file`.
 
 use std::{
-    env, fs,
+    fs,
     path::PathBuf,
     process,
     sync::atomic::{AtomicU32, Ordering},
@@ -22,7 +22,8 @@ impl Folder {
     fn new() -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let folder = env::temp_dir().join(format!("redlocks-fencing-{}-{number}", process::id()));
+        let folder =
+            redlocks_tests::temp_dir().join(format!("redlocks-fencing-{}-{number}", process::id()));
         fs::create_dir_all(&folder).unwrap();
         Self(folder)
     }

@@ -11,7 +11,7 @@ use redlocks::{
     fencing::StaleFence,
     redis_rs::{
         RedisNode,
-        redis::{AsyncCommands, Client, aio::MultiplexedConnection},
+        redis::{AsyncCommands, AsyncConnectionConfig, Client, aio::MultiplexedConnection},
     },
 };
 
@@ -19,7 +19,9 @@ use crate::fenced_redis::{enter, write};
 
 async fn connect(server: &Server) -> MultiplexedConnection {
     let client = Client::open(server.url()).unwrap();
-    client.get_multiplexed_async_connection().await.unwrap()
+    let config =
+        AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
+    client.get_multiplexed_async_connection_with_config(&config).await.unwrap()
 }
 
 /// The fences of two successive holders. The lock is in memory, and only the data is on a server.

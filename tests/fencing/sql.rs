@@ -1,6 +1,6 @@
 //! The statements of the example `fenced_sql`.
 
-use std::{env, fs, process, time::Duration};
+use std::{fs, process, time::Duration};
 
 use redlocks::{Fence, fencing::StaleFence};
 use rusqlite::{Connection, ErrorCode, TransactionBehavior};
@@ -132,7 +132,7 @@ fn a_rejected_transfer_changes_nothing() {
 /// Even a transaction with a larger fence must wait, or updates could be lost.
 #[test]
 fn a_transaction_blocks_others_until_it_ends() {
-    let file = env::temp_dir().join(format!("redlocks-fenced-sql-{}.db", process::id()));
+    let file = redlocks_tests::temp_dir().join(format!("redlocks-fenced-sql-{}.db", process::id()));
     let _ = fs::remove_file(&file);
     let (mut first_connection, mut second_connection) =
         (Connection::open(&file).unwrap(), Connection::open(&file).unwrap());

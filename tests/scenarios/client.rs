@@ -168,9 +168,9 @@ pub(crate) fn run_blocking(body: impl Future<Output = ()>) {
     body.now_or_never().expect("blocking calls complete at the first poll");
 }
 
-/// Runs a scenario, and repeats it if the machine paused for longer than its TTLs allow.
+/// Runs a scenario, and repeats it if it fails while the machine pauses for longer than its TTLs allow.
 pub(crate) fn without_long_pauses(scenario: impl FnMut()) {
-    without_pauses(200 * MS, scenario);
+    without_pauses(50 * MS, scenario);
 }
 
 /// Defines tests that run a scenario with both APIs and on each runtime.

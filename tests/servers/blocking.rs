@@ -7,7 +7,7 @@ use std::{
     time::Instant,
 };
 
-use redlock_testkit::server::Server;
+use redlock_testkit::server::{Server, without_pauses};
 use redlocks::{
     Error, Redlock, Renewal,
     blocking::{self, ListingError},
@@ -15,35 +15,36 @@ use redlocks::{
 };
 
 use crate::{
-    common::LONG,
+    common::{LONG, builder},
     support::{self, MS, count_keys, five},
 };
 
 #[test]
 fn a_lock_is_renewed_while_its_thread_sleeps_and_two_servers_hang() {
-    let servers = five();
-    let redlock = connect(&servers);
-    let lock = redlock.options("r").renewal(Renewal::every(200 * MS));
-    let guard = lock.timeout(LONG).lock().unwrap();
-    servers[0].stop();
-    servers[1].stop();
-    let start = Instant::now();
-    for _ in 0..3 {
-        let end = guard.lease().until();
-        while guard.lease().until() == end {
-            guard.check().unwrap();
-            assert!(start.elapsed() < LONG, "it is not renewed");
-            thread::sleep(50 * MS);
+    without_pauses(500 * MS, || {
+        let servers = five();
+        let redlock = connect(&servers);
+        let lock = redlock.options("r").renewal(Renewal::every(200 * MS));
+        let guard = lock.timeout(LONG).lock().unwrap();
+        servers[0].stop();
+        servers[1].stop();
+        let start = Instant::now();
+        for _ in 0..3 {
+            let end = guard.lease().until();
+            while guard.lease().until() == end {
+                guard.check().unwrap();
+                assert!(start.elapsed() < LONG, "it is not renewed");
+                thread::sleep(50 * MS);
+            }
         }
-    }
-    // The lock may be reported as held or as unavailable, because two of the three remaining
-    // servers may answer too late.
-    assert!(!matches!(redlock.try_lock("r"), Ok(Some(_))));
-    assert!(guard.release().unwrap().is_released());
-    servers[0].cont();
-    servers[1].cont();
-    assert!(redlock.settled(LONG).unwrap());
-    assert_eq!(count_keys(&servers), 0);
+        // Contended, or unavailable: two of the three servers that answer may be too late.
+        assert!(!matches!(redlock.try_lock("r"), Ok(Some(_))));
+        assert!(guard.release().unwrap().is_released());
+        servers[0].cont();
+        servers[1].cont();
+        assert!(redlock.settled(LONG).unwrap());
+        assert_eq!(count_keys(&servers), 0);
+    });
 }
 
 #[test]
@@ -60,31 +61,35 @@ fn an_invalid_url_is_rejected_and_the_error_contains_no_password() {
 
 #[test]
 fn several_resources_can_be_locked_inspected_and_reset() {
-    let servers = five();
-    let redlock = connect(&servers);
-    let guard = lock_three_resources(&redlock);
-    assert_eq!(redlock.inspect("a:2").unwrap().owner(), Some("host-1"));
-    let listed: Vec<_> = redlock.list("a:").unwrap().collect::<Result<_, _>>().unwrap();
-    assert_eq!(listed.len(), 10);
-    assert!(listed.iter().all(|one| one.token() == guard.token()));
-    reset_two_resources(&redlock, &servers);
-    // The holder in this process has been notified, and has released the third resource.
-    assert!(!guard.is_valid());
-    assert!(redlock.settled(LONG).unwrap());
-    assert!(!redlock.is_locked("a:1").unwrap() && !redlock.is_locked("b").unwrap());
+    without_pauses(500 * MS, || {
+        let servers = five();
+        let redlock = connect(&servers);
+        let guard = lock_three_resources(&redlock);
+        assert_eq!(redlock.inspect("a:2").unwrap().owner(), Some("host-1"));
+        let listed: Vec<_> = redlock.list("a:").unwrap().collect::<Result<_, _>>().unwrap();
+        assert_eq!(listed.len(), 10);
+        assert!(listed.iter().all(|one| one.token() == guard.token()));
+        reset_two_resources(&redlock, &servers);
+        // The holder in this process has been notified, and has released the third resource.
+        assert!(!guard.is_valid());
+        assert!(redlock.settled(LONG).unwrap());
+        assert!(!redlock.is_locked("a:1").unwrap() && !redlock.is_locked("b").unwrap());
+    });
 }
 
 #[test]
 fn after_a_reset_by_another_process_the_other_resource_stays_locked() {
-    let servers = five();
-    let redlock = connect(&servers);
-    let guard = lock_three_resources(&redlock);
-    // Reset through a new redlock, as another process would.
-    reset_two_resources(&connect(&servers), &servers);
-    assert!(!redlock.is_locked("a:1").unwrap() && redlock.is_locked("b").unwrap());
-    drop(guard);
-    assert!(redlock.settled(LONG).unwrap());
-    assert!(!redlock.is_locked("b").unwrap());
+    without_pauses(500 * MS, || {
+        let servers = five();
+        let redlock = connect(&servers);
+        let guard = lock_three_resources(&redlock);
+        // As another process would.
+        reset_two_resources(&connect(&servers), &servers);
+        assert!(!redlock.is_locked("a:1").unwrap() && redlock.is_locked("b").unwrap());
+        drop(guard);
+        assert!(redlock.settled(LONG).unwrap());
+        assert!(!redlock.is_locked("b").unwrap());
+    });
 }
 
 /// A redlock that labels its nodes `0` to `4`. The node timeout is long enough for a busy machine, and short enough to
@@ -129,7 +134,7 @@ fn reset_two_resources(redlock: &blocking::Redlock, servers: &[Server]) {
 #[test]
 fn one_of_several_threads_computes_a_value() {
     let servers = five();
-    let redlock = blocking::open(servers.iter().map(Server::url)).unwrap();
+    let redlock = blocking::Redlock::new(builder(servers.urls(), support::node)).unwrap();
     let cache = RedisCache::on(support::redis_node(&servers[0].url()));
     let computed = AtomicUsize::new(0);
     let get = || {

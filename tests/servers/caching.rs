@@ -28,11 +28,16 @@ struct Client {
 
 impl Client {
     async fn get(&self) -> CachedResult<String> {
+        self.get_while(async { tokio::time::sleep(300 * MS).await }).await
+    }
+
+    /// If this client computes the value, `work` is part of the computation.
+    async fn get_while(&self, work: impl Future<Output = ()>) -> CachedResult<String> {
         let request = self.redlock.get_or_compute(&*self.cache, "rates", 600_000 * MS);
         let request = request.stale_for(600_000 * MS).timeout(LONG).cache_timeout(LONG);
         let found = request.run(async || {
             let count = self.computed.fetch_add(1, Ordering::Relaxed) + 1;
-            tokio::time::sleep(300 * MS).await;
+            work.await;
             Ok::<_, String>(count.to_string())
         });
         found.await.unwrap()
@@ -94,15 +99,9 @@ async fn one_of_fifty_clients_computes_a_missing_or_stale_value() {
 #[tokio::test]
 async fn the_value_is_returned_if_a_majority_of_the_servers_dies_meanwhile() {
     let mut servers = five();
-    let (clients, computed) = clients(&servers);
-    let (found, ()) = futures::join!(clients[0].get(), async {
-        while computed.load(Ordering::Relaxed) == 0 {
-            tokio::time::sleep(5 * MS).await;
-        }
-        for server in servers.iter_mut().skip(1).take(3) {
-            server.kill();
-        }
-    });
+    let (clients, _) = clients(&servers);
+    let outage = async { servers[1..4].iter_mut().for_each(Server::kill) };
+    let found = clients[0].get_while(outage).await;
     assert_eq!(found.value(), "1");
     // A cached value needs no lock.
     let second = clients[1].get().await;
@@ -113,18 +112,17 @@ async fn the_value_is_returned_if_a_majority_of_the_servers_dies_meanwhile() {
 #[tokio::test]
 async fn the_lock_of_a_computation_can_be_listed_and_reset() {
     let servers = five();
-    let (clients, computed) = clients(&servers);
+    let (clients, _) = clients(&servers);
     let Client { redlock, cache, .. } = &clients[0];
-    let other = redlock.get_or_compute(&**cache, "other", 600_000 * MS);
+    let other = redlock.get_or_compute(&**cache, "other", 600_000 * MS).cache_timeout(LONG);
     other.run(async || Ok::<_, String>("1".to_owned())).await.unwrap();
-    let (found, (listed, removed)) = futures::join!(clients[0].get(), async {
-        while computed.load(Ordering::Relaxed) == 0 {
-            tokio::time::sleep(5 * MS).await;
-        }
-        let listed: Vec<_> = redlock.list("").unwrap().collect().await;
-        let removed: Vec<_> = redlock.reset_all("redlocks:").unwrap().collect().await;
-        (listed, removed)
-    });
+    redlock.settled().await;
+    let (mut listed, mut removed) = (Vec::new(), Vec::new());
+    let reset = async {
+        listed = redlock.list("").unwrap().collect().await;
+        removed = redlock.reset_all("redlocks:").unwrap().collect().await;
+    };
+    let found = clients[0].get_while(reset).await;
     for listed in listed.iter().chain(&removed) {
         assert_eq!(listed.as_ref().unwrap().resource().as_str(), "redlocks:compute:rates");
     }

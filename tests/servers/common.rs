@@ -10,7 +10,7 @@ use redlocks::{Guard, Redlock, RedlockBuilder, node::LockNode};
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
 /// The node timeout of these tests. It is longer than a healthy server takes on a busy machine.
-pub(crate) const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time limit for a test that hangs.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
 
@@ -47,8 +47,7 @@ pub(crate) fn with_short_timeout(
     builder(servers.iter().map(Server::url), node).node_timeout(500 * MS).build().unwrap()
 }
 
-/// Runs a test that depends on real time, and repeats it if the machine paused for more than
-/// `allowed`.
+/// Runs a test that depends on real time, and repeats it if it fails while the machine pauses for more than `allowed`.
 pub(crate) fn without_long_pauses(allowed: Duration, test: impl AsyncFn()) {
     without_pauses(allowed, || {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
@@ -58,14 +57,22 @@ pub(crate) fn without_long_pauses(allowed: Duration, test: impl AsyncFn()) {
 
 /// Waits until a lock has been renewed `count` times.
 pub(crate) async fn wait_for_renewals(guard: &Guard, count: usize) {
-    let start = Instant::now();
     for _ in 0..count {
         let end = guard.lease().until();
-        while guard.lease().until() == end {
+        let is_renewed = || {
             guard.check().unwrap();
-            assert!(start.elapsed() < LONG, "the lock is not renewed");
-            tokio::time::sleep(MS).await;
-        }
+            guard.lease().until() != end
+        };
+        wait_until("the lock is renewed", is_renewed).await;
+    }
+}
+
+/// Waits for a condition. Panics after [`LONG`].
+pub(crate) async fn wait_until(description: &str, condition: impl Fn() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        assert!(start.elapsed() < LONG, "not within {LONG:?}: {description}");
+        tokio::time::sleep(10 * MS).await;
     }
 }
 

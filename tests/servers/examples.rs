@@ -6,7 +6,7 @@ use std::{
     io::{BufRead, BufReader, Read, Write},
     net::TcpStream,
     path::{Path, PathBuf},
-    process::{Command, Output, Stdio},
+    process::{Child, Command, Output, Stdio},
     time::Duration,
 };
 
@@ -26,19 +26,42 @@ fn example(name: &str) -> PathBuf {
 
 /// Runs an example on this number of servers, and checks its output.
 ///
-/// Examples have short TTLs and the default node timeout. So a run is repeated if the machine paused meanwhile.
+/// Examples have short TTLs and the default node timeout. So a failed run is repeated if the machine paused meanwhile.
 fn run_example(example: &Path, servers: usize, check: impl Fn(&str, &[Server])) {
-    // Nodes in memory answer immediately.
-    let allowed = Duration::from_millis(if servers > 0 { 50 } else { 200 });
     let servers = Servers::start(servers).unwrap();
-    without_pauses(allowed, || {
+    without_pauses(ALLOWED_PAUSE, || {
         for server in servers.iter() {
             server.cmd::<()>(&["FLUSHALL"]).unwrap();
         }
-        let output = stdout(Command::new(example).args(servers.urls()).output().unwrap());
+        let mut program = Command::new(example);
+        program.args(servers.urls()).env("TMPDIR", redlocks_tests::temp_dir());
+        let output = stdout(program.output().unwrap());
         check(&output, &servers);
     });
 }
+
+/// An example that runs until this is dropped.
+struct Running(Child);
+
+impl Running {
+    /// Starts an example, and reads the first line of its output.
+    fn start(example: &Path, servers: &Servers) -> (Self, String) {
+        let child = Command::new(example).args(servers.urls()).stdout(Stdio::piped()).spawn();
+        let (mut running, mut line) = (Self(child.unwrap()), String::new());
+        // The pipe stays open, because the example would panic when it prints to a closed one.
+        BufReader::new(running.0.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+        (running, line)
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+const ALLOWED_PAUSE: Duration = Duration::from_millis(20);
 
 fn stdout(output: Output) -> String {
     let error = String::from_utf8_lossy(&output.stderr);
@@ -138,22 +161,14 @@ fn a_scheduled_job_is_sent_by_one_host() {
 
 #[test]
 fn the_first_process_is_the_leader() {
-    let servers = five();
-    let start = || {
-        let mut program = Command::new(example("leader"));
-        let mut program = program.args(servers.urls()).stdout(Stdio::piped()).spawn().unwrap();
-        let mut line = String::new();
-        BufReader::new(program.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        (program, line)
-    };
-    let (mut first, line) = start();
-    assert!(line.starts_with("this process is the leader, term "), "{line}");
-    let (mut second, line) = start();
-    assert_eq!(line, format!("process-{} is the leader\n", first.id()));
-    for program in [&mut first, &mut second] {
-        program.kill().unwrap();
-        program.wait().unwrap();
-    }
+    without_pauses(ALLOWED_PAUSE, || {
+        let servers = five();
+        let start = || Running::start(&example("leader"), &servers);
+        let (first, line) = start();
+        assert!(line.starts_with("this process is the leader, term "), "{line}");
+        let (_second, line) = start();
+        assert_eq!(line, format!("process-{} is the leader\n", first.0.id()));
+    });
 }
 
 #[test]
@@ -167,28 +182,25 @@ fn a_lock_is_handed_over_to_another_process() {
 
 #[test]
 fn a_handler_lets_each_customer_order_once_at_a_time() {
-    let servers = Servers::start(1).unwrap();
-    let mut program = Command::new(example("axum"));
-    let mut program = program.args(servers.urls()).stdout(Stdio::piped()).spawn().unwrap();
-    let mut line = String::new();
-    BufReader::new(program.stdout.take().unwrap()).read_line(&mut line).unwrap();
-    let address = line.trim().strip_prefix("listening on ").unwrap();
-    let order = || {
-        let mut stream = TcpStream::connect(address).unwrap();
-        let request = "POST /orders/eve HTTP/1.1\r\nHost: shop\r\nConnection: close\r\n\r\n";
-        stream.write_all(request.as_bytes()).unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        answer
-    };
-    let answer = order();
-    assert!(answer.ends_with("ordered for eve\n"), "{answer}");
-    let held = blocking::open(servers.urls()).unwrap().lock("customer:eve").unwrap();
-    let answer = order();
-    assert!(answer.starts_with("HTTP/1.1 409 "), "{answer}");
-    drop(held);
-    program.kill().unwrap();
-    program.wait().unwrap();
+    without_pauses(ALLOWED_PAUSE, || {
+        let servers = Servers::start(1).unwrap();
+        let (_program, line) = Running::start(&example("axum"), &servers);
+        let address = line.trim().strip_prefix("listening on ").unwrap();
+        let order = || {
+            let mut stream = TcpStream::connect(address).unwrap();
+            let request = "POST /orders/eve HTTP/1.1\r\nHost: shop\r\nConnection: close\r\n\r\n";
+            stream.write_all(request.as_bytes()).unwrap();
+            let mut answer = String::new();
+            stream.read_to_string(&mut answer).unwrap();
+            answer
+        };
+        let answer = order();
+        assert!(answer.ends_with("ordered for eve\n"), "{answer}");
+        let held = blocking::open(servers.urls()).unwrap().lock("customer:eve").unwrap();
+        let answer = order();
+        assert!(answer.starts_with("HTTP/1.1 409 "), "{answer}");
+        drop(held);
+    });
 }
 
 #[test]

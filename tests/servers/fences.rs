@@ -31,6 +31,7 @@ use crate::support::MS;
 struct DuplicatingNode {
     node: RedisNode,
     late: RedisNode,
+    unit: Duration,
     counters: Arc<Counters>,
 }
 
@@ -75,7 +76,7 @@ impl LockNode for DuplicatingNode {
             Operation::RaiseFence(to) => {
                 tokio::spawn(async move { counters.raised(to, &late.call(&again).await) });
                 // Arrives after some of the duplicated acquires.
-                tokio::time::sleep(MS).await;
+                tokio::time::sleep(self.unit).await;
                 let raised = self.node.call(request).await;
                 self.counters.raised(to, &raised);
                 raised
@@ -97,14 +98,19 @@ impl LockNode for DuplicatingNode {
     }
 }
 
-fn redlock(servers: &[Server], proxies: &[Proxy], counters: &Arc<Counters>) -> Redlock {
+fn redlock(
+    servers: &[Server],
+    proxies: &[Proxy],
+    counters: &Arc<Counters>,
+    unit: Duration,
+) -> Redlock {
     let nodes = servers.iter().zip(proxies).map(|(server, proxy)| {
         let node = RedisNode::open(&server.url()).unwrap();
         let late = RedisNode::open(&proxy.url()).unwrap();
-        DuplicatingNode { node, late, counters: Arc::clone(counters) }
+        DuplicatingNode { node, late, unit, counters: Arc::clone(counters) }
     });
     let builder = Redlock::builder().nodes(nodes);
-    builder.renewal(Renewal::off()).node_timeout(3 * MS).build().unwrap()
+    builder.renewal(Renewal::off()).node_timeout(3 * unit).build().unwrap()
 }
 
 async fn acquire_repeatedly(
@@ -112,15 +118,16 @@ async fn acquire_repeatedly(
     redlock: Redlock,
     history: History,
     done: Arc<AtomicBool>,
+    unit: Duration,
 ) {
     let clock = TokioRuntime::new();
     let mut rounds = client;
     while !done.load(Ordering::Relaxed) {
         rounds += 1;
-        let lock = redlock.lock("r").fenced().ttl((6 + rounds as u32 % 5) * MS);
+        let lock = redlock.lock("r").fenced().ttl((6 + rounds as u32 % 5) * unit);
         let start = clock.now();
         let Ok(Some(guard)) = lock.try_acquire().await else {
-            tokio::time::sleep(MS / 2).await;
+            tokio::time::sleep(unit / 2).await;
             continue;
         };
         let fence = guard.fence().get();
@@ -138,25 +145,42 @@ async fn acquire_repeatedly(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fences_are_unique_and_grow_although_commands_arrive_late_and_twice() {
+    // A busy machine is too slow for locks of a few milliseconds.
+    for unit in [1, 4, 16, 64, 256] {
+        if check_fences(unit * MS).await {
+            return;
+        }
+    }
+    panic!("there were too few locks, or no late command created a key");
+}
+
+/// Checks the fences with TTLs and delays of a few `unit`s. Returns whether there were enough locks and late commands.
+async fn check_fences(unit: Duration) -> bool {
     let seconds = env::var("FENCES_SECS").map_or(1, |seconds| seconds.parse().unwrap());
     let servers = Servers::start(3).unwrap();
     let proxies: Vec<_> = servers.iter().map(|server| Proxy::start(server).unwrap()).collect();
     for (proxy, delay) in proxies.iter().zip([3, 5, 8]) {
-        proxy.set(Direction::Requests, Flow::Delay(delay * MS));
+        proxy.set(Direction::Requests, Flow::Delay(delay * unit));
     }
     let counters = Arc::new(Counters::default());
     let history = History::new(Arc::new(TokioRuntime::new()));
     let done = Arc::new(AtomicBool::new(false));
     let clients: Vec<_> = (0..4)
         .map(|client| {
-            let redlock = redlock(&servers, &proxies, &counters);
-            tokio::spawn(acquire_repeatedly(client, redlock, history.clone(), Arc::clone(&done)))
+            let redlock = redlock(&servers, &proxies, &counters, unit);
+            tokio::spawn(acquire_repeatedly(
+                client,
+                redlock,
+                history.clone(),
+                Arc::clone(&done),
+                unit,
+            ))
         })
         .collect();
     let revived = || counters.revived.load(Ordering::Relaxed);
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     // On a busy machine it takes longer until there are enough locks.
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + 500 * unit;
     while (history.grants() <= 20 || revived() == 0) && Instant::now() < deadline {
         tokio::time::sleep(50 * MS).await;
     }
@@ -172,9 +196,5 @@ async fn fences_are_unique_and_grow_although_commands_arrive_late_and_twice() {
         counters.mismatched.load(Ordering::Relaxed),
     );
     assert_eq!(history.check(), []);
-    assert!(grants > 20, "only {grants} locks, which are too few");
-    assert!(revived() > 0, "no late command created a key");
+    grants > 20 && revived() > 0
 }
-
-/// Much longer than the test takes, even on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);

@@ -12,7 +12,7 @@ use redlock_testkit::server::{Server, Servers};
 use redlocks::{Error, Guard, LossReason, RedlockBuilder, Renewal};
 
 use crate::{
-    common::{LONG, builder, wait_for_renewals, without_long_pauses},
+    common::{LONG, builder, wait_for_renewals, wait_until, without_long_pauses},
     support::{MS, count_keys, five, node},
 };
 
@@ -62,14 +62,14 @@ async fn a_lock_is_renewed_while_a_minority_hangs() {
     assert_eq!(count_keys(&servers), 0);
 }
 
-/// `HOLD_LOCKS` sets the number of locks, `HOLD_SECS` the duration.
+/// `HOLD_LOCKS` sets the number of locks, `HOLD_SECS` the minimum duration.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn one_process_renews_thousands_of_locks() {
     let servers = five();
     let locks = env::var("HOLD_LOCKS").map_or(1_000, |locks| locks.parse().unwrap());
-    let seconds = env::var("HOLD_SECS").map_or(12, |seconds| seconds.parse().unwrap());
-    let redlock = redlock(&servers).ttl(10_000 * MS).build().unwrap();
+    let seconds = env::var("HOLD_SECS").map_or(0, |seconds| seconds.parse().unwrap());
+    let redlock = redlock(&servers).renewal(Renewal::every(3_000 * MS)).build().unwrap();
     let warm = redlock.lock("warm").await.unwrap();
     let memory = status("VmRSS");
     let mut guards = Vec::with_capacity(locks);
@@ -80,14 +80,16 @@ async fn one_process_renews_thousands_of_locks() {
     let memory = status("VmRSS").saturating_sub(memory);
     let (start, before) = (Instant::now(), processor_time());
     let renewed = || servers[0].calls("evalsha").unwrap();
-    let renewals = renewed();
-    tokio::time::sleep(Duration::from_secs(seconds)).await;
-    // On a busy machine the first renewals may take longer.
-    while renewed() - renewals < locks as u64 && start.elapsed() < LONG {
-        tokio::time::sleep(50 * MS).await;
+    let earlier = renewed();
+    for _ in (0..).take_while(|round| *round < 2 || start.elapsed().as_secs() < seconds) {
+        let ends: Vec<_> = guards.iter().map(|guard| guard.lease().until()).collect();
+        for (guard, end) in guards.iter().zip(ends) {
+            wait_until("each lock is renewed", || guard.lease().until() > end).await;
+        }
     }
     let (held, used) = (start.elapsed(), processor_time() - before);
-    let renewals = renewed() - renewals;
+    wait_until("the first server has the renewals", || renewed() - earlier >= locks as u64).await;
+    let renewals = renewed() - earlier;
     let lost = guards.iter().filter(|guard| !guard.is_valid()).count();
     println!(
         "{locks} locks held for {held:?}: {lost} lost, {renewals} renewals on one server; \
@@ -96,7 +98,7 @@ async fn one_process_renews_thousands_of_locks() {
         memory as f64 / locks as f64,
     );
     assert_eq!(lost, 0);
-    assert!(renewals >= locks as u64, "there were too few renewals");
+
     drop((guards, warm));
     redlock.settled().await;
     assert_eq!(count_keys(&servers), 0);

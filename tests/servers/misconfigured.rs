@@ -15,19 +15,22 @@ use redlocks::{
     redis_rs::{PooledNode, RedisNode},
 };
 
-/// A redlock that effectively never retries, because its retry pause is endless.
+use crate::{
+    common::{LONG, NODE_TIMEOUT, over},
+    support::{node, redis_node},
+};
+
+/// A redlock that does not retry: the pause before a second attempt would never end.
 fn lock_once(node: impl LockNode) -> Redlock {
     let retry = Retry::fixed(Duration::MAX);
-    let timeout = Duration::from_secs(2);
-    Redlock::builder().node(node).retry(retry).node_timeout(timeout).build().unwrap()
+    Redlock::builder().node(node).retry(retry).ttl(LONG).node_timeout(NODE_TIMEOUT).build().unwrap()
 }
 
 async fn assert_fails_immediately(url: &str, message: &str) {
-    let timeout = Duration::from_secs(60);
     for redlock in [
-        lock_once(RedisNode::open(url).unwrap().connect_timeout(timeout)),
-        lock_once(PooledNode::open(url).unwrap().connect_timeout(timeout)),
-        lock_once(FredNode::open(url).unwrap().connect_timeout(timeout)),
+        lock_once(RedisNode::open(url).unwrap().connect_timeout(LONG).response_timeout(LONG)),
+        lock_once(PooledNode::open(url).unwrap().connect_timeout(LONG).response_timeout(LONG)),
+        lock_once(FredNode::open(url).unwrap().connect_timeout(LONG).response_timeout(LONG)),
     ] {
         let error = redlock.lock("job").await.unwrap_err();
         let node = error.report().unwrap().nodes()[0].error().unwrap().clone();
@@ -65,7 +68,7 @@ async fn a_port_with_another_protocol_is_reported() {
 async fn a_key_that_is_not_a_lock_ends_a_wait_immediately() {
     let servers = Servers::start(1).unwrap();
     servers[0].cmd::<u64>(&["LPUSH", "job", "not a lock"]).unwrap();
-    let redlock = lock_once(RedisNode::open(&servers[0].url()).unwrap());
+    let redlock = lock_once(redis_node(&servers[0].url()));
     let error = redlock.lock("job").await.unwrap_err();
     assert_eq!(
         error.report().unwrap().nodes()[0].error().unwrap().kind(),
@@ -80,9 +83,7 @@ async fn one_misconfigured_server_of_three_ends_no_wait() {
     let wrong = Options::new().password("s3same").start().unwrap();
     let mut urls = right.urls();
     urls.push(format!("redis://127.0.0.1:{}", wrong.port()));
-    let nodes = RedisNode::open_all(urls).unwrap();
-    let timeout = Duration::from_secs(2);
-    let redlock = Redlock::builder().nodes(nodes).node_timeout(timeout).build().unwrap();
+    let redlock = over(urls, node);
     let health = redlock.check().await.unwrap();
     assert_eq!(health.nodes().iter().filter(|node| node.error().is_some()).count(), 1);
     let guard = redlock.lock("job").await.unwrap();

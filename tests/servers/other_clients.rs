@@ -39,8 +39,9 @@ async fn other_clients_respect_our_locks_and_can_release_them() {
     let acquire = |server: &Server| -> Option<String> {
         server.cmd(&["SET", "r", "other", "NX", "PX", "600000"]).unwrap()
     };
-    // A majority has the key. The other nodes may still receive the request.
-    assert!(servers.iter().filter(|server| acquire(server).is_none()).count() >= 3);
+    // Otherwise, a late request could create a key after the other client has deleted them.
+    redlock.settled().await;
+    assert!(servers.iter().all(|server| acquire(server).is_none()));
     let lease = guard.into_lease();
     for server in &*servers {
         server.cmd::<u64>(&["EVAL", DELETE_IF_EQUAL, "1", "r", text(lease.token())]).unwrap();

@@ -37,7 +37,7 @@ async fn two_of_five_servers_may_die_and_three_are_reported_in_the_error() {
     servers[1].kill();
     servers[3].kill();
     let mut guard = redlock.lock("r").await.unwrap();
-    guard.extend(Duration::from_secs(20)).await.unwrap();
+    guard.extend(LONG).await.unwrap();
     assert_eq!(guard.release().await.outcome(), ReleaseOutcome::Released);
 
     servers[4].kill();
@@ -146,7 +146,7 @@ async fn cancelled_attempts_leave_no_key() {
         let lock = redlock.lock(format!("r{round}"));
         let attempt = async {
             let mut guard = lock.clone().await.unwrap();
-            guard.extend(Duration::from_secs(20)).await.unwrap();
+            guard.extend(LONG).await.unwrap();
             guard.release().await;
         };
         // The time of the cancellation varies from before the first byte to after the last.

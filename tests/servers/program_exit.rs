@@ -6,25 +6,24 @@ use redlock_testkit::server::{Servers, without_pauses};
 
 use crate::support::count_keys;
 
-/// Runs a program that exits while it holds a lock. Returns the number of servers that still have the key.
-fn keys_after_exit(how: &str, servers: &Servers) -> u64 {
-    let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
-    let output = program.arg(how).args(servers.urls()).output().unwrap();
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "locked\n", "{output:?}");
-    count_keys(servers)
+/// Runs a program that exits while it holds a lock. At most `most` servers may have the key afterwards.
+fn assert_released(how: &str, servers: &Servers, most: u64) {
+    // The program waits a second for a majority, and then 100 ms for the others.
+    without_pauses(ALLOWED_PAUSE, || {
+        servers.iter().for_each(|server| server.cmd::<()>(&["FLUSHALL"]).unwrap());
+        let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
+        let output = program.arg(how).args(servers.urls()).output().unwrap();
+        assert_eq!(String::from_utf8_lossy(&output.stdout), "locked\n", "{output:?}");
+        assert!(count_keys(servers) <= most, "{how} left the lock behind");
+    });
 }
 
 #[test]
 fn a_lock_is_released_when_main_returns() {
-    for how in ["return", "one-thread", "error", "panic", "blocking"] {
-        for count in [1, 3] {
-            let servers = Servers::start(count).unwrap();
-            // Once a majority has confirmed the release, the program waits only 100 ms for the
-            // other servers.
-            without_pauses(Duration::from_millis(20), || {
-                servers.iter().for_each(|server| server.cmd::<()>(&["FLUSHALL"]).unwrap());
-                assert_eq!(keys_after_exit(how, &servers), 0, "{how} left the lock behind");
-            });
+    for count in [1, 3] {
+        let servers = Servers::start(count).unwrap();
+        for how in ["return", "one-thread", "error", "panic", "blocking"] {
+            assert_released(how, &servers, 0);
         }
     }
 }
@@ -36,7 +35,7 @@ fn two_hundred_programs_in_a_row_find_the_lock_free() {
         let servers = Servers::start(count).unwrap();
         for how in ["return", "panic"] {
             for _ in 0..200 {
-                assert!(keys_after_exit(how, &servers) <= minority, "{how} left the lock behind");
+                assert_released(how, &servers, minority);
             }
         }
     }
@@ -55,12 +54,16 @@ fn process_exit_leaves_the_lock_until_its_ttl_has_passed() {
 
 #[test]
 fn a_hanging_server_does_not_prevent_the_release_on_the_others() {
-    let servers = Servers::start(3).unwrap();
-    servers[2].stop();
-    for _ in 0..3 {
-        let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
-        assert!(program.arg("return").args(servers.urls()).status().unwrap().success());
-        assert_eq!(count_keys(&servers[..2]), 0);
-    }
-    servers[2].cont();
+    without_pauses(ALLOWED_PAUSE, || {
+        let servers = Servers::start(3).unwrap();
+        servers[2].stop();
+        for _ in 0..3 {
+            let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
+            assert!(program.arg("return").args(servers.urls()).status().unwrap().success());
+            assert_eq!(count_keys(&servers[..2]), 0);
+        }
+        servers[2].cont();
+    });
 }
+
+const ALLOWED_PAUSE: Duration = Duration::from_millis(20);

@@ -9,12 +9,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_testkit::server::{Options, Server, Servers};
+use redlock_testkit::server::{Options, Server, Servers, Stopwatch};
 use redlocks::Redlock;
 use tokio::{runtime::Handle, task::JoinSet};
 
 use crate::{
-    common::{LONG, NODE_TIMEOUT, with_short_timeout},
+    common::{LONG, wait_until, with_short_timeout},
     support::{CONNECTIONS, MS, count_keys, five, node, redlock},
 };
 
@@ -77,16 +77,20 @@ async fn work(task: usize, redlock: Redlock, shared: Arc<Shared>) -> TaskResult 
 pub(crate) async fn disturb(servers: &mut Servers, continues: impl Fn() -> bool) -> u32 {
     let mut rounds = 0;
     while continues() {
-        let (stopped, killed) = (rounds as usize % 5, (rounds as usize + 2) % 5);
-        servers[stopped].stop();
-        servers[killed].kill();
-        tokio::time::sleep(300 * MS).await;
-        servers[stopped].cont();
-        tokio::task::block_in_place(|| servers[killed].restart()).unwrap();
-        tokio::time::sleep(200 * MS).await;
+        fail_two_servers(servers, rounds).await;
         rounds += 1;
     }
     rounds
+}
+
+async fn fail_two_servers(servers: &mut Servers, round: u32) {
+    let (stopped, killed) = (round as usize % 5, (round as usize + 2) % 5);
+    servers[stopped].stop();
+    servers[killed].kill();
+    tokio::time::sleep(300 * MS).await;
+    servers[stopped].cont();
+    tokio::task::block_in_place(|| servers[killed].restart()).unwrap();
+    tokio::time::sleep(200 * MS).await;
 }
 
 /// `SOAK_SECS` sets the duration.
@@ -109,19 +113,23 @@ async fn soak(seconds: u64) {
 
     let redlock = with_short_timeout(&servers, node);
     let shared = Arc::new(Shared::default());
+    let watch = Stopwatch::start();
     let mut workers = JoinSet::new();
     for task in 0..TASKS {
         workers.spawn(work(task, redlock.clone(), Arc::clone(&shared)));
     }
-    let start = Instant::now();
-    // On a busy machine, it takes longer until there are enough locks.
-    let continues = || {
-        let elapsed = start.elapsed().as_secs();
-        elapsed < seconds || (shared.acquired() <= MIN_ACQUIRED && elapsed < seconds + 60)
-    };
-    let rounds = disturb(&mut servers, continues).await;
+    let mut rounds = disturb(&mut servers, || watch.elapsed().as_secs() < seconds).await;
+    // On a busy machine, the next failure can come before the client has recovered. So these rounds wait for locks.
+    while shared.acquired() <= MIN_ACQUIRED {
+        let before = shared.acquired();
+        fail_two_servers(&mut servers, rounds).await;
+        rounds += 1;
+        for count in before..before + MIN_ACQUIRED / 5 {
+            wait_until("another lock is acquired", || shared.acquired() > count).await;
+        }
+    }
     shared.done.store(true, Ordering::Relaxed);
-    let lasted = start.elapsed();
+    let lasted = watch.elapsed();
     let mut all = TaskResult::default();
     for result in workers.join_all().await {
         all.add(&result);
@@ -159,9 +167,8 @@ async fn soak(seconds: u64) {
     assert_eq!(keys, 0, "keys are left");
     assert_eq!(left, 0, "tasks are left");
     assert!(connections.iter().all(|count| *count <= CONNECTIONS), "{connections:?}");
-    // A task that missed its wake-up would wait much longer than this.
-    assert!(all.longest_wait < TIMEOUT + NODE_TIMEOUT, "{:?}", all.longest_wait);
-    assert!(shared.acquired() > MIN_ACQUIRED, "only {} locks were acquired", shared.acquired());
+    // A task that is not woken waits much longer.
+    assert!(all.longest_wait < TIMEOUT + 5_000 * MS + watch.paused(), "{:?}", all.longest_wait);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
