@@ -7,7 +7,7 @@ use std::{
 
 use crate::{
     shell_session::{Expect, Step, console_blocks, run_steps, sh_blocks},
-    support::{CommandOutput, redlock},
+    support::{CommandOutput, redlock, without_long_pauses},
 };
 
 /// All pages of this repository that may have examples.
@@ -27,7 +27,7 @@ fn documented_sessions_print_the_documented_output() {
     let mut found = Vec::new();
     for (path, text) in pages() {
         for steps in console_blocks(&text) {
-            run_steps(&steps, Expect::Output);
+            without_long_pauses(|| run_steps(&steps, Expect::Output));
             found.push(path.clone());
         }
     }
@@ -40,7 +40,7 @@ fn documented_commands_succeed() {
     let mut found = Vec::new();
     for (path, text) in pages() {
         for steps in sh_blocks(&text) {
-            run_steps(&steps, Expect::Success);
+            without_long_pauses(|| run_steps(&steps, Expect::Success));
             found.push(path.clone());
         }
     }
@@ -57,7 +57,7 @@ fn the_examples_of_the_help_succeed() {
         let steps: Vec<_> = examples.map(Step::new).collect();
         assert!(!steps.is_empty(), "{command} has no examples");
         assert!(help.contains("Exit codes: "), "the exit codes of {command} are not documented");
-        run_steps(&steps, Expect::Success);
+        without_long_pauses(|| run_steps(&steps, Expect::Success));
     }
 }
 

@@ -4,24 +4,28 @@ use std::{fs, io::Write, process::Stdio, time::Duration};
 
 use redlock_testkit::server::{Options, Server, Servers};
 
-use crate::support::{CommandOutput, RunningCommand, TestCli, redlock, wait_until};
+use crate::support::{
+    CommandOutput, RunningCommand, TestCli, redlock, wait_until, without_long_pauses,
+};
 
 #[test]
 fn lock_prints_the_token_that_unlocks() {
-    let cli = TestCli::start();
-    let token = cli.lock("a", "10s");
-    assert_eq!(token.len(), 40, "{token}");
-    assert_eq!(cli.holders("a"), vec![Some(token.clone()); 3]);
-    let another = cli.run(&["unlock", "a", "wrong"]);
-    assert_eq!(another.code, Some(1), "{another:?}");
-    assert_eq!(cli.holders("a"), vec![Some(token.clone()); 3]);
-    let done = cli.run(&["unlock", "a", &token]);
-    assert_eq!((done.code, &*done.stdout, &*done.stderr), (Some(0), "", ""));
-    assert_eq!(cli.holders("a"), vec![None; 3]);
-    let again = cli.run(&["unlock", "a", &token]);
-    assert_eq!(again.code, Some(1), "a lock that is not held cannot be released: {again:?}");
-    assert!(again.stderr.contains("was not held"), "{again:?}");
-    assert!(!again.stderr.contains(&token), "{again:?}");
+    without_long_pauses(|| {
+        let cli = TestCli::start();
+        let token = cli.lock("a", "10s");
+        assert_eq!(token.len(), 40, "{token}");
+        assert_eq!(cli.holders("a"), vec![Some(token.clone()); 3]);
+        let another = cli.run(&["unlock", "a", "wrong"]);
+        assert_eq!(another.code, Some(1), "{another:?}");
+        assert_eq!(cli.holders("a"), vec![Some(token.clone()); 3]);
+        let done = cli.run(&["unlock", "a", &token]);
+        assert_eq!((done.code, &*done.stdout, &*done.stderr), (Some(0), "", ""));
+        assert_eq!(cli.holders("a"), vec![None; 3]);
+        let again = cli.run(&["unlock", "a", &token]);
+        assert_eq!(again.code, Some(1), "a lock that is not held cannot be released: {again:?}");
+        assert!(again.stderr.contains("was not held"), "{again:?}");
+        assert!(!again.stderr.contains(&token), "{again:?}");
+    });
 }
 
 #[test]
@@ -41,35 +45,40 @@ fn a_held_lock_is_acquired_only_by_waiting() {
 
 #[test]
 fn extend_never_shortens_a_lock() {
-    let cli = TestCli::start();
-    let token = cli.lock("a", "10s");
-    assert_eq!(cli.run(&["extend", "a", &token, "10m"]).code, Some(0));
-    let max = Duration::from_secs(600);
-    assert!(cli.remaining_ttls("a").iter().all(|ttl| *ttl > max / 2 && *ttl <= max));
-    assert_eq!(cli.run(&["extend", "a", &token, "10s"]).code, Some(0));
-    assert!(cli.remaining_ttls("a").iter().all(|ttl| *ttl > max / 2));
-    let wrong = cli.run(&["extend", "a", "wrong", "10m"]);
-    assert_eq!(wrong.code, Some(1), "{wrong:?}");
-    let free = cli.run(&["extend", "b", &token, "10m"]);
-    assert_eq!(free.code, Some(1), "{free:?}");
-    assert_eq!(cli.holders("b"), vec![None; 3], "extending a free lock does not acquire it");
+    without_long_pauses(|| {
+        let cli = TestCli::start();
+        let token = cli.lock("a", "10s");
+        assert_eq!(cli.run(&["extend", "a", &token, "10m"]).code, Some(0));
+        let max = Duration::from_secs(600);
+        assert!(cli.remaining_ttls("a").iter().all(|ttl| *ttl > max / 2 && *ttl <= max));
+        assert_eq!(cli.run(&["extend", "a", &token, "10s"]).code, Some(0));
+        assert!(cli.remaining_ttls("a").iter().all(|ttl| *ttl > max / 2));
+        let wrong = cli.run(&["extend", "a", "wrong", "10m"]);
+        assert_eq!(wrong.code, Some(1), "{wrong:?}");
+        let free = cli.run(&["extend", "b", &token, "10m"]);
+        assert_eq!(free.code, Some(1), "{free:?}");
+        assert_eq!(cli.holders("b"), vec![None; 3], "extending a free lock does not acquire it");
+    });
 }
 
 #[test]
 fn a_token_is_read_from_a_variable_or_standard_input() {
-    let cli = TestCli::start();
-    let token = cli.lock("a", "60s");
-    let extended = cli.command(&["extend", "a", "env:HIDDEN", "1m"]).env("HIDDEN", &token).output();
-    assert_eq!(CommandOutput::new(extended.unwrap()).code, Some(0));
-    let mut unlock = cli
-        .command(&["unlock", "a", "-"])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    writeln!(unlock.stdin.take().unwrap(), "{token}").unwrap();
-    assert_eq!(unlock.wait().unwrap().code(), Some(0));
-    assert_eq!(cli.holders("a"), vec![None; 3]);
+    without_long_pauses(|| {
+        let cli = TestCli::start();
+        let token = cli.lock("a", "60s");
+        let extended =
+            cli.command(&["extend", "a", "env:HIDDEN", "1m"]).env("HIDDEN", &token).output();
+        assert_eq!(CommandOutput::new(extended.unwrap()).code, Some(0));
+        let mut unlock = cli
+            .command(&["unlock", "a", "-"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        writeln!(unlock.stdin.take().unwrap(), "{token}").unwrap();
+        assert_eq!(unlock.wait().unwrap().code(), Some(0));
+        assert_eq!(cli.holders("a"), vec![None; 3]);
+    });
 }
 
 #[test]
@@ -102,41 +111,45 @@ fn json_contains_names_without_control_characters() {
 
 #[test]
 fn json_output_is_one_object() {
-    let cli = TestCli::start();
-    let acquired = cli.run(&["lock", "a", "10s", "--fencing", "--json"]);
-    assert_eq!(acquired.json("outcome"), "acquired");
-    assert_eq!(acquired.json("resource"), "a");
-    assert_eq!(acquired.json("ttl_ms"), 10_000);
-    assert!(acquired.json("validity_ms").as_u64().unwrap() < 10_000);
-    assert!(acquired.json("fencing_token").as_u64().unwrap() > 0);
-    let token = acquired.json("token").as_str().unwrap().to_owned();
-    let refused = cli.run(&["--json", "lock", "a", "10s"]);
-    assert_eq!((refused.code, &*refused.stderr), (Some(1), ""));
-    assert_eq!(refused.json("outcome"), "not_acquired");
-    assert_eq!(refused.json("exit_code"), 1);
-    assert!(refused.json("message").as_str().unwrap().starts_with("\"a\" is held"));
-    assert_eq!(cli.run(&["extend", "a", &token, "20s", "--json"]).json("outcome"), "extended");
-    assert_eq!(cli.run(&["unlock", "a", &token, "--json"]).json("outcome"), "released");
-    let free = cli.run(&["unlock", "a", &token, "--json"]);
-    assert_eq!((free.code, free.json("outcome")), (Some(1), "not_held".into()));
+    without_long_pauses(|| {
+        let cli = TestCli::start();
+        let acquired = cli.run(&["lock", "a", "10s", "--fencing", "--json"]);
+        assert_eq!(acquired.json("outcome"), "acquired");
+        assert_eq!(acquired.json("resource"), "a");
+        assert_eq!(acquired.json("ttl_ms"), 10_000);
+        assert!(acquired.json("validity_ms").as_u64().unwrap() < 10_000);
+        assert!(acquired.json("fencing_token").as_u64().unwrap() > 0);
+        let token = acquired.json("token").as_str().unwrap().to_owned();
+        let refused = cli.run(&["--json", "lock", "a", "10s"]);
+        assert_eq!((refused.code, &*refused.stderr), (Some(1), ""));
+        assert_eq!(refused.json("outcome"), "not_acquired");
+        assert_eq!(refused.json("exit_code"), 1);
+        assert!(refused.json("message").as_str().unwrap().starts_with("\"a\" is held"));
+        assert_eq!(cli.run(&["extend", "a", &token, "20s", "--json"]).json("outcome"), "extended");
+        assert_eq!(cli.run(&["unlock", "a", &token, "--json"]).json("outcome"), "released");
+        let free = cli.run(&["unlock", "a", &token, "--json"]);
+        assert_eq!((free.code, free.json("outcome")), (Some(1), "not_held".into()));
+    });
 }
 
 #[test]
 fn without_a_majority_of_nodes_the_exit_code_is_3() {
-    let mut cli = TestCli::start();
-    cli.servers[0].kill();
-    let token = cli.lock("a", "60s");
-    cli.servers[1].kill();
-    for args in [
-        &["lock", "a", "10s"][..],
-        &["lock", "a", "10s", "--wait", "300ms"],
-        &["extend", "a", &token, "10s"],
-        &["unlock", "a", &token],
-    ] {
-        let output = cli.run(args);
-        assert_eq!((output.code, &*output.stdout), (Some(3), ""), "{args:?} {output:?}");
-        assert!(output.stderr.contains("Connection refused"), "{output:?}");
-    }
+    without_long_pauses(|| {
+        let mut cli = TestCli::start();
+        cli.servers[0].kill();
+        let token = cli.lock("a", "60s");
+        cli.servers[1].kill();
+        for args in [
+            &["lock", "a", "10s"][..],
+            &["lock", "a", "10s", "--wait", "300ms"],
+            &["extend", "a", &token, "10s"],
+            &["unlock", "a", &token],
+        ] {
+            let output = cli.run(args);
+            assert_eq!((output.code, &*output.stdout), (Some(3), ""), "{args:?} {output:?}");
+            assert!(output.stderr.contains("Connection refused"), "{output:?}");
+        }
+    });
 }
 
 #[test]
@@ -218,26 +231,30 @@ fn servers_can_use_tls() {
 #[cfg(target_os = "linux")]
 #[test]
 fn a_lock_is_released_if_its_token_cannot_be_printed() {
-    let cli = TestCli::start();
-    let full = fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
-    let output =
-        CommandOutput::new(cli.command(&["lock", "a", "60s"]).stdout(full).output().unwrap());
-    assert_eq!(output.code, Some(70), "{output:?}");
-    assert!(output.stderr.contains("the lock was released"), "{output:?}");
-    assert_eq!(cli.holders("a"), vec![None; 3]);
+    without_long_pauses(|| {
+        let cli = TestCli::start();
+        let full = fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
+        let output =
+            CommandOutput::new(cli.command(&["lock", "a", "60s"]).stdout(full).output().unwrap());
+        assert_eq!(output.code, Some(70), "{output:?}");
+        assert!(output.stderr.contains("the lock was released"), "{output:?}");
+        assert_eq!(cli.holders("a"), vec![None; 3]);
+    });
 }
 
 #[cfg(unix)]
 #[test]
 fn an_interrupted_waiter_acquires_nothing() {
-    let cli = TestCli::start();
-    let token = cli.lock("a", "60s");
-    let waiter =
-        &mut RunningCommand::start(&mut cli.command(&["lock", "a", "60s", "--wait", "1m"]));
-    wait_for_subscriber(&cli);
-    waiter.signal(rustix::process::Signal::INT);
-    assert_eq!(waiter.wait().0, Some(130));
-    assert_eq!(cli.holders("a"), vec![Some(token); 3]);
+    without_long_pauses(|| {
+        let cli = TestCli::start();
+        let token = cli.lock("a", "60s");
+        let waiter =
+            &mut RunningCommand::start(&mut cli.command(&["lock", "a", "60s", "--wait", "1m"]));
+        wait_for_subscriber(&cli);
+        waiter.signal(rustix::process::Signal::INT);
+        assert_eq!(waiter.wait().0, Some(130));
+        assert_eq!(cli.holders("a"), vec![Some(token); 3]);
+    });
 }
 
 #[cfg(unix)]

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 use crate::{
     run::is_alive,
-    support::{LONG, RunningCommand, TestCli, wait_until},
+    support::{LONG, RunningCommand, TestCli, wait_until, without_long_pauses},
 };
 
 /// A shell that ignores SIGTERM and prints its process id, with a child that ignores SIGTERM, too.
@@ -103,34 +103,38 @@ impl Trial {
 
 #[test]
 fn the_command_has_time_to_clean_up_after_sigterm() {
-    let cli = TestCli::start();
-    let script = "trap 'echo cleaning up; sleep 0.2; echo done; exit 0' TERM; echo $$; \
-                  while :; do sleep 0.01; done";
-    let args = ["run", "a", "--ttl", "61500ms", "--grace", "1m", "--", "sh", "-c", script];
-    let mut running = RunningCommand::start(&mut cli.command(&args));
-    let group = running.next_line();
-    cli.stop_servers();
-    assert_eq!(running.next_line(), "cleaning up");
-    assert_eq!(running.next_line(), "done");
-    cli.continue_servers();
-    let (code, stderr) = running.wait();
-    assert_eq!(code, Some(76), "the exit code of the command does not matter: {stderr}");
-    assert!(!is_alive(&group));
+    without_long_pauses(|| {
+        let cli = TestCli::start();
+        let script = "trap 'echo cleaning up; sleep 0.2; echo done; exit 0' TERM; echo $$; \
+                      while :; do sleep 0.01; done";
+        let args = ["run", "a", "--ttl", "61500ms", "--grace", "1m", "--", "sh", "-c", script];
+        let mut running = RunningCommand::start(&mut cli.command(&args));
+        let group = running.next_line();
+        cli.stop_servers();
+        assert_eq!(running.next_line(), "cleaning up");
+        assert_eq!(running.next_line(), "done");
+        cli.continue_servers();
+        let (code, stderr) = running.wait();
+        assert_eq!(code, Some(76), "the exit code of the command does not matter: {stderr}");
+        assert!(!is_alive(&group));
+    });
 }
 
 #[test]
 fn the_command_is_stopped_if_another_client_has_the_lock() {
-    let cli = TestCli::start();
-    let args = ["run", "a", "--ttl", "3s", "--wait", "30s", "--", "sh", "-c", STUBBORN];
-    let mut running = RunningCommand::start(&mut cli.command(&args));
-    let group = running.next_line();
-    for server in cli.servers.iter() {
-        server.cmd::<()>(&["SET", "a", "another", "PX", "60000"]).unwrap();
-    }
-    let (code, stderr) = running.wait();
-    assert_eq!(code, Some(76), "{stderr}");
-    assert!(!is_alive(&group));
-    assert_eq!(cli.holders("a"), vec![Some("another".to_owned()); 3]);
+    without_long_pauses(|| {
+        let cli = TestCli::start();
+        let args = ["run", "a", "--ttl", "3s", "--wait", "30s", "--", "sh", "-c", STUBBORN];
+        let mut running = RunningCommand::start(&mut cli.command(&args));
+        let group = running.next_line();
+        for server in cli.servers.iter() {
+            server.cmd::<()>(&["SET", "a", "another", "PX", "60000"]).unwrap();
+        }
+        let (code, stderr) = running.wait();
+        assert_eq!(code, Some(76), "{stderr}");
+        assert!(!is_alive(&group));
+        assert_eq!(cli.holders("a"), vec![Some("another".to_owned()); 3]);
+    });
 }
 
 #[test]
@@ -153,39 +157,43 @@ fn a_loss_is_reported_even_if_the_command_has_succeeded() {
 
 #[test]
 fn a_suspended_command_is_killed() {
-    let cli = TestCli::start();
-    let args = [
-        "run",
-        "a",
-        "--ttl",
-        "2s",
-        "--wait",
-        "30s",
-        "--",
-        "sh",
-        "-c",
-        "echo $$; kill -STOP $$; sleep 100",
-    ];
-    let mut running = RunningCommand::start(&mut cli.command(&args));
-    let group = running.next_line();
-    cli.stop_servers();
-    let (code, stderr) = running.wait();
-    cli.continue_servers();
-    assert_eq!(code, Some(76), "{stderr}");
-    assert!(!is_alive(&group));
+    without_long_pauses(|| {
+        let cli = TestCli::start();
+        let args = [
+            "run",
+            "a",
+            "--ttl",
+            "2s",
+            "--wait",
+            "30s",
+            "--",
+            "sh",
+            "-c",
+            "echo $$; kill -STOP $$; sleep 100",
+        ];
+        let mut running = RunningCommand::start(&mut cli.command(&args));
+        let group = running.next_line();
+        cli.stop_servers();
+        let (code, stderr) = running.wait();
+        cli.continue_servers();
+        assert_eq!(code, Some(76), "{stderr}");
+        assert!(!is_alive(&group));
+    });
 }
 
 #[test]
 fn the_command_is_stopped_when_a_suspended_run_continues() {
-    let cli = TestCli::start();
-    let args = ["run", "a", "--ttl", "2s", "--wait", "30s", "--", "sh", "-c", STUBBORN];
-    let mut running = RunningCommand::start(&mut cli.command(&args));
-    let group = running.next_line();
-    running.signal(Signal::STOP);
-    wait_until("the lock has expired", || cli.holders("a") == vec![None; 3]);
-    assert!(is_alive(&group), "a suspended process cannot stop its command");
-    running.signal(Signal::CONT);
-    let (code, stderr) = running.wait();
-    assert_eq!(code, Some(76), "{stderr}");
-    assert!(!is_alive(&group));
+    without_long_pauses(|| {
+        let cli = TestCli::start();
+        let args = ["run", "a", "--ttl", "2s", "--wait", "30s", "--", "sh", "-c", STUBBORN];
+        let mut running = RunningCommand::start(&mut cli.command(&args));
+        let group = running.next_line();
+        running.signal(Signal::STOP);
+        wait_until("the lock has expired", || cli.holders("a") == vec![None; 3]);
+        assert!(is_alive(&group), "a suspended process cannot stop its command");
+        running.signal(Signal::CONT);
+        let (code, stderr) = running.wait();
+        assert_eq!(code, Some(76), "{stderr}");
+        assert!(!is_alive(&group));
+    });
 }

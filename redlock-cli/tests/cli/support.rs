@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_testkit::server::{Server, Servers};
+use redlock_testkit::server::{Server, Servers, without_pauses};
 
 /// Longer than any operation takes on a busy machine.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
@@ -211,4 +211,10 @@ pub(crate) fn wait_until(description: &str, mut condition: impl FnMut() -> bool)
         assert!(start.elapsed() < LONG, "not within {LONG:?}: {description}");
         thread::sleep(Duration::from_millis(5));
     }
+}
+
+/// Runs a test that has a short TTL or needs the answers of all servers, and repeats it if it fails while the machine
+/// pauses. After a majority has answered, `redlock` waits only 200 ms for the other servers.
+pub(crate) fn without_long_pauses(test: impl FnMut()) {
+    without_pauses(Duration::from_millis(50), test);
 }

@@ -5,7 +5,7 @@ use std::{
     process::Command,
 };
 
-use crate::support::{RunningCommand, TestCli, wait_until};
+use crate::support::{RunningCommand, TestCli, wait_until, without_long_pauses};
 
 /// Runs a shell command in a new terminal. `$REDLOCK` is the program.
 fn start_in_terminal(cli: &TestCli, shell_command: &str) -> (RunningCommand, PipeWriter) {
@@ -74,15 +74,17 @@ fn ctrl_z_suspends_the_command_and_returns_to_the_shell() {
 
 #[test]
 fn a_suspended_command_is_stopped_if_its_lock_has_ended() {
-    let cli = TestCli::start();
-    let (mut running, mut keyboard) = start_in_terminal(&cli, SHELL);
-    let script = "sh -c 'echo ready; read a </dev/tty; echo continued'";
-    writeln!(keyboard, "\"$REDLOCK\" run a --ttl 2s --wait 1m -- {script}").unwrap();
-    wait_for_line(&mut running, "ready");
-    keyboard.write_all(CTRL_Z).unwrap();
-    wait_until("the lock has expired", || cli.holders("a") == vec![None; 3]);
-    writeln!(keyboard, "fg; exit $?").unwrap();
-    assert_eq!(running.wait().0, Some(76));
+    without_long_pauses(|| {
+        let cli = TestCli::start();
+        let (mut running, mut keyboard) = start_in_terminal(&cli, SHELL);
+        let script = "sh -c 'echo ready; read a </dev/tty; echo continued'";
+        writeln!(keyboard, "\"$REDLOCK\" run a --ttl 2s --wait 1m -- {script}").unwrap();
+        wait_for_line(&mut running, "ready");
+        keyboard.write_all(CTRL_Z).unwrap();
+        wait_until("the lock has expired", || cli.holders("a") == vec![None; 3]);
+        writeln!(keyboard, "fg; exit $?").unwrap();
+        assert_eq!(running.wait().0, Some(76));
+    });
 }
 
 /// A background process receives SIGTTIN when another process in its pipeline reads from the
@@ -102,14 +104,16 @@ fn the_lock_is_not_suspended_if_another_program_needs_the_terminal() {
 
 #[test]
 fn ctrl_c_ends_the_command_and_its_script() {
-    let cli = TestCli::start();
-    for shell in ["sh", "bash"] {
-        let script = "\"$REDLOCK\" run a -- sh -c \"echo ready; read a </dev/tty\"; exit 7";
-        let (mut running, mut keyboard) =
-            start_in_terminal(&cli, &format!("{shell} -c '{script}'"));
-        wait_for_line(&mut running, "ready");
-        keyboard.write_all(CTRL_C).unwrap();
-        assert_eq!(running.wait().0, Some(130), "{shell}");
-        assert_eq!(cli.holders("a"), vec![None; 3]);
-    }
+    without_long_pauses(|| {
+        let cli = TestCli::start();
+        for shell in ["sh", "bash"] {
+            let script = "\"$REDLOCK\" run a -- sh -c \"echo ready; read a </dev/tty\"; exit 7";
+            let (mut running, mut keyboard) =
+                start_in_terminal(&cli, &format!("{shell} -c '{script}'"));
+            wait_for_line(&mut running, "ready");
+            keyboard.write_all(CTRL_C).unwrap();
+            assert_eq!(running.wait().0, Some(130), "{shell}");
+            assert_eq!(cli.holders("a"), vec![None; 3]);
+        }
+    });
 }
