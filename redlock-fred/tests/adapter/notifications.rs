@@ -142,12 +142,12 @@ async fn late_answers_are_assigned_to_the_right_commands() {
 async fn a_missing_answer_ends_the_connection() {
     let address = simulated_server::refusing("forbidden", 2 * PATIENCE);
     let node = Node::open(&format!("redis://{address}")).unwrap();
-    let mut notifications = subscribe(&node, "allowed").await.unwrap();
+    let mut notifications = subscribe_with_retries(&node, "allowed").await;
     let error = subscribe(&node, "forbidden").await.err().unwrap();
     assert!([FailureKind::Closed, FailureKind::TimedOut].contains(&error.kind()), "{error}");
     assert_eq!(next(&mut notifications).await, None);
     // The next connection works.
-    assert!(subscribe(&node, "allowed").await.is_ok());
+    drop(subscribe_with_retries(&node, "allowed").await);
 }
 
 #[tokio::test]

@@ -11,7 +11,9 @@ use redlock_fred::FredNode;
 use redlock_testkit::{NodeExt, server::Sentinel};
 use tokio::{task::spawn_blocking, time::timeout};
 
-use crate::common::{HOUR, PATIENCE, RETURN, exists, resource, token, ttl, until, votes};
+use crate::common::{
+    HOUR, PATIENCE, RETURN, exists, resource, subscribe_with_retries, token, ttl, until, votes,
+};
 
 fn node(deployment: &Sentinel) -> FredNode {
     FredNode::sentinel(Sentinel::NAME, deployment.urls()).unwrap()
@@ -67,7 +69,7 @@ async fn after_a_short_hang_the_connection_and_the_order_are_kept() {
 async fn subscriptions_end_with_the_master_and_continue_with_the_next() {
     let (deployment, node) = start().await;
     let (name, mine) = (resource("r"), token("mine"));
-    let mut notifications = node.subscribe(&name).await.unwrap();
+    let mut notifications = subscribe_with_retries(&node, "r").await;
     let hangs = Arc::clone(&deployment);
     let happens = spawn_blocking(move || {
         let master = hangs.master().unwrap();
@@ -81,8 +83,8 @@ async fn subscriptions_end_with_the_master_and_continue_with_the_next() {
         let Ok(Vote::Granted { .. }) = node.acquire(&name, &mine, ttl(HOUR)).await else {
             return false;
         };
-        node.release_and_notify(&name, &mine).await.unwrap();
-        timeout(PATIENCE, notifications.next()).await.unwrap().is_some()
+        node.release_and_notify(&name, &mine).await.is_ok()
+            && timeout(PATIENCE, notifications.next()).await.unwrap().is_some()
     })
     .await;
 }

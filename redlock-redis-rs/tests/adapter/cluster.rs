@@ -300,7 +300,7 @@ async fn subscriptions_continue_on_another_server() {
 #[tokio::test]
 async fn a_server_without_cluster_support_is_rejected() {
     let server = Server::start().unwrap();
-    let node = RedisNode::cluster([server.url()]).unwrap();
+    let node = patient(RedisNode::cluster([server.url()]).unwrap());
     let error = node.inspect(&resource("r")).await.unwrap_err();
     assert_eq!(error.delivery(), Delivery::NotSent);
     assert!(error.to_string().contains("cluster support disabled"), "{error}");

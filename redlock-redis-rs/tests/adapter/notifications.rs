@@ -20,8 +20,8 @@ fn without_a_runtime_subscribing_fails() {
 #[cfg(unix)]
 #[tokio::test]
 async fn notifications_are_received_over_a_unix_socket() {
-    let server = Server::start().unwrap();
-    let Some(path) = server.unix_socket() else { return };
+    let server = redlock_testkit::server::Options::new().unix_socket().start().unwrap();
+    let path = server.unix_socket().unwrap();
     let node = open(&format!("unix://{}", path.display()));
     let mut notifications = node.subscribe(&resource("r")).await.unwrap();
     node.notify(&resource("r")).await.unwrap();

@@ -37,7 +37,8 @@ pub(crate) fn signals(server: &Server) -> u64 {
 /// Another client that waits like python-redis-lock, without a timeout. Returns `true` after a signal.
 pub(crate) async fn blocked_client(server: &Server) -> tokio::task::JoinHandle<bool> {
     let client = redis::Client::open(server.url()).unwrap();
-    let config = redis::AsyncConnectionConfig::new().set_response_timeout(None);
+    let config =
+        redis::AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
     let mut connection =
         client.get_multiplexed_async_connection_with_config(&config).await.unwrap();
     let before = blocked(server);
@@ -132,10 +133,8 @@ async fn reset_releases_any_lock_and_wakes_one_waiter() {
 async fn reset_all_deletes_all_locks_and_nothing_else() {
     let server = Server::start().unwrap();
     let node = node(&server);
-    let names: Vec<_> = (0..2_500).map(|number| format!("r{number}")).collect();
-    for name in &names {
-        server.cmd::<()>(&["SET", &format!("lock:{name}"), "theirs"]).unwrap();
-    }
+    let create = "for i = 1, 2500 do redis.call('SET', 'lock:r' .. i, 'theirs') end";
+    server.cmd::<()>(&["EVAL", create, "0"]).unwrap();
     server.cmd::<()>(&["SET", "block:r", "kept"]).unwrap();
     server.cmd::<()>(&["SET", "lock:", "kept"]).unwrap();
     server.cmd::<()>(&["SET", "lock:empty", ""]).unwrap();

@@ -209,7 +209,7 @@ async fn only_waiters_have_connections_of_their_own() {
     assert_eq!(server.connections().unwrap().len(), 3);
     drop(streams);
     settled().await;
-    assert_eq!(server.connections().unwrap().len(), 1);
+    until(PATIENCE, async || server.connections().unwrap().len() == 1).await;
     // Older servers count all subcommands of `CLIENT` together.
     let unblocked = server.calls("client|unblock").unwrap() + server.calls("client").unwrap();
     assert!(unblocked >= 2, "the waits were not cancelled");

@@ -330,7 +330,7 @@ fn runtimes_do_not_wait_for_each_other() {
     assert!(server.connections().unwrap().len() <= 4 + 4);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_restart_between_two_requests_costs_no_vote() {
     let server = Server::start().unwrap();
     let pool = pool(&server.url(), 1);

@@ -287,10 +287,15 @@ async fn concurrent_increments_in_rust_and_python_are_not_lost() {
     }
     let work = (0..2).map(|_| {
         let rarely = Retry::fixed(Duration::from_secs(60));
-        let redlock = Redlock::builder().node(node(&server)).retry(rarely).build().unwrap();
+        let redlock = Redlock::builder().node(node(&server)).retry(rarely);
+        let redlock = redlock.ttl(10 * PATIENCE).node_timeout(PATIENCE).build().unwrap();
         let client = redis::Client::open(server.url()).unwrap();
         tokio::spawn(async move {
-            let mut connection = client.get_multiplexed_async_connection().await.unwrap();
+            let config = redis::AsyncConnectionConfig::new()
+                .set_connection_timeout(None)
+                .set_response_timeout(None);
+            let mut connection =
+                client.get_multiplexed_async_connection_with_config(&config).await.unwrap();
             let lock = redlock.lock("r");
             for _ in 0..100 {
                 let guard = lock.clone().timeout(Duration::from_secs(60)).await.unwrap();
@@ -318,7 +323,8 @@ async fn concurrent_increments_in_rust_and_python_are_not_lost() {
 async fn rust_and_python_can_take_turns() {
     let server = Server::start().unwrap();
     let rarely = Retry::fixed(Duration::from_secs(60));
-    let redlock = Redlock::builder().node(node(&server)).retry(rarely).build().unwrap();
+    let redlock = Redlock::builder().node(node(&server)).retry(rarely);
+    let redlock = redlock.ttl(10 * PATIENCE).node_timeout(PATIENCE).build().unwrap();
     let lock = redlock.lock("r");
     let mut python = Program::start(&server, "").await;
     for _ in 0..5 {

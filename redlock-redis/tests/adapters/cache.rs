@@ -9,7 +9,7 @@ use redlock_testkit::server::{Options, Server};
 
 use crate::{
     Store,
-    common::{HOUR, PATIENCE, has_ttl, node, pttl, until},
+    common::{HOUR, PATIENCE, has_ttl, node, open, pttl, until},
 };
 
 fn cache(server: &Server) -> Store {
@@ -119,8 +119,9 @@ async fn a_stopped_server_is_an_error() {
 async fn the_documented_permissions_are_sufficient() {
     let may = ["+get", "+pttl", "+set", "+eval", "+evalsha", "~redlocks:cache:*"];
     let server = Options::new().user("u", "secret", may).start().unwrap();
-    let cache = Store::open(&server.url_of("u").unwrap()).unwrap();
+    let cache = Store::on(open(&server.url_of("u").unwrap()));
     cache.write("k", b"v", for_millis(HOUR, 0)).await.unwrap();
     assert_eq!(age(&cache, "k").await, Some(CacheAge::Fresh));
+    let cache = Store::open(&server.url_of("u").unwrap()).unwrap();
     assert!(!format!("{cache:?}").contains("secret"), "{cache:?}");
 }

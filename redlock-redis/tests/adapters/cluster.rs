@@ -306,9 +306,7 @@ async fn a_failed_listing_keeps_the_connections() {
 
 #[tokio::test]
 async fn listing_fails_if_the_cluster_is_down() {
-    // The others notice that a master is dead after half a second.
-    let options = Options::new().args(["--cluster-node-timeout", "500"]);
-    let mut cluster = Cluster::with(3, &options).unwrap();
+    let mut cluster = Cluster::start().unwrap();
     hold(&node(&cluster), 30).await;
     let page = |server: &Server| {
         let words = [
@@ -324,6 +322,10 @@ async fn listing_fails_if_the_cluster_is_down() {
         server.cmd::<()>(&words).map_err(|error| error.to_string())
     };
     page(&cluster[0]).unwrap();
+    // With this timeout from the start, a busy machine could take the cluster down too early.
+    for server in cluster.iter() {
+        server.cmd::<()>(&["CONFIG", "SET", "cluster-node-timeout", "500"]).unwrap();
+    }
     cluster[1].kill();
     until(PATIENCE, async || {
         page(&cluster[0]).is_err_and(|error| error.contains("cannot be read"))

@@ -1,8 +1,9 @@
 //! Helpers for the tests of all Redis adapters.
 
 use std::{
-    future::Future,
+    future::{Future, poll_fn},
     pin::pin,
+    task::Poll,
     time::{Duration, Instant},
 };
 
@@ -74,15 +75,26 @@ pub(crate) async fn subscribe_with_retries(
 }
 
 /// Polls a future this many times, and drops it. Returns whether it had finished.
+///
+/// After the first 20 polls, the future is polled only when it is woken. So a slow server needs no more polls than a
+/// fast one.
 pub(crate) async fn poll_and_drop<T>(call: impl Future<Output = T>, polls: usize) -> bool {
     let mut call = pin!(call);
-    for _ in 0..polls {
+    let early = polls.min(20);
+    for _ in 0..early {
         if futures::poll!(&mut call).is_ready() {
             return true;
         }
         tokio::task::yield_now().await;
     }
-    false
+    let mut left = polls - early;
+    left > 0
+        && poll_fn(|context| {
+            left -= 1;
+            let is_done = call.as_mut().poll(context).is_ready();
+            if is_done || left == 0 { Poll::Ready(is_done) } else { Poll::Pending }
+        })
+        .await
 }
 
 /// Cancels a lock's requests after every possible number of polls, and calls `check` each time.
@@ -116,6 +128,10 @@ pub(crate) async fn restart_costs_no_vote(node: &dyn LockNode, mut server: Serve
         server
     });
     let _server = restarted.await.unwrap();
+    // Lets the tasks of the node see the end of the connection. The runtime must have only this thread.
+    for _ in 0..20 {
+        tokio::task::yield_now().await;
+    }
     let vote = node.acquire(&resource("r"), &token("t"), ttl(HOUR)).await;
     assert_eq!(vote.unwrap(), Vote::granted());
 }
@@ -182,14 +198,18 @@ where
     F: Future<Output = bool>,
     P: FnMut() -> F,
 {
-    let watch = Stopwatch::start();
+    // A stopwatch needs a thread, and would not lengthen a long limit.
+    let (start, watch) = (Instant::now(), (limit < PATIENCE).then(Stopwatch::start));
     loop {
         let done = probe().await;
-        assert!(!watch.exceeds(limit), "not within {limit:?}");
+        let is_late = watch.as_ref().map_or(start.elapsed() > limit, |watch| watch.exceeds(limit));
+        assert!(!is_late, "not within {limit:?}");
         if done {
-            return watch.elapsed();
+            return start.elapsed();
         }
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        let pause =
+            (start.elapsed() / 10).clamp(Duration::from_millis(2), Duration::from_millis(50));
+        tokio::time::sleep(pause).await;
     }
 }
 

@@ -22,7 +22,7 @@ use crate::common::{
     poll_and_drop, resource, restart_costs_no_vote, token, ttl, until, votes,
 };
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_restart_between_two_requests_costs_no_vote() {
     let server = Server::start().unwrap();
     let node = node(&server);

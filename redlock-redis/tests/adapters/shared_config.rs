@@ -41,6 +41,7 @@ async fn a_client_with_more_nodes_is_rejected_until_the_keys_are_deleted() {
         assert!(!exists(server, "r"));
     }
     three.lock("r").await.unwrap().release().await;
+    three.settled().await;
 
     for server in &servers[..3] {
         server.cmd::<()>(&["DEL", "redlocks:cfg:jobs"]).unwrap();
