@@ -23,7 +23,7 @@ use redlocks::{
     runtime::{Runtime, TokioRuntime},
 };
 
-use crate::support::MS;
+use crate::support::{MS, redis_node};
 
 /// A node that sends each `Acquire` and `RaiseFence` a second time, a few milliseconds later and through another
 /// connection.
@@ -105,8 +105,8 @@ fn redlock(
     unit: Duration,
 ) -> Redlock {
     let nodes = servers.iter().zip(proxies).map(|(server, proxy)| {
-        let node = RedisNode::open(&server.url()).unwrap();
-        let late = RedisNode::open(&proxy.url()).unwrap();
+        let node = redis_node(&server.url());
+        let late = redis_node(&proxy.url());
         DuplicatingNode { node, late, unit, counters: Arc::clone(counters) }
     });
     let builder = Redlock::builder().nodes(nodes);

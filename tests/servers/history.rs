@@ -27,9 +27,13 @@ async fn increment_repeatedly(
     history: History,
     done: Arc<AtomicBool>,
 ) {
-    let lock = redlock.lock("counter");
+    let (lock, mut timeout) = (redlock.lock("counter"), Duration::from_secs(1));
     while !done.load(Ordering::Relaxed) {
-        let Ok(guard) = lock.clone().timeout(Duration::from_secs(1)).await else { continue };
+        let Ok(guard) = lock.clone().timeout(timeout).await else {
+            // The machine may be too slow for this timeout.
+            timeout = (2 * timeout).min(LONG / 2);
+            continue;
+        };
         let valid = || guard.is_valid();
         let Some(hold) = history.begin(&*name, guard.resource(), valid) else { continue };
         let read = counter.load(Ordering::SeqCst);

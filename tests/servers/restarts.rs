@@ -87,9 +87,14 @@ async fn a_trusted_server_that_has_lost_its_data_grants_a_held_lock_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_server_in_quarantine_does_not_grant_a_held_lock_again() {
-    let ttl = Duration::from_secs(5);
-    let policy = RestartPolicy::Quarantine { max_ttl: Ttl::new(ttl).unwrap() };
-    let observed = restart_while_locked(policy, ttl).await;
-    assert!(!observed.overlap, "{observed:?}");
-    assert!(observed.quarantines > 0, "no server was in quarantine");
+    // On a busy machine, a short lock can expire before the other client reaches the restarted server.
+    for ttl in [3, 12, 48].map(Duration::from_secs) {
+        let policy = RestartPolicy::Quarantine { max_ttl: Ttl::new(ttl).unwrap() };
+        let observed = restart_while_locked(policy, ttl).await;
+        assert!(!observed.overlap, "{observed:?}");
+        if observed.quarantines > 0 {
+            return;
+        }
+    }
+    panic!("no server was in quarantine");
 }

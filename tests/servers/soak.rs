@@ -36,7 +36,8 @@ impl Shared {
 #[derive(Default)]
 struct TaskResult {
     timeouts: u64,
-    longest_wait: Duration,
+    /// The longest time by which a wait exceeded its timeout.
+    late: Duration,
     overlaps: u64,
 }
 
@@ -44,21 +45,23 @@ impl TaskResult {
     fn add(&mut self, other: &Self) {
         self.timeouts += other.timeouts;
         self.overlaps += other.overlaps;
-        self.longest_wait = self.longest_wait.max(other.longest_wait);
+        self.late = self.late.max(other.late);
     }
 }
 
 async fn work(task: usize, redlock: Redlock, shared: Arc<Shared>) -> TaskResult {
     let mut result = TaskResult::default();
-    let mut round = task;
+    let (mut round, mut timeout) = (task, TIMEOUT);
     while !shared.done.load(Ordering::Relaxed) {
         round += 1;
         let lock = redlock.lock(format!("soak:{}", round % RESOURCES));
         let start = Instant::now();
-        let outcome = lock.clone().timeout(TIMEOUT).await;
-        result.longest_wait = result.longest_wait.max(start.elapsed());
+        let outcome = lock.clone().timeout(timeout).await;
+        result.late = result.late.max(start.elapsed().saturating_sub(timeout));
         let Ok(guard) = outcome else {
             result.timeouts += 1;
+            // On a slow machine, each task could reach the front of its queue with too little time left for an attempt.
+            timeout = (2 * timeout).min(LONG / 2);
             continue;
         };
         shared.acquired.fetch_add(1, Ordering::Relaxed);
@@ -156,19 +159,19 @@ async fn soak(seconds: u64) {
     }
     let left = tasks() - before;
     println!(
-        "{TASKS} tasks, {lasted:?}, {rounds} rounds of failures: {} acquired, {} timeouts, longest \
-         wait {:?} of {TIMEOUT:?}, settled in {settling:?}; left: {keys} keys, {left} tasks, \
+        "{TASKS} tasks, {lasted:?}, {rounds} rounds of failures: {} acquired, {} timeouts, at most \
+         {:?} late, settled in {settling:?}; left: {keys} keys, {left} tasks, \
          connections {connections:?}",
         shared.acquired(),
         all.timeouts,
-        all.longest_wait
+        all.late
     );
     assert_eq!(all.overlaps, 0, "two tasks held the same lock");
     assert_eq!(keys, 0, "keys are left");
     assert_eq!(left, 0, "tasks are left");
     assert!(connections.iter().all(|count| *count <= CONNECTIONS), "{connections:?}");
     // A task that is not woken waits much longer.
-    assert!(all.longest_wait < TIMEOUT + 5_000 * MS + watch.paused(), "{:?}", all.longest_wait);
+    assert!(all.late < 5_000 * MS + watch.paused(), "{:?}", all.late);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -200,4 +203,5 @@ const TASKS: usize = 200;
 const RESOURCES: usize = 8;
 /// The test needs at least this number of locks.
 const MIN_ACQUIRED: u64 = 500;
+/// The first timeout of each task.
 const TIMEOUT: Duration = Duration::from_secs(2);

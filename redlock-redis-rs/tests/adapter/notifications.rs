@@ -3,7 +3,7 @@
 use futures::StreamExt;
 use redlock_core::{FailureKind, LockNode};
 use redlock_redis_rs::RedisNode;
-use redlock_testkit::server::Server;
+use redlock_testkit::server::{Options, Server};
 use tokio::time::timeout;
 
 use crate::common::{PATIENCE, ends_when_the_server_hangs, node, open, resource};
@@ -20,7 +20,7 @@ fn without_a_runtime_subscribing_fails() {
 #[cfg(unix)]
 #[tokio::test]
 async fn notifications_are_received_over_a_unix_socket() {
-    let server = redlock_testkit::server::Options::new().unix_socket().start().unwrap();
+    let server = Options::new().unix_socket().start().unwrap();
     let path = server.unix_socket().unwrap();
     let node = open(&format!("unix://{}", path.display()));
     let mut notifications = node.subscribe(&resource("r")).await.unwrap();
