@@ -1,11 +1,13 @@
 //! `run` after the lock was lost.
 
 use std::{
+    io::{BufRead, BufReader, Write},
+    net::TcpStream,
     thread,
     time::{Duration, Instant},
 };
 
-use redlock_testkit::server::without_pauses;
+use redlock_testkit::server::{Server, without_pauses};
 use rustix::process::Signal;
 
 use crate::{
@@ -42,8 +44,12 @@ fn nothing_is_left_when_the_ttl_ends(count: usize) {
         let last = trials.last().unwrap();
         cli.wait_for_renewal(&last.name, last.ttl);
         cli.pause_writes();
-        for trial in &mut trials {
-            trial.end = trial.end(&cli);
+        let expiries: Vec<_> = cli.servers.iter().map(|server| expiries(server, &trials)).collect();
+        for (index, trial) in trials.iter_mut().enumerate() {
+            let mut ends: Vec<_> = expiries.iter().map(|of_server| of_server[index]).collect();
+            // The lock loses its majority when two of the three keys have expired.
+            ends.sort();
+            trial.end = ends[1];
         }
         cli.stop_servers();
         while trials.iter().any(|trial| trial.gone.is_none()) {
@@ -89,16 +95,18 @@ impl Trial {
         let (group, ttl) = (running.next_line(), Duration::from_millis(millis));
         Self { name, ttl, running, group, end: Instant::now(), gone: None }
     }
+}
 
-    /// When the lock loses its majority if it is not renewed: when two of the three keys have expired.
-    fn end(&self, cli: &TestCli) -> Instant {
-        let now = Instant::now();
-        let mut ttls = cli.remaining_ttls(&self.name);
-        assert_eq!(ttls.len(), 3, "{}", self.name);
-        // The last renewal may have reached only two servers.
-        ttls.sort();
-        now + ttls[1]
-    }
+/// The earliest time at which the key of each trial can expire. This takes one round trip, because keys could expire
+/// during many.
+fn expiries(server: &Server, trials: &[Trial]) -> Vec<Instant> {
+    let commands: Vec<_> = trials.iter().map(|trial| format!("PTTL {}\r\n", trial.name)).collect();
+    let mut connection = TcpStream::connect(("127.0.0.1", server.port())).unwrap();
+    let now = Instant::now();
+    connection.write_all(commands.concat().as_bytes()).unwrap();
+    let answers = BufReader::new(connection).lines().take(trials.len());
+    let millis = answers.map(|line| line.unwrap()[1..].parse().expect("the key exists"));
+    millis.map(|millis| now + Duration::from_millis(millis)).collect()
 }
 
 #[test]

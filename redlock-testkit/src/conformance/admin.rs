@@ -6,7 +6,7 @@ use redlock_core::{Cursor, FailureKind, Fence, LockEntry, LockPage, Resource, Vo
 
 use super::{
     context::{
-        Context, MINUTE, RuleFailure, RuleResult, ensure, failed, plausible, resource, token,
+        Context, HOUR, MINUTE, RuleFailure, RuleResult, ensure, failed, plausible, resource, token,
     },
     subscriptions::TestSubscriber,
 };
@@ -101,7 +101,7 @@ pub(super) async fn a_list_contains_no_other_data(context: &Context<'_>) -> Rule
 
 pub(super) async fn a_page_searches_a_part_of_the_store(context: &Context<'_>) -> RuleResult {
     for number in 0..MANY {
-        context.acquire(&resource(format!("{number}")), &token("mine")).await?;
+        context.acquire_for(&resource(format!("{number}")), &token("mine"), *HOUR).await?;
     }
     let first = page(context, "", None).await?;
     let count = first.locks.len();
@@ -121,7 +121,7 @@ pub(super) async fn a_list_is_complete_while_other_locks_change(
     for number in 0..MANY {
         // Interleave the two kinds of locks, because a store may list its keys in any order.
         let kind = if number % 4 == 0 { "stays" } else { "is reset" };
-        context.acquire(&resource(format!("{number} {kind}")), &mine).await?;
+        context.acquire_for(&resource(format!("{number} {kind}")), &mine, *HOUR).await?;
     }
     let (mut from, mut stayed, mut added) = (None, BTreeMap::new(), 0);
     for _ in 0..MOST_PAGES {
