@@ -74,6 +74,15 @@ pub trait Subject: Send + Sync {
     /// The clock that the store uses, and a runtime for tasks.
     fn runtime(&self) -> Arc<dyn Runtime>;
 
+    /// Confirms that the node sends notifications only when a request asks for them.
+    ///
+    /// # Errors
+    ///
+    /// [`Lacking`] if the node also notifies subscribers when it finds their lock free.
+    fn notifies_only_on_request(&self) -> Result<(), Lacking> {
+        Ok(())
+    }
+
     /// Opens a node of another store.
     async fn open_another_store(&self) -> Result<Arc<dyn LockNode>, Lacking> {
         Err(Lacking::because("the subject has only one store"))

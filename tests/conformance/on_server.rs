@@ -22,6 +22,8 @@ pub(crate) struct OnServer {
     no_quarantine: Option<&'static str>,
     /// The prefix of the keys.
     prefix: &'static str,
+    /// Why the node sends notifications without a request, if that is so.
+    extra_notifications: Option<&'static str>,
 }
 
 /// Creates a node for the server at this URL.
@@ -30,7 +32,14 @@ type Open = fn(String, RestartPolicy) -> BoxFuture<'static, Arc<dyn LockNode>>;
 impl OnServer {
     pub(crate) fn start(open: Open) -> Self {
         let server = Mutex::new(started());
-        Self { server, other: OnceLock::new(), open, no_quarantine: None, prefix: "" }
+        Self {
+            server,
+            other: OnceLock::new(),
+            open,
+            no_quarantine: None,
+            prefix: "",
+            extra_notifications: None,
+        }
     }
 
     /// For nodes without a restart policy.
@@ -42,6 +51,12 @@ impl OnServer {
     /// For nodes that add a prefix to the keys.
     pub(crate) fn with_prefix(mut self, prefix: &'static str) -> Self {
         self.prefix = prefix;
+        self
+    }
+
+    /// For nodes that notify subscribers when they find their lock free.
+    pub(crate) fn with_extra_notifications(mut self, why: &'static str) -> Self {
+        self.extra_notifications = Some(why);
         self
     }
 
@@ -72,6 +87,10 @@ impl Subject for OnServer {
     async fn open_another_store(&self) -> Result<Arc<dyn LockNode>, Lacking> {
         let url = self.other.get_or_init(started).url();
         Ok((self.open)(url, RestartPolicy::Trust).await)
+    }
+
+    fn notifies_only_on_request(&self) -> Result<(), Lacking> {
+        self.extra_notifications.map_or(Ok(()), |why| Err(Lacking::because(why)))
     }
 
     fn secrets(&self) -> Result<Vec<String>, Lacking> {

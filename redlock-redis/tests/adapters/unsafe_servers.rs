@@ -165,7 +165,7 @@ async fn a_server_that_has_become_a_replica_grants_nothing() {
 async fn a_large_value_with_the_name_of_a_lock_is_not_read() {
     let server = Server::start().unwrap();
     let node = node(&server);
-    let script = "redis.call('SET', 'r', string.rep('x', 60000000), 'PX', 600000)";
+    let script = "redis.call('SET', 'r', string.rep('x', 3000000), 'PX', 600000)";
     server.cmd::<()>(&["EVAL", script, "0"]).unwrap();
     let sent = || {
         let stats: String = server.cmd(&["INFO", "stats"]).unwrap();

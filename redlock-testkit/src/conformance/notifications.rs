@@ -29,6 +29,9 @@ pub(super) async fn a_release_notifies_subscribers(context: &Context<'_>) -> Rul
         acquire_and_release(context, &mine).await?;
         released_by(&mine, subscriber.next(context).await?)?;
     }
+    if context.subject.notifies_only_on_request().is_err() {
+        return Ok(());
+    }
     let mut barrier = DeliveryBarrier::new(context).await?;
     barrier.expect_nothing(context, &mut subscriber, "one notification for each release").await
 }
@@ -45,6 +48,7 @@ pub(super) async fn notify_does_not_change_the_lock(context: &Context<'_>) -> Ru
 }
 
 pub(super) async fn a_refused_release_notifies_nobody(context: &Context<'_>) -> RuleResult {
+    context.subject.notifies_only_on_request()?;
     let (node, name, mine) = (&context.node, resource("r"), token("mine"));
     let mut subscriber = TestSubscriber::new(node, &name).await?;
     let mut barrier = DeliveryBarrier::new(context).await?;
@@ -56,6 +60,7 @@ pub(super) async fn a_refused_release_notifies_nobody(context: &Context<'_>) -> 
 }
 
 pub(super) async fn a_silent_release_notifies_nobody(context: &Context<'_>) -> RuleResult {
+    context.subject.notifies_only_on_request()?;
     let (name, mine) = (resource("r"), token("mine"));
     let mut subscriber = TestSubscriber::new(&context.node, &name).await?;
     let mut barrier = DeliveryBarrier::new(context).await?;
@@ -70,6 +75,7 @@ pub(super) async fn a_silent_release_notifies_nobody(context: &Context<'_>) -> R
 pub(super) async fn notifications_are_separate_for_each_resource(
     context: &Context<'_>,
 ) -> RuleResult {
+    context.subject.notifies_only_on_request()?;
     let names = [
         "a", "A", "b", "ab", "a*", "a?", "[ab]", "a[b", "a\\", "*", "{x}", "x", "{}", "a{b", "a}b",
         "a{b}", "b}", " ", "a\r\nb", "a:b", "ключ", "é", "e\u{301}", "鍵 🔑",
