@@ -8,6 +8,10 @@ use futures::StreamExt;
 pub(crate) use helpers::*;
 use redlock_core::LockNode;
 pub(crate) use redlock_redis_rs::PooledNode as Node;
+use redlock_redis_rs::{
+    deadpool_redis::{Manager, Pool},
+    redis::{AsyncConnectionConfig, IntoConnectionInfo},
+};
 use redlock_testkit::server::{Answer, Server};
 
 /// Answers that can use up the memory or a processor. The pool opens the connections, so the node cannot limit them.
@@ -19,16 +23,12 @@ pub(crate) fn node(server: &Server) -> Node {
     match server.certificate() {
         #[cfg(feature = "tls")]
         Some(path) => {
-            use redlock_redis_rs::{
-                deadpool_redis::{Manager, Pool},
-                redis::{Client, TlsCertificates},
-            };
+            use redlock_redis_rs::redis::{Client, TlsCertificates};
 
             let root_cert = Some(std::fs::read(path).unwrap());
             let certificates = TlsCertificates { client_tls: None, root_cert };
             let client = Client::build_with_tls(server.url(), certificates).unwrap();
-            let manager = Manager::new(client.get_connection_info().clone()).unwrap();
-            patient(Node::from_pool("tls", Pool::builder(manager).build().unwrap()))
+            patient(Node::from_pool("tls", pool(client.get_connection_info().clone(), 4)))
         }
         _ => open(&server.url()),
     }
@@ -52,4 +52,11 @@ pub(crate) async fn ends_when_the_server_hangs(node: &Node, server: &Server) {
     assert_eq!(notifications.next().await, None);
     tokio::time::resume();
     server.cont();
+}
+
+/// A pool without timeouts.
+pub(crate) fn pool(server: impl IntoConnectionInfo, size: usize) -> Pool {
+    let config =
+        AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
+    Pool::builder(Manager::new_with_config(server, config).unwrap()).max_size(size).build().unwrap()
 }

@@ -9,7 +9,7 @@ use futures::future::join_all;
 use redlock_core::{Delivery, FailureKind, KeyState, LockNode, Refusal, Vote};
 use redlock_redis_rs::{
     PooledNode, RedisNode,
-    deadpool_redis::{Config, Pool, PoolConfig, Runtime},
+    deadpool_redis::{Config, PoolConfig, Runtime},
 };
 use redlock_testkit::{
     NodeExt,
@@ -18,15 +18,8 @@ use redlock_testkit::{
 
 use crate::common::{
     HOUR, PATIENCE, RETURN, death_ends_a_request, drop_requests_at_any_poll, exists, has_ttl, node,
-    open, patient, poll_and_drop, resource, restart_costs_no_vote, token, ttl, until, votes,
+    open, patient, poll_and_drop, pool, resource, restart_costs_no_vote, token, ttl, until, votes,
 };
-
-/// A pool without timeouts.
-fn pool(url: &str, size: usize) -> Pool {
-    let mut config = Config::from_url(url);
-    config.pool = Some(PoolConfig::new(size));
-    config.create_pool(None).unwrap()
-}
 
 #[tokio::test]
 async fn a_pooled_node_fulfills_the_contract() {
@@ -61,7 +54,7 @@ async fn a_pooled_node_fulfills_the_contract() {
 #[tokio::test]
 async fn concurrent_requests_share_one_connection() {
     let server = Server::start().unwrap();
-    let node = patient(PooledNode::from_pool("n", pool(&server.url(), 4)));
+    let node = patient(PooledNode::from_pool("n", pool(server.url(), 4)));
     let all = (0..200).map(|number| {
         let node = &node;
         async move {
@@ -83,7 +76,7 @@ async fn concurrent_requests_share_one_connection() {
 #[tokio::test]
 async fn an_idle_node_returns_its_connection_to_the_pool() {
     let server = Server::start().unwrap();
-    let pool = pool(&server.url(), 1);
+    let pool = pool(server.url(), 1);
     let node = patient(PooledNode::from_pool("n", pool.clone()));
     for _ in 0..2 {
         assert!(votes(&node).await);
@@ -96,7 +89,7 @@ async fn an_idle_node_returns_its_connection_to_the_pool() {
 #[tokio::test]
 async fn a_pool_without_free_connections_times_out() {
     let server = Server::start().unwrap();
-    let pool = pool(&server.url(), 2);
+    let pool = pool(server.url(), 2);
     let node = patient(PooledNode::from_pool("n", pool.clone()));
     let taken = (pool.get().await.unwrap(), pool.get().await.unwrap());
     // With time paused, the idle runtime skips straight to the timeout.
@@ -138,7 +131,7 @@ async fn timeouts_of_the_pool_are_reported() {
 #[tokio::test]
 async fn a_closed_pool_is_reported() {
     let server = Server::start().unwrap();
-    let pool = pool(&server.url(), 2);
+    let pool = pool(server.url(), 2);
     let node = patient(PooledNode::from_pool("n", pool.clone()));
     assert!(votes(&node).await);
     pool.close();
@@ -241,7 +234,7 @@ async fn a_release_never_overtakes_a_dropped_or_unfinished_acquire() {
 async fn a_dead_connection_takes_no_place_in_the_pool() {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
-    let pool = pool(&proxy.url(), 1);
+    let pool = pool(proxy.url(), 1);
     let node = patient(PooledNode::from_pool("n", pool.clone())).response_timeout(SHORT);
     until(PATIENCE, || votes(&node)).await;
     proxy.freeze();
@@ -256,7 +249,7 @@ async fn a_dead_connection_takes_no_place_in_the_pool() {
 async fn a_pool_with_connections_to_a_former_master_costs_one_request() {
     let servers = [Server::start().unwrap(), Server::start().unwrap()];
     let proxy = Proxy::start(&servers[0]).unwrap();
-    let pool = pool(&proxy.url(), 16);
+    let pool = pool(proxy.url(), 16);
     drop(join_all((0..16).map(|_| pool.get())).await);
     let node = patient(PooledNode::from_pool("n", pool));
     assert!(votes(&node).await);
@@ -333,7 +326,7 @@ fn runtimes_do_not_wait_for_each_other() {
 #[tokio::test]
 async fn a_restart_between_two_requests_costs_no_vote() {
     let server = Server::start().unwrap();
-    let pool = pool(&server.url(), 1);
+    let pool = pool(server.url(), 1);
     let node = patient(PooledNode::from_pool("n", pool.clone()));
     assert!(votes(&node).await);
     until(PATIENCE, || async { pool.status().available == 1 }).await;
@@ -362,7 +355,7 @@ async fn the_password_is_never_shown() {
 #[tokio::test]
 async fn a_connection_with_an_unanswered_request_does_not_return_to_the_pool() {
     let server = Server::start().unwrap();
-    let pool = pool(&server.url(), 1);
+    let pool = pool(server.url(), 1);
     let node = patient(PooledNode::from_pool("n", pool.clone()));
     stop_while_connected(&server, &node).await;
     let (name, mine) = (resource("r"), token("mine"));
