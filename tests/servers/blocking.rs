@@ -37,7 +37,8 @@ fn a_lock_is_renewed_while_its_thread_sleeps_and_two_servers_hang() {
                 thread::sleep(50 * MS);
             }
         }
-        // Contended, or unavailable: two of the three servers that answer may be too late.
+        // The lock may be reported as held or as unavailable, because two of the three remaining
+        // servers may answer too late.
         assert!(!matches!(redlock.try_lock("r"), Ok(Some(_))));
         assert!(guard.release().unwrap().is_released());
         servers[0].cont();
@@ -83,7 +84,7 @@ fn after_a_reset_by_another_process_the_other_resource_stays_locked() {
         let servers = five();
         let redlock = connect(&servers);
         let guard = lock_three_resources(&redlock);
-        // As another process would.
+        // Reset through a new redlock, as another process would.
         reset_two_resources(&connect(&servers), &servers);
         assert!(!redlock.is_locked("a:1").unwrap() && redlock.is_locked("b").unwrap());
         drop(guard);

@@ -20,7 +20,7 @@ use crate::{
     support::{node, redis_node},
 };
 
-/// A redlock that does not retry: the pause before a second attempt would never end.
+/// A redlock that effectively never retries, because its retry pause is endless.
 fn lock_once(node: impl LockNode) -> Redlock {
     let retry = Retry::fixed(Duration::MAX);
     Redlock::builder().node(node).retry(retry).ttl(LONG).node_timeout(NODE_TIMEOUT).build().unwrap()

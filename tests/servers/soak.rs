@@ -170,7 +170,7 @@ async fn soak(seconds: u64) {
     assert_eq!(keys, 0, "keys are left");
     assert_eq!(left, 0, "tasks are left");
     assert!(connections.iter().all(|count| *count <= CONNECTIONS), "{connections:?}");
-    // A task that is not woken waits much longer.
+    // A task that missed its wake-up would wait much longer than this.
     assert!(all.late < 5_000 * MS + watch.paused(), "{:?}", all.late);
 }
 

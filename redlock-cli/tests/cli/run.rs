@@ -42,7 +42,7 @@ fn run_returns_the_exit_code_of_the_command() {
 fn once_per_runs_the_command_on_one_host() {
     without_long_pauses(|| {
         let cli = TestCli::start();
-        // The period of the test does not end soon.
+        // Use a long period, so that both runs fall within it.
         let run = |name: &str, script: &str| {
             cli.run(&["run", name, "--once-per", "1000d", "--", "sh", "-c", script])
         };
@@ -240,7 +240,8 @@ fn the_exit_code_is_read_even_if_sigchld_was_ignored_or_blocked() {
         for option in ["--ignore-signal=CHLD", "--block-signal=CHLD"] {
             let mut command = Command::new("env");
             command.args([option, env!("CARGO_BIN_EXE_redlock"), "run", "a", "--ttl", "3s", "--"]);
-            // The command must not inherit the setting, or it could not wait for its own children.
+            // The command must not inherit an ignored SIGCHLD, or it could not wait for its own
+            // children.
             command.args(["sh", "-c", "grep SigIgn /proc/$$/status; exit 3"]);
             command.env("REDLOCK_NODES", cli.servers.urls().join(" "));
             let mut running = RunningCommand::start(&mut command);
@@ -364,7 +365,8 @@ fn a_zombie_does_not_keep_the_lock() {
 fn a_suspended_command_keeps_its_lock_and_can_be_terminated() {
     without_long_pauses(|| {
         let cli = TestCli::start();
-        // `exec`, because a shell that is suspended while it starts a process does not show the state T.
+        // Use `exec`: a shell that is suspended while starting a child does not show up as stopped
+        // (state T).
         let script = "echo $$; exec sleep 100";
         let args = ["run", "a", "--ttl", "7s", "--grace", "1s", "--", "sh", "-c", script];
         let mut running = RunningCommand::start(&mut cli.command(&args));
@@ -397,7 +399,7 @@ fn background_processes_are_stopped_before_the_release() {
         while is_alive(&group) {
             let holders = cli.holders("a");
             let held = holders.iter().flatten().count() > 1;
-            // The processes may have ended, and the lock may be released, since the loop condition.
+            // The processes may have exited and released the lock since the loop condition was checked.
             assert!(held || !is_alive(&group), "{holders:?}");
             std::thread::sleep(Duration::from_millis(5));
         }

@@ -294,7 +294,7 @@ async fn expect_no_answer(node: &dyn LockNode) -> Result<(), Failed> {
     ensure(answer.is_err(), || format!("answered in an outage: {answer:?}"))
 }
 
-/// How long a message takes to the distant server, and back.
+/// The latency of the distant server in each direction.
 const DISTANCE: Duration = Duration::from_millis(30);
 
 /// Longer than a node may take to notice that its connection has ended.

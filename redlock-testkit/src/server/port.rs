@@ -21,8 +21,8 @@ pub(super) struct Port {
 
 /// Reserves a free port. Programs other than tests can still take it, so the caller must check which process answers.
 ///
-/// The port is below the range of outgoing connections. Otherwise, while a server is killed, a client that reconnects
-/// to its port could connect to itself.
+/// The port is below the ephemeral range. Otherwise, a client that reconnects while the server is
+/// down could be assigned the same port and connect to itself.
 pub(super) fn free() -> Option<Port> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     // A multiplicative hash, so that parallel processes begin at different ports.

@@ -213,7 +213,7 @@ impl Server {
         while Instant::now() < deadline && matches!(self.child.try_wait(), Ok(None)) {
             let info = self.cmd::<String>(&["INFO"]).unwrap_or_default();
             let contains = |expected: &str| info.lines().any(|line| line.trim_end() == expected);
-            // A sentinel does not have this field, so it must not be required.
+            // Sentinels do not report the `loading` field, so its absence counts as loaded.
             if contains(&process) && !(loaded && contains("loading:1")) {
                 return Ok(());
             }
