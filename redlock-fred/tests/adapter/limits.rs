@@ -12,17 +12,18 @@ use crate::common::{open, resource};
 /// child process.
 #[tokio::test]
 async fn nested_arrays_from_a_server_end_the_process() {
-    const IS_CHILD: &str = "REDLOCKS_TEST_NESTED_ARRAYS";
-    if env::var_os(IS_CHILD).is_some() {
-        let server = Server::start().unwrap();
-        let fake = FakeServer::start(&server).unwrap();
-        fake.answer("EVALSHA", Answer::Nested);
-        let _ = open(&fake.url()).inspect(&resource("r")).await;
+    const URL: &str = "REDLOCKS_TEST_NESTED_ARRAYS";
+    if let Ok(url) = env::var(URL) {
+        let _ = open(&url).inspect(&resource("r")).await;
         return;
     }
+    // The child crashes, so it could not stop a server of its own.
+    let server = Server::start().unwrap();
+    let fake = FakeServer::start(&server).unwrap();
+    fake.answer("EVALSHA", Answer::Nested);
     let mut child = Command::new(env::current_exe().unwrap());
     child.args(["--exact", "limits::nested_arrays_from_a_server_end_the_process"]);
-    let output = child.env(IS_CHILD, "").output().unwrap();
+    let output = child.env(URL, fake.url()).output().unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(errors.contains("has overflowed its stack"), "{errors}");
 }
