@@ -95,6 +95,25 @@ async fn a_reader_does_not_wait_for_all_later_writers() {
     tasks.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
+/// These writers pass the gate to each other without notifying other processes.
+#[tokio::test(start_paused = true)]
+async fn a_reader_gets_its_turn_between_the_writers_of_one_process() {
+    let nodes = Nodes::new(3);
+    let (here, there) = (process(&nodes, "a").rw_lock("r"), process(&nodes, "b").rw_lock("r"));
+    for lock in [there.clone(), there.clone(), there] {
+        tokio::spawn(async move {
+            loop {
+                let _guard = lock.write().await.unwrap();
+                sleep(50 * MS).await;
+            }
+        });
+    }
+    for _ in 0..10 {
+        sleep(77 * MS).await;
+        here.clone().timeout(300 * MS).read().await.unwrap().release().await;
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn writing_needs_nodes_that_lock_several_resources() {
     let nodes = Nodes::new(3);

@@ -1,7 +1,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use futures::future::join_all;
-use redlock_testkit::MemoryNode;
+use redlock_testkit::{Fault, MemoryNode, RequestKind};
 use redlocks::{Error, Guard, observe::*};
 use tokio::time::{Instant, sleep};
 
@@ -51,7 +51,7 @@ async fn a_free_permit_is_found_in_one_attempt_or_after_one_question() {
 async fn the_release_of_any_permit_wakes_a_waiter_of_another_process() {
     let nodes = Nodes::new(3);
     let (here, there) = (process(&nodes, "a"), process(&nodes, "b"));
-    let semaphore = here.semaphore("s", 3);
+    let semaphore = here.semaphore("s", 3).locked(|lock| lock.ttl(60 * SECOND));
     for released in 0..3 {
         let mut guards: Vec<Guard> = Vec::new();
         for _ in 0..3 {
@@ -62,7 +62,7 @@ async fn the_release_of_any_permit_wakes_a_waiter_of_another_process() {
         sleep(SECOND / 2).await;
         let asked = nodes.memory(0).calls();
         sleep(SECOND / 2).await;
-        assert_eq!(nodes.memory(0).calls().acquire, asked.acquire, "the waiter is polling");
+        assert_eq!(nodes.memory(0).calls().total(), asked.total(), "the waiter is polling");
         let start = Instant::now();
         let guard = guards.remove(released);
         let name = guard.resource().clone();
@@ -72,6 +72,38 @@ async fn the_release_of_any_permit_wakes_a_waiter_of_another_process() {
         drop(guards);
         here.settled().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn permits_that_are_released_together_reach_as_many_waiters() {
+    // The processes of the waiters. The first process is the holder.
+    for waiters in [[0, 0, 0], [0, 1, 1], [1, 1, 1], [1, 2, 3]] {
+        let nodes = Nodes::new(3);
+        let semaphores = ["a", "b", "c", "d"].map(|name| process(&nodes, name).semaphore("s", 3));
+        let guards = semaphores[0].acquire_many(3).await.unwrap();
+        let release = async {
+            sleep(100 * MS).await;
+            drop(guards);
+            Instant::now()
+        };
+        let waiting = join_all(waiters.map(|process| semaphores[process].acquire()));
+        let (permits, released) = futures::join!(waiting, release);
+        assert!(permits.iter().all(Result::is_ok));
+        assert!(released.elapsed() < 20 * MS, "{waiters:?}: {:?}", released.elapsed());
+    }
+}
+
+/// A waiter ends a split vote early, but must still get a lock that needs the vote of a slow node.
+#[tokio::test(start_paused = true)]
+async fn a_slow_node_decides_a_split_vote() {
+    let nodes = Nodes::new(3);
+    nodes.occupy(0..1, "s#0", 60 * SECOND).await;
+    nodes.occupy(1..3, "s#0", SECOND).await;
+    for _ in 0..100 {
+        nodes.script(2, RequestKind::Acquire, Fault::DelayReply(40 * MS));
+    }
+    let semaphore = process(&nodes, "a").semaphore("s", 1).timeout(1500 * MS);
+    drop(semaphore.acquire().await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]

@@ -78,7 +78,14 @@ pub(super) async fn attempt(
             }
         };
         match progress {
-            AttemptProgress::Undecided => {}
+            AttemptProgress::Undecided => {
+                if let Some(permit) = &permit
+                    && let Some(soon) = permit.split_vote_deadline(&running.rules, now)
+                {
+                    stop_at = stop_at.min(soon);
+                    running.calls.stop_at(stop_at);
+                }
+            }
             AttemptProgress::RaiseFence(nodes, fence) => {
                 let operation = Operation::RaiseFence(fence);
                 stop_at = time_limit(now);

@@ -1,5 +1,9 @@
 use std::{
-    sync::{Arc, OnceLock},
+    panic::AssertUnwindSafe,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -20,34 +24,39 @@ use super::{
     report::{Action, Report},
     settings::LockSpec,
     status::{Status, inspect},
-    waiting::{is_answered, wait_for_release},
+    trace::AcquireTrace,
+    wait_queue::QueuePermit,
+    waiting::{Contender, STALL_CHECK, is_answered, wait_for_release},
 };
 use crate::{
-    ConfigError, KeyState, Resource, ResourceSet, Token, Vote,
-    proto::{BlockedBy, Moment, NodeResponse, Responses},
+    ConfigError, KeyState, Resource, ResourceSet, Retry, Token, Vote,
+    proto::{AttemptSchedule, BlockedBy, Moment, NodeResponse, Responses},
 };
 
 impl Redlock {
     /// The lock of any one of these resources, whichever is free first. [`Guard::resource`] returns which one it is.
     ///
-    /// `gate` is an optional lock that gives its holder priority. If it is held when a call begins,
-    /// the call waits until that holder releases it. Mutual exclusion does not depend on the gate.
-    ///
-    /// Each attempt locks a single resource in the usual way, so there are never more holders than
-    /// resources.
-    pub(crate) fn lock_any(
-        &self,
-        resources: Result<Vec<Resource>, ConfigError>,
-        gate: Option<Resource>,
-    ) -> Lock {
+    /// Each attempt is an ordinary one for a single resource. So there are never more holders than resources.
+    pub(crate) fn lock_any(&self, resources: Result<Vec<Resource>, ConfigError>) -> Lock {
         let resources = resources.and_then(ResourceSet::new);
         let Some(slots) = resources.as_ref().ok().filter(|slots| slots.only().is_none()) else {
             return Lock::new(&self.inner, resources);
         };
-        // Waiters subscribe to the releases of every resource and of the gate.
-        let all = ResourceSet::new(slots.iter().chain(&gate).cloned());
         let slots = slots.iter().map(ResourceSet::from).collect();
-        Lock::new(&self.inner, all).any_of(Choice { slots, gate })
+        Lock::new(&self.inner, resources).any_of(Choice { slots })
+    }
+}
+
+impl Lock {
+    /// The token of the holder, if a majority of the nodes names one in half of the timeout.
+    pub(crate) async fn holder(&self) -> Option<Token> {
+        let (inner, resource) = (&self.inner, self.spec().ok()?.resources.first().clone());
+        let timeout = self.timeout.filter(|timeout| !timeout.is_zero()).unwrap_or(Duration::MAX);
+        let timer = LazyTimer::new(inner, inner.now().after(timeout / 2));
+        match select(inspect(inner, resource, Duration::ZERO).boxed(), timer).await {
+            Either::Left((status, _)) => status.ok()?.token().cloned(),
+            Either::Right(_) => None,
+        }
     }
 }
 
@@ -55,21 +64,32 @@ impl Redlock {
 #[derive(Debug)]
 pub(super) struct Choice {
     slots: Vec<ResourceSet>,
-    gate: Option<Resource>,
 }
 
 /// The state of one call that acquires any one of several resources.
 #[derive(Debug)]
 pub(super) struct AnyOf {
     choice: Arc<Choice>,
-    /// The token that held the gate when this call first checked. The call waits only for this
-    /// holder, not for later ones.
-    ahead: OnceLock<Option<Token>>,
+    /// Whether the first guess was refused, so that the attempt after it need not guess again.
+    guessed_wrong: AtomicBool,
+}
+
+/// One future for each resource, which completes when the resource may be free.
+///
+/// A task that gets its lock leaves them to the next one. So no release is missed, and nothing is inspected again.
+pub(super) type Watchers = FuturesUnordered<BoxFuture<'static, Option<Watcher>>>;
+
+/// Waits for one resource like the waiter of an ordinary lock, but leaves the attempts to [`AnyOf::wait`].
+pub(super) struct Watcher {
+    inner: Arc<RedlockInner>,
+    spec: LockSpec,
+    contender: Contender,
+    schedule: AttemptSchedule,
 }
 
 impl AnyOf {
     pub(super) fn new(choice: &Arc<Choice>) -> Self {
-        Self { choice: Arc::clone(choice), ahead: OnceLock::new() }
+        Self { choice: Arc::clone(choice), guessed_wrong: AtomicBool::new(false) }
     }
 
     /// The fast path: tries a random resource that this process is not using, without first asking
@@ -80,18 +100,86 @@ impl AnyOf {
         spec: &LockSpec,
         deadline: Option<Moment>,
     ) -> Option<Guard> {
-        let has_to_yield = inner.yields_until(&self.choice.slots) > inner.now();
-        if has_to_yield || self.blocked_at_gate(inner, deadline).await.is_some() {
+        if inner.yields_until(&self.choice.slots) > inner.now() {
             return None;
         }
         drop(inner.try_enter_queue(&spec.resources)?);
-        let enter = |slot| Some((slot, inner.try_enter_queue(slot)?));
-        let (slot, permit) = self.shuffled(inner).find_map(enter)?;
-        attempt(inner, &spec.only(slot), deadline, Some(permit)).await.ok()
+        let result = self.try_random(inner, spec, deadline).await?;
+        self.guessed_wrong.store(matches!(result, Err(Error::Contended(_))), Ordering::Relaxed);
+        result.ok()
     }
 
-    /// Asks the nodes which resources are free, and tries to acquire one. On failure, the caller
-    /// uses the error to schedule the next attempt.
+    /// Tries each resource when it may be free, until it has one. Ends earlier at the deadline, or in an outage.
+    pub(super) async fn wait(
+        &self,
+        inner: &Arc<RedlockInner>,
+        spec: &LockSpec,
+        permit: QueuePermit,
+        retry: Retry,
+        schedule: &mut AttemptSchedule,
+    ) -> Result<Guard, Error> {
+        let deadline = schedule.deadline();
+        let mut watchers = permit.state().watchers.take().unwrap_or_default();
+        let (mut last, mut refusals) = (None, 0_u32);
+        loop {
+            let now = inner.now();
+            // Before the deadline, and from time to time, inspect all resources: a notification may be lost.
+            let look_at =
+                schedule.latest(now).into_iter().fold(now.after(STALL_CHECK), Moment::min);
+            permit.state().last_active = look_at;
+            // A timer of an earlier task panics if the runtime of that task has ended.
+            let next = AssertUnwindSafe(watchers.next()).catch_unwind();
+            let watcher = match select(next, LazyTimer::new(inner, look_at)).await {
+                Either::Left((Ok(Some(Some(watcher))), _)) => Some(watcher),
+                Either::Left(_) => {
+                    watchers.clear();
+                    None
+                }
+                Either::Right(_) => None,
+            };
+            if let Some(error) = last.take_if(|_| schedule.is_over(inner.now())) {
+                return Err(error);
+            }
+            let result = match &watcher {
+                Some(Watcher { spec: slot, contender, .. }) => {
+                    contender.permit.limit_handovers(TURN);
+                    let permit = Some(contender.permit.clone());
+                    attempt(inner, &spec.only(&slot.resources), deadline, permit).await
+                }
+                None => self.attempt(inner, spec, deadline).await,
+            };
+            let watch = |slot, error| Watcher::start(inner, spec.only(slot), retry, error);
+            let error = match result {
+                Ok(guard) => {
+                    watchers.extend(watcher.iter().map(|old| watch(&old.spec.resources, None)));
+                    let mut state = permit.state();
+                    (state.watchers, state.outage) = (Some(watchers), None);
+                    return Ok(guard);
+                }
+                Err(error @ Error::Contended(_)) => error,
+                // The deadline may have cut the attempt short. Then the error before is more useful.
+                Err(error) => {
+                    return Err(last.filter(|_| schedule.is_over(inner.now())).unwrap_or(error));
+                }
+            };
+            permit.state().outage = (!is_answered(&error)).then(|| error.clone());
+            if is_answered(&error) {
+                schedule.answered();
+            }
+            spec.trace.waits();
+            if let Some(mut watcher) = watcher {
+                // The process that has been without a resource for the longest time has the best chance.
+                refusals = refusals.saturating_add(1);
+                watcher.contender.history.set_wake_ups_lost(refusals / REFUSALS_PER_STEP);
+                watchers.push(watcher.wait(error.clone()).boxed());
+            } else if watchers.is_empty() {
+                watchers.extend(self.shuffled(inner).map(|slot| watch(slot, Some(error.clone()))));
+            }
+            last = Some(error);
+        }
+    }
+
+    /// Tries a random resource. If it is held, inspects all of them and tries the free ones.
     pub(super) fn attempt<'a>(
         &'a self,
         inner: &'a Arc<RedlockInner>,
@@ -105,8 +193,11 @@ impl AnyOf {
             if yields_until > inner.now() {
                 inner.runtime.sleep_until(yields_until).await;
             }
-            if let Some(error) = self.blocked_at_gate(inner, deadline).await {
-                return Err(error);
+            if !self.guessed_wrong.swap(false, Ordering::Relaxed)
+                && let Some(result) = self.try_random(inner, spec, deadline).await
+                && !matches!(result, Err(Error::Contended(_)))
+            {
+                return result;
             }
             let look = |slot: &'a ResourceSet| {
                 let status = inspect(inner, slot.first().clone(), Duration::ZERO);
@@ -115,14 +206,13 @@ impl AnyOf {
             let mut states: FuturesUnordered<_> = self.shuffled(inner).map(look).collect();
             let mut timer = LazyTimer::new(inner, last_moment);
             let (mut split, mut taken, mut unknown) = (None, None, None);
-            let mut held: Vec<Status> = Vec::new();
             while let Either::Left((Some((slot, status)), _)) =
                 select(states.next(), &mut timer).await
             {
                 let status = status?;
                 let is_releasing = inner.is_releasing(slot);
                 match status.state().is_held() {
-                    Some(true) if !is_releasing => held.push(status),
+                    Some(true) if !is_releasing => taken = Some(refusal(inner, &status)),
                     None if !is_releasing => {
                         let error = refusal(inner, &status);
                         if is_answered(&error) {
@@ -154,10 +244,7 @@ impl AnyOf {
                     }
                 }
             }
-            // Report the lock that expires first, so the waiter retries then if its holder crashed.
-            let first = held.iter().min_by_key(|held| held.remaining().unwrap_or(Duration::MAX));
-            let held = first.map(|status| refusal(inner, status));
-            match (split.or(held).or(taken), unknown) {
+            match (split.or(taken), unknown) {
                 (Some(error), _) => Err(error),
                 // The nodes are down or the deadline has passed. Make an attempt to get the exact
                 // error.
@@ -170,25 +257,16 @@ impl AnyOf {
         .boxed()
     }
 
-    /// Returns an error while the gate is still held by the client that held it when this call
-    /// began.
-    async fn blocked_at_gate(
+    /// `None` if tasks of this process hold or want all resources.
+    async fn try_random(
         &self,
         inner: &Arc<RedlockInner>,
+        spec: &LockSpec,
         deadline: Option<Moment>,
-    ) -> Option<Error> {
-        let gate = self.choice.gate.clone()?;
-        if self.ahead.get().is_some_and(Option::is_none) {
-            return None;
-        }
-        let timer = LazyTimer::new(inner, deadline.unwrap_or(Moment::at(Duration::MAX)));
-        let status = select(inspect(inner, gate, Duration::ZERO).boxed(), timer).await;
-        let Either::Left((Ok(status), _)) = status else { return None };
-        // If too few nodes answer, the attempt will report that.
-        status.state().is_held()?;
-        let holder = status.token().cloned();
-        let first = self.ahead.get_or_init(|| holder.clone());
-        (holder.is_some() && *first == holder).then(|| refusal(inner, &status))
+    ) -> Option<Result<Guard, Error>> {
+        let enter = |slot| Some((slot, inner.try_enter_queue(slot)?));
+        let (slot, permit) = self.shuffled(inner).find_map(enter)?;
+        Some(attempt(inner, &spec.only(slot), deadline, Some(permit)).await)
     }
 
     /// All resources, starting at a random one and wrapping around.
@@ -196,6 +274,42 @@ impl AnyOf {
         let slots = &self.choice.slots;
         let first = usize::try_from(inner.random_u32()).unwrap_or_default() % slots.len();
         slots.iter().cycle().skip(first).take(slots.len())
+    }
+}
+
+impl Watcher {
+    /// Enters the queue of the resource at once, so that a task of this process that holds it can hand it over.
+    fn start(
+        inner: &Arc<RedlockInner>,
+        spec: LockSpec,
+        retry: Retry,
+        refusal: Option<Error>,
+    ) -> BoxFuture<'static, Option<Self>> {
+        let (place, inner) = (inner.enter_queue(&spec.resources), Arc::clone(inner));
+        // It can outlive the call that has started it.
+        let spec = LockSpec { trace: AcquireTrace::default(), ..spec };
+        async move {
+            let (permit, refusal) = match place {
+                Either::Left(permit) => (permit, refusal),
+                Either::Right(mut ticket) => ((&mut ticket.permit).await.ok()?, None),
+            };
+            let (mut contender, mut schedule) =
+                (Contender::new(permit), AttemptSchedule::new(retry));
+            contender.let_others_go_first(&inner, &spec, &mut schedule).await;
+            let watcher = Self { inner, spec, contender, schedule };
+            match refusal {
+                Some(refusal) => watcher.wait(refusal).await,
+                None => Some(watcher),
+            }
+        }
+        .boxed()
+    }
+
+    async fn wait(mut self, refusal: Error) -> Option<Self> {
+        self.contender
+            .wait(&self.inner, &self.spec, &refusal, &mut self.schedule)
+            .await
+            .then_some(self)
     }
 }
 
@@ -218,3 +332,9 @@ fn refusal(inner: &RedlockInner, status: &Status) -> Error {
         Report::new(inner, Action::Acquire, resources, responses, Vec::new(), Duration::ZERO);
     Error::Contended(Box::new(report))
 }
+
+/// For how long a resource goes from task to task in one process. After a longer hold, a handover saves little time.
+const TURN: Duration = Duration::from_millis(400);
+
+/// After this many refusals, a waiter reacts sooner to a release. With fewer, more waiters would split the votes.
+const REFUSALS_PER_STEP: u32 = 6;

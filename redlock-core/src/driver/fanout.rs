@@ -254,6 +254,11 @@ impl Fanout {
         self.deadline = other.deadline;
     }
 
+    /// Changes the deadline.
+    pub(super) fn stop_at(&mut self, deadline: Moment) {
+        self.deadline = LazyTimer::new(&self.inner, deadline);
+    }
+
     /// Takes the calls to these nodes, and drops the others.
     pub(super) fn take_calls(&mut self, nodes: NodeSet) -> Self {
         let mut calls = std::mem::take(&mut self.calls);

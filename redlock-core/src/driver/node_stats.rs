@@ -15,7 +15,10 @@ use crate::{ConfigError, Fence, Resource};
 /// The estimate scales the node timeout and the backoff between competing clients. Safety does not
 /// depend on it.
 #[derive(Debug, Default)]
-pub(super) struct RttEstimate(AtomicU64);
+pub(super) struct RttEstimate {
+    nanos: AtomicU64,
+    resets: AtomicU64,
+}
 
 impl RttEstimate {
     /// The cap on one sample. Longer times come from outages or process pauses, not from latency.
@@ -24,19 +27,25 @@ impl RttEstimate {
     pub(super) fn record(&self, time: Duration) {
         let time = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX).clamp(1, Self::MAX_NANOS);
         // A concurrent update may be overwritten, which is acceptable for an estimate.
-        let old = self.0.load(Ordering::Relaxed);
+        let old = self.nanos.load(Ordering::Relaxed);
         let new = if old == 0 { time } else { old - old / 8 + time / 8 };
-        self.0.store(new.max(1), Ordering::Relaxed);
+        self.nanos.store(new.max(1), Ordering::Relaxed);
     }
 
     /// Forgets all measurements, because the nodes have become much slower.
     pub(super) fn reset(&self) {
-        self.0.store(0, Ordering::Relaxed);
+        self.nanos.store(0, Ordering::Relaxed);
+        self.resets.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// How often a node has answered after the timeout.
+    pub(super) fn resets(&self) -> u64 {
+        self.resets.load(Ordering::Relaxed)
     }
 
     /// How long to wait for an answer. Before the first measurement, this allows for distant nodes.
     pub(super) fn node_timeout(&self) -> Duration {
-        match self.0.load(Ordering::Relaxed) {
+        match self.nanos.load(Ordering::Relaxed) {
             0 => Duration::from_secs(1),
             nanos => Duration::from_nanos(nanos * 8).max(SHORTEST_NODE_TIMEOUT),
         }
@@ -44,7 +53,7 @@ impl RttEstimate {
 
     /// The estimated round-trip time, or one millisecond before the first measurement.
     pub(super) fn round_trip(&self) -> Duration {
-        match self.0.load(Ordering::Relaxed) {
+        match self.nanos.load(Ordering::Relaxed) {
             0 => Duration::from_millis(1),
             nanos => Duration::from_nanos(nanos),
         }

@@ -107,7 +107,8 @@ pub(super) async fn release_completely(
     spec: ReleaseSpec,
     released: Option<oneshot::Sender<Release>>,
 ) {
-    let ReleaseSpec { nodes, started, expired_at, node_timeout, permit } = spec;
+    let ReleaseSpec { nodes, started, expired_at, node_timeout, mut permit } = spec;
+    let is_awaited = released.is_some() || permit.is_some();
     let silent = permit.as_ref().is_some_and(QueuePermit::release_silently);
     let operation = Operation::Release { notify: !silent };
     let mut calls = inner.send(nodes, &lock, operation, started.after(node_timeout));
@@ -124,12 +125,15 @@ pub(super) async fn release_completely(
             Err(error) => errors.push((answer.node, error)),
         }
         outcome = outcome.or_else(|| ReleaseOutcome::of(&responses));
+        // If the key is gone from a majority, the next task need not wait for a node that hangs.
+        if let Some(permit) = permit.take_if(|_| outcome.is_none() && responses.is_answered()) {
+            permit.released(notified);
+        }
     }
     let outcome = outcome.unwrap_or_else(|| {
         responses.time_out();
         ReleaseOutcome::Unknown
     });
-    let is_awaited = released.is_some() || permit.is_some();
     if let Some(permit) = permit {
         permit.released(notified);
     }

@@ -8,6 +8,7 @@ use std::{
 use futures::{channel::oneshot, future::Either};
 
 use super::{
+    any_of::Watchers,
     error::Error,
     guard_state::GuardState,
     inner::{RedlockInner, locked},
@@ -16,7 +17,7 @@ use super::{
 use crate::{
     Resource, ResourceSet, Token,
     proto::{
-        Moment, NodeSet,
+        Attempt, Moment, NodeSet,
         mutant::{self, Mutant},
     },
 };
@@ -66,6 +67,8 @@ pub(super) struct PermitState {
     pub(super) yields_until: Moment,
     /// How often in a row the lock has changed hands within this process without notifying others.
     handovers: u32,
+    /// After this time, a release notifies others, even if there were few handovers.
+    handovers_until: Option<Moment>,
     /// Set if the lock was released silently for a local waiter that has not acquired it yet. If
     /// all local waiters give up, other clients must be notified of that release.
     pub(super) notification_owed: bool,
@@ -73,6 +76,10 @@ pub(super) struct PermitState {
     /// from this, because they send no requests themselves.
     pub(super) outage: Option<Error>,
     pub(super) subscriptions: Option<Subscriptions>,
+    /// Whether the next attempt has a [deadline for split votes](QueuePermit::split_vote_deadline).
+    pub(super) ends_split_votes: bool,
+    /// Only for a lock that needs any one of its resources.
+    pub(super) watchers: Option<Watchers>,
 }
 
 impl RedlockInner {
@@ -204,6 +211,18 @@ impl QueuePermit {
         self.state().lock.upgrade()
     }
 
+    /// Returns when a waiter should end an attempt that a majority has answered without deciding it.
+    ///
+    /// The other nodes may hang, and the keys of the attempt block all clients meanwhile.
+    pub(super) fn split_vote_deadline(&self, attempt: &Attempt, now: Moment) -> Option<Moment> {
+        let (responses, majority) = (attempt.responses(), self.0.inner.quorum.majority());
+        if !responses.is_answered() || responses.granted().len() >= majority {
+            return None;
+        }
+        let round_trip = now.since(attempt.started()).max(Duration::from_millis(1));
+        self.state().ends_split_votes.then(|| now.after(round_trip.saturating_mul(2)))
+    }
+
     /// Records that `lock` was acquired with this permit.
     pub(super) fn acquired(&self, lock: &Arc<GuardState>) {
         {
@@ -231,12 +250,21 @@ impl QueuePermit {
         }
     }
 
+    /// Limits local handovers to this time after the process gets the lock. Call it before each attempt.
+    pub(super) fn limit_handovers(&self, time: Duration) {
+        let (until, mut state) = (self.0.inner.now().after(time), self.state());
+        if state.handovers == 0 || state.handovers_until.is_none() {
+            state.handovers_until = Some(until);
+        }
+    }
+
     /// Decides whether to hand the lock to the next local task without notifying other clients, and
     /// records the handover if so.
     pub(super) fn release_silently(&self) -> bool {
         let has_waiters = self.has_waiters();
         let mut state = self.state();
-        let silent = has_waiters && state.handovers < MAX_HANDOVERS;
+        let in_time = state.handovers_until.is_none_or(|until| self.0.inner.now() < until);
+        let silent = has_waiters && in_time && state.handovers < MAX_HANDOVERS;
         if silent {
             state.handovers += 1;
             state.yields_until = Moment::ORIGIN;

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     Retry,
     proto::{
-        AttemptSchedule, Moment, Responses, WaitContext, WaitHistory, WaitPlan,
+        AttemptSchedule, BlockedBy, Moment, Responses, WaitContext, WaitHistory, WaitPlan,
         mutant::{self, Mutant},
     },
 };
@@ -69,11 +69,16 @@ pub(super) async fn acquire_when_free(
             }
         }
     };
-    let mut contender = Contender::new(inner, spec, permit);
-    contender.let_others_go_first(&mut schedule).await;
+    let mut contender = Contender::new(permit);
+    contender.let_others_go_first(inner, spec, &mut schedule).await;
     let mut contended = None;
     loop {
-        let error = match attempt(inner, spec, deadline, Some(contender.permit.clone())).await {
+        let permit = contender.permit.clone();
+        let result = match &spec.any_of {
+            Some(any_of) => any_of.wait(inner, spec, permit, retry, &mut schedule).boxed().await,
+            None => attempt(inner, spec, deadline, Some(permit)).await,
+        };
+        let error = match result {
             Ok(guard) => return Ok(guard),
             Err(error) if should_retry(&error, &schedule) => error,
             Err(error) => return Err(failed(error)),
@@ -82,7 +87,7 @@ pub(super) async fn acquire_when_free(
         contender.permit.state().outage = (!is_answered(&error)).then(|| error.clone());
         spec.trace.waits();
         // Boxed to keep the future small when there is no contention.
-        if !contender.wait(&error, &mut schedule).boxed().await {
+        if !contender.wait(inner, spec, &error, &mut schedule).boxed().await {
             // If the deadline cut the last attempt short, the previous error is more informative.
             let last = contended.filter(|_| schedule.is_over(inner.now()));
             return Err(failed(last.unwrap_or(error)));
@@ -153,7 +158,9 @@ async fn wait_in_queue(
         // stalled.
         let was_stalled = mem::replace(&mut is_stalled, ticket.is_stalled());
         let is_first = is_stalled && !was_stalled;
-        stall_check = now.after(if is_first { SECOND_STALL_CHECK } else { STALL_CHECK });
+        // After a pause, the task with the permit may have to end its attempt, clean up and subscribe.
+        let soon = inner.node_timeout(spec.settings.ttl).saturating_mul(3).max(SECOND_STALL_CHECK);
+        stall_check = now.after(if is_first { soon } else { STALL_CHECK });
         if is_stalled && was_stalled {
             match attempt(inner, spec, schedule.deadline(), None).await {
                 Err(error) if should_retry(&error, schedule) => last_error = Some(error),
@@ -193,44 +200,55 @@ pub(super) fn not_asked(inner: &RedlockInner, spec: &LockSpec) -> Error {
 }
 
 /// The task of this process that competes with other clients for a lock.
-struct Contender<'a> {
-    inner: &'a Arc<RedlockInner>,
-    spec: &'a LockSpec,
-    permit: QueuePermit,
+pub(super) struct Contender {
+    pub(super) permit: QueuePermit,
     /// `None` until the first attempt has failed.
     subscriptions: Option<Subscriptions>,
     /// When the retry policy makes the next attempt.
     poll_at: Moment,
-    history: WaitHistory,
+    pub(super) history: WaitHistory,
+    /// The resets of the round trip estimate until the last wait.
+    resets: u64,
 }
 
-impl<'a> Contender<'a> {
-    fn new(inner: &'a Arc<RedlockInner>, spec: &'a LockSpec, permit: QueuePermit) -> Self {
+impl Contender {
+    pub(super) fn new(permit: QueuePermit) -> Self {
         let mut subscriptions = permit.state().subscriptions.take();
         if let Some(subscriptions) = &mut subscriptions {
             subscriptions.discard();
         }
         let (poll_at, history) = (Moment::ORIGIN, WaitHistory::default());
-        Self { inner, spec, permit, subscriptions, poll_at, history }
+        Self { permit, subscriptions, poll_at, history, resets: 0 }
     }
 
     /// Delays the first attempt, so that other processes that were notified of the last release can
     /// try first.
-    async fn let_others_go_first(&mut self, schedule: &mut AttemptSchedule) {
+    pub(super) async fn let_others_go_first(
+        &mut self,
+        inner: &RedlockInner,
+        spec: &LockSpec,
+        schedule: &mut AttemptSchedule,
+    ) {
         let until = self.permit.state().yields_until;
         // `ORIGIN` is the common case, in which no client was notified. It avoids reading the
         // clock.
-        if until == Moment::ORIGIN || until <= self.inner.now() {
+        if until == Moment::ORIGIN || until <= inner.now() {
             return;
         }
-        self.spec.trace.waits();
-        self.poll_at = schedule.next(self.inner.now(), self.inner.random_u32());
-        self.inner.runtime.sleep_until(until.min(self.poll_at)).await;
+        spec.trace.waits();
+        self.poll_at = schedule.next(inner.now(), inner.random_u32());
+        inner.runtime.sleep_until(until.min(self.poll_at)).await;
     }
 
     /// Waits after an attempt that has failed with this error. Returns whether to try again.
-    async fn wait(&mut self, error: &Error, schedule: &mut AttemptSchedule) -> bool {
-        let (inner, now) = (self.inner, self.inner.now());
+    pub(super) async fn wait(
+        &mut self,
+        inner: &Arc<RedlockInner>,
+        spec: &LockSpec,
+        error: &Error,
+        schedule: &mut AttemptSchedule,
+    ) -> bool {
+        let now = inner.now();
         if schedule.is_over(now) {
             return false;
         }
@@ -247,7 +265,7 @@ impl<'a> Contender<'a> {
             // Nodes that do not answer send no notifications.
             self.permit.state().last_active = poll_at;
             inner.runtime.sleep_until(poll_at).await;
-            return self.continues(schedule);
+            return self.continues(inner, spec, schedule);
         };
         let responses = report.responses();
         // The client that has the lock will notify others when it releases it.
@@ -256,8 +274,8 @@ impl<'a> Contender<'a> {
         let subscriptions = match &mut self.subscriptions {
             Some(subscriptions) => subscriptions,
             none => {
-                let subscriptions = none.insert(Subscriptions::new(inner, &self.spec.resources));
-                let until = now.after(inner.node_timeout(self.spec.settings.ttl)).min(poll_at);
+                let subscriptions = none.insert(Subscriptions::new(inner, &spec.resources));
+                let until = now.after(inner.node_timeout(spec.settings.ttl)).min(poll_at);
                 subscriptions.connect(inner, enough, until).await;
                 // Retry at once: the lock may have been released before the subscription began.
                 if !subscriptions.connected.is_empty()
@@ -301,20 +319,24 @@ impl<'a> Contender<'a> {
             is_subscribed = connected;
         }
         self.history = plan.history();
-        self.continues(schedule)
+        // A node that answered late is slow, but does not hang. Its vote may be needed.
+        let was_late = mem::replace(&mut self.resets, inner.rtt.resets()) != self.resets;
+        let is_held = matches!(BlockedBy::of(responses), BlockedBy::Holder(_));
+        self.permit.state().ends_split_votes = is_held || !was_late;
+        self.continues(inner, spec, schedule)
     }
 
     /// Returns whether there is time for another attempt. Also marks this task as active for the
     /// duration of that attempt, so that queued tasks do not consider it stalled.
-    fn continues(&self, schedule: &AttemptSchedule) -> bool {
-        let now = self.inner.now();
-        let node_timeout = self.inner.node_timeout(self.spec.settings.ttl);
+    fn continues(&self, inner: &RedlockInner, spec: &LockSpec, schedule: &AttemptSchedule) -> bool {
+        let now = inner.now();
+        let node_timeout = inner.node_timeout(spec.settings.ttl);
         self.permit.state().last_active = now.after(node_timeout);
         !schedule.is_over(now)
     }
 }
 
-impl Drop for Contender<'_> {
+impl Drop for Contender {
     fn drop(&mut self) {
         if let Some(subscriptions) = self.subscriptions.take() {
             self.permit.leave_subscriptions(subscriptions);
@@ -323,5 +345,5 @@ impl Drop for Contender<'_> {
 }
 
 /// How often the next task in a queue checks whether the task with the permit is stalled.
-const STALL_CHECK: Duration = Duration::from_secs(5);
+pub(super) const STALL_CHECK: Duration = Duration::from_secs(5);
 const SECOND_STALL_CHECK: Duration = Duration::from_millis(500);

@@ -182,6 +182,11 @@ impl WaitPlan {
 }
 
 impl WaitHistory {
+    /// For a waiter that counts for several resources together how often another client was faster.
+    pub(crate) const fn set_wake_ups_lost(&mut self, count: u32) {
+        self.wake_ups_lost = count;
+    }
+
     /// Adds an attempt that did not get the lock.
     fn with_attempt(mut self, blocked_by: BlockedBy) -> Self {
         let holder = match blocked_by {
@@ -195,6 +200,8 @@ impl WaitHistory {
             self.false_alarms = self.false_alarms.saturating_add(self.was_notified.into());
         }
         self.split_votes_in_a_row = match blocked_by {
+            // After a release, a new contest has begun.
+            BlockedBy::SplitVote if self.was_notified => 1,
             BlockedBy::SplitVote => self.split_votes_in_a_row.saturating_add(1),
             _ => 0,
         };

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use super::semaphore::{GATE, part, patient, slots};
-use crate::{Error, Guard, Lock, Redlock, Resource};
+use crate::{Error, Guard, Lock, Redlock};
 
 impl Redlock {
     /// A reader-writer lock: either one writer, or up to 32 readers at the same time, in all processes together.
@@ -21,12 +21,11 @@ impl Redlock {
     /// ```
     pub fn rw_lock(&self, name: impl AsRef<str>) -> RwLock {
         let name = name.as_ref();
-        let gate = part(name, GATE);
         RwLock {
             redlock: self.clone(),
-            reader: self.lock_any(slots(name, READERS), Resource::new(&*gate).ok()),
+            reader: self.lock_any(slots(name, READERS)),
             writer: self.lock_all((0..READERS).map(|slot| part(name, slot))),
-            gate: self.lock(gate),
+            gate: self.lock(part(name, GATE)),
         }
     }
 }
@@ -37,8 +36,8 @@ impl Redlock {
 /// It is a [`Semaphore`](crate::Semaphore) with 32 permits: a reader holds one of them, and a writer all of them
 /// together. Both have an ordinary [`Guard`], which renews itself and can be lost.
 ///
-/// Neither side starves: a reader waits for the writer that was there first, and a writer for the readers that were
-/// there first. A task that reads must not wait to write, because it would wait for itself.
+/// Neither side starves: while a writer waits or writes, new readers and writers take turns like the waiters of an
+/// ordinary lock. A task that reads must not wait to write, because it would wait for itself.
 ///
 /// Writing needs nodes that support [several resources](Redlock::lock_all). On a Redis Cluster, the name must contain a
 /// part in braces, such as `{prices}`.
@@ -46,11 +45,12 @@ impl Redlock {
 #[must_use = "this holds nothing until you read or write"]
 pub struct RwLock {
     redlock: Redlock,
-    /// Any one of the permits. A reader waits while a writer holds `gate`.
+    /// Any one of the permits.
     reader: Lock,
     /// All permits together.
     writer: Lock,
-    /// A writer holds this lock while it waits and writes, so that it goes before new readers.
+    /// A writer holds this lock while it waits and writes, so that it goes before new readers. A reader that finds
+    /// a writer there acquires it too, and holds it until it has a permit.
     gate: Lock,
 }
 
@@ -76,7 +76,14 @@ impl RwLock {
     ///
     /// If the future is dropped, whatever it has acquired is released in the background.
     pub async fn read(&self) -> Result<Guard, Error> {
-        self.reader.clone().await
+        let started = self.redlock.runtime().now();
+        let _gate = if self.has_writer().await {
+            let gate = patient(&self.gate).owner(READER).hold_at_least(Duration::ZERO);
+            Some(gate.timeout_since(started).await?)
+        } else {
+            None
+        };
+        self.reader.clone().timeout_since(started).await
     }
 
     /// Tries to acquire the lock for reading. Returns `None` if a writer holds it or is waiting for
@@ -90,7 +97,7 @@ impl RwLock {
     ///
     /// If the future is dropped, whatever it has acquired is released in the background.
     pub async fn try_read(&self) -> Result<Option<Guard>, Error> {
-        self.reader.try_acquire().await
+        if self.has_writer().await { Ok(None) } else { self.reader.try_acquire().await }
     }
 
     /// Acquires the lock for writing, waiting until there are no readers and no other writer.
@@ -125,7 +132,15 @@ impl RwLock {
         let guard = self.writer.try_acquire().await?;
         Ok(guard.map(|guard| guard.keeping(gate)))
     }
+
+    /// Whether a writer waits or writes. This only decides the order: the permits keep readers and writers apart.
+    async fn has_writer(&self) -> bool {
+        self.gate.holder().await.is_some_and(|token| token.owner() != Some(READER))
+    }
 }
+
+/// The owner label of a reader that holds the gate. New readers do not wait for it, or their queue might never end.
+const READER: &str = "redlocks-reader";
 
 /// The maximum number of readers. All clients must use the same number, or a writer would not
 /// exclude every reader.

@@ -20,7 +20,7 @@ impl Redlock {
         let name = name.as_ref();
         Semaphore {
             redlock: self.clone(),
-            permit: self.lock_any(slots(name, permits), None),
+            permit: self.lock_any(slots(name, permits)),
             gate: self.lock(part(name, GATE)),
             permits,
         }
