@@ -5,6 +5,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic in a test is its failure")]
 
+mod busy_semaphore;
 mod cancellation;
 mod expect;
 mod faults;
@@ -129,7 +130,7 @@ fn lost_data_gives_a_resource_of_a_set_two_holders() {
     assert!(found);
 }
 
-/// There are never more holders than permits, and every client gets one in the end.
+/// There are never more holders than permits, and every client gets one in the end (checked in every tenth seed).
 #[test]
 fn semaphores_have_no_surplus_holders() {
     check_permits(30, ("semaphores", permits::run_semaphore));
@@ -138,7 +139,7 @@ fn semaphores_have_no_surplus_holders() {
 #[test]
 #[ignore = "slow"]
 fn semaphores_have_no_surplus_holders_in_many_seeds() {
-    check_permits(20_000, ("semaphores", permits::run_semaphore));
+    check_permits(100_000, ("semaphores", permits::run_semaphore));
 }
 
 /// A writer is always alone, and neither readers nor writers starve.
@@ -150,7 +151,7 @@ fn writers_are_alone() {
 #[test]
 #[ignore = "slow"]
 fn writers_are_alone_in_many_seeds() {
-    check_permits(5_000, ("writers", permits::run_rw_lock));
+    check_permits(100_000, ("writers", permits::run_rw_lock));
 }
 
 fn check_permits(seeds: u64, test: SeedTest) {

@@ -16,8 +16,8 @@ use futures::{
     stream::BoxStream,
 };
 use redlock_core::{
-    Capability, Error, Guard, KeyState, LockNode, LossSignal, Moment, NodeError, Notification,
-    Operation, Redlock, Renewal, Reply, Request, Resource, Retry, RwLock, Semaphore, Token, Vote,
+    Capability, Error, Guard, KeyState, Lock, LockNode, LossSignal, Moment, NodeError,
+    Notification, Operation, Redlock, Renewal, Reply, Request, Resource, Retry, Token, Vote,
 };
 use redlock_testkit::{Network, SimClient, SimCluster, SimLink, SimRandom, SimRuntime};
 
@@ -61,13 +61,30 @@ pub(crate) fn run(seed: u64, shared: Shared, votes: Votes, verbose: bool) -> Run
     }
     let random = sim.random();
     let permits = 1 + index(random, 5);
-    let tasks = 3 + (0..6).map(|_| index(random, 18)).min().unwrap_or_default();
+    // Most runs are short, so that there can be many: one task more than permits, and one round with all faults.
+    let is_long = seed.is_multiple_of(50);
+    let tasks = match shared {
+        _ if is_long => 3 + index(random, 18),
+        Shared::Semaphore => 3.max(permits + 1),
+        Shared::RwLock => 3,
+    };
+    let rounds = if is_long { 2 } else { 1 };
     // Some tasks share a process.
     let processes = 1 + index(random, tasks);
     let scenario = Scenario::valid(random);
-    let scenario =
-        Scenario { clients: processes, leases: false, min_hold: Duration::ZERO, ..scenario };
-    sim.note(format_args!("{tasks} tasks share a {shared:?} with {permits} permits: {scenario:?}"));
+    let horizon = scenario.horizon * rounds / 2;
+    let scenario = Scenario {
+        clients: processes,
+        horizon,
+        leases: false,
+        min_hold: Duration::ZERO,
+        ..scenario
+    };
+    if verbose {
+        sim.note(format_args!(
+            "{tasks} tasks share a {shared:?} with {permits} permits: {scenario:?}"
+        ));
+    }
     sim.step_time(scenario.step_time);
     sim.stalls(scenario.stalls, scenario.ttl / 4);
     let cluster = SimCluster::new(&sim, scenario.nodes);
@@ -99,8 +116,7 @@ pub(crate) fn run(seed: u64, shared: Shared, votes: Votes, verbose: bool) -> Run
             sim: sim.clone(),
             client: clients[number % processes].0.clone(),
             number,
-            semaphore: redlocks[number % processes].semaphore("s", permits),
-            rw_lock: redlocks[number % processes].rw_lock("s"),
+            redlock: redlocks[number % processes].clone(),
             holders: Arc::clone(&holders),
             ttl: scenario.ttl,
         })
@@ -109,7 +125,7 @@ pub(crate) fn run(seed: u64, shared: Shared, votes: Votes, verbose: bool) -> Run
     sim.block_on(async {
         let alarm = holders.alarm();
         let to_end = async {
-            for_each(&tasks, |task| async move { task.work(horizon).await }).await;
+            for_each(&tasks, |task| async move { task.work(rounds, horizon).await }).await;
             if votes == Votes::ForAnyPermit {
                 return;
             }
@@ -122,7 +138,9 @@ pub(crate) fn run(seed: u64, shared: Shared, votes: Votes, verbose: bool) -> Run
             let shortest_latency = longest_latency / 10;
             cluster.network(Network { shortest_latency, longest_latency, ..Network::default() });
             clients.iter().flat_map(|(_, links)| links).for_each(SimLink::mend);
-            for_each(&tasks, |task| async move { task.last_round().await }).await;
+            if seed.is_multiple_of(10) {
+                for_each(&tasks, |task| async move { task.last_round().await }).await;
+            }
             join_all(redlocks.iter().map(Redlock::settled)).await;
             if !scenario.cleanup_is_complete() {
                 // Wait for the remaining keys to expire.
@@ -244,8 +262,7 @@ struct Task {
     sim: SimRuntime,
     client: SimClient,
     number: usize,
-    semaphore: Semaphore,
-    rw_lock: RwLock,
+    redlock: Redlock,
     holders: Arc<Holders>,
     ttl: Duration,
 }
@@ -259,8 +276,8 @@ impl Task {
         self.random().between(Duration::ZERO, longest)
     }
 
-    async fn work(&self, horizon: Moment) {
-        for _ in 0..ROUNDS {
+    async fn work(&self, rounds: u32, horizon: Moment) {
+        for _ in 0..rounds {
             self.client.sleep(self.up_to(self.ttl / 2)).await;
             if self.sim.now() >= horizon {
                 break;
@@ -273,7 +290,7 @@ impl Task {
         let timeout = self.up_to(self.ttl * 2);
         let is_alone = self.random().chance(0.2);
         let tries = self.random().chance(0.3);
-        let acquire = self.acquire(timeout, is_alone, tries);
+        let acquire = self.acquire(|lock| lock.timeout(timeout), is_alone, tries);
         let cancel_after =
             if self.random().chance(0.2) { self.up_to(self.ttl) } else { self.ttl * 1000 };
         let acquired = match select(Box::pin(acquire), self.client.sleep(cancel_after)).await {
@@ -300,7 +317,7 @@ impl Task {
     /// Acquires one permit, or all of them.
     async fn acquire(
         &self,
-        timeout: Duration,
+        settings: impl Fn(Lock) -> Lock,
         is_alone: bool,
         tries: bool,
     ) -> Result<Vec<Guard>, Error> {
@@ -308,7 +325,7 @@ impl Task {
         let maybe = |guard: Option<Guard>| guard.into_iter().collect();
         match self.holders.shared {
             Shared::Semaphore => {
-                let semaphore = self.semaphore.clone().timeout(timeout);
+                let semaphore = self.redlock.semaphore("s", self.holders.permits).locked(settings);
                 match (is_alone, tries) {
                     (true, _) => semaphore.acquire_many(self.holders.permits).await,
                     (false, true) => semaphore.try_acquire().await.map(maybe),
@@ -316,7 +333,7 @@ impl Task {
                 }
             }
             Shared::RwLock => {
-                let lock = self.rw_lock.clone().timeout(timeout);
+                let lock = self.redlock.rw_lock("s").locked(settings);
                 match (is_alone, tries) {
                     (true, true) => lock.try_write().await.map(maybe),
                     (true, false) => lock.write().await.map(one),
@@ -354,20 +371,17 @@ impl Task {
     /// permits.
     async fn last_round(&self) {
         // Without renewal, a task that waits for all permits would lose the first ones.
-        let patient = |lock: redlock_core::Lock| {
-            lock.retry(Retry::default().unlimited()).renewal(Renewal::default())
-        };
-        let patient = Self {
-            semaphore: self.semaphore.clone().locked(patient),
-            rw_lock: self.rw_lock.clone().locked(patient),
-            ..self.clone()
+        let patient = |lock: Lock| {
+            lock.retry(Retry::default().unlimited())
+                .renewal(Renewal::default())
+                .timeout(ENOUGH_FOR_ALL)
         };
         for is_alone in [false, self.number == 0] {
-            let mut acquired = patient.acquire(ENOUGH_FOR_ALL, is_alone, false).await;
+            let mut acquired = self.acquire(patient, is_alone, false).await;
             // Retry: on a slow network, the semaphore's gate lock can expire before it is renewed.
             for _ in 0..20 {
                 if matches!(acquired, Err(Error::Lost { .. })) {
-                    acquired = patient.acquire(ENOUGH_FOR_ALL, is_alone, false).await;
+                    acquired = self.acquire(patient, is_alone, false).await;
                 }
             }
             match acquired {
@@ -447,9 +461,6 @@ impl LockNode for PermitNode {
         self.link.notify(resource).await
     }
 }
-
-/// How many times each task tries to acquire a permit while faults occur.
-const ROUNDS: usize = 2;
 
 /// Enough for all tasks to hold a permit one after the other.
 const ENOUGH_FOR_ALL: Duration = Duration::from_secs(3600);
