@@ -31,7 +31,12 @@ impl Redlock {
     pub fn once(&self, name: impl AsRef<str>, tick: impl fmt::Display, window: Duration) -> Once {
         let name = name.as_ref();
         let once = self.thread().redlock.once(name, tick, window);
-        Once { once, job: self.options(name), thread: Arc::clone(self.thread()) }
+        Once {
+            once,
+            job: self.options(name),
+            errors_count: false,
+            thread: Arc::clone(self.thread()),
+        }
     }
 }
 
@@ -137,10 +142,16 @@ impl RwLock {
 pub struct Once {
     once: redlock_core::Once,
     job: Lock,
+    errors_count: bool,
     thread: Arc<RuntimeThread>,
 }
 
 impl Once {
+    /// A job that returns an error counts as done. By default, the next host tries it again.
+    pub fn errors_count_as_done(self) -> Self {
+        Self { errors_count: true, ..self }
+    }
+
     /// Changes the settings of the lock that is held during the job.
     pub fn locked(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         Self { job: settings(self.job), ..self }
@@ -148,7 +159,7 @@ impl Once {
 
     /// Runs the job, unless it is done: [`Once::run`](redlock_core::Once::run). `None` means that another host has run it.
     ///
-    /// A job that fails is repeated by the next host. Unlike an async job, it cannot be stopped when the lock is lost:
+    /// Unlike an async job, it cannot be stopped when the lock is lost:
     /// [check](Guard::check) the guard before each step that needs the lock.
     ///
     /// # Errors
@@ -167,10 +178,12 @@ impl Once {
             if self.thread.wait(self.once.is_done())?? {
                 return Ok(None);
             }
-            let value = job(guard).into_result()?;
-            // Fail if the lock was lost during the job, because another host may have run it too.
-            guard.check()?;
-            self.thread.wait(self.once.mark_done())??;
+            let result = job(guard).into_result();
+            // If the lock is lost, another host may have repeated the job.
+            let mark = || guard.check().and_then(|()| self.thread.wait(self.once.mark_done())?);
+            let marked = if result.is_ok() || self.errors_count { mark() } else { Ok(()) };
+            let value = result?;
+            marked?;
             Ok::<_, E>(Some(value))
         })
     }
