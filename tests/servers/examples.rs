@@ -141,6 +141,8 @@ fn each_common_task_works() {
         (example("long_job"), 3, "importing page 20\nimported everything"),
         (example("several_resources"), 3, "moving money"),
         (example("fencing"), 3, "paid"),
+        (example("semaphore"), 3, "rendering"),
+        (example("rw_lock"), 3, "changing the prices"),
     ] {
         run_example(&example, servers, prints(expected));
     }
