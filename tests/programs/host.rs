@@ -1,55 +1,98 @@
-//! A program that simulates one of several hosts. It either takes part in an election, or runs a
-//! job that no other host has run. It prints its activity.
+//! One host of several. It takes part in an election, shares a semaphore, or runs a job unless another host has run it.
+//! It prints when it is at work.
 
 use std::{
     env,
     error::Error,
+    io, thread,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use redlocks::{Redlock, recipes::Term};
+use futures::future::join_all;
+use redlocks::{Redlock, recipes::Term, redis_rs::RedisNode};
 use tokio::time::sleep;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = env::args().skip(1).collect();
     let [what, name, urls @ ..] = &arguments[..] else {
-        return Err("usage: host leader|job|long-job NAME URL…".into());
+        return Err("usage: host leader|short-leader|job|long-job NAME URL…, or host permits MILLISECONDS URL…".into());
     };
-    let redlock = redlocks::open(urls)?;
+    let mut nodes = Vec::new();
+    for url in urls {
+        nodes.push(RedisNode::open(url)?.connect_timeout(LONG).response_timeout(LONG));
+    }
+    let redlock = Redlock::builder().nodes(nodes).build()?;
     match &**what {
-        "leader" => lead(&redlock, name).await,
+        "leader" => lead(&redlock, name, usize::MAX).await,
+        "short-leader" => lead(&redlock, name, 10).await,
+        "permits" => hold_permits(&redlock, Duration::from_millis(name.parse()?)).await,
         "job" => job(&redlock, name, Duration::from_millis(50)).await,
         "long-job" => job(&redlock, name, Duration::from_secs(3600)).await,
         other => Err(format!("unknown task: {other}").into()),
     }
 }
 
-/// Prints the fencing token and the time, again and again while this host is the leader.
-async fn lead(redlock: &Redlock, name: &str) -> Result<(), Box<dyn Error>> {
+/// Runs 8 tasks until the input ends. Each prints its number, and from when to when it had a permit.
+async fn hold_permits(redlock: &Redlock, average: Duration) -> Result<(), Box<dyn Error>> {
+    let input = thread::spawn(|| io::stdin().lines().count());
+    let semaphore = redlock.semaphore("render", 5).locked(|lock| lock.ttl(LONG));
+    let task = async |number: u32| loop {
+        // An error is an outage, and part of the wait.
+        let Ok(permit) = semaphore.acquire().await else { continue };
+        let from = micros();
+        // With equal times, all permits would change hands together.
+        sleep(average * (50 + (from % 101) as u32) / 100).await;
+        let to = micros();
+        if permit.is_valid() {
+            println!("{number} {from} {to}");
+        }
+        permit.release().await;
+        if input.is_finished() {
+            break;
+        }
+    };
+    join_all((0..8).map(task)).await;
+    redlock.settled().await;
+    Ok(())
+}
+
+/// Prints the fencing token, the start of the term and the time, while this host is the leader. Steps down after this
+/// many records.
+async fn lead(redlock: &Redlock, name: &str, records: usize) -> Result<(), Box<dyn Error>> {
     let report = async |term: Term| {
-        // Read the clock first: if the guard is still valid afterwards, it was also valid at this
-        // time.
-        let mut now = SystemTime::now();
-        while term.loss().is_valid() {
-            let micros = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
-            println!("{} {micros}", term.fence());
+        let from = micros();
+        for _ in 0..records {
             sleep(Duration::from_millis(5)).await;
-            now = SystemTime::now();
+            // The clock first: a leader that is valid afterwards was valid at this time.
+            let to = micros();
+            if term.loss().is_valid() {
+                println!("{} {from} {to}", term.fence());
+            }
         }
     };
     Ok(redlock.leader(name).locked(|lock| lock.ttl(TTL)).run(report).await?)
 }
 
 async fn job(redlock: &Redlock, name: &str, duration: Duration) -> Result<(), Box<dyn Error>> {
-    let once = redlock.once(name, "now", Duration::from_secs(600)).locked(|lock| lock.ttl(TTL));
+    let once = redlock.once(name, "now", LONG).locked(|lock| lock.ttl(TTL));
     let job = async |_| {
         println!("started");
         sleep(duration).await;
         println!("done");
     };
-    once.run(job).await?;
+    // On a busy machine, the short TTL can pass before the lock is renewed.
+    while let Err(error) = once.run(job).await {
+        eprintln!("{error}");
+        sleep(TTL).await;
+    }
     Ok(())
 }
 
+fn micros() -> u128 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros()
+}
+
+/// Longer than a test takes.
+const LONG: Duration = Duration::from_secs(600);
 const TTL: Duration = Duration::from_millis(500);

@@ -1,13 +1,15 @@
 //! Semaphores, scheduled jobs and leader election, while servers and hosts fail.
+//!
+//! Times depend on the machine, so they are only printed.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io::{BufRead, BufReader},
     process::{Child, Command, Stdio},
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering},
-        mpsc::{Receiver, Sender, channel},
+        atomic::{AtomicU32, Ordering},
+        mpsc::{Sender, TryRecvError, channel},
     },
     thread,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
@@ -18,125 +20,98 @@ use redlock_testkit::server::{Options, Servers};
 use redlocks::Redlock;
 
 use crate::{
-    common::{LONG, with_short_timeout},
+    common::{LONG, builder},
     soak::disturb,
     support::{MS, count_keys, five, node, redlock},
 };
 
-/// When a task had a permit, and how long it has waited for it.
+/// A time in which a host had a permit or was the leader, by its own records.
 struct Hold {
-    from: Instant,
-    to: Instant,
-    waited: Duration,
+    host: usize,
+    /// The number of the task, or the fencing token of the leader.
+    id: u64,
+    from: Duration,
+    to: Duration,
 }
 
-/// Repeatedly holds a permit, and records when.
-async fn hold_repeatedly(
-    redlock: Redlock,
-    done: Arc<AtomicBool>,
-    served: Arc<AtomicU32>,
-) -> Vec<Hold> {
-    let (mut holds, mut began) = (Vec::new(), Instant::now());
-    while !done.load(Ordering::Relaxed) {
-        let semaphore = redlock.semaphore("render", PERMITS);
-        // An error means an outage. Retry, and count the time as part of the wait.
-        let Ok(guard) = semaphore.timeout(Duration::from_secs(5)).acquire().await else { continue };
-        let mut hold: Option<Hold> = None;
-        for _ in 0..5 {
-            // Read the clock first: if the guard is still valid afterwards, it was also valid at
-            // this time.
-            let now = Instant::now();
-            if guard.is_valid() {
-                hold.get_or_insert(Hold { from: now, to: now, waited: now - began }).to = now;
-            }
-            tokio::time::sleep(MS).await;
-        }
-        if holds.is_empty() && hold.is_some() {
-            served.fetch_add(1, Ordering::Relaxed);
-        }
-        holds.extend(hold);
-        guard.release().await;
-        began = Instant::now();
+impl Hold {
+    fn parse((host, line): (usize, String)) -> Self {
+        let numbers: Vec<u64> = line.split(' ').map(|number| number.parse().unwrap()).collect();
+        let [from, to] = [numbers[1], numbers[2]].map(Duration::from_micros);
+        Self { host, id: numbers[0], from, to }
     }
-    redlock.settled().await;
-    holds
 }
 
-/// The largest number of tasks that had a permit at the same time.
-fn most_at_once(holds: &[Hold]) -> i32 {
-    let begins = holds.iter().map(|hold| (hold.from, 1));
-    let ends = holds.iter().map(|hold| (hold.to, -1));
-    let mut changes: Vec<(Instant, i32)> = begins.chain(ends).collect();
+/// The clock of the hosts.
+fn now() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap()
+}
+
+/// Divides the time from `start` to `end` into periods, and returns the number of holders and the length of each.
+fn periods<'a>(
+    holds: impl IntoIterator<Item = &'a Hold>,
+    start: Duration,
+    end: Duration,
+) -> Vec<(i32, Duration)> {
+    let changes = holds.into_iter().flat_map(|hold| [(hold.from, 1), (hold.to, -1)]);
+    let mut changes: Vec<_> = changes.chain([(end, 0)]).collect();
     // If one hold ends at the moment when another begins, the end is counted first.
     changes.sort_unstable();
-    let mut count = 0;
-    let counts = changes.into_iter().map(|(_, change)| {
-        count += change;
-        count
-    });
-    counts.max().unwrap_or_default()
+    let (mut periods, mut holders, mut since) = (Vec::new(), 0, start);
+    for (time, change) in changes {
+        let time = time.clamp(start, end);
+        periods.push((holders, time - since));
+        (holders, since) = (holders + change, time);
+    }
+    periods
 }
 
 #[test]
 fn overlapping_holds_are_counted() {
-    let start = Instant::now();
-    let hold = |from: u32, to: u32| Hold {
-        from: start + from * MS,
-        to: start + to * MS,
-        waited: Duration::ZERO,
-    };
-    assert_eq!(most_at_once(&[hold(0, 5), hold(5, 9), hold(9, 12)]), 1);
-    assert_eq!(most_at_once(&[hold(0, 5), hold(4, 9), hold(8, 12), hold(1, 20)]), 3);
+    let holds = [(1, 5), (3, 8), (8, 9)];
+    let holds = holds.map(|(from, to)| Hold { host: 0, id: 0, from: MS * from, to: MS * to });
+    let expected = [(0, 0), (1, 1), (2, 2), (1, 3), (0, 0), (1, 1), (0, 3)];
+    assert_eq!(periods(&holds, 2 * MS, 12 * MS), expected.map(|(count, time)| (count, MS * time)));
 }
 
-/// Each of 8 runtimes has its own connections and 8 tasks, like a process.
+/// 8 processes with 8 tasks each. `HOLD_MS` sets the average time for which they hold a permit.
 fn share_a_semaphore(seconds: u64) {
     let mut servers = Servers::with(5, &Options::new().persistent()).unwrap();
-    let (done, served) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
-    let processes: Vec<_> = (0..8)
-        .map(|_| {
-            let (done, served) = (Arc::clone(&done), Arc::clone(&served));
-            let redlock = with_short_timeout(&servers, node);
-            let run = async move {
-                let task = |_| {
-                    let (done, served) = (Arc::clone(&done), Arc::clone(&served));
-                    tokio::spawn(hold_repeatedly(redlock.clone(), done, served))
-                };
-                join_all((0..8).map(task)).await
-            };
-            thread::spawn(move || {
-                let mut runtime = tokio::runtime::Builder::new_current_thread();
-                runtime.enable_all().build().unwrap().block_on(run)
-            })
-        })
-        .collect();
-    let start = Instant::now();
+    let hold = std::env::var("HOLD_MS").unwrap_or_else(|_| "100".to_owned());
+    let (lines, printed) = channel();
+    let host = |number| Host::start(number, ["permits", &hold], &servers, &lines);
+    let mut hosts: Vec<Host> = (0..8).map(host).collect();
+    drop(lines);
+    let next = || Hold::parse(printed.recv_timeout(LONG).expect("no task gets a permit"));
+    let (mut holds, start) = (vec![next()], now());
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    let seconds = Duration::from_secs(seconds);
-    // On a busy machine, it takes longer until each task has had a permit.
-    let continues = || {
-        let all_served = served.load(Ordering::Relaxed) == 64 || start.elapsed() > seconds + LONG;
-        start.elapsed() < seconds || !all_served
-    };
-    let rounds = runtime.block_on(disturb(&mut servers, continues));
-    done.store(true, Ordering::Relaxed);
-    let tasks = processes.into_iter().flat_map(|process| process.join().unwrap());
-    let tasks: Vec<Vec<Hold>> = tasks.map(Result::unwrap).collect();
-    let fewest = tasks.iter().map(Vec::len).min().unwrap();
-    let holds: Vec<Hold> = tasks.into_iter().flatten().collect();
-    let mut waits: Vec<Duration> = holds.iter().map(|hold| hold.waited).collect();
-    waits.sort_unstable();
-    let most = most_at_once(&holds);
+    let rounds =
+        runtime.block_on(disturb(&mut servers, || now() < start + Duration::from_secs(seconds)));
+    let end = now();
+    // Each task ends after its next permit.
+    for host in &mut hosts {
+        host.0.stdin = None;
+    }
+    holds.extend(std::iter::from_fn(|| printed.recv_timeout(LONG).ok()).map(Hold::parse));
+    assert_eq!(printed.try_recv(), Err(TryRecvError::Disconnected), "a process does not end");
+    assert!(hosts.iter_mut().all(|host| host.0.wait().unwrap().success()));
+
+    let all = periods(&holds, start, end);
+    let most = all.iter().map(|(holders, _)| *holders).max().unwrap();
+    let full: Duration =
+        all.iter().filter(|(holders, _)| *holders == 5).map(|(_, time)| time).sum();
+    let used: Duration = all.iter().map(|(holders, time)| *time * holders.unsigned_abs() / 5).sum();
+    let [full, used] = [full, used].map(|time| 100.0 * time.div_duration_f64(end - start));
+    let of_host = |host| periods(holds.iter().filter(|hold| hold.host == host), start, end);
+    let (_, longest) = (0..8).flat_map(of_host).filter(|(holders, _)| *holders == 0).max().unwrap();
     println!(
-        "{} permits in {:?} and {rounds} rounds of failures, at least {fewest} for each task, at most {most} \
-         at once; waits: median {:?}, longest {:?}",
+        "{} holds of {hold} ms, {rounds} rounds of failures in {seconds} s: at most {most} at once; all 5 permits in use \
+         {full:.1} % of the time, each {used:.1} %; a process had none for at most {longest:.1?}",
         holds.len(),
-        start.elapsed(),
-        waits[waits.len() / 2],
-        waits[waits.len() - 1],
     );
-    assert!(most <= PERMITS as i32, "{most} tasks had a permit at the same time");
-    assert!(fewest > 0, "a task has never had a permit");
+    assert!(most <= 5, "{most} tasks had a permit at the same time");
+    let served: BTreeSet<_> = holds.iter().map(|hold| (hold.host, hold.id)).collect();
+    assert_eq!(served.len(), 64, "a task has never had a permit");
     assert_eq!(count_keys(&servers), 0);
 }
 
@@ -149,6 +124,37 @@ fn a_semaphore_has_no_surplus_holders_while_servers_fail() {
 #[ignore = "slow"]
 fn a_semaphore_has_no_surplus_holders_in_thirty_seconds_of_failing_servers() {
     share_a_semaphore(30);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn latency_of_permits_is_measured() {
+    let servers = five();
+    let (here, there) = (redlock(&servers), redlock(&servers));
+    let _held = there.semaphore("nearly-full", 5).acquire_many(4).await.unwrap();
+    let (free, nearly_full) = (here.semaphore("free", 5), here.semaphore("nearly-full", 5));
+    let mut times = [const { Vec::new() }; 3];
+    // In turns, so that other load affects the lock and the permit equally.
+    for kind in [0, 1].repeat(500).into_iter().chain([2; 500]) {
+        let start = Instant::now();
+        let guard = match kind {
+            0 => here.lock("lock").await,
+            1 => free.acquire().await,
+            _ => nearly_full.acquire().await,
+        };
+        times[kind].push(start.elapsed());
+        assert!(guard.unwrap().release().await.is_released());
+        here.settled().await;
+    }
+    let [lock, free, nearly_full] = times.map(|mut times| {
+        times.sort_unstable();
+        times[times.len() / 2]
+    });
+    println!(
+        "median time to acquire: lock {lock:.1?}, permit {free:.1?} ({:.2} x), with 4 of 5 held {nearly_full:.1?} ({:.2} x)",
+        free.div_duration_f64(lock),
+        nearly_full.div_duration_f64(lock),
+    );
 }
 
 /// Three hosts start each job 0.3 s apart, and a run takes 50 ms.
@@ -171,7 +177,9 @@ async fn run_jobs(series: usize, ticks: u32) {
         }
     };
     join_all((0..series).map(one_series)).await;
-    assert_eq!(runs.load(Ordering::Relaxed), series as u32 * ticks);
+    let (ticks, runs) = (series as u32 * ticks, runs.load(Ordering::Relaxed));
+    println!("{ticks} ticks on three hosts: {runs} runs");
+    assert_eq!(runs, ticks);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -183,6 +191,28 @@ async fn a_scheduled_job_runs_once_on_three_hosts() {
 #[ignore = "slow"]
 async fn two_hundred_ticks_are_two_hundred_runs() {
     run_jobs(10, 20).await;
+}
+
+#[test]
+fn blocking_code_has_permits_writers_and_jobs() {
+    let servers = Servers::start(1).unwrap();
+    let redlock = redlocks::blocking::Redlock::new(builder(servers.urls(), node)).unwrap();
+    let semaphore = redlock.semaphore("s", 3);
+    let _permits = (semaphore.acquire_many(2).unwrap(), semaphore.acquire().unwrap());
+    assert!(semaphore.try_acquire().unwrap().is_none());
+
+    let lock = redlock.rw_lock("r");
+    let reading = (lock.read().unwrap(), lock.try_read().unwrap().unwrap());
+    assert!(lock.try_write().unwrap().is_none());
+    drop(reading);
+    let _writing = lock.write().unwrap();
+    assert!(lock.try_read().unwrap().is_none());
+
+    let once = redlock.once("job", 1, 10 * LONG);
+    let fail = |_: &_| Err::<(), _>(anyhow::anyhow!("the job has failed"));
+    assert!(once.run(fail).is_err());
+    assert!(once.clone().errors_count_as_done().run(fail).is_err());
+    assert_eq!(once.run(fail).unwrap(), None);
 }
 
 /// A process that is killed when this is dropped.
@@ -198,7 +228,7 @@ impl Host {
     ) -> Self {
         let mut program = Command::new(env!("CARGO_BIN_EXE_host"));
         let program = program.args(arguments).args(servers.urls()).stdout(Stdio::piped());
-        let mut child = program.spawn().unwrap();
+        let mut child = program.stdin(Stdio::piped()).spawn().unwrap();
         let (output, lines) = (BufReader::new(child.stdout.take().unwrap()), lines.clone());
         // This thread ends when the program exits.
         thread::spawn(move || {
@@ -221,7 +251,7 @@ impl Drop for Host {
 #[ignore = "slow"]
 fn another_host_runs_the_job_of_a_killed_one() {
     let servers = five();
-    for tick in 0..20 {
+    let run = |tick| {
         let (lines, printed) = channel();
         let name = format!("job{tick}");
         let first = Host::start(0, ["long-job", &name], &servers, &lines);
@@ -235,65 +265,68 @@ fn another_host_runs_the_job_of_a_killed_one() {
         let _others = [1, 2].map(|number| Host::start(number, ["job", &name], &servers, &lines));
         drop(first);
         assert_ne!(wait_for("done"), 0);
-    }
+    };
+    thread::scope(|scope| {
+        for series in 0..5 {
+            scope.spawn(move || (series..200).step_by(5).for_each(run));
+        }
+    });
+    println!("200 ticks with a host killed during the job: another host has completed each");
 }
 
-/// Repeatedly kills the leader, and checks that its term does not overlap with its successor's.
-fn kill_leaders(times: usize) {
+/// How the term of a leader ends.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum End {
+    Kill,
+    Release,
+}
+
+/// Replaces the leader again and again. Its records, and those of the next one, must not overlap.
+fn replace_leaders(times: usize, end: End) {
     let servers = five();
     let (lines, printed) = channel();
-    let start = |number| Host::start(number, ["leader", "l"], &servers, &lines);
+    let task = if end == End::Kill { "leader" } else { "short-leader" };
+    let start = |number| Host::start(number, [task, "l"], &servers, &lines);
     let mut hosts: BTreeMap<usize, Host> = (0..3).map(|number| (number, start(number))).collect();
-    // When each term began and ended, in microseconds, by its fencing token.
-    let mut terms: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
-    let mut takeovers = Vec::new();
-    let mut killed_at: Option<u64> = None;
-    while takeovers.len() < times {
-        let (number, fence, now) = next_record(&printed);
-        let is_new = !terms.contains_key(&fence);
-        let (begin, end) = terms.entry(fence).or_insert((now, now));
-        (*begin, *end) = ((*begin).min(now), (*end).max(now));
+    let (mut terms, mut kills) = (BTreeMap::new(), 0);
+    while terms.len() <= times || (end == End::Kill && kills < times) {
+        let term = Hold::parse(printed.recv_timeout(LONG).expect("there is no leader"));
         // Records of killed hosts may still arrive.
-        if !is_new || !hosts.contains_key(&number) {
-            continue;
+        if end == End::Kill && term.to > term.from + 20 * MS && hosts.remove(&term.host).is_some() {
+            kills += 1;
+            hosts.insert(term.host + 3, start(term.host + 3));
         }
-        takeovers.extend(killed_at.map(|killed| Duration::from_micros(now.saturating_sub(killed))));
-        drop(hosts.remove(&number));
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros();
-        killed_at = u64::try_from(now).ok();
-        let next = number + 3;
-        hosts.insert(next, start(next));
+        terms.insert(term.id, term);
     }
-    drop(hosts);
-    let terms: Vec<_> = terms.into_iter().collect();
-    for pair in terms.windows(2) {
-        let [(one, (_, end)), (other, (begin, _))] = pair else { unreachable!() };
-        assert!(end < begin, "the leaders with the fencing tokens {one} and {other} overlap");
+    drop((hosts, lines));
+    terms.extend(printed.into_iter().map(Hold::parse).map(|term| (term.id, term)));
+    let mut gaps = Vec::new();
+    for (one, next) in terms.values().zip(terms.values().skip(1)) {
+        assert!(one.to < next.from, "the terms {} and {} overlap", one.id, next.id);
+        gaps.push(next.from - one.to);
     }
-    takeovers.sort_unstable();
+    gaps.sort_unstable();
     println!(
-        "killed {times} leaders with a TTL of 500 ms; the next one followed after {:?} to {:?}, median {:?}",
-        takeovers[0],
-        takeovers[times - 1],
-        takeovers[times / 2]
+        "{end:?}, {times} times, TTL 500 ms: the next leader followed after {:?} to {:?}, median {:?}",
+        gaps[0],
+        gaps[gaps.len() - 1],
+        gaps[gaps.len() / 2]
     );
-}
-
-fn next_record(printed: &Receiver<(usize, String)>) -> (usize, u64, u64) {
-    let (number, line) = printed.recv_timeout(LONG).expect("there is no leader");
-    let (fence, now) = line.split_once(' ').unwrap();
-    (number, fence.parse().unwrap(), now.parse().unwrap())
 }
 
 #[test]
 fn there_is_one_leader_although_leaders_are_killed() {
-    kill_leaders(2);
+    replace_leaders(2, End::Kill);
 }
 
 #[test]
 #[ignore = "slow"]
 fn there_is_one_leader_although_fifty_leaders_are_killed() {
-    kill_leaders(50);
+    replace_leaders(50, End::Kill);
 }
 
-const PERMITS: usize = 5;
+#[test]
+#[ignore = "slow"]
+fn there_is_one_leader_although_fifty_leaders_step_down() {
+    replace_leaders(50, End::Release);
+}
