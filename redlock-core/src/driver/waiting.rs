@@ -319,10 +319,13 @@ impl Contender {
             is_subscribed = connected;
         }
         self.history = plan.history();
-        // A node that answered late is slow, but does not hang. Its vote may be needed.
+        // A node that answered late is slow, but does not hang. Its vote may be needed, so attempts
+        // wait for it until the lock has a holder.
         let was_late = mem::replace(&mut self.resets, inner.rtt.resets()) != self.resets;
         let is_held = matches!(BlockedBy::of(responses), BlockedBy::Holder(_));
-        self.permit.state().ends_split_votes = is_held || !was_late;
+        if is_held || was_late {
+            self.permit.state().ends_split_votes = is_held;
+        }
         self.continues(inner, spec, schedule)
     }
 
