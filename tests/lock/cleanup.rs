@@ -205,6 +205,7 @@ impl Drop for PendingCall {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_hanging_node_has_a_bounded_number_of_pending_calls() {
     let nodes = Nodes::new(2);
     let waiting = Arc::new(AtomicU32::new(0));

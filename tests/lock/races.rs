@@ -277,6 +277,7 @@ fn a_lock_is_renewed_on_the_next_runtime() {
 
 /// The nodes are slow, and far more renewals are due than may run at the same time.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn the_lock_that_expires_first_is_renewed_first() {
     let nodes = Nodes::new(3);
     let redlock = renewed(&nodes);

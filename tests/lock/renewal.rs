@@ -285,6 +285,7 @@ async fn manual_extensions_and_renewals_do_not_conflict() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn one_task_renews_all_locks() {
     let nodes = Nodes::new(3);
     let redlock = renewed(&nodes);

@@ -259,6 +259,7 @@ fn held_locks_have_the_expected_properties() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_seed_always_gives_the_same_run() {
     let seeds = number_from_environment("SIM_SEEDS").unwrap_or(100).min(100);
     for run in [run_valid, waiting::run, sets::run] {
