@@ -39,7 +39,10 @@ async fn hold_permits(redlock: &Redlock, average: Duration) -> Result<(), Box<dy
     let semaphore = redlock.semaphore("render", 5).locked(|lock| lock.ttl(LONG));
     let task = async |number: u32| loop {
         // An error is an outage, and part of the wait.
-        let Ok(permit) = semaphore.acquire().await else { continue };
+        let Ok(permit) = semaphore.acquire().await.inspect_err(|error| eprintln!("{error}")) else {
+            sleep(Duration::from_millis(10)).await;
+            continue;
+        };
         let from = micros();
         // With equal times, all permits would change hands together.
         sleep(average * (50 + (from % 101) as u32) / 100).await;
@@ -64,7 +67,7 @@ async fn lead(redlock: &Redlock, name: &str, records: usize) -> Result<(), Box<d
         let from = micros();
         for _ in 0..records {
             sleep(Duration::from_millis(5)).await;
-            // The clock first: a leader that is valid afterwards was valid at this time.
+            // Read the clock first: if the term is still valid afterwards, it was valid at this time.
             let to = micros();
             if term.loss().is_valid() {
                 println!("{} {from} {to}", term.fence());

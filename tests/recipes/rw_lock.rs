@@ -69,6 +69,29 @@ async fn a_writer_does_not_wait_for_readers_that_came_later() {
     tasks.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_writer_follows_a_waiting_reader_of_its_process_at_once() {
+    let nodes = Nodes::new(3);
+    let (here, there) = (process(&nodes, "a").rw_lock("r"), process(&nodes, "b").rw_lock("r"));
+    let (mut others, start) = (readers(&there, 32).await, Instant::now());
+    let release = async {
+        sleep(100 * MS).await;
+        others.pop();
+        sleep(20 * MS).await;
+        others.clear();
+    };
+    let read = async {
+        let _guard = here.read().await.unwrap();
+        sleep(100 * MS).await;
+    };
+    let write = async {
+        sleep(50 * MS).await;
+        drop(here.write().await.unwrap());
+    };
+    futures::join!(release, read, write);
+    assert!(start.elapsed() < 300 * MS, "{:?}", start.elapsed());
+}
+
 /// There is always another writer that waits.
 #[tokio::test(start_paused = true)]
 async fn a_reader_does_not_wait_for_all_later_writers() {

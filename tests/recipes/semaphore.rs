@@ -93,17 +93,21 @@ async fn permits_that_are_released_together_reach_as_many_waiters() {
     }
 }
 
-/// A waiter ends a split vote early, but must still get a lock that needs the vote of a slow node.
+/// A waiter for several permits ends a split vote early. If it needs the vote of a slow node, that
+/// costs one pause of the retry policy. A waiter for a single resource loses no time.
 #[tokio::test(start_paused = true)]
 async fn a_slow_node_decides_a_split_vote() {
-    let nodes = Nodes::new(3);
-    nodes.occupy(0..1, "s#0", 60 * SECOND).await;
-    nodes.occupy(1..3, "s#0", SECOND).await;
-    for _ in 0..100 {
-        nodes.script(2, RequestKind::Acquire, Fault::DelayReply(40 * MS));
+    for (permits, limit) in [(1, 1500 * MS), (2, 2500 * MS)] {
+        let (nodes, start) = (Nodes::new(3), Instant::now());
+        nodes.occupy(0..3, "s#1", 60 * SECOND).await;
+        nodes.occupy(0..1, "s#0", 60 * SECOND).await;
+        nodes.occupy(1..3, "s#0", SECOND).await;
+        for _ in 0..100 {
+            nodes.script(2, RequestKind::Acquire, Fault::DelayReply(40 * MS));
+        }
+        drop(process(&nodes, "a").semaphore("s", permits).acquire().await.unwrap());
+        assert!(start.elapsed() < limit, "{permits} permits: {:?}", start.elapsed());
     }
-    let semaphore = process(&nodes, "a").semaphore("s", 1).timeout(1500 * MS);
-    drop(semaphore.acquire().await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]

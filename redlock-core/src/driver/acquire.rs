@@ -79,7 +79,8 @@ pub(super) async fn attempt(
         };
         match progress {
             AttemptProgress::Undecided => {
-                if let Some(permit) = &permit
+                // The last attempt before the caller's deadline waits for all nodes.
+                if let Some(permit) = permit.as_ref().filter(|_| deadline != Some(stop_at))
                     && let Some(soon) = permit.split_vote_deadline(&running.rules, now)
                 {
                     stop_at = stop_at.min(soon);

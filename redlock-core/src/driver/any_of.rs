@@ -1,4 +1,5 @@
 use std::{
+    mem,
     panic::AssertUnwindSafe,
     sync::{
         Arc,
@@ -42,13 +43,16 @@ impl Redlock {
         let Some(slots) = resources.as_ref().ok().filter(|slots| slots.only().is_none()) else {
             return Lock::new(&self.inner, resources);
         };
-        let slots = slots.iter().map(ResourceSet::from).collect();
-        Lock::new(&self.inner, resources).any_of(Choice { slots })
+        // The extra name is never locked. It separates the local queue from that of `lock_all`,
+        // whose tasks would not poll the watchers that they inherit.
+        let extra = Resource::new([slots.first().as_str(), "#any"].concat());
+        let queue = ResourceSet::new(slots.iter().cloned().chain(extra));
+        Lock::new(&self.inner, queue).any_of(slots.iter().map(ResourceSet::from).collect())
     }
 }
 
 impl Lock {
-    /// The token of the holder, if a majority of the nodes names one in half of the timeout.
+    /// Returns the holder's token if a majority reports it within half the timeout.
     pub(crate) async fn holder(&self) -> Option<Token> {
         let (inner, resource) = (&self.inner, self.spec().ok()?.resources.first().clone());
         let timeout = self.timeout.filter(|timeout| !timeout.is_zero()).unwrap_or(Duration::MAX);
@@ -60,23 +64,17 @@ impl Lock {
     }
 }
 
-/// The resources of a lock that needs only one of them.
-#[derive(Debug)]
-pub(super) struct Choice {
-    slots: Vec<ResourceSet>,
-}
-
 /// The state of one call that acquires any one of several resources.
 #[derive(Debug)]
 pub(super) struct AnyOf {
-    choice: Arc<Choice>,
+    slots: Arc<[ResourceSet]>,
     /// Whether the first guess was refused, so that the attempt after it need not guess again.
     guessed_wrong: AtomicBool,
 }
 
 /// One future for each resource, which completes when the resource may be free.
 ///
-/// A task that gets its lock leaves them to the next one. So no release is missed, and nothing is inspected again.
+/// A task that acquires a resource passes the watchers to the next task, so no release is missed.
 pub(super) type Watchers = FuturesUnordered<BoxFuture<'static, Option<Watcher>>>;
 
 /// Waits for one resource like the waiter of an ordinary lock, but leaves the attempts to [`AnyOf::wait`].
@@ -85,11 +83,13 @@ pub(super) struct Watcher {
     spec: LockSpec,
     contender: Contender,
     schedule: AttemptSchedule,
+    /// The value of `rtt.resets()` at the end of the previous wait.
+    resets: u64,
 }
 
 impl AnyOf {
-    pub(super) fn new(choice: &Arc<Choice>) -> Self {
-        Self { choice: Arc::clone(choice), guessed_wrong: AtomicBool::new(false) }
+    pub(super) fn new(slots: &Arc<[ResourceSet]>) -> Self {
+        Self { slots: Arc::clone(slots), guessed_wrong: AtomicBool::new(false) }
     }
 
     /// The fast path: tries a random resource that this process is not using, without first asking
@@ -100,7 +100,7 @@ impl AnyOf {
         spec: &LockSpec,
         deadline: Option<Moment>,
     ) -> Option<Guard> {
-        if inner.yields_until(&self.choice.slots) > inner.now() {
+        if inner.yields_until(&self.slots) > inner.now() {
             return None;
         }
         drop(inner.try_enter_queue(&spec.resources)?);
@@ -109,7 +109,7 @@ impl AnyOf {
         result.ok()
     }
 
-    /// Tries each resource when it may be free, until it has one. Ends earlier at the deadline, or in an outage.
+    /// Tries each resource as it becomes free. Stops on success, at the deadline, or in an outage.
     pub(super) async fn wait(
         &self,
         inner: &Arc<RedlockInner>,
@@ -121,13 +121,13 @@ impl AnyOf {
         let deadline = schedule.deadline();
         let mut watchers = permit.state().watchers.take().unwrap_or_default();
         let (mut last, mut refusals) = (None, 0_u32);
+        let mut inspect_at = inner.now().after(STALL_CHECK);
         loop {
             let now = inner.now();
             // Before the deadline, and from time to time, inspect all resources: a notification may be lost.
-            let look_at =
-                schedule.latest(now).into_iter().fold(now.after(STALL_CHECK), Moment::min);
+            let look_at = schedule.latest(now).into_iter().fold(inspect_at, Moment::min);
             permit.state().last_active = look_at;
-            // A timer of an earlier task panics if the runtime of that task has ended.
+            // An inherited timer panics if its runtime has shut down.
             let next = AssertUnwindSafe(watchers.next()).catch_unwind();
             let watcher = match select(next, LazyTimer::new(inner, look_at)).await {
                 Either::Left((Ok(Some(Some(watcher))), _)) => Some(watcher),
@@ -146,7 +146,10 @@ impl AnyOf {
                     let permit = Some(contender.permit.clone());
                     attempt(inner, &spec.only(&slot.resources), deadline, permit).await
                 }
-                None => self.attempt(inner, spec, deadline).await,
+                None => {
+                    inspect_at = inner.now().after(STALL_CHECK);
+                    self.attempt(inner, spec, deadline).await
+                }
             };
             let watch = |slot, error| Watcher::start(inner, spec.only(slot), retry, error);
             let error = match result {
@@ -157,7 +160,7 @@ impl AnyOf {
                     return Ok(guard);
                 }
                 Err(error @ Error::Contended(_)) => error,
-                // The deadline may have cut the attempt short. Then the error before is more useful.
+                // If the deadline cut this attempt short, the previous error is more informative.
                 Err(error) => {
                     return Err(last.filter(|_| schedule.is_over(inner.now())).unwrap_or(error));
                 }
@@ -168,7 +171,7 @@ impl AnyOf {
             }
             spec.trace.waits();
             if let Some(mut watcher) = watcher {
-                // The process that has been without a resource for the longest time has the best chance.
+                // The more often a task is refused, the sooner it reacts to a release.
                 refusals = refusals.saturating_add(1);
                 watcher.contender.history.set_wake_ups_lost(refusals / REFUSALS_PER_STEP);
                 watchers.push(watcher.wait(error.clone()).boxed());
@@ -189,7 +192,7 @@ impl AnyOf {
         async move {
             let last_moment = deadline.unwrap_or(Moment::at(Duration::MAX));
             // If this process has just released a resource, let the clients it notified try first.
-            let yields_until = inner.yields_until(&self.choice.slots).min(last_moment);
+            let yields_until = inner.yields_until(&self.slots).min(last_moment);
             if yields_until > inner.now() {
                 inner.runtime.sleep_until(yields_until).await;
             }
@@ -249,7 +252,7 @@ impl AnyOf {
                 // The nodes are down or the deadline has passed. Make an attempt to get the exact
                 // error.
                 (None, slot) => {
-                    let slot = slot.unwrap_or(&self.choice.slots[0]);
+                    let slot = slot.unwrap_or(&self.slots[0]);
                     attempt(inner, &spec.only(slot), deadline, None).await
                 }
             }
@@ -271,7 +274,7 @@ impl AnyOf {
 
     /// All resources, starting at a random one and wrapping around.
     fn shuffled(&self, inner: &RedlockInner) -> impl Iterator<Item = &ResourceSet> {
-        let slots = &self.choice.slots;
+        let slots = &self.slots;
         let first = usize::try_from(inner.random_u32()).unwrap_or_default() % slots.len();
         slots.iter().cycle().skip(first).take(slots.len())
     }
@@ -296,7 +299,7 @@ impl Watcher {
             let (mut contender, mut schedule) =
                 (Contender::new(permit), AttemptSchedule::new(retry));
             contender.let_others_go_first(&inner, &spec, &mut schedule).await;
-            let watcher = Self { inner, spec, contender, schedule };
+            let watcher = Self { resets: inner.rtt.resets(), inner, spec, contender, schedule };
             match refusal {
                 Some(refusal) => watcher.wait(refusal).await,
                 None => Some(watcher),
@@ -306,10 +309,17 @@ impl Watcher {
     }
 
     async fn wait(mut self, refusal: Error) -> Option<Self> {
-        self.contender
-            .wait(&self.inner, &self.spec, &refusal, &mut self.schedule)
-            .await
-            .then_some(self)
+        let Self { inner, spec, contender, schedule, resets } = &mut self;
+        let continues = contender.wait(inner, spec, &refusal, schedule).await;
+        // A late answer means that a node is slow, not hung, and its vote may be needed. So attempts
+        // are not cut short until the resource has a holder again.
+        let was_late = mem::replace(resets, inner.rtt.resets()) != *resets;
+        let is_held = matches!(&refusal, Error::Contended(report)
+            if matches!(BlockedBy::of(report.responses()), BlockedBy::Holder(_)));
+        if is_held || was_late {
+            contender.permit.state().ends_split_votes = is_held;
+        }
+        continues.then_some(self)
     }
 }
 
@@ -333,7 +343,7 @@ fn refusal(inner: &RedlockInner, status: &Status) -> Error {
     Error::Contended(Box::new(report))
 }
 
-/// For how long a resource goes from task to task in one process. After a longer hold, a handover saves little time.
+/// How long a process may pass a resource among its own tasks before others get a turn.
 const TURN: Duration = Duration::from_millis(400);
 
 /// After this many refusals, a waiter reacts sooner to a release. With fewer, more waiters would split the votes.

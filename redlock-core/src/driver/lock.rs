@@ -7,7 +7,7 @@ use futures::{
 
 use super::{
     acquire::attempt,
-    any_of::{AnyOf, Choice},
+    any_of::AnyOf,
     error::Error,
     guard::{FencedGuard, Guard, LockGuard},
     inner::RedlockInner,
@@ -57,7 +57,7 @@ pub struct Lock<G = Guard> {
     pub(super) timeout: Option<Duration>,
     owner: Result<Option<Owner>, ConfigError>,
     /// Set if the lock needs any one of its resources rather than all of them.
-    any_of: Option<Arc<Choice>>,
+    any_of: Option<Arc<[ResourceSet]>>,
     guard: PhantomData<fn() -> G>,
 }
 
@@ -78,8 +78,8 @@ impl Lock {
         }
     }
 
-    pub(super) fn any_of(self, choice: Choice) -> Self {
-        Self { any_of: Some(Arc::new(choice)), ..self }
+    pub(super) fn any_of(self, slots: Arc<[ResourceSet]>) -> Self {
+        Self { any_of: Some(slots), ..self }
     }
 
     /// Adds a fencing token: a number that is larger than that of every earlier holder.

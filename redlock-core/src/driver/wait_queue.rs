@@ -211,12 +211,13 @@ impl QueuePermit {
         self.state().lock.upgrade()
     }
 
-    /// Returns when a waiter should end an attempt that a majority has answered without deciding it.
+    /// Returns an earlier deadline if a majority has voted, but the vote is still split.
     ///
     /// The other nodes may hang, and the keys of the attempt block all clients meanwhile.
     pub(super) fn split_vote_deadline(&self, attempt: &Attempt, now: Moment) -> Option<Moment> {
         let (responses, majority) = (attempt.responses(), self.0.inner.quorum.majority());
-        if !responses.is_answered() || responses.granted().len() >= majority {
+        let granted = responses.granted().len();
+        if granted >= majority || granted + responses.refused().len() < majority {
             return None;
         }
         let round_trip = now.since(attempt.started()).max(Duration::from_millis(1));
@@ -250,7 +251,8 @@ impl QueuePermit {
         }
     }
 
-    /// Limits local handovers to this time after the process gets the lock. Call it before each attempt.
+    /// Allows local handovers for only `time` after this process acquires the lock.
+    /// Call it before each attempt.
     pub(super) fn limit_handovers(&self, time: Duration) {
         let (until, mut state) = (self.0.inner.now().after(time), self.state());
         if state.handovers == 0 || state.handovers_until.is_none() {

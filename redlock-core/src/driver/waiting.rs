@@ -19,7 +19,7 @@ use super::{
 use crate::{
     Retry,
     proto::{
-        AttemptSchedule, BlockedBy, Moment, Responses, WaitContext, WaitHistory, WaitPlan,
+        AttemptSchedule, Moment, Responses, WaitContext, WaitHistory, WaitPlan,
         mutant::{self, Mutant},
     },
 };
@@ -207,8 +207,6 @@ pub(super) struct Contender {
     /// When the retry policy makes the next attempt.
     poll_at: Moment,
     pub(super) history: WaitHistory,
-    /// The resets of the round trip estimate until the last wait.
-    resets: u64,
 }
 
 impl Contender {
@@ -218,7 +216,7 @@ impl Contender {
             subscriptions.discard();
         }
         let (poll_at, history) = (Moment::ORIGIN, WaitHistory::default());
-        Self { permit, subscriptions, poll_at, history, resets: 0 }
+        Self { permit, subscriptions, poll_at, history }
     }
 
     /// Delays the first attempt, so that other processes that were notified of the last release can
@@ -319,13 +317,6 @@ impl Contender {
             is_subscribed = connected;
         }
         self.history = plan.history();
-        // A node that answered late is slow, but does not hang. Its vote may be needed, so attempts
-        // wait for it until the lock has a holder.
-        let was_late = mem::replace(&mut self.resets, inner.rtt.resets()) != self.resets;
-        let is_held = matches!(BlockedBy::of(responses), BlockedBy::Holder(_));
-        if is_held || was_late {
-            self.permit.state().ends_split_votes = is_held;
-        }
         self.continues(inner, spec, schedule)
     }
 

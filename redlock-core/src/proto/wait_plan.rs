@@ -182,7 +182,7 @@ impl WaitPlan {
 }
 
 impl WaitHistory {
-    /// For a waiter that counts for several resources together how often another client was faster.
+    /// Sets the number of lost races, for a waiter that counts them across several resources.
     pub(crate) const fn set_wake_ups_lost(&mut self, count: u32) {
         self.wake_ups_lost = count;
     }

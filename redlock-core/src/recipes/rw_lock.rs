@@ -139,7 +139,8 @@ impl RwLock {
     }
 }
 
-/// The owner label of a reader that holds the gate. New readers do not wait for it, or their queue might never end.
+/// Marks the gate as held by a reader. New readers skip the gate in that case. Otherwise its queue
+/// might never drain.
 const READER: &str = "redlocks-reader";
 
 /// The maximum number of readers. All clients must use the same number, or a writer would not

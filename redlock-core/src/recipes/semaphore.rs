@@ -106,8 +106,11 @@ impl Semaphore {
                 let mut guards = Vec::new();
                 while guards.len() < permits {
                     guards.push(self.permit.clone().timeout_since(started).await?);
-                    // Permits acquired earlier may have been lost during the wait.
-                    guards.retain(Guard::is_valid);
+                    // Start over if a permit was lost during the wait. Replacing only that one could
+                    // go on forever, if the permits reach their maximum hold time one after the other.
+                    if !guards.iter().all(Guard::is_valid) {
+                        guards.clear();
+                    }
                 }
                 Ok(guards)
             })

@@ -130,7 +130,7 @@ fn lost_data_gives_a_resource_of_a_set_two_holders() {
     assert!(found);
 }
 
-/// There are never more holders than permits, and every client gets one in the end (checked in every tenth seed).
+/// There are never more holders than permits, and every client gets one in the end.
 #[test]
 fn semaphores_have_no_surplus_holders() {
     check_permits(30, ("semaphores", permits::run_semaphore));

@@ -61,8 +61,8 @@ pub(crate) fn run(seed: u64, shared: Shared, votes: Votes, verbose: bool) -> Run
     }
     let random = sim.random();
     let permits = 1 + index(random, 5);
-    // Most runs are short, so that there can be many: one task more than permits, and one round with all faults.
-    let is_long = seed.is_multiple_of(50);
+    // Higher seeds are short runs, so that there can be many: one task more than permits, and one round.
+    let is_long = seed < if matches!(shared, Shared::Semaphore) { 20_000 } else { 5_000 };
     let tasks = match shared {
         _ if is_long => 3 + index(random, 18),
         Shared::Semaphore => 3.max(permits + 1),
@@ -138,7 +138,7 @@ pub(crate) fn run(seed: u64, shared: Shared, votes: Votes, verbose: bool) -> Run
             let shortest_latency = longest_latency / 10;
             cluster.network(Network { shortest_latency, longest_latency, ..Network::default() });
             clients.iter().flat_map(|(_, links)| links).for_each(SimLink::mend);
-            if seed.is_multiple_of(10) {
+            if is_long || seed.is_multiple_of(10) {
                 for_each(&tasks, |task| async move { task.last_round().await }).await;
             }
             join_all(redlocks.iter().map(Redlock::settled)).await;
