@@ -93,6 +93,14 @@ macro_rules! define_node {
                 self.with(|config| config.restart_policy = policy)
             }
 
+            /// Gives an application its own [quarantine](Self::restart_policy), stored in the key
+            /// `redlocks:epoch:<name>`. By default, all clients of a server share `redlocks:epoch`,
+            /// so each of them can end the quarantine for the others.
+            #[must_use]
+            pub fn quarantine_name(self, name: &str) -> Self {
+                self.with(|config| config.epoch_key = format!("redlocks:epoch:{name}"))
+            }
+
             /// Counts a lock as granted only when it has reached replicas or disks. See
             /// [`Durability`]($crate::Durability) for the cost. Does not support clusters.
             #[must_use]

@@ -109,7 +109,8 @@ impl<C: Client> Node<C> {
             return Ok(());
         }
         call.check_quarantine(None)?;
-        let command = Command::script(Script::CHECK, [EPOCH_KEY]).arg(self.quarantine_micros());
+        let command =
+            Command::script(Script::CHECK, [&*self.config.epoch_key]).arg(self.quarantine_micros());
         call.vote_of_script(&command).await.map(drop)
     }
 
@@ -171,7 +172,7 @@ impl<C: Client> Call<'_, C> {
         self.check_quarantine(Some(ttl))?;
         let resource = request.resource();
         let counter = fence.map(|_| fence_key(resource));
-        let epoch = self.node.has_quarantine().then_some(EPOCH_KEY);
+        let epoch = self.node.has_quarantine().then_some(&*self.node.config.epoch_key);
         let keys = [Some(resource.as_str()), counter.as_deref(), epoch].into_iter().flatten();
         let command = Command::script(Script::ACQUIRE, keys)
             .token(&request.token)
@@ -376,9 +377,6 @@ pub(crate) const LONGEST_TOKEN: usize = 1024;
 fn lifetime(millis: i64) -> Option<Duration> {
     (millis != -1).then(|| Duration::from_millis(u64::try_from(millis).unwrap_or(0)))
 }
-
-/// Stores the `run_id` of the server, and when it was first seen.
-const EPOCH_KEY: &str = "redlocks:epoch";
 
 /// Lua calculates with floating-point numbers. Sums of values up to this limit are exact.
 const LONGEST_MICROS: u64 = 1 << 52;

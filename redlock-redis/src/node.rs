@@ -52,6 +52,8 @@ pub struct Config<C> {
     pub counter_retention: Duration,
     /// What happens after a restart of the server.
     pub restart_policy: RestartPolicy,
+    /// The key in which a quarantine stores the server's `run_id`, and when it was first seen.
+    pub epoch_key: String,
     /// The replication or persistence that is required before a lock counts as granted.
     pub durability: Option<Durability>,
     /// The largest reply to accept, in bytes, if the client library can limit them.
@@ -111,6 +113,7 @@ impl<C: Client> Config<C> {
             allows_eviction: false,
             counter_retention: COUNTER_RETENTION,
             restart_policy: RestartPolicy::Trust,
+            epoch_key: "redlocks:epoch".to_owned(),
             durability: None,
             largest_reply: LARGEST_REPLY,
             has_lasting_locks: false,

@@ -1,7 +1,7 @@
 //! The documented user that can change only the locks of its application. Every adapter runs these
 //! tests with its own `common` module.
 
-use redlock_core::{FailureKind, LockNode, Redlock};
+use redlock_core::{FailureKind, LockNode, Redlock, RestartPolicy};
 use redlock_testkit::{NodeExt, server::Server};
 
 use crate::common::{HOUR, PATIENCE, node, open, resource, token, ttl, until};
@@ -69,6 +69,21 @@ async fn the_documented_user_cannot_change_the_locks_of_others() {
     let publish = ["ACL", "DRYRUN", "app", "PUBLISH", "redlocks:released:{other:r}", "-"];
     assert!(server.cmd::<String>(&publish).unwrap().contains("permissions"));
     held.release().await;
+}
+
+#[tokio::test]
+async fn the_documented_user_can_use_only_its_own_quarantine() {
+    let server = Server::start().unwrap();
+    let url = documented_user(&server, "app");
+    let node = open(&url).restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(HOUR) });
+    let acquire = async |name| {
+        let node = node.clone().quarantine_name(name);
+        node.acquire(&resource("app:r"), &token("mine"), ttl(HOUR)).await.unwrap_err()
+    };
+    assert_eq!(acquire("app").await.kind(), FailureKind::Quarantined);
+    let error = acquire("other").await;
+    assert!(error.to_string().contains("permissions"), "{error}");
+    assert_eq!(server.keys().unwrap(), ["redlocks:epoch:app"]);
 }
 
 #[tokio::test]
