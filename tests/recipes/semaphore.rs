@@ -94,10 +94,10 @@ async fn permits_that_are_released_together_reach_as_many_waiters() {
 }
 
 /// A waiter for several permits ends a split vote early. If it needs the vote of a slow node, that
-/// costs one pause of the retry policy. A waiter for a single resource loses no time.
+/// costs one pause of the retry policy.
 #[tokio::test(start_paused = true)]
 async fn a_slow_node_decides_a_split_vote() {
-    for (permits, limit) in [(1, 1500 * MS), (2, 2500 * MS)] {
+    for permits in [1, 2] {
         let (nodes, start) = (Nodes::new(3), Instant::now());
         nodes.occupy(0..3, "s#1", 60 * SECOND).await;
         nodes.occupy(0..1, "s#0", 60 * SECOND).await;
@@ -105,8 +105,11 @@ async fn a_slow_node_decides_a_split_vote() {
         for _ in 0..100 {
             nodes.script(2, RequestKind::Acquire, Fault::DelayReply(40 * MS));
         }
-        drop(process(&nodes, "a").semaphore("s", permits).acquire().await.unwrap());
-        assert!(start.elapsed() < limit, "{permits} permits: {:?}", start.elapsed());
+        // The slow node never reports its expiry in time, so the waiter polls. The default pauses
+        // are random, and up to a second long.
+        let redlock = builder(&nodes).retry(redlocks::Retry::fixed(50 * MS)).build().unwrap();
+        drop(redlock.semaphore("s", permits).acquire().await.unwrap());
+        assert!(start.elapsed() < 1500 * MS, "{permits} permits: {:?}", start.elapsed());
     }
 }
 
