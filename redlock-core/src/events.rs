@@ -1,22 +1,16 @@
 //! Lock events: [`Observer`], and the types of the events.
 
-mod acquire;
-mod hold;
-mod observers;
-mod warning;
+mod types;
 
-use std::fmt;
+use std::{
+    fmt,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Arc,
+};
 
 use auto_impl::auto_impl;
 
-pub use acquire::{
-    AcquireFailed, AcquireFailure, Acquired, AttemptFinished, LongWait, WaitFinished, WaitStarted,
-};
-pub use hold::{
-    ExtendFailed, ExtendSource, Extended, KeyRestored, Lost, NodeFailed, ReleaseFinished, Released,
-};
-pub(crate) use observers::Observers;
-pub use warning::Warning;
+pub use types::*;
 
 /// Receives lock events, for example for logs and metrics.
 ///
@@ -93,4 +87,68 @@ pub trait Observer: fmt::Debug + Send + Sync + 'static {
     /// A node has failed a request, or has not answered it within the
     /// [node timeout](crate::RedlockBuilder::node_timeout). Reported once for each request.
     fn node_failed(&self, event: &NodeFailed<'_>) {}
+}
+
+/// The observers of a `Redlock`, in the order in which they were added.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Observers(Vec<Arc<dyn Observer>>);
+
+impl Observers {
+    pub(crate) fn add(&mut self, observer: impl Observer) {
+        self.0.push(Arc::new(observer));
+    }
+
+    /// Whether there are any observers. Without them, a lock creates no events.
+    pub(crate) fn is_enabled(&self) -> bool {
+        !self.0.is_empty()
+    }
+
+    /// Passes the event to each observer. No mutex may be locked, because an observer can call any method of a lock.
+    ///
+    /// Panics are caught, so that a faulty observer cannot interrupt a request or a clean-up.
+    pub(crate) fn notify<E: fmt::Debug>(&self, method: fn(&dyn Observer, &E), event: &E) {
+        search_for_secrets!("{event:?}");
+        for observer in &self.0 {
+            let _ = catch_unwind(AssertUnwindSafe(|| method(&**observer, event)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use super::*;
+
+    /// Records its name, and panics the first time.
+    #[derive(Debug)]
+    struct Named(&'static str, Arc<Mutex<Vec<&'static str>>>);
+
+    impl Observer for Named {
+        fn warned(&self, _: &Warning) {
+            let first = {
+                let mut called = self.1.lock().unwrap();
+                called.push(self.0);
+                called.iter().filter(|name| **name == self.0).count() == 1
+            };
+            if first {
+                panic!("a bug in an observer");
+            }
+        }
+    }
+
+    #[test]
+    fn a_panic_does_not_affect_other_events_or_observers() {
+        let called = Arc::<Mutex<_>>::default();
+        let mut observers = Observers::default();
+        assert!(!observers.is_enabled());
+        for name in ["a", "b"] {
+            observers.add(Named(name, Arc::clone(&called)));
+        }
+        let warning = Warning::NoNotifications { label: Arc::from("a"), error: None };
+        assert!(observers.is_enabled());
+        observers.notify(Observer::warned, &warning);
+        observers.notify(Observer::warned, &warning);
+        assert_eq!(*called.lock().unwrap(), ["a", "b", "a", "b"]);
+    }
 }

@@ -5,8 +5,6 @@
 
 use std::{env, ffi::OsString, fmt, fs::File, io::Write, sync::LazyLock};
 
-use crate::events::*;
-
 /// The passwords with which tests log in contain one of these words.
 const PASSWORDS: [&str; 3] = ["secret", "w0rd", "s3same"];
 
@@ -43,38 +41,4 @@ fn contains_token(text: &str) -> bool {
         start += digits.len() + 1;
         is_token
     })
-}
-
-/// Searches all fields of each event.
-#[derive(Debug)]
-pub(crate) struct EventSearch;
-
-macro_rules! search_events {
-    ($($method:ident: $Event:ty,)*) => {
-        #[warn(clippy::missing_trait_methods, reason = "new events must be searched too")]
-        impl Observer for EventSearch {
-            $(fn $method(&self, event: &$Event) {
-                search(format_args!("{event:?}"));
-            })*
-        }
-    };
-}
-
-search_events! {
-    warned: Warning,
-    attempted: AttemptFinished<'_>,
-    waiting: WaitStarted<'_>,
-    waiting_long: LongWait<'_>,
-    waited: WaitFinished<'_>,
-    acquired: Acquired<'_>,
-    gave_up: AcquireFailed<'_>,
-    adopted: Acquired<'_>,
-    extended: Extended<'_>,
-    not_extended: ExtendFailed<'_>,
-    healed: KeyRestored<'_>,
-    lost: Lost<'_>,
-    released: Released<'_>,
-    handed_on: Released<'_>,
-    freed: ReleaseFinished<'_>,
-    node_failed: NodeFailed<'_>,
 }

@@ -15,8 +15,8 @@ use super::{
     wait_queue::WaitQueues,
 };
 use crate::{
-    Capability, ConfigError, LockNode, Moment, NodeError, Owner, Quorum, Random, RandomError,
-    ResourceSet, Runtime, ServerId, Token, Ttl, Vote, Warning,
+    Capability, ConfigError, LockNode, Moment, NodeError, Observer, Owner, Quorum, Random,
+    RandomError, ResourceSet, Runtime, ServerId, Token, Ttl, Vote, Warning,
     events::{NodeFailed, Observers},
     proto::{
         NodeResponse, NodeSet,
@@ -130,7 +130,7 @@ impl RedlockInner {
 
     /// Notifies observers of a node that has failed.
     pub(super) fn report_failure(&self, resources: Option<&ResourceSet>, error: &NodeError) {
-        self.observers.notify(|observer| observer.node_failed(&NodeFailed { resources, error }));
+        self.observers.notify(Observer::node_failed, &NodeFailed { resources, error });
     }
 
     /// Warns observers, once, if this node has granted a lock but may have forgotten another one in a restart.
@@ -145,7 +145,7 @@ impl RedlockInner {
         if locked(&self.warned_volatile).insert(index) {
             let (label, ttl) = (Arc::clone(&self.labels[index]), ttl.get());
             let warning = Warning::VolatileServer { label, uptime, ttl };
-            self.observers.notify(|observer| observer.warned(&warning));
+            self.observers.notify(Observer::warned, &warning);
         }
     }
 

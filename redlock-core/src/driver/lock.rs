@@ -18,7 +18,7 @@ use super::{
     waiting::{acquire_when_free, wait_for_release},
 };
 use crate::{
-    ConfigError, IntoName, Lease, Owner, Renewal, ResourceSet, Retry, Token,
+    ConfigError, IntoName, Lease, Observer, Owner, Renewal, ResourceSet, Retry, Token,
     events::LongWait,
     proto::{BlockedBy, Moment, split_backoff},
 };
@@ -388,7 +388,7 @@ async fn report_long_wait(inner: &Arc<RedlockInner>, resources: &ResourceSet) ->
         let status = inspect(inner, resources.first().clone(), TIME_FOR_SLOW_NODES).await.ok();
         let holder = status.as_ref().and_then(|status| status.token());
         let event = LongWait { resources, time, holder };
-        inner.observers.notify(|observer| observer.waiting_long(&event));
+        inner.observers.notify(Observer::waiting_long, &event);
     }
 }
 

@@ -9,7 +9,7 @@ use super::{
     wait_queue::QueuePermit,
 };
 use crate::{
-    Operation, Vote,
+    Observer, Operation, Vote,
     events::ReleaseFinished,
     proto::{LateResponse, Moment, NodeResponse, NodeSet, ReleaseOutcome, Responses},
 };
@@ -140,7 +140,7 @@ pub(super) async fn release_completely(
     if is_awaited && inner.observers.is_enabled() {
         let (resources, token) = (&lock.resources, lock.token.fingerprint());
         let event = ReleaseFinished { resources, token, outcome, responses: &responses };
-        inner.observers.notify(|observer| observer.freed(&event));
+        inner.observers.notify(Observer::freed, &event);
     }
     let failed: NodeSet = errors.iter().map(|(node, _)| *node).collect();
     if let Some(released) = released {

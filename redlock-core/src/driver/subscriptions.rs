@@ -11,7 +11,7 @@ use super::{
     inner::{RedlockInner, locked},
 };
 use crate::{
-    Capability, NodeError, Notification, ResourceSet, Warning,
+    Capability, NodeError, Notification, Observer, ResourceSet, Warning,
     proto::{Moment, NodeSet},
 };
 
@@ -61,7 +61,7 @@ impl RedlockInner {
         if self.observers.is_enabled() && locked(&self.warned_silent).insert(index) {
             let warning =
                 Warning::NoNotifications { label: Arc::clone(&self.labels[index]), error };
-            self.observers.notify(|observer| observer.warned(&warning));
+            self.observers.notify(Observer::warned, &warning);
         }
     }
 

@@ -10,7 +10,7 @@ use std::{
 
 use super::{error::Error, fanout::LockId, guard_state::GuardState, inner::RedlockInner};
 use crate::{
-    ResourceSet,
+    Observer, ResourceSet,
     events::{
         AcquireFailed, AcquireFailure, Acquired, AttemptFinished, ExtendFailed, ExtendSource,
         Extended, KeyRestored, Lost, Released, WaitFinished, WaitStarted,
@@ -54,7 +54,7 @@ impl AcquireTrace {
             && call.waits_since.set(call.inner.now()).is_ok()
         {
             let event = WaitStarted { resources: &call.resources };
-            call.inner.observers.notify(|observer| observer.waiting(&event));
+            call.inner.observers.notify(Observer::waiting, &event);
         }
     }
 
@@ -73,15 +73,12 @@ impl AcquireTrace {
             token: lock.token.fingerprint(),
             number: call.attempts.fetch_add(1, Ordering::Relaxed) + 1,
             failure,
-            holder: match BlockedBy::of(responses) {
-                BlockedBy::Holder(holder) => Some(holder),
-                _ => None,
-            },
+            holder: BlockedBy::of(responses).holder(),
             remaining: responses.majority_free_in().filter(|_| is_contended),
             responses,
             took: call.inner.now().since(attempt.started()),
         };
-        call.inner.observers.notify(|observer| observer.attempted(&event));
+        call.inner.observers.notify(Observer::attempted, &event);
     }
 
     /// Marks the call as finished, and reports its error, if any.
@@ -106,13 +103,13 @@ impl AcquireCall {
             attempts: self.attempts.load(Ordering::Relaxed),
             waited: now.since(self.started),
         };
-        self.inner.observers.notify(|observer| observer.gave_up(&event));
+        self.inner.observers.notify(Observer::gave_up, &event);
     }
 
     fn wait_finished(&self, now: Moment) {
         if let Some(since) = self.waits_since.get() {
             let event = WaitFinished { resources: &self.resources, time: now.since(*since) };
-            self.inner.observers.notify(|observer| observer.waited(&event));
+            self.inner.observers.notify(Observer::waited, &event);
         }
     }
 }
@@ -144,9 +141,9 @@ impl GuardState {
         };
         if let Some(call) = call {
             call.wait_finished(started);
-            inner.observers.notify(|observer| observer.acquired(&event));
+            inner.observers.notify(Observer::acquired, &event);
         } else {
-            inner.observers.notify(|observer| observer.adopted(&event));
+            inner.observers.notify(Observer::adopted, &event);
         }
         self.observed_since.get_or_init(|| started);
     }
@@ -164,15 +161,14 @@ impl GuardState {
         }
         let (resources, token) = (&self.id.resources, self.id.token.fingerprint());
         let (now, responses) = (self.inner.now(), extension.responses());
-        let margin = old_end.since(now);
-        self.inner.observers.notify(|observer| match new_end.map(|end| end.since(now)) {
-            Some(validity) => {
-                observer.extended(&Extended { resources, token, by, margin, validity, responses });
-            }
-            None => {
-                observer.not_extended(&ExtendFailed { resources, token, by, margin, responses })
-            }
-        });
+        let (observers, margin) = (&self.inner.observers, old_end.since(now));
+        if let Some(validity) = new_end.map(|end| end.since(now)) {
+            let event = Extended { resources, token, by, margin, validity, responses };
+            observers.notify(Observer::extended, &event);
+        } else {
+            let event = ExtendFailed { resources, token, by, margin, responses };
+            observers.notify(Observer::not_extended, &event);
+        }
     }
 
     /// Reports that a missing key was restored, if the lock is still held.
@@ -180,7 +176,7 @@ impl GuardState {
         if self.observed_since.get().is_some() && !self.is_end_reported.load(Ordering::Relaxed) {
             let (resources, token) = (&self.id.resources, self.id.token.fingerprint());
             let event = KeyRestored { resources, token, label: &self.inner.labels[node] };
-            self.inner.observers.notify(|observer| observer.healed(&event));
+            self.inner.observers.notify(Observer::healed, &event);
         }
     }
 
@@ -194,12 +190,13 @@ impl GuardState {
         let (resources, token) = (&self.id.resources, self.id.token.fingerprint());
         let (held, margin) = (now.since(*started), valid_until.since(now));
         let released = Released { resources, token, held, margin };
-        self.inner.observers.notify(|observer| match end {
+        match end {
             LockEnd::Lost(reason) => {
-                observer.lost(&Lost { resources, token, reason, held, margin });
+                let lost = Lost { resources, token, reason, held, margin };
+                self.inner.observers.notify(Observer::lost, &lost);
             }
-            LockEnd::Released => observer.released(&released),
-            LockEnd::Detached => observer.handed_on(&released),
-        });
+            LockEnd::Released => self.inner.observers.notify(Observer::released, &released),
+            LockEnd::Detached => self.inner.observers.notify(Observer::handed_on, &released),
+        }
     }
 }

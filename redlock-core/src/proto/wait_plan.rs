@@ -189,10 +189,7 @@ impl WaitHistory {
 
     /// Adds an attempt that did not get the lock.
     fn with_attempt(mut self, blocked_by: BlockedBy) -> Self {
-        let holder = match blocked_by {
-            BlockedBy::Holder(holder) => Some(holder),
-            _ => None,
-        };
+        let holder = blocked_by.holder();
         if holder.is_none() || holder != self.holder {
             self.false_alarms = 0;
             self.wake_ups_lost = self.wake_ups_lost.saturating_add(self.was_notified.into());
@@ -214,11 +211,10 @@ impl BlockedBy {
     #[must_use]
     pub fn of(responses: &Responses) -> Self {
         let quorum = responses.quorum();
-        let holders: Vec<Fingerprint> = named_holders(responses).collect();
-        let votes = |holder: &Fingerprint| holders.iter().filter(|other| *other == holder).count();
-        match holders.iter().find(|holder| votes(holder) >= quorum.majority()) {
-            Some(holder) => Self::Holder(*holder),
-            None if responses.as_slice().iter().any(is_held_by_unnamed) => Self::UnknownHolder,
+        let has_majority = |holder: &Fingerprint| votes(responses, *holder) >= quorum.majority();
+        match holders(responses).flatten().find(has_majority) {
+            Some(holder) => Self::Holder(holder),
+            None if holders(responses).any(|holder| holder.is_none()) => Self::UnknownHolder,
             // Enough nodes are working, but no client has a majority of them.
             None if responses.failed().len() < quorum.blocking_minority() => Self::SplitVote,
             None => Self::Outage,
@@ -231,13 +227,14 @@ impl BlockedBy {
     /// not a majority.
     #[must_use]
     pub fn could_still_change(responses: &Responses) -> bool {
-        let pending = responses.pending().len();
-        if pending == 0 || Self::of(responses) != Self::SplitVote {
-            return false;
-        }
-        let votes = |holder| named_holders(responses).filter(|other| *other == holder).count();
-        let majority = responses.quorum().majority();
-        named_holders(responses).any(|holder| votes(holder).saturating_add(pending) >= majority)
+        let (pending, majority) = (responses.pending().len(), responses.quorum().majority());
+        let could_win = |holder| votes(responses, holder).saturating_add(pending) >= majority;
+        Self::of(responses) == Self::SplitVote && holders(responses).flatten().any(could_win)
+    }
+
+    /// The client that has a majority, if it is known.
+    pub(crate) const fn holder(self) -> Option<Fingerprint> {
+        if let Self::Holder(holder) = self { Some(holder) } else { None }
     }
 }
 
@@ -250,19 +247,17 @@ pub fn split_backoff(round_trip: Duration, split_votes_in_a_row: u32, random: u3
     random_part(longest.clamp(SHORTEST_BACKOFF, LONGEST_BACKOFF), random)
 }
 
-/// The clients that the nodes named as holders, once for each node.
-fn named_holders(responses: &Responses) -> impl Iterator<Item = Fingerprint> {
+/// The holder on each node that has another client's key. `None` if the node does not name it.
+fn holders(responses: &Responses) -> impl Iterator<Item = Option<Fingerprint>> {
     responses.as_slice().iter().filter_map(|response| match response {
-        NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother { holder, .. })) => *holder,
+        NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother { holder, .. })) => Some(*holder),
         _ => None,
     })
 }
 
-fn is_held_by_unnamed(response: &NodeResponse) -> bool {
-    matches!(
-        response,
-        NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother { holder: None, .. }))
-    )
+/// The number of nodes that name this holder.
+fn votes(responses: &Responses, holder: Fingerprint) -> usize {
+    holders(responses).filter(|other| *other == Some(holder)).count()
 }
 
 /// The resolution of timers, and of the expiry times that nodes report.

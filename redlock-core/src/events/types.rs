@@ -1,0 +1,313 @@
+//! The events that an observer receives.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use crate::{
+    node::NodeError,
+    proto::{Fence, Fingerprint, LossReason, ReleaseOutcome, ResourceSet, Responses, Token},
+};
+
+/// An attempt to acquire a lock has ended: [`Observer::attempted`](super::Observer::attempted).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct AttemptFinished<'a> {
+    /// The resources of the lock.
+    pub resources: &'a ResourceSet,
+    /// The hash of the attempt's token. Each attempt has its own.
+    pub token: Fingerprint,
+    /// The number of the attempt within its call, counted from 1.
+    pub number: u32,
+    /// Why it has failed; `None` if a majority has granted the lock.
+    pub failure: Option<AcquireFailure>,
+    /// The hash of the holder's token. `None` if no client has a majority, or its token is unknown.
+    pub holder: Option<Fingerprint>,
+    /// How much longer other clients keep the lock without a renewal, if that is known.
+    pub remaining: Option<Duration>,
+    /// The responses received from the nodes so far.
+    pub responses: &'a Responses,
+    /// The time since the first request was sent.
+    pub took: Duration,
+}
+
+/// A call has to wait: [`Observer::waiting`](super::Observer::waiting).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct WaitStarted<'a> {
+    /// The resources of the lock.
+    pub resources: &'a ResourceSet,
+}
+
+/// A call has been waiting for a long time: [`Observer::waiting_long`](super::Observer::waiting_long).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct LongWait<'a> {
+    /// The resources of the lock.
+    pub resources: &'a ResourceSet,
+    /// The time since the wait began.
+    pub time: Duration,
+    /// The holder's token, with its [label](Token::owner). With several resources, the holder of the first one. `None`
+    /// if no client has a majority, or too few nodes answered.
+    pub holder: Option<&'a Token>,
+}
+
+/// A call has stopped waiting: [`Observer::waited`](super::Observer::waited).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct WaitFinished<'a> {
+    /// The resources of the lock.
+    pub resources: &'a ResourceSet,
+    /// The time since [`waiting`](super::Observer::waiting).
+    pub time: Duration,
+}
+
+/// A lock was acquired, or a lease was adopted: [`Observer::acquired`](super::Observer::acquired),
+/// [`Observer::adopted`](super::Observer::adopted).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Acquired<'a> {
+    /// The locked resources.
+    pub resources: &'a ResourceSet,
+    /// The hash of the lock's token.
+    pub token: Fingerprint,
+    /// The number of attempts that the call has made; 0 if the lock was adopted.
+    pub attempts: u32,
+    /// The time since the call began; zero if the lock was adopted.
+    pub waited: Duration,
+    /// How long the lock is held without a renewal.
+    pub validity: Duration,
+    /// The fencing token, if the lock has one.
+    pub fence: Option<Fence>,
+}
+
+/// A call has ended without a lock: [`Observer::gave_up`](super::Observer::gave_up).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct AcquireFailed<'a> {
+    /// The resources of the lock.
+    pub resources: &'a ResourceSet,
+    /// Why the last attempt failed.
+    pub reason: AcquireFailure,
+    /// The number of attempts made. Zero if the call spent all its time queued behind other local
+    /// tasks.
+    pub attempts: u32,
+    /// The time since the call began.
+    pub waited: Duration,
+}
+
+/// Why an attempt has failed, or a call has ended without a lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum AcquireFailure {
+    /// Another client held the lock, or tried to acquire it at the same time.
+    Contended,
+    /// Too few nodes answered.
+    Unavailable,
+    /// A majority granted the lock, but so late that no validity was left.
+    TooSlow,
+    /// The owner of a reentrant lock has lost it.
+    Lost,
+    /// The fencing token was not larger than an earlier one.
+    FenceRegression,
+    /// There was no runtime or no random number, or two nodes are the same server.
+    Unusable,
+    /// The future was dropped.
+    Cancelled,
+}
+
+impl AcquireFailure {
+    /// The name of the variant in snake case, for logs and metrics.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Contended => "contended",
+            Self::Unavailable => "unavailable",
+            Self::TooSlow => "too_slow",
+            Self::Lost => "lost",
+            Self::FenceRegression => "fence_regression",
+            Self::Unusable => "unusable",
+            Self::Cancelled => "cancelled",
+        }
+    }
+}
+
+/// A lock was extended: [`Observer::extended`](super::Observer::extended).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Extended<'a> {
+    /// The locked resources.
+    pub resources: &'a ResourceSet,
+    /// The hash of the lock's token.
+    pub token: Fingerprint,
+    /// The source of the extension.
+    pub by: ExtendSource,
+    /// How much validity was left when a majority confirmed the extension.
+    pub margin: Duration,
+    /// How long the lock is held without another renewal.
+    pub validity: Duration,
+    /// The responses received from the nodes so far.
+    pub responses: &'a Responses,
+}
+
+/// An extension has failed: [`Observer::not_extended`](super::Observer::not_extended).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct ExtendFailed<'a> {
+    /// The locked resources.
+    pub resources: &'a ResourceSet,
+    /// The hash of the lock's token.
+    pub token: Fingerprint,
+    /// The source of the extension.
+    pub by: ExtendSource,
+    /// How much longer the lock is held.
+    pub margin: Duration,
+    /// The responses received from the nodes so far.
+    pub responses: &'a Responses,
+}
+
+/// The source of an extension.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ExtendSource {
+    /// The renewal in the background.
+    Renewal,
+    /// The holder, by calling `extend`.
+    Holder,
+}
+
+/// A node has the key of a held lock again: [`Observer::healed`](super::Observer::healed).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct KeyRestored<'a> {
+    /// The locked resources.
+    pub resources: &'a ResourceSet,
+    /// The hash of the lock's token.
+    pub token: Fingerprint,
+    /// The label of the node.
+    pub label: &'a str,
+}
+
+/// A lock was lost: [`Observer::lost`](super::Observer::lost).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Lost<'a> {
+    /// The resources that were locked.
+    pub resources: &'a ResourceSet,
+    /// The hash of the lock's token.
+    pub token: Fingerprint,
+    /// Why it was lost.
+    pub reason: LossReason,
+    /// How long it was held.
+    pub held: Duration,
+    /// How much validity was left when the holder was notified; zero if it was notified too late.
+    pub margin: Duration,
+}
+
+/// A guard was released, dropped, or turned into a lease: [`Observer::released`](super::Observer::released),
+/// [`Observer::handed_on`](super::Observer::handed_on).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Released<'a> {
+    /// The resources that were locked.
+    pub resources: &'a ResourceSet,
+    /// The hash of the lock's token.
+    pub token: Fingerprint,
+    /// How long this guard held the lock.
+    pub held: Duration,
+    /// How much validity was left.
+    pub margin: Duration,
+}
+
+/// The nodes have answered a release: [`Observer::freed`](super::Observer::freed).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct ReleaseFinished<'a> {
+    /// The resources that were locked.
+    pub resources: &'a ResourceSet,
+    /// The hash of the lock's token.
+    pub token: Fingerprint,
+    /// The outcome of the release.
+    pub outcome: ReleaseOutcome,
+    /// The responses received from the nodes so far.
+    pub responses: &'a Responses,
+}
+
+/// A request to a node has failed: [`Observer::node_failed`](super::Observer::node_failed).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct NodeFailed<'a> {
+    /// The resources of the request; `None` if it was for a [list](crate::Redlock::list).
+    pub resources: Option<&'a ResourceSet>,
+    /// The node, the problem and its cause.
+    pub error: &'a NodeError,
+}
+
+impl ExtendSource {
+    /// The name of the variant in snake case, for logs and metrics.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Renewal => "renewal",
+            Self::Holder => "holder",
+        }
+    }
+}
+
+/// A problem that does not make a call fail, but that an operator should fix.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Warning {
+    /// This node does not notify waiters of releases. They try again after the pauses of the retry policy, unless
+    /// enough other nodes notify them.
+    #[non_exhaustive]
+    NoNotifications {
+        /// The label of the node.
+        label: Arc<str>,
+        /// Why subscribing failed, or `None` if the node does not support notifications.
+        error: Option<NodeError>,
+    },
+    /// This node forgets its locks when it restarts, and it started less than a TTL ago. If that was a restart, two
+    /// clients may hold the same lock.
+    ///
+    /// [`RestartPolicy::Quarantine`](crate::RestartPolicy) prevents this. The warning is harmless
+    /// if the server has started for the first time.
+    #[non_exhaustive]
+    VolatileServer {
+        /// The label of the node.
+        label: Arc<str>,
+        /// How long the server has been running.
+        uptime: Duration,
+        /// The TTL of the lock that was granted.
+        ttl: Duration,
+    },
+}
+
+impl Warning {
+    /// The label of the node.
+    pub const fn node(&self) -> &Arc<str> {
+        match self {
+            Self::NoNotifications { label, .. } | Self::VolatileServer { label, .. } => label,
+        }
+    }
+
+    /// The name of the variant in snake case, for metrics.
+    pub const fn kind(&self) -> &'static str {
+        match self {
+            Self::NoNotifications { .. } => "no_notifications",
+            Self::VolatileServer { .. } => "volatile_server",
+        }
+    }
+}
+
+impl fmt::Display for Warning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NoNotifications { label, error } => {
+                write!(f, "{label} does not report releases, so waiting takes longer")?;
+                error.as_ref().map_or(Ok(()), |error| write!(f, ": {error}"))
+            }
+            Self::VolatileServer { label, uptime, ttl } => write!(
+                f,
+                "{label} forgets locks when it restarts, and it started {uptime:?} ago: locks with a \
+                 TTL of {ttl:?} may have two holders"
+            ),
+        }
+    }
+}
