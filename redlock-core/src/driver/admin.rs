@@ -22,6 +22,8 @@ use crate::{
     Resource, ResourceSet, Token, Vote, proto::NodeSet,
 };
 
+type Listing = BoxStream<'static, Result<ListedLock, NodeError>>;
+
 impl Redlock {
     /// Lists the locks with names that begin with `prefix`, as each node stores them, in any order.
     ///
@@ -37,10 +39,7 @@ impl Redlock {
     /// # Errors
     ///
     /// [`Error::NoRuntime`].
-    pub fn list(
-        &self,
-        prefix: impl Into<Arc<str>>,
-    ) -> Result<BoxStream<'static, Result<ListedLock, NodeError>>, Error> {
+    pub fn list(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
         let (inner, prefix) = (&self.inner, prefix.into());
         // The background task is not needed here, but starting it reports a missing runtime.
         inner.background.start()?;
@@ -115,10 +114,7 @@ impl Redlock {
     /// # Cancel safety
     ///
     /// If the stream is dropped, up to 16 locks may be deleted on some nodes only.
-    pub fn reset_all(
-        &self,
-        prefix: impl Into<Arc<str>>,
-    ) -> Result<BoxStream<'static, Result<ListedLock, NodeError>>, Error> {
+    pub fn reset_all(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
         let (prefix, inner) = (prefix.into(), &self.inner);
         if prefix.is_empty() && !inner.has_key_prefix {
             let problem = "cannot reset all locks without a prefix, it would delete other keys too";
@@ -180,24 +176,13 @@ fn scan(
     prefix: &Arc<str>,
 ) -> impl Stream<Item = Result<LockEntry, NodeError>> + Send + 'static + use<> {
     /// Where the next page begins.
-    enum Position {
-        Start,
-        At(Cursor),
-        End,
-    }
-    let (inner, prefix) = (Arc::clone(inner), Arc::clone(prefix));
-    let pages = stream::try_unfold(Position::Start, move |position| {
-        let (inner, prefix) = (Arc::clone(&inner), Arc::clone(&prefix));
-        async move {
-            let from = match &position {
-                Position::Start => None,
-                Position::At(cursor) => Some(cursor),
-                Position::End => return Ok(None),
-            };
-            let page = inner.ask(node, None, inner.nodes[node].list(&prefix, from)).await?;
-            let next = page.next.map_or(Position::End, Position::At);
-            Ok(Some((stream::iter(page.locks.into_iter().map(Ok)), next)))
-        }
+    // The state is `None` after the last page.
+    let first = Some((Arc::clone(inner), Arc::clone(prefix), None::<Cursor>));
+    let pages = stream::try_unfold(first, move |state| async move {
+        let Some((inner, prefix, from)) = state else { return Ok(None) };
+        let page = inner.ask(node, None, inner.nodes[node].list(&prefix, from.as_ref())).await?;
+        let next = page.next.map(|cursor| (inner, prefix, Some(cursor)));
+        Ok(Some((stream::iter(page.locks.into_iter().map(Ok)), next)))
     });
     pages.try_flatten()
 }

@@ -24,13 +24,13 @@ use super::{
     redlock::Redlock,
     report::{Action, Report},
     settings::LockSpec,
-    status::{Status, inspect},
+    status::{Status, TIME_FOR_SLOW_NODES, inspect},
     trace::AcquireTrace,
     wait_queue::QueuePermit,
     waiting::{Contender, STALL_CHECK, is_answered, wait_for_release},
 };
 use crate::{
-    ConfigError, KeyState, Resource, ResourceSet, Retry, Token, Vote,
+    ConfigError, KeyState, Resource, ResourceSet, Retry, Runtime, Token, Vote,
     proto::{AttemptSchedule, BlockedBy, Moment, NodeResponse, Responses},
 };
 
@@ -52,6 +52,15 @@ impl Redlock {
 }
 
 impl Lock {
+    pub(crate) fn runtime(&self) -> &dyn Runtime {
+        &*self.inner.runtime
+    }
+
+    /// Like [`Redlock::inspect`], for the first resource of this lock.
+    pub(crate) async fn inspect(&self) -> Result<Status, Error> {
+        inspect(&self.inner, self.resources.clone()?.first().clone(), TIME_FOR_SLOW_NODES).await
+    }
+
     /// Returns the holder's token if a majority reports it within half the timeout.
     pub(crate) async fn holder(&self) -> Option<Token> {
         let (inner, resource) = (&self.inner, self.spec().ok()?.resources.first().clone());
@@ -208,54 +217,38 @@ impl AnyOf {
             };
             let mut states: FuturesUnordered<_> = self.shuffled(inner).map(look).collect();
             let mut timer = LazyTimer::new(inner, last_moment);
-            let (mut split, mut taken, mut unknown) = (None, None, None);
+            let (mut split, mut taken, mut unknown) = (None, None, &self.slots[0]);
             while let Either::Left((Some((slot, status)), _)) =
                 select(states.next(), &mut timer).await
             {
                 let status = status?;
-                let is_releasing = inner.is_releasing(slot);
-                match status.state().is_held() {
-                    Some(true) if !is_releasing => taken = Some(refusal(inner, &status)),
-                    None if !is_releasing => {
-                        let error = refusal(inner, &status);
-                        if is_answered(&error) {
-                            // No client has a majority, because of a split vote or a release in
-                            // progress. The resource may be free soon.
-                            split = Some(error);
-                        } else {
-                            unknown = Some(slot);
-                        }
+                let permit = if inner.is_releasing(slot) {
+                    wait_for_release(inner, &spec.only(slot)).await
+                } else if status.state().is_held() == Some(false) {
+                    inner.try_enter_queue(slot)
+                } else {
+                    match refusal(inner, &status) {
+                        error if status.token().is_some() => taken = Some(error),
+                        // No client has a majority, because of a split vote or a release in
+                        // progress. The resource may be free soon.
+                        error if is_answered(&error) => split = Some(error),
+                        _ => unknown = slot,
                     }
-                    _ => {
-                        let spec = spec.only(slot);
-                        let permit = if is_releasing {
-                            wait_for_release(inner, &spec).await
-                        } else {
-                            inner.try_enter_queue(slot)
-                        };
-                        match attempt(inner, &spec, deadline, permit).await {
-                            // The votes were split, so no client holds this resource, and no release will notify this
-                            // task.
-                            Err(Error::Contended(report))
-                                if BlockedBy::of(report.responses()) == BlockedBy::SplitVote =>
-                            {
-                                split = Some(Error::Contended(report));
-                            }
-                            Err(error @ Error::Contended(_)) => taken = Some(error),
-                            result => return result,
-                        }
-                    }
+                    continue;
+                };
+                let result = attempt(inner, &spec.only(slot), deadline, permit).await;
+                let Err(Error::Contended(report)) = &result else { return result };
+                match BlockedBy::of(report.responses()) {
+                    // No client holds this resource, so no release will notify this task.
+                    BlockedBy::SplitVote => split = result.err(),
+                    _ => taken = result.err(),
                 }
             }
-            match (split.or(taken), unknown) {
-                (Some(error), _) => Err(error),
-                // The nodes are down or the deadline has passed. Make an attempt to get the exact
-                // error.
-                (None, slot) => {
-                    let slot = slot.unwrap_or(&self.slots[0]);
-                    attempt(inner, &spec.only(slot), deadline, None).await
-                }
+            if let Some(error) = split.or(taken) {
+                return Err(error);
             }
+            // The nodes are down or the deadline has passed. Make an attempt to get the exact error.
+            attempt(inner, &spec.only(unknown), deadline, None).await
         }
         .boxed()
     }
@@ -315,7 +308,7 @@ impl Watcher {
         // are not cut short until the resource has a holder again.
         let was_late = mem::replace(resets, inner.rtt.resets()) != *resets;
         let is_held = matches!(&refusal, Error::Contended(report)
-            if matches!(BlockedBy::of(report.responses()), BlockedBy::Holder(_)));
+            if BlockedBy::of(report.responses()).holder().is_some());
         if is_held || was_late {
             contender.permit.state().ends_split_votes = is_held;
         }

@@ -1,6 +1,5 @@
 use std::{
     collections::HashMap,
-    fmt,
     pin::pin,
     sync::{Arc, Mutex},
     time::Duration,
@@ -134,7 +133,8 @@ pub enum StoreResult {
 }
 
 /// The error returned when a value could be neither read from the cache nor computed.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0}")]
 #[non_exhaustive]
 pub enum ComputeError<E> {
     /// The computation failed.
@@ -428,19 +428,6 @@ impl<T> CachedResult<T> {
         matches!(self.source, ValueSource::Computed(_) | ValueSource::Unlocked(_))
     }
 }
-
-impl<E: fmt::Display> fmt::Display for ComputeError<E> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Compute(error) => error.fmt(f),
-            Self::Lock(error) => error.fmt(f),
-            Self::Cache(error) => error.fmt(f),
-        }
-    }
-}
-
-/// Has no `source`, because `Display` already prints the inner error.
-impl<E: fmt::Debug + fmt::Display> std::error::Error for ComputeError<E> {}
 
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_secs(1);

@@ -50,7 +50,7 @@ use crate::{
 #[must_use = "a lock holds nothing until it is awaited"]
 pub struct Lock<G = Guard> {
     pub(super) inner: Arc<RedlockInner>,
-    resources: Result<ResourceSet, ConfigError>,
+    pub(super) resources: Result<ResourceSet, ConfigError>,
     settings: LockSettings,
     /// `None` means that the retry policy of the `Redlock` applies.
     pub(super) retry: Option<Retry>,

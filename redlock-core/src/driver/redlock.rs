@@ -11,9 +11,7 @@ use super::{
     release::{Release, ReleaseSpec, release},
     settings::LockSettings,
 };
-use crate::{
-    ConfigError, IntoName, Lease, Quorum, Renewal, Resource, ResourceSet, Runtime, proto::Timing,
-};
+use crate::{ConfigError, IntoName, Lease, Quorum, Renewal, Resource, ResourceSet, proto::Timing};
 
 /// The entry point for creating locks: a set of nodes and default settings. Create one at the start
 /// of the program, and clone it.
@@ -127,10 +125,6 @@ impl Redlock {
         lease.fence().map_or(Ok(()), check_fence)?;
         let settings = LockSettings { ttl, ..self.inner.settings.lock };
         adopt(&self.inner, lease, settings).await
-    }
-
-    pub(crate) fn runtime(&self) -> &dyn Runtime {
-        &*self.inner.runtime
     }
 
     /// The labels of the nodes, in the order in which they were given.

@@ -1,10 +1,9 @@
 use std::{
-    fmt::Write,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
-use futures::future::BoxFuture;
+use futures::{FutureExt, future::BoxFuture};
 
 use super::inner::locked;
 use crate::{
@@ -66,10 +65,10 @@ impl SharedConfig {
     fn to_text(&self, nodes: usize) -> Result<String, ConfigError> {
         let mut text = format!("redlocks={PROTOCOL} nodes={nodes}");
         if let Some(max_ttl) = self.max_ttl {
-            write!(text, " max_ttl={}ms", Ttl::new(max_ttl)?.as_millis()).ok();
+            text += &format!(" max_ttl={}ms", Ttl::new(max_ttl)?.as_millis());
         }
         if let Some(servers) = &self.servers {
-            write!(text, " servers={servers:?}").ok();
+            text += &format!(" servers={servers:?}");
         }
         Ok(text)
     }
@@ -107,18 +106,16 @@ impl SharedConfigCheck {
     ) -> Option<BoxFuture<'a, Result<(), NodeError>>> {
         let checked = &self.checked[index];
         let server = node.server_id();
-        let is_known = *locked(checked) == Some(server);
-        (!is_known).then(|| -> BoxFuture<'a, _> {
-            Box::pin(async move {
-                self.compare(node).await?;
-                // If the node reconnected during the check, either server may have answered, so do
-                // not cache the result.
-                if node.server_id() == server {
-                    *locked(checked) = Some(server);
-                }
-                Ok(())
-            })
-        })
+        let check = async move {
+            self.compare(node).await?;
+            // If the node reconnected during the check, either server may have answered, so do
+            // not cache the result.
+            if node.server_id() == server {
+                *locked(checked) = Some(server);
+            }
+            Ok(())
+        };
+        (*locked(checked) != Some(server)).then(|| check.boxed())
     }
 
     async fn compare(&self, node: &dyn LockNode) -> Result<(), NodeError> {

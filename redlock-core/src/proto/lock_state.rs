@@ -1,4 +1,4 @@
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use super::{Drift, Quorum, Token};
 
@@ -49,15 +49,22 @@ impl LockState {
     #[must_use]
     pub fn of(quorum: Quorum, answers: &[Option<KeyState>], age: Duration, drift: Drift) -> Self {
         let majority = quorum.majority();
-        let tokens = || answers.iter().flatten().filter_map(KeyState::token);
-        let votes = |token: &Token| tokens().filter(|other| *other == token).count();
-        let leader = tokens().max_by_key(|token| votes(token));
-        let votes = leader.map_or(0, votes);
-        if let Some(token) = leader.filter(|_| votes >= majority) {
-            let remaining = majority_holds_for(quorum, answers, token)
-                .map(|remaining| drift.within(remaining).saturating_sub(age));
-            return Self::Held { token: token.clone(), remaining };
+        // The remaining time of each key, by token.
+        let mut keys = BTreeMap::<_, Vec<_>>::new();
+        for key in answers.iter().flatten() {
+            if let KeyState::Held { token, remaining } = key {
+                keys.entry(token).or_default().push(*remaining);
+            }
         }
+        for (&token, times) in &mut keys {
+            // A majority has the token until this key expires. Unknown times are sorted last.
+            times.sort_unstable_by(|one, other| other.cmp(one));
+            if let Some(remaining) = times.get(majority.saturating_sub(1)) {
+                let remaining = remaining.map(|time| drift.within(time).saturating_sub(age));
+                return Self::Held { token: token.clone(), remaining };
+            }
+        }
+        let votes = keys.values().map(Vec::len).max().unwrap_or(0);
         let missing = quorum.nodes().saturating_sub(answers.iter().flatten().count());
         if votes.saturating_add(missing) >= majority {
             return Self::Unknown;
@@ -74,34 +81,6 @@ impl LockState {
             Self::Unknown => None,
         }
     }
-}
-
-impl KeyState {
-    const fn token(&self) -> Option<&Token> {
-        match self {
-            Self::Free => None,
-            Self::Held { token, .. } => Some(token),
-        }
-    }
-}
-
-/// How long a majority of the nodes keeps a key with this token. A node that does not know the
-/// expiry of its key does not count, so this is never too long.
-fn majority_holds_for(
-    quorum: Quorum,
-    answers: &[Option<KeyState>],
-    holder: &Token,
-) -> Option<Duration> {
-    let mut times: Vec<Duration> = answers
-        .iter()
-        .flatten()
-        .filter_map(|key| match key {
-            KeyState::Held { token, remaining } if token == holder => *remaining,
-            KeyState::Held { .. } | KeyState::Free => None,
-        })
-        .collect();
-    times.sort_unstable_by(|one, other| other.cmp(one));
-    times.get(quorum.majority().saturating_sub(1)).copied()
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{future::Future, time::Duration};
 
 use futures::{Stream, stream::unfold};
 
@@ -15,8 +15,7 @@ impl Redlock {
     /// # }
     /// ```
     pub fn leader(&self, name: impl AsRef<str>) -> Election {
-        let name = Arc::from(name.as_ref());
-        Election { redlock: self.clone(), lock: self.lock(&*name), name }
+        Election { lock: self.lock(name.as_ref()) }
     }
 }
 
@@ -28,9 +27,7 @@ impl Redlock {
 #[derive(Clone, Debug)]
 #[must_use = "this does not take part in the election until it runs"]
 pub struct Election {
-    redlock: Redlock,
     lock: Lock,
-    name: Arc<str>,
 }
 
 /// One period of leadership. Clones refer to the same term.
@@ -43,7 +40,7 @@ pub struct Term {
 impl Election {
     /// Changes the settings of the lock, such as its [`ttl`](Lock::ttl) or [`owner`](Lock::owner).
     pub fn locked(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
-        Self { lock: settings(self.lock), ..self }
+        Self { lock: settings(self.lock) }
     }
 
     /// Takes part in the election, and runs the body whenever this process is the leader.
@@ -102,7 +99,7 @@ impl Election {
     ///
     /// Dropping the future changes nothing.
     pub async fn leader(&self) -> Result<Option<String>, Error> {
-        let status = self.redlock.inspect(&*self.name).await?;
+        let status = self.lock.inspect().await?;
         if matches!(status.state(), LockState::Unknown) {
             return Err(Error::Undecided(Box::new(status)));
         }
@@ -132,7 +129,7 @@ impl Election {
     }
 
     fn pause(&self) -> impl Future<Output = ()> + Send + use<> {
-        let runtime = self.redlock.runtime();
+        let runtime = self.lock.runtime();
         runtime.sleep_until(runtime.now().after(Duration::from_secs(1)))
     }
 }

@@ -25,14 +25,8 @@ impl Redlock {
     /// ```
     pub fn once(&self, name: impl AsRef<str>, tick: impl fmt::Display, window: Duration) -> Once {
         let name = name.as_ref();
-        let done = format!("{name}#done@{tick}");
-        Once {
-            redlock: self.clone(),
-            job: self.lock(name),
-            done: self.lock(&done).ttl(window).renewal(Renewal::off()),
-            done_name: done,
-            errors_count: false,
-        }
+        let done = self.lock(format!("{name}#done@{tick}")).ttl(window).renewal(Renewal::off());
+        Once { job: self.lock(name), done, errors_count: false }
     }
 }
 
@@ -53,12 +47,10 @@ impl Redlock {
 #[derive(Clone, Debug)]
 #[must_use = "nothing runs until you call `run`"]
 pub struct Once {
-    redlock: Redlock,
     /// The lock that is held while the job runs.
     job: Lock,
     /// The lock that marks the job as done. It is never released, and expires after the window.
     done: Lock,
-    done_name: String,
     errors_count: bool,
 }
 
@@ -120,7 +112,7 @@ impl Once {
     /// Dropping the future changes nothing.
     pub async fn is_done(&self) -> Result<bool, Error> {
         self.done.check()?;
-        let status = self.redlock.inspect(&self.done_name).await?;
+        let status = self.done.inspect().await?;
         // One node is enough: nothing sets the key before the job has ended.
         if status.nodes().iter().any(|node| matches!(node.answer(), Ok(KeyState::Held { .. }))) {
             return Ok(true);

@@ -22,7 +22,6 @@ impl Redlock {
     pub fn rw_lock(&self, name: impl AsRef<str>) -> RwLock {
         let name = name.as_ref();
         RwLock {
-            redlock: self.clone(),
             reader: self.lock_any(slots(name, READERS)),
             writer: self.lock_all((0..READERS).map(|slot| part(name, slot))),
             gate: self.lock(part(name, GATE)),
@@ -44,7 +43,6 @@ impl Redlock {
 #[derive(Clone, Debug)]
 #[must_use = "this holds nothing until you read or write"]
 pub struct RwLock {
-    redlock: Redlock,
     /// Any one of the permits.
     reader: Lock,
     /// All permits together.
@@ -62,8 +60,8 @@ impl RwLock {
 
     /// Changes other settings of the locks, such as their [`ttl`](Lock::ttl) or [`owner`](Lock::owner).
     pub fn locked(self, settings: impl Fn(Lock) -> Lock) -> Self {
-        let Self { redlock, reader, writer, gate } = self;
-        Self { redlock, reader: settings(reader), writer: settings(writer), gate: settings(gate) }
+        let Self { reader, writer, gate } = self;
+        Self { reader: settings(reader), writer: settings(writer), gate: settings(gate) }
     }
 
     /// Acquires the lock for reading, waiting until there is no writer.
@@ -76,7 +74,7 @@ impl RwLock {
     ///
     /// If the future is dropped, whatever it has acquired is released in the background.
     pub async fn read(&self) -> Result<Guard, Error> {
-        let started = self.redlock.runtime().now();
+        let started = self.gate.runtime().now();
         let _gate = if self.has_writer().await {
             let gate = patient(&self.gate).owner(READER).hold_at_least(Duration::ZERO);
             Some(gate.timeout_since(started).await?)
@@ -111,7 +109,7 @@ impl RwLock {
     ///
     /// If the future is dropped, whatever it has acquired is released in the background.
     pub async fn write(&self) -> Result<Guard, Error> {
-        let started = self.redlock.runtime().now();
+        let started = self.gate.runtime().now();
         let gate = patient(&self.gate).await?;
         let guard = self.writer.clone().timeout_since(started).await?;
         Ok(guard.keeping(gate))

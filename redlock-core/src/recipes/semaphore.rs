@@ -18,12 +18,8 @@ impl Redlock {
     /// Creating a semaphore sends no requests, so you can create one wherever you need it.
     pub fn semaphore(&self, name: impl AsRef<str>, permits: usize) -> Semaphore {
         let name = name.as_ref();
-        Semaphore {
-            redlock: self.clone(),
-            permit: self.lock_any(slots(name, permits)),
-            gate: self.lock(part(name, GATE)),
-            permits,
-        }
+        let permit = self.lock_any(slots(name, permits));
+        Semaphore { permit, gate: self.lock(part(name, GATE)), permits }
     }
 }
 
@@ -36,7 +32,6 @@ impl Redlock {
 #[derive(Clone, Debug)]
 #[must_use = "a semaphore does nothing until you acquire a permit"]
 pub struct Semaphore {
-    redlock: Redlock,
     /// The lock that acquires any one free permit.
     permit: Lock,
     /// Held during `acquire_many`, so that two clients cannot deadlock with some permits each.
@@ -100,7 +95,7 @@ impl Semaphore {
     pub async fn acquire_many(&self, permits: usize) -> Result<Vec<Guard>, Error> {
         check(self.permits, MOST_PERMITS)?;
         check(permits, self.permits)?;
-        let started = self.redlock.runtime().now();
+        let started = self.gate.runtime().now();
         patient(&self.gate)
             .run(async |_| {
                 let mut guards = Vec::new();
