@@ -119,10 +119,7 @@ impl Client for PoolClient {
                 remove_from_pool(&lent);
             }
         });
-        let task = async move {
-            let _returned = returned;
-            task.await;
-        };
+        let task = task.map(move |()| drop(returned));
         Ok(Opened { connection: RedisConnection::Server(queue), task: task.boxed() })
     }
 

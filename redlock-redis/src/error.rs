@@ -204,6 +204,14 @@ impl ClientError {
     }
 }
 
+/// Waits for an answer, and fails with [`ClientError::TimedOut`] after the limit.
+pub(crate) async fn within<T>(
+    limit: Duration,
+    answer: impl Future<Output = Result<T, ClientError>>,
+) -> Result<T, ClientError> {
+    tokio::time::timeout(limit, answer).await.unwrap_or(Err(ClientError::TimedOut(limit)))
+}
+
 /// The error for a tokio runtime that is missing or has shut down.
 pub(crate) fn no_runtime(label: &Arc<str>, reason: impl Into<Cause>) -> NodeError {
     not_sent(label, FailureKind::Other, reason)

@@ -33,7 +33,8 @@ pub(crate) async fn handshake<C: Client>(
     let mut next = || optional(sections.next().unwrap_or(Ok(Value::Nil)));
     let [server, memory, replication, persistence] = [next()?, next()?, next()?, next()?];
     if field(&replication, "role") == Some("slave") {
-        return Err(unsafe_server("it is a replica, and only masters have locks"));
+        let reason = "it is a replica, and only masters have locks";
+        return Err(ClientError::new(FailureKind::Rejected, reason));
     }
     if !config.allows_eviction {
         check_eviction(&memory)?;
@@ -131,14 +132,11 @@ fn check_eviction(memory: &str) -> Result<(), ClientError> {
         return Ok(());
     }
     let policy: String = policy.chars().filter(char::is_ascii_graphic).take(32).collect();
-    Err(unsafe_server(format!(
+    let reason = format!(
         "it may evict held locks: its maxmemory-policy is {policy} with a maxmemory of {limit} bytes, and must be \
          noeviction"
-    )))
-}
-
-fn unsafe_server(reason: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> ClientError {
-    ClientError::new(FailureKind::Rejected, reason)
+    );
+    Err(ClientError::new(FailureKind::Rejected, reason))
 }
 
 /// Derives an ID from the server's `run_id`: 40 random hexadecimal digits that change on each

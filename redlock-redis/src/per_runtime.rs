@@ -33,9 +33,11 @@ struct Slot<T> {
     id: u64,
     /// Whether this slot replaces one that recently failed to connect.
     is_retry: bool,
-    /// `None` until the task of the slot has provided a value, or failed.
-    result: watch::Receiver<Option<Result<T, Failure>>>,
+    result: SlotResult<T>,
 }
+
+/// `None` until the task of the slot has provided a value, or failed.
+type SlotResult<T> = watch::Receiver<Option<Result<T, Failure>>>;
 
 /// The state of the current runtime's connection.
 pub(crate) enum SlotState<T> {
@@ -70,7 +72,10 @@ impl<T: Clone + Send + Sync + 'static> PerRuntime<T> {
         F: Future<Output = ()> + Send + 'static,
     {
         let runtime = Handle::try_current().map_err(|error| no_runtime(label, error))?;
-        let mut result = self.find_or_start(&runtime, start);
+        let (mut result, new) = self.find_or_add(runtime.id());
+        if let Some(slot) = new {
+            runtime.spawn(start(slot));
+        }
         if result.borrow().is_none() {
             // An error means that the task has ended with its runtime.
             let _ = result.changed().await;
@@ -82,30 +87,22 @@ impl<T: Clone + Send + Sync + 'static> PerRuntime<T> {
         }
     }
 
-    fn find_or_start<F>(
-        self: &Arc<Self>,
-        runtime: &Handle,
-        start: impl FnOnce(SlotGuard<T>) -> F,
-    ) -> watch::Receiver<Option<Result<T, Failure>>>
-    where
-        F: Future<Output = ()> + Send + 'static,
-    {
+    /// Returns the result of the slot for this runtime, and its guard if the slot is new.
+    fn find_or_add(self: &Arc<Self>, runtime: Id) -> (SlotResult<T>, Option<SlotGuard<T>>) {
         let mut slots = self.slots();
-        let is_current = |slot: &&Slot<T>| slot.runtime == runtime.id() && !slot.is_outdated();
+        let is_current = |slot: &&Slot<T>| slot.runtime == runtime && !slot.is_outdated();
         if let Some(slot) = slots.iter().find(is_current) {
-            return slot.result.clone();
+            return (slot.result.clone(), None);
         }
         let outdated: Vec<_> = slots.extract_if(.., |slot| slot.is_outdated()).collect();
-        let is_retry = outdated
-            .iter()
-            .any(|slot| slot.runtime == runtime.id() && slot.has_failed_within(OUTAGE));
+        let is_retry =
+            outdated.iter().any(|slot| slot.runtime == runtime && slot.has_failed_within(OUTAGE));
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, result) = watch::channel(None);
-        slots.push(Slot { runtime: runtime.id(), id, is_retry, result: result.clone() });
+        slots.push(Slot { runtime, id, is_retry, result: result.clone() });
         drop(slots);
         drop(outdated);
-        runtime.spawn(start(SlotGuard { slots: Arc::downgrade(self), id, result: sender }));
-        result
+        (result, Some(SlotGuard { slots: Arc::downgrade(self), id, result: sender }))
     }
 
     /// Returns the value for this runtime if it is ready. Never starts a task.

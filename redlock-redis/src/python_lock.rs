@@ -15,6 +15,7 @@ use redlock_core::{
     Capability, Cursor, KeyState, LockEntry, LockNode, LockPage, NodeError, Operation, Reply,
     Request, Resource, ServerId, Token, Ttl, Vote,
 };
+use scopeguard::ScopeGuard;
 use tokio::{runtime::Handle, sync::mpsc, time::sleep};
 
 use self::waiter::Waiter;
@@ -122,12 +123,28 @@ impl<C: Client> PythonLockNode<C> {
     /// Releases a lock without waking waiters. They are signalled shortly afterwards if it is still
     /// free.
     async fn release_quietly(&self, request: &Request) -> Result<Reply, NodeError> {
-        // The reminder takes effect even if this call is dropped, because the lock may be released anyway.
-        let mut reminder = Reminder { node: self, resource: request.resource(), is_needed: true };
+        // The signal follows even if this call is dropped, because the lock may be released anyway.
+        let signal = scopeguard::guard(request.resource(), |resource| self.signal_later(resource));
         let operation = Operation::Release { notify: false };
         let reply = self.node.carry_out(&Request { operation, ..on_key(request) }).await?;
-        reminder.is_needed = !matches!(reply.vote, Vote::Refused(_));
+        if let Vote::Refused(_) = reply.vote {
+            ScopeGuard::into_inner(signal);
+        }
         Ok(reply)
+    }
+
+    /// Sends a signal after a short time, unless the lock has been acquired again by then.
+    fn signal_later(&self, resource: &Resource) {
+        let Ok(runtime) = Handle::try_current() else { return };
+        // Spawn at most one task per resource at a time.
+        if self.unsignalled().insert(resource.clone()) {
+            let (node, resource) = (self.clone(), resource.clone());
+            runtime.spawn(async move {
+                sleep(TIME_FOR_NEXT_WAITER).await;
+                node.unsignalled().remove(&resource);
+                node.make_sure_of_signal(&resource).await;
+            });
+        }
     }
 
     /// Calls `notify`, retrying on errors, because a Python waiter may block forever without the
@@ -143,29 +160,6 @@ impl<C: Client> PythonLockNode<C> {
 
     fn unsignalled(&self) -> MutexGuard<'_, HashSet<Resource>> {
         self.unsignalled.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// When dropped, schedules a delayed signal that wakes a waiter if the lock is still free.
-struct Reminder<'a, C: Client> {
-    node: &'a PythonLockNode<C>,
-    resource: &'a Resource,
-    is_needed: bool,
-}
-
-impl<C: Client> Drop for Reminder<'_, C> {
-    fn drop(&mut self) {
-        let Ok(runtime) = Handle::try_current() else { return };
-        // Spawn at most one task per resource at a time.
-        if !self.is_needed || !self.node.unsignalled().insert(self.resource.clone()) {
-            return;
-        }
-        let (node, resource) = (self.node.clone(), self.resource.clone());
-        runtime.spawn(async move {
-            sleep(TIME_FOR_NEXT_WAITER).await;
-            node.unsignalled().remove(&resource);
-            node.make_sure_of_signal(&resource).await;
-        });
     }
 }
 

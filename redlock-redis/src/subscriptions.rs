@@ -1,6 +1,6 @@
 //! Notifications of released locks. One task owns a connection, and many waiters share it.
 
-use std::{collections::HashMap, future::Future, iter, mem, sync::Arc, time::Duration};
+use std::{collections::HashMap, iter, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, Stream, StreamExt,
@@ -8,9 +8,9 @@ use futures::{
     stream,
 };
 use redlock_core::{Fingerprint, NodeError, Notification};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 
-use crate::{ClientError, Subscriber, SubscriberEvent, cluster::companion};
+use crate::{ClientError, Subscriber, SubscriberEvent, cluster::companion, error::within};
 
 /// Subscribes waiters to the releases of a resource.
 #[derive(Clone)]
@@ -30,13 +30,6 @@ pub(crate) struct NewWaiter {
     subscribed: oneshot::Sender<Result<(), NodeError>>,
 }
 
-/// The notifications for one waiter. Ends with the connection.
-struct Subscription {
-    channel: String,
-    notifications: mpsc::Receiver<Notification>,
-    requests: mpsc::UnboundedSender<Request>,
-}
-
 impl Subscriptions {
     pub(crate) fn new() -> (Self, Requests) {
         let (sender, receiver) = mpsc::unbounded();
@@ -53,16 +46,13 @@ impl Subscriptions {
         let waiter = NewWaiter { notifications: sender, subscribed };
         self.0.unbounded_send(Request::Subscribe(channel.clone(), waiter)).ok()?;
         // Create this before waiting for the confirmation, so that a cancelled call unsubscribes.
-        let mut subscription = Subscription { channel, notifications, requests: self.0.clone() };
-        let stream = stream::poll_fn(move |cx| subscription.notifications.poll_next_unpin(cx));
+        let requests = self.0.clone();
+        let mut notifications = scopeguard::guard(notifications, move |notifications| {
+            drop(notifications);
+            let _ = requests.unbounded_send(Request::Unsubscribe(channel));
+        });
+        let stream = stream::poll_fn(move |cx| notifications.poll_next_unpin(cx));
         Some(confirmation.await.ok()?.map(|()| stream))
-    }
-}
-
-impl Drop for Subscription {
-    fn drop(&mut self) {
-        self.notifications.close();
-        let _ = self.requests.unbounded_send(Request::Unsubscribe(mem::take(&mut self.channel)));
     }
 }
 
@@ -160,11 +150,7 @@ impl<S: Subscriber> Hub<S> {
         left.retain(|channel| {
             let Some(waiters) = self.channels.get_mut(channel) else { return false };
             waiters.retain(|waiter| !waiter.is_closed());
-            let is_unused = waiters.is_empty();
-            if is_unused {
-                self.channels.remove(channel);
-            }
-            is_unused
+            waiters.is_empty() && self.channels.remove(channel).is_some()
         });
         if !left.is_empty() {
             within(self.response_timeout, self.subscriber.unsubscribe(&left)).await?;
@@ -179,13 +165,6 @@ fn notify(waiters: &mut [mpsc::Sender<Notification>], notification: Notification
     for waiter in waiters {
         let _ = waiter.try_send(notification);
     }
-}
-
-async fn within<T>(
-    limit: Duration,
-    answer: impl Future<Output = Result<T, ClientError>>,
-) -> Result<T, ClientError> {
-    timeout(limit, answer).await.unwrap_or(Err(ClientError::TimedOut(limit)))
 }
 
 /// The channel for the releases of a resource.

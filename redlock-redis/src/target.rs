@@ -111,10 +111,9 @@ impl<C: Client> Sentinels<C> {
         let answer = while_running(opened.task, opened.connection.send(question)).await?;
         let Value::Array(address) = answer else { return Ok(None) };
         let mut parts = address.into_iter().map(Value::into_text);
-        let (Some(Some(host)), Some(Some(port))) = (parts.next(), parts.next()) else {
-            return Err(ClientError::unexpected_answer());
-        };
-        let port = port.parse().map_err(|_| ClientError::unexpected_answer())?;
+        let (host, port) = (parts.next().flatten(), parts.next().flatten());
+        let address = host.zip(port.and_then(|port| port.parse().ok()));
+        let (host, port) = address.ok_or_else(ClientError::unexpected_answer)?;
         Ok(Some(Address { host, port }))
     }
 

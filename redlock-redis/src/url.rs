@@ -127,14 +127,13 @@ impl ServerUrl {
         if tls && url.fragment() == Some("insecure") {
             return Err(UrlProblem::Insecure);
         }
-        check_fragment(url)?;
         let host = match url.host() {
             Some(Host::Domain(host)) if !host.is_empty() => decode(host)?,
             Some(Host::Ipv4(address)) => address.to_string(),
             Some(Host::Ipv6(address)) => address.to_string(),
             _ => return Err(UrlProblem::Host),
         };
-        check_query(url, &["protocol"])?;
+        check_extras(url, &["protocol"])?;
         let database = match url.path().trim_matches('/') {
             "" => 0,
             number => number.parse().map_err(|_| UrlProblem::Database)?,
@@ -147,12 +146,11 @@ impl ServerUrl {
     }
 
     fn of_socket(url: &Url) -> Result<Self, UrlProblem> {
-        check_fragment(url)?;
         let has_host = url.host_str().is_some_and(|host| !host.is_empty());
         if has_host || url.path().trim_matches('/').is_empty() {
             return Err(UrlProblem::SocketPath);
         }
-        check_query(url, &["db", "user", "pass", "protocol"])?;
+        check_extras(url, &["db", "user", "pass", "protocol"])?;
         let database = query(url, "db").map_or(Ok(0), |number| number.parse());
         let database = database.map_err(|_| UrlProblem::SocketPath)?;
         let address = ServerAddress::Socket(decode(url.path())?);
@@ -180,17 +178,6 @@ impl ServerUrl {
     }
 }
 
-/// Writes the label of a node: its address and database, without the user.
-impl fmt::Display for ServerUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.address.fmt(f)?;
-        match self.database {
-            0 => Ok(()),
-            number => write!(f, "/{number}"),
-        }
-    }
-}
-
 impl fmt::Display for ServerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -204,19 +191,15 @@ impl fmt::Display for ServerAddress {
 /// Omits the user and password.
 impl fmt::Debug for ServerUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ServerUrl({self})")
+        write!(f, "ServerUrl({}/{})", self.address, self.database)
     }
 }
 
-fn check_fragment(url: &Url) -> Result<(), UrlProblem> {
-    match url.fragment() {
-        None | Some("") => Ok(()),
-        Some(_) => Err(UrlProblem::Fragment),
+/// Rejects a fragment, and parameters that are unknown or repeated.
+fn check_extras(url: &Url, known: &[&str]) -> Result<(), UrlProblem> {
+    if url.fragment().is_some_and(|fragment| !fragment.is_empty()) {
+        return Err(UrlProblem::Fragment);
     }
-}
-
-/// Each parameter must be known, and occur once.
-fn check_query(url: &Url, known: &[&str]) -> Result<(), UrlProblem> {
     let mut unused: HashSet<_> = known.iter().copied().collect();
     let is_valid = url.query_pairs().all(|(name, _)| unused.remove(&*name));
     if is_valid { Ok(()) } else { Err(UrlProblem::Query) }
@@ -234,7 +217,8 @@ fn decode(text: &str) -> Result<String, UrlProblem> {
 /// The error for a URL that cannot be used for a node.
 ///
 /// The message contains no part of the URL, because any part of an invalid URL may belong to a password.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{} {problem}", position.map_or("the url of the node".into(), |n| format!("url {n}")))]
 pub struct UrlError {
     problem: UrlProblem,
     position: Option<usize>,
@@ -259,17 +243,6 @@ impl From<UrlProblem> for UrlError {
         Self { problem, position: None }
     }
 }
-
-impl fmt::Display for UrlError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.position {
-            Some(position) => write!(f, "url {position} {}", self.problem),
-            None => write!(f, "the url of the node {}", self.problem),
-        }
-    }
-}
-
-impl std::error::Error for UrlError {}
 
 impl From<UrlError> for ConfigError {
     fn from(error: UrlError) -> Self {
@@ -370,15 +343,16 @@ mod tests {
     }
 
     #[test]
-    fn a_label_has_address_and_database_only() {
-        for (url, label) in [
+    fn debug_output_has_address_and_database_only() {
+        for (url, shown) in [
             ("redis://example.org/3", "example.org:6379/3"),
-            ("redis://user:secret@127.0.0.1:1/0", "127.0.0.1:1"),
-            ("valkey://[::1]:7001", "[::1]:7001"),
+            ("redis://user:secret@127.0.0.1:1/0", "127.0.0.1:1/0"),
+            ("valkey://[::1]:7001", "[::1]:7001/0"),
             #[cfg(unix)]
             ("redis+unix:///run/r.sock?db=1&user=u&pass=p%40", "unix:/run/r.sock/1"),
         ] {
-            assert_eq!(ServerUrl::parse(url).unwrap().to_string(), label);
+            let url = ServerUrl::parse(url).unwrap();
+            assert_eq!(format!("{url:?}"), format!("ServerUrl({shown})"));
         }
     }
 

@@ -1,17 +1,16 @@
-use std::{io, pin::pin, time::Duration};
+use std::{pin::pin, time::Duration};
 
 use futures::{
     channel::oneshot,
     future::{self, Either, join4},
 };
 use redlock_core::{KeyState, LockNode, NodeError, Notification, Resource};
-use tokio::{
-    sync::mpsc,
-    time::{sleep, timeout},
-};
+use tokio::{sync::mpsc, time::sleep};
 
 use super::{PythonLockNode, signal_key};
-use crate::{Client, ClientError, Command, Connection, Value, target::while_running};
+use crate::{
+    Client, ClientError, Command, Connection, Value, error::within, target::while_running,
+};
 
 /// Waits for the signal of one lock, on a connection of its own.
 ///
@@ -44,8 +43,7 @@ impl<C: Client> Waiter<C> {
     pub(super) async fn run(mut self, ready: Ready) {
         let config = self.node.node.config().clone();
         let limit = config.connect_timeout;
-        let opened = timeout(limit, config.target.connect(limit, config.largest_reply)).await;
-        let opened = match opened.unwrap_or(Err(ClientError::TimedOut(limit))) {
+        let opened = match within(limit, config.target.connect(limit, config.largest_reply)).await {
             Ok(opened) => opened,
             Err(error) => return drop(ready.send(Err(config.connecting_failed(error)))),
         };
@@ -57,9 +55,7 @@ impl<C: Client> Waiter<C> {
 
     async fn wait(&mut self, connection: C::Connection, ready: Ready) {
         let config = self.node.node.config();
-        let limit = config.response_timeout;
-        let first = timeout(limit, self.take_signal(&connection)).await;
-        let client_id = match first.unwrap_or(Err(ClientError::TimedOut(limit))) {
+        let client_id = match within(config.response_timeout, self.take_signal(&connection)).await {
             Ok((client_id, was_taken)) => {
                 if was_taken {
                     self.notify_of_signal();
@@ -74,10 +70,8 @@ impl<C: Client> Waiter<C> {
                 return;
             }
         };
-        let notifications = self.notifications.clone();
         // Wait until the subscriber has read the last notification before popping another signal.
-        while let Ok(permit) = notifications.reserve().await {
-            drop(permit);
+        while self.notifications.reserve().await.is_ok() {
             match self.wait_for_signal(&connection, client_id).await {
                 Ok(true) => self.notify_of_signal(),
                 Ok(false) => self.check_lock().await,
@@ -112,16 +106,15 @@ impl<C: Client> Waiter<C> {
         client_id: Option<u64>,
     ) -> Result<bool, ClientError> {
         let limit = WAIT.saturating_add(self.node.node.config().response_timeout);
-        let mut answer = pin!(timeout(limit, connection.send(self.blpop())));
-        let notifications = self.notifications.clone();
-        let answer = match future::select(pin!(notifications.closed()), &mut answer).await {
+        let mut answer = pin!(within(limit, connection.send(self.blpop())));
+
+        let answer = match future::select(pin!(self.notifications.closed()), &mut answer).await {
             Either::Right((answer, _)) => answer,
             // Unblock `BLPOP` and read its reply. Closing the connection could lose a popped
             // signal.
             Either::Left(_) => while_running(self.unblock(client_id), answer).await,
         };
-        let late = |_| Err(ClientError::closed(io::Error::from(io::ErrorKind::TimedOut)));
-        let was_taken = answer.unwrap_or_else(late).map(|answer| answer != Value::Nil);
+        let was_taken = answer.map(|answer| answer != Value::Nil);
         self.owes_signal |= !matches!(was_taken, Ok(false));
         was_taken
     }
