@@ -13,7 +13,7 @@ impl Redlock {
     ///
     /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn inspect(&self, resource: impl IntoName<Resource>) -> Result<Status, Error> {
-        self.thread().wait(self.thread().redlock.inspect(resource))?
+        self.thread.wait(self.thread.redlock.inspect(resource))?
     }
 
     /// Whether the lock of a resource is held: [`Redlock::is_locked`](redlock_core::Redlock::is_locked).
@@ -22,7 +22,7 @@ impl Redlock {
     ///
     /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn is_locked(&self, resource: impl IntoName<Resource>) -> Result<bool, Error> {
-        self.thread().wait(self.thread().redlock.is_locked(resource))?
+        self.thread.wait(self.thread.redlock.is_locked(resource))?
     }
 
     /// Takes a lock away from its holder. This **breaks mutual exclusion** if the holder is still running:
@@ -32,7 +32,7 @@ impl Redlock {
     ///
     /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn reset(&self, resource: impl IntoName<Resource>) -> Result<Reset, Error> {
-        self.thread().wait(self.thread().redlock.reset(resource))?
+        self.thread.wait(self.thread.redlock.reset(resource))?
     }
 
     /// Lists the locks with a name that begins with `prefix`: [`Redlock::list`](redlock_core::Redlock::list).
@@ -42,8 +42,8 @@ impl Redlock {
     /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait). The iterator
     /// returns the errors of nodes.
     pub fn list(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
-        let locks = self.thread().wait(async { self.thread().redlock.list(prefix) })??;
-        Ok(Listing::new(locks, self.thread()))
+        let locks = self.thread.wait(async { self.thread.redlock.list(prefix) })??;
+        Ok(Listing { locks: Some(locks), thread: Arc::clone(&self.thread) })
     }
 
     /// Resets all locks with a name that begins with `prefix`. The iterator returns each deleted key, and does nothing
@@ -54,8 +54,8 @@ impl Redlock {
     /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait). The iterator
     /// returns the errors of nodes.
     pub fn reset_all(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
-        let locks = self.thread().wait(async { self.thread().redlock.reset_all(prefix) })??;
-        Ok(Listing::new(locks, self.thread()))
+        let locks = self.thread.wait(async { self.thread.redlock.reset_all(prefix) })??;
+        Ok(Listing { locks: Some(locks), thread: Arc::clone(&self.thread) })
     }
 }
 
@@ -81,15 +81,6 @@ pub enum ListingError {
     /// would never stop.
     #[error(transparent)]
     Refused(Error),
-}
-
-impl Listing {
-    pub(crate) fn new(
-        locks: BoxStream<'static, Result<ListedLock, NodeError>>,
-        thread: &Arc<RuntimeThread>,
-    ) -> Self {
-        Self { locks: Some(locks), thread: Arc::clone(thread) }
-    }
 }
 
 impl Iterator for Listing {

@@ -9,7 +9,7 @@ use futures::future::{Either, LocalBoxFuture, select};
 use redlock_core::{Cache, CacheValue, CachedResult, ComputeError, OnOutage};
 use tokio::sync::oneshot;
 
-use crate::{Lock, Redlock, runtime_thread::RuntimeThread, settings::settings};
+use crate::{Lock, Redlock, runtime_thread::RuntimeThread};
 
 impl Redlock {
     /// Returns a value from a cache, or computes it. If several clients ask at the same time, only one computes it:
@@ -24,8 +24,8 @@ impl Redlock {
         key: impl Into<Arc<str>>,
         fresh_for: Duration,
     ) -> GetOrCompute<'a> {
-        let inner = self.thread().redlock.get_or_compute(cache, key, fresh_for);
-        GetOrCompute { inner, thread: Arc::clone(self.thread()) }
+        let inner = self.thread.redlock.get_or_compute(cache, key, fresh_for);
+        GetOrCompute { inner, thread: Arc::clone(&self.thread) }
     }
 }
 

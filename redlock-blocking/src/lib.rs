@@ -1,6 +1,21 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+//! Setters that pass their value on to a type of the async API.
+
+macro_rules! settings {
+    ([$($generics:tt)*] $type:ident [$($arguments:tt)*] around $inner:ident: $($setter:ident: $value:ty),*) => {
+        impl $($generics)* $type $($arguments)* {
+            $(
+                #[doc = concat!("Like [`", stringify!($type), "::", stringify!($setter), "`](redlock_core::", stringify!($type), "::", stringify!($setter), ").")]
+                pub fn $setter(self, $setter: $value) -> Self {
+                    Self { $inner: self.$inner.$setter($setter), thread: self.thread }
+                }
+            )*
+        }
+    };
+}
+
 mod admin;
 mod compute;
 mod guard;
@@ -8,7 +23,6 @@ mod lock;
 mod recipes;
 mod redlock;
 mod runtime_thread;
-mod settings;
 
 pub use admin::{Listing, ListingError};
 pub use compute::GetOrCompute;

@@ -2,10 +2,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use redlock_core::{Error, IntoName, Owner, Renewal, Retry, RunOutput, Token};
 
-use crate::{
-    FencedGuard, Guard, ReentrantGuard, guard::Blocking, runtime_thread::RuntimeThread,
-    settings::settings,
-};
+use crate::{FencedGuard, Guard, ReentrantGuard, guard::Blocking, runtime_thread::RuntimeThread};
 
 /// A lock with its own settings. Created by [`Redlock::options`](crate::Redlock::options).
 ///
@@ -22,7 +19,7 @@ use crate::{
 #[must_use = "this only has settings: call `lock` or `try_lock`"]
 pub struct Lock<G: Blocking = Guard> {
     pub(crate) lock: redlock_core::Lock<G::Held>,
-    thread: Arc<RuntimeThread>,
+    pub(crate) thread: Arc<RuntimeThread>,
 }
 
 settings! { [<G: Blocking>] Lock [<G>] around lock:

@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use redlock_core::{Error, RunOutput};
 
-use crate::{Guard, Lock, Redlock, runtime_thread::RuntimeThread, settings::settings};
+use crate::{Guard, Lock, Redlock, runtime_thread::RuntimeThread};
 
 impl Redlock {
     /// A semaphore, with 1 to 64 permits: [`Redlock::semaphore`](redlock_core::Redlock::semaphore).
@@ -18,25 +18,20 @@ impl Redlock {
     /// # }
     /// ```
     pub fn semaphore(&self, name: impl AsRef<str>, permits: usize) -> Semaphore {
-        let semaphore = self.thread().redlock.semaphore(name, permits);
-        Semaphore { semaphore, thread: Arc::clone(self.thread()) }
+        let semaphore = self.thread.redlock.semaphore(name, permits);
+        Semaphore { semaphore, thread: Arc::clone(&self.thread) }
     }
 
     /// A reader-writer lock: [`Redlock::rw_lock`](redlock_core::Redlock::rw_lock).
     pub fn rw_lock(&self, name: impl AsRef<str>) -> RwLock {
-        RwLock { lock: self.thread().redlock.rw_lock(name), thread: Arc::clone(self.thread()) }
+        RwLock { lock: self.thread.redlock.rw_lock(name), thread: Arc::clone(&self.thread) }
     }
 
     /// A job that several hosts start, and that must run only once: [`Redlock::once`](redlock_core::Redlock::once).
     pub fn once(&self, name: impl AsRef<str>, tick: impl fmt::Display, window: Duration) -> Once {
         let name = name.as_ref();
-        let once = self.thread().redlock.once(name, tick, window);
-        Once {
-            once,
-            job: self.options(name),
-            errors_count: false,
-            thread: Arc::clone(self.thread()),
-        }
+        let once = self.thread.redlock.once(name, tick, window);
+        Once { once, job: self.options(name), errors_count: false }
     }
 }
 
@@ -143,7 +138,6 @@ pub struct Once {
     once: redlock_core::Once,
     job: Lock,
     errors_count: bool,
-    thread: Arc<RuntimeThread>,
 }
 
 impl Once {
@@ -175,12 +169,13 @@ impl Once {
         E: From<Error>,
     {
         self.job.run(|guard| {
-            if self.thread.wait(self.once.is_done())?? {
+            if self.job.thread.wait(self.once.is_done())?? {
                 return Ok(None);
             }
             let result = job(guard).into_result();
             // If the lock is lost, another host may have repeated the job.
-            let mark = || guard.check().and_then(|()| self.thread.wait(self.once.mark_done())?);
+            let mark =
+                || guard.check().and_then(|()| self.job.thread.wait(self.once.mark_done())?);
             let marked = if result.is_ok() || self.errors_count { mark() } else { Ok(()) };
             let value = result?;
             marked?;

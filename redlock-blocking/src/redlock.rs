@@ -10,7 +10,7 @@ use crate::{Guard, Lock, runtime_thread::RuntimeThread};
 /// It is cheap to clone and to share between threads. All clones use one background thread.
 #[derive(Clone, Debug)]
 pub struct Redlock {
-    thread: Arc<RuntimeThread>,
+    pub(crate) thread: Arc<RuntimeThread>,
 }
 
 impl Redlock {
@@ -27,10 +27,6 @@ impl Redlock {
         let thread =
             RuntimeThread::start(redlock).map_err(|error| Error::NoThread(Arc::new(error)))?;
         Ok(Self { thread: Arc::new(thread) })
-    }
-
-    pub(crate) const fn thread(&self) -> &Arc<RuntimeThread> {
-        &self.thread
     }
 
     /// Waits until the lock is free and acquires it. [`options`](Self::options) has a timeout and other

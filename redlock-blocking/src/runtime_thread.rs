@@ -194,11 +194,11 @@ mod tests {
         let redlock = crate::Redlock::start(original.clone()).unwrap();
         let cache = MemoryCache::on_tokio();
         let result = redlock.get_or_compute(&cache, "key", LONG).run(|| {
-            fork(redlock.thread());
+            fork(redlock.thread);
             Ok::<_, Infallible>("value".to_owned())
         });
         assert!(matches!(result, Err(ComputeError::Lock(Error::Forked))));
-        redlock.thread().runtime.block_on(original.settled());
+        redlock.thread.runtime.block_on(original.settled());
         assert_eq!(count_keys(&nodes), 3, "the parent still holds its lock");
     }
 }

@@ -15,8 +15,7 @@ use crate::{
     args::{Common, List, Reset, Status},
     duration::{as_millis, display},
     nodes::{builder, default_ttl},
-    outcome::{ExitCode, Outcome},
-    sanitize::{MAX_MESSAGE, single_line},
+    outcome::{ExitCode, MAX_MESSAGE, Outcome, single_line},
 };
 
 pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Outcome> {

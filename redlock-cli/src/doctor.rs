@@ -2,7 +2,6 @@
 
 mod checks;
 mod finding;
-mod lock_test;
 mod node_info;
 
 use futures::future::join_all;

@@ -9,9 +9,7 @@ mod nodes;
 mod outcome;
 #[cfg(unix)]
 mod run;
-mod sanitize;
 mod signals;
-mod token_arg;
 
 use std::process;
 

@@ -5,11 +5,7 @@ use std::io::{self, Write};
 use redlocks::Error;
 use serde_json::{Map, Value};
 
-use crate::{
-    args::Common,
-    nodes::responses_to_json,
-    sanitize::{MAX_MESSAGE, single_line},
-};
+use crate::{args::Common, nodes::responses_to_json};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ExitCode(pub(crate) u8);
@@ -178,6 +174,29 @@ pub(crate) fn print_message(message: impl std::fmt::Display) {
     let _ = writeln!(anstream::stderr(), "redlock: {message}");
 }
 
+/// Escapes control characters, and cuts the text off after `max_chars` characters.
+pub(crate) fn single_line(text: &str, max_chars: usize) -> String {
+    let mut line = String::new();
+    for (index, c) in text.chars().enumerate() {
+        if index == max_chars {
+            line.push('…');
+            break;
+        }
+        match c {
+            // Keep quotes and backslashes, which `escape_debug` would escape needlessly.
+            '"' | '\'' | '\\' => line.push(c),
+            c => line.extend(c.escape_debug()),
+        }
+    }
+    line
+}
+
+/// The maximum length of a message, which may contain errors of many nodes.
+pub(crate) const MAX_MESSAGE: usize = 2000;
+
+/// The maximum length of a finding about one node.
+pub(crate) const MAX_FINDING: usize = 500;
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -213,5 +232,23 @@ mod tests {
         let escaped = r#""\"ö\\\n\u001b\u007f\u009b\u202e\udb40\udc01""#;
         assert!(line.contains(escaped), "{line}");
         assert_eq!(serde_json::from_str::<Value>(&line).unwrap()["resource"], name);
+    }
+
+    #[test]
+    fn control_characters_are_escaped() {
+        for (text, expected) in [
+            ("could not acquire \"a\\n\": it's taken", "could not acquire \"a\\n\": it's taken"),
+            ("\u{1b}[2J\u{7}\r\n", "\\u{1b}[2J\\u{7}\\r\\n"),
+            ("\u{9b}2J\u{202e}", "\\u{9b}2J\\u{202e}"),
+            ("größer …", "größer …"),
+        ] {
+            assert_eq!(single_line(text, 100), expected);
+        }
+    }
+
+    #[test]
+    fn long_text_is_cut_off() {
+        assert_eq!(single_line("abc", 3), "abc");
+        assert_eq!(single_line("äbcd", 3), "äbc…");
     }
 }

@@ -6,8 +6,6 @@ mod label_values;
 #[cfg(feature = "metrics")]
 mod metrics;
 #[cfg(feature = "tracing")]
-mod rate_limit;
-#[cfg(feature = "tracing")]
 mod tracing;
 
 #[cfg(feature = "metrics")]

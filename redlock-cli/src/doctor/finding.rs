@@ -4,7 +4,7 @@ use anstyle::{AnsiColor, Style};
 use clap::ValueEnum;
 use serde_json::{Value, json};
 
-use crate::sanitize::{MAX_FINDING, single_line};
+use crate::outcome::{MAX_FINDING, single_line};
 
 /// A problem, risk or note about one node, or about all of them.
 #[derive(Clone, Debug, PartialEq, Eq)]

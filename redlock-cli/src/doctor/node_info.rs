@@ -6,7 +6,8 @@ use std::{
 };
 
 use redlocks::{
-    node::{FailureKind, LockNode},
+    Fence,
+    node::{FailureKind, LockNode, Operation, Request, Resource, Token, Ttl},
     redis_rs::{
         RedisNode,
         redis::{
@@ -14,10 +15,11 @@ use redlocks::{
             aio::MultiplexedConnection, cmd,
         },
     },
+    runtime::{OsRandom, Random},
 };
 use serde_json::{Value, json};
 
-use super::{finding::Kind, lock_test::test_lock};
+use super::finding::Kind;
 use crate::duration::display;
 
 #[derive(Clone, Debug, Default)]
@@ -48,19 +50,17 @@ pub(super) struct ClockOffset {
 impl NodeInfo {
     pub(super) async fn read(url: &str, node: &RedisNode, prefix: &str, timeout: Duration) -> Self {
         let mut this = Self { label: LockNode::label(node).to_owned(), ..Self::default() };
-        this.unreachable = this.read_all(url, node, prefix, timeout).await.err();
+        this.unreachable = this.ask(url, node, timeout).await.err();
+        // Skip the test lock on a replica, which rejects writes.
+        if this.unreachable.is_none() && this.field("role") != Some("slave") {
+            this.lock_test = test_lock(node, prefix, timeout).await;
+        }
         this
     }
 
     /// Collects all information about the node, or returns why it is unusable. Stops at the first
     /// timeout, because later requests would probably time out too.
-    async fn read_all(
-        &mut self,
-        url: &str,
-        node: &RedisNode,
-        prefix: &str,
-        timeout: Duration,
-    ) -> Result<(), String> {
+    async fn ask(&mut self, url: &str, node: &RedisNode, timeout: Duration) -> Result<(), String> {
         let error = match node.check().await {
             Err(error) if error.kind() == FailureKind::TimedOut => return Err(error.to_string()),
             checked => checked.err(),
@@ -71,14 +71,9 @@ impl NodeInfo {
             Some(error) => error.to_string(),
             None => second.category().to_owned(),
         })?;
-        self.query_server(&mut connection).await.map_err(|_| {
-            format!("it answered at first, then timed out after {}", display(timeout))
-        })?;
-        // Skip the test lock on a replica, which rejects writes.
-        if self.field("role") != Some("slave") {
-            self.lock_test = test_lock(node, prefix, timeout).await;
-        }
-        Ok(())
+        self.query_server(&mut connection)
+            .await
+            .map_err(|_| format!("it answered at first, then timed out after {}", display(timeout)))
     }
 
     /// Reads the server's `INFO`, fsync policy, latency and clock. Fails only if a command times
@@ -191,6 +186,49 @@ fn sanitize(value: &str) -> String {
 }
 
 const PINGS: usize = 7;
+
+/// Sends each kind of request to a node, for a lock with a random name. Returns what has failed.
+async fn test_lock(node: &RedisNode, prefix: &str, timeout: Duration) -> Vec<(Kind, String)> {
+    // Allow eviction so that the test can run. A separate check reports the eviction policy.
+    let node = node.clone().allow_eviction().counter_retention(RETENTION);
+    let mut random = [0; Token::RANDOM_BYTES];
+    let ttl = Ttl::new(timeout.saturating_mul(8).clamp(RETENTION, Ttl::MAX.get()));
+    let (Ok(()), Ok(ttl)) = (OsRandom.fill(&mut random), ttl) else { return Vec::new() };
+    let token = Token::from_random(random);
+    let name = format!("{prefix}{}", String::from_utf8_lossy(token.as_bytes()));
+    let Ok(resource) = Resource::new(name) else { return Vec::new() };
+    let send = async |operation| {
+        let request = Request { resources: (&resource).into(), token: token.clone(), operation };
+        node.call(&request).await
+    };
+    let locked = async {
+        send(Operation::Acquire { ttl, fence: None }).await?;
+        send(Operation::Extend { ttl }).await?;
+        node.inspect(&resource).await
+    };
+    let locked = locked.await;
+    // Release the lock even after an error, because the node may have set the key.
+    let released = send(RELEASE).await;
+    if let Some(error) = locked.err().or(released.err()) {
+        return vec![(Kind::LockFailed, format!("a test lock failed: {error}"))];
+    }
+    let notified = node.subscribe(&resource).await;
+    let fenced = send(Operation::Acquire { ttl, fence: Some(Fence::new(0)) }).await;
+    let released = send(RELEASE).await;
+    let listed = node.list(resource.as_str(), None).await;
+    let results = [
+        (Kind::NoNotifications, notified.err(), "notify waiters, so waiting takes longer"),
+        (Kind::NoFencing, fenced.err().or(released.err()), "issue fencing tokens"),
+        (Kind::NoListing, listed.err(), "list locks"),
+    ];
+    let failed = |(kind, error, text)| Some((kind, format!("it cannot {text}: {}", error?)));
+    results.into_iter().filter_map(failed).collect()
+}
+
+const RELEASE: Operation = Operation::Release { notify: false };
+
+/// How long the node keeps the fencing counter of the test lock.
+const RETENTION: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
