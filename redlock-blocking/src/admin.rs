@@ -1,4 +1,4 @@
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 
 use futures::{StreamExt, stream::BoxStream};
 use redlock_core::{Error, IntoName, ListedLock, NodeError, Reset, Resource, Status};
@@ -63,6 +63,8 @@ impl Redlock {
 ///
 /// It requests a page when the next lock is needed, and continues after the error of a node. If it is dropped early
 /// during a reset, a few locks may be deleted on some nodes only, and the others remain.
+#[derive(derive_more::Debug)]
+#[debug("Listing {{ ended: {}, .. }}", locks.is_none())]
 #[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct Listing {
     /// `None` once the iterator has ended.
@@ -100,9 +102,3 @@ impl Iterator for Listing {
 }
 
 impl std::iter::FusedIterator for Listing {}
-
-impl fmt::Debug for Listing {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Listing").field("ended", &self.locks.is_none()).finish_non_exhaustive()
-    }
-}

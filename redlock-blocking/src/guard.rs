@@ -1,9 +1,4 @@
-use std::{
-    fmt, mem,
-    ops::{Deref, DerefMut},
-    sync::Arc,
-    time::Duration,
-};
+use std::{mem, sync::Arc, time::Duration};
 
 use redlock_core::{
     Error, Fence, Lease, LockGuard, LossReason, Release, Resource, ResourceSet, Token,
@@ -33,6 +28,8 @@ macro_rules! getters {
 macro_rules! guard {
     ($(#[$doc:meta])* $guard:ident around $async_guard:ty) => {
         $(#[$doc])*
+        #[derive(derive_more::Debug)]
+        #[debug("{:?}", self.inner.guard)]
         #[must_use = "dropping the guard releases the lock at once"]
         pub struct $guard {
             /// Dropping it releases the lock. Methods that consume the guard take it out first.
@@ -88,12 +85,6 @@ macro_rules! guard {
         getters! { $guard like Guard, guard => guard.inner.guard;
             resource -> &Resource, resources -> &ResourceSet, token -> &Token, owner -> Option<&str>, lease -> Lease,
             is_valid -> bool, remaining -> Duration, margin -> usize, check -> Result<(), Error>
-        }
-
-        impl fmt::Debug for $guard {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                self.inner.guard.fmt(f)
-            }
         }
     };
 }
@@ -153,8 +144,10 @@ getters! { ReentrantGuard like ReentrantGuard, guard => guard.inner.guard; depth
 
 /// A held lock with a fencing token. It has all methods of a [`Guard`].
 #[must_use = "dropping the guard releases the lock at once"]
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref, derive_more::DerefMut)]
 pub struct FencedGuard {
+    #[deref]
+    #[deref_mut]
     guard: Guard,
     fence: Fence,
 }
@@ -179,20 +172,6 @@ impl FencedGuard {
     #[must_use = "without the lease, the lock is held until its TTL has passed"]
     pub fn into_lease(self) -> Lease {
         self.guard.into_lease()
-    }
-}
-
-impl Deref for FencedGuard {
-    type Target = Guard;
-
-    fn deref(&self) -> &Guard {
-        &self.guard
-    }
-}
-
-impl DerefMut for FencedGuard {
-    fn deref_mut(&mut self) -> &mut Guard {
-        &mut self.guard
     }
 }
 

@@ -1,4 +1,4 @@
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use redlock_core::{Error, IntoName, Owner, Renewal, Retry, RunOutput, Token};
 
@@ -16,6 +16,8 @@ use crate::{FencedGuard, Guard, ReentrantGuard, guard::Blocking, runtime_thread:
 /// ```
 ///
 /// The settings are those of the async [`Lock`](redlock_core::Lock).
+#[derive(derive_more::Debug)]
+#[debug("{lock:?}")]
 #[must_use = "this only has settings: call `lock` or `try_lock`"]
 pub struct Lock<G: Blocking = Guard> {
     pub(crate) lock: redlock_core::Lock<G::Held>,
@@ -135,12 +137,6 @@ fn run_under<G: Blocking, R>(guard: G, body: impl FnOnce(&G) -> R) -> Result<R, 
 impl<G: Blocking> Clone for Lock<G> {
     fn clone(&self) -> Self {
         Self { lock: self.lock.clone(), thread: Arc::clone(&self.thread) }
-    }
-}
-
-impl<G: Blocking> fmt::Debug for Lock<G> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.lock.fmt(f)
     }
 }
 

@@ -44,18 +44,13 @@ pub trait Cache: fmt::Debug + Send + Sync + 'static {
 }
 
 /// A value in a cache. `Debug` shows only its length.
-#[derive(Clone, PartialEq, Eq, Hash)]
+#[derive(Clone, PartialEq, Eq, Hash, derive_more::Debug)]
+#[debug("CacheEntry({} bytes, {age:?})", value.len())]
 pub struct CacheEntry {
     /// The bytes that were stored.
     pub value: Vec<u8>,
     /// Whether it is still fresh.
     pub age: CacheAge,
-}
-
-impl fmt::Debug for CacheEntry {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "CacheEntry({} bytes, {:?})", self.value.len(), self.age)
-    }
 }
 
 /// An error from reading or writing a cache. The message includes the cause, so `source` returns

@@ -1,4 +1,4 @@
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use metrics::{Counter, Gauge, Histogram, Label, SharedString, Unit};
 use redlock_core::{
@@ -15,8 +15,9 @@ use crate::label_values;
 /// locks that are already held.
 ///
 /// All labels have low cardinality: their values are outcomes, reasons and node labels.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
 pub struct MetricsObserver {
+    #[debug("{}", resource_label.is_some())]
     resource_label: Option<Arc<ResourceLabel>>,
 }
 
@@ -89,13 +90,6 @@ fn count_for_node<const N: usize>(metric: Metric, values: [SharedString; N]) {
 impl Default for MetricsObserver {
     fn default() -> Self {
         Self::new()
-    }
-}
-
-impl fmt::Debug for MetricsObserver {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let has_label = self.resource_label.is_some();
-        f.debug_struct("MetricsObserver").field("resource_label", &has_label).finish()
     }
 }
 

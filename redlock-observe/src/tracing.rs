@@ -96,13 +96,9 @@ fn name_of(resources: &ResourceSet) -> Cow<'_, str> {
 const MAX_NAMES: usize = 16;
 
 /// Formats a fingerprint as 16 hexadecimal digits.
+#[derive(derive_more::Display)]
+#[display("{:016x}", _0.bits())]
 struct TokenHash(Fingerprint);
-
-impl fmt::Display for TokenHash {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0.bits())
-    }
-}
 
 /// Formats the number of nodes with each answer.
 struct VoteCounts<'a>(&'a Responses);

@@ -4,7 +4,6 @@ mod waiter;
 
 use std::{
     collections::HashSet,
-    fmt,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -50,7 +49,8 @@ use crate::{
 /// [`reset_all`](Self::reset_all) needs `+scan`.
 ///
 /// [python-redis-lock]: https://pypi.org/project/python-redis-lock/
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("PythonLockNode({})", self.label())]
 pub struct PythonLockNode<C: Client> {
     node: Node<C>,
     signal_lifetime: Ttl,
@@ -249,12 +249,6 @@ impl<C: Client> LockNode for PythonLockNode<C> {
         let command = Command::script(REMOVE, [lock.as_str(), &signal]);
         let call = self.node.call().await?;
         call.removed(call.eval(&command.arg(self.signal_lifetime.as_millis())).await?)
-    }
-}
-
-impl<C: Client> fmt::Debug for PythonLockNode<C> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "PythonLockNode({})", self.label())
     }
 }
 

@@ -11,7 +11,10 @@ use url::{Host, Url};
 ///
 /// All adapters parse URLs in the same way. Anything else is rejected, because clients that
 /// interpret a setting differently might not exclude each other.
-#[derive(Clone, PartialEq, Eq)]
+///
+/// `Debug` omits the user and password.
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("ServerUrl({address}/{database})")]
 pub struct ServerUrl {
     /// The address of the server.
     pub address: ServerAddress,
@@ -185,13 +188,6 @@ impl fmt::Display for ServerAddress {
             Self::Host { host, port, .. } => write!(f, "{host}:{port}"),
             Self::Socket(path) => write!(f, "unix:{path}"),
         }
-    }
-}
-
-/// Omits the user and password.
-impl fmt::Debug for ServerUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ServerUrl({}/{})", self.address, self.database)
     }
 }
 

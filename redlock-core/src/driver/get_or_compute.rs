@@ -133,6 +133,8 @@ pub enum StoreResult {
 }
 
 /// The error returned when a value could be neither read from the cache nor computed.
+///
+/// It has no `source`, because `Display` already prints the inner error.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{0}")]
 #[non_exhaustive]

@@ -1,12 +1,4 @@
-use std::{
-    fmt,
-    future::poll_fn,
-    ops::{Deref, DerefMut},
-    pin::pin,
-    sync::Arc,
-    task::Poll,
-    time::Duration,
-};
+use std::{future::poll_fn, pin::pin, sync::Arc, task::Poll, time::Duration};
 
 use futures::future::select;
 
@@ -36,6 +28,8 @@ use crate::{
 ///
 /// A lock can be lost while its guard exists, for example because too few nodes answer. [`lost`](Self::lost)
 /// reports that, and [`check`](Self::check) tests it before a step that needs the lock.
+#[derive(derive_more::Debug)]
+#[debug("Guard({:?}, {:?}, valid for {:?})", self.resources(), self.token(), self.remaining())]
 #[must_use = "a guard that is dropped releases its lock at once"]
 pub struct Guard {
     state: Arc<GuardState>,
@@ -241,9 +235,12 @@ impl Guard {
 }
 
 /// A held lock with a fencing token. It can do whatever a [`Guard`] can.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref, derive_more::DerefMut, derive_more::Into)]
 #[must_use = "a guard that is dropped releases its lock at once"]
 pub struct FencedGuard {
+    #[deref]
+    #[deref_mut]
+    #[into]
     guard: Guard,
     fence: Fence,
 }
@@ -265,26 +262,6 @@ impl FencedGuard {
     #[must_use = "without its lease the lock stays until its ttl is over"]
     pub fn into_lease(self) -> Lease {
         self.guard.into_lease()
-    }
-}
-
-impl From<FencedGuard> for Guard {
-    fn from(fenced: FencedGuard) -> Self {
-        fenced.guard
-    }
-}
-
-impl Deref for FencedGuard {
-    type Target = Guard;
-
-    fn deref(&self) -> &Guard {
-        &self.guard
-    }
-}
-
-impl DerefMut for FencedGuard {
-    fn deref_mut(&mut self) -> &mut Guard {
-        &mut self.guard
     }
 }
 
@@ -326,20 +303,11 @@ impl Drop for Guard {
     }
 }
 
-impl fmt::Debug for Guard {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Guard")
-            .field("resources", self.resources())
-            .field("token", self.token())
-            .field("remaining", &self.remaining())
-            .finish_non_exhaustive()
-    }
-}
-
 /// Reports the loss of a lock to other tasks. Created by [`Guard::loss`].
 ///
 /// It can be cloned, and can outlive the guard. It does not keep the lock.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("LossSignal({:?})", state.id.resources)]
 pub struct LossSignal {
     state: Arc<GuardState>,
 }
@@ -384,12 +352,5 @@ impl LossSignal {
     /// How much longer the lock is held without another renewal; zero if it has ended.
     pub fn remaining(&self) -> Duration {
         self.state.state().held.remaining(self.state.inner.now())
-    }
-}
-
-impl fmt::Debug for LossSignal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let resources = &self.state.id.resources;
-        f.debug_struct("LossSignal").field("resources", resources).finish_non_exhaustive()
     }
 }

@@ -1,4 +1,4 @@
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use super::{
     error::Error,
@@ -18,7 +18,8 @@ use crate::{ConfigError, IntoName, Lease, Quorum, Renewal, Resource, ResourceSet
 ///
 /// It renews and releases locks on the async runtime on which it was first used. A program with several runtimes needs
 /// one for each.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Redlock({:?})", inner.labels)]
 pub struct Redlock {
     pub(super) inner: Arc<RedlockInner>,
 }
@@ -152,9 +153,3 @@ impl Redlock {
 
 /// The longest TTL of an adopted lease, unless the [`Redlock`] itself has a longer one.
 const LONGEST_ADOPTED_TTL: Duration = Duration::from_secs(24 * 3600);
-
-impl fmt::Debug for Redlock {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Redlock").field("nodes", &self.inner.labels).finish_non_exhaustive()
-    }
-}

@@ -1,5 +1,5 @@
 use std::{
-    fmt, mem,
+    mem,
     ops::Deref,
     sync::{Arc, Mutex, Weak},
     time::Duration,
@@ -23,13 +23,16 @@ use crate::proto::Moment;
 ///
 /// If the lock is lost, `lock` returns [`Error::Lost`] until all guards are dropped, because their tasks may still rely
 /// on it.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
 pub struct Reentrant {
     lock: Lock,
+    #[debug(skip)]
     state: Arc<Mutex<OwnerState>>,
 }
 
 /// A guard of a [`Reentrant`] owner. It dereferences to the [`Guard`] that all guards of this owner share.
+#[derive(derive_more::Debug)]
+#[debug("{:?}", shared.guard)]
 #[must_use = "the last guard that is dropped releases the lock at once"]
 pub struct ReentrantGuard {
     shared: Arc<SharedGuard>,
@@ -214,17 +217,5 @@ impl Deref for ReentrantGuard {
 
     fn deref(&self) -> &Guard {
         &self.shared.guard
-    }
-}
-
-impl fmt::Debug for Reentrant {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Reentrant").field("lock", &self.lock).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for ReentrantGuard {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.shared.guard.fmt(f)
     }
 }

@@ -1,6 +1,6 @@
 //! The events that an observer receives.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use crate::{
     node::NodeError,
@@ -251,11 +251,15 @@ impl ExtendSource {
 }
 
 /// A problem that does not make a call fail, but that an operator should fix.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, derive_more::Display)]
 #[non_exhaustive]
 pub enum Warning {
     /// This node does not notify waiters of releases. They try again after the pauses of the retry policy, unless
     /// enough other nodes notify them.
+    #[display(
+        "{label} does not report releases, so waiting takes longer{}",
+        error.as_ref().map_or(String::new(), |error| format!(": {error}"))
+    )]
     #[non_exhaustive]
     NoNotifications {
         /// The label of the node.
@@ -268,6 +272,10 @@ pub enum Warning {
     ///
     /// [`RestartPolicy::Quarantine`](crate::RestartPolicy) prevents this. The warning is harmless
     /// if the server has started for the first time.
+    #[display(
+        "{label} forgets locks when it restarts, and it started {uptime:?} ago: locks with a \
+         TTL of {ttl:?} may have two holders"
+    )]
     #[non_exhaustive]
     VolatileServer {
         /// The label of the node.
@@ -292,22 +300,6 @@ impl Warning {
         match self {
             Self::NoNotifications { .. } => "no_notifications",
             Self::VolatileServer { .. } => "volatile_server",
-        }
-    }
-}
-
-impl fmt::Display for Warning {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NoNotifications { label, error } => {
-                write!(f, "{label} does not report releases, so waiting takes longer")?;
-                error.as_ref().map_or(Ok(()), |error| write!(f, ": {error}"))
-            }
-            Self::VolatileServer { label, uptime, ttl } => write!(
-                f,
-                "{label} forgets locks when it restarts, and it started {uptime:?} ago: locks with a \
-                 TTL of {ttl:?} may have two holders"
-            ),
         }
     }
 }

@@ -1,4 +1,4 @@
-use std::fmt;
+use derive_more::{Display, Into};
 
 /// A fencing token: a number that is larger than the number of every earlier holder of the
 /// resource.
@@ -6,7 +6,7 @@ use std::fmt;
 /// Send it with each write, and let the storage reject a smaller number than the largest it has
 /// seen. This stops the writes of a holder that was paused for longer than its lease. The number
 /// fits into a signed 64-bit column, and a double represents it exactly.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Display, Into)]
 pub struct Fence(u64);
 
 impl Fence {
@@ -28,18 +28,6 @@ impl Fence {
     #[must_use]
     pub const fn before(self) -> Self {
         Self(self.0.saturating_sub(1))
-    }
-}
-
-impl fmt::Display for Fence {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl From<Fence> for u64 {
-    fn from(fence: Fence) -> Self {
-        fence.0
     }
 }
 

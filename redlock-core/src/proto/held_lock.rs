@@ -1,4 +1,4 @@
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use super::{
     Fence, Moment, NodeResponse, NodeSet, Quorum, Timing, Ttl, Vote,
@@ -64,18 +64,21 @@ pub enum LateResponse {
 }
 
 /// Why a lock is no longer held although the holder did not release it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum LossReason {
     /// The lock expired before it was extended: for example, the process was paused, or too few
     /// nodes answered.
+    #[display("it expired before it was extended")]
     Expired,
     /// So many nodes have lost the key that the others cannot form a majority: for example, servers
     /// restarted without persistence, or the lock was force-released.
+    #[display("too few nodes still have its key")]
     QuorumLost,
     /// The lock reached its [maximum hold time](crate::Lock::max_hold).
+    #[display("it reached its maximum hold time")]
     HeldTooLong,
 }
 
@@ -293,16 +296,6 @@ impl HeldLock {
         };
         self.end = Some(LockEnd::Lost(reason));
         Loss { reason, release }
-    }
-}
-
-impl fmt::Display for LossReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Expired => "it expired before it was extended",
-            Self::QuorumLost => "too few nodes still have its key",
-            Self::HeldTooLong => "it reached its maximum hold time",
-        })
     }
 }
 

@@ -6,7 +6,8 @@ use super::config_error::{ConfigError, convert_text};
 ///
 /// Nodes use it as the name of the key. So a lock also excludes other Redlock clients that follow
 /// the Redis documentation. Cloning is cheap.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug, derive_more::Display)]
+#[debug("{_0:?}")]
 pub struct Resource(Arc<str>);
 
 impl Resource {
@@ -31,18 +32,6 @@ impl Resource {
     /// Returns the resource with `prefix` prepended to its name.
     pub(crate) fn with_prefix(&self, prefix: &str) -> Self {
         Self([prefix, &self.0].concat().into())
-    }
-}
-
-impl fmt::Debug for Resource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&self.0, f)
-    }
-}
-
-impl fmt::Display for Resource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }
 

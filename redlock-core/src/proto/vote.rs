@@ -1,4 +1,4 @@
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use super::{Fence, Fingerprint};
 
@@ -88,29 +88,40 @@ pub struct Failure {
 }
 
 /// What went wrong with a request to a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+///
+/// `Display` continues a sentence that begins with the name of the node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 #[non_exhaustive]
 pub enum FailureKind {
     /// No connection could be opened.
+    #[display("unreachable")]
     Unreachable,
     /// The node did not answer in time.
+    #[display("timed out")]
     TimedOut,
     /// The node rejects requests for now: for example, it is read-only, out of memory or loading
     /// data.
+    #[display("rejected the request")]
     Rejected,
     /// The node cannot be used until the configuration is corrected: for example, the password is
     /// wrong, a permission is missing, or the key is not a lock.
+    #[display("cannot be used")]
     Misconfigured,
     /// The answer was invalid.
+    #[display("sent an invalid answer")]
     Protocol,
     /// The connection was closed before the answer arrived, or the client has been shut down.
+    #[display("closed the connection")]
     Closed,
     /// The node does not support the request.
+    #[display("does not support the request")]
     Unsupported,
     /// The node has restarted and may have lost locks. It does not vote until they have expired:
     /// see [`RestartPolicy`](super::RestartPolicy).
+    #[display("is in quarantine")]
     Quarantined,
     /// Anything else. The source of the error has the details.
+    #[display("failed")]
     Other,
 }
 
@@ -118,23 +129,6 @@ impl FailureKind {
     /// Whether the same request fails again until the configuration or the server is changed.
     pub const fn is_permanent(self) -> bool {
         matches!(self, Self::Misconfigured | Self::Protocol | Self::Unsupported)
-    }
-}
-
-/// Continues a sentence that begins with the name of the node.
-impl fmt::Display for FailureKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Unreachable => "unreachable",
-            Self::TimedOut => "timed out",
-            Self::Rejected => "rejected the request",
-            Self::Misconfigured => "cannot be used",
-            Self::Protocol => "sent an invalid answer",
-            Self::Closed => "closed the connection",
-            Self::Unsupported => "does not support the request",
-            Self::Quarantined => "is in quarantine",
-            Self::Other => "failed",
-        })
     }
 }
 
