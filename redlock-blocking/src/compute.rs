@@ -1,9 +1,4 @@
-use std::{
-    future::{Future, pending},
-    mem,
-    sync::Arc,
-    time::Duration,
-};
+use std::{future::pending, mem, sync::Arc, time::Duration};
 
 use futures::future::{Either, LocalBoxFuture, select};
 use redlock_core::{Cache, CacheValue, CachedResult, ComputeError, OnOutage};

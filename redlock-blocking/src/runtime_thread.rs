@@ -1,5 +1,4 @@
 use std::{
-    future::Future,
     io, mem, process,
     sync::{
         Mutex, PoisonError,

@@ -42,10 +42,7 @@ pub(crate) fn builder(common: &Common, ttl: Duration) -> Result<RedlockBuilder, 
     let timeout = timeout(common, ttl);
     let nodes = nodes(common, timeout)?;
     let builder = Redlock::builder().nodes(nodes).ttl(ttl).node_timeout(timeout);
-    Ok(match &common.key_prefix {
-        Some(prefix) => builder.key_prefix(prefix.as_str()),
-        None => builder,
-    })
+    Ok(builder.key_prefix(common.key_prefix.as_deref().unwrap_or_default()))
 }
 
 /// The TTL for commands that do not take one. It is at least four times the timeout.

@@ -228,7 +228,7 @@ fn once(redlock: &Redlock, name: &str, period: Duration) -> Once {
 
 /// The outcome of a command that has ended while the lock was held.
 fn ended(group: &ProcessGroup) -> Outcome {
-    match group.status() {
+    match group.status {
         Some(Ok(code)) => Outcome::new(ExitCode(code), "ended"),
         Some(Err(signal)) => {
             Outcome::new(ExitCode::by_signal(signal), "ended_by_signal").detail("signal", signal)

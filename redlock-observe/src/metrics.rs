@@ -1,6 +1,6 @@
 use std::{sync::Arc, time::Duration};
 
-use metrics::{Counter, Gauge, Histogram, Label, SharedString, Unit};
+use metrics::{Counter, Gauge, Histogram, Label, Unit};
 use redlock_core::{
     AcquireFailed, AcquireFailure, Acquired, AttemptFinished, ExtendFailed, Extended, KeyRestored,
     LongWait, Lost, NodeFailed, Observer, ReleaseFinished, Released, Resource, ResourceSet,
@@ -81,10 +81,10 @@ impl MetricsObserver {
     }
 }
 
-fn count_for_node<const N: usize>(metric: Metric, values: [SharedString; N]) {
+fn count_for_node(metric: Metric, values: &[&str]) {
     let labels = metric.labels.iter().zip(values);
-    let labels = labels.map(|(&name, value)| Label::new(name, value)).collect::<Vec<_>>();
-    metrics::counter!(metric.name, labels).increment(1);
+    let labels = labels.map(|(&name, &value)| Label::new(name, value.to_owned()));
+    metrics::counter!(metric.name, labels.collect::<Vec<_>>()).increment(1);
 }
 
 impl Default for MetricsObserver {
@@ -96,8 +96,7 @@ impl Default for MetricsObserver {
 #[deny(clippy::missing_trait_methods)]
 impl Observer for MetricsObserver {
     fn warned(&self, warning: &Warning) {
-        let node = SharedString::from(Arc::clone(warning.node()));
-        count_for_node(WARNINGS, [node, SharedString::const_str(warning.kind())]);
+        count_for_node(WARNINGS, &[warning.node(), warning.kind()]);
     }
 
     fn attempted(&self, event: &AttemptFinished<'_>) {
@@ -140,7 +139,7 @@ impl Observer for MetricsObserver {
     }
 
     fn healed(&self, event: &KeyRestored<'_>) {
-        count_for_node(HEALS, [SharedString::from(event.label.to_owned())]);
+        count_for_node(HEALS, &[event.label]);
     }
 
     fn lost(&self, event: &Lost<'_>) {
@@ -162,9 +161,8 @@ impl Observer for MetricsObserver {
     }
 
     fn node_failed(&self, event: &NodeFailed<'_>) {
-        let label = SharedString::from(event.error.label().to_owned());
-        let kind = SharedString::const_str(label_values::failure(event.error.kind()));
-        count_for_node(NODE_FAILURES, [label, kind]);
+        let kind = label_values::failure(event.error.kind());
+        count_for_node(NODE_FAILURES, &[event.error.label(), kind]);
     }
 }
 

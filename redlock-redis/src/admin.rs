@@ -27,18 +27,13 @@ impl<C: Client> Node<C> {
         let masters = call.masters().await?;
         let names = masters.iter().map(|master| format!("{}:{}", master.host, master.port));
         let names = names.collect::<Vec<_>>().join(" ");
-        let position = match from {
+        let rejected = |reason| Err(call.not_sent(FailureKind::Rejected, reason));
+        let Position { scan, pages, master } = match from.map(Position::parse) {
             None => Position::default(),
-            Some(from) => match Position::parse(from) {
-                Some((position, known)) if known == names => position,
-                Some(_) => return Err(call.changed_masters()),
-                None => return Err(call.invalid_cursor()),
-            },
+            Some(Some((_, known))) if known != names => return rejected(CHANGED_MASTERS),
+            Some(Some((position, _))) if position.master < masters.len().max(1) => position,
+            Some(_) => return rejected("the cursor does not belong to a listing of this node"),
         };
-        let Position { scan, pages, master } = position;
-        if master > 0 && master >= masters.len() {
-            return Err(call.invalid_cursor());
-        }
         let (locks, next) = call.page(masters.get(master), prefix, scan).await?;
         if next > 0 && next == scan || pages >= MOST_PAGES {
             let reason = "the server never reports the end of its keys";
@@ -46,7 +41,7 @@ impl<C: Client> Node<C> {
         }
         let (scan, master) = match next {
             0 if master + 1 < masters.len() => (0, master + 1),
-            0 if masters != call.masters().await? => return Err(call.changed_masters()),
+            0 if masters != call.masters().await? => return rejected(CHANGED_MASTERS),
             0 => return Ok(LockPage { locks, next: None }),
             _ => (next, master),
         };
@@ -128,15 +123,6 @@ impl<C: Client> Call<'_, C> {
         };
         token.map(Some).ok_or_else(|| self.unexpected_answer())
     }
-
-    fn invalid_cursor(&self) -> NodeError {
-        self.not_sent(FailureKind::Rejected, "the cursor does not belong to a listing of this node")
-    }
-
-    fn changed_masters(&self) -> NodeError {
-        let reason = "the masters of the cluster have changed, so the listing must start again";
-        self.not_sent(FailureKind::Rejected, reason)
-    }
 }
 
 /// Where a listing continues.
@@ -207,6 +193,9 @@ const KEYS_PER_PAGE: u64 = 100;
 /// The page limit of a listing, enough for a billion keys. It stops a faulty server from making a
 /// listing run forever.
 const MOST_PAGES: u64 = 10_000_000;
+
+const CHANGED_MASTERS: &str =
+    "the masters of the cluster have changed, so the listing must start again";
 
 #[cfg(test)]
 mod tests {

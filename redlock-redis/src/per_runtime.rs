@@ -1,7 +1,7 @@
 //! One connection for each tokio runtime: [`PerRuntime`].
 
 use std::{
-    future::{Future, pending},
+    future::pending,
     mem,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError, Weak,

@@ -1,6 +1,6 @@
 //! Where a node connects to: a server, a cluster, or a master discovered through sentinels.
 
-use std::{collections::HashMap, future::Future, pin::pin, sync::Arc, time::Duration};
+use std::{collections::HashMap, pin::pin, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, StreamExt,
@@ -91,13 +91,17 @@ impl<C: Client> Sentinels<C> {
                 Err(_) => {}
             }
         }
-        if answers == 0 {
-            return Err(no_sentinel(failure));
+
+        if let Some(error) = failure.filter(|_| answers == 0) {
+            let error = error.of_connecting(&"a sentinel".into());
+            let reason = format!("none of its sentinels has answered: {error}");
+            return Err(ClientError::new(FailureKind::Unreachable, reason));
         }
         let (kind, reason) = match votes.into_iter().find(|(_, count)| count * 2 > answers) {
             Some((Some(master), _)) => return Ok(master),
             Some((None, _)) => (FailureKind::Rejected, "its sentinels know no master of this name"),
-            None => (FailureKind::Other, "its sentinels disagree about who it is"),
+            None if answers > 0 => (FailureKind::Other, "its sentinels disagree about who it is"),
+            None => (FailureKind::TimedOut, "none of its sentinels has answered in time"),
         };
         Err(ClientError::new(kind, reason))
     }
@@ -163,18 +167,6 @@ pub(crate) async fn while_running<T>(
         // If a connection has closed, `work` will finish with an error.
         Either::Right(((), work)) => work.await,
     }
-}
-
-fn no_sentinel(failure: Option<ClientError>) -> ClientError {
-    let Some(error) = failure else {
-        return ClientError::new(
-            FailureKind::TimedOut,
-            "none of its sentinels has answered in time",
-        );
-    };
-    let error = error.of_connecting(&"a sentinel".into());
-    let reason = format!("none of its sentinels has answered: {error}");
-    ClientError::new(FailureKind::Unreachable, reason)
 }
 
 /// How long a sentinel may take to answer. This leaves most of the default connect timeout for

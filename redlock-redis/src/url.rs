@@ -69,10 +69,16 @@ impl ServerUrl {
             _ => return Err(UrlProblem::Scheme.into()),
         };
         let url = Url::parse(text).map_err(|_| UrlProblem::Syntax)?;
-        Ok(match tls {
+        let mut server = match tls {
             Some(tls) => Self::of_host(&url, tls, default_port)?,
             None => Self::of_socket(&url)?,
-        })
+        };
+        // The address is the label of the node, and appears in logs.
+        if server.address.to_string().contains(char::is_control) {
+            return Err(UrlProblem::Settings.into());
+        }
+        server.password = server.password.or(server.username.as_ref().map(|_| "any".to_owned()));
+        Ok(server)
     }
 
     /// Parses several URLs. There must be at least one.
@@ -145,7 +151,7 @@ impl ServerUrl {
         let username = username.map(decode).transpose()?;
         let password = url.password().map(decode).transpose()?;
         let address = ServerAddress::Host { host, port: url.port().unwrap_or(default_port), tls };
-        Self::new(url, address, username, password, database)
+        Ok(Self { address, username, password, database, resp3: uses_resp3(url)? })
     }
 
     fn of_socket(url: &Url) -> Result<Self, UrlProblem> {
@@ -157,27 +163,8 @@ impl ServerUrl {
         let database = query(url, "db").map_or(Ok(0), |number| number.parse());
         let database = database.map_err(|_| UrlProblem::SocketPath)?;
         let address = ServerAddress::Socket(decode(url.path())?);
-        Self::new(url, address, query(url, "user"), query(url, "pass"), database)
-    }
-
-    fn new(
-        url: &Url,
-        address: ServerAddress,
-        username: Option<String>,
-        password: Option<String>,
-        database: u32,
-    ) -> Result<Self, UrlProblem> {
-        // The address is the label of the node, and appears in logs.
-        if address.to_string().contains(char::is_control) {
-            return Err(UrlProblem::Settings);
-        }
-        let resp3 = match query(url, "protocol").as_deref().unwrap_or("resp2") {
-            "2" | "resp2" => false,
-            "3" | "resp3" => true,
-            _ => return Err(UrlProblem::Settings),
-        };
-        let password = password.or_else(|| username.as_ref().map(|_| "any".to_owned()));
-        Ok(Self { address, username, password, database, resp3 })
+        let (username, password) = (query(url, "user"), query(url, "pass"));
+        Ok(Self { address, username, password, database, resp3: uses_resp3(url)? })
     }
 }
 
@@ -188,6 +175,14 @@ impl fmt::Display for ServerAddress {
             Self::Host { host, port, .. } => write!(f, "{host}:{port}"),
             Self::Socket(path) => write!(f, "unix:{path}"),
         }
+    }
+}
+
+fn uses_resp3(url: &Url) -> Result<bool, UrlProblem> {
+    match query(url, "protocol").as_deref() {
+        None | Some("2" | "resp2") => Ok(false),
+        Some("3" | "resp3") => Ok(true),
+        Some(_) => Err(UrlProblem::Settings),
     }
 }
 

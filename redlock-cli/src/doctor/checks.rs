@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{
-    finding::{Finding, Kind},
+    Finding, Kind,
     node_info::{ClockOffset, NodeInfo},
 };
 use crate::duration::display;

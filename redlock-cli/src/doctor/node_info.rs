@@ -19,7 +19,7 @@ use redlocks::{
 };
 use serde_json::{Value, json};
 
-use super::finding::Kind;
+use super::Kind;
 use crate::duration::display;
 
 #[derive(Clone, Debug, Default)]

@@ -39,7 +39,7 @@ pub(super) struct ProcessGroup {
     id: Pid,
     child_changed: unix::Signal,
     /// The exit code of the command, or the signal that has ended it.
-    status: Option<Result<u8, i32>>,
+    pub(super) status: Option<Result<u8, i32>>,
     /// Whether all processes have ended. Then the id may belong to another group, which must not get signals.
     has_ended: bool,
     /// `None` without a terminal.
@@ -112,11 +112,6 @@ impl ProcessGroup {
             // This process may have been started with SIGCHLD blocked, so it cannot rely on the signal.
             let _ = timeout(REAP_INTERVAL, self.child_changed.recv()).await;
         }
-    }
-
-    /// The exit code of the command, or the signal that has ended it.
-    pub(super) const fn status(&self) -> Option<Result<u8, i32>> {
-        self.status
     }
 
     /// Records the status if the command has ended. If it was suspended, returns the signal.
@@ -289,7 +284,7 @@ mod tests {
         // The test reaps the command itself, so that `wait` fails.
         waitpid(Some(group.id), WaitOptions::empty()).unwrap();
         group.wait().await;
-        assert_eq!(group.status(), None);
+        assert_eq!(group.status, None);
         assert!(!group.is_alive());
 
         // Another process group may get the same id. It must not receive signals.

@@ -290,9 +290,11 @@ async fn remove_until_gone(
         return removed;
     }
     let resources = ResourceSet::from(resource);
+    let lock = |token| LockId { resources: resources.clone(), token };
+    let locks: Vec<_> = tokens.iter().cloned().map(lock).collect();
     for round in 1..=MAX_ROUNDS {
         let remove = |node: usize| {
-            let found = remove_tokens(&*inner.nodes[node], &resources, tokens);
+            let found = remove_tokens(&*inner.nodes[node], &locks);
             inner.ask(node, Some(&resources), found).map(move |found| (node, found))
         };
         let nodes = inner.quorum.all().difference(skipped);
@@ -321,17 +323,12 @@ async fn remove_until_gone(
 }
 
 /// Deletes the locks with these tokens on one node, and returns the token that it had.
-async fn remove_tokens(
-    node: &dyn LockNode,
-    resources: &ResourceSet,
-    tokens: &[Token],
-) -> Result<Option<Token>, NodeError> {
+async fn remove_tokens(node: &dyn LockNode, locks: &[LockId]) -> Result<Option<Token>, NodeError> {
     let mut found = None;
-    for token in tokens {
-        let lock = LockId { resources: resources.clone(), token: token.clone() };
+    for lock in locks {
         let request = lock.request(node, Operation::Release { notify: true });
         if let Vote::Granted { .. } = node.call(&request).await?.vote {
-            found = Some(lock.token);
+            found = Some(request.token);
         }
     }
     Ok(found)

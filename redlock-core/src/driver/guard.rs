@@ -14,7 +14,7 @@ use crate::{
     Fence, Lease, ReleaseOutcome, Renewal, Resource, ResourceSet, Token,
     events::ExtendSource,
     proto::{
-        LossReason,
+        LockEnd, LossReason,
         mutant::{self, Mutant},
     },
 };
@@ -79,17 +79,10 @@ impl Guard {
         if let Some(fence) = state.held.fence() {
             lease = lease.fenced(fence);
         }
-        drop(state);
-        self.mark_if_lost(lease)
-    }
-
-    /// Marks the lease as lost if the lock is, so that it cannot be adopted while its keys are
-    /// being deleted.
-    fn mark_if_lost(&self, lease: Lease) -> Lease {
-        match self.state.loss() {
-            Some(reason) => lease.into_lost(reason),
-            None => lease,
+        if let Some(LockEnd::Lost(reason)) = state.held.end() {
+            lease = lease.into_lost(reason);
         }
+        lease
     }
 
     /// Whether the lock is held now. It becomes false shortly before the lock expires on any node.
@@ -230,7 +223,7 @@ impl Guard {
         let lease = self.lease();
         self.state.detach();
         // The lock may have been lost after the lease was created.
-        self.mark_if_lost(lease)
+        if self.state.loss().is_some() { self.lease() } else { lease }
     }
 }
 

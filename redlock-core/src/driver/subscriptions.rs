@@ -127,16 +127,12 @@ fn until_disconnected(
 impl Subscriptions {
     /// Subscribes when it is first polled.
     pub(super) fn new(inner: &Arc<RedlockInner>, resources: &ResourceSet) -> Self {
-        let mut events = SelectAll::new();
-        let mut pending = NodeSet::EMPTY;
-        for (index, node) in inner.nodes.iter().enumerate() {
-            if !node.supports(Capability::Notifications) {
-                inner.warn_if_silent(index, None);
-                continue;
-            }
-            pending.insert(index);
-            events.push(inner.subscribe(index, resources));
+        let can_notify = |index: &usize| inner.nodes[*index].supports(Capability::Notifications);
+        let pending: NodeSet = (0..inner.nodes.len()).filter(can_notify).collect();
+        for index in inner.quorum.all().difference(pending).iter() {
+            inner.warn_if_silent(index, None);
         }
+        let events = pending.iter().map(|index| inner.subscribe(index, resources)).collect();
         Self { events, connected: NodeSet::EMPTY, pending }
     }
 

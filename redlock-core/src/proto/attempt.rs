@@ -2,7 +2,6 @@ use super::{
     Fence, HeldLock, Moment, NodeResponse, NodeSet, Quorum, Responses, RoundOutcome, Timing, Ttl,
     Vote,
     fence_confirmation::FenceConfirmation,
-    held_lock::HolderNodes,
     mutant::{self, Mutant},
     responses::Round,
 };
@@ -212,13 +211,11 @@ impl Attempt {
     }
 
     fn held_lock(&self, fence: Option<Fence>) -> HeldLock {
-        let nodes = HolderNodes {
-            confirmed: self.responses().granted(),
-            possible: self.may_have_key(),
-            pending: self.pending,
-            restoring: NodeSet::EMPTY,
-        };
-        HeldLock::new(self.quorum(), self.timing, self.ttl, self.started, nodes).with_fence(fence)
+        let mut lock = HeldLock::new(self.quorum(), self.timing, self.ttl, self.started);
+        lock.nodes.confirmed = self.responses().granted();
+        lock.nodes.possible = self.may_have_key();
+        lock.nodes.pending = self.pending;
+        lock.with_fence(fence)
     }
 }
 

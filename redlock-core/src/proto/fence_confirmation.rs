@@ -37,21 +37,17 @@ pub(super) struct FenceConfirmation {
 impl FenceConfirmation {
     /// Chooses the fence from the responses of a majority that granted the lock.
     pub(super) fn new(responses: &Responses) -> Self {
-        let votes =
-            responses.as_slice().iter().enumerate().filter_map(|(node, response)| match response {
-                NodeResponse::Vote(Vote::Granted { counter }) => Some((node, *counter)),
-                _ => None,
-            });
+        let counter = |node| responses.as_slice().get(node).copied().and_then(NodeResponse::fence);
         let mut confirmation = Self {
             quorum: responses.quorum(),
-            fence: votes.clone().filter_map(|(_, counter)| counter).max().unwrap_or_default(),
+            fence: responses.granted().iter().filter_map(counter).max().unwrap_or_default(),
             confirmed: NodeSet::EMPTY,
             below: NodeSet::EMPTY,
             raise_pending: NodeSet::EMPTY,
             failed: NodeSet::EMPTY,
         };
-        for (node, counter) in votes {
-            confirmation.granted(node, counter);
+        for node in responses.granted().iter() {
+            confirmation.granted(node, counter(node));
         }
         confirmation
     }

@@ -93,13 +93,7 @@ pub struct Loss {
 
 impl HeldLock {
     /// A lock that was requested at `started`, and that a majority of the nodes has granted.
-    pub(super) fn new(
-        quorum: Quorum,
-        timing: Timing,
-        ttl: Ttl,
-        started: Moment,
-        nodes: HolderNodes,
-    ) -> Self {
+    pub(super) fn new(quorum: Quorum, timing: Timing, ttl: Ttl, started: Moment) -> Self {
         let max_hold_end = timing.max_hold_end(started);
         Self {
             quorum,
@@ -108,7 +102,7 @@ impl HeldLock {
             is_end_known: true,
             max_hold_end,
             expired_everywhere_at: timing.expired_everywhere_at(started, ttl),
-            nodes,
+            nodes: HolderNodes::default(),
             end: None,
             latest_extension: 0,
             fence: None,
@@ -128,8 +122,8 @@ impl HeldLock {
         now: Moment,
         until: Option<Moment>,
     ) -> Self {
-        let nodes = HolderNodes { possible: quorum.all(), ..HolderNodes::default() };
-        let mut lock = Self::new(quorum, timing, ttl, now, nodes);
+        let mut lock = Self::new(quorum, timing, ttl, now);
+        lock.nodes.possible = quorum.all();
         lock.valid_until = until.unwrap_or(lock.valid_until).min(lock.max_hold_end);
         lock.is_end_known = until.is_some();
         lock

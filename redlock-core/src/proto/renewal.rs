@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use super::{ConfigError, Moment, Timing, Ttl};
+use super::{ConfigError, Moment, Timing, Ttl, timing::random_part};
 
 /// Whether a held lock is renewed automatically, and how often.
 ///
@@ -82,7 +82,7 @@ impl RenewalSchedule {
     /// locks that were acquired together are not renewed together.
     #[must_use]
     pub fn next(self, sent: Moment, random: u32) -> Moment {
-        sent.after(self.interval).before(random_below(divide(self.interval, 10), random))
+        sent.after(self.interval).before(random_part(divide(self.interval, 10), random))
     }
 
     /// When to try again after a renewal that failed at `now`.
@@ -93,7 +93,7 @@ impl RenewalSchedule {
     #[must_use]
     pub fn retry_after_failure(self, now: Moment, random: u32) -> Moment {
         let pause = divide(self.interval, 10).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
-        now.after(pause).before(random_below(divide(pause, 2), random))
+        now.after(pause).before(random_part(divide(pause, 2), random))
     }
 }
 
@@ -102,12 +102,6 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
 fn divide(whole: Duration, by: u32) -> Duration {
     whole.checked_div(by).unwrap_or_default()
-}
-
-/// A duration from zero to just below the limit, selected by a random number.
-fn random_below(limit: Duration, random: u32) -> Duration {
-    let nanos = limit.as_nanos().saturating_mul(random.into()) >> u32::BITS;
-    Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]

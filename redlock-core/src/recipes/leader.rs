@@ -1,4 +1,4 @@
-use std::{future::Future, time::Duration};
+use std::time::Duration;
 
 use futures::{Stream, stream::unfold};
 
@@ -81,8 +81,7 @@ impl Election {
             was_leader = true;
             let term = Term { fence: guard.fence(), loss: guard.loss() };
             // An error means that the lock was lost.
-            let result = guard.while_held(body(term)).await;
-            if let Ok(result) = result {
+            if let Ok(result) = guard.while_held(body(term)).await {
                 guard.release().await;
                 result.into_result()?;
             }

@@ -57,8 +57,9 @@ impl<C: Client> Waiter<C> {
         let config = self.node.node.config();
         let client_id = match within(config.response_timeout, self.take_signal(&connection)).await {
             Ok((client_id, was_taken)) => {
+                self.owes_signal = was_taken;
                 if was_taken {
-                    self.notify_of_signal();
+                    self.notify();
                 }
                 let _ = ready.send(Ok(()));
                 client_id
@@ -73,7 +74,7 @@ impl<C: Client> Waiter<C> {
         // Wait until the subscriber has read the last notification before popping another signal.
         while self.notifications.reserve().await.is_ok() {
             match self.wait_for_signal(&connection, client_id).await {
-                Ok(true) => self.notify_of_signal(),
+                Ok(true) => self.notify(),
                 Ok(false) => self.check_lock().await,
                 Err(_) => return,
             }
@@ -138,11 +139,6 @@ impl<C: Client> Waiter<C> {
             Ok(KeyState::Held { .. }) => self.owes_signal = false,
             Err(_) => {}
         }
-    }
-
-    fn notify_of_signal(&mut self) {
-        self.owes_signal = true;
-        self.notify();
     }
 
     fn notify(&self) {
