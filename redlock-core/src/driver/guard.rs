@@ -13,10 +13,7 @@ use super::{
 use crate::{
     Fence, Lease, ReleaseOutcome, Renewal, Resource, ResourceSet, Token,
     events::ExtendSource,
-    proto::{
-        LockEnd, LossReason,
-        mutant::{self, Mutant},
-    },
+    proto::{LockEnd, LossReason, mutant::Mutant},
 };
 
 /// A held lock. It renews itself, and dropping it releases the lock in the background.
@@ -281,7 +278,7 @@ impl LockGuard for FencedGuard {
 impl Drop for Guard {
     /// Does not block, and needs no runtime on this thread.
     fn drop(&mut self) {
-        if mutant::is_on(Mutant::RenewedAfterGuardDropped) {
+        if Mutant::RenewedAfterGuardDropped.is_on() {
             return std::mem::forget(Arc::clone(&self.state));
         }
         if self.state.end().is_some() {
@@ -289,7 +286,7 @@ impl Drop for Guard {
         }
         let now = self.state.inner.now();
         if let Some(nodes) = self.state.finish(now)
-            && !mutant::is_on(Mutant::DroppedGuardNotReleased)
+            && !Mutant::DroppedGuardNotReleased.is_on()
         {
             self.state.release_in_background(nodes, now);
         }
@@ -324,7 +321,7 @@ impl LossSignal {
             let Some(signal) = state.subscribe_end() else { continue };
             // This needs its own timer, because the runtime of the background task may have ended.
             select(signal, state.inner.runtime.sleep_until(state.report_loss_at())).await;
-            if mutant::is_on(Mutant::LossReportedEarly) {
+            if Mutant::LossReportedEarly.is_on() {
                 return Some(LossReason::Expired);
             }
         }

@@ -1,9 +1,6 @@
 use super::{
     Fence, HeldLock, Moment, NodeResponse, NodeSet, Quorum, Responses, RoundOutcome, Timing, Ttl,
-    Vote,
-    fence_confirmation::FenceConfirmation,
-    mutant::{self, Mutant},
-    responses::Round,
+    Vote, fence_confirmation::FenceConfirmation, mutant::Mutant, responses::Round,
 };
 
 /// One attempt to acquire a lock: one request to every node. The result is a [`HeldLock`] or a
@@ -68,7 +65,7 @@ impl Attempt {
             started: now,
             ttl,
             timing,
-            round: Round::new(quorum, (!mutant::is_on(Mutant::LateGrant)).then_some(deadline)),
+            round: Round::new(quorum, (!Mutant::LateGrant.is_on()).then_some(deadline)),
             pending: quorum.all(),
             fencing: Fencing::Off,
         }
@@ -88,7 +85,7 @@ impl Attempt {
         response: NodeResponse,
         now: Moment,
     ) -> AttemptProgress {
-        if mutant::is_on(Mutant::ValidityFromFirstReply) && self.pending == self.quorum().all() {
+        if Mutant::ValidityFromFirstReply.is_on() && self.pending == self.quorum().all() {
             *self = Self::start(self.quorum(), self.ttl, self.timing, now);
         }
         let is_first = response != NodeResponse::Pending && self.pending.remove(node);
@@ -129,7 +126,7 @@ impl Attempt {
     /// Ends the attempt without a lock. This is possible at any time.
     #[must_use]
     pub fn abort(&self) -> CleanupPlan {
-        if mutant::is_on(Mutant::OnlyGrantedNodesReleased) {
+        if Mutant::OnlyGrantedNodesReleased.is_on() {
             let release_now = self.responses().granted();
             return CleanupPlan { release_now, release_when_answered: NodeSet::EMPTY };
         }
@@ -187,7 +184,7 @@ impl Attempt {
         let outcome = if confirmation.is_confirmed() {
             // Check the validity again, because it may have run out during the confirmation.
             let valid_until = self.started.after(self.timing.validity(self.ttl));
-            if now < valid_until || mutant::is_on(Mutant::LateGrant) {
+            if now < valid_until || Mutant::LateGrant.is_on() {
                 return AttemptProgress::Granted(self.held_lock(Some(fence)));
             }
             RoundOutcome::TooLate

@@ -1,9 +1,6 @@
 use super::{
     HeldLock, Loss, LossReason, Moment, NodeResponse, NodeSet, Refusal, Responses, RoundOutcome,
-    Ttl, Vote,
-    held_lock::HolderNodes,
-    mutant::{self, Mutant},
-    responses::Round,
+    Ttl, Vote, held_lock::HolderNodes, mutant::Mutant, responses::Round,
 };
 
 /// One attempt to extend a [`HeldLock`].
@@ -73,7 +70,7 @@ impl HeldLock {
     ///
     /// A [`Loss`] if the lock has expired or ended. It must not be extended on any node then.
     pub fn extend(&mut self, ttl: Ttl, now: Moment) -> Result<Extension, Loss> {
-        if !self.is_valid(now) && !mutant::is_on(Mutant::ExtendedAfterEnd) {
+        if !self.is_valid(now) && !Mutant::ExtendedAfterEnd.is_on() {
             return Err(self.mark_lost(LossReason::Expired));
         }
         // Stop waiting for key restores, which may never be answered. From now on, those nodes
@@ -87,7 +84,7 @@ impl HeldLock {
         self.expired_everywhere_at = self.expired_everywhere_at.max(expired_everywhere_at);
         // A majority must answer while the lock is still valid. Otherwise, another client may have held
         // the lock in between.
-        let deadline = (!mutant::is_on(Mutant::LateExtension)).then_some(self.valid_until);
+        let deadline = (!Mutant::LateExtension.is_on()).then_some(self.valid_until);
         Ok(Extension {
             number: self.latest_extension,
             started: now,
@@ -112,7 +109,7 @@ impl HeldLock {
         self.record_vote(node, response);
         let counted = match response {
             NodeResponse::Vote(Vote::Refused(Refusal::NotHeld))
-                if mutant::is_on(Mutant::MissingKeyCountsAsExtended) =>
+                if Mutant::MissingKeyCountsAsExtended.is_on() =>
             {
                 NodeResponse::Vote(Vote::granted())
             }
@@ -175,7 +172,7 @@ impl HeldLock {
         if nodes.is_empty() {
             return None;
         }
-        if !mutant::is_on(Mutant::RestoredKeyForgotten) {
+        if !Mutant::RestoredKeyForgotten.is_on() {
             self.nodes.pending = self.nodes.pending.union(nodes);
         }
         self.nodes.restoring = self.nodes.restoring.union(nodes);
@@ -190,7 +187,7 @@ impl HeldLock {
     /// requests do not count: they do not show whether the node has the key.
     fn has_lost_majority(&self, responses: &Responses) -> bool {
         responses.refused().len() >= self.quorum.blocking_minority()
-            && !mutant::is_on(Mutant::LostQuorumIgnored)
+            && !Mutant::LostQuorumIgnored.is_on()
     }
 
     /// Applies the outcome of an extension to the lock.
@@ -200,7 +197,7 @@ impl HeldLock {
             RoundOutcome::Granted => {
                 let validity = self.timing.validity(extension.ttl);
                 let valid_until = extension.started.after(validity).min(self.max_hold_end);
-                self.valid_until = if mutant::is_on(Mutant::ExtensionShortens) {
+                self.valid_until = if Mutant::ExtensionShortens.is_on() {
                     valid_until
                 } else {
                     valid_until.max(self.valid_until)
@@ -214,7 +211,7 @@ impl HeldLock {
             _ if now >= self.valid_until && self.is_end_known => {
                 ExtensionStep::Lost(self.mark_lost(LossReason::Expired))
             }
-            _ if mutant::is_on(Mutant::FailedExtensionReleases) => {
+            _ if Mutant::FailedExtensionReleases.is_on() => {
                 let (reason, release) = (LossReason::Expired, self.nodes.confirmed);
                 ExtensionStep::Lost(Loss { reason, release })
             }

@@ -1,9 +1,6 @@
 use std::{cmp::Ordering, mem};
 
-use super::{
-    Fence, NodeResponse, NodeSet, Quorum, Responses, Vote,
-    mutant::{self, Mutant},
-};
+use super::{Fence, NodeResponse, NodeSet, Quorum, Responses, Vote, mutant::Mutant};
 
 /// Chooses the fencing token of a lock, and confirms it on a majority of the nodes.
 ///
@@ -55,7 +52,7 @@ impl FenceConfirmation {
     /// Records that a node granted the lock. `counter` is `None` if it does not support fencing.
     pub(super) fn granted(&mut self, node: usize, counter: Option<Fence>) {
         let nodes = match counter.map(|counter| counter.cmp(&self.fence)) {
-            Some(Ordering::Less) if !mutant::is_on(Mutant::FenceNotConfirmed) => &mut self.below,
+            Some(Ordering::Less) if !Mutant::FenceNotConfirmed.is_on() => &mut self.below,
             Some(Ordering::Less | Ordering::Equal) => &mut self.confirmed,
             Some(Ordering::Greater) => return,
             None => &mut self.failed,
@@ -77,7 +74,7 @@ impl FenceConfirmation {
         }
         match response {
             NodeResponse::Vote(Vote::Granted { counter: Some(counter) }) => {
-                if counter == self.fence || mutant::is_on(Mutant::FenceConfirmedByHigherCounter) {
+                if counter == self.fence || Mutant::FenceConfirmedByHigherCounter.is_on() {
                     self.confirmed.insert(node);
                 }
             }

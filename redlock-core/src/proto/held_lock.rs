@@ -1,9 +1,6 @@
 use std::time::Duration;
 
-use super::{
-    Fence, Moment, NodeResponse, NodeSet, Quorum, Timing, Ttl, Vote,
-    mutant::{self, Mutant},
-};
+use super::{Fence, Moment, NodeResponse, NodeSet, Quorum, Timing, Ttl, Vote, mutant::Mutant};
 
 /// A lock that a majority of the nodes has granted: how long it is valid, which nodes have its key,
 /// and how it ended.
@@ -197,12 +194,12 @@ impl HeldLock {
         self.nodes.pending.remove(node);
         let was_restoring = self.nodes.restoring.remove(node);
         let may_have_key = response.may_have_key() || self.nodes.possible.contains(node);
-        if mutant::is_on(Mutant::LateGrantNotReleased)
-            || (was_restoring && mutant::is_on(Mutant::RestoredKeyForgotten))
+        if Mutant::LateGrantNotReleased.is_on()
+            || (was_restoring && Mutant::RestoredKeyForgotten.is_on())
         {
             return LateResponse::Keep;
         }
-        if mutant::is_on(Mutant::LateGrantRevivesLock) && may_have_key {
+        if Mutant::LateGrantRevivesLock.is_on() && may_have_key {
             self.end = None;
         }
         match self.end {
@@ -230,7 +227,7 @@ impl HeldLock {
         if self.end.is_some() {
             return None;
         }
-        if !mutant::is_on(Mutant::ValidWhileReleasing) {
+        if !Mutant::ValidWhileReleasing.is_on() {
             self.end = Some(LockEnd::Released);
         }
         Some(self.nodes.possible.difference(self.nodes.pending))
@@ -242,7 +239,7 @@ impl HeldLock {
     /// Timers are not exact, so a loss is reported a little early rather than late.
     pub fn expire(&mut self, now: Moment, lead: Duration) -> Option<Loss> {
         let has_expired = now.after(lead) >= self.valid_until;
-        (has_expired && self.end.is_none() && !mutant::is_on(Mutant::LossNeverReported))
+        (has_expired && self.end.is_none() && !Mutant::LossNeverReported.is_on())
             .then(|| self.mark_lost(LossReason::Expired))
     }
 

@@ -140,18 +140,22 @@ mutants! {
     }
 }
 
-#[cfg(feature = "mutants")]
 impl Mutant {
     /// Switches on this mutant and no other, or none at all, for the whole process.
+    #[cfg(feature = "mutants")]
     pub fn switch_on(mutant: Option<Self>) {
         ACTIVE.store(mutant.map_or(NONE, |mutant| mutant as u8), Ordering::SeqCst);
     }
+
+    /// Whether this mutant is switched on: never, without the feature `mutants`.
+    #[inline]
+    pub(crate) fn is_on(self) -> bool {
+        cfg!(feature = "mutants") && ACTIVE.load(Ordering::Relaxed) == self as u8
+    }
 }
 
-/// Whether this mutant is switched on: never, without the feature `mutants`.
-#[inline]
 pub(crate) fn is_on(mutant: Mutant) -> bool {
-    cfg!(feature = "mutants") && ACTIVE.load(Ordering::Relaxed) == mutant as u8
+    mutant.is_on()
 }
 
 /// The active mutant. It is global because the model checker has several threads.

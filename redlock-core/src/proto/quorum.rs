@@ -1,9 +1,6 @@
 use std::{fmt, iter};
 
-use super::{
-    ConfigError,
-    mutant::{self, Mutant},
-};
+use super::{ConfigError, mutant::Mutant};
 
 /// How many of the nodes must agree on a lock: always a strict majority.
 ///
@@ -41,7 +38,7 @@ impl Quorum {
 
     /// The number of nodes that must agree.
     pub fn majority(self) -> usize {
-        if mutant::is_on(Mutant::HalfIsQuorum) {
+        if Mutant::HalfIsQuorum.is_on() {
             return self.nodes().div_ceil(2);
         }
         (self.nodes() / 2).saturating_add(1)

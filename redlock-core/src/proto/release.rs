@@ -1,9 +1,6 @@
 use std::time::Duration;
 
-use super::{
-    Moment, NodeResponse, Responses,
-    mutant::{self, Mutant},
-};
+use super::{Moment, NodeResponse, Responses, mutant::Mutant};
 
 /// The result of a release, according to the responses of the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -65,7 +62,7 @@ impl ReleaseRetry {
         let next = now.after(self.pause);
         self.pause = self.pause.saturating_mul(2).min(LONGEST_PAUSE);
         let is_answered = matches!(response, NodeResponse::Vote(_));
-        let is_useful = next < self.deadline && !mutant::is_on(Mutant::FailedReleaseNotRetried);
+        let is_useful = next < self.deadline && !Mutant::FailedReleaseNotRetried.is_on();
         (is_useful && !is_answered).then_some(next)
     }
 }

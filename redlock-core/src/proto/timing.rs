@@ -1,9 +1,6 @@
 use std::time::Duration;
 
-use super::{
-    ConfigError,
-    mutant::{self, Mutant},
-};
+use super::{ConfigError, mutant::Mutant};
 
 /// A reading of the clock that all locks of a [`Runtime`](crate::Runtime) use: a number of
 /// nanoseconds since an arbitrary origin.
@@ -131,7 +128,7 @@ impl Drift {
     /// How long a lock with this TTL is valid. Zero if the margin is longer than the TTL.
     #[must_use]
     pub fn validity(self, ttl: Ttl) -> Duration {
-        if mutant::is_on(Mutant::DriftIgnored) {
+        if Mutant::DriftIgnored.is_on() {
             return ttl.get();
         }
         self.within(ttl.get())
@@ -193,7 +190,7 @@ impl Timing {
     #[must_use]
     pub fn validity(self, ttl: Ttl) -> Duration {
         let validity = self.drift.validity(ttl);
-        if mutant::is_on(Mutant::GraceTrusted) {
+        if Mutant::GraceTrusted.is_on() {
             return validity.saturating_add(self.grace);
         }
         validity
@@ -207,7 +204,7 @@ impl Timing {
 
     /// When a lock that was requested at `started` reaches its maximum hold time.
     pub(super) fn max_hold_end(self, started: Moment) -> Moment {
-        if mutant::is_on(Mutant::MaxHoldIgnored) {
+        if Mutant::MaxHoldIgnored.is_on() {
             return Moment::at(Duration::MAX);
         }
         started.after(self.max_hold)

@@ -1,8 +1,7 @@
 use std::time::Duration;
 
 use super::{
-    Fingerprint, Moment, NodeResponse, NodeSet, Quorum, Refusal, Responses, Vote,
-    mutant::{self, Mutant},
+    Fingerprint, Moment, NodeResponse, NodeSet, Quorum, Refusal, Responses, Vote, mutant::Mutant,
     timing::random_part,
 };
 
@@ -107,7 +106,7 @@ impl WaitPlan {
             }
             BlockedBy::Outage => poll_at,
         };
-        let waits_only = mutant::is_on(Mutant::WaitsOnlyForNotifications) && context.subscribed;
+        let waits_only = Mutant::WaitsOnlyForNotifications.is_on() && context.subscribed;
         Self {
             context,
             history,
@@ -163,7 +162,7 @@ impl WaitPlan {
     /// The waiter has subscribed again and may have missed a notification, so the next attempt is
     /// due now.
     pub fn resubscribed(&mut self, now: Moment) {
-        if !mutant::is_on(Mutant::ResubscribeWithoutAttempt) {
+        if !Mutant::ResubscribeWithoutAttempt.is_on() {
             self.due = self.due.min(now);
         }
     }
