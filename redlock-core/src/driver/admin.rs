@@ -175,8 +175,7 @@ fn scan(
     node: usize,
     prefix: &Arc<str>,
 ) -> impl Stream<Item = Result<LockEntry, NodeError>> + Send + 'static + use<> {
-    /// Where the next page begins.
-    // The state is `None` after the last page.
+    // The state says where the next page begins, and is `None` after the last one.
     let first = Some((Arc::clone(inner), Arc::clone(prefix), None::<Cursor>));
     let pages = stream::try_unfold(first, move |state| async move {
         let Some((inner, prefix, from)) = state else { return Ok(None) };

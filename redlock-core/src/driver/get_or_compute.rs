@@ -133,10 +133,7 @@ pub enum StoreResult {
 }
 
 /// The error returned when a value could be neither read from the cache nor computed.
-///
-/// It has no `source`, because `Display` already prints the inner error.
-#[derive(Clone, Debug, thiserror::Error)]
-#[error("{0}")]
+#[derive(Clone, Debug, derive_more::Display)]
 #[non_exhaustive]
 pub enum ComputeError<E> {
     /// The computation failed.
@@ -146,6 +143,9 @@ pub enum ComputeError<E> {
     /// The cache could not be read.
     Cache(CacheError),
 }
+
+/// Has no `source`, because `Display` already prints the inner error.
+impl<E: std::fmt::Debug + std::fmt::Display> std::error::Error for ComputeError<E> {}
 
 impl GetOrCompute<'_> {
     /// How long a value stays in the cache after it becomes stale. While another client computes

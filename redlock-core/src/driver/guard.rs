@@ -76,6 +76,7 @@ impl Guard {
         if let Some(fence) = state.held.fence() {
             lease = lease.fenced(fence);
         }
+        // A lost lock must not be adopted while its keys are being deleted.
         if let Some(LockEnd::Lost(reason)) = state.held.end() {
             lease = lease.into_lost(reason);
         }
