@@ -68,8 +68,8 @@ impl Redlock {
 #[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct Listing {
     /// `None` once the iterator has ended.
-    locks: Option<BoxStream<'static, Result<ListedLock, NodeError>>>,
-    thread: Arc<RuntimeThread>,
+    pub(crate) locks: Option<BoxStream<'static, Result<ListedLock, NodeError>>>,
+    pub(crate) thread: Arc<RuntimeThread>,
 }
 
 /// Why a lock could not be listed or reset.

@@ -1,8 +1,7 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-//! Setters that pass their value on to a type of the async API.
-
+/// Defines setters that pass their value on to a type of the async API.
 macro_rules! settings {
     ([$($generics:tt)*] $type:ident [$($arguments:tt)*] around $inner:ident: $($setter:ident: $value:ty),*) => {
         impl $($generics)* $type $($arguments)* {

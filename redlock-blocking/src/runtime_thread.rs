@@ -173,7 +173,7 @@ mod tests {
         let mut guard = Guard::new(one, &child);
         refused(guard.extend(LONG).unwrap_err());
         refused(guard.lost(LONG).unwrap_err());
-        let mut listing = Listing::new(Box::pin(listed), &child);
+        let mut listing = Listing { locks: Some(Box::pin(listed)), thread: Arc::clone(&child) };
         assert!(matches!(listing.next(), Some(Err(ListingError::Refused(Error::Forked)))));
         assert!(listing.next().is_none());
         refused(Guard::new(other, &child).release().unwrap_err());
@@ -193,7 +193,7 @@ mod tests {
         let redlock = crate::Redlock::start(original.clone()).unwrap();
         let cache = MemoryCache::on_tokio();
         let result = redlock.get_or_compute(&cache, "key", LONG).run(|| {
-            fork(redlock.thread);
+            fork(&redlock.thread);
             Ok::<_, Infallible>("value".to_owned())
         });
         assert!(matches!(result, Err(ComputeError::Lock(Error::Forked))));

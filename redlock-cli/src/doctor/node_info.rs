@@ -58,7 +58,7 @@ impl NodeInfo {
         this
     }
 
-    /// Collects all information about the node, or returns why it is unusable. Stops at the first
+    /// Reads the state of the server, or returns why it is unusable. Stops at the first
     /// timeout, because later requests would probably time out too.
     async fn ask(&mut self, url: &str, node: &RedisNode, timeout: Duration) -> Result<(), String> {
         let error = match node.check().await {
@@ -185,8 +185,6 @@ fn sanitize(value: &str) -> String {
     value.chars().filter(|c| c.is_ascii_graphic() || *c == ' ').take(80).collect()
 }
 
-const PINGS: usize = 7;
-
 /// Sends each kind of request to a node, for a lock with a random name. Returns what has failed.
 async fn test_lock(node: &RedisNode, prefix: &str, timeout: Duration) -> Vec<(Kind, String)> {
     // Allow eviction so that the test can run. A separate check reports the eviction policy.
@@ -229,6 +227,8 @@ const RELEASE: Operation = Operation::Release { notify: false };
 
 /// How long the node keeps the fencing counter of the test lock.
 const RETENTION: Duration = Duration::from_secs(1);
+
+const PINGS: usize = 7;
 
 #[cfg(test)]
 mod tests {

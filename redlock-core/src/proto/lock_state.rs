@@ -161,9 +161,12 @@ mod tests {
     /// The holder, and whether the resource is free, if the state of each node is known.
     fn truth(keys: &[KeyState]) -> (Option<Token>, bool) {
         let is_majority = |count: usize| count * 2 > keys.len();
-        let votes = |holder: &Token| keys.iter().filter(|key| key.token() == Some(holder)).count();
-        let holder =
-            keys.iter().filter_map(KeyState::token).find(|token| is_majority(votes(token)));
+        let tokens = keys.iter().filter_map(|key| match key {
+            KeyState::Held { token, .. } => Some(token),
+            KeyState::Free => None,
+        });
+        let votes = |holder: &Token| tokens.clone().filter(|token| *token == holder).count();
+        let holder = tokens.clone().find(|token| is_majority(votes(token)));
         let free = keys.iter().filter(|key| **key == KeyState::Free).count();
         (holder.cloned(), is_majority(free))
     }
