@@ -19,7 +19,10 @@ use futures::StreamExt;
 use redlock_core::{Cursor, Lease, LockNode, Operation, Redlock, Request, Resource, Token, Ttl};
 use redlock_redis::{Arg, ClientError, Durability, ServerError, ServerUrl, Value};
 
-use crate::server::{Answer, FakeNode};
+use crate::{
+    limit::Reply,
+    server::{Answer, FakeNode},
+};
 
 const SECOND: Duration = Duration::from_secs(1);
 const SECRET: &str = "0123456789abcdef0123456789abcdeffedcba98";
@@ -138,10 +141,9 @@ pub fn cursors(input: &[u8]) {
 /// Compares the limit for replies with the parser that it protects.
 fn check_limit(bytes: &[u8]) {
     const LIMIT: usize = 64;
-    let limit = || limit::Reply::limited_to(LIMIT as u64);
-    let mut one_by_one = limit();
-    let accepted = bytes.iter().take_while(|byte| one_by_one.accepts(&[**byte])).count();
-    assert_eq!(limit().accepts(bytes), accepted == bytes.len(), "the size of reads matters");
+    let (mut one_by_one, mut at_once, limit) = (Reply::new(), Reply::new(), LIMIT as u64);
+    let accepted = bytes.iter().take_while(|byte| one_by_one.accepts(&[**byte], limit)).count();
+    assert_eq!(at_once.accepts(bytes, limit), accepted == bytes.len(), "the size of reads matters");
     if accepted > LIMIT {
         // The parser must have finished or rejected the first reply, without asking for more.
         let first = redis::parse_redis_value(&bytes[..LIMIT]);

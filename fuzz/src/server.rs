@@ -48,7 +48,7 @@ impl Client for FakeClient {
         "fake".to_owned()
     }
 
-    async fn connect(&self, _: Duration, _: u64) -> Result<Opened<Self>, ClientError> {
+    async fn connect(&self, _: Duration) -> Result<Opened<Self>, ClientError> {
         Ok(Opened { connection: self.clone(), task: Box::pin(pending()) })
     }
 

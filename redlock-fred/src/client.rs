@@ -21,7 +21,7 @@ use futures::{
 use redlock_core::FailureKind;
 use redlock_redis::{
     Arg, Client, ClientError, Command, Connection, Opened, ServerAddress, ServerError, ServerUrl,
-    UrlError, UrlProblem, Value,
+    UrlError, UrlProblem, Value, within,
 };
 use socket2::TcpKeepalive;
 use tokio::task::AbortHandle;
@@ -127,11 +127,7 @@ impl Client for FredClient {
     }
 
     /// `fred` cannot limit the size of replies.
-    async fn connect(
-        &self,
-        timeout: Duration,
-        _: u64,
-    ) -> Result<Opened<FredConnection>, ClientError> {
+    async fn connect(&self, timeout: Duration) -> Result<Opened<FredConnection>, ClientError> {
         let (connection, guard) = self.open(timeout, PerformanceConfig::default()).await?;
         // The future owns the guard, so dropping it closes the connection.
         let task = connection.ended.clone().map(move |()| drop(guard));
@@ -164,18 +160,19 @@ impl Connection for FredConnection {
         let server = command.server().map(|(host, port)| Server::new(host, port));
         let slot = ClusterHash::Custom(redis_keyslot(command.routing_key().as_bytes()));
         let arguments: Vec<types::Value> = command.arguments().iter().map(argument).collect();
+        let timeout = command.timeout();
         let command = CustomCommand::new_static(command.name(), slot, false);
         let connection = self.clone();
-        // Boxed, because the futures of `fred` take several kilobytes.
-        async move {
+        // Boxed, because the futures of `fred` take kilobytes. Pinning them keeps them from being copied.
+        Box::pin(async move {
             if let Some(server) = &server {
-                connection.find(server).await?;
+                within(timeout, connection.find(server)).boxed().await?;
             }
             let options = Options { cluster_node: server, ..connection.options.clone() };
             let client = connection.client.with_options(&options);
-            value(connection.wait_for(client.custom_raw(command, arguments)).await?)
-        }
-        .boxed()
+            let answer = pin!(client.custom_raw(command, arguments));
+            value(within(timeout, connection.wait_for(answer)).await?)
+        })
     }
 }
 
@@ -370,7 +367,7 @@ mod tests {
         let mut server = Server::start().unwrap();
         let client = FredClient::from_url(&ServerUrl::parse(&server.url()).unwrap()).unwrap();
         let Opened { connection, task } =
-            client.connect(Duration::from_secs(60), u64::MAX).await.unwrap();
+            client.connect(Duration::from_secs(60)).await.unwrap();
         assert!(connection.send(Command::new("PING")).await.is_ok());
         server.kill();
         task.await;

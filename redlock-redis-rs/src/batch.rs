@@ -4,20 +4,29 @@ use std::{
     collections::VecDeque,
     future::{Future, poll_fn},
     io,
-    pin::pin,
+    pin::{Pin, pin},
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
-    task::Poll,
+    task::{Context, Poll},
+    time::Duration,
 };
 
-use futures::{FutureExt, TryFutureExt, future::BoxFuture};
-use redis::{Arg, Cmd, Pipeline, RedisResult, Value, aio::MultiplexedConnection};
+use futures::{
+    FutureExt, TryFutureExt,
+    future::BoxFuture,
+    task::{ArcWake, AtomicWaker, waker_ref},
+};
+use redis::{Arg, Cmd, Pipeline, RedisResult, aio::MultiplexedConnection};
+use redlock_redis::{ClientError, Command, Value};
 use tokio::{
     sync::{mpsc, oneshot},
     task::coop::unconstrained,
+    time::{Instant, Sleep, sleep},
 };
+
+use crate::client::{answer, packed};
 
 /// A connection that many tasks share.
 ///
@@ -30,9 +39,19 @@ struct Shared {
     queue: mpsc::UnboundedSender<(Cmd, Caller)>,
     /// The number of commands that the server has not answered, even if their callers were dropped.
     unanswered: AtomicUsize,
+    /// The size limit that the stream applies: the largest that an unanswered command needs.
+    largest_reply: Arc<AtomicU64>,
 }
 
-type Caller = oneshot::Sender<RedisResult<Value>>;
+/// The sender of a command.
+struct Caller {
+    /// `None` after the timeout.
+    answer: Option<oneshot::Sender<Answer>>,
+    timeout: Option<Duration>,
+    largest_reply: u64,
+}
+
+pub(crate) type Answer = Result<Value, ClientError>;
 
 impl CommandQueue {
     /// Returns the queue and the task that serves it. The task also polls `driver`, and ends when
@@ -40,20 +59,24 @@ impl CommandQueue {
     pub(crate) fn new(
         connection: MultiplexedConnection,
         driver: impl Future<Output = ()> + Send + 'static,
+        largest_reply: Arc<AtomicU64>,
     ) -> (Self, BoxFuture<'static, ()>) {
         let (queue, queued) = mpsc::unbounded_channel();
-        let shared = Arc::new(Shared { connection, queue, unanswered: AtomicUsize::new(0) });
+        let shared = Arc::new(Shared { connection, queue, unanswered: 0.into(), largest_reply });
         let task = run(Arc::clone(&shared), driver, queued).boxed();
         (Self(shared), task)
     }
 
     /// Queues a command, and returns a future for the answer.
-    pub(crate) fn send(&self, command: Cmd) -> impl Future<Output = RedisResult<Value>> + use<> {
+    pub(crate) fn send(&self, command: &Command<'_>) -> impl Future<Output = Answer> + use<> {
         let (answer, answered) = oneshot::channel();
+        let (timeout, largest_reply) = (command.timeout(), command.largest_reply());
+        let caller = Caller { answer: Some(answer), timeout, largest_reply };
         self.0.unanswered.fetch_add(1, Ordering::AcqRel);
         // If the task has ended, this drops the command, and the answer is an error.
-        let _ = self.0.queue.send((command, answer));
-        answered.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::BrokenPipe).into()))
+        let _ = self.0.queue.send((packed(command), caller));
+        let closed = |_| Err(ClientError::closed(io::Error::from(io::ErrorKind::BrokenPipe)));
+        answered.unwrap_or_else(closed)
     }
 
     /// Whether the task of the client library has ended.
@@ -79,53 +102,147 @@ async fn run(
     mut queue: mpsc::UnboundedReceiver<(Cmd, Caller)>,
 ) {
     let mut driver = pin!(driver);
-    let mut batches: VecDeque<BoxFuture<'_, ()>> = VecDeque::new();
-    let mut queued = Vec::new();
+    let (mut received, mut unsent) = (Vec::new(), VecDeque::new());
+    let (mut batches, mut callers) = (VecDeque::<Batch>::new(), Callers::default());
+    let [driver_waker, replies_waker] = [(); 2].map(|()| Arc::<PausableWaker>::default());
     poll_fn(|context| {
-        while let Poll::Ready(1..) = queue.poll_recv_many(context, &mut queued, usize::MAX) {}
-        while !queued.is_empty() && batches.len() < MOST_BATCHES {
-            let commands = queued.iter().take(LARGEST_BATCH);
-            let count = commands.take_while(|(command, _)| !can_block(command)).count().max(1);
-            let mut pipeline = Pipeline::with_capacity(count);
-            let mut callers = Vec::with_capacity(count);
-            for (command, caller) in queued.drain(..count) {
-                pipeline.add_command(command);
-                callers.push(caller);
-            }
-            let mut batch = unconstrained(send(&shared, pipeline, callers)).boxed();
-            // The first poll hands the batch to the driver, which is polled below.
-            if batch.poll_unpin(context).is_pending() {
-                batches.push_back(batch);
-            }
+        driver_waker.pause();
+        replies_waker.pause();
+        while let Poll::Ready(1..) = queue.poll_recv_many(context, &mut received, usize::MAX) {}
+        let now = Instant::now();
+        for (command, caller) in received.drain(..) {
+            unsent.push_back((command, caller.largest_reply));
+            callers.waiting.push_back((now, caller));
         }
-        let end = driver.as_mut().poll(context);
-        while batches.front_mut().is_some_and(|batch| batch.poll_unpin(context).is_ready()) {
+        // With two batches under way, the server works on one while the callers prepare the other.
+        let size = (callers.waiting.len() / 2).clamp(SMALLEST_SPLIT, LARGEST_BATCH);
+        while !unsent.is_empty() && batches.len() < MOST_BATCHES {
+            let commands = unsent.iter().take(size);
+            let count = commands.take_while(|(command, _)| !can_block(command)).count().max(1);
+            batches.push_back(Batch::send(&shared.connection, unsent.drain(..count)));
+        }
+        if let Some(largest) = batches.iter().map(|batch| batch.largest_reply).max() {
+            shared.largest_reply.store(largest, Ordering::Relaxed);
+        }
+        let end = driver_waker.poll(&mut driver, context);
+        let mut woken = 0;
+        while (woken < size || end.is_ready())
+            && let Some(batch) = batches.front_mut()
+            && let Poll::Ready(replies) = replies_waker.poll(&mut batch.replies, context)
+        {
+            woken += batch.count;
+            shared.unanswered.fetch_sub(batch.count, Ordering::AcqRel);
+            match replies {
+                Ok(replies) => replies.into_iter().for_each(|reply| callers.answer(Ok(reply))),
+                Err(error) => (0..batch.count).for_each(|_| callers.answer(Err(error.clone()))),
+            }
             batches.pop_front();
         }
-        if !queued.is_empty() && batches.len() < MOST_BATCHES {
+        if woken >= size || (!unsent.is_empty() && batches.len() < MOST_BATCHES) {
+            // Continue when the woken callers have queued their next commands.
             context.waker().wake_by_ref();
+        } else {
+            callers.poll_timeouts(context);
         }
         end
     })
     .await;
 }
 
-async fn send(shared: &Shared, pipeline: Pipeline, callers: Vec<Caller>) {
-    let mut connection = shared.connection.clone();
-    let values = connection.send_packed_commands(&pipeline, 0, callers.len()).await;
-    shared.unanswered.fetch_sub(callers.len(), Ordering::AcqRel);
-    match values {
-        Ok(values) => {
-            for (caller, value) in callers.into_iter().zip(values) {
-                // The caller may have been dropped.
-                let _ = caller.send(value.extract_error());
+/// Commands that were sent as one pipeline.
+struct Batch {
+    count: usize,
+    largest_reply: u64,
+    replies: BoxFuture<'static, RedisResult<Vec<redis::Value>>>,
+}
+
+impl Batch {
+    /// Hands commands to the client library. Each comes with the size limit for its reply.
+    fn send(
+        connection: &MultiplexedConnection,
+        commands: impl ExactSizeIterator<Item = (Cmd, u64)>,
+    ) -> Self {
+        let (count, mut connection) = (commands.len(), connection.clone());
+        let (mut pipeline, mut largest_reply) = (Pipeline::with_capacity(count), 0);
+        for (command, limit) in commands {
+            pipeline.add_command(command);
+            largest_reply = largest_reply.max(limit);
+        }
+        let replies = async move { connection.send_packed_commands(&pipeline, 0, count).await };
+        let mut replies = unconstrained(replies).boxed();
+        // The first poll sends the batch.
+        if let Some(result) = (&mut replies).now_or_never() {
+            replies = std::future::ready(result).boxed();
+        }
+        Self { count, largest_reply, replies }
+    }
+}
+
+/// The callers that wait for an answer, with one timer for all of them.
+#[derive(Default)]
+struct Callers {
+    /// In the order of their commands, each with the time when it was queued.
+    waiting: VecDeque<(Instant, Caller)>,
+    /// How many of the first callers have timed out, or have no timeout.
+    skipped: usize,
+    /// Fires at the next timeout, or earlier.
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl Callers {
+    /// Gives a reply to the first caller.
+    fn answer(&mut self, reply: RedisResult<redis::Value>) {
+        self.skipped = self.skipped.saturating_sub(1);
+        if let Some((_, Caller { answer: Some(caller), .. })) = self.waiting.pop_front() {
+            // The caller may have been dropped.
+            let _ = caller.send(answer(reply));
+        }
+    }
+
+    /// Gives an error to the callers that have waited too long.
+    fn poll_timeouts(&mut self, context: &mut Context<'_>) {
+        while self.timer.as_mut().is_none_or(|timer| timer.poll_unpin(context).is_ready()) {
+            self.timer = None;
+            let Some((since, caller)) = self.waiting.get_mut(self.skipped) else { return };
+            let waited = since.elapsed();
+            match caller.timeout {
+                Some(limit) if waited < limit => self.timer = Some(Box::pin(sleep(limit - waited))),
+                timeout => {
+                    if let Some(limit) = timeout
+                        && let Some(caller) = caller.answer.take()
+                    {
+                        let _ = caller.send(Err(ClientError::TimedOut(limit)));
+                    }
+                    self.skipped += 1;
+                }
             }
         }
-        Err(error) => {
-            for caller in callers {
-                let _ = caller.send(Err(error.clone()));
-            }
-        }
+    }
+}
+
+/// Keeps the task from waking itself for a future that it is about to poll. Tokio would wake another thread each time.
+#[derive(Default)]
+struct PausableWaker(AtomicWaker);
+
+impl PausableWaker {
+    /// Ignores wake-ups until the next [`poll`](Self::poll).
+    fn pause(&self) {
+        self.0.take();
+    }
+
+    fn poll<F: Future + Unpin>(
+        self: &Arc<Self>,
+        future: &mut F,
+        task: &Context<'_>,
+    ) -> Poll<F::Output> {
+        self.0.register(task.waker());
+        future.poll_unpin(&mut Context::from_waker(&waker_ref(self)))
+    }
+}
+
+impl ArcWake for PausableWaker {
+    fn wake_by_ref(this: &Arc<Self>) {
+        this.0.wake();
     }
 }
 
@@ -138,6 +255,9 @@ fn can_block(command: &Cmd) -> bool {
 /// The largest number of unanswered batches. On a connection from a pool, the client library buffers at most 50, so a
 /// further batch might not be sent when it is first polled.
 const MOST_BATCHES: usize = 48;
+
+/// Fewer commands than this are not split into two batches, because each batch costs system calls.
+const SMALLEST_SPLIT: usize = 32;
 
 /// The largest number of commands in a batch. No caller gets its answer before the whole batch is answered.
 const LARGEST_BATCH: usize = 128;
@@ -180,18 +300,13 @@ mod tests {
         let connected =
             MultiplexedConnection::new_with_config(&settings, stream, without_timeouts()).await;
         let (connection, driver) = connected.unwrap();
-        let (queue, task) = CommandQueue::new(connection, driver);
+        let (queue, task) = CommandQueue::new(connection, driver, Arc::default());
         tokio::spawn(task);
         queue
     }
 
-    fn get(
-        queue: &CommandQueue,
-        number: usize,
-    ) -> impl Future<Output = RedisResult<Value>> + use<> {
-        let mut command = redis::cmd("GET");
-        command.arg(number);
-        queue.send(command)
+    fn get(queue: &CommandQueue, number: u64) -> impl Future<Output = Answer> + use<> {
+        queue.send(&Command::new("GET").arg(number))
     }
 
     /// Sends more commands than tokio's cooperative budget allows in one poll. The server closes
@@ -202,7 +317,7 @@ mod tests {
         let server = tokio::spawn(serve(theirs, 1_000));
         let queue = connect(ours).await;
         let answers = join_all((0..1_000).map(|number| get(&queue, number))).await;
-        assert!(answers.into_iter().all(|answer| answer == Ok(Value::Okay)));
+        assert!(answers.into_iter().all(|answer| answer.unwrap() == Value::Okay));
         let expected: Vec<_> = (0..1_000).map(|number| format!("GET {number}")).collect();
         assert_eq!(server.await.unwrap(), expected);
     }
@@ -223,15 +338,39 @@ mod tests {
         assert_eq!(server.await.unwrap(), ["GET 1", "GET 2"]);
     }
 
+    /// There are more batches than can be under way, so the last commands time out before they are sent.
+    #[tokio::test(start_paused = true)]
+    async fn each_command_has_its_own_timeout_and_late_replies_reach_no_other_caller() {
+        const LIMIT: Duration = Duration::from_secs(1);
+        let (ours, mut theirs) = duplex(1 << 20);
+        let queue = connect(ours).await;
+        let (first, mut timed) = (get(&queue, 0), Vec::new());
+        for _ in 0..2 * MOST_BATCHES {
+            let (sent, answer) = (Instant::now(), queue.send(&Command::new("PING").within(LIMIT)));
+            timed.push(tokio::spawn(async move { (answer.await, sent.elapsed()) }));
+            sleep(Duration::from_millis(3)).await;
+        }
+        let last = get(&queue, 1);
+        for result in join_all(timed).await {
+            assert!(matches!(result, Ok((Err(ClientError::TimedOut(LIMIT)), LIMIT))), "{result:?}");
+        }
+        for number in 0..2 * MOST_BATCHES + 2 {
+            theirs.write_all(format!(":{number}\r\n").as_bytes()).await.unwrap();
+            sleep(Duration::from_millis(1)).await;
+        }
+        assert_eq!(first.await.unwrap(), Value::Int(0));
+        assert_eq!(last.await.unwrap(), Value::Int(2 * MOST_BATCHES as i64 + 1));
+    }
+
     #[tokio::test]
     async fn a_command_that_blocks_delays_no_earlier_answer() {
         let (ours, theirs) = duplex(1 << 20);
         tokio::spawn(serve(theirs, 4));
         let queue = connect(ours).await;
         let (first, second) = (get(&queue, 1), get(&queue, 2));
-        let (wait, last) = (queue.send(redis::cmd("WAIT")), get(&queue, 3));
+        let (wait, last) = (queue.send(&Command::new("WAIT")), get(&queue, 3));
         let (first, second, wait, last) = tokio::join!(first, second, wait, last);
-        assert_eq!((first, second), (Ok(Value::Okay), Ok(Value::Okay)));
+        assert_eq!((first.unwrap(), second.unwrap()), (Value::Okay, Value::Okay));
         assert!(wait.is_err() && last.is_err());
     }
 }

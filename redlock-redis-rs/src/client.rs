@@ -1,10 +1,10 @@
 //! Connections of the `redis` crate: [`RedisClient`].
 
-use std::{fmt, future::Future, io, pin::Pin, time::Duration};
+use std::{fmt, future::Future, io, pin::Pin, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, StreamExt,
-    future::{self, BoxFuture, Either, join_all},
+    future::{self, BoxFuture, join_all},
 };
 use redis::{
     AsyncConnectionConfig, Cmd, ConnectionAddr, ConnectionInfo, ErrorKind, ProtocolVersion,
@@ -14,14 +14,14 @@ use redis::{
 };
 use redlock_core::FailureKind;
 use redlock_redis::{
-    Arg, Client, ClientError, Command, Connection, LARGEST_REPLY, Opened, ServerAddress,
-    ServerError, ServerUrl, Subscriber, SubscriberEvent, UrlError, UrlProblem, Value,
+    Arg, Client, ClientError, Command, Connection, Opened, ServerAddress, ServerError, ServerUrl,
+    Subscriber, SubscriberEvent, UrlError, UrlProblem, Value,
 };
 use tokio::net::{TcpStream, lookup_host};
 
 use crate::{
-    batch::CommandQueue,
-    limit::{Limited, Reply},
+    batch::{Answer, CommandQueue},
+    limit::Limited,
 };
 
 /// Connects to a server or a cluster through the `redis` crate.
@@ -94,17 +94,13 @@ impl Client for RedisClient {
         }
     }
 
-    async fn connect(
-        &self,
-        timeout: Duration,
-        largest_reply: u64,
-    ) -> Result<Opened<RedisConnection>, ClientError> {
+    async fn connect(&self, timeout: Duration) -> Result<Opened<RedisConnection>, ClientError> {
         #[cfg(feature = "cluster")]
         if self.is_cluster {
             return self.connect_to_cluster(timeout).await.map_err(client_error);
         }
         let _ = timeout;
-        connect(&self.servers[0], largest_reply).await.map_err(client_error)
+        connect(&self.servers[0]).await.map_err(client_error)
     }
 
     fn password(&self) -> Option<&str> {
@@ -153,20 +149,16 @@ pub enum RedisConnection {
 }
 
 impl Connection for RedisConnection {
-    fn send(
-        &self,
-        command: Command<'_>,
-    ) -> impl Future<Output = Result<Value, ClientError>> + Send + use<> {
-        let packed = packed(&command);
-        let answer: Either<_, BoxFuture<'static, RedisResult<redis::Value>>> = match self {
-            Self::Server(queue) => Either::Left(queue.send(packed)),
+    fn send(&self, command: Command<'_>) -> impl Future<Output = Answer> + Send + use<> {
+        match self {
+            Self::Server(queue) => queue.send(&command).left_future::<BoxFuture<'static, _>>(),
             #[cfg(feature = "cluster")]
             Self::Cluster(cluster) => {
                 let server = command.server().map(|(host, port)| (host.to_owned(), port));
-                Either::Right(send_to_cluster(cluster.clone(), server, packed).boxed())
+                let reply = send_to_cluster(cluster.clone(), server, packed(&command));
+                redlock_redis::within(command.timeout(), reply.map(answer)).boxed().right_future()
             }
-        };
-        answer.map(|answer| answer.map(value).map_err(command_error))
+        }
     }
 
     /// Needed for TLS and pooled connections, which the `redis` crate drives without reporting when
@@ -221,37 +213,35 @@ impl Subscriber for RedisSubscriber {
 
 /// Connects to one server. Except with TLS, the returned task drives the connection, so that a
 /// disconnect is noticed immediately.
-async fn connect(
-    server: &ConnectionInfo,
-    largest_reply: u64,
-) -> RedisResult<Opened<RedisConnection>> {
-    let (queue, task) = match open_stream(server, largest_reply).await? {
+async fn connect(server: &ConnectionInfo) -> RedisResult<Opened<RedisConnection>> {
+    let (queue, task) = match open_stream(server).await? {
         Some(stream) => {
+            let limit = Arc::clone(&stream.limit);
             let (settings, stream) = (server.redis_settings(), stream.for_commands());
             let (connection, driver) =
                 MultiplexedConnection::new_with_config(settings, stream, without_timeouts())
                     .await?;
-            CommandQueue::new(connection, driver)
+            CommandQueue::new(connection, driver, limit)
         }
         None => {
             let client = redis::Client::open(server.clone())?;
             let config = without_timeouts();
             let connection = client.get_multiplexed_async_connection_with_config(&config).await?;
-            CommandQueue::new(connection, future::pending())
+            CommandQueue::new(connection, future::pending(), Arc::default())
         }
     };
     Ok(Opened { connection: RedisConnection::Server(queue), task })
 }
 
 async fn subscriber(server: &ConnectionInfo) -> RedisResult<PubSub> {
-    match open_stream(server, LARGEST_REPLY).await? {
+    match open_stream(server).await? {
         Some(stream) => PubSub::new(server.redis_settings(), stream).await,
         None => redis::Client::open(server.clone())?.get_async_pubsub().await,
     }
 }
 
 /// Opens a connection without a login. `None` for TLS, which only the library can set up.
-async fn open_stream(server: &ConnectionInfo, largest_reply: u64) -> io::Result<Option<Limited>> {
+async fn open_stream(server: &ConnectionInfo) -> io::Result<Option<Limited>> {
     let stream: Pin<Box<dyn AsyncStream + Send>> = match server.addr() {
         ConnectionAddr::Tcp(host, port) => {
             // Try all addresses at once, because one that does not answer would delay the others.
@@ -276,7 +266,7 @@ async fn open_stream(server: &ConnectionInfo, largest_reply: u64) -> io::Result<
         ConnectionAddr::Unix(path) => Box::pin(tokio::net::UnixStream::connect(path).await?),
         _ => return Ok(None),
     };
-    Ok(Some(Limited { stream, reply: Reply::limited_to(largest_reply) }))
+    Ok(Some(Limited::new(stream)))
 }
 
 /// Disables the timeouts of the `redis` crate, because the node applies its own.
@@ -368,10 +358,10 @@ async fn send_to_cluster(
     };
     // Without `unconstrained`, tokio could pause the task before the command is sent, and a later
     // command could overtake it.
-    tokio::task::coop::unconstrained(answer).await?.extract_error()
+    tokio::task::coop::unconstrained(answer).await
 }
 
-fn packed(command: &Command<'_>) -> Cmd {
+pub(crate) fn packed(command: &Command<'_>) -> Cmd {
     let size = command.arguments().iter().map(|argument| match argument {
         Arg::Bytes(bytes) => bytes.len(),
         Arg::Number(_) => 20,
@@ -386,6 +376,10 @@ fn packed(command: &Command<'_>) -> Cmd {
         };
     }
     packed
+}
+
+pub(crate) fn answer(reply: RedisResult<redis::Value>) -> Answer {
+    reply.and_then(redis::Value::extract_error).map(value).map_err(command_error)
 }
 
 fn value(value: redis::Value) -> Value {

@@ -5,22 +5,32 @@ mod reply;
 use std::{
     io,
     pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     task::{Context, Poll, ready},
 };
 
 use redis::aio::AsyncStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-pub(crate) use self::reply::Reply;
+use self::reply::Reply;
 
 /// A stream that fails as soon as a reply exceeds the size limit. The `redis` crate would otherwise
 /// buffer a reply of any size.
 pub(crate) struct Limited {
-    pub(crate) stream: Pin<Box<dyn AsyncStream + Send>>,
-    pub(crate) reply: Reply,
+    stream: Pin<Box<dyn AsyncStream + Send>>,
+    reply: Reply,
+    /// The size limit in bytes, which changes with the commands.
+    pub(crate) limit: Arc<AtomicU64>,
 }
 
 impl Limited {
+    pub(crate) fn new(stream: Pin<Box<dyn AsyncStream + Send>>) -> Self {
+        Self { stream, reply: Reply::new(), limit: Arc::new(redlock_redis::LARGEST_REPLY.into()) }
+    }
+
     /// Also fails when the server sends more replies than it has received commands. The library would read and discard
     /// them, which keeps a processor busy.
     pub(crate) const fn for_commands(mut self) -> Self {
@@ -38,7 +48,8 @@ impl AsyncRead for Limited {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(self.stream.as_mut().poll_read(context, buffer))?;
-        if self.reply.accepts(&buffer.filled()[before..]) {
+        let limit = self.limit.load(Ordering::Relaxed);
+        if self.reply.accepts(&buffer.filled()[before..], limit) {
             return Poll::Ready(Ok(()));
         }
         buffer.set_filled(before);
@@ -58,7 +69,7 @@ impl AsyncWrite for Limited {
     ) -> Poll<io::Result<usize>> {
         let written = ready!(self.stream.as_mut().poll_write(context, bytes))?;
         // Each command begins with `*`. Arguments can contain more of them, but an upper bound is enough.
-        let commands = bytes[..written].iter().filter(|byte| **byte == b'*').count();
+        let commands = memchr::memchr_iter(b'*', &bytes[..written]).count();
         self.reply.expected = self.reply.expected.saturating_add(commands as u64);
         Poll::Ready(Ok(written))
     }

@@ -93,11 +93,7 @@ impl Client for PoolClient {
     }
 
     /// The pool opens the connections, so the size of replies is not limited.
-    async fn connect(
-        &self,
-        limit: Duration,
-        _: u64,
-    ) -> Result<Opened<RedisConnection>, ClientError> {
+    async fn connect(&self, limit: Duration) -> Result<Opened<RedisConnection>, ClientError> {
         // Remove the previous connection from the pool, so that a dead one is not handed out again.
         self.remove_last();
         let mut connection = pin!(self.pool.get());
@@ -112,7 +108,7 @@ impl Client for PoolClient {
         handle.set_response_timeout(Duration::MAX);
         let lent = Arc::new(Mutex::new(Some(connection)));
         *lock(&self.last) = Arc::downgrade(&lent);
-        let (queue, task) = CommandQueue::new(handle, future::pending());
+        let (queue, task) = CommandQueue::new(handle, future::pending(), Arc::default());
         // A connection with outstanding replies must not go back to the pool: they would delay its next user.
         let returned = scopeguard::guard(queue.clone(), move |queue| {
             if queue.is_waiting() {

@@ -98,11 +98,7 @@ macro_rules! define_cache {
             /// delay locks.
             #[must_use]
             pub fn on(node: $Node) -> Self {
-                let node = node.node.with(|config| {
-                    config.allows_eviction = true;
-                    config.largest_reply = u64::MAX;
-                });
-                Self { node: $Node { node } }
+                Self { node: node.allow_eviction() }
             }
         }
 

@@ -6,10 +6,6 @@ use futures::future::BoxFuture;
 
 use crate::{ClientError, Command, ServerUrl, UrlError};
 
-/// The size limit for replies to lock commands, in bytes. It fits a page of 100 locks with long
-/// names.
-pub const LARGEST_REPLY: u64 = 1 << 20;
-
 /// Connects to one server, or to one cluster.
 pub trait Client: Clone + Send + Sync + 'static {
     /// A connection for commands.
@@ -28,13 +24,9 @@ pub trait Client: Clone + Send + Sync + 'static {
     fn label(&self) -> String;
 
     /// Connects and logs in.
-    ///
-    /// The connection should end when the server begins a reply of more than `largest_reply` bytes. Otherwise, a faulty
-    /// server can use up the memory.
     fn connect(
         &self,
         timeout: Duration,
-        largest_reply: u64,
     ) -> impl Future<Output = Result<Opened<Self::Connection>, ClientError>> + Send;
 
     /// The server's password, which is needed to redact it from error messages.
@@ -85,6 +77,9 @@ pub trait Connection: Clone + Send + Sync + 'static {
     ///
     /// The command is queued by this call or when the future is first polled, and is sent before
     /// any command that is queued later.
+    ///
+    /// After the command's [timeout](Command::timeout), the result is [`ClientError::TimedOut`]. The connection stays open,
+    /// because commands on a new one could overtake those already sent.
     fn send(
         &self,
         command: Command<'_>,

@@ -1,9 +1,15 @@
-use std::fmt;
+use std::{fmt, time::Duration};
 
 use redlock_core::Token;
 use smallvec::SmallVec;
 
 use crate::{ClientError, script::Script};
+
+/// The size limit for most replies, in bytes. It fits a page of 100 locks with long names.
+pub const LARGEST_REPLY: u64 = 1 << 20;
+
+/// The size limit for replies about one lock. It fits the longest token, or an error that repeats it.
+const LARGEST_LOCK_REPLY: u64 = 8 << 10;
 
 /// A command for a server: its name and its arguments.
 #[derive(Clone)]
@@ -11,9 +17,10 @@ pub struct Command<'a> {
     name: &'static str,
     key: &'a str,
     server: Option<(&'a str, u16)>,
-    args: SmallVec<[Arg<'a>; 10]>,
+    args: SmallVec<[Arg<'a>; 5]>,
     script: Option<Script>,
     token: Option<&'a Token>,
+    timeout: Option<Duration>,
 }
 
 /// An argument of a [`Command`].
@@ -30,15 +37,20 @@ impl<'a> Command<'a> {
     #[must_use]
     #[inline]
     pub fn new(name: &'static str) -> Self {
-        Self { name, key: "", server: None, args: SmallVec::new(), script: None, token: None }
+        let args = SmallVec::new();
+        Self { name, key: "", server: None, args, script: None, token: None, timeout: None }
     }
 
     /// Runs a script by its digest (`EVALSHA`), which works if the server already knows the script.
+    #[inline]
     pub(crate) fn script(script: Script, keys: impl IntoIterator<Item = &'a str>) -> Self {
-        let mut command = Self { script: Some(script), ..Self::new("EVALSHA") };
-        command.args.extend([script.sha1.into(), Arg::Number(0)]);
-        // All keys of a script are on the same server.
-        command.args.extend(keys.into_iter().inspect(|key| command.key = key).map(Arg::from));
+        let command = Self { script: Some(script), ..Self::new("EVALSHA") };
+        let mut command = command.arg(script.sha1).arg(0);
+        for key in keys {
+            // All keys of a script are on the same server.
+            command.key = key;
+            command.args.push(key.into());
+        }
         command.args[1] = Arg::Number(command.args.len() as u64 - 2);
         command
     }
@@ -63,6 +75,14 @@ impl<'a> Command<'a> {
         Self { server: Some((host, port)), ..self }
     }
 
+    /// Sets the [timeout](Self::timeout).
+    #[must_use]
+    #[inline]
+    pub const fn within(mut self, timeout: Duration) -> Self {
+        self.timeout = Some(timeout);
+        self
+    }
+
     /// Adds an argument.
     #[must_use]
     #[inline]
@@ -73,8 +93,9 @@ impl<'a> Command<'a> {
 
     /// Adds the token of a lock. It is removed from errors.
     #[inline]
-    pub(crate) fn token(self, token: &'a Token) -> Self {
-        Self { token: Some(token), ..self.arg(token) }
+    pub(crate) fn token(mut self, token: &'a Token) -> Self {
+        self.token = Some(token);
+        self.arg(token)
     }
 
     /// Removes the token from an error of this command.
@@ -83,8 +104,9 @@ impl<'a> Command<'a> {
     }
 
     /// Adds several arguments.
+    #[inline]
     pub(crate) fn args<T: Into<Arg<'a>>>(mut self, args: impl IntoIterator<Item = T>) -> Self {
-        self.args.extend(args.into_iter().map(Into::into));
+        args.into_iter().for_each(|arg| self.args.push(arg.into()));
         self
     }
 
@@ -113,6 +135,25 @@ impl<'a> Command<'a> {
     #[must_use]
     pub const fn server(&self) -> Option<(&'a str, u16)> {
         self.server
+    }
+
+    /// How long the answer may take. All commands of a connection that have a timeout have the same one.
+    #[must_use]
+    pub const fn timeout(&self) -> Option<Duration> {
+        self.timeout
+    }
+
+    /// The size limit for the reply, in bytes. The connection should end when a larger reply begins. Otherwise, a faulty
+    /// server can use up the memory.
+    #[must_use]
+    pub fn largest_reply(&self) -> u64 {
+        match self.script {
+            _ if self.token.is_some() => LARGEST_LOCK_REPLY,
+            Some(Script::INSPECT) => LARGEST_LOCK_REPLY,
+            // Cached values have any size.
+            Some(Script::READ) => u64::MAX,
+            _ => LARGEST_REPLY,
+        }
     }
 
     /// The arguments.

@@ -1,7 +1,6 @@
 //! The lifecycle of a connection: connecting, checking the server, and replacing a dead connection.
 
 use std::{
-    future::Future,
     io,
     pin::pin,
     sync::{
@@ -11,10 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::{
-    FutureExt,
-    future::{self, Either},
-};
+use futures::future::{self, Either};
 use redlock_core::FailureKind;
 use tokio::{
     sync::Notify,
@@ -22,44 +18,30 @@ use tokio::{
 };
 
 use crate::{
-    Client, ClientError, Command, Connection, Opened, Value,
+    Client, ClientError, Command, Connection, Opened,
     handshake::{ServerInfo, handshake},
     node::Config,
     per_runtime::SlotGuard,
+    within,
 };
 
 /// A connection that all calls of one runtime share.
 pub(crate) struct Session<C> {
     connection: C,
     pub(crate) id: u64,
-    response_timeout: Duration,
     opened: Instant,
     /// When the connection was last needed, in milliseconds after it was opened.
     last_call: AtomicU64,
     /// Notified when a command times out.
-    late: Notify,
+    pub(crate) late: Notify,
     /// Whether the server has stopped answering. Commands then fail at once.
     is_silent: AtomicBool,
 }
 
 impl<C: Connection> Session<C> {
-    /// Sends a command, and waits for the answer until the response timeout.
-    pub(crate) fn send<'a>(
-        &'a self,
-        command: Command<'_>,
-    ) -> impl Future<Output = Result<Value, ClientError>> + Send + use<'a, C> {
-        // Queueing more commands for a server that hangs would only use up memory.
-        if self.is_silent.load(Ordering::Relaxed) {
-            return Either::Left(future::ready(Err(silent())));
-        }
-        // Keep the connection after a timeout: commands on a new one could overtake those already
-        // sent.
-        let late = move |_| {
-            self.late.notify_one();
-            Err(ClientError::TimedOut(self.response_timeout))
-        };
-        let answer = timeout(self.response_timeout, self.connection.send(command));
-        Either::Right(answer.map(move |answer| answer.unwrap_or_else(late)))
+    /// The connection, unless the server has stopped answering. Queueing more commands would only use up memory.
+    pub(crate) fn connection(&self) -> Result<&C, ClientError> {
+        if self.is_silent.load(Ordering::Relaxed) { Err(silent()) } else { Ok(&self.connection) }
     }
 
     /// Records a call, unless the connection has been idle for so long that it may have ended
@@ -145,9 +127,7 @@ pub(crate) async fn run<C: Client>(
     slot: SlotGuard<Arc<Session<C::Connection>>>,
     connected: impl FnOnce(ServerInfo) + Send,
 ) {
-    let limit = config.connect_timeout;
-    let opened = timeout(limit, open(&config)).await;
-    let (opened, info) = match opened.unwrap_or(Err(ClientError::TimedOut(limit))) {
+    let (opened, info) = match within(config.connect_timeout, open(&config)).await {
         Ok(opened) => opened,
         Err(error) => return slot.fail(config.connecting_failed(error)),
     };
@@ -155,7 +135,6 @@ pub(crate) async fn run<C: Client>(
     let session = Arc::new(Session {
         connection: opened.connection,
         id: slot.id(),
-        response_timeout: config.response_timeout,
         opened: Instant::now(),
         last_call: AtomicU64::new(0),
         late: Notify::new(),
@@ -190,7 +169,7 @@ pub(crate) async fn run<C: Client>(
 async fn open<C: Client>(
     config: &Config<C>,
 ) -> Result<(Opened<C::Connection>, ServerInfo), ClientError> {
-    let mut opened = config.target.connect(config.connect_timeout, config.largest_reply).await?;
+    let mut opened = config.target.connect(config.connect_timeout).await?;
     let info = {
         let checked = pin!(handshake(&opened.connection, config));
         match future::select(checked, &mut opened.task).await {

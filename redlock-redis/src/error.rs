@@ -204,11 +204,16 @@ impl ClientError {
     }
 }
 
-/// Waits for an answer, and fails with [`ClientError::TimedOut`] after the limit.
-pub(crate) async fn within<T>(
-    limit: Duration,
+/// Waits for an answer until the time limit, if there is one.
+///
+/// # Errors
+///
+/// [`ClientError::TimedOut`], or the error of the answer.
+pub async fn within<T>(
+    limit: impl Into<Option<Duration>>,
     answer: impl Future<Output = Result<T, ClientError>>,
 ) -> Result<T, ClientError> {
+    let Some(limit) = limit.into() else { return answer.await };
     tokio::time::timeout(limit, answer).await.unwrap_or(Err(ClientError::TimedOut(limit)))
 }
 

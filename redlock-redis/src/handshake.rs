@@ -12,6 +12,8 @@ use crate::{Client, ClientError, Command, Config, Connection, Value, cluster, sc
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ServerInfo {
     pub(crate) id: Option<ServerId>,
+    /// The command that deletes a key only if it has a certain value, and the word before that value.
+    pub(crate) delete_if_equal: Option<(&'static str, Option<&'static str>)>,
     /// The time of the handshake and the server's uptime at that time. Only set for a server that
     /// loses its locks in a restart.
     volatile_uptime: Option<(Instant, Duration)>,
@@ -47,7 +49,12 @@ pub(crate) async fn handshake<C: Client>(
         }
     }
     let uptime = volatile_uptime(&server, &persistence).map(|uptime| (Instant::now(), uptime));
-    Ok(ServerInfo { id: server_id(&server), volatile_uptime: uptime })
+    let delete_if_equal = if version(&server, "valkey_version") >= Some((9, 0)) {
+        Some(("DELIFEQ", None))
+    } else {
+        (version(&server, "redis_version") >= Some((8, 4))).then_some(("DELEX", Some("IFEQ")))
+    };
+    Ok(ServerInfo { id: server_id(&server), delete_if_equal, volatile_uptime: uptime })
 }
 
 /// Checks the masters of a cluster, and loads the scripts. Masters that do not answer in time are skipped.
@@ -162,6 +169,12 @@ fn volatile_uptime(server: &str, persistence: &str) -> Option<Duration> {
     let seconds = field(server, "uptime_in_seconds")?.parse().ok()?;
     // The server reports whole seconds, so the uptime may be up to a second too long.
     (!is_written).then(|| Duration::from_secs(seconds).saturating_sub(Duration::from_secs(1)))
+}
+
+/// The major and minor version in a field.
+fn version(info: &str, name: &str) -> Option<(u32, u32)> {
+    let mut numbers = field(info, name)?.split('.').map_while(|number| number.parse().ok());
+    numbers.next().zip(numbers.next())
 }
 
 /// The value of a line `name:value`.

@@ -27,10 +27,10 @@ pub type Notifications = futures::stream::BoxStream<'static, redlock_core::Notif
 pub type Connecting<'a> = futures::future::BoxFuture<'a, Result<(), redlock_core::NodeError>>;
 
 pub use self::{
-    client::{Client, Connection, LARGEST_REPLY, Opened, Subscriber, SubscriberEvent, Value},
-    command::{Arg, Command},
+    client::{Client, Connection, Opened, Subscriber, SubscriberEvent, Value},
+    command::{Arg, Command, LARGEST_REPLY},
     durability::Durability,
-    error::{ClientError, ServerError},
+    error::{ClientError, ServerError, within},
     node::{Config, Node},
     python_lock::PythonLockNode,
     target::{Sentinels, Target},

@@ -9,7 +9,6 @@ use redlock_core::{
     Delivery, Drift, FailureKind, Fence, Fingerprint, KeyState, NodeError, Operation, Reply,
     Request, Resource, ResourceSet, Token, Ttl, Vote,
 };
-use smallvec::SmallVec;
 
 use crate::{
     Client, ClientError, Command, Node, Value,
@@ -131,7 +130,7 @@ impl<C: Client> Call<'_, C> {
     /// contain our own token if the client library sent the command twice.
     async fn acquire(&self, key: &str, token: &Token, ttl: Ttl) -> Result<Vote, NodeError> {
         let command =
-            Command::new("SET").key(key).arg(token).arg("NX").arg("PX").arg(ttl.as_millis());
+            Command::new("SET").key(key).token(token).arg("NX").arg("PX").arg(ttl.as_millis());
         match self.send(command).await {
             Ok(Value::Okay) => return Ok(Vote::granted()),
             Ok(Value::Nil) => {}
@@ -201,20 +200,21 @@ impl<C: Client> Call<'_, C> {
     }
 
     async fn release(&self, request: &Request, notify: bool) -> Result<Reply, NodeError> {
-        let keys = request.resources.iter().map(Resource::as_str);
-        let channels: SmallVec<[String; 1]> =
-            keys.filter(|_| notify).map(subscriptions::channel).collect();
+        if !notify && self.delete_if_equal(request).await? {
+            return Ok(Vote::granted().into());
+        }
+        let keys = || request.resources.iter().map(Resource::as_str);
         let holder = request.token.fingerprint().bits();
-        // In a cluster, `PUBLISH` counts only the subscribers of one server, so skip the counting
-        // message.
-        let first =
-            if self.is_cluster() { format!("{holder} 1") } else { subscriptions::COUNT.to_owned() };
+        let mut message_and_channels = Vec::new();
+        if notify && (self.is_cluster() || keys().any(|key| key.contains('}'))) {
+            // In a cluster, `PUBLISH` counts only the subscribers of one server, so skip the counting message.
+            let message = self.is_cluster().then(|| format!("{holder} 1"));
+            message_and_channels.push(message.unwrap_or_else(|| subscriptions::COUNT.to_owned()));
+            message_and_channels.extend(keys().map(subscriptions::channel));
+        }
         let command = || {
-            let command = lock_script(Script::RELEASE, request);
-            if channels.is_empty() {
-                return command;
-            }
-            command.arg(holder).arg(&*first).args(channels.iter().map(String::as_str))
+            let command = lock_script(Script::RELEASE, request).args(notify.then_some(holder));
+            command.args(message_and_channels.iter().map(String::as_str))
         };
         match self.run(command).await {
             Ok(Value::Int(code @ ..=-2)) => {
@@ -222,6 +222,24 @@ impl<C: Client> Call<'_, C> {
                 Ok(Reply { vote: Vote::granted(), subscribers })
             }
             answer => self.refusal(answer).map(Into::into),
+        }
+    }
+
+    /// Deletes the key without a script if the server has a command for that, which takes a third of the time. Returns
+    /// whether it was deleted. If not, the script finds out why.
+    async fn delete_if_equal(&self, request: &Request) -> Result<bool, NodeError> {
+        let server = || self.node.server.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = server().delete_if_equal.zip(request.resources.only());
+        let Some(((name, option), resource)) = known else { return Ok(false) };
+        let command = Command::new(name).key(resource.as_str()).args(option).token(&request.token);
+        match self.send(command).await {
+            Ok(answer) => Ok(answer == Value::Int(1)),
+            // The user may have no permission for the command, or a proxy may not know it.
+            Err(error) if error.code().is_some() && !error.ends_connection() => {
+                server().delete_if_equal = None;
+                Ok(false)
+            }
+            Err(error) => Err(self.error(error.without(Some(request.token.as_bytes())))),
         }
     }
 

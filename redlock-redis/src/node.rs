@@ -13,10 +13,10 @@ use redlock_core::{
 use tokio::{runtime::Handle, task::yield_now, time::timeout};
 
 use crate::{
-    Client, ClientError, Command, Connecting, Durability, LARGEST_REPLY, Sentinels, ServerAddress,
+    Client, ClientError, Command, Connecting, Connection, Durability, Sentinels, ServerAddress,
     ServerUrl, Target, UrlError, UrlProblem, Value,
     connection::{self, Session},
-    error::{no_runtime, not_sent},
+    error::{no_runtime, not_sent, within},
     handshake::ServerInfo,
     per_runtime::{PerRuntime, SlotGuard, SlotState},
     subscriptions::{self, Subscriptions},
@@ -30,7 +30,7 @@ pub struct Node<C: Client> {
     pub(crate) config: Arc<Config<C>>,
     connections: Arc<PerRuntime<Arc<Session<C::Connection>>>>,
     subscriptions: Arc<PerRuntime<Subscriptions>>,
-    server: Arc<Mutex<ServerInfo>>,
+    pub(crate) server: Arc<Mutex<ServerInfo>>,
     /// The end of the server's restart quarantine, as last reported by the server.
     pub(crate) quarantined_until: Arc<Mutex<Option<Instant>>>,
 }
@@ -56,8 +56,6 @@ pub struct Config<C> {
     pub epoch_key: String,
     /// The replication or persistence that is required before a lock counts as granted.
     pub durability: Option<Durability>,
-    /// The largest reply to accept, in bytes, if the client library can limit them.
-    pub largest_reply: u64,
     /// Whether a key without an expiry can be a lock.
     pub(crate) has_lasting_locks: bool,
 }
@@ -115,7 +113,6 @@ impl<C: Client> Config<C> {
             restart_policy: RestartPolicy::Trust,
             epoch_key: "redlocks:epoch".to_owned(),
             durability: None,
-            largest_reply: LARGEST_REPLY,
             has_lasting_locks: false,
         }
     }
@@ -305,7 +302,9 @@ impl<'n, C: Client> Call<'n, C> {
         &'a self,
         command: Command<'_>,
     ) -> impl Future<Output = Result<Value, ClientError>> + Send + use<'a, 'n, C> {
-        self.session.send(command).map(|answer| self.check(answer))
+        let command = command.within(self.node.config.response_timeout);
+        let answer = self.session.connection().map(|connection| connection.send(command));
+        async move { answer?.await.inspect_err(|error| self.check(error)) }
     }
 
     /// Runs a script. If the server does not know the script, sends it again with its source. A separate `SCRIPT
@@ -325,15 +324,16 @@ impl<'n, C: Client> Call<'n, C> {
         answer.map_err(|error| command().redact(error))
     }
 
-    /// Closes the connection after an error that makes it unusable.
-    fn check(&self, answer: Result<Value, ClientError>) -> Result<Value, ClientError> {
-        if answer.as_ref().is_err_and(ClientError::ends_connection)
+    /// Has the connection tested after a timeout, and closes it after an error that makes it unusable.
+    fn check(&self, error: &ClientError) {
+        if let ClientError::TimedOut(_) = error {
+            self.session.late.notify_one();
+        } else if error.ends_connection()
             && !self.is_cluster()
             && self.node.connections.remove(self.session.id)
         {
             self.node.config.target.client().discard_idle();
         }
-        answer
     }
 
     pub(crate) fn error(&self, error: ClientError) -> NodeError {
@@ -356,12 +356,11 @@ impl<'n, C: Client> Call<'n, C> {
 /// Connects to receive notifications, and serves waiters until the connection ends.
 async fn listen<C: Client>(config: Arc<Config<C>>, slot: SlotGuard<Subscriptions>) {
     let limit = config.connect_timeout;
-    let connected = timeout(limit, async {
+    let connected = within(limit, async {
         let (client, replaced) = config.target.locate().await?;
         Ok((client.subscriber(limit).await?, replaced))
     });
-    let connected = connected.await.unwrap_or(Err(ClientError::TimedOut(limit)));
-    let (subscriber, replaced) = match connected {
+    let (subscriber, replaced) = match connected.await {
         Ok(connected) => connected,
         Err(error) => return slot.fail(config.connecting_failed(error)),
     };

@@ -43,8 +43,11 @@ impl Script {
     /// one channel per key from `ARGV[4]` on. An empty message only counts the subscribers, and is
     /// followed by a second one with the fingerprint and that count. The keys are deleted even if
     /// publishing is not permitted.
+    ///
+    /// Each argument costs time, so the message and the channels can be left out. The message is then empty, and the
+    /// channels are those of names without braces.
     pub(crate) const RELEASE: Self =
-        Self::new(include_str!("scripts/release.lua"), "d3010dd581dbd5e03e0a24281dfb35e835dec1e5");
+        Self::new(include_str!("scripts/release.lua"), "31d6e08b811d3f7454654b6a2646ecaa0ed26ba0");
 
     /// Sets all keys to this token for `ARGV[2]` milliseconds, or none of them. If a key contains
     /// another token, returns that token and its remaining milliseconds.

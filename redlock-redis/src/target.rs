@@ -11,8 +11,8 @@ use redlock_core::FailureKind;
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    Client, ClientError, Command, Connection, LARGEST_REPLY, Opened, Subscriber, SubscriberEvent,
-    Value, cluster::Address,
+    Client, ClientError, Command, Connection, Opened, Subscriber, SubscriberEvent, Value,
+    cluster::Address,
 };
 
 /// Where a node connects to.
@@ -48,10 +48,9 @@ impl<C: Client> Target<C> {
     pub(crate) async fn connect(
         &self,
         timeout: Duration,
-        largest_reply: u64,
     ) -> Result<Opened<C::Connection>, ClientError> {
         let (client, replaced) = self.locate().await?;
-        let Opened { connection, task } = client.connect(timeout, largest_reply).await?;
+        let Opened { connection, task } = client.connect(timeout).await?;
         Ok(Opened { connection, task: future::select(task, replaced).map(drop).boxed() })
     }
 
@@ -109,7 +108,7 @@ impl<C: Client> Sentinels<C> {
     /// Asks one sentinel for the master's address. Returns `None` if it does not monitor that
     /// master.
     async fn ask(&self, sentinel: &C) -> Result<Option<Address>, ClientError> {
-        let opened = sentinel.connect(SENTINEL_TIMEOUT, LARGEST_REPLY).await;
+        let opened = sentinel.connect(SENTINEL_TIMEOUT).await;
         let opened = opened.map_err(|error| error.without(sentinel.password()))?;
         let question = Command::new("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(&*self.name);
         let answer = while_running(opened.task, opened.connection.send(question)).await?;

@@ -2,8 +2,9 @@ use std::{mem, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, StreamExt,
-    future::{Either, join, select},
+    future::{Either, select},
 };
+use scopeguard::{ScopeGuard, guard};
 
 use super::{
     error::Error,
@@ -47,14 +48,10 @@ pub(super) async fn attempt(
     let lock = Arc::new(LockId { resources: spec.resources.clone(), token });
     // The validity of the lock is measured from here, before any request is sent.
     let started = inner.now();
-    let mut rules = Attempt::start(inner.quorum, spec.settings.ttl, spec.settings.timing, started);
-    let (mut fence, mut last_issued_fence) = (None, Fence::default());
-    if spec.settings.fencing {
-        let known = inner.fences.get(lock.resources.first());
-        rules = rules.fenced();
-        fence = Some(known.highest_seen);
-        last_issued_fence = known.last_issued;
-    }
+    let known_fence = spec.settings.fencing.then(|| inner.fences.get(lock.resources.first()));
+    let fence = known_fence.map(|known| known.highest_seen);
+    let rules = Attempt::start(inner.quorum, spec.settings.ttl, spec.settings.timing, started);
+    let rules = if spec.settings.fencing { rules.fenced() } else { rules };
     let time_limit = |from: Moment| {
         let timeout_at = from.after(inner.node_timeout(spec.settings.ttl));
         deadline.map_or(timeout_at, |deadline| deadline.min(timeout_at))
@@ -63,8 +60,8 @@ pub(super) async fn attempt(
     let operation =
         Operation::Acquire { ttl: spec.settings.timing.key_ttl(spec.settings.ttl), fence };
     let calls = inner.send(inner.quorum.all(), &lock, operation, stop_at);
-    let errors = Vec::new();
-    let mut running = RunningAttempt { inner, spec, lock, rules, calls, errors, is_over: false };
+    let running = RunningAttempt { inner, spec, lock, rules, calls, errors: Vec::new() };
+    let mut running = guard(running, RunningAttempt::cancel);
     // Ends as soon as the attempt is decided, without waiting for slower nodes.
     let outcome = loop {
         let answer = running.calls.next().await;
@@ -88,13 +85,14 @@ pub(super) async fn attempt(
                 }
             }
             AttemptProgress::RaiseFence(nodes, fence) => {
-                let operation = Operation::RaiseFence(fence);
                 stop_at = time_limit(now);
-                running.calls.add(inner.send(nodes, &running.lock, operation, stop_at));
+                running.calls.add(nodes, Operation::RaiseFence(fence));
+                running.calls.stop_at(stop_at);
             }
             AttemptProgress::Granted(held) => {
-                let checked = running.check_granted(&held, last_issued_fence);
-                let state = running.into_guard_state(held);
+                let last_issued = known_fence.unwrap_or_default().last_issued;
+                let checked = running.check_granted(&held, last_issued);
+                let state = ScopeGuard::into_inner(running).into_guard_state(held);
                 if let Err(error) = checked {
                     // `state.start` has not been called, so observers never see this lock as held.
                     Guard::new(state).release().boxed().await;
@@ -110,37 +108,13 @@ pub(super) async fn attempt(
             AttemptProgress::Failed(outcome) => break outcome,
         }
     };
-    while let Some(answer) = running.calls.ready() {
-        running.record(answer, inner.now());
-    }
-    // More nodes may have failed since the attempt was decided.
-    let failed = running.rules.responses().failed().len();
-    let is_outage = failed >= inner.quorum.blocking_minority();
-    let (resources, responses) = (&running.lock.resources, running.rules.responses().clone());
-    let (errors, timeout) = (mem::take(&mut running.errors), stop_at.since(started));
-    let report = Report::new(inner, Action::Acquire, resources, responses, errors, timeout);
-    let error = match outcome {
-        RoundOutcome::Refused if !is_outage => Error::Contended(Box::new(report)),
-        RoundOutcome::TooLate => Error::TooSlow(Box::new(report)),
-        _ => Error::Unavailable(Box::new(report)),
-    };
+    let error = running.error(outcome, stop_at.since(started));
     running.report(Some(error.acquire_failure()));
-    // Wait until the nodes that granted the lock have released it, so that the next attempt finds no old keys.
-    let granted = running.rules.responses().granted();
-    running.release_in_background(granted);
-    if !granted.is_empty() {
-        let (lock, expired_at) = (&running.lock, running.rules.expired_everywhere_at());
-        let release = cleanup_release();
-        let work = Arc::clone(inner).release_nodes(Arc::clone(lock), granted, expired_at, release);
-        let timer = LazyTimer::new(inner, time_limit(inner.now()));
-        inner.finish_in_background(lock, work.boxed(), timer).await;
-    }
+    ScopeGuard::into_inner(running).release(time_limit(inner.now())).boxed().await;
     Err(error)
 }
 
 /// An attempt in progress: the calls to the nodes, and the rules that count their answers.
-///
-/// Dropping it moves unfinished calls to the background and releases any keys that were set.
 struct RunningAttempt<'a> {
     inner: &'a Arc<RedlockInner>,
     spec: &'a LockSpec,
@@ -148,7 +122,6 @@ struct RunningAttempt<'a> {
     rules: Attempt,
     calls: Fanout,
     errors: Vec<(usize, NodeError)>,
-    is_over: bool,
 }
 
 impl RunningAttempt<'_> {
@@ -211,20 +184,21 @@ impl RunningAttempt<'_> {
 
     /// Turns a successful attempt into the state of a guard. Unfinished calls continue in the
     /// background, and any keys that they set are released with the lock.
-    fn into_guard_state(mut self, held: HeldLock) -> Arc<GuardState> {
-        self.is_over = true;
+    fn into_guard_state(self, held: HeldLock) -> Arc<GuardState> {
         let (inner, spec) = (self.inner, self.spec);
         self.report(None);
         let (pending, expired_at) = (held.pending(), held.expired_everywhere_at());
         let state = GuardState::new(inner, &self.lock, held, spec, self.rules.started());
-        let mut calls = self.calls.take_calls(pending);
+        let mut calls = self.calls;
+        calls.retain(pending);
         while let Some(answer) = calls.ready() {
             state.late_response(answer.node, answer.response());
         }
         if !calls.nodes().is_empty() {
             let late = Arc::clone(&state);
             let decide = move |node, response| late.late_response(node, response);
-            inner.background.run(calls.finish(expired_at, cleanup_release(), decide));
+            let finish = calls.finish(NodeSet::EMPTY, expired_at, cleanup_release(), decide);
+            inner.background.run(finish);
         }
         state
     }
@@ -233,43 +207,71 @@ impl RunningAttempt<'_> {
         self.spec.trace.attempted(&self.lock, &self.rules, failure);
     }
 
+    /// The error of a failed attempt, with all answers that have arrived.
+    fn error(&mut self, outcome: RoundOutcome, timeout: Duration) -> Error {
+        let inner = self.inner;
+        while let Some(answer) = self.calls.ready() {
+            self.record(answer, inner.now());
+        }
+        let (resources, responses) = (&self.lock.resources, self.rules.responses().clone());
+        // More nodes may have failed since the attempt was decided.
+        let is_outage = responses.failed().len() >= inner.quorum.blocking_minority();
+        let errors = mem::take(&mut self.errors);
+        let report = Report::new(inner, Action::Acquire, resources, responses, errors, timeout);
+        match outcome {
+            RoundOutcome::Refused if !is_outage => Error::Contended(Box::new(report)),
+            RoundOutcome::TooLate => Error::TooSlow(Box::new(report)),
+            _ => Error::Unavailable(Box::new(report)),
+        }
+    }
+
+    /// Releases what a failed attempt may have set. Waits until `deadline` for the nodes that granted the lock, so that
+    /// the next attempt finds no old keys.
+    async fn release(self, deadline: Moment) {
+        let (inner, lock) = (self.inner, Arc::clone(&self.lock));
+        let granted = self.rules.responses().granted();
+        let (expired_at, release) = (self.rules.expired_everywhere_at(), cleanup_release());
+        self.release_in_background(granted);
+        if granted.is_empty() {
+            return;
+        }
+        let calls = inner.send(NodeSet::EMPTY, &lock, release, deadline);
+        let work = calls.finish(granted, expired_at, release, |_, _| LateResponse::Keep);
+        let mut work = guard(work.boxed(), |work| inner.background.release(&lock, work));
+        if let Either::Left(_) = select(&mut *work, LazyTimer::new(inner, deadline)).await {
+            drop(ScopeGuard::into_inner(work));
+        }
+    }
+
+    /// Called if the caller drops the future, or a panic unwinds.
+    fn cancel(self) {
+        self.report(Some(AcquireFailure::Cancelled));
+        if !mutant::is_on(Mutant::CancelledAttemptNotReleased) {
+            self.release_in_background(NodeSet::EMPTY);
+        }
+    }
+
     /// Ends the attempt, and releases what it may have set, except on nodes that the caller releases itself.
     ///
-    /// This must not poll any future: `Drop` can call it after the runtime has shut down, when
+    /// This must not poll any future: `cancel` can call it after the runtime has shut down, when
     /// polling a timer panics.
-    fn release_in_background(&mut self, except: NodeSet) {
-        self.is_over = true;
+    fn release_in_background(mut self, except: NodeSet) {
         let CleanupPlan { mut release_now, release_when_answered } = self.rules.abort();
         let overtakes = mutant::is_on(Mutant::ReleaseOvertakes);
         if overtakes {
             release_now = release_now.union(release_when_answered);
         }
         let release_now = release_now.difference(except);
-        let calls = self.calls.take_calls(release_when_answered);
-        if release_now.is_empty() && calls.nodes().is_empty() {
+        self.calls.retain(release_when_answered);
+        if release_now.is_empty() && self.calls.nodes().is_empty() {
             return;
         }
         let (expired_at, release) = (self.rules.expired_everywhere_at(), cleanup_release());
-        let late = calls.finish(expired_at, release, move |_, response| {
+        let finish = self.calls.finish(release_now, expired_at, release, move |_, response| {
             let may_have_key = !overtakes && response.may_have_key();
             if may_have_key { LateResponse::Release } else { LateResponse::Keep }
         });
-        let (inner, lock) = (Arc::clone(self.inner), Arc::clone(&self.lock));
-        let release = inner.release_nodes(lock, release_now, expired_at, release);
-        self.inner.background.release(&self.lock, join(release, late).map(drop).boxed());
-    }
-}
-
-impl Drop for RunningAttempt<'_> {
-    /// If the future was dropped, or a panic unwinds, everything is released in the background.
-    fn drop(&mut self) {
-        if self.is_over {
-            return;
-        }
-        if !mutant::is_on(Mutant::CancelledAttemptNotReleased) {
-            self.release_in_background(NodeSet::EMPTY);
-        }
-        self.report(Some(AcquireFailure::Cancelled));
+        self.inner.background.release(&self.lock, finish.boxed());
     }
 }
 

@@ -12,7 +12,7 @@ use futures::{
 
 use super::{
     error::Error,
-    fanout::LockId,
+    fanout::{LockId, supported},
     inner::{RedlockInner, locked},
     redlock::Redlock,
     status::NodeAnswer,
@@ -325,7 +325,7 @@ async fn remove_until_gone(
 async fn remove_tokens(node: &dyn LockNode, locks: &[LockId]) -> Result<Option<Token>, NodeError> {
     let mut found = None;
     for lock in locks {
-        let request = lock.request(node, Operation::Release { notify: true });
+        let request = lock.request(supported(node, Operation::Release { notify: true }));
         if let Vote::Granted { .. } = node.call(&request).await?.vote {
             found = Some(request.token);
         }

@@ -10,14 +10,14 @@ use fnv::FnvHashMap;
 use futures::{
     FutureExt, StreamExt,
     channel::mpsc::{TrySendError, UnboundedReceiver, UnboundedSender, unbounded},
-    future::{BoxFuture, Either, join_all, ready, select},
+    future::{BoxFuture, join_all, ready, select},
     stream::FuturesUnordered,
 };
 
 use super::{
-    fanout::LockId,
+    fanout::{LockId, supported},
     guard_state::DropSignal,
-    inner::{RedlockInner, locked},
+    inner::locked,
     renewal::RenewalQueue,
 };
 use crate::{LockNode, Moment, NoRuntime, Operation, Runtime};
@@ -215,7 +215,7 @@ impl Jobs {
             let (node, lock) = (Arc::clone(node), Arc::clone(&last.lock));
             // A node that panics must not affect the others.
             let release = async move {
-                let request = lock.request(&*node, Operation::Release { notify: true });
+                let request = lock.request(supported(&*node, Operation::Release { notify: true }));
                 // If it fails, the key stays until its TTL has passed.
                 drop(node.call(&request).await);
             };
@@ -268,39 +268,6 @@ async fn run_jobs(queue: UnboundedReceiver<Job>, on_exit: ReleaseOnExit) {
     select(pin!(jobs), pin!(renewals.run(&**runtime))).await;
     // Dropped after the jobs, even if the runtime drops this future.
     drop(on_exit);
-}
-
-impl RedlockInner {
-    /// Polls `work`, which releases `lock`, until it completes or `stop` resolves. Returns the
-    /// output of `stop` if it has resolved. Unfinished work moves to the background, even if this
-    /// future is dropped.
-    pub(super) async fn finish_in_background<S: Future + Unpin>(
-        &self,
-        lock: &Arc<LockId>,
-        work: BoxFuture<'static, ()>,
-        stop: S,
-    ) -> Option<S::Output> {
-        struct Unfinished<'a> {
-            background: &'a Background,
-            lock: &'a Arc<LockId>,
-            work: Option<BoxFuture<'static, ()>>,
-        }
-        impl Drop for Unfinished<'_> {
-            fn drop(&mut self) {
-                if let Some(work) = self.work.take() {
-                    self.background.release(self.lock, work);
-                }
-            }
-        }
-        let mut unfinished = Unfinished { background: &self.background, lock, work: Some(work) };
-        match select(unfinished.work.as_mut()?, stop).await {
-            Either::Left(((), stop)) => {
-                unfinished.work = None;
-                stop.now_or_never()
-            }
-            Either::Right((output, _)) => Some(output),
-        }
-    }
 }
 
 /// The longest time by which releasing locks may delay the exit of a program.

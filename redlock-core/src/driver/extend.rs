@@ -1,6 +1,7 @@
 use std::sync::Arc;
 
 use futures::StreamExt;
+use scopeguard::guard;
 
 use super::{
     error::Error,
@@ -42,7 +43,7 @@ pub(super) async fn extend(
     let deadline = started.after(inner.node_timeout(ttl)).min(lock.report_loss_at().max(started));
     let operation = Operation::Extend { ttl: settings.timing.key_ttl(ttl) };
     let calls = inner.send(extension.asked(), id, operation, deadline);
-    let mut running = RunningExtension { lock, extension, calls };
+    let mut running = guard(RunningExtension { lock, extension, calls }, RunningExtension::finish);
     let mut errors = Vec::new();
     let step = loop {
         let answer = running.calls.next().await;
@@ -133,27 +134,29 @@ pub(super) async fn adopt(
     Ok(Guard::new(state))
 }
 
-/// An extension that has been sent to the nodes. When it is dropped, calls that are still running continue in the
-/// background: a node whose request was never sent would forget the lock before the others.
+/// An extension that has been sent to the nodes.
 struct RunningExtension<'a> {
     lock: &'a Arc<GuardState>,
     extension: Extension,
     calls: Fanout,
 }
 
-impl Drop for RunningExtension<'_> {
-    fn drop(&mut self) {
-        let calls = self.calls.take_calls(self.lock.inner.quorum.all());
-        if calls.nodes().is_empty() {
+impl RunningExtension<'_> {
+    /// Continues the running calls in the background. A node whose request was never sent would forget the lock before
+    /// the others.
+    fn finish(self) {
+        if self.calls.nodes().is_empty() {
             return;
         }
-        let (lock, mut extension) = (Arc::clone(self.lock), self.extension.clone());
+        let (lock, mut extension) = (Arc::clone(self.lock), self.extension);
         let expired_at = lock.state().held.expired_everywhere_at();
         let release = Operation::Release { notify: false };
-        self.lock.inner.background.run(calls.finish(expired_at, release, move |node, response| {
-            answered_late(&lock, &mut extension, node, response);
-            LateResponse::Keep
-        }));
+        let finish =
+            self.calls.finish(NodeSet::EMPTY, expired_at, release, move |node, response| {
+                answered_late(&lock, &mut extension, node, response);
+                LateResponse::Keep
+            });
+        self.lock.inner.background.run(finish);
     }
 }
 
@@ -182,14 +185,15 @@ fn restore_key(lock: &Arc<GuardState>, extension: &Extension, missing: NodeSet) 
     let expired_at = lock.state().held.expired_everywhere_at();
     // Restore the fencing counter too, so that these nodes give the next holder a larger token.
     let fence = lock.state().held.fence().map(|fence| fence.before());
-    let calls = inner.send(nodes, &lock.id, Operation::Acquire { ttl, fence }, expired_at);
+    let calls = inner.send(nodes, &lock.id, Operation::Acquire { ttl, fence }, now);
     let late = Arc::clone(lock);
     let release = Operation::Release { notify: false };
-    inner.background.run(calls.finish(expired_at, release, move |node, response| {
+    let finish = calls.finish(NodeSet::EMPTY, expired_at, release, move |node, response| {
         let action = late.late_response(node, response);
         if let (NodeResponse::Vote(Vote::Granted { .. }), LateResponse::Keep) = (response, action) {
             late.report_restored_key(node);
         }
         action
-    }));
+    });
+    inner.background.run(finish);
 }

@@ -1,22 +1,19 @@
 use std::{
     future::Future,
-    panic::AssertUnwindSafe,
+    panic::{AssertUnwindSafe, catch_unwind},
     pin::{Pin, pin},
-    sync::{Arc, Mutex},
+    sync::Arc,
     task::{Context, Poll},
 };
 
 use futures::{
     FutureExt, Stream, StreamExt,
-    future::{BoxFuture, Either, Fuse, join_all, select},
+    future::{BoxFuture, Either, Fuse, select},
     stream::FuturesUnordered,
 };
 use smallvec::SmallVec;
 
-use super::{
-    inner::{RedlockInner, locked},
-    node_stats::check_fence,
-};
+use super::{inner::RedlockInner, node_stats::check_fence};
 use crate::{
     Capability, FailureKind, LockNode, NodeError, Operation, Reply, Request, ResourceSet, Token,
     proto::{LateResponse, Moment, NodeResponse, NodeSet, ReleaseRetry},
@@ -30,11 +27,7 @@ pub(super) struct LockId {
 }
 
 impl LockId {
-    /// A request about this lock to one node.
-    pub(super) fn request(&self, node: &dyn LockNode, mut operation: Operation) -> Request {
-        if let Operation::Release { notify } = &mut operation {
-            *notify &= node.supports(Capability::Notifications);
-        }
+    pub(super) fn request(&self, operation: Operation) -> Request {
         Request { resources: self.resources.clone(), token: self.token.clone(), operation }
     }
 }
@@ -45,19 +38,31 @@ impl LockId {
 /// waits for them polls the calls, so no task is spawned. Calls that are still running when the result is known can be
 /// [finished](Self::finish) in the background.
 pub(super) struct Fanout {
-    inner: Arc<RedlockInner>,
-    lock: Arc<LockId>,
-    /// The calls that have not returned, with the index of their node. A wake-up polls all of them. A waker for each, as in
-    /// `FuturesUnordered`, would cost more.
-    calls: SmallVec<[(usize, Call); USUAL_NODES]>,
+    calls: RequestAndCalls,
     deadline: LazyTimer,
     has_timed_out: bool,
 }
 
-type Call = BoxFuture<'static, Result<Reply, NodeError>>;
+self_cell::self_cell!(
+    /// One allocation for the request and the calls that borrow it, so that they can move to the background together.
+    struct RequestAndCalls {
+        owner: Sender,
+        #[not_covariant]
+        dependent: Calls,
+    }
+);
 
-/// Up to this many calls are stored inline, without a heap allocation.
-const USUAL_NODES: usize = 5;
+/// Sends requests about one lock.
+struct Sender {
+    inner: Arc<RedlockInner>,
+    request: Request,
+}
+
+/// The calls that have not returned, with the index of their node. A call is `None` until it is first polled.
+///
+/// A wake-up polls all of them. A waker for each, as in `FuturesUnordered`, would cost more.
+type Calls<'a> = SmallVec<[(usize, Option<Call<'a>>); 5]>;
+type Call<'a> = BoxFuture<'a, Result<Reply, NodeError>>;
 
 /// What one node returned.
 #[derive(Debug)]
@@ -80,68 +85,14 @@ impl RedlockInner {
     pub(super) fn send(
         self: &Arc<Self>,
         nodes: NodeSet,
-        lock: &Arc<LockId>,
+        lock: &LockId,
         operation: Operation,
         deadline: Moment,
     ) -> Fanout {
-        Fanout {
-            inner: Arc::clone(self),
-            lock: Arc::clone(lock),
-            calls: nodes.iter().map(|node| (node, self.call(node, lock, operation))).collect(),
-            deadline: LazyTimer::new(self, deadline),
-            has_timed_out: false,
-        }
-    }
-
-    fn call(self: &Arc<Self>, index: usize, lock: &Arc<LockId>, operation: Operation) -> Call {
-        let (inner, id) = (Arc::clone(self), Arc::clone(lock));
-        let call = Box::pin(async move {
-            let (node, label) = (&*inner.nodes[index], &inner.labels[index]);
-            let call = pin!(async {
-                // A release is sent even if the shared configuration differs.
-                if let Some(config) = &inner.shared_config
-                    && !matches!(operation, Operation::Release { .. })
-                    && let Some(check) = config.check(index, node)
-                {
-                    check.await?;
-                }
-                node.call(&id.request(node, operation)).await
-            });
-            let reply = catch_panic(label, call).await?;
-            check_counter(label, NodeResponse::Vote(reply.vote)).map(|()| reply)
-        });
-        if self.observers.is_enabled() {
-            Arc::clone(self).report_if_late(index, Arc::clone(lock), call).boxed()
-        } else {
-            call
-        }
-    }
-
-    /// Wraps a call, and notifies observers once if it fails or exceeds the node timeout. This also
-    /// covers calls to slow nodes that finish in the background.
-    async fn report_if_late(
-        self: Arc<Self>,
-        index: usize,
-        lock: Arc<LockId>,
-        mut call: Call,
-    ) -> Result<Reply, NodeError> {
-        let timeout = self.longest_node_timeout();
-        // If the runtime of the timer has ended, polling it panics. The call continues without it.
-        let timer = async { self.runtime.sleep_until(self.now().after(timeout)).await };
-        let timer = pin!(AssertUnwindSafe(timer).catch_unwind());
-        let result = match select(&mut call, timer).await {
-            Either::Left((result, _)) => result,
-            Either::Right((Err(_), _)) => call.await,
-            Either::Right((Ok(()), _)) => {
-                let error = NodeError::timed_out(Arc::clone(&self.labels[index]), timeout);
-                self.report_failure(Some(&lock.resources), &error);
-                return call.await;
-            }
-        };
-        if let Err(error) = &result {
-            self.report_failure(Some(&lock.resources), error);
-        }
-        result
+        let sender = Sender { inner: Arc::clone(self), request: lock.request(operation) };
+        let calls =
+            RequestAndCalls::new(sender, |_| nodes.iter().map(|node| (node, None)).collect());
+        Fanout { calls, deadline: LazyTimer::new(self, deadline), has_timed_out: false }
     }
 
     /// Waits until a majority of the nodes is connected, or too many have failed to connect.
@@ -201,46 +152,12 @@ impl RedlockInner {
         }
         answer
     }
-
-    /// Releases a lock on these nodes. If a node fails, the release is repeated until `expired_at`, when the key has
-    /// expired.
-    pub(super) async fn release_nodes(
-        self: Arc<Self>,
-        lock: Arc<LockId>,
-        nodes: NodeSet,
-        expired_at: Moment,
-        release: Operation,
-    ) {
-        let release = |node| self.release_node(&lock, node, expired_at, release);
-        join_all(nodes.iter().map(release).collect::<Vec<_>>()).await;
-    }
-
-    async fn release_node(
-        self: &Arc<Self>,
-        lock: &Arc<LockId>,
-        node: usize,
-        expired_at: Moment,
-        release: Operation,
-    ) {
-        let now = self.now();
-        // Allow time for one release even if the key should already have expired.
-        let deadline = expired_at.max(now.after(self.longest_node_timeout()));
-        let deadline = self.limit_clean_up(deadline);
-        let mut retry = ReleaseRetry::between(now, deadline);
-        loop {
-            let result =
-                self.send([node].into_iter().collect(), lock, release, deadline).next().await;
-            let response = result.map_or(NodeResponse::TIMED_OUT, |result| result.response());
-            let Some(next) = retry.answered(response, self.now()) else { return };
-            self.runtime.sleep_until(next).await;
-        }
-    }
 }
 
 impl Fanout {
     /// The nodes that have not answered.
     pub(super) fn nodes(&self) -> NodeSet {
-        self.calls.iter().map(|(node, _)| *node).collect()
+        self.calls.with_dependent(|_, calls| calls.iter().map(|(node, _)| *node).collect())
     }
 
     /// Returns an answer that has already arrived, if any. Does not register a waker.
@@ -248,57 +165,80 @@ impl Fanout {
         self.next().now_or_never().flatten()
     }
 
-    /// Adds the calls of `other`, whose deadline then applies to all calls.
-    pub(super) fn add(&mut self, other: Self) {
-        self.calls.extend(other.calls);
-        self.deadline = other.deadline;
+    /// Sends another request about the same lock to these nodes.
+    pub(super) fn add(&mut self, nodes: NodeSet, operation: Operation) {
+        self.calls.with_dependent_mut(|sender, calls| {
+            calls.extend(
+                nodes.iter().map(|node| (node, Some(sender.send(node, operation).boxed()))),
+            );
+        });
     }
 
     /// Changes the deadline.
     pub(super) fn stop_at(&mut self, deadline: Moment) {
-        self.deadline = LazyTimer::new(&self.inner, deadline);
+        (self.deadline.deadline, self.deadline.sleep) = (deadline, None);
     }
 
-    /// Takes the calls to these nodes, and drops the others.
-    pub(super) fn take_calls(&mut self, nodes: NodeSet) -> Self {
-        let mut calls = std::mem::take(&mut self.calls);
-        calls.retain(|(node, _)| nodes.contains(*node));
-        let (inner, lock) = (Arc::clone(&self.inner), Arc::clone(&self.lock));
-        let deadline = LazyTimer::new(&inner, Moment::ORIGIN);
-        Self { inner, lock, calls, deadline, has_timed_out: self.has_timed_out }
+    /// Keeps the calls to these nodes, and drops the others.
+    pub(super) fn retain(&mut self, nodes: NodeSet) {
+        self.calls.with_dependent_mut(|_, calls| calls.retain(|(node, _)| nodes.contains(*node)));
     }
 
-    /// Waits for calls with results that are no longer needed. Each may still set a key, so the node is released if
-    /// `decide` returns [`LateResponse::Release`]. The release is sent after the call has returned, so it cannot
-    /// overtake it.
+    /// Cleans up after the result is known: releases the lock on the nodes in `released`, and waits for the running calls.
+    ///
+    /// Each call may still set a key, so its node is released too if `decide` returns [`LateResponse::Release`]. The
+    /// release is sent after the call has returned, so it cannot overtake it.
     ///
     /// Stops waiting at `expired_at`, when the lock's keys should have expired. A node that still has
     /// not answered gets one release. Any key that it sets later expires with its TTL.
     pub(super) async fn finish(
-        self,
+        mut self,
+        mut released: NodeSet,
         expired_at: Moment,
         release: Operation,
-        decide: impl FnMut(usize, NodeResponse) -> LateResponse + Send,
+        mut decide: impl FnMut(usize, NodeResponse) -> LateResponse + Send,
     ) {
-        let Self { inner, lock, calls, has_timed_out, .. } = self;
-        let (inner, lock, decide) = (&inner, &lock, &Mutex::new(decide));
-        let deadline = inner.limit_clean_up(expired_at);
-        let finish = |(node, call)| async move {
-            let response = match select(call, LazyTimer::new(inner, deadline)).await {
-                Either::Left((result, _)) => NodeResult { node, result }.response(),
-                Either::Right(_) => NodeResponse::TIMED_OUT,
+        let (inner, was_too_slow) = (Arc::clone(&self.deadline.inner), self.has_timed_out);
+        released.iter().for_each(|node| self.add_release(node, release, expired_at));
+        // Most calls return before the first deadline, whose timer is already running.
+        let mut is_extended = false;
+        while !self.nodes().is_empty() {
+            if self.has_timed_out && !is_extended {
+                self.stop_at(inner.limit_clean_up(expired_at));
+                is_extended = true;
+            }
+            let (node, response) = match self.next().await {
+                Some(answer) if !released.contains(answer.node) => (answer.node, answer.response()),
+                None if is_extended => break,
+                _ => continue,
             };
-            if has_timed_out && matches!(response, NodeResponse::Vote(_)) {
+            if was_too_slow && matches!(response, NodeResponse::Vote(_)) {
                 // The node works, but has become slower than the node timeout allows.
                 inner.rtt.reset();
             }
-            let action = locked(decide)(node, response);
-            if action == LateResponse::Release {
-                // Boxed to keep the future small, since this path is rare.
-                inner.release_node(lock, node, expired_at, release).boxed().await;
+            if decide(node, response) == LateResponse::Release {
+                released.insert(node);
+                self.add_release(node, release, expired_at);
             }
-        };
-        join_all(calls.into_iter().map(finish)).await;
+        }
+        if self.nodes().is_empty() {
+            return;
+        }
+        let silent = self.nodes().difference(released);
+        self.retain(released);
+        for node in silent.iter() {
+            if decide(node, NodeResponse::TIMED_OUT) == LateResponse::Release {
+                self.add_release(node, release, expired_at);
+            }
+        }
+        self.stop_at(inner.release_deadline(expired_at));
+        while self.next().await.is_some() {}
+    }
+
+    fn add_release(&mut self, node: usize, release: Operation, expired_at: Moment) {
+        self.calls.with_dependent_mut(|sender, calls| {
+            calls.push((node, Some(sender.release(node, release, expired_at).boxed())));
+        });
     }
 }
 
@@ -306,14 +246,23 @@ impl Stream for Fanout {
     type Item = NodeResult;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<NodeResult>> {
-        for index in 0..self.calls.len() {
-            if let Poll::Ready(result) = self.calls[index].1.poll_unpin(cx) {
-                let (node, _) = self.calls.remove(index);
-                return Poll::Ready(Some(NodeResult { node, result }));
+        let answer = self.calls.with_dependent_mut(|sender, calls| {
+            for (index, (node, call)) in calls.iter_mut().enumerate() {
+                let (node, label) = (*node, &sender.inner.labels[*node]);
+                let poll = || call.get_or_insert_with(|| sender.start(node)).poll_unpin(cx);
+                // Unwind safety: the call is not polled again after a panic.
+                let result = match catch_unwind(AssertUnwindSafe(poll)) {
+                    Ok(Poll::Pending) => continue,
+                    Ok(Poll::Ready(result)) => result.and_then(|reply| check_counter(label, reply)),
+                    Err(_) => Err(panicked(label)),
+                };
+                calls.remove(index);
+                return Some(NodeResult { node, result });
             }
-        }
-        if self.calls.is_empty() {
-            return Poll::Ready(None);
+            None
+        });
+        if answer.is_some() || self.nodes().is_empty() {
+            return Poll::Ready(answer);
         }
         self.deadline.poll_unpin(cx).map(|()| {
             self.has_timed_out = true;
@@ -322,10 +271,84 @@ impl Stream for Fanout {
     }
 }
 
-fn check_counter(label: &Arc<str>, response: NodeResponse) -> Result<(), NodeError> {
-    response.fence().map_or(Ok(()), check_fence).map_err(|error| {
-        NodeError::new(Arc::clone(label), FailureKind::Protocol).with_source(error)
-    })
+impl Sender {
+    /// Starts the first call to a node. It goes straight to the node, unless it needs a step of [`send`](Self::send).
+    fn start(&self, index: usize) -> Call<'_> {
+        let (inner, operation) = (&self.inner, self.request.operation);
+        let node = &*inner.nodes[index];
+        let is_plain = inner.shared_config.is_none() && !inner.observers.is_enabled();
+        if is_plain && supported(node, operation) == operation {
+            return node.call(&self.request);
+        }
+        self.send(index, operation).boxed()
+    }
+
+    /// Checks the shared configuration, and calls a node. Notifies observers once if the call fails or exceeds the node
+    /// timeout, even in the background.
+    async fn send(&self, index: usize, operation: Operation) -> Result<Reply, NodeError> {
+        let inner = &self.inner;
+        let (node, label) = (&*inner.nodes[index], &inner.labels[index]);
+        let mut call = pin!(catch_panic(label, async {
+            // A release is sent even if the shared configuration differs.
+            if let Some(config) = &inner.shared_config
+                && !matches!(operation, Operation::Release { .. })
+                && let Some(check) = config.check(index, node)
+            {
+                check.await?;
+            }
+            let request = Request { operation: supported(node, operation), ..self.request.clone() };
+            check_counter(label, node.call(&request).await?)
+        }));
+        if !inner.observers.is_enabled() {
+            return call.await;
+        }
+        let report = |error: &NodeError| inner.report_failure(Some(&self.request.resources), error);
+        let timeout = inner.longest_node_timeout();
+        // If the runtime of the timer has ended, polling it panics. The call continues without it.
+        let timer = AssertUnwindSafe(LazyTimer::new(inner, inner.now().after(timeout)));
+        match select(&mut call, timer.catch_unwind()).await {
+            Either::Left((result, _)) => result.inspect_err(report),
+            Either::Right((Err(_), _)) => call.await.inspect_err(report),
+            Either::Right((Ok(()), _)) => {
+                report(&NodeError::timed_out(Arc::clone(label), timeout));
+                call.await
+            }
+        }
+    }
+
+    /// Releases the lock on a node. If that fails, it is repeated until the key has expired.
+    async fn release(
+        &self,
+        node: usize,
+        release: Operation,
+        expired_at: Moment,
+    ) -> Result<Reply, NodeError> {
+        let (inner, mut retry) = (&self.inner, None);
+        loop {
+            let result = self.send(node, release).await;
+            let Err(error) = &result else { return result };
+            let (failed, now) = (NodeResponse::Failed(error.failure()), inner.now());
+            let first = || ReleaseRetry::between(now, inner.release_deadline(expired_at));
+            let next = retry.get_or_insert_with(first).answered(failed, now);
+            let Some(next) = next else { return result };
+            inner.runtime.sleep_until(next).await;
+        }
+    }
+}
+
+/// The operation without the notification, if the node has none.
+pub(super) fn supported(node: &dyn LockNode, mut operation: Operation) -> Operation {
+    if let Operation::Release { notify } = &mut operation {
+        *notify &= node.supports(Capability::Notifications);
+    }
+    operation
+}
+
+fn check_counter(label: &str, reply: Reply) -> Result<Reply, NodeError> {
+    match NodeResponse::Vote(reply.vote).fence().map(check_fence) {
+        Some(Err(error)) => Err(NodeError::new(label, FailureKind::Protocol).with_source(error)),
+        _ => Ok(reply),
+    }
 }
 
 /// Turns a panic in a call to a node into a `NodeError`.
@@ -334,11 +357,12 @@ pub(super) fn catch_panic<T>(
     call: impl Future<Output = Result<T, NodeError>>,
 ) -> impl Future<Output = Result<T, NodeError>> {
     // Unwind safety: the call is not polled again after a panic.
-    AssertUnwindSafe(call).catch_unwind().map(move |result| {
-        result.unwrap_or_else(|_| {
-            Err(NodeError::new(label, FailureKind::Other).with_source("the node panicked"))
-        })
-    })
+    let caught = AssertUnwindSafe(call).catch_unwind();
+    caught.map(move |result| result.unwrap_or_else(|_| Err(panicked(label))))
+}
+
+fn panicked(label: &str) -> NodeError {
+    NodeError::new(label, FailureKind::Other).with_source("the node panicked")
 }
 
 /// A timer that is started when it is first polled.

@@ -10,7 +10,7 @@ use super::{
     fanout::LockId,
     guard::Guard,
     inner::{RedlockInner, locked},
-    release::{ReleaseSpec, release_completely},
+    release::{ReleaseSpec, RunningRelease},
     renewal::Key,
     settings::{LockSpec, ValidSettings},
     wait_queue::QueuePermit,
@@ -259,7 +259,7 @@ impl GuardState {
                 inner.runtime.sleep_until(start).await;
                 spec.started = inner.now();
             }
-            release_completely(inner, id, spec, None).await;
+            RunningRelease::start(&inner, &id, spec).complete(inner, id).await;
         }
     }
 

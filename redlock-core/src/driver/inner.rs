@@ -128,6 +128,11 @@ impl RedlockInner {
         deadline.min(self.now().after(self.longest_node_timeout().max(Duration::from_secs(1))))
     }
 
+    /// When to give up a release that starts now. There is time for one try even if the key should have expired.
+    pub(super) fn release_deadline(&self, expired_at: Moment) -> Moment {
+        self.limit_clean_up(expired_at.max(self.now().after(self.longest_node_timeout())))
+    }
+
     /// Notifies observers of a node that has failed.
     pub(super) fn report_failure(&self, resources: Option<&ResourceSet>, error: &NodeError) {
         self.observers.notify(Observer::node_failed, &NodeFailed { resources, error });

@@ -1,15 +1,16 @@
 use std::{fmt, sync::Arc, time::Duration};
 
-use futures::{FutureExt, StreamExt, channel::oneshot, future::join};
+use futures::{FutureExt, StreamExt, future::OptionFuture};
+use scopeguard::{ScopeGuard, guard};
 
 use super::{
-    fanout::LockId,
+    fanout::{Fanout, LockId},
     inner::RedlockInner,
     report::{Action, Report},
     wait_queue::QueuePermit,
 };
 use crate::{
-    Observer, Operation, Vote,
+    NodeError, Observer, Operation, Vote,
     events::ReleaseFinished,
     proto::{LateResponse, Moment, NodeResponse, NodeSet, ReleaseOutcome, Responses},
 };
@@ -90,73 +91,98 @@ pub(super) async fn release(
     lock: Arc<LockId>,
     spec: ReleaseSpec,
 ) -> Release {
-    let (sender, released) = oneshot::channel();
-    let work = release_completely(Arc::clone(inner), Arc::clone(&lock), spec, Some(sender));
-    let released = inner.finish_in_background(&lock, work.boxed(), released).await;
-    // The fallback is never used: `release_completely` always sends a result.
-    let unknown = || Release::unanswered(inner, &lock, ReleaseOutcome::Unknown);
-    released.and_then(Result::ok).unwrap_or_else(unknown)
+    let running = RunningRelease::start(inner, &lock, spec);
+    let mut running = guard(running, |running| {
+        let complete = running.complete(Arc::clone(inner), Arc::clone(&lock));
+        inner.background.release(&lock, complete.boxed());
+    });
+    running.is_awaited = true;
+    let outcome = running.outcome(inner, &lock).await;
+    let RunningRelease { spec, calls, responses, errors, .. } = ScopeGuard::into_inner(running);
+    if let Some(rest) = release_rest(calls, &errors, spec.expired_at) {
+        inner.background.release(&lock, rest.boxed());
+    }
+    let (resources, timeout) = (&lock.resources, spec.node_timeout);
+    let report = Report::new(inner, Action::Release, resources, responses, errors, timeout);
+    Release { outcome, report }
 }
 
-/// Releases a lock, and returns when all nodes have released it or their keys have expired. The
-/// result is sent to `released` earlier, as soon as a majority has answered or the node timeout has
-/// passed.
-pub(super) async fn release_completely(
-    inner: Arc<RedlockInner>,
-    lock: Arc<LockId>,
+/// A release in progress: the calls to the nodes, and their answers.
+pub(super) struct RunningRelease {
     spec: ReleaseSpec,
-    released: Option<oneshot::Sender<Release>>,
-) {
-    let ReleaseSpec { nodes, started, expired_at, node_timeout, mut permit } = spec;
-    let is_awaited = released.is_some() || permit.is_some();
-    let silent = permit.as_ref().is_some_and(QueuePermit::release_silently);
-    let operation = Operation::Release { notify: !silent };
-    let mut calls = inner.send(nodes, &lock, operation, started.after(node_timeout));
-    let (mut responses, mut errors, mut notified) = (Responses::new(inner.quorum), Vec::new(), 0);
-    for node in inner.quorum.all().difference(nodes).iter() {
-        responses.record(node, NodeResponse::Vote(Vote::not_held()));
-    }
-    let mut outcome = None;
-    // Once the outcome is known, collect the answers that have arrived, but wait for no more.
-    while let Some(answer) = if outcome.is_none() { calls.next().await } else { calls.ready() } {
-        responses.record(answer.node, answer.response());
-        match answer.result {
-            Ok(reply) => notified = notified.max(reply.subscribers),
-            Err(error) => errors.push((answer.node, error)),
+    calls: Fanout,
+    responses: Responses,
+    errors: Vec<(usize, NodeError)>,
+    /// The largest number of subscribers that a node has notified.
+    notified: u32,
+    /// Whether a caller or a waiter needs the outcome. Only then is it reported to observers.
+    is_awaited: bool,
+}
+
+impl RunningRelease {
+    pub(super) fn start(inner: &Arc<RedlockInner>, lock: &LockId, spec: ReleaseSpec) -> Self {
+        let notify = !spec.permit.as_ref().is_some_and(QueuePermit::release_silently);
+        let deadline = spec.started.after(spec.node_timeout);
+        let calls = inner.send(spec.nodes, lock, Operation::Release { notify }, deadline);
+        let mut responses = Responses::new(inner.quorum);
+        for node in inner.quorum.all().difference(spec.nodes).iter() {
+            responses.record(node, NodeResponse::Vote(Vote::not_held()));
         }
-        outcome = outcome.or_else(|| ReleaseOutcome::of(&responses));
-        // If the key is gone from a majority, the next task need not wait for a node that hangs.
-        if let Some(permit) = permit.take_if(|_| outcome.is_none() && responses.is_answered()) {
-            permit.released(notified);
+        let is_awaited = spec.permit.is_some();
+        Self { spec, calls, responses, errors: Vec::new(), notified: 0, is_awaited }
+    }
+
+    /// Returns when all nodes have released the lock, or their keys have expired.
+    pub(super) async fn complete(mut self, inner: Arc<RedlockInner>, lock: Arc<LockId>) {
+        self.outcome(&inner, &lock).await;
+        OptionFuture::from(release_rest(self.calls, &self.errors, self.spec.expired_at)).await;
+    }
+
+    /// Waits until a majority has answered or the node timeout has passed. If the future is dropped, the next call
+    /// continues.
+    async fn outcome(&mut self, inner: &RedlockInner, lock: &LockId) -> ReleaseOutcome {
+        let Self { spec: ReleaseSpec { permit, .. }, calls, responses, notified, .. } = self;
+        let mut known = None;
+        // Once the outcome is known, collect the answers that have arrived, but wait for no more.
+        while let Some(answer) = if known.is_none() { calls.next().await } else { calls.ready() } {
+            responses.record(answer.node, answer.response());
+            match answer.result {
+                Ok(reply) => *notified = reply.subscribers.max(*notified),
+                Err(error) => self.errors.push((answer.node, error)),
+            }
+            known = known.or_else(|| ReleaseOutcome::of(responses));
+            // If the key is gone from a majority, the next task need not wait for a node that hangs.
+            if let Some(permit) = permit.take_if(|_| known.is_none() && responses.is_answered()) {
+                permit.released(*notified);
+            }
         }
+        let outcome = known.unwrap_or_else(|| {
+            responses.time_out();
+            ReleaseOutcome::Unknown
+        });
+        if let Some(permit) = permit.take() {
+            permit.released(*notified);
+        }
+        if self.is_awaited && inner.observers.is_enabled() {
+            let (resources, token) = (&lock.resources, lock.token.fingerprint());
+            let event = ReleaseFinished { resources, token, outcome, responses };
+            inner.observers.notify(Observer::freed, &event);
+        }
+        outcome
     }
-    let outcome = outcome.unwrap_or_else(|| {
-        responses.time_out();
-        ReleaseOutcome::Unknown
-    });
-    if let Some(permit) = permit {
-        permit.released(notified);
-    }
-    if is_awaited && inner.observers.is_enabled() {
-        let (resources, token) = (&lock.resources, lock.token.fingerprint());
-        let event = ReleaseFinished { resources, token, outcome, responses: &responses };
-        inner.observers.notify(Observer::freed, &event);
-    }
+}
+
+/// The work that remains if some nodes have failed or not answered.
+fn release_rest(
+    calls: Fanout,
+    errors: &[(usize, NodeError)],
+    expired_at: Moment,
+) -> Option<impl Future<Output = ()> + use<>> {
     let failed: NodeSet = errors.iter().map(|(node, _)| *node).collect();
-    if let Some(released) = released {
-        let (action, resources) = (Action::Release, &lock.resources);
-        let report = Report::new(&inner, action, resources, responses, errors, node_timeout);
-        // The caller may have stopped waiting.
-        drop(released.send(Release { outcome, report }));
-    }
-    if failed.is_empty() && calls.nodes().is_empty() {
-        return;
-    }
-    let release = Operation::Release { notify: true };
-    let late = calls.finish(expired_at, release, |_, response| match response {
+    let decide = |_, response| match response {
         NodeResponse::Vote(_) | NodeResponse::NotAsked => LateResponse::Keep,
         NodeResponse::Pending | NodeResponse::Failed(_) => LateResponse::Release,
-    });
-    // Boxed to keep the future small, since most releases return before this point.
-    join(inner.release_nodes(lock, failed, expired_at, release), late).boxed().await;
+    };
+    let remains = !failed.union(calls.nodes()).is_empty();
+    remains.then(|| calls.finish(failed, expired_at, Operation::Release { notify: true }, decide))
 }

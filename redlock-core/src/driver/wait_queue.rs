@@ -61,6 +61,8 @@ struct Permit {
 pub(super) struct PermitState {
     /// The lock that the current task has acquired.
     lock: Weak<GuardState>,
+    /// Whether another task has entered the queue. If not, the queue need not be looked up.
+    had_waiters: bool,
     /// When the current task was last active, or will be active next. Only set while others wait.
     pub(super) last_active: Moment,
     /// Until this time, the task lets clients in other processes try first.
@@ -101,6 +103,7 @@ impl RedlockInner {
         let ticket = QueueTicket { inner, resources, number, permit };
         if let Some(current) = ticket.current() {
             let mut state = current.state();
+            state.had_waiters = true;
             if state.last_active == Moment::ORIGIN {
                 state.last_active = self.now();
             }
@@ -202,6 +205,9 @@ impl QueuePermit {
     }
 
     fn has_waiters(&self) -> bool {
+        if !self.state().had_waiters {
+            return false;
+        }
         let queues = locked(&self.0.inner.queues);
         queues.queues.get(&self.0.resources).is_some_and(|queue| !queue.waiters.is_empty())
     }
@@ -313,7 +319,7 @@ impl Drop for Permit {
             }
             return;
         };
-        let state = PermitState { last_active: self.inner.now(), ..state };
+        let state = PermitState { last_active: self.inner.now(), had_waiters: true, ..state };
         let permit = queue.new_permit(&self.inner, &self.resources, state);
         drop(queues);
         // If the task has just left, the permit is dropped here, and goes to the one after it.

@@ -13,7 +13,7 @@ use super::config_error::{ConfigError, convert_text};
 ///
 /// A token can contain the [`Owner`] of the lock: `<40 hexadecimal digits>@<owner>`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Token(SmallVec<[u8; Self::INLINE_BYTES]>);
+pub struct Token(SmallVec<[u8; Self::INLINE_BYTES]>, Fingerprint);
 
 impl Token {
     /// The number of random bytes in a token: 20, as in the Redis documentation.
@@ -29,7 +29,7 @@ impl Token {
     #[must_use]
     pub fn from_random(random: [u8; Self::RANDOM_BYTES]) -> Self {
         let digits = |byte: u8| [hex_digit(byte >> 4), hex_digit(byte & 15)];
-        Self(random.into_iter().flat_map(digits).collect())
+        Self::new(SmallVec::from_slice(random.map(digits).as_flattened()))
     }
 
     /// A token that was not made by this process: for example, the token of another client.
@@ -38,8 +38,10 @@ impl Token {
     ///
     /// [`ConfigError`] if there are no bytes.
     pub fn from_bytes(bytes: impl AsRef<[u8]>) -> Result<Self, ConfigError> {
-        let bytes = SmallVec::from_slice(bytes.as_ref());
-        if bytes.is_empty() { Err(ConfigError::new("the token is empty")) } else { Ok(Self(bytes)) }
+        match bytes.as_ref() {
+            [] => Err(ConfigError::new("the token is empty")),
+            bytes => Ok(Self::new(SmallVec::from_slice(bytes))),
+        }
     }
 
     /// Returns this token with an owner label appended.
@@ -49,7 +51,7 @@ impl Token {
     #[must_use]
     pub fn owned_by(&self, owner: &Owner) -> Self {
         let label = owner.as_str().bytes();
-        Self(self.0.iter().copied().chain([b'@']).chain(label).collect())
+        Self::new(self.0.iter().copied().chain([b'@']).chain(label).collect())
     }
 
     /// The owner label, if the token has one. Tokens of other client libraries usually have none.
@@ -67,7 +69,12 @@ impl Token {
 
     /// A hash of the token, which identifies it without giving it away.
     pub fn fingerprint(&self) -> Fingerprint {
-        Fingerprint::of(self.as_bytes())
+        self.1
+    }
+
+    fn new(bytes: SmallVec<[u8; Self::INLINE_BYTES]>) -> Self {
+        let fingerprint = Fingerprint::of(&bytes);
+        Self(bytes, fingerprint)
     }
 }
 

@@ -1,8 +1,8 @@
 //! Finds the end and the size of each reply: [`Reply`].
 
 /// Tracks the size of the current RESP reply without storing it.
+#[derive(Default)]
 pub(crate) struct Reply {
-    limit: u64,
     /// How many more replies the server may send.
     pub(crate) expected: u64,
     /// The size of the current reply so far, including the declared length of an unfinished string.
@@ -21,22 +21,12 @@ pub(crate) struct Reply {
 }
 
 impl Reply {
-    pub(crate) const fn limited_to(limit: u64) -> Self {
-        Self {
-            limit,
-            expected: u64::MAX,
-            size: 0,
-            values: 0,
-            string: 0,
-            kind: None,
-            number: 0,
-            is_negative: false,
-            previous: 0,
-        }
+    pub(crate) fn new() -> Self {
+        Self { expected: u64::MAX, ..Self::default() }
     }
 
     /// Returns whether the reply is expected, and still small enough after these bytes.
-    pub(crate) fn accepts(&mut self, mut bytes: &[u8]) -> bool {
+    pub(crate) fn accepts(&mut self, mut bytes: &[u8], limit: u64) -> bool {
         while let Some((&byte, rest)) = bytes.split_first() {
             if self.string > 0 {
                 let skipped = bytes.len().min(usize::try_from(self.string).unwrap_or(usize::MAX));
@@ -61,7 +51,7 @@ impl Reply {
             }
             // Each value still expected needs at least three bytes: a type byte and CRLF.
             let size = self.size.saturating_add(self.values.saturating_mul(3));
-            if size > self.limit || self.expected == 0 {
+            if size > limit || self.expected == 0 {
                 return false;
             }
             if self.values == 0 && self.string == 0 && self.kind.is_none() {
@@ -102,9 +92,9 @@ mod tests {
 
     /// Reads the bytes one by one, and in one piece.
     fn accepts(replies: &str) -> bool {
-        let (mut one, mut all) = (Reply::limited_to(30), Reply::limited_to(30));
-        let accepted = replies.bytes().all(|byte| one.accepts(&[byte]));
-        assert_eq!(accepted, all.accepts(replies.as_bytes()), "{replies:?}");
+        let (mut one, mut all) = (Reply::new(), Reply::new());
+        let accepted = replies.bytes().all(|byte| one.accepts(&[byte], 30));
+        assert_eq!(accepted, all.accepts(replies.as_bytes(), 30), "{replies:?}");
         accepted
     }
 

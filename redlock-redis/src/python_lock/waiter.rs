@@ -43,7 +43,7 @@ impl<C: Client> Waiter<C> {
     pub(super) async fn run(mut self, ready: Ready) {
         let config = self.node.node.config().clone();
         let limit = config.connect_timeout;
-        let opened = match within(limit, config.target.connect(limit, config.largest_reply)).await {
+        let opened = match within(limit, config.target.connect(limit)).await {
             Ok(opened) => opened,
             Err(error) => return drop(ready.send(Err(config.connecting_failed(error)))),
         };

@@ -1,24 +1,27 @@
-local subscribers, missing, other, failure = 0, false, false, false
-for i = 1, #KEYS do
-  local value = redis.pcall('GET', KEYS[i])
-  if value == ARGV[1] then
-    value = redis.pcall('DEL', KEYS[i])
-    if value == 1 and ARGV[2] then
-      local count = redis.pcall('PUBLISH', ARGV[3 + i], ARGV[3])
-      if count ~= 0 and type(count) == 'number' then
-        subscribers = subscribers + count
-        if ARGV[3] == '' then
-          redis.pcall('PUBLISH', ARGV[3 + i], ARGV[2] .. ' ' .. count)
-        end
+local call, keys, args = redis.pcall, KEYS, ARGV
+local subscribers, missing, other, failure = 0
+for i = 1, #keys do
+  local key = keys[i]
+  local value = call('GET', key)
+  if value == args[1] then
+    value = call('DEL', key)
+  end
+  if value == 1 then
+    local channel = args[2] and (args[3 + i] or 'redlocks:released:{' .. key .. '}')
+    local message = args[3] or ''
+    local count = channel and call('PUBLISH', channel, message) or 0
+    if count ~= 0 and type(count) == 'number' then
+      subscribers = subscribers + count
+      if message == '' then
+        call('PUBLISH', channel, args[2] .. ' ' .. count)
       end
     end
+  elseif type(value) == 'table' then
+    failure = value
   elseif value then
-    other = KEYS[i]
+    other = key
   else
     missing = true
-  end
-  if type(value) == 'table' then
-    failure = value
   end
 end
 if failure then
