@@ -97,7 +97,7 @@ fn reset_stops_the_command_of_the_holder() {
         let cli = TestCli::start();
         let args =
             ["run", "a", "--ttl", "3s", "--wait", "30s", "--", "sh", "-c", "echo; sleep 100"];
-        let mut running = RunningCommand::start(&mut cli.command(&args));
+        let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
         running.next_line();
         let status = cli.run(&["status", "a", "--json"]);
         let owner = status.json("owner").as_str().unwrap().to_owned();

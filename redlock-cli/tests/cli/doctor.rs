@@ -6,7 +6,7 @@ use redlock_testkit::server::{Options, Servers, without_pauses};
 
 use crate::{
     fake_server::FakeServer,
-    support::{CommandOutput, TestCli, redlock},
+    support::{CommandOutput, TestCli, redlock, without_long_pauses},
 };
 
 /// Three servers without problems.
@@ -33,11 +33,7 @@ fn found(cli: &TestCli, output: &CommandOutput) -> Vec<(String, Option<usize>)> 
 fn names(cli: &TestCli, args: &[&str]) -> (Option<i32>, Vec<(String, Option<usize>)>) {
     // Whether the servers count as recently restarted depends on the speed of the machine, so that
     // finding is ignored.
-    let mut all = vec!["doctor", "--json", "--accept", "restarted", "--ttl", "1m"];
-    if !args.contains(&"--timeout") {
-        // A busy machine must not make a server look slow.
-        all.extend(["--timeout", "5s"]);
-    }
+    let all = ["doctor", "--json", "--accept", "restarted", "--ttl", "1m"];
     let args: Vec<_> = all.iter().chain(args).copied().collect();
     let output = cli.run(&args);
     let (code, mut found) = (output.code, found(cli, &output));
@@ -49,7 +45,7 @@ fn names(cli: &TestCli, args: &[&str]) -> (Option<i32>, Vec<(String, Option<usiz
 fn persistent_servers_are_healthy() {
     let cli = healthy();
     assert_eq!(names(&cli, &[]), (Some(0), vec![]));
-    let output = cli.run(&["doctor", "--ttl", "1m", "--timeout", "5s"]);
+    let output = cli.run(&["doctor", "--ttl", "1m"]);
     assert_eq!((output.code, &*output.stderr), (Some(0), ""), "{output:?}");
     assert!(output.stdout.contains("3 nodes, 2 needed, 3 can be used"), "{output:?}");
     assert!(!output.stdout.contains('\u{1b}'), "colours without a terminal: {output:?}");
@@ -158,10 +154,8 @@ fn a_server_with_two_addresses_is_found() {
         cli.servers[1].url(),
         cli.servers[2].url(),
     ];
-    let output = redlock(&["doctor", "--json", "--timeout", "5s"])
-        .env("REDLOCK_NODES", urls.join(","))
-        .output()
-        .unwrap();
+    let output =
+        redlock(&["doctor", "--json"]).env("REDLOCK_NODES", urls.join(",")).output().unwrap();
     let output = CommandOutput::new(output);
     assert_eq!(output.code, Some(1), "{output:?}");
     let findings = output.json("findings");
@@ -182,10 +176,10 @@ fn missing_permissions_are_found() {
     let output = |args: &[&str]| {
         CommandOutput::new(redlock(args).env("REDLOCK_NODES", urls.join(" ")).output().unwrap())
     };
-    let refused = output(&["doctor", "--json", "--timeout", "5s"]);
+    let refused = output(&["doctor", "--json"]);
     assert_eq!(refused.code, Some(3), "the user may not use the default prefix: {refused:?}");
     assert!(found(&cli, &refused).contains(&("lock-failed".to_owned(), Some(0))), "{refused:?}");
-    let allowed = output(&["doctor", "--json", "--timeout", "5s", "--prefix", "job:"]);
+    let allowed = output(&["doctor", "--json", "--prefix", "job:"]);
     assert_eq!(allowed.code, Some(1), "{allowed:?}");
     let names = found(&cli, &allowed);
     for name in ["info-denied", "no-notifications", "no-fencing"] {
@@ -205,7 +199,9 @@ fn errors_of_servers_are_safe_to_print() {
         Some(format!("-ERR \u{1b}[2J\u{9b}2J\u{7}{}\r\n", "x".repeat(90_000)))
     });
     let run = |args: &[&str]| {
-        let output = redlock(args).env("REDLOCK_NODES", fake.url()).output().unwrap();
+        // Parsing many long errors can take seconds on a busy machine.
+        let output =
+            redlock(args).arg("--timeout=1m").env("REDLOCK_NODES", fake.url()).output().unwrap();
         CommandOutput::new(output)
     };
     let check = |args: &[&str]| {
@@ -224,13 +220,13 @@ fn errors_of_servers_are_safe_to_print() {
     };
     thread::scope(|scope| {
         for args in [
-            &["lock", "a", "10s"][..],
+            &["lock", "a", "10m"][..],
             &["unlock", "a", "t"],
-            &["extend", "a", "t", "10s"],
+            &["extend", "a", "t", "10m"],
             &["status", "a"],
             &["list"],
             &["reset", "a"],
-            &["doctor"],
+            &["doctor", "--ttl", "10m"],
         ] {
             scope.spawn(move || check(args));
         }
@@ -250,49 +246,62 @@ fn settings_that_were_not_requested_are_ignored() {
 
 #[test]
 fn after_a_timeout_no_more_requests_are_sent() {
-    let silent = FakeServer::start(|command| {
-        (!command.starts_with("INFO")).then(|| "-ERR no\r\n".to_owned())
+    without_long_pauses(|| {
+        let silent = FakeServer::start(|command| {
+            (!command.starts_with("INFO")).then(|| "-ERR no\r\n".to_owned())
+        });
+        // Answers the first request, `INFO` for one section, but not `INFO` for all sections.
+        let failing =
+            FakeServer::start(|command| (command != "INFO").then(|| "-ERR no\r\n".to_owned()));
+        // The second server must answer its first request in time.
+        for (fake, timeout, expected) in [(silent, "100ms", 0), (failing, "2s", 1)] {
+            let output = redlock(&["doctor", "--json", "--timeout", timeout])
+                .env("REDLOCK_NODES", fake.url())
+                .output()
+                .unwrap();
+            let output = CommandOutput::new(output);
+            assert_eq!(output.code, Some(3), "{output:?}");
+            assert_eq!(output.json("findings")[0]["name"], "unreachable", "{output:?}");
+            let own = fake.received("INFO").iter().filter(|command| *command == "INFO").count();
+            assert_eq!(
+                (own, fake.received("PING").len()),
+                (expected, 0),
+                "{:?}",
+                fake.received("")
+            );
+        }
     });
-    // Answers the first request, `INFO` for one section, but not `INFO` for all sections.
-    let failing =
-        FakeServer::start(|command| (command != "INFO").then(|| "-ERR no\r\n".to_owned()));
-    // The second server must answer its first request in time.
-    for (fake, timeout, expected) in [(silent, "100ms", 0), (failing, "2s", 1)] {
-        let output = redlock(&["doctor", "--json", "--timeout", timeout])
-            .env("REDLOCK_NODES", fake.url())
-            .output()
-            .unwrap();
-        let output = CommandOutput::new(output);
-        assert_eq!(output.code, Some(3), "{output:?}");
-        assert_eq!(output.json("findings")[0]["name"], "unreachable", "{output:?}");
-        let own = fake.received("INFO").iter().filter(|command| *command == "INFO").count();
-        assert_eq!((own, fake.received("PING").len()), (expected, 0), "{:?}", fake.received(""));
-    }
 }
 
 #[test]
 fn the_test_lock_is_released_even_if_the_answer_is_lost() {
-    let fake = FakeServer::start(|command| match command {
-        lock if lock.contains("REDLOCK-DOCTOR:") => None,
-        info if info.starts_with("INFO") => {
-            let info = "redis_version:7.0.0\r\nrole:master\r\nmaxmemory:0\r\n";
-            Some(format!("${}\r\n{info}\r\n", info.len()))
-        }
-        _ => Some("-ERR no\r\n".to_owned()),
+    without_long_pauses(|| {
+        let fake = FakeServer::start(|command| match command {
+            lock if lock.contains("REDLOCK-DOCTOR:") => None,
+            info if info.starts_with("INFO") => {
+                let info = "redis_version:7.0.0\r\nrole:master\r\nmaxmemory:0\r\n";
+                Some(format!("${}\r\n{info}\r\n", info.len()))
+            }
+            _ => Some("-ERR no\r\n".to_owned()),
+        });
+        let output = redlock(&["doctor", "--json", "--timeout", "1s"])
+            .env("REDLOCK_NODES", fake.url())
+            .output()
+            .unwrap();
+        let output = CommandOutput::new(output);
+        let findings = output.json("findings");
+        let is_failed = |finding: &serde_json::Value| finding["name"] == "lock-failed";
+        assert!(findings.as_array().unwrap().iter().any(is_failed), "{output:?}");
+        let requests = fake.received("REDLOCK-DOCTOR:");
+        assert_eq!(requests.len(), 2, "{requests:?}");
+        assert!(requests[0].starts_with("SET ") && requests[0].contains(" PX "), "{requests:?}");
+        let release: Vec<_> = requests[1].split(' ').collect();
+        assert_eq!(
+            (release[0], release.len()),
+            ("EVALSHA", 5),
+            "script, key and token: {release:?}"
+        );
     });
-    let output = redlock(&["doctor", "--json", "--timeout", "1s"])
-        .env("REDLOCK_NODES", fake.url())
-        .output()
-        .unwrap();
-    let output = CommandOutput::new(output);
-    let findings = output.json("findings");
-    let is_failed = |finding: &serde_json::Value| finding["name"] == "lock-failed";
-    assert!(findings.as_array().unwrap().iter().any(is_failed), "{output:?}");
-    let requests = fake.received("REDLOCK-DOCTOR:");
-    assert_eq!(requests.len(), 2, "{requests:?}");
-    assert!(requests[0].starts_with("SET ") && requests[0].contains(" PX "), "{requests:?}");
-    let release: Vec<_> = requests[1].split(' ').collect();
-    assert_eq!((release[0], release.len()), ("EVALSHA", 5), "script, key and token: {release:?}");
 }
 
 #[test]

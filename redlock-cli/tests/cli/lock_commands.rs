@@ -2,7 +2,7 @@
 
 use std::{fs, io::Write, process::Stdio, time::Duration};
 
-use redlock_testkit::server::{Options, Server, Servers};
+use redlock_testkit::server::{Answer, FakeServer, Options, Server, Servers};
 
 use crate::support::{
     CommandOutput, RunningCommand, TestCli, redlock, wait_until, without_long_pauses,
@@ -30,17 +30,20 @@ fn lock_prints_the_token_that_unlocks() {
 
 #[test]
 fn a_held_lock_is_acquired_only_by_waiting() {
-    let cli = TestCli::start();
-    let token = cli.lock("a", "60s");
-    let refused = cli.run(&["lock", "a", "10s"]);
-    assert_eq!((refused.code, &*refused.stdout), (Some(1), ""), "{refused:?}");
-    assert!(!refused.stderr.contains(&token), "{refused:?}");
-    let waited = cli.run(&["lock", "a", "10s", "--wait", "200ms"]);
-    assert_eq!((waited.code, &*waited.stdout), (Some(1), ""), "{waited:?}");
-    let mut waiter = RunningCommand::start(&mut cli.command(&["lock", "a", "10s", "--wait", "1m"]));
-    assert_eq!(cli.run(&["unlock", "a", &token]).code, Some(0));
-    assert_eq!(waiter.next_line().len(), 40);
-    assert_eq!(waiter.wait().0, Some(0));
+    without_long_pauses(|| {
+        let cli = TestCli::start();
+        let token = cli.lock("a", "60s");
+        let refused = cli.run(&["lock", "a", "10s"]);
+        assert_eq!((refused.code, &*refused.stdout), (Some(1), ""), "{refused:?}");
+        assert!(!refused.stderr.contains(&token), "{refused:?}");
+        let waited = cli.run(&["lock", "a", "10s", "--wait", "200ms"]);
+        assert_eq!((waited.code, &*waited.stdout), (Some(1), ""), "{waited:?}");
+        let mut waiter =
+            RunningCommand::start(&mut cli.command(&["lock", "a", "10s", "--wait", "1m"]));
+        assert_eq!(cli.run(&["unlock", "a", &token]).code, Some(0));
+        assert_eq!(waiter.next_line().len(), 40);
+        assert_eq!(waiter.wait().0, Some(0));
+    });
 }
 
 #[test]
@@ -260,30 +263,21 @@ fn an_interrupted_waiter_acquires_nothing() {
 #[cfg(unix)]
 #[test]
 fn an_interrupted_acquire_is_released() {
-    let cli = TestCli::start();
-    cli.lock("a", "10m");
-    let mut waiter = RunningCommand::start(&mut cli.command(&[
-        "lock",
-        "a",
-        "10m",
-        "--wait",
-        "1m",
-        "--timeout",
-        "2m",
-    ]));
-    wait_for_subscriber(&cli);
-    // While two of the three servers are suspended, the acquire sets one key but cannot complete.
-    cli.servers[1].stop();
-    cli.servers[2].stop();
-    cli.servers[0].cmd::<()>(&["DEL", "a"]).unwrap();
-    let channels: Vec<String> = cli.servers[0].cmd(&["PUBSUB", "CHANNELS"]).unwrap();
-    cli.servers[0].cmd::<()>(&["PUBLISH", &channels[0], "- 1"]).unwrap();
-    let has_key = || cli.servers[0].cmd::<Option<String>>(&["GET", "a"]).unwrap().is_some();
-    wait_until("the first node has the key", has_key);
-    waiter.signal(rustix::process::Signal::INT);
-    let (code, stderr) = waiter.wait();
-    assert_eq!(code, Some(130), "{stderr}");
-    assert!(!has_key());
+    without_long_pauses(|| {
+        let cli = TestCli::start();
+        // Two of the three servers never answer, so the acquire sets one key but cannot complete.
+        let silent = [1, 2].map(|index| FakeServer::start(&cli.servers[index]).unwrap());
+        silent.iter().for_each(|fake| fake.answer("SET", Answer::Silence));
+        let urls = [cli.servers[0].url(), silent[0].url(), silent[1].url()];
+        let mut command = redlock(&["lock", "a", "10m", "--wait", "2m", "--timeout", "2m"]);
+        let mut waiter = RunningCommand::start(command.env("REDLOCK_NODES", urls.join(" ")));
+        let has_key = || cli.servers[0].cmd::<Option<String>>(&["GET", "a"]).unwrap().is_some();
+        wait_until("the first node has the key", has_key);
+        waiter.signal(rustix::process::Signal::INT);
+        let (code, stderr) = waiter.wait();
+        assert_eq!(code, Some(130), "{stderr}");
+        assert!(!has_key());
+    });
 }
 
 /// Waits until each server has a client that waits for a lock.

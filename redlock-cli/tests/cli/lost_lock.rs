@@ -89,7 +89,7 @@ impl Trial {
     fn start(cli: &TestCli, trial: usize) -> Self {
         let (name, millis) = (format!("a{trial}"), 2000 + 50 * trial as u64);
         let ttl = format!("{millis}ms");
-        let mut command = cli.command(&["run", &name, "--ttl", &ttl, "--grace", "1s"]);
+        let mut command = cli.with_default_timeout(&["run", &name, "--ttl", &ttl, "--grace", "1s"]);
         command.args(["--wait", "30s", "--", "sh", "-c", STUBBORN]);
         let mut running = RunningCommand::start(&mut command);
         let (group, ttl) = (running.next_line(), Duration::from_millis(millis));
@@ -116,7 +116,7 @@ fn the_command_has_time_to_clean_up_after_sigterm() {
         let script = "trap 'echo cleaning up; sleep 0.2; echo done; exit 0' TERM; echo $$; \
                       while :; do sleep 0.01; done";
         let args = ["run", "a", "--ttl", "61500ms", "--grace", "1m", "--", "sh", "-c", script];
-        let mut running = RunningCommand::start(&mut cli.command(&args));
+        let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
         let group = running.next_line();
         cli.stop_servers();
         assert_eq!(running.next_line(), "cleaning up");
@@ -133,7 +133,7 @@ fn the_command_is_stopped_if_another_client_has_the_lock() {
     without_long_pauses(|| {
         let cli = TestCli::start();
         let args = ["run", "a", "--ttl", "3s", "--wait", "30s", "--", "sh", "-c", STUBBORN];
-        let mut running = RunningCommand::start(&mut cli.command(&args));
+        let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
         let group = running.next_line();
         for server in cli.servers.iter() {
             server.cmd::<()>(&["SET", "a", "another", "PX", "60000"]).unwrap();
@@ -179,7 +179,7 @@ fn a_suspended_command_is_killed() {
             "-c",
             "echo $$; kill -STOP $$; sleep 100",
         ];
-        let mut running = RunningCommand::start(&mut cli.command(&args));
+        let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
         let group = running.next_line();
         cli.stop_servers();
         let (code, stderr) = running.wait();
@@ -194,7 +194,7 @@ fn the_command_is_stopped_when_a_suspended_run_continues() {
     without_long_pauses(|| {
         let cli = TestCli::start();
         let args = ["run", "a", "--ttl", "2s", "--wait", "30s", "--", "sh", "-c", STUBBORN];
-        let mut running = RunningCommand::start(&mut cli.command(&args));
+        let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
         let group = running.next_line();
         running.signal(Signal::STOP);
         wait_until("the lock has expired", || cli.holders("a") == vec![None; 3]);

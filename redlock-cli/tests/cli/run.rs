@@ -12,7 +12,9 @@ use rustix::process::{Pid, Signal, test_kill_process_group};
 
 use crate::{
     lock_commands::wait_for_subscriber,
-    support::{CommandOutput, RunningCommand, TestCli, wait_until, without_long_pauses},
+    support::{
+        CommandOutput, LONG_TIMEOUT, RunningCommand, TestCli, wait_until, without_long_pauses,
+    },
 };
 
 /// Whether a process group has any processes.
@@ -127,7 +129,7 @@ fn the_lock_is_renewed_while_the_command_runs() {
     without_long_pauses(|| {
         let cli = TestCli::start();
         let (reader, writer) = std::io::pipe().unwrap();
-        let mut command = cli.command(&["run", "a", "--ttl", "7s", "--grace", "1s"]);
+        let mut command = cli.with_default_timeout(&["run", "a", "--ttl", "7s", "--grace", "1s"]);
         command.args(["--", "sh", "-c", "echo; read end; exit 9"]);
         let mut running = RunningCommand::start(command.stdin(reader));
         running.next_line();
@@ -215,7 +217,7 @@ fn ignored_signals_stay_ignored() {
     for (name, signal) in [("HUP", Signal::HUP), ("INT", Signal::INT), ("QUIT", Signal::QUIT)] {
         let mut command = Command::new("sh");
         command.args(["-c", &format!("trap '' {name}; exec \"$@\""), "sh"]);
-        command.args([env!("CARGO_BIN_EXE_redlock"), "run", "a", "--", "sh", "-c"]);
+        command.args([env!("CARGO_BIN_EXE_redlock"), "run", name, LONG_TIMEOUT, "--", "sh", "-c"]);
         command.arg(format!("echo ready; kill -{name} $$; read line; echo survived; exit 7"));
         let (reader, writer) = std::io::pipe().unwrap();
         command.env("REDLOCK_NODES", cli.servers.urls().join(" ")).stdin(reader);
@@ -369,7 +371,7 @@ fn a_suspended_command_keeps_its_lock_and_can_be_terminated() {
         // (state T).
         let script = "echo $$; exec sleep 100";
         let args = ["run", "a", "--ttl", "7s", "--grace", "1s", "--", "sh", "-c", script];
-        let mut running = RunningCommand::start(&mut cli.command(&args));
+        let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
         let command = running.next_line();
         let state = || {
             let stat = fs::read_to_string(Path::new("/proc").join(&command).join("stat")).unwrap();

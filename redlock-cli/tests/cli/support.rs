@@ -13,6 +13,9 @@ use redlock_testkit::server::{Server, Servers, without_pauses};
 /// Longer than any operation takes on a busy machine.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
 
+/// A node timeout for a busy machine. It must be shorter than the TTL, which is 10 s by default in `doctor`.
+pub(crate) const LONG_TIMEOUT: &str = "--timeout=9s";
+
 /// Runs `redlock` commands with several servers.
 pub(crate) struct TestCli {
     pub(crate) servers: Servers,
@@ -31,9 +34,14 @@ impl TestCli {
         Self { servers: Servers::start(3).unwrap() }
     }
 
-    /// Prepares a command with these servers.
+    /// Prepares a command with these servers and [`LONG_TIMEOUT`]. A `--timeout` in `args` overrides it.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
-        let mut command = redlock(args);
+        self.with_default_timeout(&[&[LONG_TIMEOUT], args].concat())
+    }
+
+    /// Prepares a command with a TTL that is too short for [`LONG_TIMEOUT`]. Use it in [`without_long_pauses`].
+    pub(crate) fn with_default_timeout(&self, args: &[&str]) -> Command {
+        let mut command = isolated(args);
         command.env("REDLOCK_NODES", self.servers.urls().join(" "));
         command
     }
@@ -110,8 +118,13 @@ impl CommandOutput {
     }
 }
 
-/// Prepares a command without servers. Settings of the test's environment do not affect it.
+/// Prepares a command without servers, and with [`LONG_TIMEOUT`]. A `--timeout` in `args` overrides it.
 pub(crate) fn redlock(args: &[&str]) -> Command {
+    isolated(&[&[LONG_TIMEOUT], args].concat())
+}
+
+/// Prepares a command that the settings of the test's environment do not affect.
+fn isolated(args: &[&str]) -> Command {
     // Isolate the command from how the tests were started: in a terminal, under `nohup` (which
     // ignores SIGHUP), or as a background job (which ignores SIGINT).
     let mut command = Command::new("setsid");

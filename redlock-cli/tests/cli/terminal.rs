@@ -5,9 +5,9 @@ use std::{
     process::Command,
 };
 
-use crate::support::{RunningCommand, TestCli, wait_until, without_long_pauses};
+use crate::support::{LONG_TIMEOUT, RunningCommand, TestCli, wait_until, without_long_pauses};
 
-/// Runs a shell command in a new terminal. `$REDLOCK` is the program.
+/// Runs a shell command in a new terminal. `$REDLOCK` is the program, and `$TIMEOUT` is [`LONG_TIMEOUT`].
 fn start_in_terminal(cli: &TestCli, shell_command: &str) -> (RunningCommand, PipeWriter) {
     let (input, keyboard) = pipe().unwrap();
     // The tests may have been started in the background, where Ctrl-C is ignored.
@@ -15,6 +15,7 @@ fn start_in_terminal(cli: &TestCli, shell_command: &str) -> (RunningCommand, Pip
     command.args(["--default-signal", "script", "-qec", shell_command, "/dev/null"]).stdin(input);
     command.env("REDLOCK", env!("CARGO_BIN_EXE_redlock")).env("SHELL", "/bin/sh");
     command.env("REDLOCK_NODES", cli.servers.urls().join(" ")).env("PS1", "").env("LC_ALL", "C");
+    command.env("TIMEOUT", LONG_TIMEOUT);
     (RunningCommand::start(&mut command), keyboard)
 }
 
@@ -32,8 +33,9 @@ const CTRL_Z: &[u8] = b"\x1a";
 fn the_command_can_read_from_the_terminal() {
     let cli = TestCli::start();
     for (input, pipeline) in [("", ""), ("</dev/tty", ""), ("</dev/tty", "| cat")] {
+        // Each round has its own name, because a slow server may still store the previous key.
         let command = format!(
-            "\"$REDLOCK\" run a -- sh -c 'echo ready; read a {input}; echo \"got $a\"' {pipeline}"
+            "\"$REDLOCK\" run $TIMEOUT a$$ -- sh -c 'echo ready; read a {input}; echo \"got $a\"' {pipeline}"
         );
         let (mut running, mut keyboard) = start_in_terminal(&cli, &command);
         wait_for_line(&mut running, "ready");
@@ -46,7 +48,7 @@ fn the_command_can_read_from_the_terminal() {
 #[test]
 fn a_script_can_read_from_the_terminal_after_the_command() {
     let cli = TestCli::start();
-    let script = "\"$REDLOCK\" run a -- true; echo ready; read a; echo \"got $a\"";
+    let script = "\"$REDLOCK\" run $TIMEOUT a -- true; echo ready; read a; echo \"got $a\"";
     let (mut running, mut keyboard) = start_in_terminal(&cli, script);
     wait_for_line(&mut running, "ready");
     keyboard.write_all(b"hello\n").unwrap();
@@ -58,10 +60,13 @@ fn a_script_can_read_from_the_terminal_after_the_command() {
 fn ctrl_z_suspends_the_command_and_returns_to_the_shell() {
     let cli = TestCli::start();
     let (mut running, mut keyboard) = start_in_terminal(&cli, SHELL);
-    for nested in ["", "\"$REDLOCK\" run b --"] {
+    for nested in ["", "\"$REDLOCK\" run $TIMEOUT b --"] {
         let script = "sh -c 'echo ready; read a </dev/tty; echo \"got $a\"'";
-        writeln!(keyboard, "\"$REDLOCK\" run a --pass-nodes --ttl 10m -- {nested} {script}")
-            .unwrap();
+        writeln!(
+            keyboard,
+            "\"$REDLOCK\" run $TIMEOUT a --pass-nodes --ttl 10m -- {nested} {script}"
+        )
+        .unwrap();
         wait_for_line(&mut running, "ready");
         keyboard.write_all(CTRL_Z).unwrap();
         wait_for_line(&mut running, "[1]+  Stopped");
@@ -97,7 +102,8 @@ fn the_lock_is_not_suspended_if_another_program_needs_the_terminal() {
     let script = "trap \"kill -TTIN $PPID; kill -USR2 $PPID\" USR1; \
                   trap \"echo forwarded; exit\" USR2; \
                   kill -USR1 $PPID; while :; do sleep 0.01; done";
-    writeln!(keyboard, "\"$REDLOCK\" run a --ttl 10m -- sh -c '{script}'; exit 7").unwrap();
+    writeln!(keyboard, "\"$REDLOCK\" run $TIMEOUT a --ttl 10m -- sh -c '{script}'; exit 7")
+        .unwrap();
     wait_for_line(&mut running, "forwarded");
     assert_eq!(running.wait().0, Some(7));
 }
