@@ -7,19 +7,29 @@ use redlock_core::{
 };
 
 use super::context::{
-    Context, RuleFailure, RuleResult, SLOWEST, ensure, granted, millis, resource, token,
+    ATTEMPTS, Context, RuleFailure, RuleResult, SLOWEST, ensure, granted, millis, resource, token,
 };
 use crate::NodeExt;
 
 pub(super) async fn nothing_is_granted_in_quarantine(context: &Context<'_>) -> RuleResult {
     let (name, mine, max_ttl) = (resource("r"), token("mine"), millis(MAX_TTL));
-    let before = context.now();
-    let node = context.subject.open_in_quarantine(max_ttl).await?;
-    let opened = context.now();
-    let remaining = quarantined(node.acquire(&name, &mine, max_ttl).await)?;
-    if node.supports(Capability::Fencing) {
-        quarantined(node.acquire_fenced(&name, &mine, max_ttl, Fence::default()).await)?;
-    }
+    let mut attempts = 0;
+    let (node, before, opened, remaining) = loop {
+        let before = context.now();
+        let node = context.subject.open_in_quarantine(max_ttl).await?;
+        let opened = context.now();
+        let mut remaining = quarantined(node.acquire(&name, &mine, max_ttl).await);
+        if remaining.is_ok() && node.supports(Capability::Fencing) {
+            let fenced = node.acquire_fenced(&name, &mine, max_ttl, Fence::default()).await;
+            remaining = quarantined(fenced).and(remaining);
+        }
+        attempts += 1;
+        // On a slow machine, the quarantine may have ended before the requests arrived.
+        let is_late = context.now().since(before) >= max_ttl.get();
+        if remaining.is_ok() || !is_late || attempts == ATTEMPTS {
+            break (node, before, opened, remaining?);
+        }
+    };
     let whole = RestartPolicy::Quarantine { max_ttl }.quarantine(Drift::default());
     let passed = context.now().since(before);
     let plausible =

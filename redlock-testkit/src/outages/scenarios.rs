@@ -8,7 +8,7 @@ use std::{
 };
 
 use futures::{StreamExt, future};
-use redlock_core::{Capability, LockNode, Operation, Redlock, Resource};
+use redlock_core::{Capability, FailureKind, LockNode, Operation, Redlock, Resource};
 use tokio::time::sleep;
 
 use super::{
@@ -260,7 +260,10 @@ async fn rejected_subscriptions(harness: &mut Harness, node: &dyn LockNode) -> R
             }
             sleep(PAUSE).await;
         };
-        in_time(node.notify(&name)).await??;
+        // A slow server sends the notification even if the call has timed out.
+        if let Err(error) = in_time(node.notify(&name)).await? {
+            ensure(error.kind() == FailureKind::TimedOut, || error.to_string())?;
+        }
         let notification = in_time(notifications.next()).await?;
         ensure(notification.is_some(), || "the subscription has ended".to_owned())?;
         drop(notifications);

@@ -75,6 +75,9 @@ impl Sentinel {
                 let sentinel = Options { config_file: Some(file), ..of_sentinels.clone() };
                 let sentinel = sentinel.args(["--sentinel"]).start()?;
                 shorten_periods(&sentinel);
+                // After a pause of two seconds, a sentinel would do nothing for half a minute (TILT mode). By then,
+                // the replica of a dead master is too outdated to be promoted. This command needs Redis 7.
+                let _ = sentinel.cmd::<()>(&["SENTINEL", "DEBUG", "TILT-TRIGGER", "3600000"]);
                 Ok(sentinel)
             })
             .collect::<Result<Vec<_>, ServerError>>()?;
