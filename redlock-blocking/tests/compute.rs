@@ -136,6 +136,7 @@ fn nothing_is_computed_if_the_lock_or_the_cache_fails() {
     let error = request().timeout(50 * MS).run(compute).unwrap_err();
     assert!(matches!(error, ComputeError::Lock(Error::TimedOut { .. })), "{error:?}");
     drop(other);
+    assert!(redlock.settled(LONG).unwrap());
 
     cache.fault_reads(CacheFault::Fail);
     let error = request().run(compute).unwrap_err();

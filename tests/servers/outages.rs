@@ -16,6 +16,8 @@ async fn one_hanging_server_of_five_does_not_delay_locks() {
     let servers = five();
     let redlock = redlock(&servers);
     redlock.lock("r").await.unwrap().release().await;
+    // Waits until the slower nodes are connected, too.
+    redlock.settled().await;
     servers[4].stop();
     for round in 0..100 {
         // Each round has its own name, because a slow server may still store the previous key.

@@ -44,12 +44,14 @@ fn two_hundred_programs_in_a_row_find_the_lock_free() {
 /// `process::exit` runs no destructors.
 #[test]
 fn process_exit_leaves_the_lock_until_its_ttl_has_passed() {
-    let servers = Servers::start(1).unwrap();
-    let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
-    assert!(program.arg("exit").args(servers.urls()).status().unwrap().success());
-    assert_eq!(count_keys(&servers), 1);
-    let left: i64 = servers[0].cmd(&["PTTL", "job"]).unwrap();
-    assert!((1..=10_000).contains(&left), "{left}");
+    without_pauses(ALLOWED_PAUSE, || {
+        let servers = Servers::start(1).unwrap();
+        let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
+        assert!(program.arg("exit").args(servers.urls()).status().unwrap().success());
+        assert_eq!(count_keys(&servers), 1);
+        let left: i64 = servers[0].cmd(&["PTTL", "job"]).unwrap();
+        assert!((1..=10_000).contains(&left), "{left}");
+    });
 }
 
 #[test]

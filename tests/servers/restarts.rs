@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use redlock_testkit::server::{Server, Servers};
 use redlocks::{
     Redlock, Renewal,
-    node::{FailureKind, Ttl},
+    node::{FailureKind, NodeError, Ttl},
     redis_rs::RedisNode,
     settings::RestartPolicy,
 };
@@ -27,14 +28,16 @@ fn over(urls: [String; 3], policy: RestartPolicy, ttl: Duration) -> Redlock {
 
 /// Waits until all these servers vote.
 async fn wait_until_ready(servers: &[Server], policy: RestartPolicy) {
-    for server in servers {
+    // A quarantine begins with the first request, so all servers get one at once.
+    let wait = async |server: &Server| {
         let node = node(&server.url(), policy);
         while let Err(error) = node.check().await {
             let kinds = [FailureKind::Quarantined, FailureKind::Unreachable, FailureKind::Closed];
             assert!(kinds.contains(&error.kind()), "{error}");
             tokio::time::sleep(error.quarantine().unwrap_or(20 * MS)).await;
         }
-    }
+    };
+    join_all(servers.iter().map(wait)).await;
 }
 
 /// What another client observed while a lock was held.
@@ -62,13 +65,15 @@ async fn restart_while_locked(policy: RestartPolicy, ttl: Duration) -> Observed 
     let mut observed = Observed::default();
     // The first attempts may fail because the connection has ended.
     while held.is_valid() && !observed.overlap {
-        match other.lock("r").try_acquire().await {
-            Ok(Some(both)) => {
+        // Makes one attempt. Whether `try_acquire` returns a report depends on the order of the answers.
+        match other.lock("r").timeout(Duration::ZERO).await {
+            Ok(both) => {
                 observed.overlap = held.is_valid() && both.is_valid();
                 both.release().await;
             }
-            refused => {
-                observed.quarantines += u32::from(format!("{refused:?}").contains("quarantine"));
+            Err(error) => {
+                let restarted = error.report().unwrap().nodes()[1].error().map(NodeError::kind);
+                observed.quarantines += u32::from(restarted == Some(FailureKind::Quarantined));
                 tokio::time::sleep(20 * MS).await;
             }
         }

@@ -32,6 +32,8 @@ async fn a_fault_of_one_node_does_not_delay_locks() {
         let urls = servers[1..].iter().map(Server::url).chain([proxy.url()]);
         let redlock = over(urls, node);
         redlock.lock("r").await.unwrap().release().await;
+        // Waits until the slower nodes are connected, too.
+        redlock.settled().await;
         fault(&servers[0], &proxy);
         for round in 0..20 {
             // Each round has its own name, because a slow node may still store the previous key.

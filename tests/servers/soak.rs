@@ -179,6 +179,8 @@ async fn a_server_that_hung_under_load_keeps_no_keys() {
     let servers = five();
     let redlock = redlock(&servers);
     redlock.lock("warm").await.unwrap().release().await;
+    // Waits until the slower nodes are connected, too.
+    redlock.settled().await;
     servers[2].stop();
     let mut workers = JoinSet::new();
     for task in 0..50 {
