@@ -14,7 +14,10 @@ use redlock_testkit::{
 };
 use tokio::{task::spawn_blocking, time::timeout};
 
-use crate::common::{HOUR, PATIENCE, RETURN, exists, patient, resource, token, ttl, until, votes};
+use crate::common::{
+    HOUR, PATIENCE, RETURN, exists, patient, resource, token, ttl, until, votes,
+    without_long_pauses,
+};
 
 /// Starts a master with a password, and a sentinel with another one.
 async fn start_with_passwords(replicas: usize, password: Option<&str>) -> Sentinel {
@@ -39,64 +42,68 @@ fn at_port(deployment: &Sentinel, port: u16) -> String {
 /// A closed port.
 const NOWHERE: u16 = 1;
 
-#[tokio::test]
-async fn after_a_failover_the_new_master_votes() {
-    let mut deployment = start_with_passwords(1, Some("s-secret")).await;
-    // The first sentinel is unreachable.
-    let node = open_master(&[&at_port(&deployment, NOWHERE), &deployment.urls()[0]]);
-    assert_eq!(node.inspect(&resource("r")).await.unwrap(), KeyState::Free);
-    assert!(votes(&node).await);
-    assert_eq!(deployment.master().unwrap().calls("set").unwrap(), 1);
-    let before = node.server_id();
-    assert!(before.is_some());
+#[test]
+fn after_a_failover_the_new_master_votes() {
+    without_long_pauses(async || {
+        let mut deployment = start_with_passwords(1, Some("s-secret")).await;
+        // The first sentinel is unreachable.
+        let node = open_master(&[&at_port(&deployment, NOWHERE), &deployment.urls()[0]]);
+        assert_eq!(node.inspect(&resource("r")).await.unwrap(), KeyState::Free);
+        assert!(votes(&node).await);
+        assert_eq!(deployment.master().unwrap().calls("set").unwrap(), 1);
+        let before = node.server_id();
+        assert!(before.is_some());
 
-    deployment.master_mut().unwrap().kill();
-    assert!(!votes(&node).await);
-    let deployment = spawn_blocking(move || {
-        let former = deployment.servers()[0].port();
-        deployment.wait_for_promotion(former).unwrap();
-        deployment
+        deployment.master_mut().unwrap().kill();
+        assert!(!votes(&node).await);
+        let deployment = spawn_blocking(move || {
+            let former = deployment.servers()[0].port();
+            deployment.wait_for_promotion(former).unwrap();
+            deployment
+        });
+        let deployment = deployment.await.unwrap();
+        let replica = deployment.master().unwrap();
+        until(2 * RETURN, || votes(&node)).await;
+        assert_ne!(node.server_id(), before);
+        let (name, mine) = (resource("r"), token("mine"));
+        assert_eq!(node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
+        assert!(exists(replica, "r"));
+        // A demoted master rejects the request.
+        replica.cmd::<()>(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
+        let error = node.acquire(&resource("x"), &mine, ttl(HOUR)).await.unwrap_err();
+        assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
+        assert!(error.to_string().contains("READONLY"), "{error}");
+        // The sentinel still reports the demoted server as master, but the node checks the role itself.
+        let error = node.acquire(&resource("x"), &mine, ttl(HOUR)).await.unwrap_err();
+        assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
+        assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
+        assert!(error.to_string().contains("it is a replica"), "{error}");
     });
-    let deployment = deployment.await.unwrap();
-    let replica = deployment.master().unwrap();
-    until(2 * RETURN, || votes(&node)).await;
-    assert_ne!(node.server_id(), before);
-    let (name, mine) = (resource("r"), token("mine"));
-    assert_eq!(node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
-    assert!(exists(replica, "r"));
-    // A demoted master rejects the request.
-    replica.cmd::<()>(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
-    let error = node.acquire(&resource("x"), &mine, ttl(HOUR)).await.unwrap_err();
-    assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
-    assert!(error.to_string().contains("READONLY"), "{error}");
-    // The sentinel still reports the demoted server as master, but the node checks the role itself.
-    let error = node.acquire(&resource("x"), &mine, ttl(HOUR)).await.unwrap_err();
-    assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
-    assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
-    assert!(error.to_string().contains("it is a replica"), "{error}");
 }
 
-#[tokio::test]
-async fn unreachable_sentinels_and_unknown_names_are_errors() {
-    let deployment = start_with_passwords(0, Some("s-secret")).await;
-    let sentinel = &*deployment.urls()[0];
-    let node = open_master(&[sentinel]);
-    assert!(votes(&node).await);
-    // The master needs a password.
-    let anonymous = patient(FredNode::sentinel(Sentinel::NAME, [sentinel]).unwrap());
-    let error = anonymous.inspect(&resource("r")).await.unwrap_err();
-    assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
-    assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
-    let unknown = patient(FredNode::sentinel_with("other", [sentinel], MASTER).unwrap());
-    let alone = open_master(&[&at_port(&deployment, NOWHERE)]);
-    for (node, kind) in [(unknown, FailureKind::Rejected), (alone, FailureKind::Unreachable)] {
-        let error = node.inspect(&resource("r")).await.unwrap_err();
-        assert_eq!(error.kind(), kind, "{error}");
+#[test]
+fn unreachable_sentinels_and_unknown_names_are_errors() {
+    without_long_pauses(async || {
+        let deployment = start_with_passwords(0, Some("s-secret")).await;
+        let sentinel = &*deployment.urls()[0];
+        let node = open_master(&[sentinel]);
+        assert!(votes(&node).await);
+        // The master needs a password.
+        let anonymous = patient(FredNode::sentinel(Sentinel::NAME, [sentinel]).unwrap());
+        let error = anonymous.inspect(&resource("r")).await.unwrap_err();
+        assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
         assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
-    }
-    drop(node);
-    let master = deployment.master().unwrap();
-    until(PATIENCE, || async { master.connections().unwrap().len() <= OF_THE_SENTINEL }).await;
+        let unknown = patient(FredNode::sentinel_with("other", [sentinel], MASTER).unwrap());
+        let alone = open_master(&[&at_port(&deployment, NOWHERE)]);
+        for (node, kind) in [(unknown, FailureKind::Rejected), (alone, FailureKind::Unreachable)] {
+            let error = node.inspect(&resource("r")).await.unwrap_err();
+            assert_eq!(error.kind(), kind, "{error}");
+            assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
+        }
+        drop(node);
+        let master = deployment.master().unwrap();
+        until(PATIENCE, || async { master.connections().unwrap().len() <= OF_THE_SENTINEL }).await;
+    });
 }
 
 #[tokio::test]

@@ -231,6 +231,8 @@ async fn a_master_that_hangs_affects_only_its_own_resources() {
 async fn one_reachable_server_is_enough_to_find_the_cluster() {
     let mut cluster = partial();
     let kept = name_on(&cluster, 1);
+    // Otherwise, the last master stops serving ten seconds after it has lost the others.
+    cluster[1].cmd::<()>(&["CONFIG", "SET", "cluster-node-timeout", "600000"]).unwrap();
     cluster[0].kill();
     let node = node(&cluster);
     until(PATIENCE, || votes_on(&node, &kept)).await;

@@ -194,7 +194,7 @@ async fn without_permission_for_signals_locks_can_be_released() {
         .start()
         .unwrap();
     for user in ["signal", "push", "end", "enough"] {
-        let node = open(&server.url_of(user).unwrap());
+        let node = open(&server.url_of(user).unwrap()).signal_lifetime(ttl(HOUR));
         take(&node, "mine").await;
         release(&node, "mine").await;
         assert_eq!(server.keys().unwrap().len(), usize::from(user == "enough"), "{user}");

@@ -8,7 +8,7 @@ use redlock_testkit::{NodeExt, server::Server};
 use tokio::time::timeout;
 
 use crate::{
-    common::{HOUR, PATIENCE, has_ttl, pttl, resource, token, ttl, until},
+    common::{HOUR, PATIENCE, has_ttl, pttl, resource, token, ttl, until, without_long_pauses},
     python_lock::{
         blocked, blocked_client, next, node, open, release, settled, signals, subscribed, take,
         waiting,
@@ -90,22 +90,24 @@ async fn no_signal_is_left_if_the_lock_is_acquired_again_soon() {
     assert!(server.calls("exists").unwrap() > 0, "the node has not checked the lock");
 }
 
-#[tokio::test]
-async fn each_release_wakes_one_waiter() {
-    let server = Server::start().unwrap();
-    let node = node(&server);
-    take(&node, "a").await;
-    let mut first = waiting(&node, &server).await;
-    let mut second = waiting(&node, &server).await;
-    // The lock is released, and acquired again at once.
-    let handed_on = "redis.call('RPUSH', 'lock-signal:r', 1) redis.call('SET', 'lock:r', 'b')";
-    server.cmd::<()>(&["EVAL", handed_on, "0"]).unwrap();
-    assert_eq!(next(&mut first).await, Notification { released_by: None, subscribers: 1 });
-    assert_eq!(signals(&server), 0, "the signal is taken");
-    assert!(second.next().now_or_never().is_none(), "only one is woken");
-    drop(first);
-    release(&node, "b").await;
-    next(&mut second).await;
+#[test]
+fn each_release_wakes_one_waiter() {
+    without_long_pauses(async || {
+        let server = Server::start().unwrap();
+        let node = node(&server);
+        take(&node, "a").await;
+        let mut first = waiting(&node, &server).await;
+        let mut second = waiting(&node, &server).await;
+        // The lock is released, and acquired again at once.
+        let handed_on = "redis.call('RPUSH', 'lock-signal:r', 1) redis.call('SET', 'lock:r', 'b')";
+        server.cmd::<()>(&["EVAL", handed_on, "0"]).unwrap();
+        assert_eq!(next(&mut first).await, Notification { released_by: None, subscribers: 1 });
+        assert_eq!(signals(&server), 0, "the signal is taken");
+        assert!(second.next().now_or_never().is_none(), "only one is woken");
+        drop(first);
+        release(&node, "b").await;
+        next(&mut second).await;
+    });
 }
 
 #[tokio::test]
@@ -122,26 +124,28 @@ async fn a_new_waiter_receives_an_earlier_signal() {
     assert_eq!(signals(&server), 0);
 }
 
-#[tokio::test]
-async fn a_waiter_returns_a_signal_that_it_has_not_used() {
-    let server = Server::start().unwrap();
-    let node = node(&server);
-    // The waiter may have read the notification or not.
-    for is_read in [false, true] {
-        take(&node, "mine").await;
-        let mut notifications = waiting(&node, &server).await;
-        let other = blocked_client(&server).await;
-        release(&node, "mine").await;
-        // The first waiter gets the signal.
-        if is_read {
-            next(&mut notifications).await;
+#[test]
+fn a_waiter_returns_a_signal_that_it_has_not_used() {
+    without_long_pauses(async || {
+        let server = Server::start().unwrap();
+        let node = node(&server);
+        // The waiter may have read the notification or not.
+        for is_read in [false, true] {
+            take(&node, "mine").await;
+            let mut notifications = waiting(&node, &server).await;
+            let other = blocked_client(&server).await;
+            release(&node, "mine").await;
+            // The first waiter gets the signal.
+            if is_read {
+                next(&mut notifications).await;
+            }
+            assert!(!other.is_finished());
+            drop(notifications);
+            assert!(timeout(PATIENCE, other).await.unwrap().unwrap());
+            settled().await;
+            assert_eq!(server.keys().unwrap(), Vec::<String>::new(), "keys are left");
         }
-        assert!(!other.is_finished());
-        drop(notifications);
-        assert!(timeout(PATIENCE, other).await.unwrap().unwrap());
-        settled().await;
-        assert_eq!(server.keys().unwrap(), Vec::<String>::new(), "keys are left");
-    }
+    });
 }
 
 #[tokio::test]
@@ -163,8 +167,8 @@ async fn no_signal_is_lost_when_a_waiter_is_dropped_during_a_release() {
     let server = Server::start().unwrap();
     let node = node(&server);
     for round in 0..200_u64 {
-        let mut notifications = waiting(&node, &server).await;
         take(&node, "mine").await;
+        let mut notifications = waiting(&node, &server).await;
         let other = blocked_client(&server).await;
         let going = tokio::spawn(async move {
             // Vary the timing: before, during and after the arrival of the signal.
@@ -200,20 +204,22 @@ async fn no_signal_is_lost_when_subscribing_is_dropped_at_any_poll() {
     assert!(finished);
 }
 
-#[tokio::test]
-async fn only_waiters_have_connections_of_their_own() {
-    let server = Server::start().unwrap();
-    let node = node(&server);
-    take(&node, "mine").await;
-    let streams = [waiting(&node, &server).await, waiting(&node, &server).await];
-    assert_eq!(server.connections().unwrap().len(), 3);
-    drop(streams);
-    settled().await;
-    until(PATIENCE, async || server.connections().unwrap().len() == 1).await;
-    // Older servers count all subcommands of `CLIENT` together.
-    let unblocked = server.calls("client|unblock").unwrap() + server.calls("client").unwrap();
-    assert!(unblocked >= 2, "the waits were not cancelled");
-    assert_eq!(server.keys().unwrap(), ["lock:r"]);
+#[test]
+fn only_waiters_have_connections_of_their_own() {
+    without_long_pauses(async || {
+        let server = Server::start().unwrap();
+        let node = node(&server);
+        take(&node, "mine").await;
+        let streams = [waiting(&node, &server).await, waiting(&node, &server).await];
+        assert_eq!(server.connections().unwrap().len(), 3);
+        drop(streams);
+        settled().await;
+        until(PATIENCE, async || server.connections().unwrap().len() == 1).await;
+        // Older servers count all subcommands of `CLIENT` together.
+        let unblocked = server.calls("client|unblock").unwrap() + server.calls("client").unwrap();
+        assert!(unblocked >= 2, "the waits were not cancelled");
+        assert_eq!(server.keys().unwrap(), ["lock:r"]);
+    });
 }
 
 #[tokio::test]

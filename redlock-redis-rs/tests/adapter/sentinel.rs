@@ -14,31 +14,36 @@ use redlock_testkit::{
 };
 use tokio::time::timeout;
 
-use crate::common::{HOUR, PATIENCE, RETURN, exists, patient, resource, token, ttl, until, votes};
+use crate::common::{
+    HOUR, PATIENCE, RETURN, exists, patient, resource, subscribe_with_retries, token, ttl, until,
+    votes, without_long_pauses,
+};
 
 fn node(deployment: &Sentinel) -> RedisNode {
     patient(RedisNode::sentinel(Sentinel::NAME, deployment.urls()).unwrap())
 }
 
-#[tokio::test]
-async fn the_node_is_the_master_that_the_sentinels_name() {
-    let deployment = Sentinel::start(1, 3).unwrap();
-    let node = node(&deployment);
-    assert_eq!(node.label(), "sentinel:main");
-    let (name, mine) = (resource("r"), token("mine"));
-    assert_eq!(node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
-    assert!(exists(deployment.master().unwrap(), "r"));
-    assert_eq!(node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(), Vote::granted());
-    assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
-    assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
-    assert!(node.server_id().is_some());
+#[test]
+fn the_node_is_the_master_that_the_sentinels_name() {
+    without_long_pauses(async || {
+        let deployment = Sentinel::start(1, 3).unwrap();
+        let node = node(&deployment);
+        assert_eq!(node.label(), "sentinel:main");
+        let (name, mine) = (resource("r"), token("mine"));
+        assert_eq!(node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
+        assert!(exists(deployment.master().unwrap(), "r"));
+        assert_eq!(node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(), Vote::granted());
+        assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
+        assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
+        assert!(node.server_id().is_some());
+    });
 }
 
 #[tokio::test]
 async fn after_a_failover_the_promoted_replica_votes() {
     let mut deployment = Sentinel::start(1, 3).unwrap();
     let node = node(&deployment);
-    assert!(votes(&node).await);
+    until(PATIENCE, || votes(&node)).await;
     let before = node.server_id();
     // The node sends no requests during the failover.
     let deployment = tokio::task::spawn_blocking(move || {
@@ -68,7 +73,7 @@ async fn votes_after(node: &RedisNode, event: impl FnOnce() + Send + 'static) {
 async fn after_a_promotion_the_node_leaves_a_master_that_hangs() {
     let deployment = Arc::new(Sentinel::start(1, 3).unwrap());
     let node = node(&deployment);
-    assert!(votes(&node).await);
+    until(PATIENCE, || votes(&node)).await;
     let before = node.server_id();
     let hangs = Arc::clone(&deployment);
     votes_after(&node, move || {
@@ -85,7 +90,7 @@ async fn the_node_leaves_a_former_master_that_still_grants_locks() {
     let deployment =
         Arc::new(tokio::task::spawn_blocking(|| Sentinel::start(1, 3).unwrap()).await.unwrap());
     let node = node(&deployment);
-    assert!(votes(&node).await);
+    until(PATIENCE, || votes(&node)).await;
     let before = node.server_id();
     let demotes = Arc::clone(&deployment);
     votes_after(&node, move || {
@@ -140,44 +145,52 @@ async fn hung_and_dead_sentinels_cause_no_delay() {
     until(RETURN, || votes(&node)).await;
 }
 
-#[tokio::test]
-async fn without_sentinels_the_node_is_unreachable() {
-    let mut deployment = Sentinel::start(0, 1).unwrap();
-    let node = node(&deployment);
-    let (name, mine) = (resource("r"), token("mine"));
-    deployment.sentinels()[0].kill();
-    let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
-    assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
-    assert_eq!(error.delivery(), Delivery::NotSent);
-    assert!(error.to_string().contains("none of its sentinels has answered"), "{error}");
-    deployment.sentinels()[0].restart().unwrap();
-    until(RETURN, || votes(&node)).await;
+#[test]
+fn without_sentinels_the_node_is_unreachable() {
+    without_long_pauses(async || {
+        let mut deployment = Sentinel::start(0, 1).unwrap();
+        let node = node(&deployment);
+        let (name, mine) = (resource("r"), token("mine"));
+        deployment.sentinels()[0].kill();
+        let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+        assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
+        assert_eq!(error.delivery(), Delivery::NotSent);
+        assert!(error.to_string().contains("none of its sentinels has answered"), "{error}");
+        deployment.sentinels()[0].restart().unwrap();
+        until(RETURN, || votes(&node)).await;
 
-    let unknown = RedisNode::sentinel("unknown", deployment.urls()).unwrap();
-    let error = unknown.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
-    assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
-    let words = "sentinel:unknown rejected the request: its sentinels know no master of this name";
-    assert_eq!(error.to_string(), words);
+        let unknown = RedisNode::sentinel("unknown", deployment.urls()).unwrap();
+        let error = unknown.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+        assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
+        let words =
+            "sentinel:unknown rejected the request: its sentinels know no master of this name";
+        assert_eq!(error.to_string(), words);
+    });
 }
 
-#[tokio::test]
-async fn sentinels_and_master_have_separate_passwords() {
-    let (of_servers, of_sentinels) =
-        (Options::new().password("secret"), Options::new().password("w0rd"));
-    let deployment = Sentinel::with(0, 1, &of_servers, &of_sentinels).unwrap();
-    let urls = deployment.urls();
-    let open = |master| patient(RedisNode::sentinel_with(Sentinel::NAME, &urls, master).unwrap());
-    assert!(votes(&open("redis://:secret@master/3")).await);
-    let (name, mine) = (resource("r"), token("mine"));
-    let error = open("redis://:w0rd@master").acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
-    assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+#[test]
+fn sentinels_and_master_have_separate_passwords() {
+    without_long_pauses(async || {
+        let (of_servers, of_sentinels) =
+            (Options::new().password("secret"), Options::new().password("w0rd"));
+        let deployment = Sentinel::with(0, 1, &of_servers, &of_sentinels).unwrap();
+        let urls = deployment.urls();
+        let open =
+            |master| patient(RedisNode::sentinel_with(Sentinel::NAME, &urls, master).unwrap());
+        assert!(votes(&open("redis://:secret@master/3")).await);
+        let (name, mine) = (resource("r"), token("mine"));
+        let error =
+            open("redis://:w0rd@master").acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+        assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
 
-    let keyless =
-        [format!("redis://127.0.0.1:{}", deployment.urls()[0].rsplit(':').next().unwrap())];
-    let node = RedisNode::sentinel_with(Sentinel::NAME, keyless, "redis://:secret@master").unwrap();
-    let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
-    assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
-    assert!(error.to_string().contains("none of its sentinels has answered"), "{error}");
+        let keyless =
+            [format!("redis://127.0.0.1:{}", deployment.urls()[0].rsplit(':').next().unwrap())];
+        let node =
+            RedisNode::sentinel_with(Sentinel::NAME, keyless, "redis://:secret@master").unwrap();
+        let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+        assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
+        assert!(error.to_string().contains("none of its sentinels has answered"), "{error}");
+    });
 }
 
 #[tokio::test]
@@ -189,7 +202,7 @@ async fn dropping_the_node_closes_its_connections_to_sentinels() {
         let clients: String = sentinel.cmd(&["CLIENT", "LIST"]).unwrap();
         clients.lines().filter(|line| line.contains("cmd=subscribe")).count()
     };
-    assert!(votes(&node).await);
+    until(PATIENCE, || votes(&node)).await;
     until(PATIENCE, async || listeners() == 1).await;
     drop(node);
     until(PATIENCE, async || listeners() == 0).await;
@@ -202,10 +215,10 @@ async fn after_a_switch_subscriptions_move_to_the_new_master() {
         Arc::new(tokio::task::spawn_blocking(|| Sentinel::start(1, 3).unwrap()).await.unwrap());
     // Both nodes subscribe, but only `active` also sends requests.
     let (active, passive) = (node(&deployment), node(&deployment));
-    assert!(votes(&active).await);
+    until(PATIENCE, || votes(&active)).await;
     let name = resource("r");
-    let subscribe = async |node: &RedisNode| node.subscribe(&name).await.ok();
-    let mut all = [subscribe(&active).await.unwrap(), subscribe(&passive).await.unwrap()];
+    let mut all =
+        [subscribe_with_retries(&active, "r").await, subscribe_with_retries(&passive, "r").await];
     let switching = Arc::clone(&deployment);
     let switched = tokio::task::spawn_blocking(move || {
         let former = switching.master().unwrap().port();
@@ -219,8 +232,7 @@ async fn after_a_switch_subscriptions_move_to_the_new_master() {
     for node in [&active, &passive] {
         // A new connection for commands may end the subscriptions again.
         until(PATIENCE, || votes(node)).await;
-        until(PATIENCE, || async { subscribe(node).await.is_some() }).await;
-        let mut notifications = subscribe(node).await.unwrap();
+        let mut notifications = subscribe_with_retries(node, "r").await;
         let master = deployment.master().unwrap();
         let channels: Vec<String> = master.cmd(&["PUBSUB", "CHANNELS", "redlocks:*"]).unwrap();
         assert_eq!(channels.len(), 1);
@@ -234,8 +246,8 @@ async fn subscriptions_to_a_healthy_former_master_end() {
     let mut deployment = Sentinel::start(0, 1).unwrap();
     let other = Server::start().unwrap();
     let node = node(&deployment);
-    let (name, port) = (resource("r"), other.port().to_string());
-    let mut notifications = node.subscribe(&name).await.unwrap();
+    let port = other.port().to_string();
+    let mut notifications = subscribe_with_retries(&node, "r").await;
     let sentinel = &deployment.sentinels()[0];
     // The sentinel does not publish this change.
     sentinel.cmd::<()>(&["SENTINEL", "REMOVE", Sentinel::NAME]).unwrap();
@@ -246,7 +258,7 @@ async fn subscriptions_to_a_healthy_former_master_end() {
     tokio::time::advance(Duration::from_secs(6)).await;
     tokio::time::resume();
     assert_eq!(timeout(PATIENCE, notifications.next()).await.unwrap(), None);
-    let mut notifications = node.subscribe(&name).await.unwrap();
+    let mut notifications = subscribe_with_retries(&node, "r").await;
     other.cmd::<()>(&["PUBLISH", "redlocks:released:{r}", "-"]).unwrap();
     assert!(timeout(PATIENCE, notifications.next()).await.unwrap().is_some());
 }

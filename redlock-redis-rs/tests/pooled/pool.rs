@@ -19,6 +19,7 @@ use redlock_testkit::{
 use crate::common::{
     HOUR, PATIENCE, RETURN, death_ends_a_request, drop_requests_at_any_poll, exists, has_ttl, node,
     open, patient, poll_and_drop, pool, resource, restart_costs_no_vote, token, ttl, until, votes,
+    without_long_pauses,
 };
 
 #[tokio::test]
@@ -45,7 +46,8 @@ async fn a_pooled_node_fulfills_the_contract() {
     assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::not_held());
     assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
     assert_eq!(node.server_id(), {
-        let plain = RedisNode::open(&server.url()).unwrap().response_timeout(PATIENCE);
+        let plain = RedisNode::open(&server.url()).unwrap();
+        let plain = plain.connect_timeout(PATIENCE).response_timeout(PATIENCE);
         plain.inspect(&name).await.unwrap();
         plain.server_id()
     });
@@ -104,28 +106,30 @@ async fn a_pool_without_free_connections_times_out() {
     assert!(!exists(&server, "r"));
 }
 
-#[tokio::test]
-async fn timeouts_of_the_pool_are_reported() {
-    let server = Server::start().unwrap();
-    let mut config = Config::from_url(server.url());
-    let mut sizes = PoolConfig::new(1);
-    sizes.timeouts.wait = Some(Duration::from_millis(20));
-    config.pool = Some(sizes);
-    let waiting = config.create_pool(Some(Runtime::Tokio1)).unwrap();
-    let _taken = waiting.get().await.unwrap();
+#[test]
+fn timeouts_of_the_pool_are_reported() {
+    without_long_pauses(async || {
+        let server = Server::start().unwrap();
+        let mut config = Config::from_url(server.url());
+        let mut sizes = PoolConfig::new(1);
+        sizes.timeouts.wait = Some(Duration::from_millis(20));
+        config.pool = Some(sizes);
+        let waiting = config.create_pool(Some(Runtime::Tokio1)).unwrap();
+        let _taken = waiting.get().await.unwrap();
 
-    sizes.timeouts.create = Some(Duration::from_millis(20));
-    config.pool = Some(sizes);
-    let creating = config.create_pool(Some(Runtime::Tokio1)).unwrap();
-    server.stop();
-    for (pool, words) in [(waiting, "in use"), (creating, "could not connect")] {
-        let node = patient(PooledNode::from_pool("n", pool));
-        let error = node.acquire(&resource("r"), &token("t"), ttl(HOUR)).await.unwrap_err();
-        assert_eq!(error.kind(), FailureKind::TimedOut, "{error}");
-        assert_eq!(error.delivery(), Delivery::NotSent);
-        assert!(error.to_string().contains(words), "{error}");
-    }
-    server.cont();
+        sizes.timeouts.create = Some(Duration::from_millis(20));
+        config.pool = Some(sizes);
+        let creating = config.create_pool(Some(Runtime::Tokio1)).unwrap();
+        server.stop();
+        for (pool, words) in [(waiting, "in use"), (creating, "could not connect")] {
+            let node = patient(PooledNode::from_pool("n", pool));
+            let error = node.acquire(&resource("r"), &token("t"), ttl(HOUR)).await.unwrap_err();
+            assert_eq!(error.kind(), FailureKind::TimedOut, "{error}");
+            assert_eq!(error.delivery(), Delivery::NotSent);
+            assert!(error.to_string().contains(words), "{error}");
+        }
+        server.cont();
+    });
 }
 
 #[tokio::test]
@@ -182,11 +186,11 @@ const SHORT: Duration = Duration::from_millis(100);
 async fn over_two_connections_a_release_can_overtake_its_acquire() {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
-    let plain = || {
+    let plain = |timeout| {
         let node = RedisNode::open(&proxy.url()).unwrap();
-        node.connect_timeout(PATIENCE).response_timeout(SHORT)
+        node.connect_timeout(PATIENCE).response_timeout(timeout)
     };
-    let (one, other) = (plain(), plain());
+    let (one, other) = (plain(SHORT), plain(PATIENCE));
     until(PATIENCE, async || one.inspect(&resource("warm")).await.is_ok()).await;
     server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
     assert!(is_left(&server, &proxy, &one, &other).await, "the release was second");
@@ -280,22 +284,24 @@ async fn unanswered_requests_fail_at_once_when_the_server_dies() {
     death_ends_a_request(&node, server).await;
 }
 
-#[tokio::test]
-async fn a_server_that_hangs_has_few_connections() {
-    let server = Server::start().unwrap();
-    let node = node(&server).response_timeout(SHORT).connect_timeout(SHORT);
-    stop_while_connected(&server, &node).await;
-    let (name, mine) = (resource("r"), token("mine"));
-    let late = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
-    assert_eq!(late.delivery(), Delivery::Unknown, "{late}");
-    for _ in 0..5 {
-        assert!(join_all((0..50).map(|_| votes(&node))).await.into_iter().all(|vote| !vote));
-    }
-    let _ = node.release(&name, &mine).await;
-    server.cont();
-    until(RETURN, || votes(&node)).await;
-    assert!(!exists(&server, "r"), "the release was carried out before its acquire");
-    until(PATIENCE, || async { server.connections().unwrap().len() <= 4 }).await;
+#[test]
+fn a_server_that_hangs_has_few_connections() {
+    without_long_pauses(async || {
+        let server = Server::start().unwrap();
+        let node = node(&server).response_timeout(SHORT).connect_timeout(SHORT);
+        stop_while_connected(&server, &node).await;
+        let (name, mine) = (resource("r"), token("mine"));
+        let late = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+        assert_eq!(late.delivery(), Delivery::Unknown, "{late}");
+        for _ in 0..5 {
+            assert!(join_all((0..50).map(|_| votes(&node))).await.into_iter().all(|vote| !vote));
+        }
+        let _ = node.release(&name, &mine).await;
+        server.cont();
+        until(RETURN, || votes(&node)).await;
+        assert!(!exists(&server, "r"), "the release was carried out before its acquire");
+        until(PATIENCE, || async { server.connections().unwrap().len() <= 4 }).await;
+    });
 }
 
 #[tokio::test]

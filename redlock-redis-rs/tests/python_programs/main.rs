@@ -11,7 +11,7 @@ mod program;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, stream::BoxStream};
-use helpers::{PATIENCE, pttl, resource, token, ttl, until};
+use helpers::{PATIENCE, pttl, resource, token, ttl, until, without_long_pauses};
 use program::Program;
 use redlock_core::{KeyState, LockNode, Notification, Redlock, Refusal, Retry, Vote};
 use redlock_redis_rs::{PythonLockNode, RedisNode, redis};
@@ -67,26 +67,28 @@ fn one_signal(server: &Server) {
     assert!((1..=1_000).contains(&pttl(server, "lock-signal:r")));
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "run by scripts/python-redis-lock"]
-async fn both_sides_exclude_each_other() {
-    let server = Server::start().unwrap();
-    let (node, mut python) = (node(&server), Program::start(&server, "expire=60").await);
-    take(&node).await;
-    assert_eq!(python.evaluate("lock.acquire(blocking=False)").await, "False");
-    assert_eq!(python.evaluate("lock.locked()").await, "True");
-    assert_eq!(python.evaluate("lock.get_owner_id()").await, "'mine'");
-    assert_eq!(python.evaluate("lock.release()").await, "raised NotAcquired");
-    release(&node).await;
-    one_signal(&server);
-    assert_eq!(python.evaluate("lock.acquire(blocking=False)").await, "True");
-    let left = left(&node).await.unwrap();
-    assert!((Duration::from_secs(50)..=Duration::from_secs(60)).contains(&left), "{left:?}");
-    let refused = node.release(&resource("r"), &token("mine")).await.unwrap();
-    assert!(matches!(refused, Vote::Refused(Refusal::HeldByAnother { .. })), "{refused:?}");
-    assert_eq!(python.evaluate("lock.release()").await, "None");
-    one_signal(&server);
-    take(&node).await;
+fn both_sides_exclude_each_other() {
+    without_long_pauses(async || {
+        let server = Server::start().unwrap();
+        let (node, mut python) = (node(&server), Program::start(&server, "expire=60").await);
+        take(&node).await;
+        assert_eq!(python.evaluate("lock.acquire(blocking=False)").await, "False");
+        assert_eq!(python.evaluate("lock.locked()").await, "True");
+        assert_eq!(python.evaluate("lock.get_owner_id()").await, "'mine'");
+        assert_eq!(python.evaluate("lock.release()").await, "raised NotAcquired");
+        release(&node).await;
+        one_signal(&server);
+        assert_eq!(python.evaluate("lock.acquire(blocking=False)").await, "True");
+        let left = left(&node).await.unwrap();
+        assert!((Duration::from_secs(50)..=Duration::from_secs(60)).contains(&left), "{left:?}");
+        let refused = node.release(&resource("r"), &token("mine")).await.unwrap();
+        assert!(matches!(refused, Vote::Refused(Refusal::HeldByAnother { .. })), "{refused:?}");
+        assert_eq!(python.evaluate("lock.release()").await, "None");
+        one_signal(&server);
+        take(&node).await;
+    });
 }
 
 #[tokio::test]
@@ -146,63 +148,69 @@ async fn a_cancelled_waiter_in_rust_leaves_the_signal_to_python() {
     }
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "run by scripts/python-redis-lock"]
-async fn after_a_crash_in_python_the_lock_expires() {
-    let server = Server::start().unwrap();
-    let (node, mut python) = (node(&server), Program::start(&server, "expire=2").await);
-    assert_eq!(python.evaluate("lock.acquire()").await, "True");
-    let mut notifications = waiting(&node, &server).await;
-    assert!(left(&node).await.unwrap() <= Duration::from_secs(2));
-    python.die().await;
-    woken(&mut notifications).await;
-    take(&node).await;
-}
-
-#[tokio::test]
-#[ignore = "run by scripts/python-redis-lock"]
-async fn a_lock_that_python_renews_is_kept() {
-    let server = Server::start().unwrap();
-    let node = node(&server);
-    let mut python = Program::start(&server, "expire=2, auto_renewal=True").await;
-    assert_eq!(python.evaluate("lock.acquire()").await, "True");
-    let mut notifications = waiting(&node, &server).await;
-    let start = Instant::now();
-    while start.elapsed() < Duration::from_secs(5) {
+fn after_a_crash_in_python_the_lock_expires() {
+    without_long_pauses(async || {
+        let server = Server::start().unwrap();
+        let (node, mut python) = (node(&server), Program::start(&server, "expire=2").await);
+        assert_eq!(python.evaluate("lock.acquire()").await, "True");
+        let mut notifications = waiting(&node, &server).await;
         assert!(left(&node).await.unwrap() <= Duration::from_secs(2));
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    assert_eq!(python.evaluate("lock.release()").await, "None");
-    woken(&mut notifications).await;
-    take(&node).await;
+        python.die().await;
+        woken(&mut notifications).await;
+        take(&node).await;
+    });
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "run by scripts/python-redis-lock"]
-async fn the_id_is_enough_to_extend_and_release_on_either_side() {
-    let server = Server::start().unwrap();
-    let (node, name) = (node(&server), resource("r"));
-    take(&node).await;
-    let mut python = Program::start(&server, "expire=90, id='mine'").await;
-    assert_eq!(python.evaluate("lock.extend()").await, "None");
-    assert!((60_001..=90_000).contains(&pttl(&server, "lock:r")));
-    assert_eq!(python.evaluate("lock.release()").await, "None");
-    one_signal(&server);
+fn a_lock_that_python_renews_is_kept() {
+    without_long_pauses(async || {
+        let server = Server::start().unwrap();
+        let node = node(&server);
+        let mut python = Program::start(&server, "expire=2, auto_renewal=True").await;
+        assert_eq!(python.evaluate("lock.acquire()").await, "True");
+        let mut notifications = waiting(&node, &server).await;
+        let start = Instant::now();
+        while start.elapsed() < Duration::from_secs(5) {
+            assert!(left(&node).await.unwrap() <= Duration::from_secs(2));
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        assert_eq!(python.evaluate("lock.release()").await, "None");
+        woken(&mut notifications).await;
+        take(&node).await;
+    });
+}
 
-    let mut python = Program::start(&server, "expire=60").await;
-    assert_eq!(python.evaluate("lock.acquire()").await, "True");
-    let id = python.evaluate("lock.id").await;
-    let id = token(id.trim_matches('\''));
-    let KeyState::Held { token, .. } = node.inspect(&name).await.unwrap() else {
-        panic!("the lock is free")
-    };
-    assert_eq!(token, id);
-    assert_eq!(node.extend(&name, &id, ttl(90_000)).await.unwrap(), Vote::granted());
-    assert!((60_001..=90_000).contains(&pttl(&server, "lock:r")));
-    let reply = node.release_and_notify(&name, &id).await.unwrap();
-    assert_eq!(reply.vote, Vote::granted());
-    one_signal(&server);
-    assert_eq!(python.evaluate("lock.release()").await, "raised NotAcquired");
+#[test]
+#[ignore = "run by scripts/python-redis-lock"]
+fn the_id_is_enough_to_extend_and_release_on_either_side() {
+    without_long_pauses(async || {
+        let server = Server::start().unwrap();
+        let (node, name) = (node(&server), resource("r"));
+        take(&node).await;
+        let mut python = Program::start(&server, "expire=90, id='mine'").await;
+        assert_eq!(python.evaluate("lock.extend()").await, "None");
+        assert!((60_001..=90_000).contains(&pttl(&server, "lock:r")));
+        assert_eq!(python.evaluate("lock.release()").await, "None");
+        one_signal(&server);
+
+        let mut python = Program::start(&server, "expire=60").await;
+        assert_eq!(python.evaluate("lock.acquire()").await, "True");
+        let id = python.evaluate("lock.id").await;
+        let id = token(id.trim_matches('\''));
+        let KeyState::Held { token, .. } = node.inspect(&name).await.unwrap() else {
+            panic!("the lock is free")
+        };
+        assert_eq!(token, id);
+        assert_eq!(node.extend(&name, &id, ttl(90_000)).await.unwrap(), Vote::granted());
+        assert!((60_001..=90_000).contains(&pttl(&server, "lock:r")));
+        let reply = node.release_and_notify(&name, &id).await.unwrap();
+        assert_eq!(reply.vote, Vote::granted());
+        one_signal(&server);
+        assert_eq!(python.evaluate("lock.release()").await, "raised NotAcquired");
+    });
 }
 
 #[tokio::test]
@@ -235,39 +243,41 @@ async fn extensions_behave_as_in_python_but_never_shorten() {
     assert!((1..=60_000).contains(&pttl(&server, "lock:r")), "Python does not shorten");
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "run by scripts/python-redis-lock"]
-async fn a_reset_on_either_side_wakes_the_other() {
-    let server = Server::start().unwrap();
-    let (node, mut python) = (node(&server), Program::start(&server, "").await);
-    take(&node).await;
-    assert_eq!(python.evaluate("lock.reset()").await, "None");
-    one_signal(&server);
-    take(&node).await;
-    assert_eq!(python.evaluate("redis_lock.reset_all(client)").await, "None");
-    assert_eq!(server.keys().unwrap(), ["lock-signal:r"]);
-
-    take(&node).await;
-    let mut notifications = waiting(&node, &server).await;
-    assert_eq!(python.evaluate("lock.reset()").await, "None");
-    woken(&mut notifications).await;
-    drop(notifications);
-    wait_until_blocked(&server, 0).await;
-
-    for all in [false, true] {
+fn a_reset_on_either_side_wakes_the_other() {
+    without_long_pauses(async || {
+        let server = Server::start().unwrap();
+        let (node, mut python) = (node(&server), Program::start(&server, "").await);
         take(&node).await;
-        python.start_expression("lock.acquire()").await;
-        wait_until_blocked(&server, 1).await;
-        if all {
-            assert_eq!(node.reset_all().await.unwrap(), 1);
-        } else {
+        assert_eq!(python.evaluate("lock.reset()").await, "None");
+        one_signal(&server);
+        take(&node).await;
+        assert_eq!(python.evaluate("redis_lock.reset_all(client)").await, "None");
+        assert_eq!(server.keys().unwrap(), ["lock-signal:r"]);
+
+        take(&node).await;
+        let mut notifications = waiting(&node, &server).await;
+        assert_eq!(python.evaluate("lock.reset()").await, "None");
+        woken(&mut notifications).await;
+        drop(notifications);
+        wait_until_blocked(&server, 0).await;
+
+        for all in [false, true] {
+            take(&node).await;
+            python.start_expression("lock.acquire()").await;
+            wait_until_blocked(&server, 1).await;
+            if all {
+                assert_eq!(node.reset_all().await.unwrap(), 1);
+            } else {
+                assert!(node.reset(&resource("r")).await.unwrap().is_some());
+            }
+            assert_eq!(python.result().await, "True");
+            // Python holds it now.
             assert!(node.reset(&resource("r")).await.unwrap().is_some());
+            assert_eq!(python.evaluate("lock.release()").await, "raised NotAcquired");
         }
-        assert_eq!(python.result().await, "True");
-        // Python holds it now.
-        assert!(node.reset(&resource("r")).await.unwrap().is_some());
-        assert_eq!(python.evaluate("lock.release()").await, "raised NotAcquired");
-    }
+    });
 }
 
 /// Increments a number without an atomic command, so a missing lock would lose some increments.

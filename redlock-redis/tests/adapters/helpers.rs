@@ -14,7 +14,7 @@ use redlock_core::{
 use redlock_redis::{UrlError, UrlProblem};
 use redlock_testkit::{
     NodeExt,
-    server::{Options, Server, Stopwatch},
+    server::{Options, Server, Stopwatch, without_pauses},
 };
 
 pub(crate) fn resource(name: &str) -> Resource {
@@ -211,6 +211,16 @@ where
             (start.elapsed() / 10).clamp(Duration::from_millis(2), Duration::from_millis(50));
         tokio::time::sleep(pause).await;
     }
+}
+
+/// Runs a test that depends on a short time, and repeats it if it fails while the machine pauses.
+///
+/// Some times cannot be set: a sentinel must answer within 500 ms, and a `BLPOP` ends after a second.
+pub(crate) fn without_long_pauses(test: impl AsyncFn()) {
+    without_pauses(Duration::from_millis(100), || {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        runtime.enable_all().build().unwrap().block_on(test());
+    });
 }
 
 /// Long enough for a busy machine. If a test reaches this timeout, something is wrong.
