@@ -135,13 +135,12 @@ fn with_observer(builder: RedlockBuilder) -> RedlockBuilder {
     builder.observer(EmptyObserver)
 }
 
-/// Each node gets two requests, with two allocations each: the future of the node and the call around it. The other
-/// allocations are the name of the resource, the queue permit, the request, the state of the guard, the futures of the
-/// caller and of the release, and the channel for the result of the release.
+/// Each node gets two requests, and allocates a future for each. The other allocations are the name of the resource, the
+/// future of the caller, the queue permit, the ID of the lock, the state of the guard, and the two fan-outs.
 #[test]
 fn the_cost_of_an_acquire_and_a_release_is_unchanged() {
     for (nodes, allocations, bytes, readings) in
-        [(1, 11, 5_900, 3), (3, 19, 8_010, 4), (5, 27, 10_120, 5)]
+        [(1, 9, 4_300, 3), (3, 13, 5_000, 4), (5, 17, 5_700, 5)]
     {
         let expected = Cost { allocations, bytes, readings };
         let cost_of = |nodes, settings: fn(RedlockBuilder) -> RedlockBuilder| {
@@ -164,9 +163,9 @@ fn the_costs_of_other_calls_are_unchanged() {
         assert!(cost.matches(expected), "{cost:?}, expected {expected:?}");
     };
     // Three of these are for waiting until the background task has released the lock.
-    check(cost(3, with_defaults, acquire_and_drop), 27, 8_650, 6);
-    check(cost(3, with_defaults, acquire_while_held), 32, 9_610, 8);
-    check(cost(3, with_defaults, acquire_and_extend), 25, 9_760, 9);
+    check(cost(3, with_defaults, acquire_and_drop), 23, 7_000, 6);
+    check(cost(3, with_defaults, acquire_while_held), 24, 7_000, 8);
+    check(cost(3, with_defaults, acquire_and_extend), 17, 6_000, 9);
 }
 
 #[test]
@@ -273,7 +272,7 @@ fn the_memory_of_a_held_lock_is_unchanged() {
 
 #[test]
 fn the_memory_of_a_waiter_is_unchanged() {
-    let expected = Memory { allocations: 516, bytes: 4_146 };
+    let expected = Memory { allocations: 416, bytes: 4_082 };
     let memory = waiter(with_defaults);
     assert!(memory.matches(expected), "{memory:?}, expected {expected:?}");
     let observed = waiter(with_observer);

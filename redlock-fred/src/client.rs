@@ -366,8 +366,7 @@ mod tests {
     async fn a_command_after_the_end_of_the_connection_fails() {
         let mut server = Server::start().unwrap();
         let client = FredClient::from_url(&ServerUrl::parse(&server.url()).unwrap()).unwrap();
-        let Opened { connection, task } =
-            client.connect(Duration::from_secs(60)).await.unwrap();
+        let Opened { connection, task } = client.connect(Duration::from_secs(60)).await.unwrap();
         assert!(connection.send(Command::new("PING")).await.is_ok());
         server.kill();
         task.await;

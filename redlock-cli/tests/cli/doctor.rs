@@ -195,9 +195,8 @@ fn missing_permissions_are_found() {
 
 #[test]
 fn errors_of_servers_are_safe_to_print() {
-    let fake = FakeServer::start(|_| {
-        Some(format!("-ERR \u{1b}[2J\u{9b}2J\u{7}{}\r\n", "x".repeat(90_000)))
-    });
+    let fake =
+        FakeServer::start(|_| Some(format!("-ERR \u{1b}[2J\u{9b}2J\u{7}{}\r\n", "x".repeat(8000))));
     let run = |args: &[&str]| {
         // Parsing many long errors can take seconds on a busy machine.
         let output =

@@ -174,7 +174,7 @@ impl AnyOf {
                     return Err(last.filter(|_| schedule.is_over(inner.now())).unwrap_or(error));
                 }
             };
-            permit.state().outage = (!is_answered(&error)).then(|| error.clone());
+            permit.state().outage = (!is_answered(&error)).then(|| Box::new(error.clone()));
             if is_answered(&error) {
                 schedule.answered();
             }

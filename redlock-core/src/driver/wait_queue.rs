@@ -76,7 +76,7 @@ pub(super) struct PermitState {
     pub(super) notification_owed: bool,
     /// The error of the last attempt, unless it was contention. Queued tasks learn of an outage
     /// from this, because they send no requests themselves.
-    pub(super) outage: Option<Error>,
+    pub(super) outage: Option<Box<Error>>,
     pub(super) subscriptions: Option<Subscriptions>,
     /// Whether the next attempt has a [deadline for split votes](QueuePermit::split_vote_deadline).
     pub(super) ends_split_votes: bool,
@@ -355,7 +355,7 @@ impl QueueTicket {
 
     /// Why the last attempt of the task with the permit failed, if not because of another holder.
     pub(super) fn outage(&self) -> Option<Error> {
-        self.current()?.state().outage.clone()
+        self.current()?.state().outage.as_deref().cloned()
     }
 
     /// Records that this task acquired the lock without the permit. Its release will notify other

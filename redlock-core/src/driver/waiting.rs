@@ -61,13 +61,11 @@ pub(super) async fn acquire_when_free(
     }
     let permit = match inner.enter_queue(&spec.resources) {
         Either::Left(permit) => permit,
-        Either::Right(ticket) => {
-            match wait_in_queue(inner, spec, ticket, &mut schedule).boxed().await {
-                Ok(Either::Left(permit)) => permit,
-                Ok(Either::Right(guard)) => return Ok(guard),
-                Err(error) => return Err(failed(error)),
-            }
-        }
+        Either::Right(ticket) => match wait_in_queue(inner, spec, ticket, &mut schedule).await {
+            Ok(Either::Left(permit)) => permit,
+            Ok(Either::Right(guard)) => return Ok(guard),
+            Err(error) => return Err(failed(error)),
+        },
     };
     let mut contender = Contender::new(permit);
     contender.let_others_go_first(inner, spec, &mut schedule).await;
@@ -84,7 +82,7 @@ pub(super) async fn acquire_when_free(
             Err(error) => return Err(failed(error)),
         };
         let is_contended = matches!(error, Error::Contended(_));
-        contender.permit.state().outage = (!is_answered(&error)).then(|| error.clone());
+        contender.permit.state().outage = (!is_answered(&error)).then(|| Box::new(error.clone()));
         spec.trace.waits();
         // Boxed to keep the future small when there is no contention.
         if !contender.wait(inner, spec, &error, &mut schedule).boxed().await {
@@ -162,7 +160,7 @@ async fn wait_in_queue(
         let soon = inner.node_timeout(spec.settings.ttl).saturating_mul(3).max(SECOND_STALL_CHECK);
         stall_check = now.after(if is_first { soon } else { STALL_CHECK });
         if is_stalled && was_stalled {
-            match attempt(inner, spec, schedule.deadline(), None).await {
+            match attempt(inner, spec, schedule.deadline(), None).boxed().await {
                 Err(error) if should_retry(&error, schedule) => last_error = Some(error),
                 Ok(guard) => {
                     ticket.lock_was_used();

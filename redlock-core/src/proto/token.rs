@@ -19,8 +19,8 @@ impl Token {
     /// The number of random bytes in a token: 20, as in the Redis documentation.
     pub const RANDOM_BYTES: usize = 20;
 
-    /// Random tokens need no allocation, even with a short owner label.
-    const INLINE_BYTES: usize = 64;
+    /// Random tokens need no allocation, unless they have an owner label.
+    const INLINE_BYTES: usize = 2 * Self::RANDOM_BYTES;
 
     /// The token with these random bytes, written as 40 lowercase hexadecimal digits.
     ///

@@ -397,3 +397,23 @@ async fn without_permission_to_unsubscribe_other_subscriptions_continue() {
     acquire_and_release(&node, "stays").await;
     assert_eq!(next(&mut stays).await, notification_of("stays", 1));
 }
+
+#[tokio::test]
+async fn a_release_without_a_notification_needs_no_script_on_newer_servers() {
+    let server = Server::start().unwrap();
+    let is_known = |command: &[&str]| server.cmd::<u8>(command).is_ok();
+    let is_newer = is_known(&["DELIFEQ", "r", "t"]) || is_known(&["DELEX", "r", "IFEQ", "t"]);
+    let (node, name, mine) = (node(&server), resource("r"), token("mine"));
+    let scripts_of_release = async || {
+        node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
+        assert!(matches!(node.release(&name, &token("other")).await, Ok(Vote::Refused(_))));
+        let before = server.calls("evalsha").unwrap();
+        assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
+        assert!(!exists(&server, "r"));
+        server.calls("evalsha").unwrap() - before
+    };
+    assert_eq!(scripts_of_release().await, u64::from(!is_newer));
+    // Without the permission for the newer command, the script is used.
+    server.cmd::<()>(&["ACL", "SETUSER", "default", "-@write", "+set", "+del"]).unwrap();
+    assert_eq!(scripts_of_release().await, 1);
+}
