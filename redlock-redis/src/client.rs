@@ -1,6 +1,6 @@
 //! What an adapter implements for its client library: [`Client`], [`Connection`] and [`Subscriber`].
 
-use std::{fmt, future::Future, time::Duration};
+use std::{future::Future, time::Duration};
 
 use futures::future::BoxFuture;
 
@@ -140,8 +140,8 @@ pub enum SubscriberEvent {
     Closed,
 }
 
-/// The answer to a command.
-#[derive(Clone, PartialEq, Eq)]
+/// The answer to a command. `Debug` omits strings, because they may be tokens.
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
 pub enum Value {
     /// No value, for example because the key does not exist.
     Nil,
@@ -150,7 +150,7 @@ pub enum Value {
     /// An integer.
     Int(i64),
     /// A string.
-    Bytes(Vec<u8>),
+    Bytes(#[debug(skip)] Vec<u8>),
     /// An array.
     Array(Vec<Self>),
     /// Any other type.
@@ -166,12 +166,5 @@ impl Value {
     pub(crate) fn into_array(self) -> Option<Vec<Self>> {
         let Self::Array(values) = self else { return None };
         Some(values)
-    }
-}
-
-/// Omits the contents, because they may be a token.
-impl fmt::Debug for Value {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Value")
     }
 }

@@ -1,4 +1,4 @@
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use redlock_core::Token;
 use smallvec::SmallVec;
@@ -11,8 +11,9 @@ pub const LARGEST_REPLY: u64 = 1 << 20;
 /// The size limit for replies about one lock. It fits the longest token, or an error that repeats it.
 const LARGEST_LOCK_REPLY: u64 = 8 << 10;
 
-/// A command for a server: its name and its arguments.
-#[derive(Clone)]
+/// A command for a server: its name and its arguments. `Debug` omits the arguments, because one may be a token.
+#[derive(Clone, derive_more::Debug)]
+#[debug("{name} with {} arguments", args.len())]
 pub struct Command<'a> {
     name: &'static str,
     key: &'a str,
@@ -184,13 +185,6 @@ impl<'a> From<&'a Token> for Arg<'a> {
 impl From<u64> for Arg<'_> {
     fn from(number: u64) -> Self {
         Self::Number(number)
-    }
-}
-
-/// Omits the arguments, because they may contain a token.
-impl fmt::Debug for Command<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} with {} arguments", self.name, self.args.len())
     }
 }
 

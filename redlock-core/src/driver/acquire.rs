@@ -20,8 +20,7 @@ use crate::{
     AcquireFailure, Fence, NodeError, Operation,
     proto::{
         Attempt, AttemptProgress, BlockedBy, CleanupPlan, HeldLock, LateResponse, Moment,
-        NodeResponse, NodeSet, RoundOutcome,
-        mutant::{self, Mutant},
+        NodeResponse, NodeSet, RoundOutcome, mutant::Mutant,
     },
 };
 
@@ -246,7 +245,7 @@ impl RunningAttempt<'_> {
     /// Called if the caller drops the future, or a panic unwinds.
     fn cancel(self) {
         self.report(Some(AcquireFailure::Cancelled));
-        if !mutant::is_on(Mutant::CancelledAttemptNotReleased) {
+        if !Mutant::CancelledAttemptNotReleased.is_on() {
             self.release_in_background(NodeSet::EMPTY);
         }
     }
@@ -257,7 +256,7 @@ impl RunningAttempt<'_> {
     /// polling a timer panics.
     fn release_in_background(mut self, except: NodeSet) {
         let CleanupPlan { mut release_now, release_when_answered } = self.rules.abort();
-        let overtakes = mutant::is_on(Mutant::ReleaseOvertakes);
+        let overtakes = Mutant::ReleaseOvertakes.is_on();
         if overtakes {
             release_now = release_now.union(release_when_answered);
         }
@@ -278,5 +277,5 @@ impl RunningAttempt<'_> {
 /// The release operation that cleans up after a failed attempt. It does not notify waiters: they
 /// would all retry at once, fail, and wake each other again with their own clean-ups.
 fn cleanup_release() -> Operation {
-    Operation::Release { notify: mutant::is_on(Mutant::CleanupNotifiesWaiters) }
+    Operation::Release { notify: Mutant::CleanupNotifiesWaiters.is_on() }
 }

@@ -19,7 +19,7 @@ use crate::{
     Token, Ttl,
     proto::{
         HeldLock, LateResponse, LockEnd, Loss, LossReason, Moment, NodeResponse, NodeSet,
-        mutant::{self, Mutant},
+        mutant::Mutant,
     },
 };
 
@@ -66,7 +66,7 @@ impl GuardState {
         started: Moment,
     ) -> Arc<Self> {
         let ValidSettings { ttl, timing, renewal, mut hold_at_least, .. } = spec.settings;
-        if mutant::is_on(Mutant::MinHoldIgnored) {
+        if Mutant::MinHoldIgnored.is_on() {
             hold_at_least = Duration::ZERO;
         }
         // The token is random, so its hash needs no other source of jitter, and does not reveal it.
@@ -130,10 +130,10 @@ impl GuardState {
     /// When the loss is reported if the lock is not extended.
     pub(super) fn report_loss_at(&self) -> Moment {
         let valid_until = self.state().held.valid_until();
-        if mutant::is_on(Mutant::LossNeverReported) {
+        if Mutant::LossNeverReported.is_on() {
             return Moment::at(Duration::MAX);
         }
-        if mutant::is_on(Mutant::LossReportedLate) {
+        if Mutant::LossReportedLate.is_on() {
             return valid_until.after(self.report_early * 4);
         }
         valid_until.before(self.report_early)
@@ -169,7 +169,7 @@ impl GuardState {
     pub(super) fn mark_lost(&self, loss: Loss) -> LossReason {
         let permit = self.take_permit();
         if !loss.release.is_empty() {
-            let grace = if mutant::is_on(Mutant::GraceCutShort) {
+            let grace = if Mutant::GraceCutShort.is_on() {
                 Duration::ZERO
             } else {
                 self.inner.settings.grace
@@ -178,7 +178,7 @@ impl GuardState {
             // The release starts before the notification, because notified tasks may wait for it.
             self.inner.background.run(self.release_after(start, loss.release, permit));
         }
-        if !mutant::is_on(Mutant::LossSignalWithheld) {
+        if !Mutant::LossSignalWithheld.is_on() {
             self.notify_end(self.state());
         }
         loss.reason
@@ -200,7 +200,7 @@ impl GuardState {
     /// Detaches the lock, which stays held without this guard.
     pub(super) fn detach(&self) {
         let mut state = self.state();
-        if mutant::is_on(Mutant::DetachReportedAsLoss) {
+        if Mutant::DetachReportedAsLoss.is_on() {
             state.held.expire(Moment::at(Duration::MAX), Duration::ZERO);
         }
         state.held.detach();

@@ -18,10 +18,7 @@ use crate::{
     Capability, ConfigError, LockNode, Moment, NodeError, Observer, Owner, Quorum, Random,
     RandomError, ResourceSet, Runtime, ServerId, Token, Ttl, Vote, Warning,
     events::{NodeFailed, Observers},
-    proto::{
-        NodeResponse, NodeSet,
-        mutant::{self, Mutant},
-    },
+    proto::{NodeResponse, NodeSet, mutant::Mutant},
 };
 
 /// The state shared by all locks, guards and background jobs of one `Redlock`.
@@ -62,7 +59,7 @@ impl RedlockInner {
         let mut bits = [0; Token::RANDOM_BYTES];
         self.random.fill(&mut bits)?;
         let mut token = Token::from_random(bits);
-        if mutant::is_on(Mutant::TokenReused) {
+        if Mutant::TokenReused.is_on() {
             token = self.reused_token.get_or_init(|| token).clone();
         }
         Ok(owner.map(|owner| token.owned_by(owner)).unwrap_or(token))

@@ -19,10 +19,7 @@ use super::{error::Error, extend::extend, guard_state::GuardState, inner::locked
 use crate::{
     Runtime,
     events::ExtendSource,
-    proto::{
-        Moment,
-        mutant::{self, Mutant},
-    },
+    proto::{Moment, mutant::Mutant},
 };
 
 /// The held locks of a `Redlock`, ordered by the time of their next renewal or expiry check.
@@ -128,7 +125,7 @@ impl RenewalQueue {
         let until = {
             let mut state = locked(&self.0);
             let due = state.locks.first_key_value().map(|((due, _), _)| *due);
-            let until = if mutant::is_on(Mutant::SuspendedClockNotRechecked) {
+            let until = if Mutant::SuspendedClockNotRechecked.is_on() {
                 due
             } else {
                 due.map(|due| due.min(now.after(HEARTBEAT)))
@@ -166,13 +163,13 @@ async fn renew(lock: &Arc<GuardState>) {
     lock.state().renew_at = Some(schedule.retry_after_failure(started, 0));
     // Skip the renewal during a `Guard::extend` call, unless that call is past its deadline.
     let is_extending = lock.state().extending_until.is_some_and(|until| started < until)
-        && !mutant::is_on(Mutant::RenewalOverridesExtend);
+        && !Mutant::RenewalOverridesExtend.is_on();
     let extended = (!is_extending).then(|| extend(lock, lock.settings.ttl, ExtendSource::Renewal));
     let result = OptionFuture::from(extended).await;
     let jitter = lock.inner.random_u32();
     let renew_at = match result {
         Some(Ok(())) if lock.state().held.is_at_max_hold() => None,
-        Some(Ok(())) if mutant::is_on(Mutant::RenewedOnce) => None,
+        Some(Ok(())) if Mutant::RenewedOnce.is_on() => None,
         Some(Ok(())) => Some(schedule.next(started, jitter)),
         Some(Err(Error::Lost { .. })) => None,
         Some(Err(_)) | None => Some(schedule.retry_after_failure(lock.inner.now(), jitter)),

@@ -16,10 +16,7 @@ use super::{
 };
 use crate::{
     Resource, ResourceSet, Token,
-    proto::{
-        Attempt, Moment, NodeSet,
-        mutant::{self, Mutant},
-    },
+    proto::{Attempt, Moment, NodeSet, mutant::Mutant},
 };
 
 /// Decides which task of this process may acquire which lock: one at a time, in the order in which they started to
@@ -234,7 +231,7 @@ impl QueuePermit {
     pub(super) fn acquired(&self, lock: &Arc<GuardState>) {
         {
             let mut state = self.state();
-            if !mutant::is_on(Mutant::NotificationOwedForever) {
+            if !Mutant::NotificationOwedForever.is_on() {
                 state.notification_owed = false;
             }
             state.lock = Arc::downgrade(lock);
@@ -313,7 +310,7 @@ impl Drop for Permit {
                 (queue.permit, queue.yields_until) = (None, state.yields_until);
             }
             drop(queues);
-            if state.notification_owed && !mutant::is_on(Mutant::UnusedHandoffNeverNotified) {
+            if state.notification_owed && !Mutant::UnusedHandoffNeverNotified.is_on() {
                 let notify = Arc::clone(&self.inner).notify_all(self.resources.clone());
                 self.inner.background.run(notify);
             }
@@ -375,7 +372,7 @@ impl QueueTicket {
 
 impl Drop for QueueTicket {
     fn drop(&mut self) {
-        if mutant::is_on(Mutant::QueuePermitLeaked)
+        if Mutant::QueuePermitLeaked.is_on()
             && let Ok(Some(permit)) = self.permit.try_recv()
         {
             mem::forget(permit);

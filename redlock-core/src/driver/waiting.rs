@@ -19,8 +19,7 @@ use super::{
 use crate::{
     Retry,
     proto::{
-        AttemptSchedule, Moment, Responses, WaitContext, WaitHistory, WaitPlan,
-        mutant::{self, Mutant},
+        AttemptSchedule, Moment, Responses, WaitContext, WaitHistory, WaitPlan, mutant::Mutant,
     },
 };
 
@@ -275,14 +274,14 @@ impl Contender {
                 subscriptions.connect(inner, enough, until).await;
                 // Retry at once: the lock may have been released before the subscription began.
                 if !subscriptions.connected.is_empty()
-                    && !mutant::is_on(Mutant::SubscribesAfterLastAttempt)
+                    && !Mutant::SubscribesAfterLastAttempt.is_on()
                 {
                     return true;
                 }
                 subscriptions
             }
         };
-        if mutant::is_on(Mutant::NotificationDuringAttemptDropped) {
+        if Mutant::NotificationDuringAttemptDropped.is_on() {
             subscriptions.discard();
         }
         let mut is_subscribed = subscriptions.connected.len() >= enough;

@@ -154,10 +154,6 @@ impl Mutant {
     }
 }
 
-pub(crate) fn is_on(mutant: Mutant) -> bool {
-    mutant.is_on()
-}
-
 /// The active mutant. It is global because the model checker has several threads.
 static ACTIVE: AtomicU8 = AtomicU8::new(NONE);
 

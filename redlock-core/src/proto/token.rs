@@ -115,7 +115,8 @@ const fn hex_digit(number: u8) -> u8 {
 ///
 /// It has 1 to [`MAX_BYTES`](Self::MAX_BYTES) visible ASCII characters, so that it fits into
 /// shells, logs and tables.
-#[derive(Clone, PartialEq, Eq, Hash)]
+#[derive(Clone, PartialEq, Eq, Hash, derive_more::Debug, derive_more::Display)]
+#[debug("{_0:?}")]
 pub struct Owner(Arc<str>);
 
 impl Owner {
@@ -147,18 +148,6 @@ impl Owner {
     }
 }
 
-impl fmt::Debug for Owner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&self.0, f)
-    }
-}
-
-impl fmt::Display for Owner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
 convert_text! { Owner from &str, &String, String }
 
 /// A 64-bit hash that identifies a [`Token`]. It is the same in every process.
@@ -168,7 +157,8 @@ convert_text! { Owner from &str, &String, String }
 ///
 /// It does not allow a client to extend or release the lock, so responses and notifications can
 /// contain it.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[debug("Fingerprint({_0:016x})")]
 pub struct Fingerprint(u64);
 
 impl Fingerprint {
@@ -196,12 +186,6 @@ impl Fingerprint {
     /// The fingerprint as a number.
     pub const fn bits(self) -> u64 {
         self.0
-    }
-}
-
-impl fmt::Debug for Fingerprint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Fingerprint({:016x})", self.0)
     }
 }
 
