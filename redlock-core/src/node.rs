@@ -330,6 +330,9 @@ pub enum Operation {
     },
     /// Raises the [counter](Self::Acquire::fence) to at least this value, if the token has the lock. The vote
     /// contains the counter after that.
+    ///
+    /// A value that is more than three days ahead of the node's clock is ignored. So a fencing token counts only if a
+    /// majority finds it plausible, whatever one node reports and whatever the client's clock shows.
     RaiseFence(Fence),
     /// Makes the key exist for at least this long from now. It never shortens the life of a key, and never creates
     /// one.

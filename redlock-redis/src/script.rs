@@ -82,10 +82,10 @@ impl Script {
     );
 
     /// Raises the counter `KEYS[2]` to at least `ARGV[2]` if the key has this token. Returns
-    /// `GRANTED` and the counter.
+    /// `GRANTED` and the counter. A value more than three days ahead of the clock is ignored.
     pub(crate) const RAISE_FENCE: Self = Self::new(
         include_str!("scripts/raise_fence.lua"),
-        "1c6ba6693ba128b6574f00cbbfa5e2b73cde8dbc",
+        "24c1b41a39472543430d21e4d7c2f65193a76dbf",
     );
 
     /// Runs `SCAN` from the cursor `ARGV[2]` with the pattern `ARGV[1]` and the count `ARGV[3]`.

@@ -68,3 +68,30 @@ async fn a_smaller_fence_than_before_is_an_error() {
     tokio::time::sleep(48 * HOUR).await;
     assert!(next_fence(&first).await.unwrap() > before);
 }
+
+/// The clocks of these nodes are years behind the client's, so the client cannot tell that the counter is false.
+#[tokio::test(start_paused = true)]
+async fn a_majority_does_not_follow_a_counter_that_is_far_ahead() {
+    let nodes = MemoryNode::cluster(3);
+    let redlock = client(&nodes);
+    let before = next_fence(&redlock).await.unwrap();
+    nodes[0].step_clock_forward(4 * 24 * HOUR);
+    nodes[0].forget_counter(&Resource::new("r").unwrap());
+    next_fence(&redlock).await.unwrap_err();
+    nodes[0].crash();
+    assert_eq!(next_fence(&redlock).await.unwrap().get(), before.get() + 2);
+}
+
+/// This is why a counter is compared with the clocks of the other nodes, and not with their counters.
+#[tokio::test(start_paused = true)]
+async fn the_counters_of_healthy_nodes_can_be_months_apart() {
+    let (nodes, resource) = (MemoryNode::cluster(3), Resource::new("r").unwrap());
+    let (redlock, month) = (client(&nodes), 30 * 24 * HOUR);
+    let before = next_fence(&redlock).await.unwrap();
+    tokio::time::sleep(2 * month).await;
+    nodes[0].forget_counter(&resource);
+    nodes[2].crash();
+    assert_eq!(nodes[1].counter(&resource), Some(before));
+    let after = next_fence(&redlock).await.unwrap();
+    assert!(Duration::from_micros(after.get() - before.get()) >= 2 * month);
+}

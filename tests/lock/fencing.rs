@@ -81,12 +81,8 @@ async fn different_counters_are_raised_in_a_second_round() {
 #[tokio::test(start_paused = true)]
 async fn a_node_with_a_false_counter_has_no_vote_and_changes_no_other_counter() {
     let nodes = Nodes::new(3);
-    let (ttl, name) = (redlocks::node::Ttl::new(SECOND).unwrap(), resource());
-    let token = redlocks::node::Token::from_bytes(b"liar").unwrap();
-    let liar = nodes.memory(0);
-    liar.acquire_fenced(&name, &token, ttl, Fence::default()).await.unwrap();
-    liar.raise_fence(&name, &token, Fence::new(Fence::MAX.get() - 100)).await.unwrap();
-    liar.release(&name, &token).await.unwrap();
+    // Its counter starts from its clock.
+    nodes.memory(0).step_clock_forward(220 * (365 * 24 * 3600 * SECOND));
     let redlock = fenced(&nodes);
     let mut last = Fence::default();
     for _ in 0..3 {

@@ -12,7 +12,8 @@ local time = redis.pcall('TIME')
 if time.err then
   return time
 end
-local count = time[1] * 1000000 + time[2]
+local now = time[1] * 1000000 + time[2]
+local count, fence = now, tonumber(ARGV[2])
 local stored = redis.pcall('GET', KEYS[2])
 if type(stored) == 'table' then
   return stored
@@ -23,7 +24,9 @@ if stored then
     return {err = 'NOCOUNT the counter of the resource is not a number'}
   end
 end
-count = math.max(count, tonumber(ARGV[2]))
+if fence > count and fence <= now + 3 * 86400000000 then
+  count = fence
+end
 local counted = redis.pcall('SET', KEYS[2], string.format('%.0f', count), 'PX', ARGV[3])
 if counted.err then
   return counted

@@ -137,17 +137,21 @@ pub(super) async fn raise_fence_needs_the_holders_token(context: &Context<'_>) -
     Ok(())
 }
 
-pub(super) async fn counters_are_exact_up_to_the_largest_fence(
+pub(super) async fn counters_are_raised_exactly_and_within_a_limit(
     context: &Context<'_>,
 ) -> RuleResult {
     let (name, mine) = (resource("r"), token("mine"));
-    acquire(context, &name, &mine, Fence::default()).await?;
-    for fence in [Fence::MAX.before().before().before(), Fence::MAX.before()] {
+    let first = acquire(context, &name, &mine, Fence::default()).await?;
+    let high = after(first, 2 * DAY + 3);
+    for fence in [high.before().before(), high] {
         raise(context, &name, &mine, fence, fence).await?;
+    }
+    for fence in [after(first, 4 * DAY), Fence::MAX] {
+        raise(context, &name, &mine, fence, high).await?;
     }
     release(context, &name, &mine).await?;
     let last = acquire(context, &name, &mine, Fence::default()).await?;
-    ensure!(last == Fence::MAX, "after {}, the counter was {last}.", Fence::MAX.before());
+    ensure!(last == after(high, 1), "after {high}, the counter was {last}.");
     Ok(())
 }
 

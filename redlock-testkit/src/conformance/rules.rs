@@ -258,8 +258,8 @@ macro_rules! conformance_rules {
                 "The holder can raise the fence counter, but never lower it. The answer contains the new value.";
             raise_fence_needs_the_holders_token in fencing:
                 "With another token, raising the fence counter is refused.";
-            counters_are_exact_up_to_the_largest_fence in fencing:
-                "Fence counters are exact up to the largest fence.";
+            counters_are_raised_exactly_and_within_a_limit in fencing:
+                "A fence counter can be raised exactly, but not to more than three days ahead of the clock.";
             fenced_and_plain_locks_exclude_each_other in fencing:
                 "Locks with and without a fence exclude each other.";
             each_resource_has_its_own_counter in fencing:

@@ -58,14 +58,15 @@ impl FenceCounters {
         now: ServerTime,
     ) -> Option<Fence> {
         let last = self.read_or_start(resource, false, now);
-        let last = if is_plausible(fence, now) { last.max(fence) } else { last };
+        let last = if is_within(DAY, fence, now) { last.max(fence) } else { last };
         let next = Fence::new(last.get() + 1);
         (next > last).then(|| self.set(resource, next, now))
     }
 
     /// Raises the counter of an existing key to at least `fence`.
     pub(super) fn raise(&mut self, resource: &Resource, fence: Fence, now: ServerTime) -> Fence {
-        let value = self.read_or_start(resource, true, now).max(fence);
+        let last = self.read_or_start(resource, true, now);
+        let value = if is_within(3 * DAY, fence, now) { last.max(fence) } else { last };
         self.set(resource, value, now)
     }
 
@@ -80,9 +81,9 @@ impl FenceCounters {
     }
 }
 
-/// Whether this fence could come from a node whose clock roughly agrees with this one.
-fn is_plausible(fence: Fence, now: ServerTime) -> bool {
-    fence.get() <= now.micros().saturating_add(DAY)
+/// Whether this fence is at most `limit` microseconds ahead of the clock.
+fn is_within(limit: u64, fence: Fence, now: ServerTime) -> bool {
+    fence.get() <= now.micros().saturating_add(limit)
 }
 
 /// In microseconds.
@@ -208,7 +209,7 @@ mod tests {
     fn an_exhausted_counter_grants_nothing() {
         let mut store = Store::default();
         acquire(&mut store, "a", 0, 0).unwrap();
-        store.raise_fence(&resource(), &token("a"), Fence::MAX, at(0));
+        store.fences.set(&resource(), Fence::MAX, at(0));
         release(&mut store, "a", 0);
         assert_eq!(acquire(&mut store, "b", 0, 0), None);
         assert_eq!(store.keys(at(0)).count(), 0);

@@ -154,7 +154,7 @@ pub(super) const EXPECTED: Expected = &[
             "a_fence_in_the_far_future_is_ignored",
             "raise_fence_returns_the_counter",
             "raise_fence_needs_the_holders_token",
-            "counters_are_exact_up_to_the_largest_fence",
+            "counters_are_raised_exactly_and_within_a_limit",
             "fenced_and_plain_locks_exclude_each_other",
             "a_list_contains_all_locks",
             "a_list_contains_no_counters",
