@@ -333,3 +333,11 @@ async fn values_are_cached_on_all_masters() {
     }
     assert_eq!(owners.len(), 3);
 }
+
+/// The `redis` crate opens these connections itself. If this fails, there is a limit now: change `docs/security.md`.
+#[tokio::test]
+async fn replies_have_no_size_limit_in_a_cluster() {
+    let (cluster, large) = (partial(), "x".repeat(2_000_000));
+    let stored = node(&cluster).shared_config(&resource("r"), &large).await.unwrap();
+    assert_eq!(stored.len(), large.len());
+}

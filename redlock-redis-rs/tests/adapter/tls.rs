@@ -41,3 +41,11 @@ fn a_url_without_verification_of_the_certificate_is_invalid() {
         expect_problem(url, RedisNode::open(url).unwrap_err(), UrlProblem::Insecure);
     }
 }
+
+/// The `redis` crate opens these connections itself. If this fails, there is a limit now: change `docs/security.md`.
+#[tokio::test]
+async fn replies_have_no_size_limit_over_tls() {
+    let (server, large) = (Options::new().tls().start().unwrap(), "x".repeat(2_000_000));
+    let stored = node(&server).shared_config(&resource("r"), &large).await.unwrap();
+    assert_eq!(stored.len(), large.len());
+}

@@ -101,3 +101,27 @@ async fn a_large_reply_is_rejected_if_the_client_has_a_limit() {
     let is_accepted = node.shared_config(&resource("r"), "config").await.is_ok();
     assert_eq!(is_accepted, UNLIMITED.contains(&Answer::EndlessString));
 }
+
+#[tokio::test]
+async fn replies_about_a_lock_have_a_lower_limit_than_others() {
+    let server = Server::start().unwrap();
+    let fake = FakeServer::start(&server).unwrap();
+    let reply = format!("-ERR {}\r\n", "x".repeat(9000));
+    let (name, mine) = (resource("r"), token("mine"));
+    let nodes = [(); 5].map(|()| open(&fake.url()));
+    for node in &nodes {
+        node.check().await.unwrap();
+    }
+    let answer = Answer::Bytes(reply.leak().as_bytes());
+    ["SET", "EVALSHA"].iter().for_each(|command| fake.answer(command, answer));
+    for error in [
+        nodes[0].acquire(&name, &mine, ttl(HOUR)).await.unwrap_err(),
+        nodes[1].extend(&name, &mine, ttl(HOUR)).await.unwrap_err(),
+        nodes[2].release(&name, &mine).await.unwrap_err(),
+        nodes[3].inspect(&name).await.unwrap_err(),
+    ] {
+        let was_read = error.to_string().contains("xxx");
+        assert_eq!(was_read, UNLIMITED.contains(&Answer::EndlessError), "{error}");
+    }
+    assert!(nodes[4].list("", None).await.unwrap_err().to_string().contains("xxx"));
+}
