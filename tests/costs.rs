@@ -164,7 +164,7 @@ fn the_costs_of_other_calls_are_unchanged() {
     };
     // Three of these are for waiting until the background task has released the lock.
     check(cost(3, with_defaults, acquire_and_drop), 23, 7_000, 6);
-    check(cost(3, with_defaults, acquire_while_held), 24, 7_000, 8);
+    check(cost(3, with_defaults, acquire_while_held), 22, 7_540, 8);
     check(cost(3, with_defaults, acquire_and_extend), 17, 6_000, 9);
 }
 

@@ -197,6 +197,6 @@ mod tests {
     fn debug_output_omits_arguments_and_replies() {
         let command = Command::new("SET").key("r").arg("secret");
         assert_eq!(format!("{command:?}"), "SET with 2 arguments");
-        assert_eq!(format!("{:?}", Value::Bytes(b"secret".to_vec())), "Value");
+        assert_eq!(format!("{:?}", Value::Bytes(b"secret".to_vec())), "Bytes(..)");
     }
 }

@@ -69,7 +69,7 @@ async fn a_smaller_fence_than_before_is_an_error() {
     assert!(next_fence(&first).await.unwrap() > before);
 }
 
-/// The clocks of these nodes are years behind the client's, so the client cannot tell that the counter is false.
+/// The clocks of these nodes are a year behind the client's, so the client cannot tell that the counter is false.
 #[tokio::test(start_paused = true)]
 async fn a_majority_does_not_follow_a_counter_that_is_far_ahead() {
     let nodes = MemoryNode::cluster(3);
@@ -77,7 +77,8 @@ async fn a_majority_does_not_follow_a_counter_that_is_far_ahead() {
     let before = next_fence(&redlock).await.unwrap();
     nodes[0].step_clock_forward(4 * 24 * HOUR);
     nodes[0].forget_counter(&Resource::new("r").unwrap());
-    next_fence(&redlock).await.unwrap_err();
+    let error = next_fence(&redlock).await.unwrap_err().to_string();
+    assert!(error.contains("days ahead of the clock of this node"), "{error}");
     nodes[0].crash();
     assert_eq!(next_fence(&redlock).await.unwrap().get(), before.get() + 2);
 }

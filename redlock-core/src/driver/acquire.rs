@@ -109,7 +109,7 @@ pub(super) async fn attempt(
     };
     let error = running.error(outcome, stop_at.since(started));
     running.report(Some(error.acquire_failure()));
-    ScopeGuard::into_inner(running).release(time_limit(inner.now())).boxed().await;
+    ScopeGuard::into_inner(running).release(time_limit).boxed().await;
     Err(error)
 }
 
@@ -224,9 +224,9 @@ impl RunningAttempt<'_> {
         }
     }
 
-    /// Releases what a failed attempt may have set. Waits until `deadline` for the nodes that granted the lock, so that
+    /// Releases what a failed attempt may have set. Waits a limited time for the nodes that granted the lock, so that
     /// the next attempt finds no old keys.
-    async fn release(self, deadline: Moment) {
+    async fn release(self, time_limit: impl FnOnce(Moment) -> Moment) {
         let (inner, lock) = (self.inner, Arc::clone(&self.lock));
         let granted = self.rules.responses().granted();
         let (expired_at, release) = (self.rules.expired_everywhere_at(), cleanup_release());
@@ -234,6 +234,7 @@ impl RunningAttempt<'_> {
         if granted.is_empty() {
             return;
         }
+        let deadline = time_limit(inner.now());
         let calls = inner.send(NodeSet::EMPTY, &lock, release, deadline);
         let work = calls.finish(granted, expired_at, release, |_, _| LateResponse::Keep);
         let mut work = guard(work.boxed(), |work| inner.background.release(&lock, work));

@@ -16,6 +16,7 @@ use smallvec::SmallVec;
 use super::{inner::RedlockInner, node_stats::check_fence};
 use crate::{
     Capability, FailureKind, LockNode, NodeError, Operation, Reply, Request, ResourceSet, Token,
+    Vote,
     proto::{LateResponse, Moment, NodeResponse, NodeSet, ReleaseRetry},
 };
 
@@ -253,7 +254,8 @@ impl Stream for Fanout {
                 // Unwind safety: the call is not polled again after a panic.
                 let result = match catch_unwind(AssertUnwindSafe(poll)) {
                     Ok(Poll::Pending) => continue,
-                    Ok(Poll::Ready(result)) => result.and_then(|reply| check_counter(label, reply)),
+                    Ok(Poll::Ready(result)) => result
+                        .and_then(|reply| check_counter(label, sender.request.operation, reply)),
                     Err(_) => Err(panicked(label)),
                 };
                 calls.remove(index);
@@ -297,7 +299,7 @@ impl Sender {
                 check.await?;
             }
             let request = Request { operation: supported(node, operation), ..self.request.clone() };
-            check_counter(label, node.call(&request).await?)
+            check_counter(label, operation, node.call(&request).await?)
         }));
         if !inner.observers.is_enabled() {
             return call.await;
@@ -344,10 +346,15 @@ pub(super) fn supported(node: &dyn LockNode, mut operation: Operation) -> Operat
     operation
 }
 
-fn check_counter(label: &str, reply: Reply) -> Result<Reply, NodeError> {
-    match NodeResponse::Vote(reply.vote).fence().map(check_fence) {
-        Some(Err(error)) => Err(NodeError::new(label, FailureKind::Protocol).with_source(error)),
-        _ => Ok(reply),
+/// Rejects a fencing counter that is implausibly large, or that the node has declined to raise.
+fn check_counter(label: &str, operation: Operation, reply: Reply) -> Result<Reply, NodeError> {
+    let Some(counter) = NodeResponse::Vote(reply.vote).fence() else { return Ok(reply) };
+    let error = |reason| NodeError::new(label, FailureKind::Protocol).with_source(reason);
+    match (operation, reply.vote) {
+        (Operation::RaiseFence(fence), Vote::Granted { .. }) if counter < fence => {
+            Err(error(format!("the fencing token {fence} is days ahead of the clock of this node")))
+        }
+        _ => check_fence(counter).map(|()| reply).map_err(|reason| error(reason.to_string())),
     }
 }
 
