@@ -133,6 +133,8 @@ async fn run(
             woken += batch.count;
             shared.unanswered.fetch_sub(batch.count, Ordering::AcqRel);
             match replies {
+                // All later replies would reach the wrong callers.
+                Ok(replies) if replies.len() != batch.count => return Poll::Ready(()),
                 Ok(replies) => replies.into_iter().for_each(|reply| callers.answer(Ok(reply))),
                 Err(error) => (0..batch.count).for_each(|_| callers.answer(Err(error.clone()))),
             }

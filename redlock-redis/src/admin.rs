@@ -31,6 +31,7 @@ impl<C: Client> Node<C> {
         let Position { scan, pages, master } = match from.map(Position::parse) {
             None => Position::default(),
             Some(Some((_, known))) if known != names => return rejected(CHANGED_MASTERS),
+            // A single server has no list of masters, and the index 0.
             Some(Some((position, _))) if position.master < masters.len().max(1) => position,
             Some(_) => return rejected("the cursor does not belong to a listing of this node"),
         };

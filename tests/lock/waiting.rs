@@ -278,3 +278,16 @@ async fn the_node_timeout_follows_the_distance_of_the_nodes() {
     redlock.settled().await;
     acquire().await.unwrap().release().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_answer_after_the_majority_does_not_lengthen_the_node_timeout() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.builder().build().unwrap();
+    nodes.0[2].rule(|_, _| Fault::DelayReply(5 * MS));
+    redlock.lock("r").await.unwrap().release().await;
+    redlock.settled().await;
+    (0..3).for_each(|node| nodes.memory(node).hang());
+    let start = Instant::now();
+    redlock.lock("r").try_acquire().await.unwrap_err();
+    assert_eq!(start.elapsed(), 100 * MS);
+}

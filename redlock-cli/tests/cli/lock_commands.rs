@@ -9,6 +9,23 @@ use crate::support::{
 };
 
 #[test]
+fn commands_work_with_the_default_timeout() {
+    without_long_pauses(|| {
+        let cli = TestCli::start();
+        let run = |args: &[&str]| {
+            let output = CommandOutput::new(cli.with_default_timeout(args).output().unwrap());
+            assert_eq!(output.code, Some(0), "{args:?} {output:?}");
+            output.stdout
+        };
+        let token = run(&["lock", "a", "10m"]);
+        run(&["extend", "a", token.trim(), "20m"]);
+        run(&["list"]);
+        run(&["unlock", "a", token.trim()]);
+        run(&["doctor", "--accept", "no-persistence", "--accept", "restarted"]);
+    });
+}
+
+#[test]
 fn lock_prints_the_token_that_unlocks() {
     without_long_pauses(|| {
         let cli = TestCli::start();

@@ -153,7 +153,7 @@ fn no_lock_is_left_if_the_command_cannot_run() {
             (&["run", "a", "--", "no-such-command"][..], 127),
             (&["run", "a", "--", "/"], 126),
             (&["run", "a", "--grace", "1ms", "--", "true"], 2),
-            (&["run", "a", "--ttl", "3s", "--grace", "3s", "--", "true"], 2),
+            (&["run", "a", "--ttl", "1m", "--grace", "1m", "--", "true"], 2),
             (&["run", "a"], 2),
             (&["run", "taken", "--", "true"], 75),
             (&["run", "taken", "--wait", "200ms", "--", "true"], 75),

@@ -235,6 +235,7 @@ impl RunningAttempt<'_> {
             return;
         }
         let deadline = time_limit(inner.now());
+        // `finish` sends the releases, because it repeats those that fail.
         let calls = inner.send(NodeSet::EMPTY, &lock, release, deadline);
         let work = calls.finish(granted, expired_at, release, |_, _| LateResponse::Keep);
         let mut work = guard(work.boxed(), |work| inner.background.release(&lock, work));

@@ -24,13 +24,13 @@ use super::{
     redlock::Redlock,
     report::{Action, Report},
     settings::LockSpec,
-    status::{Status, TIME_FOR_SLOW_NODES, inspect},
+    status::{Status, inspect},
     trace::AcquireTrace,
     wait_queue::QueuePermit,
     waiting::{Contender, STALL_CHECK, is_answered, wait_for_release},
 };
 use crate::{
-    ConfigError, KeyState, Resource, ResourceSet, Retry, Runtime, Token, Vote,
+    ConfigError, KeyState, Resource, ResourceSet, Retry, Token, Vote,
     proto::{AttemptSchedule, BlockedBy, Moment, NodeResponse, Responses},
 };
 
@@ -52,15 +52,6 @@ impl Redlock {
 }
 
 impl Lock {
-    pub(crate) fn runtime(&self) -> &dyn Runtime {
-        &*self.inner.runtime
-    }
-
-    /// Like [`Redlock::inspect`], for the first resource of this lock.
-    pub(crate) async fn inspect(&self) -> Result<Status, Error> {
-        inspect(&self.inner, self.resources.clone()?.first().clone(), TIME_FOR_SLOW_NODES).await
-    }
-
     /// Returns the holder's token if a majority reports it within half the timeout.
     pub(crate) async fn holder(&self) -> Option<Token> {
         let (inner, resource) = (&self.inner, self.spec().ok()?.resources.first().clone());

@@ -185,6 +185,7 @@ fn restore_key(lock: &Arc<GuardState>, extension: &Extension, missing: NodeSet) 
     let expired_at = lock.state().held.expired_everywhere_at();
     // Restore the fencing counter too, so that these nodes give the next holder a larger token.
     let fence = lock.state().held.fence().map(|fence| fence.before());
+    // No caller waits for these calls, so only the deadline of `finish` matters.
     let calls = inner.send(nodes, &lock.id, Operation::Acquire { ttl, fence }, now);
     let late = Arc::clone(lock);
     let release = Operation::Release { notify: false };

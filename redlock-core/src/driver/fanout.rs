@@ -8,7 +8,7 @@ use std::{
 
 use futures::{
     FutureExt, Stream, StreamExt,
-    future::{BoxFuture, Either, Fuse, select},
+    future::{BoxFuture, Either, select},
     stream::FuturesUnordered,
 };
 use smallvec::SmallVec;
@@ -201,29 +201,23 @@ impl Fanout {
     ) {
         let (inner, was_too_slow) = (Arc::clone(&self.deadline.inner), self.has_timed_out);
         released.iter().for_each(|node| self.add_release(node, release, expired_at));
-        // Most calls return before the first deadline, whose timer is already running.
-        let mut is_extended = false;
-        while !self.nodes().is_empty() {
-            if self.has_timed_out && !is_extended {
-                self.stop_at(inner.limit_clean_up(expired_at));
-                is_extended = true;
+        // First wait until the current deadline, whose timer is already running. Few calls need the second one.
+        for _ in 0..2 {
+            while let Some(answer) = self.next().await {
+                let (node, is_release) = (answer.node, released.contains(answer.node));
+                if !is_release && was_too_slow && answer.result.is_ok() {
+                    // The node works, but has become slower than the node timeout allows.
+                    inner.rtt.reset();
+                }
+                if !is_release && decide(node, answer.response()) == LateResponse::Release {
+                    released.insert(node);
+                    self.add_release(node, release, expired_at);
+                }
             }
-            let (node, response) = match self.next().await {
-                Some(answer) if !released.contains(answer.node) => (answer.node, answer.response()),
-                None if is_extended => break,
-                _ => continue,
-            };
-            if was_too_slow && matches!(response, NodeResponse::Vote(_)) {
-                // The node works, but has become slower than the node timeout allows.
-                inner.rtt.reset();
+            if self.nodes().is_empty() {
+                return;
             }
-            if decide(node, response) == LateResponse::Release {
-                released.insert(node);
-                self.add_release(node, release, expired_at);
-            }
-        }
-        if self.nodes().is_empty() {
-            return;
+            self.stop_at(inner.limit_clean_up(expired_at));
         }
         let silent = self.nodes().difference(released);
         self.retain(released);
@@ -376,8 +370,7 @@ fn panicked(label: &str) -> NodeError {
 pub(super) struct LazyTimer {
     inner: Arc<RedlockInner>,
     deadline: Moment,
-    /// Fused, because the calls may be polled again after the deadline.
-    sleep: Option<Fuse<BoxFuture<'static, ()>>>,
+    sleep: Option<BoxFuture<'static, ()>>,
 }
 
 impl LazyTimer {
@@ -390,7 +383,11 @@ impl Future for LazyTimer {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let Self { inner, deadline, sleep } = &mut *self;
-        sleep.get_or_insert_with(|| inner.runtime.sleep_until(*deadline).fuse()).poll_unpin(cx)
+        // A sleep that has ended or panicked must not be polled again, so only a pending one is put back.
+        let start = |this: &Self| this.inner.runtime.sleep_until(this.deadline);
+        let mut sleep = self.sleep.take().unwrap_or_else(|| start(&self));
+        let poll = sleep.poll_unpin(cx);
+        self.sleep = poll.is_pending().then_some(sleep);
+        poll
     }
 }

@@ -13,12 +13,12 @@ use super::{
     inner::RedlockInner,
     sealed::Sealed,
     settings::{LockSettings, LockSpec},
-    status::{TIME_FOR_SLOW_NODES, inspect},
+    status::{Status, TIME_FOR_SLOW_NODES, inspect},
     trace::AcquireTrace,
     waiting::{acquire_when_free, wait_for_release},
 };
 use crate::{
-    ConfigError, IntoName, Lease, Observer, Owner, Renewal, ResourceSet, Retry, Token,
+    ConfigError, IntoName, Lease, Observer, Owner, Renewal, ResourceSet, Retry, Runtime, Token,
     events::LongWait,
     proto::{BlockedBy, Moment, split_backoff},
 };
@@ -50,7 +50,7 @@ use crate::{
 #[must_use = "a lock holds nothing until it is awaited"]
 pub struct Lock<G = Guard> {
     pub(super) inner: Arc<RedlockInner>,
-    pub(super) resources: Result<ResourceSet, ConfigError>,
+    resources: Result<ResourceSet, ConfigError>,
     settings: LockSettings,
     /// `None` means that the retry policy of the `Redlock` applies.
     pub(super) retry: Option<Retry>,
@@ -80,6 +80,15 @@ impl Lock {
 
     pub(super) fn any_of(self, slots: Arc<[ResourceSet]>) -> Self {
         Self { any_of: Some(slots), ..self }
+    }
+
+    pub(crate) fn runtime(&self) -> &dyn Runtime {
+        &*self.inner.runtime
+    }
+
+    /// Like [`Redlock::inspect`](super::Redlock::inspect), for the first resource of this lock.
+    pub(crate) async fn inspect(&self) -> Result<Status, Error> {
+        inspect(&self.inner, self.resources.clone()?.first().clone(), TIME_FOR_SLOW_NODES).await
     }
 
     /// Adds a fencing token: a number that is larger than that of every earlier holder.

@@ -11,8 +11,7 @@ use crate::{
 };
 
 /// The answers of all nodes to one request. `Display` prints them as one sentence.
-#[derive(Clone, derive_more::Debug)]
-#[debug("Report({action:?} {resources:?}, {:?})", self.nodes())]
+#[derive(Clone)]
 pub struct Report {
     action: Action,
     resources: ResourceSet,
@@ -94,6 +93,17 @@ impl Report {
 
     pub(super) const fn responses(&self) -> &Responses {
         &self.responses
+    }
+}
+
+impl fmt::Debug for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Report")
+            .field("action", &self.action)
+            .field("resources", &self.resources)
+            .field("quorum", &self.quorum())
+            .field("nodes", &self.nodes())
+            .finish()
     }
 }
 

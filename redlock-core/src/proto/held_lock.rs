@@ -89,7 +89,7 @@ pub struct Loss {
 }
 
 impl HeldLock {
-    /// A lock that was requested at `started`, and that a majority of the nodes has granted.
+    /// A lock that was requested at `started`. The caller records which nodes have it.
     pub(super) fn new(quorum: Quorum, timing: Timing, ttl: Ttl, started: Moment) -> Self {
         let max_hold_end = timing.max_hold_end(started);
         Self {

@@ -1,19 +1,9 @@
-use std::{
-    future::poll_fn,
-    panic::catch_unwind,
-    sync::{Mutex, OnceLock, PoisonError},
-    task::Poll,
-    thread,
-    time::Duration,
-};
+use std::{future::poll_fn, panic::catch_unwind, pin::pin, sync::OnceLock, task::Poll, thread};
 
-use futures::{
-    FutureExt,
-    future::{BoxFuture, Either, Shared},
-};
+use futures::future::BoxFuture;
 use tokio::{
-    runtime::{Builder, Handle, Id},
-    time::{Instant, Sleep, sleep_until},
+    runtime::{Builder, Handle},
+    time::{Instant, sleep_until},
 };
 
 use super::{
@@ -33,8 +23,6 @@ use crate::proto::Moment;
 pub struct TokioRuntime {
     /// The fallback runtime for calls from threads outside any runtime.
     home: OnceLock<Handle>,
-    /// The latest shared timer, with its runtime and its deadline.
-    timer: Mutex<Option<(Id, Instant, Shared<Sleep>)>>,
 }
 
 impl TokioRuntime {
@@ -42,20 +30,7 @@ impl TokioRuntime {
     /// uses it.
     #[must_use]
     pub fn new() -> Self {
-        let home = Handle::try_current().map(OnceLock::from).unwrap_or_default();
-        Self { home, timer: Mutex::default() }
-    }
-
-    /// Returns a timer that fires shortly before `deadline`, or at it.
-    ///
-    /// Nearly all timeouts are cancelled long before they end. Sharing a timer spares them the work of starting one, for
-    /// which tokio may have to wake another thread.
-    fn shared_timer(&self, on: &Handle, deadline: Instant) -> Shared<Sleep> {
-        let mut timer = self.timer.lock().unwrap_or_else(PoisonError::into_inner);
-        timer.take_if(|(id, at, _)| {
-            *id != on.id() || *at > deadline || deadline - *at > SHARED_WITHIN
-        });
-        timer.get_or_insert_with(|| (on.id(), deadline, sleep_on(on, deadline).shared())).2.clone()
+        Self { home: Handle::try_current().map(OnceLock::from).unwrap_or_default() }
     }
 
     fn handle(&self) -> Result<Handle, NoRuntime> {
@@ -77,10 +52,7 @@ impl Runtime for TokioRuntime {
 
     fn sleep_until(&self, deadline: Moment) -> BoxFuture<'static, ()> {
         match (self.handle(), timer_at(deadline)) {
-            (Ok(handle), Some(deadline)) => {
-                let shared = self.shared_timer(&handle, deadline.into());
-                Box::pin(sleep_anywhere(handle, shared, deadline.into()))
-            }
+            (Ok(handle), Some(deadline)) => Box::pin(sleep_anywhere(handle, deadline.into())),
             (Ok(_), None) => Box::pin(std::future::pending()),
             // Without a runtime there are no timers, so return at once rather than hang.
             (Err(_), _) => Box::pin(std::future::ready(())),
@@ -113,31 +85,26 @@ impl Runtime for TokioRuntime {
 /// Whether the runtime was built with `enable_time`. Tokio has no query for this, so create a timer
 /// and see whether it panics.
 fn has_timers(handle: &Handle) -> bool {
-    catch_unwind(|| drop(sleep_on(handle, read_clock().into()))).is_ok()
+    let _inside = handle.enter();
+    catch_unwind(|| drop(sleep_until(read_clock().into()))).is_ok()
 }
 
 /// Sleeps until `deadline`, moving the timer to whichever runtime polls the future. A timer left
 /// behind would panic if its runtime shut down, or never fire if that runtime were idle.
-async fn sleep_anywhere(mut on: Handle, shared: Shared<Sleep>, deadline: Instant) {
-    let mut timer = Either::Left(shared);
+async fn sleep_anywhere(mut on: Handle, deadline: Instant) {
     loop {
+        let sleep = {
+            let _inside = on.enter();
+            sleep_until(deadline)
+        };
+        let mut sleep = pin!(sleep);
         let moved_to = poll_fn(|cx| match Handle::try_current() {
             Ok(here) if here.id() != on.id() => Poll::Ready(Some(here)),
-            _ => timer.poll_unpin(cx).map(|()| None),
+            _ => sleep.as_mut().poll(cx).map(|()| None),
         });
-        match (moved_to.await, &timer) {
-            (Some(here), _) => on = here,
-            (None, Either::Left(_)) => {}
-            (None, Either::Right(_)) => return,
+        match moved_to.await {
+            Some(here) => on = here,
+            None => return,
         }
-        timer = Either::Right(Box::pin(sleep_on(&on, deadline)));
     }
 }
-
-fn sleep_on(runtime: &Handle, deadline: Instant) -> Sleep {
-    let _inside = runtime.enter();
-    sleep_until(deadline)
-}
-
-/// Deadlines that are at most this far apart share a timer: half of the shortest default node timeout.
-const SHARED_WITHIN: Duration = Duration::from_millis(50);
