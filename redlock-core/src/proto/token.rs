@@ -167,7 +167,8 @@ impl Fingerprint {
     pub fn of(token: &[u8]) -> Self {
         let mut hasher = FnvHasher::default();
         hasher.write(token);
-        Self(hasher.finish() & !1 | u64::from(after_random_digits(token).is_some()))
+        let hash = hasher.finish();
+        Self(if after_random_digits(token).is_some() { hash | 1 } else { hash & !1 })
     }
 
     /// The fingerprint with these bits.
@@ -194,6 +195,16 @@ mod tests {
     use super::*;
 
     const RANDOM: [u8; Token::RANDOM_BYTES] = [0xab; Token::RANDOM_BYTES];
+
+    #[test]
+    fn a_random_token_needs_no_allocation_and_is_recognized_by_its_fingerprint() {
+        for byte in 0..=u8::MAX {
+            let mut random = [0; Token::RANDOM_BYTES];
+            random[0] = byte;
+            let token = Token::from_random(random);
+            assert!(!token.0.spilled() && token.fingerprint().notifies_waiters());
+        }
+    }
 
     #[test]
     fn a_random_token_has_forty_hexadecimal_digits() {

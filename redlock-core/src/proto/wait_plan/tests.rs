@@ -142,7 +142,8 @@ fn several_subscribers_try_at_random_times() {
 fn a_waiter_that_was_too_late_before_tries_earlier() {
     let due = |wake_ups_lost| {
         let context = WaitContext { random: u32::MAX, ..context() };
-        let history = WaitHistory { wake_ups_lost, ..WaitHistory::default() };
+        let mut history = WaitHistory::default();
+        history.set_wake_ups_lost(wake_ups_lost);
         let mut plan = WaitPlan::after(&responses(&[held_by(A, 900)]), context, history);
         plan.notified(0, released_by(A, 9), at(10));
         plan.due()
@@ -259,4 +260,14 @@ proptest! {
             prop_assert!(plan.due() <= before);
         }
     }
+}
+
+#[test]
+fn split_votes_are_counted_anew_after_a_release() {
+    let count = |was_notified| {
+        let history =
+            WaitHistory { was_notified, split_votes_in_a_row: 3, ..WaitHistory::default() };
+        history.with_attempt(BlockedBy::SplitVote).split_votes_in_a_row
+    };
+    assert_eq!([count(false), count(true)], [4, 1]);
 }
