@@ -31,6 +31,7 @@ mod subscriptions;
 mod trace;
 mod wait_queue;
 mod waiting;
+mod watchdog;
 
 pub use admin::{ListedLock, Reset};
 pub use builder::RedlockBuilder;

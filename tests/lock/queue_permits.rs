@@ -108,8 +108,8 @@ async fn waiters_in_the_queue_report_an_outage_and_not_contention() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_task_that_is_not_polled_blocks_the_queue_only_for_a_while() {
-    let redlock = Nodes::new(3).redlock();
+async fn a_task_that_is_not_polled_is_skipped_after_the_node_timeout() {
+    let redlock = Nodes::new(3).builder().node_timeout(100 * MS).build().unwrap();
     let with_timeout = redlock.lock("r").timeout(30 * SECOND);
     let with_retries = redlock.lock("r").retry(Retry::fixed(100 * MS).unlimited());
     for next in [with_timeout, with_retries] {
@@ -119,8 +119,50 @@ async fn a_task_that_is_not_polled_blocks_the_queue_only_for_a_while() {
         guard.release().await;
         let start = Instant::now();
         let next = next.await.unwrap();
-        assert!(start.elapsed() <= 6 * SECOND, "{:?}", start.elapsed());
+        assert_eq!(start.elapsed(), 100 * MS);
+        // The skipped task continues, and waits like any other client.
+        assert!((&mut idle).now_or_never().is_none());
         next.release().await;
+        idle.await.unwrap().release().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_task_that_ignores_the_release_of_another_client_is_skipped_after_the_node_timeout() {
+    let nodes = Nodes::new(3);
+    let (here, there) = (nodes.builder().node_timeout(100 * MS).build().unwrap(), nodes.redlock());
+    let guard = there.lock("r").await.unwrap();
+    let mut idle = here.lock("r").into_future();
+    tokio::time::timeout(SECOND, &mut idle).await.unwrap_err();
+    let next = tokio::spawn(here.lock("r").into_future());
+    tokio::time::sleep(SECOND).await;
+    guard.release().await;
+    let start = Instant::now();
+    next.await.unwrap().unwrap().release().await;
+    assert_eq!(start.elapsed(), 100 * MS);
+    idle.await.unwrap().release().await;
+    nodes.assert_clean(&here).await;
+}
+
+#[test]
+fn a_waiter_on_a_runtime_that_ends_or_stands_still_does_not_block_another_runtime() {
+    for ends in [false, true] {
+        let [first, second] = [(); 2].map(|()| {
+            let mut builder = tokio::runtime::Builder::new_current_thread();
+            builder.enable_time().start_paused(true).build().unwrap()
+        });
+        let nodes = second.block_on(async { Nodes::new(3) });
+        let (here, there) = second.block_on(async { (nodes.redlock(), nodes.redlock()) });
+        let guard = second.block_on(there.lock("r").into_future()).unwrap();
+        let waiter = first.spawn(here.lock("r").into_future());
+        first.block_on(async { tokio::time::sleep(10 * MS).await });
+        assert!(!waiter.is_finished());
+        let _standing_still = (!ends).then_some(first);
+        second.block_on(async {
+            guard.release().await;
+            let timeout = if ends { SECOND } else { 30 * SECOND };
+            here.lock("r").timeout(timeout).await.unwrap().release().await;
+        });
     }
 }
 

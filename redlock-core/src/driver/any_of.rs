@@ -278,7 +278,7 @@ impl Watcher {
         async move {
             let (permit, refusal) = match place {
                 Either::Left(permit) => (permit, refusal),
-                Either::Right(mut ticket) => ((&mut ticket.permit).await.ok()?, None),
+                Either::Right(mut ticket) => ((&mut ticket.permit).await.ok()?.0, None),
             };
             let (mut contender, mut schedule) =
                 (Contender::new(permit), AttemptSchedule::new(retry));

@@ -1,7 +1,7 @@
 use std::{
     collections::{BTreeMap, HashMap},
     mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, Weak},
     time::Duration,
 };
 
@@ -13,6 +13,7 @@ use super::{
     guard_state::GuardState,
     inner::{RedlockInner, locked},
     subscriptions::Subscriptions,
+    watchdog::Watchdog,
 };
 use crate::{
     Resource, ResourceSet, Token,
@@ -39,16 +40,19 @@ struct Queue {
     permit: Option<Weak<Permit>>,
     /// Other clients were notified that the lock is free, and go first until this time.
     yields_until: Moment,
-    waiters: BTreeMap<u64, oneshot::Sender<QueuePermit>>,
+    waiters: BTreeMap<u64, oneshot::Sender<Handover>>,
 }
+
+/// The permit for the next task. Dropping the sender tells the [`Watchdog`] that the task has picked it up.
+type Handover = (QueuePermit, oneshot::Sender<()>);
 
 /// The right to acquire a lock, and to hold it. Clones are the same permit. When the last one is dropped, the next
 /// task gets it.
 #[derive(Clone)]
 pub(super) struct QueuePermit(Arc<Permit>);
 
-struct Permit {
-    inner: Arc<RedlockInner>,
+pub(super) struct Permit {
+    pub(super) inner: Arc<RedlockInner>,
     resources: ResourceSet,
     state: Mutex<PermitState>,
 }
@@ -77,6 +81,8 @@ pub(super) struct PermitState {
     pub(super) subscriptions: Option<Subscriptions>,
     /// Whether the next attempt has a [deadline for split votes](QueuePermit::split_vote_deadline).
     pub(super) ends_split_votes: bool,
+    /// Started when it is first needed.
+    watchdog: Option<Watchdog>,
     /// Only for a lock that needs any one of its resources.
     pub(super) watchers: Option<Watchers>,
 }
@@ -201,6 +207,17 @@ impl QueuePermit {
         locked(&self.0.state)
     }
 
+    /// Awaits `wait`. If this task does not react to a wake-up, the permit goes to the next one.
+    pub(super) fn watched<F: Future>(&self, wait: F) -> impl Future<Output = F::Output> + use<F> {
+        self.watchdog().watch(Arc::downgrade(&self.0), wait)
+    }
+
+    fn watchdog(&self) -> Watchdog {
+        let running = self.state().watchdog.clone();
+        let watchdog = running.unwrap_or_else(|| Watchdog::start(&*self.0.inner.runtime));
+        self.state().watchdog.insert(watchdog).clone()
+    }
+
     fn has_waiters(&self) -> bool {
         if !self.state().had_waiters {
             return false;
@@ -297,12 +314,20 @@ impl QueuePermit {
 }
 
 impl Drop for Permit {
-    /// Gives the permit to the next task.
     fn drop(&mut self) {
-        let state = mem::take(self.state.get_mut().unwrap_or_else(PoisonError::into_inner));
-        let state = PermitState { lock: Weak::new(), ..state };
+        self.pass_on();
+    }
+}
+
+impl Permit {
+    /// Gives the next task its turn, unless that has already been done.
+    pub(super) fn pass_on(&self) {
+        let state = PermitState { lock: Weak::new(), ..mem::take(&mut *locked(&self.state)) };
         let mut queues = locked(&self.inner.queues);
         let Some(queue) = queues.queues.get_mut(&self.resources) else { return };
+        if queue.permit.as_ref().map(Weak::as_ptr) != Some(self) {
+            return;
+        }
         let Some((_, next)) = queue.waiters.pop_first() else {
             if state.yields_until == Moment::ORIGIN {
                 queues.queues.remove(&self.resources);
@@ -319,8 +344,10 @@ impl Drop for Permit {
         let state = PermitState { last_active: self.inner.now(), had_waiters: true, ..state };
         let permit = queue.new_permit(&self.inner, &self.resources, state);
         drop(queues);
+        let (picked_up, has_run) = oneshot::channel();
+        permit.watchdog().woken((Arc::downgrade(&permit.0), has_run));
         // If the task has just left, the permit is dropped here, and goes to the one after it.
-        drop(next.send(permit));
+        drop(next.send((permit, picked_up)));
     }
 }
 
@@ -330,13 +357,13 @@ pub(super) struct QueueTicket {
     resources: ResourceSet,
     number: u64,
     /// Resolves when it is the turn of this task.
-    pub(super) permit: oneshot::Receiver<QueuePermit>,
+    pub(super) permit: oneshot::Receiver<Handover>,
 }
 
 impl QueueTicket {
     /// Whether this task is the next one, and the task with the permit neither holds the lock nor
-    /// has been active for five seconds. This happens if that task is no longer polled, or its
-    /// release hangs.
+    /// has been active for five seconds. This covers what the [`Watchdog`] cannot see: that task stops during a request,
+    /// or the watchdog's own runtime has ended or stands still.
     pub(super) fn is_stalled(&self) -> bool {
         let is_next = {
             let queues = locked(&self.inner.queues);
@@ -355,14 +382,9 @@ impl QueueTicket {
         self.current()?.state().outage.as_deref().cloned()
     }
 
-    /// Records that this task acquired the lock without the permit. Its release will notify other
-    /// clients, so no earlier notification is owed.
-    pub(super) fn lock_was_used(&mut self) {
-        // The permit may have arrived meanwhile.
-        let received = self.permit.try_recv().ok().flatten();
-        if let Some(permit) = received.or_else(|| self.current()) {
-            permit.state().notification_owed = false;
-        }
+    /// Takes the permit from a task that [is stalled](Self::is_stalled).
+    pub(super) fn skip_current(&self) {
+        self.current().inspect(|current| current.0.pass_on());
     }
 
     fn current(&self) -> Option<QueuePermit> {
@@ -373,7 +395,7 @@ impl QueueTicket {
 impl Drop for QueueTicket {
     fn drop(&mut self) {
         if Mutant::QueuePermitLeaked.is_on()
-            && let Ok(Some(permit)) = self.permit.try_recv()
+            && let Ok(Some((permit, _))) = self.permit.try_recv()
         {
             mem::forget(permit);
         }

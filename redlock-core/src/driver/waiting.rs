@@ -60,11 +60,9 @@ pub(super) async fn acquire_when_free(
     }
     let permit = match inner.enter_queue(&spec.resources) {
         Either::Left(permit) => permit,
-        Either::Right(ticket) => match wait_in_queue(inner, spec, ticket, &mut schedule).await {
-            Ok(Either::Left(permit)) => permit,
-            Ok(Either::Right(guard)) => return Ok(guard),
-            Err(error) => return Err(failed(error)),
-        },
+        Either::Right(ticket) => {
+            wait_in_queue(inner, spec, ticket, &mut schedule).await.map_err(failed)?
+        }
     };
     let mut contender = Contender::new(permit);
     contender.let_others_go_first(inner, spec, &mut schedule).await;
@@ -72,7 +70,10 @@ pub(super) async fn acquire_when_free(
     loop {
         let permit = contender.permit.clone();
         let result = match &spec.any_of {
-            Some(any_of) => any_of.wait(inner, spec, permit, retry, &mut schedule).boxed().await,
+            Some(any_of) => {
+                let wait = any_of.wait(inner, spec, permit, retry, &mut schedule).boxed();
+                contender.permit.watched(wait).await
+            }
             None => attempt(inner, spec, deadline, Some(permit)).await,
         };
         let error = match result {
@@ -84,7 +85,8 @@ pub(super) async fn acquire_when_free(
         contender.permit.state().outage = (!is_answered(&error)).then(|| Box::new(error.clone()));
         spec.trace.waits();
         // Boxed to keep the future small when there is no contention.
-        if !contender.wait(inner, spec, &error, &mut schedule).boxed().await {
+        let permit = contender.permit.clone();
+        if !permit.watched(contender.wait(inner, spec, &error, &mut schedule).boxed()).await {
             // If the deadline cut the last attempt short, the previous error is more informative.
             let last = contended.filter(|_| schedule.is_over(inner.now()));
             return Err(failed(last.unwrap_or(error)));
@@ -113,15 +115,13 @@ fn should_retry(error: &Error, schedule: &AttemptSchedule) -> bool {
     error.is_retryable() || (schedule.was_answered() && matches!(error, Error::Unavailable(_)))
 }
 
-/// Waits behind other tasks of this process, and returns the permit. If the task with the permit is stalled, this
-/// one may acquire the lock without it.
+/// Waits behind other tasks of this process, and returns the permit.
 async fn wait_in_queue(
     inner: &Arc<RedlockInner>,
     spec: &LockSpec,
     mut ticket: QueueTicket,
     schedule: &mut AttemptSchedule,
-) -> Result<Either<QueuePermit, Guard>, Error> {
-    let mut last_error = None;
+) -> Result<QueuePermit, Error> {
     // The end of the current retry pause. During an outage, a queued task sends no requests, but
     // still gives up when its own retry policy is exhausted.
     let mut pause = None;
@@ -139,13 +139,13 @@ async fn wait_in_queue(
             pause = Some(schedule.next(now, inner.random_u32()));
         }
         if gives_up {
-            return Err(last_error.or(outage).unwrap_or_else(|| not_asked(inner, spec)));
+            return Err(outage.unwrap_or_else(|| not_asked(inner, spec)));
         }
         let times = [pause, schedule.deadline()];
         let wakes_at = times.into_iter().flatten().fold(stall_check, Moment::min);
         let timer = LazyTimer::new(inner, wakes_at);
-        if let Either::Left((Ok(permit), _)) = select(&mut ticket.permit, timer).await {
-            return Ok(Either::Left(permit));
+        if let Either::Left((Ok((permit, _)), _)) = select(&mut ticket.permit, timer).await {
+            return Ok(permit);
         }
         let now = inner.now();
         if now < stall_check {
@@ -159,14 +159,7 @@ async fn wait_in_queue(
         let soon = inner.node_timeout(spec.settings.ttl).saturating_mul(3).max(SECOND_STALL_CHECK);
         stall_check = now.after(if is_first { soon } else { STALL_CHECK });
         if is_stalled && was_stalled {
-            match attempt(inner, spec, schedule.deadline(), None).boxed().await {
-                Err(error) if should_retry(&error, schedule) => last_error = Some(error),
-                Ok(guard) => {
-                    ticket.lock_was_used();
-                    return Ok(Either::Right(guard));
-                }
-                Err(error) => return Err(error),
-            }
+            ticket.skip_current();
         }
     }
 }
@@ -183,7 +176,7 @@ pub(super) async fn wait_for_release(
     };
     let timeout = LazyTimer::new(inner, inner.now().after(inner.node_timeout(spec.settings.ttl)));
     match select(&mut ticket.permit, timeout).await {
-        Either::Left((permit, _)) => permit.ok(),
+        Either::Left((permit, _)) => permit.ok().map(|(permit, _)| permit),
         Either::Right(_) => None,
     }
 }
