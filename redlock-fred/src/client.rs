@@ -259,8 +259,7 @@ fn with_tls(_: Config) -> Result<Config, UrlProblem> {
 }
 
 fn address(server: &Server) -> String {
-    let Server { host, port, .. } = server;
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    ServerAddress::Host { host: server.host.to_string(), port: server.port, tls: false }.to_string()
 }
 
 fn argument(argument: &Arg<'_>) -> types::Value {

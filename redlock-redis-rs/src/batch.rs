@@ -209,14 +209,11 @@ impl Callers {
             let waited = since.elapsed();
             match caller.timeout {
                 Some(limit) if waited < limit => self.timer = Some(Box::pin(sleep(limit - waited))),
-                timeout => {
-                    if let Some(limit) = timeout
-                        && let Some(caller) = caller.answer.take()
-                    {
-                        let _ = caller.send(Err(ClientError::TimedOut(limit)));
-                    }
+                Some(limit) => {
+                    caller.answer.take().map(|to| to.send(Err(ClientError::TimedOut(limit))));
                     self.skipped += 1;
                 }
+                None => self.skipped += 1,
             }
         }
     }

@@ -25,7 +25,7 @@ pub struct Command<'a> {
 }
 
 /// An argument of a [`Command`].
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, derive_more::From)]
 pub enum Arg<'a> {
     /// Any bytes.
     Bytes(&'a [u8]),
@@ -170,21 +170,9 @@ impl<'a> From<&'a str> for Arg<'a> {
     }
 }
 
-impl<'a> From<&'a [u8]> for Arg<'a> {
-    fn from(bytes: &'a [u8]) -> Self {
-        Self::Bytes(bytes)
-    }
-}
-
 impl<'a> From<&'a Token> for Arg<'a> {
     fn from(token: &'a Token) -> Self {
         Self::Bytes(token.as_bytes())
-    }
-}
-
-impl From<u64> for Arg<'_> {
-    fn from(number: u64) -> Self {
-        Self::Number(number)
     }
 }
 

@@ -41,7 +41,9 @@ pub(crate) struct Session<C> {
 impl<C: Connection> Session<C> {
     /// The connection, unless the server has stopped answering. Queueing more commands would only use up memory.
     pub(crate) fn connection(&self) -> Result<&C, ClientError> {
-        if self.is_silent.load(Ordering::Relaxed) { Err(silent()) } else { Ok(&self.connection) }
+        let reason = "it has not answered for seconds";
+        let connection = (!self.is_silent.load(Ordering::Relaxed)).then_some(&self.connection);
+        connection.ok_or_else(|| ClientError::not_sent(FailureKind::Unreachable, reason))
     }
 
     /// Records a call, unless the connection has been idle for so long that it may have ended
@@ -142,18 +144,11 @@ pub(crate) async fn run<C: Client>(
     });
     slot.ready(Arc::clone(&session));
     let client = config.target.client();
-    let until_dead = async {
-        // The client of a cluster replaces its connections by itself.
-        if client.is_cluster() {
-            future::pending().await
-        } else {
-            session.until_dead(&config).await
-        }
-    };
     let mut task = opened.task;
     let is_idle = tokio::select! {
         () = &mut task => false,
-        () = until_dead => false,
+        // The client of a cluster replaces its connections by itself.
+        () = session.until_dead(&config), if !client.is_cluster() => false,
         () = slot.closed() => false,
         () = session.until_idle(client.idle_timeout()) => true,
     };
@@ -184,10 +179,6 @@ async fn open<C: Client>(
         config.target.client().discard_idle();
     }
     Ok((opened, info?))
-}
-
-fn silent() -> ClientError {
-    ClientError::not_sent(FailureKind::Unreachable, "it has not answered for seconds")
 }
 
 /// After this time without a call, the connection is checked before the next call.

@@ -135,7 +135,7 @@ async fn a_task_that_ignores_the_release_of_another_client_is_skipped_after_the_
     let mut idle = here.lock("r").into_future();
     tokio::time::timeout(SECOND, &mut idle).await.unwrap_err();
     let next = tokio::spawn(here.lock("r").into_future());
-    tokio::time::sleep(SECOND).await;
+    sleep(SECOND).await;
     guard.release().await;
     let start = Instant::now();
     next.await.unwrap().unwrap().release().await;
@@ -155,7 +155,7 @@ fn a_waiter_on_a_runtime_that_ends_or_stands_still_does_not_block_another_runtim
         let (here, there) = second.block_on(async { (nodes.redlock(), nodes.redlock()) });
         let guard = second.block_on(there.lock("r").into_future()).unwrap();
         let waiter = first.spawn(here.lock("r").into_future());
-        first.block_on(async { tokio::time::sleep(10 * MS).await });
+        first.block_on(async { sleep(10 * MS).await });
         assert!(!waiter.is_finished());
         let _standing_still = (!ends).then_some(first);
         second.block_on(async {

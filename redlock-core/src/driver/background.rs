@@ -88,7 +88,8 @@ impl Background {
         }
         let (queue, receiver) = unbounded();
         // Do not hold a mutex here: `spawn` may drop the task, whose destructor releases locks.
-        let on_exit = ReleaseOnExit(Arc::clone(&self.jobs));
+        let jobs = Arc::clone(&self.jobs);
+        let on_exit: ReleaseOnExit = scopeguard::guard(jobs, |jobs| jobs.release_abandoned());
         self.jobs.runtime.spawn(Box::pin(run_jobs(receiver, on_exit)))?;
         // A runtime that is shutting down accepts the task and drops it at once.
         if queue.is_closed() {
@@ -211,17 +212,15 @@ impl Jobs {
 
     /// Releases one lock on all nodes. After a majority, the others get a little more time.
     async fn release_everywhere(&self, last: LastRelease) {
-        let release = |node: &Arc<dyn LockNode>| {
-            let (node, lock) = (Arc::clone(node), Arc::clone(&last.lock));
-            // A node that panics must not affect the others.
-            let release = async move {
-                let request = lock.request(supported(&*node, Operation::Release { notify: true }));
-                // If it fails, the key stays until its TTL has passed.
-                drop(node.call(&request).await);
-            };
-            AssertUnwindSafe(release).catch_unwind()
+        let release = async |index: usize| {
+            let node = &*self.nodes[index];
+            let request = last.lock.request(supported(node, Operation::Release { notify: true }));
+            // If it fails, the key stays until its TTL has passed.
+            drop(node.call(&request).await);
         };
-        let mut releases: FuturesUnordered<_> = self.nodes.iter().map(release).collect();
+        // A node that panics must not affect the others.
+        let release = |index| AssertUnwindSafe(release(index)).catch_unwind();
+        let mut releases: FuturesUnordered<_> = (0..self.nodes.len()).map(release).collect();
         let time_limit = |time| self.runtime.sleep_until(self.runtime.now().after(time));
         let majority = releases.by_ref().take(self.nodes.len() / 2 + 1).for_each(|_| ready(()));
         select(majority, time_limit(MAX_EXIT_DELAY)).await;
@@ -248,13 +247,7 @@ impl Drop for JobGuard {
 }
 
 /// Releases abandoned locks when the background task is dropped with its runtime.
-struct ReleaseOnExit(Arc<Jobs>);
-
-impl Drop for ReleaseOnExit {
-    fn drop(&mut self) {
-        self.0.release_abandoned();
-    }
-}
+type ReleaseOnExit = scopeguard::ScopeGuard<Arc<Jobs>, fn(Arc<Jobs>)>;
 
 /// The task: runs all jobs concurrently, and renews locks, until the last handle is gone and all jobs have ended.
 async fn run_jobs(queue: UnboundedReceiver<Job>, on_exit: ReleaseOnExit) {
@@ -264,7 +257,7 @@ async fn run_jobs(queue: UnboundedReceiver<Job>, on_exit: ReleaseOnExit) {
         guard.releases = None;
         drop(guard);
     });
-    let Jobs { renewals, runtime, .. } = &*on_exit.0;
+    let Jobs { renewals, runtime, .. } = &**on_exit;
     select(pin!(jobs), pin!(renewals.run(&**runtime))).await;
     // Dropped after the jobs, even if the runtime drops this future.
     drop(on_exit);

@@ -1,4 +1,4 @@
-use std::{convert::Infallible, fmt, marker::PhantomData, pin::pin, sync::Arc, time::Duration};
+use std::{convert::Infallible, marker::PhantomData, pin::pin, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt,
@@ -47,6 +47,8 @@ use crate::{
 ///
 /// `G` is the type of guard that is returned: a [`Guard`], or after [`fenced`](Self::fenced) a
 /// [`FencedGuard`].
+#[derive(derive_more::Debug)]
+#[debug("Lock {{ resources: {resources:?}, settings: {settings:?}, .. }}")]
 #[must_use = "a lock holds nothing until it is awaited"]
 pub struct Lock<G = Guard> {
     pub(super) inner: Arc<RedlockInner>,
@@ -434,15 +436,6 @@ impl<G> Clone for Lock<G> {
             any_of: self.any_of.clone(),
             ..*self
         }
-    }
-}
-
-impl<G> fmt::Debug for Lock<G> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Lock")
-            .field("resources", &self.resources)
-            .field("settings", &self.settings)
-            .finish_non_exhaustive()
     }
 }
 

@@ -365,12 +365,9 @@ impl QueueTicket {
     /// has been active for five seconds. This covers what the [`Watchdog`] cannot see: that task stops during a request,
     /// or the watchdog's own runtime has ended or stands still.
     pub(super) fn is_stalled(&self) -> bool {
-        let is_next = {
-            let queues = locked(&self.inner.queues);
-            let queue = queues.queues.get(&self.resources);
-            let first = queue.and_then(|queue| queue.waiters.keys().next());
-            first.is_some_and(|first| *first >= self.number)
-        };
+        let first = |queue: &Queue| queue.waiters.keys().next().copied();
+        let first = locked(&self.inner.queues).queues.get(&self.resources).and_then(first);
+        let is_next = first == Some(self.number);
         let Some(current) = self.current() else { return is_next };
         let idle = self.inner.now().since(current.state().last_active);
         let is_held = current.lock().is_some_and(|lock| lock.end().is_none());
@@ -399,11 +396,8 @@ impl Drop for QueueTicket {
         {
             mem::forget(permit);
         }
-        let sender = {
-            let mut queues = locked(&self.inner.queues);
-            let queue = queues.queues.get_mut(&self.resources);
-            queue.and_then(|queue| queue.waiters.remove(&self.number))
-        };
+        let leave = |queue: &mut Queue| queue.waiters.remove(&self.number);
+        let sender = locked(&self.inner.queues).queues.get_mut(&self.resources).and_then(leave);
         // The mutex is unlocked here, because dropping the sender may lock it again.
         drop(sender);
     }
