@@ -131,11 +131,11 @@ async fn a_task_that_is_not_polled_is_skipped_after_the_node_timeout() {
 async fn a_task_that_ignores_the_release_of_another_client_is_skipped_after_the_node_timeout() {
     let nodes = Nodes::new(3);
     let (here, there) = (nodes.builder().node_timeout(100 * MS).build().unwrap(), nodes.redlock());
-    let guard = there.lock("r").await.unwrap();
+    let guard = there.lock("r").ttl(60 * SECOND).await.unwrap();
     let mut idle = here.lock("r").into_future();
     tokio::time::timeout(SECOND, &mut idle).await.unwrap_err();
     let next = tokio::spawn(here.lock("r").into_future());
-    sleep(SECOND).await;
+    sleep(10 * MS).await;
     guard.release().await;
     let start = Instant::now();
     next.await.unwrap().unwrap().release().await;
@@ -153,7 +153,7 @@ fn a_waiter_on_a_runtime_that_ends_or_stands_still_does_not_block_another_runtim
         });
         let nodes = second.block_on(async { Nodes::new(3) });
         let (here, there) = second.block_on(async { (nodes.redlock(), nodes.redlock()) });
-        let guard = second.block_on(there.lock("r").into_future()).unwrap();
+        let guard = second.block_on(there.lock("r").ttl(60 * SECOND).into_future()).unwrap();
         let waiter = first.spawn(here.lock("r").into_future());
         first.block_on(async { sleep(10 * MS).await });
         assert!(!waiter.is_finished());

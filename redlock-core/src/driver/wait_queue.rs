@@ -213,7 +213,7 @@ impl QueuePermit {
     }
 
     fn watchdog(&self) -> Watchdog {
-        let running = self.state().watchdog.clone();
+        let running = self.state().watchdog.clone().filter(Watchdog::is_running);
         let watchdog = running.unwrap_or_else(|| Watchdog::start(&*self.0.inner.runtime));
         self.state().watchdog.insert(watchdog).clone()
     }
@@ -322,12 +322,12 @@ impl Drop for Permit {
 impl Permit {
     /// Gives the next task its turn, unless that has already been done.
     pub(super) fn pass_on(&self) {
-        let state = PermitState { lock: Weak::new(), ..mem::take(&mut *locked(&self.state)) };
         let mut queues = locked(&self.inner.queues);
         let Some(queue) = queues.queues.get_mut(&self.resources) else { return };
         if queue.permit.as_ref().map(Weak::as_ptr) != Some(self) {
             return;
         }
+        let state = PermitState { lock: Weak::new(), ..mem::take(&mut *locked(&self.state)) };
         let Some((_, next)) = queue.waiters.pop_first() else {
             if state.yields_until == Moment::ORIGIN {
                 queues.queues.remove(&self.resources);
@@ -361,27 +361,22 @@ pub(super) struct QueueTicket {
 }
 
 impl QueueTicket {
-    /// Whether this task is the next one, and the task with the permit neither holds the lock nor
+    /// Returns the permit if this task is the next one, and the task with the permit neither holds the lock nor
     /// has been active for five seconds. This covers what the [`Watchdog`] cannot see: that task stops during a request,
     /// or the watchdog's own runtime has ended or stands still.
-    pub(super) fn is_stalled(&self) -> bool {
+    pub(super) fn stalled_permit(&self) -> Option<Arc<Permit>> {
         let first = |queue: &Queue| queue.waiters.keys().next().copied();
         let first = locked(&self.inner.queues).queues.get(&self.resources).and_then(first);
         let is_next = first == Some(self.number);
-        let Some(current) = self.current() else { return is_next };
+        let current = self.current()?;
         let idle = self.inner.now().since(current.state().last_active);
         let is_held = current.lock().is_some_and(|lock| lock.end().is_none());
-        is_next && !is_held && idle >= STALLED_AFTER
+        (is_next && !is_held && idle >= STALLED_AFTER).then_some(current.0)
     }
 
     /// Why the last attempt of the task with the permit failed, if not because of another holder.
     pub(super) fn outage(&self) -> Option<Error> {
         self.current()?.state().outage.as_deref().cloned()
-    }
-
-    /// Takes the permit from a task that [is stalled](Self::is_stalled).
-    pub(super) fn skip_current(&self) {
-        self.current().inspect(|current| current.0.pass_on());
     }
 
     fn current(&self) -> Option<QueuePermit> {

@@ -153,13 +153,14 @@ async fn wait_in_queue(
         }
         // Require two checks in a row: just after a process pause, a healthy task also looks
         // stalled.
-        let was_stalled = mem::replace(&mut is_stalled, ticket.is_stalled());
+        let stalled = ticket.stalled_permit();
+        let was_stalled = mem::replace(&mut is_stalled, stalled.is_some());
         let is_first = is_stalled && !was_stalled;
         // After a pause, the task with the permit may have to end its attempt, clean up and subscribe.
         let soon = inner.node_timeout(spec.settings.ttl).saturating_mul(3).max(SECOND_STALL_CHECK);
         stall_check = now.after(if is_first { soon } else { STALL_CHECK });
-        if is_stalled && was_stalled {
-            ticket.skip_current();
+        if was_stalled && let Some(permit) = stalled {
+            permit.pass_on();
         }
     }
 }
@@ -225,7 +226,7 @@ impl Contender {
         }
         spec.trace.waits();
         self.poll_at = schedule.next(inner.now(), inner.random_u32());
-        inner.runtime.sleep_until(until.min(self.poll_at)).await;
+        self.permit.watched(inner.runtime.sleep_until(until.min(self.poll_at))).await;
     }
 
     /// Waits after an attempt that has failed with this error. Returns whether to try again.

@@ -33,6 +33,11 @@ impl Watchdog {
         Self(sender)
     }
 
+    /// False if the runtime of the task has ended, or stands still.
+    pub(super) fn is_running(&self) -> bool {
+        !self.0.is_closed() && self.0.len() < 64
+    }
+
     /// Reports that a waiter has been woken.
     pub(super) fn woken(&self, wake_up: WakeUp) {
         let _ = self.0.unbounded_send(wake_up);

@@ -91,7 +91,8 @@ fn seeds_violate_no_invariant() {
 /// paused at that moment must be notified as soon as it continues.
 #[test]
 fn every_loss_is_reported_in_time() {
-    let seeds = number_from_environment("SIM_SEEDS").unwrap_or(10_000).min(10_000);
+    // Most seeds have no loss, so a few are not enough.
+    let seeds = number_from_environment("SIM_SEEDS").unwrap_or(10_000).clamp(60, 10_000);
     let run = |seed, verbose| run(seed, Scenario::with_loss_listeners, verbose);
     let Some(totals) = run_seeds(seeds, ("every_loss", run)) else { return };
     let LossTimings { losses, margin, body_polls } = totals.loss_timings;
