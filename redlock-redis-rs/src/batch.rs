@@ -76,7 +76,8 @@ impl CommandQueue {
         // If the task has ended, this drops the command, and the answer is an error.
         let _ = self.0.queue.send((packed(command), caller));
         let closed = |_| Err(ClientError::closed(io::Error::from(io::ErrorKind::BrokenPipe)));
-        answered.unwrap_or_else(closed)
+        // One background task collects hundreds of late answers. With its budget used up, it would poll them in vain.
+        unconstrained(answered).unwrap_or_else(closed)
     }
 
     /// Whether the task of the client library has ended.
