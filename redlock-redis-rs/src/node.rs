@@ -12,7 +12,7 @@ define_node! {
     /// It connects when it is first needed, and again after a connection has ended. Clones share the connection. Each
     /// tokio runtime has its own.
     ///
-    /// A reply of more than a megabyte ends the connection, so that a faulty server cannot use up the memory. The size
+    /// A reply that is too large for its command ends the connection, so that a faulty server cannot use up the memory. The size
     /// of replies is not limited over TLS, in a cluster and with a [pool](crate#features).
     RedisNode, RedisClient
 }
