@@ -324,7 +324,7 @@ impl<'n, C: Client> Call<'n, C> {
         answer.map_err(|error| command().redact(error))
     }
 
-    /// Has the connection tested after a timeout, and closes it after an error that makes it unusable.
+    /// Requests a health check after a timeout. Closes the connection after an error that makes it unusable.
     fn check(&self, error: &ClientError) {
         if let ClientError::TimedOut(_) = error {
             self.session.late.notify_one();

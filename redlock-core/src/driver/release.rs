@@ -81,7 +81,7 @@ pub(super) struct ReleaseSpec {
     pub(super) permit: Option<QueuePermit>,
 }
 
-/// Releases a lock, and returns when a majority has answered or the node timeout has passed.
+/// Releases a lock, and returns when the outcome is known or the node timeout has passed.
 ///
 /// # Cancel safety
 ///
@@ -138,7 +138,7 @@ impl RunningRelease {
         OptionFuture::from(release_rest(self.calls, &self.errors, self.spec.expired_at)).await;
     }
 
-    /// Waits until a majority has answered or the node timeout has passed. If the future is dropped, the next call
+    /// Waits until the outcome is known or the node timeout has passed. If the future is dropped, the next call
     /// continues.
     async fn outcome(&mut self, inner: &RedlockInner, lock: &LockId) -> ReleaseOutcome {
         let Self { spec: ReleaseSpec { permit, .. }, calls, responses, notified, .. } = self;

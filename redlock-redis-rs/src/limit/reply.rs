@@ -67,7 +67,7 @@ impl Reply {
         match (self.is_negative, kind, self.number) {
             // Nil.
             (true, b'$' | b'*', 1) => kind = b'_',
-            // The library reads some other negative lengths as huge ones.
+            // Other negative lengths count as too large, because the library reads some as huge numbers.
             (true, ..) => self.number = u64::MAX,
             _ => {}
         }
