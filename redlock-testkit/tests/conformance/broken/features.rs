@@ -129,6 +129,7 @@ pub(super) const EXPECTED: Expected = &[
             "a_fence_in_the_far_future_is_ignored",
             "raise_fence_returns_the_counter",
             "raise_fence_needs_the_holders_token",
+            "counters_are_raised_exactly_and_within_a_limit",
             "no_two_holders_have_the_same_fence",
         ],
     ),
@@ -179,7 +180,10 @@ pub(super) const EXPECTED: Expected = &[
             "each_resource_has_its_own_counter",
         ],
     ),
-    (RaiseReturnsTheRequestedFence, &["raise_fence_returns_the_counter"]),
+    (
+        RaiseReturnsTheRequestedFence,
+        &["raise_fence_returns_the_counter", "counters_are_raised_exactly_and_within_a_limit"],
+    ),
     // Listing and resetting.
     (ListHasOnePage, &["a_page_searches_a_part_of_the_store"]),
     (
