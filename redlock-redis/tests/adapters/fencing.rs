@@ -71,9 +71,11 @@ async fn a_fenced_acquire_is_one_command() {
         }
         other => panic!("{other:?}"),
     }
+    assert_eq!(scripts(), before + 1);
     release(&node, "theirs").await;
+    let before = scripts();
     acquire_fenced(&node, "mine", Fence::default()).await;
-    assert_eq!(scripts(), before + 3);
+    assert_eq!(scripts(), before + 1);
     assert_eq!(
         server.calls("eval").unwrap(),
         loaded,
