@@ -174,7 +174,11 @@ impl GuardState {
             } else {
                 self.inner.settings.grace
             };
-            let start = self.keep_until.max(self.inner.now().after(grace));
+            // An expiry is reported a little early. The grace still counts from the end of the validity.
+            let (now, valid_until) = (self.inner.now(), self.state().held.valid_until());
+            let is_early = !grace.is_zero() && valid_until <= now.after(self.report_early);
+            let ended = if is_early { now.max(valid_until) } else { now };
+            let start = self.keep_until.max(ended.after(grace));
             // The release starts before the notification, because notified tasks may wait for it.
             self.inner.background.run(self.release_after(start, loss.release, permit));
         }
