@@ -393,7 +393,7 @@ impl Drop for QueueTicket {
         }
         let leave = |queue: &mut Queue| queue.waiters.remove(&self.number);
         let sender = locked(&self.inner.queues).queues.get_mut(&self.resources).and_then(leave);
-        // Drop the sender after unlocking the queues, because that may lock them again.
+        // Dropping the sender may lock the queues, so they must be unlocked by now.
         drop(sender);
     }
 }

@@ -33,7 +33,7 @@ impl Watchdog {
         Self(sender)
     }
 
-    /// False if the runtime of the task has ended, or stands still.
+    /// False if the runtime of the task has ended. A long backlog shows that the runtime is not running.
     pub(super) fn is_running(&self) -> bool {
         !self.0.is_closed() && self.0.len() < 64
     }
@@ -48,6 +48,7 @@ impl Watchdog {
         let (mut wait, mut until_next_poll) = (pin!(wait), None);
         poll_fn(|cx| {
             let (sender, has_run) = oneshot::channel();
+            // Dropping the previous sender signals that the waiter has run.
             until_next_poll.replace(sender);
             let wake_up = Mutex::new(Some((Weak::clone(&permit), has_run)));
             let (waiter, watchdog) = (cx.waker().clone(), self.clone());
