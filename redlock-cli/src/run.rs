@@ -124,6 +124,8 @@ impl RunCommand<'_> {
         }
         // The lock may have expired after the command ended, or while its processes were stopped.
         if let Some(reason) = loss.or_else(|| guard.loss().reason()) {
+            // Reap the command first, because the release waits for nodes that hang.
+            drop(group);
             guard.release().await;
             return Err(lost(self.lost_text(reason, "the command was stopped")));
         }
