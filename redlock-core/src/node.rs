@@ -10,7 +10,7 @@ use auto_impl::auto_impl;
 use futures::{future::BoxFuture, stream::BoxStream};
 
 pub use self::error::NodeError;
-pub(crate) use self::key_prefix::KeyPrefix;
+pub(crate) use self::key_prefix::{PrefixedNode, check_prefix};
 use crate::proto::{Fence, KeyState, Notification, Resource, ResourceSet, Token, Ttl, Vote};
 
 /// An independent lock store that has one vote in the quorum, such as a Redis server or a database

@@ -9,8 +9,8 @@ use super::{
     shared_config::{SharedConfig, SharedConfigCheck},
 };
 use crate::{
-    ConfigError, Drift, IntoName, LockNode, Observer, OsRandom, Owner, Quorum, Random, Renewal,
-    Retry, Runtime, events::Observers, node::KeyPrefix,
+    ConfigError, Drift, IntoName, LockNode, Observer, OsRandom, Owner, PrefixedNode, Quorum,
+    Random, Renewal, Retry, Runtime, check_prefix, events::Observers,
 };
 
 /// Creates a [`Redlock`].
@@ -184,14 +184,13 @@ impl RedlockBuilder {
     /// [`ConfigError`] if there are no nodes or too many, if two have the same label, or if settings do not fit
     /// together or are not supported by a node.
     pub fn build(self) -> Result<Redlock, ConfigError> {
-        let Self { nodes, settings, observers, .. } = self;
+        let Self { nodes, settings, observers, key_prefix, .. } = self;
         search_for_secrets!("{nodes:?}");
         let (quorum, owner) = (Quorum::of(nodes.len())?, self.owner.transpose()?);
-        let key_prefix = KeyPrefix::new(self.key_prefix)?;
-        let nodes = match &key_prefix {
-            None => nodes,
-            Some(prefix) => nodes.into_iter().map(|node| prefix.wrap(node)).collect(),
-        };
+        check_prefix(&key_prefix)?;
+        let has_key_prefix = !key_prefix.is_empty();
+        let prefixed = |node| Arc::new(PrefixedNode { prefix: Arc::clone(&key_prefix), node }) as _;
+        let nodes = if has_key_prefix { nodes.into_iter().map(prefixed).collect() } else { nodes };
         let labels: Arc<[Arc<str>]> = nodes.iter().map(|node| Arc::from(node.label())).collect();
         for (index, label) in labels.iter().enumerate() {
             if labels[..index].contains(label) {
@@ -217,7 +216,7 @@ impl RedlockBuilder {
             quorum,
             settings,
             owner,
-            has_key_prefix: key_prefix.is_some(),
+            has_key_prefix,
             renewals,
             runtime,
             random: self.random.unwrap_or_else(|| Arc::new(OsRandom)),
