@@ -40,15 +40,10 @@ impl Redlock {
     ///
     /// [`Error::NoRuntime`].
     pub fn list(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
-        let (inner, prefix) = (&self.inner, prefix.into());
-        // The background task is not needed here, but starting it reports a missing runtime.
-        inner.background.start()?;
-        let locks = inner.labels.iter().enumerate().map(|(node, label)| {
-            let label = Arc::clone(label);
-            let listed = move |lock| ListedLock { label: Arc::clone(&label), lock };
-            scan(inner, node, &prefix).map_ok(listed).boxed()
-        });
-        Ok(stream::select_all(locks).boxed())
+        let labels = Arc::clone(&self.inner.labels);
+        let listed = move |node: usize, lock| ListedLock { label: Arc::clone(&labels[node]), lock };
+        let locks = scan(&self.inner, &prefix.into())?;
+        Ok(locks.map(move |(node, lock)| Ok(listed(node, lock?))).boxed())
     }
 
     /// Deletes the lock of a resource on every node, regardless of the holder, and notifies waiters.
@@ -123,14 +118,11 @@ impl Redlock {
         // The set contains the nodes whose last answer was an error. Until such a node recovers, it
         // is only asked to delete locks from its own listing.
         let state = Arc::new((Arc::clone(inner), Mutex::new(NodeSet::EMPTY)));
-        inner.background.start()?;
-        let locks = (0..inner.nodes.len())
-            .map(|node| scan(inner, node, &prefix).map(move |lock| (node, lock)).boxed());
         let remove = move |(node, lock): (usize, Result<LockEntry, NodeError>)| {
             let state = Arc::clone(&state);
             async move { stream::iter(remove_everywhere(&state.0, &state.1, node, lock).await) }
         };
-        let locks = stream::select_all(locks);
+        let locks = scan(inner, &prefix)?;
         Ok(locks.map(remove).buffer_unordered(CONCURRENT_RESETS).flatten().boxed())
     }
 }
@@ -169,21 +161,26 @@ impl ListedLock {
     }
 }
 
-/// Streams the locks of one node, page by page. The stream ends after the first error.
+/// Lists the locks of all nodes, each with the index of its node. The listing of a node ends with its first error.
 fn scan(
     inner: &Arc<RedlockInner>,
-    node: usize,
     prefix: &Arc<str>,
-) -> impl Stream<Item = Result<LockEntry, NodeError>> + Send + 'static + use<> {
-    // The state says where the next page begins, and is `None` after the last one.
-    let first = Some((Arc::clone(inner), Arc::clone(prefix), None::<Cursor>));
-    let pages = stream::try_unfold(first, move |state| async move {
-        let Some((inner, prefix, from)) = state else { return Ok(None) };
-        let page = inner.ask(node, None, inner.nodes[node].list(&prefix, from.as_ref())).await?;
-        let next = page.next.map(|cursor| (inner, prefix, Some(cursor)));
-        Ok(Some((stream::iter(page.locks.into_iter().map(Ok)), next)))
-    });
-    pages.try_flatten()
+) -> Result<impl Stream<Item = (usize, Result<LockEntry, NodeError>)> + Send + use<>, Error> {
+    // The background task is not needed here, but starting it reports a missing runtime.
+    inner.background.start()?;
+    let scan_node = |node: usize| {
+        // The state says where the next page begins, and is `None` after the last one.
+        let first = Some((Arc::clone(inner), Arc::clone(prefix), None::<Cursor>));
+        let pages = stream::try_unfold(first, move |state| async move {
+            let Some((inner, prefix, from)) = state else { return Ok(None) };
+            let page = inner.nodes[node].list(&prefix, from.as_ref());
+            let page = inner.ask(node, None, page).await?;
+            let next = page.next.map(|cursor| (inner, prefix, Some(cursor)));
+            Ok(Some((stream::iter(page.locks.into_iter().map(Ok)), next)))
+        });
+        pages.try_flatten().map(move |lock| (node, lock)).boxed()
+    };
+    Ok(stream::select_all((0..inner.nodes.len()).map(scan_node)))
 }
 
 /// The result of a reset: the token deleted on each node. `Display` prints it as one sentence.

@@ -57,10 +57,9 @@ impl Lock {
         let (inner, resource) = (&self.inner, self.spec().ok()?.resources.first().clone());
         let timeout = self.timeout.filter(|timeout| !timeout.is_zero()).unwrap_or(Duration::MAX);
         let timer = LazyTimer::new(inner, inner.now().after(timeout / 2));
-        match select(inspect(inner, resource, Duration::ZERO).boxed(), timer).await {
-            Either::Left((status, _)) => status.ok()?.token().cloned(),
-            Either::Right(_) => None,
-        }
+        let status = inspect(inner, resource, Duration::ZERO).boxed();
+        let Either::Left((Ok(status), _)) = select(status, timer).await else { return None };
+        status.token().cloned()
     }
 }
 

@@ -9,6 +9,7 @@ use super::{
     guard::Guard,
     guard_state::GuardState,
     inner::RedlockInner,
+    node_stats::check_fence,
     report::{Action, Report},
     settings::LockSettings,
 };
@@ -43,15 +44,17 @@ pub(super) async fn extend(
     let deadline = started.after(inner.node_timeout(ttl)).min(lock.report_loss_at().max(started));
     let operation = Operation::Extend { ttl: settings.timing.key_ttl(ttl) };
     let calls = inner.send(extension.asked(), id, operation, deadline);
-    let mut running = guard(RunningExtension { lock, extension, calls }, RunningExtension::finish);
+    // The calls continue even if this future is dropped.
+    let mut running =
+        guard((extension, calls), |(extension, calls)| finish(lock, extension, calls));
+    let (extension, calls) = &mut *running;
     let mut errors = Vec::new();
     let step = loop {
-        let answer = running.calls.next().await;
+        let answer = calls.next().await;
         // Read the clock after the answer arrives: the majority must be complete before the lock
         // expires.
         let now = inner.now();
-        let mut state = lock.state();
-        let (held, extension) = (&mut state.held, &mut running.extension);
+        let held = &mut lock.state().held;
         let step = match answer {
             Some(answer) => {
                 let (node, response) = (answer.node, answer.response());
@@ -65,9 +68,9 @@ pub(super) async fn extend(
         }
     };
     while !matches!(step, ExtensionStep::Lost(_))
-        && let Some(answer) = running.calls.ready()
+        && let Some(answer) = calls.ready()
     {
-        answered_late(lock, &mut running.extension, answer.node, answer.response());
+        answered_late(lock, extension, answer.node, answer.response());
         errors.extend(answer.result.err().map(|error| (answer.node, error)));
     }
     let lost = match step {
@@ -75,8 +78,8 @@ pub(super) async fn extend(
             if until > old_end {
                 lock.state().ttl = ttl;
             }
-            lock.report_extension(&running.extension, by, old_end, Some(until));
-            restore_key(lock, &running.extension, running.extension.responses().missing_key());
+            lock.report_extension(extension, by, old_end, Some(until));
+            restore_key(lock, extension, extension.responses().missing_key());
             return Ok(());
         }
         ExtensionStep::Lost(loss) => Some(lock.mark_lost(loss)),
@@ -85,7 +88,7 @@ pub(super) async fn extend(
         // If the response was ignored, a newer extension has replaced this one, or the lock has ended.
         _ => lock.check_loss(),
     };
-    let (resources, responses) = (&id.resources, running.extension.responses().clone());
+    let (resources, responses) = (&id.resources, extension.responses().clone());
     let timeout = deadline.since(started);
     let report = Report::new(inner, Action::Extend, resources, responses, errors, timeout);
     if let Some(reason) = lost {
@@ -94,7 +97,7 @@ pub(super) async fn extend(
     let report = Box::new(report);
     match step {
         ExtensionStep::Unchanged(RoundOutcome::TooLate) => return Err(Error::TooSlow(report)),
-        ExtensionStep::Unchanged(_) => lock.report_extension(&running.extension, by, old_end, None),
+        ExtensionStep::Unchanged(_) => lock.report_extension(extension, by, old_end, None),
         _ => {}
     }
     Err(Error::Unavailable(report))
@@ -110,6 +113,7 @@ pub(super) async fn adopt(
     lease: &Lease,
     settings: LockSettings,
 ) -> Result<Guard, Error> {
+    lease.fence().map_or(Ok(()), check_fence)?;
     let spec = &inner.settings.spec(lease.resources().clone(), settings)?;
     inner.check_support(lease.resources(), false)?;
     inner.background.start()?;
@@ -134,30 +138,20 @@ pub(super) async fn adopt(
     Ok(Guard::new(state))
 }
 
-/// An extension that has been sent to the nodes.
-struct RunningExtension<'a> {
-    lock: &'a Arc<GuardState>,
-    extension: Extension,
-    calls: Fanout,
-}
-
-impl RunningExtension<'_> {
-    /// Continues the running calls in the background. A node whose request was never sent would forget the lock before
-    /// the others.
-    fn finish(self) {
-        if self.calls.nodes().is_empty() {
-            return;
-        }
-        let (lock, mut extension) = (Arc::clone(self.lock), self.extension);
-        let expired_at = lock.state().held.expired_everywhere_at();
-        let release = Operation::Release { notify: false };
-        let finish =
-            self.calls.finish(NodeSet::EMPTY, expired_at, release, move |node, response| {
-                answered_late(&lock, &mut extension, node, response);
-                LateResponse::Keep
-            });
-        self.lock.inner.background.run(finish);
+/// Continues the running calls in the background. A node whose request was never sent would forget the lock before
+/// the others.
+fn finish(lock: &Arc<GuardState>, mut extension: Extension, calls: Fanout) {
+    if calls.nodes().is_empty() {
+        return;
     }
+    let late = Arc::clone(lock);
+    let expired_at = lock.state().held.expired_everywhere_at();
+    let release = Operation::Release { notify: false };
+    let finish = calls.finish(NodeSet::EMPTY, expired_at, release, move |node, response| {
+        answered_late(&late, &mut extension, node, response);
+        LateResponse::Keep
+    });
+    lock.inner.background.run(finish);
 }
 
 /// Handles an answer that arrives after the outcome of the extension was decided.

@@ -300,16 +300,14 @@ impl GetOrCompute<'_> {
             (Some(_), Some(error)) => StoreResult::Failed(error),
             (Some(value), None) => self.store(value, lifetime, guard.as_ref()).await,
         };
-        let is_locked = guard.is_some();
+        let source = if guard.is_some() { ValueSource::Computed } else { ValueSource::Unlocked };
         if let Some(guard) = guard {
             if matches!(stored, StoreResult::Yes) {
                 inner.value_watchers.notify(guard.resource());
             }
             guard.release().await;
         }
-        let source =
-            if is_locked { ValueSource::Computed(stored) } else { ValueSource::Unlocked(stored) };
-        Ok(CachedResult { value: computed.map_err(ComputeError::Compute)?, source })
+        Ok(CachedResult { value: computed.map_err(ComputeError::Compute)?, source: source(stored) })
     }
 
     fn wait_for_lock(&self) -> BoxFuture<'static, Result<Guard, Error>> {

@@ -7,7 +7,6 @@ use super::{
     guard::Guard,
     inner::RedlockInner,
     lock::Lock,
-    node_stats::check_fence,
     release::{Release, ReleaseSpec, release},
     settings::LockSettings,
 };
@@ -80,7 +79,6 @@ impl Redlock {
     ///
     /// If the future is dropped, the lock is held at least until its previous expiry.
     pub async fn extend(&self, lease: &Lease, ttl: Duration) -> Result<Lease, Error> {
-        lease.fence().map_or(Ok(()), check_fence)?;
         let (renewal, max_hold) = (Renewal::off(), Some(Duration::MAX));
         let settings = LockSettings { ttl, renewal, max_hold, ..LockSettings::default() };
         let extended = adopt(&self.inner, lease, settings).await?.into_lease();
@@ -123,7 +121,6 @@ impl Redlock {
                 format!("the lease has a ttl of {ttl:?}, at most {longest:?} can be adopted");
             return Err(ConfigError::new(error).into());
         }
-        lease.fence().map_or(Ok(()), check_fence)?;
         let settings = LockSettings { ttl, ..self.inner.settings.lock };
         adopt(&self.inner, lease, settings).await
     }

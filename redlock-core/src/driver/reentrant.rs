@@ -50,10 +50,10 @@ struct OwnerState {
     acquired: DropSignal,
 }
 
-/// A future that several calls await.
-type Joint<T> = Shared<BoxFuture<'static, Result<T, Error>>>;
+/// A call that acquires the lock. The tasks of one owner share it.
+type Call<T> = BoxFuture<'static, Result<T, Error>>;
 
-type Joinable<T> = Option<WeakShared<BoxFuture<'static, Result<T, Error>>>>;
+type Joinable<T> = Option<WeakShared<Call<T>>>;
 
 struct SharedGuard {
     guard: Guard,
@@ -154,10 +154,7 @@ impl Reentrant {
 }
 
 /// Joins the future in `running`, or starts a new one if none is in progress.
-fn join<T: Clone>(
-    running: &mut Joinable<T>,
-    start: impl FnOnce() -> BoxFuture<'static, Result<T, Error>>,
-) -> Joint<T> {
+fn join<T: Clone>(running: &mut Joinable<T>, start: impl FnOnce() -> Call<T>) -> Shared<Call<T>> {
     // A future that has completed may still exist, because a call has not read its result.
     let joint = running.as_ref().and_then(WeakShared::upgrade);
     joint.filter(|joint| joint.peek().is_none()).unwrap_or_else(|| {
@@ -170,11 +167,10 @@ fn join<T: Clone>(
 impl SharedGuard {
     fn store(guard: Guard, owner: &Mutex<OwnerState>) -> Arc<Self> {
         let shared = Arc::new(Self { guard, extending: futures::lock::Mutex::new(()) });
-        let acquired = {
-            let mut state = locked(owner);
-            state.held = Arc::downgrade(&shared);
-            mem::take(&mut state.acquired)
-        };
+        let mut state = locked(owner);
+        state.held = Arc::downgrade(&shared);
+        let acquired = mem::take(&mut state.acquired);
+        drop(state);
         // Wake the waiting calls only after the mutex is unlocked.
         drop(acquired);
         shared

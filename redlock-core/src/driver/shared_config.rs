@@ -61,17 +61,6 @@ impl SharedConfig {
         self.max_ttl = Some(max_ttl);
         self
     }
-
-    fn to_text(&self, nodes: usize) -> Result<String, ConfigError> {
-        let mut text = format!("redlocks={PROTOCOL} nodes={nodes}");
-        if let Some(max_ttl) = self.max_ttl {
-            text += &format!(" max_ttl={}ms", Ttl::new(max_ttl)?.as_millis());
-        }
-        if let Some(servers) = &self.servers {
-            text += &format!(" servers={servers:?}");
-        }
-        Ok(text)
-    }
 }
 
 /// Compares the shared configuration with each server that a node connects to.
@@ -89,7 +78,13 @@ impl SharedConfigCheck {
         config: SharedConfig,
         nodes: &[Arc<dyn LockNode>],
     ) -> Result<Self, ConfigError> {
-        let text = config.to_text(nodes.len())?;
+        let mut text = format!("redlocks={PROTOCOL} nodes={}", nodes.len());
+        if let Some(max_ttl) = config.max_ttl {
+            text += &format!(" max_ttl={}ms", Ttl::new(max_ttl)?.as_millis());
+        }
+        if let Some(servers) = &config.servers {
+            text += &format!(" servers={servers:?}");
+        }
         if let Some(node) = nodes.iter().find(|node| !node.supports(Capability::SharedConfig)) {
             let problem = format!("{} does not support a shared configuration", node.label());
             return Err(ConfigError::new(problem));

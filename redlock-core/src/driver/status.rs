@@ -1,6 +1,6 @@
 use std::{fmt, sync::Arc, time::Duration};
 
-use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
+use futures::{FutureExt, StreamExt, future::ready, stream::FuturesUnordered};
 
 use super::{
     error::Error,
@@ -115,25 +115,19 @@ pub(super) async fn inspect(
         let answer = inner.nodes[index].inspect(&resource);
         inner.ask(index, Some(&resources), answer).map(move |answer| (index, answer))
     };
-    let mut calls: FuturesUnordered<_> = (0..inner.nodes.len()).map(ask).collect();
+    let calls: FuturesUnordered<_> = (0..inner.nodes.len()).map(ask).collect();
     let (mut state, mut answers) = (LockState::Unknown, vec![None; inner.nodes.len()]);
-    let mut add = |(index, answer): (usize, Result<KeyState, NodeError>)| {
+    // Records each answer, and yields whether the state is known by then.
+    let mut is_known = calls.map(|(index, answer)| {
         answers[index] = Some(answer);
         let keys: Vec<_> = answers.iter().map(|answer| answer.clone()?.ok()).collect();
         let age = inner.now().since(started);
         state = LockState::of(inner.quorum, &keys, age, inner.settings.drift);
         state.is_held().is_some()
-    };
-    let mut is_known = false;
-    while !is_known && let Some(answer) = calls.next().await {
-        is_known = add(answer);
-    }
+    });
+    is_known.by_ref().any(ready).await;
     let end = LazyTimer::new(inner, inner.now().after(time_for_others));
-    let mut others = calls.take_until(end);
-    while let Some(answer) = others.next().await {
-        add(answer);
-    }
-    drop(others);
+    is_known.take_until(end).for_each(|_| ready(())).await;
     let age = inner.now().since(started);
     let node = |(label, answer): (&Arc<str>, Option<_>)| NodeAnswer {
         label: Arc::clone(label),

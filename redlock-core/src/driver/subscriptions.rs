@@ -1,8 +1,8 @@
-use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use std::{panic::AssertUnwindSafe, pin::pin, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, StreamExt,
-    future::{Either, ready, select, try_join_all},
+    future::{Either, pending, ready, select, try_join_all},
     stream::{self, BoxStream, FuturesUnordered, SelectAll, select_all, unfold},
 };
 
@@ -49,11 +49,13 @@ impl RedlockInner {
         select(calls, self.runtime.sleep_until(self.now().after(NOTIFY_TIMEOUT))).await;
     }
 
-    /// When to subscribe again after this many failures in a row.
-    fn next_subscription(&self, failures: u32) -> Moment {
+    /// Waits until it is time to subscribe again after this many failures in a row.
+    async fn pause_subscription(&self, failures: u32) {
         let longest = MIN_PAUSE.saturating_mul(1 << failures.min(16)).min(MAX_PAUSE);
         let random = f64::from(self.random_u32()) / f64::from(u32::MAX);
-        self.now().after(longest.mul_f64(1.0 - random / 2.0))
+        let end = self.now().after(longest.mul_f64(1.0 - random / 2.0));
+        // The timer panics if its runtime has shut down and a task on another runtime has taken over the stream.
+        let _ = AssertUnwindSafe(self.runtime.sleep_until(end)).catch_unwind().await;
     }
 
     /// Warns observers, once, that this node sends no notifications.
@@ -79,20 +81,14 @@ impl RedlockInner {
                 failures = 0;
             }
             if last.is_some() || failures > 0 {
-                // The timer panics if its runtime has shut down and a task on another runtime has
-                // taken over this stream.
-                let pause =
-                    AssertUnwindSafe(this.runtime.sleep_until(this.next_subscription(failures)));
-                let _ = pause.catch_unwind().await;
+                this.pause_subscription(failures).await;
             }
             let (node, label) = (&this.nodes[index], &this.labels[index]);
             let subscribe = |resource| catch_panic(label, node.subscribe(resource));
-            let mut since = None;
-            let events = match try_join_all(resources.iter().map(subscribe)).await {
-                Ok(notifications) => {
-                    since = Some(this.now());
-                    until_disconnected(notifications)
-                }
+            let subscribed = try_join_all(resources.iter().map(subscribe)).await;
+            let since = subscribed.is_ok().then(|| this.now());
+            let events = match subscribed {
+                Ok(notifications) => until_disconnected(notifications),
                 Err(error) => {
                     if error.kind().is_permanent() {
                         // A permanent error needs an operator to fix it, so use the longest retry
@@ -140,9 +136,7 @@ impl Subscriptions {
     pub(super) async fn connect(&mut self, inner: &RedlockInner, enough: usize, until: Moment) {
         let mut time = inner.runtime.sleep_until(until);
         while self.connected.len() < enough && !self.pending.is_empty() {
-            let next = self.events.next();
-            let Either::Left((Some(event), _)) = select(next, &mut time).await else { return };
-            self.record(event);
+            let Either::Left(_) = select(pin!(self.next()), &mut time).await else { return };
         }
     }
 
@@ -152,22 +146,7 @@ impl Subscriptions {
     ///
     /// No event is lost.
     pub(super) async fn next(&mut self) -> (usize, SubscriptionEvent) {
-        match self.events.next().await {
-            Some(event) => self.record(event),
-            None => std::future::pending().await,
-        }
-    }
-
-    /// Discards the buffered notifications, which the next attempt makes obsolete.
-    pub(super) fn discard(&mut self) {
-        // Limited, because a faulty node may never stop sending.
-        for _ in 0..MAX_DISCARDED {
-            let Some(Some(event)) = self.events.next().now_or_never() else { return };
-            self.record(event);
-        }
-    }
-
-    fn record(&mut self, (node, event): (usize, SubscriptionEvent)) -> (usize, SubscriptionEvent) {
+        let Some((node, event)) = self.events.next().await else { return pending().await };
         self.pending.remove(node);
         match event {
             SubscriptionEvent::Connected => self.connected.insert(node),
@@ -175,6 +154,14 @@ impl Subscriptions {
             SubscriptionEvent::Notification(_) => false,
         };
         (node, event)
+    }
+
+    /// Discards the buffered notifications, which the next attempt makes obsolete.
+    pub(super) fn discard(&mut self) {
+        // Limited, because a faulty node may never stop sending.
+        for _ in 0..MAX_DISCARDED {
+            let Some(_) = self.next().now_or_never() else { return };
+        }
     }
 }
 

@@ -114,12 +114,11 @@ impl Election {
     ///
     /// The stream polls the nodes once a second, and yields nothing during an outage.
     pub fn changes(&self) -> impl Stream<Item = Option<String>> + Send + use<> {
-        unfold((self.clone(), None), |(election, mut last)| async move {
+        unfold((self.clone(), None), |(election, last)| async move {
             loop {
                 match election.leader().await {
                     Ok(leader) if last.as_ref() != Some(&leader) => {
-                        last = Some(leader.clone());
-                        return Some((leader, (election, last)));
+                        return Some((leader.clone(), (election, Some(leader))));
                     }
                     _ => election.pause().await,
                 }

@@ -34,13 +34,11 @@ impl TokioRuntime {
     }
 
     fn handle(&self) -> Result<Handle, NoRuntime> {
-        match Handle::try_current() {
-            Ok(here) => {
-                self.home.get_or_init(|| here.clone());
-                Ok(here)
-            }
-            Err(_) => self.home.get().cloned().ok_or(NoRuntime),
-        }
+        let Ok(here) = Handle::try_current() else {
+            return self.home.get().cloned().ok_or(NoRuntime);
+        };
+        self.home.get_or_init(|| here.clone());
+        Ok(here)
     }
 }
 
@@ -61,9 +59,7 @@ impl Runtime for TokioRuntime {
 
     fn spawn(&self, task: BoxFuture<'static, ()>) -> Result<(), NoRuntime> {
         let handle = self.handle()?;
-        if !has_timers(&handle) {
-            return Err(NoRuntime);
-        }
+        check_timers(&handle)?;
         drop(handle.spawn(task));
         Ok(())
     }
@@ -82,11 +78,11 @@ impl Runtime for TokioRuntime {
     }
 }
 
-/// Whether the runtime was built with `enable_time`. Tokio has no query for this, so create a timer
+/// Checks that the runtime was built with `enable_time`. Tokio has no query for this, so create a timer
 /// and see whether it panics.
-fn has_timers(handle: &Handle) -> bool {
+fn check_timers(handle: &Handle) -> Result<(), NoRuntime> {
     let _inside = handle.enter();
-    catch_unwind(|| drop(sleep_until(read_clock().into()))).is_ok()
+    catch_unwind(|| drop(sleep_until(read_clock().into()))).map_err(|_| NoRuntime)
 }
 
 /// Sleeps until `deadline`, moving the timer to whichever runtime polls the future. A timer left
@@ -102,9 +98,7 @@ async fn sleep_anywhere(mut on: Handle, deadline: Instant) {
             Ok(here) if here.id() != on.id() => Poll::Ready(Some(here)),
             _ => sleep.as_mut().poll(cx).map(|()| None),
         });
-        match moved_to.await {
-            Some(here) => on = here,
-            None => return,
-        }
+        let Some(here) = moved_to.await else { return };
+        on = here;
     }
 }
