@@ -100,17 +100,15 @@ impl<C: Client> PythonLockNode<C> {
             for lock in locks {
                 count += u64::from(self.reset(&lock.resource).await?.is_some());
             }
-            from = next;
-            if from.is_none() {
-                return Ok(count);
-            }
+            let Some(next) = next else { return Ok(count) };
+            from = Some(next);
         }
     }
 
     /// Deletes the lock, and leaves a signal if permissions allow it.
     async fn release_with_signal(&self, request: &Request) -> Result<Reply, NodeError> {
         let (lock, signal) = (lock_key(request.resource()), signal_key(request.resource()));
-        let command = Command::script(REMOVE, [lock.as_str(), &signal]);
+        let command = Command::script(Script::PYTHON_REMOVE, [lock.as_str(), &signal]);
         let command = command.arg(self.signal_lifetime.as_millis()).token(&request.token);
         let call = self.node.call().await?;
         match call.run(|| command.clone()).await {
@@ -229,7 +227,7 @@ impl<C: Client> LockNode for PythonLockNode<C> {
     /// Leaves a signal if the lock is free and has none.
     async fn notify(&self, resource: &Resource) -> Result<(), NodeError> {
         let (lock, signal) = (lock_key(resource), signal_key(resource));
-        let command = Command::script(SIGNAL, [lock.as_str(), &signal]);
+        let command = Command::script(Script::PYTHON_SIGNAL, [lock.as_str(), &signal]);
         let call = self.node.call().await?;
         call.eval(&command.arg(self.signal_lifetime.as_millis())).await.map(drop)
     }
@@ -246,7 +244,7 @@ impl<C: Client> LockNode for PythonLockNode<C> {
     /// Deletes the lock and signals a waiter, even if the lock was already free.
     async fn reset(&self, resource: &Resource) -> Result<Option<Token>, NodeError> {
         let (lock, signal) = (lock_key(resource), signal_key(resource));
-        let command = Command::script(REMOVE, [lock.as_str(), &signal]);
+        let command = Command::script(Script::PYTHON_REMOVE, [lock.as_str(), &signal]);
         let call = self.node.call().await?;
         call.removed(call.eval(&command.arg(self.signal_lifetime.as_millis())).await?)
     }
@@ -269,29 +267,3 @@ const LOCK: &str = "lock:";
 
 /// How long a local waiter has to take a released lock before other programs are signalled.
 const TIME_FOR_NEXT_WAITER: Duration = Duration::from_millis(25);
-
-// The keys of these scripts are the lock and its signal, and `ARGV[1]` is the lifetime of the signal in milliseconds.
-
-/// Deletes the lock, pushes a signal, and returns the deleted token. If `ARGV[2]` is given, the
-/// lock must have that token.
-///
-/// The lock is deleted first, and errors after that are ignored: a server over its memory limit must still release.
-const REMOVE: Script =
-    Script::new(include_str!("python_lock/remove.lua"), "f3338873df906b6186fcdfaad8119d2a8580fa1b");
-
-/// Leaves the signal if there is neither a lock nor a signal.
-const SIGNAL: Script =
-    Script::new(include_str!("python_lock/signal.lua"), "80eed1fdb96f8b37dea55bc9d6a648901be58f25");
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn digests_belong_to_their_scripts() {
-        for script in [REMOVE, SIGNAL] {
-            let digest = sha1_smol::Sha1::from(script.source).digest().to_string();
-            assert_eq!(digest, script.sha1, "{}", script.source);
-        }
-    }
-}

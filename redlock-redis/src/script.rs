@@ -16,25 +16,32 @@ pub(crate) struct Script {
     pub(crate) sha1: &'static str,
 }
 
-impl Script {
+/// Defines a constant of [`Script`] for each line: `NAME = [its Lua files], their digest;`.
+macro_rules! scripts {
+    ($($(#[$doc:meta])* $name:ident = [$($file:literal),+], $sha1:literal;)*) => {
+        impl Script {$(
+            $(#[$doc])*
+            pub(crate) const $name: Self = Self { source: concat!($(include_str!($file)),+), sha1: $sha1 };
+        )*}
+    };
+}
+
+scripts! {
     /// Returns the value of a key and its remaining milliseconds.
-    pub(crate) const READ: Self =
-        Self::new(include_str!("scripts/read.lua"), "a8b2e620764e6577139d15687b49f01019106fdd");
+    READ = ["scripts/read.lua"], "a8b2e620764e6577139d15687b49f01019106fdd";
 
     /// Like `READ`, but returns at most 1,025 bytes, enough to detect a value too long to be a
     /// token.
     ///
     /// The scripts that return another client's token truncate it in the same way.
-    pub(crate) const INSPECT: Self =
-        Self::new(include_str!("scripts/inspect.lua"), "f903e7a80c0df42c77cc26d00352b3e68ad783ab");
+    INSPECT = ["scripts/inspect.lua"], "f903e7a80c0df42c77cc26d00352b3e68ad783ab";
 
     /// Makes each key exist for at least `ARGV[2]` more milliseconds, if all have this token. Keys without an expiry
     /// stay as they are.
     ///
     /// Like the scripts that acquire, this one always writes, so that a replica answers with an error instead of a
     /// vote.
-    pub(crate) const EXTEND: Self =
-        Self::new(include_str!("scripts/extend.lua"), "4f159a5741c50524c095e1544ef18577cd4d96ff");
+    EXTEND = ["scripts/extend.lua"], "4f159a5741c50524c095e1544ef18577cd4d96ff";
 
     /// Deletes the keys that contain this token. If all keys did, returns -2 minus the number of
     /// notified subscribers. An integer is the cheapest reply, and those from -1 up are refusals.
@@ -46,15 +53,11 @@ impl Script {
     ///
     /// Each argument costs time, so the message and the channels can be left out. The message is then empty, and the
     /// channels are those of names without braces.
-    pub(crate) const RELEASE: Self =
-        Self::new(include_str!("scripts/release.lua"), "31d6e08b811d3f7454654b6a2646ecaa0ed26ba0");
+    RELEASE = ["scripts/release.lua"], "31d6e08b811d3f7454654b6a2646ecaa0ed26ba0";
 
     /// Sets all keys to this token for `ARGV[2]` milliseconds, or none of them. If a key contains
     /// another token, returns that token and its remaining milliseconds.
-    pub(crate) const ACQUIRE_ALL: Self = Self::new(
-        include_str!("scripts/acquire_all.lua"),
-        "1ee78079457e9c85c533192349ba56fdc6bc3f1a",
-    );
+    ACQUIRE_ALL = ["scripts/acquire_all.lua"], "1ee78079457e9c85c533192349ba56fdc6bc3f1a";
 
     /// Sets the key to this token for `ARGV[2]` milliseconds, unless it exists.
     ///
@@ -69,50 +72,46 @@ impl Script {
     /// * `GRANTED`, counter
     /// * `HELD`, counter, remaining milliseconds, token of the holder
     /// * `QUARANTINED`, 1 if the key already has this token, milliseconds until the quarantine ends
-    pub(crate) const ACQUIRE: Self = Self::new(
-        concat!(include_str!("scripts/epoch.lua"), include_str!("scripts/acquire.lua")),
-        "991c0c47de650c54f59f89265d01f8f93ad8dfe6",
-    );
+    ACQUIRE = ["scripts/epoch.lua", "scripts/acquire.lua"], "991c0c47de650c54f59f89265d01f8f93ad8dfe6";
 
     /// Checks the restart quarantine. Returns `GRANTED` or `QUARANTINED`, as
     /// [`ACQUIRE`](Self::ACQUIRE) does. `KEYS[1]` stores the `run_id`.
-    pub(crate) const CHECK: Self = Self::new(
-        concat!(include_str!("scripts/epoch.lua"), include_str!("scripts/check.lua")),
-        "38280005f80b357e3fbbafd144b535ea5a82e0ab",
-    );
+    CHECK = ["scripts/epoch.lua", "scripts/check.lua"], "38280005f80b357e3fbbafd144b535ea5a82e0ab";
 
     /// Raises the counter `KEYS[2]` to at least `ARGV[2]` if the key has this token. Returns
     /// `GRANTED` and the counter. A value more than three days ahead of the clock is ignored.
-    pub(crate) const RAISE_FENCE: Self = Self::new(
-        include_str!("scripts/raise_fence.lua"),
-        "24c1b41a39472543430d21e4d7c2f65193a76dbf",
-    );
+    RAISE_FENCE = ["scripts/raise_fence.lua"], "24c1b41a39472543430d21e4d7c2f65193a76dbf";
 
     /// Runs `SCAN` from the cursor `ARGV[2]` with the pattern `ARGV[1]` and the count `ARGV[3]`.
     ///
     /// Returns the next cursor, and the name, value and remaining milliseconds of each string of at
     /// most `ARGV[4]` bytes. Strings without an expiry are included only if `ARGV[5]` is 1. A
     /// server of a cluster answers an error if it does not have all of the keys.
-    pub(crate) const LIST: Self =
-        Self::new(include_str!("scripts/list.lua"), "92ae3519e5ed1636df5507b864ff20c00f6967fe");
+    LIST = ["scripts/list.lua"], "92ae3519e5ed1636df5507b864ff20c00f6967fe";
 
     /// Deletes the key regardless of its token, and returns the token. Publishes `ARGV[2]` on the
     /// channel `ARGV[1]` in the same way as `RELEASE`. Rejects keys without an expiry.
-    pub(crate) const RESET: Self =
-        Self::new(include_str!("scripts/reset.lua"), "1a52444fd8f6853642493f510e81a646fdd941ed");
+    RESET = ["scripts/reset.lua"], "1a52444fd8f6853642493f510e81a646fdd941ed";
 
     /// Sets the key to `ARGV[1]` if it does not exist. Returns its value.
-    pub(crate) const SHARED_CONFIG: Self = Self::new(
-        include_str!("scripts/shared_config.lua"),
-        "e9ed9fffe017595eee18dc45a0283e3c1d5e82d1",
-    );
+    SHARED_CONFIG = ["scripts/shared_config.lua"], "e9ed9fffe017595eee18dc45a0283e3c1d5e82d1";
 
+    // The keys of the scripts for python-redis-lock are the lock and its signal.
+    // `ARGV[1]` is the lifetime of the signal in milliseconds.
+
+    /// Deletes the lock, pushes a signal, and returns the deleted token. If `ARGV[2]` is given, the
+    /// lock must have that token.
+    ///
+    /// The lock is deleted first, and errors after that are ignored: a server over its memory limit must still release.
+    PYTHON_REMOVE = ["python_lock/remove.lua"], "f3338873df906b6186fcdfaad8119d2a8580fa1b";
+
+    /// Leaves the signal if there is neither a lock nor a signal.
+    PYTHON_SIGNAL = ["python_lock/signal.lua"], "80eed1fdb96f8b37dea55bc9d6a648901be58f25";
+}
+
+impl Script {
     /// The scripts of plain locks, which are loaded when a connection is made. Others are sent when first needed.
     pub(crate) const PRELOADED: [Self; 3] = [Self::INSPECT, Self::EXTEND, Self::RELEASE];
-
-    pub(crate) const fn new(source: &'static str, sha1: &'static str) -> Self {
-        Self { source, sha1 }
-    }
 }
 
 #[cfg(test)]
@@ -133,6 +132,8 @@ mod tests {
             Script::LIST,
             Script::RESET,
             Script::SHARED_CONFIG,
+            Script::PYTHON_REMOVE,
+            Script::PYTHON_SIGNAL,
         ] {
             let digest = sha1_smol::Sha1::from(script.source).digest().to_string();
             assert_eq!(script.sha1, digest, "{}", script.source);
