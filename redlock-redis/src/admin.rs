@@ -35,7 +35,18 @@ impl<C: Client> Node<C> {
             Some(Some((position, _))) if position.master < masters.len().max(1) => position,
             Some(_) => return rejected("the cursor does not belong to a listing of this node"),
         };
-        let (locks, next) = call.page(masters.get(master), prefix, scan).await?;
+
+        let pattern = pattern(prefix);
+        let mut command = Command::script(Script::LIST, [])
+            .arg(&*pattern)
+            .args([scan, KEYS_PER_PAGE, LONGEST_TOKEN as u64])
+            .arg(u64::from(self.config.has_lasting_locks));
+        if let Some(Address { host, port }) = masters.get(master) {
+            command = command.for_server(host, *port);
+        }
+        let page = read_page(call.eval(&command).await?, prefix);
+        let (locks, next) = page.ok_or_else(|| call.unexpected_answer())?;
+
         if next > 0 && next == scan || pages >= MOST_PAGES {
             let reason = "the server never reports the end of its keys";
             return Err(call.error(ClientError::new(FailureKind::Protocol, reason)));
@@ -85,27 +96,6 @@ impl<C: Client> Node<C> {
 }
 
 impl<C: Client> Call<'_, C> {
-    /// Lists some keys of this server, or of one master of the cluster. Also returns the next cursor, or 0 at the end.
-    async fn page(
-        &self,
-        master: Option<&Address>,
-        prefix: &str,
-        cursor: u64,
-    ) -> Result<(Vec<LockEntry>, u64), NodeError> {
-        let pattern = pattern(prefix);
-        let command = Command::script(Script::LIST, [])
-            .arg(&*pattern)
-            .arg(cursor)
-            .arg(KEYS_PER_PAGE)
-            .arg(LONGEST_TOKEN as u64)
-            .arg(u64::from(self.node.config.has_lasting_locks));
-        let command = match master {
-            Some(Address { host, port }) => command.for_server(host, *port),
-            None => command,
-        };
-        read_page(self.eval(&command).await?, prefix).ok_or_else(|| self.unexpected_answer())
-    }
-
     /// The masters of the cluster, or an empty list for a standalone server.
     async fn masters(&self) -> Result<Vec<Address>, NodeError> {
         if !self.is_cluster() {

@@ -42,8 +42,8 @@ impl<C: Client> Call<'_, C> {
         };
         // Send at least 1 ms, because Redis treats a timeout of zero as unlimited.
         let millis = u64::try_from(within.as_millis()).unwrap_or(u64::MAX).clamp(1, AN_HOUR);
-        let command = Command::new(if is_written { "WAITAOF" } else { "WAIT" });
-        let command = if is_written { command.arg(1) } else { command };
+        let command =
+            if is_written { Command::new("WAITAOF").arg(1) } else { Command::new("WAIT") };
         let answer = self.send(command.arg(u64::from(replicas)).arg(millis)).await;
         // The key was set, so use `Delivery::Unknown` to make the driver release it.
         let failed = |error| self.error(error).with_delivery(Delivery::Unknown);

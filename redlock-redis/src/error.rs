@@ -36,7 +36,7 @@ pub struct ServerError {
     code: String,
     kind: FailureKind,
     delivery: Delivery,
-    details: String,
+    pub(crate) details: String,
 }
 
 impl ServerError {
@@ -56,11 +56,6 @@ impl ServerError {
     #[must_use]
     pub fn code(&self) -> &str {
         &self.code
-    }
-
-    /// Whether the text contains this lowercase word, ignoring case.
-    pub(crate) fn mentions(&self, word: &str) -> bool {
-        self.details.to_lowercase().contains(word)
     }
 }
 

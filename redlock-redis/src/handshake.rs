@@ -77,9 +77,7 @@ async fn cluster_handshake<C: Client>(
         if !config.allows_eviction {
             check_eviction(&memory.unwrap_or_default())?;
         }
-        if let Some(forbidden) = scripts.into_iter().find(forbids_scripts) {
-            forbidden?;
-        }
+        scripts.into_iter().find(forbids_scripts).transpose()?;
     }
     Ok(ServerInfo::default())
 }
@@ -99,7 +97,7 @@ fn script_commands<'a>() -> impl Iterator<Item = Command<'a>> {
 fn forbids_scripts(answer: &Result<Value, ClientError>) -> bool {
     let Err(ClientError::Server(error)) = answer else { return false };
     // A `NOSCRIPT` message also mentions `EVAL`, but only means that the script is not cached.
-    error.code() != "NOSCRIPT" && error.mentions("eval")
+    error.code() != "NOSCRIPT" && error.details.to_lowercase().contains("eval")
 }
 
 impl ServerInfo {

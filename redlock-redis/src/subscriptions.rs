@@ -150,11 +150,7 @@ impl<S: Subscriber> Hub<S> {
         left.retain(|channel| {
             let Some(waiters) = self.channels.get_mut(channel) else { return false };
             waiters.retain(|waiter| !waiter.is_closed());
-            let is_unused = waiters.is_empty();
-            if is_unused {
-                self.channels.remove(channel);
-            }
-            is_unused
+            waiters.is_empty() && self.channels.remove(channel).is_some()
         });
         if !left.is_empty() {
             within(self.response_timeout, self.subscriber.unsubscribe(&left)).await?;

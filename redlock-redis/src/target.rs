@@ -56,14 +56,12 @@ impl<C: Client> Target<C> {
 
     /// Returns the settings for the current server, and a future that completes when another one replaces it.
     pub(crate) async fn locate(&self) -> Result<(C, BoxFuture<'static, ()>), ClientError> {
-        Ok(match self {
-            Self::Server(client) => (client.clone(), future::pending().boxed()),
-            Self::Master(sentinels) => {
-                let master = sentinels.find().await?;
-                let client = sentinels.master.with_address(&master.host, master.port);
-                (client, Arc::clone(sentinels).until_replaced(master).boxed())
-            }
-        })
+        let Self::Master(sentinels) = self else {
+            return Ok((self.client().clone(), future::pending().boxed()));
+        };
+        let master = sentinels.find().await?;
+        let client = sentinels.master.with_address(&master.host, master.port);
+        Ok((client, Arc::clone(sentinels).until_replaced(master).boxed()))
     }
 }
 
