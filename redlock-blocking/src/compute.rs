@@ -42,9 +42,8 @@ impl GetOrCompute<'_> {
     /// Changes the settings of the lock: [`GetOrCompute::locked`](redlock_core::GetOrCompute::locked).
     #[must_use]
     pub fn locked(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
-        let Self { inner, thread } = self;
-        let inner = inner.locked(|lock| settings(Lock::new(lock, &thread)).lock);
-        Self { inner, thread }
+        let inner = self.inner.locked(|lock| settings(Lock::new(lock, &self.thread)).lock);
+        Self { inner, ..self }
     }
 
     /// Returns the value from the cache, or computes and stores it:

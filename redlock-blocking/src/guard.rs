@@ -26,7 +26,7 @@ macro_rules! getters {
 
 /// Defines a guard that wraps one of the async API, with the methods that all guards have.
 macro_rules! guard {
-    ($(#[$doc:meta])* $guard:ident around $async_guard:ty) => {
+    ($(#[$doc:meta])* $guard:ident around $async_guard:ty, released as $release:ty) => {
         $(#[$doc])*
         #[derive(derive_more::Debug)]
         #[debug("{:?}", self.inner.guard)]
@@ -69,6 +69,16 @@ macro_rules! guard {
                 thread.wait(guard.extend(ttl))?
             }
 
+            #[doc = concat!("Like [`", stringify!($guard), "::release`](redlock_core::", stringify!($guard), "::release).")]
+            ///
+            /// # Errors
+            ///
+            /// A [refusal to wait](crate#refusals-to-wait). The lock is then released as if the guard had been dropped.
+            pub fn release(self) -> Result<$release, Error> {
+                let GuardInner { guard, thread } = ScopeGuard::into_inner(self.inner);
+                thread.wait(guard.release())
+            }
+
             fn release_on_drop(GuardInner { guard, thread }: GuardInner<$async_guard>) {
                 if thread.is_forked() {
                     return mem::forget(guard);
@@ -100,43 +110,21 @@ guard! {
     /// Dropping it releases the lock, and waits at most one second for the answer of a majority. On a thread of an
     /// async runtime, it does not wait, and the lock is released in the background. In a forked process, it releases
     /// nothing, because the lock belongs to the parent.
-    Guard around redlock_core::Guard
+    Guard around redlock_core::Guard, released as Release
 }
 
 guard! {
     /// A lock that its owner can acquire again: [`ReentrantGuard`](redlock_core::ReentrantGuard), for code that is not
     /// async. Dropping the last guard of the owner releases the lock, and waits like a [`Guard`].
-    ReentrantGuard around redlock_core::ReentrantGuard
+    ReentrantGuard around redlock_core::ReentrantGuard, released as Option<Release>
 }
 
 impl Guard {
-    /// Releases the lock and returns the outcome: [`Guard::release`](redlock_core::Guard::release).
-    ///
-    /// # Errors
-    ///
-    /// A [refusal to wait](crate#refusals-to-wait). The lock is then released as if the guard had been dropped.
-    pub fn release(self) -> Result<Release, Error> {
-        let GuardInner { guard, thread } = ScopeGuard::into_inner(self.inner);
-        thread.wait(guard.release())
-    }
-
     /// Turns the guard into a lease, which can be sent to another process:
     /// [`Guard::into_lease`](redlock_core::Guard::into_lease).
     #[must_use = "without the lease, the lock is held until its TTL has passed"]
     pub fn into_lease(self) -> Lease {
         ScopeGuard::into_inner(self.inner).guard.into_lease()
-    }
-}
-
-impl ReentrantGuard {
-    /// Drops this guard. The last one releases the lock and returns the outcome, and the others return `None`.
-    ///
-    /// # Errors
-    ///
-    /// A [refusal to wait](crate#refusals-to-wait). The lock is then released as if the guard had been dropped.
-    pub fn release(self) -> Result<Option<Release>, Error> {
-        let GuardInner { guard, thread } = ScopeGuard::into_inner(self.inner);
-        thread.wait(guard.release())
     }
 }
 

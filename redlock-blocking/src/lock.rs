@@ -26,7 +26,7 @@ pub struct Lock<G: Blocking = Guard> {
 
 settings! { [<G: Blocking>] Lock [<G>] around lock:
     timeout: Duration, ttl: Duration, renewal: Renewal, max_hold: Duration, hold_at_least: Duration,
-    retry: Retry
+    retry: Retry, owner: impl IntoName<Owner>
 }
 
 impl Lock {
@@ -46,11 +46,6 @@ impl<G: Blocking> Lock<G> {
     #[must_use]
     pub fn reentrant(&self) -> Reentrant {
         Reentrant { lock: self.lock.reentrant(), thread: Arc::clone(&self.thread) }
-    }
-
-    /// A label for the holder of the lock: [`Lock::owner`](redlock_core::Lock::owner).
-    pub fn owner(self, owner: impl IntoName<Owner>) -> Self {
-        Self { lock: self.lock.owner(owner), thread: self.thread }
     }
 
     /// Acquires the lock, waiting no longer than the [timeout](Self::timeout).
