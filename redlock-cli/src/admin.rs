@@ -20,11 +20,12 @@ use crate::{
 
 pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Outcome> {
     let status = redlock(common)?.inspect(&args.name).await?;
-    let (exit_code, name) = match status.state() {
-        LockState::Held { .. } => (ExitCode::DONE, "held"),
-        LockState::Free => (ExitCode::NOT_HELD, "free"),
-        LockState::Split => (ExitCode::NOT_HELD, "split"),
-        LockState::Unknown => (ExitCode::NO_QUORUM, "no_quorum"),
+    let line = || single_line(&status.to_string(), MAX_MESSAGE);
+    let outcome = match status.state() {
+        LockState::Held { .. } => Outcome::new(ExitCode::DONE, "held").output(line()),
+        LockState::Free => Outcome::new(ExitCode::NOT_HELD, "free").output(line()),
+        LockState::Split => Outcome::new(ExitCode::NOT_HELD, "split").output(line()),
+        LockState::Unknown => Outcome::new(ExitCode::NO_QUORUM, "no_quorum").message(&status),
     };
     let nodes = status.nodes().iter().map(|node| match node.answer() {
         Ok(KeyState::Free) => json!({"node": node.label(), "answer": "free"}),
@@ -36,16 +37,11 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
         }),
         Err(error) => json!({"node": node.label(), "answer": "failed", "error": error.to_string()}),
     });
-    let outcome = Outcome::new(exit_code, name)
+    Ok(outcome
         .detail("resource", &*args.name)
         .detail("owner", status.owner())
         .detail("remaining_ms", status.remaining().map(as_millis))
-        .detail("nodes", nodes.collect::<Value>());
-    let text = status.to_string();
-    Ok(match exit_code {
-        ExitCode::NO_QUORUM => outcome.message(text),
-        _ => outcome.output(single_line(&text, MAX_MESSAGE)),
-    })
+        .detail("nodes", nodes.collect::<Value>()))
 }
 
 pub(crate) async fn list(common: &Common, args: &List) -> Result<Outcome, Outcome> {
@@ -89,12 +85,12 @@ pub(crate) async fn reset(common: &Common, args: &Reset) -> Result<Outcome, Outc
     let redlock = redlock(common)?;
     let reset = redlock.reset(&args.name).await?;
     let answered = reset.nodes().iter().filter(|node| node.answer().is_ok()).count();
-    let (exit_code, name) = if answered < redlock.quorum().majority() {
-        (ExitCode::NO_QUORUM, "no_quorum")
+    let outcome = if answered < redlock.quorum().majority() {
+        Outcome::new(ExitCode::NO_QUORUM, "no_quorum").message(&reset)
     } else if reset.removed() == 0 {
-        (ExitCode::NOT_HELD, "not_held")
+        Outcome::new(ExitCode::NOT_HELD, "not_held").message(&reset)
     } else {
-        (ExitCode::DONE, "reset")
+        Outcome::new(ExitCode::DONE, "reset").output(single_line(&reset.to_string(), MAX_MESSAGE))
     };
     let nodes = reset.nodes().iter().map(|node| match node.answer() {
         Ok(token) => json!({
@@ -104,14 +100,7 @@ pub(crate) async fn reset(common: &Common, args: &Reset) -> Result<Outcome, Outc
         }),
         Err(error) => json!({"node": node.label(), "removed": null, "error": error.to_string()}),
     });
-    let outcome = Outcome::new(exit_code, name)
-        .detail("resource", &*args.name)
-        .detail("nodes", nodes.collect::<Value>());
-    let text = reset.to_string();
-    Ok(match exit_code {
-        ExitCode::DONE => outcome.output(single_line(&text, MAX_MESSAGE)),
-        _ => outcome.message(text),
-    })
+    Ok(outcome.detail("resource", &*args.name).detail("nodes", nodes.collect::<Value>()))
 }
 
 fn redlock(common: &Common) -> Result<Redlock, Outcome> {

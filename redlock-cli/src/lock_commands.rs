@@ -86,11 +86,10 @@ pub(crate) async fn acquire(
     let status = tokio::time::timeout(2 * TIME_FOR_SLOW_NODES, redlock.inspect(name)).await;
     // The holder may have released the lock in the meantime.
     let status = status.ok().and_then(Result::ok).filter(|status| status.token().is_some());
-    let message = match &status {
-        Some(status) => status.to_string(),
-        None => format!("{name:?} is held by another client"),
+    let (message, owner) = match &status {
+        Some(status) => (status.to_string(), status.owner()),
+        None => (format!("{name:?} is held by another client"), None),
     };
-    let owner = status.as_ref().and_then(|status| status.owner());
     Err(Outcome::new(ExitCode::NOT_HELD, "not_acquired").message(message).detail("owner", owner))
 }
 

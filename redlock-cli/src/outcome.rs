@@ -24,14 +24,6 @@ impl ExitCode {
     }
 }
 
-/// The exit codes of `run`. They differ from the small numbers that its command may return.
-#[cfg(unix)]
-impl ExitCode {
-    pub(crate) const RUN_LOST: Self = Self(76);
-    pub(crate) const CANNOT_START: Self = Self(126);
-    pub(crate) const NO_SUCH_COMMAND: Self = Self(127);
-}
-
 /// The result of a command, as text, as JSON and as an exit code.
 #[derive(Debug)]
 pub(crate) struct Outcome {

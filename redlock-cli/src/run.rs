@@ -7,7 +7,6 @@ mod terminal;
 
 use std::{
     io, process,
-    sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -34,20 +33,19 @@ use crate::{
 pub(crate) async fn run(common: &Common, args: &Run) -> Result<Outcome, Outcome> {
     let grace = args.grace.unwrap_or_else(|| MAX_DEFAULT_GRACE.min(args.ttl / 3));
     let ttl = ttl_without_grace(args.ttl, grace)?;
-    let runtime: Arc<dyn Runtime> = Arc::new(TokioRuntime::new());
     // Set no maximum hold time: the lock is held for as long as the command runs.
     let mut builder = builder(common, ttl)?.grace(grace).max_hold(Duration::MAX);
     if let Some(owner) = args.owner.clone().or_else(default_owner) {
         builder = builder.owner(owner);
     }
-    let redlock = builder.runtime(Arc::clone(&runtime)).build().map_err(Outcome::usage)?;
+    let redlock = builder.build().map_err(Outcome::usage)?;
     // Block the signals before any other thread starts, so that all threads inherit the mask.
     terminal::block_signals();
     let signals = Signals::terminating().and_then(|signals| signals.and(&OTHER_FORWARDED));
     let signals = signals.map_err(Outcome::failed)?;
-    let result = RunCommand { args, runtime, grace, signals }.run(&redlock).await;
+    let mut command = RunCommand { args, runtime: TokioRuntime::new(), grace, signals };
+    let (Ok(outcome) | Err(outcome)) = command.run(&redlock).await;
     wait_for_slow_nodes(&redlock).await;
-    let (Ok(outcome) | Err(outcome)) = result;
     Ok(outcome.detail("resource", &*args.name))
 }
 
@@ -71,7 +69,7 @@ fn ttl_without_grace(ttl: Duration, grace: Duration) -> Result<Duration, Outcome
 
 struct RunCommand<'a> {
     args: &'a Run,
-    runtime: Arc<dyn Runtime>,
+    runtime: TokioRuntime,
     grace: Duration,
     signals: Signals,
 }
@@ -115,7 +113,7 @@ impl RunCommand<'_> {
                 Some(reason) => print_message(self.lost_text(reason, "stopping the command")),
                 None => print_message("stopping processes that the command has left running"),
             }
-            if !group.stop(&*self.runtime, self.kill_deadline(&guard)).await {
+            if !group.stop(&self.runtime, self.kill_deadline(&guard)).await {
                 // After a release, the next holder would run at the same time as these processes. So the nodes keep
                 // the lock until its TTL has passed.
                 drop(guard.into_lease());
@@ -200,7 +198,7 @@ impl RunCommand<'_> {
 
     fn not_stopped(&self) -> Outcome {
         let (name, ttl) = (&self.args.name, display(self.args.ttl));
-        Outcome::new(ExitCode::RUN_LOST, "not_stopped").message(format!(
+        Outcome::new(LOST, "not_stopped").message(format!(
             "processes of the command could not be killed, so {name:?} is not released: the nodes keep \
              it for at most {ttl}"
         ))
@@ -208,8 +206,8 @@ impl RunCommand<'_> {
 
     fn not_started(&self, error: &io::Error) -> Outcome {
         let (exit_code, name) = match error.kind() {
-            io::ErrorKind::NotFound => (ExitCode::NO_SUCH_COMMAND, "no_such_command"),
-            _ => (ExitCode::CANNOT_START, "cannot_start"),
+            io::ErrorKind::NotFound => (NO_SUCH_COMMAND, "no_such_command"),
+            _ => (CANNOT_START, "cannot_start"),
         };
         let command = self.args.command.first().cloned().unwrap_or_default();
         Outcome::new(exit_code, name).message(format!("could not start {command:?}: {error}"))
@@ -217,7 +215,7 @@ impl RunCommand<'_> {
 }
 
 fn lost(message: String) -> Outcome {
-    Outcome::new(ExitCode::RUN_LOST, "lost").message(message)
+    Outcome::new(LOST, "lost").message(message)
 }
 
 /// The `Once` job for the current period. Periods are numbered from the Unix epoch, so all hosts
@@ -255,6 +253,11 @@ async fn next_termination(signals: &mut Signals) -> i32 {
 fn kill_margin(grace: Duration) -> Duration {
     (grace / 2).min(Duration::from_millis(500))
 }
+
+// The exit codes of `run`. They differ from the small numbers that its command may return.
+const LOST: ExitCode = ExitCode(76);
+const CANNOT_START: ExitCode = ExitCode(126);
+const NO_SUCH_COMMAND: ExitCode = ExitCode(127);
 
 /// Signals for the command, besides [`Signals::terminating`].
 const OTHER_FORWARDED: [Signal; 6] =

@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use super::{
-    Finding, Kind,
-    node_info::{ClockOffset, NodeInfo},
-};
+use super::{Finding, Kind, node_info::NodeInfo};
 use crate::duration::display;
 
 /// Checks all nodes, for locks with this TTL.
@@ -27,9 +24,7 @@ pub(super) fn run_checks(nodes: &[NodeInfo], ttl: Duration, timeout: Duration) -
         check_persistence(node, ttl, &mut report);
         check_version(node, &mut report);
         check_latency(node, ttl, timeout, &mut report);
-        if let Some(clock) = node.clock {
-            check_clock(clock, median, &mut report);
-        }
+        check_clock(node, median, &mut report);
         if !node.denied.is_empty() {
             report(Kind::InfoDenied, format!("it does not show {}", node.denied.join(", ")));
         }
@@ -121,8 +116,7 @@ fn check_persistence(node: &NodeInfo, ttl: Duration, report: Report<'_>) {
 fn check_version(node: &NodeInfo, report: Report<'_>) {
     let Some(version) = node.field("redis_version") else { return };
     let numbers: Option<Vec<u32>> = version.split('.').map(|part| part.parse().ok()).collect();
-    let Some(numbers) = numbers else { return };
-    if numbers.as_slice() < &[2, 6, 12] {
+    if numbers.is_some_and(|numbers| numbers.as_slice() < &[2, 6, 12]) {
         let text = format!("its version {version} is too old: locks need at least 2.6.12");
         report(Kind::OldVersion, text);
     }
@@ -143,7 +137,8 @@ fn check_latency(node: &NodeInfo, ttl: Duration, timeout: Duration, report: Repo
     }
 }
 
-fn check_clock(clock: ClockOffset, median: i64, report: Report<'_>) {
+fn check_clock(node: &NodeInfo, median: i64, report: Report<'_>) {
+    let Some(clock) = node.clock else { return };
     let difference = Duration::from_micros(clock.ahead.saturating_sub(median).unsigned_abs());
     if difference > MAX_CLOCK_DIFFERENCE + clock.uncertainty {
         let direction = if clock.ahead > median { "ahead" } else { "behind" };
@@ -192,6 +187,7 @@ const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_millis(500);
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::doctor::node_info::ClockOffset;
 
     const TTL: Duration = Duration::from_secs(10);
     const TIMEOUT: Duration = Duration::from_secs(1);

@@ -77,13 +77,11 @@ impl GroupMembers {
     }
 
     fn state(&self, id: &str) -> ProcessState {
-        match fs::read(format!("/proc/{id}/stat")) {
+        match fs::read(format!("/proc/{id}/stat")).map_err(|error| Errno::from_io_error(&error)) {
             Ok(stat) => parse_state(&String::from_utf8_lossy(&stat), self.group),
-            Err(error) => match Errno::from_io_error(&error) {
-                // The process has ended in the meantime.
-                Some(Errno::NOENT | Errno::SRCH) => ProcessState::NotInGroup,
-                _ => ProcessState::Alive,
-            },
+            // The process has ended in the meantime.
+            Err(Some(Errno::NOENT | Errno::SRCH)) => ProcessState::NotInGroup,
+            Err(_) => ProcessState::Alive,
         }
     }
 }
