@@ -1,6 +1,6 @@
 use std::{sync::Arc, time::Duration};
 
-use metrics::{Counter, Gauge, Histogram, Label, Unit};
+use metrics::{Gauge, Histogram, Label, Unit};
 use redlock_core::{
     AcquireFailed, AcquireFailure, Acquired, AttemptFinished, ExtendFailed, Extended, KeyRestored,
     LongWait, Lost, NodeFailed, Observer, ReleaseFinished, Released, Resource, ResourceSet,
@@ -56,8 +56,8 @@ impl MetricsObserver {
         self
     }
 
-    fn counter(&self, metric: Metric, resources: &ResourceSet, values: LabelValues) -> Counter {
-        metrics::counter!(metric.name, self.labels(metric, resources, values))
+    fn count(&self, metric: Metric, resources: &ResourceSet, values: LabelValues) {
+        metrics::counter!(metric.name, self.labels(metric, resources, values)).increment(1);
     }
 
     fn gauge(&self, metric: Metric, resources: &ResourceSet) -> Gauge {
@@ -101,7 +101,7 @@ impl Observer for MetricsObserver {
 
     fn attempted(&self, event: &AttemptFinished<'_>) {
         let outcome = event.failure.map_or("granted", AcquireFailure::name);
-        self.counter(ATTEMPTS, event.resources, &[outcome]).increment(1);
+        self.count(ATTEMPTS, event.resources, &[outcome]);
         self.histogram(ATTEMPT_SECONDS, event.resources, &[]).record(event.took);
     }
 
@@ -122,7 +122,7 @@ impl Observer for MetricsObserver {
     }
 
     fn gave_up(&self, event: &AcquireFailed<'_>) {
-        self.counter(FAILURES, event.resources, &[event.reason.name()]).increment(1);
+        self.count(FAILURES, event.resources, &[event.reason.name()]);
     }
 
     fn adopted(&self, event: &Acquired<'_>) {
@@ -130,12 +130,12 @@ impl Observer for MetricsObserver {
     }
 
     fn extended(&self, event: &Extended<'_>) {
-        self.counter(EXTENSIONS, event.resources, &[event.by.name(), "extended"]).increment(1);
+        self.count(EXTENSIONS, event.resources, &[event.by.name(), "extended"]);
         self.histogram(MARGIN_SECONDS, event.resources, &[]).record(event.margin);
     }
 
     fn not_extended(&self, event: &ExtendFailed<'_>) {
-        self.counter(EXTENSIONS, event.resources, &[event.by.name(), "failed"]).increment(1);
+        self.count(EXTENSIONS, event.resources, &[event.by.name(), "failed"]);
     }
 
     fn healed(&self, event: &KeyRestored<'_>) {
@@ -143,7 +143,7 @@ impl Observer for MetricsObserver {
     }
 
     fn lost(&self, event: &Lost<'_>) {
-        self.counter(LOSSES, event.resources, &[label_values::loss(event.reason)]).increment(1);
+        self.count(LOSSES, event.resources, &[label_values::loss(event.reason)]);
         self.record_end(event.resources, "lost", event.held);
     }
 
@@ -156,8 +156,7 @@ impl Observer for MetricsObserver {
     }
 
     fn freed(&self, event: &ReleaseFinished<'_>) {
-        self.counter(RELEASES, event.resources, &[label_values::release(event.outcome)])
-            .increment(1);
+        self.count(RELEASES, event.resources, &[label_values::release(event.outcome)]);
     }
 
     fn node_failed(&self, event: &NodeFailed<'_>) {

@@ -60,11 +60,11 @@ impl TracingObserver {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn begin(&self, resources: &ResourceSet, token: Fingerprint) -> Span {
-        let (name, hash) = (name_of(resources), TokenHash(token));
+    fn begin(&self, event: &Acquired<'_>) -> Span {
+        let (name, hash) = (name_of(event.resources), TokenHash(event.token));
         let span = debug_span!(target: "redlocks", "held", resource = &*name, token = %hash);
         let held = HeldSpan { span: span.clone(), is_failing: false };
-        let previous = self.held().insert(token, held);
+        let previous = self.held().insert(event.token, held);
         drop(previous);
         span
     }
@@ -154,9 +154,8 @@ impl Observer for TracingObserver {
     fn acquired(&self, event: &Acquired<'_>) {
         let Acquired { attempts, waited, validity, .. } = *event;
         let fence = event.fence.map(redlock_core::Fence::get);
-        self.begin(event.resources, event.token).in_scope(|| {
-            log!(debug, event, "acquired", attempts, ?waited, ?validity, fence);
-        });
+        let _span = self.begin(event).entered();
+        log!(debug, event, "acquired", attempts, ?waited, ?validity, fence);
     }
 
     fn gave_up(&self, event: &AcquireFailed<'_>) {
@@ -173,8 +172,7 @@ impl Observer for TracingObserver {
 
     fn adopted(&self, event: &Acquired<'_>) {
         let (validity, fence) = (event.validity, event.fence.map(redlock_core::Fence::get));
-        self.begin(event.resources, event.token)
-            .in_scope(|| log!(debug, event, "adopted", ?validity, fence));
+        self.begin(event).in_scope(|| log!(debug, event, "adopted", ?validity, fence));
     }
 
     fn extended(&self, event: &Extended<'_>) {
