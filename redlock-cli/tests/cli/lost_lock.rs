@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_testkit::server::{Server, without_pauses};
+use redlock_testkit::server::Server;
 use rustix::process::Signal;
 
 use crate::{
@@ -35,7 +35,7 @@ fn twenty_commands_have_ended_before_their_locks_expire() {
 /// The commands are killed only half a second before the TTL expires. A busy machine can use up
 /// that margin, so a trial is repeated if the machine paused.
 fn nothing_is_left_when_the_ttl_ends(count: usize) {
-    without_pauses(Duration::from_millis(150), || {
+    without_long_pauses(|| {
         // Declared first so that the servers are dropped first, which makes the commands of a
         // failed trial exit.
         let mut trials: Vec<Trial> = Vec::new();
@@ -115,7 +115,19 @@ fn the_command_has_time_to_clean_up_after_sigterm() {
         let cli = TestCli::start();
         let script = "trap 'echo cleaning up; sleep 0.2; echo done; exit 0' TERM; echo $$; \
                       while :; do sleep 0.01; done";
-        let args = ["run", "a", "--ttl", "61500ms", "--grace", "1m", "--", "sh", "-c", script];
+        let args = [
+            "run",
+            "a",
+            "--ttl",
+            "61500ms",
+            "--grace",
+            "1m",
+            "--wait=30s",
+            "--",
+            "sh",
+            "-c",
+            script,
+        ];
         let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
         let group = running.next_line();
         cli.stop_servers();

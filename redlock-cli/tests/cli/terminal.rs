@@ -113,7 +113,8 @@ fn ctrl_c_ends_the_command_and_its_script() {
     without_long_pauses(|| {
         let cli = TestCli::start();
         for shell in ["sh", "bash"] {
-            let script = "\"$REDLOCK\" run a -- sh -c \"echo ready; read a </dev/tty\"; exit 7";
+            let script =
+                "\"$REDLOCK\" run $TIMEOUT a -- sh -c \"echo ready; read a </dev/tty\"; exit 7";
             let (mut running, mut keyboard) =
                 start_in_terminal(&cli, &format!("{shell} -c '{script}'"));
             wait_for_line(&mut running, "ready");

@@ -127,25 +127,27 @@ async fn a_release_in_python_wakes_rust() {
     take(&node).await;
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "run by scripts/python-redis-lock"]
-async fn a_cancelled_waiter_in_rust_leaves_the_signal_to_python() {
-    let server = Server::start().unwrap();
-    let (node, mut python) = (node(&server), Program::start(&server, "").await);
-    for is_read in [false, true] {
-        take(&node).await;
-        let mut notifications = waiting(&node, &server).await;
-        python.start_expression("lock.acquire()").await;
-        wait_until_blocked(&server, 2).await;
-        release(&node).await;
-        if is_read {
-            woken(&mut notifications).await;
+fn a_cancelled_waiter_in_rust_leaves_the_signal_to_python() {
+    without_long_pauses(async || {
+        let server = Server::start().unwrap();
+        let (node, mut python) = (node(&server), Program::start(&server, "").await);
+        for is_read in [false, true] {
+            take(&node).await;
+            let mut notifications = waiting(&node, &server).await;
+            python.start_expression("lock.acquire()").await;
+            wait_until_blocked(&server, 2).await;
+            release(&node).await;
+            if is_read {
+                woken(&mut notifications).await;
+            }
+            drop(notifications);
+            assert_eq!(python.result().await, "True");
+            assert_eq!(python.evaluate("lock.release()").await, "None");
+            wait_until_blocked(&server, 0).await;
         }
-        drop(notifications);
-        assert_eq!(python.result().await, "True");
-        assert_eq!(python.evaluate("lock.release()").await, "None");
-        wait_until_blocked(&server, 0).await;
-    }
+    });
 }
 
 #[test]
