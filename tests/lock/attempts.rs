@@ -338,14 +338,14 @@ fn dropping_a_call_after_its_runtime_has_ended_polls_no_node() {
         .boxed()
     });
     let nodes = runtime.block_on(async { Nodes::new(2) });
-    let redlock = nodes.builder().node(node).ttl(SECOND).build().unwrap();
+    let redlock = nodes.builder().node(node).ttl(60 * SECOND).build().unwrap();
     let mut guard = runtime.block_on(redlock.lock("held").into_future()).unwrap();
     for hung in [0, 1] {
         nodes.memory(hung).hang();
     }
     let (lock, lease) = (redlock.lock("r"), guard.lease());
     let mut acquire = Box::pin(lock.clone().into_future());
-    let mut extend = Box::pin(guard.extend(SECOND));
+    let mut extend = Box::pin(guard.extend(60 * SECOND));
     let mut release = Box::pin(redlock.release(&lease));
     runtime.block_on(async {
         assert!(acquire.as_mut().now_or_never().is_none());

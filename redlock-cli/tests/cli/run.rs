@@ -338,8 +338,9 @@ fn the_lock_is_kept_if_a_process_cannot_be_killed() {
 fn a_zombie_does_not_keep_the_lock() {
     without_long_pauses(|| {
         let cli = TestCli::start();
-        let script = "sh -c 'echo $$; sleep 0.1 & echo $!; exec setsid sleep 100 >/dev/null 2>&1' & \
-                      read end";
+        // The child ends only after the `exec`, because the shell would reap it.
+        let script = "sh -c 'echo $$; while grep -qvx sleep /proc/$$/comm; do sleep 0.01; done & \
+                      echo $!; exec setsid sleep 100 >/dev/null 2>&1' & read end";
         let args = ["run", "a", "--ttl", "5m", "--grace", "1m", "--", "sh", "-c", script];
         let (reader, writer) = std::io::pipe().unwrap();
         let mut command = cli.command(&args);

@@ -201,7 +201,8 @@ async fn releases_on_all_masters_of_a_cluster_are_received() {
 }
 
 async fn votes_everywhere(node: &FredNode) -> bool {
-    for _ in 0..20 {
+    // The names are random. With this many, each master gets one.
+    for _ in 0..60 {
         if !votes(node).await {
             return false;
         }

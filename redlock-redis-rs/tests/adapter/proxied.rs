@@ -85,7 +85,12 @@ mod broken {
 
     async fn fails(outage: Outage, defect: Defect, sentence: &str) {
         let connect = async |url: String| -> Result<Arc<dyn LockNode>, Failed> {
-            let node: Arc<dyn LockNode> = Arc::new(Broken(RedisNode::open(&url)?, defect));
+            let inner = match outage {
+                // Only a timeout ends a lost request.
+                Outage::LostRequests => RedisNode::open(&url)?,
+                _ => crate::common::open(&url),
+            };
+            let node: Arc<dyn LockNode> = Arc::new(Broken(inner, defect));
             Ok(node)
         };
         let error = run(outage, 1, connect).await.unwrap_err().to_string();
