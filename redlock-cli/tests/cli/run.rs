@@ -113,6 +113,8 @@ fn a_short_job_holds_its_lock_for_the_minimum_time() {
         let mut first = RunningCommand::start(&mut cli.command(&args));
         let group = first.next_line();
         wait_until("the job has ended", || !is_alive(&group));
+        // Otherwise, the second run could be the first to reach a slow server.
+        wait_until("all servers have the key", || cli.holders("a").iter().all(Option::is_some));
         let second = cli.run(&["run", "a", "--", "true"]);
         assert_eq!(second.code, Some(75), "{second:?}");
         first.signal(Signal::TERM);
