@@ -9,7 +9,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
@@ -22,7 +22,7 @@ use redis::{Arg, Cmd, Pipeline, RedisResult, aio::MultiplexedConnection};
 use redlock_redis::{ClientError, Command, Value};
 use tokio::{
     sync::{mpsc, oneshot},
-    task::coop::unconstrained,
+    task::{coop::unconstrained, yield_now},
     time::{Instant, Sleep, sleep},
 };
 
@@ -106,7 +106,14 @@ async fn run(
     let (mut received, mut unsent) = (Vec::new(), VecDeque::new());
     let (mut batches, mut callers) = (VecDeque::<Batch>::new(), Callers::default());
     let [driver_waker, replies_waker] = [(); 2].map(|()| Arc::<PausableWaker>::default());
+    let mut is_busy = false;
     poll_fn(|context| {
+        if is_busy && (1..SMALLEST_SPLIT).contains(&queue.len()) {
+            // Yield once, so that other callers can add their commands. With several threads, tokio runs this task
+            // right after the first caller.
+            is_busy = false;
+            ready!(pin!(yield_now()).poll(context));
+        }
         driver_waker.pause();
         replies_waker.pause();
         while let Poll::Ready(1..) = queue.poll_recv_many(context, &mut received, usize::MAX) {}
@@ -114,6 +121,8 @@ async fn run(
         for (command, caller) in received.drain(..) {
             unsent.push_back((command, caller.largest_reply));
             callers.waiting.push_back((now, caller));
+            // One caller alone can have two unanswered commands: an acquire and its release.
+            is_busy = callers.waiting.len() > 2;
         }
         // With two batches under way, the server works on one while the callers prepare the other.
         let size = (callers.waiting.len() / 2).clamp(SMALLEST_SPLIT, LARGEST_BATCH);
