@@ -1,11 +1,14 @@
 //! Fencing tokens, which grow with each holder.
 
-use std::sync::Arc;
+use std::{cmp::Ordering, sync::Arc};
 
 use redlock_testkit::{Fault, MemoryNode, NodeExt, RequestKind};
 use redlocks::{
     Error, Fence, Lease, Redlock, Renewal, Retry,
-    node::{Capability, Delivery, FailureKind, Resource},
+    node::{
+        Capability, Delivery, FailureKind, KeyState, LockNode, NodeError, Reply, Request, Resource,
+        Vote, async_trait,
+    },
     runtime::{Runtime, TokioRuntime},
 };
 use tokio::time::{Instant, sleep};
@@ -96,6 +99,59 @@ async fn a_node_with_a_false_counter_has_no_vote_and_changes_no_other_counter() 
     let error = redlock.lock("r").fenced().try_acquire().await.unwrap_err().to_string();
     assert!(error.contains("days ahead of the clock of this machine"), "{error}");
     nodes.assert_clean(&redlock).await;
+}
+
+/// Grants every request, and always reports the same counter.
+#[derive(Debug)]
+struct LyingNode(Fence);
+
+#[async_trait]
+impl LockNode for LyingNode {
+    fn label(&self) -> &'static str {
+        "liar"
+    }
+
+    fn supports(&self, capability: Capability) -> bool {
+        capability == Capability::Fencing
+    }
+
+    async fn call(&self, _: &Request) -> Result<Reply, NodeError> {
+        Ok(Vote::granted().with_fence(self.0).into())
+    }
+
+    async fn inspect(&self, _: &Resource) -> Result<KeyState, NodeError> {
+        Ok(KeyState::Free)
+    }
+}
+
+/// The second case is the limit of majorities that `docs/security.md` describes: no honest node sees both holders.
+#[tokio::test(start_paused = true)]
+async fn a_lying_node_repeats_a_fence_only_if_two_majorities_share_no_honest_node() {
+    for (unreachable, expected) in
+        [([None, None], Ordering::Less), ([Some(0), Some(1)], Ordering::Equal)]
+    {
+        let nodes = Nodes::new(2);
+        let current = fenced(&nodes).lock("other").fenced().await.unwrap().fence();
+        let mut fences = Vec::new();
+        for node in unreachable {
+            // Both holders are new processes, and the liar answers first.
+            let liar = LyingNode(Fence::new(current.get() + 3_600_000_000));
+            let redlock = nodes.builder().node(liar).build().unwrap();
+            for (honest, delay) in [(0, MS), (1, 2 * MS)] {
+                let fault = if node == Some(honest) {
+                    Fault::LoseRequest
+                } else {
+                    Fault::DelayReply(delay)
+                };
+                nodes.script(honest, RequestKind::Acquire, fault);
+            }
+            let guard = redlock.lock("r").fenced().await.unwrap();
+            fences.push(guard.fence());
+            guard.release().await;
+            redlock.settled().await;
+        }
+        assert_eq!(fences[0].cmp(&fences[1]), expected, "{unreachable:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
