@@ -7,7 +7,7 @@ use std::{
     pin::{Pin, pin},
     sync::{
         Arc,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicUsize, Ordering},
     },
     task::{Context, Poll, ready},
     time::Duration,
@@ -26,7 +26,10 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 
-use crate::client::{answer, packed};
+use crate::{
+    client::{answer, packed},
+    limit::Limit,
+};
 
 /// A connection that many tasks share.
 ///
@@ -39,8 +42,7 @@ struct Shared {
     queue: mpsc::UnboundedSender<(Cmd, Caller)>,
     /// The number of commands that the server has not answered, even if their callers were dropped.
     unanswered: AtomicUsize,
-    /// The size limit that the stream applies: the largest that an unanswered command needs.
-    largest_reply: Arc<AtomicU64>,
+    limit: Arc<Limit>,
 }
 
 /// The sender of a command.
@@ -59,10 +61,10 @@ impl CommandQueue {
     pub(crate) fn new(
         connection: MultiplexedConnection,
         driver: impl Future<Output = ()> + Send + 'static,
-        largest_reply: Arc<AtomicU64>,
+        limit: Arc<Limit>,
     ) -> (Self, BoxFuture<'static, ()>) {
         let (queue, queued) = mpsc::unbounded_channel();
-        let shared = Arc::new(Shared { connection, queue, unanswered: 0.into(), largest_reply });
+        let shared = Arc::new(Shared { connection, queue, unanswered: 0.into(), limit });
         let task = run(Arc::clone(&shared), driver, queued).boxed();
         (Self(shared), task)
     }
@@ -132,7 +134,7 @@ async fn run(
             batches.push_back(Batch::send(&shared.connection, unsent.drain(..count)));
         }
         if let Some(largest) = batches.iter().map(|batch| batch.largest_reply).max() {
-            shared.largest_reply.store(largest, Ordering::Relaxed);
+            shared.limit.largest_reply.store(largest, Ordering::Relaxed);
         }
         let end = driver_waker.poll(&mut driver, context);
         let mut woken = 0;
@@ -146,7 +148,11 @@ async fn run(
                 // All later replies would reach the wrong callers.
                 Ok(replies) if replies.len() != batch.count => return Poll::Ready(()),
                 Ok(replies) => replies.into_iter().for_each(|reply| callers.answer(Ok(reply))),
-                Err(error) => (0..batch.count).for_each(|_| callers.answer(Err(error.clone()))),
+                Err(error) => {
+                    let violation = shared.limit.violation.get();
+                    let error = violation.map_or(error, |reason| io::Error::other(*reason).into());
+                    (0..batch.count).for_each(|_| callers.answer(Err(error.clone())));
+                }
             }
             batches.pop_front();
         }
@@ -329,6 +335,23 @@ mod tests {
         assert!(answers.into_iter().all(|answer| answer.unwrap() == Value::Okay));
         let expected: Vec<_> = (0..1_000).map(|number| format!("GET {number}")).collect();
         assert_eq!(server.await.unwrap(), expected);
+    }
+
+    /// The server answers only after the last command. With one batch for each task, that command is never sent.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn commands_of_many_tasks_share_batches() {
+        const TASKS: usize = 3 * MOST_BATCHES;
+        let (ours, theirs) = duplex(1 << 20);
+        tokio::spawn(serve(theirs, TASKS));
+        let queue = connect(ours).await;
+        let start = move |_| {
+            let (queue, ping) =
+                (queue.clone(), Command::new("PING").within(Duration::from_secs(60)));
+            tokio::spawn(async move { queue.send(&ping).await })
+        };
+        // Start the tasks on the only worker, so that all are ready before the first one runs.
+        let answers = tokio::spawn(async { join_all((0..TASKS).map(start)).await }).await.unwrap();
+        assert!(answers.iter().all(|answer| matches!(answer, Ok(Ok(Value::Okay)))));
     }
 
     #[tokio::test]

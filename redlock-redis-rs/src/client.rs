@@ -1,6 +1,6 @@
 //! Connections of the `redis` crate: [`RedisClient`].
 
-use std::{fmt, future::Future, io, pin::Pin, sync::Arc, time::Duration};
+use std::{fmt, future::Future, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, StreamExt,
@@ -9,19 +9,18 @@ use futures::{
 use redis::{
     AsyncConnectionConfig, Cmd, ConnectionAddr, ConnectionInfo, ErrorKind, ProtocolVersion,
     RedisConnectionInfo, RedisError, RedisResult,
-    aio::{AsyncStream, MultiplexedConnection, PubSub, PubSubSink, PubSubStream},
-    io::tcp::socket2::{SockRef, TcpKeepalive},
+    aio::{MultiplexedConnection, PubSub, PubSubSink, PubSubStream},
+    io::tcp::socket2::TcpKeepalive,
 };
 use redlock_core::FailureKind;
 use redlock_redis::{
     Arg, Client, ClientError, Command, Connection, Opened, ServerAddress, ServerError, ServerUrl,
     Subscriber, SubscriberEvent, UrlError, UrlProblem, Value,
 };
-use tokio::net::{TcpStream, lookup_host};
 
 use crate::{
     batch::{Answer, CommandQueue},
-    limit::Limited,
+    socket::open_stream,
 };
 
 /// Connects to a server or a cluster through the `redis` crate.
@@ -161,8 +160,7 @@ impl Connection for RedisConnection {
         }
     }
 
-    /// Needed for TLS and pooled connections, which the `redis` crate drives without reporting when
-    /// they close.
+    /// Needed for connections that the `redis` crate opens itself, because it does not report when they close.
     fn is_closed(&self) -> bool {
         match self {
             Self::Server(queue) => queue.is_closed(),
@@ -211,8 +209,8 @@ impl Subscriber for RedisSubscriber {
     }
 }
 
-/// Connects to one server. Except with TLS, the returned task drives the connection, so that a
-/// disconnect is noticed immediately.
+/// Connects to one server. Except with custom TLS settings, the returned task drives the connection, so
+/// that a disconnect is noticed immediately.
 async fn connect(server: &ConnectionInfo) -> RedisResult<Opened<RedisConnection>> {
     let (queue, task) = match open_stream(server).await? {
         Some(stream) => {
@@ -238,35 +236,6 @@ async fn subscriber(server: &ConnectionInfo) -> RedisResult<PubSub> {
         Some(stream) => PubSub::new(server.redis_settings(), stream).await,
         None => redis::Client::open(server.clone())?.get_async_pubsub().await,
     }
-}
-
-/// Opens a connection without a login. `None` for TLS, which only the library can set up.
-async fn open_stream(server: &ConnectionInfo) -> io::Result<Option<Limited>> {
-    let stream: Pin<Box<dyn AsyncStream + Send>> = match server.addr() {
-        ConnectionAddr::Tcp(host, port) => {
-            // Try all addresses at once, because one that does not answer would delay the others.
-            let attempts: Vec<_> = lookup_host((host.as_str(), *port))
-                .await?
-                .map(|address| TcpStream::connect(address).boxed())
-                .collect();
-            if attempts.is_empty() {
-                return Err(io::Error::new(io::ErrorKind::NotFound, "the host has no address"));
-            }
-            let (stream, _) = future::select_ok(attempts).await?;
-            let settings = server.tcp_settings();
-            stream.set_nodelay(settings.nodelay())?;
-            if let Some(probes) = settings.keepalive() {
-                SockRef::from(&stream).set_tcp_keepalive(probes)?;
-            }
-            #[cfg(any(target_os = "android", target_os = "fuchsia", target_os = "linux"))]
-            SockRef::from(&stream).set_tcp_user_timeout(settings.user_timeout())?;
-            Box::pin(stream)
-        }
-        #[cfg(unix)]
-        ConnectionAddr::Unix(path) => Box::pin(tokio::net::UnixStream::connect(path).await?),
-        _ => return Ok(None),
-    };
-    Ok(Some(Limited::new(stream)))
 }
 
 /// Disables the timeouts of the `redis` crate, because the node applies its own.

@@ -73,6 +73,7 @@ mod limit;
 mod node;
 #[cfg(feature = "deadpool")]
 mod pool;
+mod socket;
 
 #[cfg(feature = "deadpool")]
 pub use deadpool_redis;

@@ -6,7 +6,7 @@ use std::{
     io,
     pin::Pin,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     task::{Context, Poll, ready},
@@ -22,13 +22,23 @@ use self::reply::Reply;
 pub(crate) struct Limited {
     stream: Pin<Box<dyn AsyncStream + Send>>,
     reply: Reply,
-    /// The size limit in bytes, which changes with the commands.
-    pub(crate) limit: Arc<AtomicU64>,
+    pub(crate) limit: Arc<Limit>,
+}
+
+/// The state that a stream shares with the task that sends its commands.
+#[derive(Default)]
+pub(crate) struct Limit {
+    /// The size limit in bytes: the largest that an unanswered command needs.
+    pub(crate) largest_reply: AtomicU64,
+    /// Why the stream has failed. The `redis` crate reports only a broken pipe.
+    pub(crate) violation: OnceLock<&'static str>,
 }
 
 impl Limited {
     pub(crate) fn new(stream: Pin<Box<dyn AsyncStream + Send>>) -> Self {
-        Self { stream, reply: Reply::new(), limit: Arc::new(redlock_redis::LARGEST_REPLY.into()) }
+        let limit =
+            Limit { largest_reply: redlock_redis::LARGEST_REPLY.into(), ..Limit::default() };
+        Self { stream, reply: Reply::new(), limit: Arc::new(limit) }
     }
 
     /// Also fails when the server sends more replies than it has received commands. The library would read and discard
@@ -48,7 +58,7 @@ impl AsyncRead for Limited {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(self.stream.as_mut().poll_read(context, buffer))?;
-        let limit = self.limit.load(Ordering::Relaxed);
+        let limit = self.limit.largest_reply.load(Ordering::Relaxed);
         if self.reply.accepts(&buffer.filled()[before..], limit) {
             return Poll::Ready(Ok(()));
         }
@@ -57,6 +67,7 @@ impl AsyncRead for Limited {
             0 => "the server has sent a reply without a request",
             _ => "the reply is too large",
         };
+        let _ = self.limit.violation.set(reason);
         Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, reason)))
     }
 }

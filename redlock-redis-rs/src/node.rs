@@ -13,7 +13,7 @@ define_node! {
     /// tokio runtime has its own.
     ///
     /// A reply that is too large for its command ends the connection, so that a faulty server cannot use up the memory. The size
-    /// of replies is not limited over TLS, in a cluster and with a [pool](crate#features).
+    /// of replies is not limited in a cluster, or with a [client](Self::from_client) that has custom TLS settings.
     RedisNode, RedisClient
 }
 

@@ -1,5 +1,7 @@
 //! `rediss://`, with certificates that are created for the test.
 
+use std::{env, process::Command};
+
 use futures::StreamExt;
 use redlock_core::{Delivery, FailureKind, KeyState, LockNode};
 use redlock_redis_rs::{RedisNode, UrlProblem};
@@ -42,9 +44,34 @@ fn a_url_without_verification_of_the_certificate_is_invalid() {
     }
 }
 
+/// The environment names the root certificates, so the node runs in a child process.
+#[tokio::test]
+async fn a_url_uses_the_certificates_of_the_system_and_limits_replies() {
+    const URL: &str = "REDLOCKS_TEST_TLS_URL";
+    let Ok(url) = env::var(URL) else {
+        let server = Options::new().tls().start().unwrap();
+        let mut child = Command::new(env::current_exe().unwrap());
+        child.arg("tls::a_url_uses_the_certificates").env(URL, server.url());
+        let output = child.env("SSL_CERT_FILE", server.certificate().unwrap()).output().unwrap();
+        let text = String::from_utf8_lossy(&output.stdout);
+        return assert!(output.status.success() && text.contains(" 1 passed"), "{text}");
+    };
+    let (node, name) = (open(&url), resource("r"));
+    assert!(votes(&node).await);
+    let mut notifications = node.subscribe(&name).await.unwrap();
+    node.notify(&name).await.unwrap();
+    assert!(timeout(PATIENCE, notifications.next()).await.unwrap().is_some());
+    let error = node.shared_config(&name, &"x".repeat(2_000_000)).await.unwrap_err();
+    assert!(error.to_string().contains("too large"), "{error}");
+    until(RETURN, || votes(&node)).await;
+    // This is the same server, but its certificate does not have this address.
+    let error = open(&url.replace("127.0.0.1", "0.0.0.0")).check().await.unwrap_err();
+    assert!(error.to_string().contains("not valid for name"), "{error}");
+}
+
 /// The `redis` crate opens these connections itself. If this fails, there is a limit now: change `docs/security.md`.
 #[tokio::test]
-async fn replies_have_no_size_limit_over_tls() {
+async fn replies_have_no_size_limit_with_custom_certificates() {
     let (server, large) = (Options::new().tls().start().unwrap(), "x".repeat(2_000_000));
     let stored = node(&server).shared_config(&resource("r"), &large).await.unwrap();
     assert_eq!(stored.len(), large.len());

@@ -3,7 +3,7 @@
 
 use std::{env, fs, process::Command, time::Duration};
 
-use redlock_core::{LockNode, Redlock};
+use redlock_core::{FailureKind, LockNode, Redlock};
 use redlock_testkit::{
     NodeExt,
     server::{Answer, FakeServer, Server, Servers},
@@ -35,6 +35,19 @@ fn passed_in_own_process(test: &str) -> bool {
     true
 }
 
+/// The first kilobytes of an answer that a client without a limit does not survive.
+fn beginning(answer: Answer) -> Answer {
+    let (first, piece, count) = match answer {
+        Answer::Nested => ("", "*1\r\n", 16),
+        Answer::EndlessString => ("$2000000000000\r\n", "x", 16_000),
+        Answer::EndlessArray => ("*2000000000\r\n", ":1\r\n", 4_000),
+        Answer::EndlessError => ("-ERR ", "x", 16_000),
+        Answer::Flood => ("", "+OK\r\n", 3_000),
+        other => panic!("{other:?} is short"),
+    };
+    Answer::Bytes((first.to_owned() + &piece.repeat(count)).leak().as_bytes())
+}
+
 /// Checks that all calls return, and that their errors can be shown.
 async fn expect_harmless_errors(node: &Node) {
     let (name, mine) = (resource("r"), token("secret-token"));
@@ -60,8 +73,8 @@ async fn a_hostile_server_harms_neither_the_process_nor_the_other_servers() {
         return;
     }
     let servers = Servers::start(3).unwrap();
-    let answers = Answer::HOSTILE.into_iter().filter(|answer| !UNLIMITED.contains(answer));
-    for answer in answers {
+    for (number, answer) in Answer::HOSTILE.into_iter().enumerate() {
+        let answer = if UNLIMITED.contains(&answer) { beginning(answer) } else { answer };
         // The server misbehaves either from the first command, or only after the handshake.
         for commands in [&[""][..], &["EVAL", "EVALSHA", "SET", "SUBSCRIBE"]] {
             let fake = FakeServer::start(&servers[2]).unwrap();
@@ -77,7 +90,7 @@ async fn a_hostile_server_harms_neither_the_process_nor_the_other_servers() {
             let redlock = redlock.node(hostile.clone()).node_timeout(PATIENCE).ttl(10 * PATIENCE);
             let redlock = redlock.build().unwrap();
             // The last release of the previous case may not have reached all servers.
-            let name = format!("{answer:?} {commands:?}");
+            let name = format!("{number} {commands:?}");
             for _ in 0..3 {
                 let guard = redlock.lock(&name).await.unwrap();
                 guard.release().await;
@@ -100,6 +113,20 @@ async fn a_large_reply_is_rejected_if_the_client_has_a_limit() {
     fake.answer("EVALSHA", Answer::Bytes(reply.leak().as_bytes()));
     let is_accepted = node.shared_config(&resource("r"), "config").await.is_ok();
     assert_eq!(is_accepted, UNLIMITED.contains(&Answer::EndlessString));
+}
+
+#[tokio::test]
+async fn only_a_client_without_a_limit_waits_for_the_rest_of_an_endless_reply() {
+    let server = Server::start().unwrap();
+    let fake = FakeServer::start(&server).unwrap();
+    for answer in [Answer::EndlessString, Answer::EndlessArray, Answer::EndlessError] {
+        let is_unlimited = UNLIMITED.contains(&answer);
+        let node = open(&fake.url()).response_timeout(if is_unlimited { SHORT } else { PATIENCE });
+        fake.answer("SET", beginning(answer));
+        let error = node.acquire(&resource("r"), &token("mine"), ttl(HOUR)).await.unwrap_err();
+        assert_eq!(error.kind() == FailureKind::TimedOut, is_unlimited, "{answer:?}: {error}");
+        assert_eq!(error.to_string().contains("too large"), !is_unlimited, "{answer:?}: {error}");
+    }
 }
 
 #[tokio::test]
