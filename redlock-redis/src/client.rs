@@ -158,7 +158,9 @@ pub enum Value {
 }
 
 impl Value {
-    pub(crate) fn into_text(self) -> Option<String> {
+    /// The text, if this is a string in UTF-8.
+    #[must_use]
+    pub fn into_text(self) -> Option<String> {
         let Self::Bytes(bytes) = self else { return None };
         String::from_utf8(bytes).ok()
     }

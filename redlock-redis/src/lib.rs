@@ -33,6 +33,6 @@ pub use self::{
     error::{ClientError, ServerError, within},
     node::{Config, Node},
     python_lock::PythonLockNode,
-    target::{Sentinels, Target},
+    target::{Sentinels, Target, while_running},
     url::{ServerAddress, ServerUrl, UrlError, UrlProblem},
 };

@@ -155,10 +155,7 @@ impl<C: Client> Sentinels<C> {
 }
 
 /// Runs `work` to its end, together with a task that it needs, such as the one that drives its connection.
-pub(crate) async fn while_running<T>(
-    task: impl Future<Output = ()>,
-    work: impl Future<Output = T>,
-) -> T {
+pub async fn while_running<T>(task: impl Future<Output = ()>, work: impl Future<Output = T>) -> T {
     match future::select(pin!(work), pin!(task)).await {
         Either::Left((done, _)) => done,
         // If a connection has closed, `work` will finish with an error.

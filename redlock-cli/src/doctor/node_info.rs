@@ -5,16 +5,11 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use redlock_redis::{Client, ClientError, Command, Connection, ServerUrl, while_running, within};
 use redlocks::{
     Fence,
     node::{FailureKind, LockNode, Operation, Request, Resource, Token, Ttl},
-    redis_rs::{
-        RedisNode,
-        redis::{
-            AsyncConnectionConfig, Client, Cmd, FromRedisValue, RedisResult,
-            aio::MultiplexedConnection, cmd,
-        },
-    },
+    redis_rs::{RedisClient, RedisNode},
     runtime::{OsRandom, Random},
 };
 use serde_json::{Value, json};
@@ -63,51 +58,57 @@ impl NodeInfo {
     async fn ask(&mut self, url: &str, node: &RedisNode, timeout: Duration) -> Result<(), String> {
         let error = match node.check().await {
             Err(error) if error.kind() == FailureKind::TimedOut => return Err(error.to_string()),
-            checked => checked.err(),
+            checked => checked.err().map(|error| error.to_string()),
         };
-        let connection = connect(url, timeout).await;
+        // A second connection, for commands that `RedisNode` does not support.
+        let client = ServerUrl::parse(url).and_then(|mut url| {
+            url.resp3 = false;
+            RedisClient::from_url(&url)
+        });
+        let client = client.map_err(|error| error.to_string())?;
+        let Ok(opened) = within(timeout, client.connect(timeout)).await else {
+            return Err(error.unwrap_or_else(|| "a second connection failed".to_owned()));
+        };
+        let result = while_running(opened.task, self.query_server(&opened.connection, timeout));
         // Prefer the error from `node.check()`, which has more details.
-        let mut connection = connection.map_err(|second| match error {
-            Some(error) => error.to_string(),
-            None => second.category().to_owned(),
-        })?;
-        self.query_server(&mut connection)
-            .await
-            .map_err(|_| format!("it answered at first, then timed out after {}", display(timeout)))
+        result.await.map_err(|second| error.unwrap_or(second))
     }
 
-    /// Reads the server's `INFO`, fsync policy, latency and clock. Fails only if a command times
-    /// out.
-    async fn query_server(&mut self, connection: &mut MultiplexedConnection) -> RedisResult<()> {
-        match query::<String>(connection, &mut cmd("INFO")).await? {
-            None => self.denied.push("its role, memory and persistence (INFO)"),
-            Some(info) => {
-                let lines = info.lines().filter_map(|line| line.trim_end().split_once(':'));
-                self.info.extend(lines.map(|(name, value)| (name.to_owned(), sanitize(value))));
-            }
+    /// Reads the server's `INFO`, fsync policy, latency and clock. Fails if a command gets no answer.
+    async fn query_server(
+        &mut self,
+        connection: &impl Connection,
+        timeout: Duration,
+    ) -> Result<(), String> {
+        let query = |command| query(connection, command, timeout);
+        if let Some([info]) = query(Command::new("INFO")).await?.as_deref() {
+            let lines = info.lines().filter_map(|line| line.trim_end().split_once(':'));
+            self.info.extend(lines.map(|(name, value)| (name.to_owned(), sanitize(value))));
+        } else {
+            self.denied.push("its role, memory and persistence (INFO)");
         }
-        let settings = query(connection, cmd("CONFIG").arg("GET").arg("appendfsync")).await?;
-        let fsync =
-            settings.and_then(|mut all: HashMap<String, String>| all.remove_entry("appendfsync"));
-        self.info.extend(fsync.map(|(name, value)| (name, sanitize(&value))));
-        if self.field("appendfsync").is_none() {
-            self.denied.push("when it writes to disk (CONFIG GET appendfsync)");
+        match query(Command::new("CONFIG").arg("GET").arg("appendfsync")).await?.as_deref() {
+            Some([name, value]) if name == "appendfsync" => {
+                self.info.insert(name.clone(), sanitize(value));
+            }
+            _ => self.denied.push("when it writes to disk (CONFIG GET appendfsync)"),
         }
         let mut times = Vec::new();
         for _ in 0..PINGS {
             let sent = Instant::now();
-            if query::<String>(connection, &mut cmd("PING")).await?.is_some() {
+            if query(Command::new("PING")).await?.is_some() {
                 times.push(sent.elapsed());
             }
         }
         times.sort_unstable();
         self.latency = times.get(times.len() / 2).copied();
         let (sent, local) = (Instant::now(), SystemTime::now());
-        match query(connection, &mut cmd("TIME")).await? {
-            None => self.denied.push("what its clock shows (TIME)"),
-            Some((seconds, micros)) => {
-                self.clock = ClockOffset::new(seconds, micros, local, sent.elapsed());
-            }
+        if let Some([seconds, micros]) = query(Command::new("TIME")).await?.as_deref()
+            && let (Ok(seconds), Ok(micros)) = (seconds.parse(), micros.parse())
+        {
+            self.clock = ClockOffset::new(seconds, micros, local, sent.elapsed());
+        } else {
+            self.denied.push("what its clock shows (TIME)");
         }
         Ok(())
     }
@@ -160,24 +161,22 @@ impl ClockOffset {
     }
 }
 
-/// Opens a second connection, for commands that `RedisNode` does not support.
-async fn connect(url: &str, timeout: Duration) -> RedisResult<MultiplexedConnection> {
-    let config = AsyncConnectionConfig::new()
-        .set_connection_timeout(Some(timeout))
-        .set_response_timeout(Some(timeout));
-    Client::open(url)?.get_multiplexed_async_connection_with_config(&config).await
-}
-
-/// Returns the answer to a command, `None` if the server returns an error, and an error if it times out.
-async fn query<T: FromRedisValue>(
-    connection: &mut MultiplexedConnection,
-    command: &mut Cmd,
-) -> RedisResult<Option<T>> {
-    match command.query_async(connection).await {
-        Ok(answer) => Ok(Some(answer)),
-        Err(error) if error.is_timeout() => Err(error),
-        Err(_) => Ok(None),
-    }
+/// Returns the strings in the answer to a command, or `None` if the server returns an error.
+async fn query(
+    connection: &impl Connection,
+    command: Command<'_>,
+    timeout: Duration,
+) -> Result<Option<Vec<String>>, String> {
+    let values = match connection.send(command.within(timeout)).await {
+        Ok(redlock_redis::Value::Array(values)) => values,
+        Ok(value) => vec![value],
+        Err(ClientError::Server(_)) => return Ok(None),
+        Err(ClientError::TimedOut(_)) => {
+            return Err(format!("it answered at first, then timed out after {}", display(timeout)));
+        }
+        Err(_) => return Err("it answered at first, then the connection failed".to_owned()),
+    };
+    Ok(Some(values.into_iter().filter_map(redlock_redis::Value::into_text).collect()))
 }
 
 /// Removes control characters and cuts off long values.
