@@ -23,7 +23,8 @@ impl RedisNode {
     /// A node for the server of this client, with the client's user, password and TLS settings.
     ///
     /// If the client does not set TCP keepalive or the TCP user timeout, they are set as by [`open`](Self::open).
-    /// Nagle's algorithm is always off.
+    /// Nagle's algorithm is always off. Without custom TLS settings, the root certificates of the system are preferred to
+    /// those built into the `redis` crate.
     #[must_use]
     pub fn from_client(client: redis::Client) -> Self {
         Self::with_config(Config::new(client.into()))

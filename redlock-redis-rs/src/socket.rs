@@ -1,8 +1,8 @@
 //! Opens sockets for the `redis` crate, so that their replies can be limited.
 
-use std::{io, pin::Pin};
+use std::{io, net::SocketAddr, pin::Pin};
 
-use futures::{FutureExt, future::select_ok};
+use futures::future::select_ok;
 use redis::{
     ConnectionAddr, ConnectionInfo,
     aio::AsyncStream,
@@ -12,14 +12,19 @@ use tokio::net::{TcpStream, lookup_host};
 
 use crate::limit::Limited;
 
-/// Opens a connection without a login. Returns `None` for custom TLS settings, which only the library can read.
+/// Opens a connection without a login. Returns `None` if TLS needs settings or certificates that only the library has.
 pub(crate) async fn open_stream(server: &ConnectionInfo) -> io::Result<Option<Limited>> {
-    let settings = server.tcp_settings();
+    let tcp = |address| open_tcp(address, server.tcp_settings());
     let stream: Pin<Box<dyn AsyncStream + Send>> = match server.addr() {
-        ConnectionAddr::Tcp(host, port) => Box::pin(tcp(host, *port, settings).await?),
+        ConnectionAddr::Tcp(host, port) => Box::pin(open_any(host, *port, tcp).await?),
         #[cfg(feature = "tls")]
         ConnectionAddr::TcpTls { host, port, insecure: false, tls_params: None } => {
-            Box::pin(tls(host, tcp(host, *port, settings).await?).await?)
+            let Some(connector) = &tls_with_system_roots() else { return Ok(None) };
+            let tls = |address| async move {
+                let name = host.clone().try_into().map_err(io::Error::other)?;
+                connector.connect(name, tcp(address).await?).await
+            };
+            Box::pin(open_any(host, *port, tls).await?)
         }
         #[cfg(unix)]
         ConnectionAddr::Unix(path) => Box::pin(tokio::net::UnixStream::connect(path).await?),
@@ -28,14 +33,21 @@ pub(crate) async fn open_stream(server: &ConnectionInfo) -> io::Result<Option<Li
     Ok(Some(Limited::new(stream)))
 }
 
-async fn tcp(host: &str, port: u16, settings: &TcpSettings) -> io::Result<TcpStream> {
-    // Try all addresses at once, because one that does not answer would delay the others.
-    let addresses = lookup_host((host, port)).await?;
-    let attempts: Vec<_> = addresses.map(|address| TcpStream::connect(address).boxed()).collect();
+/// Tries all addresses of a host at once, because one that does not answer would delay the others.
+async fn open_any<S, F: Future<Output = io::Result<S>>>(
+    host: &str,
+    port: u16,
+    open: impl Fn(SocketAddr) -> F,
+) -> io::Result<S> {
+    let attempts: Vec<_> = lookup_host((host, port)).await?.map(open).map(Box::pin).collect();
     if attempts.is_empty() {
         return Err(io::Error::new(io::ErrorKind::NotFound, "the host has no address"));
     }
-    let (stream, _) = select_ok(attempts).await?;
+    Ok(select_ok(attempts).await?.0)
+}
+
+async fn open_tcp(address: SocketAddr, settings: &TcpSettings) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(settings.nodelay())?;
     if let Some(probes) = settings.keepalive() {
         SockRef::from(&stream).set_tcp_keepalive(probes)?;
@@ -45,18 +57,16 @@ async fn tcp(host: &str, port: u16, settings: &TcpSettings) -> io::Result<TcpStr
     Ok(stream)
 }
 
-/// Starts TLS, and verifies the server with the root certificates of the system.
+/// Returns `None` if the root certificates of the system cannot be loaded. The library then reports the error, unless it
+/// was built with certificates of its own.
 #[cfg(feature = "tls")]
-async fn tls(host: &str, stream: TcpStream) -> io::Result<impl AsyncStream + use<>> {
-    let name = host.to_owned().try_into().map_err(io::Error::other)?;
-    let mut found = rustls_native_certs::load_native_certs();
+fn tls_with_system_roots() -> Option<tokio_rustls::TlsConnector> {
+    let found = rustls_native_certs::load_native_certs();
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(found.certs);
-    if roots.is_empty() {
-        let none = || io::Error::other("this system has no root certificates");
-        return Err(found.errors.pop().map_or_else(none, io::Error::other));
+    if roots.is_empty() || !found.errors.is_empty() {
+        return None;
     }
     let config = rustls::ClientConfig::builder().with_root_certificates(roots);
-    let config = std::sync::Arc::new(config.with_no_client_auth());
-    tokio_rustls::TlsConnector::from(config).connect(name, stream).await
+    Some(std::sync::Arc::new(config.with_no_client_auth()).into())
 }
