@@ -117,7 +117,8 @@ impl<C: Client> Config<C> {
         }
     }
 
-    pub(crate) fn connecting_failed(&self, error: ClientError) -> NodeError {
+    /// Converts an error that occurred before any lock command was sent, and removes the password from it.
+    pub fn connecting_failed(&self, error: ClientError) -> NodeError {
         error.without(self.target.client().password()).of_connecting(&self.label)
     }
 }

@@ -5,7 +5,9 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use redlock_redis::{Client, ClientError, Command, Connection, ServerUrl, while_running, within};
+use redlock_redis::{
+    Client, ClientError, Command, Config, Connection, ServerUrl, while_running, within,
+};
 use redlocks::{
     Fence,
     node::{FailureKind, LockNode, Operation, Request, Resource, Token, Ttl},
@@ -66,12 +68,17 @@ impl NodeInfo {
             RedisClient::from_url(&url)
         });
         let client = client.map_err(|error| error.to_string())?;
-        let Ok(opened) = within(timeout, client.connect(timeout)).await else {
-            return Err(error.unwrap_or_else(|| "a second connection failed".to_owned()));
-        };
-        let result = while_running(opened.task, self.query_server(&opened.connection, timeout));
+        let describe = |error| Config::new(client.clone()).connecting_failed(error).to_string();
+        let opened = within(timeout, client.connect(timeout)).await;
         // Prefer the error from `node.check()`, which has more details.
-        result.await.map_err(|second| error.unwrap_or(second))
+        let opened = opened.map_err(|second| error.unwrap_or_else(|| describe(second)))?;
+        let result = while_running(opened.task, self.query_server(&opened.connection, timeout));
+        result.await.map_err(|error| match error {
+            ClientError::TimedOut(_) => {
+                format!("it answered at first, then timed out after {}", display(timeout))
+            }
+            error => describe(error),
+        })
     }
 
     /// Reads the server's `INFO`, fsync policy, latency and clock. Fails if a command gets no answer.
@@ -79,8 +86,8 @@ impl NodeInfo {
         &mut self,
         connection: &impl Connection,
         timeout: Duration,
-    ) -> Result<(), String> {
-        let query = |command| query(connection, command, timeout);
+    ) -> Result<(), ClientError> {
+        let query = |command: Command<'static>| query(connection, command.within(timeout));
         if let Some([info]) = query(Command::new("INFO")).await?.as_deref() {
             let lines = info.lines().filter_map(|line| line.trim_end().split_once(':'));
             self.info.extend(lines.map(|(name, value)| (name.to_owned(), sanitize(value))));
@@ -165,16 +172,12 @@ impl ClockOffset {
 async fn query(
     connection: &impl Connection,
     command: Command<'_>,
-    timeout: Duration,
-) -> Result<Option<Vec<String>>, String> {
-    let values = match connection.send(command.within(timeout)).await {
+) -> Result<Option<Vec<String>>, ClientError> {
+    let values = match connection.send(command).await {
         Ok(redlock_redis::Value::Array(values)) => values,
         Ok(value) => vec![value],
         Err(ClientError::Server(_)) => return Ok(None),
-        Err(ClientError::TimedOut(_)) => {
-            return Err(format!("it answered at first, then timed out after {}", display(timeout)));
-        }
-        Err(_) => return Err("it answered at first, then the connection failed".to_owned()),
+        Err(error) => return Err(error),
     };
     Ok(Some(values.into_iter().filter_map(redlock_redis::Value::into_text).collect()))
 }

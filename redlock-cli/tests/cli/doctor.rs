@@ -240,7 +240,7 @@ fn a_huge_reply_is_not_read() {
     });
     let output = redlock(&["doctor"]).env("REDLOCK_NODES", fake.url()).output().unwrap();
     let output = CommandOutput::new(output);
-    assert!(output.stdout.contains("then the connection failed"), "{output:?}");
+    assert!(output.stdout.contains("the reply is too large"), "{output:?}");
 }
 
 #[test]
