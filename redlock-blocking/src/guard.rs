@@ -115,7 +115,8 @@ guard! {
 
 guard! {
     /// A lock that its owner can acquire again: [`ReentrantGuard`](redlock_core::ReentrantGuard), for code that is not
-    /// async. Dropping the last guard of the owner releases the lock, and waits like a [`Guard`].
+    /// async. Dropping the last guard of the owner releases the lock, and waits like a [`Guard`]. For the other guards,
+    /// `release` returns `None`.
     ReentrantGuard around redlock_core::ReentrantGuard, released as Option<Release>
 }
 
