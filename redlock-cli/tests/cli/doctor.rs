@@ -1,6 +1,6 @@
 //! `doctor`.
 
-use std::{thread, time::Duration};
+use std::thread;
 
 use redlock_testkit::server::{Options, Servers};
 
