@@ -21,6 +21,7 @@ use futures::{
 use redis::{Arg, Cmd, Pipeline, RedisResult, aio::MultiplexedConnection};
 use redlock_redis::{ClientError, Command, Value};
 use tokio::{
+    runtime::{Handle, RuntimeFlavor},
     sync::{mpsc, oneshot},
     task::{coop::unconstrained, yield_now},
     time::{Instant, Sleep, sleep},
@@ -108,9 +109,10 @@ async fn run(
     let (mut received, mut unsent) = (Vec::new(), VecDeque::new());
     let (mut batches, mut callers) = (VecDeque::<Batch>::new(), Callers::default());
     let [driver_waker, replies_waker] = [(); 2].map(|()| Arc::<PausableWaker>::default());
+    let has_threads = Handle::current().runtime_flavor() != RuntimeFlavor::CurrentThread;
     let mut is_busy = false;
     poll_fn(|context| {
-        if is_busy && (1..SMALLEST_SPLIT).contains(&queue.len()) {
+        if has_threads && is_busy && (1..SMALLEST_SPLIT).contains(&queue.len()) {
             // Yield once, so that other callers can add their commands. With several threads, tokio runs this task
             // right after the first caller.
             is_busy = false;
