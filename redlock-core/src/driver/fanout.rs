@@ -62,8 +62,8 @@ struct Sender {
 /// The calls that have not returned, with the index of their node. A call is `None` until it is first polled.
 ///
 /// A wake-up polls all of them. A waker for each, as in `FuturesUnordered`, would cost more.
-type Calls<'a> = SmallVec<[(usize, Option<Call<'a>>); 5]>;
-type Call<'a> = BoxFuture<'a, Result<Reply, NodeError>>;
+type Calls<'a> = SmallVec<[(usize, Option<NodeCall<'a>>); 5]>;
+type NodeCall<'a> = BoxFuture<'a, Result<Reply, NodeError>>;
 
 /// What one node returned.
 #[derive(Debug)]
@@ -269,7 +269,7 @@ impl Stream for Fanout {
 
 impl Sender {
     /// Starts the first call to a node. It goes straight to the node, unless it needs a step of [`send`](Self::send).
-    fn start(&self, index: usize) -> Call<'_> {
+    fn start(&self, index: usize) -> NodeCall<'_> {
         let (inner, operation) = (&self.inner, self.request.operation);
         let node = &*inner.nodes[index];
         let is_plain = inner.shared_config.is_none() && !inner.observers.is_enabled();
