@@ -21,7 +21,7 @@ use crate::{
 
 #[test]
 fn a_lock_is_renewed_while_its_thread_sleeps_and_two_servers_hang() {
-    without_pauses(200 * MS, || {
+    without_pauses(500 * MS, || {
         let servers = five();
         let redlock = connect(&servers);
         let lock = redlock.options("r").renewal(Renewal::every(200 * MS));
@@ -62,7 +62,7 @@ fn an_invalid_url_is_rejected_and_the_error_contains_no_password() {
 
 #[test]
 fn several_resources_can_be_locked_inspected_and_reset() {
-    without_pauses(200 * MS, || {
+    without_pauses(500 * MS, || {
         let servers = five();
         let redlock = connect(&servers);
         let guard = lock_three_resources(&redlock);
@@ -80,7 +80,7 @@ fn several_resources_can_be_locked_inspected_and_reset() {
 
 #[test]
 fn after_a_reset_by_another_process_the_other_resource_stays_locked() {
-    without_pauses(200 * MS, || {
+    without_pauses(500 * MS, || {
         let servers = five();
         let redlock = connect(&servers);
         let guard = lock_three_resources(&redlock);

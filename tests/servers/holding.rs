@@ -24,7 +24,7 @@ fn redlock(servers: &[Server]) -> RedlockBuilder {
 /// tolerates. The virtual-time tests check exactly when the loss is reported.
 #[test]
 fn when_all_servers_hang_each_loss_is_reported_before_the_keys_expire() {
-    without_long_pauses(200 * MS, async || {
+    without_long_pauses(300 * MS, async || {
         let servers = five();
         let (ttl, grace) = (2_000 * MS, 2_000 * MS);
         let builder = redlock(&servers).ttl(ttl).grace(grace).node_timeout(1_000 * MS);

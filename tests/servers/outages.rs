@@ -75,7 +75,7 @@ async fn two_of_five_servers_may_die_and_three_are_reported_in_the_error() {
 
 #[test]
 fn three_hanging_servers_are_reported_after_the_node_timeout() {
-    without_long_pauses(50 * MS, async || {
+    without_long_pauses(100 * MS, async || {
         let servers = five();
         let builder = builder(servers.iter().map(Server::url), node);
         let redlock = builder.node_timeout(300 * MS).build().unwrap();

@@ -1,8 +1,8 @@
 //! `doctor`.
 
-use std::thread;
+use std::{thread, time::Duration};
 
-use redlock_testkit::server::{Options, Servers};
+use redlock_testkit::server::{Options, Servers, without_pauses};
 
 use crate::{
     fake_server::FakeServer,
@@ -132,7 +132,7 @@ fn a_server_may_return_any_numbers() {
 
 #[test]
 fn a_hanging_server_is_unreachable() {
-    without_long_pauses(|| {
+    without_pauses(Duration::from_millis(300), || {
         let cli = TestCli::start();
         cli.servers[1].stop();
         let args = ["--timeout", "1500ms", "--accept", "no-persistence"];

@@ -35,7 +35,7 @@ fn twenty_commands_have_ended_before_their_locks_expire() {
 /// The commands are killed only half a second before the TTL expires. A busy machine can use up
 /// that margin, so a trial is repeated if the machine paused.
 fn nothing_is_left_when_the_ttl_ends(count: usize) {
-    without_pauses(Duration::from_millis(125), || {
+    without_pauses(Duration::from_millis(150), || {
         // Declared first so that the servers are dropped first, which makes the commands of a
         // failed trial exit.
         let mut trials: Vec<Trial> = Vec::new();

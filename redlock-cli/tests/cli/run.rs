@@ -7,7 +7,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use redlock_testkit::server::{Direction, Flow, Proxy, Server};
+use redlock_testkit::server::{Direction, Flow, Proxy, Server, without_pauses};
 use rustix::process::{Pid, Signal, test_kill_process_group};
 
 use crate::{
@@ -446,7 +446,7 @@ fn a_command_is_not_started_after_a_terminating_signal() {
 #[test]
 fn a_command_is_not_started_if_the_lock_has_expired() {
     // The run must be suspended before the node timeout ends.
-    without_long_pauses(|| {
+    without_pauses(Duration::from_millis(500), || {
         let cli = TestCli::start();
         let started = cli.servers[0].folder().join("started");
         let proxies: Vec<_> = cli.servers.iter().map(|s| Proxy::start(s).unwrap()).collect();

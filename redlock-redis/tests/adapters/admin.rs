@@ -99,17 +99,10 @@ async fn list_without_blocking(locks: usize) {
     let (mut quick, mut names) = (0, found.keys());
     for _ in 0..20 {
         for name in names.by_ref().take(10) {
-            // The CPU time includes background work of the server, and pauses of a virtual machine.
-            for tries in 1..=5 {
-                let before = work(&server);
-                assert_eq!(node.reset(name).await.unwrap().as_ref(), Some(&found[name]));
-                let took = work(&server) - before;
-                if took < LIMIT {
-                    break;
-                }
-                assert!(tries < 5, "a reset is {took:?} of work");
-                node.acquire(name, &found[name], ttl(HOUR)).await.unwrap();
-            }
+            let before = work(&server);
+            assert_eq!(node.reset(name).await.unwrap().as_ref(), Some(&found[name]));
+            let took = work(&server) - before;
+            assert!(took < LIMIT, "a reset is {took:?} of work");
         }
         quick += usize::from(had_no_slow_command(&server));
     }

@@ -217,7 +217,7 @@ where
 ///
 /// Some times cannot be set: a sentinel must answer within 500 ms, and a `BLPOP` ends after a second.
 pub(crate) fn without_long_pauses(test: impl AsyncFn()) {
-    without_pauses(Duration::from_millis(25), || {
+    without_pauses(Duration::from_millis(100), || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_all().build().unwrap().block_on(test());
     });
