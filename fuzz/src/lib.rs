@@ -1,6 +1,6 @@
 //! One function for each fuzz target. A panic is a finding.
 
-#[path = "../../redlock-redis-rs/src/limit/reply.rs"]
+#[path = "../../redlock-redis/src/limit/reply.rs"]
 mod limit;
 #[allow(dead_code, reason = "the targets need only some settings of a node")]
 mod server;

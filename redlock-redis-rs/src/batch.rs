@@ -19,7 +19,7 @@ use futures::{
     task::{ArcWake, AtomicWaker, waker_ref},
 };
 use redis::{Arg, Cmd, Pipeline, RedisResult, aio::MultiplexedConnection};
-use redlock_redis::{ClientError, Command, Value};
+use redlock_redis::{ClientError, Command, Limit, Value};
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
     sync::{mpsc, oneshot},
@@ -27,10 +27,7 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 
-use crate::{
-    client::{answer, packed},
-    limit::Limit,
-};
+use crate::client::{answer, packed};
 
 /// A connection that many tasks share.
 ///

@@ -69,7 +69,6 @@
 
 mod batch;
 mod client;
-mod limit;
 mod node;
 #[cfg(feature = "deadpool")]
 mod pool;

@@ -1,22 +1,19 @@
 //! Opens sockets for the `redis` crate, so that their replies can be limited.
 
-use std::{io, net::SocketAddr, pin::Pin};
+use std::{io, net::SocketAddr};
 
-use futures::future::select_ok;
 use redis::{
     ConnectionAddr, ConnectionInfo,
-    aio::AsyncStream,
     io::tcp::{TcpSettings, socket2::SockRef},
 };
-use tokio::net::{TcpStream, lookup_host};
-
-use crate::limit::Limited;
+use redlock_redis::{Limited, open_any};
+use tokio::net::TcpStream;
 
 /// Opens a connection without a login. Returns `None` if TLS needs settings or certificates that only the library has.
 pub(crate) async fn open_stream(server: &ConnectionInfo) -> io::Result<Option<Limited>> {
     let tcp = |address| open_tcp(address, server.tcp_settings());
-    let stream: Pin<Box<dyn AsyncStream + Send>> = match server.addr() {
-        ConnectionAddr::Tcp(host, port) => Box::pin(open_any(host, *port, tcp).await?),
+    let stream = match server.addr() {
+        ConnectionAddr::Tcp(host, port) => Limited::new(open_any(host, *port, tcp).await?),
         #[cfg(feature = "tls")]
         ConnectionAddr::TcpTls { host, port, insecure: false, tls_params: None } => {
             let Some(connector) = &tls_with_system_roots() else { return Ok(None) };
@@ -24,26 +21,13 @@ pub(crate) async fn open_stream(server: &ConnectionInfo) -> io::Result<Option<Li
                 let name = host.clone().try_into().map_err(io::Error::other)?;
                 connector.connect(name, tcp(address).await?).await
             };
-            Box::pin(open_any(host, *port, tls).await?)
+            Limited::new(open_any(host, *port, tls).await?)
         }
         #[cfg(unix)]
-        ConnectionAddr::Unix(path) => Box::pin(tokio::net::UnixStream::connect(path).await?),
+        ConnectionAddr::Unix(path) => Limited::new(tokio::net::UnixStream::connect(path).await?),
         _ => return Ok(None),
     };
-    Ok(Some(Limited::new(stream)))
-}
-
-/// Tries all addresses of a host at once, because one that does not answer would delay the others.
-async fn open_any<S, F: Future<Output = io::Result<S>>>(
-    host: &str,
-    port: u16,
-    open: impl Fn(SocketAddr) -> F,
-) -> io::Result<S> {
-    let attempts: Vec<_> = lookup_host((host, port)).await?.map(open).map(Box::pin).collect();
-    if attempts.is_empty() {
-        return Err(io::Error::new(io::ErrorKind::NotFound, "the host has no address"));
-    }
-    Ok(select_ok(attempts).await?.0)
+    Ok(Some(stream))
 }
 
 async fn open_tcp(address: SocketAddr, settings: &TcpSettings) -> io::Result<TcpStream> {

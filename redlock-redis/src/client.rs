@@ -1,8 +1,9 @@
 //! What an adapter implements for its client library: [`Client`], [`Connection`] and [`Subscriber`].
 
-use std::{future::Future, time::Duration};
+use std::{future::Future, io, net::SocketAddr, time::Duration};
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, select_ok};
+use tokio::net::lookup_host;
 
 use crate::{ClientError, Command, ServerUrl, UrlError};
 
@@ -69,6 +70,23 @@ pub struct Opened<C> {
     pub connection: C,
     /// Drives the connection, and completes when the connection ends. Dropping this future closes the connection.
     pub task: BoxFuture<'static, ()>,
+}
+
+/// Tries all addresses of a host at once, because one that does not answer would delay the others.
+///
+/// # Errors
+///
+/// The error of the name lookup, or of the address that failed last.
+pub async fn open_any<S, F: Future<Output = io::Result<S>>>(
+    host: &str,
+    port: u16,
+    open: impl Fn(SocketAddr) -> F,
+) -> io::Result<S> {
+    let attempts: Vec<_> = lookup_host((host, port)).await?.map(open).map(Box::pin).collect();
+    if attempts.is_empty() {
+        return Err(io::Error::new(io::ErrorKind::NotFound, "the host has no address"));
+    }
+    Ok(select_ok(attempts).await?.0)
 }
 
 /// A connection that several tasks share.

@@ -11,6 +11,7 @@ mod define_node;
 mod durability;
 mod error;
 mod handshake;
+mod limit;
 mod locks;
 mod node;
 mod per_runtime;
@@ -27,10 +28,11 @@ pub type Notifications = futures::stream::BoxStream<'static, redlock_core::Notif
 pub type Connecting<'a> = futures::future::BoxFuture<'a, Result<(), redlock_core::NodeError>>;
 
 pub use self::{
-    client::{Client, Connection, Opened, Subscriber, SubscriberEvent, Value},
+    client::{Client, Connection, Opened, Subscriber, SubscriberEvent, Value, open_any},
     command::{Arg, Command, LARGEST_REPLY},
     durability::Durability,
     error::{ClientError, ServerError, within},
+    limit::{Limit, Limited},
     node::{Config, Node},
     python_lock::PythonLockNode,
     target::{Sentinels, Target, while_running},

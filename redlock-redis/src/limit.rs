@@ -12,38 +12,41 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use redis::aio::AsyncStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use self::reply::Reply;
 
 /// A stream that fails as soon as a reply exceeds the size limit. The `redis` crate would otherwise
 /// buffer a reply of any size.
-pub(crate) struct Limited {
-    stream: Pin<Box<dyn AsyncStream + Send>>,
+pub struct Limited {
+    stream: Pin<Box<dyn Socket>>,
     reply: Reply,
-    pub(crate) limit: Arc<Limit>,
+    /// The state that is shared with the sender of the commands.
+    pub limit: Arc<Limit>,
 }
+
+trait Socket: AsyncRead + AsyncWrite + Send {}
+impl<S: AsyncRead + AsyncWrite + Send> Socket for S {}
 
 /// The state that a stream shares with the task that sends its commands.
 #[derive(Default)]
-pub(crate) struct Limit {
+pub struct Limit {
     /// The size limit in bytes: the largest that an unanswered command needs.
-    pub(crate) largest_reply: AtomicU64,
+    pub largest_reply: AtomicU64,
     /// Why the stream has failed. The `redis` crate reports only a broken pipe.
-    pub(crate) violation: OnceLock<&'static str>,
+    pub violation: OnceLock<&'static str>,
 }
 
 impl Limited {
-    pub(crate) fn new(stream: Pin<Box<dyn AsyncStream + Send>>) -> Self {
-        let limit =
-            Limit { largest_reply: redlock_redis::LARGEST_REPLY.into(), ..Limit::default() };
-        Self { stream, reply: Reply::new(), limit: Arc::new(limit) }
+    /// Limits the replies on this stream.
+    pub fn new(stream: impl AsyncRead + AsyncWrite + Send + 'static) -> Self {
+        let limit = Limit { largest_reply: crate::LARGEST_REPLY.into(), ..Limit::default() };
+        Self { stream: Box::pin(stream), reply: Reply::new(), limit: Arc::new(limit) }
     }
 
     /// Also fails when the server sends more replies than it has received commands. The library would read and discard
     /// them, which keeps a processor busy.
-    pub(crate) const fn for_commands(mut self) -> Self {
+    pub const fn for_commands(mut self) -> Self {
         // A server that rejects a connection sends an error before the first command.
         self.reply.expected = 1;
         self
