@@ -142,8 +142,8 @@ pub fn cursors(input: &[u8]) {
 fn check_limit(bytes: &[u8]) {
     const LIMIT: usize = 64;
     let (mut one_by_one, mut at_once, limit) = (Reply::new(), Reply::new(), LIMIT as u64);
-    let accepted = bytes.iter().take_while(|byte| one_by_one.accepts(&[**byte], limit)).count();
-    assert_eq!(at_once.accepts(bytes, limit), accepted == bytes.len(), "the size of reads matters");
+    let accepted = bytes.iter().take_while(|byte| one_by_one.check(&[**byte], limit).is_ok()).count();
+    assert_eq!(at_once.check(bytes, limit).is_ok(), accepted == bytes.len(), "the size of reads matters");
     if accepted > LIMIT {
         // The parser must have finished or rejected the first reply, without asking for more.
         let first = redis::parse_redis_value(&bytes[..LIMIT]);

@@ -1,6 +1,6 @@
 //! Connections of `fred`: [`FredClient`] and [`FredConnection`].
 
-use std::{future::Future, pin::pin, time::Duration};
+use std::{future::Future, pin::pin, sync::Arc, time::Duration};
 
 use fred::{
     clients,
@@ -20,12 +20,14 @@ use futures::{
 };
 use redlock_core::FailureKind;
 use redlock_redis::{
-    Arg, Client, ClientError, Command, Connection, Opened, ServerAddress, ServerError, ServerUrl,
-    UrlError, UrlProblem, Value, within,
+    Arg, Client, ClientError, Command, Connection, Limit, Opened, Purpose, ServerAddress,
+    ServerError, ServerUrl, UrlError, UrlProblem, Value, within,
 };
 use socket2::TcpKeepalive;
 use tokio::task::AbortHandle;
 
+#[cfg(target_os = "linux")]
+use crate::relay::Relay;
 use crate::subscriber::FredSubscriber;
 
 /// How to connect to a server or a cluster.
@@ -39,39 +41,52 @@ pub(crate) struct FredClient {
 pub(crate) struct FredConnection {
     pub(crate) client: clients::Client,
     options: Options,
+    limit: Arc<Limit>,
     /// Completes when the task has ended.
     pub(crate) ended: Shared<BoxFuture<'static, ()>>,
 }
 
-/// Ends the task of a connection when dropped.
-pub(crate) type TaskGuard = scopeguard::ScopeGuard<AbortHandle, fn(AbortHandle)>;
+/// Ends the tasks of a connection when dropped.
+pub(crate) type TaskGuard = scopeguard::ScopeGuard<Vec<AbortHandle>, fn(Vec<AbortHandle>)>;
 
 impl FredClient {
     /// Connects and logs in.
     ///
     /// Automatic reconnection is off, so `fred` cannot send a command again on a new connection.
+    #[cfg_attr(not(target_os = "linux"), allow(unused, reason = "there is no relay"))]
     pub(crate) async fn open(
         &self,
         timeout: Duration,
         performance: PerformanceConfig,
+        purpose: Purpose,
     ) -> Result<(FredConnection, TaskGuard), ClientError> {
         // Without `fail_fast`, `fred` would try again instead of returning an error.
-        let config = Config { fail_fast: true, ..self.config.clone() };
+        let mut config = Config { fail_fast: true, ..self.config.clone() };
         let settings = connection_config(timeout, config.server.hosts().len());
         let step = settings.connection_timeout;
+        let mut guard: TaskGuard =
+            scopeguard::guard(Vec::new(), |tasks| tasks.iter().for_each(AbortHandle::abort));
+        let mut limit = Arc::<Limit>::default();
+        #[cfg(target_os = "linux")]
+        if let Some(relay) =
+            Relay::open(&mut config, &settings.tcp, purpose).await.map_err(ClientError::closed)?
+        {
+            limit = relay.limit();
+            guard.push(tokio::spawn(relay.run()).abort_handle());
+        }
         let client = clients::Client::new(config, Some(performance), Some(settings), None);
         let mut connected = pin!(client.wait_for_connect());
         // This future reports only what happens after its first poll, so poll it before connecting.
         let _ = futures::poll!(&mut connected);
         let task = client.connect();
-        let guard: TaskGuard = scopeguard::guard(task.abort_handle(), |task| task.abort());
+        guard.push(task.abort_handle());
         connected.await.map_err(|error| match error.kind() {
             ErrorKind::Timeout => ClientError::TimedOut(step),
             // While it connects, `fred` wraps the errors of the server.
             _ if has_code(error.details()) => {
                 ClientError::Server(ServerError::new(error.details()))
             }
-            _ => client_error(&error),
+            _ => limit.violation().unwrap_or_else(|| client_error(&error)),
         })?;
         let options = Options {
             max_attempts: Some(if self.is_cluster() { 1 + REDIRECTIONS } else { 1 }),
@@ -80,7 +95,7 @@ impl FredClient {
             ..Options::default()
         };
         let ended = task.map(drop).boxed().shared();
-        Ok((FredConnection { client: client.clone(), options, ended }, guard))
+        Ok((FredConnection { client: client.clone(), options, limit, ended }, guard))
     }
 }
 
@@ -126,9 +141,9 @@ impl Client for FredClient {
         }
     }
 
-    /// `fred` cannot limit the size of replies.
     async fn connect(&self, timeout: Duration) -> Result<Opened<FredConnection>, ClientError> {
-        let (connection, guard) = self.open(timeout, PerformanceConfig::default()).await?;
+        let (connection, guard) =
+            self.open(timeout, PerformanceConfig::default(), Purpose::Commands).await?;
         // The future owns the guard, so dropping it closes the connection.
         let task = connection.ended.clone().map(move |()| drop(guard));
         Ok(Opened { connection, task: task.boxed() })
@@ -160,7 +175,7 @@ impl Connection for FredConnection {
         let server = command.server().map(|(host, port)| Server::new(host, port));
         let slot = ClusterHash::Custom(redis_keyslot(command.routing_key().as_bytes()));
         let arguments: Vec<types::Value> = command.arguments().iter().map(argument).collect();
-        let timeout = command.timeout();
+        let (timeout, largest_reply) = (command.timeout(), command.largest_reply());
         let command = CustomCommand::new_static(command.name(), slot, false);
         let connection = self.clone();
         // Boxed, because the futures of `fred` take kilobytes. Pinning them keeps them from being copied.
@@ -171,7 +186,11 @@ impl Connection for FredConnection {
             let options = Options { cluster_node: server, ..connection.options.clone() };
             let client = connection.client.with_options(&options);
             let answer = pin!(client.custom_raw(command, arguments));
-            value(within(timeout, connection.wait_for(answer)).await?)
+            connection.limit.raise(largest_reply);
+            // After a timeout the limit stays raised, because the reply can still arrive.
+            let reply = within(timeout, connection.wait_for(answer)).await?;
+            connection.limit.lower(largest_reply);
+            value(reply)
         })
     }
 }
@@ -200,10 +219,11 @@ impl FredConnection {
         &self,
         answer: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, ClientError> {
-        match future::select(pin!(answer), self.ended.clone()).await {
+        let answer = match future::select(pin!(answer), self.ended.clone()).await {
             Either::Left((answer, _)) => answer.map_err(|error| client_error(&error)),
             Either::Right(_) => Err(ClientError::closed("the connection has been closed")),
-        }
+        };
+        answer.map_err(|error| self.limit.violation().unwrap_or(error))
     }
 }
 

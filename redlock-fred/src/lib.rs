@@ -3,6 +3,8 @@
 
 mod client;
 mod node;
+#[cfg(target_os = "linux")]
+mod relay;
 mod subscriber;
 
 pub use fred;

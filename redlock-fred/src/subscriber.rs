@@ -11,7 +11,7 @@ use futures::{
     future::{self, BoxFuture, Either},
 };
 use redlock_redis::{
-    ClientError, Command, Connection, ServerError, Subscriber, SubscriberEvent, Value,
+    ClientError, Command, Connection, Purpose, ServerError, Subscriber, SubscriberEvent, Value,
 };
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 
@@ -39,7 +39,7 @@ impl FredSubscriber {
             broadcast_channel_capacity: CAPACITY,
             ..PerformanceConfig::default()
         };
-        let (connection, guard) = client.open(timeout, performance).await?;
+        let (connection, guard) = client.open(timeout, performance, Purpose::Subscriptions).await?;
         let messages = connection.client.message_rx();
         Ok(Self { connection, messages, unanswered: None, guard: Some(guard) })
     }

@@ -130,10 +130,7 @@ async fn run(
         while !unsent.is_empty() && batches.len() < MOST_BATCHES {
             let commands = unsent.iter().take(size);
             let count = commands.take_while(|(command, _)| !can_block(command)).count().max(1);
-            batches.push_back(Batch::send(&shared.connection, unsent.drain(..count)));
-        }
-        if let Some(largest) = batches.iter().map(|batch| batch.largest_reply).max() {
-            shared.limit.largest_reply.store(largest, Ordering::Relaxed);
+            batches.push_back(Batch::send(&shared, unsent.drain(..count)));
         }
         let end = driver_waker.poll(&mut driver, context);
         let mut woken = 0;
@@ -143,14 +140,17 @@ async fn run(
         {
             woken += batch.count;
             shared.unanswered.fetch_sub(batch.count, Ordering::AcqRel);
+            shared.limit.lower(batch.largest_reply);
             match replies {
                 // All later replies would reach the wrong callers.
                 Ok(replies) if replies.len() != batch.count => return Poll::Ready(()),
-                Ok(replies) => replies.into_iter().for_each(|reply| callers.answer(Ok(reply))),
+                Ok(replies) => {
+                    replies.into_iter().for_each(|reply| callers.answer(answer(Ok(reply))))
+                }
                 Err(error) => {
-                    let violation = shared.limit.violation.get();
-                    let error = violation.map_or(error, |reason| io::Error::other(*reason).into());
-                    (0..batch.count).for_each(|_| callers.answer(Err(error.clone())));
+                    let error =
+                        || shared.limit.violation().map_or_else(|| answer(Err(error.clone())), Err);
+                    (0..batch.count).for_each(|_| callers.answer(error()));
                 }
             }
             batches.pop_front();
@@ -175,16 +175,14 @@ struct Batch {
 
 impl Batch {
     /// Hands commands to the client library. Each comes with the size limit for its reply.
-    fn send(
-        connection: &MultiplexedConnection,
-        commands: impl ExactSizeIterator<Item = (Cmd, u64)>,
-    ) -> Self {
-        let (count, mut connection) = (commands.len(), connection.clone());
+    fn send(shared: &Shared, commands: impl ExactSizeIterator<Item = (Cmd, u64)>) -> Self {
+        let (count, mut connection) = (commands.len(), shared.connection.clone());
         let (mut pipeline, mut largest_reply) = (Pipeline::with_capacity(count), 0);
         for (command, limit) in commands {
             pipeline.add_command(command);
             largest_reply = largest_reply.max(limit);
         }
+        shared.limit.raise(largest_reply);
         let replies = async move { connection.send_packed_commands(&pipeline, 0, count).await };
         let mut replies = unconstrained(replies).boxed();
         // The first poll sends the batch.
@@ -208,11 +206,11 @@ struct Callers {
 
 impl Callers {
     /// Gives a reply to the first caller.
-    fn answer(&mut self, reply: RedisResult<redis::Value>) {
+    fn answer(&mut self, answer: Answer) {
         self.skipped = self.skipped.saturating_sub(1);
         if let Some((_, Caller { answer: Some(caller), .. })) = self.waiting.pop_front() {
             // The caller may have been dropped.
-            let _ = caller.send(answer(reply));
+            let _ = caller.send(answer);
         }
     }
 

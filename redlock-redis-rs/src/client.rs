@@ -14,8 +14,8 @@ use redis::{
 };
 use redlock_core::FailureKind;
 use redlock_redis::{
-    Arg, Client, ClientError, Command, Connection, Opened, ServerAddress, ServerError, ServerUrl,
-    Subscriber, SubscriberEvent, UrlError, UrlProblem, Value,
+    Arg, Client, ClientError, Command, Connection, Limit, Opened, Purpose, ServerAddress,
+    ServerError, ServerUrl, Subscriber, SubscriberEvent, UrlError, UrlProblem, Value,
 };
 
 use crate::{
@@ -99,7 +99,9 @@ impl Client for RedisClient {
             return self.connect_to_cluster(timeout).await.map_err(client_error);
         }
         let _ = timeout;
-        connect(&self.servers[0]).await.map_err(client_error)
+        let (connection, driver, limit) = connect(&self.servers[0]).await.map_err(client_error)?;
+        let (queue, task) = CommandQueue::new(connection, driver, limit);
+        Ok(Opened { connection: RedisConnection::Server(queue), task })
     }
 
     fn password(&self) -> Option<&str> {
@@ -209,30 +211,30 @@ impl Subscriber for RedisSubscriber {
     }
 }
 
-/// Connects to one server. Except with custom TLS settings, the returned task drives the connection, so
+/// Connects to one server. Except with custom TLS settings, the returned future drives the connection, so
 /// that a disconnect is noticed immediately.
-async fn connect(server: &ConnectionInfo) -> RedisResult<Opened<RedisConnection>> {
-    let (queue, task) = match open_stream(server).await? {
-        Some(stream) => {
-            let limit = Arc::clone(&stream.limit);
-            let (settings, stream) = (server.redis_settings(), stream.for_commands());
-            let (connection, driver) =
-                MultiplexedConnection::new_with_config(settings, stream, without_timeouts())
-                    .await?;
-            CommandQueue::new(connection, driver, limit)
-        }
-        None => {
-            let client = redis::Client::open(server.clone())?;
-            let config = without_timeouts();
-            let connection = client.get_multiplexed_async_connection_with_config(&config).await?;
-            CommandQueue::new(connection, future::pending(), Arc::default())
-        }
+pub(crate) async fn connect(
+    server: &ConnectionInfo,
+) -> RedisResult<(MultiplexedConnection, BoxFuture<'static, ()>, Arc<Limit>)> {
+    let config = without_timeouts();
+    let Some(stream) = open_stream(server, Purpose::Commands).await? else {
+        let client = redis::Client::open(server.clone())?;
+        let connection = client.get_multiplexed_async_connection_with_config(&config).await?;
+        return Ok((connection, future::pending().boxed(), Arc::default()));
     };
-    Ok(Opened { connection: RedisConnection::Server(queue), task })
+    let limit = stream.limit();
+    let login = MultiplexedConnection::new_with_config(server.redis_settings(), stream, config);
+    let (connection, driver) = login.await.map_err(|error| match limit.violation() {
+        Some(ClientError::Failed { kind: FailureKind::Protocol, .. }) => {
+            (ErrorKind::Parse, "invalid reply").into()
+        }
+        _ => error,
+    })?;
+    Ok((connection, driver.boxed(), limit))
 }
 
 async fn subscriber(server: &ConnectionInfo) -> RedisResult<PubSub> {
-    match open_stream(server).await? {
+    match open_stream(server, Purpose::Subscriptions).await? {
         Some(stream) => PubSub::new(server.redis_settings(), stream).await,
         None => redis::Client::open(server.clone())?.get_async_pubsub().await,
     }

@@ -6,20 +6,21 @@ use std::{
     time::Duration,
 };
 
+use deadpool::managed::{self, Metrics, Object, RecycleResult};
 use deadpool_redis::{Connection, HookError, Manager, Pool, PoolError, Runtime, TimeoutType};
 use futures::{FutureExt, future};
-use redis::aio::MultiplexedConnection;
+use redis::{ConnectionInfo, RedisError, aio::MultiplexedConnection};
 use redlock_core::FailureKind;
 use redlock_redis::{
-    Client, ClientError, Config, Opened, ServerUrl, Target, UrlError, UrlProblem, define_node,
+    Client, ClientError, Config, Limit, Opened, ServerUrl, Target, UrlError, UrlProblem,
+    define_node,
 };
-use tokio::time::timeout;
+use tokio::{task::JoinSet, time::timeout};
 
 use crate::{
     batch::CommandQueue,
     client::{
-        RedisClient, RedisConnection, RedisSubscriber, client_error, connection_info,
-        without_timeouts,
+        RedisClient, RedisConnection, RedisSubscriber, client_error, connect, connection_info,
     },
 };
 
@@ -29,7 +30,8 @@ define_node! {
     /// All calls of a tokio runtime share one connection of the pool, so that a release cannot overtake its acquire. It
     /// goes back to the pool about a second after the last call. A node that is used all the time keeps it.
     ///
-    /// The pool does not limit replies, so a faulty or hostile server can use up the memory of the process.
+    /// A node that is [opened](Self::open) with a URL has its own pool, and limits replies like a
+    /// [`RedisNode`](crate::RedisNode).
     PooledNode, PoolClient
 }
 
@@ -40,11 +42,15 @@ impl PooledNode {
     /// 200 ms: without one, an idle connection that the network has lost can use up the whole
     /// [connect timeout](Self::connect_timeout).
     ///
+    /// Your pool opens the sockets, so replies are not limited. A faulty server can use up the memory of the process, as
+    /// it can through any other user of the pool.
+    ///
     /// The address of the server is not known, so waiters poll, unless you call
     /// [`listening_with`](Self::listening_with).
     #[must_use]
     pub fn from_pool(label: impl Into<Arc<str>>, pool: Pool) -> Self {
-        let client = PoolClient { pool, listener: None, last: Arc::default() };
+        let client =
+            PoolClient { pool: AnyPool::Shared(pool), listener: None, last: Arc::default() };
         Self::with_config(Config::new(client)).labelled(label)
     }
 
@@ -64,26 +70,35 @@ impl PooledNode {
 /// Takes connections from a pool.
 #[derive(Clone)]
 pub(crate) struct PoolClient {
-    pool: Pool,
+    pool: AnyPool,
     listener: Option<RedisClient>,
     /// The connection that was last taken from the pool.
     last: Arc<Mutex<Weak<Lent>>>,
 }
 
-/// A connection goes back to the pool when this is dropped.
-type Lent = Mutex<Option<Connection>>;
+#[derive(Clone)]
+enum AnyPool {
+    /// The pool of the application.
+    Shared(Pool),
+    Own(managed::Pool<LimitedManager>),
+}
+
+/// Calling the function removes a connection from its pool. Dropping it returns the connection.
+type Lent = Mutex<Option<Box<dyn FnOnce() + Send>>>;
 
 impl Client for PoolClient {
     type Connection = RedisConnection;
     type Subscriber = RedisSubscriber;
 
     fn from_url(url: &ServerUrl) -> Result<Self, UrlError> {
-        let manager = Manager::new_with_config(connection_info(url)?, without_timeouts());
-        let pool = Pool::builder(manager.map_err(|_| UrlProblem::Settings)?)
+        let server = connection_info(url)?;
+        let checker = Manager::new(server.clone()).map_err(|_| UrlProblem::Settings)?;
+        let pool = managed::Pool::builder(LimitedManager { server, checker })
             .max_size(POOL_SIZE)
             .recycle_timeout(Some(RECYCLE_TIMEOUT))
             .runtime(Runtime::Tokio1)
             .build()
+            .map(AnyPool::Own)
             .map_err(|_| UrlProblem::Settings)?;
         Ok(Self { pool, listener: Some(RedisClient::from_url(url)?), last: Arc::default() })
     }
@@ -92,30 +107,33 @@ impl Client for PoolClient {
         self.listener.as_ref().map_or_else(|| "pool".to_owned(), RedisClient::label)
     }
 
-    /// The pool opens the connections, so the size of replies is not limited.
     async fn connect(&self, limit: Duration) -> Result<Opened<RedisConnection>, ClientError> {
         // Remove the previous connection from the pool, so that a dead one is not handed out again.
         self.remove_last();
-        let mut connection = pin!(self.pool.get());
-        let connection = match timeout(limit / 4 * 3, &mut connection).await {
-            Ok(connection) => connection,
-            // Report an exhausted pool now, before the connect timeout hides the cause.
-            Err(_) if self.pool.status().waiting > 0 => Err(PoolError::Timeout(TimeoutType::Wait)),
-            Err(_) => connection.await,
+        let (pooled, remove): (_, Box<dyn FnOnce() + Send>) = match &self.pool {
+            AnyPool::Shared(pool) => {
+                let taken = take_from(pool, limit).await?;
+                let pooled =
+                    Pooled { connection: taken.clone(), limit: Arc::default(), driver: None };
+                (pooled, Box::new(|| drop(Connection::take(taken))))
+            }
+            AnyPool::Own(pool) => {
+                let taken = take_from(pool, limit).await?;
+                (taken.clone(), Box::new(|| drop(Object::take(taken))))
+            }
         };
-        let connection = connection.map_err(pool_error)?;
-        let mut handle = MultiplexedConnection::clone(&connection);
-        handle.set_response_timeout(Duration::MAX);
-        let lent = Arc::new(Mutex::new(Some(connection)));
+        let Pooled { mut connection, limit, driver } = pooled;
+        connection.set_response_timeout(Duration::MAX);
+        let lent = Arc::new(Mutex::new(Some(remove)));
         *lock(&self.last) = Arc::downgrade(&lent);
-        let (queue, task) = CommandQueue::new(handle, future::pending(), Arc::default());
+        let (queue, task) = CommandQueue::new(connection, future::pending(), limit);
         // A connection with outstanding replies must not go back to the pool: they would delay its next user.
         let returned = scopeguard::guard(queue.clone(), move |queue| {
             if queue.is_waiting() {
                 remove_from_pool(&lent);
             }
         });
-        let task = task.map(move |()| drop(returned));
+        let task = task.map(move |()| drop((returned, driver)));
         Ok(Opened { connection: RedisConnection::Server(queue), task: task.boxed() })
     }
 
@@ -142,7 +160,10 @@ impl Client for PoolClient {
     /// Closes the pool's idle connections, which may have the same problem as the failed one.
     fn discard_idle(&self) {
         self.remove_last();
-        self.pool.retain(|_, _| false);
+        match &self.pool {
+            AnyPool::Shared(pool) => drop(pool.retain(|_, _| false)),
+            AnyPool::Own(pool) => drop(pool.retain(|_, _| false)),
+        }
     }
 
     fn idle_timeout(&self) -> Option<Duration> {
@@ -158,9 +179,52 @@ impl PoolClient {
     }
 }
 
+/// Like the manager of `deadpool-redis`, but its connections limit replies.
+struct LimitedManager {
+    server: ConnectionInfo,
+    /// Checks idle connections.
+    checker: Manager,
+}
+
+#[derive(Clone)]
+struct Pooled {
+    connection: MultiplexedConnection,
+    limit: Arc<Limit>,
+    /// The task that owns the socket, unless the client library runs it. It ends with the last clone.
+    driver: Option<Arc<JoinSet<()>>>,
+}
+
+impl managed::Manager for LimitedManager {
+    type Type = Pooled;
+    type Error = RedisError;
+
+    async fn create(&self) -> Result<Pooled, RedisError> {
+        let (connection, driver, limit) = connect(&self.server).await?;
+        Ok(Pooled { connection, limit, driver: Some(JoinSet::from_iter([driver]).into()) })
+    }
+
+    async fn recycle(&self, idle: &mut Pooled, metrics: &Metrics) -> RecycleResult<RedisError> {
+        self.checker.recycle(&mut idle.connection, metrics).await
+    }
+}
+
+async fn take_from<M: managed::Manager<Error = RedisError>, C: From<Object<M>>>(
+    pool: &managed::Pool<M, C>,
+    limit: Duration,
+) -> Result<C, ClientError> {
+    let mut connection = pin!(pool.get());
+    let connection = match timeout(limit / 4 * 3, &mut connection).await {
+        Ok(connection) => connection,
+        // Report an exhausted pool now, before the connect timeout hides the cause.
+        Err(_) if pool.status().waiting > 0 => Err(PoolError::Timeout(TimeoutType::Wait)),
+        Err(_) => connection.await,
+    };
+    connection.map_err(pool_error)
+}
+
 fn remove_from_pool(lent: &Lent) {
-    let connection = lock(lent).take();
-    drop(connection.map(Connection::take));
+    let Some(remove) = lock(lent).take() else { return };
+    remove();
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

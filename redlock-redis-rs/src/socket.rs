@@ -6,14 +6,17 @@ use redis::{
     ConnectionAddr, ConnectionInfo,
     io::tcp::{TcpSettings, socket2::SockRef},
 };
-use redlock_redis::{Limited, open_any};
+use redlock_redis::{Limited, Purpose, open_any};
 use tokio::net::TcpStream;
 
 /// Opens a connection without a login. Returns `None` if TLS needs settings or certificates that only the library has.
-pub(crate) async fn open_stream(server: &ConnectionInfo) -> io::Result<Option<Limited>> {
+pub(crate) async fn open_stream(
+    server: &ConnectionInfo,
+    purpose: Purpose,
+) -> io::Result<Option<Limited>> {
     let tcp = |address| open_tcp(address, server.tcp_settings());
     let stream = match server.addr() {
-        ConnectionAddr::Tcp(host, port) => Limited::new(open_any(host, *port, tcp).await?),
+        ConnectionAddr::Tcp(host, port) => Limited::new(open_any(host, *port, tcp).await?, purpose),
         #[cfg(feature = "tls")]
         ConnectionAddr::TcpTls { host, port, insecure: false, tls_params: None } => {
             let Some(connector) = &tls_with_system_roots() else { return Ok(None) };
@@ -21,10 +24,12 @@ pub(crate) async fn open_stream(server: &ConnectionInfo) -> io::Result<Option<Li
                 let name = host.clone().try_into().map_err(io::Error::other)?;
                 connector.connect(name, tcp(address).await?).await
             };
-            Limited::new(open_any(host, *port, tls).await?)
+            Limited::new(open_any(host, *port, tls).await?, purpose)
         }
         #[cfg(unix)]
-        ConnectionAddr::Unix(path) => Limited::new(tokio::net::UnixStream::connect(path).await?),
+        ConnectionAddr::Unix(path) => {
+            Limited::new(tokio::net::UnixStream::connect(path).await?, purpose)
+        }
         _ => return Ok(None),
     };
     Ok(Some(stream))

@@ -32,7 +32,7 @@ pub use self::{
     command::{Arg, Command, LARGEST_REPLY},
     durability::Durability,
     error::{ClientError, ServerError, within},
-    limit::{Limit, Limited},
+    limit::{Limit, Limited, Purpose},
     node::{Config, Node},
     python_lock::PythonLockNode,
     target::{Sentinels, Target, while_running},

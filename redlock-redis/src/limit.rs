@@ -3,8 +3,8 @@
 mod reply;
 
 use std::{
-    io,
-    pin::Pin,
+    io, mem,
+    pin::{Pin, pin},
     sync::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
@@ -12,44 +12,106 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use redlock_core::FailureKind;
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    task::yield_now,
+};
 
-use self::reply::Reply;
+use self::reply::{NOT_RESP, Reply};
+use crate::{
+    ClientError,
+    command::{LARGEST_LOCK_REPLY, LARGEST_REPLY},
+};
 
-/// A stream that fails as soon as a reply exceeds the size limit. The `redis` crate would otherwise
+/// A stream that fails as soon as a reply is too large or too deeply nested. A client library would otherwise
 /// buffer a reply of any size.
 pub struct Limited {
     stream: Pin<Box<dyn Socket>>,
     reply: Reply,
-    /// The state that is shared with the sender of the commands.
-    pub limit: Arc<Limit>,
+    limit: Arc<Limit>,
+    purpose: Purpose,
+    /// Whether the last read returned many messages at once.
+    is_flooded: bool,
+}
+
+/// What a connection is used for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Purpose {
+    /// Commands. The server may send one reply for each.
+    Commands,
+    /// Subscriptions. The server may send any number of messages.
+    Subscriptions,
+}
+
+/// The state that a [`Limited`] stream shares with the senders of its commands.
+#[derive(Default)]
+pub struct Limit {
+    /// How many unanswered commands allow a reply of `LARGEST_REPLY` bytes.
+    large: AtomicU64,
+    /// How many unanswered commands allow a reply of any size.
+    unlimited: AtomicU64,
+    violation: OnceLock<&'static str>,
 }
 
 trait Socket: AsyncRead + AsyncWrite + Send {}
 impl<S: AsyncRead + AsyncWrite + Send> Socket for S {}
 
-/// The state that a stream shares with the task that sends its commands.
-#[derive(Default)]
-pub struct Limit {
-    /// The size limit in bytes: the largest that an unanswered command needs.
-    pub largest_reply: AtomicU64,
-    /// Why the stream has failed. The `redis` crate reports only a broken pipe.
-    pub violation: OnceLock<&'static str>,
-}
-
 impl Limited {
     /// Limits the replies on this stream.
-    pub fn new(stream: impl AsyncRead + AsyncWrite + Send + 'static) -> Self {
-        let limit = Limit { largest_reply: crate::LARGEST_REPLY.into(), ..Limit::default() };
-        Self { stream: Box::pin(stream), reply: Reply::new(), limit: Arc::new(limit) }
+    pub fn new(stream: impl AsyncRead + AsyncWrite + Send + 'static, purpose: Purpose) -> Self {
+        let (limit, mut reply) = (Limit::default(), Reply::new());
+        match purpose {
+            // A server that rejects a connection sends an error before the first command.
+            Purpose::Commands => reply.expected = 1,
+            Purpose::Subscriptions => limit.raise(LARGEST_REPLY),
+        }
+        Self { stream: Box::pin(stream), reply, limit: Arc::new(limit), purpose, is_flooded: false }
     }
 
-    /// Also fails when the server sends more replies than it has received commands. The library would read and discard
-    /// them, which keeps a processor busy.
-    pub const fn for_commands(mut self) -> Self {
-        // A server that rejects a connection sends an error before the first command.
-        self.reply.expected = 1;
-        self
+    /// Also fails on `$-1` and `*-1`, which are invalid in RESP3.
+    pub const fn reject_resp2_nil(&mut self) {
+        self.reply.rejects_resp2_nil = true;
+    }
+
+    /// The handle that changes the size limit.
+    #[must_use]
+    pub fn limit(&self) -> Arc<Limit> {
+        Arc::clone(&self.limit)
+    }
+}
+
+impl Limit {
+    /// Allows replies of this many bytes. Call this before sending a command, with its
+    /// [`largest_reply`](crate::Command::largest_reply).
+    pub fn raise(&self, size: u64) {
+        self.counter(size).map(|count| count.fetch_add(1, Ordering::AcqRel));
+    }
+
+    /// Undoes one [`raise`](Self::raise). Call this only when the reply has arrived, not after a timeout.
+    pub fn lower(&self, size: u64) {
+        self.counter(size).map(|count| count.fetch_sub(1, Ordering::AcqRel));
+    }
+
+    /// The error if the server has exceeded a limit. Client libraries report only that the connection has closed.
+    pub fn violation(&self) -> Option<ClientError> {
+        let reason = *self.violation.get()?;
+        let kind = if reason == NOT_RESP { FailureKind::Protocol } else { FailureKind::Closed };
+        Some(ClientError::new(kind, reason))
+    }
+
+    fn counter(&self, size: u64) -> Option<&AtomicU64> {
+        let counter = if size > LARGEST_REPLY { &self.unlimited } else { &self.large };
+        (size > LARGEST_LOCK_REPLY).then_some(counter)
+    }
+
+    fn largest_reply(&self) -> u64 {
+        match [&self.large, &self.unlimited].map(|count| count.load(Ordering::Acquire)) {
+            [0, 0] => LARGEST_LOCK_REPLY,
+            [_, 0] => LARGEST_REPLY,
+            _ => u64::MAX,
+        }
     }
 }
 
@@ -59,17 +121,16 @@ impl AsyncRead for Limited {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if mem::take(&mut self.is_flooded) {
+            // Otherwise, the task would parse a megabyte of messages before any other task can run.
+            ready!(pin!(yield_now()).poll(context));
+        }
         let before = buffer.filled().len();
         ready!(self.stream.as_mut().poll_read(context, buffer))?;
-        let limit = self.limit.largest_reply.load(Ordering::Relaxed);
-        if self.reply.accepts(&buffer.filled()[before..], limit) {
-            return Poll::Ready(Ok(()));
-        }
+        let (bytes, limit) = (&buffer.filled()[before..], self.limit.largest_reply());
+        self.is_flooded = self.purpose == Purpose::Subscriptions && bytes.len() > 1024;
+        let Err(reason) = self.reply.check(bytes, limit) else { return Poll::Ready(Ok(())) };
         buffer.set_filled(before);
-        let reason = match self.reply.expected {
-            0 => "the server has sent a reply without a request",
-            _ => "the reply is too large",
-        };
         let _ = self.limit.violation.set(reason);
         Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, reason)))
     }

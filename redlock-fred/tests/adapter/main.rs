@@ -13,6 +13,7 @@ mod every_adapter {
     mod durability;
     mod extremes;
     mod fencing;
+    #[cfg(target_os = "linux")]
     mod hostile;
     mod notifications;
     mod one_connection;
@@ -29,6 +30,7 @@ mod every_adapter {
     mod uptime;
     mod urls;
 }
+#[cfg(feature = "cluster")]
 mod limits;
 mod notifications;
 mod outages;

@@ -14,7 +14,7 @@ async fn an_untrusted_certificate_is_an_error() {
     let error = open(&server.url()).inspect(&resource("r")).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
     assert_eq!(error.delivery(), Delivery::NotSent);
-    assert!(error.to_string().contains("Certificate"), "{error}");
+    assert!(error.to_string().contains("invalid peer certificate"), "{error}");
 }
 
 #[tokio::test]
@@ -43,4 +43,22 @@ async fn a_server_without_tls_is_unreachable_through_tls() {
     let error = node.inspect(&resource("r")).await.unwrap_err();
     assert_ne!(error.kind(), FailureKind::Other, "{error}");
     assert_eq!(error.delivery(), Delivery::NotSent);
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn replies_are_limited_and_the_name_of_the_server_is_verified() {
+    use redlock_fred::fred::types::config::{Config, ServerConfig};
+
+    use crate::common::{Node, patient};
+
+    let server = Options::new().tls().start().unwrap();
+    let (name, large) = (resource("r"), "x".repeat(2_000_000));
+    let error = node(&server).shared_config(&name, &large).await.unwrap_err();
+    assert!(error.to_string().contains("too large"), "{error}");
+    // This is the same server, but its certificate does not have this address.
+    let address = ServerConfig::new_centralized("0.0.0.0", server.port());
+    let node = Node::from_config(Config { server: address, ..settings(&server) }).unwrap();
+    let error = patient(node).check().await.unwrap_err();
+    assert!(error.to_string().contains("not valid for name"), "{error}");
 }

@@ -9,7 +9,7 @@ pub(crate) use redlock_fred::FredNode as Node;
 #[cfg(feature = "tls")]
 use redlock_fred::fred::types::config::TlsConnector;
 use redlock_fred::fred::types::config::{Config, ServerConfig};
-use redlock_testkit::server::{Answer, Server};
+use redlock_testkit::server::Server;
 
 /// A node that trusts the server's certificate and uses the RESP version under test.
 pub(crate) fn node(server: &Server) -> Node {
@@ -28,15 +28,6 @@ pub(crate) fn open(url: &str) -> Node {
 pub(crate) fn patient(node: Node) -> Node {
     node.connect_timeout(PATIENCE).response_timeout(PATIENCE)
 }
-
-/// Answers that can use up the memory, because the client library does not limit their size.
-pub(crate) const UNLIMITED: &[Answer] = &[
-    Answer::Nested,
-    Answer::EndlessString,
-    Answer::EndlessArray,
-    Answer::EndlessError,
-    Answer::Flood,
-];
 
 /// A configuration that trusts the certificate of the server.
 pub(crate) fn settings(server: &Server) -> Config {

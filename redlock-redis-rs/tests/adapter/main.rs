@@ -33,7 +33,6 @@ mod every_adapter {
 }
 mod admin;
 mod concurrency;
-mod flood;
 mod notifications;
 mod outages;
 mod proxied;

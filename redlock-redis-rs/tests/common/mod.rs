@@ -11,7 +11,7 @@ pub(crate) use redlock_redis_rs::RedisNode as Node;
 #[cfg(feature = "tls")]
 use redlock_redis_rs::redis::TlsCertificates;
 use redlock_redis_rs::redis::{Client, IntoConnectionInfo};
-use redlock_testkit::server::{Answer, Server};
+use redlock_testkit::server::Server;
 
 /// A node that trusts the server's certificate and uses the RESP version under test.
 pub(crate) fn node(server: &Server) -> Node {
@@ -50,9 +50,6 @@ pub(crate) fn configured(server: &Server, password: &str) -> Node {
     let settings = info.redis_settings().clone().set_password(password);
     patient(Node::from_client(Client::open(info.set_redis_settings(settings)).unwrap()))
 }
-
-/// Answers that can use up the memory, because the client library does not limit their size.
-pub(crate) const UNLIMITED: &[Answer] = &[];
 
 /// Checks that subscriptions end when the server hangs, even if the node sends no request.
 pub(crate) async fn ends_when_the_server_hangs(node: &Node, server: &Server) {

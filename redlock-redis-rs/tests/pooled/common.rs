@@ -12,11 +12,7 @@ use redlock_redis_rs::{
     deadpool_redis::{Manager, Pool},
     redis::{AsyncConnectionConfig, IntoConnectionInfo},
 };
-use redlock_testkit::server::{Answer, Server};
-
-/// Answers that can use up the memory or a processor. The pool opens the connections, so the node cannot limit them.
-pub(crate) const UNLIMITED: &[Answer] =
-    &[Answer::EndlessString, Answer::EndlessArray, Answer::EndlessError, Answer::Flood];
+use redlock_testkit::server::Server;
 
 /// A node that trusts the certificate of the server.
 pub(crate) fn node(server: &Server) -> Node {

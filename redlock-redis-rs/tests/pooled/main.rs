@@ -18,6 +18,7 @@ mod every_adapter {
     mod urls;
 }
 mod extremes;
+mod limits;
 mod notifications;
 mod pool;
 mod proxied;

@@ -5,6 +5,9 @@
 pub(crate) struct Reply {
     /// How many more replies the server may send.
     pub(crate) expected: u64,
+    pub(crate) rejects_resp2_nil: bool,
+    /// For each unfinished array or map, the number of values that are expected after it.
+    nesting: Vec<u64>,
     /// The size of the current reply so far, including the declared length of an unfinished string.
     size: u64,
     /// The number of values still expected in the current reply.
@@ -25,8 +28,8 @@ impl Reply {
         Self { expected: u64::MAX, ..Self::default() }
     }
 
-    /// Returns whether the reply is expected, and still small enough after these bytes.
-    pub(crate) fn accepts(&mut self, mut bytes: &[u8], limit: u64) -> bool {
+    /// Checks that the reply is expected, and still small enough after these bytes.
+    pub(crate) fn check(&mut self, mut bytes: &[u8], limit: u64) -> Result<(), &'static str> {
         while let Some((&byte, rest)) = bytes.split_first() {
             if self.string > 0 {
                 let skipped = bytes.len().min(usize::try_from(self.string).unwrap_or(usize::MAX));
@@ -36,6 +39,9 @@ impl Reply {
                 self.size += 1;
                 bytes = rest;
                 match (self.kind, byte) {
+                    (None, _) if !b"+:$*-_#,(=!%~>|".contains(&byte) => return Err(NOT_RESP),
+                    // A streamed value of RESP3 has no declared size. No server sends them.
+                    (Some(b'$' | b'*' | b'~' | b'%'), b'?') => return Err(TOO_LARGE),
                     (None, _) => {
                         (self.kind, self.number, self.is_negative) = (Some(byte), 0, false)
                     }
@@ -51,22 +57,24 @@ impl Reply {
             }
             // Each value still expected needs at least three bytes: a type byte and CRLF.
             let size = self.size.saturating_add(self.values.saturating_mul(3));
-            if size > limit || self.expected == 0 {
-                return false;
+            if self.expected == 0 {
+                return Err("the server has sent a reply without a request");
+            } else if size > limit || self.nesting.len() > DEEPEST {
+                return Err(TOO_LARGE);
             }
             if self.values == 0 && self.string == 0 && self.kind.is_none() {
                 self.size = 0;
                 self.expected -= 1;
             }
         }
-        true
+        Ok(())
     }
 
     fn end_line(&mut self, mut kind: u8) {
         self.kind = None;
         match (self.is_negative, kind, self.number) {
             // Nil.
-            (true, b'$' | b'*', 1) => kind = b'_',
+            (true, b'$' | b'*', 1) if !self.rejects_resp2_nil => kind = b'_',
             // Other negative lengths count as too large, because the library reads some as huge numbers.
             (true, ..) => self.number = u64::MAX,
             _ => {}
@@ -78,13 +86,24 @@ impl Reply {
             b'|' => self.number.saturating_mul(2).saturating_add(1),
             _ => 0,
         };
-        self.values = self.values.saturating_sub(1).saturating_add(values);
+        let later = self.values.saturating_sub(1);
+        self.values = later.saturating_add(values);
+        match values {
+            0 => self.nesting.retain(|after| *after < later),
+            _ => self.nesting.push(later),
+        }
         if matches!(kind, b'$' | b'=' | b'!') {
             self.string = self.number.saturating_add(2);
             self.size = self.size.saturating_add(self.string);
         }
     }
 }
+
+/// The limit for nested arrays, which client libraries parse recursively. The reply to `HELLO` has four levels.
+const DEEPEST: usize = 16;
+
+pub(crate) const NOT_RESP: &str = "the reply is not in the protocol of Redis";
+const TOO_LARGE: &str = "the reply is too large";
 
 #[cfg(test)]
 mod tests {
@@ -93,8 +112,8 @@ mod tests {
     /// Reads the bytes one by one, and in one piece.
     fn accepts(replies: &str) -> bool {
         let (mut one, mut all) = (Reply::new(), Reply::new());
-        let accepted = replies.bytes().all(|byte| one.accepts(&[byte], 30));
-        assert_eq!(accepted, all.accepts(replies.as_bytes(), 30), "{replies:?}");
+        let accepted = replies.bytes().all(|byte| one.check(&[byte], 30).is_ok());
+        assert_eq!(accepted, all.check(replies.as_bytes(), 30).is_ok(), "{replies:?}");
         accepted
     }
 
@@ -117,11 +136,32 @@ mod tests {
     }
 
     #[test]
+    fn nesting_is_limited_even_if_the_size_is_not() {
+        let accepts = |text: String| Reply::new().check(text.as_bytes(), u64::MAX).is_ok();
+        for level in ["*1\r\n", "*2\r\n:1\r\n", "%1\r\n$1\r\na\r\n", "|0\r\n"] {
+            assert!(accepts((level.repeat(DEEPEST) + ":1\r\n").repeat(3)), "{level:?}");
+            assert!(!accepts(level.repeat(DEEPEST + 1)), "{level:?}");
+        }
+        assert!(!accepts("*2\r\n".repeat(DEEPEST + 1)));
+        assert!(accepts("*100\r\n".to_owned() + &"*1\r\n:1\r\n".repeat(100)));
+    }
+
+    #[test]
+    fn the_nil_of_resp2_can_be_rejected() {
+        let mut reply = Reply { rejects_resp2_nil: true, ..Reply::new() };
+        assert_eq!(reply.check(b"_\r\n:-1\r\n", 30), Ok(()));
+        assert_eq!(reply.check(b"*-1\r\n", 30), Err(TOO_LARGE));
+    }
+
+    #[test]
     fn large_replies_are_rejected_before_they_arrive() {
         for beginning in [
             "$31\r\n",
             "$99999999999999999999999\r\n",
             "*10\r\n",
+            "*?\r\n",
+            "$?\r\n",
+            ";4\r\n",
             "=-1\r\n",
             "!-5\r\n",
             "$-0\r\n",

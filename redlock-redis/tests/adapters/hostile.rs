@@ -9,9 +9,7 @@ use redlock_testkit::{
     server::{Answer, FakeServer, Server, Servers},
 };
 
-use crate::common::{
-    HOUR, Node, PATIENCE, UNLIMITED, node, open, resource, token, ttl, until, votes,
-};
+use crate::common::{HOUR, Node, PATIENCE, node, open, resource, token, ttl, until, votes};
 
 const SHORT: Duration = Duration::from_millis(200);
 
@@ -33,19 +31,6 @@ fn passed_in_own_process(test: &str) -> bool {
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && text.contains(" 1 passed"), "{text}");
     true
-}
-
-/// The first kilobytes of an answer that a client without a limit does not survive.
-fn beginning(answer: Answer) -> Answer {
-    let (first, piece, count) = match answer {
-        Answer::Nested => ("", "*1\r\n", 16),
-        Answer::EndlessString => ("$2000000000000\r\n", "x", 16_000),
-        Answer::EndlessArray => ("*2000000000\r\n", ":1\r\n", 4_000),
-        Answer::EndlessError => ("-ERR ", "x", 16_000),
-        Answer::Flood => ("", "+OK\r\n", 3_000),
-        other => panic!("{other:?} is short"),
-    };
-    Answer::Bytes((first.to_owned() + &piece.repeat(count)).leak().as_bytes())
 }
 
 /// Checks that all calls return, and that their errors can be shown.
@@ -74,7 +59,6 @@ async fn a_hostile_server_harms_neither_the_process_nor_the_other_servers() {
     }
     let servers = Servers::start(3).unwrap();
     for (number, answer) in Answer::HOSTILE.into_iter().enumerate() {
-        let answer = if UNLIMITED.contains(&answer) { beginning(answer) } else { answer };
         // The server misbehaves either from the first command, or only after the handshake.
         for commands in [&[""][..], &["EVAL", "EVALSHA", "SET", "SUBSCRIBE"]] {
             let fake = FakeServer::start(&servers[2]).unwrap();
@@ -102,31 +86,48 @@ async fn a_hostile_server_harms_neither_the_process_nor_the_other_servers() {
     }
 }
 
-/// If this fails for a client without a limit, it has one now: change `UNLIMITED` and `docs/security.md`.
 #[tokio::test]
-async fn a_large_reply_is_rejected_if_the_client_has_a_limit() {
+async fn a_large_reply_is_rejected() {
     let server = Server::start().unwrap();
     let fake = FakeServer::start(&server).unwrap();
     let node = open(&fake.url());
     node.check().await.unwrap();
     let reply = format!("$2000000\r\n{}\r\n", "x".repeat(2_000_000));
     fake.answer("EVALSHA", Answer::Bytes(reply.leak().as_bytes()));
-    let is_accepted = node.shared_config(&resource("r"), "config").await.is_ok();
-    assert_eq!(is_accepted, UNLIMITED.contains(&Answer::EndlessString));
+    let error = node.shared_config(&resource("r"), "config").await.unwrap_err();
+    assert!(error.to_string().contains("too large"), "{error}");
 }
 
 #[tokio::test]
-async fn only_a_client_without_a_limit_waits_for_the_rest_of_an_endless_reply() {
+async fn an_endless_reply_is_rejected_after_its_first_kilobytes() {
     let server = Server::start().unwrap();
     let fake = FakeServer::start(&server).unwrap();
-    for answer in [Answer::EndlessString, Answer::EndlessArray, Answer::EndlessError] {
-        let is_unlimited = UNLIMITED.contains(&answer);
-        let node = open(&fake.url()).response_timeout(if is_unlimited { SHORT } else { PATIENCE });
-        fake.answer("SET", beginning(answer));
+    for (first, piece, count) in [
+        ("$2000000000000\r\n", "x", 16_000),
+        ("*2000000000\r\n", ":1\r\n", 4_000),
+        ("-ERR ", "x", 16_000),
+        ("", "*1\r\n", 17),
+    ] {
+        let beginning = first.to_owned() + &piece.repeat(count);
+        fake.answer("SET", Answer::Bytes(beginning.leak().as_bytes()));
+        let node = open(&fake.url());
         let error = node.acquire(&resource("r"), &token("mine"), ttl(HOUR)).await.unwrap_err();
-        assert_eq!(error.kind() == FailureKind::TimedOut, is_unlimited, "{answer:?}: {error}");
-        assert_eq!(error.to_string().contains("too large"), !is_unlimited, "{answer:?}: {error}");
+        assert_eq!(error.kind(), FailureKind::Closed, "{error}");
+        assert!(error.to_string().contains("too large"), "{first:?}: {error}");
     }
+}
+
+#[tokio::test]
+async fn a_server_that_sends_replies_without_a_request_is_disconnected() {
+    let server = Server::start().unwrap();
+    let fake = FakeServer::start(&server).unwrap();
+    let node = open(&fake.url());
+    // The fake server has one connection to the real one for each of its clients.
+    let is_connected = || server.cmd::<String>(&["CLIENT", "LIST"]).unwrap().contains("cmd=set ");
+    assert!(votes(&node).await && is_connected());
+    fake.answer("SET", Answer::Flood);
+    votes(&node).await;
+    until(PATIENCE, || async { !is_connected() }).await;
 }
 
 #[tokio::test]
@@ -147,8 +148,7 @@ async fn replies_about_a_lock_have_a_lower_limit_than_others() {
         nodes[2].release(&name, &mine).await.unwrap_err(),
         nodes[3].inspect(&name).await.unwrap_err(),
     ] {
-        let was_read = error.to_string().contains("xxx");
-        assert_eq!(was_read, UNLIMITED.contains(&Answer::EndlessError), "{error}");
+        assert!(error.to_string().contains("too large"), "{error}");
     }
     assert!(nodes[4].list("", None).await.unwrap_err().to_string().contains("xxx"));
 }

@@ -1,0 +1,143 @@
+//! Checks the replies of a server before `fred` reads them: [`Relay`].
+
+use std::{
+    hash::{BuildHasher, RandomState},
+    io, process,
+    sync::Arc,
+};
+
+use fred::types::{
+    RespVersion,
+    config::{Config, ServerConfig, TcpConfig},
+};
+use futures::future::join;
+use redlock_redis::{Limit, Limited, Purpose, open_any};
+use socket2::SockRef;
+use tokio::{
+    io::{AsyncWriteExt, copy, sink, split},
+    net::{TcpStream, UnixListener, UnixStream},
+};
+
+/// Forwards the bytes between `fred` and a server, and limits the replies.
+///
+/// `fred` reads replies of any size and depth, and accepts no stream from outside. So it connects to an abstract Unix
+/// socket of this process, which needs no file.
+pub(crate) struct Relay {
+    listener: UnixListener,
+    server: Limited,
+}
+
+impl Relay {
+    /// Connects to the server, and changes `config` so that it leads to the relay.
+    ///
+    /// Returns `None` for a cluster, or if TLS does not use rustls.
+    pub(crate) async fn open(
+        config: &mut Config,
+        tcp: &TcpConfig,
+        purpose: Purpose,
+    ) -> io::Result<Option<Self>> {
+        let Some(mut server) = open_stream(config, tcp, purpose).await? else { return Ok(None) };
+        if config.version == RespVersion::RESP3 {
+            // `fred` would read it as the beginning of a value that has no size limit.
+            server.reject_resp2_nil();
+        }
+        // The name is random, so that no other process can take it first.
+        let name = format!("\0redlocks-{:x}", RandomState::new().hash_one(process::id()));
+        let listener = UnixListener::bind(&name).map_err(|error| {
+            io::Error::new(error.kind(), format!("cannot create a local Unix socket: {error}"))
+        })?;
+        config.server = ServerConfig::new_unix_socket(name);
+        #[cfg(feature = "tls")]
+        config.tls.take();
+        Ok(Some(Self { listener, server }))
+    }
+
+    pub(crate) fn limit(&self) -> Arc<Limit> {
+        self.server.limit()
+    }
+
+    /// Serves one connection of `fred`. If the server closes or fails, `fred` reads the end of the stream.
+    pub(crate) async fn run(self) -> io::Result<()> {
+        let (mut commands, mut to_fred) = accept(self.listener, process::id()).await?.into_split();
+        let (mut replies, mut to_server) = split(self.server);
+        let receive = async {
+            let _ = copy(&mut replies, &mut to_fred).await;
+            to_fred.shutdown().await
+        };
+        let send = async {
+            let _ = copy(&mut commands, &mut to_server).await;
+            // Keep reading, so that `fred` does not block before it has seen the last reply.
+            copy(&mut commands, &mut sink()).await
+        };
+        join(receive, send).await.0
+    }
+}
+
+/// Accepts a connection from this process. Others must not use our connection, which may have a client certificate.
+async fn accept(listener: UnixListener, process: u32) -> io::Result<UnixStream> {
+    loop {
+        let (stream, _) = listener.accept().await?;
+        if stream.peer_cred()?.pid() == Some(process.cast_signed()) {
+            return Ok(stream);
+        }
+    }
+}
+
+async fn open_stream(
+    config: &Config,
+    settings: &TcpConfig,
+    purpose: Purpose,
+) -> io::Result<Option<Limited>> {
+    let tcp = |address| async move {
+        let stream = TcpStream::connect(address).await?;
+        let socket = SockRef::from(&stream);
+        settings.nodelay.map_or(Ok(()), |nodelay| socket.set_nodelay(nodelay))?;
+        settings.keepalive.iter().try_for_each(|probes| socket.set_tcp_keepalive(probes))?;
+        socket.set_tcp_user_timeout(settings.user_timeout)?;
+        Ok(stream)
+    };
+    Ok(Some(match &config.server {
+        ServerConfig::Unix { path } if !config.uses_tls() => {
+            Limited::new(UnixStream::connect(path).await?, purpose)
+        }
+        ServerConfig::Centralized { server } if !config.uses_tls() => {
+            Limited::new(open_any(&server.host, server.port, tcp).await?, purpose)
+        }
+        #[cfg(feature = "tls")]
+        ServerConfig::Centralized { server } => {
+            use fred::types::config::TlsConnector::Rustls;
+
+            let connector = config.tls.as_ref().map(|tls| &tls.connector);
+            let Some(Rustls(connector)) = connector else { return Ok(None) };
+            let tls = |address| async move {
+                let name = server.tls_server_name.as_ref().unwrap_or(&server.host).to_string();
+                connector
+                    .connect(name.try_into().map_err(io::Error::other)?, tcp(address).await?)
+                    .await
+            };
+            Limited::new(open_any(&server.host, server.port, tls).await?, purpose)
+        }
+        _ => return Ok(None),
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_expected_process_is_accepted() {
+        for expected in [process::id(), process::id() + 1] {
+            let name = format!("\0redlocks-test-{}-{expected}", process::id());
+            let listener = UnixListener::bind(&name).unwrap();
+            let mut client = UnixStream::connect(&name).await.unwrap();
+            let is_accepted = tokio::select! {
+                stream = accept(listener, expected) => stream.map(|_| true).unwrap(),
+                _closed = client.read_u8() => false,
+            };
+            assert_eq!(is_accepted, expected == process::id());
+        }
+    }
+}
