@@ -1,7 +1,5 @@
 //! One function for each fuzz target. A panic is a finding.
 
-#[path = "../../redlock-redis/src/limit/reply.rs"]
-mod limit;
 #[allow(dead_code, reason = "the targets need only some settings of a node")]
 mod server;
 
@@ -19,10 +17,7 @@ use futures::StreamExt;
 use redlock_core::{Cursor, Lease, LockNode, Operation, Redlock, Request, Resource, Token, Ttl};
 use redlock_redis::{Arg, ClientError, Durability, ServerError, ServerUrl, Value};
 
-use crate::{
-    limit::Reply,
-    server::{Answer, FakeNode},
-};
+use crate::server::{Answer, FakeNode};
 
 const SECOND: Duration = Duration::from_secs(1);
 const SECRET: &str = "0123456789abcdef0123456789abcdeffedcba98";
@@ -139,15 +134,23 @@ pub fn cursors(input: &[u8]) {
 }
 
 /// Compares the limit for replies with the parser that it protects.
-fn check_limit(bytes: &[u8]) {
-    const LIMIT: usize = 64;
-    let (mut one_by_one, mut at_once, limit) = (Reply::new(), Reply::new(), LIMIT as u64);
-    let accepted = bytes.iter().take_while(|byte| one_by_one.check(&[**byte], limit).is_ok()).count();
-    assert_eq!(at_once.check(bytes, limit).is_ok(), accepted == bytes.len(), "the size of reads matters");
-    if accepted > LIMIT {
-        // The parser must have finished or rejected the first reply, without asking for more.
-        let first = redis::parse_redis_value(&bytes[..LIMIT]);
-        assert!(!first.is_err_and(|error| error.is_io_error()), "a large reply has passed");
+fn check_limit(mut bytes: &[u8]) {
+    const LIMIT: u64 = 64;
+    let [mut one_by_one, mut at_once] = <[redlock_redis::ReplyScanner; 2]>::default();
+    let is_incomplete =
+        |bytes| redis::parse_redis_value(bytes).is_err_and(|error| error.is_io_error());
+    loop {
+        let step = |(index, byte): (usize, &u8)| {
+            Some(one_by_one.scan(&[*byte], Some(LIMIT)).transpose()?.map(|_| index + 1))
+        };
+        let end = bytes.iter().enumerate().find_map(step).transpose();
+        assert_eq!(at_once.scan(bytes, Some(LIMIT)), end, "the size of reads matters");
+        let Ok(end) = end else { return };
+        assert!(end.unwrap_or(bytes.len()) as u64 <= LIMIT, "a large reply has passed");
+        let Some(end) = end else { return };
+        assert!(!is_incomplete(&bytes[..end]), "the parser needs more bytes");
+        assert!(redis::parse_redis_value(&bytes[..end - 1]).is_err(), "the reply ends earlier");
+        bytes = &bytes[end..];
     }
 }
 

@@ -4,7 +4,7 @@ use std::{fmt, future::Future, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, StreamExt,
-    future::{self, BoxFuture, join_all},
+    future::{self, join_all},
 };
 use redis::{
     AsyncConnectionConfig, Cmd, ConnectionAddr, ConnectionInfo, ErrorKind, ProtocolVersion,
@@ -14,14 +14,14 @@ use redis::{
 };
 use redlock_core::FailureKind;
 use redlock_redis::{
-    Arg, Client, ClientError, Command, Connection, Limit, Opened, Purpose, ServerAddress,
+    Arg, Client, ClientError, Command, Connection, Limited, Opened, Purpose, ServerAddress,
     ServerError, ServerUrl, Subscriber, SubscriberEvent, UrlError, UrlProblem, Value,
 };
+use tokio::io::{copy_bidirectional, duplex};
 
-use crate::{
-    batch::{Answer, CommandQueue},
-    socket::open_stream,
-};
+use crate::{batch::Batcher, queue::CommandQueue, socket::open_stream};
+
+pub(crate) type Answer = Result<Value, ClientError>;
 
 /// Connects to a server or a cluster through the `redis` crate.
 #[derive(Clone)]
@@ -99,8 +99,18 @@ impl Client for RedisClient {
             return self.connect_to_cluster(timeout).await.map_err(client_error);
         }
         let _ = timeout;
-        let (connection, driver, limit) = connect(&self.servers[0]).await.map_err(client_error)?;
-        let (queue, task) = CommandQueue::new(connection, driver, limit);
+        let server = &self.servers[0];
+        let stream = open_stream(server, Purpose::Commands)
+            .await
+            .map_err(|error| client_error(error.into()))?;
+        let Some(mut stream) = stream else {
+            let connection = connect_unlimited(server).await.map_err(client_error)?;
+            let (batcher, task) = Batcher::new(connection, Arc::default());
+            return Ok(Opened { connection: RedisConnection::Multiplexed(batcher), task });
+        };
+        let login = log_in(server.redis_settings(), &mut stream).await;
+        login.map_err(|error| stream.limit().violation().unwrap_or_else(|| client_error(error)))?;
+        let (queue, task) = CommandQueue::new(stream.into_inner());
         Ok(Opened { connection: RedisConnection::Server(queue), task })
     }
 
@@ -144,6 +154,8 @@ impl fmt::Debug for RedisClient {
 pub enum RedisConnection {
     /// A connection to one server.
     Server(CommandQueue),
+    /// A connection to one server whose socket belongs to the `redis` crate.
+    Multiplexed(Batcher),
     /// Connections to the masters of a cluster.
     #[cfg(feature = "cluster")]
     Cluster(redis::cluster_async::ClusterConnection),
@@ -152,7 +164,8 @@ pub enum RedisConnection {
 impl Connection for RedisConnection {
     fn send(&self, command: Command<'_>) -> impl Future<Output = Answer> + Send + use<> {
         match self {
-            Self::Server(queue) => queue.send(&command).left_future::<BoxFuture<'static, _>>(),
+            Self::Server(queue) => queue.send(&command).left_future(),
+            Self::Multiplexed(batcher) => batcher.send(&command).right_future(),
             #[cfg(feature = "cluster")]
             Self::Cluster(cluster) => {
                 let server = command.server().map(|(host, port)| (host.to_owned(), port));
@@ -166,6 +179,7 @@ impl Connection for RedisConnection {
     fn is_closed(&self) -> bool {
         match self {
             Self::Server(queue) => queue.is_closed(),
+            Self::Multiplexed(batcher) => batcher.is_closed(),
             #[cfg(feature = "cluster")]
             Self::Cluster(_) => false,
         }
@@ -211,26 +225,22 @@ impl Subscriber for RedisSubscriber {
     }
 }
 
-/// Connects to one server. Except with custom TLS settings, the returned future drives the connection, so
-/// that a disconnect is noticed immediately.
-pub(crate) async fn connect(
+/// Lets the `redis` crate log in and select the database. It keeps the stream that it is given, so it gets a pipe.
+async fn log_in(settings: &RedisConnectionInfo, stream: &mut Limited) -> RedisResult<()> {
+    let (mut ours, theirs) = duplex(4096);
+    let login = MultiplexedConnection::new_with_config(settings, theirs, without_timeouts());
+    tokio::select! {
+        login = login => login.map(drop),
+        Err(error) = copy_bidirectional(&mut ours, stream) => Err(error.into()),
+    }
+}
+
+/// Lets the `redis` crate open the socket.
+pub(crate) async fn connect_unlimited(
     server: &ConnectionInfo,
-) -> RedisResult<(MultiplexedConnection, BoxFuture<'static, ()>, Arc<Limit>)> {
-    let config = without_timeouts();
-    let Some(stream) = open_stream(server, Purpose::Commands).await? else {
-        let client = redis::Client::open(server.clone())?;
-        let connection = client.get_multiplexed_async_connection_with_config(&config).await?;
-        return Ok((connection, future::pending().boxed(), Arc::default()));
-    };
-    let limit = stream.limit();
-    let login = MultiplexedConnection::new_with_config(server.redis_settings(), stream, config);
-    let (connection, driver) = login.await.map_err(|error| match limit.violation() {
-        Some(ClientError::Failed { kind: FailureKind::Protocol, .. }) => {
-            (ErrorKind::Parse, "invalid reply").into()
-        }
-        _ => error,
-    })?;
-    Ok((connection, driver.boxed(), limit))
+) -> RedisResult<MultiplexedConnection> {
+    let client = redis::Client::open(server.clone())?;
+    client.get_multiplexed_async_connection_with_config(&without_timeouts()).await
 }
 
 async fn subscriber(server: &ConnectionInfo) -> RedisResult<PubSub> {
@@ -339,6 +349,11 @@ pub(crate) fn packed(command: &Command<'_>) -> Cmd {
     });
     let size = command.name().len() + size.sum::<usize>();
     let mut packed = Cmd::with_capacity(1 + command.arguments().len(), size);
+    add_arguments(&mut packed, command);
+    packed
+}
+
+pub(crate) fn add_arguments(packed: &mut Cmd, command: &Command<'_>) {
     packed.arg(command.name());
     for argument in command.arguments() {
         match *argument {
@@ -346,7 +361,6 @@ pub(crate) fn packed(command: &Command<'_>) -> Cmd {
             Arg::Number(number) => packed.arg(number),
         };
     }
-    packed
 }
 
 pub(crate) fn answer(reply: RedisResult<redis::Value>) -> Answer {

@@ -72,7 +72,10 @@ mod client;
 mod node;
 #[cfg(feature = "deadpool")]
 mod pool;
+mod queue;
 mod socket;
+#[cfg(test)]
+mod tests;
 
 #[cfg(feature = "deadpool")]
 pub use deadpool_redis;

@@ -2,26 +2,29 @@
 
 use std::{
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
 use deadpool::managed::{self, Metrics, Object, RecycleResult};
 use deadpool_redis::{Connection, HookError, Manager, Pool, PoolError, Runtime, TimeoutType};
-use futures::{FutureExt, future};
+use futures::FutureExt;
 use redis::{ConnectionInfo, RedisError, aio::MultiplexedConnection};
 use redlock_core::FailureKind;
 use redlock_redis::{
-    Client, ClientError, Config, Limit, Opened, ServerUrl, Target, UrlError, UrlProblem,
+    Client, ClientError, Config, Limit, Opened, Purpose, ServerUrl, Target, UrlError, UrlProblem,
     define_node,
 };
 use tokio::{task::JoinSet, time::timeout};
 
 use crate::{
-    batch::CommandQueue,
+    batch::Batcher,
     client::{
-        RedisClient, RedisConnection, RedisSubscriber, client_error, connect, connection_info,
+        RedisClient, RedisConnection, RedisSubscriber, client_error, connect_unlimited,
+        connection_info, without_timeouts,
     },
+    queue::lock,
+    socket::open_stream,
 };
 
 define_node! {
@@ -126,7 +129,7 @@ impl Client for PoolClient {
         connection.set_response_timeout(Duration::MAX);
         let lent = Arc::new(Mutex::new(Some(remove)));
         *lock(&self.last) = Arc::downgrade(&lent);
-        let (queue, task) = CommandQueue::new(connection, future::pending(), limit);
+        let (queue, task) = Batcher::new(connection, limit);
         // A connection with outstanding replies must not go back to the pool: they would delay its next user.
         let returned = scopeguard::guard(queue.clone(), move |queue| {
             if queue.is_waiting() {
@@ -134,7 +137,7 @@ impl Client for PoolClient {
             }
         });
         let task = task.map(move |()| drop((returned, driver)));
-        Ok(Opened { connection: RedisConnection::Server(queue), task: task.boxed() })
+        Ok(Opened { connection: RedisConnection::Multiplexed(queue), task: task.boxed() })
     }
 
     fn password(&self) -> Option<&str> {
@@ -199,7 +202,18 @@ impl managed::Manager for LimitedManager {
     type Error = RedisError;
 
     async fn create(&self) -> Result<Pooled, RedisError> {
-        let (connection, driver, limit) = connect(&self.server).await?;
+        let Some(stream) = open_stream(&self.server, Purpose::Commands).await? else {
+            let connection = connect_unlimited(&self.server).await?;
+            return Ok(Pooled { connection, limit: Arc::default(), driver: None });
+        };
+        let (settings, limit) = (self.server.redis_settings(), stream.limit());
+        let login = MultiplexedConnection::new_with_config(settings, stream, without_timeouts());
+        let (connection, driver) = login.await.map_err(|error| match limit.violation() {
+            Some(ClientError::Failed { kind: FailureKind::Protocol, .. }) => {
+                (redis::ErrorKind::Parse, "invalid reply").into()
+            }
+            _ => error,
+        })?;
         Ok(Pooled { connection, limit, driver: Some(JoinSet::from_iter([driver]).into()) })
     }
 
@@ -225,10 +239,6 @@ async fn take_from<M: managed::Manager<Error = RedisError>, C: From<Object<M>>>(
 fn remove_from_pool(lent: &Lent) {
     let Some(remove) = lock(lent).take() else { return };
     remove();
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn pool_error(error: PoolError) -> ClientError {

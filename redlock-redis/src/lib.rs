@@ -32,7 +32,7 @@ pub use self::{
     command::{Arg, Command, LARGEST_REPLY},
     durability::Durability,
     error::{ClientError, ServerError, within},
-    limit::{Limit, Limited, Purpose},
+    limit::{Limit, Limited, Purpose, ReplyScanner, Socket},
     node::{Config, Node},
     python_lock::PythonLockNode,
     target::{Sentinels, Target, while_running},

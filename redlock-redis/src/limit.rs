@@ -18,7 +18,8 @@ use tokio::{
     task::yield_now,
 };
 
-use self::reply::{NOT_RESP, Reply};
+use self::reply::NOT_RESP;
+pub use self::reply::ReplyScanner;
 use crate::{
     ClientError,
     command::{LARGEST_LOCK_REPLY, LARGEST_REPLY},
@@ -28,7 +29,9 @@ use crate::{
 /// buffer a reply of any size.
 pub struct Limited {
     stream: Pin<Box<dyn Socket>>,
-    reply: Reply,
+    scanner: ReplyScanner,
+    /// How many more replies the server may send.
+    expected: u64,
     limit: Arc<Limit>,
     purpose: Purpose,
     /// Whether the last read returned many messages at once.
@@ -55,30 +58,48 @@ pub struct Limit {
     violation: OnceLock<&'static str>,
 }
 
-trait Socket: AsyncRead + AsyncWrite + Send {}
+/// A connection that can be read and written.
+pub trait Socket: AsyncRead + AsyncWrite + Send {}
 impl<S: AsyncRead + AsyncWrite + Send> Socket for S {}
 
 impl Limited {
     /// Limits the replies on this stream.
     pub fn new(stream: impl AsyncRead + AsyncWrite + Send + 'static, purpose: Purpose) -> Self {
-        let (limit, mut reply) = (Limit::default(), Reply::new());
-        match purpose {
-            // A server that rejects a connection sends an error before the first command.
-            Purpose::Commands => reply.expected = 1,
-            Purpose::Subscriptions => limit.raise(LARGEST_REPLY),
-        }
-        Self { stream: Box::pin(stream), reply, limit: Arc::new(limit), purpose, is_flooded: false }
+        let (scanner, limit) = Default::default();
+        // A server that rejects a connection sends an error before the first command.
+        let expected = if purpose == Purpose::Commands { 1 } else { u64::MAX };
+        Self { stream: Box::pin(stream), scanner, expected, limit, purpose, is_flooded: false }
+    }
+
+    /// Returns the stream, for a reader that has its own [`ReplyScanner`].
+    #[must_use]
+    pub fn into_inner(self) -> Pin<Box<dyn Socket>> {
+        self.stream
     }
 
     /// Also fails on `$-1` and `*-1`, which are invalid in RESP3.
     pub const fn reject_resp2_nil(&mut self) {
-        self.reply.rejects_resp2_nil = true;
+        self.scanner.rejects_resp2_nil = true;
     }
 
     /// The handle that changes the size limit.
     #[must_use]
     pub fn limit(&self) -> Arc<Limit> {
         Arc::clone(&self.limit)
+    }
+
+    fn check(&mut self, mut bytes: &[u8]) -> Result<(), &'static str> {
+        let limit = match self.purpose {
+            Purpose::Commands => self.limit.largest_reply(),
+            Purpose::Subscriptions => LARGEST_REPLY,
+        };
+        while !bytes.is_empty()
+            && let Some(length) = self.scanner.scan(bytes, (self.expected > 0).then_some(limit))?
+        {
+            bytes = &bytes[length..];
+            self.expected -= 1;
+        }
+        Ok(())
     }
 }
 
@@ -127,9 +148,9 @@ impl AsyncRead for Limited {
         }
         let before = buffer.filled().len();
         ready!(self.stream.as_mut().poll_read(context, buffer))?;
-        let (bytes, limit) = (&buffer.filled()[before..], self.limit.largest_reply());
+        let bytes = &buffer.filled()[before..];
         self.is_flooded = self.purpose == Purpose::Subscriptions && bytes.len() > 1024;
-        let Err(reason) = self.reply.check(bytes, limit) else { return Poll::Ready(Ok(())) };
+        let Err(reason) = self.check(bytes) else { return Poll::Ready(Ok(())) };
         buffer.set_filled(before);
         let _ = self.limit.violation.set(reason);
         Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, reason)))
@@ -145,7 +166,7 @@ impl AsyncWrite for Limited {
         let written = ready!(self.stream.as_mut().poll_write(context, bytes))?;
         // Each command begins with `*`. Arguments can contain more of them, but an upper bound is enough.
         let commands = memchr::memchr_iter(b'*', &bytes[..written]).count();
-        self.reply.expected = self.reply.expected.saturating_add(commands as u64);
+        self.expected = self.expected.saturating_add(commands as u64);
         Poll::Ready(Ok(written))
     }
 

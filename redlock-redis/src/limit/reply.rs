@@ -1,10 +1,8 @@
-//! Finds the end and the size of each reply: [`Reply`].
+//! Finds the end and the size of each reply: [`ReplyScanner`].
 
 /// Tracks the size of the current RESP reply without storing it.
 #[derive(Default)]
-pub(crate) struct Reply {
-    /// How many more replies the server may send.
-    pub(crate) expected: u64,
+pub struct ReplyScanner {
     pub(crate) rejects_resp2_nil: bool,
     /// For each unfinished array or map, the number of values that are expected after it.
     nesting: Vec<u64>,
@@ -23,13 +21,21 @@ pub(crate) struct Reply {
     previous: u8,
 }
 
-impl Reply {
-    pub(crate) fn new() -> Self {
-        Self { expected: u64::MAX, ..Self::default() }
-    }
-
-    /// Checks that the reply is expected, and still small enough after these bytes.
-    pub(crate) fn check(&mut self, mut bytes: &[u8], limit: u64) -> Result<(), &'static str> {
+impl ReplyScanner {
+    /// Scans the next bytes from a server. If the current reply ends in them, returns how many belong to it.
+    ///
+    /// `limit` is the largest size of the reply in bytes, or `None` if no reply is expected.
+    ///
+    /// # Errors
+    ///
+    /// The reason why the connection must be closed.
+    pub fn scan(
+        &mut self,
+        mut bytes: &[u8],
+        limit: Option<u64>,
+    ) -> Result<Option<usize>, &'static str> {
+        let length = bytes.len();
+        let limit = limit.ok_or("the server has sent a reply without a request")?;
         while let Some((&byte, rest)) = bytes.split_first() {
             if self.string > 0 {
                 let skipped = bytes.len().min(usize::try_from(self.string).unwrap_or(usize::MAX));
@@ -57,17 +63,15 @@ impl Reply {
             }
             // Each value still expected needs at least three bytes: a type byte and CRLF.
             let size = self.size.saturating_add(self.values.saturating_mul(3));
-            if self.expected == 0 {
-                return Err("the server has sent a reply without a request");
-            } else if size > limit || self.nesting.len() > DEEPEST {
+            if size > limit || self.nesting.len() > DEEPEST {
                 return Err(TOO_LARGE);
             }
             if self.values == 0 && self.string == 0 && self.kind.is_none() {
                 self.size = 0;
-                self.expected -= 1;
+                return Ok(Some(length - bytes.len()));
             }
         }
-        Ok(())
+        Ok(None)
     }
 
     fn end_line(&mut self, mut kind: u8) {
@@ -109,9 +113,18 @@ const TOO_LARGE: &str = "the reply is too large";
 mod tests {
     use super::*;
 
+    impl ReplyScanner {
+        fn check(&mut self, mut bytes: &[u8], limit: u64) -> Result<(), &'static str> {
+            while let Some(length) = self.scan(bytes, Some(limit))? {
+                bytes = &bytes[length..];
+            }
+            Ok(())
+        }
+    }
+
     /// Reads the bytes one by one, and in one piece.
     fn accepts(replies: &str) -> bool {
-        let (mut one, mut all) = (Reply::new(), Reply::new());
+        let (mut one, mut all) = (ReplyScanner::default(), ReplyScanner::default());
         let accepted = replies.bytes().all(|byte| one.check(&[byte], 30).is_ok());
         assert_eq!(accepted, all.check(replies.as_bytes(), 30).is_ok(), "{replies:?}");
         accepted
@@ -137,7 +150,8 @@ mod tests {
 
     #[test]
     fn nesting_is_limited_even_if_the_size_is_not() {
-        let accepts = |text: String| Reply::new().check(text.as_bytes(), u64::MAX).is_ok();
+        let accepts =
+            |text: String| ReplyScanner::default().check(text.as_bytes(), u64::MAX).is_ok();
         for level in ["*1\r\n", "*2\r\n:1\r\n", "%1\r\n$1\r\na\r\n", "|0\r\n"] {
             assert!(accepts((level.repeat(DEEPEST) + ":1\r\n").repeat(3)), "{level:?}");
             assert!(!accepts(level.repeat(DEEPEST + 1)), "{level:?}");
@@ -148,7 +162,7 @@ mod tests {
 
     #[test]
     fn the_nil_of_resp2_can_be_rejected() {
-        let mut reply = Reply { rejects_resp2_nil: true, ..Reply::new() };
+        let mut reply = ReplyScanner { rejects_resp2_nil: true, ..ReplyScanner::default() };
         assert_eq!(reply.check(b"_\r\n:-1\r\n", 30), Ok(()));
         assert_eq!(reply.check(b"*-1\r\n", 30), Err(TOO_LARGE));
     }

@@ -1,0 +1,297 @@
+//! Shares a socket between tasks: [`CommandQueue`].
+//!
+//! The `redis` crate encodes the commands and parses the replies. Its own shared connection would cost a task switch and
+//! several allocations for each command.
+
+use std::{
+    collections::VecDeque,
+    future::poll_fn,
+    io, mem,
+    pin::{Pin, pin},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll, Waker, ready},
+    time::Duration,
+};
+
+use futures::{FutureExt, TryFutureExt, future::BoxFuture, task::AtomicWaker};
+use redis::Cmd;
+use redlock_redis::{ClientError, Command, ReplyScanner, Socket, Value};
+use tokio::{
+    io::AsyncReadExt,
+    sync::oneshot,
+    task::{coop::unconstrained, yield_now},
+    time::{Instant, Sleep, sleep},
+};
+
+use crate::client::{Answer, add_arguments, answer};
+
+/// A connection that many tasks share.
+///
+/// Callers add their commands to a buffer. A caller that is alone, or completes a batch, also writes the buffer to the
+/// socket. One task writes the rest, and reads all replies.
+#[derive(Clone)]
+pub struct CommandQueue(Arc<Shared>);
+
+struct Shared {
+    /// Never locked during a system call.
+    queue: Mutex<Queue>,
+    /// Locked before `queue`. Callers never wait for it. `None` when the task has ended.
+    wire: Mutex<Option<Wire>>,
+    task: AtomicWaker,
+}
+
+/// The commands that wait for the next write.
+#[derive(Default)]
+struct Queue {
+    bytes: Vec<u8>,
+    callers: Vec<Caller>,
+    /// Reused for each command.
+    encoder: Cmd,
+    /// The recent peak of unanswered commands.
+    load: usize,
+    is_closed: bool,
+}
+
+/// The socket, and the commands that have left the queue.
+struct Wire {
+    socket: Pin<Box<dyn Socket>>,
+    unwritten: VecDeque<u8>,
+    /// The beginning of the next reply.
+    received: Vec<u8>,
+    scanner: ReplyScanner,
+    callers: Callers,
+}
+
+/// The sender of a command.
+struct Caller {
+    /// `None` after the timeout.
+    answer: Option<oneshot::Sender<Answer>>,
+    since: Instant,
+    timeout: Option<Duration>,
+    largest_reply: u64,
+}
+
+impl CommandQueue {
+    /// Returns the queue and the task that serves it. Dropping the task closes the socket.
+    pub(crate) fn new(socket: Pin<Box<dyn Socket>>) -> (Self, BoxFuture<'static, ()>) {
+        let (unwritten, received, scanner, callers) = Default::default();
+        let wire = Mutex::new(Some(Wire { socket, unwritten, received, scanner, callers }));
+        let shared = Arc::new(Shared { queue: Mutex::default(), wire, task: AtomicWaker::new() });
+        let running = scopeguard::guard(Arc::clone(&shared), |shared| shared.close());
+        (Self(shared), async move { running.run().await }.boxed())
+    }
+
+    /// Queues a command, and returns a future for the answer.
+    pub(crate) fn send(&self, command: &Command<'_>) -> impl Future<Output = Answer> + use<> {
+        let (answer, answered) = oneshot::channel();
+        let (timeout, largest_reply) = (command.timeout(), command.largest_reply());
+        let caller = Caller { answer: Some(answer), since: Instant::now(), timeout, largest_reply };
+        let mut queue = lock(&self.0.queue);
+        queue.push(command, caller);
+        let (count, batch_size) = (queue.callers.len(), queue.batch_size());
+        drop(queue);
+        let needs_task = if count >= batch_size { !self.0.try_write() } else { count == 1 };
+        if needs_task {
+            self.0.task.wake();
+        }
+        receive(answered)
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        lock(&self.0.queue).is_closed
+    }
+}
+
+impl Shared {
+    /// Writes the queue without waiting. Returns `false` if the task has to continue, or to start its timer.
+    fn try_write(&self) -> bool {
+        let Ok(mut wire) = self.wire.try_lock() else { return false };
+        wire.as_mut().is_some_and(|wire| {
+            let written = wire.poll_write(&self.queue, &mut Context::from_waker(Waker::noop()));
+            matches!(written, Poll::Ready(Ok(()))) && wire.callers.timer.is_some()
+        })
+    }
+
+    async fn run(&self) {
+        let mut has_yielded = false;
+        poll_fn(|context| {
+            if !mem::take(&mut has_yielded) && lock(&self.queue).is_filling() {
+                // Let other callers add their commands. Tokio may run this task right after the first one.
+                has_yielded = true;
+                ready!(pin!(yield_now()).poll(context));
+            }
+            self.task.register(context.waker());
+            let mut wire = lock(&self.wire);
+            let Some(wire) = &mut *wire else { return Poll::Ready(()) };
+            let written = wire.poll_write(&self.queue, context);
+            // Read even after a failed write, because the server may have sent the reason.
+            match (wire.poll_read(context), written) {
+                (Poll::Ready(Err(error)), _) | (_, Poll::Ready(Err(error))) => {
+                    while !wire.callers.waiting.is_empty() {
+                        wire.callers.answer(Err(ClientError::closed(error.to_string())));
+                    }
+                    Poll::Ready(())
+                }
+                _ => {
+                    wire.callers.poll_timeouts(context);
+                    Poll::Pending
+                }
+            }
+        })
+        .await;
+    }
+
+    fn close(&self) {
+        let queue =
+            mem::replace(&mut *lock(&self.queue), Queue { is_closed: true, ..Queue::default() });
+        let wire = lock(&self.wire).take();
+        // This wakes the callers, so no mutex may be locked.
+        drop((queue, wire));
+    }
+}
+
+impl Queue {
+    /// Drops the caller if the connection is closed.
+    fn push(&mut self, command: &Command<'_>, caller: Caller) {
+        if !self.is_closed {
+            self.encoder.clear();
+            add_arguments(&mut self.encoder, command);
+            self.encoder.write_packed_command(&mut self.bytes);
+            self.callers.push(caller);
+        }
+    }
+
+    fn batch_size(&self) -> usize {
+        if self.load <= LOAD_OF_ONE_CALLER { 1 } else { batch_size(self.load) }
+    }
+
+    fn is_filling(&self) -> bool {
+        (1..self.batch_size()).contains(&self.callers.len())
+    }
+}
+
+impl Wire {
+    /// Empties the queue, and writes as much as the socket accepts.
+    fn poll_write(
+        &mut self,
+        queue: &Mutex<Queue>,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
+        let mut queue = lock(queue);
+        if !queue.callers.is_empty() {
+            self.unwritten.extend(&queue.bytes);
+            self.callers.waiting.extend(queue.callers.drain(..));
+            queue.load = self.callers.waiting.len().max(queue.load / 2);
+            queue.bytes.clear();
+            if queue.bytes.capacity() > LARGEST_IDLE_BUFFER {
+                (queue.bytes, queue.encoder) = Default::default();
+            }
+        }
+        drop(queue);
+        while !self.unwritten.is_empty() {
+            match ready!(self.socket.as_mut().poll_write(context, self.unwritten.as_slices().0))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => drop(self.unwritten.drain(..written)),
+            }
+        }
+        self.unwritten.shrink_to(LARGEST_IDLE_BUFFER);
+        self.socket.as_mut().poll_flush(context)
+    }
+
+    /// Gives each reply to its caller, until the connection fails.
+    fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        loop {
+            let (mut start, mut scanned) = (0, self.received.len());
+            self.received.reserve(4096);
+            if ready!(pin!(self.socket.read_buf(&mut self.received)).poll(context))? == 0 {
+                return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+            }
+            while scanned < self.received.len() {
+                // A push message of RESP3 answers no command.
+                let caller = self.callers.waiting.front().filter(|_| self.received[start] != b'>');
+                let limit = caller.map(|caller| caller.largest_reply);
+                let length = self.scanner.scan(&self.received[scanned..], limit);
+                let Some(length) = length.map_err(io::Error::other)? else { break };
+                scanned += length;
+                self.callers.answer(parse(&self.received[start..scanned]));
+                start = scanned;
+            }
+            if start > 0 {
+                self.received.drain(..start);
+                self.received.shrink_to(LARGEST_IDLE_BUFFER);
+            }
+        }
+    }
+}
+
+/// The callers that wait for an answer, with one timer for all of them.
+#[derive(Default)]
+struct Callers {
+    /// In the order of their commands.
+    waiting: VecDeque<Caller>,
+    /// How many of the first callers have timed out, or have no timeout.
+    skipped: usize,
+    /// Fires at the next timeout, or earlier.
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl Callers {
+    /// Gives a reply to the first caller.
+    fn answer(&mut self, answer: Answer) {
+        self.skipped = self.skipped.saturating_sub(1);
+        if let Some(Caller { answer: Some(caller), .. }) = self.waiting.pop_front() {
+            // The caller may have been dropped.
+            let _ = caller.send(answer);
+        }
+    }
+
+    /// Gives an error to the callers that have waited too long.
+    fn poll_timeouts(&mut self, context: &mut Context<'_>) {
+        while self.timer.as_mut().is_none_or(|timer| timer.poll_unpin(context).is_ready()) {
+            self.timer = None;
+            let Some(caller) = self.waiting.get_mut(self.skipped) else { return };
+            let waited = caller.since.elapsed();
+            match caller.timeout {
+                Some(limit) if waited < limit => self.timer = Some(Box::pin(sleep(limit - waited))),
+                Some(limit) => {
+                    caller.answer.take().map(|to| to.send(Err(ClientError::TimedOut(limit))));
+                    self.skipped += 1;
+                }
+                None => self.skipped += 1,
+            }
+        }
+    }
+}
+
+/// Waits for an answer. If its sender is dropped, the connection has ended.
+pub(crate) fn receive(answer: oneshot::Receiver<Answer>) -> impl Future<Output = Answer> {
+    let closed = |_| Err(ClientError::closed(io::Error::from(io::ErrorKind::BrokenPipe)));
+    // One background task collects hundreds of late answers. With its budget used up, it would poll them in vain.
+    unconstrained(answer).unwrap_or_else(closed)
+}
+
+/// Half of the unanswered commands, so that the server works on one batch while the callers prepare the other.
+///
+/// Smaller batches would cost too many system calls, and larger ones would delay their first caller.
+pub(crate) fn batch_size(unanswered: usize) -> usize {
+    (unanswered / 2).clamp(32, 128)
+}
+
+fn parse(reply: &[u8]) -> Answer {
+    // The replies to the acquire and the release of a free lock need no parser.
+    match reply {
+        b"+OK\r\n" => Ok(Value::Okay),
+        b":-2\r\n" => Ok(Value::Int(-2)),
+        _ => answer(redis::parse_redis_value(reply)),
+    }
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A caller does not wait for a slow server, so it can have several unanswered commands there.
+pub(crate) const LOAD_OF_ONE_CALLER: usize = 3;
+
+/// A buffer that has grown for a large cached value does not keep its memory.
+const LARGEST_IDLE_BUFFER: usize = 64 << 10;
