@@ -1,6 +1,12 @@
 //! Connections of `fred`: [`FredClient`] and [`FredConnection`].
 
-use std::{future::Future, pin::pin, sync::Arc, time::Duration};
+use std::{
+    future::Future,
+    mem,
+    pin::pin,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use fred::{
     clients,
@@ -20,8 +26,8 @@ use futures::{
 };
 use redlock_core::FailureKind;
 use redlock_redis::{
-    Arg, Client, ClientError, Command, Connection, Limit, Opened, Purpose, ServerAddress,
-    ServerError, ServerUrl, UrlError, UrlProblem, Value, within,
+    Arg, Client, ClientError, Command, Connection, LARGEST_LOCK_REPLY, Limit, Opened, Purpose,
+    ServerAddress, ServerError, ServerUrl, UrlError, UrlProblem, Value, within,
 };
 use socket2::TcpKeepalive;
 use tokio::task::AbortHandle;
@@ -34,6 +40,8 @@ use crate::subscriber::FredSubscriber;
 #[derive(Clone)]
 pub(crate) struct FredClient {
     pub(crate) config: Config,
+    /// Whether `fred` opens the socket to the server itself, so that replies are not limited.
+    pub(crate) is_direct: bool,
 }
 
 /// A connection to one server, or to all masters of a cluster. `fred` drives it in a task.
@@ -42,6 +50,8 @@ pub(crate) struct FredConnection {
     pub(crate) client: clients::Client,
     options: Options,
     limit: Arc<Limit>,
+    /// The raised limits of commands whose callers have stopped waiting. Their replies can still arrive.
+    abandoned: Arc<Mutex<Vec<u64>>>,
     /// Completes when the task has ended.
     pub(crate) ended: Shared<BoxFuture<'static, ()>>,
 }
@@ -68,8 +78,10 @@ impl FredClient {
             scopeguard::guard(Vec::new(), |tasks| tasks.iter().for_each(AbortHandle::abort));
         let mut limit = Arc::<Limit>::default();
         #[cfg(target_os = "linux")]
-        if let Some(relay) =
-            Relay::open(&mut config, &settings.tcp, purpose).await.map_err(ClientError::closed)?
+        if !self.is_direct
+            && let Some(relay) = Relay::open(&mut config, &settings.tcp, purpose)
+                .await
+                .map_err(ClientError::closed)?
         {
             limit = relay.limit();
             guard.push(tokio::spawn(relay.run()).abort_handle());
@@ -86,7 +98,7 @@ impl FredClient {
             _ if has_code(error.details()) => {
                 ClientError::Server(ServerError::new(error.details()))
             }
-            _ => limit.violation().unwrap_or_else(|| client_error(&error)),
+            _ => limit.failure().unwrap_or_else(|| client_error(&error)),
         })?;
         let options = Options {
             max_attempts: Some(if self.is_cluster() { 1 + REDIRECTIONS } else { 1 }),
@@ -95,7 +107,16 @@ impl FredClient {
             ..Options::default()
         };
         let ended = task.map(drop).boxed().shared();
-        Ok((FredConnection { client: client.clone(), options, limit, ended }, guard))
+        Ok((
+            FredConnection {
+                client: client.clone(),
+                options,
+                limit,
+                abandoned: Arc::default(),
+                ended,
+            },
+            guard,
+        ))
     }
 }
 
@@ -124,7 +145,10 @@ impl Client for FredClient {
         if !can_send_login(&config) {
             return Err(UrlProblem::Login.into());
         }
-        Ok(Self { config: if url.has_tls() { with_tls(config)? } else { config } })
+        Ok(Self {
+            config: if url.has_tls() { with_tls(config)? } else { config },
+            is_direct: false,
+        })
     }
 
     fn label(&self) -> String {
@@ -159,7 +183,7 @@ impl Client for FredClient {
 
     fn with_address(&self, host: &str, port: u16) -> Self {
         let server = ServerConfig::new_centralized(host, port);
-        Self { config: Config { server, ..self.config.clone() } }
+        Self { config: Config { server, ..self.config.clone() }, ..*self }
     }
 
     fn is_cluster(&self) -> bool {
@@ -186,10 +210,18 @@ impl Connection for FredConnection {
             let options = Options { cluster_node: server, ..connection.options.clone() };
             let client = connection.client.with_options(&options);
             let answer = pin!(client.custom_raw(command, arguments));
-            connection.limit.raise(largest_reply);
-            // After a timeout the limit stays raised, because the reply can still arrive.
+            let abandoned = || connection.abandoned.lock().unwrap_or_else(PoisonError::into_inner);
+            // Replies arrive in order, so the reply to this command also ends the limits of abandoned ones.
+            let earlier = mem::take(&mut *abandoned());
+            let mut raised = scopeguard::guard(earlier, |raised| abandoned().extend(raised));
+            if largest_reply > LARGEST_LOCK_REPLY {
+                connection.limit.raise(largest_reply);
+                raised.push(largest_reply);
+            }
             let reply = within(timeout, connection.wait_for(answer)).await?;
-            connection.limit.lower(largest_reply);
+            scopeguard::ScopeGuard::into_inner(raised)
+                .into_iter()
+                .for_each(|size| connection.limit.lower(size));
             value(reply)
         })
     }
@@ -223,7 +255,7 @@ impl FredConnection {
             Either::Left((answer, _)) => answer.map_err(|error| client_error(&error)),
             Either::Right(_) => Err(ClientError::closed("the connection has been closed")),
         };
-        answer.map_err(|error| self.limit.violation().unwrap_or(error))
+        answer.map_err(|error| self.limit.failure().unwrap_or(error))
     }
 }
 
@@ -377,7 +409,7 @@ mod tests {
                 database: Some(3),
                 ..Config::default()
             };
-            assert_eq!(FredClient { config }.label(), label);
+            assert_eq!(FredClient { config, is_direct: false }.label(), label);
         }
     }
 

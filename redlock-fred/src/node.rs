@@ -11,8 +11,9 @@ define_node! {
     /// It connects when it is first needed, and again after a connection has ended. Clones share the connection, which
     /// is closed with the last of them.
     ///
-    /// Use it only with servers that you trust: `fred` does not limit the size of replies, so a faulty server can use up
-    /// the memory or the stack of the process.
+    /// `fred` cannot limit replies, so on Linux it reads them through a relay in this process, over a Unix socket. A reply
+    /// that is too large ends the connection. On other systems and in a cluster there is no relay: a faulty server can
+    /// use up the memory or the stack of the process.
     FredNode, FredClient
 }
 
@@ -28,7 +29,24 @@ impl FredNode {
     ///
     /// [`ConfigError`] if the configuration cannot be used. The message names the field.
     pub fn from_config(config: Config) -> Result<Self, ConfigError> {
-        check(&config)?;
+        Self::from_client(FredClient { config, is_direct: false })
+    }
+
+    /// Like [`from_config`](Self::from_config), but without the relay, so **replies are not limited**.
+    ///
+    /// Use this if the process may not create Unix sockets, or if a credential provider needs the address of the server.
+    /// It also saves about 20 µs for each command.
+    ///
+    /// # Errors
+    ///
+    /// The same errors as [`from_config`](Self::from_config).
+    pub fn without_relay(config: Config) -> Result<Self, ConfigError> {
+        Self::from_client(FredClient { config, is_direct: true })
+    }
+
+    fn from_client(client: FredClient) -> Result<Self, ConfigError> {
+        let config = &client.config;
+        check(config)?;
         Ok(Self::with_config(match &config.server {
             #[cfg(feature = "sentinel")]
             ServerConfig::Sentinel { hosts, service_name, username, password } => {
@@ -41,13 +59,14 @@ impl FredNode {
                         version: fred::types::RespVersion::RESP2,
                         ..config.clone()
                     },
+                    ..client
                 };
                 let sentinels = hosts.iter().map(sentinel).collect();
-                let (name, master) = (service_name.clone(), FredClient { config });
+                let (name, master) = (service_name.clone(), client);
                 let sentinels = redlock_redis::Sentinels { name, sentinels, master };
                 redlock_redis::Config::with_sentinels(sentinels.into())
             }
-            _ => redlock_redis::Config::new(FredClient { config }),
+            _ => redlock_redis::Config::new(client),
         }))
     }
 
@@ -122,13 +141,13 @@ impl FredNode {
         use redlock_redis::{Client, ServerAddress, ServerUrl};
 
         let urls = ServerUrl::parse_cluster(urls)?;
-        let FredClient { config } = FredClient::from_url(&urls[0])?;
+        let FredClient { config, is_direct } = FredClient::from_url(&urls[0])?;
         let hosts = urls.iter().filter_map(|url| match &url.address {
             ServerAddress::Host { host, port, .. } => Some((host, *port)),
             ServerAddress::Socket(_) => None,
         });
         let server = ServerConfig::new_clustered(hosts.collect());
-        let client = FredClient { config: Config { server, ..config } };
+        let client = FredClient { config: Config { server, ..config }, is_direct };
         Ok(Self::with_config(redlock_redis::Config::new(client)))
     }
 }
@@ -136,7 +155,10 @@ impl FredNode {
 /// The server on this machine: `redis://127.0.0.1:6379`.
 impl Default for FredNode {
     fn default() -> Self {
-        Self::with_config(redlock_redis::Config::new(FredClient { config: Config::default() }))
+        Self::with_config(redlock_redis::Config::new(FredClient {
+            config: Config::default(),
+            is_direct: false,
+        }))
     }
 }
 

@@ -30,7 +30,7 @@ pub(crate) struct Relay {
 impl Relay {
     /// Connects to the server, and changes `config` so that it leads to the relay.
     ///
-    /// Returns `None` for a cluster, or if TLS does not use rustls.
+    /// Returns `None` for a cluster, and for TLS without rustls or without the feature `tls`.
     pub(crate) async fn open(
         config: &mut Config,
         tcp: &TcpConfig,
@@ -38,7 +38,6 @@ impl Relay {
     ) -> io::Result<Option<Self>> {
         let Some(mut server) = open_stream(config, tcp, purpose).await? else { return Ok(None) };
         if config.version == RespVersion::RESP3 {
-            // `fred` would read it as the beginning of a value that has no size limit.
             server.reject_resp2_nil();
         }
         // The name is random, so that no other process can take it first.

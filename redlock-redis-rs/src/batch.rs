@@ -137,8 +137,7 @@ impl Shared {
                 .zip(replies)
                 .for_each(|(to, reply)| drop(to.send(answer(Ok(reply))))),
             Err(error) => {
-                let error =
-                    || self.limit.violation().map_or_else(|| answer(Err(error.clone())), Err);
+                let error = || self.limit.failure().map_or_else(|| answer(Err(error.clone())), Err);
                 callers.into_iter().for_each(|to| drop(to.send(error())));
             }
         }

@@ -109,7 +109,7 @@ impl Client for RedisClient {
             return Ok(Opened { connection: RedisConnection::Multiplexed(batcher), task });
         };
         let login = log_in(server.redis_settings(), &mut stream).await;
-        login.map_err(|error| stream.limit().violation().unwrap_or_else(|| client_error(error)))?;
+        login.map_err(|error| stream.limit().failure().unwrap_or_else(|| client_error(error)))?;
         let (queue, task) = CommandQueue::new(stream.into_inner());
         Ok(Opened { connection: RedisConnection::Server(queue), task })
     }

@@ -208,7 +208,7 @@ impl managed::Manager for LimitedManager {
         };
         let (settings, limit) = (self.server.redis_settings(), stream.limit());
         let login = MultiplexedConnection::new_with_config(settings, stream, without_timeouts());
-        let (connection, driver) = login.await.map_err(|error| match limit.violation() {
+        let (connection, driver) = login.await.map_err(|error| match limit.failure() {
             Some(ClientError::Failed { kind: FailureKind::Protocol, .. }) => {
                 (redis::ErrorKind::Parse, "invalid reply").into()
             }

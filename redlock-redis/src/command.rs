@@ -6,10 +6,10 @@ use smallvec::SmallVec;
 use crate::{ClientError, script::Script};
 
 /// The size limit for most replies, in bytes. It fits a page of 100 locks with long names.
-pub const LARGEST_REPLY: u64 = 1 << 20;
+pub(crate) const LARGEST_REPLY: u64 = 1 << 20;
 
 /// The size limit for replies about one lock. It fits the longest token, or an error that repeats it.
-pub(crate) const LARGEST_LOCK_REPLY: u64 = 8 << 10;
+pub const LARGEST_LOCK_REPLY: u64 = 8 << 10;
 
 /// A command for a server: its name and its arguments. `Debug` omits the arguments, because one may be a token.
 #[derive(Clone, derive_more::Debug)]

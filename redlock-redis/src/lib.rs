@@ -29,7 +29,7 @@ pub type Connecting<'a> = futures::future::BoxFuture<'a, Result<(), redlock_core
 
 pub use self::{
     client::{Client, Connection, Opened, Subscriber, SubscriberEvent, Value, open_any},
-    command::{Arg, Command, LARGEST_REPLY},
+    command::{Arg, Command, LARGEST_LOCK_REPLY},
     durability::Durability,
     error::{ClientError, ServerError, within},
     limit::{Limit, Limited, Purpose, ReplyScanner, Socket},

@@ -55,7 +55,7 @@ pub struct Limit {
     large: AtomicU64,
     /// How many unanswered commands allow a reply of any size.
     unlimited: AtomicU64,
-    violation: OnceLock<&'static str>,
+    failure: OnceLock<String>,
 }
 
 /// A connection that can be read and written.
@@ -115,9 +115,9 @@ impl Limit {
         self.counter(size).map(|count| count.fetch_sub(1, Ordering::AcqRel));
     }
 
-    /// The error if the server has exceeded a limit. Client libraries report only that the connection has closed.
-    pub fn violation(&self) -> Option<ClientError> {
-        let reason = *self.violation.get()?;
+    /// Why reading has failed, if it has. Client libraries report only that the connection has closed.
+    pub fn failure(&self) -> Option<ClientError> {
+        let reason = self.failure.get()?.as_str();
         let kind = if reason == NOT_RESP { FailureKind::Protocol } else { FailureKind::Closed };
         Some(ClientError::new(kind, reason))
     }
@@ -147,13 +147,14 @@ impl AsyncRead for Limited {
             ready!(pin!(yield_now()).poll(context));
         }
         let before = buffer.filled().len();
-        ready!(self.stream.as_mut().poll_read(context, buffer))?;
+        let read = ready!(self.stream.as_mut().poll_read(context, buffer));
         let bytes = &buffer.filled()[before..];
         self.is_flooded = self.purpose == Purpose::Subscriptions && bytes.len() > 1024;
-        let Err(reason) = self.check(bytes) else { return Poll::Ready(Ok(())) };
-        buffer.set_filled(before);
-        let _ = self.limit.violation.set(reason);
-        Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, reason)))
+        let checked = read.and_then(|()| self.check(bytes).map_err(io::Error::other));
+        Poll::Ready(checked.inspect_err(|error| {
+            buffer.set_filled(before);
+            self.limit.failure.get_or_init(|| error.to_string());
+        }))
     }
 }
 
@@ -164,8 +165,11 @@ impl AsyncWrite for Limited {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = ready!(self.stream.as_mut().poll_write(context, bytes))?;
-        // Each command begins with `*`. Arguments can contain more of them, but an upper bound is enough.
-        let commands = memchr::memchr_iter(b'*', &bytes[..written]).count();
+        // A command begins with `*`, except for the `HELLO` of `fred`. Arguments can contain these too, but an upper
+        // bound is enough.
+        let starts = memchr::memchr2_iter(b'*', b'H', &bytes[..written]);
+        let commands =
+            starts.filter(|&at| bytes[at] == b'*' || bytes[at..].starts_with(b"HELLO ")).count();
         self.expected = self.expected.saturating_add(commands as u64);
         Poll::Ready(Ok(written))
     }

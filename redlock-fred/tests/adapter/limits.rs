@@ -1,4 +1,4 @@
-//! Known limitations of `fred`. If this test fails, `fred` has fixed the limitation: update the
+//! Known limitations of `fred`. If a test fails, `fred` has fixed the limitation: update the
 //! documentation of `FredNode`, and `docs/security.md`.
 
 use std::{env, process::Command};
@@ -6,7 +6,7 @@ use std::{env, process::Command};
 use redlock_core::LockNode;
 use redlock_testkit::server::{Answer, FakeServer, Server};
 
-use crate::common::{Node, patient, resource};
+use crate::common::{Node, patient, resource, settings};
 
 /// `fred` parses nested arrays recursively and overflows the stack, so the test runs itself in a
 /// child process.
@@ -26,4 +26,12 @@ async fn nested_arrays_from_a_cluster_end_the_process() {
     let output = child.env(URL, fake.url()).output().unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(errors.contains("has overflowed its stack"), "{errors}");
+}
+
+#[tokio::test]
+async fn a_node_without_the_relay_accepts_a_large_reply() {
+    let server = Server::start().unwrap();
+    let node = patient(Node::without_relay(settings(&server)).unwrap());
+    let config = node.shared_config(&resource("r"), &"x".repeat(2_000_000)).await.unwrap();
+    assert_eq!(config.len(), 2_000_000);
 }

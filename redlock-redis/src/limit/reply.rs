@@ -3,6 +3,7 @@
 /// Tracks the size of the current RESP reply without storing it.
 #[derive(Default)]
 pub struct ReplyScanner {
+    /// When `fred` parses RESP3, it takes `$-1` and `*-1` for the beginning of a value without a size limit.
     pub(crate) rejects_resp2_nil: bool,
     /// For each unfinished array or map, the number of values that are expected after it.
     nesting: Vec<u64>,
@@ -10,6 +11,10 @@ pub struct ReplyScanner {
     size: u64,
     /// The number of values still expected in the current reply.
     values: u64,
+    /// The number of elements that the arrays of the current reply have declared.
+    elements: u64,
+    /// The current line, if it is an error.
+    error: Vec<u8>,
     /// How many bytes of the current string are still to come.
     string: u64,
     /// The RESP type byte of the current line.
@@ -52,6 +57,7 @@ impl ReplyScanner {
                         (self.kind, self.number, self.is_negative) = (Some(byte), 0, false)
                     }
                     (Some(kind), b'\n') if self.previous == b'\r' => self.end_line(kind),
+                    (Some(b'-'), _) => self.error.push(byte),
                     (Some(_), b'-') => self.is_negative = true,
                     (Some(_), b'0'..=b'9') => {
                         let digit = u64::from(byte - b'0');
@@ -63,11 +69,11 @@ impl ReplyScanner {
             }
             // Each value still expected needs at least three bytes: a type byte and CRLF.
             let size = self.size.saturating_add(self.values.saturating_mul(3));
-            if size > limit || self.nesting.len() > DEEPEST {
+            if size > limit || self.nesting.len() > DEEPEST || self.elements > MOST_ELEMENTS {
                 return Err(TOO_LARGE);
             }
             if self.values == 0 && self.string == 0 && self.kind.is_none() {
-                self.size = 0;
+                (self.size, self.elements) = (0, 0);
                 return Ok(Some(length - bytes.len()));
             }
         }
@@ -76,6 +82,9 @@ impl ReplyScanner {
 
     fn end_line(&mut self, mut kind: u8) {
         self.kind = None;
+        // An attribute, or an error that is not UTF-8, makes `fred` parse RESP3 even on a RESP2 connection.
+        self.rejects_resp2_nil |= kind == b'|'
+            || (kind == b'-' && String::from_utf8(std::mem::take(&mut self.error)).is_err());
         match (self.is_negative, kind, self.number) {
             // Nil.
             (true, b'$' | b'*', 1) if !self.rejects_resp2_nil => kind = b'_',
@@ -84,12 +93,14 @@ impl ReplyScanner {
             _ => {}
         }
         let values = match kind {
+            b'~' | b'%' | b'|' if self.number > LARGEST_MAP => u64::MAX,
             b'*' | b'~' | b'>' => self.number,
             b'%' => self.number.saturating_mul(2),
             // A RESP3 attribute has key-value pairs, followed by the value that it describes.
             b'|' => self.number.saturating_mul(2).saturating_add(1),
             _ => 0,
         };
+        self.elements = self.elements.saturating_add(values);
         let later = self.values.saturating_sub(1);
         self.values = later.saturating_add(values);
         match values {
@@ -105,6 +116,12 @@ impl ReplyScanner {
 
 /// The limit for nested arrays, which client libraries parse recursively. The reply to `HELLO` has four levels.
 const DEEPEST: usize = 16;
+
+/// A parsed element takes far more memory than its bytes. A page of a listing has a few hundred.
+const MOST_ELEMENTS: u64 = 10_000;
+
+/// The limit for maps and sets. A server can choose keys with the same hash, which takes quadratic time.
+const LARGEST_MAP: u64 = 64;
 
 pub(crate) const NOT_RESP: &str = "the reply is not in the protocol of Redis";
 const TOO_LARGE: &str = "the reply is too large";
@@ -165,6 +182,21 @@ mod tests {
         let mut reply = ReplyScanner { rejects_resp2_nil: true, ..ReplyScanner::default() };
         assert_eq!(reply.check(b"_\r\n:-1\r\n", 30), Ok(()));
         assert_eq!(reply.check(b"*-1\r\n", 30), Err(TOO_LARGE));
+    }
+
+    #[test]
+    fn replies_that_are_expensive_to_parse_are_rejected() {
+        let check = |bytes: &[u8]| ReplyScanner::default().check(bytes, u64::MAX);
+        for (good, bad) in [
+            (&b"~64\r\n"[..], &b"~65\r\n"[..]),
+            (b"%64\r\n", b"%65\r\n"),
+            (b"*5000\r\n*5000\r\n", b"*5000\r\n*5001\r\n"),
+            (b"|0\r\n_\r\n", b"|0\r\n*-1\r\n"),
+            (b"-\xc3\xa4\r\n*-1\r\n", b"-\xff\r\n*-1\r\n"),
+        ] {
+            assert_eq!((check(good), check(bad)), (Ok(()), Err(TOO_LARGE)), "{bad:?}");
+        }
+        assert_eq!(check(&b"*1\r\n:1\r\n".repeat(20_000)), Ok(()));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use std::{env, fs, process::Command, time::Duration};
 
+use futures::FutureExt;
 use redlock_core::{FailureKind, LockNode, Redlock};
 use redlock_testkit::{
     NodeExt,
@@ -151,4 +152,17 @@ async fn replies_about_a_lock_have_a_lower_limit_than_others() {
         assert!(error.to_string().contains("too large"), "{error}");
     }
     assert!(nodes[4].list("", None).await.unwrap_err().to_string().contains("xxx"));
+}
+
+#[tokio::test]
+async fn a_cancelled_command_keeps_its_limit_only_until_its_reply() {
+    let server = Server::start().unwrap();
+    let fake = FakeServer::start(&server).unwrap();
+    let (node, name, large) = (open(&fake.url()), resource("config"), "x".repeat(20_000));
+    node.shared_config(&name, &large).await.unwrap();
+    assert!(node.shared_config(&name, &large).now_or_never().is_none());
+    assert!(votes(&node).await);
+    fake.answer("SET", Answer::Bytes(format!("-ERR {large}\r\n").leak().as_bytes()));
+    let error = node.acquire(&resource("r"), &token("mine"), ttl(HOUR)).await.unwrap_err();
+    assert!(error.to_string().contains("too large"), "{error}");
 }
