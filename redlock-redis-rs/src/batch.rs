@@ -1,8 +1,11 @@
 //! Sends commands over a connection that the `redis` crate drives itself: [`Batcher`].
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
@@ -87,7 +90,7 @@ impl Batcher {
 impl Shared {
     async fn run(self: Arc<Self>, mut queue: mpsc::UnboundedReceiver<Queued>) {
         let (mut unsent, mut batches) =
-            (Vec::new(), FuturesUnordered::<BoxFuture<'_, bool>>::new());
+            (VecDeque::new(), FuturesUnordered::<BoxFuture<'_, bool>>::new());
         loop {
             tokio::select! {
                 biased;
@@ -96,7 +99,7 @@ impl Shared {
                     if self.unanswered.load(Ordering::Acquire) > LOAD_OF_ONE_CALLER {
                         yield_now().await;
                     }
-                    unsent.push(first);
+                    unsent.push_back(first);
                     unsent.extend(std::iter::from_fn(|| queue.try_recv().ok()));
                 }
             }

@@ -1,6 +1,6 @@
 //! Connections of the `redis` crate: [`RedisClient`].
 
-use std::{fmt, future::Future, sync::Arc, time::Duration};
+use std::{fmt, future::Future, pin::pin, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, StreamExt,
@@ -108,8 +108,7 @@ impl Client for RedisClient {
             let (batcher, task) = Batcher::new(connection, Arc::default());
             return Ok(Opened { connection: RedisConnection::Multiplexed(batcher), task });
         };
-        let login = log_in(server.redis_settings(), &mut stream).await;
-        login.map_err(|error| stream.limit().failure().unwrap_or_else(|| client_error(error)))?;
+        log_in(server.redis_settings(), &mut stream).await?;
         let (queue, task) = CommandQueue::new(stream.into_inner());
         Ok(Opened { connection: RedisConnection::Server(queue), task })
     }
@@ -226,13 +225,22 @@ impl Subscriber for RedisSubscriber {
 }
 
 /// Lets the `redis` crate log in and select the database. It keeps the stream that it is given, so it gets a pipe.
-async fn log_in(settings: &RedisConnectionInfo, stream: &mut Limited) -> RedisResult<()> {
+async fn log_in(settings: &RedisConnectionInfo, stream: &mut Limited) -> Result<(), ClientError> {
     let (mut ours, theirs) = duplex(4096);
     let login = MultiplexedConnection::new_with_config(settings, theirs, without_timeouts());
-    tokio::select! {
-        login = login => login.map(drop),
-        Err(error) = copy_bidirectional(&mut ours, stream) => Err(error.into()),
-    }
+    let mut login = pin!(login);
+    let result = tokio::select! {
+        result = &mut login => result,
+        _ = copy_bidirectional(&mut ours, stream) => {
+            // The server may have sent the reason before it closed the connection.
+            drop(ours);
+            login.await
+        }
+    };
+    result.map(drop).map_err(|error| match stream.limit().failure() {
+        Some(failure) if error.is_io_error() => failure,
+        _ => client_error(error),
+    })
 }
 
 /// Lets the `redis` crate open the socket.

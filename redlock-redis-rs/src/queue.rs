@@ -45,6 +45,8 @@ struct Shared {
 struct Queue {
     bytes: Vec<u8>,
     callers: Vec<Caller>,
+    /// The number of bytes that have left the queue.
+    taken: u64,
     /// Reused for each command.
     encoder: Cmd,
     /// The recent peak of unanswered commands.
@@ -56,6 +58,10 @@ struct Queue {
 struct Wire {
     socket: Pin<Box<dyn Socket>>,
     unwritten: VecDeque<u8>,
+    /// The number of bytes that were ever written.
+    written: u64,
+    /// Prevents further writes. TLS may keep the bytes of a write that fails, so they could be sent twice.
+    error: Option<io::Error>,
     /// The beginning of the next reply.
     received: Vec<u8>,
     scanner: ReplyScanner,
@@ -66,6 +72,8 @@ struct Wire {
 struct Caller {
     /// `None` after the timeout.
     answer: Option<oneshot::Sender<Answer>>,
+    /// The number of bytes in all earlier commands.
+    position: u64,
     since: Instant,
     timeout: Option<Duration>,
     largest_reply: u64,
@@ -74,8 +82,16 @@ struct Caller {
 impl CommandQueue {
     /// Returns the queue and the task that serves it. Dropping the task closes the socket.
     pub(crate) fn new(socket: Pin<Box<dyn Socket>>) -> (Self, BoxFuture<'static, ()>) {
-        let (unwritten, received, scanner, callers) = Default::default();
-        let wire = Mutex::new(Some(Wire { socket, unwritten, received, scanner, callers }));
+        let (unwritten, written, error, received, scanner, callers) = Default::default();
+        let wire = Mutex::new(Some(Wire {
+            socket,
+            unwritten,
+            written,
+            error,
+            received,
+            scanner,
+            callers,
+        }));
         let shared = Arc::new(Shared { queue: Mutex::default(), wire, task: AtomicWaker::new() });
         let running = scopeguard::guard(Arc::clone(&shared), |shared| shared.close());
         (Self(shared), async move { running.run().await }.boxed())
@@ -84,10 +100,8 @@ impl CommandQueue {
     /// Queues a command, and returns a future for the answer.
     pub(crate) fn send(&self, command: &Command<'_>) -> impl Future<Output = Answer> + use<> {
         let (answer, answered) = oneshot::channel();
-        let (timeout, largest_reply) = (command.timeout(), command.largest_reply());
-        let caller = Caller { answer: Some(answer), since: Instant::now(), timeout, largest_reply };
         let mut queue = lock(&self.0.queue);
-        queue.push(command, caller);
+        queue.push(command, answer);
         let (count, batch_size) = (queue.callers.len(), queue.batch_size());
         drop(queue);
         let needs_task = if count >= batch_size { !self.0.try_write() } else { count == 1 };
@@ -106,10 +120,11 @@ impl Shared {
     /// Writes the queue without waiting. Returns `false` if the task has to continue, or to start its timer.
     fn try_write(&self) -> bool {
         let Ok(mut wire) = self.wire.try_lock() else { return false };
-        wire.as_mut().is_some_and(|wire| {
-            let written = wire.poll_write(&self.queue, &mut Context::from_waker(Waker::noop()));
-            matches!(written, Poll::Ready(Ok(()))) && wire.callers.timer.is_some()
-        })
+        let Some(wire) = &mut *wire else { return false };
+        let mut context = Context::from_waker(Waker::noop());
+        let Poll::Ready(result) = wire.poll_write(&self.queue, &mut context) else { return false };
+        wire.error = result.err();
+        wire.error.is_none() && wire.callers.timer.is_some()
     }
 
     async fn run(&self) {
@@ -126,10 +141,11 @@ impl Shared {
             let written = wire.poll_write(&self.queue, context);
             // Read even after a failed write, because the server may have sent the reason.
             match (wire.poll_read(context), written) {
-                (Poll::Ready(Err(error)), _) | (_, Poll::Ready(Err(error))) => {
+                (_, Poll::Ready(Err(error))) | (Poll::Ready(Err(error)), _) => {
                     while !wire.callers.waiting.is_empty() {
                         wire.callers.answer(Err(ClientError::closed(error.to_string())));
                     }
+                    wire.error = Some(error);
                     Poll::Ready(())
                 }
                 _ => {
@@ -151,13 +167,19 @@ impl Shared {
 }
 
 impl Queue {
-    /// Drops the caller if the connection is closed.
-    fn push(&mut self, command: &Command<'_>, caller: Caller) {
+    /// Drops `answer` if the connection is closed.
+    fn push(&mut self, command: &Command<'_>, answer: oneshot::Sender<Answer>) {
         if !self.is_closed {
+            self.callers.push(Caller {
+                answer: Some(answer),
+                position: self.taken + self.bytes.len() as u64,
+                since: Instant::now(),
+                timeout: command.timeout(),
+                largest_reply: command.largest_reply(),
+            });
             self.encoder.clear();
             add_arguments(&mut self.encoder, command);
             self.encoder.write_packed_command(&mut self.bytes);
-            self.callers.push(caller);
         }
     }
 
@@ -177,11 +199,13 @@ impl Wire {
         queue: &Mutex<Queue>,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
+        self.error.take().map_or(Ok(()), Err)?;
         let mut queue = lock(queue);
         if !queue.callers.is_empty() {
             self.unwritten.extend(&queue.bytes);
             self.callers.waiting.extend(queue.callers.drain(..));
             queue.load = self.callers.waiting.len().max(queue.load / 2);
+            queue.taken += queue.bytes.len() as u64;
             queue.bytes.clear();
             if queue.bytes.capacity() > LARGEST_IDLE_BUFFER {
                 (queue.bytes, queue.encoder) = Default::default();
@@ -191,7 +215,7 @@ impl Wire {
         while !self.unwritten.is_empty() {
             match ready!(self.socket.as_mut().poll_write(context, self.unwritten.as_slices().0))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => drop(self.unwritten.drain(..written)),
+                count => self.written += self.unwritten.drain(..count).len() as u64,
             }
         }
         self.unwritten.shrink_to(LARGEST_IDLE_BUFFER);
@@ -209,11 +233,13 @@ impl Wire {
             while scanned < self.received.len() {
                 // A push message of RESP3 answers no command.
                 let caller = self.callers.waiting.front().filter(|_| self.received[start] != b'>');
-                let limit = caller.map(|caller| caller.largest_reply);
+                let limit = caller
+                    .filter(|caller| caller.position < self.written)
+                    .map(|caller| caller.largest_reply);
                 let length = self.scanner.scan(&self.received[scanned..], limit);
                 let Some(length) = length.map_err(io::Error::other)? else { break };
                 scanned += length;
-                self.callers.answer(parse(&self.received[start..scanned]));
+                self.callers.answer(parse(&self.received[start..scanned])?);
                 start = scanned;
             }
             if start > 0 {
@@ -247,7 +273,12 @@ impl Callers {
 
     /// Gives an error to the callers that have waited too long.
     fn poll_timeouts(&mut self, context: &mut Context<'_>) {
-        while self.timer.as_mut().is_none_or(|timer| timer.poll_unpin(context).is_ready()) {
+        // Reading a large reply can use up the budget of the task.
+        while self
+            .timer
+            .as_mut()
+            .is_none_or(|timer| unconstrained(timer).poll_unpin(context).is_ready())
+        {
             self.timer = None;
             let Some(caller) = self.waiting.get_mut(self.skipped) else { return };
             let waited = caller.since.elapsed();
@@ -277,13 +308,14 @@ pub(crate) fn batch_size(unanswered: usize) -> usize {
     (unanswered / 2).clamp(32, 128)
 }
 
-fn parse(reply: &[u8]) -> Answer {
+/// Fails if the reply is malformed, because it is then unknown where the next one begins.
+fn parse(reply: &[u8]) -> io::Result<Answer> {
     // The replies to the acquire and the release of a free lock need no parser.
-    match reply {
+    Ok(match reply {
         b"+OK\r\n" => Ok(Value::Okay),
         b":-2\r\n" => Ok(Value::Int(-2)),
-        _ => answer(redis::parse_redis_value(reply)),
-    }
+        _ => answer(Ok(redis::parse_redis_value(reply).map_err(io::Error::other)?)),
+    })
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -1,12 +1,21 @@
 //! The order, the timeouts and the replies of commands on both kinds of connection.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    io,
+    pin::Pin,
+    sync::{Arc, Mutex},
+    task::{Context, Poll},
+    time::Duration,
+};
 
 use futures::{FutureExt, future::join_all};
 use redis::{RedisConnectionInfo, aio::MultiplexedConnection};
 use redlock_redis::{ClientError, Command, Connection, Value};
 use tokio::{
-    io::{AsyncBufReadExt, AsyncWriteExt, BufReader, DuplexStream, duplex},
+    io::{
+        AsyncBufReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter, DuplexStream, duplex,
+        join,
+    },
     task::coop::consume_budget,
     time::{Instant, sleep},
 };
@@ -46,7 +55,8 @@ enum Kind {
 
 async fn connect(kind: Kind, stream: DuplexStream) -> RedisConnection {
     if let Kind::Queue = kind {
-        let (queue, task) = CommandQueue::new(Box::pin(stream));
+        // Like TLS, this stream must be flushed.
+        let (queue, task) = CommandQueue::new(Box::pin(BufWriter::with_capacity(64, stream)));
         tokio::spawn(task);
         return RedisConnection::Server(queue);
     }
@@ -196,12 +206,14 @@ async fn a_command_after_a_pause_has_a_timeout() {
 }
 
 #[tokio::test]
-async fn a_push_message_is_not_taken_for_a_reply() {
-    let (ours, mut theirs) = duplex(1024);
-    let queue = connect(Kind::Queue, ours).await;
-    let (first, second) = (get(&queue, 1), get(&queue, 2));
-    theirs.write_all(b">1\r\n+news\r\n+OK\r\n").await.unwrap();
-    assert!(first.await.is_err() && second.await.is_err());
+async fn no_reply_counts_after_a_push_message_or_a_malformed_reply() {
+    for bytes in [">1\r\n+news\r\n+OK\r\n", "*x\r\n+OK\r\n", "$0\r\nxx+OK\r\n"] {
+        let (ours, mut theirs) = duplex(1024);
+        let queue = connect(Kind::Queue, ours).await;
+        let (first, second) = (get(&queue, 1), get(&queue, 2));
+        theirs.write_all(bytes.as_bytes()).await.unwrap();
+        assert!(first.await.is_err() && second.await.is_err(), "{bytes:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -226,4 +238,62 @@ async fn callers_on_many_threads_get_their_own_replies() {
         };
         join_all((0..tasks).map(start)).await.into_iter().for_each(Result::unwrap);
     }
+}
+
+#[tokio::test]
+async fn a_reply_to_a_command_that_was_not_written_is_rejected() {
+    let (ours, mut theirs) = duplex(10);
+    let (queue, task) = CommandQueue::new(Box::pin(ours));
+    let [first, second] = [(); 2].map(|()| queue.send(&Command::new("PING")));
+    theirs.write_all(b"+OK\r\n+OK\r\n").await.unwrap();
+    tokio::spawn(task);
+    assert!(first.await.is_ok() && second.await.is_err());
+}
+
+/// Records the size of each write.
+#[derive(Clone, Default)]
+struct Writes {
+    sizes: Arc<Mutex<Vec<usize>>>,
+    error: Option<io::ErrorKind>,
+}
+
+impl AsyncWrite for Writes {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.sizes.lock().unwrap().push(bytes.len());
+        Poll::Ready(self.error.map_or(Ok(bytes.len()), |error| Err(error.into())))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+#[tokio::test]
+async fn nothing_is_written_after_a_write_has_failed() {
+    let writes = Writes { error: Some(io::ErrorKind::OutOfMemory), ..Writes::default() };
+    let (silent, _theirs) = duplex(1);
+    let (queue, task) = CommandQueue::new(Box::pin(join(silent, writes.clone())));
+    let answers = [(); 3].map(|()| queue.send(&Command::new("PING")));
+    task.await;
+    assert!(join_all(answers).await.iter().all(Result::is_err));
+    assert_eq!(writes.sizes.lock().unwrap().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_connection_writes_batches() {
+    let (writes, (silent, _theirs)) = (Writes::default(), duplex(1));
+    let (queue, task) = CommandQueue::new(Box::pin(join(silent, writes.clone())));
+    tokio::spawn(task);
+    let ping = Command::new("PING").within(Duration::from_secs(1));
+    join_all((0..50).map(|_| queue.send(&ping))).await;
+    let expected = [1, 1, 1, 1, 32, 14].map(|count| count * "*1\r\n$4\r\nPING\r\n".len());
+    assert_eq!(*writes.sizes.lock().unwrap(), expected);
 }
