@@ -23,7 +23,7 @@ impl FredNode {
     /// Creates a node for the server, sentinels or cluster in this configuration, with its user,
     /// password and TLS settings.
     ///
-    /// `fail_fast` has no effect.
+    /// `fail_fast` has no effect. With a credential provider or with mocks, use [`without_relay`](Self::without_relay).
     ///
     /// # Errors
     ///
