@@ -65,6 +65,8 @@ impl Relay {
         };
         let send = async {
             let _ = copy(&mut commands, &mut to_server).await;
+            // No further command will arrive, so the server must close the connection.
+            let _ = to_server.shutdown().await;
             // Keep reading, so that `fred` does not block before it has seen the last reply.
             copy(&mut commands, &mut sink()).await
         };
