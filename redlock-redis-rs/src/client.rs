@@ -224,7 +224,8 @@ impl Subscriber for RedisSubscriber {
     }
 }
 
-/// Lets the `redis` crate log in and select the database. It keeps the stream that it is given, so it gets a pipe.
+/// Lets the `redis` crate log in and select the database. The crate never returns a stream, so it logs in through
+/// a pipe to ours.
 async fn log_in(settings: &RedisConnectionInfo, stream: &mut Limited) -> Result<(), ClientError> {
     let (mut ours, theirs) = duplex(4096);
     let login = MultiplexedConnection::new_with_config(settings, theirs, without_timeouts());

@@ -58,7 +58,7 @@ struct Queue {
 struct Wire {
     socket: Pin<Box<dyn Socket>>,
     unwritten: VecDeque<u8>,
-    /// The number of bytes that were ever written.
+    /// The number of bytes written so far.
     written: u64,
     /// Prevents further writes. TLS may keep the bytes of a write that fails, so they could be sent twice.
     error: Option<io::Error>,
@@ -231,7 +231,7 @@ impl Wire {
                 return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
             }
             while scanned < self.received.len() {
-                // A push message of RESP3 answers no command.
+                // A RESP3 push message is not a reply to any command.
                 let caller = self.callers.waiting.front().filter(|_| self.received[start] != b'>');
                 let limit = caller
                     .filter(|caller| caller.position < self.written)
