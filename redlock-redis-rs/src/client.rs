@@ -2,24 +2,22 @@
 
 use std::{fmt, future::Future, pin::pin, sync::Arc, time::Duration};
 
-use futures::{
-    FutureExt, StreamExt,
-    future::{self, join_all},
-};
+use futures::{FutureExt, future};
 use redis::{
     AsyncConnectionConfig, Cmd, ConnectionAddr, ConnectionInfo, ErrorKind, ProtocolVersion,
-    RedisConnectionInfo, RedisError, RedisResult,
-    aio::{MultiplexedConnection, PubSub, PubSubSink, PubSubStream},
+    RedisConnectionInfo, RedisError, RedisResult, aio::MultiplexedConnection,
     io::tcp::socket2::TcpKeepalive,
 };
 use redlock_core::FailureKind;
 use redlock_redis::{
     Arg, Client, ClientError, Command, Connection, Limited, Opened, Purpose, ServerAddress,
-    ServerError, ServerUrl, Subscriber, SubscriberEvent, UrlError, UrlProblem, Value,
+    ServerError, ServerUrl, UrlError, UrlProblem, Value,
 };
 use tokio::io::{copy_bidirectional, duplex};
 
-use crate::{batch::Batcher, queue::CommandQueue, socket::open_stream};
+use crate::{
+    batch::Batcher, queue::CommandQueue, socket::open_stream, subscriber::RedisSubscriber,
+};
 
 pub(crate) type Answer = Result<Value, ClientError>;
 
@@ -119,10 +117,8 @@ impl Client for RedisClient {
 
     async fn subscriber(&self, _: Duration) -> Result<RedisSubscriber, ClientError> {
         // All servers of a cluster receive what is published on one of them.
-        let subscribers = self.servers.iter().map(|server| subscriber(server).boxed());
-        let (subscriber, _) = future::select_ok(subscribers).await.map_err(client_error)?;
-        let (sink, messages) = subscriber.split();
-        Ok(RedisSubscriber { sink, messages })
+        let subscribers = self.servers.iter().map(|server| RedisSubscriber::open(server).boxed());
+        Ok(future::select_ok(subscribers).await?.0)
     }
 
     fn with_address(&self, host: &str, port: u16) -> Self {
@@ -185,48 +181,12 @@ impl Connection for RedisConnection {
     }
 }
 
-/// A connection for published messages.
-pub struct RedisSubscriber {
-    sink: PubSubSink,
-    messages: PubSubStream,
-}
-
-impl Subscriber for RedisSubscriber {
-    async fn subscribe(
-        &mut self,
-        channels: &[String],
-    ) -> Result<Vec<Result<(), ClientError>>, ClientError> {
-        // One command for each channel, because permissions may allow only some of them.
-        let subscribed = join_all(channels.iter().map(|channel| {
-            let mut sink = self.sink.clone();
-            async move { answered(sink.subscribe(channel).await) }
-        }));
-        subscribed.await.into_iter().collect()
-    }
-
-    async fn unsubscribe(&mut self, channels: &[String]) -> Result<(), ClientError> {
-        // A rejected `UNSUBSCRIBE` is harmless: messages on channels without waiters are ignored.
-        answered(self.sink.unsubscribe(channels).await).map(drop)
-    }
-
-    async fn ping(&mut self) -> Result<(), ClientError> {
-        answered(self.sink.ping::<redis::Value>().await).map(drop)
-    }
-
-    async fn next(&mut self) -> SubscriberEvent {
-        match self.messages.next().await {
-            Some(message) => SubscriberEvent::Message {
-                channel: message.get_channel_name().to_owned(),
-                payload: message.get_payload_bytes().to_vec(),
-            },
-            None => SubscriberEvent::Closed,
-        }
-    }
-}
-
 /// Lets the `redis` crate log in and select the database. The crate never returns a stream, so it logs in through
 /// a pipe to ours.
-async fn log_in(settings: &RedisConnectionInfo, stream: &mut Limited) -> Result<(), ClientError> {
+pub(crate) async fn log_in(
+    settings: &RedisConnectionInfo,
+    stream: &mut Limited,
+) -> Result<(), ClientError> {
     let (mut ours, theirs) = duplex(4096);
     let login = MultiplexedConnection::new_with_config(settings, theirs, without_timeouts());
     let mut login = pin!(login);
@@ -250,13 +210,6 @@ pub(crate) async fn connect_unlimited(
 ) -> RedisResult<MultiplexedConnection> {
     let client = redis::Client::open(server.clone())?;
     client.get_multiplexed_async_connection_with_config(&without_timeouts()).await
-}
-
-async fn subscriber(server: &ConnectionInfo) -> RedisResult<PubSub> {
-    match open_stream(server, Purpose::Subscriptions).await? {
-        Some(stream) => PubSub::new(server.redis_settings(), stream).await,
-        None => redis::Client::open(server.clone())?.get_async_pubsub().await,
-    }
 }
 
 /// Disables the timeouts of the `redis` crate, because the node applies its own.
@@ -385,14 +338,6 @@ fn value(value: redis::Value) -> Value {
         redis::Value::VerbatimString { text, .. } => Value::Bytes(text.into_bytes()),
         redis::Value::Array(values) => Value::Array(values.into_iter().map(self::value).collect()),
         _ => Value::Other,
-    }
-}
-
-/// Returns the answer of the server, which can be an error. Fails if there was no answer.
-fn answered<T>(result: RedisResult<T>) -> Result<Result<T, ClientError>, ClientError> {
-    match result.map_err(client_error) {
-        answer @ (Ok(_) | Err(ClientError::Server(_))) => Ok(answer),
-        Err(error) => Err(error),
     }
 }
 

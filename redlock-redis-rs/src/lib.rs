@@ -74,6 +74,7 @@ mod node;
 mod pool;
 mod queue;
 mod socket;
+mod subscriber;
 #[cfg(test)]
 mod tests;
 

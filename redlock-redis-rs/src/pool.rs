@@ -20,11 +20,12 @@ use tokio::{task::JoinSet, time::timeout};
 use crate::{
     batch::Batcher,
     client::{
-        RedisClient, RedisConnection, RedisSubscriber, client_error, connect_unlimited,
-        connection_info, without_timeouts,
+        RedisClient, RedisConnection, client_error, connect_unlimited, connection_info,
+        without_timeouts,
     },
     queue::lock,
     socket::open_stream,
+    subscriber::RedisSubscriber,
 };
 
 define_node! {

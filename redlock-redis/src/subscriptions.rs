@@ -87,7 +87,10 @@ impl<S: Subscriber> Hub<S> {
             tokio::select! {
                 biased;
                 event = self.subscriber.next() => {
-                    self.heard = Instant::now();
+                    // Messages do not keep a connection open that no waiter needs.
+                    if !is_idle {
+                        self.heard = Instant::now();
+                    }
                     match event {
                         SubscriberEvent::Message { channel, payload } => {
                             let waiters = self.channels.get_mut(&channel);

@@ -3,21 +3,22 @@
 
 use std::{env, fs, process::Command, time::Duration};
 
-use futures::FutureExt;
+use futures::{FutureExt, StreamExt};
 use redlock_core::{FailureKind, LockNode, Redlock};
 use redlock_testkit::{
     NodeExt,
     server::{Answer, FakeServer, Server, Servers},
 };
+use tokio::time::timeout;
 
 use crate::common::{HOUR, Node, PATIENCE, node, open, resource, token, ttl, until, votes};
 
 const SHORT: Duration = Duration::from_millis(200);
 
-/// The memory of this process, in megabytes.
-fn memory() -> u64 {
+/// The most memory that this process has used so far, in megabytes.
+fn peak_memory() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
     line.trim().strip_suffix(" kB").unwrap().parse::<u64>().unwrap() / 1024
 }
 
@@ -59,31 +60,62 @@ async fn a_hostile_server_harms_neither_the_process_nor_the_other_servers() {
         return;
     }
     let servers = Servers::start(3).unwrap();
+    let before = peak_memory();
     for (number, answer) in Answer::HOSTILE.into_iter().enumerate() {
         // The server misbehaves either from the first command, or only after the handshake.
         for commands in [&[""][..], &["EVAL", "EVALSHA", "SET", "SUBSCRIBE"]] {
-            let fake = FakeServer::start(&servers[2]).unwrap();
-            let hostile = Node::open(&fake.url()).unwrap();
-            let hostile = hostile.connect_timeout(SHORT).response_timeout(SHORT);
-            if commands != [""] {
-                until(PATIENCE, || votes(&hostile)).await;
-            }
-            commands.iter().for_each(|command| fake.answer(command, answer));
-            let before = memory();
-            let redlock = Redlock::builder().node(node(&servers[0])).node(node(&servers[1]));
-            // The other servers may be slow, because the machine is busy.
-            let redlock = redlock.node(hostile.clone()).node_timeout(PATIENCE).ttl(10 * PATIENCE);
-            let redlock = redlock.build().unwrap();
-            // The last release of the previous case may not have reached all servers.
-            let name = format!("{number} {commands:?}");
-            for _ in 0..3 {
-                let guard = redlock.lock(&name).await.unwrap();
-                guard.release().await;
-            }
-            expect_harmless_errors(&hostile).await;
-            let after = memory();
+            let case = async |protocol| {
+                let name = format!("{number} {commands:?} {protocol}");
+                lock_despite(answer, commands, protocol, &servers, &name).await;
+            };
+            let cases = timeout(PATIENCE, futures::future::join(case("resp2"), case("resp3")));
+            cases.await.unwrap_or_else(|_| panic!("{answer:?}: a call hangs"));
+            let after = peak_memory();
             assert!(after < before + 64, "{answer:?}: from {before} to {after} MB");
         }
+    }
+}
+
+/// Locks `name` while the third server gives this answer to these commands.
+async fn lock_despite(
+    answer: Answer,
+    commands: &[&str],
+    protocol: &str,
+    servers: &Servers,
+    name: &str,
+) {
+    let fake = FakeServer::start(&servers[2]).unwrap();
+    let hostile = Node::open(&format!("{}?protocol={protocol}", fake.url())).unwrap();
+    let hostile = hostile.connect_timeout(SHORT).response_timeout(SHORT);
+    if commands != [""] {
+        until(PATIENCE, || votes(&hostile)).await;
+    }
+    commands.iter().for_each(|command| fake.answer(command, answer));
+    let redlock = Redlock::builder().node(node(&servers[0])).node(node(&servers[1]));
+    // The other servers may be slow, because the machine is busy.
+    let redlock = redlock.node(hostile.clone()).node_timeout(PATIENCE).ttl(10 * PATIENCE);
+    let redlock = redlock.build().unwrap();
+    let mut fences = Vec::new();
+    for _ in 0..2 {
+        redlock.lock(name).await.unwrap().release().await;
+        let guard = redlock.lock(name).fenced().await.unwrap();
+        fences.push(guard.fence().get());
+        guard.release().await;
+    }
+    // Counters follow the clock, which reaches this number in the year 2112.
+    assert!(fences[0] < fences[1] && fences[1] < 1 << 52, "{answer:?}: {fences:?}");
+    expect_harmless_errors(&hostile).await;
+}
+
+#[tokio::test]
+async fn a_server_that_confirms_subscriptions_without_a_request_is_disconnected() {
+    let server = Server::start().unwrap();
+    let fake = FakeServer::start(&server).unwrap();
+    fake.answer("SUBSCRIBE", Answer::EndlessConfirmations);
+    let node = open(&fake.url()).response_timeout(SHORT);
+    // An error also means that the connection has been closed.
+    if let Ok(mut notifications) = node.subscribe(&resource("r")).await {
+        assert_eq!(timeout(PATIENCE, notifications.next()).await, Ok(None));
     }
 }
 

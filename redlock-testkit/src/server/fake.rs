@@ -52,6 +52,10 @@ pub enum Answer {
     EndlessError,
     /// An endless stream of unsolicited replies.
     Flood,
+    /// Endless confirmations of subscriptions, each for another channel with a long name.
+    EndlessConfirmations,
+    /// The confirmation of a subscription, and then endless messages on its channel.
+    EndlessMessages,
     /// The answer of the real server, after five seconds.
     Late,
     /// No answer at all.
@@ -62,7 +66,7 @@ pub enum Answer {
 
 impl Answer {
     /// Answers that a client must survive.
-    pub const HOSTILE: [Self; 24] = [
+    pub const HOSTILE: [Self; 26] = [
         Self::Bytes(b"+OK\r\n"),
         Self::Bytes(b"+\r\n"),
         Self::Bytes(b":-9223372036854775808\r\n"),
@@ -84,6 +88,8 @@ impl Answer {
         Self::EndlessArray,
         Self::EndlessError,
         Self::Flood,
+        Self::EndlessConfirmations,
+        Self::EndlessMessages,
         Self::Late,
         Self::Silence,
         Self::Closed,
@@ -108,12 +114,28 @@ impl Answer {
             Self::EndlessArray => endless(client, "*2000000000\r\n", ":1\r\n")?,
             Self::EndlessError => endless(client, "-ERR ", "x")?,
             Self::Flood => endless(client, "", "+OK\r\n")?,
+            Self::EndlessConfirmations => {
+                for number in 0_u64.. {
+                    let channel = format!("{number:060000}");
+                    client.write_all(channel_event("subscribe", &channel, ":1").as_bytes())?;
+                }
+            }
+            Self::EndlessMessages => {
+                let channel = words.get(1).map_or("", String::as_str);
+                let message = channel_event("message", channel, "$3\r\n- 1");
+                endless(client, &channel_event("subscribe", channel, ":1"), &message)?;
+            }
             Self::Late => thread::sleep(Duration::from_secs(5)),
             Self::Silence => {}
             Self::Closed => return Ok(false),
         }
         Ok(true)
     }
+}
+
+/// Encodes a confirmation or a message. `value` is already encoded, except for its line end.
+fn channel_event(kind: &str, channel: &str, value: &str) -> String {
+    format!("*3\r\n${}\r\n{kind}\r\n${}\r\n{channel}\r\n{value}\r\n", kind.len(), channel.len())
 }
 
 /// Writes until the client closes the connection.
