@@ -143,8 +143,9 @@ impl<C: Client> Sentinels<C> {
                         return;
                     }
                     // Check again periodically even without a message, in case this sentinel hangs.
-                    if let Ok(SubscriberEvent::Closed) = timeout(WATCH_INTERVAL, news.next()).await
-                    {
+                    let event = timeout(WATCH_INTERVAL, news.next());
+                    let (event, ()) = future::join(event, sleep(SHORTEST_INTERVAL)).await;
+                    if let Ok(SubscriberEvent::Closed) = event {
                         break;
                     }
                 }
@@ -172,3 +173,6 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// How often the sentinels are queried although none has reported a change.
 const WATCH_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A sentinel that floods its channel must not make us flood the others with queries.
+const SHORTEST_INTERVAL: Duration = Duration::from_millis(100);
