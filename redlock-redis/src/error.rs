@@ -63,6 +63,8 @@ impl ServerError {
 /// characters. Control characters are escaped.
 fn readable(text: &str) -> String {
     let text = text.split(", with args beginning with").next().unwrap_or_default();
+    // A password follows this word. It cannot be searched for if only the pool of an application knows it.
+    let text = text.split(" AUTH ").next().unwrap_or_default();
     let is_quote = |character| matches!(character, '\'' | '`' | '"');
     // An apostrophe inside a word does not start a quotation.
     let begins =

@@ -13,7 +13,7 @@ use redlock_redis_rs::{
 };
 use redlock_testkit::{
     NodeExt,
-    server::{Options, Proxy, Server},
+    server::{Answer, FakeServer, Options, Proxy, Server},
 };
 
 use crate::common::{
@@ -368,4 +368,18 @@ async fn a_connection_with_an_unanswered_request_does_not_return_to_the_pool() {
     assert!(!poll_and_drop(node.acquire(&name, &mine, ttl(HOUR)), 20).await);
     drop(node);
     until(PATIENCE, async || pool.status().size == 0).await;
+}
+
+#[tokio::test]
+async fn the_password_of_a_pool_is_not_shown_although_the_node_does_not_know_it() {
+    let server = Options::new().password("w0rd").start().unwrap();
+    let fake = FakeServer::start(&server).unwrap();
+    for answer in [Answer::QuotedArguments, Answer::PlainArguments] {
+        fake.answer("", answer);
+        for protocol in ["resp2", "resp3"] {
+            let pool = pool(format!("{}?protocol={protocol}", fake.url()), 1);
+            let error = patient(PooledNode::from_pool("pool", pool)).check().await.unwrap_err();
+            assert!(!format!("{error} {error:?}").contains("w0rd"), "{error}");
+        }
+    }
 }
