@@ -34,7 +34,7 @@ scripts! {
     /// token.
     ///
     /// The scripts that return another client's token truncate it in the same way.
-    INSPECT = ["scripts/inspect.lua"], "f903e7a80c0df42c77cc26d00352b3e68ad783ab";
+    INSPECT = ["scripts/get.lua", "scripts/inspect.lua"], "b1b9a406c7d35687dc1121b1d726fbd5f5158479";
 
     /// Makes each key exist for at least `ARGV[2]` more milliseconds, if all have this token. Keys without an expiry
     /// stay as they are.
@@ -57,7 +57,7 @@ scripts! {
 
     /// Sets all keys to this token for `ARGV[2]` milliseconds, or none of them. If a key contains
     /// another token, returns that token and its remaining milliseconds.
-    ACQUIRE_ALL = ["scripts/acquire_all.lua"], "1ee78079457e9c85c533192349ba56fdc6bc3f1a";
+    ACQUIRE_ALL = ["scripts/get.lua", "scripts/acquire_all.lua"], "ab786c6dd85650dac2440172db28ec905ed72b09";
 
     /// Sets the key to this token for `ARGV[2]` milliseconds, unless it exists.
     ///
@@ -72,7 +72,7 @@ scripts! {
     /// * `GRANTED`, counter
     /// * `HELD`, counter, remaining milliseconds, token of the holder
     /// * `QUARANTINED`, 1 if the key already has this token, milliseconds until the quarantine ends
-    ACQUIRE = ["scripts/epoch.lua", "scripts/acquire.lua"], "991c0c47de650c54f59f89265d01f8f93ad8dfe6";
+    ACQUIRE = ["scripts/epoch.lua", "scripts/get.lua", "scripts/acquire.lua"], "5e511a24218c9e791c600a027ec5dfec0c982385";
 
     /// Checks the restart quarantine. Returns `GRANTED` or `QUARANTINED`, as
     /// [`ACQUIRE`](Self::ACQUIRE) does. `KEYS[1]` stores the `run_id`.
@@ -91,7 +91,7 @@ scripts! {
 
     /// Deletes the key regardless of its token, and returns the token. Publishes `ARGV[2]` on the
     /// channel `ARGV[1]` in the same way as `RELEASE`. Rejects keys without an expiry.
-    RESET = ["scripts/reset.lua"], "1a52444fd8f6853642493f510e81a646fdd941ed";
+    RESET = ["scripts/get.lua", "scripts/reset.lua"], "7eda82c0e88c00601219a39050fd920d9efdfec4";
 
     /// Sets the key to `ARGV[1]` if it does not exist. Returns its value.
     SHARED_CONFIG = ["scripts/shared_config.lua"], "e9ed9fffe017595eee18dc45a0283e3c1d5e82d1";

@@ -1,4 +1,4 @@
-local value = redis.pcall('GET', KEYS[1])
+local value = get(KEYS[1])
 if type(value) == 'table' then
   return value
 end
@@ -15,7 +15,7 @@ if value and count and redis.call('PTTL', KEYS[2]) < retention / 2 then
   redis.pcall('PEXPIRE', KEYS[2], ARGV[4])
 end
 if value and value ~= ARGV[1] then
-  return {'HELD', count or -1, redis.call('PTTL', KEYS[1]), string.sub(value, 1, 1025)}
+  return {'HELD', count or -1, redis.call('PTTL', KEYS[1]), value}
 end
 if closed > 0 then
   return {'QUARANTINED', value and 1 or 0, math.ceil(closed / 1000)}

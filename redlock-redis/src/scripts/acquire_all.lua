@@ -1,13 +1,13 @@
 local free = {}
 for i = 1, #KEYS do
-  local value = redis.pcall('GET', KEYS[i])
+  local value = get(KEYS[i])
   if type(value) == 'table' then
     return value
   end
   if not value then
     free[#free + 1] = KEYS[i]
   elseif value ~= ARGV[1] then
-    return {string.sub(value, 1, 1025), redis.call('PTTL', KEYS[i])}
+    return {value, redis.call('PTTL', KEYS[i])}
   end
 end
 if #free == 0 then

@@ -1,8 +1,4 @@
-local value = redis.pcall('GETRANGE', KEYS[1], 0, 1024)
-if type(value) ~= 'string' then
-  -- The user may have no permission for GETRANGE.
-  value = redis.pcall('GET', KEYS[1])
-end
+local value = get(KEYS[1])
 if type(value) ~= 'string' then
   return value
 end
@@ -10,4 +6,4 @@ local remaining = redis.call('PTTL', KEYS[1])
 if remaining == -2 then
   return false
 end
-return {string.sub(value, 1, 1025), remaining}
+return {value, remaining}

@@ -1,4 +1,4 @@
-local value = redis.pcall('GET', KEYS[1])
+local value = get(KEYS[1])
 if type(value) ~= 'string' then
   return value
 end

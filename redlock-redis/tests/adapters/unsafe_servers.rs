@@ -167,13 +167,15 @@ async fn a_large_value_with_the_name_of_a_lock_is_not_read() {
     let node = node(&server);
     let script = "redis.call('SET', 'r', string.rep('x', 3000000), 'PX', 600000)";
     server.cmd::<()>(&["EVAL", script, "0"]).unwrap();
+    node.check().await.unwrap();
+    server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
     let sent = || {
         let stats: String = server.cmd(&["INFO", "stats"]).unwrap();
         let line = stats.lines().find_map(|line| line.strip_prefix("total_net_output_bytes:"));
         line.unwrap().parse::<u64>().unwrap()
     };
     let (name, mine, before) = (resource("r"), token("mine"), sent());
-    let set = ResourceSet::new([name.clone(), resource("other")]).unwrap();
+    let set = ResourceSet::new([name.clone(), resource("s")]).unwrap();
     for error in [
         node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err(),
         node.acquire(&set, &mine, ttl(HOUR)).await.unwrap_err(),
@@ -185,4 +187,7 @@ async fn a_large_value_with_the_name_of_a_lock_is_not_read() {
         assert!(error.to_string().contains("its value is not a token"), "{error}");
     }
     assert!(sent() - before < 1_000_000, "the value was sent");
+    // `GET` would copy the value into a script. The only one reads the fencing counter.
+    let stats: String = server.cmd(&["INFO", "commandstats"]).unwrap();
+    assert!(stats.contains("cmdstat_get:calls=1,"), "{stats}");
 }
