@@ -23,24 +23,37 @@ fn redlock(node: impl LockNode, prefix: &str) -> Redlock {
     redlock.key_prefix(prefix).build().unwrap()
 }
 
-#[tokio::test]
-async fn the_documented_users_can_use_all_of_their_locks() {
-    use_locks("locks", "any:", "redlocks:released:{any:r}").await;
-    use_locks("app", "app:", "redlocks:released:{app:r}").await;
-    use_locks("tagged", "{app}:", "redlocks:released={app}:r").await;
+#[test]
+fn the_security_page_has_the_tested_rules() {
+    let rules = |page: &'static str| {
+        let is_rule = |line: &&str| line.starts_with("ACL SETUSER app ") && !line.contains("epoch");
+        page.lines().filter(is_rule).collect::<Vec<_>>()
+    };
+    let tested = rules(include_str!("../../../docs/operating.md"));
+    assert_eq!(rules(include_str!("../../../docs/security.md")), tested);
 }
 
-async fn use_locks(user: &str, prefix: &str, channel: &str) {
+#[tokio::test]
+async fn the_documented_users_can_use_all_of_their_locks() {
+    for (user, prefix) in [("locks", "any:"), ("app", "app:"), ("tagged", "{app}:")] {
+        // Braces change the names of counters and channels.
+        for name in ["r", "{shop}:r", "r}"] {
+            use_locks(user, prefix, name).await;
+        }
+    }
+}
+
+async fn use_locks(user: &str, prefix: &str, name: &str) {
     let server = Server::start().unwrap();
     let url = documented_user(&server, user);
     let clients = [redlock(open(&url), prefix), redlock(open(&url), prefix)];
     clients[0].check().await.unwrap();
-    let holder = clients[0].lock("r").fenced().await.unwrap();
-    let other = clients[1].lock("r").timeout(PATIENCE);
+    let holder = clients[0].lock(name).fenced().await.unwrap();
+    let other = clients[1].lock(name).timeout(PATIENCE);
     let waiting = tokio::spawn(async move { other.await.map(drop) });
     until(PATIENCE, async || {
         let channels: Vec<String> = server.cmd(&["PUBSUB", "CHANNELS", "*"]).unwrap();
-        channels == [channel]
+        !channels.is_empty()
     })
     .await;
     holder.release().await;
@@ -53,22 +66,32 @@ async fn the_documented_user_cannot_change_the_locks_of_others() {
     let server = Server::start().unwrap();
     let url = documented_user(&server, "app");
     let theirs = redlock(node(&server), "other:");
-    let held = theirs.lock("r").fenced().await.unwrap();
+    // Names can contain the prefix of the documented user.
+    let mut held = Vec::new();
+    for name in ["r", "{app:}", "}app:"] {
+        held.push(theirs.lock(name).fenced().await.unwrap());
+    }
     let error = redlock(open(&url), "other:").lock("r").try_acquire().await.unwrap_err();
     assert!(error.to_string().contains("permissions"), "{error}");
     let mut keys = server.keys().unwrap();
-    keys.push("redlocks:epoch".to_owned());
-    assert_eq!(keys, ["other:r", "redlocks:fence:{other:r}", "redlocks:epoch"]);
-    for key in keys {
-        for command in [&["SET", &key, "1"][..], &["DEL", &key], &["GET", &key]] {
+    assert_eq!(keys.len(), 6, "each lock has a key and a counter: {keys:?}");
+    keys.extend(["redlocks:epoch", "redlocks:cache:other:r"].map(str::to_owned));
+    for key in &keys {
+        for command in [&["SET", key, "1"][..], &["DEL", key], &["GET", key]] {
             let dry_run = [&["ACL", "DRYRUN", "app"], command].concat();
             let answer: String = server.cmd(&dry_run).unwrap();
             assert!(answer.contains("permissions"), "{command:?}: {answer}");
         }
     }
-    let publish = ["ACL", "DRYRUN", "app", "PUBLISH", "redlocks:released:{other:r}", "-"];
-    assert!(server.cmd::<String>(&publish).unwrap().contains("permissions"));
-    held.release().await;
+    for rest in keys.iter().filter_map(|key| key.strip_prefix("redlocks:fence")) {
+        let publish = ["ACL", "DRYRUN", "app", "PUBLISH", &format!("redlocks:released{rest}"), "-"];
+        assert!(server.cmd::<String>(&publish).unwrap().contains("permissions"), "{rest}");
+    }
+    let cache = ["ACL", "DRYRUN", "app", "SET", "redlocks:cache:app:r", "1"];
+    assert_eq!(server.cmd::<String>(&cache).unwrap(), "OK");
+    for guard in held {
+        guard.release().await;
+    }
 }
 
 #[tokio::test]
