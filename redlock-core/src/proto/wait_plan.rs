@@ -55,7 +55,7 @@ pub struct WaitHistory {
     split_votes_in_a_row: u32,
     /// How often the waiter was notified of a release and another client was faster.
     wake_ups_lost: u32,
-    /// How often the waiter was notified, although the current holder has not released the lock.
+    /// How often the waiter was notified, and then found the same holder or another split vote.
     false_alarms: u32,
 }
 
@@ -129,7 +129,7 @@ impl WaitPlan {
     pub fn notified(&mut self, node: usize, notification: Notification, now: Moment) {
         let Notification { released_by, subscribers } = notification;
         let WaitContext { round_trip, random, .. } = self.context;
-        let WaitHistory { wake_ups_lost, false_alarms, .. } = self.history;
+        let (wake_ups_lost, false_alarms) = (self.history.wake_ups_lost, self.history.penalty());
         if released_by.is_some() && released_by != self.holder {
             if released_by == self.history.released {
                 // A late notification of a release that has already caused an attempt.
@@ -142,6 +142,7 @@ impl WaitPlan {
             }
         }
         self.released = released_by.or(self.holder);
+        self.history.was_notified = true;
         self.free.insert(node);
 
         let others = subscribers.clamp(1, MAX_SUBSCRIBERS).saturating_sub(1);
@@ -175,8 +176,7 @@ impl WaitPlan {
     /// The history to pass to the next plan.
     #[must_use]
     pub fn history(&self) -> WaitHistory {
-        let released = self.released.or(self.history.released);
-        WaitHistory { released, was_notified: self.released.is_some(), ..self.history }
+        WaitHistory { released: self.released.or(self.history.released), ..self.history }
     }
 }
 
@@ -190,18 +190,26 @@ impl WaitHistory {
     fn with_attempt(mut self, blocked_by: BlockedBy) -> Self {
         let holder = blocked_by.holder();
         if holder.is_none() || holder != self.holder {
-            self.false_alarms = 0;
             self.wake_ups_lost = self.wake_ups_lost.saturating_add(self.was_notified.into());
-        } else {
-            self.false_alarms = self.false_alarms.saturating_add(self.was_notified.into());
         }
+        let is_unchanged = match blocked_by {
+            BlockedBy::SplitVote => self.split_votes_in_a_row > 0,
+            _ => holder.is_some() && holder == self.holder,
+        };
+        let false_alarms = self.false_alarms.saturating_add(self.was_notified.into());
+        (self.holder, self.false_alarms) = (holder, if is_unchanged { false_alarms } else { 0 });
         self.split_votes_in_a_row = match blocked_by {
             // After a release, a new contest has begun.
-            BlockedBy::SplitVote if self.was_notified => 1,
+            BlockedBy::SplitVote if self.was_notified && self.penalty() == 0 => 1,
             BlockedBy::SplitVote => self.split_votes_in_a_row.saturating_add(1),
             _ => 0,
         };
-        Self { holder, ..self }
+        Self { was_notified: false, ..self }
+    }
+
+    /// The false alarms that lengthen the pause. Several split votes can also follow real releases.
+    const fn penalty(self) -> u32 {
+        self.false_alarms.saturating_sub(if self.holder.is_some() { 0 } else { FREE_SPLIT_VOTES })
     }
 }
 
@@ -267,6 +275,9 @@ const LONGEST_SLEEP: Duration = Duration::from_secs(5);
 
 /// The longest pause between attempts after false alarms.
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+
+/// How many notifications in a row can lead to a split vote before the waiter slows down.
+const FREE_SPLIT_VOTES: u32 = 8;
 
 const SHORTEST_BACKOFF: Duration = Duration::from_micros(500);
 const LONGEST_BACKOFF: Duration = Duration::from_millis(500);
