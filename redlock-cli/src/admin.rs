@@ -49,9 +49,19 @@ pub(crate) async fn list(common: &Common, args: &List) -> Result<Outcome, Outcom
     let quorum = redlock.quorum();
     let mut listed = redlock.list(&*args.prefix)?;
     let (mut locks, mut errors) = (BTreeMap::<_, NodeHolders>::new(), Vec::new());
+    let mut sizes = BTreeMap::<_, usize>::new();
     while let Some(lock) = listed.next().await {
         match lock {
             Ok(lock) => {
+                let size = sizes.entry(lock.label().to_owned()).or_default();
+                *size +=
+                    lock.resource().as_str().len() + lock.token().as_bytes().len() + ENTRY_SIZE;
+                if *size > LARGEST_LISTING {
+                    let label = lock.label();
+                    return Err(Outcome::failed(format!(
+                        "{label} has too many locks to list: use a longer prefix"
+                    )));
+                }
                 // A node may list the same lock twice.
                 let nodes = locks.entry((lock.resource().clone(), lock.token().clone()));
                 nodes.or_default().insert(lock.label().to_owned(), lock.remaining());
@@ -125,6 +135,12 @@ fn line(resource: &Resource, token: &Token, nodes: &NodeHolders, quorum: Quorum)
     let name = resource.as_str().escape_debug();
     format!("{name}\t{owner}\t{remaining}\t{count}/{} nodes", quorum.nodes())
 }
+
+/// How many bytes `list` keeps for one node: about a million locks. A faulty server could send locks forever.
+const LARGEST_LISTING: usize = 256 << 20;
+
+/// The estimated memory for a listed lock, without its name and token.
+const ENTRY_SIZE: usize = 200;
 
 #[cfg(test)]
 mod tests {

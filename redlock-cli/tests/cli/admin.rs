@@ -1,8 +1,11 @@
 //! `status`, `list` and `reset`.
 
+use std::sync::atomic::{AtomicU32, Ordering};
+
 use crate::{
+    fake_server::FakeServer,
     lock_commands::wait_for_subscriber,
-    support::{CommandOutput, RunningCommand, TestCli, without_long_pauses},
+    support::{CommandOutput, RunningCommand, TestCli, redlock, without_long_pauses},
 };
 
 #[test]
@@ -120,4 +123,19 @@ fn keys_have_the_key_prefix() {
         assert_eq!(cli.run(&["unlock", "a", token]).code, Some(1));
         assert_eq!(cli.run(&["--key-prefix", "app:", "unlock", "a", token]).code, Some(0));
     });
+}
+
+#[test]
+fn list_ends_if_a_server_sends_locks_forever() {
+    static CURSOR: AtomicU32 = AtomicU32::new(1_000_000);
+    let server = FakeServer::start(|command| {
+        if !command.starts_with("EVALSHA") || command.contains("REDLOCKS:CHECK") {
+            return Some("+OK\r\n".to_owned());
+        }
+        let (cursor, name) = (CURSOR.fetch_add(1, Ordering::Relaxed), "r".repeat(900_000));
+        Some(format!("*4\r\n$7\r\n{cursor}\r\n$900000\r\n{name}\r\n$1\r\nt\r\n:5\r\n"))
+    });
+    let listed = redlock(&["list", "--node", &server.url()]).output().unwrap();
+    let listed = CommandOutput::new(listed);
+    assert!(listed.code != Some(0) && listed.stderr.contains("too many locks"), "{listed:?}");
 }
