@@ -5,7 +5,7 @@
 macro_rules! search_for_secrets {
     ($($text:tt)*) => {
         #[cfg(feature = "mutants")]
-        crate::secret_search::search(format_args!($($text)*));
+        crate::secret_search::search(|| format!($($text)*));
     };
 }
 

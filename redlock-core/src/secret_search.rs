@@ -1,9 +1,9 @@
-//! Searches errors and events for passwords and tokens while this project's tests run.
+//! Searches errors, events and `Debug` output for passwords and tokens while this project's tests run.
 //!
 //! The search is on if the variable `REDLOCKS_LEAKS` names a file. Each text with a secret is appended to that file.
 //! A panic would not be enough, because panics of nodes and observers are caught.
 
-use std::{env, ffi::OsString, fmt, fs::File, io::Write, sync::LazyLock};
+use std::{env, ffi::OsString, fs::File, io::Write, sync::LazyLock};
 
 /// The passwords with which tests log in contain one of these words.
 const PASSWORDS: [&str; 3] = ["secret", "w0rd", "s3same"];
@@ -20,10 +20,13 @@ static LEAKS: LazyLock<Option<OsString>> = LazyLock::new(|| {
     (!SKIPPED.iter().any(|name| program.starts_with(name))).then_some(file)
 });
 
-pub(crate) fn search(text: fmt::Arguments<'_>) {
+pub(crate) fn search(text: impl FnOnce() -> String) {
     let Some(file) = &*LEAKS else { return };
-    let text = text.to_string();
-    if PASSWORDS.iter().any(|word| text.contains(word)) || contains_token(&text) {
+    let text = text();
+    if PASSWORDS.iter().any(|word| text.contains(word))
+        || contains_token(&text)
+        || contains_token_bytes(&text)
+    {
         let line = format!("{}: {text}\n", std::thread::current().name().unwrap_or_default());
         let file = File::options().create(true).append(true).open(file);
         if file.and_then(|mut file| file.write_all(line.as_bytes())).is_err() {
@@ -40,5 +43,13 @@ fn contains_token(text: &str) -> bool {
             digits.len() == 40 && !BEFORE_DIGEST.iter().any(|end| text[..start].ends_with(end));
         start += digits.len() + 1;
         is_token
+    })
+}
+
+/// Whether the text contains a list of bytes, such as `[49, 97, …]`, that begins with a token.
+fn contains_token_bytes(text: &str) -> bool {
+    text.split('[').any(|list| {
+        let bytes = list.split([',', ']']).map_while(|byte| byte.trim().parse::<u8>().ok());
+        bytes.take_while(u8::is_ascii_hexdigit).count() >= 40
     })
 }

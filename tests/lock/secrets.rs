@@ -4,7 +4,8 @@ use std::{env, fs, process, sync::Arc};
 
 use futures::StreamExt;
 use redlock_core::{
-    CacheError, ConfigError, FailureKind, NodeError, Observer, Redlock, TokioRuntime,
+    CacheError, ConfigError, FailureKind, Lease, NodeError, Observer, Redlock, Resource,
+    TokioRuntime, Ttl,
 };
 use redlock_testkit::MemoryNode;
 
@@ -45,8 +46,10 @@ async fn the_search_finds_deliberate_leaks() {
     assert!(output.status.success(), "{output:?}");
     let found = fs::read_to_string(&file).unwrap();
     fs::remove_file(file).unwrap();
-    for place in ["in a node", "in an event", "in an error", "in a setting", "in a cache"] {
-        assert!(found.contains(place), "{place}: {found}");
+    for place in
+        ["a node", "an event", "an error", "a setting", "a cache", "a guard", "a report", "bytes"]
+    {
+        assert!(found.contains(&format!("in {place}")), "{place}: {found}");
     }
     assert!(!found.contains("harmless"), "{found}");
 }
@@ -63,6 +66,11 @@ async fn leak() {
     let token = guard.token().as_bytes().escape_ascii();
     let _ = NodeError::new("a", FailureKind::Other).with_source(format!("{token} in an error"));
     let _ = ConfigError::new(format!("in a setting: {token}"));
+    let _ = ConfigError::new(format!("in bytes: {:?}", guard.token().as_bytes()));
+    let unobserved = Nodes::new(1).redlock();
+    let _guard = unobserved.lock("w0rd in a guard").await.unwrap();
+    let name = Resource::new("w0rd in a report").unwrap();
+    unobserved.release(&Lease::new(name, guard.token().clone(), Ttl::new(SECOND).unwrap())).await;
     let _ = CacheError::new("s3same in a cache");
     let _ = ConfigError::new(format!("harmless {:?}, script: {token}", guard.token()));
 }

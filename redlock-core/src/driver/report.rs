@@ -44,7 +44,10 @@ impl Report {
         timeout: Duration,
     ) -> Self {
         let (resources, labels) = (resources.clone(), Arc::clone(&inner.labels));
-        Self { action, resources, labels, responses, errors, timeout, nodes: OnceLock::new() }
+        let nodes = OnceLock::new();
+        let report = Self { action, resources, labels, responses, errors, timeout, nodes };
+        search_for_secrets!("{0} {0:?}", report.clone());
+        report
     }
 
     /// The resources of the lock.

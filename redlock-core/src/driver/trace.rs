@@ -8,7 +8,9 @@ use std::{
     time::Duration,
 };
 
-use super::{error::Error, fanout::LockId, guard_state::GuardState, inner::RedlockInner};
+use super::{
+    error::Error, fanout::LockId, guard::Guard, guard_state::GuardState, inner::RedlockInner,
+};
 use crate::{
     Observer, ResourceSet,
     events::{
@@ -82,7 +84,8 @@ impl AcquireTrace {
     }
 
     /// Marks the call as finished, and reports its error, if any.
-    pub(super) fn finish<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+    pub(super) fn finish(&self, result: Result<Guard, Error>) -> Result<Guard, Error> {
+        search_for_secrets!("{:?}", result.as_ref().map(|guard| (guard, guard.lease())));
         if let Some(call) = &self.0 {
             call.is_finished.store(true, Ordering::Relaxed);
             if let Err(error) = &result {
