@@ -17,7 +17,7 @@ use futures::StreamExt;
 use redlock_core::{Cursor, Lease, LockNode, Operation, Redlock, Request, Resource, Token, Ttl};
 use redlock_redis::{Arg, ClientError, Durability, ServerError, ServerUrl, Value};
 
-use crate::server::{Answer, FakeNode};
+use self::server::{Answer, FakeNode};
 
 const SECOND: Duration = Duration::from_secs(1);
 const SECRET: &str = "0123456789abcdef0123456789abcdeffedcba98";

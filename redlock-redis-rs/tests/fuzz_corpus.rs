@@ -1,0 +1,58 @@
+//! Runs each fuzz target with the inputs that `scripts/fuzz --keep` has kept.
+
+#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+
+#[path = "../../fuzz/src/lib.rs"]
+#[allow(unreachable_pub, reason = "this is the library of another package")]
+mod targets;
+
+fn replay(target: fn(&[u8]), inputs: &str) {
+    assert!(!inputs.is_empty());
+    for line in inputs.lines() {
+        println!("{line}");
+        target(&unescape(line));
+    }
+}
+
+/// Undoes the escapes of Python.
+fn unescape(line: &str) -> Vec<u8> {
+    let Some((plain, rest)) = line.split_once('\\') else { return line.into() };
+    let (byte, length) = match rest.as_bytes()[0] {
+        b'x' => (u8::from_str_radix(&rest[1..3], 16).unwrap(), 3),
+        b'n' => (b'\n', 1),
+        b'r' => (b'\r', 1),
+        b't' => (b'\t', 1),
+        other => (other, 1),
+    };
+    [plain.as_bytes(), &[byte], &unescape(&rest[length..])].concat()
+}
+
+#[test]
+fn escapes_are_undone() {
+    assert_eq!(unescape(r"a\xff\\n\r\n\tb"), b"a\xff\\n\r\n\tb");
+}
+
+#[test]
+fn cursors() {
+    replay(targets::cursors, include_str!("../../fuzz/inputs/cursors.txt"));
+}
+
+#[test]
+fn leases() {
+    replay(targets::leases, include_str!("../../fuzz/inputs/leases.txt"));
+}
+
+#[test]
+fn notifications() {
+    replay(targets::notifications, include_str!("../../fuzz/inputs/notifications.txt"));
+}
+
+#[test]
+fn replies() {
+    replay(targets::replies, include_str!("../../fuzz/inputs/replies.txt"));
+}
+
+#[test]
+fn urls() {
+    replay(targets::urls, include_str!("../../fuzz/inputs/urls.txt"));
+}
