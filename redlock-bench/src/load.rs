@@ -1,4 +1,5 @@
 use std::{
+    process,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -42,7 +43,7 @@ impl Load {
         let from = Instant::now() + self.ramp;
         let window = (from, from + self.window);
         let tasks = (0..self.tasks).map(|task| {
-            let (client, resource) = (Arc::clone(client), format!("{} tasks: {task}", self.tasks));
+            let (client, resource) = (Arc::clone(client), self.resource(process::id(), task));
             tokio::spawn(async move {
                 let mut result = LoadResult::default();
                 let pairs = run_task(client.as_ref(), &resource, window, &mut result);
@@ -63,6 +64,12 @@ impl Load {
         let _ = timeout(TIMEOUT, client.settled()).await;
         sum.cpu = cpu_time().saturating_sub(before);
         Ok(sum)
+    }
+
+    /// Each process has its own names. Some clients leave keys on a minority of the servers, which would slow down the
+    /// next client.
+    fn resource(self, process: u32, task: usize) -> String {
+        format!("{process:07}:{}:{task}", self.tasks)
     }
 }
 
