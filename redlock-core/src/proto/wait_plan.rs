@@ -49,13 +49,13 @@ pub struct WaitHistory {
     holder: Option<Fingerprint>,
     /// The last holder that released the lock, according to notifications.
     released: Option<Fingerprint>,
-    /// Whether a notification caused the last attempt.
+    /// Whether a notification has arrived since the last attempt.
     was_notified: bool,
     /// The number of consecutive attempts with a split vote, including the last one.
     split_votes_in_a_row: u32,
     /// How often the waiter was notified of a release and another client was faster.
     wake_ups_lost: u32,
-    /// How often the waiter was notified, and then found the same holder or another split vote.
+    /// How often the waiter was notified, and then found the same holder, or again no known holder.
     false_alarms: u32,
 }
 
@@ -129,7 +129,7 @@ impl WaitPlan {
     pub fn notified(&mut self, node: usize, notification: Notification, now: Moment) {
         let Notification { released_by, subscribers } = notification;
         let WaitContext { round_trip, random, .. } = self.context;
-        let (wake_ups_lost, false_alarms) = (self.history.wake_ups_lost, self.history.penalty());
+        let (wake_ups_lost, doublings) = (self.history.wake_ups_lost, self.history.doublings());
         if released_by.is_some() && released_by != self.holder {
             if released_by == self.history.released {
                 // A late notification of a release that has already caused an attempt.
@@ -155,7 +155,7 @@ impl WaitPlan {
         let longest_pause = longest_pause.checked_div(tries).unwrap_or(longest_pause);
         let is_free = self.free.len() >= self.quorum.majority();
         let free_at = if is_free { now } else { now.after(round_trip) };
-        let pause = step.saturating_mul((1_u32 << false_alarms.min(16)).saturating_sub(1));
+        let pause = step.saturating_mul((1_u32 << doublings.min(16)).saturating_sub(1));
         let earliest = self.context.now.after(pause.min(LONGEST_PAUSE));
         self.due = self.due.min(free_at.max(earliest).after(random_part(longest_pause, random)));
     }
@@ -189,27 +189,23 @@ impl WaitHistory {
     /// Adds an attempt that did not get the lock.
     fn with_attempt(mut self, blocked_by: BlockedBy) -> Self {
         let holder = blocked_by.holder();
-        if holder.is_none() || holder != self.holder {
-            self.wake_ups_lost = self.wake_ups_lost.saturating_add(self.was_notified.into());
-        }
-        let is_unchanged = match blocked_by {
-            BlockedBy::SplitVote => self.split_votes_in_a_row > 0,
-            _ => holder.is_some() && holder == self.holder,
-        };
         let false_alarms = self.false_alarms.saturating_add(self.was_notified.into());
-        (self.holder, self.false_alarms) = (holder, if is_unchanged { false_alarms } else { 0 });
+        self.false_alarms = if holder == self.holder { false_alarms } else { 0 };
+        self.holder = holder;
+        let was_released = self.was_notified && self.doublings() == 0;
+        self.wake_ups_lost = self.wake_ups_lost.saturating_add(was_released.into());
         self.split_votes_in_a_row = match blocked_by {
             // After a release, a new contest has begun.
-            BlockedBy::SplitVote if self.was_notified && self.penalty() == 0 => 1,
+            BlockedBy::SplitVote if was_released => 1,
             BlockedBy::SplitVote => self.split_votes_in_a_row.saturating_add(1),
             _ => 0,
         };
         Self { was_notified: false, ..self }
     }
 
-    /// The false alarms that lengthen the pause. Several split votes can also follow real releases.
-    const fn penalty(self) -> u32 {
-        self.false_alarms.saturating_sub(if self.holder.is_some() { 0 } else { FREE_SPLIT_VOTES })
+    /// How often false alarms have doubled the pause between attempts.
+    const fn doublings(self) -> u32 {
+        self.false_alarms.saturating_sub(if self.holder.is_some() { 0 } else { DOUBTFUL_ALARMS })
     }
 }
 
@@ -276,8 +272,9 @@ const LONGEST_SLEEP: Duration = Duration::from_secs(5);
 /// The longest pause between attempts after false alarms.
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
-/// How many notifications in a row can lead to a split vote before the waiter slows down.
-const FREE_SPLIT_VOTES: u32 = 8;
+/// How many notifications in a row can lead to no known holder before the waiter slows down. The releases may be real,
+/// for example if they are followed by split votes.
+const DOUBTFUL_ALARMS: u32 = 8;
 
 const SHORTEST_BACKOFF: Duration = Duration::from_micros(500);
 const LONGEST_BACKOFF: Duration = Duration::from_millis(500);

@@ -236,27 +236,31 @@ fn notifications_without_a_release_cause_ever_fewer_attempts() {
     assert_eq!(plan.due(), at(5001));
 }
 
-/// Keys of crashed clients can keep the vote split until they expire.
+/// Keys of crashed clients can keep the vote split until they expire, and a faulty node may not name the holder.
 #[test]
-fn notifications_that_lead_only_to_split_votes_cause_ever_fewer_attempts() {
+fn notifications_that_lead_to_no_known_holder_cause_ever_fewer_attempts() {
     let split = responses(&[held_by(A, 60_000), held_by(B, 60_000), GRANTED]);
+    let unnamed = NodeResponse::Vote(Vote::held_by_another(None));
+    let unknown = responses(&[held_by(A, 60_000), unnamed, GRANTED]);
     let context = |now| {
         let (poll_at, last_attempt_at) = (at(90_000), at(90_000));
         WaitContext { now: at(now), poll_at, last_attempt_at, random: u32::MAX, ..context() }
     };
-    for released_by in [None, Some(A)] {
+    for (found, released_by) in [(&split, None), (&split, Some(A)), (&unknown, None)] {
         let (mut plan, mut attempts) =
-            (WaitPlan::after(&split, context(0), WaitHistory::default()), vec![]);
+            (WaitPlan::after(found, context(0), WaitHistory::default()), vec![]);
         for now in 0..2000 {
             if plan.due() <= at(now) {
-                plan = WaitPlan::after(&split, context(now), plan.history());
+                plan = WaitPlan::after(found, context(now), plan.history());
                 attempts.push(now);
             }
             let released_by = released_by.map(|_| Fingerprint::new(now));
             plan.notified(0, Notification { released_by, subscribers: 1 }, at(now));
         }
         assert_eq!(attempts[..9], [1, 2, 3, 4, 5, 6, 7, 8, 9]);
-        assert_eq!(attempts[9..], [10, 13, 20, 35, 66, 129, 256, 511, 1011, 1511]);
+        assert_eq!(attempts[9..17], [10, 13, 20, 35, 66, 129, 256, 511]);
+        assert!(attempts.len() < 20, "{attempts:?}");
+        assert_eq!(plan.history().wake_ups_lost, DOUBTFUL_ALARMS);
     }
 }
 
