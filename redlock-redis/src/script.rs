@@ -34,7 +34,7 @@ scripts! {
     /// token.
     ///
     /// The scripts that return another client's token truncate it in the same way.
-    INSPECT = ["scripts/get.lua", "scripts/inspect.lua"], "b1b9a406c7d35687dc1121b1d726fbd5f5158479";
+    INSPECT = ["scripts/get.lua", "scripts/inspect.lua"], "a77bd30b368203c5745e59e58864eac47bb190c5";
 
     /// Makes each key exist for at least `ARGV[2]` more milliseconds, if all have this token. Keys without an expiry
     /// stay as they are.
@@ -57,7 +57,7 @@ scripts! {
 
     /// Sets all keys to this token for `ARGV[2]` milliseconds, or none of them. If a key contains
     /// another token, returns that token and its remaining milliseconds.
-    ACQUIRE_ALL = ["scripts/get.lua", "scripts/acquire_all.lua"], "ab786c6dd85650dac2440172db28ec905ed72b09";
+    ACQUIRE_ALL = ["scripts/get.lua", "scripts/acquire_all.lua"], "fb1e755bb7b69964fc74c75702f86b01f8d3747f";
 
     /// Sets the key to this token for `ARGV[2]` milliseconds, unless it exists.
     ///
@@ -72,7 +72,7 @@ scripts! {
     /// * `GRANTED`, counter
     /// * `HELD`, counter, remaining milliseconds, token of the holder
     /// * `QUARANTINED`, 1 if the key already has this token, milliseconds until the quarantine ends
-    ACQUIRE = ["scripts/epoch.lua", "scripts/get.lua", "scripts/acquire.lua"], "5e511a24218c9e791c600a027ec5dfec0c982385";
+    ACQUIRE = ["scripts/epoch.lua", "scripts/get.lua", "scripts/acquire.lua"], "0ceb82d9ed073bffe700d869c1d161419c50d093";
 
     /// Checks the restart quarantine. Returns `GRANTED` or `QUARANTINED`, as
     /// [`ACQUIRE`](Self::ACQUIRE) does. `KEYS[1]` stores the `run_id`.
@@ -91,7 +91,7 @@ scripts! {
 
     /// Deletes the key regardless of its token, and returns the token. Publishes `ARGV[2]` on the
     /// channel `ARGV[1]` in the same way as `RELEASE`. Rejects keys without an expiry.
-    RESET = ["scripts/get.lua", "scripts/reset.lua"], "7eda82c0e88c00601219a39050fd920d9efdfec4";
+    RESET = ["scripts/get.lua", "scripts/reset.lua"], "01a43b78fecdf8b15de6f5efaf33c9d7763b35c8";
 
     /// Sets the key to `ARGV[1]` if it does not exist. Returns its value.
     SHARED_CONFIG = ["scripts/shared_config.lua"], "e9ed9fffe017595eee18dc45a0283e3c1d5e82d1";

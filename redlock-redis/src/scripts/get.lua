@@ -1,9 +1,13 @@
--- Like GET, but copies only the beginning of a large value.
+-- Like GET, but copies only the beginning of a large value. Also returns the remaining milliseconds.
 local function get(key)
+  local remaining = redis.pcall('PTTL', key)
+  if remaining == -2 or type(remaining) == 'table' then
+    return remaining ~= -2 and remaining
+  end
   local value = redis.pcall('GETRANGE', key, 0, 1024)
-  -- The user may have no permission for GETRANGE, and it returns '' for a missing key.
+  -- The user may have no permission for GETRANGE. It returns '' if the key has just expired.
   if type(value) ~= 'string' or value == '' then
     value = redis.pcall('GET', key)
   end
-  return type(value) == 'string' and string.sub(value, 1, 1025) or value
+  return type(value) == 'string' and string.sub(value, 1, 1025) or value, remaining
 end

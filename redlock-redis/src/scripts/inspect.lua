@@ -1,9 +1,2 @@
-local value = get(KEYS[1])
-if type(value) ~= 'string' then
-  return value
-end
-local remaining = redis.call('PTTL', KEYS[1])
-if remaining == -2 then
-  return false
-end
-return {value, remaining}
+local value, remaining = get(KEYS[1])
+return type(value) == 'string' and {value, remaining} or value
