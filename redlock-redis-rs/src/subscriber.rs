@@ -38,7 +38,8 @@ pub struct LimitedSubscriber {
     unread: VecDeque<SubscriberEvent>,
 }
 
-type Answer = Result<(), ClientError>;
+/// Whether the server has accepted a command.
+type Confirmation = Result<(), ClientError>;
 
 impl RedisSubscriber {
     pub(crate) async fn open(server: &ConnectionInfo) -> Result<Self, ClientError> {
@@ -63,7 +64,7 @@ impl RedisSubscriber {
 
 impl Subscriber for RedisSubscriber {
     /// Sends one command for each channel, because permissions may allow only some of them.
-    async fn subscribe(&mut self, channels: &[String]) -> Result<Vec<Answer>, ClientError> {
+    async fn subscribe(&mut self, channels: &[String]) -> Result<Vec<Confirmation>, ClientError> {
         match self {
             Self::Limited(limited) => limited.send_for_each("SUBSCRIBE", channels).await,
             Self::Unlimited(sink, _) => {
@@ -111,13 +112,13 @@ impl LimitedSubscriber {
         &mut self,
         name: &str,
         channels: &[String],
-    ) -> Result<Vec<Answer>, ClientError> {
+    ) -> Result<Vec<Confirmation>, ClientError> {
         let commands = channels.iter().map(|channel| redis::cmd(name).arg(channel).take());
         self.send(&commands.collect::<Vec<_>>()).await
     }
 
     /// Returns the answer to each command. Fails if the connection ends.
-    async fn send(&mut self, commands: &[redis::Cmd]) -> Result<Vec<Answer>, ClientError> {
+    async fn send(&mut self, commands: &[redis::Cmd]) -> Result<Vec<Confirmation>, ClientError> {
         let bytes: Vec<_> = commands.iter().flat_map(redis::Cmd::get_packed_command).collect();
         self.commands.write_all(&bytes).await.map_err(ClientError::closed)?;
         self.commands.flush().await.map_err(ClientError::closed)?;
@@ -152,7 +153,7 @@ fn answered<T>(result: RedisResult<T>) -> Result<Result<T, ClientError>, ClientE
     }
 }
 
-/// Further messages are reported as [missed](SubscriberEvent::Missed).
+/// How many unread messages are kept. Further ones are reported as [missed](SubscriberEvent::Missed).
 const MOST_UNREAD: usize = 256;
 
 #[cfg(test)]

@@ -91,7 +91,7 @@ impl Limited {
     fn check(&mut self, mut bytes: &[u8]) -> Result<(), &'static str> {
         let limit = match self.purpose {
             Purpose::Commands => self.limit.largest_reply(),
-            Purpose::Subscriptions => LARGEST_REPLY,
+            Purpose::Subscriptions => LARGEST_MESSAGE,
         };
         while !bytes.is_empty()
             && let Some(length) = self.scanner.scan(bytes, (self.expected > 0).then_some(limit))?
@@ -182,3 +182,6 @@ impl AsyncWrite for Limited {
         self.stream.as_mut().poll_shutdown(context)
     }
 }
+
+/// The size limit for a published message, in bytes. A subscriber can have hundreds of unread ones.
+const LARGEST_MESSAGE: u64 = 64 << 10;

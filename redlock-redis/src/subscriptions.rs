@@ -75,7 +75,7 @@ struct Hub<S> {
     channels: HashMap<String, Vec<mpsc::Sender<Notification>>>,
     label: Arc<str>,
     response_timeout: Duration,
-    /// When the server last answered or sent something.
+    /// When the server last answered, or sent a message while there were waiters.
     heard: Instant,
 }
 
@@ -215,8 +215,8 @@ mod tests {
 
     use super::*;
 
-    /// A server that confirms everything, and counts the `PING`s.
-    struct Confirming(Arc<AtomicU32>);
+    /// A server that confirms everything, and counts the `PING`s. It can send an event at an interval.
+    struct Confirming(Arc<AtomicU32>, Option<Duration>);
 
     impl Subscriber for Confirming {
         async fn subscribe(
@@ -236,7 +236,8 @@ mod tests {
         }
 
         async fn next(&mut self) -> SubscriberEvent {
-            std::future::pending().await
+            tokio::time::sleep(self.1.unwrap_or(Duration::MAX)).await;
+            SubscriberEvent::Missed
         }
     }
 
@@ -244,7 +245,7 @@ mod tests {
     async fn waiters_that_come_and_go_do_not_delay_the_next_ping() {
         let (pings, limit) = (Arc::<AtomicU32>::default(), Duration::from_secs(1));
         let (subscriptions, mut requests) = Subscriptions::new();
-        let served = serve(Confirming(Arc::clone(&pings)), &mut requests, "a".into(), limit);
+        let served = serve(Confirming(Arc::clone(&pings), None), &mut requests, "a".into(), limit);
         let waiters = async {
             let _first = subscriptions.subscribe("r".to_owned()).await.unwrap().unwrap();
             for _ in 0..100 {
@@ -257,6 +258,18 @@ mod tests {
             () = waiters => {}
         }
         assert!(pings.load(Ordering::SeqCst) >= 9, "{pings:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn messages_do_not_keep_an_unused_connection_open() {
+        let (_subscriptions, mut requests) = Subscriptions::new();
+        let served = serve(
+            Confirming(Arc::default(), Some(IDLE_TIMEOUT / 5)),
+            &mut requests,
+            "a".into(),
+            PING_INTERVAL,
+        );
+        tokio::time::timeout(2 * IDLE_TIMEOUT, served).await.unwrap();
     }
 
     #[test]

@@ -113,9 +113,23 @@ async fn a_server_that_confirms_subscriptions_without_a_request_is_disconnected(
     let fake = FakeServer::start(&server).unwrap();
     fake.answer("SUBSCRIBE", Answer::EndlessConfirmations);
     let node = open(&fake.url()).response_timeout(SHORT);
-    // An error also means that the connection has been closed.
-    if let Ok(mut notifications) = node.subscribe(&resource("r")).await {
-        assert_eq!(timeout(PATIENCE, notifications.next()).await, Ok(None));
+    match node.subscribe(&resource("r")).await {
+        Ok(mut notifications) => {
+            assert_eq!(timeout(PATIENCE, notifications.next()).await, Ok(None))
+        }
+        // `fred` also waits for the answer to a `PING`. After the timeout, the connection is closed.
+        Err(error) => assert!(matches!(error.kind(), FailureKind::TimedOut | FailureKind::Closed)),
+    }
+}
+
+#[tokio::test]
+async fn a_large_message_ends_the_subscriptions() {
+    let server = Server::start().unwrap();
+    let node = node(&server);
+    let mut notifications = node.subscribe(&resource("r")).await.unwrap();
+    for (size, is_received) in [(60_000, true), (70_000, false)] {
+        server.cmd::<()>(&["PUBLISH", "redlocks:released:{r}", &"x".repeat(size)]).unwrap();
+        assert_eq!(notifications.next().await.is_some(), is_received, "{size} bytes");
     }
 }
 
