@@ -136,11 +136,11 @@ fn line(resource: &Resource, token: &Token, nodes: &NodeHolders, quorum: Quorum)
     format!("{name}\t{owner}\t{remaining}\t{count}/{} nodes", quorum.nodes())
 }
 
-/// How many bytes `list` keeps for one node: about a million locks. A faulty server could send locks forever.
+/// How many bytes `list` keeps for one node: about 400,000 locks. A faulty server could send locks forever.
 const LARGEST_LISTING: usize = 256 << 20;
 
 /// The estimated memory for a listed lock, without its name and token.
-const ENTRY_SIZE: usize = 200;
+const ENTRY_SIZE: usize = 600;
 
 #[cfg(test)]
 mod tests {
