@@ -1,6 +1,6 @@
 //! The hash slots and masters of a cluster.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::LazyLock};
 
 use crate::{ClientError, Command, Value};
 
@@ -64,12 +64,17 @@ fn hash_tag(key: &str) -> Option<&str> {
 
 /// Returns four characters from `@` to `O` that hash to this slot. A test shows that they exist for each slot.
 fn tag_of_slot(slot: u16) -> [u8; 4] {
-    let letters = |bits: u16| {
-        let [high, low] = bits.to_be_bytes();
-        [high >> 4, high & 15, low >> 4, low & 15].map(|nibble| b'@' | nibble)
-    };
-    let mut tags = (0..=u16::MAX).map(letters);
-    tags.find(|tag| crc16(tag) % SLOTS == slot).unwrap_or(letters(0))
+    // A search for each command would take milliseconds, and untrusted input can choose such names.
+    static TAGS: LazyLock<Vec<[u8; 4]>> = LazyLock::new(|| {
+        let mut tags = vec![[0; 4]; SLOTS.into()];
+        // In reverse, so that each slot ends up with its smallest tag.
+        for [high, low] in (0..=u16::MAX).rev().map(u16::to_be_bytes) {
+            let tag = [high >> 4, high & 15, low >> 4, low & 15].map(|nibble| b'@' | nibble);
+            tags[usize::from(crc16(&tag) % SLOTS)] = tag;
+        }
+        tags
+    });
+    TAGS[usize::from(slot)]
 }
 
 /// CRC-16 with the polynomial 0x1021, as the specification of Redis Cluster defines it.
@@ -117,14 +122,10 @@ mod tests {
 
     #[test]
     fn each_slot_has_a_tag() {
-        let slots: HashSet<_> = (0..=u16::MAX)
-            .map(|bits| {
-                let [high, low] = bits.to_be_bytes();
-                crc16(&[high >> 4, high & 15, low >> 4, low & 15].map(|nibble| b'@' | nibble))
-                    % SLOTS
-            })
-            .collect();
-        assert_eq!(slots.len(), usize::from(SLOTS));
+        for slot in 0..SLOTS {
+            let tag = tag_of_slot(slot);
+            assert!(crc16(&tag) % SLOTS == slot && tag.iter().all(u8::is_ascii_graphic), "{slot}");
+        }
     }
 
     /// Clients of different versions must use the same counters and channels.
