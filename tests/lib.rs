@@ -30,6 +30,7 @@ mod docs {
         operating "docs/operating.md"
         recipes "docs/recipes.md"
         recursive_code "docs/recursive-code.md"
+        security "docs/security.md"
         several_resources "docs/several-resources.md"
         testing "docs/testing.md"
         waiting "docs/waiting.md"
