@@ -17,8 +17,8 @@ use tokio::{
 };
 
 use crate::{
-    client::{Answer, answer, packed},
-    queue::{LOAD_OF_ONE_CALLER, batch_size, receive},
+    client::{answer, packed},
+    queue::{Answer, LOAD_OF_ONE_CALLER, batch_size, receive},
 };
 
 /// A connection from a pool, or with custom TLS settings.

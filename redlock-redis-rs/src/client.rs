@@ -1,6 +1,6 @@
 //! Connections of the `redis` crate: [`RedisClient`].
 
-use std::{fmt, future::Future, pin::pin, sync::Arc, time::Duration};
+use std::{fmt, future::Future, io, pin::pin, sync::Arc, time::Duration};
 
 use futures::{FutureExt, future};
 use redis::{
@@ -16,10 +16,11 @@ use redlock_redis::{
 use tokio::io::{copy_bidirectional, duplex};
 
 use crate::{
-    batch::Batcher, queue::CommandQueue, socket::open_stream, subscriber::RedisSubscriber,
+    batch::Batcher,
+    queue::{Answer, CommandQueue},
+    socket::open_stream,
+    subscriber::RedisSubscriber,
 };
-
-pub(crate) type Answer = Result<Value, ClientError>;
 
 /// Connects to a server or a cluster through the `redis` crate.
 #[derive(Clone)]
@@ -107,7 +108,7 @@ impl Client for RedisClient {
             return Ok(Opened { connection: RedisConnection::Multiplexed(batcher), task });
         };
         log_in(server.redis_settings(), &mut stream).await?;
-        let (queue, task) = CommandQueue::new(stream.into_inner());
+        let (queue, task) = CommandQueue::new(stream.into_inner(), parse);
         Ok(Opened { connection: RedisConnection::Server(queue), task })
     }
 
@@ -311,11 +312,6 @@ pub(crate) fn packed(command: &Command<'_>) -> Cmd {
     });
     let size = command.name().len() + size.sum::<usize>();
     let mut packed = Cmd::with_capacity(1 + command.arguments().len(), size);
-    add_arguments(&mut packed, command);
-    packed
-}
-
-pub(crate) fn add_arguments(packed: &mut Cmd, command: &Command<'_>) {
     packed.arg(command.name());
     for argument in command.arguments() {
         match *argument {
@@ -323,6 +319,11 @@ pub(crate) fn add_arguments(packed: &mut Cmd, command: &Command<'_>) {
             Arg::Number(number) => packed.arg(number),
         };
     }
+    packed
+}
+
+pub(crate) fn parse(reply: &[u8]) -> io::Result<Answer> {
+    Ok(answer(Ok(redis::parse_redis_value(reply).map_err(io::Error::other)?)))
 }
 
 pub(crate) fn answer(reply: RedisResult<redis::Value>) -> Answer {

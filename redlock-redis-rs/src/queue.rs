@@ -1,7 +1,7 @@
 //! Shares a socket between tasks: [`CommandQueue`].
 //!
-//! The `redis` crate encodes the commands and parses the replies. Its own shared connection would cost a task switch and
-//! several allocations for each command.
+//! The shared connections of the client libraries cannot limit replies. They also cost a task switch and several
+//! allocations for each command.
 
 use std::{
     collections::VecDeque,
@@ -14,7 +14,6 @@ use std::{
 };
 
 use futures::{FutureExt, TryFutureExt, future::BoxFuture, task::AtomicWaker};
-use redis::Cmd;
 use redlock_redis::{ClientError, Command, ReplyScanner, Socket, Value};
 use tokio::{
     io::AsyncReadExt,
@@ -23,7 +22,11 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 
-use crate::client::{Answer, add_arguments, answer};
+/// The reply to a command, or the reason why there is none.
+pub(crate) type Answer = Result<Value, ClientError>;
+
+/// Parses one complete reply. It fails if the reply is malformed, which ends the connection.
+pub(crate) type Parser = fn(&[u8]) -> io::Result<Answer>;
 
 /// A connection that many tasks share.
 ///
@@ -47,8 +50,6 @@ struct Queue {
     callers: Vec<Caller>,
     /// The number of bytes that have left the queue.
     taken: u64,
-    /// Reused for each command.
-    encoder: Cmd,
     /// The recent peak of unanswered commands.
     load: usize,
     is_closed: bool,
@@ -65,6 +66,7 @@ struct Wire {
     /// The beginning of the next reply.
     received: Vec<u8>,
     scanner: ReplyScanner,
+    parse: Parser,
     callers: Callers,
 }
 
@@ -81,7 +83,10 @@ struct Caller {
 
 impl CommandQueue {
     /// Returns the queue and the task that serves it. Dropping the task closes the socket.
-    pub(crate) fn new(socket: Pin<Box<dyn Socket>>) -> (Self, BoxFuture<'static, ()>) {
+    pub(crate) fn new(
+        socket: Pin<Box<dyn Socket>>,
+        parse: Parser,
+    ) -> (Self, BoxFuture<'static, ()>) {
         let (unwritten, written, error, received, scanner, callers) = Default::default();
         let wire = Mutex::new(Some(Wire {
             socket,
@@ -90,6 +95,7 @@ impl CommandQueue {
             error,
             received,
             scanner,
+            parse,
             callers,
         }));
         let shared = Arc::new(Shared { queue: Mutex::default(), wire, task: AtomicWaker::new() });
@@ -177,9 +183,7 @@ impl Queue {
                 timeout: command.timeout(),
                 largest_reply: command.largest_reply(),
             });
-            self.encoder.clear();
-            add_arguments(&mut self.encoder, command);
-            self.encoder.write_packed_command(&mut self.bytes);
+            command.encode(&mut self.bytes);
         }
     }
 
@@ -207,9 +211,7 @@ impl Wire {
             queue.load = self.callers.waiting.len().max(queue.load / 2);
             queue.taken += queue.bytes.len() as u64;
             queue.bytes.clear();
-            if queue.bytes.capacity() > LARGEST_IDLE_BUFFER {
-                (queue.bytes, queue.encoder) = Default::default();
-            }
+            queue.bytes.shrink_to(LARGEST_IDLE_BUFFER);
         }
         drop(queue);
         while !self.unwritten.is_empty() {
@@ -239,7 +241,13 @@ impl Wire {
                 let length = self.scanner.scan(&self.received[scanned..], limit);
                 let Some(length) = length.map_err(io::Error::other)? else { break };
                 scanned += length;
-                self.callers.answer(parse(&self.received[start..scanned])?);
+                self.callers.answer(match &self.received[start..scanned] {
+                    // The usual replies to an acquire and a release need no parser.
+                    b"+OK\r\n" => Ok(Value::Okay),
+                    b"$-1\r\n" => Ok(Value::Nil),
+                    b":-2\r\n" => Ok(Value::Int(-2)),
+                    reply => (self.parse)(reply)?,
+                });
                 start = scanned;
             }
             if start > 0 {
@@ -306,16 +314,6 @@ pub(crate) fn receive(answer: oneshot::Receiver<Answer>) -> impl Future<Output =
 /// Smaller batches would cost too many system calls, and larger ones would delay their first caller.
 pub(crate) fn batch_size(unanswered: usize) -> usize {
     (unanswered / 2).clamp(32, 128)
-}
-
-/// Fails if the reply is malformed, because it is then unknown where the next one begins.
-fn parse(reply: &[u8]) -> io::Result<Answer> {
-    // The replies to the acquire and the release of a free lock need no parser.
-    Ok(match reply {
-        b"+OK\r\n" => Ok(Value::Okay),
-        b":-2\r\n" => Ok(Value::Int(-2)),
-        _ => answer(Ok(redis::parse_redis_value(reply).map_err(io::Error::other)?)),
-    })
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
