@@ -10,16 +10,17 @@ use std::{
 
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use redis::{Cmd, Pipeline, aio::MultiplexedConnection};
-use redlock_redis::{Command, Limit, within};
+use redlock_redis::{
+    Command, Limit,
+    queue::{Answer, LOAD_OF_ONE_CALLER, batch_size, receive},
+    within,
+};
 use tokio::{
     sync::{mpsc, oneshot},
     task::{coop::unconstrained, yield_now},
 };
 
-use crate::{
-    client::{answer, packed},
-    queue::{Answer, LOAD_OF_ONE_CALLER, batch_size, receive},
-};
+use crate::client::{answer, packed};
 
 /// A connection from a pool, or with custom TLS settings.
 ///

@@ -12,15 +12,11 @@ use redlock_core::FailureKind;
 use redlock_redis::{
     Arg, Client, ClientError, Command, Connection, Limited, Opened, Purpose, ServerAddress,
     ServerError, ServerUrl, UrlError, UrlProblem, Value,
+    queue::{Answer, CommandQueue},
 };
 use tokio::io::{copy_bidirectional, duplex};
 
-use crate::{
-    batch::Batcher,
-    queue::{Answer, CommandQueue},
-    socket::open_stream,
-    subscriber::RedisSubscriber,
-};
+use crate::{batch::Batcher, socket::open_stream, subscriber::RedisSubscriber};
 
 /// Connects to a server or a cluster through the `redis` crate.
 #[derive(Clone)]

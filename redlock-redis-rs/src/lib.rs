@@ -72,7 +72,6 @@ mod client;
 mod node;
 #[cfg(feature = "deadpool")]
 mod pool;
-mod queue;
 mod socket;
 mod subscriber;
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::{
     pin::pin,
-    sync::{Arc, Mutex, Weak},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     time::Duration,
 };
 
@@ -23,7 +23,6 @@ use crate::{
         RedisClient, RedisConnection, client_error, connect_unlimited, connection_info,
         without_timeouts,
     },
-    queue::lock,
     socket::open_stream,
     subscriber::RedisSubscriber,
 };
@@ -264,3 +263,7 @@ const POOL_SIZE: usize = 4;
 const RECYCLE_TIMEOUT: Duration = Duration::from_millis(200);
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

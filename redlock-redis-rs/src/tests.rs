@@ -10,7 +10,10 @@ use std::{
 
 use futures::{FutureExt, future::join_all};
 use redis::{RedisConnectionInfo, aio::MultiplexedConnection};
-use redlock_redis::{ClientError, Command, Connection, Value};
+use redlock_redis::{
+    ClientError, Command, Connection, Value,
+    queue::{Answer, CommandQueue},
+};
 use tokio::{
     io::{
         AsyncBufReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter, DuplexStream, duplex,
@@ -23,7 +26,6 @@ use tokio::{
 use crate::{
     batch::{Batcher, MOST_BATCHES},
     client::{RedisConnection, packed, parse, without_timeouts},
-    queue::{Answer, CommandQueue},
 };
 
 /// Reads `count` commands, then answers all except `WAIT` at once. Returns the commands in

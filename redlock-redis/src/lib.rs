@@ -16,6 +16,7 @@ mod locks;
 mod node;
 mod per_runtime;
 mod python_lock;
+pub mod queue;
 mod script;
 mod subscriptions;
 mod target;

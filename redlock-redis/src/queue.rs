@@ -14,7 +14,6 @@ use std::{
 };
 
 use futures::{FutureExt, TryFutureExt, future::BoxFuture, task::AtomicWaker};
-use redlock_redis::{ClientError, Command, ReplyScanner, Socket, Value};
 use tokio::{
     io::AsyncReadExt,
     sync::oneshot,
@@ -22,11 +21,13 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 
+use crate::{ClientError, Command, ReplyScanner, Socket, Value};
+
 /// The reply to a command, or the reason why there is none.
-pub(crate) type Answer = Result<Value, ClientError>;
+pub type Answer = Result<Value, ClientError>;
 
 /// Parses one complete reply. It fails if the reply is malformed, which ends the connection.
-pub(crate) type Parser = fn(&[u8]) -> io::Result<Answer>;
+pub type Parser = fn(&[u8]) -> io::Result<Answer>;
 
 /// A connection that many tasks share.
 ///
@@ -83,10 +84,8 @@ struct Caller {
 
 impl CommandQueue {
     /// Returns the queue and the task that serves it. Dropping the task closes the socket.
-    pub(crate) fn new(
-        socket: Pin<Box<dyn Socket>>,
-        parse: Parser,
-    ) -> (Self, BoxFuture<'static, ()>) {
+    #[must_use]
+    pub fn new(socket: Pin<Box<dyn Socket>>, parse: Parser) -> (Self, BoxFuture<'static, ()>) {
         let (unwritten, written, error, received, scanner, callers) = Default::default();
         let wire = Mutex::new(Some(Wire {
             socket,
@@ -104,7 +103,7 @@ impl CommandQueue {
     }
 
     /// Queues a command, and returns a future for the answer.
-    pub(crate) fn send(&self, command: &Command<'_>) -> impl Future<Output = Answer> + use<> {
+    pub fn send(&self, command: &Command<'_>) -> impl Future<Output = Answer> + use<> {
         let (answer, answered) = oneshot::channel();
         let mut queue = lock(&self.0.queue);
         queue.push(command, answer);
@@ -117,7 +116,9 @@ impl CommandQueue {
         receive(answered)
     }
 
-    pub(crate) fn is_closed(&self) -> bool {
+    /// Whether the task has ended.
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
         lock(&self.0.queue).is_closed
     }
 }
@@ -303,7 +304,7 @@ impl Callers {
 }
 
 /// Waits for an answer. If its sender is dropped, the connection has ended.
-pub(crate) fn receive(answer: oneshot::Receiver<Answer>) -> impl Future<Output = Answer> {
+pub fn receive(answer: oneshot::Receiver<Answer>) -> impl Future<Output = Answer> {
     let closed = |_| Err(ClientError::closed(io::Error::from(io::ErrorKind::BrokenPipe)));
     // One background task collects hundreds of late answers. With its budget used up, it would poll them in vain.
     unconstrained(answer).unwrap_or_else(closed)
@@ -312,16 +313,17 @@ pub(crate) fn receive(answer: oneshot::Receiver<Answer>) -> impl Future<Output =
 /// Half of the unanswered commands, so that the server works on one batch while the callers prepare the other.
 ///
 /// Smaller batches would cost too many system calls, and larger ones would delay their first caller.
-pub(crate) fn batch_size(unanswered: usize) -> usize {
+#[must_use]
+pub fn batch_size(unanswered: usize) -> usize {
     (unanswered / 2).clamp(32, 128)
 }
 
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A caller does not wait for a slow server, so it can have several unanswered commands there.
-pub(crate) const LOAD_OF_ONE_CALLER: usize = 3;
+/// How many unanswered commands a single caller can have, because it does not wait for a slow server.
+pub const LOAD_OF_ONE_CALLER: usize = 3;
 
 /// A buffer that has grown for a large cached value does not keep its memory.
 const LARGEST_IDLE_BUFFER: usize = 64 << 10;
