@@ -1,12 +1,6 @@
-//! Connections of `fred`: [`FredClient`] and [`FredConnection`].
+//! Connections of `fred`: [`FredClient`], [`Commands`] and [`FredConnection`].
 
-use std::{
-    future::Future,
-    mem,
-    pin::pin,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{future::Future, pin::pin, sync::Arc, time::Duration};
 
 use fred::{
     clients,
@@ -26,15 +20,21 @@ use futures::{
 };
 use redlock_core::FailureKind;
 use redlock_redis::{
-    Arg, Client, ClientError, Command, Connection, LARGEST_LOCK_REPLY, Limit, Opened, Purpose,
-    ServerAddress, ServerError, ServerUrl, UrlError, UrlProblem, Value, within,
+    Arg, Client, ClientError, Command, Connection, Limit, Opened, ServerAddress, ServerError,
+    ServerUrl, UrlError, UrlProblem, Value,
+    queue::{Answer, CommandQueue},
+    within,
 };
+use scopeguard::ScopeGuard;
 use socket2::TcpKeepalive;
 use tokio::task::AbortHandle;
 
-#[cfg(target_os = "linux")]
-use crate::relay::Relay;
 use crate::subscriber::FredSubscriber;
+#[cfg(target_os = "linux")]
+use {
+    crate::relay::Relay,
+    redlock_redis::{Purpose, while_running},
+};
 
 /// How to connect to a server or a cluster.
 #[derive(Clone)]
@@ -44,84 +44,52 @@ pub(crate) struct FredClient {
     pub(crate) is_direct: bool,
 }
 
+/// A connection for commands.
+#[derive(Clone)]
+pub(crate) enum Commands {
+    /// `fred` has logged in through a relay, and the node has taken over the socket.
+    #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "there is no relay"))]
+    Queue(CommandQueue),
+    /// The sockets belong to `fred`, which writes each command separately.
+    Fred(FredConnection),
+}
+
 /// A connection to one server, or to all masters of a cluster. `fred` drives it in a task.
 #[derive(Clone)]
 pub(crate) struct FredConnection {
     pub(crate) client: clients::Client,
     options: Options,
     limit: Arc<Limit>,
-    /// The raised limits of commands whose callers have stopped waiting. Their replies can still arrive.
-    abandoned: Arc<Mutex<Vec<u64>>>,
     /// Completes when the task has ended.
     pub(crate) ended: Shared<BoxFuture<'static, ()>>,
 }
 
 /// Ends the tasks of a connection when dropped.
-pub(crate) type TaskGuard = scopeguard::ScopeGuard<Vec<AbortHandle>, fn(Vec<AbortHandle>)>;
+pub(crate) type TaskGuard = ScopeGuard<Vec<AbortHandle>, fn(Vec<AbortHandle>)>;
 
 impl FredClient {
-    /// Connects and logs in.
-    ///
-    /// Automatic reconnection is off, so `fred` cannot send a command again on a new connection.
-    #[cfg_attr(not(target_os = "linux"), allow(unused, reason = "there is no relay"))]
-    pub(crate) async fn open(
+    /// Opens a connection for published messages. It keeps its relay.
+    pub(crate) async fn open_for_messages(
         &self,
         timeout: Duration,
         performance: PerformanceConfig,
-        purpose: Purpose,
     ) -> Result<(FredConnection, TaskGuard), ClientError> {
-        // Without `fail_fast`, `fred` would try again instead of returning an error.
-        let mut config = Config { fail_fast: true, ..self.config.clone() };
-        let settings = connection_config(timeout, config.server.hosts().len());
-        let step = settings.connection_timeout;
-        let mut guard: TaskGuard =
-            scopeguard::guard(Vec::new(), |tasks| tasks.iter().for_each(AbortHandle::abort));
-        let mut limit = Arc::<Limit>::default();
         #[cfg(target_os = "linux")]
-        if !self.is_direct
-            && let Some(relay) = Relay::open(&mut config, &settings.tcp, purpose)
-                .await
-                .map_err(ClientError::closed)?
-        {
-            limit = relay.limit();
-            guard.push(tokio::spawn(relay.run()).abort_handle());
+        if let Some((mut relay, config)) = Relay::open(self, Purpose::Subscriptions).await? {
+            let limit = relay.limit();
+            let relayed =
+                abort_on_drop(vec![tokio::spawn(async move { relay.run().await }).abort_handle()]);
+            let (connection, mut tasks) =
+                FredConnection::open(config, timeout, performance, limit).await?;
+            tasks.extend(ScopeGuard::into_inner(relayed));
+            return Ok((connection, tasks));
         }
-        let client = clients::Client::new(config, Some(performance), Some(settings), None);
-        let mut connected = pin!(client.wait_for_connect());
-        // This future reports only what happens after its first poll, so poll it before connecting.
-        let _ = futures::poll!(&mut connected);
-        let task = client.connect();
-        guard.push(task.abort_handle());
-        connected.await.map_err(|error| match error.kind() {
-            ErrorKind::Timeout => ClientError::TimedOut(step),
-            // While it connects, `fred` wraps the errors of the server.
-            _ if has_code(error.details()) => {
-                ClientError::Server(ServerError::new(error.details()))
-            }
-            _ => limit.failure().unwrap_or_else(|| client_error(&error)),
-        })?;
-        let options = Options {
-            max_attempts: Some(if self.is_cluster() { 1 + REDIRECTIONS } else { 1 }),
-            max_redirections: Some(REDIRECTIONS),
-            fail_fast: true,
-            ..Options::default()
-        };
-        let ended = task.map(drop).boxed().shared();
-        Ok((
-            FredConnection {
-                client: client.clone(),
-                options,
-                limit,
-                abandoned: Arc::default(),
-                ended,
-            },
-            guard,
-        ))
+        FredConnection::open(self.config.clone(), timeout, performance, Arc::default()).await
     }
 }
 
 impl Client for FredClient {
-    type Connection = FredConnection;
+    type Connection = Commands;
     type Subscriber = FredSubscriber;
 
     fn from_url(url: &ServerUrl) -> Result<Self, UrlError> {
@@ -165,12 +133,22 @@ impl Client for FredClient {
         }
     }
 
-    async fn connect(&self, timeout: Duration) -> Result<Opened<FredConnection>, ClientError> {
-        let (connection, guard) =
-            self.open(timeout, PerformanceConfig::default(), Purpose::Commands).await?;
+    async fn connect(&self, timeout: Duration) -> Result<Opened<Commands>, ClientError> {
+        let open = |config, limit| {
+            FredConnection::open(config, timeout, PerformanceConfig::default(), limit)
+        };
+        #[cfg(target_os = "linux")]
+        if let Some((mut relay, config)) = Relay::open(self, Purpose::Commands).await? {
+            let login = open(config, relay.limit());
+            // The relay stops before `fred` does, so the connection to the server stays open.
+            while_running(relay.run().map(drop), login).await?;
+            let (queue, task) = relay.into_queue(&self.config.version);
+            return Ok(Opened { connection: Commands::Queue(queue), task });
+        }
+        let (connection, guard) = open(self.config.clone(), Arc::default()).await?;
         // The future owns the guard, so dropping it closes the connection.
         let task = connection.ended.clone().map(move |()| drop(guard));
-        Ok(Opened { connection, task: task.boxed() })
+        Ok(Opened { connection: Commands::Fred(connection), task: task.boxed() })
     }
 
     fn password(&self) -> Option<&str> {
@@ -191,15 +169,63 @@ impl Client for FredClient {
     }
 }
 
-impl Connection for FredConnection {
-    fn send(
-        &self,
-        command: Command<'_>,
-    ) -> impl Future<Output = Result<Value, ClientError>> + Send + use<> {
+impl Connection for Commands {
+    fn send(&self, command: Command<'_>) -> impl Future<Output = Answer> + Send + use<> {
+        match self {
+            Self::Queue(queue) => queue.send(&command).left_future(),
+            Self::Fred(connection) => connection.send(&command).right_future(),
+        }
+    }
+
+    fn is_closed(&self) -> bool {
+        matches!(self, Self::Queue(queue) if queue.is_closed())
+    }
+}
+
+impl FredConnection {
+    /// Connects and logs in. `limit` belongs to the relay, if there is one.
+    ///
+    /// Automatic reconnection is off, so `fred` cannot send a command again on a new connection.
+    async fn open(
+        config: Config,
+        timeout: Duration,
+        performance: PerformanceConfig,
+        limit: Arc<Limit>,
+    ) -> Result<(Self, TaskGuard), ClientError> {
+        // Without `fail_fast`, `fred` would try again instead of returning an error.
+        let config = Config { fail_fast: true, ..config };
+        let settings = connection_config(timeout, config.server.hosts().len());
+        let step = settings.connection_timeout;
+        let client = clients::Client::new(config, Some(performance), Some(settings), None);
+        let mut connected = pin!(client.wait_for_connect());
+        // This future reports only what happens after its first poll, so poll it before connecting.
+        let _ = futures::poll!(&mut connected);
+        let task = client.connect();
+        let guard = abort_on_drop(vec![task.abort_handle()]);
+        connected.await.map_err(|error| match error.kind() {
+            ErrorKind::Timeout => ClientError::TimedOut(step),
+            // While it connects, `fred` wraps the errors of the server.
+            _ if has_code(error.details()) => {
+                ClientError::Server(ServerError::new(error.details()))
+            }
+            _ => limit.failure().unwrap_or_else(|| client_error(&error)),
+        })?;
+        let options = Options {
+            max_attempts: Some(if client.is_clustered() { 1 + REDIRECTIONS } else { 1 }),
+            max_redirections: Some(REDIRECTIONS),
+            fail_fast: true,
+            ..Options::default()
+        };
+        let ended = task.map(drop).boxed().shared();
+        Ok((Self { client: client.clone(), options, limit, ended }, guard))
+    }
+
+    /// Sends a command, at most once.
+    pub(crate) fn send(&self, command: &Command<'_>) -> BoxFuture<'static, Answer> {
         let server = command.server().map(|(host, port)| Server::new(host, port));
         let slot = ClusterHash::Custom(redis_keyslot(command.routing_key().as_bytes()));
         let arguments: Vec<types::Value> = command.arguments().iter().map(argument).collect();
-        let (timeout, largest_reply) = (command.timeout(), command.largest_reply());
+        let timeout = command.timeout();
         let command = CustomCommand::new_static(command.name(), slot, false);
         let connection = self.clone();
         // Boxed, because the futures of `fred` take kilobytes. Pinning them keeps them from being copied.
@@ -210,24 +236,10 @@ impl Connection for FredConnection {
             let options = Options { cluster_node: server, ..connection.options.clone() };
             let client = connection.client.with_options(&options);
             let answer = pin!(client.custom_raw(command, arguments));
-            let abandoned = || connection.abandoned.lock().unwrap_or_else(PoisonError::into_inner);
-            // Replies arrive in order, so the reply to this command also ends the limits of abandoned ones.
-            let earlier = mem::take(&mut *abandoned());
-            let mut raised = scopeguard::guard(earlier, |raised| abandoned().extend(raised));
-            if largest_reply > LARGEST_LOCK_REPLY {
-                connection.limit.raise(largest_reply);
-                raised.push(largest_reply);
-            }
-            let reply = within(timeout, connection.wait_for(answer)).await?;
-            scopeguard::ScopeGuard::into_inner(raised)
-                .into_iter()
-                .for_each(|size| connection.limit.lower(size));
-            value(reply)
+            value(within(timeout, connection.wait_for(answer)).await?)
         })
     }
-}
 
-impl FredConnection {
     /// Makes sure that `fred` knows this cluster server, refreshing the topology if necessary. A
     /// command for an unknown server would close all connections.
     async fn find(&self, server: &Server) -> Result<(), ClientError> {
@@ -259,6 +271,10 @@ impl FredConnection {
     }
 }
 
+fn abort_on_drop(tasks: Vec<AbortHandle>) -> TaskGuard {
+    scopeguard::guard(tasks, |tasks| tasks.iter().for_each(AbortHandle::abort))
+}
+
 /// With RESP3, `fred` sends the login as one line of words without quotes. The server could read another password, and
 /// repeat a part of it in an error.
 pub(crate) fn can_send_login(config: &Config) -> bool {
@@ -277,20 +293,24 @@ fn connection_config(timeout: Duration, hosts: usize) -> ConnectionConfig {
         internal_command_timeout: step,
         // If the cluster is down, the first command gives a clearer error than the health check.
         disable_cluster_health_check: true,
-        tcp: TcpConfig {
-            nodelay: Some(true),
-            // Keepalive probes detect an idle connection that a firewall has dropped.
-            keepalive: Some(
-                TcpKeepalive::new()
-                    .with_time(Duration::from_secs(15))
-                    .with_interval(Duration::from_secs(5)),
-            ),
-            // After a partition, reconnect instead of waiting minutes for a TCP retransmission.
-            #[cfg(any(target_os = "android", target_os = "fuchsia", target_os = "linux"))]
-            user_timeout: Some(Duration::from_secs(1)),
-            ..TcpConfig::default()
-        },
+        tcp: tcp_config(),
         ..ConnectionConfig::default()
+    }
+}
+
+pub(crate) fn tcp_config() -> TcpConfig {
+    TcpConfig {
+        nodelay: Some(true),
+        // Keepalive probes detect an idle connection that a firewall has dropped.
+        keepalive: Some(
+            TcpKeepalive::new()
+                .with_time(Duration::from_secs(15))
+                .with_interval(Duration::from_secs(5)),
+        ),
+        // After a partition, reconnect instead of waiting minutes for a TCP retransmission.
+        #[cfg(any(target_os = "android", target_os = "fuchsia", target_os = "linux"))]
+        user_timeout: Some(Duration::from_secs(1)),
+        ..TcpConfig::default()
     }
 }
 
@@ -322,7 +342,7 @@ fn argument(argument: &Arg<'_>) -> types::Value {
 }
 
 /// Converts a reply from the server into a value or an error.
-fn value(frame: Resp3Frame) -> Result<Value, ClientError> {
+pub(crate) fn value(frame: Resp3Frame) -> Answer {
     let rejected = |text: &str| Err(ClientError::Server(ServerError::new(text)));
     Ok(match frame {
         Resp3Frame::SimpleError { data, .. } => return rejected(&data),
@@ -417,6 +437,7 @@ mod tests {
     async fn a_command_after_the_end_of_the_connection_fails() {
         let mut server = Server::start().unwrap();
         let client = FredClient::from_url(&ServerUrl::parse(&server.url()).unwrap()).unwrap();
+        let client = FredClient { is_direct: true, ..client };
         let Opened { connection, task } = client.connect(Duration::from_secs(60)).await.unwrap();
         assert!(connection.send(Command::new("PING")).await.is_ok());
         server.kill();

@@ -10,45 +10,58 @@ use fred::types::{
     RespVersion,
     config::{Config, ServerConfig, TcpConfig},
 };
-use futures::future::join;
-use redlock_redis::{Limit, Limited, Purpose, open_any};
+use futures::future::{BoxFuture, join};
+use redis_protocol::{resp2, resp3};
+use redlock_redis::{
+    ClientError, Limit, Limited, Purpose, open_any,
+    queue::{Answer, CommandQueue},
+};
 use socket2::SockRef;
 use tokio::{
     io::{AsyncWriteExt, copy, sink, split},
     net::{TcpStream, UnixListener, UnixStream},
 };
 
+use crate::client::{FredClient, tcp_config, value};
+
 /// Forwards the bytes between `fred` and a server, and limits the replies.
 ///
 /// `fred` reads replies of any size and depth, and accepts no stream from outside. So it connects to an abstract Unix
 /// socket of this process, which needs no file.
+///
+/// A connection for commands needs the relay only to log in. Then it [becomes a queue](Self::into_queue).
 pub(crate) struct Relay {
-    listener: UnixListener,
+    /// `None` once the relay runs.
+    listener: Option<UnixListener>,
     server: Limited,
 }
 
 impl Relay {
-    /// Connects to the server, and changes `config` so that it leads to the relay.
+    /// Connects to the server. Also returns a configuration that leads `fred` to the relay.
     ///
-    /// Returns `None` for a cluster, and for TLS without rustls or without the feature `tls`.
+    /// Returns `None` for a direct client, for a cluster, and for TLS without rustls or without the feature `tls`.
     pub(crate) async fn open(
-        config: &mut Config,
-        tcp: &TcpConfig,
+        client: &FredClient,
         purpose: Purpose,
-    ) -> io::Result<Option<Self>> {
-        let Some(mut server) = open_stream(config, tcp, purpose).await? else { return Ok(None) };
+    ) -> Result<Option<(Self, Config)>, ClientError> {
+        if client.is_direct {
+            return Ok(None);
+        }
+        let mut config = client.config.clone();
+        let server = open_stream(&config, &tcp_config(), purpose).await;
+        let Some(mut server) = server.map_err(ClientError::closed)? else { return Ok(None) };
         if config.version == RespVersion::RESP3 {
             server.reject_resp2_nil();
         }
         // The name is random, so that no other process can take it first.
         let name = format!("\0redlocks-{:x}", RandomState::new().hash_one(process::id()));
         let listener = UnixListener::bind(&name).map_err(|error| {
-            io::Error::new(error.kind(), format!("cannot create a local Unix socket: {error}"))
+            ClientError::closed(format!("cannot create a local Unix socket: {error}"))
         })?;
         config.server = ServerConfig::new_unix_socket(name);
         #[cfg(feature = "tls")]
         config.tls.take();
-        Ok(Some(Self { listener, server }))
+        Ok(Some((Self { listener: Some(listener), server }, config)))
     }
 
     pub(crate) fn limit(&self) -> Arc<Limit> {
@@ -56,9 +69,10 @@ impl Relay {
     }
 
     /// Serves one connection of `fred`. If the server closes or fails, `fred` reads the end of the stream.
-    pub(crate) async fn run(self) -> io::Result<()> {
-        let (mut commands, mut to_fred) = accept(self.listener, process::id()).await?.into_split();
-        let (mut replies, mut to_server) = split(self.server);
+    pub(crate) async fn run(&mut self) -> io::Result<()> {
+        let listener = self.listener.take().ok_or(io::ErrorKind::NotConnected)?;
+        let (mut commands, mut to_fred) = accept(listener, process::id()).await?.into_split();
+        let (mut replies, mut to_server) = split(&mut self.server);
         let receive = async {
             let _ = copy(&mut replies, &mut to_fred).await;
             to_fred.shutdown().await
@@ -71,6 +85,33 @@ impl Relay {
             copy(&mut commands, &mut sink()).await
         };
         join(receive, send).await.0
+    }
+
+    /// Takes over the connection after the login. Returns a queue for commands, and the task that serves it.
+    pub(crate) fn into_queue(
+        self,
+        version: &RespVersion,
+    ) -> (CommandQueue, BoxFuture<'static, ()>) {
+        let parse = if *version == RespVersion::RESP2 { parse_resp2 } else { parse_resp3 };
+        CommandQueue::new(self.server.into_inner(), parse)
+    }
+}
+
+fn parse_resp2(reply: &[u8]) -> io::Result<Answer> {
+    let parsed = resp2::decode::decode_bytes(&reply.to_vec().into());
+    whole(parsed, reply).map(|frame| value(frame.into_resp3()))
+}
+
+fn parse_resp3(reply: &[u8]) -> io::Result<Answer> {
+    whole(resp3::decode::complete::decode_bytes(&reply.to_vec().into()), reply).map(value)
+}
+
+/// Returns the parsed value if it covers the whole reply. The error of the parser is left out, because it can repeat a
+/// token.
+fn whole<T, E>(parsed: Result<Option<(T, usize)>, E>, reply: &[u8]) -> io::Result<T> {
+    match parsed {
+        Ok(Some((frame, length))) if length == reply.len() => Ok(frame),
+        _ => Err(io::Error::other("the reply is malformed")),
     }
 }
 

@@ -6,13 +6,8 @@ use fred::{
     interfaces::{ClientLike, EventInterface, PubsubInterface},
     types::{Message, config::PerformanceConfig},
 };
-use futures::{
-    FutureExt,
-    future::{self, BoxFuture, Either},
-};
-use redlock_redis::{
-    ClientError, Command, Connection, Purpose, ServerError, Subscriber, SubscriberEvent, Value,
-};
+use futures::future::{self, BoxFuture, Either};
+use redlock_redis::{ClientError, Command, ServerError, Subscriber, SubscriberEvent, Value};
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 
 use crate::client::{FredClient, FredConnection, TaskGuard};
@@ -39,7 +34,7 @@ impl FredSubscriber {
             broadcast_channel_capacity: CAPACITY,
             ..PerformanceConfig::default()
         };
-        let (connection, guard) = client.open(timeout, performance, Purpose::Subscriptions).await?;
+        let (connection, guard) = client.open_for_messages(timeout, performance).await?;
         let messages = connection.client.message_rx();
         Ok(Self { connection, messages, unanswered: None, guard: Some(guard) })
     }
@@ -57,9 +52,9 @@ impl FredSubscriber {
                 _ => self.connection.wait_for(client.unsubscribe(channels)).await?,
             }
         } else {
-            let command = self.command(name);
-            let command = channels.iter().fold(command, |command, channel| command.arg(&**channel));
-            self.unanswered = Some(self.connection.send(command).boxed());
+            let channels = channels.iter().map(String::as_str);
+            let answer = self.connection.send(&channels.fold(self.command(name), Command::arg));
+            self.unanswered = Some(answer);
         }
         let Err(refusal) = self.next_answer().await? else { return Ok(Ok(())) };
         if refusal.code() != "NOPERM" {
@@ -82,7 +77,7 @@ impl FredSubscriber {
 
     /// Sends a `PING`, and returns the next answer of the server, which can be an error.
     async fn next_answer(&mut self) -> Result<Result<Value, ServerError>, ClientError> {
-        let ping = self.connection.send(self.command("PING")).boxed();
+        let ping = self.connection.send(&self.command("PING"));
         let answer = match self.unanswered.take() {
             None => ping.await,
             Some(first) => match future::select(first, ping).await {

@@ -9,7 +9,7 @@ use crate::{ClientError, script::Script};
 pub(crate) const LARGEST_REPLY: u64 = 1 << 20;
 
 /// The size limit for replies about one lock. It fits the longest token, or an error that repeats it.
-pub const LARGEST_LOCK_REPLY: u64 = 8 << 10;
+pub(crate) const LARGEST_LOCK_REPLY: u64 = 8 << 10;
 
 /// A command for a server: its name and its arguments. `Debug` omits the arguments, because one may be a token.
 #[derive(Clone, derive_more::Debug)]

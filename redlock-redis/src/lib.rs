@@ -30,7 +30,7 @@ pub type Connecting<'a> = futures::future::BoxFuture<'a, Result<(), redlock_core
 
 pub use self::{
     client::{Client, Connection, Opened, Subscriber, SubscriberEvent, Value, open_any},
-    command::{Arg, Command, LARGEST_LOCK_REPLY},
+    command::{Arg, Command},
     durability::Durability,
     error::{ClientError, ServerError, within},
     limit::{Limit, Limited, Purpose, ReplyScanner, Socket},
