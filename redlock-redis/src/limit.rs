@@ -3,6 +3,7 @@
 mod reply;
 
 use std::{
+    any::TypeId,
     io, mem,
     pin::{Pin, pin},
     sync::{
@@ -59,8 +60,18 @@ pub struct Limit {
 }
 
 /// A connection that can be read and written.
-pub trait Socket: AsyncRead + AsyncWrite + Send {}
-impl<S: AsyncRead + AsyncWrite + Send> Socket for S {}
+pub trait Socket: AsyncRead + AsyncWrite + Send + 'static {
+    /// Whether this is one of tokio's own sockets. They hold no mutex while they call a waker, so the waker can read.
+    fn is_plain(&self) -> bool {
+        #[cfg(unix)]
+        if TypeId::of::<Self>() == TypeId::of::<tokio::net::UnixStream>() {
+            return true;
+        }
+        TypeId::of::<Self>() == TypeId::of::<tokio::net::TcpStream>()
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Send + 'static> Socket for S {}
 
 impl Limited {
     /// Limits the replies on this stream.

@@ -5,11 +5,13 @@
 
 use std::{
     collections::VecDeque,
+    convert::Infallible,
     future::poll_fn,
     io, mem,
+    panic::AssertUnwindSafe,
     pin::{Pin, pin},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    task::{Context, Poll, Waker, ready},
+    task::{Context, Poll, Wake, Waker, ready},
     time::Duration,
 };
 
@@ -21,7 +23,7 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 
-use crate::{ClientError, Command, ReplyScanner, Socket, Value};
+use crate::{ClientError, Command, ReplyScanner, Socket, Value, command::LARGEST_LOCK_REPLY};
 
 /// The reply to a command, or the reason why there is none.
 pub type Answer = Result<Value, ClientError>;
@@ -32,7 +34,7 @@ pub type Parser = fn(&[u8]) -> io::Result<Answer>;
 /// A connection that many tasks share.
 ///
 /// Callers add their commands to a buffer. A caller that is alone, or completes a batch, also writes the buffer to the
-/// socket. One task writes the rest, and reads all replies.
+/// socket. One task writes the rest, and reads the replies. On a quiet connection, the socket's waker reads them instead.
 #[derive(Clone)]
 pub struct CommandQueue(Arc<Shared>);
 
@@ -134,8 +136,24 @@ impl Shared {
         wire.error.is_none() && wire.callers.timer.is_some()
     }
 
-    async fn run(&self) {
-        let mut has_yielded = false;
+    /// Reads the replies of a quiet connection without waiting. Returns `false` if the task has to continue.
+    fn try_read(self: &Arc<Self>) -> bool {
+        let Ok(mut wire) = self.wire.try_lock() else { return false };
+        let Some(wire) = wire.as_mut().filter(|wire| wire.is_quiet()) else { return false };
+        // A panic of the parser must not reach tokio's I/O driver.
+        let read = AssertUnwindSafe(unconstrained(poll_fn(|context| wire.poll_read(context))));
+        let waker = Waker::from(Arc::clone(self));
+        let read = pin!(read.catch_unwind()).poll(&mut Context::from_waker(&waker));
+        match read {
+            Poll::Pending => return true,
+            Poll::Ready(Ok(Err(error))) => wire.fail(error),
+            Poll::Ready(Err(_)) => wire.fail(io::Error::other("the parser has panicked")),
+        }
+        false
+    }
+
+    async fn run(self: &Arc<Self>) {
+        let (reader, mut has_yielded) = (Waker::from(Arc::clone(self)), false);
         poll_fn(|context| {
             if !mem::take(&mut has_yielded) && lock(&self.queue).is_filling() {
                 // Let other callers add their commands. Tokio may run this task right after the first one.
@@ -146,13 +164,11 @@ impl Shared {
             let mut wire = lock(&self.wire);
             let Some(wire) = &mut *wire else { return Poll::Ready(()) };
             let written = wire.poll_write(&self.queue, context);
+            let reader = if wire.is_quiet() { &reader } else { context.waker() };
             // Read even after a failed write, because the server may have sent the reason.
-            match (wire.poll_read(context), written) {
+            match (wire.poll_read(&mut Context::from_waker(reader)), written) {
                 (_, Poll::Ready(Err(error))) | (Poll::Ready(Err(error)), _) => {
-                    while !wire.callers.waiting.is_empty() {
-                        wire.callers.answer(Err(ClientError::closed(error.to_string())));
-                    }
-                    wire.error = Some(error);
+                    wire.fail(error);
                     Poll::Ready(())
                 }
                 _ => {
@@ -170,6 +186,17 @@ impl Shared {
         let wire = lock(&self.wire).take();
         // This wakes the callers, so no mutex may be locked.
         drop((queue, wire));
+    }
+}
+
+/// The socket's waker on a quiet connection.
+///
+/// Waking the task would be slower. When several servers answer at once, tokio would wake another thread for their tasks.
+impl Wake for Shared {
+    fn wake(self: Arc<Self>) {
+        if !self.try_read() {
+            self.task.wake();
+        }
     }
 }
 
@@ -226,7 +253,7 @@ impl Wire {
     }
 
     /// Gives each reply to its caller, until the connection fails.
-    fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Infallible>> {
         loop {
             let (mut start, mut scanned) = (0, self.received.len());
             self.received.reserve(4096);
@@ -256,6 +283,22 @@ impl Wire {
                 self.received.shrink_to(LARGEST_IDLE_BUFFER);
             }
         }
+    }
+
+    /// Whether reading is so little work that a waker can do it: at most a few short replies, without TLS.
+    fn is_quiet(&self) -> bool {
+        let waiting = &self.callers.waiting;
+        waiting.len() <= LOAD_OF_ONE_CALLER
+            && waiting.iter().all(|caller| caller.largest_reply <= LARGEST_LOCK_REPLY)
+            && self.socket.as_ref().get_ref().is_plain()
+    }
+
+    /// Gives the error to all callers, and prevents further commands.
+    fn fail(&mut self, error: io::Error) {
+        while !self.callers.waiting.is_empty() {
+            self.callers.answer(Err(ClientError::closed(error.to_string())));
+        }
+        self.error = Some(error);
     }
 }
 
