@@ -174,5 +174,82 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// How often the sentinels are queried although none has reported a change.
 const WATCH_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A sentinel that floods its channel must not make us flood the others with queries.
+/// The shortest time between two queries. Otherwise, a sentinel that floods its channel would cause a flood of queries.
 const SHORTEST_INTERVAL: Duration = Duration::from_millis(100);
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use super::*;
+    use crate::{ServerUrl, UrlError};
+
+    /// Publishes a message every millisecond, and counts the queries.
+    #[derive(Clone, Default)]
+    struct FloodingSentinel(Arc<AtomicU32>);
+
+    impl Client for FloodingSentinel {
+        type Connection = Self;
+        type Subscriber = Self;
+
+        fn from_url(_: &ServerUrl) -> Result<Self, UrlError> {
+            Ok(Self::default())
+        }
+
+        fn label(&self) -> String {
+            "sentinel".to_owned()
+        }
+
+        async fn connect(&self, _: Duration) -> Result<Opened<Self>, ClientError> {
+            Ok(Opened { connection: self.clone(), task: future::pending().boxed() })
+        }
+
+        async fn subscriber(&self, _: Duration) -> Result<Self, ClientError> {
+            Ok(self.clone())
+        }
+
+        fn with_address(&self, _: &str, _: u16) -> Self {
+            self.clone()
+        }
+    }
+
+    impl Connection for FloodingSentinel {
+        fn send(&self, _: Command<'_>) -> impl Future<Output = Result<Value, ClientError>> + use<> {
+            self.0.fetch_add(1, Ordering::Relaxed);
+            let address = ["master", "6379"].map(|part| Value::Bytes(part.into()));
+            future::ready(Ok(Value::Array(address.into())))
+        }
+    }
+
+    impl Subscriber for FloodingSentinel {
+        async fn subscribe(
+            &mut self,
+            _: &[String],
+        ) -> Result<Vec<Result<(), ClientError>>, ClientError> {
+            Ok(vec![Ok(())])
+        }
+
+        async fn unsubscribe(&mut self, _: &[String]) -> Result<(), ClientError> {
+            Ok(())
+        }
+
+        async fn ping(&mut self) -> Result<(), ClientError> {
+            Ok(())
+        }
+
+        async fn next(&mut self) -> SubscriberEvent {
+            sleep(Duration::from_millis(1)).await;
+            SubscriberEvent::Missed
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_of_messages_causes_ten_queries_per_second() {
+        let sentinel = FloodingSentinel::default();
+        let (sentinels, master) = (vec![sentinel.clone()], FloodingSentinel::default());
+        let sentinels = Arc::new(Sentinels { name: "main".to_owned(), sentinels, master });
+        let replaced = sentinels.until_replaced(Address { host: "master".to_owned(), port: 6379 });
+        timeout(Duration::from_millis(950), replaced).await.unwrap_err();
+        assert_eq!(sentinel.0.load(Ordering::Relaxed), 10);
+    }
+}

@@ -3,17 +3,14 @@
 #[path = "../../../redlock-redis/tests/adapters/promotion.rs"]
 mod promotion;
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::StreamExt;
 use redlock_core::{Delivery, FailureKind, KeyState, LockNode, Vote};
 use redlock_redis_rs::RedisNode;
 use redlock_testkit::{
     NodeExt,
-    server::{Answer, FakeServer, Options, Sentinel, Server},
+    server::{Options, Sentinel, Server},
 };
 use tokio::time::timeout;
 
@@ -40,27 +37,6 @@ fn the_node_is_the_master_that_the_sentinels_name() {
         assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
         assert!(node.server_id().is_some());
     });
-}
-
-#[tokio::test]
-async fn a_flood_of_messages_causes_at_most_ten_queries_per_second() {
-    let mut deployment = Sentinel::start(0, 1).unwrap();
-    let sentinel = &deployment.sentinels()[0];
-    let fake = FakeServer::start(sentinel).unwrap();
-    fake.answer("SUBSCRIBE", Answer::EndlessMessages);
-    // Each query has its own connection, and so does each call of this function.
-    let calls = std::cell::Cell::new(0);
-    let queries = || {
-        calls.set(calls.get() + 1);
-        let stats: String = sentinel.cmd(&["INFO", "stats"]).unwrap();
-        let line = stats.lines().find_map(|line| line.strip_prefix("total_connections_received:"));
-        line.unwrap().parse::<i64>().unwrap() - calls.get()
-    };
-    let node = patient(RedisNode::sentinel(Sentinel::NAME, [fake.url()]).unwrap());
-    until(PATIENCE, || votes(&node)).await;
-    let (start, before) = (Instant::now(), queries());
-    until(PATIENCE, async || queries() > before + 10).await;
-    assert!(start.elapsed() > Duration::from_millis(700), "{:?}", start.elapsed());
 }
 
 #[tokio::test]
