@@ -5,7 +5,6 @@
 
 use std::{
     collections::VecDeque,
-    convert::Infallible,
     future::poll_fn,
     io, mem,
     panic::AssertUnwindSafe,
@@ -66,6 +65,8 @@ struct Wire {
     written: u64,
     /// Prevents further writes. TLS may keep the bytes of a write that fails, so they could be sent twice.
     error: Option<io::Error>,
+    /// An error that the waker leaves for the task.
+    read_error: Option<io::Error>,
     /// The beginning of the next reply.
     received: Vec<u8>,
     scanner: ReplyScanner,
@@ -88,16 +89,16 @@ impl CommandQueue {
     /// Returns the queue and the task that serves it. Dropping the task closes the socket.
     #[must_use]
     pub fn new(socket: Pin<Box<dyn Socket>>, parse: Parser) -> (Self, BoxFuture<'static, ()>) {
-        let (unwritten, written, error, received, scanner, callers) = Default::default();
         let wire = Mutex::new(Some(Wire {
             socket,
-            unwritten,
-            written,
-            error,
-            received,
-            scanner,
+            unwritten: VecDeque::new(),
+            written: 0,
+            error: None,
+            read_error: None,
+            received: Vec::new(),
+            scanner: ReplyScanner::default(),
             parse,
-            callers,
+            callers: Callers::default(),
         }));
         let shared = Arc::new(Shared { queue: Mutex::default(), wire, task: AtomicWaker::new() });
         let running = scopeguard::guard(Arc::clone(&shared), |shared| shared.close());
@@ -140,15 +141,17 @@ impl Shared {
     fn try_read(self: &Arc<Self>) -> bool {
         let Ok(mut wire) = self.wire.try_lock() else { return false };
         let Some(wire) = wire.as_mut().filter(|wire| wire.is_quiet()) else { return false };
+        // Tokio also calls wakers when a task has used up its budget, and reading must not be put off again then.
+        let read = unconstrained(poll_fn(|context| wire.poll_read(context)));
         // A panic of the parser must not reach tokio's I/O driver.
-        let read = AssertUnwindSafe(unconstrained(poll_fn(|context| wire.poll_read(context))));
-        let waker = Waker::from(Arc::clone(self));
-        let read = pin!(read.catch_unwind()).poll(&mut Context::from_waker(&waker));
-        match read {
-            Poll::Pending => return true,
-            Poll::Ready(Ok(Err(error))) => wire.fail(error),
-            Poll::Ready(Err(_)) => wire.fail(io::Error::other("the parser has panicked")),
-        }
+        let read = pin!(AssertUnwindSafe(read).catch_unwind());
+        let Poll::Ready(result) = read.poll(&mut Context::from_waker(&Arc::clone(self).into()))
+        else {
+            return true;
+        };
+        // The task reports the error, so that callers find the connection closed when they try again.
+        wire.read_error =
+            result.map_or_else(|_| Some(io::Error::other("the parser has panicked")), Result::err);
         false
     }
 
@@ -168,7 +171,10 @@ impl Shared {
             // Read even after a failed write, because the server may have sent the reason.
             match (wire.poll_read(&mut Context::from_waker(reader)), written) {
                 (_, Poll::Ready(Err(error))) | (Poll::Ready(Err(error)), _) => {
-                    wire.fail(error);
+                    while !wire.callers.waiting.is_empty() {
+                        wire.callers.answer(Err(ClientError::closed(error.to_string())));
+                    }
+                    wire.error = Some(error);
                     Poll::Ready(())
                 }
                 _ => {
@@ -253,7 +259,8 @@ impl Wire {
     }
 
     /// Gives each reply to its caller, until the connection fails.
-    fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Infallible>> {
+    fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.read_error.take().map_or(Ok(()), Err)?;
         loop {
             let (mut start, mut scanned) = (0, self.received.len());
             self.received.reserve(4096);
@@ -288,17 +295,10 @@ impl Wire {
     /// Whether reading is so little work that a waker can do it: at most a few short replies, without TLS.
     fn is_quiet(&self) -> bool {
         let waiting = &self.callers.waiting;
-        waiting.len() <= LOAD_OF_ONE_CALLER
+        self.read_error.is_none()
+            && waiting.len() <= LOAD_OF_ONE_CALLER
             && waiting.iter().all(|caller| caller.largest_reply <= LARGEST_LOCK_REPLY)
             && self.socket.as_ref().get_ref().is_plain()
-    }
-
-    /// Gives the error to all callers, and prevents further commands.
-    fn fail(&mut self, error: io::Error) {
-        while !self.callers.waiting.is_empty() {
-            self.callers.answer(Err(ClientError::closed(error.to_string())));
-        }
-        self.error = Some(error);
     }
 }
 
@@ -370,3 +370,101 @@ pub const LOAD_OF_ONE_CALLER: usize = 3;
 
 /// A buffer that has grown for a large cached value does not keep its memory.
 const LARGEST_IDLE_BUFFER: usize = 64 << 10;
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncWriteExt, BufWriter},
+        net::{TcpListener, TcpStream},
+        sync::Notify,
+        time::timeout,
+    };
+
+    use super::*;
+    use crate::script::Script;
+
+    /// A connection whose task runs only when the test polls it.
+    struct Fixture {
+        queue: CommandQueue,
+        task: BoxFuture<'static, ()>,
+        woken: Arc<Notify>,
+        server: TcpStream,
+    }
+
+    impl Fixture {
+        async fn new<S: Socket>(wrap: impl FnOnce(TcpStream) -> S, parse: Parser) -> Self {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let ours = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            ours.writable().await.unwrap();
+            let (queue, task) = CommandQueue::new(Box::pin(wrap(ours)), parse);
+            Self { queue, task, woken: Arc::default(), server: listener.accept().await.unwrap().0 }
+        }
+
+        fn poll_task(&mut self) -> Poll<()> {
+            let woken = Arc::clone(&self.woken);
+            let waker = waker_fn::waker_fn(move || woken.notify_one());
+            self.task.poll_unpin(&mut Context::from_waker(&waker))
+        }
+
+        /// Sends `bytes` from the server. Returns whether the answer arrives without waking the task.
+        async fn is_answered_by_waker(
+            &mut self,
+            bytes: &[u8],
+            answer: impl Future<Output = Answer>,
+        ) -> bool {
+            self.server.write_all(bytes).await.unwrap();
+            let first = async {
+                tokio::select! {
+                    biased;
+                    _ = answer => true,
+                    () = self.woken.notified() => false,
+                }
+            };
+            timeout(HOUR / 60, first).await.expect("nothing was woken")
+        }
+    }
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    fn inspect() -> Command<'static> {
+        Command::script(Script::INSPECT, ["r"]).within(HOUR)
+    }
+
+    fn reject(_: &[u8]) -> io::Result<Answer> {
+        Err(io::ErrorKind::InvalidData.into())
+    }
+
+    /// Sends one command, lets the task run, and sends the `others`. Returns whether the waker reads the first reply.
+    async fn is_read_by_waker<S: Socket>(
+        wrap: impl FnOnce(TcpStream) -> S,
+        others: &[Command<'_>],
+    ) -> bool {
+        let mut fixture = Fixture::new(wrap, reject).await;
+        let first = fixture.queue.send(&inspect());
+        assert!(fixture.poll_task().is_pending());
+        others.iter().for_each(|command| drop(fixture.queue.send(command)));
+        fixture.is_answered_by_waker(b"+OK\r\n", first).await
+    }
+
+    #[tokio::test]
+    async fn the_waker_reads_only_a_few_short_replies_from_a_plain_socket() {
+        let plain = |socket| socket;
+        assert!(is_read_by_waker(plain, &[inspect(), inspect()]).await);
+        assert!(!is_read_by_waker(plain, &[inspect(), inspect(), inspect()]).await);
+        assert!(!is_read_by_waker(plain, &[Command::new("INFO")]).await);
+        assert!(!is_read_by_waker(BufWriter::new, &[]).await);
+    }
+
+    #[tokio::test]
+    async fn the_task_ends_the_connection_after_a_failure_in_the_waker() {
+        for parse in [reject, |_: &[u8]| panic!("a bug in the parser")] {
+            let mut fixture = Fixture::new(|socket| socket, parse).await;
+            let mut first = pin!(fixture.queue.send(&inspect()));
+            let second = fixture.queue.send(&inspect());
+            assert!(fixture.poll_task().is_pending());
+            assert!(!fixture.is_answered_by_waker(b":1\r\n+OK\r\n", &mut first).await);
+            assert!(fixture.poll_task().is_ready() && fixture.queue.is_closed());
+            assert!(first.await.is_err() && second.await.is_err());
+        }
+    }
+}
