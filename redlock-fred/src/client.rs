@@ -142,6 +142,8 @@ impl Client for FredClient {
             let login = open(config, relay.limit());
             // The relay stops before `fred` does, so the connection to the server stays open.
             while_running(relay.run().map(drop), login).await?;
+            // `fred` can report a login although the relay has rejected a reply.
+            relay.limit().failure().map_or(Ok(()), Err)?;
             let (queue, task) = relay.into_queue(&self.config.version);
             return Ok(Opened { connection: Commands::Queue(queue), task });
         }

@@ -11,9 +11,10 @@ define_node! {
     /// It connects when it is first needed, and again after a connection has ended. Clones share the connection, which
     /// is closed with the last of them.
     ///
-    /// `fred` cannot limit replies, so on Linux it reads them through a relay in this process, over a Unix socket. A reply
-    /// that is too large ends the connection. On other systems and in a cluster there is no relay: a faulty server can
-    /// use up the memory or the stack of the process.
+    /// `fred` cannot limit replies or batch the commands of locks. So on Linux, it only logs in and receives
+    /// notifications, through a relay in this process. The node writes the commands itself, and ends the connection if a
+    /// reply is too large. On other systems and in a cluster, `fred` does everything. That is slower, and a faulty
+    /// server can use up the memory or the stack of the process.
     FredNode, FredClient
 }
 
@@ -23,7 +24,8 @@ impl FredNode {
     /// Creates a node for the server, sentinels or cluster in this configuration, with its user,
     /// password and TLS settings.
     ///
-    /// `fail_fast` has no effect. With a credential provider or with mocks, use [`without_relay`](Self::without_relay).
+    /// `fail_fast` has no effect. With a credential provider, mocks or the tracing of `fred`, use
+    /// [`without_relay`](Self::without_relay).
     ///
     /// # Errors
     ///
@@ -32,10 +34,13 @@ impl FredNode {
         Self::from_client(FredClient { config, is_direct: false })
     }
 
-    /// Like [`from_config`](Self::from_config), but without the relay, so **replies are not limited**.
+    /// Like [`from_config`](Self::from_config), but `fred` opens the sockets and sends all commands. This is slower, and
+    /// **replies are not limited**.
     ///
-    /// Use this if the process may not create Unix sockets, or if a credential provider needs the address of the server.
-    /// It also saves about 20 µs for each command.
+    /// Use this if the process may not create Unix sockets, or if you need one of these features of `fred`:
+    ///
+    /// * A credential provider. With the relay, it would get the wrong address, and could not refresh the credentials.
+    /// * Mocks or tracing. With the relay, they would not see the commands.
     ///
     /// # Errors
     ///

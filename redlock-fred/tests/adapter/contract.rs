@@ -29,12 +29,14 @@ fn left(vote: Vote) -> Option<Duration> {
 }
 
 /// A node of each kind for this server.
-fn nodes(server: &Server) -> [FredNode; 3] {
+fn nodes(server: &Server) -> [FredNode; 5] {
     let resp3 = Config { version: RespVersion::RESP3, ..settings(server) };
     [
         node(server),
         open(&format!("{}?protocol=resp3", server.url())).labelled("resp3"),
-        FredNode::from_config(resp3).unwrap().labelled("config"),
+        FredNode::from_config(resp3.clone()).unwrap().labelled("config"),
+        FredNode::without_relay(settings(server)).unwrap().labelled("direct"),
+        FredNode::without_relay(resp3).unwrap().labelled("direct-resp3"),
     ]
     .map(patient)
 }

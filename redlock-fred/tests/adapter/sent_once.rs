@@ -12,11 +12,14 @@ use std::{
 };
 
 use redlock_core::{Delivery, FailureKind, KeyState, LockNode};
-use redlock_fred::{FredNode, fred::types::config::ServerConfig};
+use redlock_fred::{
+    ConfigError, FredNode,
+    fred::types::config::{Config, ServerConfig},
+};
 use redlock_testkit::{NodeExt, server::Server};
 
 use crate::common::{
-    HOUR, PATIENCE, exists, node, patient, resource, settings, token, ttl, until, votes,
+    HOUR, PATIENCE, exists, patient, resource, settings, token, ttl, until, votes,
 };
 
 /// Sends an acquire, and drops it.
@@ -29,10 +32,17 @@ async fn send_and_drop(node: &FredNode, name: &str) {
     }
 }
 
+type NewNode = fn(Config) -> Result<FredNode, ConfigError>;
+
 #[tokio::test]
 async fn a_dropped_command_is_not_sent_again_after_a_restart() {
+    drop_a_command_and_restart(FredNode::from_config).await;
+    drop_a_command_and_restart(FredNode::without_relay).await;
+}
+
+async fn drop_a_command_and_restart(new_node: NewNode) {
     let mut server = Server::start().unwrap();
-    let node = node(&server);
+    let node = patient(new_node(settings(&server)).unwrap());
     assert!(votes(&node).await);
     server.stop();
     send_and_drop(&node, "r").await;
@@ -86,12 +96,17 @@ fn pass(mut from: TcpStream, mut to: TcpStream, goes_on: impl Fn() -> bool) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_without_an_answer_is_carried_out_once() {
+    lose_answers(FredNode::from_config).await;
+    lose_answers(FredNode::without_relay).await;
+}
+
+async fn lose_answers(new_node: NewNode) {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(server.port());
     let mut settings = settings(&server);
     let address = proxy.address;
     settings.server = ServerConfig::new_centralized("127.0.0.1", address.port());
-    let node = patient(FredNode::from_config(settings).unwrap());
+    let node = patient(new_node(settings).unwrap());
     assert!(votes(&node).await);
     server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
     let (name, mine) = (resource("r"), token("mine"));
