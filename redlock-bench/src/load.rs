@@ -43,7 +43,7 @@ impl Load {
         let from = Instant::now() + self.ramp;
         let window = (from, from + self.window);
         let tasks = (0..self.tasks).map(|task| {
-            let (client, resource) = (Arc::clone(client), self.resource(process::id(), task));
+            let (client, resource) = (Arc::clone(client), self.resource(task));
             tokio::spawn(async move {
                 let mut result = LoadResult::default();
                 let pairs = run_task(client.as_ref(), &resource, window, &mut result);
@@ -68,8 +68,8 @@ impl Load {
 
     /// Each process has its own names. Some clients leave keys on a minority of the servers, which would slow down the
     /// next client.
-    fn resource(self, process: u32, task: usize) -> String {
-        format!("{process:07}:{}:{task}", self.tasks)
+    fn resource(self, task: usize) -> String {
+        format!("{:07}:{}:{task}", process::id(), self.tasks)
     }
 }
 

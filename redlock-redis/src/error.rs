@@ -63,7 +63,7 @@ impl ServerError {
 /// characters. Control characters are escaped.
 fn readable(text: &str) -> String {
     let text = text.split(", with args beginning with").next().unwrap_or_default();
-    // A password follows this word. It cannot be searched for if only the pool of an application knows it.
+    // A password follows `AUTH`. Cut the text there, because the node does not know the password of an existing pool.
     let text = text.split(" AUTH ").next().unwrap_or_default();
     let is_quote = |character| matches!(character, '\'' | '`' | '"');
     // An apostrophe inside a word does not start a quotation.
