@@ -11,10 +11,16 @@ use fred::types::{
     config::{Config, ServerConfig, TcpConfig},
 };
 use futures::future::{BoxFuture, join};
-use redis_protocol::{resp2, resp3};
+use redis_protocol::{
+    resp2::{
+        self,
+        types::{OwnedFrame, Resp2Frame},
+    },
+    resp3,
+};
 use redlock_redis::{
-    ClientError, Limit, Limited, Purpose, open_any,
-    queue::{Answer, CommandQueue},
+    Arg, ClientError, Command, Limit, Limited, Purpose, open_any,
+    queue::{Answer, Codec, CommandQueue},
 };
 use socket2::SockRef;
 use tokio::{
@@ -93,8 +99,22 @@ impl Relay {
         version: &RespVersion,
     ) -> (CommandQueue, BoxFuture<'static, ()>) {
         let parse = if *version == RespVersion::RESP2 { parse_resp2 } else { parse_resp3 };
-        CommandQueue::new(self.server.into_inner(), parse)
+        CommandQueue::new(self.server.into_inner(), Codec { encode, parse })
     }
+}
+
+/// Commands are the same in RESP2 and RESP3.
+fn encode(command: &Command<'_>, bytes: &mut Vec<u8>) {
+    let arguments = command.arguments().iter().map(|argument| match *argument {
+        Arg::Bytes(bytes) => bytes.to_vec(),
+        Arg::Number(number) => number.to_string().into(),
+    });
+    let words = [command.name().into()].into_iter().chain(arguments);
+    let (frame, start) =
+        (OwnedFrame::Array(words.map(OwnedFrame::BulkString).collect()), bytes.len());
+    bytes.resize(start + frame.encode_len(false), 0);
+    // This fails only if the buffer is too small.
+    let _ = resp2::encode::encode(&mut bytes[start..], &frame, false);
 }
 
 fn parse_resp2(reply: &[u8]) -> io::Result<Answer> {
@@ -168,6 +188,17 @@ mod tests {
     use tokio::io::AsyncReadExt;
 
     use super::*;
+
+    #[test]
+    fn a_command_is_appended_as_an_array_of_strings() {
+        // The length of a string has another digit at each power of ten.
+        for length in [0, 1, 9, 10, 99, 100, 999, 1000, 999_999, 1_000_000] {
+            let (word, mut bytes) = ("x".repeat(length), b"before".to_vec());
+            encode(&Command::new("SET").arg(&*word).arg(u64::MAX), &mut bytes);
+            let words = format!("$3\r\nSET\r\n${length}\r\n{word}\r\n$20\r\n{}\r\n", u64::MAX);
+            assert!(bytes == format!("before*3\r\n{words}").as_bytes(), "{length}");
+        }
+    }
 
     #[tokio::test]
     async fn only_the_expected_process_is_accepted() {

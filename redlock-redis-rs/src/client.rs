@@ -12,7 +12,7 @@ use redlock_core::FailureKind;
 use redlock_redis::{
     Arg, Client, ClientError, Command, Connection, Limited, Opened, Purpose, ServerAddress,
     ServerError, ServerUrl, UrlError, UrlProblem, Value,
-    queue::{Answer, CommandQueue},
+    queue::{Answer, Codec, CommandQueue},
 };
 use tokio::io::{copy_bidirectional, duplex};
 
@@ -104,7 +104,7 @@ impl Client for RedisClient {
             return Ok(Opened { connection: RedisConnection::Multiplexed(batcher), task });
         };
         log_in(server.redis_settings(), &mut stream).await?;
-        let (queue, task) = CommandQueue::new(stream.into_inner(), parse);
+        let (queue, task) = CommandQueue::new(stream.into_inner(), CODEC);
         Ok(Opened { connection: RedisConnection::Server(queue), task })
     }
 
@@ -318,9 +318,10 @@ pub(crate) fn packed(command: &Command<'_>) -> Cmd {
     packed
 }
 
-pub(crate) fn parse(reply: &[u8]) -> io::Result<Answer> {
-    Ok(answer(Ok(redis::parse_redis_value(reply).map_err(io::Error::other)?)))
-}
+pub(crate) const CODEC: Codec = Codec {
+    encode: |command, bytes| packed(command).write_packed_command(bytes),
+    parse: |reply| Ok(answer(Ok(redis::parse_redis_value(reply).map_err(io::Error::other)?))),
+};
 
 pub(crate) fn answer(reply: RedisResult<redis::Value>) -> Answer {
     reply.and_then(redis::Value::extract_error).map(value).map_err(command_error)

@@ -25,7 +25,7 @@ use tokio::{
 
 use crate::{
     batch::{Batcher, MOST_BATCHES},
-    client::{RedisConnection, packed, parse, without_timeouts},
+    client::{CODEC, RedisConnection, without_timeouts},
 };
 
 /// Reads `count` commands, then answers all except `WAIT` at once. Returns the commands in
@@ -49,17 +49,6 @@ async fn serve(stream: DuplexStream, count: usize) -> Vec<String> {
     commands
 }
 
-#[test]
-fn commands_are_encoded_as_by_the_redis_crate() {
-    let long = "\r\n*".repeat(400);
-    let set = Command::new("SET").arg("").arg("é").arg(&*long).arg(0).arg(u64::MAX);
-    for command in [Command::new("PING"), (0..10).fold(set, Command::arg)] {
-        let mut bytes = Vec::new();
-        command.encode(&mut bytes);
-        assert_eq!(bytes, packed(&command).get_packed_command());
-    }
-}
-
 #[derive(Clone, Copy)]
 enum Kind {
     Queue,
@@ -70,7 +59,7 @@ async fn connect(kind: Kind, stream: DuplexStream) -> RedisConnection {
     if let Kind::Queue = kind {
         // Like TLS, this stream must be flushed.
         let (queue, task) =
-            CommandQueue::new(Box::pin(BufWriter::with_capacity(64, stream)), parse);
+            CommandQueue::new(Box::pin(BufWriter::with_capacity(64, stream)), CODEC);
         tokio::spawn(task);
         return RedisConnection::Server(queue);
     }
@@ -198,7 +187,7 @@ async fn commands_and_replies_can_be_split_at_any_byte() {
 #[tokio::test]
 async fn a_caller_that_is_alone_writes_without_the_task() {
     let (ours, theirs) = duplex(1024);
-    let (queue, task) = CommandQueue::new(Box::pin(ours), parse);
+    let (queue, task) = CommandQueue::new(Box::pin(ours), CODEC);
     let answer = queue.send(&Command::new("PING"));
     assert_eq!(serve(theirs, 1).now_or_never().unwrap(), ["PING"]);
     drop(task);
@@ -235,7 +224,7 @@ async fn callers_on_many_threads_get_their_own_replies() {
     let server = redlock_testkit::server::Server::start().unwrap();
     let socket = tokio::net::TcpStream::connect(("127.0.0.1", server.port())).await.unwrap();
     socket.set_nodelay(true).unwrap();
-    let (queue, task) = CommandQueue::new(Box::pin(socket), parse);
+    let (queue, task) = CommandQueue::new(Box::pin(socket), CODEC);
     tokio::spawn(task);
     for tasks in [1, 2, 5, 100, 2] {
         let start = |task: u64| {
@@ -257,7 +246,7 @@ async fn callers_on_many_threads_get_their_own_replies() {
 #[tokio::test]
 async fn a_reply_to_a_command_that_was_not_written_is_rejected() {
     let (ours, mut theirs) = duplex(10);
-    let (queue, task) = CommandQueue::new(Box::pin(ours), parse);
+    let (queue, task) = CommandQueue::new(Box::pin(ours), CODEC);
     let [first, second] = [(); 2].map(|()| queue.send(&Command::new("PING")));
     theirs.write_all(b"+OK\r\n+OK\r\n").await.unwrap();
     tokio::spawn(task);
@@ -294,7 +283,7 @@ impl AsyncWrite for Writes {
 async fn nothing_is_written_after_a_write_has_failed() {
     let writes = Writes { error: Some(io::ErrorKind::OutOfMemory), ..Writes::default() };
     let (silent, _theirs) = duplex(1);
-    let (queue, task) = CommandQueue::new(Box::pin(join(silent, writes.clone())), parse);
+    let (queue, task) = CommandQueue::new(Box::pin(join(silent, writes.clone())), CODEC);
     let answers = [(); 3].map(|()| queue.send(&Command::new("PING")));
     task.await;
     assert!(join_all(answers).await.iter().all(Result::is_err));
@@ -304,7 +293,7 @@ async fn nothing_is_written_after_a_write_has_failed() {
 #[tokio::test(start_paused = true)]
 async fn a_busy_connection_writes_batches() {
     let (writes, (silent, _theirs)) = (Writes::default(), duplex(1));
-    let (queue, task) = CommandQueue::new(Box::pin(join(silent, writes.clone())), parse);
+    let (queue, task) = CommandQueue::new(Box::pin(join(silent, writes.clone())), CODEC);
     tokio::spawn(task);
     let ping = Command::new("PING").within(Duration::from_secs(1));
     join_all((0..50).map(|_| queue.send(&ping))).await;

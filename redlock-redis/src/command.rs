@@ -162,26 +162,6 @@ impl<'a> Command<'a> {
     pub fn arguments(&self) -> &[Arg<'a>] {
         &self.args
     }
-
-    /// Appends the command in the protocol of Redis: an array of strings.
-    pub fn encode(&self, bytes: &mut Vec<u8>) {
-        let header = |bytes: &mut Vec<u8>, kind, length: usize| {
-            bytes.push(kind);
-            bytes.extend(itoa::Buffer::new().format(length).bytes());
-            bytes.extend_from_slice(b"\r\n");
-        };
-        header(bytes, b'*', 1 + self.args.len());
-        let mut digits = itoa::Buffer::new();
-        for argument in [self.name.into()].iter().chain(&self.args) {
-            let string = match *argument {
-                Arg::Bytes(string) => string,
-                Arg::Number(number) => digits.format(number).as_bytes(),
-            };
-            header(bytes, b'$', string.len());
-            bytes.extend_from_slice(string);
-            bytes.extend_from_slice(b"\r\n");
-        }
-    }
 }
 
 impl<'a> From<&'a str> for Arg<'a> {

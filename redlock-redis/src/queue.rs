@@ -1,7 +1,7 @@
 //! Shares a socket between tasks: [`CommandQueue`].
 //!
 //! The shared connections of the client libraries cannot limit replies. They also cost a task switch and several
-//! allocations for each command.
+//! allocations for each command. So the libraries only encode and parse here.
 
 use std::{
     collections::VecDeque,
@@ -27,8 +27,17 @@ use crate::{ClientError, Command, ReplyScanner, Socket, Value, command::LARGEST_
 /// The reply to a command, or the reason why there is none.
 pub type Answer = Result<Value, ClientError>;
 
-/// Parses one complete reply. It fails if the reply is malformed, which ends the connection.
-pub type Parser = fn(&[u8]) -> io::Result<Answer>;
+/// The functions of a client library that translate commands and replies.
+#[derive(Clone, Copy)]
+pub struct Codec {
+    /// Appends a command to a buffer.
+    pub encode: Encoder,
+    /// Parses one complete reply. It fails if the reply is malformed, which ends the connection.
+    pub parse: Parser,
+}
+
+type Encoder = fn(&Command<'_>, &mut Vec<u8>);
+type Parser = fn(&[u8]) -> io::Result<Answer>;
 
 /// A connection that many tasks share.
 ///
@@ -43,6 +52,7 @@ struct Shared {
     /// Locked before `queue`. Callers never wait for it. `None` when the task has ended.
     wire: Mutex<Option<Wire>>,
     task: AtomicWaker,
+    encode: Encoder,
 }
 
 /// The commands that wait for the next write.
@@ -88,7 +98,10 @@ struct Caller {
 impl CommandQueue {
     /// Returns the queue and the task that serves it. Dropping the task closes the socket.
     #[must_use]
-    pub fn new(socket: Pin<Box<dyn Socket>>, parse: Parser) -> (Self, BoxFuture<'static, ()>) {
+    pub fn new(
+        socket: Pin<Box<dyn Socket>>,
+        Codec { encode, parse }: Codec,
+    ) -> (Self, BoxFuture<'static, ()>) {
         let wire = Mutex::new(Some(Wire {
             socket,
             unwritten: VecDeque::new(),
@@ -100,7 +113,8 @@ impl CommandQueue {
             parse,
             callers: Callers::default(),
         }));
-        let shared = Arc::new(Shared { queue: Mutex::default(), wire, task: AtomicWaker::new() });
+        let shared =
+            Arc::new(Shared { queue: Mutex::default(), wire, task: AtomicWaker::new(), encode });
         let running = scopeguard::guard(Arc::clone(&shared), |shared| shared.close());
         (Self(shared), async move { running.run().await }.boxed())
     }
@@ -109,7 +123,7 @@ impl CommandQueue {
     pub fn send(&self, command: &Command<'_>) -> impl Future<Output = Answer> + use<> {
         let (answer, answered) = oneshot::channel();
         let mut queue = lock(&self.0.queue);
-        queue.push(command, answer);
+        queue.push(command, self.0.encode, answer);
         let (count, batch_size) = (queue.callers.len(), queue.batch_size());
         drop(queue);
         let needs_task = if count >= batch_size { !self.0.try_write() } else { count == 1 };
@@ -208,7 +222,7 @@ impl Wake for Shared {
 
 impl Queue {
     /// Drops `answer` if the connection is closed.
-    fn push(&mut self, command: &Command<'_>, answer: oneshot::Sender<Answer>) {
+    fn push(&mut self, command: &Command<'_>, encode: Encoder, answer: oneshot::Sender<Answer>) {
         if !self.is_closed {
             self.callers.push(Caller {
                 answer: Some(answer),
@@ -217,7 +231,7 @@ impl Queue {
                 timeout: command.timeout(),
                 largest_reply: command.largest_reply(),
             });
-            command.encode(&mut self.bytes);
+            encode(command, &mut self.bytes);
         }
     }
 
@@ -396,7 +410,9 @@ mod tests {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let ours = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
             ours.writable().await.unwrap();
-            let (queue, task) = CommandQueue::new(Box::pin(wrap(ours)), parse);
+            let codec =
+                Codec { encode: |command, bytes| bytes.extend(command.name().bytes()), parse };
+            let (queue, task) = CommandQueue::new(Box::pin(wrap(ours)), codec);
             Self { queue, task, woken: Arc::default(), server: listener.accept().await.unwrap().0 }
         }
 
