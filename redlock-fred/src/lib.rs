@@ -2,6 +2,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod client;
+mod connection;
 mod node;
 #[cfg(target_os = "linux")]
 mod relay;

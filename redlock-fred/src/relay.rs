@@ -28,7 +28,10 @@ use tokio::{
     net::{TcpStream, UnixListener, UnixStream},
 };
 
-use crate::client::{FredClient, tcp_config, value};
+use crate::{
+    client::FredClient,
+    connection::{tcp_config, value},
+};
 
 /// Forwards the bytes between `fred` and a server, and limits the replies.
 ///

@@ -10,7 +10,10 @@ use futures::future::{self, BoxFuture, Either};
 use redlock_redis::{ClientError, Command, ServerError, Subscriber, SubscriberEvent, Value};
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 
-use crate::client::{FredClient, FredConnection, TaskGuard};
+use crate::{
+    client::FredClient,
+    connection::{FredConnection, TaskGuard},
+};
 
 /// A connection that receives published messages.
 ///
