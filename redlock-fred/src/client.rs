@@ -201,17 +201,21 @@ mod tests {
 
     #[tokio::test]
     async fn a_command_after_the_end_of_the_connection_fails() {
-        let mut server = Server::start().unwrap();
-        let client = FredClient::from_url(&ServerUrl::parse(&server.url()).unwrap()).unwrap();
-        let client = FredClient { is_direct: true, ..client };
-        let Opened { connection, task } = client.connect(Duration::from_secs(60)).await.unwrap();
-        assert!(connection.send(Command::new("PING")).await.is_ok());
-        server.kill();
-        task.await;
-        let error = connection.send(Command::new("PING")).await.unwrap_err();
-        assert!(
-            matches!(error, ClientError::Failed { kind: FailureKind::Closed, .. }),
-            "{error:?}"
-        );
+        for is_direct in [false, true] {
+            let mut server = Server::start().unwrap();
+            let client = FredClient::from_url(&ServerUrl::parse(&server.url()).unwrap()).unwrap();
+            let client = FredClient { is_direct, ..client };
+            let Opened { connection, task } =
+                client.connect(Duration::from_secs(60)).await.unwrap();
+            let task = tokio::spawn(task);
+            assert!(connection.send(Command::new("PING")).await.is_ok());
+            server.kill();
+            task.await.unwrap();
+            let error = connection.send(Command::new("PING")).await.unwrap_err();
+            assert!(
+                matches!(error, ClientError::Failed { kind: FailureKind::Closed, .. }),
+                "{error:?}"
+            );
+        }
     }
 }
