@@ -10,7 +10,7 @@ use futures::FutureExt;
 use redlock_redis::{Client, ClientError, Opened, ServerAddress, ServerUrl, UrlError, UrlProblem};
 
 use crate::{
-    connection::{Commands, FredConnection, TaskGuard},
+    connection::{CommandConnection, FredConnection, TaskGuard},
     subscriber::FredSubscriber,
 };
 #[cfg(target_os = "linux")]
@@ -29,7 +29,7 @@ pub(crate) struct FredClient {
 }
 
 impl FredClient {
-    /// Opens a connection for published messages. It keeps its relay.
+    /// Opens a connection for published messages. They all pass through the relay, if there is one.
     pub(crate) async fn open_for_messages(
         &self,
         timeout: Duration,
@@ -50,7 +50,7 @@ impl FredClient {
 }
 
 impl Client for FredClient {
-    type Connection = Commands;
+    type Connection = CommandConnection;
     type Subscriber = FredSubscriber;
 
     fn from_url(url: &ServerUrl) -> Result<Self, UrlError> {
@@ -94,7 +94,7 @@ impl Client for FredClient {
         }
     }
 
-    async fn connect(&self, timeout: Duration) -> Result<Opened<Commands>, ClientError> {
+    async fn connect(&self, timeout: Duration) -> Result<Opened<CommandConnection>, ClientError> {
         let open = |config, limit| {
             FredConnection::open(config, timeout, PerformanceConfig::default(), limit)
         };
@@ -103,15 +103,15 @@ impl Client for FredClient {
             let login = open(config, relay.limit());
             // The relay stops before `fred` does, so the connection to the server stays open.
             while_running(relay.run().map(drop), login).await?;
-            // `fred` can report a login although the relay has rejected a reply.
+            // `fred` can report a successful login even though the relay has rejected a reply.
             relay.limit().failure().map_or(Ok(()), Err)?;
             let (queue, task) = relay.into_queue(&self.config.version);
-            return Ok(Opened { connection: Commands::Queue(queue), task });
+            return Ok(Opened { connection: CommandConnection::Queue(queue), task });
         }
         let (connection, guard) = open(self.config.clone(), Arc::default()).await?;
         // The future owns the guard, so dropping it closes the connection.
         let task = connection.ended.clone().map(move |()| drop(guard));
-        Ok(Opened { connection: Commands::Fred(connection), task: task.boxed() })
+        Ok(Opened { connection: CommandConnection::Fred(connection), task: task.boxed() })
     }
 
     fn password(&self) -> Option<&str> {

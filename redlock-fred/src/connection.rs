@@ -1,4 +1,4 @@
-//! Open connections: [`Commands`] and [`FredConnection`].
+//! Open connections: [`CommandConnection`] and [`FredConnection`].
 
 use std::{future::Future, pin::pin, sync::Arc, time::Duration};
 
@@ -28,7 +28,7 @@ use tokio::task::AbortHandle;
 
 /// A connection for commands.
 #[derive(Clone)]
-pub(crate) enum Commands {
+pub(crate) enum CommandConnection {
     /// `fred` has logged in through a relay, and the node has taken over the socket.
     #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "there is no relay"))]
     Queue(CommandQueue),
@@ -49,7 +49,7 @@ pub(crate) struct FredConnection {
 /// Ends the tasks of a connection when dropped.
 pub(crate) type TaskGuard = ScopeGuard<Vec<AbortHandle>, fn(Vec<AbortHandle>)>;
 
-impl Connection for Commands {
+impl Connection for CommandConnection {
     fn send(&self, command: Command<'_>) -> impl Future<Output = Answer> + Send + use<> {
         match self {
             Self::Queue(queue) => queue.send(&command).left_future(),

@@ -13,8 +13,9 @@ define_node! {
     ///
     /// `fred` cannot limit replies or batch the commands of locks. So on Linux, it only logs in and receives
     /// notifications, through a relay in this process. The node writes the commands itself, and ends the connection if a
-    /// reply is too large. On other systems and in a cluster, `fred` does everything. That is slower, and a faulty
-    /// server can use up the memory or the stack of the process.
+    /// reply is too large. Without the relay, `fred` sends the commands. That is slower, and a faulty server can use up
+    /// the memory or the stack of the process. There is no relay on other systems, in a cluster, with native-tls, or with
+    /// TLS but without the feature `tls`.
     FredNode, FredClient
 }
 
@@ -22,7 +23,7 @@ define_cache!(FredCache, FredNode);
 
 impl FredNode {
     /// Creates a node for the server, sentinels or cluster in this configuration, with its user,
-    /// password and TLS settings.
+    /// password, database and TLS settings. The node opens its own connections.
     ///
     /// `fail_fast` has no effect. With a credential provider, mocks or the tracing of `fred`, use
     /// [`without_relay`](Self::without_relay).
@@ -35,7 +36,7 @@ impl FredNode {
     }
 
     /// Like [`from_config`](Self::from_config), but `fred` opens the sockets and sends all commands. This is slower, and
-    /// **replies are not limited**.
+    /// **replies are not limited**: a faulty server can use up the memory or crash the process.
     ///
     /// Use this if the process may not create Unix sockets, or if you need one of these features of `fred`:
     ///

@@ -48,7 +48,7 @@ pub(crate) struct Relay {
 impl Relay {
     /// Connects to the server. Also returns a configuration that leads `fred` to the relay.
     ///
-    /// Returns `None` for a direct client, for a cluster, and for TLS without rustls or without the feature `tls`.
+    /// Returns `None` if the relay is turned off, for a cluster, and for TLS without rustls or the feature `tls`.
     pub(crate) async fn open(
         client: &FredClient,
         purpose: Purpose,
@@ -122,16 +122,16 @@ fn encode(command: &Command<'_>, bytes: &mut Vec<u8>) {
 
 fn parse_resp2(reply: &[u8]) -> io::Result<Answer> {
     let parsed = resp2::decode::decode_bytes(&reply.to_vec().into());
-    whole(parsed, reply).map(|frame| value(frame.into_resp3()))
+    complete_frame(parsed, reply).map(|frame| value(frame.into_resp3()))
 }
 
 fn parse_resp3(reply: &[u8]) -> io::Result<Answer> {
-    whole(resp3::decode::complete::decode_bytes(&reply.to_vec().into()), reply).map(value)
+    complete_frame(resp3::decode::complete::decode_bytes(&reply.to_vec().into()), reply).map(value)
 }
 
 /// Returns the parsed value if it covers the whole reply. The error of the parser is left out, because it can repeat a
 /// token.
-fn whole<T, E>(parsed: Result<Option<(T, usize)>, E>, reply: &[u8]) -> io::Result<T> {
+fn complete_frame<T, E>(parsed: Result<Option<(T, usize)>, E>, reply: &[u8]) -> io::Result<T> {
     match parsed {
         Ok(Some((frame, length))) if length == reply.len() => Ok(frame),
         _ => Err(io::Error::other("the reply is malformed")),

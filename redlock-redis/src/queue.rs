@@ -1,7 +1,7 @@
 //! Shares a socket between tasks: [`CommandQueue`].
 //!
 //! The shared connections of the client libraries cannot limit replies. They also cost a task switch and several
-//! allocations for each command. So the libraries only encode and parse here.
+//! allocations for each command. So the queue uses a library only to encode commands and parse replies.
 
 use std::{
     collections::VecDeque,
@@ -42,7 +42,8 @@ type Parser = fn(&[u8]) -> io::Result<Answer>;
 /// A connection that many tasks share.
 ///
 /// Callers add their commands to a buffer. A caller that is alone, or completes a batch, also writes the buffer to the
-/// socket. One task writes the rest, and reads the replies. On a quiet connection, the socket's waker reads them instead.
+/// socket. One task writes the rest, and reads the replies. If only a few short replies are expected, the connection
+/// is *quiet*, and the socket's waker reads them instead.
 #[derive(Clone)]
 pub struct CommandQueue(Arc<Shared>);
 
@@ -75,7 +76,7 @@ struct Wire {
     written: u64,
     /// Prevents further writes. TLS may keep the bytes of a write that fails, so they could be sent twice.
     error: Option<io::Error>,
-    /// An error that the waker leaves for the task.
+    /// Set if reading has failed in the waker. The task reports it.
     read_error: Option<io::Error>,
     /// The beginning of the next reply.
     received: Vec<u8>,
@@ -155,7 +156,7 @@ impl Shared {
     fn try_read(self: &Arc<Self>) -> bool {
         let Ok(mut wire) = self.wire.try_lock() else { return false };
         let Some(wire) = wire.as_mut().filter(|wire| wire.is_quiet()) else { return false };
-        // Tokio also calls wakers when a task has used up its budget, and reading must not be put off again then.
+        // Ignore tokio's cooperative budget. Tokio may be calling its deferred wakers, and deferring another would panic.
         let read = unconstrained(poll_fn(|context| wire.poll_read(context)));
         // A panic of the parser must not reach tokio's I/O driver.
         let read = pin!(AssertUnwindSafe(read).catch_unwind());
@@ -436,14 +437,14 @@ mod tests {
                     () = self.woken.notified() => false,
                 }
             };
-            timeout(HOUR / 60, first).await.expect("nothing was woken")
+            timeout(PATIENCE, first).await.expect("nothing was woken")
         }
     }
 
-    const HOUR: Duration = Duration::from_secs(3600);
+    const PATIENCE: Duration = Duration::from_secs(60);
 
     fn inspect() -> Command<'static> {
-        Command::script(Script::INSPECT, ["r"]).within(HOUR)
+        Command::script(Script::INSPECT, ["r"]).within(2 * PATIENCE)
     }
 
     fn reject(_: &[u8]) -> io::Result<Answer> {
