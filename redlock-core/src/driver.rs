@@ -28,6 +28,7 @@ mod settings;
 mod shared_config;
 mod status;
 mod subscriptions;
+mod timer;
 mod trace;
 mod wait_queue;
 mod waiting;

@@ -8,12 +8,13 @@ use scopeguard::{ScopeGuard, guard};
 
 use super::{
     error::Error,
-    fanout::{Fanout, LazyTimer, LockId, NodeResult},
+    fanout::{Fanout, LockId, NodeResult},
     guard::Guard,
     guard_state::GuardState,
     inner::RedlockInner,
     report::{Action, Report},
     settings::LockSpec,
+    timer::LazyTimer,
     wait_queue::QueuePermit,
 };
 use crate::{

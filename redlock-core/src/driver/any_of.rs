@@ -17,7 +17,6 @@ use futures::{
 use super::{
     acquire::attempt,
     error::Error,
-    fanout::LazyTimer,
     guard::Guard,
     inner::RedlockInner,
     lock::Lock,
@@ -25,6 +24,7 @@ use super::{
     report::{Action, Report},
     settings::LockSpec,
     status::{Status, inspect},
+    timer::LazyTimer,
     trace::AcquireTrace,
     wait_queue::QueuePermit,
     waiting::{Contender, STALL_CHECK, is_answered, wait_for_release},

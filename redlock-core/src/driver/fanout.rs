@@ -13,7 +13,7 @@ use futures::{
 };
 use smallvec::SmallVec;
 
-use super::{inner::RedlockInner, node_stats::check_fence};
+use super::{inner::RedlockInner, node_stats::check_fence, timer::LazyTimer};
 use crate::{
     Capability, FailureKind, LockNode, NodeError, Operation, Reply, Request, ResourceSet, Token,
     Vote,
@@ -177,7 +177,7 @@ impl Fanout {
 
     /// Changes the deadline.
     pub(super) fn stop_at(&mut self, deadline: Moment) {
-        (self.deadline.deadline, self.deadline.sleep) = (deadline, None);
+        self.deadline = LazyTimer::new(&self.calls.borrow_owner().inner, deadline);
     }
 
     /// Keeps the calls to these nodes, and drops the others.
@@ -199,7 +199,8 @@ impl Fanout {
         release: Operation,
         mut decide: impl FnMut(usize, NodeResponse) -> LateResponse + Send,
     ) {
-        let (inner, was_too_slow) = (Arc::clone(&self.deadline.inner), self.has_timed_out);
+        let inner = Arc::clone(&self.calls.borrow_owner().inner);
+        let was_too_slow = self.has_timed_out;
         released.iter().for_each(|node| self.add_release(node, release, expired_at));
         // First wait until the current deadline, whose timer is already running. Few calls need the second one.
         for _ in 0..2 {
@@ -364,30 +365,4 @@ pub(super) fn catch_panic<T>(
 
 fn panicked(label: &str) -> NodeError {
     NodeError::new(label, FailureKind::Other).with_source("the node panicked")
-}
-
-/// A timer that is started when it is first polled.
-pub(super) struct LazyTimer {
-    inner: Arc<RedlockInner>,
-    deadline: Moment,
-    sleep: Option<BoxFuture<'static, ()>>,
-}
-
-impl LazyTimer {
-    pub(super) fn new(inner: &Arc<RedlockInner>, deadline: Moment) -> Self {
-        Self { inner: Arc::clone(inner), deadline, sleep: None }
-    }
-}
-
-impl Future for LazyTimer {
-    type Output = ();
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        // A sleep that has ended or panicked must not be polled again, so only a pending one is put back.
-        let start = |this: &Self| this.inner.runtime.sleep_until(this.deadline);
-        let mut sleep = self.sleep.take().unwrap_or_else(|| start(&self));
-        let poll = sleep.poll_unpin(cx);
-        self.sleep = poll.is_pending().then_some(sleep);
-        poll
-    }
 }

@@ -11,8 +11,8 @@ use futures::{
 };
 
 use super::{
-    acquire::attempt, error::Error, fanout::LazyTimer, guard::Guard, guard_state::DropSignal,
-    inner::locked, lock::Lock, redlock::Redlock, settings::LockSpec, trace::AcquireTrace,
+    acquire::attempt, error::Error, guard::Guard, guard_state::DropSignal, inner::locked,
+    lock::Lock, redlock::Redlock, settings::LockSpec, timer::LazyTimer, trace::AcquireTrace,
 };
 use crate::{
     AcquireFailure, CacheAge, CacheLifetime, Resource, Retry,

@@ -11,8 +11,8 @@ use futures::{
 };
 
 use super::{
-    error::Error, fanout::LazyTimer, guard::Guard, guard_state::DropSignal, inner::locked,
-    lock::Lock, release::Release, waiting::not_asked,
+    error::Error, guard::Guard, guard_state::DropSignal, inner::locked, lock::Lock,
+    release::Release, timer::LazyTimer, waiting::not_asked,
 };
 use crate::proto::Moment;
 

@@ -4,10 +4,10 @@ use futures::{FutureExt, StreamExt, future::ready, stream::FuturesUnordered};
 
 use super::{
     error::Error,
-    fanout::LazyTimer,
     inner::RedlockInner,
     redlock::Redlock,
     report::{Action, Report},
+    timer::LazyTimer,
 };
 use crate::{
     IntoName, KeyState, LockState, NodeError, Resource, ResourceSet, Token, Vote,

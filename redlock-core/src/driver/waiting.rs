@@ -8,12 +8,12 @@ use futures::{
 use super::{
     acquire::attempt,
     error::Error,
-    fanout::LazyTimer,
     guard::Guard,
     inner::RedlockInner,
     report::{Action, Report},
     settings::LockSpec,
     subscriptions::{SubscriptionEvent, Subscriptions},
+    timer::LazyTimer,
     wait_queue::{QueuePermit, QueueTicket},
 };
 use crate::{
