@@ -38,6 +38,9 @@ struct State {
     next_number: u64,
     /// When the task wakes up by itself. Dropping the sender wakes it earlier.
     sleep: Option<(Moment, oneshot::Sender<()>)>,
+    /// The due time of the lock that has woken the task. The task sleeps until then even if that lock has ended.
+    /// Otherwise, it would find the queue empty, and every short lock would wake it again.
+    woken_for: Option<Moment>,
 }
 
 impl RenewalQueue {
@@ -56,6 +59,9 @@ impl RenewalQueue {
             state.locks.remove(&old);
         }
         let woken = state.sleep.take_if(|(until, _)| due < *until);
+        if woken.is_some() {
+            state.woken_for = Some(due);
+        }
         drop((state, held));
         // A waker can run any code, so it is called while the mutexes are unlocked.
         drop(woken);
@@ -124,7 +130,8 @@ impl RenewalQueue {
         let (sender, woken) = oneshot::channel();
         let until = {
             let mut state = locked(&self.0);
-            let due = state.locks.first_key_value().map(|((due, _), _)| *due);
+            let first = state.locks.first_key_value().map(|((due, _), _)| *due);
+            let due = first.into_iter().chain(state.woken_for.take()).min();
             let until = if Mutant::SuspendedClockNotRechecked.is_on() {
                 due
             } else {
