@@ -81,7 +81,7 @@ impl Ttl {
     /// The TTL in milliseconds, rounded up, so that no node deletes the key too early.
     pub fn as_millis(self) -> u64 {
         // The longest TTL has 3.2e12 milliseconds, so it fits.
-        u64::try_from(self.0.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+        nanos(self.0).div_ceil(1_000_000)
     }
 }
 
@@ -142,8 +142,11 @@ impl Drift {
     }
 
     fn margin(self, time: Duration) -> Duration {
-        let part = time.as_nanos().saturating_mul(self.ppb.into()).div_ceil(1_000_000_000);
-        Duration::from_nanos(u64::try_from(part).unwrap_or(u64::MAX)).saturating_add(self.constant)
+        // Seconds and nanoseconds are scaled separately, because dividing 128-bit numbers is slow.
+        let scale = |number: u64| number.saturating_mul(self.ppb.into());
+        let fraction = scale(time.subsec_nanos().into()).div_ceil(1_000_000_000);
+        let part = Duration::from_nanos(scale(time.as_secs()).saturating_add(fraction));
+        part.saturating_add(self.constant)
     }
 }
 
