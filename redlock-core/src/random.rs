@@ -1,6 +1,6 @@
 //! Random numbers: [`Random`] and [`OsRandom`].
 
-use std::{error::Error, fmt, sync::Arc};
+use std::{cell::RefCell, error::Error, fmt, sync::Arc, time::{Duration, SystemTime}};
 
 use auto_impl::auto_impl;
 use rand::{TryRng, rngs::SysRng};
@@ -16,13 +16,21 @@ pub trait Random: fmt::Debug + Send + Sync + 'static {
     fn fill(&self, bytes: &mut [u8]) -> Result<(), RandomError>;
 }
 
-/// The generator of the operating system. It has no state that a fork could duplicate.
+/// The generator of the operating system.
+///
+/// A thread that needs random bytes several times in a millisecond reads a block of them. It discards the rest of the
+/// block after that millisecond, and after a `fork`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OsRandom;
 
 impl Random for OsRandom {
+    #[expect(clippy::disallowed_methods, reason = "a simulation replaces this whole source")]
     fn fill(&self, bytes: &mut [u8]) -> Result<(), RandomError> {
-        SysRng.try_fill_bytes(bytes).map_err(RandomError::new)
+        thread_local!(static BLOCK: RefCell<Option<Block>> = RefCell::new(Block::new()));
+        BLOCK.with_borrow_mut(|block| match block {
+            Some(block) => block.fill(bytes, SystemTime::now()),
+            None => read_from_system(bytes),
+        })
     }
 }
 
@@ -38,6 +46,49 @@ impl RandomError {
         Self(Arc::from(reason.into()))
     }
 }
+
+/// Random bytes that were read in advance. A copy of this process must never use them, or two clients would have the
+/// same token.
+struct Block {
+    bytes: [u8; BLOCK_SIZE],
+    /// How many of the first bytes have not been used.
+    unused: usize,
+    /// No unused byte was read before this time. The wall clock also advances if a machine is restored from a snapshot.
+    since: SystemTime,
+    forks: forkguard::Guard,
+}
+
+impl Block {
+    /// Returns `None` if forks cannot be detected.
+    fn new() -> Option<Self> {
+        let forks = forkguard::Guard::try_new().ok()?;
+        Some(Self { bytes: [0; BLOCK_SIZE], unused: 0, since: SystemTime::UNIX_EPOCH, forks })
+    }
+
+    fn fill(&mut self, bytes: &mut [u8], now: SystemTime) -> Result<(), RandomError> {
+        let is_recent = now.duration_since(self.since).is_ok_and(|age| age < BLOCK_LIFETIME);
+        if self.forks.detected_fork() || !is_recent || bytes.len() > BLOCK_SIZE {
+            (self.unused, self.since) = (0, now);
+            return read_from_system(bytes);
+        }
+        if self.unused < bytes.len() {
+            self.unused = 0;
+            read_from_system(&mut self.bytes)?;
+            self.unused = BLOCK_SIZE;
+        }
+        self.unused -= bytes.len();
+        bytes.copy_from_slice(&self.bytes[self.unused..][..bytes.len()]);
+        Ok(())
+    }
+}
+
+fn read_from_system(bytes: &mut [u8]) -> Result<(), RandomError> {
+    SysRng.try_fill_bytes(bytes).map_err(RandomError::new)
+}
+
+/// Enough for 16 tokens.
+const BLOCK_SIZE: usize = 320;
+const BLOCK_LIFETIME: Duration = Duration::from_millis(1);
 
 #[cfg(test)]
 mod tests {

@@ -30,7 +30,7 @@ use crate::{
 /// their attempt without it.
 #[derive(Default)]
 pub(super) struct WaitQueues {
-    queues: HashMap<ResourceSet, Queue>,
+    queues: HashMap<ResourceSet, Queue, foldhash::fast::RandomState>,
     next_number: u64,
 }
 
