@@ -199,7 +199,7 @@ impl RedlockBuilder {
                 )));
             }
         }
-        settings.check(settings.lock)?;
+        let defaults = settings.check(settings.lock)?;
         let shared_config =
             self.shared_config.map(|config| SharedConfigCheck::new(config, &nodes)).transpose()?;
         let runtime = self.runtime;
@@ -215,12 +215,14 @@ impl RedlockBuilder {
             labels,
             quorum,
             settings,
+            defaults,
             owner,
             has_key_prefix,
             renewals,
             runtime,
             random: self.random.unwrap_or_else(|| Arc::new(OsRandom)),
             queues: Default::default(),
+            spare_sleeps: Default::default(),
             rtt: Default::default(),
             fences: Default::default(),
             value_watchers: Default::default(),

@@ -114,7 +114,7 @@ pub(super) async fn adopt(
     settings: LockSettings,
 ) -> Result<Guard, Error> {
     lease.fence().map_or(Ok(()), check_fence)?;
-    let spec = &inner.settings.spec(lease.resources().clone(), settings)?;
+    let spec = &inner.spec(lease.resources().clone(), settings)?;
     inner.check_support(lease.resources(), false)?;
     inner.background.start()?;
     if let Some(reason) = lease.lost() {

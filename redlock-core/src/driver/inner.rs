@@ -10,7 +10,8 @@ use super::{
     get_or_compute::ValueWatchers,
     node_stats::{FenceCache, RttEstimate},
     renewal::RenewalQueue,
-    settings::Settings,
+    settings::{Settings, ValidSettings},
+    timer::SpareSleeps,
     shared_config::SharedConfigCheck,
     wait_queue::WaitQueues,
 };
@@ -27,6 +28,8 @@ pub(super) struct RedlockInner {
     pub(super) labels: Arc<[Arc<str>]>,
     pub(super) quorum: Quorum,
     pub(super) settings: Settings,
+    /// The checked form of `settings.lock`, which most locks use unchanged.
+    pub(super) defaults: ValidSettings,
     /// The default owner label for tokens.
     pub(super) owner: Option<Owner>,
     /// Whether the nodes add a prefix to all names.
@@ -36,6 +39,7 @@ pub(super) struct RedlockInner {
     pub(super) background: Background,
     pub(super) renewals: Arc<RenewalQueue>,
     pub(super) queues: Mutex<WaitQueues>,
+    pub(super) spare_sleeps: SpareSleeps,
     pub(super) rtt: RttEstimate,
     pub(super) fences: FenceCache,
     pub(super) value_watchers: ValueWatchers,

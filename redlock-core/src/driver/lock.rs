@@ -193,7 +193,7 @@ impl<G> Lock<G> {
 
     /// Checks the settings, before anything is sent.
     pub(super) fn spec(&self) -> Result<LockSpec, ConfigError> {
-        let mut spec = self.inner.settings.spec(self.resources.clone()?, self.settings)?;
+        let mut spec = self.inner.spec(self.resources.clone()?, self.settings)?;
         spec.owner = self.owner.clone()?;
         spec.any_of = self.any_of.as_ref().map(AnyOf::new);
         // An `any_of` lock acquires one resource at a time, so it needs no multi-lock support.

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use super::{any_of::AnyOf, trace::AcquireTrace};
+use super::{any_of::AnyOf, inner::RedlockInner, trace::AcquireTrace};
 use crate::{
     ConfigError, Drift, Owner, Renewal, ResourceSet, Retry, Token, Ttl,
     proto::{RenewalSchedule, Timing},
@@ -22,7 +22,7 @@ pub(super) struct Settings {
 }
 
 /// The settings that each lock can change.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct LockSettings {
     pub(super) ttl: Duration,
     pub(super) renewal: Renewal,
@@ -78,17 +78,21 @@ pub(super) struct ValidSettings {
     pub(super) fencing: bool,
 }
 
-impl Settings {
+impl RedlockInner {
     /// Checks the settings of one lock, before anything is sent.
     pub(super) fn spec(
         &self,
         resources: ResourceSet,
         lock: LockSettings,
     ) -> Result<LockSpec, ConfigError> {
-        let (settings, trace) = (self.check(lock)?, AcquireTrace::default());
+        let is_default = lock == self.settings.lock;
+        let settings = if is_default { self.defaults } else { self.settings.check(lock)? };
+        let trace = AcquireTrace::default();
         Ok(LockSpec { resources, settings, token: None, owner: None, trace, any_of: None })
     }
+}
 
+impl Settings {
     pub(super) fn check(&self, lock: LockSettings) -> Result<ValidSettings, ConfigError> {
         let ttl = Ttl::new(lock.ttl)?;
         let Self { drift, grace, .. } = *self;
