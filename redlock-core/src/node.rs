@@ -240,6 +240,12 @@ pub enum Capability {
     Admin,
     /// Storing the settings that clients must share: [`LockNode::shared_config`].
     SharedConfig,
+    /// Calls are queued on one connection. So they normally run in the order in which they were first polled, and a
+    /// call that is not polled for a while delays no other.
+    ///
+    /// If all nodes report this, slow nodes get a release before they have answered the acquire, and their answers are
+    /// collected in batches. This only affects speed: a release that has overtaken its acquire is repeated.
+    Pipelining,
 }
 
 /// Identifies a store: for Redis, the `run_id` of the server process.

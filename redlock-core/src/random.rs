@@ -1,6 +1,12 @@
 //! Random numbers: [`Random`] and [`OsRandom`].
 
-use std::{cell::RefCell, error::Error, fmt, sync::Arc, time::{Duration, SystemTime}};
+use std::{
+    cell::RefCell,
+    error::Error,
+    fmt,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use auto_impl::auto_impl;
 use rand::{TryRng, rngs::SysRng};

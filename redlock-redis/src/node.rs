@@ -173,6 +173,8 @@ impl<C: Client> Node<C> {
             // The script for servers in quarantine takes only one resource.
             Capability::MultiLock => !self.has_quarantine(),
             Capability::Notifications => self.config.target.client().can_subscribe(),
+            // The client of a cluster has several connections.
+            Capability::Pipelining => !self.config.target.client().is_cluster(),
             Capability::Fencing | Capability::Admin | Capability::SharedConfig => true,
             _ => false,
         }

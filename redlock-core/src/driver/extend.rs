@@ -34,6 +34,8 @@ pub(super) async fn extend(
     by: ExtendSource,
 ) -> Result<(), Error> {
     let GuardState { inner, id, settings, .. } = &**lock;
+    // Nodes that have not answered the acquire are not extended.
+    lock.update();
     let started = inner.now();
     let old_end = lock.state().held.valid_until();
     let extension = lock.state().held.extend(ttl, started);

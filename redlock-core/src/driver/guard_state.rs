@@ -4,7 +4,11 @@ use std::{
     time::Duration,
 };
 
-use futures::{FutureExt, channel::oneshot};
+use futures::{
+    FutureExt,
+    channel::oneshot,
+    future::{BoxFuture, WeakShared},
+};
 
 use super::{
     fanout::LockId,
@@ -36,6 +40,8 @@ pub(super) struct GuardState {
     /// When the lock was reported to observers, which then also expect a report of its end.
     pub(super) observed_since: OnceLock<Moment>,
     pub(super) is_end_reported: AtomicBool,
+    /// The job that collects late answers to the acquire, until it has ended.
+    late_job: OnceLock<WeakShared<BoxFuture<'static, ()>>>,
     state: Mutex<State>,
 }
 
@@ -79,6 +85,7 @@ impl GuardState {
             report_early: report_early(timing.validity(ttl)),
             observed_since: OnceLock::new(),
             is_end_reported: AtomicBool::new(false),
+            late_job: OnceLock::new(),
             state: Mutex::new(State {
                 held,
                 ttl,
@@ -117,6 +124,18 @@ impl GuardState {
         locked(&self.state)
     }
 
+    /// Runs the job that collects late answers to the acquire.
+    pub(super) fn collect_late_answers(&self, job: BoxFuture<'static, ()>) {
+        let job = job.shared();
+        job.downgrade().map(|job| self.late_job.set(job));
+        self.inner.background.collect(job.boxed(), None);
+    }
+
+    /// Records the late answers that have arrived, without waiting for the background task.
+    pub(super) fn update(&self) {
+        self.late_job.get().and_then(WeakShared::upgrade).map(FutureExt::now_or_never);
+    }
+
     /// Records an answer that arrived after the lock was granted.
     pub(super) fn late_response(&self, node: usize, response: NodeResponse) -> LateResponse {
         if let Some(fence) = response.fence() {
@@ -140,7 +159,7 @@ impl GuardState {
     }
 
     /// How the lock has ended, if it has. Reads the clock, and marks an expired lock as lost.
-    pub(super) fn check_end(&self) -> Option<LockEnd> {
+    pub(super) fn check_end(self: &Arc<Self>) -> Option<LockEnd> {
         let now = self.inner.now();
         let loss = self.state().held.expire(now, self.report_early);
         if let Some(loss) = loss {
@@ -161,12 +180,12 @@ impl GuardState {
     }
 
     /// Why the lock was lost, if it was. Reads the clock, and marks an expired lock as lost.
-    pub(super) fn check_loss(&self) -> Option<LossReason> {
+    pub(super) fn check_loss(self: &Arc<Self>) -> Option<LossReason> {
         self.check_end().and_then(|_| self.loss())
     }
 
     /// Reports the loss, and releases the remaining keys when the grace has passed.
-    pub(super) fn mark_lost(&self, loss: Loss) -> LossReason {
+    pub(super) fn mark_lost(self: &Arc<Self>, loss: Loss) -> LossReason {
         let permit = self.take_permit();
         if !loss.release.is_empty() {
             let grace = if Mutant::GraceCutShort.is_on() {
@@ -214,7 +233,7 @@ impl GuardState {
 
     /// Records that a reset deleted `tokens` on `nodes`. Marks the lock as lost if that cost it its
     /// majority.
-    pub(super) fn tokens_removed(&self, tokens: &[Token], nodes: NodeSet) {
+    pub(super) fn tokens_removed(self: &Arc<Self>, tokens: &[Token], nodes: NodeSet) {
         if !tokens.contains(&self.id.token) {
             return;
         }
@@ -236,7 +255,7 @@ impl GuardState {
     }
 
     /// Releases these nodes in the background, when the minimum hold time has passed.
-    pub(super) fn release_in_background(&self, nodes: NodeSet, now: Moment) {
+    pub(super) fn release_in_background(self: &Arc<Self>, nodes: NodeSet, now: Moment) {
         let permit = self.take_permit();
         if self.is_kept(now) {
             permit.iter().for_each(QueuePermit::kept);
@@ -250,7 +269,7 @@ impl GuardState {
     }
 
     fn release_after(
-        &self,
+        self: &Arc<Self>,
         start: Moment,
         nodes: NodeSet,
         permit: Option<QueuePermit>,
@@ -269,14 +288,21 @@ impl GuardState {
 
     /// Builds the parameters for a release on these nodes that starts at `now`.
     pub(super) fn release_spec(
-        &self,
+        self: &Arc<Self>,
         nodes: NodeSet,
         now: Moment,
         permit: Option<QueuePermit>,
     ) -> ReleaseSpec {
-        let expired_at = self.state().held.expired_everywhere_at();
+        let held = &mut self.state().held;
+        let early = if self.inner.background.has_pipelining {
+            held.release_early()
+        } else {
+            NodeSet::EMPTY
+        };
+        let (nodes, expired_at) = (nodes.union(early), held.expired_everywhere_at());
+        let early_for = (!early.is_empty()).then(|| Arc::clone(self));
         let node_timeout = self.inner.node_timeout(self.settings.ttl);
-        ReleaseSpec { nodes, started: now, expired_at, node_timeout, permit }
+        ReleaseSpec { nodes, started: now, expired_at, node_timeout, permit, early_for }
     }
 
     /// Returns a future that resolves when the lock ends, or `None` if it has already ended.

@@ -11,8 +11,8 @@ use super::{
     node_stats::{FenceCache, RttEstimate},
     renewal::RenewalQueue,
     settings::{Settings, ValidSettings},
-    timer::SpareSleeps,
     shared_config::SharedConfigCheck,
+    timer::SpareSleeps,
     wait_queue::WaitQueues,
 };
 use crate::{

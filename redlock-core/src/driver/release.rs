@@ -5,6 +5,7 @@ use scopeguard::{ScopeGuard, guard};
 
 use super::{
     fanout::{Fanout, LockId},
+    guard_state::GuardState,
     inner::RedlockInner,
     report::{Action, Report},
     wait_queue::QueuePermit,
@@ -79,6 +80,8 @@ pub(super) struct ReleaseSpec {
     pub(super) node_timeout: Duration,
     /// The wait queue's permit, which passes to the next task once the outcome is known.
     pub(super) permit: Option<QueuePermit>,
+    /// The lock, if some of the nodes have not answered its acquire.
+    pub(super) early_for: Option<Arc<GuardState>>,
 }
 
 /// Releases a lock, and returns when the outcome is known or the node timeout has passed.
@@ -98,11 +101,12 @@ pub(super) async fn release(
     });
     running.is_awaited = true;
     let outcome = running.outcome(inner, &lock).await;
-    let RunningRelease { spec, calls, responses, errors, .. } = ScopeGuard::into_inner(running);
-    if let Some(rest) = release_rest(calls, &errors, spec.expired_at) {
-        inner.background.release(&lock, rest.boxed());
-    }
+    let RunningRelease { spec, calls, responses, errors, repeat, .. } =
+        ScopeGuard::into_inner(running);
     let (resources, timeout) = (&lock.resources, spec.node_timeout);
+    if let Some(rest) = release_rest(calls, repeat, spec) {
+        inner.background.collect(rest.boxed(), Some(Arc::clone(&lock)));
+    }
     let report = Report::new(inner, Action::Release, resources, responses, errors, timeout);
     Release { outcome, report }
 }
@@ -113,6 +117,8 @@ pub(super) struct RunningRelease {
     calls: Fanout,
     responses: Responses,
     errors: Vec<(usize, NodeError)>,
+    /// The nodes that have answered, but need another release.
+    repeat: NodeSet,
     /// The largest number of subscribers that a node has notified.
     notified: u32,
     /// Whether a caller or a waiter needs the outcome. Only then is it reported to observers.
@@ -129,23 +135,30 @@ impl RunningRelease {
             responses.record(node, NodeResponse::Vote(Vote::not_held()));
         }
         let is_awaited = spec.permit.is_some();
-        Self { spec, calls, responses, errors: Vec::new(), notified: 0, is_awaited }
+        let (errors, repeat) = (Vec::new(), NodeSet::EMPTY);
+        Self { spec, calls, responses, errors, repeat, notified: 0, is_awaited }
     }
 
     /// Returns when all nodes have released the lock, or their keys have expired.
     pub(super) async fn complete(mut self, inner: Arc<RedlockInner>, lock: Arc<LockId>) {
         self.outcome(&inner, &lock).await;
-        OptionFuture::from(release_rest(self.calls, &self.errors, self.spec.expired_at)).await;
+        OptionFuture::from(release_rest(self.calls, self.repeat, self.spec)).await;
     }
 
     /// Waits until the outcome is known or the node timeout has passed. If the future is dropped, the next call
     /// continues.
     async fn outcome(&mut self, inner: &RedlockInner, lock: &LockId) -> ReleaseOutcome {
-        let Self { spec: ReleaseSpec { permit, .. }, calls, responses, notified, .. } = self;
+        let Self {
+            spec: ReleaseSpec { permit, early_for, .. }, calls, responses, notified, ..
+        } = self;
         let mut known = None;
         // Once the outcome is known, collect the answers that have arrived, but wait for no more.
         while let Some(answer) = if known.is_none() { calls.next().await } else { calls.ready() } {
             responses.record(answer.node, answer.response());
+            if decide(early_for.as_deref(), answer.node, answer.response()) == LateResponse::Release
+            {
+                self.repeat.insert(answer.node);
+            }
             match answer.result {
                 Ok(reply) => *notified = reply.subscribers.max(*notified),
                 Err(error) => self.errors.push((answer.node, error)),
@@ -175,14 +188,19 @@ impl RunningRelease {
 /// The work that remains if some nodes have failed or not answered.
 fn release_rest(
     calls: Fanout,
-    errors: &[(usize, NodeError)],
-    expired_at: Moment,
+    repeat: NodeSet,
+    ReleaseSpec { expired_at, early_for, .. }: ReleaseSpec,
 ) -> Option<impl Future<Output = ()> + use<>> {
-    let failed: NodeSet = errors.iter().map(|(node, _)| *node).collect();
-    let decide = |_, response| match response {
-        NodeResponse::Vote(_) | NodeResponse::NotAsked => LateResponse::Keep,
+    let decide = move |node, response| decide(early_for.as_deref(), node, response);
+    let remains = !repeat.union(calls.nodes()).is_empty();
+    remains.then(|| calls.finish(repeat, expired_at, Operation::Release { notify: true }, decide))
+}
+
+/// Whether a node needs another release: because this one has failed, or may have overtaken the acquire.
+fn decide(early_for: Option<&GuardState>, node: usize, response: NodeResponse) -> LateResponse {
+    let early = early_for.map(|lock| lock.state().held.early_release_answered(node, response));
+    match response {
+        NodeResponse::Vote(_) | NodeResponse::NotAsked => early.unwrap_or(LateResponse::Keep),
         NodeResponse::Pending | NodeResponse::Failed(_) => LateResponse::Release,
-    };
-    let remains = !failed.union(calls.nodes()).is_empty();
-    remains.then(|| calls.finish(failed, expired_at, Operation::Release { notify: true }, decide))
+    }
 }
