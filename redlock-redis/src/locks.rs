@@ -203,19 +203,15 @@ impl<C: Client> Call<'_, C> {
         if !notify && self.delete_if_equal(request).await? {
             return Ok(Vote::granted().into());
         }
-        let keys = || request.resources.iter().map(Resource::as_str);
-        let holder = request.token.fingerprint().bits();
-        let mut message_and_channels = Vec::new();
-        if notify && (self.is_cluster() || keys().any(|key| key.contains('}'))) {
-            // In a cluster, `PUBLISH` counts only the subscribers of one server, so skip the counting message.
-            let message = self.is_cluster().then(|| format!("{holder} 1"));
-            message_and_channels.push(message.unwrap_or_else(|| subscriptions::COUNT.to_owned()));
-            message_and_channels.extend(keys().map(subscriptions::channel));
-        }
-        let command = || {
-            let command = lock_script(Script::RELEASE, request).args(notify.then_some(holder));
-            command.args(message_and_channels.iter().map(String::as_str))
+        let is_plain = |resource: &Resource| !self.is_cluster() && !resource.as_str().contains('}');
+        let (script, arguments) = match notify {
+            true if request.resources.only().is_some_and(is_plain) => {
+                (Script::RELEASE_ONE, Vec::new())
+            }
+            true => (Script::RELEASE, self.notification(request)),
+            false => (Script::RELEASE, Vec::new()),
         };
+        let command = || lock_script(script, request).args(arguments.iter().map(String::as_str));
         match self.run(command).await {
             Ok(Value::Int(code @ ..=-2)) => {
                 let subscribers = u32::try_from(-2 - code).map_err(|_| self.unexpected_answer())?;
@@ -223,6 +219,16 @@ impl<C: Client> Call<'_, C> {
             }
             answer => self.refusal(answer).map(Into::into),
         }
+    }
+
+    /// The arguments with which [`Script::RELEASE`] notifies waiters.
+    fn notification(&self, request: &Request) -> Vec<String> {
+        let holder = format!("{:016x}", request.token.fingerprint().bits());
+        // In a cluster, `PUBLISH` counts only the subscribers of one server, so skip the counting message.
+        let message =
+            if self.is_cluster() { format!("{holder} 1") } else { subscriptions::COUNT.to_owned() };
+        let channels = request.resources.iter().map(Resource::as_str).map(subscriptions::channel);
+        [holder, message].into_iter().chain(channels).collect()
     }
 
     /// Deletes the key without a script if the server has a command for that, which takes a third of the time. Returns

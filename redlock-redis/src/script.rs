@@ -50,10 +50,11 @@ scripts! {
     /// one channel per key from `ARGV[4]` on. An empty message only counts the subscribers, and is
     /// followed by a second one with the fingerprint and that count. The keys are deleted even if
     /// publishing is not permitted.
-    ///
-    /// Each argument costs time, so the message and the channels can be left out. The message is then empty, and the
-    /// channels are those of names without braces.
-    RELEASE = ["scripts/release.lua"], "31d6e08b811d3f7454654b6a2646ecaa0ed26ba0";
+    RELEASE = ["scripts/release.lua"], "7c40635db043304a46177522e9c60dc9e33d40cc";
+
+    /// Like `RELEASE` with an empty message, for one key without braces. Each argument costs time, so this script
+    /// computes the channel and the [fingerprint](redlock_core::Fingerprint::of) itself.
+    RELEASE_ONE = ["scripts/release_one.lua"], "4db718cd2556e92097f720cd3074396eaf8e941a";
 
     /// Sets all keys to this token for `ARGV[2]` milliseconds, or none of them. If a key contains
     /// another token, returns that token and its remaining milliseconds.
@@ -111,7 +112,8 @@ scripts! {
 
 impl Script {
     /// The scripts of plain locks, which are loaded when a connection is made. Others are sent when first needed.
-    pub(crate) const PRELOADED: [Self; 3] = [Self::INSPECT, Self::EXTEND, Self::RELEASE];
+    pub(crate) const PRELOADED: [Self; 4] =
+        [Self::INSPECT, Self::EXTEND, Self::RELEASE, Self::RELEASE_ONE];
 }
 
 #[cfg(test)]
@@ -125,6 +127,7 @@ mod tests {
             Script::INSPECT,
             Script::EXTEND,
             Script::RELEASE,
+            Script::RELEASE_ONE,
             Script::ACQUIRE_ALL,
             Script::ACQUIRE,
             Script::CHECK,

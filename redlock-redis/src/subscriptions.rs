@@ -182,14 +182,14 @@ pub(crate) const MAY_BE_FREE: &str = "- 1";
 /// than `PUBSUB NUMSUB`.
 pub(crate) const COUNT: &str = "";
 
-/// Reads the message of a release: the fingerprint of the holder, and the number of subscribers. An invalid message
-/// means only that the resource may be free.
+/// Reads the message of a release: the fingerprint of the holder in hexadecimal, and the number of subscribers. An
+/// invalid message means only that the resource may be free.
 fn parse(payload: &[u8]) -> Notification {
     let read = || {
         let (holder, subscribers) = std::str::from_utf8(payload).ok()?.split_once(' ')?;
         let released_by = match holder {
             "-" => None,
-            digits => Some(Fingerprint::new(digits.parse().ok()?)),
+            digits => Some(Fingerprint::new(u64::from_str_radix(digits, 16).ok()?)),
         };
         let subscribers = subscribers.parse::<u64>().ok()?.max(1);
         let subscribers = u32::try_from(subscribers).unwrap_or(u32::MAX);
@@ -275,9 +275,9 @@ mod tests {
     #[test]
     fn messages_name_the_holder_and_the_number_of_subscribers() {
         let holder = Fingerprint::new(0xab);
-        let released = parse(b"171 3");
+        let released = parse(b"00000000000000ab 3");
         assert_eq!(released, Notification { released_by: Some(holder), subscribers: 3 });
-        for unknown in ["-", "- 1", "- 0", "12", "ab 1", "-1 1", "text"] {
+        for unknown in ["-", "- 1", "- 0", "12", "xy 1", "-1 1", "text"] {
             assert_eq!(parse(unknown.as_bytes()), UNKNOWN, "{unknown}");
         }
     }

@@ -1,9 +1,11 @@
 use std::{
+    hash::BuildHasher,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, Mutex, MutexGuard, OnceLock, atomic::AtomicBool},
     time::Duration,
 };
 
+use fnv::FnvBuildHasher;
 use futures::{
     FutureExt,
     channel::oneshot,
@@ -76,7 +78,8 @@ impl GuardState {
             hold_at_least = Duration::ZERO;
         }
         // The token is random, so its hash needs no other source of jitter, and does not reveal it.
-        let jitter = u32::try_from(id.token.fingerprint().bits() >> 32).unwrap_or_default();
+        let jitter =
+            u32::try_from(FnvBuildHasher::default().hash_one(&id.token) >> 32).unwrap_or_default();
         Arc::new(Self {
             inner: Arc::clone(inner),
             id: Arc::clone(id),

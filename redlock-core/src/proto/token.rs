@@ -1,6 +1,6 @@
-use std::{fmt, hash::Hasher, sync::Arc};
+use std::{fmt, sync::Arc};
 
-use fnv::FnvHasher;
+use sha1_smol::Sha1;
 use smallvec::SmallVec;
 
 use super::config_error::{ConfigError, convert_text};
@@ -13,7 +13,7 @@ use super::config_error::{ConfigError, convert_text};
 ///
 /// A token can contain the [`Owner`] of the lock: `<40 hexadecimal digits>@<owner>`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Token(SmallVec<[u8; Self::INLINE_BYTES]>, Fingerprint);
+pub struct Token(SmallVec<[u8; Self::INLINE_BYTES]>);
 
 impl Token {
     /// The number of random bytes in a token: 20, as in the Redis documentation.
@@ -28,8 +28,11 @@ impl Token {
     /// decode every value as text.
     #[must_use]
     pub fn from_random(random: [u8; Self::RANDOM_BYTES]) -> Self {
-        let digits = |byte: u8| [hex_digit(byte >> 4), hex_digit(byte & 15)];
-        Self::new(SmallVec::from_slice(random.map(digits).as_flattened()))
+        let mut digits = [0; Self::INLINE_BYTES];
+        for (pair, byte) in digits.chunks_exact_mut(2).zip(random) {
+            pair.copy_from_slice(&[hex_digit(byte >> 4), hex_digit(byte & 15)]);
+        }
+        Self(SmallVec::from_buf(digits))
     }
 
     /// A token that was not made by this process: for example, the token of another client.
@@ -40,7 +43,7 @@ impl Token {
     pub fn from_bytes(bytes: impl AsRef<[u8]>) -> Result<Self, ConfigError> {
         match bytes.as_ref() {
             [] => Err(ConfigError::new("the token is empty")),
-            bytes => Ok(Self::new(SmallVec::from_slice(bytes))),
+            bytes => Ok(Self(SmallVec::from_slice(bytes))),
         }
     }
 
@@ -51,7 +54,7 @@ impl Token {
     #[must_use]
     pub fn owned_by(&self, owner: &Owner) -> Self {
         let label = owner.as_str().bytes();
-        Self::new(self.0.iter().copied().chain([b'@']).chain(label).collect())
+        Self(self.0.iter().copied().chain([b'@']).chain(label).collect())
     }
 
     /// The owner label, if the token has one. Tokens of other client libraries usually have none.
@@ -69,12 +72,7 @@ impl Token {
 
     /// A hash of the token, which identifies it without giving it away.
     pub fn fingerprint(&self) -> Fingerprint {
-        self.1
-    }
-
-    fn new(bytes: SmallVec<[u8; Self::INLINE_BYTES]>) -> Self {
-        let fingerprint = Fingerprint::of(&bytes);
-        Self(bytes, fingerprint)
+        Fingerprint::of(&self.0)
     }
 }
 
@@ -152,8 +150,9 @@ convert_text! { Owner from &str, &String, String }
 
 /// A 64-bit hash that identifies a [`Token`]. It is the same in every process.
 ///
-/// The upper 63 bits are those of FNV-1a. The lowest bit shows whether the token was made by this
-/// library, and so whether the holder [notifies waiters](Self::notifies_waiters).
+/// Its first 15 hexadecimal digits are those of the token's SHA-1, which scripts on a Redis server can compute too. The
+/// last digit is 1 if this library made the token, which means that the holder
+/// [notifies waiters](Self::notifies_waiters). Otherwise it is 0.
 ///
 /// It does not allow a client to extend or release the lock, so responses and notifications can
 /// contain it.
@@ -165,10 +164,9 @@ impl Fingerprint {
     /// The fingerprint of the token with these bytes.
     #[must_use]
     pub fn of(token: &[u8]) -> Self {
-        let mut hasher = FnvHasher::default();
-        hasher.write(token);
-        let hash = hasher.finish();
-        Self(if after_random_digits(token).is_some() { hash | 1 } else { hash & !1 })
+        let digest = Sha1::from(token).digest().bytes();
+        let hash = digest.first_chunk().copied().map_or(0, u64::from_be_bytes);
+        Self(hash & !0xf | u64::from(after_random_digits(token).is_some()))
     }
 
     /// The fingerprint with these bits.
@@ -278,10 +276,10 @@ mod tests {
     /// The expected values are the test vectors of the authors of FNV, which happen to be even.
     #[test]
     fn a_fingerprint_is_the_same_in_every_process() {
-        assert_eq!(Fingerprint::of(b"a").bits(), 0xaf63_dc4c_8601_ec8c);
-        assert_eq!(Fingerprint::of(b"foobar").bits(), 0x8594_4171_f739_67e8);
+        assert_eq!(Fingerprint::of(b"a").bits(), 0x86f7_e437_faa5_a7f0);
+        assert_eq!(Fingerprint::of(b"foobar").bits(), 0x8843_d7f9_2416_2110);
         let token = Token::from_bytes(*b"foobar").unwrap();
-        assert_eq!(token.fingerprint(), Fingerprint::new(0x8594_4171_f739_67e8));
+        assert_eq!(token.fingerprint(), Fingerprint::new(0x8843_d7f9_2416_2110));
         assert_eq!(format!("{:?}", Fingerprint::new(0xa)), "Fingerprint(000000000000000a)");
     }
 

@@ -7,8 +7,7 @@ for i = 1, #keys do
     value = call('DEL', key)
   end
   if value == 1 then
-    local channel = args[2] and (args[3 + i] or 'redlocks:released:{' .. key .. '}')
-    local message = args[3] or ''
+    local channel, message = args[3 + i], args[3]
     local count = channel and call('PUBLISH', channel, message) or 0
     if count ~= 0 and type(count) == 'number' then
       subscribers = subscribers + count
