@@ -288,16 +288,19 @@ impl Wire {
                 let limit = caller
                     .filter(|caller| caller.position < self.written)
                     .map(|caller| caller.largest_reply);
+                let is_usual = |(reply, _): &(&[u8], _)| self.received[start..].starts_with(reply);
+                if start == scanned
+                    && limit.is_some()
+                    && let Some((reply, value)) = USUAL_REPLIES.into_iter().find(is_usual)
+                {
+                    self.callers.answer(Ok(value));
+                    (start, scanned) = (start + reply.len(), start + reply.len());
+                    continue;
+                }
                 let length = self.scanner.scan(&self.received[scanned..], limit);
                 let Some(length) = length.map_err(io::Error::other)? else { break };
                 scanned += length;
-                self.callers.answer(match &self.received[start..scanned] {
-                    // The usual replies to an acquire and a release need no parser.
-                    b"+OK\r\n" => Ok(Value::Okay),
-                    b"$-1\r\n" => Ok(Value::Nil),
-                    b":-2\r\n" => Ok(Value::Int(-2)),
-                    reply => (self.parse)(reply)?,
-                });
+                self.callers.answer((self.parse)(&self.received[start..scanned])?);
                 start = scanned;
             }
             if start > 0 {
@@ -379,6 +382,10 @@ pub fn batch_size(unanswered: usize) -> usize {
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
+
+/// The usual replies to an acquire and a release, which need no parser.
+const USUAL_REPLIES: [(&[u8], Value); 3] =
+    [(b"+OK\r\n", Value::Okay), (b":-2\r\n", Value::Int(-2)), (b"$-1\r\n", Value::Nil)];
 
 /// How many unanswered commands a single caller can have, because it does not wait for a slow server.
 pub const LOAD_OF_ONE_CALLER: usize = 3;
