@@ -1,7 +1,10 @@
 //! The clock of the runtimes, which includes the time in which the machine was suspended.
 
 use std::{
-    sync::{LazyLock, PoisonError, RwLock},
+    sync::{
+        LazyLock, Mutex, PoisonError,
+        atomic::{AtomicI64, AtomicU64, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -54,26 +57,33 @@ struct ClockOffsets {
 }
 
 /// The total suspended time, and the clock offsets at its last update.
+///
+/// Readers take no lock, because all threads read this several times for each lock. The offsets are written last and
+/// read first. So a thread that sees a new offset also sees the new time.
 #[derive(Debug)]
-struct SuspendTracker(RwLock<(Duration, ClockOffsets)>);
+struct SuspendTracker {
+    suspended_nanos: AtomicU64,
+    boot: AtomicI64,
+    wall: AtomicI64,
+    writer: Mutex<()>,
+}
 
 impl SuspendTracker {
-    fn new(offsets: ClockOffsets) -> Self {
-        Self(RwLock::new((Duration::ZERO, offsets)))
+    fn new(ClockOffsets { boot, wall }: ClockOffsets) -> Self {
+        Self { suspended_nanos: 0.into(), boot: boot.into(), wall: wall.into(), writer: ().into() }
     }
 
     /// Adds the time by which the other clocks have run ahead. `read` reads the offsets again.
     fn update(&self, offsets: ClockOffsets, read: impl Fn() -> ClockOffsets) -> Duration {
-        let (suspended, known) = self.state();
-        if !offsets.differ_from(known) {
-            return suspended;
+        if !offsets.differ_from(self.offsets()) {
+            return self.suspended();
         }
-        let mut state = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        let (suspended, known) = &mut *state;
+        let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.offsets();
         // The clocks are read one after the other. If this thread is paused in between, one seems to be ahead. A real
         // change appears in every reading.
         let again = [read(), read(), read()];
-        if again.iter().all(|offsets| offsets.differ_from(*known)) {
+        if again.iter().all(|offsets| offsets.differ_from(known)) {
             let least = |offset: fn(&ClockOffsets) -> i64| {
                 again.iter().map(offset).min().unwrap_or_default()
             };
@@ -81,18 +91,23 @@ impl SuspendTracker {
             // Both clocks include the same suspension, so the differences are not added up.
             let ahead =
                 (new.boot.saturating_sub(known.boot)).max(new.wall.saturating_sub(known.wall));
-            *suspended += Duration::from_nanos(u64::try_from(ahead).unwrap_or_default());
-            *known = new;
+            self.suspended_nanos
+                .fetch_add(u64::try_from(ahead).unwrap_or_default(), Ordering::SeqCst);
+            self.boot.store(new.boot, Ordering::SeqCst);
+            self.wall.store(new.wall, Ordering::SeqCst);
         }
-        *suspended
+        self.suspended()
     }
 
     fn suspended(&self) -> Duration {
-        self.state().0
+        Duration::from_nanos(self.suspended_nanos.load(Ordering::SeqCst))
     }
 
-    fn state(&self) -> (Duration, ClockOffsets) {
-        *self.0.read().unwrap_or_else(PoisonError::into_inner)
+    fn offsets(&self) -> ClockOffsets {
+        ClockOffsets {
+            boot: self.boot.load(Ordering::SeqCst),
+            wall: self.wall.load(Ordering::SeqCst),
+        }
     }
 }
 
