@@ -1,4 +1,8 @@
-use std::{num::NonZeroUsize, path::Path, time::Duration};
+use std::{
+    num::NonZeroUsize,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use rand::seq::SliceRandom;
 use redlock_testkit::server::{Server, Servers};
@@ -14,8 +18,9 @@ use crate::{
 /// One client with one set of servers, and its measurements.
 pub(crate) struct Case<'a> {
     pub(crate) kind: ClientKind,
-    /// Whether another build of this program runs the client.
-    pub(crate) is_other: bool,
+    /// Another build of this program, if that runs the client.
+    pub(crate) other: Option<PathBuf>,
+    threads: NonZeroUsize,
     pub(crate) servers: &'a Servers,
     pub(crate) worker: Worker,
     rounds: Vec<(Load, Round)>,
@@ -47,7 +52,15 @@ impl<'a> Case<'a> {
     ) -> Result<Self, Failure> {
         let worker = Worker::start(other, kind, &servers.urls(), threads)
             .map_err(|failure| format!("{}: {failure}", kind.name()))?;
-        Ok(Self { kind, is_other: other.is_some(), servers, worker, rounds: Vec::new() })
+        let other = other.map(Path::to_owned);
+        Ok(Self { kind, other, threads, servers, worker, rounds: Vec::new() })
+    }
+
+    /// Replaces the client's process, and keeps the measurements.
+    pub(crate) fn restart(&mut self) -> Result<(), Failure> {
+        self.worker =
+            Self::start(self.kind, self.other.as_deref(), self.servers, self.threads)?.worker;
+        Ok(())
     }
 
     /// Measures one load. The processor time of `counted` servers is measured too.

@@ -58,9 +58,21 @@ pub(crate) fn measure(
         }
     }
     let rounds = if settings.quick { 2 } else { selection.rounds };
-    run_rounds(&mut cases, rounds, |case| {
-        selection.tasks.iter().try_for_each(|&tasks| case.measure(load(tasks), case.servers))
-    })?;
+    for cases in cases.chunk_by_mut(|one, other| one.servers.len() == other.servers.len()) {
+        for &tasks in &selection.tasks {
+            let measure = |case: &mut Case<'_>| case.measure(load(tasks), case.servers);
+            if tasks > 1 {
+                run_rounds(cases, rounds, measure)?;
+                continue;
+            }
+            // Latencies differ by a few percent. So do two processes of the same program, and the machine from one
+            // second to the next. So latency is measured in more and shorter rounds, and in many processes.
+            for _ in 0..rounds {
+                cases.iter_mut().try_for_each(Case::restart)?;
+                run_rounds(cases, if settings.quick { 1 } else { 10 }, measure)?;
+            }
+        }
+    }
 
     let threads = settings.threads;
     let introduction = format!("{machine} Threads of each client: {threads}. Rounds: {rounds}.");
@@ -70,7 +82,7 @@ pub(crate) fn measure(
         report.add(details(tasks, &cases));
     }
     for &tasks in &selection.tasks {
-        for case in cases.iter().filter(|case| !case.is_other) {
+        for case in cases.iter().filter(|case| case.other.is_none()) {
             add_goals(tasks, case, &cases, &mut report);
         }
     }
@@ -78,12 +90,12 @@ pub(crate) fn measure(
 }
 
 fn load(tasks: usize) -> Load {
-    let (ramp, window) = if tasks == 1 { (0, 100) } else { (120, 350) };
+    let (ramp, window) = if tasks == 1 { (2, 20) } else { (120, 350) };
     Load { tasks, ramp: Duration::from_millis(ramp), window: Duration::from_millis(window) }
 }
 
 fn name(case: &Case<'_>) -> String {
-    let other = if case.is_other { ", other build" } else { "" };
+    let other = if case.other.is_some() { ", other build" } else { "" };
     format!("{}{other}", case.kind.name())
 }
 
@@ -94,7 +106,7 @@ fn with_client<'a, 'b>(
     cases: &'a [Case<'b>],
 ) -> Option<&'a Case<'b>> {
     let mut others = cases.iter().filter(|other| other.servers.len() == case.servers.len());
-    others.find(|other| other.kind == kind && !other.is_other)
+    others.find(|case| case.kind == kind && case.other.is_none())
 }
 
 /// A figure relative to that of the raw loop over redis-rs. NaN if that was not measured.
@@ -128,7 +140,7 @@ fn overview(selection: &Selection, cases: &[Case<'_>]) -> Table {
     let mut table = Table::new("Overview: medians, raw loop over redis-rs = 1", &columns);
     let of_first = cases.iter().filter(|case| case.servers.len() == cases[0].servers.len());
     for first in of_first {
-        let is_same = |case: &&Case<'_>| (case.kind, case.is_other) == (first.kind, first.is_other);
+        let is_same = |case: &&Case<'_>| case.kind == first.kind && case.other == first.other;
         let cell = |figure: &dyn Fn(&Case<'_>) -> f64| {
             let figures = cases.iter().filter(is_same).map(|case| number(figure(case)));
             figures.collect::<Vec<_>>().join(" / ")
