@@ -14,7 +14,7 @@ use std::{
 };
 
 use futures::future::BoxFuture;
-use redlock_testkit::MemoryNode;
+use redlock_testkit::{Fault, FaultyNode, MemoryNode, RequestKind};
 use redlocks::{
     Redlock, RedlockBuilder,
     observe::Observer,
@@ -22,11 +22,12 @@ use redlocks::{
 };
 use tokio::runtime;
 
-/// Counts clock readings.
+/// Counts clock readings and timers.
 #[derive(Debug, Default)]
 struct CountingRuntime {
     runtime: TokioRuntime,
     readings: AtomicU64,
+    timers: AtomicU64,
 }
 
 impl Runtime for CountingRuntime {
@@ -36,6 +37,7 @@ impl Runtime for CountingRuntime {
     }
 
     fn sleep_until(&self, deadline: Moment) -> BoxFuture<'static, ()> {
+        self.timers.fetch_add(1, Ordering::Relaxed);
         self.runtime.sleep_until(deadline)
     }
 
@@ -163,9 +165,36 @@ fn the_costs_of_other_calls_are_unchanged() {
         assert!(cost.matches(expected), "{cost:?}, expected {expected:?}");
     };
     // Three of these are for waiting until the background task has released the lock.
-    check(cost(3, with_defaults, acquire_and_drop), 23, 7_000, 6);
+    check(cost(3, with_defaults, acquire_and_drop), 21, 7_000, 5);
     check(cost(3, with_defaults, acquire_while_held), 22, 7_540, 8);
     check(cost(3, with_defaults, acquire_and_extend), 17, 6_000, 9);
+}
+
+/// The background task reads the clock whenever it wakes up to renew locks.
+#[test]
+fn a_short_lock_does_not_wake_the_background_task() {
+    let then_yield = async |redlock: &Redlock| {
+        acquire_and_release(redlock).await;
+        tokio::task::yield_now().await;
+    };
+    assert_eq!(cost(1, with_defaults, then_yield), cost(1, with_defaults, acquire_and_release));
+}
+
+#[test]
+fn requests_share_their_timers() {
+    let clock = Arc::new(CountingRuntime::default());
+    runtime().block_on(async {
+        let node = FaultyNode::new(MemoryNode::named("a"), Arc::new(TokioRuntime::new()));
+        for kind in [RequestKind::Acquire, RequestKind::Release] {
+            node.script(kind, [Fault::DelayReply(Duration::from_millis(1)); 100]);
+        }
+        let builder = Redlock::builder().node(node).node_timeout(Duration::from_millis(500));
+        let redlock = builder.runtime(Arc::clone(&clock)).build().unwrap();
+        for _ in 0..100 {
+            acquire_and_release(&redlock).await;
+        }
+    });
+    assert_eq!(clock.timers.load(Ordering::Relaxed), 2, "one for the nodes, and one for renewals");
 }
 
 #[test]

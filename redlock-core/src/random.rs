@@ -98,6 +98,8 @@ const BLOCK_LIFETIME: Duration = Duration::from_millis(1);
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashSet;
+
     use super::*;
 
     #[test]
@@ -108,5 +110,62 @@ mod tests {
             bytes
         };
         assert_ne!(draw(), draw());
+    }
+
+    fn draw(block: &mut Block, now: SystemTime) -> [u8; 20] {
+        let mut bytes = [0; 20];
+        block.fill(&mut bytes, now).unwrap();
+        bytes
+    }
+
+    /// A block with unused bytes, and the time at which they were read.
+    fn filled_block() -> (Block, SystemTime) {
+        let (mut block, now) = (Block::new().unwrap(), SystemTime::UNIX_EPOCH + BLOCK_LIFETIME * 9);
+        draw(&mut block, now);
+        assert_eq!(block.unused, 0, "a single request needs no block");
+        draw(&mut block, now);
+        assert_eq!(block.unused, BLOCK_SIZE - 20);
+        (block, now)
+    }
+
+    #[test]
+    fn no_byte_of_a_block_is_used_twice() {
+        let (mut block, now) = filled_block();
+        let mut seen = HashSet::new();
+        for length in (0..=BLOCK_SIZE + 1).chain([20; 100]) {
+            let mut bytes = vec![0; length];
+            block.fill(&mut bytes, now).unwrap();
+            assert!(bytes.windows(12).all(|part| seen.insert(part.to_vec())), "{length}");
+        }
+    }
+
+    #[test]
+    fn copies_of_a_block_differ_after_its_lifetime() {
+        let are_equal_at = |time: fn(SystemTime) -> SystemTime| {
+            let (mut block, now) = filled_block();
+            let mut copy = Block { forks: block.forks.clone(), ..block };
+            draw(&mut block, time(now)) == draw(&mut copy, time(now))
+        };
+        assert!(are_equal_at(|now| now + BLOCK_LIFETIME / 2));
+        assert!(!are_equal_at(|now| now + BLOCK_LIFETIME));
+        assert!(!are_equal_at(|now| now - BLOCK_LIFETIME / 2));
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_forked_process_gets_other_bytes() {
+        use std::io::{Read, Write, pipe};
+
+        let (mut block, now) = filled_block();
+        let (mut reader, mut writer) = pipe().unwrap();
+        let fork::Fork::Parent(child) = fork::fork().unwrap() else {
+            let is_written = writer.write_all(&draw(&mut block, now)).is_ok();
+            std::process::exit(i32::from(!is_written));
+        };
+        drop(writer);
+        let mut theirs = [0; 20];
+        reader.read_exact(&mut theirs).unwrap();
+        fork::waitpid(child).unwrap();
+        assert_ne!(draw(&mut block, now), theirs);
     }
 }

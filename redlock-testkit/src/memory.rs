@@ -41,7 +41,8 @@ use crate::{
 /// * its notifications can be [lost](Self::lose_notifications) or [late](Self::hold_notifications).
 ///
 /// Keys expire on the clock of the [`Runtime`] that the node was created with, so a test with paused or simulated
-/// time never sleeps. The node supports every [`Capability`], until one is [disabled](Self::disable).
+/// time never sleeps. The node supports every [`Capability`] except pipelining. Tests can
+/// [disable](Self::disable) and [enable](Self::enable) them.
 ///
 /// Clones refer to the same node. Give one to the redlock, and keep another for the test.
 ///

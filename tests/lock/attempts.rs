@@ -358,3 +358,19 @@ fn dropping_a_call_after_its_runtime_has_ended_polls_no_node() {
     drop(release);
     assert_eq!(polls_outside.load(Ordering::Relaxed), 0);
 }
+
+/// Requests continue the timers of earlier ones, whose deadlines differ.
+#[tokio::test(start_paused = true)]
+async fn a_node_timeout_does_not_depend_on_earlier_requests() {
+    for (earlier_ttl, pause) in [(200 * MS, 10 * MS), (200 * MS, SECOND), (60 * SECOND, MS)] {
+        let nodes = Nodes::new(1);
+        let redlock = nodes.builder().build().unwrap();
+        nodes.script(0, RequestKind::Acquire, Fault::DelayReply(MS));
+        let _held = redlock.lock("earlier").ttl(earlier_ttl).await.unwrap();
+        sleep(pause).await;
+        nodes.memory(0).hang();
+        let start = Instant::now();
+        redlock.lock("r").try_acquire().await.unwrap_err();
+        assert_eq!(start.elapsed(), 100 * MS);
+    }
+}

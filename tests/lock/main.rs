@@ -19,6 +19,7 @@ mod multi_lock;
 mod naming;
 mod notifications;
 mod observing;
+mod pipelining;
 mod queue_permits;
 mod queueing;
 mod races;

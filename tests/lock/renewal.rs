@@ -122,7 +122,8 @@ async fn renewal_restores_keys_that_nodes_have_lost() {
     assert_eq!(guard.margin(), 1);
     for round in 0..12 {
         nodes.memory(round % 3).evict(&r());
-        sleep(2 * SECOND / 3).await;
+        // One renewal restores the key, and the next confirms it. Each timer can be a millisecond late.
+        sleep(2 * (SECOND / 3 + MS)).await;
         assert!(guard.is_valid(), "lost in round {round}");
         assert_eq!(nodes.tokens("r"), vec![Some(guard.token().clone()); 3]);
         assert_eq!(guard.margin(), 1);

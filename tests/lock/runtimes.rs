@@ -166,6 +166,19 @@ fn a_timer_of_an_idle_runtime_wakes_a_task_on_another_runtime() {
     assert!(matches!(first_to_complete, Either::Left(_)), "the timer did not wake the task");
 }
 
+#[test]
+fn the_node_timeout_of_an_ended_runtime_does_not_affect_a_call_without_a_runtime() {
+    let setup = TwoRuntimes::new();
+    let unblock = setup.block(RequestKind::Acquire);
+    let mut first = setup.redlock.lock("r").into_future();
+    begin(&setup.second, &mut first);
+    drop(unblock);
+    let _guard = setup.second.block_on(first).unwrap();
+    let _blocked = setup.block(RequestKind::Acquire);
+    drop(setup.second);
+    assert!(setup.redlock.lock("s").into_future().now_or_never().is_none());
+}
+
 /// Runs the clean-up that remains after a runtime shuts down, in virtual time. Reports whether it
 /// finished within a minute.
 #[derive(Debug)]

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use fnv::FnvBuildHasher;
+use foldhash::quality::FixedState;
 use futures::{
     FutureExt,
     channel::oneshot,
@@ -79,7 +79,7 @@ impl GuardState {
         }
         // The token is random, so its hash needs no other source of jitter, and does not reveal it.
         let jitter =
-            u32::try_from(FnvBuildHasher::default().hash_one(&id.token) >> 32).unwrap_or_default();
+            u32::try_from(FixedState::default().hash_one(&id.token) >> 32).unwrap_or_default();
         Arc::new(Self {
             inner: Arc::clone(inner),
             id: Arc::clone(id),

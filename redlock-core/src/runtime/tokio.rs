@@ -49,11 +49,12 @@ impl Runtime for TokioRuntime {
     }
 
     fn sleep_until(&self, deadline: Moment) -> BoxFuture<'static, ()> {
-        match (self.handle(), timer_at(deadline)) {
-            (Ok(handle), Some(deadline)) => Box::pin(sleep_anywhere(handle, deadline.into())),
-            (Ok(_), None) => Box::pin(std::future::pending()),
+        let home = self.handle().ok().and_then(|_| self.home.get().cloned());
+        match (home, timer_at(deadline)) {
+            (Some(home), Some(deadline)) => Box::pin(sleep_anywhere(home, deadline.into())),
+            (Some(_), None) => Box::pin(std::future::pending()),
             // Without a runtime there are no timers, so return at once rather than hang.
-            (Err(_), _) => Box::pin(std::future::ready(())),
+            (None, _) => Box::pin(std::future::ready(())),
         }
     }
 
@@ -85,20 +86,22 @@ fn check_timers(handle: &Handle) -> Result<(), NoRuntime> {
     catch_unwind(|| drop(sleep_until(read_clock().into()))).map_err(|_| NoRuntime)
 }
 
-/// Sleeps until `deadline`, moving the timer to whichever runtime polls the future. A timer left
-/// behind would panic if its runtime shut down, or never fire if that runtime were idle.
-async fn sleep_anywhere(mut on: Handle, deadline: Instant) {
+/// Sleeps until `deadline`, moving the timer to whichever runtime polls the future, or to `home` if none does. A timer
+/// left behind would panic if its runtime shut down, or never fire if that runtime were idle.
+async fn sleep_anywhere(home: Handle, deadline: Instant) {
+    let here = || Handle::try_current().unwrap_or_else(|_| home.clone());
     loop {
-        let sleep = {
+        let on = here();
+        let mut sleep = pin!({
             let _inside = on.enter();
             sleep_until(deadline)
-        };
-        let mut sleep = pin!(sleep);
-        let moved_to = poll_fn(|cx| match Handle::try_current() {
-            Ok(here) if here.id() != on.id() => Poll::Ready(Some(here)),
-            _ => sleep.as_mut().poll(cx).map(|()| None),
         });
-        let Some(here) = moved_to.await else { return };
-        on = here;
+        let has_ended = poll_fn(|cx| {
+            let has_moved = here().id() != on.id();
+            if has_moved { Poll::Ready(false) } else { sleep.as_mut().poll(cx).map(|()| true) }
+        });
+        if has_ended.await {
+            return;
+        }
     }
 }

@@ -52,6 +52,8 @@ impl World {
             if has_expired && lock.end() == Some(LockEnd::Released) {
                 state.violation = Some(Violation::LossNotReported);
             }
+            let early = if self.releases_early { lock.release_early() } else { NodeSet::EMPTY };
+            state.send(i, Operation::EarlyRelease, early);
             state.end_lock(i, nodes.unwrap_or(NodeSet::EMPTY));
         }
     }
@@ -132,8 +134,7 @@ impl World {
         }
         let cleanup = client.cleanups.iter_mut().find(|cleanup| cleanup.token == call.token);
         if let Some(cleanup) = cleanup
-            && cleanup.must_release(node, response)
-            && call.operation.sets_key()
+            && cleanup.must_release(call, response)
         {
             state.send_releases(call.token, [node].into_iter().collect());
         }
@@ -249,8 +250,14 @@ impl Cleanup {
     }
 
     /// Processes a node's late response. Returns whether the node must get a release.
-    fn must_release(&mut self, node: usize, response: NodeResponse) -> bool {
+    fn must_release(&mut self, call: Call, response: NodeResponse) -> bool {
+        let node = usize::from(call.node);
         match &mut self.after {
+            Ended::Lock(lock) if call.operation == Operation::EarlyRelease => {
+                lock.early_release_answered(node, response) == LateResponse::Release
+                    || matches!(response, NodeResponse::Failed(_))
+            }
+            _ if !call.operation.sets_key() => false,
             Ended::Attempt(pending) => {
                 let was_pending = pending.contains(node);
                 pending.remove(node);

@@ -127,6 +127,30 @@ fn restored_keys_are_not_left_behind() {
     );
 }
 
+/// With pipelining, a node gets its release before it has answered the acquire. No key may be left behind, even if the
+/// release arrives first.
+#[test]
+#[ignore = "slow"]
+fn early_releases_leave_no_key_behind() {
+    const ALONE: &[&str] = &[HELD, LATE_VOTE];
+    let _alone = alone();
+    let three = THREE_NODES.releasing_early();
+    let one_client = three.with_one_client();
+    let restored = one_client.extensions(1, 2).restarts(1, Data::Lost).restoring_keys();
+    explore(
+        "world with early releases",
+        &[
+            (three.named("requests in any order").in_any_order(), THREE),
+            (one_client.named("2 losses, requests in any order").losses(2).in_any_order(), ALONE),
+            (one_client.named("each fault once").each_fault_once(), ALONE),
+            (
+                restored.named("restored keys, requests in any order").in_any_order(),
+                &[HELD, LATE_VOTE, EXTENDED, KEY_RESTORED, MAJORITY_HAS_KEY],
+            ),
+        ],
+    );
+}
+
 /// If nodes lose their data, two clients can hold the lock at once, unless the nodes do not vote
 /// until every lost lock has expired.
 #[test]
@@ -222,6 +246,7 @@ fn each_mutant_is_detected() {
         (Mutant::LostQuorumIgnored, without_data, &[LOST_WITH_MAJORITY]),
         (Mutant::ValidWhileReleasing, two, &[INVALID_AFTER_END]),
         (Mutant::LateGrantNotReleased, three, &[NO_KEY_LEFT]),
+        (Mutant::EarlyReleaseNotRepeated, three.releasing_early().in_any_order(), &[NO_KEY_LEFT]),
         (Mutant::LateGrantRevivesLock, three, &[INVALID_AFTER_END]),
         (Mutant::GraceTrusted, extended.grace(1), &[MAJORITY_HAS_KEY]),
         (Mutant::MaxHoldIgnored, extended.max_hold(2), &[MAX_HOLD]),
@@ -271,6 +296,11 @@ fn states_with_the_same_hash_are_equivalent() {
             .extensions(1, 2)
             .restarts(1, Data::Lost)
             .restoring_keys(),
+        three
+            .named("3 nodes, one client, early release, loss")
+            .releasing_early()
+            .losses(1)
+            .in_any_order(),
         two.named("2 nodes, one client, extension, 2 restarts, quarantine")
             .extensions(1, 4)
             .restarts(2, Data::Lost)

@@ -124,11 +124,12 @@ impl Node {
     }
 
     /// Deletes the key, if it has this token.
-    pub(crate) fn release(&mut self, token: Token, mutant: Option<Mutant>) {
+    pub(crate) fn release(&mut self, token: Token, mutant: Option<Mutant>) -> Answer {
         let is_holder = self.key.is_some_and(|key| key.token == token);
         if is_holder || mutant == Some(Mutant::UnconditionalDelete) {
             self.key = None;
         }
+        if is_holder { Answer::Granted } else { Answer::NotHeld }
     }
 }
 
@@ -149,6 +150,8 @@ pub(crate) enum Operation {
     Extend,
     /// The client does not use the answer, but repeats the request until the node has received it.
     Release,
+    /// A release to a node that has not answered the acquire. The client waits for the answer.
+    EarlyRelease,
 }
 
 impl Operation {
@@ -282,8 +285,14 @@ impl State {
                 }
             }
             for cleanup in &client.cleanups {
-                if let Ended::Attempt(pending) = &cleanup.after {
-                    pending.contains(node).hash(&mut hasher);
+                match &cleanup.after {
+                    Ended::Attempt(pending) => pending.contains(node).hash(&mut hasher),
+                    // Only the rules know the state of an early release, so ask them what would happen next.
+                    Ended::Lock(lock) => {
+                        let (granted, missed) = (Answer::Granted.into(), Answer::NotHeld.into());
+                        lock.clone().late_response(node, granted).hash(&mut hasher);
+                        lock.clone().early_release_answered(node, missed).hash(&mut hasher);
+                    }
                 }
             }
         }

@@ -52,6 +52,25 @@ fn user(server: &Server, rules: &[&str]) -> Node {
     open(&format!("redis://u:secret@127.0.0.1:{}", server.port()))
 }
 
+/// For the first name, the script computes the fingerprint. For the second, the client does.
+#[tokio::test]
+async fn a_notification_has_the_fingerprint_of_any_token() {
+    let server = Server::start().unwrap();
+    let node = node(&server);
+    let ours = "0123456789abcdef0123456789abcdef01234567";
+    let variants = ["", "@owner", "0", "-", "\0"].map(|end| format!("{ours}{end}"));
+    let others = [ours[1..].to_owned(), ours.to_uppercase(), "\0é".to_owned()];
+    for name in ["r", "{r}"] {
+        let mut notifications = subscribe(&node, name).await.unwrap();
+        for text in variants.iter().chain(&others) {
+            let (name, mine) = (resource(name), token(text));
+            node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
+            node.release_and_notify(&name, &mine).await.unwrap();
+            assert_eq!(next(&mut notifications).await, notification_of(text, 1), "{text:?}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn a_release_notifies_all_subscribers() {
     let server = Server::start().unwrap();

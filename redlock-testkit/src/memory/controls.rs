@@ -160,7 +160,7 @@ impl MemoryNode {
 /// Stored data and supported features.
 impl MemoryNode {
     /// From now on, the node does not [support](redlock_core::LockNode::supports) this feature. At first, it
-    /// supports all of them.
+    /// supports all of them, except [`Capability::Pipelining`].
     pub fn disable(&self, capability: Capability) {
         self.update(|state| {
             state.capabilities.retain(|other| *other != capability);
@@ -168,6 +168,11 @@ impl MemoryNode {
                 state.subscribers.end_all();
             }
         });
+    }
+
+    /// From now on, the node [supports](redlock_core::LockNode::supports) this feature.
+    pub fn enable(&self, capability: Capability) {
+        self.update(|state| state.capabilities.push(capability));
     }
 
     /// The keys that exist now, sorted by resource; also while the server is down.

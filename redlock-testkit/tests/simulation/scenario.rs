@@ -21,6 +21,8 @@ pub(crate) struct Scenario {
     /// The probability that a task waits for the loss of a lock.
     pub(crate) loss_listeners: f64,
     pub(crate) network: Network,
+    /// Whether the nodes report pipelining. With several connections, early releases overtake their acquires.
+    pub(crate) pipelining: bool,
     /// How much faster or slower than true time the clocks of clients and nodes can run.
     pub(crate) clock_error: f64,
     /// The number of faults besides those of the network.
@@ -89,6 +91,7 @@ impl Scenario {
             min_hold: zero_or_up_to(random, ttl),
             loss_listeners: 0.5,
             network: network(random, node_timeout, ttl),
+            pipelining: random.chance(0.5),
             clock_error: if random.chance(0.5) { 0.0 } else { CLOCK_ERROR },
             faults: random.below(5),
             crashes: random.chance(0.5),
