@@ -57,7 +57,7 @@ pub(crate) fn measure(
             }
         }
     }
-    let rounds = if settings.quick { 2 } else { selection.rounds };
+    let (rounds, repetitions) = if settings.quick { (2, 1) } else { (selection.rounds, 10) };
     for cases in cases.chunk_by_mut(|one, other| one.servers.len() == other.servers.len()) {
         for &tasks in &selection.tasks {
             let measure = |case: &mut Case<'_>| case.measure(load(tasks), case.servers);
@@ -69,13 +69,16 @@ pub(crate) fn measure(
             // second to the next. So latency is measured in more and shorter rounds, and in many processes.
             for _ in 0..rounds {
                 cases.iter_mut().try_for_each(Case::restart)?;
-                run_rounds(cases, if settings.quick { 1 } else { 10 }, measure)?;
+                run_rounds(cases, repetitions, measure)?;
             }
         }
     }
 
     let threads = settings.threads;
-    let introduction = format!("{machine} Threads of each client: {threads}. Rounds: {rounds}.");
+    let introduction = format!(
+        "{machine} Threads of each client: {threads}. Rounds: {rounds}, and {} with one task.",
+        rounds * repetitions
+    );
     let mut report = Report::new("Pairs without contention", &introduction);
     report.add(overview(selection, &cases));
     for &tasks in &selection.tasks {

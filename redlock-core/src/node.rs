@@ -244,7 +244,8 @@ pub enum Capability {
     /// call that is not polled for a while delays no other.
     ///
     /// If all nodes report this, slow nodes get a release before they have answered the acquire, and their answers are
-    /// collected in batches. This only affects speed: a release that has overtaken its acquire is repeated.
+    /// collected in batches, up to 5 ms later. Safety does not depend on the order: a release that has overtaken its
+    /// acquire is repeated. The builder reads this capability once.
     Pipelining,
 }
 

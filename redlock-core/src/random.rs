@@ -25,7 +25,8 @@ pub trait Random: fmt::Debug + Send + Sync + 'static {
 /// The generator of the operating system.
 ///
 /// A thread that needs random bytes several times in a millisecond reads a block of them. It discards the rest of the
-/// block after that millisecond, and after a `fork`.
+/// block after that millisecond, and after a `fork`. Copies of a virtual machine that is cloned within that
+/// millisecond can get the same bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OsRandom;
 
@@ -53,13 +54,15 @@ impl RandomError {
     }
 }
 
-/// Random bytes that were read in advance. A copy of this process must never use them, or two clients would have the
-/// same token.
+/// Random bytes that were read in advance. If a copy of this process used them, two clients would have the same token.
+///
+/// A copy of the whole machine cannot be detected. But a machine must not be copied while it takes or holds a lock anyway,
+/// and the short lifetime of a block adds little to that time.
 struct Block {
     bytes: [u8; BLOCK_SIZE],
     /// How many of the first bytes have not been used.
     unused: usize,
-    /// No unused byte was read before this time. The wall clock also advances if a machine is restored from a snapshot.
+    /// No unused byte was read before this time.
     since: SystemTime,
     forks: forkguard::Guard,
 }

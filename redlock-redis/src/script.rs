@@ -52,7 +52,7 @@ scripts! {
     /// publishing is not permitted.
     RELEASE = ["scripts/release.lua"], "7c40635db043304a46177522e9c60dc9e33d40cc";
 
-    /// Like `RELEASE` with an empty message, for one key without braces. Each argument costs time, so this script
+    /// Like `RELEASE` with an empty message, for one key without a `}`. Each argument costs time, so this script
     /// computes the channel and the [fingerprint](redlock_core::Fingerprint::of) itself.
     RELEASE_ONE = ["scripts/release_one.lua"], "4db718cd2556e92097f720cd3074396eaf8e941a";
 

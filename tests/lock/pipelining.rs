@@ -1,8 +1,14 @@
 //! Nodes that support pipelining: early releases, and late answers in batches.
 
 use redlock_testkit::{Fault, RequestKind};
-use redlocks::{Redlock, node::Capability};
-use tokio::{task::yield_now, time::sleep};
+use redlocks::{
+    Redlock, ReleaseOutcome,
+    node::{Capability, Resource},
+};
+use tokio::{
+    task::yield_now,
+    time::{Instant, sleep},
+};
 
 use crate::support::{MS, Nodes, SECOND};
 
@@ -69,4 +75,54 @@ async fn late_answers_wait_for_the_next_batch_unless_the_lock_is_extended() {
     assert_eq!([first.margin(), second.margin(), extended.margin()], [1, 0, 1]);
     sleep(4 * MS).await;
     assert_eq!(second.margin(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_early_release_is_not_repeated_if_the_acquire_was_never_sent() {
+    let (nodes, redlock) = pipelined();
+    nodes.memory(2).crash();
+    for kind in [RequestKind::Acquire, RequestKind::Release] {
+        nodes.script(2, kind, Fault::DelayRequest(30 * MS));
+    }
+    let start = Instant::now();
+    assert!(redlock.lock("r").await.unwrap().release().await.is_released());
+    redlock.settled().await;
+    assert_eq!(start.elapsed(), 30 * MS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_does_not_wait_for_a_node_that_has_hung_since_the_acquire() {
+    let (nodes, redlock) = pipelined();
+    nodes.memory(2).hang();
+    let guard = redlock.lock("r").await.unwrap();
+    nodes.memory(1).evict(&Resource::new("r").unwrap());
+    let start = Instant::now();
+    assert_eq!(guard.release().await.outcome(), ReleaseOutcome::Expired);
+    assert!(start.elapsed().is_zero());
+    sleep(400 * MS).await;
+    nodes.memory(2).resume();
+    nodes.assert_clean(&redlock).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_early_release_waits_for_the_minimum_hold_time() {
+    let (nodes, redlock) = pipelined();
+    nodes.script(2, RequestKind::Acquire, Fault::DelayReply(30 * MS));
+    redlock.lock("r").hold_at_least(100 * MS).await.unwrap().release().await;
+    sleep(99 * MS).await;
+    assert_eq!(nodes.count_keys(), 3);
+    nodes.assert_clean(&redlock).await;
+}
+
+#[test]
+fn an_early_release_is_not_sent_again_when_the_program_exits() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    let nodes = runtime.block_on(async {
+        let (nodes, redlock) = pipelined();
+        nodes.memory(2).hang();
+        redlock.lock("r").await.unwrap().release().await;
+        nodes
+    });
+    drop(runtime);
+    assert_eq!(nodes.memory(0).calls().release, 1);
 }

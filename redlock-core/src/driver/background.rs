@@ -38,8 +38,8 @@ pub(super) struct Background {
 
 #[derive(Debug)]
 struct Queues {
-    at_once: UnboundedSender<Job>,
-    in_batches: UnboundedSender<Job>,
+    urgent: UnboundedSender<Job>,
+    batched: UnboundedSender<Job>,
 }
 
 /// The state shared by `Background`, its task and its jobs.
@@ -92,16 +92,16 @@ impl Background {
     /// Starts the task unless it is already running. Call this before sending a request that may
     /// need a clean-up, because the clean-up may be triggered on a thread without a runtime.
     pub(super) fn start(&self) -> Result<(), NoRuntime> {
-        let is_open = |queues: &Queues| !queues.at_once.is_closed();
+        let is_open = |queues: &Queues| !queues.urgent.is_closed();
         if locked(&self.queues).as_ref().is_some_and(is_open) {
             return Ok(());
         }
-        let ((at_once, urgent), (in_batches, batched)) = (unbounded(), unbounded());
-        let queues = Queues { at_once, in_batches };
+        let ((urgent, urgent_jobs), (batched, batched_jobs)) = (unbounded(), unbounded());
+        let queues = Queues { urgent, batched };
         // Do not hold a mutex here: `spawn` may drop the task, whose destructor releases locks.
         let jobs = Arc::clone(&self.jobs);
         let on_exit: ReleaseOnExit = scopeguard::guard(jobs, |jobs| jobs.release_abandoned());
-        self.jobs.runtime.spawn(Box::pin(run_jobs(urgent, batched, on_exit)))?;
+        self.jobs.runtime.spawn(Box::pin(run_jobs(urgent_jobs, batched_jobs, on_exit)))?;
         // A runtime that is shutting down accepts the task and drops it at once.
         if !is_open(&queues) {
             return Err(NoRuntime);
@@ -118,23 +118,19 @@ impl Background {
 
     /// Runs a job in the background. If the runtime shuts down first, the job is simply dropped.
     pub(super) fn run(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.add(Box::pin(work), None, |queues| &queues.at_once);
+        self.add(Box::pin(work), None, |queues| &queues.urgent);
     }
 
     /// Runs a job that releases this lock. If the runtime ends first, the lock is released all the same.
     pub(super) fn release(&self, lock: &Arc<LockId>, work: BoxFuture<'static, ()>) {
-        self.add(work, Some(Arc::clone(lock)), |queues| &queues.at_once);
+        self.add(work, Some(Arc::clone(lock)), |queues| &queues.urgent);
     }
 
     /// Runs a job that collects the answers of slow nodes. Many locks have such a job, and waking the task for each is
     /// slow. So with pipelining, the job may wait for up to [`BATCH_INTERVAL`].
-    pub(super) fn collect(&self, work: BoxFuture<'static, ()>, releases: Option<Arc<LockId>>) {
-        let can_wait = self.has_pipelining;
-        self.add(
-            work,
-            releases,
-            |queues| if can_wait { &queues.in_batches } else { &queues.at_once },
-        );
+    pub(super) fn run_batched(&self, work: BoxFuture<'static, ()>, releases: Option<&Arc<LockId>>) {
+        let (can_wait, releases) = (self.has_pipelining, releases.cloned());
+        self.add(work, releases, |queues| if can_wait { &queues.batched } else { &queues.urgent });
     }
 
     /// How many jobs have not ended.

@@ -35,7 +35,7 @@ pub(super) async fn extend(
 ) -> Result<(), Error> {
     let GuardState { inner, id, settings, .. } = &**lock;
     // Nodes that have not answered the acquire are not extended.
-    lock.update();
+    lock.poll_late_answers();
     let started = inner.now();
     let old_end = lock.state().held.valid_until();
     let extension = lock.state().held.extend(ttl, started);

@@ -176,6 +176,8 @@ impl Guard {
     }
 
     /// How many of the nodes that store the lock can fail before it is lost.
+    ///
+    /// A slow node counts once its answer has been processed, which can be 5 ms after it has arrived.
     pub fn margin(&self) -> usize {
         let needed = self.state.inner.quorum.majority();
         self.state.state().held.confirmed().len().saturating_sub(needed)

@@ -1,11 +1,11 @@
 use std::{
-    hash::BuildHasher,
+    hash::Hasher,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, Mutex, MutexGuard, OnceLock, atomic::AtomicBool},
     time::Duration,
 };
 
-use foldhash::quality::FixedState;
+use fnv::FnvHasher;
 use futures::{
     FutureExt,
     channel::oneshot,
@@ -16,7 +16,7 @@ use super::{
     fanout::LockId,
     guard::Guard,
     inner::{RedlockInner, locked},
-    release::{ReleaseSpec, RunningRelease},
+    release::{EarlyRelease, ReleaseSpec, RunningRelease},
     renewal::Key,
     settings::{LockSpec, ValidSettings},
     wait_queue::QueuePermit,
@@ -77,9 +77,10 @@ impl GuardState {
         if Mutant::MinHoldIgnored.is_on() {
             hold_at_least = Duration::ZERO;
         }
-        // The token is random, so its hash needs no other source of jitter, and does not reveal it.
-        let jitter =
-            u32::try_from(FixedState::default().hash_one(&id.token) >> 32).unwrap_or_default();
+        // The token is random, so a hash of its beginning can serve as jitter.
+        let mut hash = FnvHasher::default();
+        id.token.as_bytes().chunks(16).take(1).for_each(|start| hash.write(start));
+        let jitter = u32::try_from(hash.finish() >> 32).unwrap_or_default();
         Arc::new(Self {
             inner: Arc::clone(inner),
             id: Arc::clone(id),
@@ -131,12 +132,19 @@ impl GuardState {
     pub(super) fn collect_late_answers(&self, job: BoxFuture<'static, ()>) {
         let job = job.shared();
         job.downgrade().map(|job| self.late_job.set(job));
-        self.inner.background.collect(job.boxed(), None);
+        self.inner.background.run_batched(job.boxed(), None);
     }
 
-    /// Records the late answers that have arrived, without waiting for the background task.
-    pub(super) fn update(&self) {
-        self.late_job.get().and_then(WeakShared::upgrade).map(FutureExt::now_or_never);
+    /// Records the late answers that have arrived, without waiting for the next batch.
+    pub(super) fn poll_late_answers(&self) {
+        let background = &self.inner.background;
+        let job = self.late_job.get().filter(|_| background.has_pipelining);
+        if let Some(mut job) = job.and_then(WeakShared::upgrade)
+            && (&mut job).now_or_never().is_none()
+        {
+            // The background task polls it again. Otherwise, it could miss a wake-up during this poll.
+            background.run(job);
+        }
     }
 
     /// Records an answer that arrived after the lock was granted.
@@ -303,9 +311,10 @@ impl GuardState {
             NodeSet::EMPTY
         };
         let (nodes, expired_at) = (nodes.union(early), held.expired_everywhere_at());
-        let early_for = (!early.is_empty()).then(|| Arc::clone(self));
+        let early =
+            (!early.is_empty()).then(|| EarlyRelease { nodes: early, lock: Arc::clone(self) });
         let node_timeout = self.inner.node_timeout(self.settings.ttl);
-        ReleaseSpec { nodes, started: now, expired_at, node_timeout, permit, early_for }
+        ReleaseSpec { nodes, started: now, expired_at, node_timeout, permit, early }
     }
 
     /// Returns a future that resolves when the lock ends, or `None` if it has already ended.

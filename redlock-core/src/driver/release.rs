@@ -80,8 +80,31 @@ pub(super) struct ReleaseSpec {
     pub(super) node_timeout: Duration,
     /// The wait queue's permit, which passes to the next task once the outcome is known.
     pub(super) permit: Option<QueuePermit>,
-    /// The lock, if some of the nodes have not answered its acquire.
-    pub(super) early_for: Option<Arc<GuardState>>,
+    pub(super) early: Option<EarlyRelease>,
+}
+
+/// The nodes that get a release before they have answered the acquire of this lock.
+pub(super) struct EarlyRelease {
+    pub(super) nodes: NodeSet,
+    pub(super) lock: Arc<GuardState>,
+}
+
+impl ReleaseSpec {
+    /// The nodes that have answered the acquire, and may have the lock.
+    fn ordinary_nodes(&self) -> NodeSet {
+        self.early.as_ref().map_or(self.nodes, |early| self.nodes.difference(early.nodes))
+    }
+
+    /// Whether a node needs another release: because this one has failed, or may have overtaken the acquire.
+    fn answered(&self, node: usize, response: NodeResponse) -> LateResponse {
+        match (&self.early, response) {
+            (Some(EarlyRelease { nodes, lock }), _) if nodes.contains(node) => {
+                lock.state().held.early_release_answered(node, response)
+            }
+            (_, NodeResponse::Vote(_) | NodeResponse::NotAsked) => LateResponse::Keep,
+            (_, NodeResponse::Pending | NodeResponse::Failed(_)) => LateResponse::Release,
+        }
+    }
 }
 
 /// Releases a lock, and returns when the outcome is known or the node timeout has passed.
@@ -104,8 +127,14 @@ pub(super) async fn release(
     let RunningRelease { spec, calls, responses, errors, repeat, .. } =
         ScopeGuard::into_inner(running);
     let (resources, timeout) = (&lock.resources, spec.node_timeout);
-    if let Some(rest) = release_rest(calls, repeat, spec) {
-        inner.background.collect(rest.boxed(), Some(Arc::clone(&lock)));
+    // A program that exits need not wait for nodes that have never answered.
+    let is_awaited_at_exit = !calls.nodes().intersection(spec.ordinary_nodes()).is_empty();
+    match release_rest(calls, repeat, spec) {
+        Some(rest) if repeat.is_empty() => {
+            inner.background.run_batched(rest.boxed(), is_awaited_at_exit.then_some(&lock));
+        }
+        Some(rest) => inner.background.release(&lock, rest.boxed()),
+        None => {}
     }
     let report = Report::new(inner, Action::Release, resources, responses, errors, timeout);
     Release { outcome, report }
@@ -132,7 +161,7 @@ impl RunningRelease {
         let calls = inner.send(spec.nodes, lock, Operation::Release { notify }, deadline);
         let mut responses = Responses::new(inner.quorum);
         for node in inner.quorum.all().difference(spec.nodes).iter() {
-            responses.record(node, NodeResponse::Vote(Vote::not_held()));
+            responses.record(node, NOT_HELD);
         }
         let is_awaited = spec.permit.is_some();
         let (errors, repeat) = (Vec::new(), NodeSet::EMPTY);
@@ -148,15 +177,12 @@ impl RunningRelease {
     /// Waits until the outcome is known or the node timeout has passed. If the future is dropped, the next call
     /// continues.
     async fn outcome(&mut self, inner: &RedlockInner, lock: &LockId) -> ReleaseOutcome {
-        let Self {
-            spec: ReleaseSpec { permit, early_for, .. }, calls, responses, notified, ..
-        } = self;
+        let Self { spec, calls, responses, notified, .. } = self;
         let mut known = None;
         // Once the outcome is known, collect the answers that have arrived, but wait for no more.
         while let Some(answer) = if known.is_none() { calls.next().await } else { calls.ready() } {
             responses.record(answer.node, answer.response());
-            if decide(early_for.as_deref(), answer.node, answer.response()) == LateResponse::Release
-            {
+            if spec.answered(answer.node, answer.response()) == LateResponse::Release {
                 self.repeat.insert(answer.node);
             }
             match answer.result {
@@ -164,8 +190,15 @@ impl RunningRelease {
                 Err(error) => self.errors.push((answer.node, error)),
             }
             known = known.or_else(|| ReleaseOutcome::of(responses));
+            // The nodes with an early release may hang. If only they are left, they count as nodes without the key.
+            if known.is_none() && calls.nodes().intersection(spec.ordinary_nodes()).is_empty() {
+                calls.nodes().iter().for_each(|node| responses.record(node, NOT_HELD));
+                known = ReleaseOutcome::of(responses);
+            }
             // If the key is gone from a majority, the next task need not wait for a node that hangs.
-            if let Some(permit) = permit.take_if(|_| known.is_none() && responses.is_answered()) {
+            if let Some(permit) =
+                spec.permit.take_if(|_| known.is_none() && responses.is_answered())
+            {
                 permit.released(*notified);
             }
         }
@@ -173,7 +206,7 @@ impl RunningRelease {
             responses.time_out();
             ReleaseOutcome::Unknown
         });
-        if let Some(permit) = permit.take() {
+        if let Some(permit) = spec.permit.take() {
             permit.released(*notified);
         }
         if self.is_awaited && inner.observers.is_enabled() {
@@ -189,18 +222,12 @@ impl RunningRelease {
 fn release_rest(
     calls: Fanout,
     repeat: NodeSet,
-    ReleaseSpec { expired_at, early_for, .. }: ReleaseSpec,
+    spec: ReleaseSpec,
 ) -> Option<impl Future<Output = ()> + use<>> {
-    let decide = move |node, response| decide(early_for.as_deref(), node, response);
+    let (expired_at, release) = (spec.expired_at, Operation::Release { notify: true });
+    let decide = move |node, response| spec.answered(node, response);
     let remains = !repeat.union(calls.nodes()).is_empty();
-    remains.then(|| calls.finish(repeat, expired_at, Operation::Release { notify: true }, decide))
+    remains.then(|| calls.finish(repeat, expired_at, release, decide))
 }
 
-/// Whether a node needs another release: because this one has failed, or may have overtaken the acquire.
-fn decide(early_for: Option<&GuardState>, node: usize, response: NodeResponse) -> LateResponse {
-    let early = early_for.map(|lock| lock.state().held.early_release_answered(node, response));
-    match response {
-        NodeResponse::Vote(_) | NodeResponse::NotAsked => early.unwrap_or(LateResponse::Keep),
-        NodeResponse::Pending | NodeResponse::Failed(_) => LateResponse::Release,
-    }
-}
+const NOT_HELD: NodeResponse = NodeResponse::Vote(Vote::not_held());

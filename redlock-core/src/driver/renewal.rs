@@ -25,7 +25,7 @@ use crate::{
 /// The held locks of a `Redlock`, ordered by the time of their next renewal or expiry check.
 ///
 /// The [background task](super::background::Background) has one timer for all of them. A lock that is released before
-/// its first renewal costs an entry in a map, and never wakes the task.
+/// its first renewal costs an entry in a map, and rarely wakes the task.
 #[derive(Debug, Default)]
 pub(super) struct RenewalQueue(Mutex<State>);
 
@@ -124,7 +124,7 @@ impl RenewalQueue {
         self.schedule(&lock, lock.due());
     }
 
-    /// Sleeps until the next lock is due or, if the queue is empty, until one is added. While there
+    /// Sleeps until the next lock is due, or until an earlier one is added. While there
     /// are locks, it wakes every `HEARTBEAT`, because timers stop while the machine is suspended.
     async fn sleep(&self, now: Moment, runtime: &dyn Runtime) {
         let (sender, woken) = oneshot::channel();

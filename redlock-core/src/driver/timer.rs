@@ -14,7 +14,7 @@ pub(super) struct LazyTimer {
     inner: Arc<RedlockInner>,
     deadline: Moment,
     sleep: Option<Sleep>,
-    is_shared: bool,
+    reuses: bool,
 }
 
 /// Sleeps that are still running, although their requests have been answered.
@@ -26,15 +26,15 @@ type Sleep = (Moment, BoxFuture<'static, ()>);
 
 impl LazyTimer {
     pub(super) fn new(inner: &Arc<RedlockInner>, deadline: Moment) -> Self {
-        Self { inner: Arc::clone(inner), deadline, sleep: None, is_shared: false }
+        Self { inner: Arc::clone(inner), deadline, sleep: None, reuses: false }
     }
 
     /// A timer for a node timeout, which is almost always dropped before it fires.
     ///
     /// Starting and cancelling a sleep for each request is slow. So this timer continues the sleep of an earlier request,
-    /// and starts its own only if that one ends.
-    pub(super) fn shared(inner: &Arc<RedlockInner>, deadline: Moment) -> Self {
-        Self { inner: Arc::clone(inner), deadline, sleep: None, is_shared: true }
+    /// and starts its own only if that one ends. Just after a suspension, it can be late by the length of that sleep.
+    pub(super) fn reusing(inner: &Arc<RedlockInner>, deadline: Moment) -> Self {
+        Self { inner: Arc::clone(inner), deadline, sleep: None, reuses: true }
     }
 }
 
@@ -42,8 +42,8 @@ impl Future for LazyTimer {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let Self { inner, deadline, sleep, is_shared } = &mut *self;
-        let spare = || is_shared.then(|| locked(&inner.spare_sleeps.0).pop())?;
+        let Self { inner, deadline, sleep, reuses } = &mut *self;
+        let spare = || reuses.then(|| locked(&inner.spare_sleeps.0).pop())?;
         let mut next = sleep.take().or_else(spare).filter(|(end, _)| end <= deadline);
         loop {
             let start = || (*deadline, inner.runtime.sleep_until(*deadline));
@@ -61,7 +61,7 @@ impl Future for LazyTimer {
 
 impl Drop for LazyTimer {
     fn drop(&mut self) {
-        if self.is_shared && self.sleep.is_some() {
+        if self.reuses && self.sleep.is_some() {
             let mut spare = locked(&self.inner.spare_sleeps.0);
             if spare.len() < MAX_SPARE_SLEEPS {
                 spare.extend(self.sleep.take());
@@ -70,5 +70,5 @@ impl Drop for LazyTimer {
     }
 }
 
-/// Limits the memory that remains after a burst of requests to about 300 kB.
+/// Limits the memory that remains after a burst of requests.
 const MAX_SPARE_SLEEPS: usize = 1024;

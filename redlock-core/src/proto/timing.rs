@@ -80,7 +80,7 @@ impl Ttl {
 
     /// The TTL in milliseconds, rounded up, so that no node deletes the key too early.
     pub fn as_millis(self) -> u64 {
-        // The longest TTL has 3.2e12 milliseconds, so it fits.
+        // The longest TTL has 3.2e18 nanoseconds, so it fits.
         nanos(self.0).div_ceil(1_000_000)
     }
 }

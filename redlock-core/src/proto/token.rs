@@ -273,7 +273,7 @@ mod tests {
         }
     }
 
-    /// The expected values are the test vectors of the authors of FNV, which happen to be even.
+    /// The first 15 digits of each expected value are those that `sha1sum` prints.
     #[test]
     fn a_fingerprint_is_the_same_in_every_process() {
         assert_eq!(Fingerprint::of(b"a").bits(), 0x86f7_e437_faa5_a7f0);

@@ -255,7 +255,6 @@ impl Cleanup {
         match &mut self.after {
             Ended::Lock(lock) if call.operation == Operation::EarlyRelease => {
                 lock.early_release_answered(node, response) == LateResponse::Release
-                    || matches!(response, NodeResponse::Failed(_))
             }
             _ if !call.operation.sets_key() => false,
             Ended::Attempt(pending) => {

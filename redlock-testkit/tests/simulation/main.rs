@@ -102,6 +102,13 @@ fn every_loss_is_reported_in_time() {
     assert!(losses >= seeds / 2 && body_polls >= seeds, "too few losses or polls");
 }
 
+#[test]
+fn releases_that_overtake_their_acquires_leave_no_keys() {
+    let seeds = number_from_environment("SIM_SEEDS").unwrap_or(5_000).min(5_000);
+    let run = |seed, verbose| run(seed, Scenario::with_overtaking_releases, verbose);
+    run_seeds(seeds, ("releases_that_overtake", run));
+}
+
 /// Waiting tasks must acquire the lock at most some round trips after it is free, even if notifications are lost. No
 /// task may wait for longer than its timeout.
 #[test]

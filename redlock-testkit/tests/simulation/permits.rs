@@ -89,6 +89,9 @@ pub(crate) fn run(seed: u64, shared: Shared, votes: Votes, verbose: bool) -> Run
     sim.stalls(scenario.stalls, scenario.ttl / 4);
     let cluster = SimCluster::new(&sim, scenario.nodes);
     cluster.network(scenario.network);
+    if scenario.pipelining {
+        cluster.nodes().iter().for_each(|node| node.enable(Capability::Pipelining));
+    }
     for node in cluster.nodes() {
         node.clock_rate(clock_rate(random, scenario.clock_error));
     }

@@ -111,6 +111,14 @@ impl Scenario {
         Self { faults: 2 + random.below(5), ..scenario }
     }
 
+    /// Like `valid`, but a slow acquire is often overtaken by its release, and nothing else can leave a key behind.
+    pub(crate) fn with_overtaking_releases(random: &SimRandom) -> Self {
+        let scenario = Self::valid(random);
+        let longest_spike = scenario.ttl / 4;
+        let network = Network { connections: 3, spikes: 0.3, longest_spike, ..Network::default() };
+        Self { nodes: 5, pipelining: true, network, leases: false, crashes: false, ..scenario }
+    }
+
     pub(crate) fn broken(random: &SimRandom, broken: BrokenAssumption) -> Self {
         Self { broken: Some(broken), resources: 1, ..Self::valid(random) }
     }
