@@ -291,3 +291,18 @@ async fn an_answer_after_the_majority_does_not_lengthen_the_node_timeout() {
     redlock.lock("r").try_acquire().await.unwrap_err();
     assert_eq!(start.elapsed(), 100 * MS);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_pause_during_an_attempt_does_not_delay_the_attempt_after_the_expiry() {
+    let nodes = Nodes::new(1);
+    nodes.memory(0).disable(Capability::Notifications);
+    nodes.occupy([0], "r", 2 * SECOND).await;
+    nodes.script(0, RequestKind::Acquire, Fault::DelayReply(MS));
+    let start = Instant::now();
+    let mut acquire = nodes.redlock().lock("r").retry(Retry::fixed(60 * SECOND)).into_future();
+    assert!(futures::poll!(&mut acquire).is_pending());
+    sleep(1500 * MS).await;
+    drop(acquire.await.unwrap());
+    // The answer could have arrived at any time within the node timeout of 50 ms.
+    assert_eq!(start.elapsed(), 2051 * MS);
+}

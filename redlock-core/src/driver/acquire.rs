@@ -217,7 +217,8 @@ impl RunningAttempt<'_> {
         // More nodes may have failed since the attempt was decided.
         let is_outage = responses.failed().len() >= inner.quorum.blocking_minority();
         let errors = mem::take(&mut self.errors);
-        let report = Report::new(inner, Action::Acquire, resources, responses, errors, timeout);
+        let mut report = Report::new(inner, Action::Acquire, resources, responses, errors, timeout);
+        report.deadline = self.rules.started().after(timeout);
         match outcome {
             RoundOutcome::Refused if !is_outage => Error::Contended(Box::new(report)),
             RoundOutcome::TooLate => Error::TooSlow(Box::new(report)),

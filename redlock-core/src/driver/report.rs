@@ -6,7 +6,7 @@ use std::{
 
 use super::{inner::RedlockInner, status::NodeAnswer};
 use crate::{
-    NodeError, Quorum, ResourceSet,
+    Moment, NodeError, Quorum, ResourceSet,
     proto::{NodeResponse, NodeSet, Responses},
 };
 
@@ -20,6 +20,8 @@ pub struct Report {
     errors: Vec<(usize, NodeError)>,
     /// How long the nodes had to answer.
     timeout: Duration,
+    /// The node timeout of an attempt ended at this time.
+    pub(super) deadline: Moment,
     /// Created when it is first needed. The report of a successful release is rarely read.
     nodes: OnceLock<Vec<NodeAnswer<NodeResponse>>>,
 }
@@ -44,8 +46,9 @@ impl Report {
         timeout: Duration,
     ) -> Self {
         let (resources, labels) = (resources.clone(), Arc::clone(&inner.labels));
-        let nodes = OnceLock::new();
-        let report = Self { action, resources, labels, responses, errors, timeout, nodes };
+        let (deadline, nodes) = (Moment::at(Duration::MAX), OnceLock::new());
+        let report =
+            Self { action, resources, labels, responses, errors, timeout, deadline, nodes };
         search_for_secrets!("{0} {0:?}", report.clone());
         report
     }

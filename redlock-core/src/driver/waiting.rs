@@ -256,7 +256,8 @@ impl Contender {
             inner.runtime.sleep_until(poll_at).await;
             return self.continues(inner, spec, schedule);
         };
-        let responses = report.responses();
+        // If the process was paused during the attempt, the answers are old.
+        let responses = &report.responses().older_by(now.since(report.deadline));
         // The client that has the lock will notify others when it releases it.
         self.permit.state().notification_owed = false;
         let enough = inner.quorum.blocking_minority();

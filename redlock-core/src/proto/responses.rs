@@ -93,6 +93,21 @@ impl Responses {
         times.get(self.quorum.nodes() / 2).copied()
     }
 
+    /// The same responses, with this much less time until the keys expire.
+    pub(crate) fn older_by(&self, age: Duration) -> Self {
+        let mut older = self.clone();
+        for response in &mut older.by_node {
+            if let NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother {
+                remaining: Some(time),
+                ..
+            })) = response
+            {
+                *time = time.saturating_sub(age);
+            }
+        }
+        older
+    }
+
     /// Whether a majority of the nodes either voted or reported a restart quarantine.
     pub(crate) fn is_answered(&self) -> bool {
         let answered = self.nodes(|response| match response {
@@ -247,6 +262,12 @@ mod tests {
         ] {
             assert_eq!(responses(of).majority_free_in(), free_in, "{of:?}");
         }
+    }
+
+    #[test]
+    fn keys_in_older_responses_expire_sooner() {
+        let older = responses(&[held_for(30), held_for(5), HELD_BY_ANOTHER]).older_by(10 * MS);
+        assert_eq!(older, responses(&[held_for(20), held_for(0), HELD_BY_ANOTHER]));
     }
 
     #[test]

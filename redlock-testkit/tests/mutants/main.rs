@@ -212,7 +212,7 @@ fn surplus_holders_of_permits_are_detected() {
     let _guard = one_test_at_a_time();
     for mutant in [Mutant::ValidityFromFirstReply, Mutant::HalfIsQuorum] {
         Mutant::switch_on(Some(mutant));
-        let semaphore = first_violation(2_000, |seed| permits::run_semaphore(seed, false), "hold");
+        let semaphore = first_violation(10_000, |seed| permits::run_semaphore(seed, false), "hold");
         let writer = first_violation(2_000, |seed| permits::run_rw_lock(seed, false), "a writer");
         Mutant::switch_on(None);
         assert!(semaphore.is_some() && writer.is_some(), "{mutant:?}: {semaphore:?}, {writer:?}");
