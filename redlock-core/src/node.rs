@@ -240,12 +240,15 @@ pub enum Capability {
     Admin,
     /// Storing the settings that clients must share: [`LockNode::shared_config`].
     SharedConfig,
-    /// Calls are queued on one connection. So they normally run in the order in which they were first polled, and a
-    /// call that is not polled for a while delays no other.
+    /// Sending requests without waiting for earlier answers. It only makes locks faster. Report it only if:
     ///
-    /// If all nodes report this, slow nodes get a release before they have answered the acquire, and their answers are
-    /// collected in batches, up to 5 ms later. Safety does not depend on the order: a release that has overtaken its
-    /// acquire is repeated. The builder reads this capability once.
+    /// * the store receives requests in the order in which their calls were first polled, with rare exceptions such as a
+    ///   reconnect;
+    /// * a call that is not polled does not block other calls.
+    ///
+    /// If all nodes report this when the `Redlock` is built, a release is also sent to nodes that have not answered the
+    /// acquire yet. If it overtakes that acquire, it is repeated. Answers that no caller waits for are processed in
+    /// batches, up to 5 ms after they arrive.
     Pipelining,
 }
 
