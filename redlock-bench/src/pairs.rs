@@ -65,7 +65,7 @@ pub(crate) fn measure(
                 run_rounds(cases, rounds, measure)?;
                 continue;
             }
-            // Latencies differ by a few percent. So do two processes of the same program, and the machine from one
+            // The clients differ by only a few percent, which is no more than the noise between processes, or from one
             // second to the next. So latency is measured in more and shorter rounds, and in many processes.
             for _ in 0..rounds {
                 cases.iter_mut().try_for_each(Case::restart)?;

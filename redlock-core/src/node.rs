@@ -240,7 +240,7 @@ pub enum Capability {
     Admin,
     /// Storing the settings that clients must share: [`LockNode::shared_config`].
     SharedConfig,
-    /// Sending requests without waiting for earlier answers. It only makes locks faster. Report it only if:
+    /// Sending requests without waiting for earlier answers, which makes locks faster. Report it only if:
     ///
     /// * the store receives requests in the order in which their calls were first polled, with rare exceptions such as a
     ///   reconnect;

@@ -56,8 +56,8 @@ impl RandomError {
 
 /// Random bytes that were read in advance. If a copy of this process used them, two clients would have the same token.
 ///
-/// A copy of the whole machine cannot be detected. But a machine must not be copied while it takes or holds a lock anyway,
-/// and the short lifetime of a block adds little to that time.
+/// A clone of the whole machine cannot be detected. But cloning is already unsafe while a lock is taken or held, and a
+/// block extends that time by at most a millisecond.
 struct Block {
     bytes: [u8; BLOCK_SIZE],
     /// How many of the first bytes have not been used.

@@ -36,6 +36,7 @@ pub(super) struct Background {
     jobs: Arc<Jobs>,
 }
 
+/// The task starts urgent jobs at once, and the others in batches.
 #[derive(Debug)]
 struct Queues {
     urgent: UnboundedSender<Job>,
@@ -294,7 +295,8 @@ async fn run_jobs(
     drop(on_exit);
 }
 
-/// Pauses whenever the queue has become empty. Jobs that arrive during the pause do not wake the task.
+/// Returns the jobs of a queue, and pauses whenever it has become empty. Jobs that arrive during the pause do not wake
+/// the task.
 fn in_batches(queue: UnboundedReceiver<Job>, runtime: &dyn Runtime) -> impl Stream<Item = Job> {
     stream::unfold((queue, false), move |(mut queue, has_started)| async move {
         if let Some(next) = queue.next().now_or_never() {

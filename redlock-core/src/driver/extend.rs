@@ -34,7 +34,7 @@ pub(super) async fn extend(
     by: ExtendSource,
 ) -> Result<(), Error> {
     let GuardState { inner, id, settings, .. } = &**lock;
-    // Nodes that have not answered the acquire are not extended.
+    // An extension skips nodes that have not answered the acquire, so first record the answers that have arrived.
     lock.poll_late_answers();
     let started = inner.now();
     let old_end = lock.state().held.valid_until();

@@ -142,7 +142,7 @@ impl GuardState {
         if let Some(mut job) = job.and_then(WeakShared::upgrade)
             && (&mut job).now_or_never().is_none()
         {
-            // The background task polls it again. Otherwise, it could miss a wake-up during this poll.
+            // This poll may have used up a wake-up of the background task, so let that task poll the job again.
             background.run(job);
         }
     }

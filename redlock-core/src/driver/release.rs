@@ -83,7 +83,7 @@ pub(super) struct ReleaseSpec {
     pub(super) early: Option<EarlyRelease>,
 }
 
-/// The nodes that get a release before they have answered the acquire of this lock.
+/// A release to nodes that have not yet answered the acquire of this lock.
 pub(super) struct EarlyRelease {
     pub(super) nodes: NodeSet,
     pub(super) lock: Arc<GuardState>,
@@ -127,7 +127,7 @@ pub(super) async fn release(
     let RunningRelease { spec, calls, responses, errors, repeat, .. } =
         ScopeGuard::into_inner(running);
     let (resources, timeout) = (&lock.resources, spec.node_timeout);
-    // A program that exits need not wait for nodes that have never answered.
+    // A program that exits need not wait for nodes that have not even answered the acquire.
     let is_awaited_at_exit = !calls.nodes().intersection(spec.ordinary_nodes()).is_empty();
     match release_rest(calls, repeat, spec) {
         Some(rest) if repeat.is_empty() => {

@@ -225,7 +225,7 @@ impl HeldLock {
     ///
     /// [Pending](Self::pending) nodes are left out: the release must not overtake the request that
     /// sets the key. [`late_response`](Self::late_response) returns whether they have to release
-    /// it. [`release_early`](Self::release_early) is the alternative.
+    /// it. To release them without waiting, call [`release_early`](Self::release_early).
     pub fn finish(&mut self) -> Option<NodeSet> {
         if self.end.is_some() {
             return None;

@@ -93,7 +93,7 @@ impl Responses {
         times.get(self.quorum.nodes() / 2).copied()
     }
 
-    /// The same responses, with this much less time until the keys expire.
+    /// Returns these responses with `age` subtracted from the remaining time of each key.
     pub(crate) fn older_by(&self, age: Duration) -> Self {
         let mut older = self.clone();
         for response in &mut older.by_node {

@@ -58,8 +58,8 @@ struct ClockOffsets {
 
 /// The total suspended time, and the clock offsets at its last update.
 ///
-/// Readers take no lock, because all threads read this several times for each lock. The offsets are written last and
-/// read first. So a thread that sees a new offset also sees the new time.
+/// Readers need no mutex, because every acquire reads this several times. The offsets are written last and read first.
+/// So a thread that sees a new offset also sees the new time.
 #[derive(Debug)]
 struct SuspendTracker {
     suspended_nanos: AtomicU64,
