@@ -259,7 +259,7 @@ impl GetOrCompute<'_> {
                 let Some(permit) = inner.try_enter_queue(&spec.resources) else {
                     return found(value, ValueSource::Stale);
                 };
-                spec.trace = AcquireTrace::start(inner, &spec.resources);
+                spec.trace = AcquireTrace::start(inner, &spec);
                 match spec.trace.finish(attempt(inner, &spec, None, Some(permit)).await) {
                     Err(error) if error.is_retryable() => return found(value, ValueSource::Stale),
                     result => Some(result),

@@ -1,9 +1,6 @@
-use std::{convert::Infallible, marker::PhantomData, pin::pin, sync::Arc, time::Duration};
+use std::{marker::PhantomData, sync::Arc, time::Duration};
 
-use futures::{
-    FutureExt,
-    future::{BoxFuture, Either, select},
-};
+use futures::{FutureExt, future::BoxFuture};
 
 use super::{
     acquire::attempt,
@@ -15,11 +12,10 @@ use super::{
     settings::{LockSettings, LockSpec},
     status::{Status, TIME_FOR_SLOW_NODES, inspect},
     trace::AcquireTrace,
-    waiting::{acquire_when_free, wait_for_release},
+    waiting::{Waiter, wait_for_release},
 };
 use crate::{
-    ConfigError, IntoName, Lease, Observer, Owner, Renewal, ResourceSet, Retry, Runtime, Token,
-    events::LongWait,
+    ConfigError, IntoName, Lease, Owner, Renewal, ResourceSet, Retry, Runtime, Token,
     proto::{BlockedBy, Moment, split_backoff},
 };
 
@@ -298,7 +294,7 @@ impl<G: LockGuard> Lock<G> {
     /// Makes an attempt, and repeats it if competing clients have split the votes.
     async fn try_spec(&self, mut spec: LockSpec) -> Result<Option<G>, Error> {
         let inner = &self.inner;
-        spec.trace = AcquireTrace::start(inner, &spec.named());
+        spec.trace = AcquireTrace::start(inner, &spec);
         // A token chosen by the caller must not be reused, so it gets no retries.
         let retries = if spec.token.is_none() { MAX_SPLIT_VOTES } else { 0 };
         if let Some(any_of) = &spec.any_of
@@ -340,21 +336,23 @@ impl<G: LockGuard> Lock<G> {
     }
 
     async fn acquire(self) -> Result<G, Error> {
-        let mut spec = self.spec()?;
-        spec.trace = AcquireTrace::start(&self.inner, &spec.named());
-        let retry = self.retry.unwrap_or(self.inner.settings.retry);
-        let acquired = pin!(acquire_when_free(&self.inner, &spec, retry, self.timeout));
-        let result = if self.inner.observers.is_enabled() {
-            // Boxed to keep the future small for programs without observers.
-            let report = report_long_wait(&self.inner, &spec.resources).boxed();
-            match select(acquired, report).await {
-                Either::Left((result, _)) => result,
-                Either::Right((never, _)) => match never {},
+        let (inner, mut spec) = (&self.inner, self.spec()?);
+        spec.trace = AcquireTrace::start(inner, &spec);
+        let deadline = self.timeout.map(|timeout| inner.now().after(timeout));
+        let permit =
+            spec.any_of.is_none().then(|| inner.try_enter_queue(&spec.resources)).flatten();
+        let mut error = None;
+        // Most locks are free, and no other task or process waits for them. One attempt is then enough.
+        if permit.as_ref().is_some_and(|permit| !permit.yields()) {
+            let deadline = deadline.filter(|_| self.timeout != Some(Duration::ZERO));
+            match attempt(inner, &spec, deadline, permit.clone()).await {
+                Ok(guard) => return spec.trace.finish(Ok(guard)).map(G::from_guard),
+                Err(failed) => error = Some(failed),
             }
-        } else {
-            acquired.await
-        };
-        spec.trace.finish(result).map(G::from_guard)
+        }
+        let retry = self.retry.unwrap_or(inner.settings.retry);
+        let waiter = Waiter { inner, spec: &spec, retry, timeout: self.timeout.zip(deadline) };
+        spec.trace.finish(waiter.acquire(permit, error).boxed().await).map(G::from_guard)
     }
 }
 
@@ -388,19 +386,6 @@ where
     let value = guard.while_held(body(guard.lease())).await?;
     guard.release().await;
     value.into_result()
-}
-
-/// Regularly reports a long wait and the holder of the lock to observers.
-async fn report_long_wait(inner: &Arc<RedlockInner>, resources: &ResourceSet) -> Infallible {
-    let mut time = Duration::ZERO;
-    loop {
-        inner.runtime.sleep_until(inner.now().after(LONG_WAIT)).await;
-        time = time.saturating_add(LONG_WAIT);
-        let status = inspect(inner, resources.first().clone(), TIME_FOR_SLOW_NODES).await.ok();
-        let holder = status.as_ref().and_then(|status| status.token());
-        let event = LongWait { resources, time, holder };
-        inner.observers.notify(Observer::waiting_long, &event);
-    }
 }
 
 /// What the body of [`Lock::run`] may return: `()`, or a `Result` whose error can be made from an [`Error`].
@@ -438,8 +423,6 @@ impl<G> Clone for Lock<G> {
         }
     }
 }
-
-const LONG_WAIT: Duration = Duration::from_secs(30);
 
 /// The maximum number of retries after split votes. Competing clients need far fewer, but the votes
 /// can stay split if one of them has crashed.

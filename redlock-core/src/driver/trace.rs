@@ -10,6 +10,7 @@ use std::{
 
 use super::{
     error::Error, fanout::LockId, guard::Guard, guard_state::GuardState, inner::RedlockInner,
+    settings::LockSpec,
 };
 use crate::{
     Observer, ResourceSet,
@@ -37,11 +38,11 @@ struct AcquireCall {
 }
 
 impl AcquireTrace {
-    pub(super) fn start(inner: &Arc<RedlockInner>, resources: &ResourceSet) -> Self {
+    pub(super) fn start(inner: &Arc<RedlockInner>, spec: &LockSpec) -> Self {
         Self(inner.observers.is_enabled().then(|| {
             Arc::new(AcquireCall {
                 inner: Arc::clone(inner),
-                resources: resources.clone(),
+                resources: spec.named(),
                 started: inner.now(),
                 attempts: AtomicU32::new(0),
                 waits_since: OnceLock::new(),

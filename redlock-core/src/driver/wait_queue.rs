@@ -207,6 +207,11 @@ impl QueuePermit {
         locked(&self.0.state)
     }
 
+    /// Whether the last release has notified clients in other processes, which may still have to go first.
+    pub(super) fn yields(&self) -> bool {
+        self.state().yields_until != Moment::ORIGIN
+    }
+
     /// Awaits `wait`. If this task does not react to a wake-up, the permit goes to the next one.
     pub(super) fn watched<F: Future>(&self, wait: F) -> impl Future<Output = F::Output> + use<F> {
         self.watchdog().watch(Arc::downgrade(&self.0), wait)

@@ -1,4 +1,4 @@
-use std::{mem, pin::pin, sync::Arc, time::Duration};
+use std::{convert::Infallible, mem, pin::pin, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt,
@@ -12,86 +12,128 @@ use super::{
     inner::RedlockInner,
     report::{Action, Report},
     settings::LockSpec,
+    status::{TIME_FOR_SLOW_NODES, inspect},
     subscriptions::{SubscriptionEvent, Subscriptions},
     timer::LazyTimer,
     wait_queue::{QueuePermit, QueueTicket},
 };
 use crate::{
-    Retry,
+    Observer, ResourceSet, Retry,
+    events::LongWait,
     proto::{
         AttemptSchedule, Moment, Responses, WaitContext, WaitHistory, WaitPlan, mutant::Mutant,
     },
 };
 
-/// Waits until the lock is free, and acquires it.
-///
-/// Ends earlier if the timeout passes, or if too few nodes answer in all attempts that the retry policy allows.
-pub(super) async fn acquire_when_free(
-    inner: &Arc<RedlockInner>,
-    spec: &LockSpec,
-    retry: Retry,
-    timeout: Option<Duration>,
-) -> Result<Guard, Error> {
-    let deadline = timeout.map(|timeout| inner.now().after(timeout));
-    let failed = |last: Error| match (timeout, deadline) {
-        (Some(timeout), Some(deadline))
-            if last.is_retryable()
-                && (matches!(last, Error::Contended(_)) || inner.now() >= deadline) =>
-        {
-            Error::TimedOut { resources: spec.named(), timeout, last: Box::new(last) }
-        }
-        _ => last,
-    };
-    if timeout.is_some_and(|timeout| timeout.is_zero()) {
-        let permit = inner.try_enter_queue(&spec.resources);
-        return attempt(inner, spec, None, permit).await.map_err(failed);
-    }
-    let mut schedule = AttemptSchedule::new(retry);
-    if let (Some(timeout), Some(deadline)) = (timeout, deadline) {
-        // Reserve enough time before the deadline for healthy nodes to answer a final attempt.
-        let last_attempt = inner.rtt.round_trip().saturating_mul(4).max(Duration::from_millis(2));
-        let reserve = last_attempt.min(inner.node_timeout(spec.settings.ttl)).min(timeout / 2);
-        schedule = AttemptSchedule::until(deadline, reserve, retry);
-    }
-    if let Some(any_of) = &spec.any_of
-        && let Some(guard) = any_of.guess(inner, spec, deadline).await
-    {
-        return Ok(guard);
-    }
-    let permit = match inner.enter_queue(&spec.resources) {
-        Either::Left(permit) => permit,
-        Either::Right(ticket) => {
-            wait_in_queue(inner, spec, ticket, &mut schedule).await.map_err(failed)?
-        }
-    };
-    let mut contender = Contender::new(permit);
-    contender.let_others_go_first(inner, spec, &mut schedule).await;
-    let mut contended = None;
-    loop {
-        let permit = contender.permit.clone();
-        let result = match &spec.any_of {
-            Some(any_of) => {
-                let wait = any_of.wait(inner, spec, permit, retry, &mut schedule).boxed();
-                contender.permit.watched(wait).await
+/// A call that waits until a lock is free.
+pub(super) struct Waiter<'a> {
+    pub(super) inner: &'a Arc<RedlockInner>,
+    pub(super) spec: &'a LockSpec,
+    pub(super) retry: Retry,
+    /// The timeout of the call, and when it ends.
+    pub(super) timeout: Option<(Duration, Moment)>,
+}
+
+impl Waiter<'_> {
+    /// Waits until the lock is free, and acquires it. The caller may already have the `permit`, and the `error` of an
+    /// attempt that it has made with it.
+    ///
+    /// Ends earlier if the timeout passes, or if too few nodes answer in all attempts that the retry policy allows.
+    pub(super) async fn acquire(
+        self,
+        permit: Option<QueuePermit>,
+        error: Option<Error>,
+    ) -> Result<Guard, Error> {
+        let Self { inner, spec, .. } = self;
+        let acquired = pin!(self.compete(permit, error));
+        let result = if inner.observers.is_enabled() {
+            // Boxed to keep the future small for programs without observers.
+            match select(acquired, report_long_wait(inner, &spec.resources).boxed()).await {
+                Either::Left((result, _)) => result,
+                Either::Right((never, _)) => match never {},
             }
-            None => attempt(inner, spec, deadline, Some(permit)).await,
+        } else {
+            acquired.await
         };
-        let error = match result {
-            Ok(guard) => return Ok(guard),
-            Err(error) if should_retry(&error, &schedule) => error,
-            Err(error) => return Err(failed(error)),
+        result.map_err(|last| match self.timeout {
+            Some((timeout, deadline))
+                if last.is_retryable()
+                    && (matches!(last, Error::Contended(_)) || inner.now() >= deadline) =>
+            {
+                Error::TimedOut { resources: spec.named(), timeout, last: Box::new(last) }
+            }
+            _ => last,
+        })
+    }
+
+    async fn compete(
+        &self,
+        permit: Option<QueuePermit>,
+        mut failed: Option<Error>,
+    ) -> Result<Guard, Error> {
+        let Self { inner, spec, retry, timeout } = *self;
+        let deadline = timeout.map(|(_, deadline)| deadline);
+        let mut schedule = match timeout {
+            None => AttemptSchedule::new(retry),
+            Some((Duration::ZERO, _)) => {
+                failed.map_or(Ok(()), Err)?;
+                return attempt(inner, spec, None, permit).boxed().await;
+            }
+            Some((timeout, deadline)) => {
+                // Reserve enough time before the deadline for healthy nodes to answer a final attempt.
+                let last = inner.rtt.round_trip().saturating_mul(4).max(Duration::from_millis(2));
+                let reserve = last.min(inner.node_timeout(spec.settings.ttl)).min(timeout / 2);
+                AttemptSchedule::until(deadline, reserve, retry)
+            }
         };
-        let is_contended = matches!(error, Error::Contended(_));
-        contender.permit.state().outage = (!is_answered(&error)).then(|| Box::new(error.clone()));
-        spec.trace.waits();
-        // Boxed to keep the future small when there is no contention.
-        let permit = contender.permit.clone();
-        if !permit.watched(contender.wait(inner, spec, &error, &mut schedule).boxed()).await {
-            // If the deadline cut the last attempt short, the previous error is more informative.
-            let last = contended.filter(|_| schedule.is_over(inner.now()));
-            return Err(failed(last.unwrap_or(error)));
+        if let Some(any_of) = &spec.any_of
+            && let Some(guard) = any_of.guess(inner, spec, deadline).await
+        {
+            return Ok(guard);
         }
-        contended = is_contended.then_some(error);
+        let permit = match permit.map_or_else(|| inner.enter_queue(&spec.resources), Either::Left) {
+            Either::Left(permit) => permit,
+            Either::Right(ticket) => wait_in_queue(inner, spec, ticket, &mut schedule).await?,
+        };
+        let mut contender = Contender::new(permit.clone());
+        contender.let_others_go_first(inner, spec, &mut schedule).await;
+        let mut contended = None;
+        loop {
+            // The steps are boxed, so that a task in the queue needs little memory.
+            let result = match (failed.take(), &spec.any_of) {
+                (Some(error), _) => Err(error),
+                (None, Some(any_of)) => {
+                    let wait = any_of.wait(inner, spec, permit.clone(), retry, &mut schedule);
+                    permit.watched(wait.boxed()).await
+                }
+                (None, None) => attempt(inner, spec, deadline, Some(permit.clone())).boxed().await,
+            };
+            let error = match result {
+                Err(error) if should_retry(&error, &schedule) => error,
+                result => return result,
+            };
+            let is_contended = matches!(error, Error::Contended(_));
+            permit.state().outage = (!is_answered(&error)).then(|| Box::new(error.clone()));
+            spec.trace.waits();
+            if !permit.watched(contender.wait(inner, spec, &error, &mut schedule).boxed()).await {
+                // If the deadline cut the last attempt short, the previous error is more informative.
+                return Err(contended.filter(|_| schedule.is_over(inner.now())).unwrap_or(error));
+            }
+            contended = is_contended.then_some(error);
+        }
+    }
+}
+
+/// Regularly reports a long wait and the holder of the lock to observers.
+async fn report_long_wait(inner: &Arc<RedlockInner>, resources: &ResourceSet) -> Infallible {
+    let mut time = Duration::ZERO;
+    loop {
+        inner.runtime.sleep_until(inner.now().after(LONG_WAIT)).await;
+        time = time.saturating_add(LONG_WAIT);
+        let status = inspect(inner, resources.first().clone(), TIME_FOR_SLOW_NODES).await.ok();
+        let holder = status.as_ref().and_then(|status| status.token());
+        let event = LongWait { resources, time, holder };
+        inner.observers.notify(Observer::waiting_long, &event);
     }
 }
 
@@ -219,9 +261,7 @@ impl Contender {
         schedule: &mut AttemptSchedule,
     ) {
         let until = self.permit.state().yields_until;
-        // `ORIGIN` is the common case, in which no client was notified. It avoids reading the
-        // clock.
-        if until == Moment::ORIGIN || until <= inner.now() {
+        if until <= inner.now() {
             return;
         }
         spec.trace.waits();
@@ -329,6 +369,8 @@ impl Drop for Contender {
         }
     }
 }
+
+const LONG_WAIT: Duration = Duration::from_secs(30);
 
 /// How often the next task in a queue checks whether the task with the permit is stalled.
 pub(super) const STALL_CHECK: Duration = Duration::from_secs(5);
