@@ -1,11 +1,9 @@
 use std::{
-    hash::Hasher,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, Mutex, MutexGuard, OnceLock, atomic::AtomicBool},
     time::Duration,
 };
 
-use fnv::FnvHasher;
 use futures::{
     FutureExt,
     channel::oneshot,
@@ -17,7 +15,7 @@ use super::{
     guard::Guard,
     inner::{RedlockInner, locked},
     release::{EarlyRelease, ReleaseSpec, RunningRelease},
-    renewal::Key,
+    renewal::Place,
     settings::{LockSpec, ValidSettings},
     wait_queue::QueuePermit,
 };
@@ -55,7 +53,7 @@ pub(super) struct State {
     pub(super) extending_until: Option<Moment>,
     pub(super) renew_at: Option<Moment>,
     /// Where the lock is in the [`RenewalQueue`](super::renewal::RenewalQueue).
-    pub(super) scheduled: Option<Key>,
+    pub(super) scheduled: Option<Place>,
     /// Wakes the tasks that wait for the end of the lock.
     end_signal: DropSignal,
     /// The wait queue's permit, which passes to the next task of this process when the lock ends.
@@ -77,10 +75,6 @@ impl GuardState {
         if Mutant::MinHoldIgnored.is_on() {
             hold_at_least = Duration::ZERO;
         }
-        // The token is random, so a hash of its beginning can serve as jitter.
-        let mut hash = FnvHasher::default();
-        id.token.as_bytes().chunks(16).take(1).for_each(|start| hash.write(start));
-        let jitter = u32::try_from(hash.finish() >> 32).unwrap_or_default();
         Arc::new(Self {
             inner: Arc::clone(inner),
             id: Arc::clone(id),
@@ -94,7 +88,7 @@ impl GuardState {
                 held,
                 ttl,
                 extending_until: None,
-                renew_at: renewal.map(|renewal| renewal.next(started, jitter)),
+                renew_at: renewal.map(|renewal| renewal.next(started, id.token.hash_code())),
                 scheduled: None,
                 end_signal: DropSignal::default(),
                 permit: None,
@@ -117,9 +111,10 @@ impl GuardState {
 
     /// Schedules the next renewal, if there is one, and the check whether the lock has ended.
     pub(super) fn schedule(self: &Arc<Self>) {
+        let (renewals, due) = (&self.inner.renewals, self.due());
         // Without a runtime, the end of the lock is noticed when the guard is used.
-        if self.inner.background.start().is_ok() {
-            self.inner.renewals.schedule(self, self.due());
+        if !renewals.try_add(self, due) && self.inner.background.start().is_ok() {
+            renewals.schedule(self, due);
         }
     }
 
@@ -338,8 +333,8 @@ impl GuardState {
         let gate = state.gate.take();
         let (end, valid_until) = (state.held.end(), state.held.valid_until());
         drop(state);
-        if let Some(key) = scheduled {
-            self.inner.renewals.remove(key);
+        if let Some(place) = scheduled {
+            self.inner.renewals.remove(self, place);
         }
         drop((signal, gate));
         self.report_end(end, valid_until);

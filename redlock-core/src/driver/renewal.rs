@@ -3,7 +3,7 @@ use std::{
     mem,
     panic::AssertUnwindSafe,
     pin::pin,
-    sync::{Arc, Mutex, Weak},
+    sync::{Arc, Mutex, MutexGuard, Weak},
     time::Duration,
 };
 
@@ -14,6 +14,8 @@ use futures::{
     select_biased,
     stream::FuturesUnordered,
 };
+use scopeguard::defer;
+use slab::Slab;
 
 use super::{error::Error, extend::extend, guard_state::GuardState, inner::locked};
 use crate::{
@@ -24,13 +26,30 @@ use crate::{
 
 /// The held locks of a `Redlock`, ordered by the time of their next renewal or expiry check.
 ///
-/// The [background task](super::background::Background) has one timer for all of them. A lock that is released before
-/// its first renewal costs an entry in a map, and rarely wakes the task.
+/// The [background task](super::background::Background) has one timer for all of them. Most locks are released before
+/// that timer fires. So a new lock waits in one of several inboxes, and the task sorts it in when it wakes up.
 #[derive(Debug, Default)]
-pub(super) struct RenewalQueue(Mutex<State>);
+pub(super) struct RenewalQueue {
+    inboxes: [Mutex<Inbox>; INBOXES],
+    state: Mutex<State>,
+}
 
-/// A position in the queue: the due time, and a sequence number to break ties.
-pub(super) type Key = (Moment, u64);
+/// Where a lock is in the [`RenewalQueue`].
+#[derive(Clone, Copy)]
+pub(super) enum Place {
+    Inbox(usize),
+    Sorted(Key),
+}
+
+/// The due time of a lock, and a sequence number to break ties.
+type Key = (Moment, u64);
+
+#[derive(Debug, Default)]
+struct Inbox {
+    locks: Slab<Weak<GuardState>>,
+    /// When the task empties this inbox at the latest. `None` if it has no timer, or has ended.
+    emptied_at: Option<Moment>,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -44,6 +63,18 @@ struct State {
 }
 
 impl RenewalQueue {
+    /// Puts a new lock into an inbox, if the task empties it before `due`. Returns whether it has done so.
+    pub(super) fn try_add(&self, lock: &Arc<GuardState>, due: Moment) -> bool {
+        let mut held = lock.state();
+        let mut inbox = self.inbox(lock);
+        let is_new = held.scheduled.is_none() && held.held.end().is_none();
+        let is_added = is_new && inbox.emptied_at.is_some_and(|emptied_at| emptied_at < due);
+        if is_added {
+            held.scheduled = Some(Place::Inbox(inbox.locks.insert(Arc::downgrade(lock))));
+        }
+        is_added
+    }
+
     /// Schedules or reschedules a lock for `due`, unless the lock has ended.
     pub(super) fn schedule(&self, lock: &Arc<GuardState>, due: Moment) {
         // To avoid deadlocks, always take the guard's mutex before the queue's.
@@ -51,13 +82,14 @@ impl RenewalQueue {
         if held.held.end().is_some() {
             return;
         }
-        let mut state = locked(&self.0);
+        if let Some(old) = held.scheduled {
+            self.remove(lock, old);
+        }
+        let mut state = locked(&self.state);
         let key = (due, state.next_number);
         state.next_number += 1;
         state.locks.insert(key, Arc::downgrade(lock));
-        if let Some(old) = held.scheduled.replace(key) {
-            state.locks.remove(&old);
-        }
+        held.scheduled = Some(Place::Sorted(key));
         let woken = state.sleep.take_if(|(until, _)| due < *until);
         if woken.is_some() {
             state.woken_for = Some(due);
@@ -67,15 +99,39 @@ impl RenewalQueue {
         drop(woken);
     }
 
-    /// Removes a lock that has ended.
-    pub(super) fn remove(&self, key: Key) {
-        locked(&self.0).locks.remove(&key);
+    /// Removes a lock from its place.
+    pub(super) fn remove(&self, lock: &GuardState, place: Place) {
+        match place {
+            Place::Sorted(key) => drop(locked(&self.state).locks.remove(&key)),
+            Place::Inbox(index) => {
+                let locks = &mut self.inbox(lock).locks;
+                // If the task has just emptied the inbox, another lock may have this index.
+                if locks.get(index).map(Weak::as_ptr) == Some(lock) {
+                    locks.remove(index);
+                }
+            }
+        }
+    }
+
+    fn inbox(&self, lock: &GuardState) -> MutexGuard<'_, Inbox> {
+        locked(&self.inboxes[lock.id.token.hash_code() as usize % INBOXES])
+    }
+
+    /// Sorts in the locks of all inboxes, and promises to do so again at `next`.
+    fn empty_inboxes(&self, next: Option<Moment>) {
+        for inbox in &self.inboxes {
+            let old =
+                mem::replace(&mut *locked(inbox), Inbox { locks: Slab::new(), emptied_at: next });
+            for lock in old.locks.into_iter().filter_map(|(_, lock)| lock.upgrade()) {
+                self.schedule(&lock, lock.due());
+            }
+        }
     }
 
     /// Removes and returns the locks that are due.
     fn take_due(&self, now: Moment) -> Vec<(Key, Arc<GuardState>)> {
         let due = {
-            let mut state = locked(&self.0);
+            let mut state = locked(&self.state);
             let later = state.locks.split_off(&(now.after(NANOSECOND), 0));
             mem::replace(&mut state.locks, later)
         };
@@ -84,6 +140,8 @@ impl RenewalQueue {
 
     /// Renews the locks, and reports those that could not be renewed. Never returns.
     pub(super) async fn run(&self, runtime: &dyn Runtime) {
+        // Without this task, a new lock must not go to an inbox, but start another task.
+        defer! { self.inboxes.iter().for_each(|inbox| locked(inbox).emptied_at = None) }
         // Reschedule every lock, in case a previous runtime shut down in the middle of a renewal.
         for (_, lock) in self.take_due(Moment::at(Duration::MAX)) {
             self.schedule(&lock, lock.due());
@@ -129,7 +187,7 @@ impl RenewalQueue {
     async fn sleep(&self, now: Moment, runtime: &dyn Runtime) {
         let (sender, woken) = oneshot::channel();
         let until = {
-            let mut state = locked(&self.0);
+            let mut state = locked(&self.state);
             let first = state.locks.first_key_value().map(|((due, _), _)| *due);
             let due = first.into_iter().chain(state.woken_for.take()).min();
             let until = if Mutant::SuspendedClockNotRechecked.is_on() {
@@ -140,6 +198,8 @@ impl RenewalQueue {
             state.sleep = Some((until.unwrap_or(Moment::at(Duration::MAX)), sender));
             until
         };
+        // If a lock from an inbox is due before `until`, scheduling it ends this sleep.
+        self.empty_inboxes(until);
         let timer = until.map_or_else(|| pending().boxed(), |until| runtime.sleep_until(until));
         select(woken, timer).await;
     }
@@ -186,6 +246,9 @@ async fn renew(lock: &Arc<GuardState>) {
 
 /// How many locks are renewed at the same time. Thousands may be due at once.
 const MAX_CONCURRENT: usize = 128;
+
+/// Each inbox has its own mutex, so tasks on different threads rarely wait for each other.
+const INBOXES: usize = 16;
 
 const HEARTBEAT: Duration = Duration::from_secs(1);
 const NANOSECOND: Duration = Duration::from_nanos(1);

@@ -74,6 +74,13 @@ impl Token {
     pub fn fingerprint(&self) -> Fingerprint {
         Fingerprint::of(&self.0)
     }
+
+    /// A cheap hash of the beginning of the token. The token is random, so this can serve as jitter.
+    pub(crate) fn hash_code(&self) -> u32 {
+        let start = self.0.first_chunk().copied().map_or(0, u64::from_le_bytes);
+        // Fibonacci hashing: the upper half of the product depends on all bytes.
+        (start.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u32
+    }
 }
 
 impl fmt::Debug for Token {
