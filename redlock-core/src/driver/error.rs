@@ -120,11 +120,11 @@ impl Error {
         match self {
             Self::Contended(_) | Self::TooSlow(_) => true,
             Self::Unavailable(report) => {
-                let is_permanent = |response: &&NodeResponse| match response {
+                let is_permanent = |response: &NodeResponse| match response {
                     NodeResponse::Failed(failure) => failure.kind.is_permanent(),
                     _ => false,
                 };
-                let permanent = report.responses().as_slice().iter().filter(is_permanent).count();
+                let permanent = report.responses().iter().filter(is_permanent).count();
                 permanent < report.quorum().blocking_minority()
             }
             _ => false,

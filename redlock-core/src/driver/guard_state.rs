@@ -35,8 +35,6 @@ pub(super) struct GuardState {
     pub(super) settings: ValidSettings,
     /// The end of the minimum hold time. An earlier release is delayed until then.
     keep_until: Moment,
-    /// How long before expiry a loss is reported, to allow for timers that fire late.
-    report_early: Duration,
     /// When the lock was reported to observers, which then also expect a report of its end.
     pub(super) observed_since: OnceLock<Moment>,
     pub(super) is_end_reported: AtomicBool,
@@ -71,7 +69,7 @@ impl GuardState {
         spec: &LockSpec,
         started: Moment,
     ) -> Arc<Self> {
-        let ValidSettings { ttl, timing, renewal, mut hold_at_least, .. } = spec.settings;
+        let ValidSettings { ttl, renewal, mut hold_at_least, .. } = spec.settings;
         if Mutant::MinHoldIgnored.is_on() {
             hold_at_least = Duration::ZERO;
         }
@@ -80,7 +78,6 @@ impl GuardState {
             id: Arc::clone(id),
             settings: spec.settings,
             keep_until: started.after(hold_at_least),
-            report_early: report_early(timing.validity(ttl)),
             observed_since: OnceLock::new(),
             is_end_reported: AtomicBool::new(false),
             late_job: OnceLock::new(),
@@ -159,15 +156,15 @@ impl GuardState {
             return Moment::at(Duration::MAX);
         }
         if Mutant::LossReportedLate.is_on() {
-            return valid_until.after(self.report_early * 4);
+            return valid_until.after(self.settings.report_early * 4);
         }
-        valid_until.before(self.report_early)
+        valid_until.before(self.settings.report_early)
     }
 
     /// How the lock has ended, if it has. Reads the clock, and marks an expired lock as lost.
     pub(super) fn check_end(self: &Arc<Self>) -> Option<LockEnd> {
         let now = self.inner.now();
-        let loss = self.state().held.expire(now, self.report_early);
+        let loss = self.state().held.expire(now, self.settings.report_early);
         if let Some(loss) = loss {
             self.mark_lost(loss);
         }
@@ -201,7 +198,7 @@ impl GuardState {
             };
             // An expiry is reported a little early. The grace still counts from the end of the validity.
             let (now, valid_until) = (self.inner.now(), self.state().held.valid_until());
-            let is_early = !grace.is_zero() && valid_until <= now.after(self.report_early);
+            let is_early = !grace.is_zero() && valid_until <= now.after(self.settings.report_early);
             let ended = if is_early { now.max(valid_until) } else { now };
             let start = self.keep_until.max(ended.after(grace));
             // The release starts before the notification, because notified tasks may wait for it.
@@ -339,14 +336,6 @@ impl GuardState {
         drop((signal, gate));
         self.report_end(end, valid_until);
     }
-}
-
-/// How long before the end of validity a loss is reported. Timers have a resolution of a millisecond, and on a busy
-/// machine the woken task runs later.
-fn report_early(validity: Duration) -> Duration {
-    const MIN: Duration = Duration::from_millis(2);
-    const MAX: Duration = Duration::from_millis(100);
-    (validity / 64).clamp(MIN, MAX).min(validity / 16)
 }
 
 /// Wakes any number of tasks when it is dropped. Costs nothing until one subscribes.

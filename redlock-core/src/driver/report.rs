@@ -66,16 +66,16 @@ impl Report {
     /// The answer of each node, in the order in which the nodes were given.
     pub fn nodes(&self) -> &[NodeAnswer<NodeResponse>] {
         self.nodes.get_or_init(|| {
-            let responses = self.labels.iter().zip(self.responses.as_slice()).enumerate();
-            let node = |(index, (label, response)): (usize, (&Arc<str>, &NodeResponse))| {
+            let responses = self.labels.iter().zip(self.responses.iter()).enumerate();
+            let node = |(index, (label, response)): (usize, (&Arc<str>, NodeResponse))| {
                 let error = self.errors.iter().find(|(node, _)| *node == index);
                 // A call that did not return in time has no error of its own.
                 let timed_out = || {
-                    (*response == NodeResponse::TIMED_OUT)
+                    (response == NodeResponse::TIMED_OUT)
                         .then(|| NodeError::timed_out(Arc::clone(label), self.timeout))
                 };
                 let error = error.map(|(_, error)| error.clone()).or_else(timed_out);
-                NodeAnswer { label: Arc::clone(label), answer: error.map_or(Ok(*response), Err) }
+                NodeAnswer { label: Arc::clone(label), answer: error.map_or(Ok(response), Err) }
             };
             responses.map(node).collect()
         })
@@ -126,7 +126,7 @@ impl fmt::Display for Report {
         parts.extend(list("not held at", not_held));
         parts.extend(self.nodes().iter().filter_map(NodeAnswer::error).map(ToString::to_string));
         parts.extend(list("no answer yet from", self.responses.pending()));
-        if self.responses.as_slice().iter().all(|response| *response == NodeResponse::NotAsked) {
+        if self.responses.iter().all(|response| response == NodeResponse::NotAsked) {
             let none = "no request was sent, because other waiters of this process come first";
             parts.push(none.to_owned());
         }

@@ -74,6 +74,8 @@ pub(super) struct ValidSettings {
     pub(super) timing: Timing,
     /// `None` if the lock is not renewed.
     pub(super) renewal: Option<RenewalSchedule>,
+    /// How long before expiry a loss is reported.
+    pub(super) report_early: Duration,
     pub(super) hold_at_least: Duration,
     pub(super) fencing: bool,
 }
@@ -124,7 +126,15 @@ impl Settings {
         } else {
             let timing = Timing::new(drift).grace(grace).max_hold(max_hold);
             let renewal = lock.renewal.schedule(ttl, timing, node_timeout)?;
-            return Ok(ValidSettings { ttl, timing, renewal, hold_at_least, fencing });
+            let report_early = report_early(timing.validity(ttl));
+            return Ok(ValidSettings {
+                ttl,
+                timing,
+                renewal,
+                report_early,
+                hold_at_least,
+                fencing,
+            });
         };
         Err(ConfigError::new(problem))
     }
@@ -135,6 +145,14 @@ impl Default for LockSettings {
         let (renewal, max_hold, hold_at_least) = (Renewal::default(), None, Duration::ZERO);
         Self { ttl: Duration::from_secs(10), renewal, max_hold, hold_at_least, fencing: false }
     }
+}
+
+/// How long before the end of validity a loss is reported. Timers have a resolution of a millisecond, and on a busy
+/// machine the woken task runs later.
+fn report_early(validity: Duration) -> Duration {
+    const MIN: Duration = Duration::from_millis(2);
+    const MAX: Duration = Duration::from_millis(100);
+    (validity / 64).clamp(MIN, MAX).min(validity / 16)
 }
 
 /// The lower bound of the measured node timeout. Even a fast node can take this long on a busy

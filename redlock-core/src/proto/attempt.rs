@@ -60,7 +60,7 @@ impl Attempt {
     /// validity is counted from it.
     #[must_use]
     pub fn start(quorum: Quorum, ttl: Ttl, timing: Timing, now: Moment) -> Self {
-        let deadline = now.after(timing.validity(ttl));
+        let deadline = timing.valid_until(now, ttl);
         Self {
             started: now,
             ttl,
@@ -183,7 +183,7 @@ impl Attempt {
         let fence = confirmation.fence;
         let outcome = if confirmation.is_confirmed() {
             // Check the validity again, because it may have run out during the confirmation.
-            let valid_until = self.started.after(self.timing.validity(self.ttl));
+            let valid_until = self.timing.valid_until(self.started, self.ttl);
             if now < valid_until || Mutant::LateGrant.is_on() {
                 return AttemptProgress::Granted(self.held_lock(Some(fence)));
             }

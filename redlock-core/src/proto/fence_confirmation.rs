@@ -34,7 +34,7 @@ pub(super) struct FenceConfirmation {
 impl FenceConfirmation {
     /// Chooses the fence from the responses of a majority that granted the lock.
     pub(super) fn new(responses: &Responses) -> Self {
-        let counter = |node| responses.as_slice().get(node).copied().and_then(NodeResponse::fence);
+        let counter = |node| responses.get(node).and_then(NodeResponse::fence);
         let mut confirmation = Self {
             quorum: responses.quorum(),
             fence: responses.granted().iter().filter_map(counter).max().unwrap_or_default(),

@@ -97,7 +97,7 @@ impl HeldLock {
         Self {
             quorum,
             timing,
-            valid_until: started.after(timing.validity(ttl)).min(max_hold_end),
+            valid_until: timing.valid_until(started, ttl).min(max_hold_end),
             is_end_known: true,
             max_hold_end,
             expired_everywhere_at: timing.expired_everywhere_at(started, ttl),

@@ -51,7 +51,8 @@ impl Quorum {
 
     /// All nodes.
     pub fn all(self) -> NodeSet {
-        (0..self.nodes()).collect()
+        // There are between 1 and 64 nodes.
+        NodeSet(u64::MAX >> 64_u8.saturating_sub(self.nodes))
     }
 }
 

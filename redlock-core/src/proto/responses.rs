@@ -1,37 +1,47 @@
 use std::time::Duration;
 
-use smallvec::{SmallVec, smallvec};
-
 use super::{FailureKind, Moment, NodeResponse, NodeSet, Quorum, Refusal, Vote};
 
 /// The responses of all nodes to one request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Responses {
     quorum: Quorum,
-    /// Up to five nodes need no allocation.
-    by_node: SmallVec<[NodeResponse; 5]>,
+    pending: NodeSet,
+    /// The nodes that have answered with [`GRANTED`], as they usually do.
+    granted: NodeSet,
+    /// All other responses, in the order of their nodes.
+    others: Vec<(usize, NodeResponse)>,
 }
 
 impl Responses {
     /// The responses before any node has answered.
     #[must_use]
     pub fn new(quorum: Quorum) -> Self {
-        Self { quorum, by_node: smallvec![NodeResponse::Pending; quorum.nodes()] }
+        Self { quorum, pending: quorum.all(), granted: NodeSet::EMPTY, others: Vec::new() }
     }
 
     /// The responses if no request is sent to any node.
     #[must_use]
     pub fn not_asked(quorum: Quorum) -> Self {
-        Self { quorum, by_node: smallvec![NodeResponse::NotAsked; quorum.nodes()] }
+        let others = quorum.all().iter().map(|node| (node, NodeResponse::NotAsked)).collect();
+        Self { pending: NodeSet::EMPTY, others, ..Self::new(quorum) }
     }
 
     /// Records the response of a node. Only the first one counts, even if it arrives after the
     /// timeout. A node that does not exist is ignored.
     pub fn record(&mut self, node: usize, response: NodeResponse) {
-        if let Some(entry) = self.by_node.get_mut(node)
-            && matches!(*entry, NodeResponse::Pending | NodeResponse::TIMED_OUT)
-        {
-            *entry = response;
+        if !self.pending.remove(node) {
+            let has_timed_out = |other: &_| *other == (node, NodeResponse::TIMED_OUT);
+            let Some(index) = self.others.iter().position(has_timed_out) else { return };
+            self.others.remove(index);
+        }
+        match response {
+            GRANTED => _ = self.granted.insert(node),
+            NodeResponse::Pending => _ = self.pending.insert(node),
+            _ => {
+                let index = self.others.partition_point(|(other, _)| *other < node);
+                self.others.insert(index, (node, response));
+            }
         }
     }
 
@@ -47,9 +57,17 @@ impl Responses {
         self.quorum
     }
 
+    /// The response of the node with this index, if there is such a node.
+    pub fn get(&self, node: usize) -> Option<NodeResponse> {
+        let other = self.others.iter().find(|(other, _)| *other == node).map(|(_, other)| *other);
+        other
+            .or_else(|| self.granted.contains(node).then_some(GRANTED))
+            .or_else(|| self.pending.contains(node).then_some(NodeResponse::Pending))
+    }
+
     /// The responses, in the order of the nodes.
-    pub fn as_slice(&self) -> &[NodeResponse] {
-        &self.by_node
+    pub fn iter(&self) -> impl Iterator<Item = NodeResponse> {
+        (0..self.quorum.nodes()).filter_map(|node| self.get(node))
     }
 
     /// The nodes that granted the request.
@@ -78,8 +96,8 @@ impl Responses {
     }
 
     /// The nodes that have not answered yet.
-    pub fn pending(&self) -> NodeSet {
-        self.nodes(|response| matches!(response, NodeResponse::Pending))
+    pub const fn pending(&self) -> NodeSet {
+        self.pending
     }
 
     /// The time until a majority of the nodes could be free, according to the expiry that they
@@ -87,7 +105,7 @@ impl Responses {
     ///
     /// A node that granted the request counts as free. `None` if too few nodes reported an expiry.
     pub fn majority_free_in(&self) -> Option<Duration> {
-        let mut times: Vec<Duration> = self.by_node.iter().filter_map(free_in).collect();
+        let mut times: Vec<Duration> = self.iter().filter_map(free_in).collect();
         times.sort_unstable();
         // The index of the last node that completes a majority.
         times.get(self.quorum.nodes() / 2).copied()
@@ -96,7 +114,7 @@ impl Responses {
     /// Returns these responses with `age` subtracted from the remaining time of each key.
     pub(crate) fn older_by(&self, age: Duration) -> Self {
         let mut older = self.clone();
-        for response in &mut older.by_node {
+        for (_, response) in &mut older.others {
             if let NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother {
                 remaining: Some(time),
                 ..
@@ -119,17 +137,21 @@ impl Responses {
     }
 
     fn nodes(&self, matches: impl Fn(&NodeResponse) -> bool) -> NodeSet {
-        let responses = self.by_node.iter().enumerate();
-        responses.filter(|(_, response)| matches(response)).map(|(node, _)| node).collect()
+        let part = |nodes, response| if matches(&response) { nodes } else { NodeSet::EMPTY };
+        let usual = part(self.granted, GRANTED).union(part(self.pending, NodeResponse::Pending));
+        let others = self.others.iter().filter(|(_, response)| matches(response));
+        usual.union(others.map(|(node, _)| *node).collect())
     }
 }
 
-fn free_in(response: &NodeResponse) -> Option<Duration> {
+const GRANTED: NodeResponse = NodeResponse::Vote(Vote::granted());
+
+fn free_in(response: NodeResponse) -> Option<Duration> {
     match response {
         NodeResponse::Vote(Vote::Granted { .. } | Vote::Refused(Refusal::NotHeld)) => {
             Some(Duration::ZERO)
         }
-        NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother { remaining, .. })) => *remaining,
+        NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother { remaining, .. })) => remaining,
         NodeResponse::Pending | NodeResponse::NotAsked | NodeResponse::Failed(_) => None,
     }
 }
@@ -226,7 +248,7 @@ mod tests {
         assert_eq!(responses.failed(), nodes([2]));
         assert_eq!(responses.pending(), nodes([3]));
         assert_eq!(responses.quorum().nodes(), 4);
-        assert_eq!(responses.as_slice()[2], FAILED);
+        assert_eq!(responses.get(2), Some(FAILED));
     }
 
     #[test]

@@ -28,7 +28,11 @@ impl Moment {
     /// Adds a duration, saturating at the latest representable moment.
     #[must_use]
     pub fn after(self, by: Duration) -> Self {
-        Self(self.0.saturating_add(nanos(by)))
+        self.plus(nanos(by))
+    }
+
+    const fn plus(self, nanos: Nanos) -> Self {
+        Self(self.0.saturating_add(nanos))
     }
 
     /// Subtracts a duration, saturating at the origin.
@@ -45,15 +49,19 @@ impl Moment {
 }
 
 /// How long a node keeps a key: from a millisecond to a hundred years.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ttl(Duration);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[debug("Ttl({:?})", self.get())]
+pub struct Ttl(Nanos);
+
+/// A duration in nanoseconds. Each lock needs a dozen sums, which take far more code with a [`Duration`].
+type Nanos = u64;
 
 impl Ttl {
     /// The shortest TTL, a millisecond.
-    pub const MIN: Self = Self(Duration::from_millis(1));
+    pub const MIN: Self = Self(1_000_000);
 
     /// The longest TTL, a hundred years. Every store can add this to its clock without an overflow.
-    pub const MAX: Self = Self(Duration::from_secs(100 * 365 * 24 * 60 * 60));
+    pub const MAX: Self = Self(100 * 365 * 24 * 60 * 60 * BILLION);
 
     /// The TTL of this duration.
     ///
@@ -61,27 +69,26 @@ impl Ttl {
     ///
     /// [`ConfigError`] below [`MIN`](Self::MIN) and above [`MAX`](Self::MAX).
     pub fn new(ttl: Duration) -> Result<Self, ConfigError> {
-        if ttl < Self::MIN.0 {
+        if ttl < Self::MIN.get() {
             Err(ConfigError::new(format!(
                 "the ttl {ttl:?} is below a millisecond, the shortest that nodes support"
             )))
-        } else if ttl > Self::MAX.0 {
-            let most = Self::MAX.0;
+        } else if ttl > Self::MAX.get() {
+            let most = Self::MAX.get();
             Err(ConfigError::new(format!("the ttl {ttl:?} is above the maximum of {most:?}")))
         } else {
-            Ok(Self(ttl))
+            Ok(Self(nanos(ttl)))
         }
     }
 
     /// The TTL as a duration.
     pub const fn get(self) -> Duration {
-        self.0
+        Duration::from_nanos(self.0)
     }
 
     /// The TTL in milliseconds, rounded up, so that no node deletes the key too early.
     pub fn as_millis(self) -> u64 {
-        // The longest TTL has 3.2e18 nanoseconds, so it fits.
-        nanos(self.0).div_ceil(1_000_000)
+        self.0.div_ceil(1_000_000)
     }
 }
 
@@ -94,11 +101,12 @@ impl Ttl {
 /// The default is 1 % plus 2 ms, as in the Redis documentation. This is enough for clocks that are
 /// adjusted by `ntpd` or `systemd-timesyncd`. `chrony` may adjust a clock by up to 8 %, unless its
 /// `maxslewrate` is set to a lower value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, derive_more::Debug)]
 pub struct Drift {
     /// The fraction in parts per billion. Unlike a float, this is `Eq` and `Hash`.
     ppb: u32,
-    constant: Duration,
+    #[debug("{:?}", Duration::from_nanos(*constant))]
+    constant: Nanos,
 }
 
 impl Drift {
@@ -116,36 +124,32 @@ impl Drift {
             )));
         }
         // The cast is lossless: the value is an integer below one billion.
-        Ok(Self { ppb: ppb as u32, constant })
+        Ok(Self { ppb: ppb as u32, constant: nanos(constant) })
     }
 
     /// The margin for this TTL.
     #[must_use]
     pub fn allowance(self, ttl: Ttl) -> Duration {
-        self.margin(ttl.get())
+        Duration::from_nanos(self.margin(ttl.0))
     }
 
     /// How long a lock with this TTL is valid. Zero if the margin is longer than the TTL.
     #[must_use]
     pub fn validity(self, ttl: Ttl) -> Duration {
-        if Mutant::DriftIgnored.is_on() {
-            return ttl.get();
-        }
-        self.within(ttl.get())
+        Timing::new(self).validity(ttl)
     }
 
     /// Subtracts the drift margin from a duration measured by another clock, giving a safe lower
     /// bound. Saturates at zero.
     #[must_use]
     pub fn within(self, time: Duration) -> Duration {
-        time.saturating_sub(self.margin(time))
+        Duration::from_nanos(nanos(time).saturating_sub(self.margin(nanos(time))))
     }
 
-    fn margin(self, time: Duration) -> Duration {
+    fn margin(self, time: Nanos) -> Nanos {
         // Seconds and nanoseconds are scaled separately, because dividing 128-bit numbers is slow.
         let scale = |number: u64| number.saturating_mul(self.ppb.into());
-        let fraction = scale(time.subsec_nanos().into()).div_ceil(1_000_000_000);
-        let part = Duration::from_nanos(scale(time.as_secs()).saturating_add(fraction));
+        let part = scale(time / BILLION).saturating_add(scale(time % BILLION).div_ceil(BILLION));
         part.saturating_add(self.constant)
     }
 }
@@ -153,7 +157,7 @@ impl Drift {
 impl Default for Drift {
     /// 1 % plus 2 ms.
     fn default() -> Self {
-        Self { ppb: 10_000_000, constant: Duration::from_millis(2) }
+        Self { ppb: 10_000_000, constant: 2_000_000 }
     }
 }
 
@@ -161,15 +165,15 @@ impl Default for Drift {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Timing {
     drift: Drift,
-    grace: Duration,
-    max_hold: Duration,
+    grace: Nanos,
+    max_hold: Nanos,
 }
 
 impl Timing {
     /// Timing with this margin for clock drift, no grace, and no maximum hold time.
     #[must_use]
     pub const fn new(drift: Drift) -> Self {
-        Self { drift, grace: Duration::ZERO, max_hold: Duration::MAX }
+        Self { drift, grace: 0, max_hold: Nanos::MAX }
     }
 
     /// Makes nodes keep the key for this much longer than the lock is valid.
@@ -177,32 +181,35 @@ impl Timing {
     /// In this time, the holder can stop its work after a loss, before the next holder starts. It
     /// also covers a server clock that jumps forward by as much.
     #[must_use]
-    pub const fn grace(mut self, grace: Duration) -> Self {
-        self.grace = grace;
+    pub fn grace(mut self, grace: Duration) -> Self {
+        self.grace = nanos(grace);
         self
     }
 
     /// Limits the time that a lock is held, including all extensions.
     #[must_use]
-    pub const fn max_hold(mut self, max_hold: Duration) -> Self {
-        self.max_hold = max_hold;
+    pub fn max_hold(mut self, max_hold: Duration) -> Self {
+        self.max_hold = nanos(max_hold);
         self
     }
 
     /// How long a lock with this TTL is valid, counted from the request. The grace is not included.
     #[must_use]
     pub fn validity(self, ttl: Ttl) -> Duration {
-        let validity = self.drift.validity(ttl);
-        if Mutant::GraceTrusted.is_on() {
-            return validity.saturating_add(self.grace);
-        }
-        validity
+        self.valid_until(Moment::ORIGIN, ttl).since_origin()
+    }
+
+    /// When the [validity](Self::validity) of a lock that was requested at `started` ends.
+    pub(super) fn valid_until(self, started: Moment, ttl: Ttl) -> Moment {
+        let margin = if Mutant::DriftIgnored.is_on() { 0 } else { self.drift.margin(ttl.0) };
+        let grace = if Mutant::GraceTrusted.is_on() { self.grace } else { 0 };
+        started.plus(ttl.0.saturating_sub(margin)).plus(grace)
     }
 
     /// The TTL of the key on the nodes: the TTL of the lock plus the grace, at most [`Ttl::MAX`].
     #[must_use]
     pub fn key_ttl(self, ttl: Ttl) -> Ttl {
-        Ttl::new(ttl.get().saturating_add(self.grace)).unwrap_or(Ttl::MAX)
+        Ttl(ttl.0.saturating_add(self.grace)).min(Ttl::MAX)
     }
 
     /// When a lock that was requested at `started` reaches its maximum hold time.
@@ -210,7 +217,7 @@ impl Timing {
         if Mutant::MaxHoldIgnored.is_on() {
             return Moment::at(Duration::MAX);
         }
-        started.after(self.max_hold)
+        started.plus(self.max_hold)
     }
 
     /// When the key of a request that was sent at `started` has expired on every node.
@@ -218,7 +225,7 @@ impl Timing {
     /// This is twice the TTL of the key, because a slow node may have received the request late.
     pub(super) fn expired_everywhere_at(self, started: Moment, ttl: Ttl) -> Moment {
         let key_ttl = self.key_ttl(ttl);
-        started.after(key_ttl.get()).after(key_ttl.get()).after(self.drift.allowance(key_ttl))
+        started.plus(key_ttl.0).plus(key_ttl.0).plus(self.drift.margin(key_ttl.0))
     }
 
     /// The longest time that a node keeps a key with this TTL, measured by the client's clock.
@@ -267,6 +274,8 @@ impl RestartPolicy {
         }
     }
 }
+
+const BILLION: u64 = 1_000_000_000;
 
 /// The duration in nanoseconds, saturating at `u64::MAX` (about 584 years).
 pub(super) fn nanos(duration: Duration) -> u64 {
@@ -359,7 +368,7 @@ mod tests {
             ppb in 0_u32..1_000_000_000,
         ) {
             let ttl = Ttl::new(Duration::from_nanos(nanos)).unwrap();
-            let validity = Drift { ppb, constant: 2 * MS }.validity(ttl).as_nanos();
+            let validity = Drift { ppb, constant: 2_000_000 }.validity(ttl).as_nanos();
             let (ttl, ppb, billion) = (u128::from(nanos), u128::from(ppb), 1_000_000_000_u128);
             prop_assert!(validity * (billion + ppb) <= ttl * billion);
             let exact = (ttl * (billion - ppb) / billion).saturating_sub(2_000_000);

@@ -252,8 +252,8 @@ pub fn split_backoff(round_trip: Duration, split_votes_in_a_row: u32, random: u3
 
 /// The holder on each node that has another client's key. `None` if the node does not name it.
 fn holders(responses: &Responses) -> impl Iterator<Item = Option<Fingerprint>> {
-    responses.as_slice().iter().filter_map(|response| match response {
-        NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother { holder, .. })) => Some(*holder),
+    responses.iter().filter_map(|response| match response {
+        NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother { holder, .. })) => Some(holder),
         _ => None,
     })
 }

@@ -274,13 +274,13 @@ impl State {
             match &client.phase {
                 Phase::Idle | Phase::Crashed => {}
                 Phase::Acquiring(attempt) => {
-                    attempt.responses().as_slice()[node].hash(&mut hasher);
+                    attempt.responses().get(node).hash(&mut hasher);
                 }
                 Phase::Holding { lock, extension, .. } => {
                     lock.pending().contains(node).hash(&mut hasher);
                     if let Some(RunningExtension { extension, .. }) = extension {
                         extension.asked().contains(node).hash(&mut hasher);
-                        extension.responses().as_slice()[node].hash(&mut hasher);
+                        extension.responses().get(node).hash(&mut hasher);
                     }
                 }
             }

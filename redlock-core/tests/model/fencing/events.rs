@@ -199,7 +199,7 @@ impl State {
             }
             AttemptProgress::Failed(_) => {
                 let running = client.running.take().expect("a running attempt");
-                let responses = running.attempt.responses().as_slice().iter();
+                let responses = running.attempt.responses().iter();
                 let highest = responses.filter_map(|response| response.fence()).max();
                 let highest = highest.unwrap_or_default();
                 client.hint = client.hint.max(small(highest));

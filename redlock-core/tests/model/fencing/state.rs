@@ -165,7 +165,7 @@ impl State {
             }
         }
         for running in self.clients.iter().filter_map(|client| client.running.as_ref()) {
-            running.attempt.responses().as_slice()[node].hash(&mut hasher);
+            running.attempt.responses().get(node).hash(&mut hasher);
             for nodes in [running.asked, running.pending, running.confirmed] {
                 nodes.contains(node).hash(&mut hasher);
             }
