@@ -1,6 +1,6 @@
 //! Connections of the `redis` crate: [`RedisClient`].
 
-use std::{fmt, future::Future, io, pin::pin, sync::Arc, time::Duration};
+use std::{cell::Cell, fmt, future::Future, io, pin::pin, sync::Arc, time::Duration};
 
 use futures::{FutureExt, future};
 use redis::{
@@ -302,12 +302,12 @@ async fn send_to_cluster(
 }
 
 pub(crate) fn packed(command: &Command<'_>) -> Cmd {
-    let size = command.arguments().iter().map(|argument| match argument {
-        Arg::Bytes(bytes) => bytes.len(),
-        Arg::Number(_) => 20,
-    });
-    let size = command.name().len() + size.sum::<usize>();
-    let mut packed = Cmd::with_capacity(1 + command.arguments().len(), size);
+    let mut packed = Cmd::with_capacity(1 + command.arguments().len(), USUAL_COMMAND_SIZE);
+    pack(command, &mut packed);
+    packed
+}
+
+fn pack(command: &Command<'_>, packed: &mut Cmd) {
     packed.arg(command.name());
     for argument in command.arguments() {
         match *argument {
@@ -315,11 +315,24 @@ pub(crate) fn packed(command: &Command<'_>) -> Cmd {
             Arg::Number(number) => packed.arg(number),
         };
     }
-    packed
+}
+
+/// Appends a command to a buffer. Each thread reuses one `Cmd`, unless a large value has made it grow.
+fn encode(command: &Command<'_>, bytes: &mut Vec<u8>) {
+    thread_local!(static SPARE: Cell<Option<Box<Cmd>>> = const { Cell::new(None) });
+    let mut packed = SPARE.try_with(Cell::take).ok().flatten().unwrap_or_default();
+    let start = bytes.len();
+    pack(command, &mut packed);
+    packed.write_packed_command(bytes);
+    packed.clear();
+    if bytes.len() - start <= USUAL_COMMAND_SIZE {
+        // This fails only while the thread is ending.
+        let _ = SPARE.try_with(|spare| spare.set(Some(packed)));
+    }
 }
 
 pub(crate) const CODEC: Codec = Codec {
-    encode: |command, bytes| packed(command).write_packed_command(bytes),
+    encode,
     parse: |reply| Ok(answer(Ok(redis::parse_redis_value(reply).map_err(io::Error::other)?))),
 };
 
@@ -365,6 +378,9 @@ pub(crate) fn client_error(error: RedisError) -> ClientError {
     };
     ClientError::new(kind, error)
 }
+
+/// Most commands have at most this many bytes.
+const USUAL_COMMAND_SIZE: usize = 512;
 
 /// The password that is sent for a user without one.
 const ANY_PASSWORD: &str = "any";

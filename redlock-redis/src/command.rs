@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use redlock_core::Token;
+use redlock_core::{Token, Ttl};
 use smallvec::SmallVec;
 
 use crate::{ClientError, script::Script};
@@ -42,8 +42,23 @@ impl<'a> Command<'a> {
         Self { name, key: "", server: None, args, script: None, token: None, timeout: None }
     }
 
-    /// Runs a script by its digest (`EVALSHA`), which works if the server already knows the script.
+    /// `SET key token NX PX ttl`. The two usual commands are built in one step, because each further one copies them.
     #[inline]
+    pub(crate) fn acquire(key: &'a str, token: &'a Token, ttl: Ttl) -> Self {
+        let args = [key.into(), token.into(), "NX".into(), "PX".into(), ttl.as_millis().into()];
+        Self { key, args: args.into(), token: Some(token), ..Self::new("SET") }
+    }
+
+    /// Runs [`Script::RELEASE_ONE`].
+    #[inline]
+    pub(crate) fn release(key: &'a str, token: &'a Token) -> Self {
+        let script = Script::RELEASE_ONE;
+        let args = [script.sha1.into(), 1.into(), key.into(), token.into(), 0.into()];
+        let args = SmallVec::from_buf_and_len(args, 4);
+        Self { key, args, script: Some(script), token: Some(token), ..Self::new("EVALSHA") }
+    }
+
+    /// Runs a script by its digest (`EVALSHA`), which works if the server already knows the script.
     pub(crate) fn script(script: Script, keys: impl IntoIterator<Item = &'a str>) -> Self {
         let command = Self { script: Some(script), ..Self::new("EVALSHA") };
         let mut command = command.arg(script.sha1).arg(0);

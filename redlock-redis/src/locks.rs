@@ -129,9 +129,7 @@ impl<C: Client> Call<'_, C> {
     /// Acquires with `SET NX`. If the key exists, reads it to identify the holder. The key can
     /// contain our own token if the client library sent the command twice.
     async fn acquire(&self, key: &str, token: &Token, ttl: Ttl) -> Result<Vote, NodeError> {
-        let command =
-            Command::new("SET").key(key).token(token).arg("NX").arg("PX").arg(ttl.as_millis());
-        match self.send(command).await {
+        match self.send(Command::acquire(key, token, ttl)).await {
             Ok(Value::Okay) => return Ok(Vote::granted()),
             Ok(Value::Nil) => {}
             Ok(_) => return Err(self.unexpected_answer()),
@@ -200,19 +198,21 @@ impl<C: Client> Call<'_, C> {
     }
 
     async fn release(&self, request: &Request, notify: bool) -> Result<Reply, NodeError> {
-        if !notify && self.delete_if_equal(request).await? {
+        let Request { resources, token, .. } = request;
+        let key = resources.only().map(Resource::as_str);
+        let answer = if let Some(key) = key.filter(|key| !key.contains('}'))
+            && notify
+            && !self.is_cluster()
+        {
+            self.run(|| Command::release(key, token)).await
+        } else if !notify && self.delete_if_equal(request).await? {
             return Ok(Vote::granted().into());
-        }
-        let is_plain = |resource: &Resource| !self.is_cluster() && !resource.as_str().contains('}');
-        let (script, arguments) = match notify {
-            true if request.resources.only().is_some_and(is_plain) => {
-                (Script::RELEASE_ONE, Vec::new())
-            }
-            true => (Script::RELEASE, self.notification(request)),
-            false => (Script::RELEASE, Vec::new()),
+        } else {
+            let arguments = if notify { self.notification(request) } else { Vec::new() };
+            let arguments = || arguments.iter().map(String::as_str);
+            self.run(|| lock_script(Script::RELEASE, request).args(arguments())).await
         };
-        let command = || lock_script(script, request).args(arguments.iter().map(String::as_str));
-        match self.run(command).await {
+        match answer {
             Ok(Value::Int(code @ ..=-2)) => {
                 let subscribers = u32::try_from(-2 - code).map_err(|_| self.unexpected_answer())?;
                 Ok(Reply { vote: Vote::granted(), subscribers })

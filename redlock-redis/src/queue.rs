@@ -60,7 +60,7 @@ struct Shared {
 #[derive(Default)]
 struct Queue {
     bytes: Vec<u8>,
-    callers: Vec<Caller>,
+    callers: VecDeque<Caller>,
     /// The number of bytes that have left the queue.
     taken: u64,
     /// The recent peak of unanswered commands.
@@ -225,7 +225,7 @@ impl Queue {
     /// Drops `answer` if the connection is closed.
     fn push(&mut self, command: &Command<'_>, encode: Encoder, answer: oneshot::Sender<Answer>) {
         if !self.is_closed {
-            self.callers.push(Caller {
+            self.callers.push_back(Caller {
                 answer: Some(answer),
                 position: self.taken + self.bytes.len() as u64,
                 since: Instant::now(),
@@ -256,7 +256,9 @@ impl Wire {
         let mut queue = lock(queue);
         if !queue.callers.is_empty() {
             self.unwritten.extend(&queue.bytes);
-            self.callers.waiting.extend(queue.callers.drain(..));
+            while let Some(caller) = queue.callers.pop_front() {
+                self.callers.waiting.push_back(caller);
+            }
             queue.load = self.callers.waiting.len().max(queue.load / 2);
             queue.taken += queue.bytes.len() as u64;
             queue.bytes.clear();

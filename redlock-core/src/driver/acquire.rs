@@ -189,6 +189,9 @@ impl RunningAttempt<'_> {
         self.report(None);
         let (pending, expired_at) = (held.pending(), held.expired_everywhere_at());
         let state = GuardState::new(inner, &self.lock, held, spec, self.rules.started());
+        if pending.is_empty() {
+            return state;
+        }
         let mut calls = self.calls;
         calls.retain(pending);
         while let Some(answer) = calls.ready() {

@@ -101,19 +101,19 @@ impl RedlockInner {
     /// Connecting to a distant server takes several round trips. It must neither use up the node timeout nor shorten the
     /// validity of the lock.
     pub(super) async fn connect(self: &Arc<Self>, deadline: Option<Moment>) {
-        let connect = |index: usize| {
-            let connected = self.nodes[index].connect()?;
-            Some(catch_panic(&self.labels[index], connected))
-        };
-        // If all are connected, nothing is allocated.
-        let connecting: Vec<_> = (0..self.nodes.len()).filter_map(connect).collect();
+        let mut connecting = Vec::new();
+        for (node, label) in self.nodes.iter().zip(&*self.labels) {
+            if let Some(connected) = node.connect() {
+                connecting.push(catch_panic(label, connected));
+            }
+        }
         if connecting.is_empty() {
             return;
         }
         let majority = self.quorum.majority();
         let mut connected = self.nodes.len() - connecting.len();
         let mut connecting: FuturesUnordered<_> = connecting.into_iter().collect();
-        let majority_connected = pin!(async {
+        let majority_connected = Box::pin(async move {
             while connected < majority
                 && connected + connecting.len() >= majority
                 && let Some(result) = connecting.next().await

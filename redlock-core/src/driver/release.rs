@@ -1,6 +1,6 @@
 use std::{fmt, sync::Arc, time::Duration};
 
-use futures::{FutureExt, StreamExt, future::OptionFuture};
+use futures::{FutureExt, StreamExt, future::BoxFuture};
 use scopeguard::{ScopeGuard, guard};
 
 use super::{
@@ -127,14 +127,14 @@ pub(super) async fn release(
     let RunningRelease { spec, calls, responses, errors, repeat, .. } =
         ScopeGuard::into_inner(running);
     let (resources, timeout) = (&lock.resources, spec.node_timeout);
-    // A program that exits need not wait for nodes that have not even answered the acquire.
-    let is_awaited_at_exit = !calls.nodes().intersection(spec.ordinary_nodes()).is_empty();
-    match release_rest(calls, repeat, spec) {
-        Some(rest) if repeat.is_empty() => {
-            inner.background.run_batched(rest.boxed(), is_awaited_at_exit.then_some(&lock));
-        }
-        Some(rest) => inner.background.release(&lock, rest.boxed()),
-        None => {}
+    if !repeat.is_empty() {
+        inner.background.release(&lock, release_rest(calls, repeat, spec));
+    } else if !calls.nodes().is_empty() {
+        // A program that exits need not wait for nodes that have not even answered the acquire.
+        let is_awaited = !calls.nodes().intersection(spec.ordinary_nodes()).is_empty();
+        inner
+            .background
+            .run_batched(release_rest(calls, repeat, spec), is_awaited.then_some(&lock));
     }
     let report = Report::new(inner, Action::Release, resources, responses, errors, timeout);
     Release { outcome, report }
@@ -171,7 +171,9 @@ impl RunningRelease {
     /// Returns when all nodes have released the lock, or their keys have expired.
     pub(super) async fn complete(mut self, inner: Arc<RedlockInner>, lock: Arc<LockId>) {
         self.outcome(&inner, &lock).await;
-        OptionFuture::from(release_rest(self.calls, self.repeat, self.spec)).await;
+        if !self.repeat.union(self.calls.nodes()).is_empty() {
+            release_rest(self.calls, self.repeat, self.spec).await;
+        }
     }
 
     /// Waits until the outcome is known or the node timeout has passed. If the future is dropped, the next call
@@ -219,15 +221,10 @@ impl RunningRelease {
 }
 
 /// The work that remains if some nodes have failed or not answered.
-fn release_rest(
-    calls: Fanout,
-    repeat: NodeSet,
-    spec: ReleaseSpec,
-) -> Option<impl Future<Output = ()> + use<>> {
+fn release_rest(calls: Fanout, repeat: NodeSet, spec: ReleaseSpec) -> BoxFuture<'static, ()> {
     let (expired_at, release) = (spec.expired_at, Operation::Release { notify: true });
     let decide = move |node, response| spec.answered(node, response);
-    let remains = !repeat.union(calls.nodes()).is_empty();
-    remains.then(|| calls.finish(repeat, expired_at, release, decide))
+    calls.finish(repeat, expired_at, release, decide).boxed()
 }
 
 const NOT_HELD: NodeResponse = NodeResponse::Vote(Vote::not_held());

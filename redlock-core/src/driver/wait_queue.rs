@@ -1,5 +1,5 @@
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, hash_map::Entry},
     mem,
     sync::{Arc, Mutex, MutexGuard, Weak},
     time::Duration,
@@ -328,14 +328,17 @@ impl Permit {
     /// Gives the next task its turn, unless that has already been done.
     pub(super) fn pass_on(&self) {
         let mut queues = locked(&self.inner.queues);
-        let Some(queue) = queues.queues.get_mut(&self.resources) else { return };
+        let Entry::Occupied(mut entry) = queues.queues.entry(self.resources.clone()) else {
+            return;
+        };
+        let queue = entry.get_mut();
         if queue.permit.as_ref().map(Weak::as_ptr) != Some(self) {
             return;
         }
-        let state = PermitState { lock: Weak::new(), ..mem::take(&mut *locked(&self.state)) };
+        let state = mem::take(&mut *locked(&self.state));
         let Some((_, next)) = queue.waiters.pop_first() else {
             if state.yields_until == Moment::ORIGIN {
-                queues.queues.remove(&self.resources);
+                entry.remove();
             } else {
                 (queue.permit, queue.yields_until) = (None, state.yields_until);
             }
@@ -346,7 +349,8 @@ impl Permit {
             }
             return;
         };
-        let state = PermitState { last_active: self.inner.now(), had_waiters: true, ..state };
+        let (lock, last_active) = (Weak::new(), self.inner.now());
+        let state = PermitState { lock, last_active, had_waiters: true, ..state };
         let permit = queue.new_permit(&self.inner, &self.resources, state);
         drop(queues);
         let (picked_up, has_run) = oneshot::channel();
