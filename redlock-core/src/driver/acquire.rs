@@ -52,7 +52,7 @@ pub(super) async fn attempt(
     let fence = known_fence.map(|known| known.highest_seen);
     let rules = Attempt::start(inner.quorum, spec.settings.ttl, spec.settings.timing, started);
     let rules = if spec.settings.fencing { rules.fenced() } else { rules };
-    let time_limit = |from: Moment| {
+    let time_limit = move |from: Moment| {
         let timeout_at = from.after(inner.node_timeout(spec.settings.ttl));
         deadline.map_or(timeout_at, |deadline| deadline.min(timeout_at))
     };
@@ -62,8 +62,9 @@ pub(super) async fn attempt(
     let calls = inner.send(inner.quorum.all(), &lock, operation, stop_at);
     let running = RunningAttempt { inner, spec, lock, rules, calls, errors: Vec::new() };
     let mut running = guard(running, RunningAttempt::cancel);
-    // Ends as soon as the attempt is decided, without waiting for slower nodes.
-    let outcome = loop {
+    // Ends as soon as the attempt is decided, without waiting for slower nodes. The clean-up after a failure is boxed,
+    // which keeps this future small.
+    let failure = loop {
         let answer = running.calls.next().await;
         // Read the clock after the answer arrives, to detect a majority that came too late.
         let now = inner.now();
@@ -95,23 +96,24 @@ pub(super) async fn attempt(
                 let state = ScopeGuard::into_inner(running).into_guard_state(held);
                 if let Err(error) = checked {
                     // `state.start` has not been called, so observers never see this lock as held.
-                    Guard::new(state).release().boxed().await;
-                    return Err(error);
+                    break Guard::new(state).release().map(|_| error).boxed();
                 }
                 state.start(spec, permit);
                 return Ok(Guard::new(state));
             }
-            AttemptProgress::Failed(RoundOutcome::Refused) => {
-                running.wait_for_holder(now).boxed().await;
-                break RoundOutcome::Refused;
+            AttemptProgress::Failed(outcome) => {
+                break Box::pin(async move {
+                    if outcome == RoundOutcome::Refused {
+                        running.wait_for_holder(now).await;
+                    }
+                    let error = running.error(outcome, stop_at.since(started));
+                    ScopeGuard::into_inner(running).release(time_limit).await;
+                    error
+                });
             }
-            AttemptProgress::Failed(outcome) => break outcome,
         }
     };
-    let error = running.error(outcome, stop_at.since(started));
-    running.report(Some(error.acquire_failure()));
-    ScopeGuard::into_inner(running).release(time_limit).boxed().await;
-    Err(error)
+    Err(failure.await)
 }
 
 /// An attempt in progress: the calls to the nodes, and the rules that count their answers.
@@ -186,7 +188,7 @@ impl RunningAttempt<'_> {
     /// background, and any keys that they set are released with the lock.
     fn into_guard_state(self, held: HeldLock) -> Arc<GuardState> {
         let (inner, spec) = (self.inner, self.spec);
-        self.report(None);
+        spec.trace.attempted(&self.lock, &self.rules, None);
         let (pending, expired_at) = (held.pending(), held.expired_everywhere_at());
         let state = GuardState::new(inner, &self.lock, held, spec, self.rules.started());
         if pending.is_empty() {
@@ -206,11 +208,7 @@ impl RunningAttempt<'_> {
         state
     }
 
-    fn report(&self, failure: Option<AcquireFailure>) {
-        self.spec.trace.attempted(&self.lock, &self.rules, failure);
-    }
-
-    /// The error of a failed attempt, with all answers that have arrived.
+    /// Reports a failed attempt, and returns its error with all answers that have arrived.
     fn error(&mut self, outcome: RoundOutcome, timeout: Duration) -> Error {
         let inner = self.inner;
         while let Some(answer) = self.calls.ready() {
@@ -222,11 +220,13 @@ impl RunningAttempt<'_> {
         let errors = mem::take(&mut self.errors);
         let mut report = Report::new(inner, Action::Acquire, resources, responses, errors, timeout);
         report.deadline = self.rules.started().after(timeout);
-        match outcome {
+        let error = match outcome {
             RoundOutcome::Refused if !is_outage => Error::Contended(Box::new(report)),
             RoundOutcome::TooLate => Error::TooSlow(Box::new(report)),
             _ => Error::Unavailable(Box::new(report)),
-        }
+        };
+        self.spec.trace.attempted(&self.lock, &self.rules, Some(error.acquire_failure()));
+        error
     }
 
     /// Releases what a failed attempt may have set. Waits a limited time for the nodes that granted the lock, so that
@@ -251,7 +251,7 @@ impl RunningAttempt<'_> {
 
     /// Called if the caller drops the future, or a panic unwinds.
     fn cancel(self) {
-        self.report(Some(AcquireFailure::Cancelled));
+        self.spec.trace.attempted(&self.lock, &self.rules, Some(AcquireFailure::Cancelled));
         if !Mutant::CancelledAttemptNotReleased.is_on() {
             self.release_in_background(NodeSet::EMPTY);
         }

@@ -158,6 +158,9 @@ impl RedlockInner {
     /// Returns an error if two nodes are the same server, which would have two votes. Nodes identify their server when
     /// they connect.
     pub(super) fn check_servers(&self) -> Result<(), ConfigError> {
+        if self.nodes.len() == 1 {
+            return Ok(());
+        }
         let mut known: SmallVec<[(usize, ServerId); 5]> = SmallVec::new();
         for (index, node) in self.nodes.iter().enumerate() {
             let Some(id) = node.server_id() else { continue };

@@ -268,7 +268,7 @@ impl<G: LockGuard> Lock<G> {
         R: RunOutput<T, E>,
         E: From<Error>,
     {
-        run_under(self.clone().acquire().await?.into(), body).await
+        run_under(self.acquire().await?.into(), body).await
     }
 
     /// [Runs](Self::run) `body` under the lock, but only if the lock is free. `None` means that another client holds
@@ -335,24 +335,29 @@ impl<G: LockGuard> Lock<G> {
         }
     }
 
-    async fn acquire(self) -> Result<G, Error> {
-        let (inner, mut spec) = (&self.inner, self.spec()?);
-        spec.trace = AcquireTrace::start(inner, &spec);
-        let deadline = self.timeout.map(|timeout| inner.now().after(timeout));
-        let permit =
-            spec.any_of.is_none().then(|| inner.try_enter_queue(&spec.resources)).flatten();
-        let mut error = None;
-        // Most locks are free, and no other task or process waits for them. One attempt is then enough.
-        if permit.as_ref().is_some_and(|permit| !permit.yields()) {
-            let deadline = deadline.filter(|_| self.timeout != Some(Duration::ZERO));
-            match attempt(inner, &spec, deadline, permit.clone()).await {
-                Ok(guard) => return spec.trace.finish(Ok(guard)).map(G::from_guard),
-                Err(failed) => error = Some(failed),
-            }
-        }
+    /// The future does not contain the `Lock`, which keeps it small enough for the allocator's fast path.
+    fn acquire(&self) -> impl Future<Output = Result<G, Error>> + Send + use<G> {
+        let (inner, mut spec, timeout) = (Arc::clone(&self.inner), self.spec(), self.timeout);
         let retry = self.retry.unwrap_or(inner.settings.retry);
-        let waiter = Waiter { inner, spec: &spec, retry, timeout: self.timeout.zip(deadline) };
-        spec.trace.finish(waiter.acquire(permit, error).boxed().await).map(G::from_guard)
+        async move {
+            let (inner, spec) = (&inner, spec.as_mut().map_err(|error| error.clone())?);
+            spec.trace = AcquireTrace::start(inner, spec);
+            let deadline = timeout.map(|timeout| inner.now().after(timeout));
+            let enter = || inner.try_enter_queue(&spec.resources);
+            let permit = spec.any_of.is_none().then(enter).flatten();
+            // Most locks are free, and no other task or process waits for them. One attempt is then enough.
+            let error = if permit.as_ref().is_some_and(|permit| !permit.yields()) {
+                let deadline = deadline.filter(|_| timeout != Some(Duration::ZERO));
+                match attempt(inner, spec, deadline, permit.clone()).await {
+                    Ok(guard) => return spec.trace.finish(Ok(guard)).map(G::from_guard),
+                    Err(error) => Some(error),
+                }
+            } else {
+                None
+            };
+            let waiter = Waiter { inner, spec, retry, timeout: timeout.zip(deadline) };
+            spec.trace.finish(waiter.acquire(permit, error).boxed().await).map(G::from_guard)
+        }
     }
 }
 
