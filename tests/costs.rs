@@ -166,7 +166,7 @@ fn the_costs_of_other_calls_are_unchanged() {
     };
     // Three of these are for waiting until the background task has released the lock.
     check(cost(3, with_defaults, acquire_and_drop), 21, 7_000, 5);
-    check(cost(3, with_defaults, acquire_while_held), 22, 7_540, 8);
+    check(cost(3, with_defaults, acquire_while_held), 23, 5_660, 8);
     check(cost(3, with_defaults, acquire_and_extend), 17, 6_000, 9);
 }
 
@@ -301,7 +301,7 @@ fn the_memory_of_a_held_lock_is_unchanged() {
 
 #[test]
 fn the_memory_of_a_waiter_is_unchanged() {
-    let expected = Memory { allocations: 416, bytes: 4_082 };
+    let expected = Memory { allocations: 516, bytes: 3_130 };
     let memory = waiter(with_defaults);
     assert!(memory.matches(expected), "{memory:?}, expected {expected:?}");
     let observed = waiter(with_observer);

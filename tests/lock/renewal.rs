@@ -45,6 +45,51 @@ async fn a_lock_is_renewed_while_its_guard_exists() {
     assert_eq!(nodes.memory(0).calls().extend, renewals, "renewed after its release");
 }
 
+/// The background task sleeps for a second. The new locks are due before, at and after the end of that sleep.
+#[tokio::test(start_paused = true)]
+async fn locks_that_are_acquired_while_the_renewal_task_sleeps_are_renewed() {
+    let nodes = Nodes::new(1);
+    let redlock = renewed(&nodes);
+    let mut guards = vec![redlock.lock("long").ttl(3600 * SECOND).await.unwrap()];
+    for tenths in (2..60).rev() {
+        sleep(MS).await;
+        let lock = || redlock.lock(format!("r{tenths}")).ttl(tenths * 100 * MS);
+        lock().await.unwrap().release().await;
+        guards.push(lock().await.unwrap());
+    }
+    sleep(20 * SECOND).await;
+    guards.retain(|guard| !guard.is_valid());
+    assert!(guards.is_empty(), "not renewed: {guards:?}");
+}
+
+#[test]
+fn a_lock_is_renewed_if_the_runtime_of_the_renewal_task_ends_during_its_attempt() {
+    let new_runtime = || {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.enable_time().start_paused(true).build().unwrap()
+    };
+    let (first, second) = (new_runtime(), new_runtime());
+    let nodes = first.block_on(async { Nodes::new(1) });
+    let redlock = nodes.builder().ttl(3600 * SECOND).node_timeout(60 * SECOND).build().unwrap();
+    first.block_on(async {
+        redlock.lock("starts the task").await.unwrap().release().await;
+        sleep(MS).await;
+        let guard = redlock.lock("starts its timer").await.unwrap();
+        sleep(MS).await;
+        guard.release().await;
+    });
+    nodes.memory(0).hang();
+    let mut attempt = redlock.lock("r").into_future();
+    second.block_on(async { assert!(futures::poll!(&mut attempt).is_pending()) });
+    drop(first);
+    second.block_on(async {
+        nodes.memory(0).resume();
+        let guard = attempt.await.unwrap();
+        sleep(7200 * SECOND).await;
+        assert!(guard.is_valid(), "it was not renewed");
+    });
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_lock_without_renewal_expires() {
     let nodes = Nodes::new(3);

@@ -156,6 +156,13 @@ mod tests {
         }
     }
 
+    #[test]
+    fn the_set_of_all_nodes_has_each_index() {
+        for nodes in 1..=Quorum::MAX_NODES {
+            assert!(quorum(nodes).all().iter().eq(0..nodes), "{nodes} nodes");
+        }
+    }
+
     /// Checks every pair of node sets of up to 9 nodes.
     #[test]
     fn any_two_majorities_share_a_node_and_a_blocking_minority_prevents_both() {
