@@ -42,7 +42,7 @@ impl<'a> Command<'a> {
         Self { name, key: "", server: None, args, script: None, token: None, timeout: None }
     }
 
-    /// `SET key token NX PX ttl`. The two usual commands are built in one step, because each further one copies them.
+    /// `SET key token NX PX ttl`. It is built in one step, because each call of the builder moves the whole command.
     #[inline]
     pub(crate) fn acquire(key: &'a str, token: &'a Token, ttl: Ttl) -> Self {
         let args = [key.into(), token.into(), "NX".into(), "PX".into(), ttl.as_millis().into()];
@@ -53,6 +53,7 @@ impl<'a> Command<'a> {
     #[inline]
     pub(crate) fn release(key: &'a str, token: &'a Token) -> Self {
         let script = Script::RELEASE_ONE;
+        // The fifth element only fills the buffer.
         let args = [script.sha1.into(), 1.into(), key.into(), token.into(), 0.into()];
         let args = SmallVec::from_buf_and_len(args, 4);
         Self { key, args, script: Some(script), token: Some(token), ..Self::new("EVALSHA") }

@@ -256,9 +256,7 @@ impl Wire {
         let mut queue = lock(queue);
         if !queue.callers.is_empty() {
             self.unwritten.extend(&queue.bytes);
-            while let Some(caller) = queue.callers.pop_front() {
-                self.callers.waiting.push_back(caller);
-            }
+            self.callers.waiting.append(&mut queue.callers);
             queue.load = self.callers.waiting.len().max(queue.load / 2);
             queue.taken += queue.bytes.len() as u64;
             queue.bytes.clear();

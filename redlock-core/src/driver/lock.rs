@@ -335,6 +335,8 @@ impl<G: LockGuard> Lock<G> {
         }
     }
 
+    /// Waits for the lock, and acquires it.
+    ///
     /// The future does not contain the `Lock`, which keeps it small enough for the allocator's fast path.
     fn acquire(&self) -> impl Future<Output = Result<G, Error>> + Send + use<G> {
         let (inner, mut spec, timeout) = (Arc::clone(&self.inner), self.spec(), self.timeout);

@@ -27,7 +27,7 @@ use crate::{
 /// The held locks of a `Redlock`, ordered by the time of their next renewal or expiry check.
 ///
 /// The [background task](super::background::Background) has one timer for all of them. Most locks are released before
-/// that timer fires. So a new lock waits in one of several inboxes, and the task sorts it in when it wakes up.
+/// that timer fires. So a new lock waits in one of several inboxes, until the task moves it to the sorted queue.
 #[derive(Debug, Default)]
 pub(super) struct RenewalQueue {
     inboxes: [Mutex<Inbox>; INBOXES],
@@ -47,8 +47,8 @@ type Key = (Moment, u64);
 #[derive(Debug, Default)]
 struct Inbox {
     locks: Slab<Weak<GuardState>>,
-    /// When the task empties this inbox at the latest. `None` if it has no timer, or has ended.
-    emptied_at: Option<Moment>,
+    /// When the task empties this inbox at the latest. `None` if it is awake, has no timer, or has ended.
+    empty_by: Option<Moment>,
 }
 
 #[derive(Debug, Default)]
@@ -68,7 +68,7 @@ impl RenewalQueue {
         let mut held = lock.state();
         let mut inbox = self.inbox(lock);
         let is_new = held.scheduled.is_none() && held.held.end().is_none();
-        let is_added = is_new && inbox.emptied_at.is_some_and(|emptied_at| emptied_at < due);
+        let is_added = is_new && inbox.empty_by.is_some_and(|empty_by| empty_by < due);
         if is_added {
             held.scheduled = Some(Place::Inbox(inbox.locks.insert(Arc::downgrade(lock))));
         }
@@ -117,11 +117,11 @@ impl RenewalQueue {
         locked(&self.inboxes[lock.id.token.hash_code() as usize % INBOXES])
     }
 
-    /// Sorts in the locks of all inboxes, and promises to do so again at `next`.
+    /// Moves the locks of all inboxes to the sorted queue. The task must do so again by `next`; `None` closes the inboxes.
     fn empty_inboxes(&self, next: Option<Moment>) {
         for inbox in &self.inboxes {
             let old =
-                mem::replace(&mut *locked(inbox), Inbox { locks: Slab::new(), emptied_at: next });
+                mem::replace(&mut *locked(inbox), Inbox { locks: Slab::new(), empty_by: next });
             for lock in old.locks.into_iter().filter_map(|(_, lock)| lock.upgrade()) {
                 self.schedule(&lock, lock.due());
             }
@@ -140,8 +140,13 @@ impl RenewalQueue {
 
     /// Renews the locks, and reports those that could not be renewed. Never returns.
     pub(super) async fn run(&self, runtime: &dyn Runtime) {
-        // Without this task, a new lock must not go to an inbox, but start another task.
-        defer! { self.inboxes.iter().for_each(|inbox| locked(inbox).emptied_at = None) }
+        defer! {
+            // Close the inboxes when this task ends, so that the next lock starts another task.
+            self.inboxes.iter().for_each(|inbox| locked(inbox).empty_by = None);
+            // A second task may be running already. It has to empty the inboxes now.
+            let other_task = locked(&self.state).sleep.take();
+            drop(other_task);
+        }
         // Reschedule every lock, in case a previous runtime shut down in the middle of a renewal.
         for (_, lock) in self.take_due(Moment::at(Duration::MAX)) {
             self.schedule(&lock, lock.due());
@@ -150,6 +155,8 @@ impl RenewalQueue {
         // Locks whose renewal is held back by `MAX_CONCURRENT`, ordered by expiry.
         let mut waiting = BTreeMap::new();
         loop {
+            // While many renewals are due, the task may not reach its next sleep for a long time.
+            self.empty_inboxes(None);
             let now = runtime.now();
             for ((_, number), lock) in self.take_due(now) {
                 if lock.check_end().is_some() {

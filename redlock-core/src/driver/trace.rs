@@ -51,6 +51,11 @@ impl AcquireTrace {
         }))
     }
 
+    /// When the call began. `None` without observers.
+    pub(super) fn started(&self) -> Option<Moment> {
+        self.0.as_ref().map(|call| call.started)
+    }
+
     /// Reports that the call has started to wait, unless that has already been reported.
     pub(super) fn waits(&self) {
         if let Some(call) = &self.0

@@ -35,20 +35,21 @@ pub(super) struct Waiter<'a> {
 }
 
 impl Waiter<'_> {
-    /// Waits until the lock is free, and acquires it. The caller may already have the `permit`, and the `error` of an
-    /// attempt that it has made with it.
+    /// Waits until the lock is free, and acquires it. The caller may already have the `permit`. If it has also made an
+    /// attempt with it, it passes the error as `failed`.
     ///
     /// Ends earlier if the timeout passes, or if too few nodes answer in all attempts that the retry policy allows.
     pub(super) async fn acquire(
         self,
         permit: Option<QueuePermit>,
-        error: Option<Error>,
+        failed: Option<Error>,
     ) -> Result<Guard, Error> {
         let Self { inner, spec, .. } = self;
-        let acquired = pin!(self.compete(permit, error));
-        let result = if inner.observers.is_enabled() {
-            // Boxed to keep the future small for programs without observers.
-            match select(acquired, report_long_wait(inner, &spec.resources).boxed()).await {
+        let acquired = pin!(self.compete(permit, failed));
+        let result = if let Some(started) = spec.trace.started() {
+            // Boxed, so that a waiter needs less memory in programs without observers.
+            match select(acquired, report_long_wait(inner, &spec.resources, started).boxed()).await
+            {
                 Either::Left((result, _)) => result,
                 Either::Right((never, _)) => match never {},
             }
@@ -76,8 +77,10 @@ impl Waiter<'_> {
         let mut schedule = match timeout {
             None => AttemptSchedule::new(retry),
             Some((Duration::ZERO, _)) => {
-                failed.map_or(Ok(()), Err)?;
-                return attempt(inner, spec, None, permit).boxed().await;
+                return match failed {
+                    Some(error) => Err(error),
+                    None => attempt(inner, spec, None, permit).boxed().await,
+                };
             }
             Some((timeout, deadline)) => {
                 // Reserve enough time before the deadline for healthy nodes to answer a final attempt.
@@ -125,15 +128,20 @@ impl Waiter<'_> {
 }
 
 /// Regularly reports a long wait and the holder of the lock to observers.
-async fn report_long_wait(inner: &Arc<RedlockInner>, resources: &ResourceSet) -> Infallible {
+async fn report_long_wait(
+    inner: &Arc<RedlockInner>,
+    resources: &ResourceSet,
+    mut since: Moment,
+) -> Infallible {
     let mut time = Duration::ZERO;
     loop {
-        inner.runtime.sleep_until(inner.now().after(LONG_WAIT)).await;
+        inner.runtime.sleep_until(since.after(LONG_WAIT)).await;
         time = time.saturating_add(LONG_WAIT);
         let status = inspect(inner, resources.first().clone(), TIME_FOR_SLOW_NODES).await.ok();
         let holder = status.as_ref().and_then(|status| status.token());
         let event = LongWait { resources, time, holder };
         inner.observers.notify(Observer::waiting_long, &event);
+        since = inner.now();
     }
 }
 

@@ -162,10 +162,12 @@ impl Default for Drift {
 }
 
 /// Translates the TTL of a lock into the times that its holder and the nodes use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, derive_more::Debug)]
 pub struct Timing {
     drift: Drift,
+    #[debug("{:?}", Duration::from_nanos(*grace))]
     grace: Nanos,
+    #[debug("{:?}", Duration::from_nanos(*max_hold))]
     max_hold: Nanos,
 }
 

@@ -75,11 +75,12 @@ impl Token {
         Fingerprint::of(&self.0)
     }
 
-    /// A cheap hash of the beginning of the token. The token is random, so this can serve as jitter.
+    /// A cheap hash of the first and the last bytes, for jitter and for spreading load.
     pub(crate) fn hash_code(&self) -> u32 {
-        let start = self.0.first_chunk().copied().map_or(0, u64::from_le_bytes);
+        let number = |bytes: Option<&[u8; 8]>| bytes.copied().map_or(0, u64::from_le_bytes);
+        let bits = number(self.0.first_chunk()) ^ number(self.0.last_chunk()).swap_bytes();
         // Fibonacci hashing: the upper half of the product depends on all bytes.
-        (start.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u32
+        (bits.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u32
     }
 }
 
