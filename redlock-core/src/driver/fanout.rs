@@ -128,31 +128,6 @@ impl RedlockInner {
             None => majority_connected.await,
         }
     }
-
-    /// Awaits a request to one node that needs no clean-up, such as an inspection. Connects first,
-    /// then waits at most for the node timeout.
-    pub(super) async fn ask<T>(
-        self: &Arc<Self>,
-        index: usize,
-        resources: Option<&ResourceSet>,
-        answer: impl Future<Output = Result<T, NodeError>>,
-    ) -> Result<T, NodeError> {
-        let (label, timeout) = (&self.labels[index], self.longest_node_timeout());
-        if let Some(connected) = self.nodes[index].connect() {
-            // If connecting fails, the request below reports the error.
-            let _ = catch_panic(label, connected).await;
-        }
-        let answer = pin!(catch_panic(label, answer));
-        let timer = LazyTimer::new(self, self.now().after(timeout));
-        let answer = match select(answer, timer).await {
-            Either::Left((answer, _)) => answer,
-            Either::Right(_) => Err(NodeError::timed_out(Arc::clone(label), timeout)),
-        };
-        if let Err(error) = &answer {
-            self.report_failure(resources, error);
-        }
-        answer
-    }
 }
 
 impl Fanout {

@@ -1,9 +1,14 @@
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, pin::pin, sync::Arc, time::Duration};
 
-use futures::{FutureExt, StreamExt, future::ready, stream::FuturesUnordered};
+use futures::{
+    FutureExt, StreamExt,
+    future::{Either, ready, select},
+    stream::FuturesUnordered,
+};
 
 use super::{
     error::Error,
+    fanout::catch_panic,
     inner::RedlockInner,
     redlock::Redlock,
     report::{Action, Report},
@@ -98,6 +103,33 @@ impl Redlock {
     pub async fn is_locked(&self, resource: impl IntoName<Resource>) -> Result<bool, Error> {
         let status = inspect(&self.inner, resource.into_name()?, Duration::ZERO).await?;
         status.state.is_held().ok_or_else(|| Error::Undecided(Box::new(status)))
+    }
+}
+
+impl RedlockInner {
+    /// Awaits a request to one node that needs no clean-up, such as an inspection. Connects first,
+    /// then waits at most for the node timeout.
+    pub(super) async fn ask<T>(
+        self: &Arc<Self>,
+        index: usize,
+        resources: Option<&ResourceSet>,
+        answer: impl Future<Output = Result<T, NodeError>>,
+    ) -> Result<T, NodeError> {
+        let (label, timeout) = (&self.labels[index], self.longest_node_timeout());
+        if let Some(connected) = self.nodes[index].connect() {
+            // If connecting fails, the request below reports the error.
+            let _ = catch_panic(label, connected).await;
+        }
+        let answer = pin!(catch_panic(label, answer));
+        let timer = LazyTimer::new(self, self.now().after(timeout));
+        let answer = match select(answer, timer).await {
+            Either::Left((answer, _)) => answer,
+            Either::Right(_) => Err(NodeError::timed_out(Arc::clone(label), timeout)),
+        };
+        if let Err(error) = &answer {
+            self.report_failure(resources, error);
+        }
+        answer
     }
 }
 
