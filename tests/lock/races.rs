@@ -15,7 +15,7 @@ use redlocks::{
 };
 use tokio::time::sleep;
 
-use crate::support::{MS, Nodes, SECOND};
+use crate::support::{MS, Nodes, SECOND, paused_runtime};
 
 fn renewed(nodes: &Nodes) -> Redlock {
     nodes.builder().ttl(SECOND).node_timeout(50 * MS).build().unwrap()
@@ -249,11 +249,7 @@ async fn concurrent_renewals_lose_no_lock_and_leave_no_key() {
 /// The first runtime ends during a renewal.
 #[test]
 fn a_lock_is_renewed_on_the_next_runtime() {
-    let new_runtime = || {
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        builder.enable_time().start_paused(true).build().unwrap()
-    };
-    let (first, second) = (new_runtime(), new_runtime());
+    let (first, second) = (paused_runtime(), paused_runtime());
     let (nodes, redlock, guard) = first.block_on(async {
         let nodes = Nodes::new(3);
         let builder = nodes.builder().ttl(3 * SECOND).node_timeout(SECOND);

@@ -17,7 +17,7 @@ use redlocks::{
 };
 use tokio::time::{Instant, advance, sleep};
 
-use crate::support::{LEAD, MS, Nodes, SECOND, VALIDITY};
+use crate::support::{LEAD, MS, Nodes, SECOND, VALIDITY, paused_runtime};
 
 fn r() -> Resource {
     Resource::new("r").unwrap()
@@ -64,11 +64,7 @@ async fn locks_that_are_acquired_while_the_renewal_task_sleeps_are_renewed() {
 
 #[test]
 fn a_lock_is_renewed_if_the_runtime_of_the_renewal_task_ends_during_its_attempt() {
-    let new_runtime = || {
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        builder.enable_time().start_paused(true).build().unwrap()
-    };
-    let (first, second) = (new_runtime(), new_runtime());
+    let (first, second) = (paused_runtime(), paused_runtime());
     let nodes = first.block_on(async { Nodes::new(1) });
     let redlock = nodes.builder().ttl(3600 * SECOND).node_timeout(60 * SECOND).build().unwrap();
     first.block_on(async {

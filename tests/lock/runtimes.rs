@@ -25,7 +25,7 @@ use tokio::{
 
 use crate::{
     custom_node::CustomNode,
-    support::{MS, SECOND},
+    support::{MS, SECOND, paused_runtime},
 };
 
 /// Two runtimes, and a redlock whose background task runs on the first.
@@ -43,7 +43,7 @@ type Gate = (RequestKind, Shared<oneshot::Receiver<()>>);
 
 impl TwoRuntimes {
     fn new() -> Self {
-        let (first, second) = (runtime(), runtime());
+        let (first, second) = (paused_runtime(), paused_runtime());
         let gate = Arc::<Mutex<Option<Gate>>>::default();
         let (nodes, redlock) = first.block_on(async {
             let nodes = ["a", "b", "c"].map(MemoryNode::named);
@@ -90,11 +90,6 @@ impl TwoRuntimes {
         let has_key = |node: &MemoryNode| node.keys().iter().any(|key| key.token != other_client());
         assert!(!nodes.iter().any(has_key), "a key is left");
     }
-}
-
-fn runtime() -> tokio::runtime::Runtime {
-    let mut builder = tokio::runtime::Builder::new_current_thread();
-    builder.enable_time().start_paused(true).build().unwrap()
 }
 
 fn other_client() -> Token {
@@ -153,7 +148,7 @@ fn a_joined_attempt_continues_when_its_first_runtime_ends() {
 
 #[test]
 fn a_timer_of_an_idle_runtime_wakes_a_task_on_another_runtime() {
-    let (first, second) = (runtime(), runtime());
+    let (first, second) = (paused_runtime(), paused_runtime());
     let clock = TokioRuntime::new();
     let mut timer = {
         let _inside = second.enter();
@@ -203,7 +198,7 @@ impl Runtime for VirtualExit {
     fn finish(&self, task: BoxFuture<'static, ()>) {
         let has_ended = self.has_ended.clone();
         thread::spawn(move || {
-            let result = runtime().block_on(async { timeout(60 * SECOND, task).await });
+            let result = paused_runtime().block_on(async { timeout(60 * SECOND, task).await });
             has_ended.send(result.is_ok()).unwrap();
         });
     }
@@ -212,7 +207,7 @@ impl Runtime for VirtualExit {
 #[test]
 fn the_last_release_does_not_wait_forever_for_a_majority() {
     let (has_ended, ended) = mpsc::channel();
-    let (nodes, tokio) = (MemoryNode::cluster(3), runtime());
+    let (nodes, tokio) = (MemoryNode::cluster(3), paused_runtime());
     let exit = VirtualExit { runtime: TokioRuntime::new(), has_ended };
     let redlock = Redlock::builder().nodes(nodes.clone()).runtime(exit).build().unwrap();
     let guard = tokio.block_on(redlock.lock("r").into_future()).unwrap();

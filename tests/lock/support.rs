@@ -105,3 +105,8 @@ pub(crate) const SECOND: Duration = Duration::from_secs(1);
 pub(crate) const VALIDITY: Duration = Duration::from_millis(988);
 /// How long before the end of the validity a loss is reported, at most.
 pub(crate) const LEAD: Duration = Duration::from_millis(16);
+
+/// A runtime on this thread, with virtual time. It stands still outside `block_on`.
+pub(crate) fn paused_runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap()
+}
