@@ -216,3 +216,24 @@ fn the_last_release_does_not_wait_forever_for_a_majority() {
     drop(guard);
     assert!(ended.recv().unwrap(), "the thread still waits for the nodes that hang");
 }
+
+/// A timer belongs to one runtime. So this fails if concurrent requests share a single timer.
+#[test]
+fn a_request_times_out_while_the_runtime_of_another_request_stands_still() {
+    for running in 0..2 {
+        let runtimes = [paused_runtime(), paused_runtime()];
+        let node = MemoryNode::named("a");
+        node.hang();
+        let redlock = Redlock::builder().node(node).node_timeout(100 * MS).build().unwrap();
+        let mut attempts = Vec::new();
+        for (runtime, name) in runtimes.iter().zip(["first", "second"]) {
+            let lock = redlock.lock(name);
+            attempts.push(runtime.spawn(async move { lock.try_acquire().await }));
+            runtime.block_on(yield_now());
+        }
+        assert!(!attempts.iter().any(|attempt| attempt.is_finished()));
+        let attempt = async { timeout(60 * SECOND, &mut attempts[running]).await };
+        let result = runtimes[running].block_on(attempt).expect("it has not timed out").unwrap();
+        assert!(matches!(result, Err(redlocks::Error::Unavailable(_))), "{result:?}");
+    }
+}
