@@ -14,7 +14,7 @@ use redlocks::{
 };
 use tokio::time::{Instant, sleep};
 
-use crate::support::{MS, Nodes, SECOND};
+use crate::support::{MS, Nodes, SECOND, paused_runtime};
 
 #[tokio::test(start_paused = true)]
 async fn a_used_handoff_sends_no_additional_notification() {
@@ -169,11 +169,7 @@ fn a_waiter_on_a_runtime_that_ends_or_stands_still_does_not_block_another_runtim
 /// The background task belongs to a runtime that is not running.
 #[test]
 fn a_release_that_is_not_carried_out_blocks_the_queue_only_for_a_while() {
-    let runtime = || {
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        builder.enable_time().start_paused(true).build().unwrap()
-    };
-    let (first, second) = (runtime(), runtime());
+    let (first, second) = (paused_runtime(), paused_runtime());
     let redlock = {
         let _inside = first.enter();
         let builder = Redlock::builder().nodes(MemoryNode::cluster(3)).ttl(500 * MS);
