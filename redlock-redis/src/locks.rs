@@ -200,7 +200,7 @@ impl<C: Client> Call<'_, C> {
     async fn release(&self, request: &Request, notify: bool) -> Result<Reply, NodeError> {
         let Request { resources, token, .. } = request;
         let key = resources.only().map(Resource::as_str);
-        // The short script derives the channel from the key, which it cannot do if the key contains a brace.
+        // `RELEASE_ONE` builds the name of the channel itself, but only for keys without a closing brace.
         let answer = if let Some(key) = key.filter(|key| !key.contains('}'))
             && notify
             && !self.is_cluster()

@@ -359,7 +359,7 @@ fn dropping_a_call_after_its_runtime_has_ended_polls_no_node() {
     assert_eq!(polls_outside.load(Ordering::Relaxed), 0);
 }
 
-/// Requests continue the timers of earlier ones, whose deadlines differ.
+/// A request reuses the timer of an earlier request, which had another deadline.
 #[tokio::test(start_paused = true)]
 async fn a_node_timeout_does_not_depend_on_earlier_requests() {
     for (earlier_ttl, pause) in [(200 * MS, 10 * MS), (200 * MS, SECOND), (60 * SECOND, MS)] {

@@ -113,6 +113,7 @@ impl RedlockInner {
         let majority = self.quorum.majority();
         let mut connected = self.nodes.len() - connecting.len();
         let mut connecting: FuturesUnordered<_> = connecting.into_iter().collect();
+        // Boxed, so that the future of an attempt stays small.
         let majority_connected = Box::pin(async move {
             while connected < majority
                 && connected + connecting.len() >= majority

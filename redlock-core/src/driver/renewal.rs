@@ -47,7 +47,7 @@ type Key = (Moment, u64);
 #[derive(Debug, Default)]
 struct Inbox {
     locks: Slab<Weak<GuardState>>,
-    /// When the task empties this inbox at the latest. `None` if it is awake, has no timer, or has ended.
+    /// The time by which the task will empty this inbox. `None` if the task is awake, has no timer, or has ended.
     empty_by: Option<Moment>,
 }
 

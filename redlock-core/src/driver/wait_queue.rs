@@ -43,7 +43,7 @@ struct Queue {
     waiters: BTreeMap<u64, oneshot::Sender<Handover>>,
 }
 
-/// The permit for the next task. Dropping the sender tells the [`Watchdog`] that the task has picked it up.
+/// The permit for the next task. The task drops the sender when it takes the permit, which notifies the [`Watchdog`].
 type Handover = (QueuePermit, oneshot::Sender<()>);
 
 /// The right to acquire a lock, and to hold it. Clones are the same permit. When the last one is dropped, the next
@@ -207,7 +207,7 @@ impl QueuePermit {
         locked(&self.0.state)
     }
 
-    /// Whether the last release has notified clients in other processes, which may still have to go first.
+    /// Whether this task may have to let other processes try first, because the last release notified them.
     pub(super) fn yields(&self) -> bool {
         self.state().yields_until != Moment::ORIGIN
     }
