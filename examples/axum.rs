@@ -16,7 +16,9 @@ use tokio::net::TcpListener;
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let redlock = redlocks::open(std::env::args().skip(1))?;
-    let router = Router::new().route("/orders/{customer}", post(order)).with_state(redlock);
+    let router = Router::new()
+        .route("/orders/{customer}", post(order))
+        .with_state(redlock);
 
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     println!("listening on {}", listener.local_addr()?);
@@ -27,10 +29,16 @@ async fn order(
     State(redlock): State<Redlock>,
     Path(customer): Path<String>,
 ) -> Result<String, (StatusCode, String)> {
-    let lock = redlock.lock(format!("customer:{customer}")).timeout(Duration::from_secs(1));
+    let lock = redlock
+        .lock(format!("customer:{customer}"))
+        .timeout(Duration::from_secs(1));
     let _guard = lock.await.map_err(|error| {
         let is_busy = error.is_contended();
-        let status = if is_busy { StatusCode::CONFLICT } else { StatusCode::SERVICE_UNAVAILABLE };
+        let status = if is_busy {
+            StatusCode::CONFLICT
+        } else {
+            StatusCode::SERVICE_UNAVAILABLE
+        };
         (status, error.to_string())
     })?;
     Ok(format!("ordered for {customer}\n"))

@@ -75,7 +75,8 @@ impl LockNode for SqliteNode {
     async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
         let request = request.clone();
         let vote = self.transaction(move |db| vote(db, &request)).await?;
-        vote.map(Reply::from).ok_or_else(|| NodeError::unsupported(self.label()))
+        vote.map(Reply::from)
+            .ok_or_else(|| NodeError::unsupported(self.label()))
     }
 
     async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
@@ -91,28 +92,39 @@ impl LockNode for SqliteNode {
 /// Carries out a request. Returns `None` if it is not supported.
 fn vote(db: &Connection, request: &Request) -> Result<Option<Vote>, BoxError> {
     let name = request.resource().as_str();
-    Ok(Some(match (request.operation, read(db, request.resource())?) {
-        (_, KeyState::Held { token, remaining }) if token != request.token => {
-            Vote::held_by(token.fingerprint(), remaining)
-        }
-        (Operation::Acquire { ttl, fence: None }, KeyState::Free) => {
-            let row = (name, request.token.as_bytes(), now() + ttl.as_millis() as i64);
-            db.execute("INSERT OR REPLACE INTO locks VALUES (?1, ?2, ?3)", row)?;
-            Vote::granted()
-        }
-        (Operation::Acquire { fence: None, .. }, _) => Vote::granted(),
-        (Operation::Extend { .. } | Operation::Release { .. }, KeyState::Free) => Vote::not_held(),
-        (Operation::Extend { ttl }, _) => {
-            let row = (name, now() + ttl.as_millis() as i64);
-            db.execute("UPDATE locks SET expires = max(expires, ?2) WHERE name = ?1", row)?;
-            Vote::granted()
-        }
-        (Operation::Release { .. }, _) => {
-            db.execute("DELETE FROM locks WHERE name = ?1", [name])?;
-            Vote::granted()
-        }
-        _ => return Ok(None),
-    }))
+    Ok(Some(
+        match (request.operation, read(db, request.resource())?) {
+            (_, KeyState::Held { token, remaining }) if token != request.token => {
+                Vote::held_by(token.fingerprint(), remaining)
+            }
+            (Operation::Acquire { ttl, fence: None }, KeyState::Free) => {
+                let row = (
+                    name,
+                    request.token.as_bytes(),
+                    now() + ttl.as_millis() as i64,
+                );
+                db.execute("INSERT OR REPLACE INTO locks VALUES (?1, ?2, ?3)", row)?;
+                Vote::granted()
+            }
+            (Operation::Acquire { fence: None, .. }, _) => Vote::granted(),
+            (Operation::Extend { .. } | Operation::Release { .. }, KeyState::Free) => {
+                Vote::not_held()
+            }
+            (Operation::Extend { ttl }, _) => {
+                let row = (name, now() + ttl.as_millis() as i64);
+                db.execute(
+                    "UPDATE locks SET expires = max(expires, ?2) WHERE name = ?1",
+                    row,
+                )?;
+                Vote::granted()
+            }
+            (Operation::Release { .. }, _) => {
+                db.execute("DELETE FROM locks WHERE name = ?1", [name])?;
+                Vote::granted()
+            }
+            _ => return Ok(None),
+        },
+    ))
 }
 
 /// Reads the state of a lock. Fails if the token is not a BLOB, because then another program has written the row.
@@ -139,8 +151,14 @@ fn now() -> i64 {
 async fn main() -> Result<(), BoxError> {
     // Three files are three nodes. In production, they are on different disks.
     let files = ["a.db", "b.db", "c.db"].map(|name| std::env::temp_dir().join(name));
-    let nodes = files.iter().map(SqliteNode::open).collect::<Result<Vec<_>, _>>()?;
-    let redlock = Redlock::builder().nodes(nodes).node_timeout(Duration::from_secs(2)).build()?;
+    let nodes = files
+        .iter()
+        .map(SqliteNode::open)
+        .collect::<Result<Vec<_>, _>>()?;
+    let redlock = Redlock::builder()
+        .nodes(nodes)
+        .node_timeout(Duration::from_secs(2))
+        .build()?;
 
     let guard = redlock.lock("orders:42").await?;
     println!("locked for at least {:.1?}", guard.remaining());

@@ -33,7 +33,9 @@ impl Versions {
     /// Reads the current value.
     pub(crate) fn read(&self) -> io::Result<Option<Vec<u8>>> {
         loop {
-            let Some(newest) = self.largest(&[VALUE])? else { return Ok(None) };
+            let Some(newest) = self.largest(&[VALUE])? else {
+                return Ok(None);
+            };
             match fs::read(self.path(newest, VALUE)) {
                 Ok(value) => return Ok(Some(value)),
                 // A newer holder has just replaced this version, so look again.
@@ -92,7 +94,11 @@ impl Versions {
     /// Returns an error if a later holder has registered.
     pub(crate) fn check(&self, fence: Fence) -> io::Result<Result<(), StaleFence>> {
         let seen = self.largest(&[HOLDER, VALUE])?.unwrap_or_default();
-        Ok(if seen > fence { Err(StaleFence::new(fence, seen)) } else { Ok(()) })
+        Ok(if seen > fence {
+            Err(StaleFence::new(fence, seen))
+        } else {
+            Ok(())
+        })
     }
 
     /// Removes the files of earlier holders.
@@ -109,15 +115,22 @@ impl Versions {
     fn largest(&self, kinds: &[&str]) -> io::Result<Option<Fence>> {
         let counts = |name: &str| kinds.iter().any(|kind| name.ends_with(kind));
         let names = self.names()?.into_iter();
-        Ok(names.filter(|(name, _)| counts(name)).map(|(_, fence)| fence).max())
+        Ok(names
+            .filter(|(name, _)| counts(name))
+            .map(|(_, fence)| fence)
+            .max())
     }
 
     /// The files of all holders, with their fences.
     fn names(&self) -> io::Result<Vec<(String, Fence)>> {
         let mut names = Vec::new();
         for file in fs::read_dir(&self.folder)? {
-            let Ok(name) = file?.file_name().into_string() else { continue };
-            let number = name.split_once('.').and_then(|(number, _)| number.parse().ok());
+            let Ok(name) = file?.file_name().into_string() else {
+                continue;
+            };
+            let number = name
+                .split_once('.')
+                .and_then(|(number, _)| number.parse().ok());
             if let Some(number) = number {
                 names.push((name, Fence::new(number)));
             }
@@ -135,7 +148,11 @@ const VALUE: &str = "value";
 
 /// Flushes the folder's entries to disk, so that new files survive a crash.
 fn sync(folder: &Path) -> io::Result<()> {
-    if cfg!(unix) { File::open(folder)?.sync_all() } else { Ok(()) }
+    if cfg!(unix) {
+        File::open(folder)?.sync_all()
+    } else {
+        Ok(())
+    }
 }
 
 /// The time is virtual, so the pause of ten seconds takes no time.
@@ -153,7 +170,10 @@ async fn run(report: &Versions) -> Result<(), Box<dyn Error>> {
     let (first_client, second_client) = (client()?, client()?);
 
     // Turn renewal off to simulate a paused process.
-    let lock = first_client.lock("report").ttl(Duration::from_secs(10)).renewal(Renewal::off());
+    let lock = first_client
+        .lock("report")
+        .ttl(Duration::from_secs(10))
+        .renewal(Renewal::off());
     let first_guard = lock.fenced().await?;
     let first_fence = first_guard.fence();
     report.enter(first_fence)??;
@@ -161,8 +181,11 @@ async fn run(report: &Versions) -> Result<(), Box<dyn Error>> {
     first_guard.check()?;
     println!("the first client holds the lock with fence {first_fence}, and is paused");
 
-    let second_guard =
-        second_client.lock("report").fenced().timeout(Duration::from_secs(60)).await?;
+    let second_guard = second_client
+        .lock("report")
+        .fenced()
+        .timeout(Duration::from_secs(60))
+        .await?;
     let second_fence = second_guard.fence();
     println!("the second client holds the lock with fence {second_fence}, and writes");
     let mut pages = report.enter(second_fence)??.unwrap_or_default();
@@ -171,8 +194,14 @@ async fn run(report: &Versions) -> Result<(), Box<dyn Error>> {
 
     println!("the first client continues, and writes");
     let late = report.write(first_fence, b"changed first page")?;
-    println!("    rejected: {}", late.err().ok_or("the late write was accepted")?);
-    println!("result: {}", String::from_utf8(report.read()?.unwrap_or_default())?);
+    println!(
+        "    rejected: {}",
+        late.err().ok_or("the late write was accepted")?
+    );
+    println!(
+        "result: {}",
+        String::from_utf8(report.read()?.unwrap_or_default())?
+    );
     second_guard.release().await;
     Ok(())
 }

@@ -26,7 +26,12 @@ mod value {
         return { ARGV[1], redis.call('HGET', KEYS[1], 'value') }";
 
     fn access(key: &str, fence: Fence) -> Cmd {
-        cmd("EVAL").arg(ACCESS).arg(1).arg(key).arg(fence.get()).to_owned()
+        cmd("EVAL")
+            .arg(ACCESS)
+            .arg(1)
+            .arg(key)
+            .arg(fence.get())
+            .to_owned()
     }
 
     /// Registers the fence of a new holder, and returns the current value.
@@ -56,7 +61,11 @@ mod value {
         (largest, value): (u64, Option<Vec<u8>>),
     ) -> Result<Option<Vec<u8>>, StaleFence> {
         let largest = Fence::new(largest);
-        if largest == fence { Ok(value) } else { Err(StaleFence::new(fence, largest)) }
+        if largest == fence {
+            Ok(value)
+        } else {
+            Err(StaleFence::new(fence, largest))
+        }
     }
 }
 
@@ -73,31 +82,47 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
 
     let url = std::env::args().nth(1).ok_or("usage: fenced_redis URL")?;
-    let mut server = Client::open(url)?.get_multiplexed_async_connection().await?;
+    let mut server = Client::open(url)?
+        .get_multiplexed_async_connection()
+        .await?;
     let key = format!("redlocks:example:{}", std::process::id());
     let nodes = MemoryNode::cluster(3);
     let client = || Redlock::builder().nodes(nodes.clone()).build();
     let (first_client, second_client) = (client()?, client()?);
 
     // Turn renewal off to simulate a paused process.
-    let lock = first_client.lock("cart").ttl(Duration::from_secs(1)).renewal(Renewal::off());
+    let lock = first_client
+        .lock("cart")
+        .ttl(Duration::from_secs(1))
+        .renewal(Renewal::off());
     let first_guard = lock.fenced().await?;
     let first_fence = first_guard.fence();
     enter(&mut server, &key, first_fence).await??;
     write(&mut server, &key, first_fence, b"apples").await??;
     println!("the first client holds the lock with fence {first_fence}, and is paused");
 
-    let second_guard = second_client.lock("cart").fenced().timeout(Duration::from_secs(60)).await?;
+    let second_guard = second_client
+        .lock("cart")
+        .fenced()
+        .timeout(Duration::from_secs(60))
+        .await?;
     let second_fence = second_guard.fence();
     println!("the second client holds the lock with fence {second_fence}, and writes");
-    let mut cart = enter(&mut server, &key, second_fence).await??.unwrap_or_default();
+    let mut cart = enter(&mut server, &key, second_fence)
+        .await??
+        .unwrap_or_default();
     cart.extend_from_slice(b", pears");
     write(&mut server, &key, second_fence, &cart).await??;
 
     println!("the first client continues, and writes");
     let late = write(&mut server, &key, first_fence, b"no apples").await?;
-    println!("    rejected: {}", late.err().ok_or("the late write was accepted")?);
-    let result = enter(&mut server, &key, second_fence).await??.unwrap_or_default();
+    println!(
+        "    rejected: {}",
+        late.err().ok_or("the late write was accepted")?
+    );
+    let result = enter(&mut server, &key, second_fence)
+        .await??
+        .unwrap_or_default();
     println!("result: {}", String::from_utf8(result)?);
     cmd("DEL").arg(&key).exec_async(&mut server).await?;
     second_guard.release().await;

@@ -92,14 +92,20 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let (first_client, second_client) = (client()?, client()?);
 
     // Turn renewal off to simulate a paused process.
-    let lock = first_client.lock("accounts").ttl(Duration::from_secs(10)).renewal(Renewal::off());
+    let lock = first_client
+        .lock("accounts")
+        .ttl(Duration::from_secs(10))
+        .renewal(Renewal::off());
     let first_guard = lock.fenced().await?;
     let first_fence = first_guard.fence();
     first_guard.check()?;
     println!("the first client holds the lock with fence {first_fence}, and is paused");
 
-    let second_guard =
-        second_client.lock("accounts").fenced().timeout(Duration::from_secs(60)).await?;
+    let second_guard = second_client
+        .lock("accounts")
+        .fenced()
+        .timeout(Duration::from_secs(60))
+        .await?;
     let second_fence = second_guard.fence();
     println!("the second client holds the lock with fence {second_fence}, and writes");
     write(&database, 1, "second client", second_fence)??;
@@ -110,7 +116,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
         write(&database, 1, "first client", first_fence)?,
         transfer(&mut database, 100, first_fence)?,
     ] {
-        println!("    rejected: {}", result.err().ok_or("the late write was accepted")?);
+        println!(
+            "    rejected: {}",
+            result.err().ok_or("the late write was accepted")?
+        );
     }
     let text: String = database.query_row("SELECT text FROM documents", [], |row| row.get(0))?;
     let find = "SELECT balance FROM accounts ORDER BY name DESC LIMIT 1";

@@ -21,6 +21,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
         "UPDATE accounts SET balance = 90, fence = ?1 WHERE id = 7 AND fence <= ?1",
         [i64::from(guard.fence())],
     )?;
-    println!("{}", if changed == 1 { "paid" } else { "too late: another process has the lock" });
+    println!(
+        "{}",
+        if changed == 1 {
+            "paid"
+        } else {
+            "too late: another process has the lock"
+        }
+    );
     Ok(())
 }

@@ -19,6 +19,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     // The lease is everything that another process needs. Keep it secret: it can release the lock.
     let lease = redlock.lock("video:7").await?.into_lease();
     let mut worker = Command::new(env::current_exe()?);
-    worker.args(&urls).env("LEASE", serde_json::to_string(&lease)?).status()?;
+    worker
+        .args(&urls)
+        .env("LEASE", serde_json::to_string(&lease)?)
+        .status()?;
     Ok(())
 }

@@ -22,7 +22,10 @@ async fn main() -> Result<(), redlocks::Error> {
 /// Runs only while this process is the leader.
 async fn schedule(term: Term) {
     for job in 1.. {
-        println!("this process is the leader, term {}, job {job}", term.fence());
+        println!(
+            "this process is the leader, term {}, job {job}",
+            term.fence()
+        );
         sleep(Duration::from_secs(1)).await;
     }
 }

@@ -11,7 +11,10 @@ async fn main() -> Result<(), redlocks::Error> {
     let redlock = redlocks::open(std::env::args().skip(1))?;
 
     // `run` drops the job at its next `.await` if the lock is lost.
-    redlock.lock("import").run(async |_lease| import().await).await?;
+    redlock
+        .lock("import")
+        .run(async |_lease| import().await)
+        .await?;
     println!("imported everything");
     Ok(())
 }

@@ -21,7 +21,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     // The label is the part of the name before the colon. The whole name would create too many time series.
     let kind = |resource: &Resource| {
-        resource.as_str().split_once(':').map_or("other", |(kind, _)| kind).to_owned()
+        resource
+            .as_str()
+            .split_once(':')
+            .map_or("other", |(kind, _)| kind)
+            .to_owned()
     };
     let observer = MetricsObserver::new().resource_label(kind);
 
@@ -63,5 +67,6 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 /// The bounds of the histogram buckets in seconds, from a network round trip to a job of a minute.
-const BUCKETS: [f64; 12] =
-    [0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.1, 0.25, 1.0, 5.0, 15.0, 60.0];
+const BUCKETS: [f64; 12] = [
+    0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.1, 0.25, 1.0, 5.0, 15.0, 60.0,
+];

@@ -13,13 +13,18 @@ use redlocks::{
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let url = std::env::args().nth(1).unwrap_or("redis://127.0.0.1:6379".into());
+    let url = std::env::args()
+        .nth(1)
+        .unwrap_or("redis://127.0.0.1:6379".into());
     // Your program already has this connection.
     let manager = ConnectionManager::new(redis::Client::open(url)?).await?;
 
     let node = Node::new(Managed(manager.clone()))?;
     let redlock = Redlock::builder().node(node).build()?;
-    redlock.lock("newsletter").run(async |_lease| println!("sending the newsletter")).await?;
+    redlock
+        .lock("newsletter")
+        .run(async |_lease| println!("sending the newsletter"))
+        .await?;
     Ok(())
 }
 
@@ -33,7 +38,11 @@ impl Connection for Managed {
         for argument in command.arguments() {
             request.arg(argument);
         }
-        request.query_async(&mut self.0.clone()).await.map(value).map_err(client_error)
+        request
+            .query_async(&mut self.0.clone())
+            .await
+            .map(value)
+            .map_err(client_error)
     }
 }
 

@@ -33,7 +33,10 @@ impl ThreadRuntime {
     fn start() -> Arc<Self> {
         let (timers, new) = channel();
         thread::spawn(move || run_timers(&new));
-        Arc::new(Self { origin: Instant::now(), timers })
+        Arc::new(Self {
+            origin: Instant::now(),
+            timers,
+        })
     }
 }
 
@@ -54,7 +57,10 @@ impl Runtime for ThreadRuntime {
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) -> Result<(), NoRuntime> {
-        thread::Builder::new().spawn(|| block_on(task)).map(drop).map_err(|_| NoRuntime)
+        thread::Builder::new()
+            .spawn(|| block_on(task))
+            .map(drop)
+            .map_err(|_| NoRuntime)
     }
 }
 

@@ -10,8 +10,11 @@ use redlocks::Error;
 #[tokio::main]
 async fn main() -> Result<(), Error> {
     let urls: Vec<String> = std::env::args().skip(1).collect();
-    let redlock =
-        if urls.is_empty() { redlocks::testkit::redlock(5) } else { redlocks::open(urls)? };
+    let redlock = if urls.is_empty() {
+        redlocks::testkit::redlock(5)
+    } else {
+        redlocks::open(urls)?
+    };
 
     println!("waiting for the lock");
     let guard = redlock.lock("nightly-report").await?;

@@ -9,9 +9,16 @@ async fn main() -> Result<(), redlocks::Error> {
     let redlock = redlocks::open(std::env::args().skip(1))?;
 
     // The same number on all hosts: the hour for which the job was scheduled.
-    let hour = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / 3600;
+    let hour = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
+        / 3600;
     let report = redlock.once("hourly-report", hour, Duration::from_secs(3600));
-    match report.run(async |_lease| println!("sending the report")).await? {
+    match report
+        .run(async |_lease| println!("sending the report"))
+        .await?
+    {
         Some(()) => println!("done"),
         None => println!("another host has sent the report"),
     }

@@ -42,7 +42,9 @@ async fn lead(term: Term) {
 /// Every process starts each report, and one of them sends it.
 async fn report_every_second(redlock: &Redlock, shutdown: impl Future + Clone) {
     loop {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
         let tick = now.as_secs() + 1;
         select! {
             biased;
@@ -51,7 +53,10 @@ async fn report_every_second(redlock: &Redlock, shutdown: impl Future + Clone) {
         }
         // This is outside of `select!`, so a shutdown does not interrupt a report.
         let report = redlock.once("report", tick, Duration::from_secs(600));
-        if let Err(error) = report.run(async |_lease| println!("sent report {tick}")).await {
+        if let Err(error) = report
+            .run(async |_lease| println!("sent report {tick}"))
+            .await
+        {
             eprintln!("report {tick} has failed: {error}");
         }
     }

@@ -22,7 +22,11 @@ const CLIENTS: usize = 50;
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let urls: Vec<String> = std::env::args().skip(1).collect();
-    let clients = if urls.is_empty() { in_memory()? } else { on_servers(&urls)? };
+    let clients = if urls.is_empty() {
+        in_memory()?
+    } else {
+        on_servers(&urls)?
+    };
     let key = format!("rates:{}", std::process::id());
     // Connect first, like clients that have run for a while.
     for client in &clients {
@@ -33,11 +37,18 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let get_all = async || {
         let start = Instant::now();
-        let all = clients.iter().map(|client| client.rates(&key, &computations));
+        let all = clients
+            .iter()
+            .map(|client| client.rates(&key, &computations));
         let all = try_join_all(all).await?;
-        let fresh =
-            all.iter().filter(|found| !matches!(found.source(), ValueSource::Stale)).count();
-        println!("    {fresh} got a fresh value, {} the stale one", CLIENTS - fresh);
+        let fresh = all
+            .iter()
+            .filter(|found| !matches!(found.source(), ValueSource::Stale))
+            .count();
+        println!(
+            "    {fresh} got a fresh value, {} the stale one",
+            CLIENTS - fresh
+        );
         println!("    after {:?}", start.elapsed());
         Ok::<_, Box<dyn Error>>(())
     };
@@ -80,14 +91,16 @@ impl Client {
         key: &str,
         computations: &watch::Sender<usize>,
     ) -> Result<CachedResult<String>, Box<dyn Error>> {
-        let found = self.redlock.get_or_compute(&*self.cache, key, FRESH).stale_for(STALE).run(
-            async || {
+        let found = self
+            .redlock
+            .get_or_compute(&*self.cache, key, FRESH)
+            .stale_for(STALE)
+            .run(async || {
                 computations.send_modify(|count| *count += 1);
                 let count = *computations.borrow();
                 sleep(Duration::from_millis(500)).await;
                 Ok::<_, String>(format!("rates, computed {count} times"))
-            },
-        );
+            });
         let found = found.await.map_err(|error| error.to_string())?;
         // If the cache does not take the value, the next client computes it again.
         if let ValueSource::Computed(StoreResult::Failed(error)) = found.source() {
@@ -104,7 +117,10 @@ fn in_memory() -> Result<Vec<Client>, Box<dyn Error>> {
     let (nodes, cache) = (MemoryNode::cluster(3), Arc::new(MemoryCache::on_tokio()));
     let client = |_| {
         let redlock = Redlock::builder().nodes(nodes.clone()).build()?;
-        Ok(Client { redlock, cache: Arc::<MemoryCache>::clone(&cache) })
+        Ok(Client {
+            redlock,
+            cache: Arc::<MemoryCache>::clone(&cache),
+        })
     };
     (0..CLIENTS).map(client).collect()
 }
@@ -114,7 +130,10 @@ fn on_servers(urls: &[String]) -> Result<Vec<Client>, Box<dyn Error>> {
 
     let client = |_| {
         let cache = Arc::new(RedisCache::open(&urls[0])?);
-        Ok(Client { redlock: redlocks::open(urls)?, cache })
+        Ok(Client {
+            redlock: redlocks::open(urls)?,
+            cache,
+        })
     };
     (0..CLIENTS).map(client).collect()
 }

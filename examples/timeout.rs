@@ -8,7 +8,11 @@ use std::time::Duration;
 async fn main() -> Result<(), redlocks::Error> {
     let redlock = redlocks::open(std::env::args().skip(1))?;
 
-    match redlock.lock("invoice:42").timeout(Duration::from_secs(5)).await {
+    match redlock
+        .lock("invoice:42")
+        .timeout(Duration::from_secs(5))
+        .await
+    {
         Ok(_guard) => println!("sending the invoice"),
         Err(error) if error.is_contended() => println!("another process is sending it"),
         Err(error) => return Err(error), // for example, Redis does not answer

@@ -12,7 +12,10 @@ async fn clean_up(redlock: &Redlock) -> Result<bool, Error> {
 
 #[tokio::main]
 async fn main() -> Result<(), Error> {
-    println!("cleaned up: {}", clean_up(&redlocks::testkit::redlock(3)).await?);
+    println!(
+        "cleaned up: {}",
+        clean_up(&redlocks::testkit::redlock(3)).await?
+    );
     Ok(())
 }
 

@@ -39,7 +39,10 @@ fn a_waiter_needs_less_than_4_kb() {
     let waiting = allocation_counter::measure(|| {
         tokio.block_on(async {
             for _ in 0..MANY {
-                let mut waiter = redlock.lock("r").timeout(Duration::from_secs(60)).into_future();
+                let mut waiter = redlock
+                    .lock("r")
+                    .timeout(Duration::from_secs(60))
+                    .into_future();
                 assert!(futures::poll!(&mut waiter).is_pending());
                 waiters.push(waiter);
             }
@@ -52,8 +55,17 @@ fn a_waiter_needs_less_than_4_kb() {
 
 /// Three nodes, and a runtime with virtual time. It runs on this thread, because allocations are counted per thread.
 fn setup() -> (Runtime, Redlock) {
-    let tokio = Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    let build = async { Redlock::builder().nodes(MemoryNode::cluster(3)).build().unwrap() };
+    let tokio = Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap();
+    let build = async {
+        Redlock::builder()
+            .nodes(MemoryNode::cluster(3))
+            .build()
+            .unwrap()
+    };
     let redlock = tokio.block_on(build);
     (tokio, redlock)
 }

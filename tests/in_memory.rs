@@ -60,8 +60,17 @@ async fn fencing_tokens_start_from_the_time_of_day() {
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_micros();
     let before = now();
     let redlock = redlocks::memory::builder().build().unwrap();
-    let fence = redlock.lock("account").fenced().await.unwrap().fence().get();
-    assert!((before..now() + 1_000_000).contains(&fence.into()), "{fence}, {before}");
+    let fence = redlock
+        .lock("account")
+        .fenced()
+        .await
+        .unwrap()
+        .fence()
+        .get();
+    assert!(
+        (before..now() + 1_000_000).contains(&fence.into()),
+        "{fence}, {before}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -69,7 +78,10 @@ async fn held_locks_outlive_the_removal_of_expired_ones() {
     let redlock = redlocks::memory::builder().build().unwrap();
     let guard = redlock.lock("held").fenced().await.unwrap();
     abandon_locks(&redlock, 0..600).await;
-    assert_eq!(redlock.inspect("held").await.unwrap().token(), Some(guard.token()));
+    assert_eq!(
+        redlock.inspect("held").await.unwrap().token(),
+        Some(guard.token())
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -77,7 +89,10 @@ async fn another_task_unlocks_by_name_and_token() {
     let redlock = redlocks::memory::builder().build().unwrap();
     let lease = redlock.lock("job").await.unwrap().into_lease();
     let unlock = |token: &[u8]| {
-        let (name, ttl) = (Resource::new("job").unwrap(), Ttl::new(10_000 * MS).unwrap());
+        let (name, ttl) = (
+            Resource::new("job").unwrap(),
+            Ttl::new(10_000 * MS).unwrap(),
+        );
         let lease = Lease::new(name, Token::from_bytes(token).unwrap(), ttl);
         let redlock = redlock.clone();
         tokio::spawn(async move { redlock.release(&lease).await.is_released() })

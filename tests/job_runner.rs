@@ -42,7 +42,10 @@ mod app {
             steps: u32,
             step: impl Fn() -> S,
         ) -> Outcome {
-            let lock = self.redlock.lock(format!("job:{job}")).ttl(Duration::from_secs(5));
+            let lock = self
+                .redlock
+                .lock(format!("job:{job}"))
+                .ttl(Duration::from_secs(5));
             let guard = match lock.try_acquire().await {
                 Ok(Some(guard)) => guard,
                 Ok(None) => return Outcome::Skipped,
@@ -101,7 +104,13 @@ fn runner(sim: &SimRuntime, cluster: &SimCluster, journal: &Journal) -> (Runner,
         .random(Arc::new(SimRandom::new(sim.random().number())))
         .build()
         .unwrap();
-    (Runner { redlock, journal: journal.clone() }, process)
+    (
+        Runner {
+            redlock,
+            journal: journal.clone(),
+        },
+        process,
+    )
 }
 
 #[test]
@@ -117,7 +126,10 @@ fn two_runners_do_a_job_once() {
         // Both may fail if they start at the same time, but only one may succeed.
         assert_ne!(outcomes, (Outcome::Done, Outcome::Done), "seed {seed}");
         let again = sim.block_on(two.run("bill", 3, step));
-        assert!(journal.is_done("bill") && again != Outcome::Lost, "seed {seed}");
+        assert!(
+            journal.is_done("bill") && again != Outcome::Lost,
+            "seed {seed}"
+        );
         assert_eq!(journal.steps(), 3, "seed {seed}");
     }
 }
@@ -154,7 +166,10 @@ fn a_runner_works_without_one_node_but_not_without_a_majority() {
     cluster.nodes()[0].crash();
     assert_eq!(sim.block_on(runner.run("first", 1, step)), Outcome::Done);
     cluster.nodes()[1].hang();
-    assert_eq!(sim.block_on(runner.run("second", 1, step)), Outcome::NoLockService);
+    assert_eq!(
+        sim.block_on(runner.run("second", 1, step)),
+        Outcome::NoLockService
+    );
     assert!(!journal.is_done("second"));
     cluster.heal();
     assert_eq!(sim.block_on(runner.run("second", 1, step)), Outcome::Done);
@@ -178,7 +193,14 @@ fn a_runner_that_was_paused_for_too_long_stops() {
     });
     let outcome = sim.block_on(job).unwrap();
     assert_eq!(outcome, Outcome::Lost);
-    assert_eq!(journal.steps(), 0, "it must notice the loss before it writes");
-    assert_eq!(sim.block_on(other.run("bill", 2, || sim.sleep(SECOND))), Outcome::Done);
+    assert_eq!(
+        journal.steps(),
+        0,
+        "it must notice the loss before it writes"
+    );
+    assert_eq!(
+        sim.block_on(other.run("bill", 2, || sim.sleep(SECOND))),
+        Outcome::Done
+    );
     assert_eq!(journal.steps(), 2);
 }

@@ -6,7 +6,11 @@ use std::{env, path::PathBuf};
 #[must_use]
 pub fn temp_dir() -> PathBuf {
     let memory = PathBuf::from("/dev/shm");
-    if memory.is_dir() { memory } else { env::temp_dir() }
+    if memory.is_dir() {
+        memory
+    } else {
+        env::temp_dir()
+    }
 }
 
 #[cfg(doctest)]

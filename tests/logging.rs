@@ -29,7 +29,10 @@ fn a_lost_lock_is_one_warning() {
         guard.release().await;
     });
     assert_eq!(lines.len(), 1, "{lines:#?}");
-    assert!(lines[0].starts_with(r#"WARN message=lock lost resource="job" token="#), "{lines:?}");
+    assert!(
+        lines[0].starts_with(r#"WARN message=lock lost resource="job" token="#),
+        "{lines:?}"
+    );
 }
 
 #[test]
@@ -56,8 +59,14 @@ fn each_warning_about_a_node_is_logged_once() {
         }
     });
     assert_eq!(lines.len(), 2, "{lines:#?}");
-    assert_eq!(count(&lines, "WARN message=node-1 forgets locks when it restarts"), 1);
-    assert_eq!(count(&lines, "WARN message=node-2 does not report releases"), 1);
+    assert_eq!(
+        count(&lines, "WARN message=node-1 forgets locks when it restarts"),
+        1
+    );
+    assert_eq!(
+        count(&lines, "WARN message=node-2 does not report releases"),
+        1
+    );
 }
 
 #[test]
@@ -92,18 +101,32 @@ fn other_events_are_at_debug_or_below_and_contain_no_token() {
     ] {
         assert!(count(&lines, start) > 0, "no {start}: {lines:#?}");
     }
-    assert_eq!(count(&lines, "DEBUG") + count(&lines, "TRACE"), lines.len(), "{lines:#?}");
-    assert!(!lines.concat().contains(&*token.lock().unwrap()), "{lines:#?}");
+    assert_eq!(
+        count(&lines, "DEBUG") + count(&lines, "TRACE"),
+        lines.len(),
+        "{lines:#?}"
+    );
+    assert!(
+        !lines.concat().contains(&*token.lock().unwrap()),
+        "{lines:#?}"
+    );
 }
 
 #[test]
 fn at_most_sixteen_names_of_a_set_are_logged() {
-    for (names, expected) in [(2, r#"=["job-00", "job-01"] "#), (18, r#""job-15"] and 2 more "#)] {
+    for (names, expected) in [
+        (2, r#"=["job-00", "job-01"] "#),
+        (18, r#""job-15"] and 2 more "#),
+    ] {
         let lines = log(LevelFilter::DEBUG, async |_, redlock| {
             let names = (0..names).map(|number| format!("job-{number:02}"));
             redlock.lock_all(names).await.unwrap().release().await;
         });
-        assert_eq!(lines.iter().filter(|line| line.contains(expected)).count(), 2, "{lines:#?}");
+        assert_eq!(
+            lines.iter().filter(|line| line.contains(expected)).count(),
+            2,
+            "{lines:#?}"
+        );
     }
 }
 
@@ -128,14 +151,25 @@ fn only_the_debug_level_adds_allocations() {
 /// Runs a scenario on three nodes in paused time, and returns its log.
 fn log(level: LevelFilter, scenario: impl AsyncFnOnce(&[MemoryNode], &Redlock)) -> Vec<String> {
     let lines = Lines::default();
-    let subscriber = tracing_subscriber::registry().with(lines.clone()).with(level);
+    let subscriber = tracing_subscriber::registry()
+        .with(lines.clone())
+        .with(level);
     tracing::subscriber::with_default(subscriber, || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
-        runtime.enable_time().start_paused(true).build().unwrap().block_on(async {
-            let nodes = MemoryNode::cluster(3);
-            let redlock = Redlock::builder().nodes(nodes.clone()).ttl(TTL).build().unwrap();
-            scenario(&nodes, &redlock).await;
-        });
+        runtime
+            .enable_time()
+            .start_paused(true)
+            .build()
+            .unwrap()
+            .block_on(async {
+                let nodes = MemoryNode::cluster(3);
+                let redlock = Redlock::builder()
+                    .nodes(nodes.clone())
+                    .ttl(TTL)
+                    .build()
+                    .unwrap();
+                scenario(&nodes, &redlock).await;
+            });
     });
     lines.0.lock().unwrap().clone()
 }

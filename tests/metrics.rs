@@ -13,10 +13,27 @@ fn file(path: &str) -> String {
 
 /// The row of a metric in the table of the documentation.
 fn row(metric: &Metric) -> String {
-    let labels: Vec<_> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
-    let labels = if labels.is_empty() { String::new() } else { format!("{} ", labels.join(", ")) };
-    let Metric { name, kind, meaning, .. } = metric;
-    let unit = if *kind == MetricKind::Histogram { "seconds" } else { "count" };
+    let labels: Vec<_> = metric
+        .labels
+        .iter()
+        .map(|label| format!("`{label}`"))
+        .collect();
+    let labels = if labels.is_empty() {
+        String::new()
+    } else {
+        format!("{} ", labels.join(", "))
+    };
+    let Metric {
+        name,
+        kind,
+        meaning,
+        ..
+    } = metric;
+    let unit = if *kind == MetricKind::Histogram {
+        "seconds"
+    } else {
+        "count"
+    };
     let kind = format!("{kind:?}").to_lowercase();
     format!("| `{name}` | {kind} | {unit} | {labels}| {meaning} |")
 }
@@ -24,7 +41,10 @@ fn row(metric: &Metric) -> String {
 #[test]
 fn the_documentation_lists_all_metrics() {
     let page = file("docs/observing.md");
-    let listed: Vec<_> = page.lines().filter(|line| line.starts_with("| `redlock_")).collect();
+    let listed: Vec<_> = page
+        .lines()
+        .filter(|line| line.starts_with("| `redlock_"))
+        .collect();
     assert_eq!(listed, METRICS.iter().map(row).collect::<Vec<_>>());
 }
 
@@ -69,7 +89,10 @@ fn metric(series: &str) -> Option<(&'static Metric, &str)> {
 fn errors(query: &str) -> Vec<String> {
     let mut errors = Vec::new();
     let mut labels = BTreeSet::new();
-    for series in words(query).iter().filter(|word| word.starts_with("redlock")) {
+    for series in words(query)
+        .iter()
+        .filter(|word| word.starts_with("redlock"))
+    {
         match metric(series) {
             None => errors.push(format!("unknown metric {series}")),
             Some((metric, suffix)) => {
@@ -78,8 +101,10 @@ fn errors(query: &str) -> Vec<String> {
             }
         }
     }
-    let grouped =
-        query.split("by (").skip(1).map(|rest| rest.split(')').next().unwrap_or_default());
+    let grouped = query
+        .split("by (")
+        .skip(1)
+        .map(|rest| rest.split(')').next().unwrap_or_default());
     for label in grouped.flat_map(|list| list.split(',').map(str::trim)) {
         if !labels.contains(label) {
             errors.push(format!("unknown label {label}"));
@@ -105,9 +130,19 @@ fn the_dashboard_uses_all_metrics_and_no_others() {
 
 #[test]
 fn errors_in_queries_are_found() {
-    assert_eq!(errors("sum by (reason) (rate(redlock_losses_total[5m]))"), [""; 0]);
+    assert_eq!(
+        errors("sum by (reason) (rate(redlock_losses_total[5m]))"),
+        [""; 0]
+    );
     assert_eq!(errors("redlock_lost"), ["unknown metric redlock_lost"]);
     assert_eq!(errors("redlock_held_bucket").len(), 1);
-    assert_eq!(errors("redlock_wait_seconds").len(), 1, "the series of a histogram have suffixes");
-    assert_eq!(errors("sum by (kind) (redlock_losses_total)"), ["unknown label kind"]);
+    assert_eq!(
+        errors("redlock_wait_seconds").len(),
+        1,
+        "the series of a histogram have suffixes"
+    );
+    assert_eq!(
+        errors("sum by (kind) (redlock_losses_total)"),
+        ["unknown label kind"]
+    );
 }

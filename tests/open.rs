@@ -25,7 +25,11 @@ fn collections_and_iterators_are_several_servers() {
 
 #[test]
 fn one_invalid_string_is_an_error_without_its_password() {
-    for url in ["", "redis://:secret@a:port", "redis://:secret@a:1,redis://:secret@b:1"] {
+    for url in [
+        "",
+        "redis://:secret@a:port",
+        "redis://:secret@a:1,redis://:secret@b:1",
+    ] {
         let error = redlocks::open(url).unwrap_err();
         assert!(matches!(error, Error::Config(_)), "{error}");
         assert!(!error.to_string().contains("secret"), "{error}");

@@ -27,7 +27,9 @@ const SECRET: &str = "0123456789abcdef0123456789abcdeffedcba98";
 ///
 /// In an error, `@` stands for the token of the command.
 pub fn replies(input: &[u8]) {
-    let Some((call, bytes)) = input.split_first() else { return };
+    let Some((call, bytes)) = input.split_first() else {
+        return;
+    };
     if contains_secret(input) {
         return;
     }
@@ -36,8 +38,14 @@ pub fn replies(input: &[u8]) {
     let mut replies = replies.into_iter();
     let info = replies.next();
     let node = fake_node(Vec::new(), move |command| {
-        let reply = if command.name() == "INFO" { info.clone() } else { replies.next() };
-        let has_token = command.arguments().any(|argument| argument == SECRET.as_bytes());
+        let reply = if command.name() == "INFO" {
+            info.clone()
+        } else {
+            replies.next()
+        };
+        let has_token = command
+            .arguments()
+            .any(|argument| argument == SECRET.as_bytes());
         let reply = reply.ok_or_else(|| ClientError::closed("no more replies"))?;
         answer(reply, if has_token { SECRET } else { "" })
     });
@@ -59,7 +67,10 @@ pub fn replies(input: &[u8]) {
             b'i' => check_error(redlock.is_locked("r").await),
             b'l' => redlock.list("").unwrap().map(check_error).collect().await,
             b'm' => check_error(redlock.lock_all(["r", "s"]).await),
-            b'r' => check_error(node.call(&request(Operation::Release { notify: true })).await),
+            b'r' => check_error(
+                node.call(&request(Operation::Release { notify: true }))
+                    .await,
+            ),
             b'w' => check_error(redlock.lock("r").await),
             b'x' => check_error(redlock.reset("r").await),
             _ => {}
@@ -77,21 +88,33 @@ pub fn notifications(input: &[u8]) {
         if command.name() == "SET" {
             return Ok(Value::Nil);
         }
-        Ok(Value::Array(vec![Value::Int(0), Value::Bytes(SECRET.into()), Value::Int(60_000)]))
+        Ok(Value::Array(vec![
+            Value::Int(0),
+            Value::Bytes(SECRET.into()),
+            Value::Int(60_000),
+        ]))
     });
     run(async { assert!(redlock(node).lock("r").await.unwrap_err().is_contended()) });
     let attempts = attempts.load(Ordering::Relaxed);
     // Each notification may cause one attempt.
-    assert!(attempts <= 220, "{attempts} commands after 200 false notifications");
+    assert!(
+        attempts <= 220,
+        "{attempts} commands after 200 false notifications"
+    );
 }
 
 /// The input is a URL, and then the password of a URL. Neither labels nor errors may show a password.
 pub fn urls(input: &[u8]) {
-    let Ok(text) = str::from_utf8(input) else { return };
+    let Ok(text) = str::from_utf8(input) else {
+        return;
+    };
     if contains_secret(input) {
         return;
     }
-    for url in [text.to_owned(), format!("redis://user:{SECRET}{text}{SECRET}@host")] {
+    for url in [
+        text.to_owned(),
+        format!("redis://user:{SECRET}{text}{SECRET}@host"),
+    ] {
         let url = ServerUrl::parse(&url);
         check_text(&format!("{url:?}"));
         check_error(url);
@@ -102,7 +125,9 @@ pub fn urls(input: &[u8]) {
 
 /// The input is a lease in JSON, for a node that grants everything. Its TTL and fencing token must have limits.
 pub fn leases(input: &[u8]) {
-    let Ok(lease) = serde_json::from_slice::<Lease>(input) else { return };
+    let Ok(lease) = serde_json::from_slice::<Lease>(input) else {
+        return;
+    };
     let json = serde_json::to_string(&lease).unwrap();
     assert_eq!(serde_json::from_str::<Lease>(&json).unwrap(), lease);
     // Counters follow the clock, which reaches this number in the year 2112.
@@ -110,9 +135,15 @@ pub fn leases(input: &[u8]) {
     run(async {
         let redlock = redlock(fake_node(Vec::new(), |_| Ok(Value::ok())));
         if let Ok(guard) = redlock.adopt(&lease).await {
-            assert!(is_usable && guard.remaining() <= 24 * 3600 * SECOND, "adopted {json}");
+            assert!(
+                is_usable && guard.remaining() <= 24 * 3600 * SECOND,
+                "adopted {json}"
+            );
         }
-        assert!(redlock.extend(&lease, SECOND).await.is_err() || is_usable, "extended {json}");
+        assert!(
+            redlock.extend(&lease, SECOND).await.is_err() || is_usable,
+            "extended {json}"
+        );
         redlock.release(&lease).await;
     });
 }
@@ -120,7 +151,10 @@ pub fn leases(input: &[u8]) {
 /// The input is the cursor of a caller, a line feed, and the cursor that the server always returns. The listing must end.
 pub fn cursors(input: &[u8]) {
     let mut lines = input.splitn(2, |byte| *byte == b'\n').map(<[u8]>::to_vec);
-    let mut cursor = lines.next().filter(|line| !line.is_empty()).map(Cursor::new);
+    let mut cursor = lines
+        .next()
+        .filter(|line| !line.is_empty())
+        .map(Cursor::new);
     let page = Value::Array(lines.map(Value::Bytes).collect());
     let node = fake_node(Vec::new(), move |_| Ok(page.clone()));
     run(async {
@@ -140,12 +174,16 @@ fn answer(reply: redis::Value, token: &str) -> Answer {
         redis::Value::Okay => Value::ok(),
         redis::Value::Int(number) => Value::Int(number),
         redis::Value::BulkString(bytes) => Value::Bytes(bytes),
-        redis::Value::Array(all) => {
-            Value::Array(all.into_iter().map(|it| answer(it, token)).collect::<Result<_, _>>()?)
-        }
+        redis::Value::Array(all) => Value::Array(
+            all.into_iter()
+                .map(|it| answer(it, token))
+                .collect::<Result<_, _>>()?,
+        ),
         redis::Value::ServerError(error) => {
             let text = format!("{} {}", error.code(), error.details().unwrap_or_default());
-            return Err(ClientError::Server(ServerError::new(&text.replace('@', token))));
+            return Err(ClientError::Server(ServerError::new(
+                &text.replace('@', token),
+            )));
         }
         _ => Value::Other,
     })
@@ -153,7 +191,10 @@ fn answer(reply: redis::Value, token: &str) -> Answer {
 
 /// The fuzzer learns the secret from comparisons. If it is part of the input, showing it is no leak.
 fn contains_secret(input: &[u8]) -> bool {
-    SECRET.as_bytes().chunks(8).any(|part| input.windows(8).any(|window| window == part))
+    SECRET
+        .as_bytes()
+        .chunks(8)
+        .any(|part| input.windows(8).any(|window| window == part))
 }
 
 fn check_error<T>(result: Result<T, impl Display>) {
@@ -166,17 +207,27 @@ fn check_error<T>(result: Result<T, impl Display>) {
 
 fn check_text(text: &str) {
     assert!(!text.contains(SECRET), "a secret: {text:?}");
-    assert!(!text.contains(char::is_control), "a control character: {text:?}");
+    assert!(
+        !text.contains(char::is_control),
+        "a control character: {text:?}"
+    );
 }
 
 fn redlock(node: FakeNode) -> Redlock {
-    Redlock::builder().node(node).timeout(SECOND).build().unwrap()
+    Redlock::builder()
+        .node(node)
+        .timeout(SECOND)
+        .build()
+        .unwrap()
 }
 
 /// Runs calls in virtual time. They must end within a minute.
 fn run(calls: impl Future<Output = ()>) {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build().unwrap();
-    runtime
-        .block_on(async { tokio::time::timeout(60 * SECOND, calls).await.expect("a call hangs") });
+    runtime.block_on(async {
+        tokio::time::timeout(60 * SECOND, calls)
+            .await
+            .expect("a call hangs")
+    });
 }

@@ -22,7 +22,10 @@ pub fn fake_node(
     messages: Vec<Vec<u8>>,
     answer: impl FnMut(&Command<'_>) -> Answer + Send + 'static,
 ) -> FakeNode {
-    let client = FakeClient { answer: Arc::new(Mutex::new(answer)), messages };
+    let client = FakeClient {
+        answer: Arc::new(Mutex::new(answer)),
+        messages,
+    };
     let connector: SharedConnector<FakeClient> = Arc::new(client);
     Node::new(connector).unwrap()
 }
@@ -45,7 +48,10 @@ impl Connector<Self> for FakeClient {
 
     async fn subscriber(&self, _: Duration) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
         let messages = self.messages.clone().into_iter();
-        Ok(Opened::new(Box::new(FakeSubscriber { channel: String::new(), messages })))
+        Ok(Opened::new(Box::new(FakeSubscriber {
+            channel: String::new(),
+            messages,
+        })))
     }
 
     fn can_subscribe(&self) -> bool {
@@ -56,7 +62,11 @@ impl Connector<Self> for FakeClient {
 impl Connection for FakeClient {
     async fn send(&self, command: &Command<'_>) -> Answer {
         let loads_script = command.name() == "SCRIPT" || command.routing_key() == "redlocks:check";
-        if loads_script { Ok(Value::Nil) } else { self.answer.lock().unwrap()(command) }
+        if loads_script {
+            Ok(Value::Nil)
+        } else {
+            self.answer.lock().unwrap()(command)
+        }
     }
 }
 
@@ -85,7 +95,12 @@ impl Subscriber for FakeSubscriber {
 
     async fn next(&mut self) -> SubscriberEvent {
         tokio::time::sleep(Duration::from_millis(1)).await;
-        let Some(payload) = self.messages.next() else { return pending().await };
-        SubscriberEvent::Message { channel: self.channel.clone(), payload }
+        let Some(payload) = self.messages.next() else {
+            return pending().await;
+        };
+        SubscriberEvent::Message {
+            channel: self.channel.clone(),
+            payload,
+        }
     }
 }

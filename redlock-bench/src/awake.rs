@@ -19,7 +19,10 @@ impl Awake {
         let mut awake = Self(Vec::new());
         for _ in 0..thread::available_parallelism()?.get() {
             // The child ends when its input closes, even if this process is killed.
-            let child = Command::new(env::current_exe()?).arg("spin").stdin(Stdio::piped()).spawn();
+            let child = Command::new(env::current_exe()?)
+                .arg("spin")
+                .stdin(Stdio::piped())
+                .spawn();
             awake.0.push(child?);
         }
         Ok(awake)

@@ -53,7 +53,14 @@ impl<'a> Case<'a> {
         let worker = Worker::start(other, kind, &servers.urls(), threads)
             .map_err(|failure| format!("{}: {failure}", kind.name()))?;
         let other = other.map(Path::to_owned);
-        Ok(Self { kind, other, threads, servers, worker, rounds: Vec::new() })
+        Ok(Self {
+            kind,
+            other,
+            threads,
+            servers,
+            worker,
+            rounds: Vec::new(),
+        })
     }
 
     /// Replaces the client's process, and keeps the measurements.
@@ -65,7 +72,10 @@ impl<'a> Case<'a> {
 
     /// Measures one load. The processor time of `counted` servers is measured too.
     pub(crate) fn measure(&mut self, load: Load, counted: &[Server]) -> Result<(), Failure> {
-        let mut same = self.rounds.iter().filter(|(other, _)| other.tasks == load.tasks);
+        let mut same = self
+            .rounds
+            .iter()
+            .filter(|(other, _)| other.tasks == load.tasks);
         if same.any(|(_, round)| round.stuck > 0 && round.rate == 0.0) {
             // The client would be stuck again.
             return Ok(());
@@ -73,7 +83,8 @@ impl<'a> Case<'a> {
         let before = cpu_time(counted)?;
         let result: LoadResult = self.worker.ask(&Request::Load(load))?;
         let server_cpu = cpu_time(counted)?.saturating_sub(before);
-        self.rounds.push((load, Round::new(load, result, server_cpu)));
+        self.rounds
+            .push((load, Round::new(load, result, server_cpu)));
         Ok(())
     }
 
@@ -117,7 +128,9 @@ pub(crate) fn run_rounds<C>(
     let mut order: Vec<_> = (0..cases.len()).collect();
     for _ in 0..rounds {
         order.shuffle(&mut rand::rng());
-        order.iter().try_for_each(|&index| measure(&mut cases[index]))?;
+        order
+            .iter()
+            .try_for_each(|&index| measure(&mut cases[index]))?;
     }
     Ok(())
 }

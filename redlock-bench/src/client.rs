@@ -87,7 +87,10 @@ impl ClientKind {
 
     /// The clients that can be measured with Redis servers.
     pub(crate) fn for_redis() -> impl Iterator<Item = Self> {
-        Self::value_variants().iter().copied().filter(|kind| *kind != Self::Postgres)
+        Self::value_variants()
+            .iter()
+            .copied()
+            .filter(|kind| *kind != Self::Postgres)
     }
 
     /// The name in tables.
@@ -116,7 +119,10 @@ impl ClientKind {
 
     /// Whether this is `redlocks` with one of its Redis clients.
     pub(crate) const fn is_redlocks_on_servers(self) -> bool {
-        matches!(self, Self::Redlocks | Self::RedlocksFred | Self::RedlocksDeadpool)
+        matches!(
+            self,
+            Self::Redlocks | Self::RedlocksFred | Self::RedlocksDeadpool
+        )
     }
 
     /// Creates a client for the servers with these URLs.

@@ -29,7 +29,9 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
     let mut cases: Vec<_> = sets
         .iter()
         .flat_map(|servers| {
-            ClientKind::WAITING.iter().map(move |kind| (servers, *kind, Vec::new()))
+            ClientKind::WAITING
+                .iter()
+                .map(move |kind| (servers, *kind, Vec::new()))
         })
         .collect();
     run_rounds(&mut cases, rounds, |(servers, kind, results)| {
@@ -103,15 +105,26 @@ impl Contest {
     /// A contest that starts shortly after this call, and lasts for `length`.
     pub(crate) fn new(resource: String, tasks: usize, hold: Duration, length: Duration) -> Self {
         let from = Instant::now().after(START);
-        Self { resource, tasks, hold, from, until: from.after(length) }
+        Self {
+            resource,
+            tasks,
+            hold,
+            from,
+            until: from.after(length),
+        }
     }
 
     /// Sends the contest to these workers, and waits until it has ended.
     pub(crate) fn measure(self, workers: &mut [Worker]) -> Result<ContestResult, Failure> {
         let end = self.until;
         let request = Request::Contend(self);
-        workers.iter_mut().try_for_each(|worker| worker.send(&request))?;
-        let attempts = workers.iter().map(Worker::receive).collect::<Result<Vec<_>, _>>()?;
+        workers
+            .iter_mut()
+            .try_for_each(|worker| worker.send(&request))?;
+        let attempts = workers
+            .iter()
+            .map(Worker::receive)
+            .collect::<Result<Vec<_>, _>>()?;
         Ok(ContestResult::of(&attempts, end))
     }
 
@@ -135,7 +148,10 @@ impl Contest {
             }
             // If the contest ends, this drops the acquire, which then cleans up in the background.
             let Ok(acquired) = timeout(left, client.acquire(&self.resource)).await else {
-                attempts.push(Attempt { started, held: None });
+                attempts.push(Attempt {
+                    started,
+                    held: None,
+                });
                 return Ok(attempts);
             };
             let lock = acquired?;
@@ -143,7 +159,10 @@ impl Contest {
             // In another thread, because a sleep of a millisecond with tokio can take two. A busy loop would take a
             // processor from the waiting processes.
             spawn_blocking(move || thread::sleep(hold)).await?;
-            attempts.push(Attempt { started, held: Some((from, Instant::now())) });
+            attempts.push(Attempt {
+                started,
+                held: Some((from, Instant::now())),
+            });
             lock.release().await;
         }
     }
@@ -176,7 +195,9 @@ impl ContestResult {
         }
         holds.sort_unstable();
         let mut by_process = vec![0; attempts.len()];
-        holds.iter().for_each(|(.., process)| by_process[*process] += 1);
+        holds
+            .iter()
+            .for_each(|(.., process)| by_process[*process] += 1);
         let pairs = || holds.iter().zip(holds.iter().skip(1));
         Self {
             waits: attempts.iter().flatten().map(wait).collect(),
@@ -193,7 +214,10 @@ impl ContestResult {
     /// The share of each process. A fair share is 1.
     fn shares(&self) -> Series {
         let fair = self.acquired() / self.by_process.len() as f64;
-        self.by_process.iter().map(|count| f64::from(*count) / fair).collect()
+        self.by_process
+            .iter()
+            .map(|count| f64::from(*count) / fair)
+            .collect()
     }
 }
 
@@ -209,24 +233,42 @@ mod tests {
 
     fn attempt(started: u64, from: u64, until: u64) -> Attempt {
         let at = Instant::at_millis;
-        Attempt { started: at(started), held: Some((at(from), at(until))) }
+        Attempt {
+            started: at(started),
+            held: Some((at(from), at(until))),
+        }
     }
 
     #[test]
     fn the_result_of_a_contest_follows_from_the_attempts() {
         let one = vec![attempt(0, 1, 2), attempt(2, 3, 4), attempt(4, 5, 6)];
-        let other = vec![attempt(0, 7, 9), Attempt { started: Instant::at_millis(9), held: None }];
+        let other = vec![
+            attempt(0, 7, 9),
+            Attempt {
+                started: Instant::at_millis(9),
+                held: None,
+            },
+        ];
         let result = ContestResult::of(&[one, other], Instant::at_millis(10));
-        assert_eq!((result.by_process.as_slice(), result.overlaps), (&[3, 1][..], 0));
+        assert_eq!(
+            (result.by_process.as_slice(), result.overlaps),
+            (&[3, 1][..], 0)
+        );
         assert_eq!(result.back, 2, "two of three handoffs");
         let shares = result.shares();
         assert_eq!((shares.quantile(0.0), shares.quantile(1.0)), (0.5, 1.5));
-        assert_eq!((result.waits.median(), result.waits.quantile(1.0)), (1.0, 7.0));
+        assert_eq!(
+            (result.waits.median(), result.waits.quantile(1.0)),
+            (1.0, 7.0)
+        );
     }
 
     #[test]
     fn two_holders_at_the_same_time_are_detected() {
         let attempts = [vec![attempt(0, 1, 4)], vec![attempt(0, 3, 5)]];
-        assert_eq!(ContestResult::of(&attempts, Instant::at_millis(10)).overlaps, 1);
+        assert_eq!(
+            ContestResult::of(&attempts, Instant::at_millis(10)).overlaps,
+            1
+        );
     }
 }

@@ -21,7 +21,10 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
     let mut cases = Vec::new();
     for kind in ClientKind::for_redis() {
         // Nodes in memory have no server that could fail.
-        if !matches!(kind, ClientKind::RedlocksMemory | ClientKind::RedlocksPolling) {
+        if !matches!(
+            kind,
+            ClientKind::RedlocksMemory | ClientKind::RedlocksPolling
+        ) {
             for servers in &sets {
                 cases.push(Case::start(kind, None, servers, settings.threads)?);
             }
@@ -34,9 +37,22 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
     run_rounds(&mut cases, rounds, |case| case.measure(LOAD, &[]))?;
 
     let mut report = Report::new("One server of five that fails", &machine);
-    let columns =
-        ["", "healthy", "one hangs", "×", "p99", "failed", "one ended", "×", "p99", "failed"];
-    let mut table = Table::new("A pair on five servers: medians (and quartiles), µs", &columns);
+    let columns = [
+        "",
+        "healthy",
+        "one hangs",
+        "×",
+        "p99",
+        "failed",
+        "one ended",
+        "×",
+        "p99",
+        "failed",
+    ];
+    let mut table = Table::new(
+        "A pair on five servers: medians (and quartiles), µs",
+        &columns,
+    );
     for of_kind in cases.chunks_exact(sets.len()) {
         let healthy = of_kind[0].series(1, |round| round.latency);
         let name = of_kind[0].kind.name();
@@ -57,4 +73,8 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
     Ok(report)
 }
 
-const LOAD: Load = Load { tasks: 1, ramp: Duration::ZERO, window: Duration::from_millis(100) };
+const LOAD: Load = Load {
+    tasks: 1,
+    ramp: Duration::ZERO,
+    window: Duration::from_millis(100),
+};

@@ -36,13 +36,25 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
     }
     run_rounds(&mut cases, rounds, |case| case.measure(handoffs))?;
 
-    let mut report = Report::new("From a release to the next acquire in another process", &machine);
-    let columns = ["", "median", "p99", "longest", "pair without contention", "median in pairs"];
+    let mut report = Report::new(
+        "From a release to the next acquire in another process",
+        &machine,
+    );
+    let columns = [
+        "",
+        "median",
+        "p99",
+        "longest",
+        "pair without contention",
+        "median in pairs",
+    ];
     let mut table = Table::new("Medians (and quartiles), µs", &columns);
     for case in cases {
         let name = format!("{} × {}", case.servers, case.kind.name());
-        let (handoffs, pairs): (Series, Series) =
-            (case.handoffs.into_iter().collect(), case.pairs.into_iter().collect());
+        let (handoffs, pairs): (Series, Series) = (
+            case.handoffs.into_iter().collect(),
+            case.pairs.into_iter().collect(),
+        );
         let in_pairs = handoffs.median() / pairs.median();
         table.row([
             name,
@@ -78,7 +90,9 @@ impl HandoffCase {
             // The others poll.
             _ => (handoffs / 10, LONGEST_POLL),
         };
-        let acquire = Request::Acquire { resource: "handed on".to_owned() };
+        let acquire = Request::Acquire {
+            resource: "handed on".to_owned(),
+        };
         self.holder.ask::<Instant>(&acquire)?;
         for _ in 0..handoffs {
             self.waiter.send(&acquire)?;
@@ -94,7 +108,11 @@ impl HandoffCase {
     }
 }
 
-const LOAD: Load = Load { tasks: 1, ramp: Duration::ZERO, window: Duration::from_millis(50) };
+const LOAD: Load = Load {
+    tasks: 1,
+    ramp: Duration::ZERO,
+    window: Duration::from_millis(50),
+};
 const SETTLE: Duration = Duration::from_millis(5);
 const PAUSES: Duration = Duration::from_millis(10);
 const LONGEST_POLL: Duration = Duration::from_millis(200);

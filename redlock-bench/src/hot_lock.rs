@@ -64,13 +64,23 @@ impl HotLockCase {
     fn redlocks(servers: &Servers) -> Self {
         let kind = ClientKind::Redlocks;
         let name = format!("{} × {}", servers.len(), kind.name());
-        Self { name, kind, urls: servers.urls(), rounds: Vec::new() }
+        Self {
+            name,
+            kind,
+            urls: servers.urls(),
+            rounds: Vec::new(),
+        }
     }
 
     fn postgres(server: &PostgresServer) -> Result<Self, Failure> {
         let kind = ClientKind::Postgres;
         let name = format!("{}, version {}", kind.name(), server.major_version()?);
-        Ok(Self { name, kind, urls: vec![server.url()], rounds: Vec::new() })
+        Ok(Self {
+            name,
+            kind,
+            urls: vec![server.url()],
+            rounds: Vec::new(),
+        })
     }
 
     fn measure(&mut self, length: Duration, settings: &Settings) -> Result<(), Failure> {
@@ -111,5 +121,11 @@ impl HotLockCase {
 
 const CLIENTS: usize = 32;
 const HOLD: Duration = Duration::from_millis(2);
-const COLUMNS: [&str; 6] =
-    ["", "locks per second", "relative to PostgreSQL", "median wait", "p99", "p99 / median"];
+const COLUMNS: [&str; 6] = [
+    "",
+    "locks per second",
+    "relative to PostgreSQL",
+    "median wait",
+    "p99",
+    "p99 / median",
+];

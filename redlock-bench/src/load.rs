@@ -103,7 +103,10 @@ async fn run_task(
 fn cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     // It starts at zero, so no part is negative.
-    Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32)
+    Duration::new(
+        time.tv_sec.unsigned_abs(),
+        time.tv_nsec.unsigned_abs() as u32,
+    )
 }
 
 /// A task that has not ended this long after the window is stuck.
@@ -117,14 +120,31 @@ mod tests {
     #[test]
     fn a_load_counts_the_pairs_of_its_tasks() {
         let ms = Duration::from_millis;
-        let load = Load { tasks: 2, ramp: ms(20), window: ms(100) };
+        let load = Load {
+            tasks: 2,
+            ramp: ms(20),
+            window: ms(100),
+        };
         let runtime = runtime(std::num::NonZeroUsize::MIN).unwrap();
         let result = runtime.block_on(async {
-            let client = ClientKind::RedlocksMemory.connect(&["one".to_owned()]).await.unwrap();
+            let client = ClientKind::RedlocksMemory
+                .connect(&["one".to_owned()])
+                .await
+                .unwrap();
             load.run(&client.into()).await.unwrap()
         });
-        let LoadResult { pairs, ended, all, failed, stuck, cpu } = result;
-        assert!(0 < ended && ended < all && pairs.len() < all as usize, "{ended} of {all}");
+        let LoadResult {
+            pairs,
+            ended,
+            all,
+            failed,
+            stuck,
+            cpu,
+        } = result;
+        assert!(
+            0 < ended && ended < all && pairs.len() < all as usize,
+            "{ended} of {all}"
+        );
         assert!(pairs.iter().sum::<Duration>() <= ms(2 * 100 + 100));
         assert_eq!((failed, stuck), (0, 0));
         assert!(cpu > Duration::ZERO);

@@ -8,23 +8,34 @@ use crate::Failure;
 pub(crate) fn describe(server: &Server) -> Result<String, Failure> {
     let info: String = server.cmd(&["INFO", "server"])?;
     let field = |name: &str| {
-        info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':').map(str::trim))
+        info.lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(':').map(str::trim))
     };
     let server = match (field("valkey_version"), field("redis_version")) {
         (Some(version), _) => format!("Valkey {version}"),
         (None, version) => format!("Redis {}", version.unwrap_or("of an unknown version")),
     };
     let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let model = cpuinfo.lines().find_map(|line| line.strip_prefix("model name"));
-    let model = model.map_or("an unknown processor", |rest| rest.trim_matches([' ', '\t', ':']));
+    let model = cpuinfo
+        .lines()
+        .find_map(|line| line.strip_prefix("model name"));
+    let model = model.map_or("an unknown processor", |rest| {
+        rest.trim_matches([' ', '\t', ':'])
+    });
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let versions: Vec<_> = CLIENTS
         .iter()
         .flat_map(|name| versions(LOCK, name).map(move |version| format!("{name} {version}")))
         .collect();
-    let warning = if cfg!(debug_assertions) { " **Run it with `--release`.**" } else { "" };
+    let warning = if cfg!(debug_assertions) {
+        " **Run it with `--release`.**"
+    } else {
+        ""
+    };
     let (load, versions) = (load(), versions.join(", "));
-    Ok(format!("{cores} cores of {model}; {server}; {versions}; load before: {load}.{warning}"))
+    Ok(format!(
+        "{cores} cores of {model}; {server}; {versions}; load before: {load}.{warning}"
+    ))
 }
 
 /// The load average of the last minute.
@@ -37,9 +48,17 @@ fn load() -> String {
 fn versions<'a>(lock: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
     lock.split("[[package]]").filter_map(move |package| {
         let mut lines = package.lines().skip(1);
-        let mut field =
-            |field| lines.next()?.strip_prefix(field).map(|value| value.trim_matches('"'));
-        if field("name = ")? == name { field("version = ") } else { None }
+        let mut field = |field| {
+            lines
+                .next()?
+                .strip_prefix(field)
+                .map(|value| value.trim_matches('"'))
+        };
+        if field("name = ")? == name {
+            field("version = ")
+        } else {
+            None
+        }
     })
 }
 

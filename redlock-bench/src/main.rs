@@ -86,7 +86,12 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(Cli { benchmark, settings }: Cli) -> Result<(), Failure> {
+fn run(
+    Cli {
+        benchmark,
+        settings,
+    }: Cli,
+) -> Result<(), Failure> {
     let _awake = settings.awake.then(Awake::start).transpose()?;
     let report = match benchmark {
         Benchmark::Pairs { selection, other } => pairs::measure(&selection, other, &settings),

@@ -38,23 +38,37 @@ pub(crate) fn measure(
     settings: &Settings,
 ) -> Result<Report, Failure> {
     let kinds = match selection.clients.as_slice() {
-        [] => ClientKind::for_redis().filter(|kind| *kind != ClientKind::RedlocksPolling).collect(),
+        [] => ClientKind::for_redis()
+            .filter(|kind| *kind != ClientKind::RedlocksPolling)
+            .collect(),
         clients => clients.to_vec(),
     };
     let servers = selection.servers.iter().map(|&count| Servers::start(count));
     let servers = servers.collect::<Result<Vec<_>, _>>()?;
-    let first = servers.first().and_then(|servers| servers.first()).ok_or("there is no server")?;
+    let first = servers
+        .first()
+        .and_then(|servers| servers.first())
+        .ok_or("there is no server")?;
     let machine = machine::describe(first)?;
     let mut cases = Vec::new();
     for servers in &servers {
         for &kind in &kinds {
             cases.push(Case::start(kind, None, servers, settings.threads)?);
             if other.is_some() && kind.is_redlocks_on_servers() {
-                cases.push(Case::start(kind, other.as_deref(), servers, settings.threads)?);
+                cases.push(Case::start(
+                    kind,
+                    other.as_deref(),
+                    servers,
+                    settings.threads,
+                )?);
             }
         }
     }
-    let (rounds, repetitions) = if settings.quick { (2, 1) } else { (selection.rounds, 10) };
+    let (rounds, repetitions) = if settings.quick {
+        (2, 1)
+    } else {
+        (selection.rounds, 10)
+    };
     for cases in cases.chunk_by_mut(|one, other| one.servers.len() == other.servers.len()) {
         for &tasks in &selection.tasks {
             let measure = |case: &mut Case<'_>| case.measure(load(tasks), case.servers);
@@ -86,11 +100,19 @@ pub(crate) fn measure(
 
 fn load(tasks: usize) -> Load {
     let (ramp, window) = if tasks == 1 { (2, 20) } else { (120, 350) };
-    Load { tasks, ramp: Duration::from_millis(ramp), window: Duration::from_millis(window) }
+    Load {
+        tasks,
+        ramp: Duration::from_millis(ramp),
+        window: Duration::from_millis(window),
+    }
 }
 
 fn name(case: &Case<'_>) -> String {
-    let other = if case.other.is_some() { ", other build" } else { "" };
+    let other = if case.other.is_some() {
+        ", other build"
+    } else {
+        ""
+    };
     format!("{}{other}", case.kind.name())
 }
 
@@ -100,7 +122,9 @@ fn with_client<'a, 'b>(
     case: &Case<'b>,
     cases: &'a [Case<'b>],
 ) -> Option<&'a Case<'b>> {
-    let mut others = cases.iter().filter(|other| other.servers.len() == case.servers.len());
+    let mut others = cases
+        .iter()
+        .filter(|other| other.servers.len() == case.servers.len());
     others.find(|case| case.kind == kind && case.other.is_none())
 }
 
@@ -114,7 +138,10 @@ fn over_raw(
     let raw = with_client(ClientKind::Raw, case, cases);
     raw.map_or_else(
         || [f64::NAN].into_iter().collect(),
-        |raw| case.series(tasks, &figure).over(&raw.series(tasks, &figure)),
+        |raw| {
+            case.series(tasks, &figure)
+                .over(&raw.series(tasks, &figure))
+        },
     )
 }
 
@@ -133,11 +160,16 @@ fn overview(selection: &Selection, cases: &[Case<'_>]) -> Table {
         }
     }
     let mut table = Table::new("Overview: medians, raw loop over redis-rs = 1", &columns);
-    let of_first = cases.iter().filter(|case| case.servers.len() == cases[0].servers.len());
+    let of_first = cases
+        .iter()
+        .filter(|case| case.servers.len() == cases[0].servers.len());
     for first in of_first {
         let is_same = |case: &&Case<'_>| case.kind == first.kind && case.other == first.other;
         let cell = |figure: &dyn Fn(&Case<'_>) -> f64| {
-            let figures = cases.iter().filter(is_same).map(|case| number(figure(case)));
+            let figures = cases
+                .iter()
+                .filter(is_same)
+                .map(|case| number(figure(case)));
             figures.collect::<Vec<_>>().join(" / ")
         };
         let mut row = vec![name(first)];

@@ -27,11 +27,18 @@ pub(crate) struct PostgresServer {
 impl PostgresServer {
     /// Starts a server, and waits until it accepts connections. Returns `None` if PostgreSQL is not installed.
     pub(crate) fn start() -> Result<Option<Self>, Failure> {
-        let Some(programs) = find_programs() else { return Ok(None) };
+        let Some(programs) = find_programs() else {
+            return Ok(None);
+        };
         let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
         let data = env::temp_dir().join(format!("redlocks-postgres-{}", process::id()));
         fs::create_dir(&data)?;
-        let mut server = Self { programs, data, port, process: None };
+        let mut server = Self {
+            programs,
+            data,
+            port,
+            process: None,
+        };
         server.create_database()?;
         server.launch()?;
         Ok(Some(server))
@@ -42,14 +49,21 @@ impl PostgresServer {
     }
 
     pub(crate) fn major_version(&self) -> Result<String, Failure> {
-        Ok(fs::read_to_string(self.data.join("PG_VERSION"))?.trim().to_owned())
+        Ok(fs::read_to_string(self.data.join("PG_VERSION"))?
+            .trim()
+            .to_owned())
     }
 
     fn create_database(&self) -> Result<(), Failure> {
         if geteuid().is_root() {
             chown(&self.data, Some(NOBODY), Some(NOBODY))?;
         }
-        let options = ["--username=bench", "--auth=trust", "--no-locale", "--no-sync"];
+        let options = [
+            "--username=bench",
+            "--auth=trust",
+            "--no-locale",
+            "--no-sync",
+        ];
         let output = self.command("initdb").args(options).output()?;
         if !output.status.success() {
             let message = String::from_utf8_lossy(&output.stderr);
@@ -63,15 +77,28 @@ impl PostgresServer {
         let address = ["-h", "127.0.0.1", "-p", &self.port.to_string()];
         let log = self.data.join("server.log");
         let mut postgres = self.command("postgres");
-        postgres.args(address).arg("--unix_socket_directories=").stderr(File::create(&log)?);
+        postgres
+            .args(address)
+            .arg("--unix_socket_directories=")
+            .stderr(File::create(&log)?);
         self.process = Some(postgres.spawn()?);
         for _ in 0..PROBES {
-            if self.command("pg_isready").args(address).output()?.status.success() {
+            if self
+                .command("pg_isready")
+                .args(address)
+                .output()?
+                .status
+                .success()
+            {
                 return Ok(());
             }
             thread::sleep(PROBE_INTERVAL);
         }
-        Err(format!("PostgreSQL did not start: {}", fs::read_to_string(log)?.trim()).into())
+        Err(format!(
+            "PostgreSQL did not start: {}",
+            fs::read_to_string(log)?.trim()
+        )
+        .into())
     }
 
     fn command(&self, program: &str) -> Command {
@@ -98,7 +125,10 @@ impl Drop for PostgresServer {
 /// The directory of PostgreSQL's server programs. Debian does not put them on the `PATH`.
 fn find_programs() -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
-    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let versions = fs::read_dir("/usr/lib/postgresql")
+        .into_iter()
+        .flatten()
+        .flatten();
     let debian = versions.map(|version| version.path().join("bin"));
     let mut directories = env::split_paths(&path).chain(debian);
     // Resolves symbolic links, because the `PATH` may contain links to only some of the programs.

@@ -53,7 +53,12 @@ pub(crate) fn number(number: f64) -> String {
 /// The median of all rounds, with the first and the third quartile.
 pub(crate) fn with_spread(figures: &Series) -> String {
     let (from, to) = figures.quartiles();
-    format!("{} ({}–{})", number(figures.median()), number(from), number(to))
+    format!(
+        "{} ({}–{})",
+        number(figures.median()),
+        number(from),
+        number(to)
+    )
 }
 
 #[cfg(test)]

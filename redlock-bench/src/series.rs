@@ -17,7 +17,11 @@ impl Series {
 
     /// The ratio to another series, for each round.
     pub(crate) fn over(&self, other: &Self) -> Self {
-        self.0.iter().zip(&other.0).map(|(figure, other)| figure / other).collect()
+        self.0
+            .iter()
+            .zip(&other.0)
+            .map(|(figure, other)| figure / other)
+            .collect()
     }
 
     /// The quantile for `part`, which is one of the figures.
@@ -25,7 +29,10 @@ impl Series {
         let mut figures = self.0.clone();
         figures.sort_unstable_by(f64::total_cmp);
         let rank = (part * figures.len() as f64).ceil() as usize;
-        figures.get(rank.saturating_sub(1)).copied().unwrap_or(f64::NAN)
+        figures
+            .get(rank.saturating_sub(1))
+            .copied()
+            .unwrap_or(f64::NAN)
     }
 }
 

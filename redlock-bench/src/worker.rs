@@ -77,9 +77,16 @@ impl Worker {
         let (sender, responses) = channel();
         thread::spawn(move || {
             let lines = BufReader::new(output).lines().map_while(Result::ok);
-            lines.map(|line| sender.send(line)).take_while(Result::is_ok).for_each(drop);
+            lines
+                .map(|line| sender.send(line))
+                .take_while(Result::is_ok)
+                .for_each(drop);
         });
-        let worker = Self { process, requests, responses };
+        let worker = Self {
+            process,
+            requests,
+            responses,
+        };
         worker.receive::<()>()?;
         Ok(worker)
     }
@@ -121,7 +128,10 @@ pub(crate) fn serve(
     let (sender, mut requests) = mpsc::unbounded_channel();
     thread::spawn(move || {
         let lines = io::stdin().lock().lines().map_while(Result::ok);
-        lines.map(|line| sender.send(line)).take_while(Result::is_ok).for_each(drop);
+        lines
+            .map(|line| sender.send(line))
+            .take_while(Result::is_ok)
+            .for_each(drop);
         process::exit(0);
     });
     let runtime = runtime(threads)?;

@@ -42,8 +42,13 @@ impl Redlock {
     /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait). The iterator
     /// returns the errors of nodes.
     pub fn list(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
-        let locks = self.thread.wait(async { self.thread.redlock.list(prefix) })??;
-        Ok(Listing { locks: Some(locks), thread: Arc::clone(&self.thread) })
+        let locks = self
+            .thread
+            .wait(async { self.thread.redlock.list(prefix) })??;
+        Ok(Listing {
+            locks: Some(locks),
+            thread: Arc::clone(&self.thread),
+        })
     }
 
     /// Resets all locks with a name that begins with `prefix`. The iterator returns each deleted key, and does nothing
@@ -54,8 +59,13 @@ impl Redlock {
     /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait). The iterator
     /// returns the errors of nodes.
     pub fn reset_all(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
-        let locks = self.thread.wait(async { self.thread.redlock.reset_all(prefix) })??;
-        Ok(Listing { locks: Some(locks), thread: Arc::clone(&self.thread) })
+        let locks = self
+            .thread
+            .wait(async { self.thread.redlock.reset_all(prefix) })??;
+        Ok(Listing {
+            locks: Some(locks),
+            thread: Arc::clone(&self.thread),
+        })
     }
 }
 

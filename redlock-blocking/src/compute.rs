@@ -20,7 +20,10 @@ impl Redlock {
         fresh_for: Duration,
     ) -> GetOrCompute<'a> {
         let inner = self.thread.redlock.get_or_compute(cache, key, fresh_for);
-        GetOrCompute { inner, thread: Arc::clone(&self.thread) }
+        GetOrCompute {
+            inner,
+            thread: Arc::clone(&self.thread),
+        }
     }
 }
 
@@ -42,7 +45,9 @@ impl GetOrCompute<'_> {
     /// Changes the settings of the lock: [`GetOrCompute::locked`](redlock_core::GetOrCompute::locked).
     #[must_use]
     pub fn locked(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
-        let inner = self.inner.locked(|lock| settings(Lock::new(lock, &self.thread)).lock);
+        let inner = self
+            .inner
+            .locked(|lock| settings(Lock::new(lock, &self.thread)).lock);
         Self { inner, ..self }
     }
 
@@ -87,7 +92,9 @@ fn alternate<'a, R: 'a, T, E, F: Future<Output = Result<T, ComputeError<E>>>>(
     let computed = Box::pin(async move {
         let _ = request.send(());
         // Without a result, the computation has panicked, and this future is about to be dropped.
-        let Ok(result) = result.await else { return pending().await };
+        let Ok(result) = result.await else {
+            return pending().await;
+        };
         result
     });
     // The computation may fork. In the child, dropping the call would release the lock of the parent.
@@ -96,7 +103,10 @@ fn alternate<'a, R: 'a, T, E, F: Future<Output = Result<T, ComputeError<E>>>>(
             mem::forget(call);
         }
     });
-    match thread.wait(select(call.as_mut(), requested)).map_err(ComputeError::Lock)? {
+    match thread
+        .wait(select(call.as_mut(), requested))
+        .map_err(ComputeError::Lock)?
+    {
         Either::Left((output, _)) => return output,
         // Sending cannot fail, because `call` still owns the receiver.
         Either::Right((Ok(()), _)) => drop(result_sender.send(compute())),

@@ -195,7 +195,8 @@ impl LossSignal {
     ///
     /// A [refusal to wait](crate#refusals-to-wait).
     pub fn lost(&self, limit: Duration) -> Result<Option<LossReason>, Error> {
-        self.thread.wait(async { timeout(limit, self.signal.lost()).await.ok().flatten() })
+        self.thread
+            .wait(async { timeout(limit, self.signal.lost()).await.ok().flatten() })
     }
 }
 
@@ -232,7 +233,10 @@ impl Blocking for FencedGuard {
 
     fn from_async(guard: Self::Held, thread: &Arc<RuntimeThread>) -> Self {
         let fence = guard.fence();
-        Self { guard: Guard::new(guard.into(), thread), fence }
+        Self {
+            guard: Guard::new(guard.into(), thread),
+            fence,
+        }
     }
 
     fn check_held(&self) -> Result<(), Error> {

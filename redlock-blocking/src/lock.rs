@@ -32,18 +32,27 @@ settings! { [<G: Blocking>] Lock [<G>] around lock:
 impl<G: Blocking> Lock<G> {
     /// Like [`Lock::without_queue`](redlock_core::Lock::without_queue).
     pub fn without_queue(self) -> Self {
-        Self { lock: self.lock.without_queue(), thread: self.thread }
+        Self {
+            lock: self.lock.without_queue(),
+            thread: self.thread,
+        }
     }
 }
 
 impl Lock {
     pub(crate) fn new(lock: redlock_core::Lock, thread: &Arc<RuntimeThread>) -> Self {
-        Self { lock, thread: Arc::clone(thread) }
+        Self {
+            lock,
+            thread: Arc::clone(thread),
+        }
     }
 
     /// Adds a fencing token: [`Lock::fenced`](redlock_core::Lock::fenced).
     pub fn fenced(self) -> Lock<FencedGuard> {
-        Lock { lock: self.lock.fenced(), thread: self.thread }
+        Lock {
+            lock: self.lock.fenced(),
+            thread: self.thread,
+        }
     }
 }
 
@@ -52,7 +61,10 @@ impl<G: Blocking> Lock<G> {
     /// [`Lock::reentrant`](redlock_core::Lock::reentrant).
     #[must_use]
     pub fn reentrant(&self) -> Reentrant {
-        Reentrant { lock: self.lock.reentrant(), thread: Arc::clone(&self.thread) }
+        Reentrant {
+            lock: self.lock.reentrant(),
+            thread: Arc::clone(&self.thread),
+        }
     }
 
     /// Acquires the lock, waiting no longer than the [timeout](Self::timeout).
@@ -125,7 +137,9 @@ impl<G: Blocking> Lock<G> {
         R: RunOutput<T, E>,
         E: From<Error>,
     {
-        self.try_lock()?.map(|guard| run_under(guard, body)?.into_result()).transpose()
+        self.try_lock()?
+            .map(|guard| run_under(guard, body)?.into_result())
+            .transpose()
     }
 }
 
@@ -138,7 +152,10 @@ fn run_under<G: Blocking, R>(guard: G, body: impl FnOnce(&G) -> R) -> Result<R, 
 
 impl<G: Blocking> Clone for Lock<G> {
     fn clone(&self) -> Self {
-        Self { lock: self.lock.clone(), thread: Arc::clone(&self.thread) }
+        Self {
+            lock: self.lock.clone(),
+            thread: Arc::clone(&self.thread),
+        }
     }
 }
 

@@ -19,19 +19,29 @@ impl Redlock {
     /// ```
     pub fn semaphore(&self, name: impl AsRef<str>, permits: usize) -> Semaphore {
         let semaphore = self.thread.redlock.semaphore(name, permits);
-        Semaphore { semaphore, thread: Arc::clone(&self.thread) }
+        Semaphore {
+            semaphore,
+            thread: Arc::clone(&self.thread),
+        }
     }
 
     /// A reader-writer lock: [`Redlock::rw_lock`](redlock_core::Redlock::rw_lock).
     pub fn rw_lock(&self, name: impl AsRef<str>) -> RwLock {
-        RwLock { lock: self.thread.redlock.rw_lock(name), thread: Arc::clone(&self.thread) }
+        RwLock {
+            lock: self.thread.redlock.rw_lock(name),
+            thread: Arc::clone(&self.thread),
+        }
     }
 
     /// A job that several hosts start, and that must run only once: [`Redlock::once`](redlock_core::Redlock::once).
     pub fn once(&self, name: impl AsRef<str>, tick: impl fmt::Display, window: Duration) -> Once {
         let name = name.as_ref();
         let once = self.thread.redlock.once(name, tick, window);
-        Once { once, job: self.options(name), errors_count: false }
+        Once {
+            once,
+            job: self.options(name),
+            errors_count: false,
+        }
     }
 }
 
@@ -74,7 +84,10 @@ impl Semaphore {
     /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn acquire_many(&self, permits: usize) -> Result<Vec<Guard>, Error> {
         let guards = self.thread.wait(self.semaphore.acquire_many(permits))??;
-        Ok(guards.into_iter().map(|guard| Guard::new(guard, &self.thread)).collect())
+        Ok(guards
+            .into_iter()
+            .map(|guard| Guard::new(guard, &self.thread))
+            .collect())
     }
 }
 
@@ -97,7 +110,10 @@ impl RwLock {
     ///
     /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn read(&self) -> Result<Guard, Error> {
-        Ok(Guard::new(self.thread.wait(self.lock.read())??, &self.thread))
+        Ok(Guard::new(
+            self.thread.wait(self.lock.read())??,
+            &self.thread,
+        ))
     }
 
     /// Acquires the lock for reading, if there is no writer: [`RwLock::try_read`](redlock_core::RwLock::try_read).
@@ -117,7 +133,10 @@ impl RwLock {
     ///
     /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
     pub fn write(&self) -> Result<Guard, Error> {
-        Ok(Guard::new(self.thread.wait(self.lock.write())??, &self.thread))
+        Ok(Guard::new(
+            self.thread.wait(self.lock.write())??,
+            &self.thread,
+        ))
     }
 
     /// Acquires the lock for writing, if it is free: [`RwLock::try_write`](redlock_core::RwLock::try_write).
@@ -143,12 +162,18 @@ pub struct Once {
 impl Once {
     /// A job that returns an error counts as done. By default, the next host tries it again.
     pub fn errors_count_as_done(self) -> Self {
-        Self { errors_count: true, ..self }
+        Self {
+            errors_count: true,
+            ..self
+        }
     }
 
     /// Changes the settings of the lock that is held during the job.
     pub fn locked(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
-        Self { job: settings(self.job), ..self }
+        Self {
+            job: settings(self.job),
+            ..self
+        }
     }
 
     /// Runs the job, unless it is done: [`Once::run`](redlock_core::Once::run). `None` means that another host has run it.
@@ -170,13 +195,19 @@ impl Once {
     {
         let thread = &self.job.thread;
         let once = self.once.clone().locked(|_| self.job.lock.clone());
-        let Some(guard) = thread.wait(once.acquire())?? else { return Ok(None) };
+        let Some(guard) = thread.wait(once.acquire())?? else {
+            return Ok(None);
+        };
         let guard = Guard::new(guard, thread);
         let result = job(&guard).into_result();
         // If the lock is lost, another host may have repeated the job.
         guard.check()?;
         let is_done = result.is_ok() || self.errors_count;
-        let marked = if is_done { thread.wait(once.mark_done())? } else { Ok(()) };
+        let marked = if is_done {
+            thread.wait(once.mark_done())?
+        } else {
+            Ok(())
+        };
         let value = result?;
         marked?;
         Ok(Some(value))

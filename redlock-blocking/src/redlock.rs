@@ -26,7 +26,9 @@ impl Redlock {
     pub(crate) fn start(redlock: redlock_core::Redlock) -> Result<Self, Error> {
         let thread =
             RuntimeThread::start(redlock).map_err(|error| Error::NoThread(Arc::new(error)))?;
-        Ok(Self { thread: Arc::new(thread) })
+        Ok(Self {
+            thread: Arc::new(thread),
+        })
     }
 
     /// Waits until the lock is free and acquires it. [`options`](Self::options) has a timeout and other
@@ -150,7 +152,8 @@ impl Redlock {
     ///
     /// A [refusal to wait](crate#refusals-to-wait).
     pub fn settled(&self, limit: Duration) -> Result<bool, Error> {
-        self.thread.wait(async { timeout(limit, self.thread.redlock.settled()).await.is_ok() })
+        self.thread
+            .wait(async { timeout(limit, self.thread.redlock.settled()).await.is_ok() })
     }
 }
 

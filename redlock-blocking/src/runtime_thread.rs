@@ -57,10 +57,18 @@ impl RuntimeThread {
             runtime.shutdown_background();
             drop(alive);
         };
-        thread::Builder::new().name("redlocks".to_owned()).spawn(work)?;
+        thread::Builder::new()
+            .name("redlocks".to_owned())
+            .spawn(work)?;
         let runtime = start.recv().map_err(io::Error::other)??;
         let (process, ended) = (process::id().into(), Mutex::new(ended));
-        Ok(Self { redlock, runtime, process, stop: Some(stop), ended })
+        Ok(Self {
+            redlock,
+            runtime,
+            process,
+            stop: Some(stop),
+            ended,
+        })
     }
 
     /// Polls `work` on the current thread until it is ready. The background thread drives its connections and timers.
@@ -140,7 +148,11 @@ mod tests {
     const LONG: Duration = Duration::from_secs(60);
 
     fn start(nodes: &[MemoryNode]) -> RuntimeThread {
-        let redlock = Redlock::builder().nodes(nodes.to_vec()).ttl(LONG).build().unwrap();
+        let redlock = Redlock::builder()
+            .nodes(nodes.to_vec())
+            .ttl(LONG)
+            .build()
+            .unwrap();
         RuntimeThread::start(redlock).unwrap()
     }
 
@@ -158,23 +170,40 @@ mod tests {
     fn a_forked_process_cannot_use_or_release_the_locks_of_its_parent() {
         let nodes = MemoryNode::cluster(3);
         let parent = start(&nodes);
-        let acquired =
-            |name| parent.wait(parent.redlock.lock(name).into_future()).unwrap().unwrap();
+        let acquired = |name| {
+            parent
+                .wait(parent.redlock.lock(name).into_future())
+                .unwrap()
+                .unwrap()
+        };
         let (one, other) = (acquired("one"), acquired("other"));
         let owner = parent.redlock.lock("nested").reentrant();
         let nested = parent.wait(owner.lock()).unwrap().unwrap();
-        let listed = parent.wait(async { parent.redlock.list("") }).unwrap().unwrap();
+        let listed = parent
+            .wait(async { parent.redlock.list("") })
+            .unwrap()
+            .unwrap();
         let (runtime, original) = (parent.runtime.clone(), parent.redlock.clone());
         fork(&parent);
         let child = Arc::new(parent);
 
         let refused = |error: Error| assert!(matches!(error, Error::Forked), "{error}");
-        refused(child.wait(child.redlock.lock("new").into_future()).unwrap_err());
+        refused(
+            child
+                .wait(child.redlock.lock("new").into_future())
+                .unwrap_err(),
+        );
         let mut guard = Guard::new(one, &child);
         refused(guard.extend(LONG).unwrap_err());
         refused(guard.lost(LONG).unwrap_err());
-        let mut listing = Listing { locks: Some(Box::pin(listed)), thread: Arc::clone(&child) };
-        assert!(matches!(listing.next(), Some(Err(ListingError::Refused(Error::Forked)))));
+        let mut listing = Listing {
+            locks: Some(Box::pin(listed)),
+            thread: Arc::clone(&child),
+        };
+        assert!(matches!(
+            listing.next(),
+            Some(Err(ListingError::Refused(Error::Forked)))
+        ));
         assert!(listing.next().is_none());
         refused(Guard::new(other, &child).release().unwrap_err());
         drop(guard);
@@ -189,7 +218,11 @@ mod tests {
     #[test]
     fn a_computation_that_forks_does_not_release_the_lock_of_its_parent() {
         let nodes = MemoryNode::cluster(3);
-        let original = Redlock::builder().nodes(nodes.clone()).ttl(LONG).build().unwrap();
+        let original = Redlock::builder()
+            .nodes(nodes.clone())
+            .ttl(LONG)
+            .build()
+            .unwrap();
         let redlock = crate::Redlock::start(original.clone()).unwrap();
         let cache = MemoryCache::on_tokio();
         let result = redlock.get_or_compute(&cache, "key", LONG).run(|| {

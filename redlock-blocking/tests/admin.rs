@@ -10,7 +10,10 @@ use redlock_testkit::{Fault, FaultyNode, MemoryNode, RequestKind, SimRuntime};
 
 const LONG: Duration = Duration::from_secs(60);
 const PER_NODE: usize = 40;
-const DOWN: Fault = Fault::Fail { kind: FailureKind::Unreachable, delivery: Delivery::NotSent };
+const DOWN: Fault = Fault::Fail {
+    kind: FailureKind::Unreachable,
+    delivery: Delivery::NotSent,
+};
 
 struct Setup {
     nodes: Vec<Arc<FaultyNode<MemoryNode>>>,
@@ -28,32 +31,53 @@ fn setup() -> Setup {
         Arc::new(FaultyNode::new(node, delays.shared()))
     };
     let nodes: Vec<_> = ["a", "b", "c"].map(node).into();
-    let builder = redlock_core::Redlock::builder().ttl(LONG).node_timeout(LONG / 4);
+    let builder = redlock_core::Redlock::builder()
+        .ttl(LONG)
+        .node_timeout(LONG / 4);
     let redlock = Redlock::new(builder.nodes(nodes.clone())).unwrap();
     for number in 0..PER_NODE {
-        let _ = redlock.lock(format!("order:{number}")).unwrap().into_lease();
+        let _ = redlock
+            .lock(format!("order:{number}"))
+            .unwrap()
+            .into_lease();
     }
     assert!(redlock.settled(LONG).unwrap());
-    Setup { nodes, redlock, delays }
+    Setup {
+        nodes,
+        redlock,
+        delays,
+    }
 }
 
 impl Setup {
     /// How many pages were requested.
     fn pages(&self) -> u64 {
-        self.nodes.iter().map(|node| node.inner().calls().list).sum()
+        self.nodes
+            .iter()
+            .map(|node| node.inner().calls().list)
+            .sum()
     }
 
     fn keys(&self) -> usize {
-        self.nodes.iter().map(|node| node.inner().keys().len()).sum()
+        self.nodes
+            .iter()
+            .map(|node| node.inner().keys().len())
+            .sum()
     }
 }
 
 fn on_tokio<T>(body: impl FnOnce() -> T) -> T {
-    tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async { body() })
+    tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap()
+        .block_on(async { body() })
 }
 
 fn count_on(label: &str, listed: &[ListedLock]) -> usize {
-    let resources = listed.iter().filter(|one| one.label() == label).map(ListedLock::resource);
+    let resources = listed
+        .iter()
+        .filter(|one| one.label() == label)
+        .map(ListedLock::resource);
     resources.collect::<BTreeSet<_>>().len()
 }
 
@@ -69,11 +93,18 @@ fn count(listing: impl Iterator<Item = Result<ListedLock, ListingError>>) -> Cou
     let (listed, errors): (Vec<_>, Vec<_>) = listing.partition(Result::is_ok);
     let listed: Vec<_> = listed.into_iter().map(Result::unwrap).collect();
     for error in &errors {
-        let Err(ListingError::Node(error)) = error else { panic!("{error:?}") };
+        let Err(ListingError::Node(error)) = error else {
+            panic!("{error:?}")
+        };
         assert_eq!(NodeError::label(error), "b");
     }
     let [a, b, c] = ["a", "b", "c"].map(|label| count_on(label, &listed));
-    Counts { a, b, c, errors_of_b: errors.len() }
+    Counts {
+        a,
+        b,
+        c,
+        errors_of_b: errors.len(),
+    }
 }
 
 #[test]
@@ -96,7 +127,10 @@ fn a_listing_continues_after_the_error_of_a_node() {
     let setup = setup();
     setup.nodes[1].script(RequestKind::List, [DOWN]);
     let counts = count(setup.redlock.list("order:").unwrap());
-    assert_eq!((counts.a, counts.b, counts.c, counts.errors_of_b), (PER_NODE, 0, PER_NODE, 1));
+    assert_eq!(
+        (counts.a, counts.b, counts.c, counts.errors_of_b),
+        (PER_NODE, 0, PER_NODE, 1)
+    );
 }
 
 /// The number of errors depends on which node answers first, so the test tries both orders. A
@@ -107,7 +141,13 @@ fn a_reset_reports_each_lock_that_a_node_lists_and_does_not_delete() {
     let [others, failing] = [&[0, 2][..], &[1]];
     for (delayed, errors) in [(others, PER_NODE), (failing, PER_NODE + 1)] {
         let setup = setup();
-        let fault = |kind| if kind == RequestKind::Release { DOWN } else { Fault::None };
+        let fault = |kind| {
+            if kind == RequestKind::Release {
+                DOWN
+            } else {
+                Fault::None
+            }
+        };
         setup.nodes[1].rule(move |kind, _| fault(kind));
         for node in delayed {
             setup.nodes[*node].script(RequestKind::List, [Fault::DelayRequest(LONG)]);
@@ -116,7 +156,11 @@ fn a_reset_reports_each_lock_that_a_node_lists_and_does_not_delete() {
         let first = reset.next().unwrap();
         setup.delays.advance(LONG);
         let counts = count([first].into_iter().chain(reset));
-        assert_eq!((counts.a, counts.b, counts.c), (PER_NODE, 0, PER_NODE), "{delayed:?}");
+        assert_eq!(
+            (counts.a, counts.b, counts.c),
+            (PER_NODE, 0, PER_NODE),
+            "{delayed:?}"
+        );
         // Once a node has failed, it is only asked to delete the locks that it listed itself.
         assert_eq!(counts.errors_of_b, errors, "{delayed:?}");
         assert_eq!(setup.keys(), PER_NODE);
@@ -130,8 +174,20 @@ fn dropping_a_reset_keeps_the_remaining_locks() {
     assert_eq!(setup.keys(), 3 * PER_NODE);
     reset.next().unwrap().unwrap();
     drop(reset);
-    assert!((1..3 * PER_NODE).contains(&setup.keys()), "{} keys", setup.keys());
-    assert_eq!(setup.redlock.reset_all("order:").unwrap().filter(Result::is_err).count(), 0);
+    assert!(
+        (1..3 * PER_NODE).contains(&setup.keys()),
+        "{} keys",
+        setup.keys()
+    );
+    assert_eq!(
+        setup
+            .redlock
+            .reset_all("order:")
+            .unwrap()
+            .filter(Result::is_err)
+            .count(),
+        0
+    );
     assert_eq!(setup.keys(), 0);
 }
 
@@ -151,12 +207,18 @@ fn a_listing_ends_with_an_error_inside_an_async_runtime() {
         refused(redlock.reset_all("order:").unwrap_err());
         // The iterator ends after the error, so that a loop that ignores errors ends, too.
         let rest: Vec<_> = listing.by_ref().collect();
-        let [Err(error)] = &rest[..] else { panic!("{rest:?}") };
+        let [Err(error)] = &rest[..] else {
+            panic!("{rest:?}")
+        };
         assert!(matches!(error, ListingError::Refused(Error::InsideRuntime)));
         assert_eq!(error.to_string(), Error::InsideRuntime.to_string());
     });
     assert!(listing.next().is_none());
-    assert_eq!((setup.pages(), setup.keys()), (pages, 3 * PER_NODE), "no request was sent");
+    assert_eq!(
+        (setup.pages(), setup.keys()),
+        (pages, 3 * PER_NODE),
+        "no request was sent"
+    );
 }
 
 #[test]

@@ -76,11 +76,18 @@ const MISSING: [(&str, &str); 1] = [("Redlock", "builder")];
 
 /// Methods that only the blocking API needs, because its `lock` acquires the lock instead of
 /// returning a builder.
-const ADDED: [(&str, &str); 4] =
-    [("Redlock", "try_lock"), ("Redlock", "options"), ("Redlock", "options_all"), ("Lock", "lock")];
+const ADDED: [(&str, &str); 4] = [
+    ("Redlock", "try_lock"),
+    ("Redlock", "options"),
+    ("Redlock", "options_all"),
+    ("Lock", "lock"),
+];
 
 /// Methods that the blocking API renames to match `std::sync::Mutex`.
-const RENAMED: [(&str, &str); 2] = [("try_acquire", "try_lock"), ("try_acquire_as", "try_lock_as")];
+const RENAMED: [(&str, &str); 2] = [
+    ("try_acquire", "try_lock"),
+    ("try_acquire_as", "try_lock_as"),
+];
 
 fn token() -> Token {
     unreachable!("the closures never run")
@@ -98,9 +105,16 @@ fn parse_methods(source: &str) -> Vec<(String, String, bool)> {
     for line in source.lines() {
         if let Some(rest) = line.strip_prefix("impl") {
             // Skips generic parameters.
-            let rest = if rest.starts_with('<') { rest.split_once("> ").unwrap().1 } else { rest };
-            let name: String =
-                rest.trim().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
+            let rest = if rest.starts_with('<') {
+                rest.split_once("> ").unwrap().1
+            } else {
+                rest
+            };
+            let name: String = rest
+                .trim()
+                .chars()
+                .take_while(|c| c.is_alphanumeric() || *c == '_')
+                .collect();
             current_type = (!rest.contains(" for ")).then_some(name);
         } else if line == "}" {
             current_type = None;
@@ -108,7 +122,10 @@ fn parse_methods(source: &str) -> Vec<(String, String, bool)> {
             && let Some(item) = line.strip_prefix("    pub ")
             && let Some((_, signature)) = item.split_once("fn ")
         {
-            let name = signature.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
+            let name = signature
+                .chars()
+                .take_while(|c| c.is_alphanumeric() || *c == '_')
+                .collect();
             found.push((current_type.clone(), name, signature.contains("(&self")));
         }
     }
@@ -118,8 +135,10 @@ fn parse_methods(source: &str) -> Vec<(String, String, bool)> {
 /// The public async methods, translated to their names in the blocking API.
 fn async_methods() -> Methods {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../redlock-core/src/driver");
-    let mut methods: Methods =
-        blocking_methods().into_keys().map(|name| (name, BTreeSet::new())).collect();
+    let mut methods: Methods = blocking_methods()
+        .into_keys()
+        .map(|name| (name, BTreeSet::new()))
+        .collect();
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         if !path.is_file() {
@@ -128,7 +147,10 @@ fn async_methods() -> Methods {
         for (type_name, name, takes_ref) in parse_methods(&fs::read_to_string(path).unwrap()) {
             if type_name == "Guard" && takes_ref {
                 // `ReentrantGuard` gets these methods through `Deref`.
-                methods.get_mut("ReentrantGuard").unwrap().insert(name.clone());
+                methods
+                    .get_mut("ReentrantGuard")
+                    .unwrap()
+                    .insert(name.clone());
             }
             let renamed = RENAMED.iter().find(|(original, _)| *original == name);
             let name = renamed.map_or(name, |(_, new)| (*new).to_owned());
@@ -155,7 +177,10 @@ fn every_async_method_has_a_blocking_one_or_is_documented_as_missing() {
     for (type_name, expected) in &expected {
         let found = &async_methods[type_name];
         let missing: Vec<_> = found.difference(expected).collect();
-        assert!(missing.is_empty(), "{type_name} has no blocking {missing:?}");
+        assert!(
+            missing.is_empty(),
+            "{type_name} has no blocking {missing:?}"
+        );
         let removed: Vec<_> = expected.difference(found).collect();
         assert!(removed.is_empty(), "{type_name} has no async {removed:?}");
     }
@@ -198,6 +223,10 @@ impl fmt::Debug for Guard {
         .collect();
     assert_eq!(
         names,
-        [("Guard", "one", true), ("Guard", "two", false), ("GetOrCompute", "five", false)]
+        [
+            ("Guard", "one", true),
+            ("Guard", "two", false),
+            ("GetOrCompute", "five", false)
+        ]
     );
 }

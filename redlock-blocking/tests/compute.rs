@@ -23,8 +23,14 @@ const RESOURCE: &str = "redlocks:compute:k";
 
 fn setup() -> (Vec<MemoryNode>, Redlock, MemoryCache) {
     let nodes = MemoryNode::cluster(3);
-    let builder = redlock_core::Redlock::builder().nodes(nodes.clone()).ttl(LONG);
-    (nodes, Redlock::new(builder).unwrap(), MemoryCache::on_tokio())
+    let builder = redlock_core::Redlock::builder()
+        .nodes(nodes.clone())
+        .ttl(LONG);
+    (
+        nodes,
+        Redlock::new(builder).unwrap(),
+        MemoryCache::on_tokio(),
+    )
 }
 
 fn count_keys(nodes: &[MemoryNode]) -> usize {
@@ -46,9 +52,15 @@ fn only_one_of_several_threads_computes() {
     };
     let all: Vec<_> = thread::scope(|scope| {
         let threads: Vec<_> = (0..8).map(|_| scope.spawn(get)).collect();
-        threads.into_iter().map(|thread| thread.join().unwrap().unwrap()).collect()
+        threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap().unwrap())
+            .collect()
     });
-    assert!(all.iter().all(|result| result.value() == "number 0"), "{all:?}");
+    assert!(
+        all.iter().all(|result| result.value() == "number 0"),
+        "{all:?}"
+    );
     assert_eq!(all.iter().filter(|result| result.is_computed()).count(), 1);
     assert!(redlock.settled(LONG).unwrap());
     assert_eq!(count_keys(&nodes), 0);
@@ -60,8 +72,13 @@ fn a_computation_can_block_and_use_locks() {
     let result = redlock.get_or_compute(&cache, "k", LONG).run(|| {
         assert!(tokio::runtime::Handle::try_current().is_err());
         assert_eq!(count_keys(&nodes), 3);
-        let inner = redlock.get_or_compute(&cache, "inner", LONG).run(|| Ok("inner".to_owned()))?;
-        let part = redlock.lock("source").map_err(ComputeError::Lock)?.is_valid();
+        let inner = redlock
+            .get_or_compute(&cache, "inner", LONG)
+            .run(|| Ok("inner".to_owned()))?;
+        let part = redlock
+            .lock("source")
+            .map_err(ComputeError::Lock)?
+            .is_valid();
         Ok::<_, ComputeError<()>>(format!("{} {part}", inner.value()))
     });
     assert_eq!(result.unwrap().value(), "inner true");
@@ -83,7 +100,10 @@ fn the_lock_is_renewed_during_the_computation() {
         Ok::<_, ()>("late".to_owned())
     });
     let result = result.unwrap();
-    assert!(matches!(result.source(), ValueSource::Computed(StoreResult::Yes)), "{result:?}");
+    assert!(
+        matches!(result.source(), ValueSource::Computed(StoreResult::Yes)),
+        "{result:?}"
+    );
 }
 
 #[test]
@@ -96,7 +116,10 @@ fn a_value_is_not_stored_after_the_lock_was_lost() {
         Ok::<_, ()>("late".to_owned())
     });
     let result = result.unwrap();
-    assert!(matches!(result.source(), ValueSource::Computed(StoreResult::TooLate)), "{result:?}");
+    assert!(
+        matches!(result.source(), ValueSource::Computed(StoreResult::TooLate)),
+        "{result:?}"
+    );
     assert_eq!((result.value().as_str(), cache.writes()), ("late", 0));
 }
 
@@ -119,7 +142,10 @@ fn nothing_is_computed_if_the_lock_or_the_cache_fails() {
     let compute = || -> Result<String, ()> { panic!("computed without the lock") };
     let other = redlock.lock(RESOURCE).unwrap();
     let error = request().timeout(50 * MS).run(compute).unwrap_err();
-    assert!(matches!(error, ComputeError::Lock(Error::TimedOut { .. })), "{error:?}");
+    assert!(
+        matches!(error, ComputeError::Lock(Error::TimedOut { .. })),
+        "{error:?}"
+    );
     drop(other);
     assert!(redlock.settled(LONG).unwrap());
 
@@ -127,9 +153,14 @@ fn nothing_is_computed_if_the_lock_or_the_cache_fails() {
     let error = request().run(compute).unwrap_err();
     assert!(matches!(error, ComputeError::Cache(_)), "{error:?}");
     cache.fault_reads(CacheFault::Hang);
-    let unlocked = request().cache_timeout(20 * MS).on_cache_outage(OnOutage::Compute);
+    let unlocked = request()
+        .cache_timeout(20 * MS)
+        .on_cache_outage(OnOutage::Compute);
     let result = unlocked.run(|| Ok::<_, ()>("unlocked".to_owned())).unwrap();
-    assert!(matches!(result.source(), ValueSource::Unlocked(_)), "{result:?}");
+    assert!(
+        matches!(result.source(), ValueSource::Unlocked(_)),
+        "{result:?}"
+    );
     cache.fault_reads(CacheFault::None);
 
     let (before, reads) = (count_keys(&nodes), cache.reads());
@@ -137,7 +168,10 @@ fn nothing_is_computed_if_the_lock_or_the_cache_fails() {
         .build()
         .unwrap()
         .block_on(async { request().run(compute).unwrap_err() });
-    assert!(matches!(refused, ComputeError::Lock(Error::InsideRuntime)), "{refused:?}");
+    assert!(
+        matches!(refused, ComputeError::Lock(Error::InsideRuntime)),
+        "{refused:?}"
+    );
     assert_eq!(
         (count_keys(&nodes), cache.reads()),
         (before, reads),

@@ -72,7 +72,9 @@ pub(crate) async fn list(common: &Common, args: &List) -> Result<Outcome, Outcom
                 }
                 // A node may list the same lock twice.
                 let nodes = locks.entry((lock.resource().clone(), lock.token().clone()));
-                nodes.or_default().insert(lock.label().to_owned(), lock.remaining());
+                nodes
+                    .or_default()
+                    .insert(lock.label().to_owned(), lock.remaining());
             }
             Err(error) => errors.push(error.to_string()),
         }
@@ -99,14 +101,24 @@ pub(crate) async fn list(common: &Common, args: &List) -> Result<Outcome, Outcom
     } else {
         (ExitCode::NO_QUORUM, "no_quorum")
     };
-    let outcome = Outcome::new(exit_code, name).output(lines.join("\n")).detail("locks", details);
-    Ok(if errors.is_empty() { outcome } else { outcome.message(errors.join("; ")) })
+    let outcome = Outcome::new(exit_code, name)
+        .output(lines.join("\n"))
+        .detail("locks", details);
+    Ok(if errors.is_empty() {
+        outcome
+    } else {
+        outcome.message(errors.join("; "))
+    })
 }
 
 pub(crate) async fn reset(common: &Common, args: &Reset) -> Result<Outcome, Outcome> {
     let redlock = redlock(common)?;
     let reset = redlock.reset(&args.name).await?;
-    let answered = reset.nodes().iter().filter(|node| node.answer().is_ok()).count();
+    let answered = reset
+        .nodes()
+        .iter()
+        .filter(|node| node.answer().is_ok())
+        .count();
     let outcome = if answered < redlock.quorum().majority() {
         Outcome::new(ExitCode::NO_QUORUM, "no_quorum").message(&reset)
     } else if reset.removed() == 0 {
@@ -122,11 +134,15 @@ pub(crate) async fn reset(common: &Common, args: &Reset) -> Result<Outcome, Outc
         }),
         Err(error) => json!({"node": node.label(), "removed": null, "error": error.to_string()}),
     });
-    Ok(outcome.detail("resource", &*args.name).detail("nodes", nodes.collect::<Value>()))
+    Ok(outcome
+        .detail("resource", &*args.name)
+        .detail("nodes", nodes.collect::<Value>()))
 }
 
 fn redlock(common: &Common) -> Result<Redlock, Outcome> {
-    builder(common, default_ttl(common))?.build().map_err(Outcome::usage)
+    builder(common, default_ttl(common))?
+        .build()
+        .map_err(Outcome::usage)
 }
 
 /// The labels of the nodes that store a lock, with its remaining time there.
@@ -151,7 +167,10 @@ fn line(
     let (owner, count) = (token.owner().unwrap_or("-"), nodes.len());
     // A name may contain line breaks and escape sequences.
     let name = resource.as_str().escape_debug();
-    format!("{name}\t{owner}\t{remaining}\t{count}/{} nodes\t{waiting} waiting", quorum.nodes())
+    format!(
+        "{name}\t{owner}\t{remaining}\t{count}/{} nodes\t{waiting} waiting",
+        quorum.nodes()
+    )
 }
 
 /// How many bytes `list` keeps for one node: about 400,000 locks. A faulty server could send locks forever.
@@ -169,10 +188,16 @@ mod tests {
         let quorum = Quorum::of(3).unwrap();
         let nodes = |times: &[Option<u64>]| -> NodeHolders {
             let times = times.iter().map(|time| time.map(Duration::from_secs));
-            times.enumerate().map(|(node, time)| (node.to_string(), time)).collect()
+            times
+                .enumerate()
+                .map(|(node, time)| (node.to_string(), time))
+                .collect()
         };
         let remaining = |times: &[Option<u64>]| remaining(&nodes(times), quorum);
-        assert_eq!(remaining(&[Some(1), Some(3), Some(2)]), Some(Duration::from_secs(2)));
+        assert_eq!(
+            remaining(&[Some(1), Some(3), Some(2)]),
+            Some(Duration::from_secs(2))
+        );
         assert_eq!(remaining(&[Some(1), None]), None);
         let token = Token::from_bytes(*b"t").unwrap();
         let resource = Resource::new("a\n\u{1b}").unwrap();

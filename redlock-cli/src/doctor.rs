@@ -18,8 +18,15 @@ use crate::{
 pub(crate) async fn doctor(common: &Common, args: &Doctor) -> Result<Outcome, Outcome> {
     let timeout = timeout(common, args.ttl);
     // Building a `Redlock` validates the settings in the same way as the other commands do.
-    let quorum = builder(common, args.ttl)?.build().map_err(Outcome::usage)?.quorum();
-    let prefix = format!("{}{}", common.key_prefix.as_deref().unwrap_or_default(), args.prefix);
+    let quorum = builder(common, args.ttl)?
+        .build()
+        .map_err(Outcome::usage)?
+        .quorum();
+    let prefix = format!(
+        "{}{}",
+        common.key_prefix.as_deref().unwrap_or_default(),
+        args.prefix
+    );
     let mut infos = Vec::new();
     for config in configs(common)? {
         let plain = node(config.clone(), timeout)?;
@@ -37,30 +44,55 @@ pub(crate) async fn doctor(common: &Common, args: &Doctor) -> Result<Outcome, Ou
 
     let (mut usable, mut lines) = (0, Vec::new());
     for node in &infos {
-        let own = findings.iter().filter(|one| one.node.as_ref() == Some(&node.label));
-        usable += usize::from(own.clone().all(|one| one.open_severity() != Severity::Problem));
+        let own = findings
+            .iter()
+            .filter(|one| one.node.as_ref() == Some(&node.label));
+        usable += usize::from(
+            own.clone()
+                .all(|one| one.open_severity() != Severity::Problem),
+        );
         lines.push(node.line());
         lines.extend(own.map(Finding::line));
     }
     let (count, needed) = (infos.len(), quorum.majority());
     let noun = if count == 1 { "node" } else { "nodes" };
-    lines.push(format!("{count} {noun}, {needed} needed, {usable} can be used"));
-    lines.extend(findings.iter().filter(|one| one.node.is_none()).map(Finding::line));
+    lines.push(format!(
+        "{count} {noun}, {needed} needed, {usable} can be used"
+    ));
+    lines.extend(
+        findings
+            .iter()
+            .filter(|one| one.node.is_none())
+            .map(Finding::line),
+    );
     let has = |severity| findings.iter().any(|one| one.open_severity() == severity);
     let (exit_code, name) = if usable < needed {
         (ExitCode::NOT_HELD, "no_quorum")
     } else if has(Severity::Problem) {
         (ExitCode::NOT_HELD, "problems")
     } else if has(Severity::Risk) {
-        (if common.strict { ExitCode::NOT_HELD } else { ExitCode::DONE }, "risky")
+        (
+            if common.strict {
+                ExitCode::NOT_HELD
+            } else {
+                ExitCode::DONE
+            },
+            "risky",
+        )
     } else {
         (ExitCode::DONE, "healthy")
     };
     Ok(Outcome::new(exit_code, name)
         .output(lines.join("\n"))
-        .detail("nodes", infos.iter().map(NodeInfo::to_json).collect::<Value>())
+        .detail(
+            "nodes",
+            infos.iter().map(NodeInfo::to_json).collect::<Value>(),
+        )
         .detail("usable", usable)
-        .detail("findings", findings.iter().map(Finding::to_json).collect::<Value>()))
+        .detail(
+            "findings",
+            findings.iter().map(Finding::to_json).collect::<Value>(),
+        ))
 }
 
 /// A problem, risk or note about one node, or about all of them.
@@ -127,29 +159,45 @@ impl Kind {
 
     /// Whether a quarantine removes this risk.
     const fn is_about_restarts(self) -> bool {
-        matches!(self, Self::NoPersistence | Self::Appendfsync | Self::Restarted)
+        matches!(
+            self,
+            Self::NoPersistence | Self::Appendfsync | Self::Restarted
+        )
     }
 
     /// Parses the name of a risk, for `--accept`.
     pub(crate) fn parse_risk(name: &str) -> Result<Self, String> {
         let kinds = Self::value_variants().iter().copied();
-        let risks: Vec<_> = kinds.filter(|kind| kind.severity() == Severity::Risk).collect();
-        risks.iter().copied().find(|kind| name_of(*kind) == name).ok_or_else(|| {
-            let names: Vec<_> = risks.iter().map(|kind| name_of(*kind)).collect();
-            format!("the risks are {}", names.join(", "))
-        })
+        let risks: Vec<_> = kinds
+            .filter(|kind| kind.severity() == Severity::Risk)
+            .collect();
+        risks
+            .iter()
+            .copied()
+            .find(|kind| name_of(*kind) == name)
+            .ok_or_else(|| {
+                let names: Vec<_> = risks.iter().map(|kind| name_of(*kind)).collect();
+                format!("the risks are {}", names.join(", "))
+            })
     }
 }
 
 /// The name of a variant in kebab case.
 fn name_of(variant: impl ValueEnum) -> String {
-    variant.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+    variant
+        .to_possible_value()
+        .map(|value| value.get_name().to_owned())
+        .unwrap_or_default()
 }
 
 impl Finding {
     /// The severity, or [`Severity::Note`] if the finding is accepted.
     fn open_severity(&self) -> Severity {
-        if self.is_accepted { Severity::Note } else { self.kind.severity() }
+        if self.is_accepted {
+            Severity::Note
+        } else {
+            self.kind.severity()
+        }
     }
 
     /// Formats the finding with colours. They are removed if the output is not a terminal.
@@ -183,10 +231,16 @@ mod tests {
     #[test]
     fn only_risks_can_be_accepted() {
         assert_eq!(Kind::parse_risk("no-persistence"), Ok(Kind::NoPersistence));
-        assert_eq!(Kind::parse_risk("no-notifications"), Ok(Kind::NoNotifications));
+        assert_eq!(
+            Kind::parse_risk("no-notifications"),
+            Ok(Kind::NoNotifications)
+        );
         for other in ["old-version", "no-fencing", "odd", ""] {
             let error = Kind::parse_risk(other).unwrap_err();
-            assert!(error.contains("no-persistence, appendfsync"), "{other}: {error}");
+            assert!(
+                error.contains("no-persistence, appendfsync"),
+                "{other}: {error}"
+            );
         }
     }
 }

@@ -31,5 +31,7 @@ pub(crate) fn manual(args: &Manual) -> Result<Outcome, Outcome> {
 
 fn generated(text: &[u8]) -> Outcome {
     let text = String::from_utf8_lossy(text);
-    Outcome::new(ExitCode::DONE, "generated").output(text.trim_end()).detail("text", text)
+    Outcome::new(ExitCode::DONE, "generated")
+        .output(text.trim_end())
+        .detail("text", text)
 }

@@ -85,12 +85,17 @@ pub(crate) async fn acquire(
     // even if a minority of the nodes hangs.
     let status = tokio::time::timeout(2 * TIME_FOR_SLOW_NODES, redlock.inspect(name)).await;
     // The holder may have released the lock in the meantime.
-    let status = status.ok().and_then(Result::ok).filter(|status| status.token().is_some());
+    let status = status
+        .ok()
+        .and_then(Result::ok)
+        .filter(|status| status.token().is_some());
     let (message, owner) = match &status {
         Some(status) => (status.to_string(), status.owner()),
         None => (format!("{name:?} is held by another client"), None),
     };
-    Err(Outcome::new(ExitCode::NOT_HELD, "not_acquired").message(message).detail("owner", owner))
+    Err(Outcome::new(ExitCode::NOT_HELD, "not_acquired")
+        .message(message)
+        .detail("owner", owner))
 }
 
 pub(crate) async fn unlock(common: &Common, args: &Unlock) -> Result<Outcome, Outcome> {
@@ -105,10 +110,14 @@ pub(crate) async fn unlock(common: &Common, args: &Unlock) -> Result<Outcome, Ou
         ReleaseOutcome::Expired => Outcome::new(ExitCode::NOT_HELD, "not_held")
             .message(format!("{name:?} was not held by this token: {report}")),
         ReleaseOutcome::TakenByAnother => Outcome::new(ExitCode::NOT_HELD, "held_by_another")
-            .message(format!("{name:?} was held by another client, not by this token: {report}")),
+            .message(format!(
+                "{name:?} was held by another client, not by this token: {report}"
+            )),
         _ => Outcome::new(ExitCode::NO_QUORUM, "no_quorum").message(release.to_string()),
     };
-    Ok(outcome.detail("resource", name.as_str()).detail("nodes", responses_to_json(report)))
+    Ok(outcome
+        .detail("resource", name.as_str())
+        .detail("nodes", responses_to_json(report)))
 }
 
 pub(crate) async fn extend(common: &Common, args: &Extend) -> Result<Outcome, Outcome> {
@@ -121,7 +130,9 @@ pub(crate) async fn extend(common: &Common, args: &Extend) -> Result<Outcome, Ou
             .detail("ttl_ms", as_millis(lease.ttl().get()))
             .detail("validity_ms", as_millis(lease.validity())),
         Err(error @ Error::Lost { .. }) => {
-            let nodes = error.report().map_or_else(String::new, |report| format!(": {report}"));
+            let nodes = error
+                .report()
+                .map_or_else(String::new, |report| format!(": {report}"));
             let message = format!("{:?} is not held by this token{nodes}", lease.resource());
             Outcome::from(error).message(message)
         }
@@ -133,7 +144,11 @@ pub(crate) async fn extend(common: &Common, args: &Extend) -> Result<Outcome, Ou
 fn lease(name: &str, token: &OsStr, ttl: Duration) -> Result<Lease, Outcome> {
     let resource = Resource::new(name).map_err(Outcome::usage)?;
     let token = read_token(token, io::stdin()).map_err(Outcome::usage)?;
-    Ok(Lease::new(resource, token, Ttl::new(ttl).map_err(Outcome::usage)?))
+    Ok(Lease::new(
+        resource,
+        token,
+        Ttl::new(ttl).map_err(Outcome::usage)?,
+    ))
 }
 
 /// Parses a token argument. `-` reads standard input without its final line break, and `env:VARIABLE` reads an
@@ -152,8 +167,9 @@ fn read_token(argument: &OsStr, mut stdin: impl io::Read) -> Result<Token, Strin
         }
     } else if let Some(name) = argument.to_str().and_then(|text| text.strip_prefix("env:")) {
         let value = std::env::var_os(name);
-        bytes =
-            value.ok_or_else(|| format!("the variable {name} is not set"))?.into_encoded_bytes();
+        bytes = value
+            .ok_or_else(|| format!("the variable {name} is not set"))?
+            .into_encoded_bytes();
     }
     Token::from_bytes(bytes).map_err(|error| error.to_string())
 }
@@ -183,7 +199,11 @@ mod tests {
         for (argument, stdin, expected) in [
             ("", "", "the token is empty"),
             ("-", "", "the token is empty"),
-            ("env:REDLOCK_NO_SUCH_THING", "", "REDLOCK_NO_SUCH_THING is not set"),
+            (
+                "env:REDLOCK_NO_SUCH_THING",
+                "",
+                "REDLOCK_NO_SUCH_THING is not set",
+            ),
         ] {
             let error = read(argument, stdin).unwrap_err();
             assert!(error.contains(expected), "{error}");

@@ -27,7 +27,9 @@ fn urls(common: &Common) -> Result<Vec<String>, Outcome> {
     };
     let urls = split(value);
     if urls.is_empty() {
-        return Err(Outcome::usage("no nodes were given: use --node URL, or set REDLOCK_NODES"));
+        return Err(Outcome::usage(
+            "no nodes were given: use --node URL, or set REDLOCK_NODES",
+        ));
     }
     Ok(urls)
 }
@@ -58,8 +60,9 @@ pub(crate) fn with_safety_settings(
 ) -> Result<RedisNode, Outcome> {
     if let Some(max_ttl) = common.quarantine {
         let max_ttl = Ttl::new(max_ttl).map_err(Outcome::usage)?;
-        node =
-            node.restart_policy(RestartPolicy::Quarantine { max_ttl }).map_err(Outcome::usage)?;
+        node = node
+            .restart_policy(RestartPolicy::Quarantine { max_ttl })
+            .map_err(Outcome::usage)?;
     }
     Ok(if common.strict { node.strict() } else { node })
 }
@@ -82,7 +85,9 @@ pub(crate) fn default_ttl(common: &Common) -> Duration {
 
 /// How long a node may take to answer.
 pub(crate) fn timeout(common: &Common, ttl: Duration) -> Duration {
-    common.timeout.unwrap_or_else(|| MAX_DEFAULT_TIMEOUT.min(ttl / 4))
+    common
+        .timeout
+        .unwrap_or_else(|| MAX_DEFAULT_TIMEOUT.min(ttl / 4))
 }
 
 /// Waits for nodes that are slower than the majority, but no longer than [`TIME_FOR_SLOW_NODES`].
@@ -113,14 +118,23 @@ pub(crate) fn responses_to_json(report: &Report) -> Value {
 fn certificates(common: &Common) -> Result<Option<TlsCertificates>, Outcome> {
     let root_cert = common.cacert.as_deref().map(read_pem).transpose()?;
     let client_tls = match (&common.cert, &common.key) {
-        (Some(cert), Some(key)) => {
-            Some(ClientTlsConfig { client_cert: read_pem(cert)?, client_key: read_pem(key)? })
-        }
+        (Some(cert), Some(key)) => Some(ClientTlsConfig {
+            client_cert: read_pem(cert)?,
+            client_key: read_pem(key)?,
+        }),
         (None, None) => None,
-        _ => return Err(Outcome::usage("a client certificate needs both --cert and --key")),
+        _ => {
+            return Err(Outcome::usage(
+                "a client certificate needs both --cert and --key",
+            ));
+        }
     };
-    Ok((root_cert.is_some() || client_tls.is_some())
-        .then_some(TlsCertificates { client_tls, root_cert }))
+    Ok(
+        (root_cert.is_some() || client_tls.is_some()).then_some(TlsCertificates {
+            client_tls,
+            root_cert,
+        }),
+    )
 }
 
 fn read_pem(path: &Path) -> Result<Vec<u8>, Outcome> {
@@ -133,7 +147,10 @@ fn read_pem(path: &Path) -> Result<Vec<u8>, Outcome> {
 
 fn split(text: &str) -> Vec<String> {
     let parts = text.split(|c: char| c == ',' || c.is_whitespace());
-    parts.filter(|part| !part.is_empty()).map(Into::into).collect()
+    parts
+        .filter(|part| !part.is_empty())
+        .map(Into::into)
+        .collect()
 }
 
 /// The TTL that `unlock` assumes, since it does not know the real one. The value hardly matters: it

@@ -37,7 +37,12 @@ pub(crate) struct Outcome {
 impl Outcome {
     /// `name` is the value of `outcome` in the JSON object.
     pub(crate) fn new(exit_code: ExitCode, name: &'static str) -> Self {
-        Self { exit_code, output: String::new(), fields: Map::new() }.detail("outcome", name)
+        Self {
+            exit_code,
+            output: String::new(),
+            fields: Map::new(),
+        }
+        .detail("outcome", name)
     }
 
     pub(crate) fn usage(message: impl ToString) -> Self {
@@ -90,7 +95,9 @@ impl Outcome {
         if self.fields.get("signal") == Some(&Signal::INT.as_raw().into()) {
             // `exec` resets our SIGINT handler, so the signal terminates the process. If `sh`
             // cannot be started, `main` returns the exit code instead.
-            let _ = Command::new("sh").args(["-c", "kill -INT $$; exit 130"]).exec();
+            let _ = Command::new("sh")
+                .args(["-c", "kill -INT $$; exit 130"])
+                .exec();
         }
     }
 
@@ -199,7 +206,10 @@ mod tests {
     #[cfg(unix)]
     fn run_has_its_own_exit_codes() {
         for (code, for_run) in [(1, 75), (3, 69), (0, 0), (2, 2), (70, 70)] {
-            assert_eq!(Outcome::new(ExitCode(code), "").for_run().exit_code, ExitCode(for_run));
+            assert_eq!(
+                Outcome::new(ExitCode(code), "").for_run().exit_code,
+                ExitCode(for_run)
+            );
         }
     }
 
@@ -210,7 +220,9 @@ mod tests {
 
     #[test]
     fn an_outcome_is_one_json_object() {
-        let line = Outcome::usage("odd").detail("resource", "a\"b").to_json_line();
+        let line = Outcome::usage("odd")
+            .detail("resource", "a\"b")
+            .to_json_line();
         assert_eq!(
             serde_json::from_str::<Value>(&line).unwrap(),
             json!({"outcome": "usage", "exit_code": 2, "message": "odd", "resource": "a\"b"})
@@ -223,13 +235,19 @@ mod tests {
         let line = Outcome::usage("").detail("resource", name).to_json_line();
         let escaped = r#""\"ö\\\n\u001b\u007f\u009b\u202e\udb40\udc01""#;
         assert!(line.contains(escaped), "{line}");
-        assert_eq!(serde_json::from_str::<Value>(&line).unwrap()["resource"], name);
+        assert_eq!(
+            serde_json::from_str::<Value>(&line).unwrap()["resource"],
+            name
+        );
     }
 
     #[test]
     fn control_characters_are_escaped() {
         for (text, expected) in [
-            ("could not acquire \"a\\n\": it's taken", "could not acquire \"a\\n\": it's taken"),
+            (
+                "could not acquire \"a\\n\": it's taken",
+                "could not acquire \"a\\n\": it's taken",
+            ),
             ("\u{1b}[2J\u{7}\r\n", "\\u{1b}[2J\\u{7}\\r\\n"),
             ("\u{9b}2J\u{202e}", "\\u{9b}2J\\u{202e}"),
             ("größer …", "größer …"),

@@ -29,7 +29,9 @@ use crate::{
 };
 
 pub(crate) async fn run(common: &Common, args: &Run) -> Result<Outcome, Outcome> {
-    let grace = args.grace.unwrap_or_else(|| MAX_DEFAULT_GRACE.min(args.ttl / 3));
+    let grace = args
+        .grace
+        .unwrap_or_else(|| MAX_DEFAULT_GRACE.min(args.ttl / 3));
     let ttl = ttl_without_grace(args.ttl, grace)?;
     let mut builder = builder(common, ttl)?.grace(grace);
     if let Some(owner) = args.owner.clone().or_else(default_owner) {
@@ -40,7 +42,12 @@ pub(crate) async fn run(common: &Common, args: &Run) -> Result<Outcome, Outcome>
     terminal::block_signals();
     let signals = Signals::terminating().and_then(|signals| signals.and(&OTHER_FORWARDED));
     let signals = signals.map_err(Outcome::failed)?;
-    let mut command = RunCommand { args, runtime: TokioRuntime::new(), grace, signals };
+    let mut command = RunCommand {
+        args,
+        runtime: TokioRuntime::new(),
+        grace,
+        signals,
+    };
     let (Ok(outcome) | Err(outcome)) = command.run(&redlock).await;
     wait_for_slow_nodes(&redlock).await;
     Ok(outcome.detail("resource", &*args.name))
@@ -75,10 +82,16 @@ impl RunCommand<'_> {
     /// Acquires the lock, runs the command, and releases the lock.
     async fn run(&mut self, redlock: &Redlock) -> Result<Outcome, Outcome> {
         // Read the clock before waiting for the lock, because the wait may last until the next scheduled run.
-        let once =
-            self.args.once_per.map(|period| ScheduledStart::now(self.args, period)).transpose()?;
+        let once = self
+            .args
+            .once_per
+            .map(|period| ScheduledStart::now(self.args, period))
+            .transpose()?;
         let guard = self.acquire(redlock).await?;
-        let release_at = self.runtime.now().after(self.args.hold_at_least.unwrap_or_default());
+        let release_at = self
+            .runtime
+            .now()
+            .after(self.args.hold_at_least.unwrap_or_default());
         if let Some(once) = &once {
             let is_done = once.is_done(redlock).await;
             if !matches!(is_done, Ok(false)) {
@@ -158,7 +171,13 @@ impl RunCommand<'_> {
     }
 
     async fn acquire(&mut self, redlock: &Redlock) -> Result<Guard, Outcome> {
-        let Run { name, fencing, wait, once_per, .. } = self.args;
+        let Run {
+            name,
+            fencing,
+            wait,
+            once_per,
+            ..
+        } = self.args;
         // With `--once-per`, wait up to one period by default, as another host may be running the
         // command.
         let wait = wait.or(*once_per);
@@ -249,8 +268,14 @@ const CANNOT_START: ExitCode = ExitCode(126);
 const NO_SUCH_COMMAND: ExitCode = ExitCode(127);
 
 /// Signals for the command, besides [`Signals::terminating`].
-const OTHER_FORWARDED: [Signal; 6] =
-    [Signal::USR1, Signal::USR2, Signal::ALARM, Signal::WINCH, Signal::TSTP, Signal::CONT];
+const OTHER_FORWARDED: [Signal; 6] = [
+    Signal::USR1,
+    Signal::USR2,
+    Signal::ALARM,
+    Signal::WINCH,
+    Signal::TSTP,
+    Signal::CONT,
+];
 
 const MAX_DEFAULT_GRACE: Duration = Duration::from_secs(5);
 const MIN_GRACE: Duration = Duration::from_millis(100);
@@ -262,30 +287,52 @@ mod tests {
     #[test]
     fn the_grace_is_a_part_of_the_ttl() {
         let [second, tenth] = [Duration::from_secs(1), Duration::from_millis(100)];
-        assert_eq!(ttl_without_grace(second, tenth).unwrap(), Duration::from_millis(900));
-        for (ttl, grace) in [(second, second), (tenth, second), (second, Duration::from_millis(99))]
-        {
-            assert_eq!(ttl_without_grace(ttl, grace).unwrap_err().exit_code, ExitCode::USAGE);
+        assert_eq!(
+            ttl_without_grace(second, tenth).unwrap(),
+            Duration::from_millis(900)
+        );
+        for (ttl, grace) in [
+            (second, second),
+            (tenth, second),
+            (second, Duration::from_millis(99)),
+        ] {
+            assert_eq!(
+                ttl_without_grace(ttl, grace).unwrap_err().exit_code,
+                ExitCode::USAGE
+            );
         }
     }
 
     #[tokio::test]
     async fn only_terminating_signals_prevent_the_start_of_the_command() {
-        let all = || Signals::terminating().unwrap().and(&OTHER_FORWARDED).unwrap();
+        let all = || {
+            Signals::terminating()
+                .unwrap()
+                .and(&OTHER_FORWARDED)
+                .unwrap()
+        };
         // Both streams receive each signal. `arrived` shows when a signal has been delivered.
         let (mut arrived, mut signals) = (all(), all());
-        for (signal, expected) in
-            [(Signal::WINCH, None), (Signal::CONT, None), (Signal::USR1, Some(Signal::USR1))]
-        {
+        for (signal, expected) in [
+            (Signal::WINCH, None),
+            (Signal::CONT, None),
+            (Signal::USR1, Some(Signal::USR1)),
+        ] {
             rustix::process::kill_process(rustix::process::getpid(), signal).unwrap();
             assert_eq!(arrived.next().await, signal.as_raw());
-            assert_eq!(next_termination(&mut signals).now_or_never(), expected.map(Signal::as_raw));
+            assert_eq!(
+                next_termination(&mut signals).now_or_never(),
+                expected.map(Signal::as_raw)
+            );
         }
     }
 
     #[test]
     fn the_kill_margin_is_half_of_the_grace_and_at_most_half_a_second() {
         assert_eq!(kill_margin(MIN_GRACE), Duration::from_millis(50));
-        assert_eq!(kill_margin(Duration::from_secs(60)), Duration::from_millis(500));
+        assert_eq!(
+            kill_margin(Duration::from_secs(60)),
+            Duration::from_millis(500)
+        );
     }
 }

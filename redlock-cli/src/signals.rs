@@ -28,7 +28,8 @@ impl Signals {
         let ignored = ignored_signals(&fs::read_to_string("/proc/self/status").unwrap_or_default());
         let numbers = signals.iter().map(|signal| signal.as_raw());
         for number in numbers.filter(|number| ignored & (1 << (number - 1)) == 0) {
-            self.0.push((number, unix::signal(SignalKind::from_raw(number))?));
+            self.0
+                .push((number, unix::signal(SignalKind::from_raw(number))?));
         }
         Ok(self)
     }
@@ -70,7 +71,8 @@ impl Signals {
 #[cfg(unix)]
 fn ignored_signals(status: &str) -> u64 {
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
+    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
+        .unwrap_or(0)
 }
 
 #[cfg(all(test, unix))]

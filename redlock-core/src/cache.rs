@@ -67,7 +67,9 @@ impl CacheError {
     pub fn new(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         let cause = cause.into();
         search_for_secrets!("{cause} {cause:?}");
-        Self { cause: Arc::from(cause) }
+        Self {
+            cause: Arc::from(cause),
+        }
     }
 
     /// Creates the error for a cache that did not answer within this time.
@@ -158,7 +160,10 @@ mod tests {
         assert!(error.cause().is::<std::io::Error>());
         let late = CacheError::timed_out(Duration::from_millis(50));
         assert_eq!(late.to_string(), "the cache failed: no answer within 50ms");
-        let cached = CacheEntry { value: b"secret".to_vec(), age: CacheAge::Fresh };
+        let cached = CacheEntry {
+            value: b"secret".to_vec(),
+            age: CacheAge::Fresh,
+        };
         assert_eq!(format!("{cached:?}"), "CacheEntry(6 bytes, Fresh)");
     }
 }

@@ -154,7 +154,10 @@ mod tests {
         for name in ["a", "b"] {
             observers.add(Named(name, Arc::clone(&called)));
         }
-        let warning = Warning::NoNotifications { label: Arc::from("a"), error: None };
+        let warning = Warning::NoNotifications {
+            label: Arc::from("a"),
+            error: None,
+        };
         assert!(observers.is_enabled());
         observers.notify(Observer::warned, &warning);
         observers.notify(Observer::warned, &warning);

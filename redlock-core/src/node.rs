@@ -89,7 +89,10 @@ use crate::proto::{
 /// * Tokens are arbitrary bytes and names are arbitrary text. Neither is ever inserted into a script.
 ///
 /// A call may take any amount of time. The lock has its own node timeout, and continues without this node.
-#[expect(unused_variables, reason = "the default methods ignore their arguments")]
+#[expect(
+    unused_variables,
+    reason = "the default methods ignore their arguments"
+)]
 #[async_trait]
 #[auto_impl(Arc)]
 pub trait LockNode: fmt::Debug + Send + Sync + 'static {
@@ -337,7 +340,12 @@ pub struct Reply {
 impl Request {
     /// Creates a request without a ticket.
     pub fn new(resources: impl Into<ResourceSet>, token: Token, operation: Operation) -> Self {
-        Self { resources: resources.into(), token, operation, ticket: None }
+        Self {
+            resources: resources.into(),
+            token,
+            operation,
+            ticket: None,
+        }
     }
 
     /// The resource, or the first one if there are several.
@@ -348,6 +356,9 @@ impl Request {
 
 impl From<Vote> for Reply {
     fn from(vote: Vote) -> Self {
-        Self { vote, last_ticket: 0 }
+        Self {
+            vote,
+            last_ticket: 0,
+        }
     }
 }

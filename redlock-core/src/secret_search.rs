@@ -27,9 +27,15 @@ pub(crate) fn search(text: impl FnOnce() -> String) {
         || contains_token(&text)
         || contains_token_bytes(&text)
     {
-        let line = format!("{}: {text}\n", std::thread::current().name().unwrap_or_default());
+        let line = format!(
+            "{}: {text}\n",
+            std::thread::current().name().unwrap_or_default()
+        );
         let file = File::options().create(true).append(true).open(file);
-        if file.and_then(|mut file| file.write_all(line.as_bytes())).is_err() {
+        if file
+            .and_then(|mut file| file.write_all(line.as_bytes()))
+            .is_err()
+        {
             std::process::abort();
         }
     }
@@ -38,18 +44,22 @@ pub(crate) fn search(text: impl FnOnce() -> String) {
 /// Whether the text contains a number of 40 hexadecimal digits that is not a digest.
 fn contains_token(text: &str) -> bool {
     let mut start = 0;
-    text.as_bytes().split(|byte| !matches!(byte, b'0'..=b'9' | b'a'..=b'f')).any(|digits| {
-        let is_token =
-            digits.len() == 40 && !BEFORE_DIGEST.iter().any(|end| text[..start].ends_with(end));
-        start += digits.len() + 1;
-        is_token
-    })
+    text.as_bytes()
+        .split(|byte| !matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+        .any(|digits| {
+            let is_token =
+                digits.len() == 40 && !BEFORE_DIGEST.iter().any(|end| text[..start].ends_with(end));
+            start += digits.len() + 1;
+            is_token
+        })
 }
 
 /// Whether the text contains a list of bytes, such as `[49, 97, …]`, that begins with a token.
 fn contains_token_bytes(text: &str) -> bool {
     text.split('[').any(|list| {
-        let bytes = list.split([',', ']']).map_while(|byte| byte.trim().parse::<u8>().ok());
+        let bytes = list
+            .split([',', ']'])
+            .map_while(|byte| byte.trim().parse::<u8>().ok());
         bytes.take_while(u8::is_ascii_hexdigit).count() >= 40
     })
 }

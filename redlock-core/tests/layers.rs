@@ -37,7 +37,14 @@ enum Layer {
 impl Layer {
     /// The layer of a source file. `None` for `lib.rs`, which only exports.
     fn of(path: &Path) -> Option<Self> {
-        let module = path.strip_prefix(src()).unwrap().iter().next().unwrap().to_str().unwrap();
+        let module = path
+            .strip_prefix(src())
+            .unwrap()
+            .iter()
+            .next()
+            .unwrap()
+            .to_str()
+            .unwrap();
         match module.strip_suffix(".rs").unwrap_or(module) {
             "lib" => None,
             "proto" => Some(Self::Proto),
@@ -62,8 +69,12 @@ impl Layer {
     /// Lists everything in this source text that the layer forbids.
     fn violations(self, text: &str) -> Vec<String> {
         let code = shipped_code(text);
-        let imports = crate_imports(&code).into_iter().filter(|module| !self.may_import(module));
-        let mut found: Vec<_> = imports.map(|module| format!("imports crate::{module}")).collect();
+        let imports = crate_imports(&code)
+            .into_iter()
+            .filter(|module| !self.may_import(module));
+        let mut found: Vec<_> = imports
+            .map(|module| format!("imports crate::{module}"))
+            .collect();
         if self == Self::Proto {
             let impure = IMPURE.iter().filter(|word| code.contains(**word));
             found.extend(impure.map(|word| format!("uses `{}`", word.trim())));
@@ -76,7 +87,9 @@ impl Layer {
 fn imports_only_point_down() {
     let mut layers = BTreeSet::new();
     for (path, text) in sources() {
-        let Some(layer) = Layer::of(&path) else { continue };
+        let Some(layer) = Layer::of(&path) else {
+            continue;
+        };
         assert_eq!(layer.violations(&text), [""; 0], "{}", path.display());
         layers.insert(layer);
     }
@@ -119,7 +132,10 @@ fn proto_has_no_import_cycles() {
         .filter(|(module, _)| module != "mod")
         .collect();
     let imports = module_imports(&modules, &exports(&list_of_modules));
-    assert!(imports.values().any(|imported| !imported.is_empty()), "no imports were found");
+    assert!(
+        imports.values().any(|imported| !imported.is_empty()),
+        "no imports were found"
+    );
     assert_eq!(modules_in_cycles(imports), [""; 0]);
 }
 
@@ -131,9 +147,14 @@ fn import_cycles_are_found() {
         ("c", "use super::d::D;"),
         ("d", ""),
     ];
-    let modules = modules.map(|(name, text)| (name.to_owned(), text.to_owned())).into();
+    let modules = modules
+        .map(|(name, text)| (name.to_owned(), text.to_owned()))
+        .into();
     let exports = exports("pub use a::A;\npub use c::{C, E};");
-    assert_eq!(modules_in_cycles(module_imports(&modules, &exports)), ["a", "b"]);
+    assert_eq!(
+        modules_in_cycles(module_imports(&modules, &exports)),
+        ["a", "b"]
+    );
 }
 
 fn src() -> PathBuf {
@@ -161,16 +182,30 @@ fn sources() -> BTreeMap<PathBuf, String> {
 /// The text without comments and without the tests at its end.
 fn shipped_code(text: &str) -> String {
     let shipped = text.split("#[cfg(test)]").next().unwrap_or_default();
-    let lines = shipped.lines().map(|line| line.split("//").next().unwrap_or_default());
+    let lines = shipped
+        .lines()
+        .map(|line| line.split("//").next().unwrap_or_default());
     lines.collect::<Vec<_>>().join("\n")
 }
 
 /// The names after `crate::`, including those in a list in braces.
 fn crate_imports(code: &str) -> Vec<String> {
-    let after_crate = code.match_indices("crate::").map(|(at, prefix)| &code[at + prefix.len()..]);
+    let after_crate = code
+        .match_indices("crate::")
+        .map(|(at, prefix)| &code[at + prefix.len()..]);
     after_crate
-        .flat_map(|path| if path.starts_with('{') { list_items(path) } else { vec![path] })
-        .map(|path| path.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect())
+        .flat_map(|path| {
+            if path.starts_with('{') {
+                list_items(path)
+            } else {
+                vec![path]
+            }
+        })
+        .map(|path| {
+            path.chars()
+                .take_while(|c| c.is_alphanumeric() || *c == '_')
+                .collect()
+        })
         .collect()
 }
 
@@ -197,8 +232,9 @@ fn list_items(list: &str) -> Vec<&str> {
 
 /// The module of each item that `mod.rs` exports.
 fn exports(list_of_modules: &str) -> BTreeMap<String, String> {
-    let exports =
-        list_of_modules.split(';').filter_map(|item| item.trim().strip_prefix("pub use "));
+    let exports = list_of_modules
+        .split(';')
+        .filter_map(|item| item.trim().strip_prefix("pub use "));
     exports
         .filter_map(|export| export.split_once("::"))
         .flat_map(|(module, items)| words(items).map(|item| (item.to_owned(), module.to_owned())))
@@ -212,27 +248,38 @@ fn module_imports(
 ) -> BTreeMap<String, BTreeSet<String>> {
     let imports = |module: &str, text: &str| -> BTreeSet<String> {
         let code = shipped_code(text);
-        let after_super =
-            code.match_indices("super::").map(|(at, prefix)| &code[at + prefix.len()..]);
+        let after_super = code
+            .match_indices("super::")
+            .map(|(at, prefix)| &code[at + prefix.len()..]);
         let paths = after_super.map(|path| {
-            let end =
-                if path.starts_with('{') { path.find(';') } else { path.find([':', ';', ',']) };
+            let end = if path.starts_with('{') {
+                path.find(';')
+            } else {
+                path.find([':', ';', ','])
+            };
             &path[..end.unwrap_or(0)]
         });
         paths
             .flat_map(words)
             .filter_map(|name| {
-                modules.get_key_value(name).map(|(name, _)| name).or(exports.get(name))
+                modules
+                    .get_key_value(name)
+                    .map(|(name, _)| name)
+                    .or(exports.get(name))
             })
             .filter(|imported| *imported != module)
             .cloned()
             .collect()
     };
-    modules.iter().map(|(module, text)| (module.clone(), imports(module, text))).collect()
+    modules
+        .iter()
+        .map(|(module, text)| (module.clone(), imports(module, text)))
+        .collect()
 }
 
 fn words(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
+    text.split(|c: char| !c.is_alphanumeric() && c != '_')
+        .filter(|word| !word.is_empty())
 }
 
 /// Removes modules that import no remaining module, until only modules with cyclic imports remain.

@@ -131,7 +131,10 @@ impl Client {
         match &mut self.lock {
             Some(lock) => {
                 lock.handle(event, self.timing, self.now)?;
-                prop_assert!(lock.held.valid_until() <= self.max_hold_end, "held for too long");
+                prop_assert!(
+                    lock.held.valid_until() <= self.max_hold_end,
+                    "held for too long"
+                );
                 Ok(())
             }
             None => self.handle_before_grant(event),
@@ -147,14 +150,19 @@ impl Client {
             Event::TimedOut => {
                 let progress = self.attempt.timed_out(self.now);
                 prop_assert!(
-                    matches!(progress, AttemptProgress::Granted(_) | AttemptProgress::Failed(_)),
+                    matches!(
+                        progress,
+                        AttemptProgress::Granted(_) | AttemptProgress::Failed(_)
+                    ),
                     "undecided after the timeout: {progress:?}"
                 );
                 progress
             }
             _ => {
                 let clean_up = self.attempt.abort();
-                let both = clean_up.release_now.intersection(clean_up.release_when_answered);
+                let both = clean_up
+                    .release_now
+                    .intersection(clean_up.release_when_answered);
                 prop_assert!(both.is_empty(), "released twice: {clean_up:?}");
                 return Ok(());
             }
@@ -172,10 +180,17 @@ impl Client {
                 // Unlike the driver, this test allows a maximum hold time below the TTL, so that
                 // time may already have passed.
                 let is_at_max_hold = held.valid_until() >= self.max_hold_end;
-                prop_assert!(held.is_valid(self.now) || is_at_max_hold, "granted too late");
+                prop_assert!(
+                    held.is_valid(self.now) || is_at_max_hold,
+                    "granted too late"
+                );
                 prop_assert!(held.confirmed().len() >= self.quorum.majority());
                 prop_assert_eq!(held.fence().is_some(), self.fenced);
-                self.lock = Some(Lock { held, extension: None, has_ended: false });
+                self.lock = Some(Lock {
+                    held,
+                    extension: None,
+                    has_ended: false,
+                });
             }
             AttemptProgress::Undecided | AttemptProgress::Failed(_) => {}
         }
@@ -185,7 +200,11 @@ impl Client {
 
 impl Lock {
     fn handle(&mut self, event: Event, timing: Timing, now: Moment) -> TestCaseResult {
-        let Self { held, extension, has_ended } = self;
+        let Self {
+            held,
+            extension,
+            has_ended,
+        } = self;
         let valid_until = held.valid_until();
         match event {
             Event::Answered(node, response) => {
@@ -260,7 +279,10 @@ impl Lock {
             Event::FenceRaised(..) | Event::TimedOut => {}
         }
         prop_assert_eq!(held.is_valid(now), !held.remaining(now).is_zero());
-        prop_assert!(!(*has_ended && held.is_valid(now)), "valid again after its end");
+        prop_assert!(
+            !(*has_ended && held.is_valid(now)),
+            "valid again after its end"
+        );
         prop_assert!(!held.is_valid(held.valid_until()));
         Ok(())
     }
@@ -291,8 +313,11 @@ fn events() -> impl Strategy<Value = Event> {
 
 fn responses() -> impl Strategy<Value = NodeResponse> {
     let kinds = prop_oneof![Just(FailureKind::TimedOut), Just(FailureKind::Closed)];
-    let deliveries =
-        prop_oneof![Just(Delivery::NotSent), Just(Delivery::Unknown), Just(Delivery::Refused)];
+    let deliveries = prop_oneof![
+        Just(Delivery::NotSent),
+        Just(Delivery::Unknown),
+        Just(Delivery::Refused)
+    ];
     let counters = prop_oneof![0..3_u64, any::<u64>()].prop_map(Fence::new);
     prop_oneof![
         1 => Just(NodeResponse::Pending),

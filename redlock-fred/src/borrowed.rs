@@ -61,7 +61,12 @@ impl Connector<FredConnection> for Borrowed {
         let mut failure = ClientError::not_sent(FailureKind::Unreachable, reason);
         while let Some(answer) = answers.next().await {
             match answer {
-                Ok(connection) => return Ok(Opened { ended: connection.ended(), connection }),
+                Ok(connection) => {
+                    return Ok(Opened {
+                        ended: connection.ended(),
+                        connection,
+                    });
+                }
                 Err(error) => failure = error,
             }
         }

@@ -43,7 +43,9 @@ struct Task {
 
 impl Drop for Task {
     fn drop(&mut self) {
-        let Some((client, runtime)) = self.refreshing.take() else { return self.handle.abort() };
+        let Some((client, runtime)) = self.refreshing.take() else {
+            return self.handle.abort();
+        };
         // Only `quit` ends the task that refreshes the credentials.
         let handle = self.handle.clone();
         runtime.spawn(async move {
@@ -57,7 +59,10 @@ impl Connection for FredConnection {
     async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {
         // Boxed, because the futures of `fred` take kilobytes.
         let reply = match Acquire::parse(command) {
-            Some(acquire) => self.while_open(self.acquire(command, acquire).boxed()).await,
+            Some(acquire) => {
+                self.while_open(self.acquire(command, acquire).boxed())
+                    .await
+            }
             None => self.while_open(self.send_custom(command).boxed()).await,
         };
         let is_moved = matches!(&reply, Err(ClientError::Server(error)) if error.code() == "MOVED");
@@ -75,7 +80,9 @@ impl Connection for FredConnection {
 
     fn is_closed(&self) -> bool {
         // `fred` still reports a connection after its task has ended.
-        self.task.as_ref().is_some_and(|task| task.handle.is_finished())
+        self.task
+            .as_ref()
+            .is_some_and(|task| task.handle.is_finished())
             || !self.client.is_connected()
     }
 }
@@ -93,13 +100,20 @@ impl FredConnection {
     /// Automatic reconnection is off, so `fred` cannot send a command again on a new connection.
     pub(crate) async fn open(config: Config, timeout: Duration) -> Result<Self, ClientError> {
         // Without `fail_fast`, `fred` would try again instead of returning an error.
-        let config = Config { fail_fast: true, ..config };
+        let config = Config {
+            fail_fast: true,
+            ..config
+        };
         let settings = connection_config(timeout, config.server.hosts().len());
         let step = settings.connection_timeout;
-        let performance =
-            PerformanceConfig { broadcast_channel_capacity: UNREAD_MESSAGES, ..Default::default() };
-        let refresh =
-            config.credential_provider.as_ref().and_then(|provider| provider.refresh_interval());
+        let performance = PerformanceConfig {
+            broadcast_channel_capacity: UNREAD_MESSAGES,
+            ..Default::default()
+        };
+        let refresh = config
+            .credential_provider
+            .as_ref()
+            .and_then(|provider| provider.refresh_interval());
         let client = Client::new(config, Some(performance), Some(settings), None);
         let mut connected = pin!(client.wait_for_connect());
         // This future reports only what happens after its first poll, so poll it before connecting.
@@ -114,12 +128,19 @@ impl FredConnection {
             ErrorKind::Timeout => ClientError::TimedOut(step),
             _ => server_error(&error).unwrap_or_else(|| client_error(&error)),
         })?;
-        Ok(Self { task: Some(Arc::new(task)), ..Self::borrowed(&client) })
+        Ok(Self {
+            task: Some(Arc::new(task)),
+            ..Self::borrowed(&client)
+        })
     }
 
     /// Uses a connected client, without retries.
     pub(crate) fn borrowed(client: &Client) -> Self {
-        let options = Options { max_attempts: Some(1), fail_fast: true, ..Options::default() };
+        let options = Options {
+            max_attempts: Some(1),
+            fail_fast: true,
+            ..Options::default()
+        };
         Self {
             client: client.with_options(&options),
             task: None,
@@ -148,7 +169,9 @@ impl FredConnection {
         &self,
         answer: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
-        let Some(task) = &self.task else { return answer.await };
+        let Some(task) = &self.task else {
+            return answer.await;
+        };
         tokio::select! {
             biased;
             answer = answer => answer,
@@ -164,7 +187,11 @@ impl FredConnection {
     ) -> Result<Value, ClientError> {
         let mut disconnects = self.client.error_rx();
         let expiry = Some(Expiration::PX(millis));
-        let error = match self.client.set(key, token, expiry, Some(SetOptions::NX), false).await {
+        let error = match self
+            .client
+            .set(key, token, expiry, Some(SetOptions::NX), false)
+            .await
+        {
             Ok(types::Value::Null) => return Ok(Value::Nil),
             Ok(types::Value::String(status)) => {
                 return Ok(Value::Bytes(status.as_bytes().to_vec()));
@@ -192,7 +219,10 @@ impl FredConnection {
 
     /// Waits for any reply from the server that has this key.
     pub(crate) async fn ping(&self, key: &str) -> Result<(), ClientError> {
-        match self.send_custom(&Command::new("PING").to_server_of(key)).await {
+        match self
+            .send_custom(&Command::new("PING").to_server_of(key))
+            .await
+        {
             Ok(_) | Err(ClientError::Server(_)) => Ok(()),
             Err(error) => Err(error),
         }
@@ -206,7 +236,10 @@ impl FredConnection {
         if let Some((host, port)) = command.server() {
             let server = Server::new(host, port);
             self.find(&server).boxed().await?;
-            let options = Options { cluster_node: Some(server), ..client.options().clone() };
+            let options = Options {
+                cluster_node: Some(server),
+                ..client.options().clone()
+            };
             client = self.client().with_options(&options);
         }
         let frame = client.custom_raw(custom, arguments).await;
@@ -221,7 +254,10 @@ impl FredConnection {
             state.is_some_and(|state| state.unique_primary_nodes().contains(server))
         };
         if !is_known() {
-            self.client().sync_cluster().await.map_err(|error| client_error(&error))?;
+            self.client()
+                .sync_cluster()
+                .await
+                .map_err(|error| client_error(&error))?;
         }
         if is_known() {
             return Ok(());
@@ -244,7 +280,11 @@ impl<'a> Acquire<'a> {
         let ("SET", &[key, token, b"NX", b"PX", millis]) = (command.name(), &arguments[..]) else {
             return None;
         };
-        Some(Self { key, token, millis: str::from_utf8(millis).ok()?.parse().ok()? })
+        Some(Self {
+            key,
+            token,
+            millis: str::from_utf8(millis).ok()?.parse().ok()?,
+        })
     }
 }
 
@@ -292,12 +332,18 @@ fn value(frame: Resp3Frame) -> Result<Value, ClientError> {
         Resp3Frame::SimpleString { data, .. }
         | Resp3Frame::BlobString { data, .. }
         | Resp3Frame::VerbatimString { data, .. } => Value::Bytes(data.to_vec()),
-        Resp3Frame::Array { data, .. } => {
-            Value::Array(data.into_iter().map(|item| value(item).unwrap_or(Value::Other)).collect())
-        }
+        Resp3Frame::Array { data, .. } => Value::Array(
+            data.into_iter()
+                .map(|item| value(item).unwrap_or(Value::Other))
+                .collect(),
+        ),
         Resp3Frame::Map { data, .. } => {
             let items = data.into_iter().flat_map(<[_; 2]>::from);
-            Value::Array(items.map(|item| value(item).unwrap_or(Value::Other)).collect())
+            Value::Array(
+                items
+                    .map(|item| value(item).unwrap_or(Value::Other))
+                    .collect(),
+            )
         }
         _ => Value::Other,
     })
@@ -332,10 +378,15 @@ fn server_error(error: &Error) -> Option<ClientError> {
 /// Extracts the message of an error. `fred` stores system and TLS errors as `Debug` output.
 fn describe(details: &str) -> String {
     if let Some((_, problem)) = details.split_once("InvalidCertificate(") {
-        let name: String = problem.chars().take_while(char::is_ascii_alphanumeric).collect();
+        let name: String = problem
+            .chars()
+            .take_while(char::is_ascii_alphanumeric)
+            .collect();
         return format!("invalid peer certificate: {name}");
     }
-    let message = details.split_once("message: \"").and_then(|(_, rest)| rest.split_once('"'));
+    let message = details
+        .split_once("message: \"")
+        .and_then(|(_, rest)| rest.split_once('"'));
     message.map_or(details, |(message, _)| message).to_owned()
 }
 
@@ -379,7 +430,11 @@ mod tests {
             (ErrorKind::Routing, FailureKind::Other),
         ] {
             match client_error(&Error::new(error, "")) {
-                ClientError::Failed { kind, delivery: Delivery::Unknown, .. } => {
+                ClientError::Failed {
+                    kind,
+                    delivery: Delivery::Unknown,
+                    ..
+                } => {
                     assert_eq!(kind, expected);
                 }
                 other => panic!("{other:?}"),

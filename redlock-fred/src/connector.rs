@@ -23,9 +23,9 @@ impl FromUrl for FredConnection {
             NodeUrl::Cluster(urls) if cfg!(feature = "cluster") => cluster(urls),
             NodeUrl::Cluster(_) => Err(UrlProblem::NoCluster.into()),
             #[cfg(feature = "sentinel")]
-            NodeUrl::Sentinel(url) => {
-                Ok(Arc::new(redlock_redis::Sentinels::open(url, server, server)?))
-            }
+            NodeUrl::Sentinel(url) => Ok(Arc::new(redlock_redis::Sentinels::open(
+                url, server, server,
+            )?)),
             #[cfg(not(feature = "sentinel"))]
             NodeUrl::Sentinel(_) => Err(UrlProblem::NoSentinel.into()),
         }
@@ -37,7 +37,11 @@ impl IntoConnector<FredConnection> for Config {
         check(&self)?;
         let has_provider = self.credential_provider.is_some();
         let connector = of_config(self);
-        Ok(if has_provider { Arc::new(ChangingLogin::new(connector)) } else { connector })
+        Ok(if has_provider {
+            Arc::new(ChangingLogin::new(connector))
+        } else {
+            connector
+        })
     }
 }
 
@@ -74,7 +78,10 @@ impl Connector<FredConnection> for ConfigConnector {
 
     async fn connect(&self, timeout: Duration) -> Result<Opened<FredConnection>, ClientError> {
         let connection = FredConnection::open(self.0.clone(), timeout).await?;
-        Ok(Opened { ended: connection.ended(), connection })
+        Ok(Opened {
+            ended: connection.ended(),
+            connection,
+        })
     }
 
     async fn subscriber(
@@ -93,7 +100,9 @@ impl Connector<FredConnection> for ConfigConnector {
     }
 
     fn address(&self) -> Option<ServerAddress> {
-        let ServerConfig::Centralized { server } = &self.0.server else { return None };
+        let ServerConfig::Centralized { server } = &self.0.server else {
+            return None;
+        };
         Some(ServerAddress::Host {
             host: server.host.to_string(),
             port: server.port,
@@ -112,7 +121,12 @@ pub(crate) fn label(config: &Config) -> String {
         None | Some(0) => String::new(),
         Some(number) => format!("/{number}"),
     };
-    let first = config.server.hosts().first().map(address).unwrap_or_default();
+    let first = config
+        .server
+        .hosts()
+        .first()
+        .map(address)
+        .unwrap_or_default();
     match &config.server {
         ServerConfig::Clustered { .. } => format!("cluster:{first}"),
         ServerConfig::Sentinel { service_name, .. } => format!("sentinel:{service_name}"),
@@ -136,24 +150,40 @@ fn config(url: &ServerUrl) -> Result<Config, UrlProblem> {
         username: url.username.clone(),
         password: url.password.clone(),
         database: (database != 0).then_some(database),
-        version: if url.resp3 { RespVersion::RESP3 } else { RespVersion::RESP2 },
+        version: if url.resp3 {
+            RespVersion::RESP3
+        } else {
+            RespVersion::RESP2
+        },
         ..Config::default()
     };
     if !can_send_login(&config) {
         return Err(UrlProblem::Login);
     }
-    if url.has_tls() { with_tls(config) } else { Ok(config) }
+    if url.has_tls() {
+        with_tls(config)
+    } else {
+        Ok(config)
+    }
 }
 
 /// Returns a connector that follows the master, if the configuration names sentinels.
 #[cfg(feature = "sentinel")]
 fn sentinels(config: &Config) -> Option<redlock_redis::Sentinels<FredConnection>> {
-    let ServerConfig::Sentinel { hosts, service_name, username, password } = &config.server else {
+    let ServerConfig::Sentinel {
+        hosts,
+        service_name,
+        username,
+        password,
+    } = &config.server
+    else {
         return None;
     };
     let sentinel = |server: &Server| -> SharedConnector<_> {
         Arc::new(ConfigConnector(Config {
-            server: ServerConfig::Centralized { server: server.clone() },
+            server: ServerConfig::Centralized {
+                server: server.clone(),
+            },
             username: username.clone(),
             password: password.clone(),
             database: None,
@@ -164,20 +194,32 @@ fn sentinels(config: &Config) -> Option<redlock_redis::Sentinels<FredConnection>
     let master = config.clone();
     let master_at = move |host: &str, port| -> Result<SharedConnector<_>, UrlError> {
         let server = ServerConfig::new_centralized(host, port);
-        Ok(Arc::new(ConfigConnector(Config { server, ..master.clone() })))
+        Ok(Arc::new(ConfigConnector(Config {
+            server,
+            ..master.clone()
+        })))
     };
     let sentinels = hosts.iter().map(sentinel).collect();
-    Some(redlock_redis::Sentinels::new(service_name, sentinels, master_at))
+    Some(redlock_redis::Sentinels::new(
+        service_name,
+        sentinels,
+        master_at,
+    ))
 }
 
 fn check(config: &Config) -> Result<(), ConfigError> {
     let fail = |field, problem| {
-        Err(ConfigError::new(format!("the field `{field}` of the configuration {problem}")))
+        Err(ConfigError::new(format!(
+            "the field `{field}` of the configuration {problem}"
+        )))
     };
     match &config.server {
         #[cfg(not(feature = "sentinel"))]
         ServerConfig::Sentinel { .. } => {
-            return fail("server", "names sentinels, which need the feature `sentinel`");
+            return fail(
+                "server",
+                "names sentinels, which need the feature `sentinel`",
+            );
         }
         #[cfg(feature = "sentinel")]
         ServerConfig::Sentinel { service_name, .. } if service_name.is_empty() => {
@@ -196,9 +238,10 @@ fn check(config: &Config) -> Result<(), ConfigError> {
         (Some(_), None) if config.credential_provider.is_none() => {
             fail("username", "is set without a `password`, so it is not used")
         }
-        _ if !can_send_login(config) => {
-            fail("version", "is RESP3, which supports no spaces or quotes in the login")
-        }
+        _ if !can_send_login(config) => fail(
+            "version",
+            "is RESP3, which supports no spaces or quotes in the login",
+        ),
         _ => Ok(()),
     }
 }
@@ -221,7 +264,10 @@ fn with_tls(config: Config) -> Result<Config, UrlProblem> {
     }
     let connector =
         fred::types::config::TlsConnector::default_rustls().map_err(|_| UrlProblem::NoTrust)?;
-    Ok(Config { tls: Some(connector.into()), ..config })
+    Ok(Config {
+        tls: Some(connector.into()),
+        ..config
+    })
 }
 
 #[cfg(not(any(feature = "tls-ring", feature = "tls-aws-lc")))]
@@ -230,7 +276,12 @@ fn with_tls(_: Config) -> Result<Config, UrlProblem> {
 }
 
 fn address(server: &Server) -> String {
-    ServerAddress::Host { host: server.host.to_string(), port: server.port, tls: false }.to_string()
+    ServerAddress::Host {
+        host: server.host.to_string(),
+        port: server.port,
+        tls: false,
+    }
+    .to_string()
 }
 
 #[cfg(test)]
@@ -248,7 +299,10 @@ mod tests {
         assert_eq!(config.server, ServerConfig::new_centralized("h", 7));
         assert_eq!(config.username.as_deref(), Some("u@"));
         assert_eq!(config.password.as_deref(), Some("p/w"));
-        assert_eq!((config.database, config.version), (Some(255), RespVersion::RESP3));
+        assert_eq!(
+            (config.database, config.version),
+            (Some(255), RespVersion::RESP3)
+        );
         assert_eq!(parse("redis://127.0.0.1"), Config::default());
     }
 
@@ -284,7 +338,13 @@ mod tests {
         assert!(connection.is_closed());
         let error = connection.send(&Command::new("PING")).await.unwrap_err();
         assert!(
-            matches!(error, ClientError::Failed { kind: FailureKind::Closed, .. }),
+            matches!(
+                error,
+                ClientError::Failed {
+                    kind: FailureKind::Closed,
+                    ..
+                }
+            ),
             "{error:?}"
         );
     }

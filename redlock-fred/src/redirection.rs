@@ -39,21 +39,30 @@ impl FredConnection {
         command: &Command<'_>,
     ) -> Result<Value, ClientError> {
         let slot = redis_keyslot(command.routing_key().as_bytes());
-        let owner =
-            self.client().cached_cluster_state().and_then(|state| state.get_server(slot).cloned());
+        let owner = self
+            .client()
+            .cached_cluster_state()
+            .and_then(|state| state.get_server(slot).cloned());
         let mut server = owner.ok_or_else(still_moving)?;
         let mut is_asking = false;
         for _ in 0..MOST_STEPS {
-            let connection = self.direct.take(&server, self.client().client_config()).await?;
+            let connection = self
+                .direct
+                .take(&server, self.client().client_config())
+                .await?;
             if is_asking {
-                connection.while_open(connection.send_custom(&Command::new("ASKING"))).await?;
+                connection
+                    .while_open(connection.send_custom(&Command::new("ASKING")))
+                    .await?;
             }
             let reply = connection.while_open(connection.send_custom(command)).await;
             let Err(ClientError::Server(error)) = &reply else {
                 self.direct.put(server, connection);
                 return reply;
             };
-            let Some(target) = error.redirection() else { return reply };
+            let Some(target) = error.redirection() else {
+                return reply;
+            };
             self.direct.put(server.clone(), connection);
             is_asking = error.code() == "ASK";
             server.port = target.port;
@@ -79,7 +88,9 @@ impl DirectConnections {
         }
         let (connections, server) = (self.clone(), server.clone());
         let config = Config {
-            server: ServerConfig::Centralized { server: server.clone() },
+            server: ServerConfig::Centralized {
+                server: server.clone(),
+            },
             ..without_refresh(cluster)
         };
         let (caller, opened) = oneshot::channel();
@@ -91,7 +102,9 @@ impl DirectConnections {
                 connections.put(server, connection);
             }
         });
-        opened.await.unwrap_or_else(|_| Err(ClientError::closed("the runtime has ended")))
+        opened
+            .await
+            .unwrap_or_else(|_| Err(ClientError::closed("the runtime has ended")))
     }
 
     fn put(&self, server: Server, connection: FredConnection) {
@@ -104,7 +117,10 @@ impl DirectConnections {
 }
 
 fn still_moving() -> ClientError {
-    ClientError::not_sent(FailureKind::Resharding, "the servers disagree about its slot")
+    ClientError::not_sent(
+        FailureKind::Resharding,
+        "the servers disagree about its slot",
+    )
 }
 
 /// Enough for the former owner, the current owner, and the server to which the slot is moving.

@@ -41,7 +41,12 @@ impl FredSubscriber {
     ) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
         let connection = FredConnection::open(without_refresh(config), timeout).await?;
         let messages = connection.client().message_rx();
-        let subscriber = Self { connection, messages, unanswered: None, is_out_of_step: false };
+        let subscriber = Self {
+            connection,
+            messages,
+            unanswered: None,
+            is_out_of_step: false,
+        };
         Ok(Opened::new(Box::new(subscriber)))
     }
 
@@ -52,7 +57,9 @@ impl FredSubscriber {
         channels: &[String],
     ) -> Result<Result<(), ServerError>, ClientError> {
         if self.is_out_of_step {
-            return Err(ClientError::closed("replies can no longer be matched to commands"));
+            return Err(ClientError::closed(
+                "replies can no longer be matched to commands",
+            ));
         }
         if self.unanswered.is_some() {
             let (client, channels) = (self.connection.client(), channels.to_vec());
@@ -60,11 +67,15 @@ impl FredSubscriber {
                 "SUBSCRIBE" => client.subscribe(channels).boxed(),
                 _ => client.unsubscribe(channels).boxed(),
             };
-            self.connection.while_open(sent.map_err(|error| client_error(&error))).await?;
+            self.connection
+                .while_open(sent.map_err(|error| client_error(&error)))
+                .await?;
         } else {
             self.unanswered = Some(self.send(name, channels.to_vec()));
         }
-        let Err(refusal) = self.next_answer().await? else { return Ok(Ok(())) };
+        let Err(refusal) = self.next_answer().await? else {
+            return Ok(Ok(()));
+        };
         if refusal.code() != "NOPERM" {
             // A server that is loading accepts subscriptions, but no `PING`. So it is unknown which command was rejected.
             self.is_out_of_step = true;
@@ -110,7 +121,9 @@ impl FredSubscriber {
         let connection = self.connection.clone();
         Box::pin(async move {
             let command = Command::new(name).to_server_of(connection.client().id());
-            connection.send(&arguments.into_iter().fold(command, Command::arg)).await
+            connection
+                .send(&arguments.into_iter().fold(command, Command::arg))
+                .await
         })
     }
 }

@@ -30,14 +30,22 @@ impl MetricsObserver {
     /// Creates an observer, and registers the descriptions of the metrics. Install the recorder first.
     #[must_use]
     pub fn new() -> Self {
-        for Metric { name, kind, meaning, .. } in METRICS.iter().copied() {
+        for Metric {
+            name,
+            kind,
+            meaning,
+            ..
+        } in METRICS.iter().copied()
+        {
             match kind {
                 MetricKind::Counter => metrics::describe_counter!(name, Unit::Count, meaning),
                 MetricKind::Gauge => metrics::describe_gauge!(name, Unit::Count, meaning),
                 MetricKind::Histogram => metrics::describe_histogram!(name, Unit::Seconds, meaning),
             }
         }
-        Self { resource_label: None }
+        Self {
+            resource_label: None,
+        }
     }
 
     /// Adds the label `resource` to all metrics [about a resource](Metric::of_resource). The function returns its
@@ -71,13 +79,18 @@ impl MetricsObserver {
     fn labels(&self, metric: Metric, resources: &ResourceSet, values: LabelValues) -> Vec<Label> {
         let own = metric.labels.iter().zip(values);
         let own = own.map(|(&name, &value)| Label::from_static_parts(name, value));
-        let label = self.resource_label.as_ref().map(|label| label(resources.first()));
-        own.chain(label.map(|label| Label::new("resource", label))).collect()
+        let label = self
+            .resource_label
+            .as_ref()
+            .map(|label| label(resources.first()));
+        own.chain(label.map(|label| Label::new("resource", label)))
+            .collect()
     }
 
     fn record_end(&self, resources: &ResourceSet, ending: &'static str, held: Duration) {
         self.gauge(HELD, resources).decrement(1.0);
-        self.histogram(HOLD_SECONDS, resources, &[ending]).record(held);
+        self.histogram(HOLD_SECONDS, resources, &[ending])
+            .record(held);
     }
 }
 
@@ -102,7 +115,8 @@ impl Observer for MetricsObserver {
     fn attempted(&self, event: &AttemptFinished<'_>) {
         let outcome = event.failure.map_or("granted", AcquireFailure::name);
         self.count(ATTEMPTS, event.resources, &[outcome]);
-        self.histogram(ATTEMPT_SECONDS, event.resources, &[]).record(event.took);
+        self.histogram(ATTEMPT_SECONDS, event.resources, &[])
+            .record(event.took);
     }
 
     fn waiting(&self, event: &WaitStarted<'_>) {
@@ -117,7 +131,8 @@ impl Observer for MetricsObserver {
     }
 
     fn acquired(&self, event: &Acquired<'_>) {
-        self.histogram(WAIT_SECONDS, event.resources, &[]).record(event.waited);
+        self.histogram(WAIT_SECONDS, event.resources, &[])
+            .record(event.waited);
         self.gauge(HELD, event.resources).increment(1.0);
     }
 
@@ -131,7 +146,8 @@ impl Observer for MetricsObserver {
 
     fn extended(&self, event: &Extended<'_>) {
         self.count(EXTENSIONS, event.resources, &[event.by.name(), "extended"]);
-        self.histogram(MARGIN_SECONDS, event.resources, &[]).record(event.margin);
+        self.histogram(MARGIN_SECONDS, event.resources, &[])
+            .record(event.margin);
     }
 
     fn not_extended(&self, event: &ExtendFailed<'_>) {
@@ -156,7 +172,11 @@ impl Observer for MetricsObserver {
     }
 
     fn freed(&self, event: &ReleaseFinished<'_>) {
-        self.count(RELEASES, event.resources, &[label_values::release(event.outcome)]);
+        self.count(
+            RELEASES,
+            event.resources,
+            &[label_values::release(event.outcome)],
+        );
     }
 
     fn node_failed(&self, event: &NodeFailed<'_>) {

@@ -40,14 +40,19 @@ fn recorded(observer: impl FnOnce() -> MetricsObserver) -> BTreeMap<String, Reco
         let (kind, sum) = match (key.kind(), value) {
             (Kind::Counter, DebugValue::Counter(count)) => ("counter", count as f64),
             (Kind::Gauge, DebugValue::Gauge(value)) => ("gauge", value.into_inner()),
-            (Kind::Histogram, DebugValue::Histogram(values)) => {
-                ("histogram", values.iter().map(|value| value.into_inner()).sum())
-            }
+            (Kind::Histogram, DebugValue::Histogram(values)) => (
+                "histogram",
+                values.iter().map(|value| value.into_inner()).sum(),
+            ),
             other => panic!("{other:?}"),
         };
         entry.kinds.insert(kind.to_owned());
-        entry.units.extend(unit.map(|unit| unit.as_str().to_owned()));
-        entry.descriptions.extend(description.map(|text| text.to_string()));
+        entry
+            .units
+            .extend(unit.map(|unit| unit.as_str().to_owned()));
+        entry
+            .descriptions
+            .extend(description.map(|text| text.to_string()));
         let (names, values) = key
             .key()
             .labels()
@@ -72,11 +77,25 @@ fn check(
         let entry = &recorded[metric.name];
         let kind = format!("{:?}", metric.kind).to_lowercase();
         assert_eq!(entry.kinds, only(&kind), "{}", metric.name);
-        let unit = if metric.kind == MetricKind::Histogram { Unit::Seconds } else { Unit::Count };
+        let unit = if metric.kind == MetricKind::Histogram {
+            Unit::Seconds
+        } else {
+            Unit::Count
+        };
         assert_eq!(entry.units, only(unit.as_str()), "{}", metric.name);
         assert_eq!(entry.descriptions, only(metric.meaning), "{}", metric.name);
-        let labels: Vec<_> = metric.labels.iter().copied().chain(extra_labels(metric)).collect();
-        assert_eq!(entry.labels.iter().collect::<Vec<_>>(), [&labels], "{}", metric.name);
+        let labels: Vec<_> = metric
+            .labels
+            .iter()
+            .copied()
+            .chain(extra_labels(metric))
+            .collect();
+        assert_eq!(
+            entry.labels.iter().collect::<Vec<_>>(),
+            [&labels],
+            "{}",
+            metric.name
+        );
     }
 }
 
@@ -87,7 +106,10 @@ fn the_table_lists_the_recorded_metrics() {
     let sum = |name: &str, labels: &[&str]| {
         let labels: Vec<_> = labels.iter().map(|&label| label.to_owned()).collect();
         let series = &recorded[name].series;
-        series.get(&labels).copied().unwrap_or_else(|| panic!("{name} {labels:?}: {series:?}"))
+        series
+            .get(&labels)
+            .copied()
+            .unwrap_or_else(|| panic!("{name} {labels:?}: {series:?}"))
     };
     assert_eq!(sum("redlock_held", &[]), 0.0);
     assert_eq!(sum("redlock_waiters", &[]), 0.0);
@@ -96,9 +118,18 @@ fn the_table_lists_the_recorded_metrics() {
     assert_eq!(sum("redlock_failures_total", &["unavailable"]), 1.0);
     assert_eq!(sum("redlock_losses_total", &["expired"]), 1.0);
     assert_eq!(sum("redlock_heals_total", &["b"]), 1.0);
-    assert_eq!(sum("redlock_warnings_total", &["a", "no_notifications"]), 1.0);
-    assert_eq!(sum("redlock_warnings_total", &["b", "volatile_server"]), 1.0);
-    assert_eq!(sum("redlock_extensions_total", &["holder", "extended"]), 1.0);
+    assert_eq!(
+        sum("redlock_warnings_total", &["a", "no_notifications"]),
+        1.0
+    );
+    assert_eq!(
+        sum("redlock_warnings_total", &["b", "volatile_server"]),
+        1.0
+    );
+    assert_eq!(
+        sum("redlock_extensions_total", &["holder", "extended"]),
+        1.0
+    );
     assert!(sum("redlock_extensions_total", &["renewal", "failed"]) >= 1.0);
     assert!(sum("redlock_node_failures_total", &["a", "unreachable"]) >= 1.0);
     assert!(sum("redlock_releases_total", &["released"]) >= 1.0);
@@ -114,11 +145,23 @@ fn the_table_lists_the_recorded_metrics() {
 fn the_resource_label_has_the_value_of_the_function() {
     let kind = |resource: &Resource| resource.as_str().split(':').next().unwrap().to_owned();
     let recorded = recorded(|| MetricsObserver::new().resource_label(kind));
-    check(&recorded, |metric| if metric.of_resource { vec!["resource"] } else { Vec::new() });
+    check(&recorded, |metric| {
+        if metric.of_resource {
+            vec!["resource"]
+        } else {
+            Vec::new()
+        }
+    });
     for (name, entry) in &recorded {
         for values in entry.series.keys() {
-            assert!(values.iter().all(|value| !value.contains("42")), "{name} {values:?}");
+            assert!(
+                values.iter().all(|value| !value.contains("42")),
+                "{name} {values:?}"
+            );
         }
     }
-    assert_eq!(recorded["redlock_held"].series.keys().collect::<Vec<_>>(), [&["job"]]);
+    assert_eq!(
+        recorded["redlock_held"].series.keys().collect::<Vec<_>>(),
+        [&["job"]]
+    );
 }

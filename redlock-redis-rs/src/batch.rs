@@ -43,7 +43,11 @@ impl<C: ConnectionLike + Clone + Send + Sync + 'static> Batcher<C> {
         let (queue, queued) = mpsc::unbounded_channel();
         let load = Arc::<Load>::default();
         tokio::spawn(send_batches(connection.clone(), queued, Arc::clone(&load)));
-        Self { connection, queue, load }
+        Self {
+            connection,
+            queue,
+            load,
+        }
     }
 
     pub(crate) async fn send(&self, command: Cmd) -> RedisResult<Value> {
@@ -151,7 +155,10 @@ mod tests {
             _offset: usize,
             _count: usize,
         ) -> RedisFuture<'a, Vec<Value>> {
-            self.0.lock().unwrap().extend(pipeline.cmd_iter().map(Cmd::get_packed_command));
+            self.0
+                .lock()
+                .unwrap()
+                .extend(pipeline.cmd_iter().map(Cmd::get_packed_command));
             pending().boxed()
         }
 
@@ -172,13 +179,18 @@ mod tests {
         // Each batch has a clone of the connection.
         let clones = || Arc::strong_count(&connection.0);
         let idle = clones();
-        let mut calls: Vec<_> =
-            (0..500).map(|_| batcher.send(redis::cmd("PING")).boxed()).collect();
+        let mut calls: Vec<_> = (0..500)
+            .map(|_| batcher.send(redis::cmd("PING")).boxed())
+            .collect();
         for call in &mut calls {
             assert!(poll!(call).is_pending());
         }
         until_idle().await;
-        assert_eq!(connection.0.lock().unwrap().len(), 500, "a batch waits for an earlier one");
+        assert_eq!(
+            connection.0.lock().unwrap().len(),
+            500,
+            "a batch waits for an earlier one"
+        );
         assert!(clones() > idle + MOST_DIRECT);
         drop(calls);
         until_idle().await;

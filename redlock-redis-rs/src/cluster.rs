@@ -25,8 +25,14 @@ impl ClusterConnector {
         if urls.is_empty() {
             return Err(UrlProblem::Missing.into());
         }
-        let servers = urls.iter().map(|url| config.client(url)).collect::<Result<_, _>>()?;
-        Ok(Self { servers, config: config.clone() })
+        let servers = urls
+            .iter()
+            .map(|url| config.client(url))
+            .collect::<Result<_, _>>()?;
+        Ok(Self {
+            servers,
+            config: config.clone(),
+        })
     }
 }
 
@@ -37,7 +43,10 @@ impl Connector<RedisConnection> for ClusterConnector {
     }
 
     async fn connect(&self, timeout: Duration) -> Result<Opened<RedisConnection>, ClientError> {
-        let servers = self.servers.iter().map(|server| server.get_connection_info().clone());
+        let servers = self
+            .servers
+            .iter()
+            .map(|server| server.get_connection_info().clone());
         let mut builder = ClusterClient::builder(servers)
             // The library counts redirections as retries. Its default pauses are longer than a node timeout.
             .retries(RETRIES)
@@ -64,7 +73,10 @@ impl Connector<RedisConnection> for ClusterConnector {
         match within(timeout / 4, self.subscriber(timeout)).await {
             Err(
                 login @ (ClientError::Server(_)
-                | ClientError::Failed { kind: FailureKind::Misconfigured, .. }),
+                | ClientError::Failed {
+                    kind: FailureKind::Misconfigured,
+                    ..
+                }),
             ) => Err(login),
             _ => Err(error),
         }
@@ -76,8 +88,10 @@ impl Connector<RedisConnection> for ClusterConnector {
         _timeout: Duration,
     ) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
         let provider = self.config.provider.as_ref();
-        let subscribers =
-            self.servers.iter().map(|server| RedisSubscriber::open(server, provider).boxed());
+        let subscribers = self
+            .servers
+            .iter()
+            .map(|server| RedisSubscriber::open(server, provider).boxed());
         Ok(select_ok(subscribers).await?.0)
     }
 
@@ -90,7 +104,10 @@ impl Connector<RedisConnection> for ClusterConnector {
     }
 
     fn password(&self) -> Option<&str> {
-        self.servers[0].get_connection_info().redis_settings().password()
+        self.servers[0]
+            .get_connection_info()
+            .redis_settings()
+            .password()
     }
 }
 

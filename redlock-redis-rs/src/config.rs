@@ -79,7 +79,10 @@ impl RedisConfig {
             NodeUrl::Cluster(_) => return Err(UrlProblem::NoCluster.into()),
             #[cfg(feature = "sentinel")]
             NodeUrl::Sentinel(url) => {
-                let sentinel = Self { provider: None, ..self.clone() };
+                let sentinel = Self {
+                    provider: None,
+                    ..self.clone()
+                };
                 let master = self.clone();
                 Arc::new(redlock_redis::Sentinels::open(
                     url,
@@ -98,7 +101,10 @@ impl RedisConfig {
     }
 
     fn server(&self, url: &ServerUrl) -> Result<SharedConnector<RedisConnection>, UrlError> {
-        Ok(Arc::new(ServerConnector { client: self.client(url)?, provider: self.provider.clone() }))
+        Ok(Arc::new(ServerConnector {
+            client: self.client(url)?,
+            provider: self.provider.clone(),
+        }))
     }
 
     /// Creates the client for one of the node's servers.
@@ -152,10 +158,21 @@ impl FromUrl for RedisConnection {
 
 fn connection_info(url: &ServerUrl) -> Result<ConnectionInfo, UrlProblem> {
     let address = match url.address.clone() {
-        ServerAddress::Host { host, port, tls: false } => ConnectionAddr::Tcp(host, port),
-        ServerAddress::Host { host, port, tls: true } => {
-            ConnectionAddr::TcpTls { host, port, insecure: false, tls_params: None }
-        }
+        ServerAddress::Host {
+            host,
+            port,
+            tls: false,
+        } => ConnectionAddr::Tcp(host, port),
+        ServerAddress::Host {
+            host,
+            port,
+            tls: true,
+        } => ConnectionAddr::TcpTls {
+            host,
+            port,
+            insecure: false,
+            tls_params: None,
+        },
         ServerAddress::Socket(path) => ConnectionAddr::Unix(path.into()),
     };
     let mut settings = RedisConnectionInfo::default().set_db(url.database.into());
@@ -168,7 +185,9 @@ fn connection_info(url: &ServerUrl) -> Result<ConnectionInfo, UrlProblem> {
     if let Some(password) = &url.password {
         settings = settings.set_password(password);
     }
-    let server = address.into_connection_info().map_err(|_| UrlProblem::Settings)?;
+    let server = address
+        .into_connection_info()
+        .map_err(|_| UrlProblem::Settings)?;
     Ok(server.set_redis_settings(settings))
 }
 

@@ -50,7 +50,10 @@ impl Connection for RedisConnection {
             #[cfg(feature = "cluster")]
             Kind::Cluster(cluster) => send_to_cluster(cluster.clone(), command).boxed().await,
         };
-        reply.and_then(redis::Value::extract_error).map(value).map_err(command_error)
+        reply
+            .and_then(redis::Value::extract_error)
+            .map(value)
+            .map_err(command_error)
     }
 
     fn is_closed(&self) -> bool {
@@ -87,11 +90,19 @@ async fn send_to_cluster(
     use redis::cluster_routing::{Route, RoutingInfo, SingleNodeRoutingInfo, SlotAddr};
 
     if let Some((host, port)) = command.server() {
-        let server = SingleNodeRoutingInfo::ByAddress { host: host.to_owned(), port };
-        return cluster.route_command(cmd(command), RoutingInfo::SingleNode(server)).await;
+        let server = SingleNodeRoutingInfo::ByAddress {
+            host: host.to_owned(),
+            port,
+        };
+        return cluster
+            .route_command(cmd(command), RoutingInfo::SingleNode(server))
+            .await;
     }
     let reply = cluster.req_packed_command(&cmd(command)).await;
-    if !reply.as_ref().is_err_and(|error| error.code() == Some("ASK")) {
+    if !reply
+        .as_ref()
+        .is_err_and(|error| error.code() == Some("ASK"))
+    {
         return reply;
     }
     // The library waits for the reply to its `ASKING` before it sends the command, so on a busy connection another
@@ -104,7 +115,9 @@ async fn send_to_cluster(
         SlotAddr::Master,
     ));
     let mut replies = cluster.route_pipeline(pipeline, 0, 2, owner).await?;
-    replies.pop().ok_or_else(|| (ErrorKind::Parse, "the pipeline has no reply").into())
+    replies
+        .pop()
+        .ok_or_else(|| (ErrorKind::Parse, "the pipeline has no reply").into())
 }
 
 fn cmd(command: &Command<'_>) -> Cmd {
@@ -127,9 +140,13 @@ fn value(reply: redis::Value) -> Value {
             Value::Bytes(text.into_bytes())
         }
         redis::Value::Array(values) => Value::Array(values.into_iter().map(value).collect()),
-        redis::Value::Map(pairs) => {
-            Value::Array(pairs.into_iter().flat_map(<[_; 2]>::from).map(value).collect())
-        }
+        redis::Value::Map(pairs) => Value::Array(
+            pairs
+                .into_iter()
+                .flat_map(<[_; 2]>::from)
+                .map(value)
+                .collect(),
+        ),
         _ => Value::Other,
     }
 }
@@ -138,9 +155,11 @@ fn value(reply: redis::Value) -> Value {
 /// how the `redis` crate reports a truncated reply.
 fn command_error(error: RedisError) -> ClientError {
     match client_error(error) {
-        ClientError::Failed { kind: FailureKind::Protocol, source, .. } => {
-            ClientError::closed(source)
-        }
+        ClientError::Failed {
+            kind: FailureKind::Protocol,
+            source,
+            ..
+        } => ClientError::closed(source),
         error => error,
     }
 }
@@ -170,7 +189,13 @@ mod tests {
         let error = redis::parse_redis_value(b"$5\r\nab").unwrap_err();
         let error = command_error(error);
         assert!(
-            matches!(error, ClientError::Failed { kind: FailureKind::Closed, .. }),
+            matches!(
+                error,
+                ClientError::Failed {
+                    kind: FailureKind::Closed,
+                    ..
+                }
+            ),
             "{error:?}"
         );
     }

@@ -18,7 +18,10 @@ use crate::{
 impl IntoConnector<RedisConnection> for Client {
     fn into_connector(self) -> Result<SharedConnector<RedisConnection>, ConfigError> {
         let client = tuned(self.get_connection_info().clone())?;
-        Ok(Arc::new(ServerConnector { client, provider: None }))
+        Ok(Arc::new(ServerConnector {
+            client,
+            provider: None,
+        }))
     }
 }
 
@@ -36,13 +39,19 @@ impl Connector<RedisConnection> for ServerConnector {
 
     async fn connect(&self, _timeout: Duration) -> Result<Opened<RedisConnection>, ClientError> {
         // The node has its own timeouts.
-        let mut config =
-            AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
+        let mut config = AsyncConnectionConfig::new()
+            .set_connection_timeout(None)
+            .set_response_timeout(None);
         if let Some(provider) = &self.provider {
             config = config.set_credentials_provider(provider.clone());
         }
-        let connection = self.client.get_multiplexed_async_connection_with_config(&config).await;
-        Ok(Opened::new(RedisConnection::multiplexed(connection.map_err(client_error)?)))
+        let connection = self
+            .client
+            .get_multiplexed_async_connection_with_config(&config)
+            .await;
+        Ok(Opened::new(RedisConnection::multiplexed(
+            connection.map_err(client_error)?,
+        )))
     }
 
     async fn subscriber(
@@ -61,14 +70,19 @@ impl Connector<RedisConnection> for ServerConnector {
     }
 
     fn password(&self) -> Option<&str> {
-        self.client.get_connection_info().redis_settings().password()
+        self.client
+            .get_connection_info()
+            .redis_settings()
+            .password()
     }
 }
 
 /// The address and the database of a client.
 pub(crate) fn label(client: &Client) -> String {
     let server = client.get_connection_info();
-    let Some(address) = address(client) else { return server.addr().to_string() };
+    let Some(address) = address(client) else {
+        return server.addr().to_string();
+    };
     match server.redis_settings().db() {
         0 => address.to_string(),
         number => format!("{address}/{number}"),
@@ -78,8 +92,16 @@ pub(crate) fn label(client: &Client) -> String {
 fn address(client: &Client) -> Option<ServerAddress> {
     Some(match client.get_connection_info().addr().clone() {
         ConnectionAddr::Unix(path) => ServerAddress::Socket(path.display().to_string()),
-        ConnectionAddr::Tcp(host, port) => ServerAddress::Host { host, port, tls: false },
-        ConnectionAddr::TcpTls { host, port, .. } => ServerAddress::Host { host, port, tls: true },
+        ConnectionAddr::Tcp(host, port) => ServerAddress::Host {
+            host,
+            port,
+            tls: false,
+        },
+        ConnectionAddr::TcpTls { host, port, .. } => ServerAddress::Host {
+            host,
+            port,
+            tls: true,
+        },
         _ => return None,
     })
 }
@@ -97,8 +119,9 @@ pub(crate) fn tuned(server: ConnectionInfo) -> Result<Client, UrlError> {
     };
     let mut settings = server.tcp_settings().clone().set_nodelay(true);
     if settings.keepalive().is_none() {
-        let probes =
-            TcpKeepalive::new().with_time(KEEPALIVE_TIME).with_interval(KEEPALIVE_INTERVAL);
+        let probes = TcpKeepalive::new()
+            .with_time(KEEPALIVE_TIME)
+            .with_interval(KEEPALIVE_INTERVAL);
         settings = settings.set_keepalive(probes);
     }
     #[cfg(any(target_os = "android", target_os = "fuchsia", target_os = "linux"))]
@@ -143,16 +166,23 @@ mod tests {
     fn settings_of_the_user_are_kept() {
         let server = |settings| {
             let client = Client::open("redis://h").unwrap();
-            let server = client.get_connection_info().clone().set_tcp_settings(settings);
+            let server = client
+                .get_connection_info()
+                .clone()
+                .set_tcp_settings(settings);
             tuned(server).unwrap().get_connection_info().clone()
         };
-        let settings = server(redis::io::tcp::TcpSettings::default()).tcp_settings().clone();
+        let settings = server(redis::io::tcp::TcpSettings::default())
+            .tcp_settings()
+            .clone();
         assert!(settings.nodelay() && settings.keepalive().is_some());
         #[cfg(target_os = "linux")]
         {
             assert_eq!(settings.user_timeout(), Some(USER_TIMEOUT));
             let minute = Duration::from_secs(60);
-            let settings = server(settings.set_user_timeout(minute)).tcp_settings().clone();
+            let settings = server(settings.set_user_timeout(minute))
+                .tcp_settings()
+                .clone();
             assert_eq!(settings.user_timeout(), Some(minute));
         }
     }

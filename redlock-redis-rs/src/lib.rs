@@ -156,7 +156,9 @@ pub type PythonLockNode = redlock_redis::PythonLockNode<RedisConnection>;
 /// [`Error::Config`] if a URL is invalid, if there is none, or if two name the same server. Messages do
 /// not show passwords.
 pub fn open<Kind>(urls: impl IntoUrls<Kind>) -> Result<Redlock, Error> {
-    Ok(Redlock::builder().nodes(RedisNode::open_all(urls.into_urls())?).build()?)
+    Ok(Redlock::builder()
+        .nodes(RedisNode::open_all(urls.into_urls())?)
+        .build()?)
 }
 
 /// The argument of [`open`]: one URL as a string, or several in an array, a slice, a `Vec` or an iterator.
@@ -179,6 +181,8 @@ impl<T: AsRef<str>> IntoUrls<String> for T {
 
 impl<T: IntoIterator<Item: AsRef<str>>> IntoUrls<Vec<String>> for T {
     fn into_urls(self) -> Vec<String> {
-        self.into_iter().map(|url| url.as_ref().to_owned()).collect()
+        self.into_iter()
+            .map(|url| url.as_ref().to_owned())
+            .collect()
     }
 }

@@ -24,7 +24,11 @@ impl RedisSubscriber {
             Some(provider) => &provider.log_in(client).await?,
             None => client,
         };
-        let (sink, messages) = client.get_async_pubsub().await.map_err(client_error)?.split();
+        let (sink, messages) = client
+            .get_async_pubsub()
+            .await
+            .map_err(client_error)?
+            .split();
         Ok(Opened::new(Box::new(Self { sink, messages })))
     }
 }
@@ -53,7 +57,9 @@ impl Subscriber for RedisSubscriber {
     }
 
     async fn next(&mut self) -> SubscriberEvent {
-        let Some(message) = self.messages.next().await else { return SubscriberEvent::Closed };
+        let Some(message) = self.messages.next().await else {
+            return SubscriberEvent::Closed;
+        };
         SubscriberEvent::Message {
             channel: message.get_channel_name().to_owned(),
             payload: message.get_payload_bytes().to_vec(),

@@ -16,7 +16,9 @@ fn replay(target: fn(&[u8]), inputs: &str) {
 
 /// Undoes the escapes of Python.
 fn unescape(line: &str) -> Vec<u8> {
-    let Some((plain, rest)) = line.split_once('\\') else { return line.into() };
+    let Some((plain, rest)) = line.split_once('\\') else {
+        return line.into();
+    };
     let (byte, length) = match rest.as_bytes()[0] {
         b'x' => (u8::from_str_radix(&rest[1..3], 16).unwrap(), 3),
         b'n' => (b'\n', 1),
@@ -34,22 +36,34 @@ fn escapes_are_undone() {
 
 #[test]
 fn cursors() {
-    replay(targets::cursors, include_str!("../../fuzz/inputs/cursors.txt"));
+    replay(
+        targets::cursors,
+        include_str!("../../fuzz/inputs/cursors.txt"),
+    );
 }
 
 #[test]
 fn leases() {
-    replay(targets::leases, include_str!("../../fuzz/inputs/leases.txt"));
+    replay(
+        targets::leases,
+        include_str!("../../fuzz/inputs/leases.txt"),
+    );
 }
 
 #[test]
 fn notifications() {
-    replay(targets::notifications, include_str!("../../fuzz/inputs/notifications.txt"));
+    replay(
+        targets::notifications,
+        include_str!("../../fuzz/inputs/notifications.txt"),
+    );
 }
 
 #[test]
 fn replies() {
-    replay(targets::replies, include_str!("../../fuzz/inputs/replies.txt"));
+    replay(
+        targets::replies,
+        include_str!("../../fuzz/inputs/replies.txt"),
+    );
 }
 
 #[test]

@@ -24,10 +24,16 @@ impl<C: Connection> Call<'_, C> {
         from: Option<&Cursor>,
     ) -> Result<LockPage, NodeError> {
         let masters = self.masters().await?;
-        let names = masters.iter().map(|master| format!("{}:{}", master.host, master.port));
+        let names = masters
+            .iter()
+            .map(|master| format!("{}:{}", master.host, master.port));
         let names = names.collect::<Vec<_>>().join(" ");
         let rejected = |reason| Err(self.not_sent(FailureKind::Rejected, reason));
-        let Position { scan, pages, master } = match from.map(Position::parse) {
+        let Position {
+            scan,
+            pages,
+            master,
+        } = match from.map(Position::parse) {
             None => Position::default(),
             Some(Some((_, known))) if known != names => return rejected(CHANGED_MASTERS),
             // A single server has no list of masters, and the index 0.
@@ -48,7 +54,9 @@ impl<C: Connection> Call<'_, C> {
         let (mut locks, next) = page.ok_or_else(|| self.unexpected_answer())?;
         if !locks.is_empty() {
             let queues = locks.iter().map(|lock| queue::key(&lock.resource));
-            let lengths = self.queue_lengths(script(Script::QUEUE_LENGTHS).args(queues)).await?;
+            let lengths = self
+                .queue_lengths(script(Script::QUEUE_LENGTHS).args(queues))
+                .await?;
             for (lock, length) in locks.iter_mut().zip(lengths) {
                 lock.waiting = length;
             }
@@ -65,7 +73,10 @@ impl<C: Connection> Call<'_, C> {
             _ => (next, master),
         };
         let next = format!("{scan} {} {master} {names}", pages + 1);
-        Ok(LockPage { locks, next: Some(Cursor::new(next.into_bytes())) })
+        Ok(LockPage {
+            locks,
+            next: Some(Cursor::new(next.into_bytes())),
+        })
     }
 
     /// Implements [`LockNode::reset`](redlock_core::LockNode::reset).
@@ -84,8 +95,10 @@ impl<C: Connection> Call<'_, C> {
             // No lock has an empty token, so this only clears the queue.
             KeyState::Free => Command::script(Script::RELEASE, [resource.as_str()]).arg(""),
         };
-        let vote =
-            self.vote(self.run(passing_on(release, &resources, QueueChange::Clear)).await)?;
+        let vote = self.vote(
+            self.run(passing_on(release, &resources, QueueChange::Clear))
+                .await,
+        )?;
         Ok(match (key, vote) {
             (KeyState::Held { token, .. }, Vote::Granted { .. }) => Some(token),
             _ => None,
@@ -98,7 +111,9 @@ impl<C: Connection> Call<'_, C> {
             return Ok(Vec::new());
         }
         let answer = self.send(&cluster::slots_command()).await;
-        let masters = answer.and_then(cluster::masters).map_err(|error| self.error(error))?;
+        let masters = answer
+            .and_then(cluster::masters)
+            .map_err(|error| self.error(error))?;
         Ok(masters.into_keys().collect())
     }
 }
@@ -121,7 +136,14 @@ impl Position {
         let mut parts = std::str::from_utf8(cursor.as_bytes()).ok()?.splitn(4, ' ');
         let mut number = || parts.next()?.parse().ok();
         let (scan, pages, master) = (number()?, number()?, usize::try_from(number()?).ok()?);
-        Some((Self { scan, pages, master }, parts.next()?))
+        Some((
+            Self {
+                scan,
+                pages,
+                master,
+            },
+            parts.next()?,
+        ))
     }
 }
 
@@ -203,13 +225,20 @@ mod tests {
         for key in keys {
             values.extend([bytes(key), bytes("token"), Value::Int(7)]);
         }
-        values.extend([Value::Bytes(b"a\xff".to_vec()), bytes("token"), Value::Int(7)]);
+        values.extend([
+            Value::Bytes(b"a\xff".to_vec()),
+            bytes("token"),
+            Value::Int(7),
+        ]);
         let (locks, next) = read_page(Value::Array(values), "a").unwrap();
         let names: Vec<_> = locks.iter().map(|lock| lock.resource.as_str()).collect();
         assert_eq!(names, ["a1", "a2"]);
         assert_eq!(locks[0].remaining, Some(Duration::from_millis(7)));
         assert_eq!(next, u64::MAX);
-        assert_eq!(read_page(Value::Array(vec![bytes("0")]), "").unwrap(), (Vec::new(), 0));
+        assert_eq!(
+            read_page(Value::Array(vec![bytes("0")]), "").unwrap(),
+            (Vec::new(), 0)
+        );
         for invalid in [vec![], vec![Value::Int(0)], vec![bytes("0"), bytes("a")]] {
             assert_eq!(read_page(Value::Array(invalid), ""), None);
         }
@@ -222,6 +251,11 @@ mod tests {
         assert!(!is_listed("redlocks:cache:a"));
         assert!(is_listed("redlocks:compute:a"));
         assert!(is_listed("redlock:a"));
-        assert_eq!(entry(b"a".to_vec(), b"token".to_vec(), -1).unwrap().remaining, None);
+        assert_eq!(
+            entry(b"a".to_vec(), b"token".to_vec(), -1)
+                .unwrap()
+                .remaining,
+            None
+        );
     }
 }

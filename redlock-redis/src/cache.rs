@@ -33,7 +33,9 @@ impl<C: Connection> ServerCache<C> {
     /// that large values do not delay locks.
     #[must_use]
     pub fn on(node: Node<C>) -> Self {
-        Self { node: node.with(|config| config.requirements = Requirements::Cache) }
+        Self {
+            node: node.with(|config| config.requirements = Requirements::Cache),
+        }
     }
 }
 
@@ -57,7 +59,11 @@ impl<C: Connection> Cache for ServerCache<C> {
         let stale = millis(lifetime.stale_for());
         let stored = encode(value, stale);
         let ttl = millis(lifetime.fresh_for()).saturating_add(stale);
-        let command = Command::new("SET").key(&key).arg(&*stored).arg("PX").arg(ttl);
+        let command = Command::new("SET")
+            .key(&key)
+            .arg(&*stored)
+            .arg("PX")
+            .arg(ttl);
         match call.send(&command).await {
             Ok(answer) if answer.is_ok() => Ok(()),
             Ok(_) => Err(CacheError::new(call.unexpected_answer())),
@@ -78,13 +84,18 @@ fn encode(value: &[u8], stale: u64) -> Vec<u8> {
 
 fn decode(mut stored: Vec<u8>, remaining: i64) -> Option<CacheEntry> {
     let end = stored.iter().position(|byte| *byte == b'\n')?;
-    let digits = stored.get(..end).filter(|digits| digits.iter().all(u8::is_ascii_digit))?;
+    let digits = stored
+        .get(..end)
+        .filter(|digits| digits.iter().all(u8::is_ascii_digit))?;
     let stale: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
     let value = stored.split_off(end + 1);
     // A key without an expiry was not written by a cache. Treat it as stale, so that it is
     // replaced.
     let remaining = Duration::from_millis(u64::try_from(remaining).unwrap_or(0));
-    Some(CacheEntry { value, age: CacheAge::of(remaining, Duration::from_millis(stale)) })
+    Some(CacheEntry {
+        value,
+        age: CacheAge::of(remaining, Duration::from_millis(stale)),
+    })
 }
 
 /// Rounds up, so that no value expires too early.
@@ -100,8 +111,16 @@ mod tests {
     fn values_are_read_as_they_were_written() {
         let entry = decode(encode(b"a\nb", 500), 2_000).unwrap();
         assert_eq!(entry.value, b"a\nb");
-        assert_eq!(entry.age, CacheAge::of(Duration::from_secs(2), Duration::from_millis(500)));
-        for other in [&b"text"[..], b"\xff\n", b"+1\nvalue", b"99999999999999999999999\nvalue"] {
+        assert_eq!(
+            entry.age,
+            CacheAge::of(Duration::from_secs(2), Duration::from_millis(500))
+        );
+        for other in [
+            &b"text"[..],
+            b"\xff\n",
+            b"+1\nvalue",
+            b"99999999999999999999999\nvalue",
+        ] {
             assert!(decode(other.to_vec(), 1).is_none());
         }
     }

@@ -71,7 +71,10 @@ pub trait Connector<C>: Send + Sync + 'static {
         &self,
         _timeout: Duration,
     ) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
-        Err(ClientError::not_sent(FailureKind::Unsupported, "the client cannot subscribe"))
+        Err(ClientError::not_sent(
+            FailureKind::Unsupported,
+            "the client cannot subscribe",
+        ))
     }
 
     /// Whether [`subscriber`](Self::subscriber) is implemented.
@@ -116,7 +119,10 @@ pub struct Opened<C> {
 impl<C> Opened<C> {
     /// A connection whose library does not report when it ends.
     pub fn new(connection: C) -> Self {
-        Self { connection, ended: Box::pin(pending()) }
+        Self {
+            connection,
+            ended: Box::pin(pending()),
+        }
     }
 }
 

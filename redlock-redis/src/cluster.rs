@@ -19,7 +19,9 @@ pub struct Address {
 ///
 /// [`ClientError`] if the cluster does not answer, or the connection does not lead to one.
 pub async fn cluster_masters(connection: &impl Connection) -> Result<Vec<Address>, ClientError> {
-    Ok(masters(connection.send(&slots_command()).await?)?.into_keys().collect())
+    Ok(masters(connection.send(&slots_command()).await?)?
+        .into_keys()
+        .collect())
 }
 
 /// Requests the servers of a cluster and their slots.
@@ -29,7 +31,9 @@ pub(crate) fn slots_command() -> Command<'static> {
 
 /// The masters in the answer to [`slots_command`], each with one of its slots.
 pub(crate) fn masters(answer: Value) -> Result<BTreeMap<Address, u16>, ClientError> {
-    let ranges = answer.into_array().ok_or_else(ClientError::unexpected_answer)?;
+    let ranges = answer
+        .into_array()
+        .ok_or_else(ClientError::unexpected_answer)?;
     let masters: Option<_> = ranges.into_iter().map(master).collect();
     masters.ok_or_else(ClientError::unexpected_answer)
 }
@@ -38,17 +42,30 @@ pub(crate) fn masters(answer: Value) -> Result<BTreeMap<Address, u16>, ClientErr
 /// `[first slot, last slot, master, replicas...]`.
 fn master(range: Value) -> Option<(Address, u16)> {
     let mut range = range.into_array()?.into_iter();
-    let Value::Int(slot) = range.next()? else { return None };
+    let Value::Int(slot) = range.next()? else {
+        return None;
+    };
     let slot = u16::try_from(slot).ok().filter(|slot| *slot < SLOTS)?;
     let mut master = range.nth(1)?.into_array()?.into_iter();
     let host = master.next()?.into_text().filter(|host| !host.is_empty())?;
-    let Value::Int(port) = master.next()? else { return None };
-    Some((Address { host, port: u16::try_from(port).ok()? }, slot))
+    let Value::Int(port) = master.next()? else {
+        return None;
+    };
+    Some((
+        Address {
+            host,
+            port: u16::try_from(port).ok()?,
+        },
+        slot,
+    ))
 }
 
 /// Appends a hash tag to a name without braces, so that it belongs to this slot.
 pub(crate) fn in_slot(name: &str, slot: u16) -> String {
-    format!("{name}{{{}}}", String::from_iter(tag_of_slot(slot).map(char::from)))
+    format!(
+        "{name}{{{}}}",
+        String::from_iter(tag_of_slot(slot).map(char::from))
+    )
 }
 
 /// Returns the name of a key or channel that belongs to a resource and has the same slot in a cluster.
@@ -143,7 +160,10 @@ mod tests {
     fn each_slot_has_a_tag() {
         for slot in 0..SLOTS {
             let tag = tag_of_slot(slot);
-            assert!(crc16(&tag) % SLOTS == slot && tag.iter().all(u8::is_ascii_graphic), "{slot}");
+            assert!(
+                crc16(&tag) % SLOTS == slot && tag.iter().all(u8::is_ascii_graphic),
+                "{slot}"
+            );
         }
     }
 
@@ -151,6 +171,9 @@ mod tests {
     #[test]
     fn companions_have_the_documented_names() {
         let names = ["ab", "a{b", "{a}b", "a}b"].map(|name| companion("kind", name));
-        assert_eq!(names, ["kind:{ab}", "kind:{a{b}", "kind={a}b", "kind#{BFBI}a}b"]);
+        assert_eq!(
+            names,
+            ["kind:{ab}", "kind:{a{b}", "kind={a}b", "kind#{BFBI}a}b"]
+        );
     }
 }

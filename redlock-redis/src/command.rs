@@ -27,7 +27,14 @@ impl<'a> Command<'a> {
     /// A command without arguments.
     #[must_use]
     pub fn new(name: &'static str) -> Self {
-        Self { name, key: "", server: None, args: Vec::with_capacity(8), script: None, token: None }
+        Self {
+            name,
+            key: "",
+            server: None,
+            args: Vec::with_capacity(8),
+            script: None,
+            token: None,
+        }
     }
 
     /// The name of the command.
@@ -70,7 +77,10 @@ impl<'a> Command<'a> {
     /// Runs a script by its digest (`EVALSHA`), which works if the server already knows the script.
     pub(crate) fn script(script: Script, keys: impl IntoIterator<Item = &'a str>) -> Self {
         let keys: Vec<_> = keys.into_iter().collect();
-        let command = Self { script: Some(script), ..Self::new("EVALSHA") };
+        let command = Self {
+            script: Some(script),
+            ..Self::new("EVALSHA")
+        };
         let command = command.arg(script.sha1).arg(keys.len() as u64);
         // All keys of a script are on the same server.
         keys.into_iter().fold(command, Self::key)
@@ -84,7 +94,10 @@ impl<'a> Command<'a> {
     /// In a cluster, sends the command to this server.
     #[must_use]
     pub fn for_server(self, host: &'a str, port: u16) -> Self {
-        Self { server: Some((host, port)), ..self }
+        Self {
+            server: Some((host, port)),
+            ..self
+        }
     }
 
     /// Adds the token of a lock. It is removed from errors.
@@ -163,7 +176,9 @@ impl Value {
     /// The text, if this is a string in UTF-8.
     #[must_use]
     pub fn into_text(self) -> Option<String> {
-        let Self::Bytes(bytes) = self else { return None };
+        let Self::Bytes(bytes) = self else {
+            return None;
+        };
         String::from_utf8(bytes).ok()
     }
 
@@ -172,7 +187,9 @@ impl Value {
     }
 
     pub(crate) fn into_array(self) -> Option<Vec<Self>> {
-        let Self::Array(values) = self else { return None };
+        let Self::Array(values) = self else {
+            return None;
+        };
         Some(values)
     }
 }
@@ -185,6 +202,9 @@ mod tests {
     fn debug_output_omits_arguments_and_replies() {
         let command = Command::new("SET").key("r").arg("secret");
         assert_eq!(format!("{command:?}"), "SET with 2 arguments");
-        assert_eq!(format!("{:?}", Value::Bytes(b"secret".to_vec())), "Bytes(..)");
+        assert_eq!(
+            format!("{:?}", Value::Bytes(b"secret".to_vec())),
+            "Bytes(..)"
+        );
     }
 }

@@ -23,28 +23,48 @@ impl Durability {
     /// the response timeout of the node and the node timeout of the lock.
     #[must_use]
     pub const fn replicated(replicas: u32, within: Duration) -> Self {
-        Self { replicas, is_written: false, within }
+        Self {
+            replicas,
+            is_written: false,
+            within,
+        }
     }
 
     /// Requires that the server and this many replicas write the grant to disk (`WAITAOF`) within this time. This
     /// needs `appendonly yes`, and Redis 7.2 or Valkey.
     #[must_use]
     pub const fn written(replicas: u32, within: Duration) -> Self {
-        Self { replicas, is_written: true, within }
+        Self {
+            replicas,
+            is_written: true,
+            within,
+        }
     }
 }
 
 impl<C: Connection> Call<'_, C> {
     /// Waits until the last change is as durable as the settings require.
     pub(crate) async fn wait_until_durable(&self) -> Result<(), NodeError> {
-        let Some(Durability { replicas, is_written, within }) = self.config().durability else {
+        let Some(Durability {
+            replicas,
+            is_written,
+            within,
+        }) = self.config().durability
+        else {
             return Ok(());
         };
         // Send at least 1 ms, because Redis treats a timeout of zero as unlimited.
-        let millis = u64::try_from(within.as_millis()).unwrap_or(u64::MAX).clamp(1, AN_HOUR);
-        let command =
-            if is_written { Command::new("WAITAOF").arg(1) } else { Command::new("WAIT") };
-        let answer = self.send(&command.arg(u64::from(replicas)).arg(millis)).await;
+        let millis = u64::try_from(within.as_millis())
+            .unwrap_or(u64::MAX)
+            .clamp(1, AN_HOUR);
+        let command = if is_written {
+            Command::new("WAITAOF").arg(1)
+        } else {
+            Command::new("WAIT")
+        };
+        let answer = self
+            .send(&command.arg(u64::from(replicas)).arg(millis))
+            .await;
         // The key was set, so use `Delivery::Unknown` to make the driver release it.
         let failed = |error| self.error(error).with_delivery(Delivery::Unknown);
         let required = i64::from(replicas);

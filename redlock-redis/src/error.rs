@@ -56,7 +56,12 @@ impl ServerError {
         let (code, details) = if is_code { (first, rest) } else { ("", text) };
         let (kind, delivery) = classify(code, details);
         let code = code.chars().take(LONGEST_CODE).collect();
-        Self { code, kind, delivery, details: readable(details) }
+        Self {
+            code,
+            kind,
+            delivery,
+            details: readable(details),
+        }
     }
 
     /// Whether the server has refused the command because of its current state, such as full memory.
@@ -75,14 +80,20 @@ impl ServerError {
     pub fn redirection(&self) -> Option<Address> {
         let details = matches!(self.code(), "ASK" | "MOVED").then_some(&self.details)?;
         let (host, port) = details.split_once(' ')?.1.rsplit_once(':')?;
-        Some(Address { host: host.to_owned(), port: port.parse().ok()? })
+        Some(Address {
+            host: host.to_owned(),
+            port: port.parse().ok()?,
+        })
     }
 }
 
 /// Returns the beginning of a text from a server: up to the arguments of a command, if it repeats them, and at most 200
 /// characters. Control characters are escaped.
 fn readable(text: &str) -> String {
-    let text = text.split(", with args beginning with").next().unwrap_or_default();
+    let text = text
+        .split(", with args beginning with")
+        .next()
+        .unwrap_or_default();
     // A password follows `AUTH`. Cut the text there, because the node does not know the password of an existing pool.
     let text = text.split(" AUTH ").next().unwrap_or_default();
     let is_quote = |character| matches!(character, '\'' | '`' | '"');
@@ -90,8 +101,15 @@ fn readable(text: &str) -> String {
     let begins =
         |(index, _): &(usize, &str)| index == &0 || text[..*index].ends_with([' ', '(', ':']);
     // The first quoted word is the name of the command. Its arguments follow.
-    let end = text.match_indices(is_quote).filter(begins).nth(1).map_or(text.len(), |(end, _)| end);
-    printable(text[..end].trim_end()).chars().take(LONGEST_TEXT).collect()
+    let end = text
+        .match_indices(is_quote)
+        .filter(begins)
+        .nth(1)
+        .map_or(text.len(), |(end, _)| end);
+    printable(text[..end].trim_end())
+        .chars()
+        .take(LONGEST_TEXT)
+        .collect()
 }
 
 /// Escapes control characters, which could change what a terminal or a log shows.
@@ -116,7 +134,9 @@ fn find_word(text: &str, word: &[u8]) -> Option<usize> {
         let ends = !text[start + found.len()..].starts_with(char::is_alphanumeric);
         word.len() >= 8 || ends && !text[..*start].ends_with(char::is_alphanumeric)
     };
-    let mut found = text.match_indices(&beginning).filter(|(_, found)| !found.is_empty());
+    let mut found = text
+        .match_indices(&beginning)
+        .filter(|(_, found)| !found.is_empty());
     found.find(is_word).map(|(start, _)| start)
 }
 
@@ -140,10 +160,22 @@ impl ClientError {
             let source =
                 format!("{shown}: check the certificate authority and the client certificate")
                     .into();
-            return Self::Failed { kind: FailureKind::Misconfigured, delivery, source };
+            return Self::Failed {
+                kind: FailureKind::Misconfigured,
+                delivery,
+                source,
+            };
         }
-        let source = if source.to_string() == shown { source } else { shown.into() };
-        Self::Failed { kind, delivery, source }
+        let source = if source.to_string() == shown {
+            source
+        } else {
+            shown.into()
+        };
+        Self::Failed {
+            kind,
+            delivery,
+            source,
+        }
     }
 
     /// An error for a connection that has closed.
@@ -154,12 +186,19 @@ impl ClientError {
     /// An error for a server that cannot be used until a setting changes. The advice must not quote a server's error.
     pub(crate) fn unusable(advice: impl Into<String>) -> Self {
         let source = Box::new(Advice(advice.into()));
-        Self::Failed { kind: FailureKind::Misconfigured, delivery: Delivery::NotSent, source }
+        Self::Failed {
+            kind: FailureKind::Misconfigured,
+            delivery: Delivery::NotSent,
+            source,
+        }
     }
 
     /// An error for a reply of an unexpected type.
     pub(crate) fn unexpected_answer() -> Self {
-        Self::new(FailureKind::Protocol, "the type of the answer is unexpected")
+        Self::new(
+            FailureKind::Protocol,
+            "the type of the answer is unexpected",
+        )
     }
 
     /// An error for a key that is not a lock: it has no expiry, or its value is not a token.
@@ -209,7 +248,14 @@ impl ClientError {
 
     /// Whether the node or the client library has stopped waiting for the reply.
     pub(crate) const fn is_timeout(&self) -> bool {
-        matches!(self, Self::TimedOut(_) | Self::Failed { kind: FailureKind::TimedOut, .. })
+        matches!(
+            self,
+            Self::TimedOut(_)
+                | Self::Failed {
+                    kind: FailureKind::TimedOut,
+                    ..
+                }
+        )
     }
 
     /// Whether a new connection is needed. A server that has become a replica answers `READONLY` or `MASTERDOWN`, and
@@ -218,7 +264,10 @@ impl ClientError {
         matches!(self.code(), Some("READONLY" | "MASTERDOWN" | "NOAUTH"))
             || matches!(
                 self,
-                Self::Failed { kind: FailureKind::Closed | FailureKind::Protocol, .. }
+                Self::Failed {
+                    kind: FailureKind::Closed | FailureKind::Protocol,
+                    ..
+                }
             )
     }
 
@@ -227,9 +276,13 @@ impl ClientError {
         let label = Arc::clone(label);
         match self {
             Self::TimedOut(after) => NodeError::timed_out(label, after),
-            Self::Failed { kind, delivery, source } => {
-                NodeError::new(label, kind).with_delivery(delivery).with_source(source)
-            }
+            Self::Failed {
+                kind,
+                delivery,
+                source,
+            } => NodeError::new(label, kind)
+                .with_delivery(delivery)
+                .with_source(source),
             Self::Server(error) => NodeError::new(label, error.kind)
                 .with_delivery(error.delivery)
                 .with_source(describe(&error.code, &error.details)),
@@ -240,12 +293,18 @@ impl ClientError {
     #[must_use]
     pub fn of_connecting(self, label: &Arc<str>, password: Option<&str>) -> NodeError {
         let error = match self.without(password) {
-            Self::Failed { kind: FailureKind::Closed, source, .. } => {
-                Self::new(FailureKind::Unreachable, source)
-            }
-            Self::Failed { kind: FailureKind::Protocol, .. } => {
-                Self::new(FailureKind::Protocol, "this is not the port of a Redis or Valkey server")
-            }
+            Self::Failed {
+                kind: FailureKind::Closed,
+                source,
+                ..
+            } => Self::new(FailureKind::Unreachable, source),
+            Self::Failed {
+                kind: FailureKind::Protocol,
+                ..
+            } => Self::new(
+                FailureKind::Protocol,
+                "this is not the port of a Redis or Valkey server",
+            ),
             other => other,
         };
         error.of_command(label).with_delivery(Delivery::NotSent)
@@ -261,7 +320,9 @@ pub async fn within<T>(
     limit: Duration,
     answer: impl Future<Output = Result<T, ClientError>>,
 ) -> Result<T, ClientError> {
-    tokio::time::timeout(limit, answer).await.unwrap_or(Err(ClientError::TimedOut(limit)))
+    tokio::time::timeout(limit, answer)
+        .await
+        .unwrap_or(Err(ClientError::TimedOut(limit)))
 }
 
 /// The error for a tokio runtime that is missing or has shut down.
@@ -271,7 +332,9 @@ pub(crate) fn no_runtime(label: &Arc<str>, reason: impl Into<Cause>) -> NodeErro
 
 /// The error for a request that was never sent.
 pub(crate) fn not_sent(label: &Arc<str>, kind: FailureKind, reason: impl Into<Cause>) -> NodeError {
-    NodeError::new(Arc::clone(label), kind).with_delivery(Delivery::NotSent).with_source(reason)
+    NodeError::new(Arc::clone(label), kind)
+        .with_delivery(Delivery::NotSent)
+        .with_source(reason)
 }
 
 /// Classifies an error reply: the kind of failure, and whether the command may have taken effect.
@@ -282,9 +345,12 @@ fn classify(code: &str, details: &str) -> (FailureKind, Delivery) {
     let is_about_url = code == "ERR" && URL_ERRORS.iter().any(|text| details.starts_with(text));
     // The server rejected a command inside a script. Redis 7 and Valkey word this differently. The
     // scripts set the key last, so the lock was not acquired.
-    let is_permission_in_script = ["The user executing the script can't", "ACL failure in script"]
-        .iter()
-        .any(|text| details.contains(text));
+    let is_permission_in_script = [
+        "The user executing the script can't",
+        "ACL failure in script",
+    ]
+    .iter()
+    .any(|text| details.contains(text));
     if code == "NOINFO" {
         (FailureKind::Unsupported, Delivery::Refused)
     } else if PERMANENT.contains(&code) || is_about_url || is_permission_in_script {
@@ -328,15 +394,31 @@ const LONGEST_TEXT: usize = 200;
 const NOT_A_LOCK: &str = "NOTALOCK";
 
 /// Codes of errors that last until the settings, the permissions or the key change.
-const PERMANENT: [&str; 6] = ["DENIED", "NOAUTH", "NOPERM", NOT_A_LOCK, "WRONGPASS", "WRONGTYPE"];
+const PERMANENT: [&str; 6] = [
+    "DENIED",
+    "NOAUTH",
+    "NOPERM",
+    NOT_A_LOCK,
+    "WRONGPASS",
+    "WRONGTYPE",
+];
 
 /// Errors without a code of their own that reject the user, the password or the database.
-const URL_ERRORS: [&str; 5] =
-    ["AUTH ", "Client sent AUTH", "invalid password", "DB index", "SELECT is not allowed"];
+const URL_ERRORS: [&str; 5] = [
+    "AUTH ",
+    "Client sent AUTH",
+    "invalid password",
+    "DB index",
+    "SELECT is not allowed",
+];
 
 /// How rustls reports that either side has rejected the certificate of the other.
-const CERTIFICATE_ERRORS: [&str; 4] =
-    ["invalid peer certificate", "BadCertificate", "CertificateRequired", "UnknownCA"];
+const CERTIFICATE_ERRORS: [&str; 4] = [
+    "invalid peer certificate",
+    "BadCertificate",
+    "CertificateRequired",
+    "UnknownCA",
+];
 
 /// Error codes that guarantee that the command had no effect.
 const WITHOUT_EFFECT: [&str; 13] = [
@@ -366,12 +448,36 @@ mod tests {
     #[test]
     fn the_code_tells_whether_the_command_may_have_been_carried_out() {
         for (text, kind, delivery) in [
-            ("OOM used memory > 'maxmemory'", FailureKind::Rejected, Delivery::Refused),
-            ("NOPERM no permission", FailureKind::Misconfigured, Delivery::Refused),
-            ("ERR DB index is out of range", FailureKind::Misconfigured, Delivery::Refused),
-            ("ERR unknown command 'EVAL'", FailureKind::Unsupported, Delivery::Refused),
-            ("ERR upstream failure", FailureKind::Rejected, Delivery::Unknown),
-            ("@user_script: 1: Unknown command", FailureKind::Rejected, Delivery::Refused),
+            (
+                "OOM used memory > 'maxmemory'",
+                FailureKind::Rejected,
+                Delivery::Refused,
+            ),
+            (
+                "NOPERM no permission",
+                FailureKind::Misconfigured,
+                Delivery::Refused,
+            ),
+            (
+                "ERR DB index is out of range",
+                FailureKind::Misconfigured,
+                Delivery::Refused,
+            ),
+            (
+                "ERR unknown command 'EVAL'",
+                FailureKind::Unsupported,
+                Delivery::Refused,
+            ),
+            (
+                "ERR upstream failure",
+                FailureKind::Rejected,
+                Delivery::Unknown,
+            ),
+            (
+                "@user_script: 1: Unknown command",
+                FailureKind::Rejected,
+                Delivery::Refused,
+            ),
             (
                 "ERR The user executing the script can't run this command",
                 FailureKind::Misconfigured,
@@ -398,24 +504,35 @@ mod tests {
                 "unsupported command 'SET' 'r' 'secret",
                 "rejected the request: unsupported command 'SET'",
             ),
-            ("OOM can't \x1b[2J\nfake", "rejected the request: OOM can't \\u{1b}[2J\\nfake"),
+            (
+                "OOM can't \x1b[2J\nfake",
+                "rejected the request: OOM can't \\u{1b}[2J\\nfake",
+            ),
         ] {
             assert_eq!(error(text).to_string(), format!("a {shown}"));
         }
         assert!(error(&"x".repeat(100_000)).to_string().len() < 300);
         let library = ClientError::new(FailureKind::Other, "refused 'HELLO' 'secret'");
-        assert_eq!(library.of_command(&"a".into()).cause().unwrap().to_string(), "refused 'HELLO'");
+        assert_eq!(
+            library.of_command(&"a".into()).cause().unwrap().to_string(),
+            "refused 'HELLO'"
+        );
     }
 
     #[test]
     fn a_secret_without_quotes_is_not_shown_and_does_not_change_the_meaning() {
-        for (secret, shown) in
-            [("sécret-token", "ERR cannot run SET r"), ("c", "ERR cannot run SET r")]
-        {
-            let error =
-                ClientError::Server(ServerError::new(&format!("ERR cannot run SET r {secret} NX")));
+        for (secret, shown) in [
+            ("sécret-token", "ERR cannot run SET r"),
+            ("c", "ERR cannot run SET r"),
+        ] {
+            let error = ClientError::Server(ServerError::new(&format!(
+                "ERR cannot run SET r {secret} NX"
+            )));
             let error = error.without(Some(secret)).of_command(&"a".into());
-            assert_eq!(error.to_string(), format!("a rejected the request: {shown}"));
+            assert_eq!(
+                error.to_string(),
+                format!("a rejected the request: {shown}")
+            );
         }
         let error = ClientError::Server(ServerError::new("ERR unknown command 'EVAL'"));
         let error = error.without(Some("unknown")).of_command(&"a".into());
@@ -437,7 +554,9 @@ mod tests {
     #[test]
     fn a_server_that_became_a_replica_needs_a_new_connection() {
         let code = |text: &str| ClientError::Server(ServerError::new(text)).ends_connection();
-        assert!(code("READONLY You can't write against a read only replica."));
+        assert!(code(
+            "READONLY You can't write against a read only replica."
+        ));
         assert!(code("MASTERDOWN Link with MASTER is down"));
         assert!(!code("OOM command not allowed"));
         assert!(!ClientError::TimedOut(Duration::ZERO).ends_connection());

@@ -30,7 +30,11 @@ pub(crate) async fn handshake<C: Connection>(
     if config.connector.is_cluster() {
         return cluster_handshake(connection, config).await;
     }
-    let server = Server { connection, address: None, key: CHECK_KEY.to_owned() };
+    let server = Server {
+        connection,
+        address: None,
+        key: CHECK_KEY.to_owned(),
+    };
     let (info, obstacle) = server.greet().await?;
     // Valkey has another name for this field.
     match field(&info, "redis_mode").or_else(|| field(&info, "server_mode")) {
@@ -62,10 +66,17 @@ async fn cluster_handshake<C: Connection>(
     let may_evict = async |(address, slot)| {
         // Each master gets a key that it owns. A redirection would make the client library read all slots again.
         let key = cluster::in_slot(CHECK_KEY, slot);
-        let master = Server { connection, address: Some(address), key };
+        let master = Server {
+            connection,
+            address: Some(address),
+            key,
+        };
         // Use only part of the connect timeout, so that one hanging master cannot fail the handshake.
         let limit = config.connect_timeout / 4;
-        match timeout(limit, master.greet()).await.unwrap_or(Err(ClientError::TimedOut(limit))) {
+        match timeout(limit, master.greet())
+            .await
+            .unwrap_or(Err(ClientError::TimedOut(limit)))
+        {
             Ok((info, obstacle)) => {
                 master.check(&info, obstacle, config).await?;
                 Ok(eviction_policy(&info).is_some())
@@ -74,8 +85,13 @@ async fn cluster_handshake<C: Connection>(
             Err(_) => Ok(false),
         }
     };
-    let may_evict = try_join_all(masters.into_iter().map(may_evict)).await?.contains(&true);
-    Ok(ServerInfo { may_evict, ..ServerInfo::default() })
+    let may_evict = try_join_all(masters.into_iter().map(may_evict))
+        .await?
+        .contains(&true);
+    Ok(ServerInfo {
+        may_evict,
+        ..ServerInfo::default()
+    })
 }
 
 /// A single server, or one master of a cluster.
@@ -94,7 +110,10 @@ impl<C: Connection> Server<'_, C> {
         let sections =
             try_join_all(["server", "memory", "replication", "persistence"].map(section));
         let load = async |script: Script| {
-            optional(self.send(Command::new("SCRIPT").arg("LOAD").arg(script.source)).await)
+            optional(
+                self.send(Command::new("SCRIPT").arg("LOAD").arg(script.source))
+                    .await,
+            )
         };
         let loaded = try_join_all(Script::PRELOADED.map(load));
         let ((sections, _), obstacle) =
@@ -157,7 +176,11 @@ impl<C: Connection> Server<'_, C> {
             check_eviction(info).map_err(|reason| self.not_strict(&reason))?;
             if !config.has_quarantine() {
                 // A cluster does not support a quarantine.
-                let other = if self.address.is_none() { ", use a restart quarantine" } else { "" };
+                let other = if self.address.is_none() {
+                    ", use a restart quarantine"
+                } else {
+                    ""
+                };
                 check_persistence(info, &self.fsync_settings().await?)
                     .map_err(|reason| self.not_strict(&format!("{reason}{other}")))?;
             }
@@ -170,28 +193,41 @@ impl<C: Connection> Server<'_, C> {
             Some(Address { host, port }) => format!("its master {}:{port}", host.escape_debug()),
             None => "it".to_owned(),
         };
-        ClientError::unusable(format!("{subject} {reason}, or do without the strict setting"))
+        ClientError::unusable(format!(
+            "{subject} {reason}, or do without the strict setting"
+        ))
     }
 
     /// Whether the server sends some keys elsewhere. This reveals a cluster to a user that may not use `INFO`.
     async fn redirects(&self) -> bool {
         let keys = [0, 8192, 16_383].map(|slot| cluster::in_slot(CHECK_KEY, slot));
-        let answers =
-            join_all(keys.iter().map(|key| self.send(Command::new("PTTL").key(key)))).await;
-        answers
-            .iter()
-            .any(|answer| answer.as_ref().is_err_and(|error| error.code() == Some("MOVED")))
+        let answers = join_all(
+            keys.iter()
+                .map(|key| self.send(Command::new("PTTL").key(key))),
+        )
+        .await;
+        answers.iter().any(|answer| {
+            answer
+                .as_ref()
+                .is_err_and(|error| error.code() == Some("MOVED"))
+        })
     }
 
     async fn allows_set(&self) -> bool {
         // With `XX`, a key that does not exist is not created.
         let set = Command::new("SET").key(&self.key).args(["", "XX"]);
-        !self.send(set.clone()).await.is_err_and(|error| forbids(&set, &error))
+        !self
+            .send(set.clone())
+            .await
+            .is_err_and(|error| forbids(&set, &error))
     }
 
     /// Returns the settings about `fsync` as lines like those of `INFO`. Empty if the server does not show them.
     async fn fsync_settings(&self) -> Result<String, ClientError> {
-        match self.send(Command::new("CONFIG").args(["GET", "*appendfsync*"])).await {
+        match self
+            .send(Command::new("CONFIG").args(["GET", "*appendfsync*"]))
+            .await
+        {
             Ok(Value::Array(words)) => {
                 let words: Vec<_> = words.into_iter().filter_map(Value::into_text).collect();
                 Ok(words.chunks(2).map(|pair| pair.join(":") + "\n").collect())
@@ -219,8 +255,12 @@ enum Obstacle {
 
 /// Whether the server rejects the command itself, not only its key.
 fn forbids(command: &Command<'_>, error: &ClientError) -> bool {
-    let ClientError::Server(error) = error else { return false };
-    let mut words = error.details.split(|character: char| !character.is_ascii_alphabetic());
+    let ClientError::Server(error) = error else {
+        return false;
+    };
+    let mut words = error
+        .details
+        .split(|character: char| !character.is_ascii_alphabetic());
     // A `NOSCRIPT` message also mentions `EVAL`, but only means that the script is not cached.
     !error.is_about_state() && words.any(|word| word.eq_ignore_ascii_case(command.name()))
 }
@@ -261,9 +301,10 @@ impl ServerInfo {
     /// so the earlier answer may be more precise.
     pub(crate) fn after(self, earlier: Self) -> Self {
         match (self.volatile_uptime(), earlier.volatile_uptime()) {
-            (Some(uptime), Some(known)) if self.id == earlier.id && known > uptime => {
-                Self { volatile_uptime: earlier.volatile_uptime, ..self }
-            }
+            (Some(uptime), Some(known)) if self.id == earlier.id && known > uptime => Self {
+                volatile_uptime: earlier.volatile_uptime,
+                ..self
+            },
             _ => self,
         }
     }
@@ -300,9 +341,17 @@ fn check_eviction(info: &str) -> Result<(), String> {
     if field(info, "maxmemory_policy").is_none() {
         return Err("does not show its maxmemory-policy: allow +info".to_owned());
     }
-    let Some(policy) = eviction_policy(info) else { return Ok(()) };
-    let policy: String = policy.chars().filter(char::is_ascii_graphic).take(32).collect();
-    Err(format!("may evict held locks, because its maxmemory-policy is {policy}: set noeviction"))
+    let Some(policy) = eviction_policy(info) else {
+        return Ok(());
+    };
+    let policy: String = policy
+        .chars()
+        .filter(char::is_ascii_graphic)
+        .take(32)
+        .collect();
+    Err(format!(
+        "may evict held locks, because its maxmemory-policy is {policy}: set noeviction"
+    ))
 }
 
 /// Requires that the server shows that it writes each lock to disk before it answers.
@@ -346,7 +395,8 @@ fn volatile_uptime(info: &str) -> Option<Duration> {
 
 /// The value of a line `name:value`.
 fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
-    info.lines().find_map(|line| line.trim_end().strip_prefix(name)?.strip_prefix(':'))
+    info.lines()
+        .find_map(|line| line.trim_end().strip_prefix(name)?.strip_prefix(':'))
 }
 
 const CHECK_KEY: &str = "redlocks:check";
@@ -363,8 +413,14 @@ mod tests {
     #[test]
     fn a_server_evicts_locks_unless_its_policy_or_its_limit_prevents_that() {
         assert_eq!(eviction_policy(""), None);
-        assert_eq!(eviction_policy("maxmemory:0\r\nmaxmemory_policy:allkeys-lru\r\n"), None);
-        assert_eq!(eviction_policy("maxmemory:100\r\nmaxmemory_policy:noeviction\r\n"), None);
+        assert_eq!(
+            eviction_policy("maxmemory:0\r\nmaxmemory_policy:allkeys-lru\r\n"),
+            None
+        );
+        assert_eq!(
+            eviction_policy("maxmemory:100\r\nmaxmemory_policy:noeviction\r\n"),
+            None
+        );
         assert!(eviction_policy("maxmemory:100\r\nmaxmemory_policy:volatile-ttl\r\n").is_some());
         assert!(eviction_policy("maxmemory_policy:volatile-lru\r\n").is_some());
     }
@@ -376,9 +432,18 @@ mod tests {
             |server: &str, persistence: &str| volatile_uptime(&format!("{server}{persistence}"));
         let ten = Some(Duration::from_secs(10));
         assert_eq!(volatile_uptime(server, "aof_enabled:0\r\n"), ten);
-        assert_eq!(volatile_uptime(server, "aof_enabled:1\r\naof_last_write_status:err\r\n"), ten);
-        assert_eq!(volatile_uptime(server, "aof_enabled:1\r\naof_last_write_status:ok\r\n"), None);
-        assert_eq!(volatile_uptime(server, "loading:1\r\naof_enabled:0\r\n"), None);
+        assert_eq!(
+            volatile_uptime(server, "aof_enabled:1\r\naof_last_write_status:err\r\n"),
+            ten
+        );
+        assert_eq!(
+            volatile_uptime(server, "aof_enabled:1\r\naof_last_write_status:ok\r\n"),
+            None
+        );
+        assert_eq!(
+            volatile_uptime(server, "loading:1\r\naof_enabled:0\r\n"),
+            None
+        );
         assert_eq!(volatile_uptime(server, ""), None);
     }
 
@@ -386,8 +451,14 @@ mod tests {
     fn the_identity_is_the_run_id() {
         let id = "0123456789abcdef0123456789abcdef01234567";
         let expected = ServerId::new(0x0123_4567_89ab_cdef_0123_4567_89ab_cdef);
-        assert_eq!(server_id(&format!("x:1\r\nrun_id:{id}\r\n")), Some(expected));
-        assert_eq!(server_id("run_id:+123456789abcdef0123456789abcdef01234567"), None);
+        assert_eq!(
+            server_id(&format!("x:1\r\nrun_id:{id}\r\n")),
+            Some(expected)
+        );
+        assert_eq!(
+            server_id("run_id:+123456789abcdef0123456789abcdef01234567"),
+            None
+        );
         assert_eq!(server_id("run_id:12"), None);
     }
 

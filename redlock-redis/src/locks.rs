@@ -39,8 +39,11 @@ impl<C: Connection> Call<'_, C> {
             (Operation::Release { notify }, _) => {
                 let change = request.ticket.map_or(QueueChange::Keep, QueueChange::Join);
                 let command = lock_script(Script::RELEASE, &request.resources, &request.token);
-                let command =
-                    if notify { passing_on(command, &request.resources, change) } else { command };
+                let command = if notify {
+                    passing_on(command, &request.resources, change)
+                } else {
+                    command
+                };
                 return self.vote(self.run(command).await).map(Reply::from);
             }
             (Operation::RaiseFence(fence), Some(_)) => self.raise_fence(request, fence).await?,
@@ -56,13 +59,18 @@ impl<C: Connection> Call<'_, C> {
     pub(crate) async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
         let stored = self.read(Script::INSPECT, resource.as_str()).await;
         let stored = stored.map_err(|error| self.error(error))?;
-        let Some((value, remaining)) = stored else { return Ok(KeyState::Free) };
+        let Some((value, remaining)) = stored else {
+            return Ok(KeyState::Free);
+        };
         self.check_lock(&value, remaining)?;
         if let Some(ticket) = Ticket::from_value(&value) {
             return Ok(KeyState::Reserved(ticket));
         }
         let token = Token::from_bytes(value).map_err(|_| self.unexpected_answer())?;
-        Ok(KeyState::Held { token, remaining: lifetime(remaining) })
+        Ok(KeyState::Held {
+            token,
+            remaining: lifetime(remaining),
+        })
     }
 
     /// Checks that the server is not in quarantine.
@@ -72,7 +80,9 @@ impl<C: Connection> Call<'_, C> {
         }
         self.check_quarantine()?;
         let command = Command::script(Script::CHECK, [&*self.config().epoch_key]);
-        self.reply_of_script(command.arg(self.quarantine_micros())).await.map(drop)
+        self.reply_of_script(command.arg(self.quarantine_micros()))
+            .await
+            .map(drop)
     }
 
     /// Acquires with `SET NX`. If the key exists, reads it to identify the holder. The key can
@@ -91,7 +101,10 @@ impl<C: Connection> Call<'_, C> {
             Ok(_) => return Err(self.unexpected_answer()),
             Err(error) => return Err(self.error(error)),
         }
-        match self.run(Command::script(Script::INSPECT, [key]).arg(queue::key(resource))).await {
+        match self
+            .run(Command::script(Script::INSPECT, [key]).arg(queue::key(resource)))
+            .await
+        {
             // The key expired or was released between the `SET` and the read.
             Ok(Value::Nil) => Ok(Vote::held_by_another(Some(Duration::ZERO)).into()),
             Ok(answer) => self.reply_of_key(answer, token),
@@ -99,7 +112,11 @@ impl<C: Connection> Call<'_, C> {
                 let is_other_type = error.code() == Some("WRONGTYPE");
                 let error = self.error(error);
                 // Unless the key is not a string, it may contain our token and need a release.
-                Err(if is_other_type { error } else { error.with_delivery(Delivery::Unknown) })
+                Err(if is_other_type {
+                    error
+                } else {
+                    error.with_delivery(Delivery::Unknown)
+                })
             }
         }
     }
@@ -125,9 +142,13 @@ impl<C: Connection> Call<'_, C> {
             Some([_, Value::Bytes(holder), _]) if holder == token.as_bytes() => {
                 Ok(Vote::granted().into())
             }
-            Some([Value::Int(last), Value::Bytes(holder), Value::Int(remaining)]) => {
-                self.held_by(holder, *remaining, *last)
-            }
+            Some(
+                [
+                    Value::Int(last),
+                    Value::Bytes(holder),
+                    Value::Int(remaining),
+                ],
+            ) => self.held_by(holder, *remaining, *last),
             _ => Err(self.unexpected_answer()),
         }
     }
@@ -143,8 +164,13 @@ impl<C: Connection> Call<'_, C> {
         self.check_quarantine()?;
         let resource = request.resource();
         let counter = fence.map(|_| fence_key(resource));
-        let epoch = self.config().has_quarantine().then_some(&*self.config().epoch_key);
-        let keys = [Some(resource.as_str()), counter.as_deref(), epoch].into_iter().flatten();
+        let epoch = self
+            .config()
+            .has_quarantine()
+            .then_some(&*self.config().epoch_key);
+        let keys = [Some(resource.as_str()), counter.as_deref(), epoch]
+            .into_iter()
+            .flatten();
         let command = Command::script(Script::ACQUIRE, keys)
             .token(&request.token)
             .arg(ttl.as_millis())
@@ -177,13 +203,20 @@ impl<C: Connection> Call<'_, C> {
         let holder =
             Ticket::from_value(value).map_or_else(|| Fingerprint::of(value), Ticket::fingerprint);
         let vote = Vote::held_by(holder, lifetime(remaining));
-        Ok(Reply { vote, last_ticket: u64::try_from(last_ticket).unwrap_or(0) })
+        Ok(Reply {
+            vote,
+            last_ticket: u64::try_from(last_ticket).unwrap_or(0),
+        })
     }
 
     fn check_lock(&self, value: &[u8], remaining: i64) -> Result<(), NodeError> {
         let is_lasting = remaining == -1 && !self.config().has_lasting_locks;
         let is_lock = (1..=LONGEST_TOKEN).contains(&value.len()) && !is_lasting;
-        if is_lock { Ok(()) } else { Err(self.error(ClientError::not_a_lock())) }
+        if is_lock {
+            Ok(())
+        } else {
+            Err(self.error(ClientError::not_a_lock()))
+        }
     }
 
     /// Converts the reply of a script that returns `OK` if it succeeds.
@@ -213,7 +246,9 @@ impl<C: Connection> Call<'_, C> {
     ) -> Result<Option<(Vec<u8>, i64)>, ClientError> {
         match self.run(Command::script(script, [key])).await? {
             Value::Nil => Ok(None),
-            answer => value_and_ttl(answer).map(Some).ok_or_else(ClientError::unexpected_answer),
+            answer => value_and_ttl(answer)
+                .map(Some)
+                .ok_or_else(ClientError::unexpected_answer),
         }
     }
 
@@ -236,15 +271,25 @@ impl<C: Connection> Call<'_, C> {
             ] if word == b"HELD" => {
                 Ok(with_fence(self.held_by(holder, *remaining, *last)?, *count))
             }
-            [Value::Bytes(word), Value::Int(has_key), Value::Int(remaining)]
-                if word == b"QUARANTINED" =>
-            {
+            [
+                Value::Bytes(word),
+                Value::Int(has_key),
+                Value::Int(remaining),
+            ] if word == b"QUARANTINED" => {
                 let remaining = Duration::from_millis(u64::try_from(*remaining).unwrap_or(0));
-                *self.node.quarantined_until.lock().unwrap_or_else(PoisonError::into_inner) =
+                *self
+                    .node
+                    .quarantined_until
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner) =
                     Instant::now().checked_add(remaining);
                 let error = NodeError::quarantined(Arc::clone(self.label()), remaining);
                 // A key with this token may still exist, and must be released.
-                Err(if *has_key == 1 { error.with_delivery(Delivery::Unknown) } else { error })
+                Err(if *has_key == 1 {
+                    error.with_delivery(Delivery::Unknown)
+                } else {
+                    error
+                })
             }
             _ => Err(self.unexpected_answer()),
         }
@@ -252,13 +297,21 @@ impl<C: Connection> Call<'_, C> {
 
     /// How long a server does not vote after a restart; 0 without a quarantine.
     fn quarantine_micros(&self) -> u64 {
-        let micros = self.config().restart_policy.quarantine(Drift::default()).as_micros();
-        u64::try_from(micros).unwrap_or(u64::MAX).min(LONGEST_MICROS)
+        let micros = self
+            .config()
+            .restart_policy
+            .quarantine(Drift::default())
+            .as_micros();
+        u64::try_from(micros)
+            .unwrap_or(u64::MAX)
+            .min(LONGEST_MICROS)
     }
 
     fn retention_millis(&self) -> u64 {
         let millis = self.config().counter_retention.as_millis();
-        u64::try_from(millis).unwrap_or(u64::MAX).clamp(1, LONGEST_RETENTION)
+        u64::try_from(millis)
+            .unwrap_or(u64::MAX)
+            .clamp(1, LONGEST_RETENTION)
     }
 
     /// Rejects a request that the server could not store, or that could damage other keys.
@@ -270,7 +323,10 @@ impl<C: Connection> Call<'_, C> {
         if request.resources.only().is_none() {
             self.check_resources(&request.resources)?;
         }
-        request.resources.iter().try_for_each(|resource| self.check_name(resource))
+        request
+            .resources
+            .iter()
+            .try_for_each(|resource| self.check_name(resource))
     }
 
     pub(crate) fn check_name(&self, resource: &Resource) -> Result<(), NodeError> {
@@ -285,7 +341,11 @@ impl<C: Connection> Call<'_, C> {
 
     /// Fails without contacting the server if it is known to be in quarantine.
     fn check_quarantine(&self) -> Result<(), NodeError> {
-        let until = *self.node.quarantined_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let until = *self
+            .node
+            .quarantined_until
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let remaining = until.map(|until| until.saturating_duration_since(Instant::now()));
         match remaining.filter(|remaining| !remaining.is_zero()) {
             Some(remaining) => Err(NodeError::quarantined(Arc::clone(self.label()), remaining)
@@ -296,8 +356,14 @@ impl<C: Connection> Call<'_, C> {
 
     /// Rejects a TTL that is longer than the quarantine allows.
     fn check_ttl(&self, ttl: Ttl) -> Result<(), NodeError> {
-        let exceeded = self.config().restart_policy.max_ttl().filter(|longest| ttl > *longest);
-        let Some(longest) = exceeded else { return Ok(()) };
+        let exceeded = self
+            .config()
+            .restart_policy
+            .max_ttl()
+            .filter(|longest| ttl > *longest);
+        let Some(longest) = exceeded else {
+            return Ok(());
+        };
         let (ttl, longest) = (ttl.get(), longest.get());
         let reason = format!("a TTL of {ttl:?} is longer than the quarantine allows, {longest:?}");
         Err(self.not_sent(FailureKind::Rejected, reason))
@@ -311,7 +377,10 @@ impl<C: Connection> Call<'_, C> {
         }
         let first = resources.first();
         let is_elsewhere = |other: &&Resource| slot(other.as_str()) != slot(first.as_str());
-        let other = resources.iter().find(is_elsewhere).filter(|_| self.is_cluster());
+        let other = resources
+            .iter()
+            .find(is_elsewhere)
+            .filter(|_| self.is_cluster());
         let Some(other) = other else { return Ok(()) };
         let reason = format!(
             "{first:?} and {other:?} lie in different slots of the cluster, so they cannot be locked together: \
@@ -324,7 +393,8 @@ impl<C: Connection> Call<'_, C> {
 /// Whether redlocks uses a key of this name for something other than a lock.
 pub(crate) fn is_reserved(name: &str) -> bool {
     // Names that start with `redlocks:compute:` are real locks, used by `get_or_compute`.
-    name.strip_prefix("redlocks:").is_some_and(|rest| !rest.starts_with("compute:"))
+    name.strip_prefix("redlocks:")
+        .is_some_and(|rest| !rest.starts_with("compute:"))
 }
 
 /// A script with the resources as its keys, and the token as its first argument.
@@ -354,7 +424,10 @@ fn with_fence(mut reply: Reply, count: i64) -> Reply {
 
 /// The ticket as an argument of a script, which is empty if there is none.
 fn ticket_text(request: &Request) -> String {
-    request.ticket.map(|ticket| ticket.to_string()).unwrap_or_default()
+    request
+        .ticket
+        .map(|ticket| ticket.to_string())
+        .unwrap_or_default()
 }
 
 fn fence_key(resource: &Resource) -> String {

@@ -24,12 +24,21 @@ impl<C> ChangingLogin<C> {
     /// Wraps this connector.
     #[must_use]
     pub const fn new(connector: SharedConnector<C>) -> Self {
-        Self { connector, has_worked: AtomicBool::new(false) }
+        Self {
+            connector,
+            has_worked: AtomicBool::new(false),
+        }
     }
 
     fn record<T>(&self, login: Result<T, ClientError>) -> Result<T, ClientError> {
         let has_worked = self.has_worked.fetch_or(login.is_ok(), Ordering::Relaxed);
-        login.map_err(|error| if has_worked { error.into_temporary() } else { error })
+        login.map_err(|error| {
+            if has_worked {
+                error.into_temporary()
+            } else {
+                error
+            }
+        })
     }
 }
 

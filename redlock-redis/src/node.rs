@@ -271,12 +271,19 @@ impl<C: Connection> Node<C> {
             SlotState::Ready(session) if session.try_use() => session,
             _ => self.open_session().await?,
         };
-        Ok(Call { node: self, session })
+        Ok(Call {
+            node: self,
+            session,
+        })
     }
 
     /// Connects, or checks an idle connection and replaces it if it has closed meanwhile.
     async fn open_session(&self) -> Result<Arc<Session<C>>, NodeError> {
-        let Config { label, connect_timeout, .. } = &*self.config;
+        let Config {
+            label,
+            connect_timeout,
+            ..
+        } = &*self.config;
         let start = |slot| session::run(Arc::clone(&self.config), slot, self.on_check());
         let session = self.session.get(label, *connect_timeout, start).await?;
         if !session.try_use() && !session.wake().await {
@@ -304,19 +311,26 @@ impl<C: Connection> Node<C> {
 
     /// Makes the next request connect again, or check the server again if the connection is borrowed.
     fn leave(&self, session: &Arc<Session<C>>) {
-        self.session.take_if(|current| Arc::ptr_eq(current, session));
+        self.session
+            .take_if(|current| Arc::ptr_eq(current, session));
     }
 
     /// What the node knows about its server, without any capability.
     pub(crate) fn server_facts(&self) -> NodeInfo {
         let server = *self.server.lock().unwrap_or_else(PoisonError::into_inner);
         // Under a quarantine, forgotten locks do no harm.
-        let uptime = server.volatile_uptime().filter(|_| !self.config.has_quarantine());
+        let uptime = server
+            .volatile_uptime()
+            .filter(|_| !self.config.has_quarantine());
         let info = NodeInfo::new()
             .with_server_id(server.id)
             .with_max_ttl(self.config.restart_policy.max_ttl())
             .with_volatile_uptime(uptime);
-        if server.may_evict { info.with_eviction() } else { info }
+        if server.may_evict {
+            info.with_eviction()
+        } else {
+            info
+        }
     }
 }
 
@@ -420,15 +434,19 @@ impl<C: Connection> Call<'_, C> {
 
     /// Sends a command. Leaves the connection after an error that makes it unusable.
     pub(crate) async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {
-        let reply = self.session.send(command, self.config().response_timeout).await;
+        let reply = self
+            .session
+            .send(command, self.config().response_timeout)
+            .await;
         // The client of a cluster replaces its connections itself.
         if reply.as_ref().is_err_and(ClientError::ends_connection) && !self.is_cluster() {
             self.node.leave(&self.session);
         }
         reply.map_err(|error| match error.code() {
-            Some("ASK" | "MOVED") if self.is_cluster() => {
-                ClientError::not_sent(FailureKind::Resharding, "its servers redirect to each other")
-            }
+            Some("ASK" | "MOVED") if self.is_cluster() => ClientError::not_sent(
+                FailureKind::Resharding,
+                "its servers redirect to each other",
+            ),
             // The handshake misses a cluster if the user may use neither `INFO` nor the keys of the check.
             Some("ASK" | "MOVED") => in_cluster(self.config()),
             _ => command.redact(error),

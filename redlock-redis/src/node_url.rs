@@ -87,7 +87,8 @@ impl Members {
             }
         }
         url.set_query(None);
-        url.query_pairs_mut().extend_pairs(parameters.remove_entry("protocol"));
+        url.query_pairs_mut()
+            .extend_pairs(parameters.remove_entry("protocol"));
         let first = ServerUrl::parse_with_port(url.as_str(), default_port)?;
         let other = |node: &String| {
             if node.contains(['@', '/', '?', '#']) {
@@ -95,10 +96,17 @@ impl Members {
             }
             let address =
                 ServerUrl::parse_with_port(&format!("{scheme}://{node}"), default_port)?.address;
-            Ok(ServerUrl { address, ..first.clone() })
+            Ok(ServerUrl {
+                address,
+                ..first.clone()
+            })
         };
         let others = nodes.iter().map(other).collect::<Result<_, UrlError>>()?;
-        Ok(Self { first, others, parameters })
+        Ok(Self {
+            first,
+            others,
+            parameters,
+        })
     }
 
     fn into_cluster(self) -> Result<NodeUrl, UrlError> {
@@ -108,7 +116,9 @@ impl Members {
         if self.first.database != 0 {
             return Err(UrlProblem::ClusterDatabase.into());
         }
-        Ok(NodeUrl::Cluster([self.first].into_iter().chain(self.others).collect()))
+        Ok(NodeUrl::Cluster(
+            [self.first].into_iter().chain(self.others).collect(),
+        ))
     }
 
     fn into_sentinels(mut self) -> Result<NodeUrl, UrlError> {
@@ -118,15 +128,22 @@ impl Members {
         if !self.parameters.is_empty() {
             return Err(UrlProblem::TopologyQuery.into());
         }
-        let name = name.filter(|name| !name.is_empty()).ok_or(UrlProblem::NamelessMaster)?;
+        let name = name
+            .filter(|name| !name.is_empty())
+            .ok_or(UrlProblem::NamelessMaster)?;
         // The name is part of the node's label, and appears in logs.
         if name.contains(char::is_control) {
             return Err(UrlProblem::Settings.into());
         }
         let sentinels = [self.first.clone()].into_iter().chain(self.others);
-        let sentinels =
-            sentinels.map(|url| url.with_login(username.clone(), password.clone())).collect();
-        Ok(NodeUrl::Sentinel(SentinelUrl { name, sentinels, master: self.first }))
+        let sentinels = sentinels
+            .map(|url| url.with_login(username.clone(), password.clone()))
+            .collect();
+        Ok(NodeUrl::Sentinel(SentinelUrl {
+            name,
+            sentinels,
+            master: self.first,
+        }))
     }
 }
 
@@ -175,12 +192,24 @@ mod tests {
             ("redis-cluster://h?db=1", UrlProblem::TopologyQuery),
             ("redis-cluster://h?node=b/1", UrlProblem::TopologyQuery),
             ("redis-cluster://h?node=b:port", UrlProblem::Syntax),
-            ("redis-cluster://h?protocol=2&protocol=3", UrlProblem::TopologyQuery),
-            ("redis-cluster://h?sentinelServiceName=m", UrlProblem::TopologyQuery),
+            (
+                "redis-cluster://h?protocol=2&protocol=3",
+                UrlProblem::TopologyQuery,
+            ),
+            (
+                "redis-cluster://h?sentinelServiceName=m",
+                UrlProblem::TopologyQuery,
+            ),
             ("rediss-cluster://h#insecure", UrlProblem::Insecure),
             ("redis-sentinel://h", UrlProblem::NamelessMaster),
-            ("redis-sentinel://h?sentinelServiceName=", UrlProblem::NamelessMaster),
-            ("redis-sentinel://h?sentinelServiceName=%1B", UrlProblem::Settings),
+            (
+                "redis-sentinel://h?sentinelServiceName=",
+                UrlProblem::NamelessMaster,
+            ),
+            (
+                "redis-sentinel://h?sentinelServiceName=%1B",
+                UrlProblem::Settings,
+            ),
         ] {
             assert_eq!(NodeUrl::parse(url).unwrap_err().problem(), problem, "{url}");
         }

@@ -54,7 +54,10 @@ impl<C: Connection> From<Node<C>> for PythonLockNode<C> {
     fn from(node: Node<C>) -> Self {
         let signal_lifetime = Ttl::new(Duration::from_secs(1)).expect("a second is a valid TTL");
         // Python holds locks without an expiry by default.
-        Self { node: node.with(|config| config.has_lasting_locks = true), signal_lifetime }
+        Self {
+            node: node.with(|config| config.has_lasting_locks = true),
+            signal_lifetime,
+        }
     }
 }
 
@@ -62,7 +65,10 @@ impl<C: Connection> PythonLockNode<C> {
     /// How long the signal of a release exists: a second by default, as in Python (`signal_expire`).
     #[must_use]
     pub fn signal_lifetime(self, signal_lifetime: Ttl) -> Self {
-        Self { signal_lifetime, ..self }
+        Self {
+            signal_lifetime,
+            ..self
+        }
     }
 
     /// Releases all locks on the server, also those of other clients, and returns how many there were: `reset_all` in
@@ -145,9 +151,15 @@ impl<C: Connection> LockNode for PythonLockNode<C> {
         let LockPage { locks, next } = self.node.list(&format!("{LOCK}{prefix}"), from).await?;
         let named = |lock: LockEntry| {
             let name = lock.resource.as_str().strip_prefix(LOCK)?;
-            Some(LockEntry { resource: Resource::new(name).ok()?, ..lock })
+            Some(LockEntry {
+                resource: Resource::new(name).ok()?,
+                ..lock
+            })
         };
-        Ok(LockPage { locks: locks.into_iter().filter_map(named).collect(), next })
+        Ok(LockPage {
+            locks: locks.into_iter().filter_map(named).collect(),
+            next,
+        })
     }
 
     /// Deletes the lock and signals a waiter, even if the lock was already free.
@@ -166,7 +178,11 @@ impl<C: Connection> LockNode for PythonLockNode<C> {
 
 /// Returns a copy of the request that uses Python's key name, `lock:{resource}`.
 fn on_key(request: &Request) -> Request {
-    Request::new(lock_key(request.resource()), request.token.clone(), request.operation)
+    Request::new(
+        lock_key(request.resource()),
+        request.token.clone(),
+        request.operation,
+    )
 }
 
 fn lock_key(resource: &Resource) -> Resource {

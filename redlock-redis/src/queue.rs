@@ -25,7 +25,10 @@ impl<C: Connection> Call<'_, C> {
     ) -> Result<(), NodeError> {
         let keys = resources.iter().map(Resource::as_str);
         let command = Command::script(Script::RELEASE, keys).arg(ticket.to_value());
-        self.vote(self.run(passing_on(command, resources, QueueChange::Leave(ticket))).await)?;
+        self.vote(
+            self.run(passing_on(command, resources, QueueChange::Leave(ticket)))
+                .await,
+        )?;
         Ok(())
     }
 
@@ -34,7 +37,10 @@ impl<C: Connection> Call<'_, C> {
         // The key only leads the script to the right server of a cluster.
         let command = Command::script(Script::QUEUE_LENGTHS, [resource.as_str()]);
         let lengths = self.queue_lengths(command.arg(key(resource))).await?;
-        lengths.first().copied().ok_or_else(|| self.unexpected_answer())
+        lengths
+            .first()
+            .copied()
+            .ok_or_else(|| self.unexpected_answer())
     }
 
     /// Runs [`Script::QUEUE_LENGTHS`].
@@ -62,7 +68,10 @@ pub(crate) fn passing_on<'a>(
         QueueChange::Clear => ("clear", String::new()),
     };
     let names = |resource: &Resource| [subscriptions::channel(resource.as_str()), key(resource)];
-    release.arg(change).arg(ticket).args(resources.iter().flat_map(names))
+    release
+        .arg(change)
+        .arg(ticket)
+        .args(resources.iter().flat_map(names))
 }
 
 /// The key of the queue of a resource.

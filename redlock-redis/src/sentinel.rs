@@ -43,7 +43,11 @@ impl<C: FromUrl> Node<C> {
     ) -> Result<Self, UrlError> {
         let sentinels: Vec<_> = sentinels.into_iter().collect();
         let has_tls = |url: &U| ServerUrl::parse(url.as_ref()).is_ok_and(|url| url.has_tls());
-        let scheme = if sentinels.first().is_some_and(has_tls) { "rediss" } else { "redis" };
+        let scheme = if sentinels.first().is_some_and(has_tls) {
+            "rediss"
+        } else {
+            "redis"
+        };
         Self::sentinel_with(name, sentinels, &format!("{scheme}://master"))
     }
 
@@ -66,8 +70,11 @@ impl<C: FromUrl> Node<C> {
             return Err(UrlProblem::NamelessMaster.into());
         }
         let sentinels = ServerUrl::parse_all(sentinels, 26379)?;
-        let url =
-            SentinelUrl { name: name.to_owned(), sentinels, master: ServerUrl::parse(master)? };
+        let url = SentinelUrl {
+            name: name.to_owned(),
+            sentinels,
+            master: ServerUrl::parse(master)?,
+        };
         C::connector(&NodeUrl::Sentinel(url)).map(Self::with_connector)
     }
 }
@@ -101,7 +108,10 @@ impl<C: Connection> Connector<C> for Sentinels<C> {
     async fn connect(&self, timeout: Duration) -> Result<Opened<C>, ClientError> {
         let (master, replaced) = self.locate(timeout).await?;
         let opened = master.connect(timeout).await;
-        Ok(ending_with(opened.map_err(|error| error.without(master.password()))?, replaced))
+        Ok(ending_with(
+            opened.map_err(|error| error.without(master.password()))?,
+            replaced,
+        ))
     }
 
     async fn subscriber(
@@ -110,16 +120,24 @@ impl<C: Connection> Connector<C> for Sentinels<C> {
     ) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
         let (master, replaced) = self.locate(timeout).await?;
         let opened = master.subscriber(timeout).await;
-        Ok(ending_with(opened.map_err(|error| error.without(master.password()))?, replaced))
+        Ok(ending_with(
+            opened.map_err(|error| error.without(master.password()))?,
+            replaced,
+        ))
     }
 
     fn can_subscribe(&self) -> bool {
-        self.sentinels.iter().all(|sentinel| sentinel.can_subscribe())
+        self.sentinels
+            .iter()
+            .all(|sentinel| sentinel.can_subscribe())
     }
 }
 
 fn ending_with<T>(opened: Opened<T>, replaced: BoxFuture<'static, ()>) -> Opened<T> {
-    Opened { ended: future::select(opened.ended, replaced).map(drop).boxed(), ..opened }
+    Opened {
+        ended: future::select(opened.ended, replaced).map(drop).boxed(),
+        ..opened
+    }
 }
 
 impl<C: Connection> Sentinels<C> {
@@ -129,7 +147,11 @@ impl<C: Connection> Sentinels<C> {
         sentinels: Vec<SharedConnector<C>>,
         master_at: impl Fn(&str, u16) -> Result<SharedConnector<C>, UrlError> + Send + Sync + 'static,
     ) -> Self {
-        Self { name: name.to_owned(), sentinels, master_at: Arc::new(master_at) }
+        Self {
+            name: name.to_owned(),
+            sentinels,
+            master_at: Arc::new(master_at),
+        }
     }
 
     /// Follows the master of this URL. `sentinel` and `master` return the connectors for the two kinds of server.
@@ -146,16 +168,25 @@ impl<C: Connection> Sentinels<C> {
         for (index, url) in url.sentinels.iter().enumerate() {
             require_host(url).map_err(|error| error.at(index))?;
             // Sentinels have no databases.
-            sentinels.push(sentinel(&ServerUrl { database: 0, ..url.clone() })?);
+            sentinels.push(sentinel(&ServerUrl {
+                database: 0,
+                ..url.clone()
+            })?);
         }
         // Reject invalid settings now, and not when the master has been found.
         require_host(&url.master)?;
         master(&url.master)?;
         let settings = url.master.clone();
         let master_at = move |host: &str, port| {
-            let address =
-                ServerAddress::Host { host: host.to_owned(), port, tls: settings.has_tls() };
-            master(&ServerUrl { address, ..settings.clone() })
+            let address = ServerAddress::Host {
+                host: host.to_owned(),
+                port,
+                tls: settings.has_tls(),
+            };
+            master(&ServerUrl {
+                address,
+                ..settings.clone()
+            })
         };
         Ok(Self::new(&url.name, sentinels, master_at))
     }
@@ -203,9 +234,15 @@ impl<C: Connection> Sentinels<C> {
         }
         let (kind, reason) = match votes.into_iter().find(|(_, count)| count * 2 > answers) {
             Some((Some(master), _)) => return Ok(master),
-            Some((None, _)) => (FailureKind::Rejected, "its sentinels know no master of this name"),
+            Some((None, _)) => (
+                FailureKind::Rejected,
+                "its sentinels know no master of this name",
+            ),
             None if answers > 0 => (FailureKind::Other, "its sentinels disagree about who it is"),
-            None => (FailureKind::TimedOut, "none of its sentinels has answered in time"),
+            None => (
+                FailureKind::TimedOut,
+                "none of its sentinels has answered in time",
+            ),
         };
         Err(ClientError::new(kind, reason))
     }
@@ -219,9 +256,13 @@ impl<C: Connection> Sentinels<C> {
     ) -> Result<Option<Address>, ClientError> {
         let opened = sentinel.connect(limit).await;
         let opened = opened.map_err(|error| error.without(sentinel.password()))?;
-        let question = Command::new("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(&*self.name);
+        let question = Command::new("SENTINEL")
+            .arg("GET-MASTER-ADDR-BY-NAME")
+            .arg(&*self.name);
         let answer = opened.connection.send(&question).await?;
-        let Value::Array(address) = answer else { return Ok(None) };
+        let Value::Array(address) = answer else {
+            return Ok(None);
+        };
         let mut parts = address.into_iter().map(Value::into_text);
         let (host, port) = (parts.next().flatten(), parts.next().flatten());
         let address = host.zip(port.and_then(|port| port.parse().ok()));
@@ -234,8 +275,10 @@ impl<C: Connection> Sentinels<C> {
     /// An old master can keep granting locks for seconds after a failover, so only the sentinels
     /// can reveal the change.
     async fn until_replaced(self, master: Address, limit: Duration) {
-        let watched =
-            self.sentinels.iter().map(|sentinel| self.watch(sentinel, &master, limit).boxed());
+        let watched = self
+            .sentinels
+            .iter()
+            .map(|sentinel| self.watch(sentinel, &master, limit).boxed());
         future::select_all(watched).await;
     }
 
@@ -311,7 +354,11 @@ mod tests {
     impl Connection for FloodingSentinel {
         async fn send(&self, _: &Command<'_>) -> Result<Value, ClientError> {
             self.0.fetch_add(1, Ordering::Relaxed);
-            Ok(Value::Array(["master", "6379"].map(|part| Value::Bytes(part.into())).into()))
+            Ok(Value::Array(
+                ["master", "6379"]
+                    .map(|part| Value::Bytes(part.into()))
+                    .into(),
+            ))
         }
     }
 
@@ -343,9 +390,16 @@ mod tests {
         let sentinel = FloodingSentinel::default();
         let no_master = |_: &str, _| Err(UrlProblem::Host.into());
         let sentinels = Sentinels::new("main", vec![Arc::new(sentinel.clone())], no_master);
-        let replaced = sentinels
-            .until_replaced(Address { host: "master".to_owned(), port: 6379 }, SHORTEST_TIMEOUT);
-        timeout(Duration::from_millis(950), replaced).await.unwrap_err();
+        let replaced = sentinels.until_replaced(
+            Address {
+                host: "master".to_owned(),
+                port: 6379,
+            },
+            SHORTEST_TIMEOUT,
+        );
+        timeout(Duration::from_millis(950), replaced)
+            .await
+            .unwrap_err();
         assert_eq!(sentinel.0.load(Ordering::Relaxed), 10);
     }
 }

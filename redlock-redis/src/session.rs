@@ -241,7 +241,12 @@ mod tests {
         };
         session.record_use(1);
         let checked = |_: ServerInfo| {};
-        timeout(2 * CHECK_INTERVAL, session.until_rejected(&config, &checked)).await.unwrap_err();
+        timeout(
+            2 * CHECK_INTERVAL,
+            session.until_rejected(&config, &checked),
+        )
+        .await
+        .unwrap_err();
         assert_eq!(cluster.0.load(Ordering::Relaxed), 1);
     }
 }

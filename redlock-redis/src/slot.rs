@@ -65,22 +65,33 @@ impl<T: Clone> Slot<T> {
                 runtime.spawn(start(provider));
             }
             let result = progress.wait_for(|now| !matches!(now, Progress::Connecting));
-            match timeout(limit.saturating_mul(2), result).await.as_ref().map(|now| now.as_deref())
+            match timeout(limit.saturating_mul(2), result)
+                .await
+                .as_ref()
+                .map(|now| now.as_deref())
             {
                 Ok(Ok(Progress::Ready(connection))) => return Ok(connection.clone()),
                 Ok(Ok(Progress::Failed { error, .. })) => return Err(error.clone()),
                 Ok(_) => {}
                 Err(_) => {
-                    return Err(no_runtime(label, "the runtime that connects is not running"));
+                    return Err(no_runtime(
+                        label,
+                        "the runtime that connects is not running",
+                    ));
                 }
             }
         }
-        Err(no_runtime(label, "the connection has ended at once, or its runtime has"))
+        Err(no_runtime(
+            label,
+            "the connection has ended at once, or its runtime has",
+        ))
     }
 
     /// Returns the connection if it is ready. Never starts a task.
     pub(crate) fn state(&self) -> SlotState<T> {
-        let Ok(runtime) = Handle::try_current() else { return SlotState::Failed };
+        let Ok(runtime) = Handle::try_current() else {
+            return SlotState::Failed;
+        };
         let slot = self.lock();
         let Some(entry) = slot.as_ref().filter(|entry| !entry.is_abandoned(&runtime)) else {
             return SlotState::Empty;
@@ -118,7 +129,11 @@ impl<T: Clone> Slot<T> {
             }
         }
         let (provider, progress) = watch::channel(Progress::Connecting);
-        *slot = Some(Entry { runtime: runtime.clone(), is_retry, progress: progress.clone() });
+        *slot = Some(Entry {
+            runtime: runtime.clone(),
+            is_retry,
+            progress: progress.clone(),
+        });
         (progress, Some(Provider(provider)))
     }
 
@@ -140,7 +155,10 @@ impl<T> Entry<T> {
     /// connection then exists, but nothing drives it. A runtime in that state cancels each new task at once.
     fn is_abandoned(&self, caller: &Handle) -> bool {
         self.runtime.id() != caller.id()
-            && matches!(unconstrained(self.runtime.spawn(async {})).now_or_never(), Some(Err(_)))
+            && matches!(
+                unconstrained(self.runtime.spawn(async {})).now_or_never(),
+                Some(Err(_))
+            )
     }
 }
 
@@ -150,7 +168,10 @@ impl<T> Provider<T> {
     }
 
     pub(crate) fn fail(self, error: NodeError) {
-        self.0.send_replace(Progress::Failed { at: Instant::now(), error });
+        self.0.send_replace(Progress::Failed {
+            at: Instant::now(),
+            error,
+        });
     }
 
     /// Completes when the connection has been taken out of the slot, or the slot has been dropped.

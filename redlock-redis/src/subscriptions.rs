@@ -30,7 +30,9 @@ pub(crate) async fn subscribe<C: Connection>(
 ) -> Result<BoxStream<'static, Notification>, NodeError> {
     let label = &config.label;
     Handle::try_current().map_err(|error| no_runtime(label, error))?;
-    let limit = config.connect_timeout.saturating_add(config.response_timeout);
+    let limit = config
+        .connect_timeout
+        .saturating_add(config.response_timeout);
     let subscribed = timeout(limit, async {
         for _ in 0..2 {
             let start = |provider| listen(Arc::clone(config), provider);
@@ -42,7 +44,9 @@ pub(crate) async fn subscribe<C: Connection>(
         }
         Err(NodeError::new(Arc::clone(label), FailureKind::Closed))
     });
-    subscribed.await.unwrap_or_else(|_| Err(NodeError::timed_out(Arc::clone(label), limit)))
+    subscribed
+        .await
+        .unwrap_or_else(|_| Err(NodeError::timed_out(Arc::clone(label), limit)))
 }
 
 /// A handle to the task that owns the connection.
@@ -76,8 +80,13 @@ impl Subscriptions {
     ) -> Option<Result<BoxStream<'static, Notification>, NodeError>> {
         let (sender, notifications) = broadcast::channel(CAPACITY);
         let (subscribed, confirmation) = oneshot::channel();
-        let waiter = NewWaiter { notifications: sender, subscribed };
-        self.0.unbounded_send(Request::Subscribe(channel.clone(), waiter)).ok()?;
+        let waiter = NewWaiter {
+            notifications: sender,
+            subscribed,
+        };
+        self.0
+            .unbounded_send(Request::Subscribe(channel.clone(), waiter))
+            .ok()?;
         // Create this before waiting for the confirmation, so that a cancelled call unsubscribes.
         let requests = self.0.clone();
         let notifications = scopeguard::guard(notifications, move |notifications| {
@@ -106,7 +115,11 @@ async fn listen<C: Connection>(config: Arc<Config<C>>, slot: Provider<Subscripti
     };
     let (sender, mut requests) = mpsc::unbounded();
     slot.ready(Subscriptions(sender));
-    let mut hub = Hub::new(opened.connection, Arc::clone(&config.label), config.response_timeout);
+    let mut hub = Hub::new(
+        opened.connection,
+        Arc::clone(&config.label),
+        config.response_timeout,
+    );
     tokio::select! {
         // Waiters see that their stream ends, and subscribe again. They do not need the error.
         _ = hub.serve(&mut requests) => {}
@@ -208,7 +221,9 @@ impl Hub {
             }
         }
         left.retain(|channel| {
-            let Some(waiters) = self.channels.get_mut(channel) else { return false };
+            let Some(waiters) = self.channels.get_mut(channel) else {
+                return false;
+            };
             waiters.retain(|waiter| waiter.receiver_count() > 0);
             waiters.is_empty() && self.channels.remove(channel).is_some()
         });
@@ -234,7 +249,11 @@ pub(crate) fn channel(resource: &str) -> String {
 
 /// Reads the message of a release: the ticket that has the reservation. Any other message calls all waiters.
 fn parse(payload: &[u8]) -> Notification {
-    Notification { next: str::from_utf8(payload).ok().and_then(|text| text.parse().ok()) }
+    Notification {
+        next: str::from_utf8(payload)
+            .ok()
+            .and_then(|text| text.parse().ok()),
+    }
 }
 
 /// How many unread notifications are kept for each waiter.
@@ -259,7 +278,9 @@ mod tests {
     fn start(subscriber: Confirming) -> (Subscriptions, impl Future<Output = ()>) {
         let (sender, mut requests) = mpsc::unbounded();
         let mut hub = Hub::new(Box::new(subscriber), "a".into(), PING_INTERVAL);
-        (Subscriptions(sender), async move { hub.serve(&mut requests).await.unwrap() })
+        (Subscriptions(sender), async move {
+            hub.serve(&mut requests).await.unwrap()
+        })
     }
 
     #[async_trait::async_trait]
@@ -291,9 +312,17 @@ mod tests {
         let pings = Arc::<AtomicU32>::default();
         let (subscriptions, served) = start(Confirming(Arc::clone(&pings), None));
         let waiters = async {
-            let _first = subscriptions.subscribe("r".to_owned()).await.unwrap().unwrap();
+            let _first = subscriptions
+                .subscribe("r".to_owned())
+                .await
+                .unwrap()
+                .unwrap();
             for _ in 0..100 {
-                let _other = subscriptions.subscribe("r".to_owned()).await.unwrap().unwrap();
+                let _other = subscriptions
+                    .subscribe("r".to_owned())
+                    .await
+                    .unwrap()
+                    .unwrap();
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };

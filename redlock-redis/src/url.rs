@@ -61,7 +61,10 @@ impl ServerUrl {
     ///
     /// The same as for [`parse`](Self::parse).
     pub(crate) fn parse_with_port(text: &str, default_port: u16) -> Result<Self, UrlError> {
-        let scheme = text.split_once("://").map_or("", |(scheme, _)| scheme).to_ascii_lowercase();
+        let scheme = text
+            .split_once("://")
+            .map_or("", |(scheme, _)| scheme)
+            .to_ascii_lowercase();
         let tls = match &*scheme {
             "redis" | "valkey" => Some(false),
             "rediss" | "valkeys" => Some(true),
@@ -84,7 +87,11 @@ impl ServerUrl {
     /// Replaces the login. A user without a password gets a placeholder.
     pub(crate) fn with_login(self, username: Option<String>, password: Option<String>) -> Self {
         let password = password.or(username.as_ref().map(|_| "any".to_owned()));
-        Self { username, password, ..self }
+        Self {
+            username,
+            password,
+            ..self
+        }
     }
 
     /// Parses several URLs. There must be at least one.
@@ -99,8 +106,16 @@ impl ServerUrl {
         let parse = |(index, url): (usize, U)| {
             Self::parse_with_port(url.as_ref(), default_port).map_err(|error| error.at(index))
         };
-        let urls = urls.into_iter().enumerate().map(parse).collect::<Result<Vec<_>, _>>()?;
-        if urls.is_empty() { Err(UrlProblem::Missing.into()) } else { Ok(urls) }
+        let urls = urls
+            .into_iter()
+            .enumerate()
+            .map(parse)
+            .collect::<Result<Vec<_>, _>>()?;
+        if urls.is_empty() {
+            Err(UrlProblem::Missing.into())
+        } else {
+            Ok(urls)
+        }
     }
 
     /// Parses the URLs of the servers of one cluster, which differ only in host and port.
@@ -117,7 +132,11 @@ impl ServerUrl {
                 ServerAddress::Socket(_) => UrlProblem::Socket,
                 _ if url.has_tls() != urls[0].has_tls() => UrlProblem::Mixed,
                 _ if url.database != 0 => UrlProblem::ClusterDatabase,
-                _ if (Self { address: urls[0].address.clone(), ..url.clone() }) != urls[0] => {
+                _ if (Self {
+                    address: urls[0].address.clone(),
+                    ..url.clone()
+                }) != urls[0] =>
+                {
                     UrlProblem::Mixed
                 }
                 _ => continue,
@@ -156,8 +175,18 @@ impl ServerUrl {
         let username = Some(url.username()).filter(|username| !username.is_empty());
         let username = username.map(decode).transpose()?;
         let password = url.password().map(decode).transpose()?;
-        let address = ServerAddress::Host { host, port: url.port().unwrap_or(default_port), tls };
-        Ok(Self { address, username, password, database, resp3: uses_resp3(url)? })
+        let address = ServerAddress::Host {
+            host,
+            port: url.port().unwrap_or(default_port),
+            tls,
+        };
+        Ok(Self {
+            address,
+            username,
+            password,
+            database,
+            resp3: uses_resp3(url)?,
+        })
     }
 
     fn of_socket(url: &Url) -> Result<Self, UrlProblem> {
@@ -170,7 +199,13 @@ impl ServerUrl {
         let database = database.map_err(|_| UrlProblem::SocketPath)?;
         let address = ServerAddress::Socket(decode(url.path())?);
         let (username, password) = (query(url, "user"), query(url, "pass"));
-        Ok(Self { address, username, password, database, resp3: uses_resp3(url)? })
+        Ok(Self {
+            address,
+            username,
+            password,
+            database,
+            resp3: uses_resp3(url)?,
+        })
     }
 }
 
@@ -199,15 +234,23 @@ fn check_extras(url: &Url, known: &[&str]) -> Result<(), UrlProblem> {
     }
     let mut unused: HashSet<_> = known.iter().copied().collect();
     let is_valid = url.query_pairs().all(|(name, _)| unused.remove(&*name));
-    if is_valid { Ok(()) } else { Err(UrlProblem::Query) }
+    if is_valid {
+        Ok(())
+    } else {
+        Err(UrlProblem::Query)
+    }
 }
 
 fn query(url: &Url, name: &str) -> Option<String> {
-    url.query_pairs().find(|(known, _)| known == name).map(|(_, value)| value.into_owned())
+    url.query_pairs()
+        .find(|(known, _)| known == name)
+        .map(|(_, value)| value.into_owned())
 }
 
 fn decode(text: &str) -> Result<String, UrlProblem> {
-    let text = percent_decode_str(text).decode_utf8().map_err(|_| UrlProblem::Settings)?;
+    let text = percent_decode_str(text)
+        .decode_utf8()
+        .map_err(|_| UrlProblem::Settings)?;
     Ok(text.into_owned())
 }
 
@@ -225,7 +268,10 @@ impl UrlError {
     /// Records the zero-based position of the invalid URL in a list.
     #[must_use]
     pub const fn at(self, index: usize) -> Self {
-        Self { position: Some(index.saturating_add(1)), ..self }
+        Self {
+            position: Some(index.saturating_add(1)),
+            ..self
+        }
     }
 
     /// What is wrong with the URL.
@@ -237,7 +283,10 @@ impl UrlError {
 
 impl From<UrlProblem> for UrlError {
     fn from(problem: UrlProblem) -> Self {
-        Self { problem, position: None }
+        Self {
+            problem,
+            position: None,
+        }
     }
 }
 
@@ -356,14 +405,21 @@ mod tests {
     #[test]
     fn urls_are_read_completely() {
         let url = ServerUrl::parse("redis://us%40er:se%2Fcr%40et@h:7001/3?protocol=resp3").unwrap();
-        let address = ServerAddress::Host { host: "h".to_owned(), port: 7001, tls: false };
+        let address = ServerAddress::Host {
+            host: "h".to_owned(),
+            port: 7001,
+            tls: false,
+        };
         assert!(url.address == address && url.database == 3 && url.resp3);
         assert_eq!(url.username.as_deref(), Some("us@er"));
         assert_eq!(url.password.as_deref(), Some("se/cr@et"));
         assert!(!format!("{url:?}").contains("se/"));
 
         let url = ServerUrl::parse("redis://user@h").unwrap();
-        assert!(url.password.is_some(), "otherwise the user would not log in");
+        assert!(
+            url.password.is_some(),
+            "otherwise the user would not log in"
+        );
         assert!(ServerUrl::parse("REDISS://h/4#").unwrap().has_tls());
     }
 
@@ -374,7 +430,10 @@ mod tests {
             ("redis://user:secret@127.0.0.1:1/0", "127.0.0.1:1/0"),
             ("valkey://[::1]:7001", "[::1]:7001/0"),
             #[cfg(unix)]
-            ("redis+unix:///run/r.sock?db=1&user=u&pass=p%40", "unix:/run/r.sock/1"),
+            (
+                "redis+unix:///run/r.sock?db=1&user=u&pass=p%40",
+                "unix:/run/r.sock/1",
+            ),
         ] {
             let url = ServerUrl::parse(url).unwrap();
             assert_eq!(format!("{url:?}"), format!("ServerUrl({shown})"));
@@ -396,7 +455,12 @@ mod tests {
             let error = ServerUrl::parse_cluster(urls).unwrap_err().to_string();
             assert!(error.starts_with(problem), "{error}");
         }
-        assert_eq!(ServerUrl::parse_cluster(["redis://:p@a", "redis://:p@b:1"]).unwrap().len(), 2);
+        assert_eq!(
+            ServerUrl::parse_cluster(["redis://:p@a", "redis://:p@b:1"])
+                .unwrap()
+                .len(),
+            2
+        );
     }
 
     #[test]
@@ -447,9 +511,15 @@ mod tests {
             #[cfg(unix)]
             ("unix://", UrlProblem::SocketPath),
         ] {
-            let Err(error) = ServerUrl::parse(url) else { panic!("taken: {url}") };
+            let Err(error) = ServerUrl::parse(url) else {
+                panic!("taken: {url}")
+            };
             assert_eq!(error.problem(), problem, "{url}");
-            for shown in [error.to_string(), format!("{error:?}"), error.at(1).to_string()] {
+            for shown in [
+                error.to_string(),
+                format!("{error:?}"),
+                error.at(1).to_string(),
+            ] {
                 assert!(!shown.contains("secret"), "{url}: {shown}");
                 assert!(!shown.contains("123"), "{url}: {shown}");
             }

@@ -77,7 +77,10 @@ impl MemoryCache {
     /// An empty cache on the clock of `runtime`.
     #[must_use]
     pub fn new(runtime: Arc<dyn Runtime>) -> Self {
-        Self(Arc::new(Inner { runtime, state: Mutex::default() }))
+        Self(Arc::new(Inner {
+            runtime,
+            state: Mutex::default(),
+        }))
     }
 
     /// An empty cache on tokio's clock, which a test can pause and advance.
@@ -146,10 +149,16 @@ impl Cache for MemoryCache {
         let now = self.0.runtime.now();
         let state = self.state();
         let entry = state.entries.get(key).filter(|entry| entry.end > now);
-        Ok(entry.map(|CachedValue { value, end, stale_for }| CacheEntry {
-            value: value.clone(),
-            age: CacheAge::of(end.since(now), *stale_for),
-        }))
+        Ok(entry.map(
+            |CachedValue {
+                 value,
+                 end,
+                 stale_for,
+             }| CacheEntry {
+                value: value.clone(),
+                age: CacheAge::of(end.since(now), *stale_for),
+            },
+        ))
     }
 
     async fn write(
@@ -160,7 +169,11 @@ impl Cache for MemoryCache {
     ) -> Result<(), CacheError> {
         self.begin(WRITE).await?;
         let end = self.0.runtime.now().after(freshness.kept_for());
-        let entry = CachedValue { value: value.to_vec(), end, stale_for: freshness.stale_for() };
+        let entry = CachedValue {
+            value: value.to_vec(),
+            end,
+            stale_for: freshness.stale_for(),
+        };
         self.state().entries.insert(key.to_owned(), entry);
         Ok(())
     }

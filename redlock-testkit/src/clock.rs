@@ -50,7 +50,10 @@ impl ClockRate {
     /// If the rate is negative, infinite or not a number.
     #[track_caller]
     pub(crate) fn new(rate: f64) -> Self {
-        assert!(rate.is_finite() && rate >= 0.0, "{rate} is not a valid clock rate");
+        assert!(
+            rate.is_finite() && rate >= 0.0,
+            "{rate} is not a valid clock rate"
+        );
         // The cast saturates.
         Self((rate * SECOND as f64).round() as u64)
     }
@@ -76,7 +79,11 @@ impl SteppableClock {
 
     /// A clock that runs as fast as true time and shows `reading` at `now`.
     pub(crate) const fn starting(now: Moment, reading: ServerTime) -> Self {
-        Self { changed_at: now, reading, rate: ClockRate(SECOND) }
+        Self {
+            changed_at: now,
+            reading,
+            rate: ClockRate(SECOND),
+        }
     }
 
     /// The reading at `now`.

@@ -110,7 +110,9 @@ pub trait Subject: Send + Sync {
 
     /// Stores the lock of this token without an expiry.
     async fn put_endless(&self, _resource: &Resource, _token: &Token) -> Result<(), Lacking> {
-        Err(Lacking::because("the subject cannot store locks without an expiry"))
+        Err(Lacking::because(
+            "the subject cannot store locks without an expiry",
+        ))
     }
 
     /// Clears any state that nodes have cached in the store, such as scripts.

@@ -57,7 +57,11 @@ impl<N: LockNode> FaultyNode<N> {
     /// Wraps a node, initially without faults. Delays use the timers of `runtime`.
     #[must_use]
     pub fn new(inner: N, runtime: Arc<dyn Runtime>) -> Self {
-        Self { inner, runtime, plan: Mutex::default() }
+        Self {
+            inner,
+            runtime,
+            plan: Mutex::default(),
+        }
     }
 
     /// Queues one fault for each upcoming request of this kind, after any faults that are already
@@ -163,12 +167,14 @@ impl<N: LockNode> LockNode for FaultyNode<N> {
             return self.inner().call(request).await;
         };
         let call = || self.inner.call(request);
-        self.with_fault(kind, request.resource(), Some(refusal.into()), call).await
+        self.with_fault(kind, request.resource(), Some(refusal.into()), call)
+            .await
     }
 
     async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
         let call = || self.inner.inspect(resource);
-        self.with_fault(RequestKind::Inspect, resource, None, call).await
+        self.with_fault(RequestKind::Inspect, resource, None, call)
+            .await
     }
 
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
@@ -185,17 +191,20 @@ impl<N: LockNode> LockNode for FaultyNode<N> {
         resource: &Resource,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
         let call = || self.inner.subscribe(resource);
-        self.with_fault(RequestKind::Subscribe, resource, None, call).await
+        self.with_fault(RequestKind::Subscribe, resource, None, call)
+            .await
     }
 
     async fn leave_queue(&self, resources: &ResourceSet, ticket: Ticket) -> Result<(), NodeError> {
         let call = || self.inner.leave_queue(resources, ticket);
-        self.with_fault(RequestKind::LeaveQueue, resources.first(), None, call).await
+        self.with_fault(RequestKind::LeaveQueue, resources.first(), None, call)
+            .await
     }
 
     async fn queue_length(&self, resource: &Resource) -> Result<usize, NodeError> {
         let call = || self.inner.queue_length(resource);
-        self.with_fault(RequestKind::QueueLength, resource, None, call).await
+        self.with_fault(RequestKind::QueueLength, resource, None, call)
+            .await
     }
 
     async fn list(&self, prefix: &str, from: Option<&Cursor>) -> Result<LockPage, NodeError> {
@@ -207,7 +216,8 @@ impl<N: LockNode> LockNode for FaultyNode<N> {
 
     async fn reset(&self, resource: &Resource) -> Result<Option<Token>, NodeError> {
         let call = || self.inner.reset(resource);
-        self.with_fault(RequestKind::Reset, resource, None, call).await
+        self.with_fault(RequestKind::Reset, resource, None, call)
+            .await
     }
 }
 

@@ -72,7 +72,10 @@ impl History {
     /// An empty history. All clients must read this clock.
     #[must_use]
     pub fn new(clock: Arc<dyn Runtime>) -> Self {
-        Self { clock, events: Arc::default() }
+        Self {
+            clock,
+            events: Arc::default(),
+        }
     }
 
     /// Records the start of a hold. Call this after a lock was acquired. `is_valid` returns whether the guard is valid.
@@ -90,7 +93,10 @@ impl History {
             return None;
         }
         let index = self.add_hold(Hold::new(client, resource.clone(), now, now));
-        Some(HoldRecord { history: self.clone(), index })
+        Some(HoldRecord {
+            history: self.clone(),
+            index,
+        })
     }
 
     /// Adds a hold that was recorded elsewhere with the same clock. Returns the index of this hold.
@@ -186,7 +192,9 @@ impl HoldRecord {
 
 impl fmt::Debug for History {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("History").field("events", &*self.events()).finish_non_exhaustive()
+        f.debug_struct("History")
+            .field("events", &*self.events())
+            .finish_non_exhaustive()
     }
 }
 

@@ -95,7 +95,9 @@ struct Inner {
 #[cfg(feature = "tokio")]
 #[must_use]
 pub fn redlock(nodes: usize) -> redlock_core::Redlock {
-    let built = redlock_core::Redlock::builder().nodes(MemoryNode::cluster(nodes)).build();
+    let built = redlock_core::Redlock::builder()
+        .nodes(MemoryNode::cluster(nodes))
+        .build();
     built.unwrap_or_else(|error| panic!("{error}"))
 }
 
@@ -122,7 +124,12 @@ impl MemoryNode {
         let label = label.into();
         let state = State::new(Arc::clone(&label), runtime.now());
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        Self(Arc::new(Inner { label, number, runtime, state: Mutex::new(state) }))
+        Self(Arc::new(Inner {
+            label,
+            number,
+            runtime,
+            state: Mutex::new(state),
+        }))
     }
 
     /// An empty node on tokio's clock, which a test can pause and advance.
@@ -141,7 +148,9 @@ impl MemoryNode {
     #[cfg(feature = "tokio")]
     #[must_use]
     pub fn cluster(nodes: usize) -> Vec<Self> {
-        (1..=nodes).map(|number| Self::named(format!("node-{number}"))).collect()
+        (1..=nodes)
+            .map(|number| Self::named(format!("node-{number}")))
+            .collect()
     }
 
     /// Sends a request to the server.
@@ -173,7 +182,9 @@ impl MemoryNode {
             }
         };
         // A crash drops the sender.
-        answer.await.unwrap_or_else(|oneshot::Canceled| Err(self.error(FailureKind::Closed)))
+        answer
+            .await
+            .unwrap_or_else(|oneshot::Canceled| Err(self.error(FailureKind::Closed)))
     }
 
     fn execute<T>(&self, request: impl FnOnce(&mut State, ServerTime) -> T) -> T {
@@ -202,7 +213,8 @@ impl MemoryNode {
         subscriber: SinkHandle,
     ) -> Result<(), NodeError> {
         let resource = resource.clone();
-        self.send(move |state, _| state.subscribe(&resource, subscriber)).await
+        self.send(move |state, _| state.subscribe(&resource, subscriber))
+            .await
     }
 
     pub(crate) fn unsubscribe(&self, resource: &Resource, subscriber: &SinkHandle) {
@@ -242,7 +254,8 @@ impl LockNode for MemoryNode {
 
     async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
         let resource = resource.clone();
-        self.send(move |state, now| Ok(state.inspect(&resource, now))).await
+        self.send(move |state, now| Ok(state.inspect(&resource, now)))
+            .await
     }
 
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
@@ -283,22 +296,26 @@ impl LockNode for MemoryNode {
 
     async fn leave_queue(&self, resources: &ResourceSet, ticket: Ticket) -> Result<(), NodeError> {
         let resources = resources.clone();
-        self.send(move |state, now| state.leave_queue(&resources, ticket, now)).await
+        self.send(move |state, now| state.leave_queue(&resources, ticket, now))
+            .await
     }
 
     async fn queue_length(&self, resource: &Resource) -> Result<usize, NodeError> {
         let resource = resource.clone();
-        self.send(move |state, now| state.queue_length(&resource, now)).await
+        self.send(move |state, now| state.queue_length(&resource, now))
+            .await
     }
 
     async fn list(&self, prefix: &str, from: Option<&Cursor>) -> Result<LockPage, NodeError> {
         let (prefix, from) = (prefix.to_owned(), from.cloned());
-        self.send(move |state, now| state.list(&prefix, from.as_ref(), now)).await
+        self.send(move |state, now| state.list(&prefix, from.as_ref(), now))
+            .await
     }
 
     async fn reset(&self, resource: &Resource) -> Result<Option<Token>, NodeError> {
         let resource = resource.clone();
-        self.send(move |state, now| state.reset(&resource, now)).await
+        self.send(move |state, now| state.reset(&resource, now))
+            .await
     }
 }
 

@@ -119,10 +119,14 @@ mod tests {
     fn requests_get_the_expected_reply() {
         let mut mock = MockLockNode::new();
         let vote = Vote::granted().with_fence(Fence::new(7));
-        mock.expect_call().times(1).returning(move |_| Ok(vote.into()));
+        mock.expect_call()
+            .times(1)
+            .returning(move |_| Ok(vote.into()));
         let node: Arc<dyn LockNode> = Arc::new(mock);
         let token = Token::from_bytes(*b"t").unwrap();
-        let raised = node.raise_fence(&resource(), &token, Fence::new(7)).now_or_never();
+        let raised = node
+            .raise_fence(&resource(), &token, Fence::new(7))
+            .now_or_never();
         assert_eq!(raised.unwrap().unwrap(), vote);
     }
 
@@ -142,7 +146,10 @@ mod tests {
     fn listings_get_the_expected_page() {
         let mut mock = MockLockNode::new();
         let from = Cursor::new(*b"7");
-        let page = LockPage { locks: Vec::new(), next: Some(Cursor::new(*b"8")) };
+        let page = LockPage {
+            locks: Vec::new(),
+            next: Some(Cursor::new(*b"8")),
+        };
         let (expected, reply) = (from.clone(), page.clone());
         mock.expect_list()
             .withf(move |prefix, from| prefix == "a" && *from == Some(expected.clone()))

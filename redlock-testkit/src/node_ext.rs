@@ -13,7 +13,12 @@ pub trait NodeExt: LockNode {
         token: &Token,
         ttl: Ttl,
     ) -> impl Future<Output = Result<Vote, NodeError>> + Send {
-        vote(self, resources, token, Operation::Acquire { ttl, fence: None })
+        vote(
+            self,
+            resources,
+            token,
+            Operation::Acquire { ttl, fence: None },
+        )
     }
 
     /// Sends [`Operation::Acquire`] with a fence.
@@ -24,7 +29,15 @@ pub trait NodeExt: LockNode {
         ttl: Ttl,
         fence: Fence,
     ) -> impl Future<Output = Result<Vote, NodeError>> + Send {
-        vote(self, resources, token, Operation::Acquire { ttl, fence: Some(fence) })
+        vote(
+            self,
+            resources,
+            token,
+            Operation::Acquire {
+                ttl,
+                fence: Some(fence),
+            },
+        )
     }
 
     /// Sends [`Operation::RaiseFence`].

@@ -65,7 +65,11 @@ impl NotificationStream {
         sink: Arc<dyn NotificationSink>,
         unsubscribe: impl FnOnce(&SinkHandle) + Send + 'static,
     ) -> Self {
-        Self { buffer, sink, unsubscribe: Some(Box::new(unsubscribe)) }
+        Self {
+            buffer,
+            sink,
+            unsubscribe: Some(Box::new(unsubscribe)),
+        }
     }
 
     pub(crate) fn handle(&self) -> SinkHandle {
@@ -165,7 +169,9 @@ mod tests {
     use super::*;
 
     fn notification(number: u64) -> Notification {
-        Notification { next: Some(redlock_core::Ticket::after(number, 0, Default::default())) }
+        Notification {
+            next: Some(redlock_core::Ticket::after(number, 0, Default::default())),
+        }
     }
 
     fn stream(buffer: &Arc<NotificationBuffer>) -> NotificationStream {
@@ -189,7 +195,10 @@ mod tests {
 
     impl Wake for LockingWaker {
         fn wake(self: Arc<Self>) {
-            assert!(self.0.0.try_lock().is_ok(), "woken while the buffer is locked");
+            assert!(
+                self.0.0.try_lock().is_ok(),
+                "woken while the buffer is locked"
+            );
             self.1.fetch_add(1, Ordering::Relaxed);
         }
     }

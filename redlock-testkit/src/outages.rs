@@ -104,7 +104,12 @@ pub struct OutageReport {
 
 impl fmt::Display for OutageReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { outage, returned, connections, unknown } = self;
+        let Self {
+            outage,
+            returned,
+            connections,
+            unknown,
+        } = self;
         write!(
             f,
             "{outage:?}: votes again after {} ms; {connections} connections; {unknown} requests \

@@ -41,7 +41,11 @@ impl SimRandom {
     /// A random number below `bound`, or 0 if `bound` is 0.
     #[must_use]
     pub fn below(&self, bound: u64) -> u64 {
-        if bound == 0 { 0 } else { self.lock().random_range(0..bound) }
+        if bound == 0 {
+            0
+        } else {
+            self.lock().random_range(0..bound)
+        }
     }
 
     /// Returns true with this probability, from 0 to 1. With 0, no random number is used.
@@ -84,8 +88,11 @@ mod tests {
     }
 
     /// If these change, recorded seeds no longer reproduce their runs.
-    const EXPECTED: [u64; 3] =
-        [14_971_601_782_005_023_387, 13_781_649_495_232_077_965, 1_847_458_086_238_483_744];
+    const EXPECTED: [u64; 3] = [
+        14_971_601_782_005_023_387,
+        13_781_649_495_232_077_965,
+        1_847_458_086_238_483_744,
+    ];
 
     #[test]
     fn ranges_include_their_limits() {

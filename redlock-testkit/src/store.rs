@@ -61,7 +61,8 @@ impl Store {
 
     /// The fence counter of a resource. It does not expire while its key exists.
     pub(crate) fn counter(&self, resource: &Resource, now: ServerTime) -> Option<Fence> {
-        self.fences.read(resource, self.entry(resource, now).is_some(), now)
+        self.fences
+            .read(resource, self.entry(resource, now).is_some(), now)
     }
 
     /// Sets the keys of all resources, unless another client has one of them. Existing keys stay as they are.
@@ -76,7 +77,8 @@ impl Store {
         if let Some(refusal) = self.refusal(resources, token, ticket, now) {
             if let Some(ticket) = ticket {
                 let refuses = |name: &&Resource| {
-                    self.refusal(&(*name).into(), token, Some(ticket), now).is_some()
+                    self.refusal(&(*name).into(), token, Some(ticket), now)
+                        .is_some()
                 };
                 let refusing: Vec<_> = resources.iter().filter(refuses).collect();
                 self.queues.refused(&refusing, ticket, now);
@@ -86,7 +88,13 @@ impl Store {
         for resource in resources {
             if self.entry(resource, now).is_none() {
                 let expires = now.millis().saturating_add(ttl.as_millis());
-                self.keys.insert(resource.clone(), StoredKey { token: token.clone(), expires });
+                self.keys.insert(
+                    resource.clone(),
+                    StoredKey {
+                        token: token.clone(),
+                        expires,
+                    },
+                );
                 if let Some(ticket) = ticket {
                     self.queues.served(resource, ticket, now);
                 }
@@ -132,7 +140,9 @@ impl Store {
                 Vote::granted().with_fence(self.fences.raise(resource, fence, now))
             }
             Some(entry) => entry.refusal(now),
-            None => self.reserved(resource, None, now).unwrap_or(Vote::not_held()),
+            None => self
+                .reserved(resource, None, now)
+                .unwrap_or(Vote::not_held()),
         }
     }
 
@@ -147,7 +157,10 @@ impl Store {
         if let Some(refusal) = self.refusal(resources, token, None, now) {
             return refusal;
         }
-        if resources.iter().any(|resource| self.entry(resource, now).is_none()) {
+        if resources
+            .iter()
+            .any(|resource| self.entry(resource, now).is_none())
+        {
             return Vote::not_held();
         }
         let expires = now.millis().saturating_add(ttl.as_millis());
@@ -177,8 +190,10 @@ impl Store {
                 // Of several refusals, one that names another holder is the most informative.
                 Some(entry) => refusal = Some(entry.refusal(now)),
                 None => {
-                    refusal =
-                        self.reserved(resource, None, now).or(refusal).or(Some(Vote::not_held()))
+                    refusal = self
+                        .reserved(resource, None, now)
+                        .or(refusal)
+                        .or(Some(Vote::not_held()))
                 }
             }
         }
@@ -195,7 +210,9 @@ impl Store {
         };
         // Keys with other prefixes also count towards the page size, as with `SCAN`.
         let seen: Vec<_> = rest.take(PAGE).collect();
-        let next = seen.get(PAGE - 1).map(|(last, _)| Cursor::new(last.as_str().as_bytes()));
+        let next = seen
+            .get(PAGE - 1)
+            .map(|(last, _)| Cursor::new(last.as_str().as_bytes()));
         let matching = seen
             .into_iter()
             .filter(|(resource, entry)| resource.as_str().starts_with(prefix) && entry.exists(now));
@@ -205,7 +222,10 @@ impl Store {
             remaining: Some(entry.remaining(now)),
             waiting: self.queues.tickets(resource, now).count(),
         });
-        LockPage { locks: locks.collect(), next }
+        LockPage {
+            locks: locks.collect(),
+            next,
+        }
     }
 
     /// Deletes the key, whichever token it has, and returns the token. Also deletes the queue.
@@ -217,9 +237,10 @@ impl Store {
 
     pub(crate) fn inspect(&self, resource: &Resource, now: ServerTime) -> KeyState {
         match self.entry(resource, now) {
-            Some(entry) => {
-                KeyState::Held { token: entry.token.clone(), remaining: Some(entry.remaining(now)) }
-            }
+            Some(entry) => KeyState::Held {
+                token: entry.token.clone(),
+                remaining: Some(entry.remaining(now)),
+            },
             None => match self.queues.reservation(resource, now) {
                 Some(reservation) => KeyState::Reserved(reservation.ticket),
                 None => KeyState::Free,
@@ -234,7 +255,8 @@ impl Store {
     fn sweep(&mut self, now: ServerTime) {
         if self.keys.len() + self.fences.len() + self.queues.len() > SMALL.max(2 * self.kept) {
             self.keys.retain(|_, key| key.exists(now));
-            self.fences.retain(|resource| self.keys.contains_key(resource));
+            self.fences
+                .retain(|resource| self.keys.contains_key(resource));
             self.queues.remove_expired(now);
             self.kept = self.keys.len() + self.fences.len() + self.queues.len();
         }
@@ -248,10 +270,12 @@ impl Store {
         ticket: Option<Ticket>,
         now: ServerTime,
     ) -> Option<Vote> {
-        resources.iter().find_map(|resource| match self.entry(resource, now) {
-            Some(entry) => (entry.token != *token).then(|| entry.refusal(now)),
-            None => self.reserved(resource, ticket, now),
-        })
+        resources
+            .iter()
+            .find_map(|resource| match self.entry(resource, now) {
+                Some(entry) => (entry.token != *token).then(|| entry.refusal(now)),
+                None => self.reserved(resource, ticket, now),
+            })
     }
 
     /// Returns a refusal if the resource has a reservation that this ticket cannot claim.
@@ -311,7 +335,10 @@ mod tests {
     }
 
     fn held_by_a(millis: u64) -> Vote {
-        Vote::held_by(token("a").fingerprint(), Some(Duration::from_millis(millis)))
+        Vote::held_by(
+            token("a").fingerprint(),
+            Some(Duration::from_millis(millis)),
+        )
     }
 
     fn ttl(millis: u64) -> Ttl {
@@ -319,7 +346,13 @@ mod tests {
     }
 
     fn acquire(store: &mut Store, name: &str, millis: u64, nanos: u64) -> Vote {
-        store.acquire(&resources(), &token(name), None, ttl(millis), ServerTime::from_nanos(nanos))
+        store.acquire(
+            &resources(),
+            &token(name),
+            None,
+            ttl(millis),
+            ServerTime::from_nanos(nanos),
+        )
     }
 
     #[test]
@@ -366,7 +399,11 @@ mod tests {
         assert_eq!(extend("a", 10, 50), (Vote::granted(), end(101)));
         assert_eq!(extend("a", 60, 50), (Vote::granted(), end(111)));
         assert_eq!(extend("b", 900, 50), (held_by_a(60), end(111)));
-        assert_eq!(extend("a", 10, 111).0, Vote::not_held(), "the key has expired");
+        assert_eq!(
+            extend("a", 10, 111).0,
+            Vote::not_held(),
+            "the key has expired"
+        );
     }
 
     #[test]
@@ -374,7 +411,12 @@ mod tests {
         let mut store = Store::default();
         acquire(&mut store, "a", 10, 0);
         let mut release = |name: &str| {
-            store.release(&resources(), &token(name), ServerTime::from_millis(0), |_| {})
+            store.release(
+                &resources(),
+                &token(name),
+                ServerTime::from_millis(0),
+                |_| {},
+            )
         };
         assert_eq!(release("b"), held_by_a(10));
         assert_eq!(release("a"), Vote::granted());

@@ -29,9 +29,13 @@ async fn count(
     history: History,
 ) {
     for _ in 0..5 {
-        let Ok(guard) = redlock.lock("counter").timeout(TTL * 10).await else { continue };
+        let Ok(guard) = redlock.lock("counter").timeout(TTL * 10).await else {
+            continue;
+        };
         let valid = || guard.is_valid();
-        let Some(hold) = history.begin(&*name, guard.resource(), valid) else { continue };
+        let Some(hold) = history.begin(&*name, guard.resource(), valid) else {
+            continue;
+        };
         let read = counter.load(Ordering::SeqCst);
         client.sleep(TTL / 20).await;
         if hold.confirm(valid) {
@@ -47,25 +51,43 @@ async fn count(
 fn run(seed: u64, fault: fn(&MemoryNode)) -> (Vec<Anomaly>, usize) {
     let sim = SimRuntime::new(seed);
     let cluster = SimCluster::new(&sim, 3);
-    let unreliable = Network { lose_request: 0.02, lose_reply: 0.02, ..Network::default() };
-    cluster.network(Network { connections: 2, ..unreliable });
+    let unreliable = Network {
+        lose_request: 0.02,
+        lose_reply: 0.02,
+        ..Network::default()
+    };
+    cluster.network(Network {
+        connections: 2,
+        ..unreliable
+    });
     let history = History::new(sim.shared());
     let counter = Arc::new(AtomicU64::new(0));
     let redlocks: Vec<Redlock> = (0..CLIENTS)
         .map(|client| {
             let random = Arc::new(SimRandom::new(seed * 10 + client as u64));
-            let builder = Redlock::builder().nodes(cluster.links()).random(random).ttl(TTL);
+            let builder = Redlock::builder()
+                .nodes(cluster.links())
+                .random(random)
+                .ttl(TTL);
             builder.runtime(sim.client().shared()).build().unwrap()
         })
         .collect();
     for round in 0..200 {
         let node = cluster.nodes()[round % 3].clone();
-        sim.at(sim.now().after(TTL / 20 * round as u32), move || fault(&node));
+        sim.at(sim.now().after(TTL / 20 * round as u32), move || {
+            fault(&node)
+        });
     }
     let clients = redlocks.iter().enumerate().map(|(index, redlock)| {
         let (counter, history) = (Arc::clone(&counter), history.clone());
         let client = sim.client();
-        count(format!("client {index}"), client, redlock.clone(), counter, history)
+        count(
+            format!("client {index}"),
+            client,
+            redlock.clone(),
+            counter,
+            history,
+        )
     });
     sim.block_on(async {
         join_all(clients).await;
@@ -74,7 +96,9 @@ fn run(seed: u64, fault: fn(&MemoryNode)) -> (Vec<Anomaly>, usize) {
         sim.sleep(TTL * 3).await;
         let nodes = cluster.nodes().iter().cloned();
         let nodes: Vec<Arc<dyn LockNode>> = nodes.map(|node| Arc::new(node) as _).collect();
-        history.scan(&nodes, &[Resource::new("counter").unwrap()]).await;
+        history
+            .scan(&nodes, &[Resource::new("counter").unwrap()])
+            .await;
     });
     (history.check(), history.holds())
 }
@@ -88,12 +112,20 @@ fn seeds(most: u64) -> u64 {
 fn locks_are_exclusive_while_nodes_hang_and_resume() {
     let mut holds = 0;
     for seed in 0..seeds(200) {
-        let (anomalies, count) =
-            run(seed, |node| if node.is_up() { node.hang() } else { node.resume() });
+        let (anomalies, count) = run(seed, |node| {
+            if node.is_up() {
+                node.hang()
+            } else {
+                node.resume()
+            }
+        });
         assert_eq!(anomalies, [], "seed {seed}");
         holds += count;
     }
-    assert!(holds as u64 > 5 * seeds(200), "there were only {holds} holds");
+    assert!(
+        holds as u64 > 5 * seeds(200),
+        "there were only {holds} holds"
+    );
 }
 
 #[test]

@@ -21,12 +21,16 @@ fn start() -> (Server, Proxy) {
 /// A client with a read timeout of a minute.
 fn client(proxy: &Proxy) -> TcpStream {
     let client = TcpStream::connect(("127.0.0.1", proxy.port())).unwrap();
-    client.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    client
+        .set_read_timeout(Some(Duration::from_secs(60)))
+        .unwrap();
     client
 }
 
 fn send(mut client: &TcpStream, request: &str) {
-    client.write_all(format!("{request}\r\n").as_bytes()).unwrap();
+    client
+        .write_all(format!("{request}\r\n").as_bytes())
+        .unwrap();
 }
 
 fn receive(mut client: &TcpStream, bytes: usize) -> String {
@@ -57,9 +61,21 @@ fn a_proxy_forwards_and_counts_everything() {
     let client = client(&proxy);
     ping(&client);
     ping(&client);
-    let traffic = proxy.wait_until(|t| (t.requests.passed, t.replies.passed) == (12, 14)).unwrap();
-    assert_eq!((traffic.requests.arrived, traffic.replies.arrived), (12, 14));
-    assert_eq!((traffic.connections, traffic.requests.lost, traffic.replies.lost), (1, 0, 0));
+    let traffic = proxy
+        .wait_until(|t| (t.requests.passed, t.replies.passed) == (12, 14))
+        .unwrap();
+    assert_eq!(
+        (traffic.requests.arrived, traffic.replies.arrived),
+        (12, 14)
+    );
+    assert_eq!(
+        (
+            traffic.connections,
+            traffic.requests.lost,
+            traffic.replies.lost
+        ),
+        (1, 0, 0)
+    );
     assert!(proxy.url().ends_with(&format!(":{}/0", proxy.port())));
     assert_eq!(server.connections().unwrap().len(), 1);
     drop(client);
@@ -104,10 +120,14 @@ fn no_reply_follows_a_lost_one() {
     let client = client(&proxy);
     proxy.set(Direction::Replies, Flow::Lose);
     send(&client, "SET key value");
-    proxy.wait_until(|traffic| traffic.replies.lost == 5).unwrap();
+    proxy
+        .wait_until(|traffic| traffic.replies.lost == 5)
+        .unwrap();
     assert_eq!(server.keys().unwrap(), ["key"]);
     send(&client, "PING");
-    proxy.wait_until(|traffic| traffic.replies.lost == 12).unwrap();
+    proxy
+        .wait_until(|traffic| traffic.replies.lost == 12)
+        .unwrap();
     proxy.heal().unwrap();
     assert_eq!(read_to_end(&client), "");
 }
@@ -118,7 +138,9 @@ fn lost_requests_do_not_arrive() {
     let client = client(&proxy);
     proxy.set(Direction::Requests, Flow::Lose);
     send(&client, "SET key value");
-    proxy.wait_until(|traffic| traffic.requests.lost == 15).unwrap();
+    proxy
+        .wait_until(|traffic| traffic.requests.lost == 15)
+        .unwrap();
     proxy.heal().unwrap();
     assert_eq!(read_to_end(&client), "");
     assert_eq!(server.calls("set").unwrap(), 0);
@@ -131,7 +153,9 @@ fn requests_that_were_held_back_arrive_in_order() {
     ping(&client);
     proxy.set(Direction::Requests, Flow::Hold);
     send(&client, "SET key value");
-    proxy.wait_until(|traffic| traffic.requests.arrived == 21).unwrap();
+    proxy
+        .wait_until(|traffic| traffic.requests.arrived == 21)
+        .unwrap();
     send(&client, "PING");
     assert_eq!(server.calls("set").unwrap(), 0);
     proxy.set(Direction::Requests, Flow::Pass);
@@ -144,7 +168,9 @@ fn a_stranded_request_arrives_after_those_of_a_later_connection() {
     let early = client(&proxy);
     proxy.set(Direction::Requests, Flow::Hold);
     send(&early, "SET key early");
-    proxy.wait_until(|traffic| traffic.requests.arrived == 15).unwrap();
+    proxy
+        .wait_until(|traffic| traffic.requests.arrived == 15)
+        .unwrap();
     proxy.strand();
     assert_eq!(read_to_end(&early), "");
     proxy.set(Direction::Requests, Flow::Pass);
@@ -180,7 +206,9 @@ fn bytes_can_be_delayed_and_throttled() {
     let all_passed = |t: &Traffic| t.requests.passed == t.requests.arrived;
     let before = proxy.wait_until(all_passed).unwrap().requests;
     send(&client, "PING");
-    proxy.wait_until(|traffic| traffic.requests.arrived > before.arrived).unwrap();
+    proxy
+        .wait_until(|traffic| traffic.requests.arrived > before.arrived)
+        .unwrap();
     assert_eq!(proxy.traffic().requests.passed, before.passed);
     proxy.heal().unwrap();
     assert_eq!(receive(&client, 7), "+PONG\r\n");

@@ -30,7 +30,10 @@ fn a_killed_server_restarts_empty_on_the_same_port() {
     server.cmd::<()>(&["SET", "key", "value"]).unwrap();
     let (port, pid) = (server.port(), server.pid());
     server.kill();
-    assert!(matches!(server.cmd::<()>(&["PING"]), Err(ServerError::Command { .. })));
+    assert!(matches!(
+        server.cmd::<()>(&["PING"]),
+        Err(ServerError::Command { .. })
+    ));
     server.restart().unwrap();
     assert_eq!(server.port(), port);
     assert_ne!(server.pid(), pid);
@@ -93,8 +96,17 @@ fn the_error_for_a_missing_program_describes_the_solution() {
 
 #[test]
 fn a_server_with_tls_accepts_no_plain_connections() {
-    let mut server = Options::new().tls().password("p").persistent().start().unwrap();
-    assert!(server.url().starts_with("rediss://:p@127.0.0.1:"), "{}", server.url());
+    let mut server = Options::new()
+        .tls()
+        .password("p")
+        .persistent()
+        .start()
+        .unwrap();
+    assert!(
+        server.url().starts_with("rediss://:p@127.0.0.1:"),
+        "{}",
+        server.url()
+    );
     let certificate = fs::read_to_string(server.certificate().unwrap()).unwrap();
     assert!(certificate.starts_with("-----BEGIN CERTIFICATE-----"));
     server.cmd::<()>(&["SET", "key", "value"]).unwrap();
@@ -105,7 +117,10 @@ fn a_server_with_tls_accepts_no_plain_connections() {
     plain.write_all(b"PING\r\n").unwrap();
     let mut answer = Vec::new();
     let _ = plain.read_to_end(&mut answer);
-    assert!(!answer.starts_with(b"+PONG") && !answer.starts_with(b"-NOAUTH"), "{answer:?}");
+    assert!(
+        !answer.starts_with(b"+PONG") && !answer.starts_with(b"-NOAUTH"),
+        "{answer:?}"
+    );
     assert!(Server::start().unwrap().certificate().is_none());
 }
 
@@ -117,7 +132,12 @@ fn users_have_the_configured_permissions_also_after_a_restart() {
         let user = server.url_of("u").unwrap();
         assert!(user.starts_with("redis://u:p%40ss@"), "{user}");
         let mut connection = redis::Client::open(user).unwrap().get_connection().unwrap();
-        let mut set = |key: &str| redis::cmd("SET").arg(key).arg(1).query::<()>(&mut connection);
+        let mut set = |key: &str| {
+            redis::cmd("SET")
+                .arg(key)
+                .arg(1)
+                .query::<()>(&mut connection)
+        };
         set("lock:r").unwrap();
         let error = set("r").unwrap_err().to_string();
         assert!(error.contains("permissions"), "{error}");
@@ -125,7 +145,10 @@ fn users_have_the_configured_permissions_also_after_a_restart() {
     }
     assert_eq!(server.url_of("unknown"), None);
     assert!(!format!("{server:?}").contains("p@ss"));
-    let error = Options::new().user("u", "p", ["no-such-rule"]).start().unwrap_err();
+    let error = Options::new()
+        .user("u", "p", ["no-such-rule"])
+        .start()
+        .unwrap_err();
     assert!(error.to_string().contains("no-such-rule"), "{error}");
 }
 
@@ -166,7 +189,10 @@ fn the_state_of_a_running_server_can_be_changed() {
     assert!(server.cmd::<u64>(&["EVALSHA", &digest, "0"]).is_err());
 
     let before = server.url();
-    let mut client = redis::Client::open(before).unwrap().get_connection().unwrap();
+    let mut client = redis::Client::open(before)
+        .unwrap()
+        .get_connection()
+        .unwrap();
     assert_eq!(server.connections().unwrap().len(), 1);
     server.set_password("new").unwrap();
     redis::cmd("PING").query::<String>(&mut client).unwrap();

@@ -43,7 +43,10 @@ fn a_slot_can_be_moved_with_its_keys() {
     let target = (owner + 1) % cluster.len();
     cluster.move_slot(slot, target).unwrap();
     assert_eq!(cluster.owner(slot).unwrap(), target);
-    assert_eq!(cluster[target].cmd::<String>(&["GET", "key"]).unwrap(), "value");
+    assert_eq!(
+        cluster[target].cmd::<String>(&["GET", "key"]).unwrap(),
+        "value"
+    );
     cluster.wait_until_ok().unwrap();
 }
 
@@ -55,15 +58,19 @@ fn a_new_server_can_replace_a_master() {
     cluster[owner].cmd::<()>(&["SET", "key", "value"]).unwrap();
     let new = cluster.replace(owner).unwrap();
     assert_eq!(new.cmd::<String>(&["GET", "key"]).unwrap(), "value");
-    let moved = cluster[owner].cmd::<String>(&["GET", "key"]).unwrap_err().to_string();
+    let moved = cluster[owner]
+        .cmd::<String>(&["GET", "key"])
+        .unwrap_err()
+        .to_string();
     assert!(moved.ends_with(&format!(":{}", new.port())), "{moved}");
 }
 
 #[test]
 fn a_deployment_needs_a_sentinel_and_a_cluster_needs_a_master() {
-    for error in
-        [Sentinel::start(1, 0).unwrap_err(), Cluster::with(0, &Options::new()).unwrap_err()]
-    {
+    for error in [
+        Sentinel::start(1, 0).unwrap_err(),
+        Cluster::with(0, &Options::new()).unwrap_err(),
+    ] {
         assert!(error.to_string().contains(" needs a "), "{error}");
     }
 }

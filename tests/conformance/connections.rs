@@ -33,7 +33,11 @@ fn connection_manager() {
 #[test]
 fn multiplexed_connection() {
     let subject = || OnServer::of(Kind::MultiplexedConnection).without_reconnecting();
-    assert_all(Rule::ALL, subject, &["notifications", "a_closed_connection_is_replaced"]);
+    assert_all(
+        Rule::ALL,
+        subject,
+        &["notifications", "a_closed_connection_is_replaced"],
+    );
 }
 
 #[test]
@@ -45,15 +49,22 @@ fn cluster_connection() {
             .iter()
             .any(|part| rule.name().contains(part))
     };
-    let rules: Vec<Rule> =
-        Rule::ALL.iter().copied().filter(|rule| !has_several_slots(rule)).collect();
+    let rules: Vec<Rule> = Rule::ALL
+        .iter()
+        .copied()
+        .filter(|rule| !has_several_slots(rule))
+        .collect();
     let lacking = [
         "notifications",
         "quarantine",
         "nodes_of_one_store_have_the_same_id",
         "nodes_of_different_stores_have_different_ids",
     ];
-    assert_all(&rules, || OnServer::cluster(Kind::ClusterConnection), &lacking);
+    assert_all(
+        &rules,
+        || OnServer::cluster(Kind::ClusterConnection),
+        &lacking,
+    );
 }
 
 #[test]
@@ -99,7 +110,8 @@ fn the_example_of_another_client() {
 
 fn with_resp3(kind: Kind) -> OnServer {
     OnServer::start(move |url, policy| async move {
-        kind.open(&format!("{url}?protocol=resp3"), Timeouts::Long, policy).await
+        kind.open(&format!("{url}?protocol=resp3"), Timeouts::Long, policy)
+            .await
     })
 }
 
@@ -112,7 +124,10 @@ fn assert_all(rules: &[Rule], start: impl Fn() -> OnServer, lacking: &[&str]) {
             subject = start();
         }
         // The tasks and connections of each rule end with its runtime.
-        let runtime = runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         let check = || runtime.block_on(assert_conforms(rule.name(), &subject, lacking));
         if catch_unwind(AssertUnwindSafe(check)).is_err() {
             failed.push(rule.name());

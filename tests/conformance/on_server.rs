@@ -59,7 +59,10 @@ impl OnServer {
     /// A cluster of three masters.
     pub(crate) fn cluster(kind: Kind) -> Self {
         let cluster = Cluster::with(3, &Options::new().password(PASSWORD)).unwrap();
-        let subject = Self { store: Mutex::new(Store::Cluster(cluster)), ..Self::of(kind) };
+        let subject = Self {
+            store: Mutex::new(Store::Cluster(cluster)),
+            ..Self::of(kind)
+        };
         subject.without_quarantine("the slots of a cluster move between its servers")
     }
 
@@ -98,7 +101,10 @@ impl OnServer {
     }
 
     fn on_all(&self, words: &[&str]) -> Result<(), ServerError> {
-        self.store().servers().iter().try_for_each(|server| server.cmd(words))
+        self.store()
+            .servers()
+            .iter()
+            .try_for_each(|server| server.cmd(words))
     }
 
     /// Sends a command for the key of a resource to the server that has this key.
@@ -107,9 +113,9 @@ impl OnServer {
         let words = [&[command, key.as_str()], rest].concat();
         match &*self.store() {
             Store::Server(server) => server.cmd(&words).unwrap(),
-            Store::Cluster(cluster) => {
-                cluster[cluster.owner(cluster.slot(&key).unwrap()).unwrap()].cmd(&words).unwrap()
-            }
+            Store::Cluster(cluster) => cluster[cluster.owner(cluster.slot(&key).unwrap()).unwrap()]
+                .cmd(&words)
+                .unwrap(),
         }
     }
 }
@@ -167,7 +173,10 @@ impl Subject for OnServer {
     async fn count_subscribers(&self, resource: &Resource) -> Result<usize, Lacking> {
         let channel = format!("redlocks:released:{{{resource}}}");
         let count = |server: &Server| {
-            server.cmd::<(String, usize)>(&["PUBSUB", "NUMSUB", &channel]).unwrap().1
+            server
+                .cmd::<(String, usize)>(&["PUBSUB", "NUMSUB", &channel])
+                .unwrap()
+                .1
         };
         Ok(self.store().servers().iter().map(count).sum())
     }
@@ -195,7 +204,9 @@ impl Subject for OnServer {
             server.restart().unwrap();
             server.url()
         };
-        Ok((self.open)(url, RestartPolicy::Quarantine { max_ttl }).await.unwrap())
+        Ok((self.open)(url, RestartPolicy::Quarantine { max_ttl })
+            .await
+            .unwrap())
     }
 
     async fn take_away(&self) -> Result<(), Lacking> {

@@ -12,10 +12,14 @@ use crate::on_server::OnServer;
 pub(crate) fn subject() -> OnServer {
     let subject = OnServer::start(|url, _| async move {
         let timeout = Duration::from_secs(60);
-        let node = RedisNode::open(&url)?.connect_timeout(timeout).response_timeout(timeout);
+        let node = RedisNode::open(&url)?
+            .connect_timeout(timeout)
+            .response_timeout(timeout);
         Ok(Arc::new(PythonLockNode::from(node)) as Arc<dyn LockNode>)
     });
-    subject.with_prefix("lock:").without_quarantine("python-redis-lock does not detect restarts")
+    subject
+        .with_prefix("lock:")
+        .without_quarantine("python-redis-lock does not detect restarts")
 }
 
 redlock_testkit::conformance_tests! {

@@ -59,20 +59,27 @@ impl Subject for Sqlite {
 
     async fn put_foreign(&self, resource: &Resource) -> Result<(), Lacking> {
         let insert = "INSERT INTO locks VALUES (?1, 'mine', 1)";
-        self.connection().execute(insert, [resource.as_str()]).unwrap();
+        self.connection()
+            .execute(insert, [resource.as_str()])
+            .unwrap();
         Ok(())
     }
 
     async fn read_foreign(&self, resource: &Resource) -> Result<Vec<u8>, Lacking> {
         let select = "SELECT quote(token) || quote(expires) FROM locks WHERE name = ?1";
         let read = |row: &rusqlite::Row<'_>| row.get::<_, String>(0);
-        let found = self.connection().query_row(select, [resource.as_str()], read).unwrap();
+        let found = self
+            .connection()
+            .query_row(select, [resource.as_str()], read)
+            .unwrap();
         Ok(found.into_bytes())
     }
 
     async fn put_endless(&self, resource: &Resource, token: &Token) -> Result<(), Lacking> {
         let insert = "INSERT INTO locks VALUES (?1, ?2, NULL)";
-        self.connection().execute(insert, (resource.as_str(), token.as_bytes())).unwrap();
+        self.connection()
+            .execute(insert, (resource.as_str(), token.as_bytes()))
+            .unwrap();
         Ok(())
     }
 

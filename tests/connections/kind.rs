@@ -69,13 +69,17 @@ impl Kind {
         // A client of `fred` keeps a command while it reconnects. If the server is gone, only a timeout ends the call.
         let borrowed_fred = |mut node: FredNode| {
             if is_long {
-                node = node.connect_timeout(FRED_TIMEOUT).response_timeout(FRED_TIMEOUT);
+                node = node
+                    .connect_timeout(FRED_TIMEOUT)
+                    .response_timeout(FRED_TIMEOUT);
             }
             configure(node, Timeouts::Default, policy)
         };
         let mut connection = AsyncConnectionConfig::new();
         if is_long {
-            connection = connection.set_connection_timeout(None).set_response_timeout(None);
+            connection = connection
+                .set_connection_timeout(None)
+                .set_response_timeout(None);
         }
         match self {
             Self::RedisUrl => redis(RedisNode::open(url)?),
@@ -84,7 +88,9 @@ impl Kind {
                 // By default, the pause between attempts grows to seconds, and the node cannot vote any earlier.
                 let mut config = ConnectionManagerConfig::new().set_max_delay(RECONNECT_PAUSE);
                 if is_long {
-                    config = config.set_connection_timeout(None).set_response_timeout(None);
+                    config = config
+                        .set_connection_timeout(None)
+                        .set_response_timeout(None);
                 }
                 let client = Client::open(url)?;
                 let manager = ConnectionManager::new_with_config(client.clone(), config).await?;
@@ -97,12 +103,15 @@ impl Kind {
             }
             Self::ClusterConnection => {
                 // By default, the pause between attempts grows to minutes.
-                let mut builder =
-                    ClusterClient::builder([url]).min_retry_wait(1).max_retry_wait(10);
+                let mut builder = ClusterClient::builder([url])
+                    .min_retry_wait(1)
+                    .max_retry_wait(10);
                 if is_long {
                     builder = builder.connection_timeout(LONG).response_timeout(LONG);
                 }
-                redis(RedisNode::new(builder.build()?.get_async_connection().await?)?)
+                redis(RedisNode::new(
+                    builder.build()?.get_async_connection().await?,
+                )?)
             }
             Self::Deadpool => {
                 let manager = deadpool_redis::Manager::new_with_config(url, connection)?;
@@ -145,7 +154,10 @@ pub(crate) fn configure<C: Connection>(
 /// The default settings of `fred`, and a reconnect policy.
 pub(crate) fn fred_builder(url: &str) -> Result<Builder, Failed> {
     let mut builder = Builder::from_config(Config::from_url(url)?);
-    builder.set_policy(ReconnectPolicy::new_constant(0, RECONNECT_PAUSE.as_millis().try_into()?));
+    builder.set_policy(ReconnectPolicy::new_constant(
+        0,
+        RECONNECT_PAUSE.as_millis().try_into()?,
+    ));
     Ok(builder)
 }
 

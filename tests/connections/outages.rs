@@ -58,8 +58,14 @@ fn fred_pool() {
 async fn cluster_connection() {
     let mut cluster = Cluster::start().unwrap();
     let url = cluster[0].url();
-    let node = Kind::ClusterConnection.open(&url, Timeouts::Default, RestartPolicy::Trust).await;
-    let redlock = Redlock::builder().node(node.unwrap()).node_timeout(500 * MS).build().unwrap();
+    let node = Kind::ClusterConnection
+        .open(&url, Timeouts::Default, RestartPolicy::Trust)
+        .await;
+    let redlock = Redlock::builder()
+        .node(node.unwrap())
+        .node_timeout(500 * MS)
+        .build()
+        .unwrap();
     let owner = cluster.owner(cluster.slot("job").unwrap()).unwrap();
     let lock_and_release = async || {
         let start = Instant::now();
@@ -83,8 +89,10 @@ async fn cluster_connection() {
 
 fn assert_survives_outages(kind: Kind) {
     let connections = if kind == Kind::FredPool { 2 } else { 1 };
-    let connect =
-        |url: String| async move { kind.open(&url, Timeouts::Default, RestartPolicy::Trust).await };
+    let connect = |url: String| async move {
+        kind.open(&url, Timeouts::Default, RestartPolicy::Trust)
+            .await
+    };
     let mut failures = Vec::new();
     for outage in Outage::ALL {
         if let Some(reason) = exemption(kind, outage) {
@@ -92,7 +100,10 @@ fn assert_survives_outages(kind: Kind) {
             continue;
         }
         // The suite counts the tasks of its runtime.
-        let runtime = runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         match runtime.block_on(outages::run(outage, connections, connect)) {
             Ok(report) => println!("{report}"),
             Err(error) => failures.push(format!("{outage:?}: {error}")),

@@ -90,7 +90,14 @@ fn without_the_check_a_late_write_is_accepted() {
 /// All orders of the two steps of a late holder and the two steps of the next holder.
 const ORDERS: [[Holder; 4]; 6] = {
     use Holder::{Late as L, Next as N};
-    [[L, L, N, N], [L, N, L, N], [L, N, N, L], [N, L, L, N], [N, L, N, L], [N, N, L, L]]
+    [
+        [L, L, N, N],
+        [L, N, L, N],
+        [L, N, N, L],
+        [N, L, L, N],
+        [N, L, N, L],
+        [N, N, L, L],
+    ]
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -157,11 +164,20 @@ fn no_accepted_write_is_lost_with_many_concurrent_holders() {
         Some(number)
     };
     let accepted: Vec<u32> = thread::scope(|scope| {
-        let holders: Vec<_> = (0..4).map(|_| scope.spawn(|| [(); 40].map(|()| append()))).collect();
-        holders.into_iter().flat_map(|holder| holder.join().unwrap()).flatten().collect()
+        let holders: Vec<_> = (0..4)
+            .map(|_| scope.spawn(|| [(); 40].map(|()| append())))
+            .collect();
+        holders
+            .into_iter()
+            .flat_map(|holder| holder.join().unwrap())
+            .flatten()
+            .collect()
     });
     let value = String::from_utf8(folder.versions().read().unwrap().unwrap()).unwrap();
-    let value: Vec<u32> = value.split_whitespace().map(|n| n.parse().unwrap()).collect();
+    let value: Vec<u32> = value
+        .split_whitespace()
+        .map(|n| n.parse().unwrap())
+        .collect();
     assert!(!accepted.is_empty(), "the last holder has no competitors");
     assert!(value.is_sorted(), "{value:?}");
     for number in accepted {
@@ -175,11 +191,21 @@ fn a_holder_can_write_repeatedly_and_leaves_one_version() {
     let versions = folder.versions();
     for (fence, text) in [(33, "a"), (34, "b"), (34, "c")] {
         versions.enter(Fence::new(fence)).unwrap().unwrap();
-        versions.write(Fence::new(fence), text.as_bytes()).unwrap().unwrap();
+        versions
+            .write(Fence::new(fence), text.as_bytes())
+            .unwrap()
+            .unwrap();
     }
     assert_eq!(versions.read().unwrap().unwrap(), b"c");
-    assert_eq!(folder.names(), ["0000000000000034.holder", "0000000000000034.value"]);
+    assert_eq!(
+        folder.names(),
+        ["0000000000000034.holder", "0000000000000034.value"]
+    );
     let stale = versions.enter(Fence::new(33)).unwrap();
     assert_eq!(stale, Err(StaleFence::new(Fence::new(33), Fence::new(34))));
-    assert_eq!(versions.read().unwrap().unwrap(), b"c", "the late value must not be read");
+    assert_eq!(
+        versions.read().unwrap().unwrap(),
+        b"c",
+        "the late value must not be read"
+    );
 }

@@ -30,7 +30,10 @@ async fn a_holder_keeps_its_fence() {
     assert_eq!(outer.lease().fence(), inner.lease().fence());
     drop((outer, inner));
 
-    let number = lock.run(async |lease| Ok::<_, Error>(lease.fence())).await.unwrap();
+    let number = lock
+        .run(async |lease| Ok::<_, Error>(lease.fence()))
+        .await
+        .unwrap();
     assert!(number > Some(fence));
     assert_eq!(redlock.lock("r").await.unwrap().lease().fence(), None);
 }
@@ -48,7 +51,11 @@ fn blocking_guards_have_fences() {
     let owner = lock.reentrant();
     let (outer, inner) = (owner.lock().unwrap(), owner.lock().unwrap());
     assert!(outer.lease().fence() > Some(fence));
-    assert_eq!(outer.lease().fence(), inner.lease().fence(), "they share one lock");
+    assert_eq!(
+        outer.lease().fence(),
+        inner.lease().fence(),
+        "they share one lock"
+    );
 
     let plain = redlock.lock("other").unwrap();
     assert_eq!(plain.lease().fence(), None);

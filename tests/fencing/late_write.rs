@@ -51,7 +51,9 @@ pub(crate) fn late_write(seed: u64, store: impl Store) -> Outcome {
     let store = Arc::new(Mutex::new(store));
     let holder = |name: &'static str, start_after: Duration, pause: Duration| {
         let process = sim.client();
-        let redlock = Redlock::builder().nodes(cluster.links()).runtime(process.shared());
+        let redlock = Redlock::builder()
+            .nodes(cluster.links())
+            .runtime(process.shared());
         let redlock = redlock.build().unwrap();
         let (clock, store) = (process.clone(), Arc::clone(&store));
         process.run(async move {
@@ -73,7 +75,12 @@ pub(crate) fn late_write(seed: u64, store: impl Store) -> Outcome {
     let (first, second) = sim.block_on(join(first, second));
     let ((first, late), (second, next)) = (first.unwrap(), second.unwrap());
     let value = store.lock().unwrap().read();
-    Outcome { value, late, next, fences: [first, second] }
+    Outcome {
+        value,
+        late,
+        next,
+        fences: [first, second],
+    }
 }
 
 /// Enough seeds for different latencies and timeouts.

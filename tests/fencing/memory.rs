@@ -50,8 +50,11 @@ fn without_the_check_a_late_write_is_accepted() {
 fn increment_twice(registers_before_reading: bool) -> (Result<(), StaleFence>, u32) {
     let (late_fence, next_fence) = (Fence::new(33), Fence::new(34));
     let mut value = FencedValue::new(0);
-    let read =
-        if registers_before_reading { *value.admit(next_fence).unwrap() } else { *value.get() };
+    let read = if registers_before_reading {
+        *value.admit(next_fence).unwrap()
+    } else {
+        *value.get()
+    };
     let late = value.admit(late_fence).map(|value| *value += 1);
     *value.admit(next_fence).unwrap() = read + 1;
     (late, *value.get())

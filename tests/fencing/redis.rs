@@ -19,9 +19,13 @@ use crate::fenced_redis::{enter, write};
 
 async fn connect(server: &Server) -> MultiplexedConnection {
     let client = Client::open(server.url()).unwrap();
-    let config =
-        AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
-    client.get_multiplexed_async_connection_with_config(&config).await.unwrap()
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None);
+    client
+        .get_multiplexed_async_connection_with_config(&config)
+        .await
+        .unwrap()
 }
 
 /// The fences of two successive holders. The lock is in memory, and only the data is on a server.
@@ -33,7 +37,11 @@ async fn fences() -> [Fence; 2] {
 
 async fn fences_of(first: Redlock, second: Redlock) -> [Fence; 2] {
     let timeout = Duration::from_secs(60);
-    let lock = first.lock("r").fenced().ttl(Duration::from_millis(500)).renewal(Renewal::off());
+    let lock = first
+        .lock("r")
+        .fenced()
+        .ttl(Duration::from_millis(500))
+        .renewal(Renewal::off());
     let first_guard = lock.clone().timeout(timeout).await.unwrap();
     let second_guard = second.lock("r").fenced().timeout(timeout).await.unwrap();
     assert!(!first_guard.is_valid());
@@ -52,7 +60,9 @@ async fn a_late_write_is_rejected() {
 async fn a_late_write_is_rejected_with_locks_on_real_servers() {
     let servers = Servers::start(3).unwrap();
     let client = || {
-        let nodes = servers.iter().map(|server| RedisNode::open(&server.url()).unwrap());
+        let nodes = servers
+            .iter()
+            .map(|server| RedisNode::open(&server.url()).unwrap());
         Redlock::builder().nodes(nodes).build().unwrap()
     };
     let [first, second] = fences_of(client(), client()).await;
@@ -62,11 +72,22 @@ async fn a_late_write_is_rejected_with_locks_on_real_servers() {
 async fn assert_late_write_is_rejected(server: &Server, first: Fence, second: Fence) {
     assert!(first < second);
     let mut connection = connect(server).await;
-    assert_eq!(enter(&mut connection, "key", second).await.unwrap(), Ok(None));
-    write(&mut connection, "key", second, b"second").await.unwrap().unwrap();
+    assert_eq!(
+        enter(&mut connection, "key", second).await.unwrap(),
+        Ok(None)
+    );
+    write(&mut connection, "key", second, b"second")
+        .await
+        .unwrap()
+        .unwrap();
     for late in [
-        write(&mut connection, "key", first, b"first").await.unwrap(),
-        enter(&mut connection, "key", first).await.unwrap().map(drop),
+        write(&mut connection, "key", first, b"first")
+            .await
+            .unwrap(),
+        enter(&mut connection, "key", first)
+            .await
+            .unwrap()
+            .map(drop),
     ] {
         assert_eq!(late, Err(StaleFence::new(first, second)));
     }
@@ -92,9 +113,14 @@ async fn the_largest_fences_are_compared_exactly() {
     let server = Server::start().unwrap();
     let mut connection = connect(&server).await;
     for text in ["first", "again"] {
-        write(&mut connection, "key", Fence::MAX, text.as_bytes()).await.unwrap().unwrap();
+        write(&mut connection, "key", Fence::MAX, text.as_bytes())
+            .await
+            .unwrap()
+            .unwrap();
     }
-    let late = write(&mut connection, "key", Fence::MAX.before(), b"late").await.unwrap();
+    let late = write(&mut connection, "key", Fence::MAX.before(), b"late")
+        .await
+        .unwrap();
     assert_eq!(late, Err(StaleFence::new(Fence::MAX.before(), Fence::MAX)));
     let stored: String = connection.hget("key", "fence").await.unwrap();
     assert_eq!(stored, Fence::MAX.to_string());
@@ -105,7 +131,10 @@ async fn registering_a_fence_is_enough_to_reject_earlier_holders() {
     let server = Server::start().unwrap();
     let mut connection = connect(&server).await;
     let (first, second) = (Fence::new(33), Fence::new(34));
-    write(&mut connection, "key", first, b"first").await.unwrap().unwrap();
+    write(&mut connection, "key", first, b"first")
+        .await
+        .unwrap()
+        .unwrap();
     let read = enter(&mut connection, "key", second).await.unwrap();
     assert_eq!(read, Ok(Some(b"first".to_vec())));
     let late = write(&mut connection, "key", first, b"late").await.unwrap();

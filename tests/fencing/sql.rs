@@ -17,7 +17,11 @@ fn database() -> Connection {
 }
 
 fn text(database: &Connection) -> String {
-    database.query_row("SELECT text FROM documents WHERE id = 1", [], |row| row.get(0)).unwrap()
+    database
+        .query_row("SELECT text FROM documents WHERE id = 1", [], |row| {
+            row.get(0)
+        })
+        .unwrap()
 }
 
 fn savings(database: &Connection) -> i64 {
@@ -43,7 +47,9 @@ struct RowUnchecked(Connection);
 
 impl Store for RowUnchecked {
     fn write(&mut self, text: &str, _: Fence) -> Result<(), StaleFence> {
-        let changed = self.0.execute("UPDATE documents SET text = ?1 WHERE id = 1", [text]);
+        let changed = self
+            .0
+            .execute("UPDATE documents SET text = ?1 WHERE id = 1", [text]);
         assert_eq!(changed, Ok(1));
         Ok(())
     }
@@ -68,13 +74,17 @@ impl Store for Rows {
             admit(&transaction, "accounts", fence).unwrap()?;
         }
         transaction.execute("DELETE FROM accounts", []).unwrap();
-        transaction.execute("INSERT INTO accounts VALUES (?1, 1)", [text]).unwrap();
+        transaction
+            .execute("INSERT INTO accounts VALUES (?1, 1)", [text])
+            .unwrap();
         transaction.commit().unwrap();
         Ok(())
     }
 
     fn read(&mut self) -> String {
-        self.database.query_row("SELECT name FROM accounts", [], |row| row.get(0)).unwrap()
+        self.database
+            .query_row("SELECT name FROM accounts", [], |row| row.get(0))
+            .unwrap()
     }
 }
 
@@ -95,14 +105,28 @@ fn without_the_check_a_late_update_is_accepted() {
 #[test]
 fn a_late_transaction_is_rejected() {
     for seed in SEEDS {
-        late_write(seed, Rows { database: database(), checks: true }).assert_rejected();
+        late_write(
+            seed,
+            Rows {
+                database: database(),
+                checks: true,
+            },
+        )
+        .assert_rejected();
     }
 }
 
 #[test]
 fn without_the_check_a_late_transaction_is_accepted() {
     for seed in SEEDS {
-        late_write(seed, Rows { database: database(), checks: false }).assert_lost();
+        late_write(
+            seed,
+            Rows {
+                database: database(),
+                checks: false,
+            },
+        )
+        .assert_lost();
     }
 }
 
@@ -114,18 +138,25 @@ fn a_holder_can_write_repeatedly() {
         write(&database, 1, "again", fence).unwrap().unwrap();
         transfer(&mut database, 10, fence).unwrap().unwrap();
     }
-    assert_eq!((text(&database).as_str(), savings(&database)), ("again", 70));
+    assert_eq!(
+        (text(&database).as_str(), savings(&database)),
+        ("again", 70)
+    );
 }
 
 #[test]
 fn a_rejected_transfer_changes_nothing() {
     let mut database = database();
-    transfer(&mut database, 60, Fence::new(34)).unwrap().unwrap();
+    transfer(&mut database, 60, Fence::new(34))
+        .unwrap()
+        .unwrap();
     let stale = transfer(&mut database, 100, Fence::new(33)).unwrap();
     assert_eq!(stale, Err(StaleFence::new(Fence::new(33), Fence::new(34))));
     assert_eq!(savings(&database), 40);
     // The transaction has been closed.
-    transfer(&mut database, 40, Fence::new(34)).unwrap().unwrap();
+    transfer(&mut database, 40, Fence::new(34))
+        .unwrap()
+        .unwrap();
     assert_eq!(savings(&database), 0);
 }
 
@@ -134,20 +165,25 @@ fn a_rejected_transfer_changes_nothing() {
 fn a_transaction_blocks_others_until_it_ends() {
     let file = redlocks_tests::temp_dir().join(format!("redlocks-fenced-sql-{}.db", process::id()));
     let _ = fs::remove_file(&file);
-    let (mut first_connection, mut second_connection) =
-        (Connection::open(&file).unwrap(), Connection::open(&file).unwrap());
+    let (mut first_connection, mut second_connection) = (
+        Connection::open(&file).unwrap(),
+        Connection::open(&file).unwrap(),
+    );
     first_connection.execute_batch(TABLES).unwrap();
     second_connection.busy_timeout(Duration::ZERO).unwrap();
     let (first, second) = (Fence::new(33), Fence::new(34));
 
-    let paused =
-        first_connection.transaction_with_behavior(TransactionBehavior::Immediate).unwrap();
+    let paused = first_connection
+        .transaction_with_behavior(TransactionBehavior::Immediate)
+        .unwrap();
     admit(&paused, "accounts", first).unwrap().unwrap();
     let busy = transfer(&mut second_connection, 10, second).unwrap_err();
     assert_eq!(busy.sqlite_error_code(), Some(ErrorCode::DatabaseBusy));
     paused.commit().unwrap();
 
-    transfer(&mut second_connection, 10, second).unwrap().unwrap();
+    transfer(&mut second_connection, 10, second)
+        .unwrap()
+        .unwrap();
     assert_eq!(
         transfer(&mut first_connection, 10, first).unwrap(),
         Err(StaleFence::new(first, second))

@@ -16,7 +16,10 @@ use crate::{
     support::{MS, Nodes, SECOND, VALIDITY},
 };
 
-const DOWN: Fault = Fault::Fail { kind: FailureKind::Unreachable, delivery: Delivery::NotSent };
+const DOWN: Fault = Fault::Fail {
+    kind: FailureKind::Unreachable,
+    delivery: Delivery::NotSent,
+};
 
 #[tokio::test(start_paused = true)]
 async fn inspect_returns_the_holder_and_the_remaining_time() {
@@ -32,10 +35,16 @@ async fn inspect_returns_the_holder_and_the_remaining_time() {
     assert_eq!(status.token(), Some(guard.token()));
     // One second minus the drift allowance.
     assert_eq!(status.remaining(), Some(VALIDITY));
-    assert_eq!(status.to_string(), "\"r\" is held for another 988ms on 3 of 3 nodes");
+    assert_eq!(
+        status.to_string(),
+        "\"r\" is held for another 988ms on 3 of 3 nodes"
+    );
     assert_eq!(status.nodes().len(), 3);
     for node in status.nodes() {
-        assert!(matches!(node.answer(), Ok(KeyState::Held { .. })), "{node:?}");
+        assert!(
+            matches!(node.answer(), Ok(KeyState::Held { .. })),
+            "{node:?}"
+        );
     }
     assert!(redlock.is_locked("r").await.unwrap());
     guard.release().await;
@@ -60,7 +69,10 @@ async fn the_state_is_unknown_if_too_many_nodes_fail() {
          b unreachable; c timed out after 50 ms"
     );
     let failed = |node: usize| status.nodes()[node].answer().unwrap_err().kind();
-    assert_eq!((failed(1), failed(2)), (FailureKind::Unreachable, FailureKind::TimedOut));
+    assert_eq!(
+        (failed(1), failed(2)),
+        (FailureKind::Unreachable, FailureKind::TimedOut)
+    );
 
     for node in 0..2 {
         nodes.script(node, RequestKind::Inspect, DOWN);
@@ -79,14 +91,25 @@ async fn the_state_is_unknown_if_too_many_nodes_fail() {
 #[tokio::test(start_paused = true)]
 async fn a_hanging_node_delays_inspect_only_briefly() {
     let nodes = Nodes::new(3);
-    let redlock = nodes.builder().ttl(60 * SECOND).node_timeout(10 * SECOND).build().unwrap();
+    let redlock = nodes
+        .builder()
+        .ttl(60 * SECOND)
+        .node_timeout(10 * SECOND)
+        .build()
+        .unwrap();
     nodes.script(2, RequestKind::Inspect, Fault::Hang);
     let start = Instant::now();
     let status = redlock.inspect("r").await.unwrap();
     assert_eq!(start.elapsed(), 200 * MS);
-    assert_eq!(status.to_string(), "\"r\" is free on 2 of 3 nodes; c timed out after 200 ms");
+    assert_eq!(
+        status.to_string(),
+        "\"r\" is free on 2 of 3 nodes; c timed out after 200 ms"
+    );
     let failed = status.nodes()[2].answer().unwrap_err();
-    assert_eq!((status.nodes().len(), failed.kind()), (3, FailureKind::TimedOut));
+    assert_eq!(
+        (status.nodes().len(), failed.kind()),
+        (3, FailureKind::TimedOut)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -95,8 +118,15 @@ async fn split_votes_are_not_a_holder() {
     let redlock = nodes.redlock();
     for (node, token) in [(0, "x"), (1, "y"), (2, "z")] {
         let token = redlocks::node::Token::from_bytes(token.as_bytes()).unwrap();
-        let (ttl, name) = (redlocks::node::Ttl::new(SECOND).unwrap(), Resource::new("r").unwrap());
-        nodes.memory(node).acquire(&name, &token, ttl).await.unwrap();
+        let (ttl, name) = (
+            redlocks::node::Ttl::new(SECOND).unwrap(),
+            Resource::new("r").unwrap(),
+        );
+        nodes
+            .memory(node)
+            .acquire(&name, &token, ttl)
+            .await
+            .unwrap();
     }
     let status = redlock.inspect("r").await.unwrap();
     assert_eq!(*status.state(), LockState::Split);
@@ -106,7 +136,12 @@ async fn split_votes_are_not_a_holder() {
 #[tokio::test(start_paused = true)]
 async fn a_reset_reports_the_removed_keys_and_notifies_waiters() {
     let nodes = Nodes::new(3);
-    let redlock = nodes.builder().ttl(60 * SECOND).node_timeout(50 * MS).build().unwrap();
+    let redlock = nodes
+        .builder()
+        .ttl(60 * SECOND)
+        .node_timeout(50 * MS)
+        .build()
+        .unwrap();
     let guard = redlock.lock("r").await.unwrap();
     redlock.settled().await;
     nodes.script(2, RequestKind::Reset, DOWN);
@@ -119,9 +154,18 @@ async fn a_reset_reports_the_removed_keys_and_notifies_waiters() {
     let operator = nodes.redlock();
     let reset = operator.reset("r").await.unwrap();
     assert_eq!((reset.removed(), reset.is_complete()), (2, false));
-    assert_eq!(reset.nodes()[0].answer().unwrap().as_ref(), Some(guard.token()));
-    assert_eq!(reset.nodes()[2].error().unwrap().kind(), FailureKind::Unreachable);
-    assert_eq!(reset.to_string(), "reset \"r\": removed on 2 of 3 nodes: a, b; c unreachable");
+    assert_eq!(
+        reset.nodes()[0].answer().unwrap().as_ref(),
+        Some(guard.token())
+    );
+    assert_eq!(
+        reset.nodes()[2].error().unwrap().kind(),
+        FailureKind::Unreachable
+    );
+    assert_eq!(
+        reset.to_string(),
+        "reset \"r\": removed on 2 of 3 nodes: a, b; c unreachable"
+    );
 
     // Only a notification can wake the waiter this soon: its next retry is seconds away, and the
     // TTL is a minute.
@@ -145,9 +189,21 @@ async fn an_extension_after_a_reset_fails() {
     let mut guard = redlock.lock("r").await.unwrap();
     redlock.settled().await;
     assert!(nodes.redlock().reset("r").await.unwrap().is_complete());
-    assert!(guard.is_valid(), "the holder has not contacted the nodes yet");
+    assert!(
+        guard.is_valid(),
+        "the holder has not contacted the nodes yet"
+    );
     let error = guard.extend(SECOND).await.unwrap_err();
-    assert!(matches!(error, Error::Lost { reason: LossReason::QuorumLost, .. }), "{error:?}");
+    assert!(
+        matches!(
+            error,
+            Error::Lost {
+                reason: LossReason::QuorumLost,
+                ..
+            }
+        ),
+        "{error:?}"
+    );
     assert!(!guard.is_valid());
 }
 
@@ -173,7 +229,12 @@ fn split(
 
 /// Locks with two prefixes, 100 each, on three nodes.
 async fn two_hundred_locks(nodes: &Nodes) -> (Redlock, Vec<Guard>) {
-    let redlock = nodes.builder().ttl(60 * SECOND).renewal(Renewal::off()).build().unwrap();
+    let redlock = nodes
+        .builder()
+        .ttl(60 * SECOND)
+        .renewal(Renewal::off())
+        .build()
+        .unwrap();
     let mut guards = Vec::new();
     for number in 0..100 {
         for kind in ["order", "other"] {
@@ -216,7 +277,11 @@ async fn a_paused_listing_requests_no_more_pages() {
     for _ in 0..6 {
         list.next().await.unwrap().unwrap();
     }
-    let pages: Vec<u64> = nodes.0.iter().map(|node| node.inner().calls().list).collect();
+    let pages: Vec<u64> = nodes
+        .0
+        .iter()
+        .map(|node| node.inner().calls().list)
+        .collect();
     assert!(pages.iter().all(|pages| *pages <= 2), "{pages:?}");
 }
 
@@ -230,7 +295,12 @@ async fn reset_all_removes_only_locks_with_the_prefix() {
     while let Some(one) = removed.next().await {
         found.push(one);
     }
-    assert!(found.iter().flatten().all(|one| tokens.contains(one.token())));
+    assert!(
+        found
+            .iter()
+            .flatten()
+            .all(|one| tokens.contains(one.token()))
+    );
     let (listed, errors) = split(found);
     assert_eq!((listed.len(), errors.len()), (300, 0));
     assert_eq!(nodes.count_keys(), 300);
@@ -238,15 +308,23 @@ async fn reset_all_removes_only_locks_with_the_prefix() {
     assert_eq!(collect(&redlock, "other:").await.0.len(), 300);
 
     let error = redlock.reset_all("").map(drop).unwrap_err();
-    assert!(error.to_string().starts_with("cannot reset all locks without a prefix"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .starts_with("cannot reset all locks without a prefix"),
+        "{error}"
+    );
     assert_eq!(nodes.count_keys(), 300);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_without_admin_support_is_an_error_of_this_node_only() {
     let nodes = Nodes::new(2);
-    let unsupported =
-        CustomNode::new("unsupported", MemoryNode::named("unsupported"), |_, answer| answer);
+    let unsupported = CustomNode::new(
+        "unsupported",
+        MemoryNode::named("unsupported"),
+        |_, answer| answer,
+    );
     let redlock = nodes.builder().node(unsupported).build().unwrap();
     let reset = redlock.reset("r").await.unwrap();
     let errors: Vec<_> = reset.nodes().iter().filter_map(NodeAnswer::error).collect();
@@ -259,9 +337,18 @@ async fn a_node_without_admin_support_is_an_error_of_this_node_only() {
 #[test]
 fn without_a_runtime_no_request_is_sent() {
     let runtime = redlock_testkit::SimRuntime::new(1);
-    let redlock = Redlock::builder().node(MemoryNode::new("a", runtime.shared())).build().unwrap();
-    assert!(matches!(redlock.list("").map(drop), Err(Error::NoRuntime(_))));
-    assert!(matches!(redlock.reset_all("x").map(drop), Err(Error::NoRuntime(_))));
+    let redlock = Redlock::builder()
+        .node(MemoryNode::new("a", runtime.shared()))
+        .build()
+        .unwrap();
+    assert!(matches!(
+        redlock.list("").map(drop),
+        Err(Error::NoRuntime(_))
+    ));
+    assert!(matches!(
+        redlock.reset_all("x").map(drop),
+        Err(Error::NoRuntime(_))
+    ));
     let inspected = futures::executor::block_on(redlock.inspect("r"));
     assert!(matches!(inspected, Err(Error::NoRuntime(_))));
 }
@@ -285,8 +372,10 @@ async fn a_reset_removes_a_lock_that_is_being_extended() {
             tokio::time::sleep(100 * MS).await;
         }
     };
-    let (reset, lost) =
-        futures::join!(operator.reset("r"), tokio::time::timeout(3 * SECOND, extending));
+    let (reset, lost) = futures::join!(
+        operator.reset("r"),
+        tokio::time::timeout(3 * SECOND, extending)
+    );
     let reset = reset.unwrap();
     assert_eq!((reset.removed(), reset.is_complete()), (3, true));
     assert!(lost.is_ok(), "extended {extended} times");
@@ -299,7 +388,12 @@ async fn a_reset_removes_a_lock_that_is_being_extended() {
 #[tokio::test(start_paused = true)]
 async fn a_reset_does_not_remove_the_next_holder() {
     let nodes = Nodes::new(3);
-    let redlock = nodes.builder().ttl(60 * SECOND).node_timeout(2 * SECOND).build().unwrap();
+    let redlock = nodes
+        .builder()
+        .ttl(60 * SECOND)
+        .node_timeout(2 * SECOND)
+        .build()
+        .unwrap();
     let _guard = redlock.lock("r").await.unwrap();
     redlock.settled().await;
     nodes.script(2, RequestKind::Reset, Fault::DelayReply(SECOND));
@@ -315,7 +409,11 @@ async fn a_reset_does_not_remove_the_next_holder() {
 #[tokio::test(start_paused = true)]
 async fn with_a_key_prefix_resetting_one_resource_ends_a_lock_on_several() {
     let nodes = Nodes::new(3);
-    let builder = nodes.builder().ttl(60 * SECOND).node_timeout(50 * MS).key_prefix("{app}:");
+    let builder = nodes
+        .builder()
+        .ttl(60 * SECOND)
+        .node_timeout(50 * MS)
+        .key_prefix("{app}:");
     let redlock = builder.build().unwrap();
     let guard = redlock.lock_all(["a", "b", "c"]).await.unwrap();
     redlock.settled().await;
@@ -325,5 +423,9 @@ async fn with_a_key_prefix_resetting_one_resource_ends_a_lock_on_several() {
     assert_eq!(guard.lost().await, LossReason::QuorumLost);
     assert!(start.elapsed() < 21 * SECOND, "{:?}", start.elapsed());
     redlock.settled().await;
-    assert_eq!(nodes.count_keys(), 0, "the other resources must be released");
+    assert_eq!(
+        nodes.count_keys(),
+        0,
+        "the other resources must be released"
+    );
 }

@@ -41,7 +41,14 @@ async fn another_client_holds_the_lock() {
     nodes.occupy([0, 1, 2], "r", SECOND).await;
     assert!(redlock.lock("r").try_acquire().await.unwrap().is_none());
     // The attempt has already released its own keys, so that the next one can succeed.
-    assert_eq!(nodes.tokens("r").iter().filter(|token| token.is_some()).count(), 3);
+    assert_eq!(
+        nodes
+            .tokens("r")
+            .iter()
+            .filter(|token| token.is_some())
+            .count(),
+        3
+    );
     nodes.vacate([0, 1, 2], "r").await;
     nodes.assert_clean(&redlock).await;
 }
@@ -74,7 +81,10 @@ async fn all_replies_are_lost() {
 async fn a_request_that_was_not_sent_is_not_released() {
     let nodes = Nodes::new(1);
     let redlock = nodes.redlock();
-    let fault = Fault::Fail { kind: FailureKind::Unreachable, delivery: Delivery::NotSent };
+    let fault = Fault::Fail {
+        kind: FailureKind::Unreachable,
+        delivery: Delivery::NotSent,
+    };
     nodes.script(0, RequestKind::Acquire, fault);
     redlock.lock("r").try_acquire().await.unwrap_err();
     redlock.settled().await;
@@ -96,7 +106,10 @@ async fn the_lock_is_granted_too_late() {
     advance(VALIDITY + MS).await;
     let error = attempt.await.unwrap_err();
     assert!(matches!(error, Error::TooSlow(_)), "{error}");
-    assert!(error.to_string().contains("the majority answered too late"), "{error}");
+    assert!(
+        error.to_string().contains("the majority answered too late"),
+        "{error}"
+    );
     assert_eq!(nodes.count_keys(), 0);
     nodes.assert_clean(&redlock).await;
 }
@@ -111,7 +124,9 @@ async fn the_timeout_passes_while_nodes_hang() {
     let start = Instant::now();
     let error = redlock.lock("r").timeout(20 * MS).await.unwrap_err();
     assert_eq!(start.elapsed(), 20 * MS);
-    let Error::TimedOut { last, timeout, .. } = &error else { panic!("{error}") };
+    let Error::TimedOut { last, timeout, .. } = &error else {
+        panic!("{error}")
+    };
     assert_eq!(*timeout, 20 * MS);
     assert!(matches!(**last, Error::Unavailable(_)), "{error}");
     assert!(!error.is_contended());
@@ -172,7 +187,10 @@ async fn debug_and_display_print_the_same_sentence() {
         nodes.memory(node).crash();
     }
     let error = nodes.redlock().lock("r").try_acquire().await.unwrap_err();
-    assert!(error.to_string().starts_with("could not acquire \"r\""), "{error}");
+    assert!(
+        error.to_string().starts_with("could not acquire \"r\""),
+        "{error}"
+    );
     assert_eq!(format!("{error:?}"), error.to_string());
 }
 
@@ -191,7 +209,9 @@ async fn a_lock_waits_until_a_quarantine_has_passed() {
     let nodes = Nodes::new(3);
     for node in 0..3 {
         let max_ttl = Ttl::new(60 * SECOND).unwrap();
-        nodes.memory(node).restart_policy(RestartPolicy::Quarantine { max_ttl });
+        nodes
+            .memory(node)
+            .restart_policy(RestartPolicy::Quarantine { max_ttl });
         nodes.memory(node).crash_and_forget();
         nodes.memory(node).restart();
     }
@@ -239,12 +259,19 @@ fn without_a_runtime_no_request_is_sent() {
 fn without_timers_no_request_is_sent() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
-    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    let error = runtime.block_on(redlock.lock("r").try_acquire()).unwrap_err();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap();
+    let error = runtime
+        .block_on(redlock.lock("r").try_acquire())
+        .unwrap_err();
     assert!(matches!(error, Error::NoRuntime(_)), "{error}");
     assert_eq!(nodes.memory(0).calls().total(), 0);
     // The redlock works on another runtime with timers.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build()
+        .unwrap();
     runtime.block_on(async { drop(redlock.lock("r").try_acquire().await.unwrap().unwrap()) });
 }
 
@@ -279,7 +306,12 @@ async fn a_node_that_panics_has_no_vote_and_is_released() {
         nodes.memory(0).crash();
         let error = redlock.lock("r").try_acquire().await.unwrap_err();
         assert!(matches!(error, Error::Unavailable(_)), "{error}");
-        assert!(error.to_string().ends_with("panics failed: the node panicked"), "{error}");
+        assert!(
+            error
+                .to_string()
+                .ends_with("panics failed: the node panicked"),
+            "{error}"
+        );
         nodes.memory(0).restart();
         nodes.assert_clean(&redlock).await;
         assert!(memory.keys().is_empty());
@@ -316,7 +348,10 @@ async fn the_validity_starts_with_the_successful_attempt() {
 
 #[test]
 fn dropping_a_call_after_its_runtime_has_ended_polls_no_node() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build()
+        .unwrap();
     let polls_outside = Arc::new(AtomicU32::new(0));
     let count = Arc::clone(&polls_outside);
     // Timers panic when they are polled outside of their runtime, so the node counts such polls instead.
@@ -339,7 +374,9 @@ fn dropping_a_call_after_its_runtime_has_ended_polls_no_node() {
     });
     let nodes = runtime.block_on(async { Nodes::new(2) });
     let redlock = nodes.builder().node(node).ttl(60 * SECOND).build().unwrap();
-    let mut guard = runtime.block_on(redlock.lock("held").into_future()).unwrap();
+    let mut guard = runtime
+        .block_on(redlock.lock("held").into_future())
+        .unwrap();
     for hung in [0, 1] {
         nodes.memory(hung).hang();
     }

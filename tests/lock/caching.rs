@@ -42,7 +42,12 @@ impl Setup {
             node.rule(|_, _| Fault::DelayRequest(MS));
         }
         let (redlock, cache) = (nodes.redlock(), MemoryCache::on_tokio());
-        Self { nodes, redlock, cache, computed: Arc::default() }
+        Self {
+            nodes,
+            redlock,
+            cache,
+            computed: Arc::default(),
+        }
     }
 
     /// Values are fresh for one second.
@@ -51,7 +56,9 @@ impl Setup {
     }
 
     pub(crate) fn request_by(&self, redlock: &Redlock) -> GetOrCompute<'_> {
-        redlock.get_or_compute(&self.cache, "k", SECOND).locked(|lock| lock.ttl(SECOND))
+        redlock
+            .get_or_compute(&self.cache, "k", SECOND)
+            .locked(|lock| lock.ttl(SECOND))
     }
 
     /// Takes this long, and returns the number of the computation: `1`, `2`, `3` and so on.
@@ -76,7 +83,10 @@ impl Setup {
 
     pub(crate) async fn put(&self, value: &str, fresh_for: Duration, stale_for: Duration) {
         let lifetime = CacheLifetime::new(fresh_for, stale_for).unwrap();
-        self.cache.write("k", value.as_bytes(), lifetime).await.unwrap();
+        self.cache
+            .write("k", value.as_bytes(), lifetime)
+            .await
+            .unwrap();
     }
 
     pub(crate) async fn assert_clean(&self) {
@@ -95,13 +105,23 @@ pub(crate) fn value(result: &ComputeResult) -> &str {
 async fn the_first_caller_computes_and_the_next_one_gets_the_cached_value() {
     let setup = Setup::new();
     let first = setup.get(setup.request()).await.unwrap();
-    assert!(matches!(first.source(), ValueSource::Computed(StoreResult::Yes)), "{first:?}");
+    assert!(
+        matches!(first.source(), ValueSource::Computed(StoreResult::Yes)),
+        "{first:?}"
+    );
     assert!(first.is_computed());
     let before = setup.nodes.memory(0).calls().acquire;
     let next = setup.get(setup.request()).await.unwrap();
     assert!(matches!(next.source(), ValueSource::Cached), "{next:?}");
-    assert_eq!((first.into_value(), next.into_value()), ("1".to_owned(), "1".to_owned()));
-    assert_eq!(setup.nodes.memory(0).calls().acquire, before, "a cached value needs no lock");
+    assert_eq!(
+        (first.into_value(), next.into_value()),
+        ("1".to_owned(), "1".to_owned())
+    );
+    assert_eq!(
+        setup.nodes.memory(0).calls().acquire,
+        before,
+        "a cached value needs no lock"
+    );
     // After a second, the value is no longer fresh.
     sleep(SECOND).await;
     assert_eq!(value(&setup.get(setup.request()).await), "2");
@@ -114,7 +134,10 @@ async fn fifty_callers_of_one_process_compute_once_and_do_not_queue_for_the_lock
     let all: Vec<ComputeResult> = join_all((0..50).map(|_| setup.get(setup.request()))).await;
     assert!(all.iter().all(|got| value(got) == "1"), "{all:?}");
     assert_eq!(setup.computed(), 1);
-    let computed = all.iter().filter(|got| got.as_ref().unwrap().is_computed()).count();
+    let computed = all
+        .iter()
+        .filter(|got| got.as_ref().unwrap().is_computed())
+        .count();
     assert_eq!(computed, 1);
     // Only the computing task makes an attempt, and perhaps the next task in the queue.
     let attempts = setup.nodes.memory(0).calls().acquire;
@@ -128,12 +151,18 @@ async fn waiting_tasks_of_one_process_get_the_value_immediately() {
     let setup = Setup::new();
     let start = Instant::now();
     let all = (0..50).map(|_| {
-        let request = setup.request().locked(|lock| lock.renewal(Renewal::every(200 * MS)));
+        let request = setup
+            .request()
+            .locked(|lock| lock.renewal(Renewal::every(200 * MS)));
         request.run(async || setup.compute(9 * SECOND).await)
     });
     let all: Vec<ComputeResult> = join_all(all).await;
     assert!(all.iter().all(|got| value(got) == "1"), "{all:?}");
-    assert!(start.elapsed() < 9 * SECOND + 50 * MS, "{:?}", start.elapsed());
+    assert!(
+        start.elapsed() < 9 * SECOND + 50 * MS,
+        "{:?}",
+        start.elapsed()
+    );
 }
 
 /// The lock stays held, and no notification is sent.
@@ -174,10 +203,19 @@ async fn different_keys_do_not_wait_for_each_other() {
     let start = Instant::now();
     let keys: Vec<String> = (0..20).map(|key| format!("k{key}")).collect();
     let all = keys.iter().map(|key| {
-        let request = setup.redlock.get_or_compute(&setup.cache, key.as_str(), SECOND);
+        let request = setup
+            .redlock
+            .get_or_compute(&setup.cache, key.as_str(), SECOND);
         setup.get(request)
     });
-    assert_eq!(join_all(all).await.into_iter().filter(Result::is_ok).count(), 20);
+    assert_eq!(
+        join_all(all)
+            .await
+            .into_iter()
+            .filter(Result::is_ok)
+            .count(),
+        20
+    );
     assert_eq!(setup.computed(), 20);
     assert!(start.elapsed() < 200 * MS, "{:?}", start.elapsed());
 }
@@ -191,7 +229,9 @@ async fn a_stale_value_is_returned_while_another_caller_computes() {
     let get = async |redlock: &Redlock, after: Duration| {
         sleep(after).await;
         let start = Instant::now();
-        let got = setup.get(setup.request_by(redlock).stale_for(60 * SECOND)).await;
+        let got = setup
+            .get(setup.request_by(redlock).stale_for(60 * SECOND))
+            .await;
         (got.unwrap(), start.elapsed())
     };
     // The other callers start while the first is still computing.
@@ -201,7 +241,10 @@ async fn a_stale_value_is_returned_while_another_caller_computes() {
         get(&setup.redlock, later),
         get(&other, later),
     );
-    assert!(matches!(first.source(), ValueSource::Computed(StoreResult::Yes)), "{first:?}");
+    assert!(
+        matches!(first.source(), ValueSource::Computed(StoreResult::Yes)),
+        "{first:?}"
+    );
     for (stale, took) in [(here, took_here), (there, took_there)] {
         assert!(matches!(stale.source(), ValueSource::Stale), "{stale:?}");
         assert_eq!(stale.value(), "old");
@@ -231,25 +274,39 @@ async fn after_a_failed_computation_the_next_caller_computes() {
                 tries.set(tries.get() + 1);
                 let number = tries.get();
                 sleep(100 * MS).await;
-                if number < 3 { Err("no") } else { Ok(number.to_string()) }
+                if number < 3 {
+                    Err("no")
+                } else {
+                    Ok(number.to_string())
+                }
             })
             .await
     };
     let all: Vec<ComputeResult> = join_all((0..5).map(|_| once())).await;
     assert_eq!(tries.get(), 3);
-    let failed = all.iter().filter(|got| matches!(got, Err(ComputeError::Compute("no"))));
+    let failed = all
+        .iter()
+        .filter(|got| matches!(got, Err(ComputeError::Compute("no"))));
     assert_eq!(failed.count(), 2);
-    assert_eq!(all.iter().flatten().filter(|found| found.value() == "3").count(), 3);
+    assert_eq!(
+        all.iter()
+            .flatten()
+            .filter(|found| found.value() == "3")
+            .count(),
+        3
+    );
     setup.assert_clean().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn after_a_panic_the_next_caller_computes() {
     let setup = Setup::new();
-    let panics = setup.request().run(async || -> Result<String, &'static str> {
-        sleep(50 * MS).await;
-        panic!("in the computation")
-    });
+    let panics = setup
+        .request()
+        .run(async || -> Result<String, &'static str> {
+            sleep(50 * MS).await;
+            panic!("in the computation")
+        });
     let (panicked, next) = tokio::join!(AssertUnwindSafe(panics).catch_unwind(), async {
         sleep(10 * MS).await;
         setup.get(setup.request().timeout(SECOND)).await
@@ -284,7 +341,9 @@ async fn after_a_cancelled_computation_the_next_caller_computes() {
 async fn a_timeout_reports_that_another_caller_was_computing() {
     let setup = Setup::new();
     let start = Instant::now();
-    let endless = setup.request().locked(|lock| lock.renewal(Renewal::every(100 * MS)));
+    let endless = setup
+        .request()
+        .locked(|lock| lock.renewal(Renewal::every(100 * MS)));
     let endless = endless.run(async || pending::<Result<String, &'static str>>().await);
     let gave_up = tokio::select! {
         _ = endless => unreachable!("the computation never ends"),
@@ -307,14 +366,21 @@ async fn a_timeout_reports_that_another_caller_was_computing() {
 async fn a_value_computed_after_the_lock_was_lost_is_returned_but_not_stored() {
     let setup = Setup::new();
     let other = setup.nodes.redlock();
-    let slow = setup.request().run(async || setup.compute(3 * SECOND).await);
+    let slow = setup
+        .request()
+        .run(async || setup.compute(3 * SECOND).await);
     let (slow, quick) = tokio::join!(slow, async {
         sleep(10 * MS).await;
-        let fresh = other.get_or_compute(&setup.cache, "k", 60 * SECOND).timeout(5 * SECOND);
+        let fresh = other
+            .get_or_compute(&setup.cache, "k", 60 * SECOND)
+            .timeout(5 * SECOND);
         setup.get(fresh).await
     });
     let slow = slow.unwrap();
-    assert!(matches!(slow.source(), ValueSource::Computed(StoreResult::TooLate)), "{slow:?}");
+    assert!(
+        matches!(slow.source(), ValueSource::Computed(StoreResult::TooLate)),
+        "{slow:?}"
+    );
     assert_eq!((slow.value().as_str(), value(&quick)), ("1", "2"));
     assert_eq!(setup.cached().await.as_deref(), Some("2"));
 }
@@ -325,20 +391,27 @@ async fn a_write_ends_with_the_lock() {
     setup.cache.fault_writes(CacheFault::Hang);
     let request = setup.request().cache_timeout(60 * SECOND);
     let found = setup.get(request).await.unwrap();
-    assert!(matches!(found.source(), ValueSource::Computed(StoreResult::TooLate)), "{found:?}");
+    assert!(
+        matches!(found.source(), ValueSource::Computed(StoreResult::TooLate)),
+        "{found:?}"
+    );
     setup.assert_clean().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_lock_is_renewed_during_a_long_computation() {
     let setup = Setup::new();
-    let request = setup.request().locked(|lock| lock.renewal(Renewal::every(200 * MS)));
+    let request = setup
+        .request()
+        .locked(|lock| lock.renewal(Renewal::every(200 * MS)));
     let waiting = setup.request().timeout(10 * SECOND);
-    let (long, other) =
-        tokio::join!(request.run(async || setup.compute(5 * SECOND).await), async {
+    let (long, other) = tokio::join!(
+        request.run(async || setup.compute(5 * SECOND).await),
+        async {
             sleep(10 * MS).await;
             setup.get(waiting).await
-        });
+        }
+    );
     assert_eq!((value(&long), value(&other)), ("1", "1"));
     setup.assert_clean().await;
 }
@@ -348,12 +421,23 @@ async fn invalid_settings_are_rejected_before_any_request() {
     let setup = Setup::new();
     let request = |fresh_for| setup.redlock.get_or_compute(&setup.cache, "k", fresh_for);
     for (invalid, expected) in [
-        (request(Duration::ZERO), "a cached value cannot be fresh for 0ns"),
-        (request(SECOND).locked(|lock| lock.ttl(Duration::ZERO)), "the ttl 0ns is below"),
-        (request(SECOND).stale_for(Duration::MAX), "a cached value cannot be fresh for 1s and"),
+        (
+            request(Duration::ZERO),
+            "a cached value cannot be fresh for 0ns",
+        ),
+        (
+            request(SECOND).locked(|lock| lock.ttl(Duration::ZERO)),
+            "the ttl 0ns is below",
+        ),
+        (
+            request(SECOND).stale_for(Duration::MAX),
+            "a cached value cannot be fresh for 1s and",
+        ),
     ] {
         let error = setup.get(invalid).await.unwrap_err();
-        let ComputeError::Lock(Error::Config(error)) = error else { panic!("{error}") };
+        let ComputeError::Lock(Error::Config(error)) = error else {
+            panic!("{error}")
+        };
         assert!(error.to_string().starts_with(expected), "{error}");
     }
     assert_eq!((setup.cache.reads(), setup.computed()), (0, 0));
@@ -363,7 +447,9 @@ async fn invalid_settings_are_rejected_before_any_request() {
 async fn a_key_can_be_any_text() {
     let setup = Setup::new();
     for key in ["", "{tag}*?[x]", "\0\n"] {
-        let found = setup.get(setup.redlock.get_or_compute(&setup.cache, key, SECOND)).await;
+        let found = setup
+            .get(setup.redlock.get_or_compute(&setup.cache, key, SECOND))
+            .await;
         assert!(found.unwrap().is_computed(), "{key:?}");
     }
 }
@@ -376,21 +462,36 @@ async fn a_value_that_cannot_be_decoded_is_computed_again() {
         type Error = &'static str;
 
         fn to_bytes(&self) -> Result<Vec<u8>, Self::Error> {
-            if self.0 == 0 { Err("zero cannot be written") } else { Ok(vec![self.0]) }
+            if self.0 == 0 {
+                Err("zero cannot be written")
+            } else {
+                Ok(vec![self.0])
+            }
         }
 
         fn from_bytes(bytes: Vec<u8>) -> Result<Self, Self::Error> {
-            <[u8; 1]>::try_from(bytes).map(|[byte]| Self(byte)).map_err(|_| "not one byte")
+            <[u8; 1]>::try_from(bytes)
+                .map(|[byte]| Self(byte))
+                .map_err(|_| "not one byte")
         }
     }
     let setup = Setup::new();
-    setup.put("written by another version", SECOND, Duration::ZERO).await;
-    let get = |number| setup.request().run(async move || Ok::<_, &str>(Number(number)));
+    setup
+        .put("written by another version", SECOND, Duration::ZERO)
+        .await;
+    let get = |number| {
+        setup
+            .request()
+            .run(async move || Ok::<_, &str>(Number(number)))
+    };
     let unwritten = get(0).await.unwrap();
     let ValueSource::Computed(StoreResult::Failed(error)) = unwritten.source() else {
         panic!("{unwritten:?}")
     };
-    assert!(error.to_string().contains("zero cannot be written"), "{error}");
+    assert!(
+        error.to_string().contains("zero cannot be written"),
+        "{error}"
+    );
     assert!(get(7).await.unwrap().is_computed());
     assert_eq!(get(8).await.unwrap().into_value().0, 7);
 }

@@ -32,9 +32,15 @@ async fn the_value_is_returned_although_it_cannot_be_stored() {
     let setup = Setup::new();
     for fault in [CacheFault::Fail, CacheFault::Hang] {
         setup.cache.fault_writes(fault);
-        let found = setup.get(setup.request().cache_timeout(50 * MS)).await.unwrap();
+        let found = setup
+            .get(setup.request().cache_timeout(50 * MS))
+            .await
+            .unwrap();
         assert!(
-            matches!(found.source(), ValueSource::Computed(StoreResult::Failed(_))),
+            matches!(
+                found.source(),
+                ValueSource::Computed(StoreResult::Failed(_))
+            ),
             "{found:?}"
         );
     }
@@ -56,12 +62,22 @@ async fn a_cache_outage_is_an_error_or_every_caller_computes() {
         let (one, two) = tokio::join!(compute(), compute());
         for found in [one.unwrap(), two.unwrap()] {
             assert!(
-                matches!(found.source(), ValueSource::Unlocked(StoreResult::Failed(_))),
+                matches!(
+                    found.source(),
+                    ValueSource::Unlocked(StoreResult::Failed(_))
+                ),
                 "{found:?}"
             );
         }
-        assert_eq!((setup.computed(), setup.cache.writes()), (before.0 + 2, before.1));
-        assert!(start.elapsed() < 200 * MS, "not concurrently: {:?}", start.elapsed());
+        assert_eq!(
+            (setup.computed(), setup.cache.writes()),
+            (before.0 + 2, before.1)
+        );
+        assert!(
+            start.elapsed() < 200 * MS,
+            "not concurrently: {:?}",
+            start.elapsed()
+        );
     }
     assert_eq!(setup.nodes.memory(0).calls().acquire, 0);
 }
@@ -82,7 +98,10 @@ async fn a_cache_outage_while_the_lock_is_held_releases_it() {
         match (outage, got) {
             (OnOutage::Fail, Err(ComputeError::Cache(_))) => assert_eq!(setup.computed(), 0),
             (OnOutage::Compute, Ok(found)) => {
-                assert!(matches!(found.source(), ValueSource::Computed(StoreResult::Failed(_))));
+                assert!(matches!(
+                    found.source(),
+                    ValueSource::Computed(StoreResult::Failed(_))
+                ));
             }
             (_, other) => panic!("{other:?}"),
         }
@@ -95,15 +114,28 @@ async fn a_lock_outage_is_an_error_or_the_caller_computes_without_the_lock() {
     let setup = Setup::new();
     setup.nodes.memory(0).crash();
     setup.nodes.memory(1).hang();
-    let failed = setup.get(setup.request().timeout(300 * MS)).await.unwrap_err();
-    let ComputeError::Lock(Error::TimedOut { last, .. }) = failed else { panic!("{failed}") };
+    let failed = setup
+        .get(setup.request().timeout(300 * MS))
+        .await
+        .unwrap_err();
+    let ComputeError::Lock(Error::TimedOut { last, .. }) = failed else {
+        panic!("{failed}")
+    };
     assert!(matches!(*last, Error::Unavailable(_)), "{last}");
     assert_eq!(setup.computed(), 0);
 
     let start = Instant::now();
-    let request = || setup.request().on_lock_outage(OnOutage::Compute).timeout(60 * SECOND);
+    let request = || {
+        setup
+            .request()
+            .on_lock_outage(OnOutage::Compute)
+            .timeout(60 * SECOND)
+    };
     let found = setup.get(request()).await.unwrap();
-    assert!(matches!(found.source(), ValueSource::Unlocked(StoreResult::Yes)), "{found:?}");
+    assert!(
+        matches!(found.source(), ValueSource::Unlocked(StoreResult::Yes)),
+        "{found:?}"
+    );
     assert!(
         start.elapsed() < SECOND,
         "it must not wait after the first failed attempt: {:?}",
@@ -117,9 +149,14 @@ async fn a_lock_outage_is_an_error_or_the_caller_computes_without_the_lock() {
 async fn a_lock_granted_too_late_counts_as_an_outage() {
     let setup = Setup::new();
     for node in 0..3 {
-        setup.nodes.script(node, RequestKind::Acquire, Fault::DelayReply(10 * MS));
+        setup
+            .nodes
+            .script(node, RequestKind::Acquire, Fault::DelayReply(10 * MS));
     }
-    let request = setup.request().on_lock_outage(OnOutage::Compute).timeout(60 * SECOND);
+    let request = setup
+        .request()
+        .on_lock_outage(OnOutage::Compute)
+        .timeout(60 * SECOND);
     let mut found = pin!(setup.get(request));
     while setup.nodes.memory(0).calls().acquire == 0 {
         assert!((&mut found).now_or_never().is_none());
@@ -128,7 +165,10 @@ async fn a_lock_granted_too_late_counts_as_an_outage() {
     // The process is paused while the replies arrive.
     advance(2 * SECOND).await;
     let found = found.await.unwrap();
-    assert!(matches!(found.source(), ValueSource::Unlocked(StoreResult::Yes)), "{found:?}");
+    assert!(
+        matches!(found.source(), ValueSource::Unlocked(StoreResult::Yes)),
+        "{found:?}"
+    );
 }
 
 /// The only remaining node refuses all callers but one. They must not conclude that the lock is
@@ -151,8 +191,12 @@ async fn many_callers_compute_without_the_lock_during_an_outage() {
 #[tokio::test(start_paused = true)]
 async fn a_held_lock_is_not_an_outage() {
     let setup = Setup::new();
-    let request =
-        || setup.request().on_lock_outage(OnOutage::Compute).on_cache_outage(OnOutage::Compute);
+    let request = || {
+        setup
+            .request()
+            .on_lock_outage(OnOutage::Compute)
+            .on_cache_outage(OnOutage::Compute)
+    };
     let all: Vec<ComputeResult> = join_all((0..20).map(|_| setup.get(request()))).await;
     assert!(all.iter().all(|got| value(got) == "1"), "{all:?}");
     assert_eq!(setup.computed(), 1);
@@ -160,7 +204,10 @@ async fn a_held_lock_is_not_an_outage() {
     setup.cache.forget("k");
     setup.nodes.occupy([0, 1, 2], RESOURCE, 60 * SECOND).await;
     let failed = setup.get(request().timeout(SECOND)).await.unwrap_err();
-    assert!(matches!(failed, ComputeError::Lock(Error::TimedOut { .. })), "{failed}");
+    assert!(
+        matches!(failed, ComputeError::Lock(Error::TimedOut { .. })),
+        "{failed}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -180,7 +227,10 @@ async fn settings_of_the_lock_are_kept() {
     let start = Instant::now();
     let request = setup.request().locked(|lock| lock.timeout(200 * MS));
     let error = setup.get(request).await.unwrap_err();
-    assert!(matches!(error, ComputeError::Lock(Error::TimedOut { .. })), "{error}");
+    assert!(
+        matches!(error, ComputeError::Lock(Error::TimedOut { .. })),
+        "{error}"
+    );
     assert_eq!(start.elapsed(), 200 * MS);
 
     // The outage is over before the second attempt.
@@ -195,5 +245,8 @@ async fn settings_of_the_lock_are_kept() {
     let request = request.on_lock_outage(OnOutage::Compute);
     let (result, ()) = futures::join!(setup.get(request), restart);
     let source = result.unwrap().source().clone();
-    assert!(matches!(source, ValueSource::Computed(StoreResult::Yes)), "{source:?}");
+    assert!(
+        matches!(source, ValueSource::Computed(StoreResult::Yes)),
+        "{source:?}"
+    );
 }

@@ -54,8 +54,9 @@ async fn slow_nodes() -> (Nodes, redlocks::Redlock) {
 
 #[tokio::test(start_paused = true)]
 async fn dropping_an_acquire_leaves_no_key() {
-    let polls =
-        cancel_everywhere(slow_nodes, async |redlock: redlocks::Redlock| redlock.lock("r").await);
+    let polls = cancel_everywhere(slow_nodes, async |redlock: redlocks::Redlock| {
+        redlock.lock("r").await
+    });
     assert!(polls.await > 3);
 }
 
@@ -85,7 +86,11 @@ async fn dropping_extend_or_release_leaves_no_key() {
 #[tokio::test(start_paused = true)]
 async fn dropping_run_leaves_no_key() {
     let polls = cancel_everywhere(slow_nodes, async |redlock: redlocks::Redlock| {
-        redlock.lock("r").run(async |_| sleep(5 * MS).await).await.unwrap();
+        redlock
+            .lock("r")
+            .run(async |_| sleep(5 * MS).await)
+            .await
+            .unwrap();
     });
     assert!(polls.await > 10);
 }
@@ -118,7 +123,13 @@ async fn dropping_a_waiting_get_or_compute_leaves_no_key() {
         };
         let (one, two, three) = tokio::join!(get(), get(), get());
         let all = [one, two, three];
-        assert_eq!(all.iter().flatten().filter(|found| found.is_computed()).count(), 1);
+        assert_eq!(
+            all.iter()
+                .flatten()
+                .filter(|found| found.is_computed())
+                .count(),
+            1
+        );
     });
     assert!(polls.await > 20);
 }
@@ -145,7 +156,10 @@ async fn dropping_a_call_on_a_lease_leaves_no_key() {
     let polls = cancel_everywhere(slow_nodes, async |redlock: redlocks::Redlock| {
         let lease = redlock.lock("r").await.unwrap().into_lease();
         // Dropping a lease releases nothing, so this test does it.
-        let release_on_drop = ReleaseOnDrop { redlock: redlock.clone(), lease: lease.clone() };
+        let release_on_drop = ReleaseOnDrop {
+            redlock: redlock.clone(),
+            lease: lease.clone(),
+        };
         let lease = redlock.adopt(&lease).await.unwrap().into_lease();
         let lease = redlock.extend(&lease, SECOND).await.unwrap();
         redlock.release(&lease).await;

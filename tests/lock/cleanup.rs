@@ -54,7 +54,11 @@ async fn a_late_grant_counts_for_the_held_lock_and_is_released_with_it() {
     nodes.script(2, RequestKind::Acquire, Fault::DelayRequest(30 * MS));
     let start = Instant::now();
     let guard = redlock.lock("r").await.unwrap();
-    assert_eq!(start.elapsed(), Duration::ZERO, "the slow node must not delay the lock");
+    assert_eq!(
+        start.elapsed(),
+        Duration::ZERO,
+        "the slow node must not delay the lock"
+    );
     assert_eq!(nodes.count_keys(), 2);
     sleep(31 * MS).await;
     assert_eq!(nodes.count_keys(), 3, "the late grant is missing");
@@ -71,8 +75,16 @@ async fn a_grant_after_the_release_is_released_too() {
     let start = Instant::now();
     let release = guard.release().await;
     assert_eq!(release.outcome(), ReleaseOutcome::Released);
-    assert_eq!(start.elapsed(), Duration::ZERO, "the slow node must not delay the lock");
-    assert_eq!(nodes.memory(2).calls().release, 0, "the release must not overtake the acquire");
+    assert_eq!(
+        start.elapsed(),
+        Duration::ZERO,
+        "the slow node must not delay the lock"
+    );
+    assert_eq!(
+        nodes.memory(2).calls().release,
+        0,
+        "the release must not overtake the acquire"
+    );
     nodes.assert_clean(&redlock).await;
     assert_eq!(nodes.memory(2).calls().release, 1);
 }
@@ -112,10 +124,18 @@ async fn the_clean_up_after_a_late_grant_lasts_as_long_as_its_key() {
     nodes.0[2].rule(|_, _| Fault::LoseRequest);
     nodes.memory(2).resume();
     sleep(500 * MS).await;
-    assert_eq!(nodes.count_keys(), 1, "the node has granted the lock, and lost each release");
+    assert_eq!(
+        nodes.count_keys(),
+        1,
+        "the node has granted the lock, and lost each release"
+    );
     nodes.0[2].rule(|_, _| Fault::None);
     sleep(400 * MS).await;
-    assert_eq!(nodes.count_keys(), 0, "the key has not expired yet, so it must be released");
+    assert_eq!(
+        nodes.count_keys(),
+        0,
+        "the key has not expired yet, so it must be released"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -130,7 +150,11 @@ async fn the_release_of_a_lock_with_a_short_ttl_is_repeated() {
     while nodes.count_keys() > 0 {
         sleep(MS).await;
     }
-    assert!(start.elapsed() < 30 * MS, "the key may have expired: {:?}", start.elapsed());
+    assert!(
+        start.elapsed() < 30 * MS,
+        "the key may have expired: {:?}",
+        start.elapsed()
+    );
     nodes.assert_clean(&redlock).await;
 }
 
@@ -198,7 +222,12 @@ async fn a_waker_called_by_the_clean_up_may_use_the_redlock() {
     let waker = Waker::from(Arc::new(DropGuard(std::sync::Mutex::new(Some(guard)))));
     drop(redlock.lock("r").await.unwrap());
     let mut settled = Box::pin(redlock.settled());
-    assert!(settled.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+    assert!(
+        settled
+            .as_mut()
+            .poll(&mut Context::from_waker(&waker))
+            .is_pending()
+    );
     sleep(MS).await;
     assert!(settled.now_or_never().is_some());
     nodes.assert_clean(&redlock).await;
@@ -234,9 +263,19 @@ async fn a_hanging_node_has_a_bounded_number_of_pending_calls() {
         }
         .boxed()
     });
-    let redlock = nodes.builder().node(hanging).ttl(600 * SECOND).build().unwrap();
+    let redlock = nodes
+        .builder()
+        .node(hanging)
+        .ttl(600 * SECOND)
+        .build()
+        .unwrap();
     for attempt in 0..15_000 {
-        let guard = redlock.lock(format!("r{attempt}")).try_acquire().await.unwrap().unwrap();
+        let guard = redlock
+            .lock(format!("r{attempt}"))
+            .try_acquire()
+            .await
+            .unwrap()
+            .unwrap();
         // Half of them are released, half are dropped.
         if attempt % 2 == 0 {
             guard.release().await;
@@ -254,7 +293,14 @@ async fn a_hanging_node_has_a_bounded_number_of_pending_calls() {
     nodes.script(0, RequestKind::Release, Fault::LoseRequest);
     nodes.script(1, RequestKind::Acquire, Fault::DelayReply(50 * MS));
     nodes.script(1, RequestKind::Release, Fault::LoseRequest);
-    redlock.lock("last").try_acquire().await.unwrap().unwrap().release().await;
+    redlock
+        .lock("last")
+        .try_acquire()
+        .await
+        .unwrap()
+        .unwrap()
+        .release()
+        .await;
     sleep(2 * SECOND).await;
     assert_eq!(nodes.count_keys(), 0);
 }
@@ -276,7 +322,14 @@ async fn drop_at_once(count: usize) {
     let redlock = nodes.redlock();
     let mut guards = vec![];
     for attempt in 0..count {
-        guards.push(redlock.lock(format!("r{attempt}")).try_acquire().await.unwrap().unwrap());
+        guards.push(
+            redlock
+                .lock(format!("r{attempt}"))
+                .try_acquire()
+                .await
+                .unwrap()
+                .unwrap(),
+        );
     }
     for node in 0..3 {
         nodes.0[node].rule(|_, _| Fault::DelayRequest(200 * MS));

@@ -21,10 +21,17 @@ async fn invalid_nodes_are_rejected() {
     let none = Redlock::builder().build().unwrap_err();
     assert_message(&none, "a redlock needs at least one node, none was given");
     let twice = Redlock::builder()
-        .nodes([MemoryNode::named("a"), MemoryNode::named("b"), MemoryNode::named("a")])
+        .nodes([
+            MemoryNode::named("a"),
+            MemoryNode::named("b"),
+            MemoryNode::named("a"),
+        ])
         .build()
         .unwrap_err();
-    assert_message(&twice, "node a was given twice, each node must be independent of the others");
+    assert_message(
+        &twice,
+        "node a was given twice, each node must be independent of the others",
+    );
     let many = (0..65).map(|node| MemoryNode::named(node.to_string()));
     let many = Redlock::builder().nodes(many).build().unwrap_err();
     assert_message(&many, "65 nodes were given, the maximum is 64");
@@ -36,11 +43,17 @@ async fn invalid_times_are_rejected() {
     let build = |ttl, node_timeout| nodes.builder().ttl(ttl).node_timeout(node_timeout).build();
     let error = |ttl, node_timeout| build(ttl, node_timeout).unwrap_err();
     let shortest = "is below a millisecond, the shortest that nodes support";
-    assert_message(&error(Duration::ZERO, MS), &format!("the ttl 0ns {shortest}"));
+    assert_message(
+        &error(Duration::ZERO, MS),
+        &format!("the ttl 0ns {shortest}"),
+    );
     assert_message(&error(MS / 2, MS), &format!("the ttl 500µs {shortest}"));
     assert_message(
         &error(Duration::MAX, MS),
-        &format!("the ttl {:?} is above the maximum of 3153600000s", Duration::MAX),
+        &format!(
+            "the ttl {:?} is above the maximum of 3153600000s",
+            Duration::MAX
+        ),
     );
     assert_message(
         &error(SECOND, Duration::ZERO),
@@ -53,7 +66,14 @@ async fn invalid_times_are_rejected() {
     );
     assert!(build(SECOND, 987 * MS).is_ok());
     let drift = Drift::new(0.5, SECOND).unwrap();
-    assert!(nodes.builder().ttl(2 * SECOND).drift(drift).build().is_err());
+    assert!(
+        nodes
+            .builder()
+            .ttl(2 * SECOND)
+            .drift(drift)
+            .build()
+            .is_err()
+    );
     // The default node timeout is shorter for a short TTL.
     assert!(nodes.builder().ttl(10 * MS).build().is_ok());
 }
@@ -133,7 +153,11 @@ impl Random for BrokenRandom {
 #[tokio::test]
 async fn a_lock_without_random_numbers_is_an_error() {
     let nodes = Nodes::new(1);
-    let redlock = nodes.builder().random(Arc::new(BrokenRandom)).build().unwrap();
+    let redlock = nodes
+        .builder()
+        .random(Arc::new(BrokenRandom))
+        .build()
+        .unwrap();
     let error = redlock.lock("r").await.unwrap_err();
     assert!(matches!(error, Error::Random(_)));
     assert_eq!(nodes.memory(0).calls().total(), 0);
@@ -154,7 +178,10 @@ async fn debug_output_does_not_contain_tokens() {
 #[tokio::test(start_paused = true)]
 async fn a_duplicate_server_does_not_release_a_lease() {
     let (a, b) = (MemoryNode::named("a"), MemoryNode::named("b"));
-    let correct = Redlock::builder().nodes([a.clone(), b.clone()]).build().unwrap();
+    let correct = Redlock::builder()
+        .nodes([a.clone(), b.clone()])
+        .build()
+        .unwrap();
     let duplicate = aliased(&a, &b).build().unwrap();
     let lease = correct.lock("r").await.unwrap().into_lease();
     let error = duplicate.extend(&lease, SECOND).await.unwrap_err();
@@ -171,5 +198,8 @@ pub(crate) fn with_alias() -> RedlockBuilder {
 }
 
 fn aliased(a: &MemoryNode, b: &MemoryNode) -> RedlockBuilder {
-    Redlock::builder().node(a.clone()).node(Alias(a.clone())).node(b.clone())
+    Redlock::builder()
+        .node(a.clone())
+        .node(Alias(a.clone()))
+        .node(b.clone())
 }

@@ -63,10 +63,19 @@ impl LockNode for ConnectingNode {
 
 /// A redlock with a node timeout of 50 ms, over nodes that need these times to connect.
 fn redlock(times: [Option<Duration>; 3]) -> Redlock {
-    let node = |(inner, time)| ConnectingNode { inner, time, is_connected: AtomicBool::new(false) };
+    let node = |(inner, time)| ConnectingNode {
+        inner,
+        time,
+        is_connected: AtomicBool::new(false),
+    };
     let inner = ["a", "b", "c"].map(MemoryNode::named);
     let builder = Redlock::builder().nodes(inner.into_iter().zip(times).map(node));
-    builder.ttl(SECOND).node_timeout(50 * MS).renewal(Renewal::off()).build().unwrap()
+    builder
+        .ttl(SECOND)
+        .node_timeout(50 * MS)
+        .renewal(Renewal::off())
+        .build()
+        .unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -79,7 +88,10 @@ async fn connecting_takes_neither_from_the_node_timeout_nor_from_the_validity() 
 #[tokio::test(start_paused = true)]
 async fn a_minority_that_does_not_connect_delays_nothing() {
     for other in [None, Some(Duration::ZERO)] {
-        let (redlock, start) = (redlock([other, Some(200 * MS), Some(300 * MS)]), Instant::now());
+        let (redlock, start) = (
+            redlock([other, Some(200 * MS), Some(300 * MS)]),
+            Instant::now(),
+        );
         assert!(redlock.lock("r").try_acquire().await.unwrap().is_some());
         assert_eq!(start.elapsed(), 300 * MS);
     }

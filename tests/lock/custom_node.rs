@@ -18,7 +18,11 @@ pub(crate) struct CustomNode<F> {
 
 impl<F: Fn(RequestKind, Answer) -> Answer> CustomNode<F> {
     pub(crate) fn new(label: &'static str, inner: MemoryNode, answer: F) -> Self {
-        Self { label, inner, answer }
+        Self {
+            label,
+            inner,
+            answer,
+        }
     }
 }
 

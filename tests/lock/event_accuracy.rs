@@ -18,12 +18,18 @@ use crate::{
     support::{MS, Nodes, SECOND},
 };
 
-const DOWN: Fault = Fault::Fail { kind: FailureKind::Unreachable, delivery: Delivery::NotSent };
+const DOWN: Fault = Fault::Fail {
+    kind: FailureKind::Unreachable,
+    delivery: Delivery::NotSent,
+};
 
 fn observed(builder: RedlockBuilder) -> (Redlock, Arc<EventLog>) {
     let log = Arc::<EventLog>::default();
     let observer: Arc<dyn Observer> = Arc::<EventLog>::clone(&log);
-    let builder = builder.ttl(SECOND).node_timeout(50 * MS).renewal(Renewal::off());
+    let builder = builder
+        .ttl(SECOND)
+        .node_timeout(50 * MS)
+        .renewal(Renewal::off());
     (builder.observer(observer).build().unwrap(), log)
 }
 
@@ -32,7 +38,12 @@ async fn events_contain_all_resources() {
     let nodes = Nodes::new(3);
     let (redlock, log) = observed(nodes.builder());
     nodes.script(2, RequestKind::Acquire, DOWN);
-    redlock.lock_all(["first", "second", "third"]).await.unwrap().release().await;
+    redlock
+        .lock_all(["first", "second", "third"])
+        .await
+        .unwrap()
+        .release()
+        .await;
     redlock.settled().await;
     let events = log.shown();
     assert_eq!(events.len(), 5, "{events:?}");
@@ -48,7 +59,10 @@ async fn a_lock_rejected_for_a_duplicate_server_is_not_reported_as_acquired() {
     let (redlock, log) = observed(crate::config_errors::with_alias());
     redlock.lock("r").await.unwrap_err();
     redlock.settled().await;
-    assert_eq!(log.read(), ["attempted 1 granted", "gave up unusable after 1 in 0ns"]);
+    assert_eq!(
+        log.read(),
+        ["attempted 1 granted", "gave up unusable after 1 in 0ns"]
+    );
     assert_eq!(log.gauges(), (0, 0));
 
     let nodes = Nodes::new(1);
@@ -68,13 +82,24 @@ async fn a_lock_rejected_for_its_fence_is_not_reported_as_acquired() {
         nodes.memory(node).forget_counter(&"r".try_into().unwrap());
         nodes.memory(node).step_clock_back(40 * 24 * 3600 * SECOND);
     }
-    redlock.lock("r").fenced().retry(Retry::none()).await.unwrap_err();
+    redlock
+        .lock("r")
+        .fenced()
+        .retry(Retry::none())
+        .await
+        .unwrap_err();
     redlock.settled().await;
     let events = log.read();
     assert!(
-        events.iter().all(|line| !line.starts_with("acquired") && !line.starts_with("released"))
+        events
+            .iter()
+            .all(|line| !line.starts_with("acquired") && !line.starts_with("released"))
     );
-    assert_eq!(events.last().unwrap(), "gave up fence_regression after 1 in 0ns", "{events:?}");
+    assert_eq!(
+        events.last().unwrap(),
+        "gave up fence_regression after 1 in 0ns",
+        "{events:?}"
+    );
     assert_eq!(log.gauges(), (0, 0));
 }
 
@@ -100,7 +125,13 @@ async fn nodes_that_fail_an_admin_request_are_reported() {
     }
     nodes.script(1, RequestKind::List, DOWN);
     nodes.script(2, RequestKind::Release, Fault::Hang);
-    drop(redlock.reset_all("order:").unwrap().collect::<Vec<_>>().await);
+    drop(
+        redlock
+            .reset_all("order:")
+            .unwrap()
+            .collect::<Vec<_>>()
+            .await,
+    );
     assert_eq!(events(), BTreeSet::from(failed));
     // A node whose answer is not needed is not reported.
     nodes.script(2, RequestKind::Inspect, Fault::Hang);
@@ -113,9 +144,14 @@ async fn nodes_that_fail_an_admin_request_are_reported() {
 const RESOURCE: &str = "redlocks:compute:k";
 
 async fn compute(redlock: &Redlock, cache: &MemoryCache) -> CachedResult<String> {
-    let request = redlock.get_or_compute(cache, "k", 60 * SECOND).timeout(20 * SECOND);
+    let request = redlock
+        .get_or_compute(cache, "k", 60 * SECOND)
+        .timeout(20 * SECOND);
     let request = request.on_lock_outage(OnOutage::Compute);
-    request.run(async || Ok::<_, std::io::Error>("value".to_owned())).await.unwrap()
+    request
+        .run(async || Ok::<_, std::io::Error>("value".to_owned()))
+        .await
+        .unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -125,10 +161,17 @@ async fn get_or_compute_reports_one_wait_with_many_attempts() {
     let cache = MemoryCache::on_tokio();
     nodes.occupy(0..3, RESOURCE, 5 * SECOND).await;
     let found = compute(&redlock, &cache).await;
-    assert!(matches!(found.source(), ValueSource::Computed(StoreResult::Yes)), "{found:?}");
+    assert!(
+        matches!(found.source(), ValueSource::Computed(StoreResult::Yes)),
+        "{found:?}"
+    );
     let events = log.read();
     let count = |start: &str| events.iter().filter(|line| line.starts_with(start)).count();
-    assert_eq!((count("waiting"), count("acquired"), count("gave up")), (1, 1, 0), "{events:?}");
+    assert_eq!(
+        (count("waiting"), count("acquired"), count("gave up")),
+        (1, 1, 0),
+        "{events:?}"
+    );
     assert!(count("attempted") > 1, "{events:?}");
 }
 
@@ -147,7 +190,10 @@ async fn a_waiting_caller_notices_an_outage() {
         nodes.memory(1).hang();
     };
     let (found, ()) = join(compute(&redlock, &cache), outage).await;
-    assert!(matches!(found.source(), ValueSource::Unlocked(_)), "{found:?}");
+    assert!(
+        matches!(found.source(), ValueSource::Unlocked(_)),
+        "{found:?}"
+    );
     assert!(start.elapsed() < 6 * SECOND, "{:?}", start.elapsed());
     assert_eq!((log.count("waiting"), log.count("gave up")), (1, 1));
 }

@@ -43,17 +43,30 @@ impl EventLog {
     }
 
     pub(crate) fn count(&self, start: &str) -> usize {
-        self.lines.lock().unwrap().iter().filter(|line| line.starts_with(start)).count()
+        self.lines
+            .lock()
+            .unwrap()
+            .iter()
+            .filter(|line| line.starts_with(start))
+            .count()
     }
 
     /// The `Debug` output of each event.
     pub(crate) fn shown(&self) -> Vec<String> {
-        self.shown.lock().unwrap().lines().map(str::to_owned).collect()
+        self.shown
+            .lock()
+            .unwrap()
+            .lines()
+            .map(str::to_owned)
+            .collect()
     }
 
     /// The numbers of held locks and of waiting calls.
     pub(crate) fn gauges(&self) -> (i64, i64) {
-        (self.held.load(Ordering::Relaxed), self.waiters.load(Ordering::Relaxed))
+        (
+            self.held.load(Ordering::Relaxed),
+            self.waiters.load(Ordering::Relaxed),
+        )
     }
 }
 
@@ -64,10 +77,18 @@ impl Observer for EventLog {
     }
 
     fn attempted(&self, event: &AttemptFinished<'_>) {
-        let AttemptFinished { number, failure, holder, remaining, .. } = event;
+        let AttemptFinished {
+            number,
+            failure,
+            holder,
+            remaining,
+            ..
+        } = event;
         let outcome = failure.map_or("granted", AcquireFailure::name);
         assert_eq!(holder.is_some(), remaining.is_some(), "{event:?}");
-        let until = remaining.map(|remaining| format!(" for {remaining:?}")).unwrap_or_default();
+        let until = remaining
+            .map(|remaining| format!(" for {remaining:?}"))
+            .unwrap_or_default();
         self.note(format!("attempted {number} {outcome}{until}"), event);
     }
 
@@ -87,13 +108,24 @@ impl Observer for EventLog {
 
     fn acquired(&self, event: &Acquired<'_>) {
         self.held.fetch_add(1, Ordering::Relaxed);
-        let Acquired { attempts, waited, validity, .. } = event;
-        self.note(format!("acquired by {attempts} in {waited:?} for {validity:?}"), event);
+        let Acquired {
+            attempts,
+            waited,
+            validity,
+            ..
+        } = event;
+        self.note(
+            format!("acquired by {attempts} in {waited:?} for {validity:?}"),
+            event,
+        );
     }
 
     fn gave_up(&self, event: &AcquireFailed<'_>) {
         let (reason, attempts, waited) = (event.reason.name(), event.attempts, event.waited);
-        self.note(format!("gave up {reason} after {attempts} in {waited:?}"), event);
+        self.note(
+            format!("gave up {reason} after {attempts} in {waited:?}"),
+            event,
+        );
     }
 
     fn adopted(&self, event: &Acquired<'_>) {
@@ -103,7 +135,10 @@ impl Observer for EventLog {
 
     fn extended(&self, event: &Extended<'_>) {
         let (by, margin, validity) = (event.by.name(), event.margin, event.validity);
-        self.note(format!("extended by {by} with {margin:?} left for {validity:?}"), event);
+        self.note(
+            format!("extended by {by} with {margin:?} left for {validity:?}"),
+            event,
+        );
     }
 
     fn not_extended(&self, event: &ExtendFailed<'_>) {
@@ -123,7 +158,13 @@ impl Observer for EventLog {
 
     fn released(&self, event: &Released<'_>) {
         self.held.fetch_sub(1, Ordering::Relaxed);
-        self.note(format!("released after {:?} with {:?} left", event.held, event.margin), event);
+        self.note(
+            format!(
+                "released after {:?} with {:?} left",
+                event.held, event.margin
+            ),
+            event,
+        );
     }
 
     fn handed_on(&self, event: &Released<'_>) {
@@ -136,6 +177,9 @@ impl Observer for EventLog {
     }
 
     fn node_failed(&self, event: &NodeFailed<'_>) {
-        self.note(format!("failed {} {:?}", event.error.label(), event.error.kind()), event);
+        self.note(
+            format!("failed {} {:?}", event.error.label(), event.error.kind()),
+            event,
+        );
     }
 }

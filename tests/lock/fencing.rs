@@ -16,7 +16,11 @@ use tokio::time::{Instant, sleep};
 use crate::support::{MS, Nodes, SECOND};
 
 fn fenced(nodes: &Nodes) -> Redlock {
-    let builder = nodes.builder().ttl(SECOND).node_timeout(50 * MS).renewal(Renewal::off());
+    let builder = nodes
+        .builder()
+        .ttl(SECOND)
+        .node_timeout(50 * MS)
+        .renewal(Renewal::off());
     builder.build().unwrap()
 }
 
@@ -30,7 +34,11 @@ async fn each_holder_gets_a_larger_fence_in_one_round() {
     let (here, there) = (fenced(&nodes), fenced(&nodes));
     let mut last = Fence::default();
     for round in 0..20_u32 {
-        let redlock = if round.is_multiple_of(2) { &here } else { &there };
+        let redlock = if round.is_multiple_of(2) {
+            &here
+        } else {
+            &there
+        };
         let guard = redlock.lock("r").fenced().await.unwrap();
         let fence = guard.fence();
         assert!(fence > last, "{fence} after {last}");
@@ -40,7 +48,9 @@ async fn each_holder_gets_a_larger_fence_in_one_round() {
         redlock.settled().await;
     }
     // The counters may differ at first, because each starts from its node's clock.
-    let raises: u64 = (0..3).map(|node| nodes.memory(node).calls().raise_fence).sum();
+    let raises: u64 = (0..3)
+        .map(|node| nodes.memory(node).calls().raise_fence)
+        .sum();
     assert!(raises <= 2, "{raises} raises");
     assert_eq!(nodes.memory(0).calls().acquire, 20);
 }
@@ -58,13 +68,17 @@ async fn different_counters_are_raised_in_a_second_round() {
         let token =
             redlocks::node::Token::from_bytes(format!("failed {attempt}").into_bytes()).unwrap();
         let node = nodes.memory(0);
-        node.acquire_fenced(&name, &token, ttl, Fence::default()).await.unwrap();
+        node.acquire_fenced(&name, &token, ttl, Fence::default())
+            .await
+            .unwrap();
         node.release(&name, &token).await.unwrap();
     }
     // A new client, which has not seen any fence yet.
     let other_client = fenced(&nodes);
     let guard = other_client.lock("r").fenced().await.unwrap();
-    let raised: u64 = (0..3).map(|node| nodes.memory(node).calls().raise_fence).sum();
+    let raised: u64 = (0..3)
+        .map(|node| nodes.memory(node).calls().raise_fence)
+        .sum();
     assert!(raised > 0, "no counter was raised");
     assert!(guard.fence() > fence);
     let on_nodes = (0..3).filter(|node| nodes.memory(*node).counter(&name) == Some(guard.fence()));
@@ -74,8 +88,16 @@ async fn different_counters_are_raised_in_a_second_round() {
         nodes.memory(node).reset_calls();
     }
     // The next lock needs no second round.
-    other_client.lock("r").fenced().await.unwrap().release().await;
-    let raised: u64 = (0..3).map(|node| nodes.memory(node).calls().raise_fence).sum();
+    other_client
+        .lock("r")
+        .fenced()
+        .await
+        .unwrap()
+        .release()
+        .await;
+    let raised: u64 = (0..3)
+        .map(|node| nodes.memory(node).calls().raise_fence)
+        .sum();
     assert_eq!(raised, 0);
     nodes.assert_clean(&redlock).await;
 }
@@ -85,7 +107,9 @@ async fn different_counters_are_raised_in_a_second_round() {
 async fn a_node_with_a_false_counter_has_no_vote_and_changes_no_other_counter() {
     let nodes = Nodes::new(3);
     // Its counter starts from its clock.
-    nodes.memory(0).step_clock_forward(220 * (365 * 24 * 3600 * SECOND));
+    nodes
+        .memory(0)
+        .step_clock_forward(220 * (365 * 24 * 3600 * SECOND));
     let redlock = fenced(&nodes);
     let mut last = Fence::default();
     for _ in 0..3 {
@@ -94,10 +118,22 @@ async fn a_node_with_a_false_counter_has_no_vote_and_changes_no_other_counter() 
         last = guard.fence();
         guard.release().await;
     }
-    let down = Fault::Fail { kind: FailureKind::Unreachable, delivery: Delivery::NotSent };
+    let down = Fault::Fail {
+        kind: FailureKind::Unreachable,
+        delivery: Delivery::NotSent,
+    };
     nodes.script(1, RequestKind::Acquire, down);
-    let error = redlock.lock("r").fenced().try_acquire().await.unwrap_err().to_string();
-    assert!(error.contains("days ahead of the clock of this machine"), "{error}");
+    let error = redlock
+        .lock("r")
+        .fenced()
+        .try_acquire()
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("days ahead of the clock of this machine"),
+        "{error}"
+    );
     nodes.assert_clean(&redlock).await;
 }
 
@@ -127,9 +163,10 @@ impl LockNode for LyingNode {
 /// The second case is the limit of majorities that `docs/security.md` describes: no honest node sees both holders.
 #[tokio::test(start_paused = true)]
 async fn a_lying_node_repeats_a_fence_only_if_two_majorities_share_no_honest_node() {
-    for (unreachable, expected) in
-        [([None, None], Ordering::Less), ([Some(0), Some(1)], Ordering::Equal)]
-    {
+    for (unreachable, expected) in [
+        ([None, None], Ordering::Less),
+        ([Some(0), Some(1)], Ordering::Equal),
+    ] {
         let nodes = Nodes::new(2);
         let current = fenced(&nodes).lock("other").fenced().await.unwrap().fence();
         let mut fences = Vec::new();
@@ -172,7 +209,15 @@ async fn plain_and_fenced_locks_exclude_each_other() {
     let nodes = Nodes::new(3);
     let (plain, fenced) = (nodes.redlock(), fenced(&nodes));
     let guard = plain.lock("r").await.unwrap();
-    assert!(fenced.lock("r").fenced().try_acquire().await.unwrap().is_none());
+    assert!(
+        fenced
+            .lock("r")
+            .fenced()
+            .try_acquire()
+            .await
+            .unwrap()
+            .is_none()
+    );
     guard.release().await;
     let guard = fenced.lock("r").fenced().await.unwrap();
     assert!(plain.lock("r").try_acquire().await.unwrap().is_none());
@@ -217,7 +262,9 @@ async fn a_lease_with_an_impossible_ttl_or_fence_is_not_adopted() {
             "{error}"
         );
     }
-    let extended = redlock.extend(&lease.clone().fenced(Fence::MAX), SECOND).await;
+    let extended = redlock
+        .extend(&lease.clone().fenced(Fence::MAX), SECOND)
+        .await;
     assert!(matches!(extended, Err(Error::Config(_))), "{extended:?}");
     redlock.adopt(&lease).await.unwrap().release().await;
     nodes.assert_clean(&redlock).await;
@@ -253,10 +300,23 @@ async fn a_fence_that_is_not_larger_is_an_error() {
         nodes.memory(node).forget_counter(&resource());
         nodes.memory(node).step_clock_back(40 * 24 * 3600 * SECOND);
     }
-    let error = redlock.lock("r").fenced().retry(Retry::none()).await.unwrap_err();
-    let Error::FenceRegression { fence, last_issued, .. } = &error else { panic!("{error}") };
+    let error = redlock
+        .lock("r")
+        .fenced()
+        .retry(Retry::none())
+        .await
+        .unwrap_err();
+    let Error::FenceRegression {
+        fence, last_issued, ..
+    } = &error
+    else {
+        panic!("{error}")
+    };
     assert!(*fence <= previous && *last_issued == previous, "{error}");
-    assert!(error.to_string().contains("nodes have lost their counters"), "{error}");
+    assert!(
+        error.to_string().contains("nodes have lost their counters"),
+        "{error}"
+    );
     redlock.settled().await;
     assert_eq!(nodes.count_keys(), 0);
 }
@@ -275,12 +335,22 @@ async fn the_second_round_ends_with_the_node_timeout() {
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
     // Only b and c time out. Node a has the highest counter, so it has already confirmed the fence.
     assert!(
-        error.to_string().ends_with("b timed out after 50 ms; c timed out after 50 ms"),
+        error
+            .to_string()
+            .ends_with("b timed out after 50 ms; c timed out after 50 ms"),
         "{error}"
     );
     assert!(start.elapsed() <= 55 * MS, "{:?}", start.elapsed());
     nodes.assert_clean(&redlock).await;
-    assert!(redlock.lock("r").fenced().try_acquire().await.unwrap().is_some());
+    assert!(
+        redlock
+            .lock("r")
+            .fenced()
+            .try_acquire()
+            .await
+            .unwrap()
+            .is_some()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -292,10 +362,18 @@ async fn an_error_names_the_nodes_that_could_not_raise_their_counter() {
         nodes.script(
             node,
             RequestKind::RaiseFence,
-            Fault::Fail { kind, delivery: Delivery::Refused },
+            Fault::Fail {
+                kind,
+                delivery: Delivery::Refused,
+            },
         );
     }
-    let error = fenced(&nodes).lock("r").fenced().try_acquire().await.unwrap_err();
+    let error = fenced(&nodes)
+        .lock("r")
+        .fenced()
+        .try_acquire()
+        .await
+        .unwrap_err();
     let message = "could not acquire \"r\": 3 of 3 nodes granted, 2 needed; \
                     b rejected the request; c rejected the request";
     assert_eq!(error.to_string(), message);
@@ -338,8 +416,9 @@ async fn dropping_a_fenced_acquire_at_any_poll_leaves_no_key() {
 #[tokio::test(start_paused = true)]
 async fn fences_grow_while_two_of_five_nodes_are_down() {
     let runtime: Arc<dyn Runtime> = Arc::new(TokioRuntime::new());
-    let nodes: Vec<_> =
-        (0..5).map(|name| MemoryNode::new(format!("n{name}"), Arc::clone(&runtime))).collect();
+    let nodes: Vec<_> = (0..5)
+        .map(|name| MemoryNode::new(format!("n{name}"), Arc::clone(&runtime)))
+        .collect();
     let redlock = Redlock::builder().nodes(nodes.clone()).build().unwrap();
     let mut last = Fence::default();
     // In each round, different nodes are down, so the majorities differ.

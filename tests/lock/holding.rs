@@ -51,9 +51,19 @@ async fn extending_an_expired_guard_sends_no_request() {
     let mut guard = redlock.lock("r").await.unwrap();
     sleep(VALIDITY).await;
     let lost = guard.extend(SECOND).await.unwrap_err();
-    assert!(matches!(lost, Error::Lost { reason: LossReason::Expired, report: None, .. }));
+    assert!(matches!(
+        lost,
+        Error::Lost {
+            reason: LossReason::Expired,
+            report: None,
+            ..
+        }
+    ));
     assert_eq!(nodes.memory(0).calls().extend, 0);
-    assert_eq!(lost.to_string(), r#"lost "r": it expired before it was extended"#);
+    assert_eq!(
+        lost.to_string(),
+        r#"lost "r": it expired before it was extended"#
+    );
     // The key briefly outlives the validity, and the clean-up removes it.
     redlock.settled().await;
     assert_eq!(nodes.count_keys(), 0);
@@ -70,7 +80,11 @@ async fn a_failed_extension_does_not_change_the_lock() {
     let error = guard.extend(SECOND).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
     assert_eq!(guard.remaining(), VALIDITY - 150 * MS);
-    assert_eq!(nodes.memory(1).calls().release, 0, "a held lock is not released");
+    assert_eq!(
+        nodes.memory(1).calls().release,
+        0,
+        "a held lock is not released"
+    );
     // The extension can be repeated.
     guard.extend(SECOND).await.unwrap();
     assert_eq!(guard.remaining(), VALIDITY);
@@ -90,7 +104,16 @@ async fn too_many_nodes_without_the_key_are_a_loss_in_any_order_of_replies() {
         }
         nodes.memory(down).crash();
         let lost = guard.extend(SECOND).await.unwrap_err();
-        assert!(matches!(lost, Error::Lost { reason: LossReason::QuorumLost, .. }), "{lost}");
+        assert!(
+            matches!(
+                lost,
+                Error::Lost {
+                    reason: LossReason::QuorumLost,
+                    ..
+                }
+            ),
+            "{lost}"
+        );
         assert!(!guard.is_valid());
         nodes.memory(down).restart();
         nodes.assert_clean(&redlock).await;
@@ -109,13 +132,25 @@ async fn a_late_reply_to_a_failed_extension_can_reveal_the_loss() {
     nodes.script(3, RequestKind::Extend, Fault::DelayReply(10 * MS));
     let error = guard.extend(SECOND).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
-    assert!(guard.is_valid(), "three of five nodes may still store the key");
+    assert!(
+        guard.is_valid(),
+        "three of five nodes may still store the key"
+    );
     sleep(11 * MS).await;
     assert!(!guard.is_valid());
     nodes.memory(0).restart();
     nodes.assert_clean(&redlock).await;
     let lost = guard.extend(SECOND).await.unwrap_err();
-    assert!(matches!(lost, Error::Lost { reason: LossReason::QuorumLost, .. }), "{lost}");
+    assert!(
+        matches!(
+            lost,
+            Error::Lost {
+                reason: LossReason::QuorumLost,
+                ..
+            }
+        ),
+        "{lost}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -131,7 +166,11 @@ async fn a_lease_extended_by_less_is_released_until_its_first_end() {
         } else {
             redlock.extend(&guard.into_lease(), SECOND).await.unwrap()
         };
-        assert_eq!(lease.validity(), until, "an extension never shortens a lock");
+        assert_eq!(
+            lease.validity(),
+            until,
+            "an extension never shortens a lock"
+        );
         nodes.0[2].rule(|operation, _| match operation {
             RequestKind::Release => Fault::LoseRequest,
             _ => Fault::None,
@@ -150,14 +189,25 @@ async fn a_shorter_extension_that_is_polled_late_does_not_change_the_lease() {
     for from_another_process in [false, true] {
         let nodes = Nodes::new(3);
         let redlock = nodes.redlock();
-        let lease = redlock.lock("r").ttl(60 * SECOND).await.unwrap().into_lease();
+        let lease = redlock
+            .lock("r")
+            .ttl(60 * SECOND)
+            .await
+            .unwrap()
+            .into_lease();
         let arrived = Lease::new(lease.resource().clone(), lease.token().clone(), lease.ttl());
         for node in 0..3 {
             nodes.script(node, RequestKind::Extend, Fault::DelayReply(10 * MS));
         }
         {
-            let mut extending =
-                pin!(redlock.extend(if from_another_process { &arrived } else { &lease }, SECOND));
+            let mut extending = pin!(redlock.extend(
+                if from_another_process {
+                    &arrived
+                } else {
+                    &lease
+                },
+                SECOND
+            ));
             assert!(poll!(&mut extending).is_pending());
             advance(2 * SECOND).await;
             if from_another_process {
@@ -201,8 +251,10 @@ async fn a_lost_lease_is_lost_in_other_processes_too() {
     for extended in [false, true] {
         let nodes = Nodes::new(3);
         let builder = || nodes.builder().ttl(SECOND).grace(5 * SECOND);
-        let (first, second) =
-            (builder().renewal(redlocks::Renewal::off()).build().unwrap(), builder().build());
+        let (first, second) = (
+            builder().renewal(redlocks::Renewal::off()).build().unwrap(),
+            builder().build(),
+        );
         let second = second.unwrap();
         let guard = first.lock("r").await.unwrap();
         guard.lost().await;
@@ -214,9 +266,21 @@ async fn a_lost_lease_is_lost_in_other_processes_too() {
         } else {
             second.adopt(&arrived).await.unwrap_err()
         };
-        assert!(matches!(error, Error::Lost { reason: LossReason::Expired, .. }), "{error}");
+        assert!(
+            matches!(
+                error,
+                Error::Lost {
+                    reason: LossReason::Expired,
+                    ..
+                }
+            ),
+            "{error}"
+        );
         assert_eq!(nodes.memory(0).calls().extend, 0);
-        assert!(second.release(&arrived).await.is_released(), "a lost lease can be released");
+        assert!(
+            second.release(&arrived).await.is_released(),
+            "a lost lease can be released"
+        );
         assert_eq!(nodes.count_keys(), 0);
     }
 }
@@ -234,7 +298,16 @@ async fn a_lease_of_a_lost_lock_contains_the_reason() {
     let lease = guard.into_lease();
     assert_eq!(lease.lost(), Some(LossReason::QuorumLost));
     let error = redlock.adopt(&lease).await.unwrap_err();
-    assert!(matches!(error, Error::Lost { reason: LossReason::QuorumLost, .. }), "{error}");
+    assert!(
+        matches!(
+            error,
+            Error::Lost {
+                reason: LossReason::QuorumLost,
+                ..
+            }
+        ),
+        "{error}"
+    );
     nodes.assert_clean(&redlock).await;
 }
 
@@ -263,7 +336,16 @@ async fn an_extension_granted_after_the_old_end_is_a_loss() {
         nodes.script(node, RequestKind::Extend, Fault::DelayReply(20 * MS));
     }
     let lost = guard.extend(SECOND).await.unwrap_err();
-    assert!(matches!(lost, Error::Lost { reason: LossReason::Expired, .. }), "{lost}");
+    assert!(
+        matches!(
+            lost,
+            Error::Lost {
+                reason: LossReason::Expired,
+                ..
+            }
+        ),
+        "{lost}"
+    );
     assert!(!guard.is_valid());
     nodes.assert_clean(&redlock).await;
     assert_eq!(guard.release().await.outcome(), ReleaseOutcome::Expired);
@@ -279,7 +361,16 @@ async fn a_loss_is_reported_before_all_nodes_have_answered() {
     }
     nodes.occupy([2], "r", SECOND).await;
     let lost = guard.extend(SECOND).await.unwrap_err();
-    assert!(matches!(lost, Error::Lost { reason: LossReason::QuorumLost, .. }), "{lost}");
+    assert!(
+        matches!(
+            lost,
+            Error::Lost {
+                reason: LossReason::QuorumLost,
+                ..
+            }
+        ),
+        "{lost}"
+    );
     assert!(!guard.is_valid());
     assert_eq!(
         lost.to_string(),
@@ -298,20 +389,33 @@ async fn a_release_reports_the_state_of_the_lock() {
     let guard = redlock.lock("r").await.unwrap();
     let release = guard.release().await;
     assert!(release.is_released());
-    assert!(release.to_string().starts_with(r#"released "r": 3 of 3 nodes released, 2 needed"#));
+    assert!(
+        release
+            .to_string()
+            .starts_with(r#"released "r": 3 of 3 nodes released, 2 needed"#)
+    );
 
     let guard = redlock.lock("r").await.unwrap();
     sleep(2 * SECOND).await;
     let release = guard.release().await;
     assert_eq!(release.outcome(), ReleaseOutcome::Expired);
-    assert!(release.to_string().starts_with(r#""r" had expired: 0 of 3 nodes"#), "{release}");
+    assert!(
+        release
+            .to_string()
+            .starts_with(r#""r" had expired: 0 of 3 nodes"#),
+        "{release}"
+    );
 
     let guard = redlock.lock("r").await.unwrap();
     sleep(2 * SECOND).await;
     nodes.occupy([0, 1, 2], "r", SECOND).await;
     let release = guard.release().await;
     assert_eq!(release.outcome(), ReleaseOutcome::TakenByAnother);
-    assert_eq!(nodes.count_keys(), 3, "the keys of the other client are not touched");
+    assert_eq!(
+        nodes.count_keys(),
+        3,
+        "the keys of the other client are not touched"
+    );
     nodes.vacate([0, 1, 2], "r").await;
 
     let guard = redlock.lock("r").await.unwrap();
@@ -319,7 +423,10 @@ async fn a_release_reports_the_state_of_the_lock() {
     nodes.memory(1).hang();
     let release = guard.release().await;
     assert_eq!(release.outcome(), ReleaseOutcome::Unknown);
-    assert!(release.to_string().contains("a timed out after 50 ms"), "{release}");
+    assert!(
+        release.to_string().contains("a timed out after 50 ms"),
+        "{release}"
+    );
     nodes.memory(0).resume();
     nodes.memory(1).resume();
     nodes.assert_clean(&redlock).await;
@@ -349,8 +456,20 @@ async fn another_process_can_extend_adopt_and_release_a_lease() {
     assert_eq!(nodes.count_keys(), 0);
 
     let lost = second.adopt(&arrived).await.unwrap_err();
-    assert!(matches!(lost, Error::Lost { reason: LossReason::QuorumLost, .. }), "{lost}");
-    assert_eq!(first.release(&lease).await.outcome(), ReleaseOutcome::Expired);
+    assert!(
+        matches!(
+            lost,
+            Error::Lost {
+                reason: LossReason::QuorumLost,
+                ..
+            }
+        ),
+        "{lost}"
+    );
+    assert_eq!(
+        first.release(&lease).await.outcome(),
+        ReleaseOutcome::Expired
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -360,7 +479,16 @@ async fn an_expired_lease_is_not_extended() {
     let lease = redlock.lock("r").await.unwrap().into_lease();
     sleep(VALIDITY).await;
     let lost = redlock.extend(&lease, SECOND).await.unwrap_err();
-    assert!(matches!(lost, Error::Lost { reason: LossReason::Expired, .. }), "{lost}");
+    assert!(
+        matches!(
+            lost,
+            Error::Lost {
+                reason: LossReason::Expired,
+                ..
+            }
+        ),
+        "{lost}"
+    );
     assert_eq!(nodes.memory(0).calls().extend, 0);
 }
 
@@ -417,7 +545,10 @@ async fn a_node_that_did_not_receive_the_extension_is_released_too() {
     let guard = redlock.adopt(&lease).await.unwrap();
     assert!(guard.release().await.is_released());
     nodes.assert_clean(&redlock).await;
-    assert!(memory.keys().is_empty(), "the lock was released before the extension had returned");
+    assert!(
+        memory.keys().is_empty(),
+        "the lock was released before the extension had returned"
+    );
 
     let lease = redlock.lock("r").await.unwrap().into_lease();
     nodes.memory(0).evict(lease.resource());
@@ -425,16 +556,31 @@ async fn a_node_that_did_not_receive_the_extension_is_released_too() {
     nodes.script(1, RequestKind::Extend, Fault::DelayReply(20 * MS));
     nodes.memory(1).evict(lease.resource());
     let lost = redlock.adopt(&lease).await.unwrap_err();
-    assert!(matches!(lost, Error::Lost { reason: LossReason::QuorumLost, .. }), "{lost}");
+    assert!(
+        matches!(
+            lost,
+            Error::Lost {
+                reason: LossReason::QuorumLost,
+                ..
+            }
+        ),
+        "{lost}"
+    );
     nodes.assert_clean(&redlock).await;
-    assert!(memory.keys().is_empty(), "the lock was lost after the extension had returned");
+    assert!(
+        memory.keys().is_empty(),
+        "the lock was lost after the extension had returned"
+    );
 
     let lease = redlock.lock("r").await.unwrap().into_lease();
     nodes.memory(0).evict(lease.resource());
     nodes.memory(1).evict(lease.resource());
     redlock.adopt(&lease).await.unwrap_err();
     nodes.assert_clean(&redlock).await;
-    assert!(memory.keys().is_empty(), "the lock was lost before the extension had returned");
+    assert!(
+        memory.keys().is_empty(),
+        "the lock was lost before the extension had returned"
+    );
 }
 
 #[tokio::test(start_paused = true)]

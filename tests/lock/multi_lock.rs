@@ -35,14 +35,27 @@ async fn resources_are_locked_together_with_one_call_per_node() {
     assert_eq!(nodes.memory(0).calls().acquire, 3);
     let error = redlock.lock_all(["c", "b"]).timeout(MS).await.unwrap_err();
     let message = error.to_string();
-    assert!(message.starts_with(r#"could not acquire {"b", "c"} within 1ms: "#), "{message}");
+    assert!(
+        message.starts_with(r#"could not acquire {"b", "c"} within 1ms: "#),
+        "{message}"
+    );
     assert_eq!(nodes.tokens("c"), [None, None, None]);
     redlock.settled().await;
 
     let released = guard.release().await;
     assert!(released.is_released(), "{released}");
-    assert!(released.to_string().starts_with(r#"released {"a", "b"}: "#), "{released}");
-    redlock.lock_all(["c", "b"]).try_acquire().await.unwrap().unwrap().release().await;
+    assert!(
+        released.to_string().starts_with(r#"released {"a", "b"}: "#),
+        "{released}"
+    );
+    redlock
+        .lock_all(["c", "b"])
+        .try_acquire()
+        .await
+        .unwrap()
+        .unwrap()
+        .release()
+        .await;
     nodes.assert_clean(&redlock).await;
 }
 
@@ -50,8 +63,18 @@ async fn resources_are_locked_together_with_one_call_per_node() {
 async fn names_are_not_concatenated() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
-    let first = redlock.lock_all(["a", "bc"]).try_acquire().await.unwrap().unwrap();
-    let second = redlock.lock_all(["ab", "c"]).try_acquire().await.unwrap().unwrap();
+    let first = redlock
+        .lock_all(["a", "bc"])
+        .try_acquire()
+        .await
+        .unwrap()
+        .unwrap();
+    let second = redlock
+        .lock_all(["ab", "c"])
+        .try_acquire()
+        .await
+        .unwrap()
+        .unwrap();
     assert!(first.is_valid() && second.is_valid());
     assert_eq!(nodes.count_keys(), 12);
 }
@@ -68,7 +91,14 @@ async fn waiting_for_one_resource_leaves_the_others_free() {
     assert!(waiting.as_mut().now_or_never().is_none());
     sleep(10 * MS).await;
     assert!(waiting.as_mut().now_or_never().is_none());
-    redlock.lock("a").try_acquire().await.unwrap().unwrap().release().await;
+    redlock
+        .lock("a")
+        .try_acquire()
+        .await
+        .unwrap()
+        .unwrap()
+        .release()
+        .await;
     let guard = waiting.await.unwrap();
     assert_eq!(names(&guard), ["a", "b", "c"]);
     guard.release().await;
@@ -118,7 +148,11 @@ async fn a_release_notifies_waiters_of_single_resources() {
     sleep(SECOND).await;
     guard.release().await;
     let guards = futures::future::join_all(waiting).await;
-    assert!(start.elapsed() < SECOND + 100 * MS, "only after {:?}", start.elapsed());
+    assert!(
+        start.elapsed() < SECOND + 100 * MS,
+        "only after {:?}",
+        start.elapsed()
+    );
     drop(guards);
     nodes.assert_clean(&second).await;
 }
@@ -134,8 +168,20 @@ async fn losing_one_resource_loses_the_lock() {
             nodes.memory(node).evict(&resource(evicted));
         }
         let lost = guard.extend(SECOND).await.unwrap_err();
-        assert!(matches!(lost, Error::Lost { reason: LossReason::QuorumLost, .. }), "{lost}");
-        assert!(lost.to_string().starts_with(r#"lost {"a", "b", "c"}: "#), "{lost}");
+        assert!(
+            matches!(
+                lost,
+                Error::Lost {
+                    reason: LossReason::QuorumLost,
+                    ..
+                }
+            ),
+            "{lost}"
+        );
+        assert!(
+            lost.to_string().starts_with(r#"lost {"a", "b", "c"}: "#),
+            "{lost}"
+        );
         assert!(!guard.is_valid());
         // The nodes that refused still store the other resources, which are released too.
         nodes.assert_clean(&redlock).await;
@@ -146,7 +192,9 @@ async fn losing_one_resource_loses_the_lock() {
 async fn two_resources_lost_on_different_nodes_lose_the_lock() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
-    let lock = redlock.lock_all(["a", "b"]).renewal(Renewal::every(200 * MS));
+    let lock = redlock
+        .lock_all(["a", "b"])
+        .renewal(Renewal::every(200 * MS));
     let guard = lock.clone().await.unwrap();
     nodes.memory(0).evict(&resource("a"));
     nodes.memory(1).evict(&resource("b"));
@@ -158,7 +206,9 @@ async fn two_resources_lost_on_different_nodes_lose_the_lock() {
 async fn renewal_restores_a_resource_that_one_node_has_lost() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
-    let lock = redlock.lock_all(["a", "b"]).renewal(Renewal::every(200 * MS));
+    let lock = redlock
+        .lock_all(["a", "b"])
+        .renewal(Renewal::every(200 * MS));
     let guard = lock.clone().await.unwrap();
     sleep(3 * SECOND).await;
     assert!(guard.is_valid());
@@ -201,7 +251,11 @@ async fn a_release_reports_a_resource_taken_by_another_client() {
     }
     nodes.occupy(0..2, "b", 60 * SECOND).await;
     let released = guard.release().await;
-    assert_eq!(released.outcome(), ReleaseOutcome::TakenByAnother, "{released}");
+    assert_eq!(
+        released.outcome(),
+        ReleaseOutcome::TakenByAnother,
+        "{released}"
+    );
     nodes.assert_clean(&redlock).await;
 }
 
@@ -223,7 +277,16 @@ async fn a_lease_of_several_resources_can_be_adopted() {
         nodes.memory(node).evict(&resource("b"));
     }
     let lost = other.adopt(&lease).await.unwrap_err();
-    assert!(matches!(lost, Error::Lost { reason: LossReason::QuorumLost, .. }), "{lost}");
+    assert!(
+        matches!(
+            lost,
+            Error::Lost {
+                reason: LossReason::QuorumLost,
+                ..
+            }
+        ),
+        "{lost}"
+    );
     nodes.assert_clean(&other).await;
 }
 
@@ -239,7 +302,11 @@ async fn waiting_for_two_resources_does_not_block_locks_of_one() {
     sleep(50 * MS).await;
     let start = Instant::now();
     let first = redlock.lock("a").timeout(30 * SECOND).await.unwrap();
-    assert!(start.elapsed() < 100 * MS, "waited for {:?}", start.elapsed());
+    assert!(
+        start.elapsed() < 100 * MS,
+        "waited for {:?}",
+        start.elapsed()
+    );
     first.release().await;
     second.release().await;
     both.await.unwrap().release().await;
@@ -277,7 +344,12 @@ async fn invalid_resources_are_rejected_before_any_request() {
             lock.clone().timeout(SECOND).await.unwrap_err(),
             lock.reentrant().lock().await.unwrap_err(),
         ];
-        let [Error::Config(error), Error::Config(second), Error::Config(third)] = errors else {
+        let [
+            Error::Config(error),
+            Error::Config(second),
+            Error::Config(third),
+        ] = errors
+        else {
             panic!("{errors:?}");
         };
         assert!(error == second && error == third);
@@ -286,18 +358,46 @@ async fn invalid_resources_are_rejected_before_any_request() {
     let none: [&str; 0] = [];
     let message = error(redlock.lock_all(none)).await;
     assert_eq!(message, "no resource was given, a lock needs at least one");
-    assert_eq!(error(redlock.lock_all(["a", ""])).await, "the resource has an empty name");
-    let fenced = redlock.lock_all(["a", "b"]).fenced().await.unwrap_err().to_string();
-    assert!(fenced.starts_with("a lock on 2 resources cannot have a fencing token"), "{fenced}");
+    assert_eq!(
+        error(redlock.lock_all(["a", ""])).await,
+        "the resource has an empty name"
+    );
+    let fenced = redlock
+        .lock_all(["a", "b"])
+        .fenced()
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        fenced.starts_with("a lock on 2 resources cannot have a fencing token"),
+        "{fenced}"
+    );
     let acquires = nodes.memory(1).calls().acquire;
 
     let lease = redlock.lock_all(["a", "b"]).await.unwrap().into_lease();
     nodes.memory(1).disable(Capability::MultiLock);
     let unsupported = error(redlock.lock_all(["a", "b"])).await;
-    assert!(unsupported.starts_with("b cannot lock several resources together"), "{unsupported}");
-    assert_eq!(redlock.adopt(&lease).await.unwrap_err().to_string(), unsupported);
-    assert_eq!(redlock.extend(&lease, SECOND).await.unwrap_err().to_string(), unsupported);
-    assert_eq!(nodes.memory(1).calls().acquire, acquires + 1, "only the lease was acquired");
+    assert!(
+        unsupported.starts_with("b cannot lock several resources together"),
+        "{unsupported}"
+    );
+    assert_eq!(
+        redlock.adopt(&lease).await.unwrap_err().to_string(),
+        unsupported
+    );
+    assert_eq!(
+        redlock
+            .extend(&lease, SECOND)
+            .await
+            .unwrap_err()
+            .to_string(),
+        unsupported
+    );
+    assert_eq!(
+        nodes.memory(1).calls().acquire,
+        acquires + 1,
+        "only the lease was acquired"
+    );
     assert_eq!(nodes.memory(1).calls().extend, 0);
 }
 
@@ -307,7 +407,11 @@ async fn a_late_grant_is_released_completely() {
     let redlock = nodes.redlock();
     nodes.script(0, RequestKind::Acquire, Fault::DelayRequest(80 * MS));
     nodes.script(1, RequestKind::Acquire, Fault::LoseReply);
-    let error = redlock.lock_all(["a", "b"]).try_acquire().await.unwrap_err();
+    let error = redlock
+        .lock_all(["a", "b"])
+        .try_acquire()
+        .await
+        .unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
     nodes.assert_clean(&redlock).await;
     assert_eq!(nodes.count_keys(), 0);
@@ -317,11 +421,16 @@ async fn a_late_grant_is_released_completely() {
 async fn the_error_names_the_node_without_support() {
     let plain = MemoryNode::named("plain");
     plain.disable(Capability::MultiLock);
-    let redlock =
-        Redlock::builder().nodes([MemoryNode::named("a"), plain]).ttl(SECOND).build().unwrap();
+    let redlock = Redlock::builder()
+        .nodes([MemoryNode::named("a"), plain])
+        .ttl(SECOND)
+        .build()
+        .unwrap();
     let error = redlock.lock_all(["x", "y"]).await.unwrap_err();
     assert!(
-        error.to_string().starts_with("plain cannot lock several resources together"),
+        error
+            .to_string()
+            .starts_with("plain cannot lock several resources together"),
         "{error}"
     );
 }

@@ -33,7 +33,10 @@ async fn a_release_wakes_a_waiter_of_another_client() {
     guard.release().await;
     let next = waiting.await.unwrap().unwrap();
     assert!(start.elapsed() < 310 * MS, "{:?}", start.elapsed());
-    assert!(nodes.memory(0).subscriptions(&resource("r")) == 0, "the subscription has not ended");
+    assert!(
+        nodes.memory(0).subscriptions(&resource("r")) == 0,
+        "the subscription has not ended"
+    );
     next.release().await;
     nodes.assert_clean(&here).await;
 }
@@ -60,7 +63,10 @@ async fn a_dropped_guard_and_a_lost_lock_wake_waiters() {
     nodes.memory(0).evict(&resource("r"));
     nodes.memory(1).evict(&resource("r"));
     let mut guard = guard;
-    assert!(matches!(guard.extend(SECOND).await, Err(Error::Lost { .. })));
+    assert!(matches!(
+        guard.extend(SECOND).await,
+        Err(Error::Lost { .. })
+    ));
     let start = Instant::now();
     drop(waiting.await.unwrap().unwrap());
     assert!(start.elapsed() < 10 * MS, "{:?}", start.elapsed());
@@ -125,7 +131,11 @@ async fn a_waiter_tries_again_after_it_has_resubscribed() {
     let (here, there) = (nodes.redlock(), nodes.redlock());
     let guard = here.lock("r").ttl(30 * SECOND).await.unwrap();
     let waiting = tokio::spawn(async move {
-        there.lock("r").retry(Retry::fixed(20 * SECOND)).timeout(60 * SECOND).await
+        there
+            .lock("r")
+            .retry(Retry::fixed(20 * SECOND))
+            .timeout(60 * SECOND)
+            .await
     });
     sleep(10 * MS).await;
     for node in 0..3 {
@@ -145,22 +155,44 @@ async fn without_notifications_the_retry_policy_applies_and_there_is_one_warning
     nodes.memory(1).forbid_notifications();
     let log = Arc::new(WarningLog::default());
     let observer: Arc<dyn Observer> = Arc::<WarningLog>::clone(&log);
-    let builder = nodes.builder().ttl(SECOND).node_timeout(50 * MS).renewal(Renewal::off());
+    let builder = nodes
+        .builder()
+        .ttl(SECOND)
+        .node_timeout(50 * MS)
+        .renewal(Renewal::off());
     let redlock = builder.observer(observer).build().unwrap();
     nodes.occupy([0, 1, 2], "r", 600 * MS).await;
     nodes.occupy([0, 1, 2], "s", 60 * SECOND).await;
     nodes.memory(0).reset_calls();
     let retry = Retry::fixed(100 * MS).jitter(0.0).unwrap();
     let start = Instant::now();
-    redlock.lock("r").retry(retry).timeout(5 * SECOND).await.unwrap().release().await;
+    redlock
+        .lock("r")
+        .retry(retry)
+        .timeout(5 * SECOND)
+        .await
+        .unwrap()
+        .release()
+        .await;
     let took = start.elapsed();
     assert!(took >= 600 * MS && took <= 605 * MS, "{took:?}");
     let attempts = nodes.memory(0).calls().acquire;
-    assert!((7..=9).contains(&attempts), "{attempts} attempts in 600 ms, with pauses of 100 ms");
-    redlock.lock("s").retry(retry).timeout(SECOND).await.unwrap_err();
+    assert!(
+        (7..=9).contains(&attempts),
+        "{attempts} attempts in 600 ms, with pauses of 100 ms"
+    );
+    redlock
+        .lock("s")
+        .retry(retry)
+        .timeout(SECOND)
+        .await
+        .unwrap_err();
     let warnings = log.take();
     assert_eq!(warnings.len(), 2, "{warnings:?}");
-    assert_eq!(warnings[0], "a does not report releases, so waiting takes longer");
+    assert_eq!(
+        warnings[0],
+        "a does not report releases, so waiting takes longer"
+    );
     assert!(
         warnings[1].starts_with("b does not report releases, so waiting takes longer: "),
         "{warnings:?}"
@@ -191,7 +223,9 @@ async fn names_with_pattern_characters_wake_only_their_own_waiters() {
     for name in names {
         guards.push(here.lock(name).await.unwrap());
         let there = there.clone();
-        waiting.push(tokio::spawn(async move { there.lock(name).timeout(SECOND).await }));
+        waiting.push(tokio::spawn(async move {
+            there.lock(name).timeout(SECOND).await
+        }));
     }
     sleep(50 * MS).await;
     nodes.memory(0).reset_calls();
@@ -199,15 +233,21 @@ async fn names_with_pattern_characters_wake_only_their_own_waiters() {
     let next = waiting.swap_remove(0).await.unwrap().unwrap();
     assert_eq!(next.resource().as_str(), "a*");
     sleep(50 * MS).await;
-    assert_eq!(nodes.memory(0).calls().acquire, 1, "the other waiters must not wake up");
+    assert_eq!(
+        nodes.memory(0).calls().acquire,
+        1,
+        "the other waiters must not wake up"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn nodes_whose_subscriptions_fail_do_not_delay_waiters() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
-    let failed =
-        Fault::Fail { kind: FailureKind::Other, delivery: redlocks::node::Delivery::Unknown };
+    let failed = Fault::Fail {
+        kind: FailureKind::Other,
+        delivery: redlocks::node::Delivery::Unknown,
+    };
     for _ in 0..20 {
         nodes.script(0, RequestKind::Subscribe, failed);
         nodes.script(1, RequestKind::Subscribe, Fault::Hang);
@@ -215,7 +255,12 @@ async fn nodes_whose_subscriptions_fail_do_not_delay_waiters() {
     nodes.occupy([0, 1, 2], "r", 400 * MS).await;
     let start = TokioRuntime::new().now();
     let retry = Retry::fixed(10 * SECOND);
-    let guard = redlock.lock("r").retry(retry).timeout(SECOND).await.unwrap();
+    let guard = redlock
+        .lock("r")
+        .retry(retry)
+        .timeout(SECOND)
+        .await
+        .unwrap();
     let took = TokioRuntime::new().now().since(start);
     assert!(took <= 405 * MS, "{took:?}");
     drop(guard);

@@ -30,7 +30,14 @@ fn builder(nodes: &Nodes) -> RedlockBuilder {
 fn observed(nodes: &Nodes, renewal: Renewal) -> (Redlock, Arc<EventLog>) {
     let log = Arc::<EventLog>::default();
     let observer: Arc<dyn Observer> = Arc::<EventLog>::clone(&log);
-    (builder(nodes).renewal(renewal).observer(observer).build().unwrap(), log)
+    (
+        builder(nodes)
+            .renewal(renewal)
+            .observer(observer)
+            .build()
+            .unwrap(),
+        log,
+    )
 }
 
 fn r() -> Resource {
@@ -42,21 +49,38 @@ async fn acquire_release_and_drop() {
     let nodes = Nodes::new(3);
     let (redlock, log) = observed(&nodes, Renewal::off());
     let guard = redlock.lock("r").await.unwrap();
-    assert_eq!(log.read(), ["attempted 1 granted", "acquired by 1 in 0ns for 988ms"]);
+    assert_eq!(
+        log.read(),
+        ["attempted 1 granted", "acquired by 1 in 0ns for 988ms"]
+    );
     assert_eq!(log.gauges(), (1, 0));
     sleep(100 * MS).await;
     guard.release().await;
-    assert_eq!(log.read_all(), ["released after 100ms with 888ms left", "freed Released"]);
+    assert_eq!(
+        log.read_all(),
+        ["released after 100ms with 888ms left", "freed Released"]
+    );
     assert_eq!(log.gauges(), (0, 0));
 
     drop(redlock.lock("r").try_acquire().await.unwrap().unwrap());
     let events = log.read();
     let dropped = "released after 0ns with 988ms left";
-    assert_eq!(events, ["attempted 1 granted", "acquired by 1 in 0ns for 988ms", dropped]);
+    assert_eq!(
+        events,
+        [
+            "attempted 1 granted",
+            "acquired by 1 in 0ns for 988ms",
+            dropped
+        ]
+    );
     redlock.settled().await;
     assert_eq!(log.read_all(), ["freed Released"]);
     sleep(5 * SECOND).await;
-    assert_eq!(log.read_all(), [""; 0], "the end of the lock is reported once");
+    assert_eq!(
+        log.read_all(),
+        [""; 0],
+        "the end of the lock is reported once"
+    );
     assert_eq!(log.gauges(), (0, 0));
 }
 
@@ -67,7 +91,10 @@ async fn waiting_for_another_client() {
     nodes.occupy(0..3, "r", 300 * MS).await;
     assert!(redlock.lock("r").try_acquire().await.unwrap().is_none());
     let first_attempt = "attempted 1 contended for 300ms";
-    assert_eq!(log.read(), [first_attempt, "gave up contended after 1 in 0ns"]);
+    assert_eq!(
+        log.read(),
+        [first_attempt, "gave up contended after 1 in 0ns"]
+    );
 
     let guard = redlock.lock("r").timeout(SECOND).await.unwrap();
     let events = log.read();
@@ -77,8 +104,13 @@ async fn waiting_for_another_client() {
         [first_attempt, "waiting", second_attempt],
         "there must be an attempt after subscribing"
     );
-    let tail: Vec<_> = events[events.len() - 3..].iter().map(String::as_str).collect();
-    let [attempted, waited, acquired] = tail[..] else { panic!("{events:?}") };
+    let tail: Vec<_> = events[events.len() - 3..]
+        .iter()
+        .map(String::as_str)
+        .collect();
+    let [attempted, waited, acquired] = tail[..] else {
+        panic!("{events:?}")
+    };
     assert!(attempted.ends_with("granted"), "{events:?}");
     assert!(waited.starts_with("waited 30"), "{events:?}");
     assert!(acquired.contains(" in 30"), "{events:?}");
@@ -104,7 +136,10 @@ async fn waiting_in_the_queue_of_this_process() {
     let events = log.read();
     let released = "released after 100ms with 888ms left";
     let acquired = "acquired by 1 in 100ms for 988ms";
-    assert_eq!(events, [released, "attempted 1 granted", "waited 100ms", acquired]);
+    assert_eq!(
+        events,
+        [released, "attempted 1 granted", "waited 100ms", acquired]
+    );
     drop(guard);
 
     let guard = redlock.lock("r").await.unwrap();
@@ -114,7 +149,10 @@ async fn waiting_in_the_queue_of_this_process() {
     let events = log.read();
     assert_eq!(events[0], "waiting");
     assert!(events[1].starts_with("waited "), "{events:?}");
-    assert!(events[2].starts_with("gave up contended after 0 in "), "{events:?}");
+    assert!(
+        events[2].starts_with("gave up contended after 0 in "),
+        "{events:?}"
+    );
     drop(guard);
     assert_eq!(log.gauges(), (0, 0));
 }
@@ -126,8 +164,15 @@ async fn cancelled_calls() {
     // Cancel the call during an attempt.
     (0..3).for_each(|node| nodes.memory(node).hang());
     let lock = redlock.lock("r");
-    assert!(tokio::time::timeout(10 * MS, lock.clone().into_future()).await.is_err());
-    assert_eq!(log.read(), ["attempted 1 cancelled", "gave up cancelled after 1 in 10ms"]);
+    assert!(
+        tokio::time::timeout(10 * MS, lock.clone().into_future())
+            .await
+            .is_err()
+    );
+    assert_eq!(
+        log.read(),
+        ["attempted 1 cancelled", "gave up cancelled after 1 in 10ms"]
+    );
     (0..3).for_each(|node| nodes.memory(node).resume());
     redlock.settled().await;
     // Cancel calls while they wait for another client, and while they are queued in this process.
@@ -142,7 +187,10 @@ async fn cancelled_calls() {
                 .is_err()
         );
         let events = log.read();
-        let end: Vec<_> = events[events.len() - 2..].iter().map(String::as_str).collect();
+        let end: Vec<_> = events[events.len() - 2..]
+            .iter()
+            .map(String::as_str)
+            .collect();
         assert_eq!(end[0], "waited 10ms", "{events:?}");
         assert!(end[1].starts_with("gave up cancelled"), "{events:?}");
         assert_eq!(log.gauges(), (1, 0));
@@ -163,7 +211,10 @@ async fn a_failed_node_is_reported_once_per_call() {
     redlock.settled().await;
     let events = log.read();
     let failed = ["failed b Unreachable", "failed c Unreachable"];
-    let end = ["attempted 1 unavailable", "gave up unavailable after 1 in 0ns"];
+    let end = [
+        "attempted 1 unavailable",
+        "gave up unavailable after 1 in 0ns",
+    ];
     assert_eq!(events, [failed, end].concat());
 }
 
@@ -199,7 +250,10 @@ async fn extensions_by_renewal_and_by_the_holder() {
     sleep(400 * MS).await;
     let events = log.read();
     assert_eq!(events.len(), 1, "{events:?}");
-    assert!(events[0].starts_with("extended by renewal with 6"), "{events:?}");
+    assert!(
+        events[0].starts_with("extended by renewal with 6"),
+        "{events:?}"
+    );
     nodes.memory(1).evict(&r());
     sleep(400 * MS).await;
     let events = log.read();
@@ -231,7 +285,11 @@ async fn a_loss_is_reported_once() {
     assert_eq!(log.count("lost QuorumLost"), 1);
     guard.check().unwrap_err();
     guard.release().await;
-    let lost: Vec<_> = log.read().into_iter().filter(|line| line.contains("lost")).collect();
+    let lost: Vec<_> = log
+        .read()
+        .into_iter()
+        .filter(|line| line.contains("lost"))
+        .collect();
     assert_eq!(lost.len(), 1, "{lost:?}");
     assert_eq!((log.count("released"), log.gauges()), (0, (0, 0)));
 
@@ -255,7 +313,10 @@ async fn the_loss_of_a_forgotten_guard_is_reported() {
     assert_eq!(log.gauges(), (1, 0));
     sleep(LEAD + MS).await;
     assert_eq!(log.gauges(), (0, 0), "the lock has expired");
-    let renewed = redlock.lock("s").renewal(Renewal::default()).max_hold(3 * SECOND);
+    let renewed = redlock
+        .lock("s")
+        .renewal(Renewal::default())
+        .max_hold(3 * SECOND);
     mem::forget(renewed.clone().await.unwrap());
     log.read();
     sleep(2 * SECOND).await;
@@ -312,9 +373,14 @@ async fn events_do_not_show_tokens() {
     let fingerprint = format!("{:?}", guard.token().fingerprint());
     guard.release().await;
     let shown = log.shown().join("\n");
-    for kind in
-        ["AttemptFinished", "Acquired", "Contended", "Extended", "Released", "ReleaseFinished"]
-    {
+    for kind in [
+        "AttemptFinished",
+        "Acquired",
+        "Contended",
+        "Extended",
+        "Released",
+        "ReleaseFinished",
+    ] {
         assert!(shown.contains(kind), "{kind}: {shown}");
     }
     assert!(shown.contains(&fingerprint), "{shown}");
@@ -351,7 +417,13 @@ async fn cause_all_events(nodes: &Nodes, redlock: &Redlock) {
     assert!(redlock.lock("r").try_acquire().await.unwrap().is_none());
     redlock.lock("r").timeout(20 * MS).await.unwrap_err();
     nodes.occupy(0..3, "t", 100 * MS).await;
-    redlock.lock("t").timeout(SECOND).await.unwrap().release().await;
+    redlock
+        .lock("t")
+        .timeout(SECOND)
+        .await
+        .unwrap()
+        .release()
+        .await;
     nodes.memory(1).evict(&r());
     sleep(400 * MS).await;
     let guard = redlock.adopt(&guard.into_lease()).await.unwrap();
@@ -375,10 +447,14 @@ async fn cause_all_events(nodes: &Nodes, redlock: &Redlock) {
 #[tokio::test(start_paused = true)]
 async fn a_panicking_observer_affects_neither_locks_nor_other_observers() {
     let nodes = Nodes::new(3);
-    let (panicking, log) = (Arc::<PanickingObserver>::default(), Arc::<EventLog>::default());
+    let (panicking, log) = (
+        Arc::<PanickingObserver>::default(),
+        Arc::<EventLog>::default(),
+    );
     let second: Arc<dyn Observer> = Arc::<EventLog>::clone(&log);
-    let observed =
-        builder(&nodes).observer(Arc::<PanickingObserver>::clone(&panicking)).observer(second);
+    let observed = builder(&nodes)
+        .observer(Arc::<PanickingObserver>::clone(&panicking))
+        .observer(second);
     let redlock = observed.build().unwrap();
     cause_all_events(&nodes, &redlock).await;
     let (events, received_by_second) = (panicking.0.read_all(), log.read_all());
@@ -400,14 +476,20 @@ async fn a_panicking_observer_affects_neither_locks_nor_other_observers() {
         "freed",
         "failed",
     ] {
-        assert!(events.iter().any(|line| line.starts_with(kind)), "{kind}: {events:?}");
+        assert!(
+            events.iter().any(|line| line.starts_with(kind)),
+            "{kind}: {events:?}"
+        );
     }
     assert_eq!(log.gauges(), (0, 0));
     nodes.assert_clean(&redlock).await;
 
     // An observer causes no additional requests.
-    let releases =
-        |nodes: &Nodes| (0..3).map(|node| nodes.memory(node).calls().release).sum::<u64>();
+    let releases = |nodes: &Nodes| {
+        (0..3)
+            .map(|node| nodes.memory(node).calls().release)
+            .sum::<u64>()
+    };
     let unobserved = Nodes::new(3);
     cause_all_events(&unobserved, &builder(&unobserved).build().unwrap()).await;
     assert_eq!(releases(&nodes), releases(&unobserved));
@@ -419,7 +501,9 @@ async fn gauges_return_to_zero() {
     let nodes = Nodes::new(3);
     let (redlock, log) = observed(&nodes, Renewal::default());
     let tasks = (0..40_u32).map(|number| {
-        let lock = redlock.lock(format!("r{}", number % 3)).retry(Retry::fixed(20 * MS));
+        let lock = redlock
+            .lock(format!("r{}", number % 3))
+            .retry(Retry::fixed(20 * MS));
         tokio::spawn(async move {
             sleep(Duration::from_millis(u64::from(number * 7 % 50))).await;
             let timeout = MS * (number * 37 % 400);
@@ -432,7 +516,10 @@ async fn gauges_return_to_zero() {
                 0 => drop(guard),
                 1 => drop(guard.release().await),
                 2 => assert!(
-                    guard.release().now_or_never().is_none_or(|release| release.is_released())
+                    guard
+                        .release()
+                        .now_or_never()
+                        .is_none_or(|release| release.is_released())
                 ),
                 _ => mem::forget(guard.into_lease()),
             }
@@ -440,7 +527,11 @@ async fn gauges_return_to_zero() {
     });
     let tasks: Vec<_> = tasks.collect();
     sleep(30 * MS).await;
-    assert!(log.gauges().0 > 0 && log.gauges().1 > 0, "{:?}", log.gauges());
+    assert!(
+        log.gauges().0 > 0 && log.gauges().1 > 0,
+        "{:?}",
+        log.gauges()
+    );
     nodes.memory(2).hang();
     for task in tasks {
         task.await.unwrap();
@@ -469,12 +560,25 @@ async fn a_long_wait_is_reported_every_thirty_seconds_with_the_holder() {
 
     let nodes = Nodes::new(3);
     let seen = Arc::<LongWaits>::default();
-    let guard = nodes.redlock().lock("r").owner("host-1").ttl(70 * SECOND).await.unwrap();
-    let redlock = nodes.builder().observer(Arc::<LongWaits>::clone(&seen)).build().unwrap();
+    let guard = nodes
+        .redlock()
+        .lock("r")
+        .owner("host-1")
+        .ttl(70 * SECOND)
+        .await
+        .unwrap();
+    let redlock = nodes
+        .builder()
+        .observer(Arc::<LongWaits>::clone(&seen))
+        .build()
+        .unwrap();
     let waiting = tokio::spawn(async move { redlock.lock("r").await });
     sleep(65 * SECOND).await;
     guard.release().await;
     waiting.await.unwrap().unwrap().release().await;
     let owner = || Some("host-1".to_owned());
-    assert_eq!(*seen.0.lock().unwrap(), [(30 * SECOND, owner()), (60 * SECOND, owner())]);
+    assert_eq!(
+        *seen.0.lock().unwrap(),
+        [(30 * SECOND, owner()), (60 * SECOND, owner())]
+    );
 }

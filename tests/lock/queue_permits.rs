@@ -29,7 +29,9 @@ async fn waiters_in_the_queue_report_an_outage_and_not_contention() {
         async move { redlock.lock("r").timeout(SECOND).await.unwrap_err() }
     });
     for error in join_all(tasks).await {
-        let Error::TimedOut { last, .. } = error else { panic!("{error}") };
+        let Error::TimedOut { last, .. } = error else {
+            panic!("{error}")
+        };
         assert!(matches!(*last, Error::Unavailable(_)), "{last}");
     }
     let retry = Retry::fixed(100 * MS).attempts(4).unwrap();
@@ -44,7 +46,11 @@ async fn waiters_in_the_queue_report_an_outage_and_not_contention() {
 
 #[tokio::test(start_paused = true)]
 async fn a_task_that_is_not_polled_is_skipped() {
-    let redlock = Nodes::new(3).builder().node_timeout(100 * MS).build().unwrap();
+    let redlock = Nodes::new(3)
+        .builder()
+        .node_timeout(100 * MS)
+        .build()
+        .unwrap();
     let with_timeout = redlock.lock("r").timeout(30 * SECOND);
     let with_retries = redlock.lock("r").retry(Retry::fixed(100 * MS).unlimited());
     for next in [with_timeout, with_retries] {
@@ -65,7 +71,10 @@ async fn a_task_that_is_not_polled_is_skipped() {
 #[tokio::test(start_paused = true)]
 async fn a_task_that_ignores_the_release_of_another_client_is_skipped() {
     let nodes = Nodes::new(3);
-    let (here, there) = (nodes.builder().node_timeout(100 * MS).build().unwrap(), nodes.redlock());
+    let (here, there) = (
+        nodes.builder().node_timeout(100 * MS).build().unwrap(),
+        nodes.redlock(),
+    );
     let guard = there.lock("r").ttl(60 * SECOND).await.unwrap();
     let mut idle = here.lock("r").into_future();
     tokio::time::timeout(SECOND, &mut idle).await.unwrap_err();
@@ -88,7 +97,9 @@ fn a_waiter_on_a_runtime_that_ends_or_stands_still_does_not_block_another_runtim
         });
         let nodes = second.block_on(async { Nodes::new(3) });
         let (here, there) = second.block_on(async { (nodes.redlock(), nodes.redlock()) });
-        let guard = second.block_on(there.lock("r").ttl(60 * SECOND).into_future()).unwrap();
+        let guard = second
+            .block_on(there.lock("r").ttl(60 * SECOND).into_future())
+            .unwrap();
         let waiter = first.spawn(here.lock("r").into_future());
         first.block_on(async { sleep(10 * MS).await });
         assert!(!waiter.is_finished());
@@ -96,7 +107,12 @@ fn a_waiter_on_a_runtime_that_ends_or_stands_still_does_not_block_another_runtim
         second.block_on(async {
             guard.release().await;
             let timeout = if ends { SECOND } else { 30 * SECOND };
-            here.lock("r").timeout(timeout).await.unwrap().release().await;
+            here.lock("r")
+                .timeout(timeout)
+                .await
+                .unwrap()
+                .release()
+                .await;
         });
     }
 }
@@ -107,8 +123,14 @@ fn a_release_that_is_not_carried_out_blocks_the_queue_only_for_a_while() {
     let (first, second) = (paused_runtime(), paused_runtime());
     let redlock = {
         let _inside = first.enter();
-        let builder = Redlock::builder().nodes(MemoryNode::cluster(3)).ttl(500 * MS);
-        builder.node_timeout(50 * MS).renewal(Renewal::off()).build().unwrap()
+        let builder = Redlock::builder()
+            .nodes(MemoryNode::cluster(3))
+            .ttl(500 * MS);
+        builder
+            .node_timeout(50 * MS)
+            .renewal(Renewal::off())
+            .build()
+            .unwrap()
     };
     drop(first.block_on(redlock.lock("r").into_future()).unwrap());
     second.block_on(async {
@@ -129,7 +151,12 @@ async fn the_longest_possible_timeout_works() {
             let redlock = redlock.clone();
             tokio::spawn(async move {
                 let lock = redlock.lock("r");
-                lock.clone().timeout(Duration::MAX).await.unwrap().release().await;
+                lock.clone()
+                    .timeout(Duration::MAX)
+                    .await
+                    .unwrap()
+                    .release()
+                    .await;
             })
         })
         .collect();
@@ -171,7 +198,11 @@ async fn the_next_waiter_gets_the_permit_at_whichever_await_its_owner_is_dropped
             guard.release().await;
             let start = Instant::now();
             let next = waiting.await.unwrap();
-            assert!(start.elapsed() < 50 * MS, "{count} {polls} {:?}", start.elapsed());
+            assert!(
+                start.elapsed() < 50 * MS,
+                "{count} {polls} {:?}",
+                start.elapsed()
+            );
             next.release().await;
             nodes.assert_clean(&redlock).await;
         }
@@ -182,7 +213,10 @@ async fn the_next_waiter_gets_the_permit_at_whichever_await_its_owner_is_dropped
 async fn the_next_waiter_gets_the_permit_after_an_error() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
-    let failed = Fault::Fail { kind: FailureKind::Other, delivery: Delivery::Unknown };
+    let failed = Fault::Fail {
+        kind: FailureKind::Other,
+        delivery: Delivery::Unknown,
+    };
     for node in 0..3 {
         nodes.script(node, RequestKind::Acquire, failed);
     }
@@ -200,7 +234,10 @@ async fn the_next_waiter_gets_the_permit_after_an_error() {
 async fn the_next_waiter_polls_with_its_own_pauses() {
     let nodes = Nodes::new(3);
     nodes.occupy(0..3, "r", 60 * SECOND).await;
-    let lock = nodes.redlock().lock("r").retry(Retry::exponential(10 * MS, 20 * SECOND).unwrap());
+    let lock = nodes
+        .redlock()
+        .lock("r")
+        .retry(Retry::exponential(10 * MS, 20 * SECOND).unwrap());
     let first = tokio::spawn(lock.clone().into_future());
     sleep(20 * SECOND).await;
     let second = tokio::spawn(lock.timeout(100 * MS).into_future());
@@ -235,8 +272,10 @@ fn a_retry_policy_without_pauses_does_not_block_the_thread() {
     for queued in [true, false] {
         let (done, over) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
-            let runtime =
-                tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .unwrap();
             runtime.block_on(async {
                 let nodes = MemoryNode::cluster(3);
                 let redlock = || {
@@ -247,7 +286,9 @@ fn a_retry_policy_without_pauses_does_not_block_the_thread() {
                 let here = redlock();
                 let there = if queued { here.clone() } else { redlock() };
                 let guard = here.lock("r").await.unwrap();
-                let lock = there.lock("r").retry(Retry::fixed(Duration::ZERO).unlimited());
+                let lock = there
+                    .lock("r")
+                    .retry(Retry::fixed(Duration::ZERO).unlimited());
                 let (_, next) = futures::join!(
                     async {
                         sleep(10 * MS).await;
@@ -259,6 +300,7 @@ fn a_retry_policy_without_pauses_does_not_block_the_thread() {
             });
             done.send(()).unwrap();
         });
-        over.recv_timeout(60 * SECOND).expect("a waiter keeps the thread busy");
+        over.recv_timeout(60 * SECOND)
+            .expect("a waiter keeps the thread busy");
     }
 }

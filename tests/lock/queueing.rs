@@ -188,7 +188,10 @@ async fn a_timeout_can_end_in_the_queue() {
 
     assert_eq!(nodes.memory(0).calls().acquire, 0);
     let error = redlock.lock("r").timeout(Duration::ZERO).await.unwrap_err();
-    assert!(error.to_string().contains("held by another at a, b"), "{error}");
+    assert!(
+        error.to_string().contains("held by another at a, b"),
+        "{error}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -279,7 +282,11 @@ async fn tasks_of_one_reentrant_owner_wait_together() {
     });
     sleep(10 * MS).await;
     guard.release().await;
-    let guards: Vec<_> = join_all(tasks).await.into_iter().map(Result::unwrap).collect();
+    let guards: Vec<_> = join_all(tasks)
+        .await
+        .into_iter()
+        .map(Result::unwrap)
+        .collect();
     assert_eq!(guards[0].depth(), 5);
     drop(guards);
     assert!(last.await.unwrap().is_valid());
@@ -292,7 +299,11 @@ async fn clients_that_split_the_votes_retry_soon() {
     for node in 0..3_usize {
         for (client, _) in redlocks.iter().enumerate() {
             // Each client reaches a different node first.
-            let by = if client % 3 == node { Duration::ZERO } else { MS };
+            let by = if client % 3 == node {
+                Duration::ZERO
+            } else {
+                MS
+            };
             nodes.script(node, RequestKind::Acquire, Fault::DelayRequest(by));
         }
     }

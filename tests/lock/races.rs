@@ -18,7 +18,12 @@ use tokio::time::sleep;
 use crate::support::{MS, Nodes, SECOND, paused_runtime};
 
 fn renewed(nodes: &Nodes) -> Redlock {
-    nodes.builder().ttl(SECOND).node_timeout(50 * MS).build().unwrap()
+    nodes
+        .builder()
+        .ttl(SECOND)
+        .node_timeout(50 * MS)
+        .build()
+        .unwrap()
 }
 
 /// A runtime that drops a guard when the next timer is created.
@@ -50,12 +55,22 @@ async fn a_lock_that_ends_during_the_first_call_of_lost_is_reported() {
     let nodes = Nodes::new(3);
     let runtime = Arc::new(DropsGuardOnSleep::default());
     let redlock = nodes.builder().ttl(60 * SECOND).renewal(Renewal::off());
-    let redlock = redlock.runtime(Arc::<DropsGuardOnSleep>::clone(&runtime)).build().unwrap();
+    let redlock = redlock
+        .runtime(Arc::<DropsGuardOnSleep>::clone(&runtime))
+        .build()
+        .unwrap();
     let guard = redlock.lock("r").await.unwrap();
     let loss = guard.loss();
     *runtime.guard.lock().unwrap() = Some(guard);
-    assert_eq!(loss.lost().now_or_never(), Some(None), "the end of the lock was missed");
-    assert!(runtime.guard.lock().unwrap().is_none(), "no timer was created");
+    assert_eq!(
+        loss.lost().now_or_never(),
+        Some(None),
+        "the end of the lock was missed"
+    );
+    assert!(
+        runtime.guard.lock().unwrap().is_none(),
+        "no timer was created"
+    );
 }
 
 /// More renewals are due than may run at the same time, and the other locks are detached first.
@@ -76,9 +91,19 @@ async fn a_lock_detached_while_it_waits_for_renewal_is_not_released() {
     let leases: Vec<_> = guards.into_iter().map(Guard::into_lease).collect();
     (0..2).for_each(|node| nodes.memory(node).resume());
     sleep(SECOND / 2).await;
-    assert_eq!(losses.iter().filter_map(redlocks::LossSignal::reason).next(), None);
+    assert_eq!(
+        losses
+            .iter()
+            .filter_map(redlocks::LossSignal::reason)
+            .next(),
+        None
+    );
     for node in 0..3 {
-        assert_eq!(nodes.memory(node).calls().release, 0, "a detached lock was released");
+        assert_eq!(
+            nodes.memory(node).calls().release,
+            0,
+            "a detached lock was released"
+        );
     }
     drop(leases);
 }
@@ -107,13 +132,18 @@ fn run_with_timeout<T: Send + 'static>(
 ) -> T {
     let (done, result) = mpsc::channel();
     thread::spawn(move || done.send(work()));
-    result.recv_timeout(timeout).expect("the test hangs or has panicked")
+    result
+        .recv_timeout(timeout)
+        .expect("the test hangs or has panicked")
 }
 
 #[test]
 fn a_waker_called_at_the_end_of_a_lock_may_drop_other_waiting_tasks() {
     run_with_timeout(30 * SECOND, || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .build()
+            .unwrap();
         runtime.block_on(async {
             let nodes = Nodes::new(3);
             let guard = renewed(&nodes).lock("r").await.unwrap();
@@ -123,7 +153,11 @@ fn a_waker_called_at_the_end_of_a_lock_may_drop_other_waiting_tasks() {
                 let mut waiting = async move { loss.lost().await }.map(drop).boxed();
                 let task = Arc::new(DroppingWaker(Mutex::default()));
                 let waker = Waker::from(Arc::clone(&task));
-                assert!(waiting.poll_unpin(&mut Context::from_waker(&waker)).is_pending());
+                assert!(
+                    waiting
+                        .poll_unpin(&mut Context::from_waker(&waker))
+                        .is_pending()
+                );
                 *task.0.lock().unwrap() = Some(waiting);
                 wakers.push(waker);
             }
@@ -141,7 +175,11 @@ async fn a_panicking_waker_does_not_affect_other_locks_and_tasks() {
     let loss = ends.loss();
     let mut waiting = async move { loss.lost().await }.map(drop).boxed();
     let waker = Waker::from(Arc::new(PanickingWaker));
-    assert!(waiting.poll_unpin(&mut Context::from_waker(&waker)).is_pending());
+    assert!(
+        waiting
+            .poll_unpin(&mut Context::from_waker(&waker))
+            .is_pending()
+    );
     // The loss must be reported by the next renewal, not by a waiting task's timer.
     (0..2).for_each(|node| nodes.memory(node).evict(ends.resource()));
     let loss = ends.loss();
@@ -157,7 +195,10 @@ async fn a_panicking_waker_does_not_affect_other_locks_and_tasks() {
 #[test]
 fn renewals_that_are_always_due_do_not_block_the_thread() {
     run_with_timeout(60 * SECOND, || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .build()
+            .unwrap();
         runtime.block_on(async {
             let clock: Arc<dyn Runtime> = Arc::new(TokioRuntime::new());
             let nodes = ["a", "b", "c"].map(|label| MemoryNode::new(label, Arc::clone(&clock)));
@@ -181,8 +222,13 @@ fn renewals_that_are_always_due_do_not_block_the_thread() {
 async fn concurrent_renewals_lose_no_lock_and_leave_no_key() {
     let nodes = Nodes::new(3);
     let builder = nodes.builder().ttl(60 * SECOND).node_timeout(20 * SECOND);
-    let redlock = builder.renewal(Renewal::every(100 * MS / 1000)).build().unwrap();
-    let before = tokio::runtime::Handle::current().metrics().num_alive_tasks();
+    let redlock = builder
+        .renewal(Renewal::every(100 * MS / 1000))
+        .build()
+        .unwrap();
+    let before = tokio::runtime::Handle::current()
+        .metrics()
+        .num_alive_tasks();
     let mut holders = Vec::new();
     for holder in 0..8 {
         let redlock = redlock.clone();
@@ -201,7 +247,10 @@ async fn concurrent_renewals_lose_no_lock_and_leave_no_key() {
                     // The result may be `Unavailable`, if a renewal that started later has replaced
                     // the extension.
                     let extended = guard.extend(60 * SECOND).await;
-                    assert!(!matches!(extended, Err(redlocks::Error::Lost { .. })), "{extended:?}");
+                    assert!(
+                        !matches!(extended, Err(redlocks::Error::Lost { .. })),
+                        "{extended:?}"
+                    );
                 }
                 // In some rounds the lock is renewed a few times.
                 let renewals = if round % 7 == 0 { 3 } else { 0 };
@@ -236,11 +285,22 @@ async fn concurrent_renewals_lose_no_lock_and_leave_no_key() {
     assert_eq!(nodes.count_keys(), 0);
     let extended = nodes.memory(0).calls().extend;
     // Calls to `extend` and `adopt` account for 1400 extensions. The rest are renewals.
-    assert!(extended > 2400, "only {extended} extensions, so there were too few renewals");
+    assert!(
+        extended > 2400,
+        "only {extended} extensions, so there were too few renewals"
+    );
     sleep(50 * MS).await;
-    assert_eq!(nodes.memory(0).calls().extend, extended, "renewed after the release");
+    assert_eq!(
+        nodes.memory(0).calls().extend,
+        extended,
+        "renewed after the release"
+    );
     drop(redlock);
-    let alive = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
+    let alive = || {
+        tokio::runtime::Handle::current()
+            .metrics()
+            .num_alive_tasks()
+    };
     while alive() > before {
         sleep(MS).await;
     }
@@ -284,9 +344,15 @@ async fn the_lock_that_expires_first_is_renewed_first() {
     }
     let urgent = redlock.lock("urgent").await.unwrap();
     for node in &nodes.0 {
-        node.script(RequestKind::Extend, vec![Fault::DelayReply(45 * MS); 10_000]);
+        node.script(
+            RequestKind::Extend,
+            vec![Fault::DelayReply(45 * MS); 10_000],
+        );
     }
     sleep(2 * SECOND).await;
-    assert!(urgent.is_valid(), "it was renewed after locks that expire later");
+    assert!(
+        urgent.is_valid(),
+        "it was renewed after locks that expire later"
+    );
     assert!(others.iter().all(Guard::is_valid));
 }

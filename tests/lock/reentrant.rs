@@ -24,7 +24,10 @@ async fn nested_guards_send_no_requests() {
     drop(innermost);
     redlock.settled().await;
     assert!(inner.is_valid() && inner.depth() == 1);
-    assert_eq!((nodes.count_keys(), nodes.memory(0).calls().release), (3, 0));
+    assert_eq!(
+        (nodes.count_keys(), nodes.memory(0).calls().release),
+        (3, 0)
+    );
     assert!(inner.release().await.unwrap().is_released());
     assert_eq!(nodes.count_keys(), 0);
 }
@@ -66,10 +69,23 @@ async fn a_lost_lock_cannot_be_entered_again_and_the_next_one_has_a_new_token() 
     sleep(VALIDITY).await;
     for _ in 0..2 {
         let lost = owner.lock().await.unwrap_err();
-        assert!(matches!(lost, Error::Lost { reason: LossReason::Expired, .. }), "{lost}");
+        assert!(
+            matches!(
+                lost,
+                Error::Lost {
+                    reason: LossReason::Expired,
+                    ..
+                }
+            ),
+            "{lost}"
+        );
     }
     assert_eq!(outer.loss().reason(), Some(LossReason::Expired));
-    assert_eq!(nodes.memory(0).calls().acquire, 1, "no request must be sent");
+    assert_eq!(
+        nodes.memory(0).calls().acquire,
+        1,
+        "no request must be sent"
+    );
     drop(outer);
     let next = owner.lock().await.unwrap();
     assert!(next.is_valid());
@@ -90,7 +106,11 @@ async fn concurrent_calls_share_one_attempt() {
         let owner = owner.clone();
         tokio::spawn(async move { owner.lock().await.unwrap() })
     });
-    let guards: Vec<_> = join_all(tasks).await.into_iter().map(Result::unwrap).collect();
+    let guards: Vec<_> = join_all(tasks)
+        .await
+        .into_iter()
+        .map(Result::unwrap)
+        .collect();
     assert_eq!(guards[0].depth(), 20);
     assert_eq!(nodes.memory(0).calls().acquire, 1);
     drop(guards);
@@ -110,7 +130,11 @@ async fn concurrent_calls_fail_together_and_then_retry_separately() {
     // An attempt takes as long as the node timeout. Twenty calls must not take twenty times as long.
     let start = tokio::time::Instant::now();
     let failed = join_all((0..20).map(|_| owner.try_lock())).await;
-    assert!(failed.iter().all(|done| matches!(done, Err(Error::Unavailable(_)))));
+    assert!(
+        failed
+            .iter()
+            .all(|done| matches!(done, Err(Error::Unavailable(_))))
+    );
     assert!(start.elapsed() <= 60 * MS, "{:?}", start.elapsed());
     assert_eq!(nodes.memory(2).calls().acquire, 1);
     nodes.memory(0).resume();
@@ -146,7 +170,11 @@ async fn a_timeout_of_zero_leaves_time_for_one_attempt() {
     for node in 0..3 {
         nodes.script(node, RequestKind::Acquire, Fault::DelayReply(20 * MS));
     }
-    let owner = nodes.redlock().lock("r").timeout(std::time::Duration::ZERO).reentrant();
+    let owner = nodes
+        .redlock()
+        .lock("r")
+        .timeout(std::time::Duration::ZERO)
+        .reentrant();
     owner.lock().await.unwrap().release().await;
 }
 
@@ -191,7 +219,16 @@ async fn an_attempt_is_released_when_all_its_calls_are_dropped() {
         assert!((&mut both).now_or_never().is_none());
     }
     nodes.assert_clean(&redlock).await;
-    assert!(owner.lock().await.unwrap().release().await.unwrap().is_released());
+    assert!(
+        owner
+            .lock()
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap()
+            .is_released()
+    );
 }
 
 /// The attempt that a call joins may have a later deadline than the call itself.
@@ -207,7 +244,10 @@ async fn a_call_that_joined_an_attempt_has_its_own_timeout() {
     let failed = join!(owner.lock(), owner.lock());
     for error in [failed.0.unwrap_err(), failed.1.unwrap_err()] {
         assert!(matches!(error, Error::TimedOut { .. }), "{error}");
-        assert!(error.to_string().contains("no answer yet from a, b, c"), "{error}");
+        assert!(
+            error.to_string().contains("no answer yet from a, b, c"),
+            "{error}"
+        );
     }
     assert!(start.elapsed() <= 11 * MS, "{:?}", start.elapsed());
     nodes.assert_clean(&redlock).await;
@@ -244,7 +284,11 @@ async fn concurrent_extensions_both_succeed() {
     }
     let mut both = Box::pin(async { join!(one.extend(SECOND), two.extend(SECOND)) });
     assert!((&mut both).now_or_never().is_none());
-    assert_eq!(nodes.memory(0).calls().extend, 2, "the extensions do not overlap");
+    assert_eq!(
+        nodes.memory(0).calls().extend,
+        2,
+        "the extensions do not overlap"
+    );
     let (one, two) = both.await;
     one.and(two).unwrap();
 }
@@ -257,7 +301,10 @@ async fn of_two_concurrent_releases_only_one_sends_requests() {
         let owner = redlock.lock("r").reentrant();
         let (one, two) = (owner.lock().await.unwrap(), owner.lock().await.unwrap());
         let released = tokio::join!(tokio::spawn(one.release()), tokio::spawn(two.release()));
-        let last = [released.0.unwrap(), released.1.unwrap()].into_iter().flatten().count();
+        let last = [released.0.unwrap(), released.1.unwrap()]
+            .into_iter()
+            .flatten()
+            .count();
         assert_eq!((last, nodes.count_keys()), (1, 0));
     }
 }
@@ -271,7 +318,12 @@ async fn acquiring_a_plain_lock_twice_leaves_no_key() {
     let first = lock.try_acquire().await.unwrap().unwrap();
     assert!(lock.try_acquire().await.unwrap().is_none());
     assert!(first.is_valid());
-    assert!(nodes.tokens("r").iter().all(|token| token.as_ref() == Some(first.token())));
+    assert!(
+        nodes
+            .tokens("r")
+            .iter()
+            .all(|token| token.as_ref() == Some(first.token()))
+    );
 
     let second = tokio::spawn({
         let lock = lock.clone();

@@ -24,7 +24,12 @@ fn r() -> Resource {
 }
 
 fn renewed(nodes: &Nodes) -> Redlock {
-    nodes.builder().ttl(SECOND).node_timeout(50 * MS).build().unwrap()
+    nodes
+        .builder()
+        .ttl(SECOND)
+        .node_timeout(50 * MS)
+        .build()
+        .unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -38,11 +43,18 @@ async fn a_lock_is_renewed_while_its_guard_exists() {
         assert!(guard.remaining() > VALIDITY / 2);
     }
     let renewals = nodes.memory(0).calls().extend;
-    assert!((180..=200).contains(&renewals), "{renewals} in a minute at a third of a second");
+    assert!(
+        (180..=200).contains(&renewals),
+        "{renewals} in a minute at a third of a second"
+    );
     assert!(guard.release().await.is_released());
     nodes.assert_clean(&redlock).await;
     sleep(10 * SECOND).await;
-    assert_eq!(nodes.memory(0).calls().extend, renewals, "renewed after its release");
+    assert_eq!(
+        nodes.memory(0).calls().extend,
+        renewals,
+        "renewed after its release"
+    );
 }
 
 /// The background task sleeps for a second. The new locks are due before, at and after the end of that sleep.
@@ -66,9 +78,19 @@ async fn locks_that_are_acquired_while_the_renewal_task_sleeps_are_renewed() {
 fn a_lock_is_renewed_if_the_runtime_of_the_renewal_task_ends_during_its_attempt() {
     let (first, second) = (paused_runtime(), paused_runtime());
     let nodes = first.block_on(async { Nodes::new(1) });
-    let redlock = nodes.builder().ttl(3600 * SECOND).node_timeout(60 * SECOND).build().unwrap();
+    let redlock = nodes
+        .builder()
+        .ttl(3600 * SECOND)
+        .node_timeout(60 * SECOND)
+        .build()
+        .unwrap();
     first.block_on(async {
-        redlock.lock("starts the task").await.unwrap().release().await;
+        redlock
+            .lock("starts the task")
+            .await
+            .unwrap()
+            .release()
+            .await;
         sleep(MS).await;
         let guard = redlock.lock("starts its timer").await.unwrap();
         sleep(MS).await;
@@ -135,7 +157,10 @@ async fn a_failed_renewal_is_retried_and_does_not_change_the_lock() {
     (0..3).for_each(|node| nodes.memory(node).hang());
     sleep(VALIDITY * 3 / 4).await;
     assert!(guard.is_valid());
-    assert!(guard.remaining() <= VALIDITY / 4, "the failed renewal extended the lock");
+    assert!(
+        guard.remaining() <= VALIDITY / 4,
+        "the failed renewal extended the lock"
+    );
     (0..3).for_each(|node| nodes.memory(node).resume());
     sleep(SECOND).await;
     assert!(guard.is_valid(), "the renewal was not retried");
@@ -218,7 +243,11 @@ async fn a_lock_is_lost_at_its_maximum_hold_time() {
 #[tokio::test(start_paused = true)]
 async fn nodes_store_the_key_during_the_grace_but_the_holder_has_lost_it() {
     let nodes = Nodes::new(3);
-    let builder = nodes.builder().ttl(SECOND).node_timeout(50 * MS).grace(2 * SECOND);
+    let builder = nodes
+        .builder()
+        .ttl(SECOND)
+        .node_timeout(50 * MS)
+        .grace(2 * SECOND);
     let redlock = builder.build().unwrap();
     let guard = redlock.lock("r").await.unwrap();
     assert_eq!(guard.remaining(), VALIDITY);
@@ -232,7 +261,11 @@ async fn nodes_store_the_key_during_the_grace_but_the_holder_has_lost_it() {
     // The nodes grant the lock to the next client only after the grace.
     (0..3).for_each(|node| nodes.memory(node).resume());
     let next = redlock.lock("r").timeout(10 * SECOND).await.unwrap();
-    assert!(lost_at.elapsed() >= 2 * SECOND, "after {:?}", lost_at.elapsed());
+    assert!(
+        lost_at.elapsed() >= 2 * SECOND,
+        "after {:?}",
+        lost_at.elapsed()
+    );
     drop(next);
 }
 
@@ -245,7 +278,10 @@ async fn a_lock_is_kept_for_its_minimum_hold_time() {
     let guard = lock.clone().await.unwrap();
     let release = guard.release().await;
     assert_eq!(release.outcome(), ReleaseOutcome::Kept);
-    assert_eq!(release.to_string(), r#""r" is kept until its minimum hold time has passed"#);
+    assert_eq!(
+        release.to_string(),
+        r#""r" is kept until its minimum hold time has passed"#
+    );
     assert_eq!(start.elapsed(), Duration::ZERO, "the release must not wait");
     sleep(799 * MS).await;
     assert!(redlock.lock("r").try_acquire().await.unwrap().is_none());
@@ -302,7 +338,10 @@ async fn a_loss_signal_outlives_its_guard_and_ignores_a_release() {
 async fn run_renews_the_lock_and_drops_the_body_when_it_is_lost() {
     let nodes = Nodes::new(3);
     let redlock = renewed(&nodes);
-    let done = redlock.lock("r").run(async |_| sleep(20 * SECOND).await).await;
+    let done = redlock
+        .lock("r")
+        .run(async |_| sleep(20 * SECOND).await)
+        .await;
     done.unwrap();
     let start = Instant::now();
     let nodes_of = &nodes;
@@ -313,7 +352,16 @@ async fn run_renews_the_lock_and_drops_the_body_when_it_is_lost() {
         sleep(20 * SECOND).await;
     });
     let lost = lost.await.unwrap_err();
-    assert!(matches!(lost, Error::Lost { reason: LossReason::QuorumLost, .. }), "{lost}");
+    assert!(
+        matches!(
+            lost,
+            Error::Lost {
+                reason: LossReason::QuorumLost,
+                ..
+            }
+        ),
+        "{lost}"
+    );
     assert!(start.elapsed() < 6 * SECOND);
 }
 
@@ -342,20 +390,27 @@ async fn manual_extensions_and_renewals_do_not_conflict() {
 async fn one_task_renews_all_locks() {
     let nodes = Nodes::new(3);
     let redlock = renewed(&nodes);
-    let before = tokio::runtime::Handle::current().metrics().num_alive_tasks();
+    let before = tokio::runtime::Handle::current()
+        .metrics()
+        .num_alive_tasks();
     let mut guards = Vec::new();
     for number in 0..500 {
         guards.push(redlock.lock(format!("r{number}")).await.unwrap());
     }
     sleep(20 * SECOND).await;
     assert!(guards.iter().all(redlocks::Guard::is_valid));
-    let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks() - before;
+    let tasks = tokio::runtime::Handle::current()
+        .metrics()
+        .num_alive_tasks()
+        - before;
     assert!(tasks <= 2, "{tasks} tasks: one renews, one cleans up");
     drop(guards);
     nodes.assert_clean(&redlock).await;
     drop(redlock);
     sleep(5 * SECOND).await;
-    let left = tokio::runtime::Handle::current().metrics().num_alive_tasks();
+    let left = tokio::runtime::Handle::current()
+        .metrics()
+        .num_alive_tasks();
     assert_eq!(left, before, "a task outlives its redlock");
 }
 
@@ -377,7 +432,10 @@ fn contradictory_settings_are_rejected_with_both_values() {
         "the maximum hold time 999ms is below the ttl 1s"
     );
     let refused = refused(builder().grace(Duration::MAX).build());
-    assert!(refused.starts_with("the ttl 1s plus the grace "), "{refused}");
+    assert!(
+        refused.starts_with("the ttl 1s plus the grace "),
+        "{refused}"
+    );
     assert!(refused.contains(" is above the maximum of "), "{refused}");
 }
 
@@ -386,7 +444,10 @@ async fn a_minimum_hold_time_above_the_ttl_is_rejected_before_any_request() {
     let nodes = Nodes::new(3);
     let lock = renewed(&nodes).lock("r").hold_at_least(1001 * MS);
     let error = lock.clone().await.unwrap_err();
-    assert_eq!(error.to_string(), "the minimum hold time 1.001s is above the ttl 1s");
+    assert_eq!(
+        error.to_string(),
+        "the minimum hold time 1.001s is above the ttl 1s"
+    );
     assert_eq!(nodes.memory(0).calls().acquire, 0);
 }
 
@@ -440,7 +501,11 @@ async fn a_lock_that_expires_during_a_suspension_is_reported_soon_after_it() {
     let (reason, at) = reported.await.unwrap();
     assert_eq!(reason, Some(LossReason::Expired));
     // A timer set before the suspension would have slept for another fifty seconds.
-    assert!(at - resumed <= SECOND, "{:?} after the machine woke up", at - resumed);
+    assert!(
+        at - resumed <= SECOND,
+        "{:?} after the machine woke up",
+        at - resumed
+    );
 }
 
 /// The clocks of two runtimes in one process may differ.
@@ -455,7 +520,11 @@ async fn a_lease_with_the_end_of_another_clock_is_valid_for_its_ttl_at_most() {
     sleep(500 * MS).await;
     let first = nodes.redlock();
     let extended = first.extend(&lease, 500 * MS).await.unwrap();
-    assert_eq!(extended.until(), lease.until(), "a shorter extension must not change the end");
+    assert_eq!(
+        extended.until(),
+        lease.until(),
+        "a shorter extension must not change the end"
+    );
     let adopted = first.adopt(&lease).await.unwrap();
     assert_eq!(adopted.remaining(), VALIDITY);
     assert_eq!(adopted.lease().validity(), VALIDITY);
@@ -477,7 +546,11 @@ async fn a_panic_during_renewal_does_not_end_any_lock() {
     let nodes = Nodes::new(3);
     let random_source = Arc::new(PanickingRandom::default());
     let random: Arc<dyn Random> = Arc::<PanickingRandom>::clone(&random_source);
-    let builder = nodes.builder().ttl(SECOND).node_timeout(50 * MS).random(random);
+    let builder = nodes
+        .builder()
+        .ttl(SECOND)
+        .node_timeout(50 * MS)
+        .random(random);
     let redlock = builder.build().unwrap();
     let (one, two) = (redlock.lock("1"), redlock.lock("2"));
     let guards = [one.clone().await.unwrap(), two.clone().await.unwrap()];
@@ -485,7 +558,13 @@ async fn a_panic_during_renewal_does_not_end_any_lock() {
     sleep(SECOND / 2).await;
     random_source.0.store(false, Ordering::SeqCst);
     let renewals = nodes.memory(0).calls().extend;
-    assert!((2..50).contains(&renewals), "{renewals} renewals in half a second");
+    assert!(
+        (2..50).contains(&renewals),
+        "{renewals} renewals in half a second"
+    );
     sleep(10 * SECOND).await;
-    assert!(guards.iter().all(redlocks::Guard::is_valid), "the locks are no longer renewed");
+    assert!(
+        guards.iter().all(redlocks::Guard::is_valid),
+        "the locks are no longer renewed"
+    );
 }

@@ -16,7 +16,10 @@ use tokio::{
 
 use crate::support::{MS, Nodes, SECOND};
 
-const DOWN: Fault = Fault::Fail { kind: FailureKind::Unreachable, delivery: Delivery::NotSent };
+const DOWN: Fault = Fault::Fail {
+    kind: FailureKind::Unreachable,
+    delivery: Delivery::NotSent,
+};
 
 /// Extends the lock until it is lost. Returns the number of extensions.
 async fn extend_until_lost(guard: &mut Guard) -> u32 {
@@ -31,9 +34,11 @@ async fn extend_until_lost(guard: &mut Guard) -> u32 {
 /// The nodes delete the key at different times, and the holder restores it in between.
 #[tokio::test(start_paused = true)]
 async fn reset_all_also_removes_a_lock_that_is_being_renewed() {
-    for (lists, releases) in
-        [([500, 1000], [0, 0]), ([0, 0], [300, 700]), ([500, 1000], [700, 300])]
-    {
+    for (lists, releases) in [
+        ([500, 1000], [0, 0]),
+        ([0, 0], [300, 700]),
+        ([500, 1000], [700, 300]),
+    ] {
         let nodes = Nodes::new(3);
         let builder = nodes.builder().ttl(8 * SECOND).node_timeout(2 * SECOND);
         let holder = builder.renewal(Renewal::off()).build().unwrap();
@@ -41,20 +46,35 @@ async fn reset_all_also_removes_a_lock_that_is_being_renewed() {
         let mut guard = holder.lock("order:1").await.unwrap();
         holder.settled().await;
         for node in [0, 1] {
-            nodes.script(node + 1, RequestKind::List, Fault::DelayRequest(lists[node] * MS));
+            nodes.script(
+                node + 1,
+                RequestKind::List,
+                Fault::DelayRequest(lists[node] * MS),
+            );
             let delay = Fault::DelayRequest(releases[node] * MS);
             nodes.script(node + 1, RequestKind::Release, delay);
         }
         let resetting = async {
             sleep(50 * MS).await;
-            operator.reset_all("order:").unwrap().collect::<Vec<_>>().await
+            operator
+                .reset_all("order:")
+                .unwrap()
+                .collect::<Vec<_>>()
+                .await
         };
-        let (results, lost) =
-            futures::join!(resetting, timeout(5 * SECOND, extend_until_lost(&mut guard)));
-        assert!(lost.is_ok(), "the lock is still held, {lists:?} {releases:?}");
+        let (results, lost) = futures::join!(
+            resetting,
+            timeout(5 * SECOND, extend_until_lost(&mut guard))
+        );
+        assert!(
+            lost.is_ok(),
+            "the lock is still held, {lists:?} {releases:?}"
+        );
         assert!(!guard.is_valid());
-        let mut labels: Vec<_> =
-            results.iter().map(|results| results.as_ref().unwrap().label().to_owned()).collect();
+        let mut labels: Vec<_> = results
+            .iter()
+            .map(|results| results.as_ref().unwrap().label().to_owned())
+            .collect();
         labels.sort_unstable();
         // A node on which the key was restored is listed again.
         labels.dedup();
@@ -67,7 +87,12 @@ async fn reset_all_also_removes_a_lock_that_is_being_renewed() {
 #[tokio::test(start_paused = true)]
 async fn a_hanging_node_does_not_delay_reset_all() {
     let nodes = Nodes::new(3);
-    let redlock = nodes.builder().ttl(60 * SECOND).node_timeout(50 * MS).build().unwrap();
+    let redlock = nodes
+        .builder()
+        .ttl(60 * SECOND)
+        .node_timeout(50 * MS)
+        .build()
+        .unwrap();
     let mut guards = Vec::new();
     for number in 0..100 {
         guards.push(redlock.lock(format!("order:{number}")).await.unwrap());
@@ -78,10 +103,16 @@ async fn a_hanging_node_does_not_delay_reset_all() {
     let results: Vec<_> = redlock.reset_all("order:").unwrap().collect().await;
     // Waiting for this node once for each lock would take 5 s.
     assert!(start.elapsed() < SECOND, "{:?}", start.elapsed());
-    let errors = results.iter().filter_map(|results| results.as_ref().err()).count();
+    let errors = results
+        .iter()
+        .filter_map(|results| results.as_ref().err())
+        .count();
     assert_eq!(results.len() - errors, 200);
     assert!((1..=3).contains(&errors), "{errors} errors");
-    assert_eq!(nodes.memory(0).keys().len() + nodes.memory(1).keys().len(), 0);
+    assert_eq!(
+        nodes.memory(0).keys().len() + nodes.memory(1).keys().len(),
+        0
+    );
     assert!(
         guards.iter().all(|guard| !guard.is_valid()),
         "holders of this process must be notified"
@@ -93,7 +124,12 @@ async fn a_hanging_node_does_not_delay_reset_all() {
 #[tokio::test(start_paused = true)]
 async fn reset_all_does_not_remove_the_next_holder() {
     let nodes = Nodes::new(3);
-    let holder = nodes.builder().ttl(60 * SECOND).node_timeout(2 * SECOND).build().unwrap();
+    let holder = nodes
+        .builder()
+        .ttl(60 * SECOND)
+        .node_timeout(2 * SECOND)
+        .build()
+        .unwrap();
     let _guard = holder.lock("order:1").await.unwrap();
     holder.settled().await;
     // The last node's reply names the old holder, but arrives after a new holder has acquired the
@@ -102,10 +138,17 @@ async fn reset_all_does_not_remove_the_next_holder() {
     let operator = nodes.builder().node_timeout(2 * SECOND).build().unwrap();
     let next = async {
         sleep(100 * MS).await;
-        nodes.redlock().lock("order:1").ttl(60 * SECOND).await.unwrap()
+        nodes
+            .redlock()
+            .lock("order:1")
+            .ttl(60 * SECOND)
+            .await
+            .unwrap()
     };
-    let (results, next) =
-        futures::join!(operator.reset_all("order:").unwrap().collect::<Vec<_>>(), next);
+    let (results, next) = futures::join!(
+        operator.reset_all("order:").unwrap().collect::<Vec<_>>(),
+        next
+    );
     assert_eq!(results.len(), 3, "{results:?}");
     assert_eq!(nodes.tokens("order:1"), vec![Some(next.token().clone()); 3]);
 }
@@ -175,7 +218,12 @@ async fn after_a_reset_the_next_waiter_waits_neither_for_the_grace_nor_for_the_m
 #[tokio::test(start_paused = true)]
 async fn resetting_one_resource_ends_a_lock_on_several() {
     let nodes = Nodes::new(3);
-    let redlock = nodes.builder().ttl(60 * SECOND).node_timeout(50 * MS).build().unwrap();
+    let redlock = nodes
+        .builder()
+        .ttl(60 * SECOND)
+        .node_timeout(50 * MS)
+        .build()
+        .unwrap();
     let both = redlock.lock_all(["a", "b"]).await.unwrap();
     let other = redlock.lock("c").await.unwrap();
     redlock.settled().await;
@@ -183,14 +231,22 @@ async fn resetting_one_resource_ends_a_lock_on_several() {
     assert!(!both.is_valid());
     assert!(other.is_valid(), "the reset must not affect other locks");
     redlock.settled().await;
-    assert!(nodes.tokens("a").iter().all(Option::is_none), "the other resource must be released");
+    assert!(
+        nodes.tokens("a").iter().all(Option::is_none),
+        "the other resource must be released"
+    );
 }
 
 /// A majority still has the key.
 #[tokio::test(start_paused = true)]
 async fn a_reset_on_a_minority_does_not_end_the_lock() {
     let nodes = Nodes::new(3);
-    let redlock = nodes.builder().ttl(60 * SECOND).node_timeout(50 * MS).build().unwrap();
+    let redlock = nodes
+        .builder()
+        .ttl(60 * SECOND)
+        .node_timeout(50 * MS)
+        .build()
+        .unwrap();
     let guard = redlock.lock("r").await.unwrap();
     redlock.settled().await;
     for node in 0..2 {
@@ -200,5 +256,9 @@ async fn a_reset_on_a_minority_does_not_end_the_lock() {
     assert_eq!((reset.removed(), reset.is_complete()), (1, false));
     assert!(guard.is_valid());
     sleep(25 * SECOND).await;
-    assert_eq!(nodes.tokens("r"), vec![Some(guard.token().clone()); 3], "the key must be restored");
+    assert_eq!(
+        nodes.tokens("r"),
+        vec![Some(guard.token().clone()); 3],
+        "the key must be restored"
+    );
 }

@@ -26,7 +26,10 @@ async fn every_call_can_be_spawned() {
         let redlock = redlock.clone();
         async move {
             let mut count = 0;
-            redlock.lock("run").run(async |lease| count += lease.token().as_bytes().len()).await?;
+            redlock
+                .lock("run")
+                .run(async |lease| count += lease.token().as_bytes().len())
+                .await?;
             let mut guard = redlock.lock("r").timeout(SECOND).await?;
             guard.extend(SECOND).await?;
             let guard = redlock.adopt(&guard.into_lease()).await?;
@@ -43,8 +46,21 @@ async fn the_body_is_dropped_when_the_validity_ends() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let start = Instant::now();
-    let lost = redlock.lock("r").run(async |_| sleep(5 * SECOND).await).await.unwrap_err();
-    assert!(matches!(lost, Error::Lost { reason: LossReason::Expired, .. }), "{lost}");
+    let lost = redlock
+        .lock("r")
+        .run(async |_| sleep(5 * SECOND).await)
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(
+            lost,
+            Error::Lost {
+                reason: LossReason::Expired,
+                ..
+            }
+        ),
+        "{lost}"
+    );
     // Timers are not exact, so the loss is reported a little earlier, and never later.
     assert!(start.elapsed() >= VALIDITY - LEAD && start.elapsed() <= VALIDITY);
     nodes.assert_clean(&redlock).await;
@@ -108,11 +124,17 @@ async fn the_body_may_return_any_error_that_implements_from() {
     let nodes = Nodes::new(3);
     let lock = nodes.redlock().lock("r");
     nothing(&lock).await.unwrap();
-    assert_eq!(boxed(&lock).await.unwrap_err().to_string(), "the job has failed");
+    assert_eq!(
+        boxed(&lock).await.unwrap_err().to_string(),
+        "the job has failed"
+    );
     assert_eq!(with_anyhow(&lock).await.unwrap(), 42);
     assert!(matches!(own(&lock).await, Err(JobError::Job)));
     nodes.occupy([0, 1], "r", 60 * SECOND).await;
-    assert!(matches!(own(&lock.timeout(MS)).await, Err(JobError::Lock(_))));
+    assert!(matches!(
+        own(&lock.timeout(MS)).await,
+        Err(JobError::Lock(_))
+    ));
 }
 
 #[tokio::test(start_paused = true)]
@@ -120,12 +142,32 @@ async fn while_held_takes_a_job_with_any_error_and_drops_it_when_the_lock_is_los
     let nodes = Nodes::new(3);
     let guard = nodes.redlock().lock("r").await.unwrap();
     let failing = async { Err::<(), _>(std::io::Error::other("disk full")) };
-    assert_eq!(guard.while_held(failing).await.unwrap().unwrap_err().to_string(), "disk full");
+    assert_eq!(
+        guard
+            .while_held(failing)
+            .await
+            .unwrap()
+            .unwrap_err()
+            .to_string(),
+        "disk full"
+    );
     assert!(guard.is_valid());
 
     let start = Instant::now();
     let lost = guard.while_held(sleep(5 * SECOND)).await.unwrap_err();
-    assert!(matches!(lost, Error::Lost { reason: LossReason::Expired, .. }), "{lost}");
+    assert!(
+        matches!(
+            lost,
+            Error::Lost {
+                reason: LossReason::Expired,
+                ..
+            }
+        ),
+        "{lost}"
+    );
     assert!(start.elapsed() <= VALIDITY);
-    guard.while_held(async { panic!("without the lock") }).await.unwrap_err();
+    guard
+        .while_held(async { panic!("without the lock") })
+        .await
+        .unwrap_err();
 }

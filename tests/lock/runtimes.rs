@@ -64,7 +64,13 @@ impl TwoRuntimes {
             redlock.settled().await;
             (nodes, redlock)
         });
-        Self { first, second, nodes, gate, redlock }
+        Self {
+            first,
+            second,
+            nodes,
+            gate,
+            redlock,
+        }
     }
 
     /// Blocks requests of this kind until the returned sender is dropped.
@@ -77,7 +83,13 @@ impl TwoRuntimes {
     /// Ends the second runtime and drops a call on it. When the background task on the first runtime has taken over,
     /// unblocks the nodes and checks them.
     fn end_second(self, call: Pin<Box<impl Future>>, unblock: oneshot::Sender<()>) {
-        let Self { first, second, nodes, redlock, .. } = self;
+        let Self {
+            first,
+            second,
+            nodes,
+            redlock,
+            ..
+        } = self;
         drop(second);
         drop(call);
         first.block_on(async {
@@ -98,14 +110,20 @@ fn other_client() -> Token {
 
 fn begin(runtime: &tokio::runtime::Runtime, call: &mut (impl Future + Unpin)) {
     runtime.block_on(async {
-        assert!(futures::poll!(call).is_pending(), "the call has already completed")
+        assert!(
+            futures::poll!(call).is_pending(),
+            "the call has already completed"
+        )
     });
 }
 
 #[test]
 fn a_release_is_finished_in_the_background_when_its_runtime_ends() {
     let setup = TwoRuntimes::new();
-    let guard = setup.second.block_on(setup.redlock.lock("r").into_future()).unwrap();
+    let guard = setup
+        .second
+        .block_on(setup.redlock.lock("r").into_future())
+        .unwrap();
     let unblock = setup.block(RequestKind::Release);
     let mut release = Box::pin(guard.release());
     begin(&setup.second, &mut release);
@@ -158,7 +176,10 @@ fn a_timer_of_an_idle_runtime_wakes_a_task_on_another_runtime() {
     let limit = || tokio::time::sleep(2 * SECOND);
     let first_to_complete =
         first.block_on(async { futures::future::select(timer, Box::pin(limit())).await });
-    assert!(matches!(first_to_complete, Either::Left(_)), "the timer did not wake the task");
+    assert!(
+        matches!(first_to_complete, Either::Left(_)),
+        "the timer did not wake the task"
+    );
 }
 
 #[test]
@@ -171,7 +192,14 @@ fn the_node_timeout_of_an_ended_runtime_does_not_affect_a_call_without_a_runtime
     let _guard = setup.second.block_on(first).unwrap();
     let _blocked = setup.block(RequestKind::Acquire);
     drop(setup.second);
-    assert!(setup.redlock.lock("s").into_future().now_or_never().is_none());
+    assert!(
+        setup
+            .redlock
+            .lock("s")
+            .into_future()
+            .now_or_never()
+            .is_none()
+    );
 }
 
 /// Runs the clean-up that remains after a runtime shuts down, in virtual time. Reports whether it
@@ -208,13 +236,23 @@ impl Runtime for VirtualExit {
 fn the_last_release_does_not_wait_forever_for_a_majority() {
     let (has_ended, ended) = mpsc::channel();
     let (nodes, tokio) = (MemoryNode::cluster(3), paused_runtime());
-    let exit = VirtualExit { runtime: TokioRuntime::new(), has_ended };
-    let redlock = Redlock::builder().nodes(nodes.clone()).runtime(exit).build().unwrap();
+    let exit = VirtualExit {
+        runtime: TokioRuntime::new(),
+        has_ended,
+    };
+    let redlock = Redlock::builder()
+        .nodes(nodes.clone())
+        .runtime(exit)
+        .build()
+        .unwrap();
     let guard = tokio.block_on(redlock.lock("r").into_future()).unwrap();
     nodes[..2].iter().for_each(MemoryNode::hang);
     drop(tokio);
     drop(guard);
-    assert!(ended.recv().unwrap(), "the thread still waits for the nodes that hang");
+    assert!(
+        ended.recv().unwrap(),
+        "the thread still waits for the nodes that hang"
+    );
 }
 
 /// A timer belongs to one runtime. So this fails if concurrent requests share a single timer.
@@ -224,7 +262,11 @@ fn a_request_times_out_while_the_runtime_of_another_request_stands_still() {
         let runtimes = [paused_runtime(), paused_runtime()];
         let node = MemoryNode::named("a");
         node.hang();
-        let redlock = Redlock::builder().node(node).node_timeout(100 * MS).build().unwrap();
+        let redlock = Redlock::builder()
+            .node(node)
+            .node_timeout(100 * MS)
+            .build()
+            .unwrap();
         let mut attempts = Vec::new();
         for (runtime, name) in runtimes.iter().zip(["first", "second"]) {
             let lock = redlock.lock(name);
@@ -233,7 +275,13 @@ fn a_request_times_out_while_the_runtime_of_another_request_stands_still() {
         }
         assert!(!attempts.iter().any(|attempt| attempt.is_finished()));
         let attempt = async { timeout(60 * SECOND, &mut attempts[running]).await };
-        let result = runtimes[running].block_on(attempt).expect("it has not timed out").unwrap();
-        assert!(matches!(result, Err(redlocks::Error::Unavailable(_))), "{result:?}");
+        let result = runtimes[running]
+            .block_on(attempt)
+            .expect("it has not timed out")
+            .unwrap();
+        assert!(
+            matches!(result, Err(redlocks::Error::Unavailable(_))),
+            "{result:?}"
+        );
     }
 }

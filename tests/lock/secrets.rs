@@ -18,8 +18,15 @@ async fn debug_output_and_errors_contain_no_token() {
     let mut guard = redlock.lock("r").fenced().await.unwrap();
     let (lease, token) = (guard.lease(), guard.token().clone());
     for text in [
-        format!("{guard:?} {lease:?} {token:?} {redlock:?} {:?} {:?}", guard.loss(), nodes.0),
-        format!("{:?}", other.lock("r").timeout(SECOND / 10).await.unwrap_err()),
+        format!(
+            "{guard:?} {lease:?} {token:?} {redlock:?} {:?} {:?}",
+            guard.loss(),
+            nodes.0
+        ),
+        format!(
+            "{:?}",
+            other.lock("r").timeout(SECOND / 10).await.unwrap_err()
+        ),
         format!("{0} {0:?}", other.inspect("r").await.unwrap()),
         format!("{:?}", other.list("").unwrap().collect::<Vec<_>>().await),
         format!("{:?}", other.reset("r").await.unwrap()),
@@ -27,7 +34,10 @@ async fn debug_output_and_errors_contain_no_token() {
         format!("{:?}", other.adopt(&lease).await.unwrap_err()),
         format!("{:?}", guard.release().await),
     ] {
-        assert!(!text.contains(str::from_utf8(token.as_bytes()).unwrap()), "{text}");
+        assert!(
+            !text.contains(str::from_utf8(token.as_bytes()).unwrap()),
+            "{text}"
+        );
         assert!(!text.contains(&format!("{:?}", token.as_bytes())), "{text}");
     }
 }
@@ -41,14 +51,24 @@ async fn the_search_finds_deliberate_leaks() {
     }
     let file = env::temp_dir().join(format!("redlocks-leaks-{}", process::id()));
     let mut child = process::Command::new(env::current_exe().unwrap());
-    child.arg("the_search_finds_deliberate_leaks").env(IS_CHILD, "").env("REDLOCKS_LEAKS", &file);
+    child
+        .arg("the_search_finds_deliberate_leaks")
+        .env(IS_CHILD, "")
+        .env("REDLOCKS_LEAKS", &file);
     let output = child.output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let found = fs::read_to_string(&file).unwrap();
     fs::remove_file(file).unwrap();
-    for place in
-        ["a node", "an event", "an error", "a setting", "a cache", "a guard", "a report", "bytes"]
-    {
+    for place in [
+        "a node",
+        "an event",
+        "an error",
+        "a setting",
+        "a cache",
+        "a guard",
+        "a report",
+        "bytes",
+    ] {
         assert!(found.contains(&format!("in {place}")), "{place}: {found}");
     }
     assert!(!found.contains("harmless"), "{found}");
@@ -70,7 +90,13 @@ async fn leak() {
     let unobserved = Nodes::new(1).redlock();
     let _guard = unobserved.lock("w0rd in a guard").await.unwrap();
     let name = Resource::new("w0rd in a report").unwrap();
-    unobserved.release(&Lease::new(name, guard.token().clone(), Ttl::new(SECOND).unwrap())).await;
+    unobserved
+        .release(&Lease::new(
+            name,
+            guard.token().clone(),
+            Ttl::new(SECOND).unwrap(),
+        ))
+        .await;
     let _ = CacheError::new("s3same in a cache");
     let _ = ConfigError::new(format!("harmless {:?}, script: {token}", guard.token()));
 }

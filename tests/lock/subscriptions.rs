@@ -25,20 +25,32 @@ use crate::support::{MS, SECOND};
 /// The next waiter takes over the subscriptions of the previous one, and their timers.
 #[test]
 fn subscriptions_of_an_ended_runtime_can_be_dropped_on_another() {
-    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = || {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap()
+    };
     let (first, second) = (runtime(), runtime());
     let nodes = MemoryNode::cluster(3);
     let redlock = {
         let _inside = second.enter();
         let builder = Redlock::builder().nodes(nodes.clone()).ttl(SECOND);
-        builder.node_timeout(50 * MS).renewal(Renewal::off()).build().unwrap()
+        builder
+            .node_timeout(50 * MS)
+            .renewal(Renewal::off())
+            .build()
+            .unwrap()
     };
     let resource = Resource::new("r").unwrap();
     let holder = Token::from_bytes(*b"another client").unwrap();
     let occupy = |millis: u32| {
         for node in &nodes {
             let ttl = Ttl::new(MS * millis).unwrap();
-            node.acquire(&resource, &holder, ttl).now_or_never().unwrap().unwrap();
+            node.acquire(&resource, &holder, ttl)
+                .now_or_never()
+                .unwrap()
+                .unwrap();
         }
     };
     occupy(60_000);
@@ -58,7 +70,10 @@ fn subscriptions_of_an_ended_runtime_can_be_dropped_on_another() {
     drop(first_waiter);
     drop(first);
     for node in &nodes {
-        node.release(&resource, &holder).now_or_never().unwrap().unwrap();
+        node.release(&resource, &holder)
+            .now_or_never()
+            .unwrap()
+            .unwrap();
     }
     let next = second.block_on(second_waiter).unwrap();
     drop(next);
@@ -99,13 +114,26 @@ impl LockNode for EndingSubscriptions {
 async fn subscriptions_that_end_immediately_are_retried_with_backoff() {
     let node = MemoryNode::named("a");
     let subscribed = Arc::new(AtomicUsize::new(0));
-    let ending = EndingSubscriptions { node: node.clone(), subscribed: Arc::clone(&subscribed) };
+    let ending = EndingSubscriptions {
+        node: node.clone(),
+        subscribed: Arc::clone(&subscribed),
+    };
     let redlock = Redlock::builder().node(ending).ttl(SECOND).build().unwrap();
-    let (resource, token) = (Resource::new("r").unwrap(), Token::from_bytes(*b"other").unwrap());
-    node.acquire(&resource, &token, Ttl::new(600 * SECOND).unwrap()).await.unwrap();
+    let (resource, token) = (
+        Resource::new("r").unwrap(),
+        Token::from_bytes(*b"other").unwrap(),
+    );
+    node.acquire(&resource, &token, Ttl::new(600 * SECOND).unwrap())
+        .await
+        .unwrap();
     node.reset_calls();
     let retry = Retry::fixed(SECOND);
-    redlock.lock("r").retry(retry).timeout(60 * SECOND).await.unwrap_err();
+    redlock
+        .lock("r")
+        .retry(retry)
+        .timeout(60 * SECOND)
+        .await
+        .unwrap_err();
     let subscribed = subscribed.load(Ordering::Relaxed);
     assert!(subscribed <= 30, "{subscribed} subscriptions in a minute");
     let attempts = node.calls().acquire;

@@ -45,7 +45,9 @@ impl Nodes {
     pub(crate) fn tokens(&self, resource: &str) -> Vec<Option<Token>> {
         let token = |node: &Arc<FaultyNode<MemoryNode>>| {
             let keys = node.inner().keys();
-            let key = keys.into_iter().find(|key| key.resource.as_str() == resource);
+            let key = keys
+                .into_iter()
+                .find(|key| key.resource.as_str() == resource);
             key.map(|key| key.token)
         };
         self.0.iter().map(token).collect()
@@ -80,7 +82,10 @@ impl Nodes {
         let token = other_client();
         for node in nodes {
             let ttl = redlocks::node::Ttl::new(ttl).unwrap();
-            self.memory(node).acquire(&resource, &token, ttl).await.unwrap();
+            self.memory(node)
+                .acquire(&resource, &token, ttl)
+                .await
+                .unwrap();
         }
     }
 
@@ -108,5 +113,9 @@ pub(crate) const LEAD: Duration = Duration::from_millis(16);
 
 /// A runtime on this thread, with virtual time. It stands still outside `block_on`.
 pub(crate) fn paused_runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap()
+    tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap()
 }

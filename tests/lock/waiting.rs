@@ -14,7 +14,11 @@ use tokio::time::{Instant, sleep};
 async fn the_retry_policy_limits_attempts_during_an_outage_but_not_during_contention() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
-    let retry = Retry::fixed(200 * MS).jitter(0.0).unwrap().attempts(3).unwrap();
+    let retry = Retry::fixed(200 * MS)
+        .jitter(0.0)
+        .unwrap()
+        .attempts(3)
+        .unwrap();
     let lock = redlock.lock("r").retry(retry);
     (0..2).for_each(|node| nodes.memory(node).crash());
     let start = Instant::now();
@@ -36,7 +40,11 @@ async fn an_answer_from_a_majority_resets_the_number_of_attempts() {
     let redlock = nodes.redlock();
     nodes.occupy([0, 1, 2], "r", 10 * SECOND).await;
     (0..3).for_each(|node| nodes.memory(node).disable(Capability::Notifications));
-    let retry = Retry::fixed(200 * MS).jitter(0.0).unwrap().attempts(4).unwrap();
+    let retry = Retry::fixed(200 * MS)
+        .jitter(0.0)
+        .unwrap()
+        .attempts(4)
+        .unwrap();
     let waiting = tokio::spawn(async move { redlock.lock("r").retry(retry).await });
     for _ in 0..8 {
         sleep(500 * MS).await;
@@ -55,7 +63,9 @@ async fn the_timeout_includes_all_attempts() {
     let retry = Retry::fixed(70 * MS).attempts(2).unwrap();
     for lock in [
         redlock.lock("r").retry(retry),
-        redlock.lock("r").retry(Retry::exponential(MS, 10 * SECOND).unwrap()),
+        redlock
+            .lock("r")
+            .retry(Retry::exponential(MS, 10 * SECOND).unwrap()),
     ] {
         let start = Instant::now();
         let error = lock.clone().timeout(2 * SECOND).await.unwrap_err();
@@ -83,7 +93,11 @@ async fn a_timeout_below_the_node_timeout_still_allows_several_attempts() {
     let start = Instant::now();
     let error = lock.clone().timeout(40 * MS).await.unwrap_err();
     assert!(matches!(error, Error::TimedOut { .. }), "{error}");
-    assert!(start.elapsed() >= 20 * MS, "given up after {:?}", start.elapsed());
+    assert!(
+        start.elapsed() >= 20 * MS,
+        "given up after {:?}",
+        start.elapsed()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -144,29 +158,51 @@ async fn an_error_is_one_sentence_that_names_all_nodes() {
     let nodes = Nodes::new(5);
     let redlock = nodes.redlock();
     nodes.occupy([1, 2], "orders:42", SECOND).await;
-    let down = Fault::Fail { kind: FailureKind::Unreachable, delivery: Delivery::NotSent };
+    let down = Fault::Fail {
+        kind: FailureKind::Unreachable,
+        delivery: Delivery::NotSent,
+    };
     nodes.script(3, RequestKind::Acquire, down);
     nodes.memory(4).hang();
     // These two answer last. Otherwise the attempt would fail before d has answered.
     nodes.script(1, RequestKind::Acquire, Fault::DelayReply(49 * MS));
     nodes.script(2, RequestKind::Acquire, Fault::DelayReply(49 * MS));
-    let error = redlock.lock("orders:42").timeout(Duration::ZERO).await.unwrap_err();
+    let error = redlock
+        .lock("orders:42")
+        .timeout(Duration::ZERO)
+        .await
+        .unwrap_err();
     let message = "could not acquire \"orders:42\": 1 of 5 nodes granted, 3 needed; \
                     held by another at b, c; d unreachable; no answer yet from e";
     assert_eq!(error.to_string(), message);
 
     nodes.script(3, RequestKind::Acquire, down);
     nodes.script(1, RequestKind::Acquire, Fault::Hang);
-    let error = redlock.lock("orders:42").timeout(Duration::ZERO).await.unwrap_err();
+    let error = redlock
+        .lock("orders:42")
+        .timeout(Duration::ZERO)
+        .await
+        .unwrap_err();
     let message = "could not acquire \"orders:42\": 1 of 5 nodes granted, 3 needed; \
                     held by another at c; b timed out after 50 ms; d unreachable; \
                     e timed out after 50 ms";
     assert_eq!(error.to_string(), message);
     let report = error.report().unwrap();
     assert_eq!(report.granted(), 1);
-    assert_eq!(report.nodes()[4].error().unwrap().kind(), FailureKind::TimedOut);
-    let error = redlock.lock("orders:42").timeout(SECOND / 2).await.unwrap_err();
-    assert!(error.to_string().starts_with("could not acquire \"orders:42\" within 500ms: "));
+    assert_eq!(
+        report.nodes()[4].error().unwrap().kind(),
+        FailureKind::TimedOut
+    );
+    let error = redlock
+        .lock("orders:42")
+        .timeout(SECOND / 2)
+        .await
+        .unwrap_err();
+    assert!(
+        error
+            .to_string()
+            .starts_with("could not acquire \"orders:42\" within 500ms: ")
+    );
 }
 
 /// Also covers timeouts that are only slightly longer than the node timeout.
@@ -229,7 +265,10 @@ async fn the_node_timeout_follows_the_distance_of_the_nodes() {
     let redlock = nodes.builder().build().unwrap();
     let acquire = async || redlock.lock("r").try_acquire().await.map(Option::unwrap);
     let answer_after = |delay: Duration| {
-        nodes.0.iter().for_each(|node| node.rule(move |_, _| Fault::DelayReply(delay)));
+        nodes
+            .0
+            .iter()
+            .for_each(|node| node.rule(move |_, _| Fault::DelayReply(delay)));
     };
     // The first request also has to connect, which takes several round trips.
     answer_after(240 * MS);
@@ -241,7 +280,11 @@ async fn the_node_timeout_follows_the_distance_of_the_nodes() {
     let start = Instant::now();
     answer_after(60 * SECOND);
     acquire().await.unwrap_err();
-    assert!((320 * MS..400 * MS).contains(&start.elapsed()), "{:?}", start.elapsed());
+    assert!(
+        (320 * MS..400 * MS).contains(&start.elapsed()),
+        "{:?}",
+        start.elapsed()
+    );
     redlock.settled().await;
 
     // When the latency rises, the nodes time out once. The timeout then adapts to the new latency.
@@ -277,7 +320,11 @@ async fn a_pause_during_an_attempt_does_not_delay_the_attempt_after_the_expiry()
     nodes.occupy([0], "r", 2 * SECOND).await;
     nodes.script(0, RequestKind::Acquire, Fault::DelayReply(MS));
     let start = Instant::now();
-    let mut acquire = nodes.redlock().lock("r").retry(Retry::fixed(60 * SECOND)).into_future();
+    let mut acquire = nodes
+        .redlock()
+        .lock("r")
+        .retry(Retry::fixed(60 * SECOND))
+        .into_future();
     assert!(futures::poll!(&mut acquire).is_pending());
     sleep(1500 * MS).await;
     drop(acquire.await.unwrap());

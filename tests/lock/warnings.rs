@@ -33,7 +33,11 @@ impl WarningLog {
 fn observed(nodes: &Nodes) -> (Redlock, Arc<WarningLog>) {
     let warnings = Arc::new(WarningLog::default());
     let observer: Arc<dyn Observer> = Arc::<WarningLog>::clone(&warnings);
-    let builder = nodes.builder().ttl(SECOND).node_timeout(50 * MS).renewal(Renewal::off());
+    let builder = nodes
+        .builder()
+        .ttl(SECOND)
+        .node_timeout(50 * MS)
+        .renewal(Renewal::off());
     (builder.observer(observer).build().unwrap(), warnings)
 }
 
@@ -47,7 +51,11 @@ async fn a_volatile_node_started_less_than_a_ttl_ago_causes_one_warning() {
     let nodes = Nodes::new(3);
     let (redlock, warnings) = observed(&nodes);
     lock(&redlock).await;
-    assert_eq!(warnings.take(), Vec::<String>::new(), "it is not known to forget locks");
+    assert_eq!(
+        warnings.take(),
+        Vec::<String>::new(),
+        "it is not known to forget locks"
+    );
     nodes.memory(1).report_uptime();
     sleep(SECOND).await;
     lock(&redlock).await;
@@ -68,7 +76,11 @@ async fn a_volatile_node_started_less_than_a_ttl_ago_causes_one_warning() {
     nodes.memory(1).crash();
     nodes.memory(1).restart();
     lock(&redlock).await;
-    assert_eq!(warnings.take(), Vec::<String>::new(), "there must be only one warning per node");
+    assert_eq!(
+        warnings.take(),
+        Vec::<String>::new(),
+        "there must be only one warning per node"
+    );
     let (another, other_warnings) = observed(&nodes);
     lock(&another).await;
     assert_eq!(other_warnings.take().len(), 1);
@@ -82,7 +94,13 @@ async fn the_ttl_of_the_lock_counts() {
     sleep(2 * SECOND).await;
     lock(&redlock).await;
     assert_eq!(warnings.take(), Vec::<String>::new());
-    redlock.lock("r").ttl(3 * SECOND).await.unwrap().release().await;
+    redlock
+        .lock("r")
+        .ttl(3 * SECOND)
+        .await
+        .unwrap()
+        .release()
+        .await;
     assert_eq!(warnings.take().len(), 1);
 }
 
@@ -90,7 +108,9 @@ async fn the_ttl_of_the_lock_counts() {
 async fn a_node_with_a_quarantine_or_without_a_grant_causes_no_warning() {
     let nodes = Nodes::new(3);
     let max_ttl = Ttl::new(SECOND).unwrap();
-    nodes.memory(0).restart_policy(RestartPolicy::Quarantine { max_ttl });
+    nodes
+        .memory(0)
+        .restart_policy(RestartPolicy::Quarantine { max_ttl });
     nodes.occupy([1], "r", 60 * SECOND).await;
     for node in 0..2 {
         nodes.memory(node).report_uptime();

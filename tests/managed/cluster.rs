@@ -38,7 +38,12 @@ impl<'a> Move<'a> {
         let source = cluster.owner(slot).unwrap();
         let target = (source + 1) % cluster.len();
         cluster.begin_move(slot, target).unwrap();
-        Self { cluster, slot, source, target }
+        Self {
+            cluster,
+            slot,
+            source,
+            target,
+        }
     }
 
     fn key(&self, key: &str) {
@@ -50,7 +55,11 @@ impl<'a> Move<'a> {
 
     /// The name of a resource in another slot of the target.
     fn name_on_target(&self) -> Resource {
-        let owner = |name: &str| self.cluster.owner(self.cluster.slot(name).unwrap()).unwrap();
+        let owner = |name: &str| {
+            self.cluster
+                .owner(self.cluster.slot(name).unwrap())
+                .unwrap()
+        };
         let mut names = (0..).map(|number| format!("other{number}"));
         Resource::new(names.find(|name| owner(name) == self.target).unwrap()).unwrap()
     }
@@ -66,11 +75,19 @@ async fn a_lock_and_its_waiter_survive_a_slow_migration<C: FromUrl>() {
     let client = || redlock(open::<C>(&cluster_url(&cluster)));
     let guard = client().lock("r").fenced().await.unwrap();
     // This policy gives up on an outage within two seconds.
-    let lock =
-        || client().lock("r").retry(Retry::fixed(Duration::from_millis(100)).attempts(10).unwrap());
+    let lock = || {
+        client().lock("r").retry(
+            Retry::fixed(Duration::from_millis(100))
+                .attempts(10)
+                .unwrap(),
+        )
+    };
     let fenced = tokio::spawn(lock().fenced().into_future().map_ok(drop));
     let plain = tokio::spawn(lock().into_future().map_ok(drop));
-    until("a waiter has subscribed", async || cluster.iter().any(has_subscriber)).await;
+    until("a waiter has subscribed", async || {
+        cluster.iter().any(has_subscriber)
+    })
+    .await;
 
     let moving = Move::begin(&cluster, "r");
     moving.key("r");
@@ -101,8 +118,14 @@ async fn a_free_resource_can_be_locked_while_its_slot_moves<C: FromUrl>() {
 async fn a_moved_lock_is_extended_while_its_new_master_is_busy<C: FromUrl>() {
     let cluster = Cluster::start().unwrap();
     let node = open::<C>(&cluster_url(&cluster));
-    let (name, token) = (Resource::new("r").unwrap(), Token::from_bytes(&b"holder"[..]).unwrap());
-    assert_eq!(node.acquire(&name, &token, hour()).await.unwrap(), Vote::granted());
+    let (name, token) = (
+        Resource::new("r").unwrap(),
+        Token::from_bytes(&b"holder"[..]).unwrap(),
+    );
+    assert_eq!(
+        node.acquire(&name, &token, hour()).await.unwrap(),
+        Vote::granted()
+    );
     let moving = Move::begin(&cluster, "r");
     moving.key("r");
     let other = moving.name_on_target();
@@ -113,7 +136,10 @@ async fn a_moved_lock_is_extended_while_its_new_master_is_busy<C: FromUrl>() {
     }));
     let extensions = async {
         for _ in 0..20 {
-            assert_eq!(node.extend(&name, &token, hour()).await.unwrap(), Vote::granted());
+            assert_eq!(
+                node.extend(&name, &token, hour()).await.unwrap(),
+                Vote::granted()
+            );
         }
     };
     tokio::select! {
@@ -125,7 +151,13 @@ async fn a_moved_lock_is_extended_while_its_new_master_is_busy<C: FromUrl>() {
 async fn a_redirection_does_not_change_the_reply_to_another_command<C: FromUrl>() {
     let cluster = Cluster::start().unwrap();
     let node = open::<C>(&cluster_url(&cluster));
-    let redirected = async || drop(node.inspect(&Resource::new("moving").unwrap()).await.unwrap());
+    let redirected = async || {
+        drop(
+            node.inspect(&Resource::new("moving").unwrap())
+                .await
+                .unwrap(),
+        )
+    };
     assert_held_lock_is_refused(&cluster, &node, redirected).await;
 }
 
@@ -152,10 +184,15 @@ async fn assert_held_lock_is_refused(
     let held = moving.name_on_target();
     let [holder, other] =
         ["holder", "other"].map(|token| Token::from_bytes(token.as_bytes()).unwrap());
-    assert_eq!(node.acquire(&held, &holder, hour()).await.unwrap(), Vote::granted());
+    assert_eq!(
+        node.acquire(&held, &holder, hour()).await.unwrap(),
+        Vote::granted()
+    );
     for _ in 0..10 {
         // The pause keeps the acquire unanswered until the redirection has arrived.
-        cluster[moving.target].cmd::<()>(&["CLIENT", "PAUSE", "50"]).unwrap();
+        cluster[moving.target]
+            .cmd::<()>(&["CLIENT", "PAUSE", "50"])
+            .unwrap();
         let (vote, ()) = tokio::join!(node.acquire(&held, &other, hour()), redirected());
         assert!(matches!(vote, Ok(Vote::Refused(_))), "{vote:?}");
     }

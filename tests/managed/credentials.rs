@@ -41,7 +41,10 @@ struct Passwords {
 
 impl Passwords {
     fn new() -> Self {
-        Self { current: watch::Sender::new("secret-0".to_owned()), sentinel: None }
+        Self {
+            current: watch::Sender::new("secret-0".to_owned()),
+            sentinel: None,
+        }
     }
 }
 
@@ -82,7 +85,12 @@ trait Library: Connection {
 impl Library for RedisConnection {
     fn node(url: &str, passwords: &Passwords) -> RedisNode {
         patient(
-            RedisNode::new(RedisConfig::new(url).unwrap().credentials(passwords.clone())).unwrap(),
+            RedisNode::new(
+                RedisConfig::new(url)
+                    .unwrap()
+                    .credentials(passwords.clone()),
+            )
+            .unwrap(),
         )
     }
 }
@@ -101,8 +109,18 @@ fn with_user() -> Options {
 
 /// Replaces the password of `app`, and closes its connections.
 fn rotate(server: &Server, password: &str) {
-    server.cmd::<()>(&["ACL", "SETUSER", "app", "resetpass", &format!(">{password}")]).unwrap();
-    server.cmd::<()>(&["CLIENT", "KILL", "USER", "app"]).unwrap();
+    server
+        .cmd::<()>(&[
+            "ACL",
+            "SETUSER",
+            "app",
+            "resetpass",
+            &format!(">{password}"),
+        ])
+        .unwrap();
+    server
+        .cmd::<()>(&["CLIENT", "KILL", "USER", "app"])
+        .unwrap();
 }
 
 async fn a_lock_survives_rotations_on_a_server<C: Library>() {
@@ -112,8 +130,10 @@ async fn a_lock_survives_rotations_on_a_server<C: Library>() {
 
 async fn a_lock_survives_rotations_behind_sentinels<C: Library>() {
     let mut deployment = Sentinel::with(0, 1, &with_user(), &Options::new()).unwrap();
-    let passwords =
-        Passwords { sentinel: Some(deployment.sentinels()[0].port()), ..Passwords::new() };
+    let passwords = Passwords {
+        sentinel: Some(deployment.sentinels()[0].port()),
+        ..Passwords::new()
+    };
     let url = sentinel_url(&mut deployment, "");
     assert_lock_survives::<C>(&url, &[deployment.master().unwrap()], passwords).await;
 }
@@ -130,7 +150,11 @@ async fn assert_lock_survives<C: Library>(url: &str, servers: &[&Server], passwo
     let guard = client().lock("r").await.unwrap();
     let waiter = tokio::spawn(client().lock("r").timeout(3 * PATIENCE).into_future());
     let is_waiting = async || servers.iter().any(|server| has_subscriber(server));
-    let expiry = || servers.iter().find_map(|server| server.cmd::<i64>(&["PEXPIRETIME", "r"]).ok());
+    let expiry = || {
+        servers
+            .iter()
+            .find_map(|server| server.cmd::<i64>(&["PEXPIRETIME", "r"]).ok())
+    };
     until("the waiter has subscribed", is_waiting).await;
     for number in 1..=3 {
         let password = format!("secret-{number}");
@@ -142,7 +166,13 @@ async fn assert_lock_survives<C: Library>(url: &str, servers: &[&Server], passwo
         assert!(guard.is_valid() && !waiter.is_finished());
     }
     assert!(guard.release().await.is_released());
-    timeout(PATIENCE, waiter).await.unwrap().unwrap().unwrap().release().await;
+    timeout(PATIENCE, waiter)
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap()
+        .release()
+        .await;
 }
 
 async fn only_the_first_rejected_login_is_permanent<C: Library>() {
@@ -151,9 +181,15 @@ async fn only_the_first_rejected_login_is_permanent<C: Library>() {
     node.check().await.unwrap();
     rotate(&server, "secret-1");
 
-    let error = C::node(&server.url(), &passwords).check().await.unwrap_err();
+    let error = C::node(&server.url(), &passwords)
+        .check()
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
-    assert!(!format!("{error} {error:?}").contains("secret"), "{error:?}");
+    assert!(
+        !format!("{error} {error:?}").contains("secret"),
+        "{error:?}"
+    );
     let name = Resource::new("r").unwrap();
     until("the login is rejected", async || {
         let error = node.inspect(&name).await.unwrap_err();
@@ -162,7 +198,10 @@ async fn only_the_first_rejected_login_is_permanent<C: Library>() {
     })
     .await;
     passwords.current.send_replace("secret-1".to_owned());
-    until("the node has logged in", async || node.inspect(&name).await.is_ok()).await;
+    until("the node has logged in", async || {
+        node.inspect(&name).await.is_ok()
+    })
+    .await;
 }
 
 /// Services close a connection whose token has expired, unless it has sent a new one.
@@ -171,9 +210,14 @@ async fn an_open_connection_logs_in_again<C: Library>() {
     let node = C::node(&server.url(), &passwords);
     node.check().await.unwrap();
     let (connections, logins) = (server.connections().unwrap(), server.calls("auth").unwrap());
-    server.cmd::<()>(&["ACL", "SETUSER", "app", ">secret-1"]).unwrap();
+    server
+        .cmd::<()>(&["ACL", "SETUSER", "app", ">secret-1"])
+        .unwrap();
     passwords.current.send_replace("secret-1".to_owned());
-    until("it has logged in", async || server.calls("auth").unwrap() > logins).await;
+    until("it has logged in", async || {
+        server.calls("auth").unwrap() > logins
+    })
+    .await;
     assert_eq!(server.connections().unwrap(), connections);
 }
 
@@ -183,5 +227,8 @@ async fn a_dropped_node_releases_its_provider<C: Library>() {
     node.check().await.unwrap();
     assert!(passwords.current.sender_count() > 1);
     drop(node);
-    until("no task uses the provider", async || passwords.current.sender_count() == 1).await;
+    until("no task uses the provider", async || {
+        passwords.current.sender_count() == 1
+    })
+    .await;
 }

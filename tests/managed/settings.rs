@@ -55,10 +55,18 @@ async fn the_default_settings_work_on_an_evicting_server_with_one_warning() {
     let (server, log) = (evicting(), Log::default());
     let writer = log.clone();
     // Global, because threads without a subscriber would disable the warning for all.
-    tracing_subscriber::fmt().with_writer(move || writer.clone()).init();
+    tracing_subscriber::fmt()
+        .with_writer(move || writer.clone())
+        .init();
     let redlock = redlocks::open(server.url()).unwrap();
     for _ in 0..3 {
-        redlock.lock("nightly-report").timeout(PATIENCE).await.unwrap().release().await;
+        redlock
+            .lock("nightly-report")
+            .timeout(PATIENCE)
+            .await
+            .unwrap()
+            .release()
+            .await;
     }
     let log = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
     let label = format!("127.0.0.1:{} ", server.port());
@@ -73,32 +81,59 @@ async fn the_default_settings_work_on_an_evicting_server_with_one_warning() {
 async fn a_holder_is_warned_of_a_policy_that_changes<C: FromUrl>() {
     let server = Options::new().persistent().start().unwrap();
     let warnings = Arc::<Warnings>::default();
-    let builder = Redlock::builder().node(open::<C>(&server.url())).observer(Arc::clone(&warnings));
-    let mut guard =
-        builder.build().unwrap().lock("r").ttl(PATIENCE).timeout(PATIENCE).await.unwrap();
+    let builder = Redlock::builder()
+        .node(open::<C>(&server.url()))
+        .observer(Arc::clone(&warnings));
+    let mut guard = builder
+        .build()
+        .unwrap()
+        .lock("r")
+        .ttl(PATIENCE)
+        .timeout(PATIENCE)
+        .await
+        .unwrap();
     assert!(warnings.0.lock().unwrap().is_empty());
     for (name, value) in [("maxmemory", "100mb"), ("maxmemory-policy", "volatile-lru")] {
         server.cmd::<()>(&["CONFIG", "SET", name, value]).unwrap();
     }
     // The node checks a new connection at once.
-    server.cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"]).unwrap();
-    until("the lock is extended", async || guard.extend(PATIENCE).await.is_ok()).await;
+    server
+        .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
+        .unwrap();
+    until("the lock is extended", async || {
+        guard.extend(PATIENCE).await.is_ok()
+    })
+    .await;
     assert_eq!(warnings.0.lock().unwrap().len(), 1);
 }
 
 async fn a_strict_election_fails_with_the_reason<C: FromUrl>() {
     let server = evicting();
     let error = election_error(&redlock(open::<C>(&server.url()).strict())).await;
-    assert!(error.to_string().contains("volatile-lru: set noeviction"), "{error}");
+    assert!(
+        error.to_string().contains("volatile-lru: set noeviction"),
+        "{error}"
+    );
 }
 
 async fn without_time_in_scripts_only_plain_locks_work<C: FromUrl>() {
-    let server = Options::new().args(["--rename-command", "time", "other"]).start().unwrap();
+    let server = Options::new()
+        .args(["--rename-command", "time", "other"])
+        .start()
+        .unwrap();
     let redlock = redlock(open::<C>(&server.url()));
-    for error in [redlock.lock("r").fenced().await.unwrap_err(), election_error(&redlock).await] {
-        let kind = error.report().unwrap().nodes()[0].error().map(NodeError::kind);
+    for error in [
+        redlock.lock("r").fenced().await.unwrap_err(),
+        election_error(&redlock).await,
+    ] {
+        let kind = error.report().unwrap().nodes()[0]
+            .error()
+            .map(NodeError::kind);
         assert_eq!(kind, Some(FailureKind::Unsupported), "{error}");
-        assert!(error.to_string().contains("need TIME in scripts"), "{error}");
+        assert!(
+            error.to_string().contains("need TIME in scripts"),
+            "{error}"
+        );
     }
     assert_eq!(server.keys().unwrap(), [""; 0]);
     let mut guard = redlock.lock("r").await.unwrap();

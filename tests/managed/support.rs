@@ -26,22 +26,36 @@ pub(crate) fn patient<C: Connection>(node: Node<C>) -> Node<C> {
 
 /// Locks that last for ten seconds, and whose node may take half of that to answer.
 pub(crate) fn redlock<C: Connection>(node: Node<C>) -> Redlock {
-    Redlock::builder().node(node).node_timeout(Duration::from_secs(5)).build().unwrap()
+    Redlock::builder()
+        .node(node)
+        .node_timeout(Duration::from_secs(5))
+        .build()
+        .unwrap()
 }
 
 pub(crate) fn cluster_url(cluster: &Cluster) -> String {
-    format!("redis-cluster://127.0.0.1:{}?node=127.0.0.1:{}", cluster[0].port(), cluster[1].port())
+    format!(
+        "redis-cluster://127.0.0.1:{}?node=127.0.0.1:{}",
+        cluster[0].port(),
+        cluster[1].port()
+    )
 }
 
 /// The URL for the master of these sentinels, with this login before the host.
 pub(crate) fn sentinel_url(deployment: &mut Sentinel, login: &str) -> String {
     let port = deployment.sentinels()[0].port();
-    format!("redis-sentinel://{login}127.0.0.1:{port}?sentinelServiceName={}", Sentinel::NAME)
+    format!(
+        "redis-sentinel://{login}127.0.0.1:{port}?sentinelServiceName={}",
+        Sentinel::NAME
+    )
 }
 
 /// Whether a client waits for the release of a lock on this server.
 pub(crate) fn has_subscriber(server: &Server) -> bool {
-    !server.cmd::<Vec<String>>(&["PUBSUB", "CHANNELS", "redlocks:*"]).unwrap().is_empty()
+    !server
+        .cmd::<Vec<String>>(&["PUBSUB", "CHANNELS", "redlocks:*"])
+        .unwrap()
+        .is_empty()
 }
 
 pub(crate) async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {

@@ -25,7 +25,11 @@ with_both_libraries!(
 
 /// The program of the README.
 async fn lock_and_release(redlock: &Redlock) {
-    let guard = redlock.lock("nightly-report").timeout(PATIENCE).await.unwrap();
+    let guard = redlock
+        .lock("nightly-report")
+        .timeout(PATIENCE)
+        .await
+        .unwrap();
     assert!(guard.release().await.is_released());
 }
 
@@ -35,9 +39,20 @@ async fn the_url_of_a_cluster_reaches_all_masters<C: FromUrl>() {
     lock_and_release(&redlock).await;
     let mut leases = Vec::new();
     for number in 0..30 {
-        leases.push(redlock.lock(format!("r{number}")).ttl(PATIENCE).await.unwrap().into_lease());
+        leases.push(
+            redlock
+                .lock(format!("r{number}"))
+                .ttl(PATIENCE)
+                .await
+                .unwrap()
+                .into_lease(),
+        );
     }
-    assert!(cluster.iter().all(|master| !master.keys().unwrap().is_empty()));
+    assert!(
+        cluster
+            .iter()
+            .all(|master| !master.keys().unwrap().is_empty())
+    );
     let listed: Vec<_> = redlock.list("").unwrap().try_collect().await.unwrap();
     assert_eq!(listed.len(), leases.len());
 
@@ -50,8 +65,10 @@ async fn the_url_of_a_cluster_reaches_all_masters<C: FromUrl>() {
 }
 
 async fn the_url_of_sentinels_reaches_their_master<C: FromUrl>() {
-    let (servers, sentinels) =
-        (Options::new().password("master"), Options::new().password("sentinel"));
+    let (servers, sentinels) = (
+        Options::new().password("master"),
+        Options::new().password("sentinel"),
+    );
     let mut deployment = Sentinel::with(0, 1, &servers, &sentinels).unwrap();
     let url = sentinel_url(&mut deployment, ":master@") + "&sentinelPassword=sentinel";
     lock_and_release(&redlock(open::<C>(&url))).await;
@@ -59,7 +76,10 @@ async fn the_url_of_sentinels_reaches_their_master<C: FromUrl>() {
 
     let sentinel = &deployment.sentinels()[0];
     let error = open::<C>(&sentinel.url()).check().await.unwrap_err();
-    let right_url = format!("redis-sentinel://127.0.0.1:{}?sentinelServiceName=", sentinel.port());
+    let right_url = format!(
+        "redis-sentinel://127.0.0.1:{}?sentinelServiceName=",
+        sentinel.port()
+    );
     assert!(error.to_string().contains(&right_url), "{error}");
 }
 
@@ -73,7 +93,12 @@ async fn a_plain_url_of_a_cluster_fails_for_every_name<C: FromUrl>() {
         let error = member.lock(format!("r{number}")).await.unwrap_err();
         assert!(error.to_string().contains(&right_url), "{error}");
     }
-    let error = member.list("").unwrap().try_collect::<Vec<_>>().await.unwrap_err();
+    let error = member
+        .list("")
+        .unwrap()
+        .try_collect::<Vec<_>>()
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
     assert_eq!(cluster[0].calls("set").unwrap(), 0);
 
@@ -82,7 +107,10 @@ async fn a_plain_url_of_a_cluster_fails_for_every_name<C: FromUrl>() {
     for (user, master) in [("blind", owner), ("restricted", (owner + 1) % 3)] {
         let member = redlock(open::<C>(&cluster[master].url_of(user).unwrap()));
         let error = member.lock("r").await.unwrap_err();
-        assert!(error.to_string().contains("redis-cluster://127.0.0.1:"), "{error}");
+        assert!(
+            error.to_string().contains("redis-cluster://127.0.0.1:"),
+            "{error}"
+        );
     }
 }
 
@@ -96,19 +124,35 @@ async fn a_wrong_password_for_a_cluster_is_a_permanent_error<C: FromUrl>() {
 #[tokio::test]
 async fn a_private_authority_and_a_client_certificate_work() {
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let server = Options::new().tls().args(["--tls-auth-clients", "yes"]).start().unwrap();
+    let server = Options::new()
+        .tls()
+        .args(["--tls-auth-clients", "yes"])
+        .start()
+        .unwrap();
     let certificate = fs::read(server.certificate().unwrap()).unwrap();
     let node = |url: &str, client_key: Option<Vec<u8>>| {
-        let client_tls = client_key
-            .map(|client_key| ClientTlsConfig { client_cert: certificate.clone(), client_key });
-        let certificates = TlsCertificates { client_tls, root_cert: Some(certificate.clone()) };
+        let client_tls = client_key.map(|client_key| ClientTlsConfig {
+            client_cert: certificate.clone(),
+            client_key,
+        });
+        let certificates = TlsCertificates {
+            client_tls,
+            root_cert: Some(certificate.clone()),
+        };
         RedisNode::new(RedisConfig::new(url).unwrap().certificates(certificates)).map(patient)
     };
     let key = fs::read(server.folder().join("key.pem")).unwrap();
     lock_and_release(&redlock(node(&server.url(), Some(key)).unwrap())).await;
 
-    node(&server.url(), None).unwrap().check().await.unwrap_err();
-    let error = open::<RedisConnection>(&server.url()).check().await.unwrap_err();
+    node(&server.url(), None)
+        .unwrap()
+        .check()
+        .await
+        .unwrap_err();
+    let error = open::<RedisConnection>(&server.url())
+        .check()
+        .await
+        .unwrap_err();
     assert!(
         error.kind().is_permanent() && error.to_string().contains("certificate authority"),
         "{error}"
@@ -116,5 +160,8 @@ async fn a_private_authority_and_a_client_certificate_work() {
     let error = node(&server.url(), Some(b"secret".to_vec())).unwrap_err();
     assert!(error.to_string().contains("not valid PEM"), "{error}");
     let error = node("redis://127.0.0.1", None).unwrap_err();
-    assert!(error.to_string().contains("does not ask for TLS"), "{error}");
+    assert!(
+        error.to_string().contains("does not ask for TLS"),
+        "{error}"
+    );
 }

@@ -21,7 +21,10 @@ pub(crate) use crate::common::{MS, count_keys, five};
 /// Sets timeouts that are long enough for a busy machine.
 macro_rules! with_long_timeouts {
     ($node:expr) => {
-        $node.unwrap().connect_timeout(NODE_TIMEOUT).response_timeout(NODE_TIMEOUT)
+        $node
+            .unwrap()
+            .connect_timeout(NODE_TIMEOUT)
+            .response_timeout(NODE_TIMEOUT)
     };
 }
 
@@ -31,15 +34,22 @@ pub(crate) fn node(index: usize, url: &str) -> Arc<dyn LockNode> {
         0 => Arc::new(with_long_timeouts!(RedisNode::new(pool(url)))),
         1 => Arc::new(with_long_timeouts!(FredNode::open(url))),
         2 => Arc::new(with_long_timeouts!(RedisNode::open(url))),
-        3 => Arc::new(with_long_timeouts!(FredNode::open(&format!("{url}?protocol=resp3")))),
-        _ => Arc::new(with_long_timeouts!(RedisNode::open(&format!("{url}?protocol=resp3")))),
+        3 => Arc::new(with_long_timeouts!(FredNode::open(&format!(
+            "{url}?protocol=resp3"
+        )))),
+        _ => Arc::new(with_long_timeouts!(RedisNode::open(&format!(
+            "{url}?protocol=resp3"
+        )))),
     }
 }
 
 fn pool(url: &str) -> Pool {
-    let config =
-        AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
-    Pool::builder(Manager::new_with_config(url, config).unwrap()).build().unwrap()
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None);
+    Pool::builder(Manager::new_with_config(url, config).unwrap())
+        .build()
+        .unwrap()
 }
 
 /// A cache on this server. The index selects the client library.

@@ -64,7 +64,9 @@ async fn open(how: &str, urls: &[String]) -> Result<Redlock, Box<dyn Error>> {
                 builder.node(RedisNode::new(pool)?)
             }
             "borrowed-redis" => {
-                let manager = redis::Client::open(url.as_str())?.get_connection_manager().await?;
+                let manager = redis::Client::open(url.as_str())?
+                    .get_connection_manager()
+                    .await?;
                 builder.node(RedisNode::new(manager)?)
             }
             "borrowed-fred" => {

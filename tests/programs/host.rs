@@ -20,7 +20,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
     };
     let mut nodes = Vec::new();
     for url in urls {
-        nodes.push(RedisNode::open(url)?.connect_timeout(LONG).response_timeout(LONG));
+        nodes.push(
+            RedisNode::open(url)?
+                .connect_timeout(LONG)
+                .response_timeout(LONG),
+        );
     }
     let redlock = Redlock::builder().nodes(nodes).build()?;
     match &**what {
@@ -39,7 +43,11 @@ async fn hold_permits(redlock: &Redlock, average: Duration) -> Result<(), Box<dy
     let semaphore = redlock.semaphore("render", 5).locked(|lock| lock.ttl(LONG));
     let task = async |number: u32| loop {
         // An error is an outage, and part of the wait.
-        let Ok(permit) = semaphore.acquire().await.inspect_err(|error| eprintln!("{error}")) else {
+        let Ok(permit) = semaphore
+            .acquire()
+            .await
+            .inspect_err(|error| eprintln!("{error}"))
+        else {
             sleep(Duration::from_millis(10)).await;
             continue;
         };
@@ -74,7 +82,11 @@ async fn lead(redlock: &Redlock, name: &str, records: usize) -> Result<(), Box<d
             }
         }
     };
-    Ok(redlock.leader(name).locked(|lock| lock.ttl(TTL)).run(report).await?)
+    Ok(redlock
+        .leader(name)
+        .locked(|lock| lock.ttl(TTL))
+        .run(report)
+        .await?)
 }
 
 async fn job(redlock: &Redlock, name: &str, duration: Duration) -> Result<(), Box<dyn Error>> {
@@ -93,7 +105,10 @@ async fn job(redlock: &Redlock, name: &str, duration: Duration) -> Result<(), Bo
 }
 
 fn micros() -> u128 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros()
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_micros()
 }
 
 /// Longer than a test takes.

@@ -28,7 +28,11 @@ fn candidate(redlock: Redlock, terms: &Arc<Terms>, millis: u32) -> JoinHandle<()
     let terms = Arc::clone(terms);
     tokio::spawn(async move {
         let body = async |term: Term| {
-            assert_eq!(terms.leaders.fetch_add(1, Ordering::SeqCst), 0, "there are two leaders");
+            assert_eq!(
+                terms.leaders.fetch_add(1, Ordering::SeqCst),
+                0,
+                "there are two leaders"
+            );
             let _end = OnDrop(|| _ = terms.leaders.fetch_sub(1, Ordering::SeqCst));
             terms.fences.lock().unwrap().push(term.fence().get());
             assert!(term.loss().is_valid());
@@ -80,7 +84,11 @@ async fn an_outage_ends_the_term_but_not_the_election() {
         assert_eq!(terms.fences.lock().unwrap().len(), round);
         (0..2).for_each(|node| nodes.memory(node).crash());
         sleep(60 * SECOND).await;
-        assert_eq!(terms.leaders.load(Ordering::SeqCst), 0, "the leader does not know of its loss");
+        assert_eq!(
+            terms.leaders.load(Ordering::SeqCst),
+            0,
+            "the leader does not know of its loss"
+        );
         (0..2).for_each(|node| nodes.memory(node).restart());
         sleep(5 * SECOND).await;
     }
@@ -103,17 +111,27 @@ async fn observers_see_each_leader_that_lasts() {
     }
     let unnamed = nodes.redlock().lock("l").await.unwrap();
     let leader = changes.next().await.unwrap().unwrap();
-    assert_eq!(leader, format!("{:016x}", unnamed.token().fingerprint().bits()));
+    assert_eq!(
+        leader,
+        format!("{:016x}", unnamed.token().fingerprint().bits())
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_error_of_the_body_ends_the_election() {
     let nodes = Nodes::new(3);
     let election = process(&nodes, "one").leader("l");
-    let error = election.run(async |_| Err(anyhow::anyhow!("no work"))).await.unwrap_err();
+    let error = election
+        .run(async |_| Err(anyhow::anyhow!("no work")))
+        .await
+        .unwrap_err();
     assert_eq!(error.to_string(), "no work");
     assert_eq!(election.leader().await.unwrap(), None);
-    let invalid = process(&nodes, "one").leader("").run(async |_| ()).await.unwrap_err();
+    let invalid = process(&nodes, "one")
+        .leader("")
+        .run(async |_| ())
+        .await
+        .unwrap_err();
     assert!(matches!(invalid, Error::Config(_)), "{invalid}");
 }
 
@@ -124,7 +142,12 @@ async fn observers_skip_a_short_term_and_see_the_current_leader() {
     assert_eq!(changes.next().await, Some(None));
     let two_terms = async {
         sleep(100 * MS).await;
-        process(&nodes, "short").lock("l").await.unwrap().release().await;
+        process(&nodes, "short")
+            .lock("l")
+            .await
+            .unwrap()
+            .release()
+            .await;
         process(&nodes, "long").lock("l").await.unwrap()
     };
     let (seen, _guard) = tokio::join!(changes.next(), two_terms);
@@ -136,7 +159,9 @@ async fn a_body_that_returns_at_once_runs_once_a_second() {
     let nodes = Nodes::new(3);
     let terms = AtomicU32::new(0);
     let body = async |_| assert!(terms.fetch_add(1, Ordering::SeqCst) < 100, "a busy loop");
-    timeout(3500 * MS, process(&nodes, "one").leader("l").run(body)).await.unwrap_err();
+    timeout(3500 * MS, process(&nodes, "one").leader("l").run(body))
+        .await
+        .unwrap_err();
     assert_eq!(terms.into_inner(), 4);
 }
 
@@ -154,7 +179,10 @@ async fn a_leader_that_shuts_down_keeps_the_lock_until_its_body_has_returned() {
         sleep(3 * SECOND).await;
         assert_eq!(election.leader().await.unwrap().as_deref(), Some("one"));
     };
-    election.run_with_shutdown(sleep(2 * SECOND), body).await.unwrap();
+    election
+        .run_with_shutdown(sleep(2 * SECOND), body)
+        .await
+        .unwrap();
     assert_eq!(start.elapsed(), 5 * SECOND);
     assert_eq!(election.leader().await.unwrap(), None);
 }
@@ -166,8 +194,14 @@ async fn a_process_that_does_not_lead_shuts_down_at_once() {
     let shuts_down = async |expected_terms: u32| {
         let (start, terms) = (Instant::now(), AtomicU32::new(0));
         let body = async |_| _ = terms.fetch_add(1, Ordering::SeqCst);
-        election.run_with_shutdown(sleep(500 * MS), body).await.unwrap();
-        assert_eq!((start.elapsed(), terms.into_inner()), (500 * MS, expected_terms));
+        election
+            .run_with_shutdown(sleep(500 * MS), body)
+            .await
+            .unwrap();
+        assert_eq!(
+            (start.elapsed(), terms.into_inner()),
+            (500 * MS, expected_terms)
+        );
     };
     // After it has stepped down.
     shuts_down(1).await;
@@ -183,7 +217,11 @@ async fn a_process_that_does_not_lead_shuts_down_at_once() {
 async fn no_term_starts_after_the_signal() {
     let nodes = Nodes::new(3);
     let body = async |_| -> Result<(), Error> { panic!("elected after the signal") };
-    process(&nodes, "one").leader("l").run_with_shutdown(async {}, body).await.unwrap();
+    process(&nodes, "one")
+        .leader("l")
+        .run_with_shutdown(async {}, body)
+        .await
+        .unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -195,7 +233,11 @@ async fn a_loss_stops_the_clean_up_and_ends_the_shutdown() {
         sleep(SECOND).await;
         panic!("the clean-up has outlasted the lock");
     };
-    process(&nodes, "one").leader("l").run_with_shutdown(sleep(SECOND), body).await.unwrap();
+    process(&nodes, "one")
+        .leader("l")
+        .run_with_shutdown(sleep(SECOND), body)
+        .await
+        .unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -206,7 +248,10 @@ async fn an_error_of_the_clean_up_is_returned() {
         term.shutdown().await;
         Err(anyhow::anyhow!("not flushed"))
     };
-    let error = election.run_with_shutdown(sleep(SECOND), body).await.unwrap_err();
+    let error = election
+        .run_with_shutdown(sleep(SECOND), body)
+        .await
+        .unwrap_err();
     assert_eq!(error.to_string(), "not flushed");
     assert_eq!(election.leader().await.unwrap(), None);
 }
@@ -235,7 +280,9 @@ async fn a_spawned_body_can_own_and_borrow_its_captures() {
 #[tokio::test(start_paused = true)]
 async fn a_term_outlasts_the_ttl_whatever_the_settings_of_the_builder() {
     let nodes = Nodes::new(3);
-    let builder = crate::builder(&nodes).renewal(redlocks::Renewal::off()).max_hold(2 * SECOND);
+    let builder = crate::builder(&nodes)
+        .renewal(redlocks::Renewal::off())
+        .max_hold(2 * SECOND);
     let terms = Arc::default();
     let leader = candidate(builder.build().unwrap(), &terms, 60_000);
     sleep(10 * SECOND).await;
@@ -247,13 +294,18 @@ async fn a_term_outlasts_the_ttl_whatever_the_settings_of_the_builder() {
 #[tokio::test(start_paused = true)]
 async fn locked_sets_the_maximum_hold_time_of_a_term() {
     let nodes = Nodes::new(3);
-    let election = process(&nodes, "one").leader("l").locked(|lock| lock.max_hold(2 * SECOND));
+    let election = process(&nodes, "one")
+        .leader("l")
+        .locked(|lock| lock.max_hold(2 * SECOND));
     let terms = AtomicU32::new(0);
     let body = async |term: Term| {
         terms.fetch_add(1, Ordering::SeqCst);
         term.shutdown().await;
     };
-    election.run_with_shutdown(sleep(4 * SECOND), body).await.unwrap();
+    election
+        .run_with_shutdown(sleep(4 * SECOND), body)
+        .await
+        .unwrap();
     assert_eq!(terms.into_inner(), 2);
 }
 
@@ -261,13 +313,17 @@ async fn locked_sets_the_maximum_hold_time_of_a_term() {
 async fn locked_sets_how_soon_a_leader_notices_that_its_lock_is_gone() {
     let nodes = Nodes::new(3);
     let often = redlocks::Renewal::every(100 * MS);
-    let election =
-        process(&nodes, "one").leader("l").locked(|lock| lock.ttl(60 * SECOND).renewal(often));
+    let election = process(&nodes, "one")
+        .leader("l")
+        .locked(|lock| lock.ttl(60 * SECOND).renewal(often));
     let body = async |_| -> Result<(), Error> {
         (0..3).for_each(|node| nodes.memory(node).crash_and_forget());
         (0..3).for_each(|node| nodes.memory(node).restart());
         sleep(200 * MS).await;
         panic!("the term has outlasted its keys");
     };
-    election.run_with_shutdown(sleep(500 * MS), body).await.unwrap();
+    election
+        .run_with_shutdown(sleep(500 * MS), body)
+        .await
+        .unwrap();
 }

@@ -19,5 +19,8 @@ fn process(nodes: &support::Nodes, owner: &str) -> Redlock {
 }
 
 fn builder(nodes: &support::Nodes) -> RedlockBuilder {
-    nodes.builder().ttl(support::SECOND).node_timeout(50 * support::MS)
+    nodes
+        .builder()
+        .ttl(support::SECOND)
+        .node_timeout(50 * support::MS)
 }

@@ -25,7 +25,11 @@ async fn host(redlock: Redlock, tick: u32, runs: Runs) -> Option<()> {
             runs.fetch_add(1, Ordering::Relaxed);
             sleep(50 * MS).await;
         };
-        redlock.once("job", tick, 60 * SECOND).run(job).await.unwrap()
+        redlock
+            .once("job", tick, 60 * SECOND)
+            .run(job)
+            .await
+            .unwrap()
     };
     tokio::spawn(work).await.unwrap()
 }
@@ -70,7 +74,9 @@ async fn a_failed_job_is_repeated_unless_errors_count_as_done() {
     assert_eq!(print.run(succeed).await.unwrap(), Some("printed"));
     assert_eq!(print.run(succeed).await.unwrap(), None);
 
-    let print = process(&nodes, "a").once("print", "tuesday", 60 * SECOND).errors_count_as_done();
+    let print = process(&nodes, "a")
+        .once("print", "tuesday", 60 * SECOND)
+        .errors_count_as_done();
     assert_eq!(print.run(fail).await.unwrap_err().to_string(), "no paper");
     assert_eq!(print.run(succeed).await.unwrap(), None);
     // After twice the window, the nodes no longer know that the job was done.
@@ -82,7 +88,9 @@ async fn a_failed_job_is_repeated_unless_errors_count_as_done() {
 async fn one_node_that_knows_that_the_job_is_done_is_enough() {
     let nodes = Nodes::new(3);
     let runs = Runs::default();
-    host(process(&nodes, "a"), 1, Arc::clone(&runs)).await.unwrap();
+    host(process(&nodes, "a"), 1, Arc::clone(&runs))
+        .await
+        .unwrap();
     for lost in 0..2 {
         nodes.memory(lost).crash_and_forget();
         nodes.memory(lost).restart();
@@ -104,23 +112,39 @@ async fn one_node_that_knows_that_the_job_is_done_is_enough() {
 async fn no_job_runs_if_the_nodes_do_not_accept_the_window() {
     let nodes = Nodes::new(3);
     let max_ttl = Ttl::new(30 * SECOND).unwrap();
-    (0..3)
-        .for_each(|node| nodes.memory(node).restart_policy(RestartPolicy::Quarantine { max_ttl }));
+    (0..3).for_each(|node| {
+        nodes
+            .memory(node)
+            .restart_policy(RestartPolicy::Quarantine { max_ttl })
+    });
     sleep(60 * SECOND).await;
     let redlock = process(&nodes, "host");
     let runs = Runs::default();
     let count = async |_| {
         runs.fetch_add(1, Ordering::Relaxed);
     };
-    let error = redlock.once("job", 1, 60 * SECOND).run(count).await.unwrap_err();
-    let Error::Config(error) = error else { panic!("{error}") };
+    let error = redlock
+        .once("job", 1, 60 * SECOND)
+        .run(count)
+        .await
+        .unwrap_err();
+    let Error::Config(error) = error else {
+        panic!("{error}")
+    };
     assert_eq!(
         error.to_string(),
         "the nodes cannot keep the job's mark for twice the window of 60s: a does not accept a TTL of \
          120s, but at most 30s"
     );
     assert_eq!(runs.load(Ordering::Relaxed), 0);
-    assert_eq!(redlock.once("job", 1, 15 * SECOND).run(count).await.unwrap(), Some(()));
+    assert_eq!(
+        redlock
+            .once("job", 1, 15 * SECOND)
+            .run(count)
+            .await
+            .unwrap(),
+        Some(())
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -137,7 +161,9 @@ async fn each_tick_runs_once_although_the_job_takes_longer_than_the_interval() {
             };
             redlock.once("job", tick, SECOND).run(job).await.unwrap();
         };
-        let calls = hosts.iter().flat_map(|host| (0..20).map(move |tick| (host, tick)));
+        let calls = hosts
+            .iter()
+            .flat_map(|host| (0..20).map(move |tick| (host, tick)));
         join_all(calls.map(start)).await;
         let mut runs = runs.into_inner();
         runs.sort_unstable();
@@ -149,7 +175,9 @@ async fn each_tick_runs_once_although_the_job_takes_longer_than_the_interval() {
 async fn a_distant_host_that_calls_at_the_end_of_the_window_skips_the_job() {
     let nodes = Nodes::new(3);
     let runs = Runs::default();
-    host(process(&nodes, "near"), 1, Arc::clone(&runs)).await.unwrap();
+    host(process(&nodes, "near"), 1, Arc::clone(&runs))
+        .await
+        .unwrap();
     sleep(60 * SECOND - MS).await;
     for node in &nodes.0 {
         node.rule(|_, _| Fault::DelayRequest(40 * MS));
@@ -166,7 +194,9 @@ async fn a_host_that_was_frozen_until_the_mark_expired_does_not_repeat_the_job()
     // The call waits for the lock, and is then not polled for a long time.
     tokio::time::timeout(SECOND, &mut frozen).await.unwrap_err();
     earlier_tick.release().await;
-    host(process(&nodes, "a"), 1, Runs::default()).await.unwrap();
+    host(process(&nodes, "a"), 1, Runs::default())
+        .await
+        .unwrap();
     sleep(600 * SECOND).await;
     let error = frozen.await.unwrap_err().to_string();
     assert!(error.contains("use a longer window"), "{error}");
@@ -174,9 +204,16 @@ async fn a_host_that_was_frozen_until_the_mark_expired_does_not_repeat_the_job()
 
 #[tokio::test(start_paused = true)]
 async fn a_job_is_marked_as_done_after_a_short_outage_whatever_the_retry_policy() {
-    for retry in [redlocks::Retry::none(), redlocks::Retry::fixed(3600 * SECOND)] {
+    for retry in [
+        redlocks::Retry::none(),
+        redlocks::Retry::fixed(3600 * SECOND),
+    ] {
         let nodes = Nodes::new(3);
-        let redlock = builder(&nodes).ttl(10 * SECOND).retry(retry).build().unwrap();
+        let redlock = builder(&nodes)
+            .ttl(10 * SECOND)
+            .retry(retry)
+            .build()
+            .unwrap();
         let once = redlock.once("job", 1, 60 * SECOND);
         let job = async |_| (0..3).for_each(|node| nodes.memory(node).crash());
         let restart = async {

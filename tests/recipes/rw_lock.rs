@@ -17,10 +17,16 @@ async fn readers(lock: &RwLock, count: usize) -> Vec<Guard> {
 #[tokio::test(start_paused = true)]
 async fn there_are_many_readers_or_one_writer() {
     let nodes = Nodes::new(3);
-    let (here, there) = (process(&nodes, "a").rw_lock("r"), process(&nodes, "b").rw_lock("r"));
+    let (here, there) = (
+        process(&nodes, "a").rw_lock("r"),
+        process(&nodes, "b").rw_lock("r"),
+    );
     let reading = readers(&here, 16).await;
     let others = readers(&there, 16).await;
-    assert!(here.try_read().await.unwrap().is_none(), "there are 32 readers");
+    assert!(
+        here.try_read().await.unwrap().is_none(),
+        "there are 32 readers"
+    );
     drop(others);
     assert!(there.try_write().await.unwrap().is_none());
     let error = there.clone().timeout(100 * MS).write().await.unwrap_err();
@@ -30,7 +36,14 @@ async fn there_are_many_readers_or_one_writer() {
     for lock in [&here, &there] {
         assert!(lock.try_read().await.unwrap().is_none());
         assert!(lock.try_write().await.unwrap().is_none());
-        assert!(lock.clone().timeout(100 * MS).read().await.unwrap_err().is_contended());
+        assert!(
+            lock.clone()
+                .timeout(100 * MS)
+                .read()
+                .await
+                .unwrap_err()
+                .is_contended()
+        );
     }
     sleep(5 * SECOND).await;
     assert!(writing.is_valid(), "it is renewed");
@@ -72,7 +85,10 @@ async fn a_writer_does_not_wait_for_readers_that_came_later() {
 #[tokio::test(start_paused = true)]
 async fn a_writer_follows_a_waiting_reader_of_its_process_at_once() {
     let nodes = Nodes::new(3);
-    let (here, there) = (process(&nodes, "a").rw_lock("r"), process(&nodes, "b").rw_lock("r"));
+    let (here, there) = (
+        process(&nodes, "a").rw_lock("r"),
+        process(&nodes, "b").rw_lock("r"),
+    );
     let (mut others, start) = (readers(&there, 32).await, Instant::now());
     let release = async {
         sleep(100 * MS).await;
@@ -105,8 +121,9 @@ async fn a_reader_does_not_wait_for_all_later_writers() {
             }
         })
     };
-    let tasks: Vec<_> =
-        (0..3).map(|number| write(process(&nodes, &format!("writer{number}")))).collect();
+    let tasks: Vec<_> = (0..3)
+        .map(|number| write(process(&nodes, &format!("writer{number}"))))
+        .collect();
     sleep(SECOND).await;
     let reader = process(&nodes, "reader").rw_lock("r");
     for _ in 0..10 {
@@ -121,7 +138,10 @@ async fn a_reader_does_not_wait_for_all_later_writers() {
 #[tokio::test(start_paused = true)]
 async fn a_reader_gets_its_turn_between_the_writers_of_one_process() {
     let nodes = Nodes::new(3);
-    let (here, there) = (process(&nodes, "a").rw_lock("r"), process(&nodes, "b").rw_lock("r"));
+    let (here, there) = (
+        process(&nodes, "a").rw_lock("r"),
+        process(&nodes, "b").rw_lock("r"),
+    );
     for lock in [there.clone(), there.clone(), there] {
         tokio::spawn(async move {
             loop {
@@ -132,18 +152,31 @@ async fn a_reader_gets_its_turn_between_the_writers_of_one_process() {
     }
     for _ in 0..10 {
         sleep(77 * MS).await;
-        here.clone().timeout(300 * MS).read().await.unwrap().release().await;
+        here.clone()
+            .timeout(300 * MS)
+            .read()
+            .await
+            .unwrap()
+            .release()
+            .await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn writing_needs_nodes_that_lock_several_resources() {
     let nodes = Nodes::new(3);
-    nodes.memory(1).disable(redlocks::node::Capability::MultiLock);
+    nodes
+        .memory(1)
+        .disable(redlocks::node::Capability::MultiLock);
     let lock = process(&nodes, "a").rw_lock("r");
     let error = lock.write().await.unwrap_err();
     assert!(matches!(error, Error::Config(_)), "{error}");
-    assert!(error.to_string().contains("cannot lock several resources together"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("cannot lock several resources together"),
+        "{error}"
+    );
     let error = process(&nodes, "a").rw_lock("").read().await.unwrap_err();
     assert_eq!(error.to_string(), "the resource has an empty name");
 }

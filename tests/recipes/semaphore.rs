@@ -16,19 +16,41 @@ async fn a_permit_is_a_lock_of_its_own() {
     let redlock = process(&nodes, "a");
     let semaphore = redlock.semaphore("s", 3);
     let guards = join_all((0..3).map(|_| semaphore.acquire())).await;
-    let names = guards.iter().map(|guard| guard.as_ref().unwrap().resource().as_str());
+    let names = guards
+        .iter()
+        .map(|guard| guard.as_ref().unwrap().resource().as_str());
     assert_eq!(
         names.collect::<BTreeSet<_>>(),
-        ["s#redlocks:permit:0", "s#redlocks:permit:1", "s#redlocks:permit:2"].into()
+        [
+            "s#redlocks:permit:0",
+            "s#redlocks:permit:1",
+            "s#redlocks:permit:2"
+        ]
+        .into()
     );
     assert!(semaphore.try_acquire().await.unwrap().is_none());
-    let fourth = semaphore.clone().timeout(100 * MS).acquire().await.unwrap_err();
-    assert!(matches!(fourth, Error::TimedOut { .. }) && fourth.is_contended(), "{fourth}");
+    let fourth = semaphore
+        .clone()
+        .timeout(100 * MS)
+        .acquire()
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(fourth, Error::TimedOut { .. }) && fourth.is_contended(),
+        "{fourth}"
+    );
     // The permits are renewed.
     sleep(5 * SECOND).await;
-    assert!(guards.iter().all(|guard| guard.as_ref().unwrap().is_valid()));
+    assert!(
+        guards
+            .iter()
+            .all(|guard| guard.as_ref().unwrap().is_valid())
+    );
     drop(guards);
-    assert!(semaphore.try_acquire().await.unwrap().is_some(), "waits for the release");
+    assert!(
+        semaphore.try_acquire().await.unwrap().is_some(),
+        "waits for the release"
+    );
     nodes.assert_clean(&redlock).await;
 }
 
@@ -38,7 +60,11 @@ async fn a_free_permit_is_found_in_one_attempt_or_after_one_question() {
     let (here, there) = (process(&nodes, "a"), process(&nodes, "b"));
     let first = here.semaphore("s", 20).acquire().await.unwrap();
     let calls = nodes.memory(0).calls();
-    assert_eq!((calls.acquire, calls.inspect), (1, 1), "the inspection is that of the gate");
+    assert_eq!(
+        (calls.acquire, calls.inspect),
+        (1, 1),
+        "the inspection is that of the gate"
+    );
     // Another client takes the remaining 19 permits.
     let mut others: Vec<Guard> = Vec::new();
     for _ in 0..19 {
@@ -46,7 +72,14 @@ async fn a_free_permit_is_found_in_one_attempt_or_after_one_question() {
     }
     let calls = nodes.memory(0).calls();
     assert!(calls.acquire <= 1 + 2 * 19, "{calls:?}");
-    assert!(there.semaphore("s", 20).try_acquire().await.unwrap().is_none());
+    assert!(
+        there
+            .semaphore("s", 20)
+            .try_acquire()
+            .await
+            .unwrap()
+            .is_none()
+    );
     drop((first, others));
 }
 
@@ -67,7 +100,11 @@ async fn the_release_of_any_permit_wakes_a_waiter_of_another_process() {
         sleep(SECOND / 2).await;
         let calls = nodes.memory(0).calls();
         let extensions = calls.extend - asked.extend;
-        assert_eq!(calls.total() - extensions, asked.total(), "the waiter is polling");
+        assert_eq!(
+            calls.total() - extensions,
+            asked.total(),
+            "the waiter is polling"
+        );
         let start = Instant::now();
         let guard = guards.remove(released);
         let name = guard.resource().clone();
@@ -94,7 +131,11 @@ async fn permits_that_are_released_together_reach_as_many_waiters() {
         let waiting = join_all(waiters.map(|process| semaphores[process].acquire()));
         let (permits, released) = futures::join!(waiting, release);
         assert!(permits.iter().all(Result::is_ok));
-        assert!(released.elapsed() < 20 * MS, "{waiters:?}: {:?}", released.elapsed());
+        assert!(
+            released.elapsed() < 20 * MS,
+            "{waiters:?}: {:?}",
+            released.elapsed()
+        );
     }
 }
 
@@ -112,9 +153,16 @@ async fn a_slow_node_decides_a_split_vote() {
         }
         // The slow node never reports its expiry in time, so the waiter polls. The default pauses
         // are random, and up to a second long.
-        let redlock = builder(&nodes).retry(redlocks::Retry::fixed(50 * MS)).build().unwrap();
+        let redlock = builder(&nodes)
+            .retry(redlocks::Retry::fixed(50 * MS))
+            .build()
+            .unwrap();
         drop(redlock.semaphore("s", permits).acquire().await.unwrap());
-        assert!(start.elapsed() < 1500 * MS, "{permits} permits: {:?}", start.elapsed());
+        assert!(
+            start.elapsed() < 1500 * MS,
+            "{permits} permits: {:?}",
+            start.elapsed()
+        );
     }
 }
 
@@ -157,7 +205,14 @@ async fn a_caller_that_wants_all_permits_is_not_starved() {
         let semaphore = redlock.semaphore("s", 3).timeout(30 * SECOND);
         let guards = semaphore.acquire_many(3).await.unwrap();
         assert!(guards.len() == 3 && guards.iter().all(Guard::is_valid));
-        assert!(redlock.semaphore("s", 3).try_acquire().await.unwrap().is_none());
+        assert!(
+            redlock
+                .semaphore("s", 3)
+                .try_acquire()
+                .await
+                .unwrap()
+                .is_none()
+        );
     };
     // The two clients must not wait for each other.
     futures::join!(all(one), all(two));
@@ -256,7 +311,10 @@ async fn observers_see_one_call_and_the_permit() {
     }
     let nodes = Nodes::new(3);
     let log = std::sync::Arc::new(Log::default());
-    let here = builder(&nodes).observer(std::sync::Arc::clone(&log)).build().unwrap();
+    let here = builder(&nodes)
+        .observer(std::sync::Arc::clone(&log))
+        .build()
+        .unwrap();
     let there = process(&nodes, "b");
     let mut held = there.semaphore("s", 2).acquire_many(2).await.unwrap();
     let waiting = tokio::spawn(async move {
@@ -280,9 +338,24 @@ async fn observers_see_one_call_and_the_permit() {
 
 #[tokio::test(start_paused = true)]
 async fn the_permits_of_different_names_are_independent() {
-    let redlock = redlocks::Redlock::builder().nodes(MemoryNode::cluster(3)).build().unwrap();
+    let redlock = redlocks::Redlock::builder()
+        .nodes(MemoryNode::cluster(3))
+        .build()
+        .unwrap();
     let first = redlock.semaphore("a", 1).acquire().await.unwrap();
-    let second = redlock.semaphore("b", 1).timeout(Duration::ZERO).acquire().await.unwrap();
-    assert!(redlock.semaphore("a", 1).try_acquire().await.unwrap().is_none());
+    let second = redlock
+        .semaphore("b", 1)
+        .timeout(Duration::ZERO)
+        .acquire()
+        .await
+        .unwrap();
+    assert!(
+        redlock
+            .semaphore("a", 1)
+            .try_acquire()
+            .await
+            .unwrap()
+            .is_none()
+    );
     drop((first, second));
 }

@@ -17,11 +17,21 @@ fn redlocks() -> impl Iterator<Item = (&'static str, Redlock)> {
     let settings: [(&str, Setting); 11] = [
         ("max_hold", |builder| builder.max_hold(SECOND)),
         ("ttl", |builder| builder.ttl(3600 * SECOND)),
-        ("node_timeout", |builder| builder.ttl(60 * SECOND).node_timeout(20 * SECOND)),
-        ("drift", |builder| builder.ttl(60 * SECOND).drift(Drift::new(0.5, 5 * SECOND).unwrap())),
+        ("node_timeout", |builder| {
+            builder.ttl(60 * SECOND).node_timeout(20 * SECOND)
+        }),
+        ("drift", |builder| {
+            builder
+                .ttl(60 * SECOND)
+                .drift(Drift::new(0.5, 5 * SECOND).unwrap())
+        }),
         ("grace", |builder| builder.grace(60 * SECOND)),
         ("no renewal", |builder| builder.renewal(Renewal::off())),
-        ("rare renewal", |builder| builder.ttl(60 * SECOND).renewal(Renewal::every(50 * SECOND))),
+        ("rare renewal", |builder| {
+            builder
+                .ttl(60 * SECOND)
+                .renewal(Renewal::every(50 * SECOND))
+        }),
         ("timeout", |builder| builder.timeout(Duration::ZERO)),
         ("retry", |builder| builder.retry(Retry::none())),
         ("owner", |builder| builder.owner("host")),
@@ -61,9 +71,14 @@ async fn permits_readers_writers_and_computations_work_with_any_setting() {
             lock.read().await?.release().await;
             let cache = MemoryCache::on_tokio();
             let compute = async || Ok::<_, Error>(String::new());
-            redlock.get_or_compute(&cache, "k", 3600 * SECOND).run(compute).await?;
+            redlock
+                .get_or_compute(&cache, "k", 3600 * SECOND)
+                .run(compute)
+                .await?;
             anyhow::Ok(())
         };
-        recipes.await.unwrap_or_else(|error| panic!("{setting}: {error}"));
+        recipes
+            .await
+            .unwrap_or_else(|error| panic!("{setting}: {error}"));
     }
 }

@@ -14,7 +14,13 @@ pub(crate) async fn only_one_client_holds_the_lock<C: Client>(nodes: &Nodes, cli
     for lock in [lock.clone(), client.lock("r")] {
         assert!(lock.try_lock().await.unwrap().is_none());
     }
-    let other = client.lock("other").ttl(LONG).try_lock().await.unwrap().unwrap();
+    let other = client
+        .lock("other")
+        .ttl(LONG)
+        .try_lock()
+        .await
+        .unwrap()
+        .unwrap();
     assert_ne!(other.lease().token(), guard.lease().token());
     assert!(guard.release().await.is_released());
     assert!(other.release().await.is_released());
@@ -34,12 +40,23 @@ pub(crate) async fn a_timeout_limits_the_wait<C: Client>(_: &Nodes, client: &C) 
     let lock = client.lock("r").ttl(LONG);
     let guard = lock.lock().await.unwrap();
     let error = lock.clone().timeout(50 * MS).lock().await.err().unwrap();
-    let Error::TimedOut { timeout, last, .. } = &error else { panic!("{error}") };
+    let Error::TimedOut { timeout, last, .. } = &error else {
+        panic!("{error}")
+    };
     assert_eq!(*timeout, 50 * MS);
     assert!(matches!(**last, Error::Contended(_)), "{error}");
     assert_eq!(error.report().unwrap().nodes().len(), 3);
     client.release_later(guard, 50 * MS);
-    assert!(lock.clone().timeout(LONG).lock().await.unwrap().release().await.is_released());
+    assert!(
+        lock.clone()
+            .timeout(LONG)
+            .lock()
+            .await
+            .unwrap()
+            .release()
+            .await
+            .is_released()
+    );
 }
 
 pub(crate) async fn an_outage_is_reported_as_unavailable<C: Client>(nodes: &Nodes, client: &C) {
@@ -47,7 +64,13 @@ pub(crate) async fn an_outage_is_reported_as_unavailable<C: Client>(nodes: &Node
     let guard = client.lock("r").lock().await.unwrap();
     nodes.node(0).crash();
     nodes.node(1).crash();
-    let error = client.lock("other").retry(retry).lock().await.err().unwrap();
+    let error = client
+        .lock("other")
+        .retry(retry)
+        .lock()
+        .await
+        .err()
+        .unwrap();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
     assert!(error.to_string().contains("a unreachable"), "{error}");
     nodes.node(0).restart();

@@ -10,7 +10,13 @@ use crate::client::{Client, Guard, Held, LONG, Lock, Nested, Nodes, Owner};
 pub(crate) async fn inspect_returns_the_holder<C: Client>(_: &Nodes, client: &C) {
     assert_eq!(*client.inspect("r").await.unwrap().state(), LockState::Free);
     assert!(!client.is_locked("r").await.unwrap());
-    let guard = client.lock("r").ttl(LONG).owner("host-1/nightly").lock().await.unwrap();
+    let guard = client
+        .lock("r")
+        .ttl(LONG)
+        .owner("host-1/nightly")
+        .lock()
+        .await
+        .unwrap();
     assert_eq!(guard.owner(), Some("host-1/nightly"));
     let status = client.inspect("r").await.unwrap();
     assert_eq!(status.token(), Some(guard.lease().token()));
@@ -20,7 +26,13 @@ pub(crate) async fn inspect_returns_the_holder<C: Client>(_: &Nodes, client: &C)
     guard.release().await;
     assert!(!client.is_locked("r").await.unwrap());
 
-    let nested = client.lock("r").owner("host-2").reentrant().lock().await.unwrap();
+    let nested = client
+        .lock("r")
+        .owner("host-2")
+        .reentrant()
+        .lock()
+        .await
+        .unwrap();
     assert_eq!(nested.owner(), Some("host-2"));
     nested.release().await;
 }
@@ -30,7 +42,15 @@ pub(crate) async fn invalid_names_are_rejected<C: Client>(nodes: &Nodes, client:
     assert_rejected(client.inspect("").await.err().unwrap());
     assert_rejected(client.is_locked("").await.err().unwrap());
     assert_rejected(client.reset("").await.err().unwrap());
-    assert_rejected(client.lock("r").owner("two words").try_lock().await.err().unwrap());
+    assert_rejected(
+        client
+            .lock("r")
+            .owner("two words")
+            .try_lock()
+            .await
+            .err()
+            .unwrap(),
+    );
     let error = client.reset_all("").await.err().unwrap();
     assert!(matches!(error, Error::Config(_)), "{error}");
     assert_eq!(nodes.count_calls(), 0);
@@ -41,10 +61,22 @@ pub(crate) async fn a_reset_ends_the_lock<C: Client>(nodes: &Nodes, client: &C) 
     client.settled().await;
     let reset = client.reset("r").await.unwrap();
     assert_eq!((reset.removed(), reset.is_complete()), (3, true));
-    assert_eq!(reset.nodes()[0].answer().unwrap().as_ref(), Some(guard.lease().token()));
+    assert_eq!(
+        reset.nodes()[0].answer().unwrap().as_ref(),
+        Some(guard.lease().token())
+    );
     assert_eq!(nodes.count_keys("r"), 0);
     let error = guard.extend(LONG).await.unwrap_err();
-    assert!(matches!(error, Error::Lost { reason: LossReason::QuorumLost, .. }), "{error}");
+    assert!(
+        matches!(
+            error,
+            Error::Lost {
+                reason: LossReason::QuorumLost,
+                ..
+            }
+        ),
+        "{error}"
+    );
     assert_eq!(client.reset("r").await.unwrap().removed(), 0);
 }
 
@@ -69,7 +101,10 @@ fn on_all_nodes(numbers: impl Iterator<Item = u32>) -> Vec<(String, String)> {
 async fn thirty_orders<C: Client>(client: &C) -> Vec<impl Guard + use<C>> {
     let mut guards = Vec::new();
     for number in 0..30 {
-        let lock = client.lock(&format!("order:{number}")).ttl(LONG).owner("stock");
+        let lock = client
+            .lock(&format!("order:{number}"))
+            .ttl(LONG)
+            .owner("stock");
         guards.push(lock.lock().await.unwrap());
     }
     guards.push(client.lock("other").ttl(LONG).lock().await.unwrap());
@@ -94,7 +129,10 @@ pub(crate) async fn reset_all_removes_all_locks_with_the_prefix<C: Client>(
     client: &C,
 ) {
     let _guards = thirty_orders(client).await;
-    assert_eq!(keys(&client.reset_all("order:").await.unwrap()), on_all_nodes(0..30));
+    assert_eq!(
+        keys(&client.reset_all("order:").await.unwrap()),
+        on_all_nodes(0..30)
+    );
     assert_eq!(nodes.count_keys("other"), 3);
     assert_eq!(client.list("").await.unwrap().len(), 3);
     assert!(client.reset_all("order:").await.unwrap().is_empty());

@@ -36,17 +36,25 @@ impl client::Client for Redlock {
         self.reset(resource).await
     }
     async fn list(&self, prefix: &str) -> Result<Vec<ListedLock>, Error> {
-        Ok(Self::list(self, prefix)?.map(Result::unwrap).collect().await)
+        Ok(Self::list(self, prefix)?
+            .map(Result::unwrap)
+            .collect()
+            .await)
     }
     async fn reset_all(&self, prefix: &str) -> Result<Vec<ListedLock>, Error> {
-        Ok(Self::reset_all(self, prefix)?.map(Result::unwrap).collect().await)
+        Ok(Self::reset_all(self, prefix)?
+            .map(Result::unwrap)
+            .collect()
+            .await)
     }
     async fn get_or_compute(
         &self,
         cache: &MemoryCache,
         compute: impl FnOnce() -> Result<String, &'static str>,
     ) -> Result<CachedResult<String>, ComputeError<&'static str>> {
-        self.get_or_compute(cache, "k", client::LONG).run(async || compute()).await
+        self.get_or_compute(cache, "k", client::LONG)
+            .run(async || compute())
+            .await
     }
     async fn adopt(&self, lease: &Lease) -> Result<Guard, Error> {
         self.adopt(lease).await

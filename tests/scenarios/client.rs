@@ -165,7 +165,8 @@ pub(crate) fn run_async(body: impl Future<Output = ()>, threads: Option<usize>) 
 /// Runs a scenario of the blocking API.
 pub(crate) fn run_blocking(body: impl Future<Output = ()>) {
     use futures::FutureExt;
-    body.now_or_never().expect("blocking calls complete at the first poll");
+    body.now_or_never()
+        .expect("blocking calls complete at the first poll");
 }
 
 /// Runs a scenario, and repeats it if it misses a time limit while the machine pauses.

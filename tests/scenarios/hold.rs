@@ -8,7 +8,13 @@ use redlocks::{Error, LossReason, ReleaseOutcome, Renewal};
 use crate::client::{Client, Guard, Held, LONG, Lock, MS, Nodes, SECOND, until_gone};
 
 pub(crate) async fn an_extension_never_shortens_the_lock<C: Client>(nodes: &Nodes, client: &C) {
-    let mut guard = client.lock("r").ttl(LONG).renewal(Renewal::off()).lock().await.unwrap();
+    let mut guard = client
+        .lock("r")
+        .ttl(LONG)
+        .renewal(Renewal::off())
+        .lock()
+        .await
+        .unwrap();
     guard.extend(2 * LONG).await.unwrap();
     assert!(guard.remaining() > LONG);
     let (held, remaining) = guard.signal();
@@ -16,7 +22,10 @@ pub(crate) async fn an_extension_never_shortens_the_lock<C: Client>(nodes: &Node
     guard.extend(SECOND).await.unwrap();
     assert!(guard.remaining() > LONG);
     assert!(nodes.all().all(|node| node.keys()[0].remaining > LONG));
-    assert!(matches!(guard.extend(SECOND / 1_000_000).await, Err(Error::Config(_))));
+    assert!(matches!(
+        guard.extend(SECOND / 1_000_000).await,
+        Err(Error::Config(_))
+    ));
     guard.release().await;
 }
 
@@ -47,7 +56,16 @@ pub(crate) async fn a_loss_is_reported_with_its_reason<C: Client>(nodes: &Nodes,
     assert_eq!(guard.reason(), Some(LossReason::QuorumLost));
     assert!(!guard.is_valid());
     let error = guard.check().unwrap_err();
-    assert!(matches!(error, Error::Lost { reason: LossReason::QuorumLost, .. }), "{error}");
+    assert!(
+        matches!(
+            error,
+            Error::Lost {
+                reason: LossReason::QuorumLost,
+                ..
+            }
+        ),
+        "{error}"
+    );
     until_gone(nodes, client, "r").await;
 }
 
@@ -58,14 +76,31 @@ pub(crate) async fn a_lock_without_renewal_expires<C: Client>(nodes: &Nodes, cli
     assert!(guard.remaining().is_zero());
     assert_eq!(guard.signal(), (false, std::time::Duration::ZERO));
     let calls = nodes.node(0).calls().extend;
-    assert!(matches!(guard.extend(SECOND).await, Err(Error::Lost { .. })));
-    assert_eq!(nodes.node(0).calls().extend, calls, "an expired lock is not extended");
+    assert!(matches!(
+        guard.extend(SECOND).await,
+        Err(Error::Lost { .. })
+    ));
+    assert_eq!(
+        nodes.node(0).calls().extend,
+        calls,
+        "an expired lock is not extended"
+    );
     // Another client acquires the lock, perhaps before the old key has expired on the last node. Dropping the old
     // guard must not remove any new key.
-    let next = client.lock("r").ttl(LONG).timeout(LONG).lock().await.unwrap();
+    let next = client
+        .lock("r")
+        .ttl(LONG)
+        .timeout(LONG)
+        .lock()
+        .await
+        .unwrap();
     client.settled().await;
     let token = next.lease().token().clone();
-    let votes = || nodes.all().filter(|node| node.keys().iter().any(|key| key.token == token));
+    let votes = || {
+        nodes
+            .all()
+            .filter(|node| node.keys().iter().any(|key| key.token == token))
+    };
     let before = votes().count();
     drop(guard);
     client.settled().await;
@@ -74,10 +109,16 @@ pub(crate) async fn a_lock_without_renewal_expires<C: Client>(nodes: &Nodes, cli
 }
 
 pub(crate) async fn a_renewed_lock_ends_at_its_maximum_hold_time<C: Client>(_: &Nodes, client: &C) {
-    let lock = client.lock("r").ttl(800 * MS).renewal(Renewal::every(100 * MS));
+    let lock = client
+        .lock("r")
+        .ttl(800 * MS)
+        .renewal(Renewal::every(100 * MS));
     let guard = lock.max_hold(1200 * MS).lock().await.unwrap();
     let reason = guard.lost(LONG).await;
-    assert_in_time!(reason != Some(LossReason::Expired), "no renewal within the TTL");
+    assert_in_time!(
+        reason != Some(LossReason::Expired),
+        "no renewal within the TTL"
+    );
     assert_eq!(reason, Some(LossReason::HeldTooLong));
 }
 
@@ -86,11 +127,19 @@ pub(crate) async fn a_released_lock_is_kept_for_its_minimum_hold_time<C: Client>
     client: &C,
 ) {
     let start = Instant::now();
-    let guard = client.lock("r").hold_at_least(500 * MS).lock().await.unwrap();
+    let guard = client
+        .lock("r")
+        .hold_at_least(500 * MS)
+        .lock()
+        .await
+        .unwrap();
     let outcome = guard.release().await.outcome();
     let keys = nodes.count_keys("r");
     let next = client.lock("r").try_lock().await.unwrap();
-    assert_in_time!(start.elapsed() < 500 * MS, "the minimum hold time has passed");
+    assert_in_time!(
+        start.elapsed() < 500 * MS,
+        "the minimum hold time has passed"
+    );
     assert_eq!((outcome, keys), (ReleaseOutcome::Kept, 3));
     assert!(next.is_none());
     client.settled().await;

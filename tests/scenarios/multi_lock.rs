@@ -12,7 +12,12 @@ pub(crate) async fn resources_are_locked_and_released_together<C: Client>(
     nodes: &Nodes,
     client: &C,
 ) {
-    let mut guard = client.lock_all(&["b", "a", "b"]).ttl(LONG).lock().await.unwrap();
+    let mut guard = client
+        .lock_all(&["b", "a", "b"])
+        .ttl(LONG)
+        .lock()
+        .await
+        .unwrap();
     assert_eq!(names(&guard), ["a", "b"]);
     assert_eq!((nodes.count_keys("a"), nodes.count_keys("b")), (3, 3));
     // A client that needs one of the held resources acquires nothing.
@@ -22,7 +27,12 @@ pub(crate) async fn resources_are_locked_and_released_together<C: Client>(
     client.settled().await;
     assert_eq!(nodes.count_keys("c"), 0);
     guard.extend(2 * LONG).await.unwrap();
-    assert!(nodes.all().flat_map(|node| node.keys()).all(|key| key.remaining > LONG));
+    assert!(
+        nodes
+            .all()
+            .flat_map(|node| node.keys())
+            .all(|key| key.remaining > LONG)
+    );
 
     // The lease contains both resources.
     let lease = guard.into_lease();
@@ -41,7 +51,10 @@ pub(crate) async fn a_lock_on_several_resources_can_be_reentrant<C: Client>(
     let owner = client.lock_all(&["a", "b"]).ttl(LONG).reentrant();
     let outer = owner.lock().await.unwrap();
     let inner = owner.lock().await.unwrap();
-    assert_eq!((names(&outer), names(&inner)), (vec!["a", "b"], vec!["a", "b"]));
+    assert_eq!(
+        (names(&outer), names(&inner)),
+        (vec!["a", "b"], vec!["a", "b"])
+    );
     assert!(outer.release().await.is_none());
     assert_eq!((nodes.count_keys("a"), nodes.count_keys("b")), (3, 3));
     assert!(inner.release().await.unwrap().is_released());

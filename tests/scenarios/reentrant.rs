@@ -9,7 +9,10 @@ pub(crate) async fn the_last_guard_releases_the_lock<C: Client>(nodes: &Nodes, c
     let outer = owner.lock().await.unwrap();
     let mut inner = owner.try_lock().await.unwrap().unwrap();
     let innermost = owner.lock().await.unwrap();
-    assert_eq!((outer.depth(), inner.lease().token()), (3, outer.lease().token()));
+    assert_eq!(
+        (outer.depth(), inner.lease().token()),
+        (3, outer.lease().token())
+    );
     assert!(nodes.all().all(|node| node.calls().acquire == 1));
     inner.extend(2 * LONG).await.unwrap();
     assert!(outer.remaining() > LONG);
@@ -28,11 +31,24 @@ pub(crate) async fn the_last_guard_releases_the_lock<C: Client>(nodes: &Nodes, c
 }
 
 pub(crate) async fn a_lost_lock_cannot_be_entered_again<C: Client>(_: &Nodes, client: &C) {
-    let owner = client.lock("r").ttl(200 * MS).renewal(Renewal::off()).reentrant();
+    let owner = client
+        .lock("r")
+        .ttl(200 * MS)
+        .renewal(Renewal::off())
+        .reentrant();
     let old = owner.lock().await.unwrap();
     assert_eq!(old.lost(LONG).await, Some(LossReason::Expired));
     let error = owner.lock().await.err().unwrap();
-    assert!(matches!(error, Error::Lost { reason: LossReason::Expired, .. }), "{error}");
+    assert!(
+        matches!(
+            error,
+            Error::Lost {
+                reason: LossReason::Expired,
+                ..
+            }
+        ),
+        "{error}"
+    );
     let token = old.lease().token().clone();
     drop(old);
     let next = owner.lock().await.unwrap();
@@ -47,5 +63,15 @@ pub(crate) async fn two_owners_exclude_each_other<C: Client>(_: &Nodes, client: 
     assert!(second.try_lock().await.unwrap().is_none());
     assert!(lock.try_lock().await.unwrap().is_none());
     assert!(guard.release().await.unwrap().is_released());
-    assert!(second.try_lock().await.unwrap().unwrap().release().await.unwrap().is_released());
+    assert!(
+        second
+            .try_lock()
+            .await
+            .unwrap()
+            .unwrap()
+            .release()
+            .await
+            .unwrap()
+            .is_released()
+    );
 }

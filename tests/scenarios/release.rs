@@ -24,9 +24,27 @@ pub(crate) async fn run_releases_the_lock<C: Client>(nodes: &Nodes, client: &C) 
 pub(crate) async fn run_returns_an_error_if_the_lock_expires<C: Client>(_: &Nodes, client: &C) {
     let lock = client.lock("r").ttl(200 * MS).renewal(Renewal::off());
     let error = lock.run(300 * MS).await.unwrap_err();
-    assert!(matches!(error, Error::Lost { reason: LossReason::Expired, .. }), "{error}");
+    assert!(
+        matches!(
+            error,
+            Error::Lost {
+                reason: LossReason::Expired,
+                ..
+            }
+        ),
+        "{error}"
+    );
     // The lock can be acquired again.
-    assert!(lock.clone().timeout(LONG).lock().await.unwrap().release().await.is_released());
+    assert!(
+        lock.clone()
+            .timeout(LONG)
+            .lock()
+            .await
+            .unwrap()
+            .release()
+            .await
+            .is_released()
+    );
 }
 
 pub(crate) async fn the_body_does_not_run_without_the_lock<C: Client>(_: &Nodes, client: &C) {
@@ -34,7 +52,10 @@ pub(crate) async fn the_body_does_not_run_without_the_lock<C: Client>(_: &Nodes,
     let lock = client.lock("r").timeout(20 * MS);
     // If the body ran, the test would hang for this long.
     let error = lock.run(10 * LONG).await.unwrap_err();
-    assert!(matches!(error, Error::TimedOut { .. }) && error.is_contended(), "{error}");
+    assert!(
+        matches!(error, Error::TimedOut { .. }) && error.is_contended(),
+        "{error}"
+    );
     guard.release().await;
 }
 
@@ -54,7 +75,16 @@ pub(crate) async fn a_lease_can_be_adopted<C: Client>(nodes: &Nodes, client: &C)
     assert!(client.release(&lease).await.is_released());
     assert_eq!(nodes.count_keys("r"), 0);
     let error = client.adopt(&arrived).await.err().unwrap();
-    assert!(matches!(error, Error::Lost { reason: LossReason::QuorumLost, .. }), "{error}");
+    assert!(
+        matches!(
+            error,
+            Error::Lost {
+                reason: LossReason::QuorumLost,
+                ..
+            }
+        ),
+        "{error}"
+    );
 }
 
 pub(crate) async fn releasing_an_expired_lock_reports_it<C: Client>(nodes: &Nodes, client: &C) {
@@ -65,8 +95,21 @@ pub(crate) async fn releasing_an_expired_lock_reports_it<C: Client>(nodes: &Node
 
     let guard = lock.clone().timeout(LONG).lock().await.unwrap();
     client.sleep(300 * MS).await;
-    let next = client.lock("r").ttl(LONG).timeout(LONG).lock().await.unwrap();
-    assert_eq!(guard.release().await.outcome(), ReleaseOutcome::TakenByAnother);
-    assert_eq!(nodes.count_keys("r"), 3, "the keys of the other client are not touched");
+    let next = client
+        .lock("r")
+        .ttl(LONG)
+        .timeout(LONG)
+        .lock()
+        .await
+        .unwrap();
+    assert_eq!(
+        guard.release().await.outcome(),
+        ReleaseOutcome::TakenByAnother
+    );
+    assert_eq!(
+        nodes.count_keys("r"),
+        3,
+        "the keys of the other client are not touched"
+    );
     assert!(next.release().await.is_released());
 }

@@ -26,7 +26,10 @@ fn blocking(nodes: &Nodes) -> Redlock {
 }
 
 fn on_tokio<T>(body: impl FnOnce() -> T) -> T {
-    tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async { body() })
+    tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap()
+        .block_on(async { body() })
 }
 
 /// Dropping a guard waits for a second at most.
@@ -38,7 +41,10 @@ fn dropping_a_guard_waits_for_the_release() {
         for _ in 0..100 {
             let start = Instant::now();
             drop(redlock.try_lock("r").unwrap());
-            assert_in_time!(start.elapsed() < SECOND, "a drop waits for at most a second");
+            assert_in_time!(
+                start.elapsed() < SECOND,
+                "a drop waits for at most a second"
+            );
             assert_eq!(nodes.count_keys("r"), 0);
         }
     });
@@ -53,7 +59,10 @@ fn a_guard_can_be_dropped_on_another_thread_and_after_the_redlock() {
         drop(redlock);
         let start = Instant::now();
         thread::spawn(move || drop(guard)).join().unwrap();
-        assert_in_time!(start.elapsed() < SECOND, "a drop waits for at most a second");
+        assert_in_time!(
+            start.elapsed() < SECOND,
+            "a drop waits for at most a second"
+        );
         assert_eq!(nodes.count_keys("r"), 0);
     });
 }
@@ -61,7 +70,11 @@ fn a_guard_can_be_dropped_on_another_thread_and_after_the_redlock() {
 #[test]
 fn while_held_reports_a_loss_before_and_during_the_body() {
     let nodes = Nodes::new();
-    let guard = blocking(&nodes).options("r").renewal(Renewal::every(10 * MS)).lock().unwrap();
+    let guard = blocking(&nodes)
+        .options("r")
+        .renewal(Renewal::every(10 * MS))
+        .lock()
+        .unwrap();
     assert_eq!(guard.while_held(|| 7).unwrap(), 7);
     let lose = || {
         let _ = blocking(&nodes).reset("r").unwrap();
@@ -96,14 +109,18 @@ fn blocking_calls_inside_an_async_runtime_return_an_error() {
     let redlock = blocking(&nodes);
     let lock = redlock.options("r");
     let refused = |error: Error| assert!(matches!(error, Error::InsideRuntime), "{error}");
-    let mut guards: Vec<_> =
-        (0..4).map(|number| redlock.lock(format!("{number}")).unwrap()).collect();
+    let mut guards: Vec<_> = (0..4)
+        .map(|number| redlock.lock(format!("{number}")).unwrap())
+        .collect();
     let calls = nodes.count_calls();
     on_tokio(|| {
         refused(lock.try_lock().unwrap_err());
         refused(lock.lock().unwrap_err());
         refused(lock.clone().timeout(SECOND).lock().unwrap_err());
-        refused(lock.run(|_| -> Result<(), Error> { panic!("without the lock") }).unwrap_err());
+        refused(
+            lock.run(|_| -> Result<(), Error> { panic!("without the lock") })
+                .unwrap_err(),
+        );
         refused(lock.reentrant().lock().unwrap_err());
         refused(redlock.settled(SECOND).unwrap_err());
         let lease = guards[0].lease();
@@ -121,8 +138,15 @@ fn blocking_calls_inside_an_async_runtime_return_an_error() {
         drop(guards.pop());
     });
     assert!(redlock.settled(LONG).unwrap());
-    assert_eq!([0, 1, 2, 3].map(|number| nodes.count_keys(&number.to_string())), [3, 3, 0, 0]);
-    assert!(Error::InsideRuntime.to_string().ends_with("use the async API there"));
+    assert_eq!(
+        [0, 1, 2, 3].map(|number| nodes.count_keys(&number.to_string())),
+        [3, 3, 0, 0]
+    );
+    assert!(
+        Error::InsideRuntime
+            .to_string()
+            .ends_with("use the async API there")
+    );
 }
 
 /// The background thread continues until the lock is released, although the drop does not wait for it.
@@ -131,7 +155,13 @@ fn the_last_handle_can_be_dropped_inside_an_async_runtime() {
     for number in 0..100 {
         let nodes = Nodes::new();
         let guard = blocking(&nodes).lock("r").unwrap();
-        on_tokio(|| if number % 2 == 0 { drop(guard) } else { drop(guard.release()) });
+        on_tokio(|| {
+            if number % 2 == 0 {
+                drop(guard)
+            } else {
+                drop(guard.release())
+            }
+        });
         let deadline = Instant::now() + LONG / 2;
         while nodes.count_keys("r") > 0 {
             assert!(Instant::now() < deadline, "the key is still there");
@@ -150,7 +180,11 @@ fn a_redlock_can_be_created_and_dropped_inside_an_async_runtime() {
         (blocking(&nodes), blocking(&nodes).options("second"))
     });
     // The redlock still works after the runtime that created it has shut down.
-    let guard = first.options("r").renewal(Renewal::every(50 * MS)).lock().unwrap();
+    let guard = first
+        .options("r")
+        .renewal(Renewal::every(50 * MS))
+        .lock()
+        .unwrap();
     while nodes.node(0).calls().extend == 0 {
         guard.check().unwrap();
         thread::sleep(MS);
@@ -201,10 +235,15 @@ fn blocking_calls_in_a_destructor_of_an_ending_thread_work_or_return_an_error() 
     ending.join().unwrap();
     let both: Vec<_> = receiver.try_iter().collect();
     let refused = both.iter().filter(|results| {
-        results.iter().all(|results| matches!(results, Err(Error::ThreadEnding)))
+        results
+            .iter()
+            .all(|results| matches!(results, Err(Error::ThreadEnding)))
     });
     assert_eq!(refused.count(), 1, "{both:?}");
-    assert!(both.iter().any(|results| results.iter().all(Result::is_ok)), "{both:?}");
+    assert!(
+        both.iter().any(|results| results.iter().all(Result::is_ok)),
+        "{both:?}"
+    );
     assert!(redlock.settled(LONG).unwrap());
     let names = ["r", "first", "first_other", "second", "second_other"];
     assert_eq!(names.map(|name| nodes.count_keys(name)), [0; 5]);
@@ -240,7 +279,13 @@ fn a_thread_can_wait_for_the_loss_while_another_one_works() {
         }
         assert_eq!(watch.join().unwrap(), Some(LossReason::QuorumLost));
     });
-    assert!(matches!(result, Err(Error::Lost { reason: LossReason::QuorumLost, .. })));
+    assert!(matches!(
+        result,
+        Err(Error::Lost {
+            reason: LossReason::QuorumLost,
+            ..
+        })
+    ));
 }
 
 #[test]
@@ -313,7 +358,10 @@ fn dropping_the_last_handle_waits_for_slow_nodes() {
         let start = Instant::now();
         drop(guard);
         let keys = nodes.count_keys("r");
-        assert_in_time!(keys == 0 || start.elapsed() < 100 * MS, "slow nodes get 100 ms");
+        assert_in_time!(
+            keys == 0 || start.elapsed() < 100 * MS,
+            "slow nodes get 100 ms"
+        );
         assert_eq!(keys, 0);
     });
 }

@@ -68,7 +68,11 @@ fn several_resources_can_be_locked_inspected_and_reset() {
         let redlock = connect(&servers);
         let guard = lock_three_resources(&redlock);
         assert_eq!(redlock.inspect("a:2").unwrap().owner(), Some("host-1"));
-        let listed: Vec<_> = redlock.list("a:").unwrap().collect::<Result<_, _>>().unwrap();
+        let listed: Vec<_> = redlock
+            .list("a:")
+            .unwrap()
+            .collect::<Result<_, _>>()
+            .unwrap();
         assert_eq!(listed.len(), 10);
         assert!(listed.iter().all(|one| one.token() == guard.token()));
         reset_two_resources(&redlock, &servers);
@@ -107,7 +111,10 @@ fn connect(servers: &[Server]) -> blocking::Redlock {
 
 /// The TTL is so long that there is no renewal during the test.
 fn lock_three_resources(redlock: &blocking::Redlock) -> blocking::Guard {
-    let lock = redlock.options_all(["a:1", "a:2", "b"]).owner("host-1").ttl(10 * LONG);
+    let lock = redlock
+        .options_all(["a:1", "a:2", "b"])
+        .owner("host-1")
+        .ttl(10 * LONG);
     let guard = lock.lock().unwrap();
     assert!(redlock.settled(LONG).unwrap());
     guard
@@ -126,9 +133,15 @@ fn reset_two_resources(redlock: &blocking::Redlock, servers: &[Server]) {
             Err(error) => panic!("{error}"),
         }
     }
-    assert_in_time!(failed.iter().all(|label| label == "4"), "no answer from {failed:?}");
+    assert_in_time!(
+        failed.iter().all(|label| label == "4"),
+        "no answer from {failed:?}"
+    );
     let on_each = |name| (0..4).map(move |node| format!("{name} on {node}"));
-    assert_eq!(removed, ["a:1", "a:2"].into_iter().flat_map(on_each).collect());
+    assert_eq!(
+        removed,
+        ["a:1", "a:2"].into_iter().flat_map(on_each).collect()
+    );
     // There is one error, although both the listing and the removals fail.
     assert_eq!(failed, ["4"]);
 }

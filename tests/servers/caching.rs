@@ -28,13 +28,19 @@ struct Client {
 
 impl Client {
     async fn get(&self) -> CachedResult<String> {
-        self.get_while(async { tokio::time::sleep(300 * MS).await }).await
+        self.get_while(async { tokio::time::sleep(300 * MS).await })
+            .await
     }
 
     /// If this client computes the value, `work` is part of the computation.
     async fn get_while(&self, work: impl Future<Output = ()>) -> CachedResult<String> {
-        let request = self.redlock.get_or_compute(&*self.cache, "rates", 600_000 * MS);
-        let request = request.stale_for(600_000 * MS).timeout(LONG).cache_timeout(LONG);
+        let request = self
+            .redlock
+            .get_or_compute(&*self.cache, "rates", 600_000 * MS);
+        let request = request
+            .stale_for(600_000 * MS)
+            .timeout(LONG)
+            .cache_timeout(LONG);
         let found = request.run(async || {
             let count = self.computed.fetch_add(1, Ordering::Relaxed) + 1;
             work.await;
@@ -71,7 +77,9 @@ async fn one_of_fifty_clients_computes_a_missing_or_stale_value() {
     assert_eq!(computed.load(Ordering::Relaxed), 1);
 
     // Makes the value stale. Late callers may get the new one.
-    servers[0].cmd::<u64>(&["PEXPIRE", "redlocks:cache:rates", "600000"]).unwrap();
+    servers[0]
+        .cmd::<u64>(&["PEXPIRE", "redlocks:cache:rates", "600000"])
+        .unwrap();
     let all = get_all().await;
     let (mut stale, mut fresh) = (0, 0);
     for found in &all {
@@ -81,13 +89,19 @@ async fn one_of_fifty_clients_computes_a_missing_or_stale_value() {
                 stale += 1;
             }
             _ => {
-                assert_eq!(found.value(), &(computed.load(Ordering::Relaxed)).to_string());
+                assert_eq!(
+                    found.value(),
+                    &(computed.load(Ordering::Relaxed)).to_string()
+                );
                 fresh += 1;
             }
         }
     }
     // No client computes if the votes are split. Otherwise one does.
-    assert!(computed.load(Ordering::Relaxed) <= 2, "{fresh} fresh, {stale} stale");
+    assert!(
+        computed.load(Ordering::Relaxed) <= 2,
+        "{fresh} fresh, {stale} stale"
+    );
     assert!(stale > 0);
     for client in &clients {
         client.redlock.settled().await;
@@ -114,8 +128,13 @@ async fn the_lock_of_a_computation_can_be_listed_and_reset() {
     let servers = five();
     let (clients, _) = clients(&servers);
     let Client { redlock, cache, .. } = &clients[0];
-    let other = redlock.get_or_compute(&**cache, "other", 600_000 * MS).cache_timeout(LONG);
-    other.run(async || Ok::<_, String>("1".to_owned())).await.unwrap();
+    let other = redlock
+        .get_or_compute(&**cache, "other", 600_000 * MS)
+        .cache_timeout(LONG);
+    other
+        .run(async || Ok::<_, String>("1".to_owned()))
+        .await
+        .unwrap();
     redlock.settled().await;
     let (mut listed, mut removed) = (Vec::new(), Vec::new());
     let reset = async {
@@ -124,9 +143,15 @@ async fn the_lock_of_a_computation_can_be_listed_and_reset() {
     };
     let found = clients[0].get_while(reset).await;
     for listed in listed.iter().chain(&removed) {
-        assert_eq!(listed.as_ref().unwrap().resource().as_str(), "redlocks:compute:rates");
+        assert_eq!(
+            listed.as_ref().unwrap().resource().as_str(),
+            "redlocks:compute:rates"
+        );
     }
-    assert!(listed.len() >= 3 && removed.len() >= 3, "{listed:?} {removed:?}");
+    assert!(
+        listed.len() >= 3 && removed.len() >= 3,
+        "{listed:?} {removed:?}"
+    );
     assert_eq!(found.value(), "1");
     redlock.settled().await;
     // The second value is only cached if its computation did not notice the reset.

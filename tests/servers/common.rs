@@ -26,8 +26,14 @@ pub(crate) fn builder(
     urls: impl IntoIterator<Item = String>,
     node: fn(usize, &str) -> Arc<dyn LockNode>,
 ) -> RedlockBuilder {
-    let nodes = urls.into_iter().enumerate().map(|(index, url)| node(index, &url));
-    Redlock::builder().nodes(nodes).ttl(10 * LONG).node_timeout(NODE_TIMEOUT)
+    let nodes = urls
+        .into_iter()
+        .enumerate()
+        .map(|(index, url)| node(index, &url));
+    Redlock::builder()
+        .nodes(nodes)
+        .ttl(10 * LONG)
+        .node_timeout(NODE_TIMEOUT)
 }
 
 /// A redlock on these servers.
@@ -44,7 +50,10 @@ pub(crate) fn with_short_timeout(
     servers: &[Server],
     node: fn(usize, &str) -> Arc<dyn LockNode>,
 ) -> Redlock {
-    builder(servers.iter().map(Server::url), node).node_timeout(500 * MS).build().unwrap()
+    builder(servers.iter().map(Server::url), node)
+        .node_timeout(500 * MS)
+        .build()
+        .unwrap()
 }
 
 /// Runs a test that depends on real time, and repeats it if it misses a time limit during pauses of more than
@@ -52,7 +61,12 @@ pub(crate) fn with_short_timeout(
 pub(crate) fn without_long_pauses(allowed: Duration, test: impl AsyncFn()) {
     without_pauses(allowed, || {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        runtime.worker_threads(2).enable_all().build().unwrap().block_on(test());
+        runtime
+            .worker_threads(2)
+            .enable_all()
+            .build()
+            .unwrap()
+            .block_on(test());
     });
 }
 
@@ -79,5 +93,8 @@ pub(crate) async fn wait_until(description: &str, condition: impl Fn() -> bool) 
 
 /// The number of keys on these servers.
 pub(crate) fn count_keys(servers: &[Server]) -> u64 {
-    servers.iter().map(|server| server.cmd::<u64>(&["DBSIZE"]).unwrap()).sum()
+    servers
+        .iter()
+        .map(|server| server.cmd::<u64>(&["DBSIZE"]).unwrap())
+        .sum()
 }

@@ -23,9 +23,16 @@ use crate::support::{count_keys, five};
 /// The path of an example that cargo has built with this test.
 fn example(name: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
-    let folder = test.parent().and_then(Path::parent).unwrap().join("examples");
+    let folder = test
+        .parent()
+        .and_then(Path::parent)
+        .unwrap()
+        .join("examples");
     let path = folder.join(name);
-    assert!(path.exists(), "{name} is not built: cargo build --examples --all-features");
+    assert!(
+        path.exists(),
+        "{name} is not built: cargo build --examples --all-features"
+    );
     path
 }
 
@@ -39,7 +46,9 @@ fn run_example(example: &Path, servers: usize, check: impl Fn(&str, &[Server])) 
             server.cmd::<()>(&["FLUSHALL"]).unwrap();
         }
         let mut program = Command::new(example);
-        program.args(servers.urls()).env("TMPDIR", redlocks_tests::temp_dir());
+        program
+            .args(servers.urls())
+            .env("TMPDIR", redlocks_tests::temp_dir());
         let output = stdout(program.output().unwrap());
         check(&output, &servers);
     });
@@ -51,10 +60,15 @@ struct Running(Child);
 impl Running {
     /// Starts an example, and reads the first line of its output.
     fn start(example: &Path, servers: &Servers) -> (Self, String) {
-        let child = Command::new(example).args(servers.urls()).stdout(Stdio::piped()).spawn();
+        let child = Command::new(example)
+            .args(servers.urls())
+            .stdout(Stdio::piped())
+            .spawn();
         let (mut running, mut line) = (Self(child.unwrap()), String::new());
         // The pipe stays open, because the example would panic when it prints to a closed one.
-        BufReader::new(running.0.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+        BufReader::new(running.0.stdout.as_mut().unwrap())
+            .read_line(&mut line)
+            .unwrap();
         (running, line)
     }
 }
@@ -70,7 +84,10 @@ const ALLOWED_PAUSE: Duration = Duration::from_millis(20);
 
 fn stdout(output: Output) -> String {
     let error = String::from_utf8_lossy(&output.stderr);
-    assert_in_time!(output.status.success() || !error.contains("timed out"), "{error}");
+    assert_in_time!(
+        output.status.success() || !error.contains("timed out"),
+        "{error}"
+    );
     assert!(output.status.success(), "{error}");
     String::from_utf8(output.stdout).unwrap()
 }
@@ -88,7 +105,10 @@ fn each_example_has_a_test() {
     names.remove("unit_test");
     for name in names {
         let run = format!("example(\"{name}\")");
-        assert!(include_str!("examples.rs").contains(&run), "no test runs {name}");
+        assert!(
+            include_str!("examples.rs").contains(&run),
+            "no test runs {name}"
+        );
     }
 }
 
@@ -98,13 +118,19 @@ fn each_unit_test_in_the_book_is_part_of_an_example() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let recipes = fs::read_to_string(root.join("docs/common-tasks.md")).unwrap();
     let example = fs::read_to_string(root.join("examples/unit_test.rs")).unwrap();
-    let blocks = recipes.split("```rust\n").skip(1).map(|rest| rest.split("```").next().unwrap());
+    let blocks = recipes
+        .split("```rust\n")
+        .skip(1)
+        .map(|rest| rest.split("```").next().unwrap());
     let tests: Vec<&str> = blocks
         .filter_map(|block| block.find("#[tokio::test]").map(|start| &block[start..]))
         .collect();
     assert!(!tests.is_empty());
     for test in tests {
-        assert!(example.contains(test), "examples/unit_test.rs does not contain {test}");
+        assert!(
+            example.contains(test),
+            "examples/unit_test.rs does not contain {test}"
+        );
     }
 }
 
@@ -112,7 +138,10 @@ fn each_unit_test_in_the_book_is_part_of_an_example() {
 #[test]
 fn the_crate_root_has_at_most_twenty_names() {
     let root = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../src/lib.rs")).unwrap();
-    let uses = root.split("\npub use ").skip(1).map(|rest| rest.split(';').next().unwrap());
+    let uses = root
+        .split("\npub use ")
+        .skip(1)
+        .map(|rest| rest.split(';').next().unwrap());
     let names: Vec<&str> = uses
         .filter(|path| !path.contains(" as "))
         .flat_map(|path| path.rsplit("::").next().unwrap().split(['{', '}', ',']))
@@ -145,7 +174,11 @@ fn each_common_task_works() {
         (example("other_client"), 1, "sending the newsletter"),
         (example("skip_if_held"), 3, "cleaning up"),
         (example("timeout"), 3, "sending the invoice"),
-        (example("long_job"), 3, "importing page 20\nimported everything"),
+        (
+            example("long_job"),
+            3,
+            "importing page 20\nimported everything",
+        ),
         (example("several_resources"), 3, "moving money"),
         (example("fencing"), 3, "paid"),
         (example("semaphore"), 3, "rendering"),
@@ -160,7 +193,12 @@ fn a_scheduled_job_is_sent_by_one_host() {
     run_example(&example("scheduled_job"), 3, |output, servers| {
         assert_eq!(output, "sending the report\ndone\n");
         let mut again = Command::new(example("scheduled_job"));
-        let output = stdout(again.args(servers.iter().map(Server::url)).output().unwrap());
+        let output = stdout(
+            again
+                .args(servers.iter().map(Server::url))
+                .output()
+                .unwrap(),
+        );
         // The job runs again if a new hour began between the two runs.
         let is_expected =
             output == "another host has sent the report\n" || output.ends_with("done\n");
@@ -173,7 +211,10 @@ fn the_first_process_is_the_leader() {
     let servers = five();
     let start = || Running::start(&example("leader"), &servers);
     let (first, line) = start();
-    assert!(line.starts_with("this process is the leader, term "), "{line}");
+    assert!(
+        line.starts_with("this process is the leader, term "),
+        "{line}"
+    );
     let (_second, line) = start();
     assert_eq!(line, format!("process-{} is the leader\n", first.0.id()));
 }
@@ -197,16 +238,25 @@ fn three_services_end_cleanly_on_sigterm_one_by_one() {
     let log = |number: usize| servers[number].folder().join("service.log");
     let start = |number| {
         let mut service = Command::new(example("service"));
-        service.args(servers.urls()).stdout(fs::File::create(log(number)).unwrap());
+        service
+            .args(servers.urls())
+            .stdout(fs::File::create(log(number)).unwrap());
         Running(service.spawn().unwrap())
     };
     // The rest of each line that starts with the prefix.
     let printed = |number, prefix: &str| -> Vec<String> {
         let text = fs::read_to_string(log(number)).unwrap();
-        text.lines().filter_map(|line| line.strip_prefix(prefix)).map(str::to_owned).collect()
+        text.lines()
+            .filter_map(|line| line.strip_prefix(prefix))
+            .map(str::to_owned)
+            .collect()
     };
     let terms = |number| printed(number, "leading in term ");
-    let reports = || (0..3).flat_map(|number| printed(number, "sent report ")).collect::<Vec<_>>();
+    let reports = || {
+        (0..3)
+            .flat_map(|number| printed(number, "sent report "))
+            .collect::<Vec<_>>()
+    };
 
     let mut services = vec![start(0)];
     wait_for("the first leader", || terms(0).pop());
@@ -223,20 +273,30 @@ fn three_services_end_cleanly_on_sigterm_one_by_one() {
         assert!(status.success(), "{status}");
         assert_eq!(printed(number, "stopped").len(), 1);
         assert_eq!(printed(number, "cleaned up term "), terms(number));
-        assert_eq!(printed(number, "rendered").len(), printed(number, "rendering").len());
+        assert_eq!(
+            printed(number, "rendered").len(),
+            printed(number, "rendering").len()
+        );
     }
 
     assert_eq!([0, 1, 2].map(|number| terms(number).len()), [1, 0, 1]);
     let fence = |number| terms(number)[0].parse::<u64>().unwrap();
     assert!(fence(0) < fence(2));
     let reports = reports();
-    assert_eq!(reports.iter().collect::<BTreeSet<_>>().len(), reports.len(), "{reports:?}");
+    assert_eq!(
+        reports.iter().collect::<BTreeSet<_>>().len(),
+        reports.len(),
+        "{reports:?}"
+    );
     let redlock = crate::support::redlock(&servers);
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         assert_eq!(redlock.leader("scheduler").leader().await.unwrap(), None);
         let semaphore = redlock.semaphore("render", 2);
         let permits = [semaphore.try_acquire().await, semaphore.try_acquire().await];
-        assert!(permits.iter().all(|permit| matches!(permit, Ok(Some(_)))), "{permits:?}");
+        assert!(
+            permits.iter().all(|permit| matches!(permit, Ok(Some(_)))),
+            "{permits:?}"
+        );
     });
 }
 
@@ -268,7 +328,10 @@ fn a_handler_lets_each_customer_order_once_at_a_time() {
         };
         let answer = order();
         assert!(answer.ends_with("ordered for eve\n"), "{answer}");
-        let held = blocking::open(servers.urls()).unwrap().lock("customer:eve").unwrap();
+        let held = blocking::open(servers.urls())
+            .unwrap()
+            .lock("customer:eve")
+            .unwrap();
         let answer = order();
         assert!(answer.starts_with("HTTP/1.1 409 "), "{answer}");
         drop(held);
@@ -288,7 +351,10 @@ fn metrics_prints_the_prometheus_format() {
             "redlock_node_failures_total{node=\"e\",kind=\"unreachable\"}",
             "redlock_heals_total{node=\"e\"}",
         ] {
-            assert!(text.lines().any(|shown| shown.starts_with(line)), "missing: {line}\n{text}");
+            assert!(
+                text.lines().any(|shown| shown.starts_with(line)),
+                "missing: {line}\n{text}"
+            );
         }
     });
 }
@@ -301,8 +367,15 @@ fn two_processes_lose_no_update_of_a_counter() {
     fs::write(&file, "0").unwrap();
     let worker = || {
         let mut worker = Command::new(example("counter"));
-        worker.arg(&file).args(["64", "3"]).args(servers.iter().map(Server::url));
-        worker.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+        worker
+            .arg(&file)
+            .args(["64", "3"])
+            .args(servers.iter().map(Server::url));
+        worker
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap()
     };
     let workers = [worker(), worker()];
     for worker in workers {
@@ -314,9 +387,11 @@ fn two_processes_lose_no_update_of_a_counter() {
 #[test]
 fn own_runtime_renews_a_lock() {
     run_example(&example("own_runtime"), 0, |output, _| {
-        for sentence in
-            ["held for twice its TTL: true", "released \"orders:42\"", "lost: too few nodes"]
-        {
+        for sentence in [
+            "held for twice its TTL: true",
+            "released \"orders:42\"",
+            "lost: too few nodes",
+        ] {
             assert!(output.contains(sentence), "missing: {sentence}\n{output}");
         }
     });
@@ -353,7 +428,9 @@ fn assert_computed_once(output: &str) {
 #[test]
 #[ignore = "slow"]
 fn one_of_fifty_clients_computes_in_memory() {
-    run_example(&example("stampede"), 0, |output, _| assert_computed_once(output));
+    run_example(&example("stampede"), 0, |output, _| {
+        assert_computed_once(output)
+    });
 }
 
 #[test]

@@ -47,7 +47,8 @@ struct Counters {
 impl Counters {
     fn raised(&self, to: Fence, raised: &Result<Reply, NodeError>) {
         let more = matches!(raised, Ok(Reply { vote: Vote::Granted { counter: Some(counter), .. }, .. }) if *counter > to);
-        self.mismatched.fetch_add(u64::from(more), Ordering::Relaxed);
+        self.mismatched
+            .fetch_add(u64::from(more), Ordering::Relaxed);
     }
 }
 
@@ -58,15 +59,24 @@ impl LockNode for DuplicatingNode {
     }
 
     async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
-        let (late, counters, again) =
-            (self.late.clone(), Arc::clone(&self.counters), request.clone());
+        let (late, counters, again) = (
+            self.late.clone(),
+            Arc::clone(&self.counters),
+            request.clone(),
+        );
         match request.operation {
             Operation::Acquire { .. } => {
                 let first = self.node.call(request).await;
                 let granted = first.as_ref().ok().copied();
                 tokio::spawn(async move {
                     let second = late.call(&again).await;
-                    let is_granted = matches!(second, Ok(Reply { vote: Vote::Granted { .. }, .. }));
+                    let is_granted = matches!(
+                        second,
+                        Ok(Reply {
+                            vote: Vote::Granted { .. },
+                            ..
+                        })
+                    );
                     if is_granted && granted != second.ok() {
                         counters.revived.fetch_add(1, Ordering::Relaxed);
                     }
@@ -90,7 +100,9 @@ impl LockNode for DuplicatingNode {
     }
 
     fn info(&self) -> NodeInfo {
-        NodeInfo::new().with(Capability::Fencing).with_server_id(self.node.info().server_id())
+        NodeInfo::new()
+            .with(Capability::Fencing)
+            .with_server_id(self.node.info().server_id())
     }
 }
 
@@ -103,10 +115,19 @@ fn redlock(
     let nodes = servers.iter().zip(proxies).map(|(server, proxy)| {
         let node = redis_node(&server.url());
         let late = redis_node(&proxy.url());
-        DuplicatingNode { node, late, unit, counters: Arc::clone(counters) }
+        DuplicatingNode {
+            node,
+            late,
+            unit,
+            counters: Arc::clone(counters),
+        }
     });
     let builder = Redlock::builder().nodes(nodes);
-    builder.renewal(Renewal::off()).node_timeout(3 * unit).build().unwrap()
+    builder
+        .renewal(Renewal::off())
+        .node_timeout(3 * unit)
+        .build()
+        .unwrap()
 }
 
 async fn acquire_repeatedly(
@@ -120,15 +141,23 @@ async fn acquire_repeatedly(
     let mut rounds = client;
     while !done.load(Ordering::Relaxed) {
         rounds += 1;
-        let lock = redlock.lock("r").fenced().ttl((6 + rounds as u32 % 5) * unit);
+        let lock = redlock
+            .lock("r")
+            .fenced()
+            .ttl((6 + rounds as u32 % 5) * unit);
         let start = clock.now();
         let Ok(Some(guard)) = lock.try_acquire().await else {
             tokio::time::sleep(unit / 2).await;
             continue;
         };
         let fence = guard.fence().get();
-        let grant =
-            Grant::new(format!("{client}"), guard.resource().clone(), fence, start, clock.now());
+        let grant = Grant::new(
+            format!("{client}"),
+            guard.resource().clone(),
+            fence,
+            start,
+            clock.now(),
+        );
         history.grant(grant);
         if rounds.is_multiple_of(2) {
             guard.release().await;
@@ -154,7 +183,10 @@ async fn fences_are_unique_and_grow_although_commands_arrive_late_and_twice() {
 async fn check_fences(unit: Duration) -> bool {
     let seconds = env::var("FENCES_SECS").map_or(1, |seconds| seconds.parse().unwrap());
     let servers = Servers::start(3).unwrap();
-    let proxies: Vec<_> = servers.iter().map(|server| Proxy::start(server).unwrap()).collect();
+    let proxies: Vec<_> = servers
+        .iter()
+        .map(|server| Proxy::start(server).unwrap())
+        .collect();
     for (proxy, delay) in proxies.iter().zip([3, 5, 8]) {
         proxy.set(Direction::Requests, Flow::Delay(delay * unit));
     }

@@ -35,7 +35,9 @@ async fn increment_repeatedly(
             continue;
         };
         let valid = || guard.is_valid();
-        let Some(hold) = history.begin(&*name, guard.resource(), valid) else { continue };
+        let Some(hold) = history.begin(&*name, guard.resource(), valid) else {
+            continue;
+        };
         let read = counter.load(Ordering::SeqCst);
         tokio::time::sleep(MS).await;
         if hold.confirm(valid) {
@@ -53,9 +55,16 @@ async fn locks_exclude_each_other_while_servers_are_stopped_killed_and_restarted
     // Without persistence, a restarted server would forget locks.
     let mut servers = Servers::with(5, &Options::new().persistent()).unwrap();
     let history = History::new(Arc::new(TokioRuntime::new()));
-    let (counter, done) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
+    let (counter, done) = (
+        Arc::new(AtomicU64::new(0)),
+        Arc::new(AtomicBool::new(false)),
+    );
     let urls = servers.urls();
-    let nodes: Vec<_> = urls.iter().enumerate().map(|(index, url)| node(index, url)).collect();
+    let nodes: Vec<_> = urls
+        .iter()
+        .enumerate()
+        .map(|(index, url)| node(index, url))
+        .collect();
     let clients: Vec<_> = (0..6)
         .map(|client| {
             let redlock = with_short_timeout(&servers, node);
@@ -87,7 +96,9 @@ async fn locks_exclude_each_other_while_servers_are_stopped_killed_and_restarted
     for client in clients {
         client.await.unwrap();
     }
-    history.scan(&nodes, &[Resource::new("counter").unwrap()]).await;
+    history
+        .scan(&nodes, &[Resource::new("counter").unwrap()])
+        .await;
     assert_eq!(history.check(), []);
     let holds = history.holds();
     assert!(holds > 50, "the lock was held only {holds} times");

@@ -30,7 +30,10 @@ fn when_all_servers_hang_each_loss_is_reported_before_the_keys_expire() {
     without_long_pauses(300 * MS, async || {
         let servers = five();
         let (ttl, grace) = (2_000 * MS, 2_000 * MS);
-        let builder = redlock(&servers).ttl(ttl).grace(grace).node_timeout(1_000 * MS);
+        let builder = redlock(&servers)
+            .ttl(ttl)
+            .grace(grace)
+            .node_timeout(1_000 * MS);
         let redlock = builder.renewal(Renewal::every(300 * MS)).build().unwrap();
         let mut guards = Vec::new();
         for number in 0..30 {
@@ -40,17 +43,30 @@ fn when_all_servers_hang_each_loss_is_reported_before_the_keys_expire() {
         servers.iter().for_each(Server::stop);
         let stopped = Instant::now();
         let reasons = join_all(guards.iter().map(Guard::lost)).await;
-        assert!(reasons.iter().all(|reason| *reason == LossReason::Expired), "{reasons:?}");
+        assert!(
+            reasons.iter().all(|reason| *reason == LossReason::Expired),
+            "{reasons:?}"
+        );
         // No server can have renewed a lock after it was stopped.
         let took = stopped.elapsed();
         assert_in_time!(took < ttl + grace, "{took:?}");
-        assert!(guards.iter().all(|guard| matches!(guard.check(), Err(Error::Lost { .. }))));
+        assert!(
+            guards
+                .iter()
+                .all(|guard| matches!(guard.check(), Err(Error::Lost { .. })))
+        );
         servers.iter().for_each(Server::cont);
         let releases = join_all(guards.into_iter().map(Guard::release)).await;
         // The last renewal was at most 300 ms before the servers stopped.
-        assert_in_time!(stopped.elapsed() < ttl + grace - 300 * MS, "the keys have expired");
+        assert_in_time!(
+            stopped.elapsed() < ttl + grace - 300 * MS,
+            "the keys have expired"
+        );
         for release in releases {
-            assert!(release.is_released(), "the servers must still store the key: {release}");
+            assert!(
+                release.is_released(),
+                "the servers must still store the key: {release}"
+            );
         }
     });
 }
@@ -58,7 +74,10 @@ fn when_all_servers_hang_each_loss_is_reported_before_the_keys_expire() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_is_renewed_while_a_minority_hangs() {
     let servers = Servers::start(3).unwrap();
-    let redlock = redlock(&servers).renewal(Renewal::every(200 * MS)).build().unwrap();
+    let redlock = redlock(&servers)
+        .renewal(Renewal::every(200 * MS))
+        .build()
+        .unwrap();
     let guard = redlock.lock("r").await.unwrap();
     servers[1].stop();
     wait_for_renewals(&guard, 5).await;
@@ -75,7 +94,10 @@ async fn one_process_renews_thousands_of_locks() {
     let servers = five();
     let locks = env::var("HOLD_LOCKS").map_or(1_000, |locks| locks.parse().unwrap());
     let seconds = env::var("HOLD_SECS").map_or(0, |seconds| seconds.parse().unwrap());
-    let redlock = redlock(&servers).renewal(Renewal::every(3_000 * MS)).build().unwrap();
+    let redlock = redlock(&servers)
+        .renewal(Renewal::every(3_000 * MS))
+        .build()
+        .unwrap();
     let warm = redlock.lock("warm").await.unwrap();
     let memory = status("VmRSS");
     let mut guards = Vec::with_capacity(locks);
@@ -94,7 +116,10 @@ async fn one_process_renews_thousands_of_locks() {
         }
     }
     let (held, used) = (start.elapsed(), processor_time() - before);
-    wait_until("the first server has the renewals", || renewed() - earlier >= locks as u64).await;
+    wait_until("the first server has the renewals", || {
+        renewed() - earlier >= locks as u64
+    })
+    .await;
     let renewals = renewed() - earlier;
     let lost = guards.iter().filter(|guard| !guard.is_valid()).count();
     println!(
@@ -134,7 +159,10 @@ async fn the_lock_of_a_killed_process_is_free_after_ttl_and_grace() {
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(holder.stdout.take().unwrap()).lines();
-    assert!(lines.any(|line| line.unwrap() == HOLDER), "the holder has exited");
+    assert!(
+        lines.any(|line| line.unwrap() == HOLDER),
+        "the holder has exited"
+    );
     // For how long a majority still stores the key.
     let kept = || {
         let kept = |server: &Server| server.cmd::<i64>(&["PTTL", "r"]).unwrap().max(0);
@@ -162,7 +190,10 @@ async fn the_lock_of_a_killed_process_is_free_after_ttl_and_grace() {
         redlock.settled().await;
     }
     let free = killed.elapsed();
-    assert!(free + 10 * MS >= left, "free after {free:?}, although servers kept it for {left:?}");
+    assert!(
+        free + 10 * MS >= left,
+        "free after {free:?}, although servers kept it for {left:?}"
+    );
 }
 
 /// A value from `/proc/self/status`, in KiB.
@@ -176,7 +207,12 @@ fn status(name: &str) -> u64 {
 fn processor_time() -> Duration {
     let stat = fs::read_to_string("/proc/self/stat").unwrap();
     // The name in field 2 may contain spaces. After it, the state is field 3, and the times are fields 14 and 15.
-    let fields: Vec<_> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
+    let fields: Vec<_> = stat
+        .rsplit(')')
+        .next()
+        .unwrap()
+        .split_whitespace()
+        .collect();
     let ticks: u64 = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
     Duration::from_millis(ticks * 10)
 }

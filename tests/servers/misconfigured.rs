@@ -27,17 +27,41 @@ use crate::{
 /// A redlock that effectively never retries, because its retry pause is endless.
 fn lock_once(node: impl LockNode) -> Redlock {
     let retry = Retry::fixed(Duration::MAX);
-    Redlock::builder().node(node).retry(retry).ttl(LONG).node_timeout(NODE_TIMEOUT).build().unwrap()
+    Redlock::builder()
+        .node(node)
+        .retry(retry)
+        .ttl(LONG)
+        .node_timeout(NODE_TIMEOUT)
+        .build()
+        .unwrap()
 }
 
 async fn assert_fails_immediately(url: &str, message: &str) {
-    let config =
-        AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
-    let pool = Pool::builder(Manager::new_with_config(url, config).unwrap()).build().unwrap();
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None);
+    let pool = Pool::builder(Manager::new_with_config(url, config).unwrap())
+        .build()
+        .unwrap();
     for redlock in [
-        lock_once(RedisNode::open(url).unwrap().connect_timeout(LONG).response_timeout(LONG)),
-        lock_once(RedisNode::new(pool).unwrap().connect_timeout(LONG).response_timeout(LONG)),
-        lock_once(FredNode::open(url).unwrap().connect_timeout(LONG).response_timeout(LONG)),
+        lock_once(
+            RedisNode::open(url)
+                .unwrap()
+                .connect_timeout(LONG)
+                .response_timeout(LONG),
+        ),
+        lock_once(
+            RedisNode::new(pool)
+                .unwrap()
+                .connect_timeout(LONG)
+                .response_timeout(LONG),
+        ),
+        lock_once(
+            FredNode::open(url)
+                .unwrap()
+                .connect_timeout(LONG)
+                .response_timeout(LONG),
+        ),
     ] {
         let error = redlock.lock("job").await.unwrap_err();
         let node = error.report().unwrap().nodes()[0].error().unwrap().clone();
@@ -77,14 +101,21 @@ async fn a_port_with_another_protocol_is_reported() {
 #[tokio::test]
 async fn a_key_that_is_not_a_lock_ends_a_wait_immediately() {
     let servers = Servers::start(1).unwrap();
-    servers[0].cmd::<u64>(&["LPUSH", "job", "not a lock"]).unwrap();
+    servers[0]
+        .cmd::<u64>(&["LPUSH", "job", "not a lock"])
+        .unwrap();
     let redlock = lock_once(redis_node(&servers[0].url()));
     let error = redlock.lock("job").await.unwrap_err();
     assert_eq!(
         error.report().unwrap().nodes()[0].error().unwrap().kind(),
         FailureKind::Misconfigured
     );
-    assert!(error.to_string().contains("the name of a key of another type"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("the name of a key of another type"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -95,7 +126,14 @@ async fn one_misconfigured_server_of_three_ends_no_wait() {
     urls.push(format!("redis://127.0.0.1:{}", wrong.port()));
     let redlock = over(urls, node);
     let health = redlock.check().await.unwrap();
-    assert_eq!(health.nodes().iter().filter(|node| node.error().is_some()).count(), 1);
+    assert_eq!(
+        health
+            .nodes()
+            .iter()
+            .filter(|node| node.error().is_some())
+            .count(),
+        1
+    );
     let guard = redlock.lock("job").await.unwrap();
     let waiting = tokio::spawn({
         let redlock = redlock.clone();

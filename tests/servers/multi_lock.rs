@@ -33,22 +33,32 @@ async fn work(
     done: Arc<AtomicBool>,
 ) -> TaskResult {
     let resources = GROUPS[task % GROUPS.len()];
-    let mut result = TaskResult { resources, acquired: 0, longest_wait: Duration::ZERO };
+    let mut result = TaskResult {
+        resources,
+        acquired: 0,
+        longest_wait: Duration::ZERO,
+    };
     // Pseudo-random numbers choose the order of the resources.
     let mut random = task as u64;
     while !done.load(Ordering::Relaxed) || result.acquired == 0 {
-        random =
-            random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        random = random
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         let first = (random >> 33) as usize % resources.len();
-        let names = resources[first..].iter().chain(&resources[..first]).map(|index| NAMES[*index]);
+        let names = resources[first..]
+            .iter()
+            .chain(&resources[..first])
+            .map(|index| NAMES[*index]);
         let start = Instant::now();
         let guard = match redlock.lock_all(names).timeout(TIMEOUT).await {
             Ok(guard) => guard,
             Err(error) => panic!("task {task}: {error}"),
         };
         result.longest_wait = result.longest_wait.max(start.elapsed());
-        let read: Vec<_> =
-            resources.iter().map(|index| counters[*index].load(Ordering::SeqCst)).collect();
+        let read: Vec<_> = resources
+            .iter()
+            .map(|index| counters[*index].load(Ordering::SeqCst))
+            .collect();
         tokio::time::sleep(Duration::from_millis(1)).await;
         for (index, count) in resources.iter().zip(read) {
             counters[*index].store(count + 1, Ordering::SeqCst);
@@ -72,15 +82,26 @@ async fn overlapping_groups_of_resources_exclude_each_other_without_deadlocks() 
     let mut tasks = JoinSet::new();
     for task in 0..TASKS {
         let redlock = redlocks[task / GROUPS.len() % 2].clone();
-        tasks.spawn(work(task, redlock, Arc::clone(&counters), Arc::clone(&done)));
+        tasks.spawn(work(
+            task,
+            redlock,
+            Arc::clone(&counters),
+            Arc::clone(&done),
+        ));
     }
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     done.store(true, Ordering::Relaxed);
     let mut expected = [0; NAMES.len()];
     let mut table: BTreeMap<&[usize], (u64, Duration)> = BTreeMap::new();
     while let Some(result) = tasks.join_next().await {
-        let TaskResult { resources, acquired, longest_wait } = result.unwrap();
-        resources.iter().for_each(|index| expected[*index] += acquired);
+        let TaskResult {
+            resources,
+            acquired,
+            longest_wait,
+        } = result.unwrap();
+        resources
+            .iter()
+            .for_each(|index| expected[*index] += acquired);
         let row = table.entry(resources).or_default();
         *row = (row.0 + acquired, row.1.max(longest_wait));
     }
@@ -92,18 +113,33 @@ async fn overlapping_groups_of_resources_exclude_each_other_without_deadlocks() 
         redlock.settled().await;
     }
     assert_eq!(count_keys(&servers), 0, "keys are left");
-    let counted: Vec<_> = counters.iter().map(|count| count.load(Ordering::SeqCst)).collect();
+    let counted: Vec<_> = counters
+        .iter()
+        .map(|count| count.load(Ordering::SeqCst))
+        .collect();
     assert_eq!(counted, expected, "two tasks held the same resource");
 }
 
 /// No server is running, so the error must come from the client's own check.
 #[tokio::test]
 async fn a_node_with_a_quarantine_cannot_lock_several_resources() {
-    let policy = RestartPolicy::Quarantine { max_ttl: Ttl::new(TIMEOUT).unwrap() };
-    let node = RedisNode::open("redis://127.0.0.1:1").unwrap().labelled("a");
-    let redlock = Redlock::builder().node(node.restart_policy(policy).unwrap()).build().unwrap();
+    let policy = RestartPolicy::Quarantine {
+        max_ttl: Ttl::new(TIMEOUT).unwrap(),
+    };
+    let node = RedisNode::open("redis://127.0.0.1:1")
+        .unwrap()
+        .labelled("a");
+    let redlock = Redlock::builder()
+        .node(node.restart_policy(policy).unwrap())
+        .build()
+        .unwrap();
     let error = redlock.lock_all(["a", "b"]).await.unwrap_err();
-    assert!(error.to_string().starts_with("a cannot lock several resources together"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .starts_with("a cannot lock several resources together"),
+        "{error}"
+    );
 }
 
 const NAMES: [&str; 3] = ["a", "b", "c"];

@@ -24,8 +24,14 @@ async fn the_key_is_the_resource_and_the_value_is_the_token() {
     // Waits for the remaining nodes.
     redlock.settled().await;
     for server in &*servers {
-        assert_eq!(server.cmd::<Vec<String>>(&["KEYS", "*"]).unwrap(), [resource]);
-        assert_eq!(server.cmd::<String>(&["GET", resource]).unwrap(), text(guard.token()));
+        assert_eq!(
+            server.cmd::<Vec<String>>(&["KEYS", "*"]).unwrap(),
+            [resource]
+        );
+        assert_eq!(
+            server.cmd::<String>(&["GET", resource]).unwrap(),
+            text(guard.token())
+        );
         let left: i64 = server.cmd(&["PTTL", resource]).unwrap();
         assert!((500_000..=600_000).contains(&left), "{left}");
     }
@@ -37,18 +43,27 @@ async fn other_clients_respect_our_locks_and_can_release_them() {
     let redlock = redlock(&servers);
     let guard = redlock.lock("r").await.unwrap();
     let acquire = |server: &Server| -> Option<String> {
-        server.cmd(&["SET", "r", "other", "NX", "PX", "600000"]).unwrap()
+        server
+            .cmd(&["SET", "r", "other", "NX", "PX", "600000"])
+            .unwrap()
     };
     // Otherwise, a late request could create a key after the other client has deleted them.
     redlock.settled().await;
     assert!(servers.iter().all(|server| acquire(server).is_none()));
     let lease = guard.into_lease();
     for server in &*servers {
-        server.cmd::<u64>(&["EVAL", DELETE_IF_EQUAL, "1", "r", text(lease.token())]).unwrap();
-        server.cmd::<u64>(&["EVAL", DELETE_IF_EQUAL, "1", "r", "other"]).unwrap();
+        server
+            .cmd::<u64>(&["EVAL", DELETE_IF_EQUAL, "1", "r", text(lease.token())])
+            .unwrap();
+        server
+            .cmd::<u64>(&["EVAL", DELETE_IF_EQUAL, "1", "r", "other"])
+            .unwrap();
     }
     assert_eq!(count_keys(&servers), 0);
-    assert_eq!(redlock.release(&lease).await.outcome(), ReleaseOutcome::Expired);
+    assert_eq!(
+        redlock.release(&lease).await.outcome(),
+        ReleaseOutcome::Expired
+    );
 }
 
 #[tokio::test]
@@ -56,12 +71,17 @@ async fn locks_of_other_clients_are_respected_and_can_be_released() {
     let servers = five();
     let redlock = redlock(&servers);
     for server in &*servers {
-        server.cmd::<String>(&["SET", "r", "other", "NX", "PX", "600000"]).unwrap();
+        server
+            .cmd::<String>(&["SET", "r", "other", "NX", "PX", "600000"])
+            .unwrap();
     }
     assert!(redlock.lock("r").try_acquire().await.unwrap().is_none());
     let (resource, ttl) = (Resource::new("r").unwrap(), Ttl::new(600_000 * MS).unwrap());
     let wrong = Lease::new(resource.clone(), Token::from_bytes(*b"ours").unwrap(), ttl);
-    assert_eq!(redlock.release(&wrong).await.outcome(), ReleaseOutcome::TakenByAnother);
+    assert_eq!(
+        redlock.release(&wrong).await.outcome(),
+        ReleaseOutcome::TakenByAnother
+    );
     assert_eq!(count_keys(&servers), 5);
     let lease = Lease::new(resource, Token::from_bytes(*b"other").unwrap(), ttl);
     let longer = redlock.extend(&lease, 700_000 * MS).await.unwrap();
@@ -81,6 +101,9 @@ async fn a_key_of_another_type_is_not_changed_and_is_an_error() {
     assert!(error.to_string().contains("WRONGTYPE"), "{error}");
     redlock.settled().await;
     for server in &*servers {
-        assert_eq!(server.cmd::<String>(&["HGET", "r", "field"]).unwrap(), "value");
+        assert_eq!(
+            server.cmd::<String>(&["HGET", "r", "field"]).unwrap(),
+            "value"
+        );
     }
 }

@@ -51,17 +51,26 @@ async fn two_of_five_servers_may_die_and_three_are_reported_in_the_error() {
         // A new name each time, because the keys of the last attempt are deleted in the background.
         attempts += 1;
         let start = Instant::now();
-        let error = redlock.lock(format!("r{attempts}")).try_acquire().await.unwrap_err();
+        let error = redlock
+            .lock(format!("r{attempts}"))
+            .try_acquire()
+            .await
+            .unwrap_err();
         assert!(matches!(error, Error::Unavailable(_)), "{error}");
         if refused(&error) || start > deadline {
             break (error, start.elapsed());
         }
         tokio::time::sleep(10 * MS).await;
     };
-    assert!(took < NODE_TIMEOUT, "refused connections must not cause a delay: {took:?}");
+    assert!(
+        took < NODE_TIMEOUT,
+        "refused connections must not cause a delay: {took:?}"
+    );
     let report = error.report().unwrap();
     for (node, server) in report.nodes().iter().zip(&*servers) {
-        let is_dead = [1, 3, 4].map(|dead| servers[dead].port()).contains(&server.port());
+        let is_dead = [1, 3, 4]
+            .map(|dead| servers[dead].port())
+            .contains(&server.port());
         let kind = node.error().map(redlocks::node::NodeError::kind);
         assert_eq!(kind, is_dead.then_some(FailureKind::Unreachable), "{error}");
     }
@@ -109,18 +118,29 @@ async fn servers_that_have_become_replicas_do_not_vote() {
     let servers = five();
     let redlock = redlock(&servers);
     for replica in [0, 2, 3] {
-        servers[replica].cmd::<()>(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
+        servers[replica]
+            .cmd::<()>(&["REPLICAOF", "127.0.0.1", "1"])
+            .unwrap();
     }
     let error = redlock.lock("r").try_acquire().await.unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
-    assert_eq!(error.to_string().matches("it is a replica").count(), 3, "{error}");
-    for kind in
-        [0, 2, 3].map(|replica| error.report().unwrap().nodes()[replica].error().unwrap().kind())
-    {
+    assert_eq!(
+        error.to_string().matches("it is a replica").count(),
+        3,
+        "{error}"
+    );
+    for kind in [0, 2, 3].map(|replica| {
+        error.report().unwrap().nodes()[replica]
+            .error()
+            .unwrap()
+            .kind()
+    }) {
         assert_eq!(kind, FailureKind::Rejected);
     }
     for replica in [0, 2, 3] {
-        servers[replica].cmd::<()>(&["REPLICAOF", "NO", "ONE"]).unwrap();
+        servers[replica]
+            .cmd::<()>(&["REPLICAOF", "NO", "ONE"])
+            .unwrap();
     }
     let acquired = redlock.lock("r").timeout(LONG).await;
     assert!(acquired.unwrap().release().await.is_released());

@@ -13,12 +13,21 @@ use crate::support::count_keys;
 fn assert_released(how: &str, servers: &Servers, most: u64) {
     // The program waits a second for a majority, and then 100 ms for the others.
     without_pauses(ALLOWED_PAUSE, || {
-        servers.iter().for_each(|server| server.cmd::<()>(&["FLUSHALL"]).unwrap());
+        servers
+            .iter()
+            .for_each(|server| server.cmd::<()>(&["FLUSHALL"]).unwrap());
         let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
         let output = program.arg(how).args(servers.urls()).output().unwrap();
-        assert_eq!(String::from_utf8_lossy(&output.stdout), "locked\n", "{output:?}");
+        assert_eq!(
+            String::from_utf8_lossy(&output.stdout),
+            "locked\n",
+            "{output:?}"
+        );
         let left = count_keys(servers);
-        assert!(left <= servers.len() as u64 / 2, "{how} left the lock behind");
+        assert!(
+            left <= servers.len() as u64 / 2,
+            "{how} left the lock behind"
+        );
         assert_in_time!(left <= most, "{how} left a key on a slow server");
     });
 }
@@ -27,7 +36,15 @@ fn assert_released(how: &str, servers: &Servers, most: u64) {
 fn a_lock_is_released_when_main_returns() {
     for count in [1, 3] {
         let servers = Servers::start(count).unwrap();
-        for how in ["return", "one-thread", "error", "panic", "blocking", "fred", "deadpool"] {
+        for how in [
+            "return",
+            "one-thread",
+            "error",
+            "panic",
+            "blocking",
+            "fred",
+            "deadpool",
+        ] {
             assert_released(how, &servers, 0);
         }
     }
@@ -55,10 +72,21 @@ fn a_program_with_a_borrowed_connection_exits_promptly() {
             let watch = Stopwatch::start();
             let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
             let output = program.arg(how).args(servers.urls()).output().unwrap();
-            assert_eq!(String::from_utf8_lossy(&output.stdout), "locked\n", "{output:?}");
-            assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+            assert_eq!(
+                String::from_utf8_lossy(&output.stdout),
+                "locked\n",
+                "{output:?}"
+            );
+            assert!(
+                output.status.success() && output.stderr.is_empty(),
+                "{output:?}"
+            );
             // The program waits at most a second for the release.
-            assert_in_time!(!watch.exceeds(Duration::from_secs(2)), "{how}: {:?}", watch.elapsed());
+            assert_in_time!(
+                !watch.exceeds(Duration::from_secs(2)),
+                "{how}: {:?}",
+                watch.elapsed()
+            );
         });
     }
 }
@@ -68,7 +96,14 @@ fn a_program_with_a_borrowed_connection_exits_promptly() {
 fn process_exit_leaves_the_lock_until_its_ttl_has_passed() {
     let servers = Servers::start(1).unwrap();
     let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
-    assert!(program.arg("exit").args(servers.urls()).status().unwrap().success());
+    assert!(
+        program
+            .arg("exit")
+            .args(servers.urls())
+            .status()
+            .unwrap()
+            .success()
+    );
     assert_eq!(count_keys(&servers), 1);
     let left: i64 = servers[0].cmd(&["PTTL", "job"]).unwrap();
     assert!((1..=10_000).contains(&left), "{left}");
@@ -80,7 +115,14 @@ fn a_hanging_server_does_not_prevent_the_release_on_the_others() {
     servers[2].stop();
     for _ in 0..3 {
         let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
-        assert!(program.arg("return").args(servers.urls()).status().unwrap().success());
+        assert!(
+            program
+                .arg("return")
+                .args(servers.urls())
+                .status()
+                .unwrap()
+                .success()
+        );
         assert_eq!(count_keys(&servers[..2]), 0);
     }
     servers[2].cont();

@@ -30,9 +30,15 @@ fn processes_get_the_lock_in_the_order_in_which_they_joined() {
                 fence
             }));
             let has_joined = |server: &Server| {
-                server.cmd::<usize>(&["ZCARD", "redlocks:queue:{r}"]).unwrap() == number
+                server
+                    .cmd::<usize>(&["ZCARD", "redlocks:queue:{r}"])
+                    .unwrap()
+                    == number
             };
-            wait_until("the process is in the queue", || servers.iter().all(has_joined)).await;
+            wait_until("the process is in the queue", || {
+                servers.iter().all(has_joined)
+            })
+            .await;
         }
         assert_eq!(holder.inspect("r").await.unwrap().waiting(), 5);
 
@@ -46,7 +52,10 @@ fn processes_get_the_lock_in_the_order_in_which_they_joined() {
             took < Duration::from_secs(1),
             "a reservation may have expired in {took:?}"
         );
-        assert!(fences.is_sorted_by(|earlier, later| earlier < later), "{fences:?}");
+        assert!(
+            fences.is_sorted_by(|earlier, later| earlier < later),
+            "{fences:?}"
+        );
         wait_until("only the counters are left", || count_keys(&servers) == 3).await;
     });
 }

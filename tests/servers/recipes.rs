@@ -36,9 +36,17 @@ struct Hold {
 
 impl Hold {
     fn parse((host, line): (usize, String)) -> Self {
-        let numbers: Vec<u64> = line.split(' ').map(|number| number.parse().unwrap()).collect();
+        let numbers: Vec<u64> = line
+            .split(' ')
+            .map(|number| number.parse().unwrap())
+            .collect();
         let [from, to] = [numbers[1], numbers[2]].map(Duration::from_micros);
-        Self { host, id: numbers[0], from, to }
+        Self {
+            host,
+            id: numbers[0],
+            from,
+            to,
+        }
     }
 }
 
@@ -53,7 +61,9 @@ fn periods<'a>(
     start: Duration,
     end: Duration,
 ) -> Vec<(i32, Duration)> {
-    let changes = holds.into_iter().flat_map(|hold| [(hold.from, 1), (hold.to, -1)]);
+    let changes = holds
+        .into_iter()
+        .flat_map(|hold| [(hold.from, 1), (hold.to, -1)]);
     let mut changes: Vec<_> = changes.chain([(end, 0)]).collect();
     // If one hold ends at the moment when another begins, the end is counted first.
     changes.sort_unstable();
@@ -69,9 +79,17 @@ fn periods<'a>(
 #[test]
 fn overlapping_holds_are_counted() {
     let holds = [(1, 5), (3, 8), (8, 9)];
-    let holds = holds.map(|(from, to)| Hold { host: 0, id: 0, from: MS * from, to: MS * to });
+    let holds = holds.map(|(from, to)| Hold {
+        host: 0,
+        id: 0,
+        from: MS * from,
+        to: MS * to,
+    });
     let expected = [(0, 0), (1, 1), (2, 2), (1, 3), (0, 0), (1, 1), (0, 3)];
-    assert_eq!(periods(&holds, 2 * MS, 12 * MS), expected.map(|(count, time)| (count, MS * time)));
+    assert_eq!(
+        periods(&holds, 2 * MS, 12 * MS),
+        expected.map(|(count, time)| (count, MS * time))
+    );
 }
 
 /// 8 processes with 8 tasks each. `HOLD_MS` sets the average time for which they hold a permit.
@@ -84,26 +102,48 @@ fn share_a_semaphore(seconds: u64) {
     drop(lines);
     let next = || Hold::parse(printed.recv_timeout(LONG).expect("no task gets a permit"));
     let (mut holds, start) = (vec![next()], now());
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    let rounds =
-        runtime.block_on(disturb(&mut servers, || now() < start + Duration::from_secs(seconds)));
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    let rounds = runtime.block_on(disturb(&mut servers, || {
+        now() < start + Duration::from_secs(seconds)
+    }));
     let end = now();
     // Each task ends after its next permit.
     for host in &mut hosts {
         host.0.stdin = None;
     }
     holds.extend(std::iter::from_fn(|| printed.recv_timeout(LONG).ok()).map(Hold::parse));
-    assert_eq!(printed.try_recv(), Err(TryRecvError::Disconnected), "a process does not end");
-    assert!(hosts.iter_mut().all(|host| host.0.wait().unwrap().success()));
+    assert_eq!(
+        printed.try_recv(),
+        Err(TryRecvError::Disconnected),
+        "a process does not end"
+    );
+    assert!(
+        hosts
+            .iter_mut()
+            .all(|host| host.0.wait().unwrap().success())
+    );
 
     let all = periods(&holds, start, end);
     let most = all.iter().map(|(holders, _)| *holders).max().unwrap();
-    let full: Duration =
-        all.iter().filter(|(holders, _)| *holders == 5).map(|(_, time)| time).sum();
-    let used: Duration = all.iter().map(|(holders, time)| *time * holders.unsigned_abs() / 5).sum();
+    let full: Duration = all
+        .iter()
+        .filter(|(holders, _)| *holders == 5)
+        .map(|(_, time)| time)
+        .sum();
+    let used: Duration = all
+        .iter()
+        .map(|(holders, time)| *time * holders.unsigned_abs() / 5)
+        .sum();
     let [full, used] = [full, used].map(|time| 100.0 * time.div_duration_f64(end - start));
     let of_host = |host| periods(holds.iter().filter(|hold| hold.host == host), start, end);
-    let (_, longest) = (0..8).flat_map(of_host).filter(|(holders, _)| *holders == 0).max().unwrap();
+    let (_, longest) = (0..8)
+        .flat_map(of_host)
+        .filter(|(holders, _)| *holders == 0)
+        .max()
+        .unwrap();
     println!(
         "{} holds of {hold} ms, {rounds} rounds of failures in {seconds} s: at most {most} at once; all 5 permits in use \
          {full:.1} % of the time, each {used:.1} %; a process had none for at most {longest:.1?}",
@@ -131,7 +171,11 @@ fn a_semaphore_has_no_surplus_holders_in_thirty_seconds_of_failing_servers() {
 async fn latency_of_permits_is_measured() {
     let servers = five();
     let (here, there) = (redlock(&servers), redlock(&servers));
-    let _held = there.semaphore("nearly-full", 5).acquire_many(4).await.unwrap();
+    let _held = there
+        .semaphore("nearly-full", 5)
+        .acquire_many(4)
+        .await
+        .unwrap();
     let (free, nearly_full) = (here.semaphore("free", 5), here.semaphore("nearly-full", 5));
     let mut times = [const { Vec::new() }; 3];
     // In turns, so that other load affects the lock and the permit equally.
@@ -170,7 +214,11 @@ async fn run_jobs(series: usize, ticks: u32) {
                     runs.fetch_add(1, Ordering::Relaxed);
                     tokio::time::sleep(50 * MS).await;
                 };
-                redlock.once(format!("job{name}"), tick, LONG).run(job).await.unwrap()
+                redlock
+                    .once(format!("job{name}"), tick, LONG)
+                    .run(job)
+                    .await
+                    .unwrap()
             };
             let ran = join_all(hosts.iter().enumerate().map(start)).await;
             assert_eq!(ran.iter().flatten().count(), 1);
@@ -198,7 +246,10 @@ fn blocking_code_has_permits_writers_and_jobs() {
     let servers = Servers::start(1).unwrap();
     let redlock = redlocks::blocking::Redlock::new(builder(servers.urls(), node)).unwrap();
     let semaphore = redlock.semaphore("s", 3);
-    let _permits = (semaphore.acquire_many(2).unwrap(), semaphore.acquire().unwrap());
+    let _permits = (
+        semaphore.acquire_many(2).unwrap(),
+        semaphore.acquire().unwrap(),
+    );
     assert!(semaphore.try_acquire().unwrap().is_none());
 
     let lock = redlock.rw_lock("r");
@@ -227,7 +278,10 @@ impl Host {
         lines: &Sender<(usize, String)>,
     ) -> Self {
         let mut program = Command::new(env!("CARGO_BIN_EXE_host"));
-        let program = program.args(arguments).args(servers.urls()).stdout(Stdio::piped());
+        let program = program
+            .args(arguments)
+            .args(servers.urls())
+            .stdout(Stdio::piped());
         let mut child = program.stdin(Stdio::piped()).spawn().unwrap();
         let (output, lines) = (BufReader::new(child.stdout.take().unwrap()), lines.clone());
         // This thread ends when the program exits.
@@ -285,7 +339,11 @@ enum End {
 fn replace_leaders(times: usize, end: End) {
     let servers = five();
     let (lines, printed) = channel();
-    let task = if end == End::Kill { "leader" } else { "short-leader" };
+    let task = if end == End::Kill {
+        "leader"
+    } else {
+        "short-leader"
+    };
     let start = |number| Host::start(number, [task, "l"], &servers, &lines);
     let mut hosts: BTreeMap<usize, Host> = (0..3).map(|number| (number, start(number))).collect();
     let (mut terms, mut kills) = (BTreeMap::new(), 0);
@@ -299,10 +357,20 @@ fn replace_leaders(times: usize, end: End) {
         terms.insert(term.id, term);
     }
     drop((hosts, lines));
-    terms.extend(printed.into_iter().map(Hold::parse).map(|term| (term.id, term)));
+    terms.extend(
+        printed
+            .into_iter()
+            .map(Hold::parse)
+            .map(|term| (term.id, term)),
+    );
     let mut gaps = Vec::new();
     for (one, next) in terms.values().zip(terms.values().skip(1)) {
-        assert!(one.to < next.from, "the terms {} and {} overlap", one.id, next.id);
+        assert!(
+            one.to < next.from,
+            "the terms {} and {} overlap",
+            one.id,
+            next.id
+        );
         gaps.push(next.from - one.to);
     }
     gaps.sort_unstable();

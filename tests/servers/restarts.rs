@@ -23,7 +23,12 @@ fn node(url: &str, policy: RestartPolicy) -> RedisNode {
 fn over(urls: [String; 3], policy: RestartPolicy, ttl: Duration) -> Redlock {
     let nodes = urls.map(|url| node(&url, policy));
     let builder = Redlock::builder().nodes(nodes);
-    builder.ttl(ttl).renewal(Renewal::off()).node_timeout(1000 * MS).build().unwrap()
+    builder
+        .ttl(ttl)
+        .renewal(Renewal::off())
+        .node_timeout(1000 * MS)
+        .build()
+        .unwrap()
 }
 
 /// Waits until all these servers vote.
@@ -32,7 +37,11 @@ async fn wait_until_ready(servers: &[Server], policy: RestartPolicy) {
     let wait = async |server: &Server| {
         let node = node(&server.url(), policy);
         while let Err(error) = node.check().await {
-            let kinds = [FailureKind::Quarantined, FailureKind::Unreachable, FailureKind::Closed];
+            let kinds = [
+                FailureKind::Quarantined,
+                FailureKind::Unreachable,
+                FailureKind::Closed,
+            ];
             assert!(kinds.contains(&error.kind()), "{error}");
             tokio::time::sleep(error.quarantine().unwrap_or(20 * MS)).await;
         }
@@ -72,7 +81,9 @@ async fn restart_while_locked(policy: RestartPolicy, ttl: Duration) -> Observed 
                 both.release().await;
             }
             Err(error) => {
-                let restarted = error.report().unwrap().nodes()[1].error().map(NodeError::kind);
+                let restarted = error.report().unwrap().nodes()[1]
+                    .error()
+                    .map(NodeError::kind);
                 observed.quarantines += u32::from(restarted == Some(FailureKind::Quarantined));
                 tokio::time::sleep(20 * MS).await;
             }
@@ -94,7 +105,9 @@ async fn a_trusted_server_that_has_lost_its_data_grants_a_held_lock_again() {
 async fn a_server_in_quarantine_does_not_grant_a_held_lock_again() {
     // On a busy machine, a short lock can expire before the other client reaches the restarted server.
     for ttl in [3, 12, 48].map(Duration::from_secs) {
-        let policy = RestartPolicy::Quarantine { max_ttl: Ttl::new(ttl).unwrap() };
+        let policy = RestartPolicy::Quarantine {
+            max_ttl: Ttl::new(ttl).unwrap(),
+        };
         let observed = restart_while_locked(policy, ttl).await;
         assert!(!observed.overlap, "{observed:?}");
         if observed.quarantines > 0 {

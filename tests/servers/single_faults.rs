@@ -21,9 +21,15 @@ async fn a_fault_of_one_node_does_not_delay_locks() {
             proxy.refuse();
             proxy.cut();
         }),
-        ("cut in a reply", |_, proxy| proxy.set(Direction::Replies, Flow::CutAfter(1))),
-        ("replies lost", |_, proxy| proxy.set(Direction::Replies, Flow::Lose)),
-        ("requests lost", |_, proxy| proxy.set(Direction::Requests, Flow::Lose)),
+        ("cut in a reply", |_, proxy| {
+            proxy.set(Direction::Replies, Flow::CutAfter(1))
+        }),
+        ("replies lost", |_, proxy| {
+            proxy.set(Direction::Replies, Flow::Lose)
+        }),
+        ("requests lost", |_, proxy| {
+            proxy.set(Direction::Requests, Flow::Lose)
+        }),
         ("slow", |_, proxy| proxy.set(Direction::Replies, Flow::Hold)),
     ];
     for (name, fault) in faults {
@@ -40,7 +46,11 @@ async fn a_fault_of_one_node_does_not_delay_locks() {
             let lock = redlock.lock(format!("{name} {round}"));
             let start = Instant::now();
             lock.try_acquire().await.unwrap().unwrap().release().await;
-            assert!(start.elapsed() < NODE_TIMEOUT, "{name}: {:?}", start.elapsed());
+            assert!(
+                start.elapsed() < NODE_TIMEOUT,
+                "{name}: {:?}",
+                start.elapsed()
+            );
         }
         servers[0].cont();
         servers[0].promote().unwrap();

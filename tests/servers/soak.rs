@@ -169,7 +169,10 @@ async fn soak(seconds: u64) {
     assert_eq!(all.overlaps, 0, "two tasks held the same lock");
     assert_eq!(keys, 0, "keys are left");
     assert_eq!(left, 0, "tasks are left");
-    assert!(connections.iter().all(|count| *count <= CONNECTIONS), "{connections:?}");
+    assert!(
+        connections.iter().all(|count| *count <= CONNECTIONS),
+        "{connections:?}"
+    );
     // A task that missed its wake-up would wait much longer than this.
     assert!(all.late < 5_000 * MS + watch.paused(), "{:?}", all.late);
 }

@@ -15,7 +15,10 @@ pub(crate) use crate::common::{MS, count_keys, five};
 
 /// A node with timeouts that are long enough for a busy machine.
 pub(crate) fn redis_node(url: &str) -> RedisNode {
-    RedisNode::open(url).unwrap().connect_timeout(NODE_TIMEOUT).response_timeout(NODE_TIMEOUT)
+    RedisNode::open(url)
+        .unwrap()
+        .connect_timeout(NODE_TIMEOUT)
+        .response_timeout(NODE_TIMEOUT)
 }
 
 /// A node for this server.

@@ -26,7 +26,10 @@ struct Rslock(LockManager);
 impl LockClient for Rslock {
     async fn acquire(&self, resource: &str) -> Result<Box<dyn HeldLock>, Failure> {
         let lock = self.0.acquire_no_guard(resource, TTL).await?;
-        Ok(Box::new(RslockHeld { manager: self.0.clone(), lock }))
+        Ok(Box::new(RslockHeld {
+            manager: self.0.clone(),
+            lock,
+        }))
     }
 }
 
@@ -46,7 +49,9 @@ impl HeldLock for RslockHeld {
 pub(super) async fn distributed_lock_redis(
     urls: &[String],
 ) -> Result<Box<dyn LockClient>, Failure> {
-    Ok(Box::new(RedisLockProvider::builder().urls(urls).build().await?))
+    Ok(Box::new(
+        RedisLockProvider::builder().urls(urls).build().await?,
+    ))
 }
 
 #[async_trait]
@@ -68,7 +73,9 @@ pub(super) async fn redis_lock(urls: &[String]) -> Result<Box<dyn LockClient>, F
         let client = Client::open(url.as_str());
         async move { client?.get_multiplexed_async_connection().await }
     };
-    Ok(Box::new(RedisLock(try_join_all(urls.iter().map(connect)).await?)))
+    Ok(Box::new(RedisLock(
+        try_join_all(urls.iter().map(connect)).await?,
+    )))
 }
 
 struct RedisLock(Vec<MultiplexedConnection>);
@@ -82,12 +89,19 @@ impl LockClient for RedisLock {
     /// Its only call acquires, runs a future and releases. It expects each connection in a mutex. The mutexes are new
     /// for each call, because tasks would wait for each other otherwise.
     async fn pair(&self, resource: &str) -> Result<bool, Failure> {
-        let servers: Vec<_> =
-            self.0.iter().map(|server| Arc::new(Mutex::new(server.clone()))).collect();
-        let options = LockAcrossOptions { ttl: TTL, ..LockAcrossOptions::default() };
+        let servers: Vec<_> = self
+            .0
+            .iter()
+            .map(|server| Arc::new(Mutex::new(server.clone())))
+            .collect();
+        let options = LockAcrossOptions {
+            ttl: TTL,
+            ..LockAcrossOptions::default()
+        };
         // Its error is not `Send`.
         let done = lock_across(&servers, resource, ready(()), options).await;
-        done.map(|()| true).map_err(|error| error.to_string().into())
+        done.map(|()| true)
+            .map_err(|error| error.to_string().into())
     }
 }
 

@@ -48,7 +48,9 @@ struct RawHeldLock<L: Library> {
 
 impl<L: Library> RawLoop<L> {
     pub(super) async fn connect(urls: &[String]) -> Result<Self, Failure> {
-        Ok(Self(try_join_all(urls.iter().map(|url| L::connect(url))).await?))
+        Ok(Self(
+            try_join_all(urls.iter().map(|url| L::connect(url))).await?,
+        ))
     }
 }
 
@@ -62,7 +64,10 @@ impl<L: Library> LockClient for RawLoop<L> {
             return Err("a majority of the servers did not grant the lock".into());
         }
         let release = L::release(resource, &token);
-        Ok(Box::new(RawHeldLock::<L> { servers: self.0.clone(), release }))
+        Ok(Box::new(RawHeldLock::<L> {
+            servers: self.0.clone(),
+            release,
+        }))
     }
 }
 
@@ -75,10 +80,17 @@ impl<L: Library> HeldLock for RawHeldLock<L> {
 
 /// Whether a majority has granted the command. Does not wait for the others.
 async fn send_to_all<L: Library>(servers: &[L::Server], command: &L::Command) -> bool {
-    let answers: FuturesUnordered<_> =
-        servers.iter().map(|server| L::send(server.clone(), command)).collect();
+    let answers: FuturesUnordered<_> = servers
+        .iter()
+        .map(|server| L::send(server.clone(), command))
+        .collect();
     let majority = servers.len() / 2 + 1;
-    answers.filter(|granted| ready(*granted)).take(majority).count().await == majority
+    answers
+        .filter(|granted| ready(*granted))
+        .take(majority)
+        .count()
+        .await
+        == majority
 }
 
 /// The script from the documentation of Redis.

@@ -19,11 +19,19 @@ use crate::Failure;
 type Client = Result<Box<dyn LockClient>, Failure>;
 
 pub(super) fn over_redis_rs(urls: &[String]) -> Client {
-    Ok(Box::new(Redlock::builder().nodes(RedisNode::open_all(urls)?).build()?))
+    Ok(Box::new(
+        Redlock::builder()
+            .nodes(RedisNode::open_all(urls)?)
+            .build()?,
+    ))
 }
 
 pub(super) fn over_fred(urls: &[String]) -> Client {
-    Ok(Box::new(Redlock::builder().nodes(FredNode::open_all(urls)?).build()?))
+    Ok(Box::new(
+        Redlock::builder()
+            .nodes(FredNode::open_all(urls)?)
+            .build()?,
+    ))
 }
 
 pub(super) fn over_deadpool(urls: &[String]) -> Client {
@@ -35,11 +43,19 @@ pub(super) fn over_deadpool(urls: &[String]) -> Client {
 }
 
 pub(super) fn over_memory(nodes: usize) -> Client {
-    Ok(Box::new(Redlock::builder().nodes(MemoryNode::cluster(nodes)).build()?))
+    Ok(Box::new(
+        Redlock::builder()
+            .nodes(MemoryNode::cluster(nodes))
+            .build()?,
+    ))
 }
 
 pub(super) fn polling(urls: &[String]) -> Client {
-    Ok(Box::new(Polling(Redlock::builder().nodes(RedisNode::open_all(urls)?).build()?)))
+    Ok(Box::new(Polling(
+        Redlock::builder()
+            .nodes(RedisNode::open_all(urls)?)
+            .build()?,
+    )))
 }
 
 #[async_trait]

@@ -12,7 +12,12 @@ pub(super) fn run_checks(nodes: &[NodeInfo], ttl: Duration, timeout: Duration) -
     for (index, node) in nodes.iter().enumerate() {
         let mut report = |kind, text| {
             let node = Some(node.label.clone());
-            findings.push(Finding { kind, node, text, is_accepted: false });
+            findings.push(Finding {
+                kind,
+                node,
+                text,
+                is_accepted: false,
+            });
         };
         if let Some(error) = &node.unreachable {
             report(Kind::Unreachable, error.clone());
@@ -26,10 +31,18 @@ pub(super) fn run_checks(nodes: &[NodeInfo], ttl: Duration, timeout: Duration) -
             let mut report = |kind, text| report(kind, format!("{}: {text}", master.label));
             check_server(master, ttl, timeout, median, &mut report);
         }
-        node.lock_test.iter().cloned().for_each(|(kind, text)| report(kind, text));
+        node.lock_test
+            .iter()
+            .cloned()
+            .for_each(|(kind, text)| report(kind, text));
     }
     if let Some((kind, text)) = check_count(nodes.len()) {
-        findings.push(Finding { kind, node: None, text, is_accepted: false });
+        findings.push(Finding {
+            kind,
+            node: None,
+            text,
+            is_accepted: false,
+        });
     }
     findings
 }
@@ -52,14 +65,25 @@ fn check_server(
     check_latency(server, ttl, timeout, report);
     check_clock(server, median, report);
     if !server.denied.is_empty() {
-        report(Kind::InfoDenied, format!("it does not show {}", server.denied.join(", ")));
+        report(
+            Kind::InfoDenied,
+            format!("it does not show {}", server.denied.join(", ")),
+        );
     }
 }
 
 fn check_identity(node: &NodeInfo, earlier: &[NodeInfo], report: Report<'_>) {
-    let Some(id) = node.field("run_id") else { return };
-    if let Some(other) = earlier.iter().find(|other| other.field("run_id") == Some(id)) {
-        let text = format!("it is the same server as {}, and would have two votes", other.label);
+    let Some(id) = node.field("run_id") else {
+        return;
+    };
+    if let Some(other) = earlier
+        .iter()
+        .find(|other| other.field("run_id") == Some(id))
+    {
+        let text = format!(
+            "it is the same server as {}, and would have two votes",
+            other.label
+        );
         report(Kind::SameServer, text);
     }
 }
@@ -69,7 +93,10 @@ fn check_role(node: &NodeInfo, report: Report<'_>) {
         let text = "it is a replica, which accepts no writes: only masters can vote";
         report(Kind::Replica, text.to_owned());
     }
-    if let Some(replicas) = node.number("connected_slaves").filter(|replicas| *replicas > 0) {
+    if let Some(replicas) = node
+        .number("connected_slaves")
+        .filter(|replicas| *replicas > 0)
+    {
         let text = format!(
             "it has {replicas} replicas: after a failover, the newest locks may be missing on the new \
              master"
@@ -79,7 +106,9 @@ fn check_role(node: &NodeInfo, report: Report<'_>) {
 }
 
 fn check_memory(node: &NodeInfo, report: Report<'_>) {
-    let Some(limit) = node.number("maxmemory").filter(|limit| *limit > 0) else { return };
+    let Some(limit) = node.number("maxmemory").filter(|limit| *limit > 0) else {
+        return;
+    };
     let policy = node.field("maxmemory_policy").unwrap_or("noeviction");
     if policy != "noeviction" {
         let text = format!(
@@ -88,7 +117,10 @@ fn check_memory(node: &NodeInfo, report: Report<'_>) {
         );
         return report(Kind::Eviction, text);
     }
-    if node.number("used_memory").is_some_and(|used| used / 9 >= limit / 10) {
+    if node
+        .number("used_memory")
+        .is_some_and(|used| used / 9 >= limit / 10)
+    {
         let text = format!(
             "its maxmemory of {limit} bytes is nearly used up: when the memory is full, it grants no locks"
         );
@@ -126,7 +158,9 @@ fn check_persistence(node: &NodeInfo, ttl: Duration, report: Report<'_>) {
 }
 
 fn check_version(node: &NodeInfo, report: Report<'_>) {
-    let Some(version) = node.field("redis_version") else { return };
+    let Some(version) = node.field("redis_version") else {
+        return;
+    };
     let numbers: Option<Vec<u32>> = version.split('.').map(|part| part.parse().ok()).collect();
     if numbers.is_some_and(|numbers| numbers.as_slice() < &[2, 6, 12]) {
         let text = format!("its version {version} is too old: locks need at least 2.6.12");
@@ -145,7 +179,10 @@ fn check_latency(node: &NodeInfo, ttl: Duration, timeout: Duration, report: Repo
         report(Kind::Slow, text);
     } else if latency > ttl / 20 {
         let ttl = display(ttl);
-        report(Kind::Slow, format!("it takes {time} to answer, a large part of the TTL of {ttl}"));
+        report(
+            Kind::Slow,
+            format!("it takes {time} to answer, a large part of the TTL of {ttl}"),
+        );
     }
 }
 
@@ -153,7 +190,11 @@ fn check_clock(node: &NodeInfo, median: i64, report: Report<'_>) {
     let Some(clock) = node.clock else { return };
     let difference = Duration::from_micros(clock.ahead.saturating_sub(median).unsigned_abs());
     if difference > MAX_CLOCK_DIFFERENCE + clock.uncertainty {
-        let direction = if clock.ahead > median { "ahead" } else { "behind" };
+        let direction = if clock.ahead > median {
+            "ahead"
+        } else {
+            "behind"
+        };
         let text = format!(
             "compared with this machine and the other nodes, its clock is {} {direction}: if a clock is \
              corrected or drifts further, locks expire too early or too late, and new fencing tokens may be \
@@ -182,7 +223,10 @@ fn check_count(nodes: usize) -> Option<(Kind, String)> {
 
 /// The median offset of all clocks, including the local one.
 fn median_clock(nodes: &[NodeInfo]) -> i64 {
-    let mut clocks: Vec<_> = nodes.iter().filter_map(|node| Some(node.clock?.ahead)).collect();
+    let mut clocks: Vec<_> = nodes
+        .iter()
+        .filter_map(|node| Some(node.clock?.ahead))
+        .collect();
     clocks.push(0);
     if clocks.len().is_multiple_of(2) {
         // Count the local clock twice to get an odd number of clocks. Otherwise, a single server
@@ -216,9 +260,15 @@ mod tests {
         ];
         NodeInfo {
             label: format!("n{index}"),
-            info: info.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
+            info: info
+                .into_iter()
+                .map(|(name, value)| (name.to_owned(), value))
+                .collect(),
             latency: Some(Duration::from_micros(100)),
-            clock: Some(ClockOffset { ahead: 0, uncertainty: Duration::ZERO }),
+            clock: Some(ClockOffset {
+                ahead: 0,
+                uncertainty: Duration::ZERO,
+            }),
             ..NodeInfo::default()
         }
     }
@@ -238,7 +288,10 @@ mod tests {
     }
 
     fn kinds(nodes: &[NodeInfo]) -> Vec<Kind> {
-        run_checks(nodes, TTL, TIMEOUT).into_iter().map(|finding| finding.kind).collect()
+        run_checks(nodes, TTL, TIMEOUT)
+            .into_iter()
+            .map(|finding| finding.kind)
+            .collect()
     }
 
     #[test]
@@ -254,8 +307,14 @@ mod tests {
             (&[("connected_slaves", "2")], &[Kind::Replicas]),
             (&[("run_id", "id0")], &[Kind::SameServer]),
             (&[("maxmemory_policy", "allkeys-lru")], &[]),
-            (&[("maxmemory_policy", "allkeys-lru"), ("maxmemory", "9")], &[Kind::Eviction]),
-            (&[("maxmemory", "100"), ("used_memory", "95")], &[Kind::Memory]),
+            (
+                &[("maxmemory_policy", "allkeys-lru"), ("maxmemory", "9")],
+                &[Kind::Eviction],
+            ),
+            (
+                &[("maxmemory", "100"), ("used_memory", "95")],
+                &[Kind::Memory],
+            ),
             (&[("maxmemory", "100"), ("used_memory", "50")], &[]),
             (&[("appendfsync", "everysec")], &[Kind::Appendfsync]),
             (&[("aof_enabled", "0")], &[Kind::NoPersistence]),
@@ -297,8 +356,13 @@ mod tests {
                 ..node(index)
             });
             let findings = run_checks(&nodes.collect::<Vec<_>>(), TTL, TIMEOUT);
-            let wrong = findings.into_iter().filter(|finding| finding.kind == Kind::Clock);
-            wrong.filter_map(|finding| finding.node).collect::<Vec<_>>().concat()
+            let wrong = findings
+                .into_iter()
+                .filter(|finding| finding.kind == Kind::Clock);
+            wrong
+                .filter_map(|finding| finding.node)
+                .collect::<Vec<_>>()
+                .concat()
         };
         for (offsets, expected) in [
             (&[0][..], ""),
@@ -321,6 +385,9 @@ mod tests {
         let four: Vec<_> = (0..4).map(node).collect();
         assert_eq!(kinds(&four), [Kind::EvenNumber]);
         let text = &run_checks(&four, TTL, TIMEOUT)[0].text;
-        assert!(text.starts_with("4 nodes tolerate the loss of 1, the same as 3 nodes"), "{text}");
+        assert!(
+            text.starts_with("4 nodes tolerate the loss of 1, the same as 3 nodes"),
+            "{text}"
+        );
     }
 }

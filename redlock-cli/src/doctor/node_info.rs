@@ -56,7 +56,10 @@ impl NodeInfo {
         prefix: &str,
         timeout: Duration,
     ) -> Self {
-        let mut this = Self { label: LockNode::label(&node).to_owned(), ..Self::default() };
+        let mut this = Self {
+            label: LockNode::label(&node).to_owned(),
+            ..Self::default()
+        };
         this.unreachable = this.ask(&node, config, timeout).await.err();
         // Skip the test lock on a replica, which rejects writes.
         if this.unreachable.is_none() && this.field("role") != Some("slave") {
@@ -67,7 +70,10 @@ impl NodeInfo {
 
     /// Adds a problem if locks work, but not with the strict setting or the quarantine of this node.
     pub(super) async fn check_settings(mut self, node: &RedisNode) -> Self {
-        let has_failed = self.lock_test.iter().any(|(kind, _)| *kind == Kind::LockFailed);
+        let has_failed = self
+            .lock_test
+            .iter()
+            .any(|(kind, _)| *kind == Kind::LockFailed);
         if self.unreachable.is_none()
             && !has_failed
             && let Err(error) = node.check().await
@@ -105,7 +111,10 @@ impl NodeInfo {
         };
         answered.map_err(|error| match error {
             ClientError::TimedOut(_) => {
-                format!("it answered at first, then timed out after {}", display(timeout))
+                format!(
+                    "it answered at first, then timed out after {}",
+                    display(timeout)
+                )
             }
             error => describe(error),
         })
@@ -118,8 +127,13 @@ impl NodeInfo {
     ) -> Result<(), ClientError> {
         for address in within(timeout, cluster_masters(connection)).await? {
             let label = sanitize(&format!("{}:{}", address.host, address.port));
-            let mut master = Self { label, ..Self::default() };
-            master.query_server(connection, Some(&address), timeout).await?;
+            let mut master = Self {
+                label,
+                ..Self::default()
+            };
+            master
+                .query_server(connection, Some(&address), timeout)
+                .await?;
             self.masters.push(master);
         }
         Ok(())
@@ -141,16 +155,24 @@ impl NodeInfo {
             within(timeout, query(connection, command))
         };
         if let Some([info]) = query(Command::new("INFO")).await?.as_deref() {
-            let lines = info.lines().filter_map(|line| line.trim_end().split_once(':'));
-            self.info.extend(lines.map(|(name, value)| (name.to_owned(), sanitize(value))));
+            let lines = info
+                .lines()
+                .filter_map(|line| line.trim_end().split_once(':'));
+            self.info
+                .extend(lines.map(|(name, value)| (name.to_owned(), sanitize(value))));
         } else {
             self.denied.push("its role, memory and persistence (INFO)");
         }
-        match query(Command::new("CONFIG").arg("GET").arg("appendfsync")).await?.as_deref() {
+        match query(Command::new("CONFIG").arg("GET").arg("appendfsync"))
+            .await?
+            .as_deref()
+        {
             Some([name, value]) if name == "appendfsync" => {
                 self.info.insert(name.clone(), sanitize(value));
             }
-            _ => self.denied.push("when it writes to disk (CONFIG GET appendfsync)"),
+            _ => self
+                .denied
+                .push("when it writes to disk (CONFIG GET appendfsync)"),
         }
         let mut times = Vec::new();
         for _ in 0..PINGS {
@@ -183,8 +205,13 @@ impl NodeInfo {
     }
 
     fn version(&self) -> Option<String> {
-        let valkey = self.field("valkey_version").map(|version| format!("Valkey {version}"));
-        valkey.or_else(|| self.field("redis_version").map(|version| format!("Redis {version}")))
+        let valkey = self
+            .field("valkey_version")
+            .map(|version| format!("Valkey {version}"));
+        valkey.or_else(|| {
+            self.field("redis_version")
+                .map(|version| format!("Redis {version}"))
+        })
     }
 
     /// Formats the label, version, latency and uptime for a terminal.
@@ -217,7 +244,10 @@ impl ClockOffset {
         // The server may return any number, so the arithmetic must not overflow.
         let micros = |time: Duration| i64::try_from(time.as_micros()).unwrap_or(i64::MAX);
         let ahead = micros(server).saturating_sub(micros(local));
-        Some(Self { ahead, uncertainty: round_trip / 2 })
+        Some(Self {
+            ahead,
+            uncertainty: round_trip / 2,
+        })
     }
 }
 
@@ -232,12 +262,21 @@ async fn query(
         Err(ClientError::Server(_)) => return Ok(None),
         Err(error) => return Err(error),
     };
-    Ok(Some(values.into_iter().filter_map(adapter::Value::into_text).collect()))
+    Ok(Some(
+        values
+            .into_iter()
+            .filter_map(adapter::Value::into_text)
+            .collect(),
+    ))
 }
 
 /// Removes control characters and cuts off long values.
 fn sanitize(value: &str) -> String {
-    value.chars().filter(|c| c.is_ascii_graphic() || *c == ' ').take(80).collect()
+    value
+        .chars()
+        .filter(|c| c.is_ascii_graphic() || *c == ' ')
+        .take(80)
+        .collect()
 }
 
 /// Sends each kind of request to a node, for a lock with a random name. Returns what has failed.
@@ -245,10 +284,14 @@ async fn test_lock(node: RedisNode, prefix: &str, timeout: Duration) -> Vec<(Kin
     let node = node.counter_retention(RETENTION);
     let mut random = [0; Token::RANDOM_BYTES];
     let ttl = Ttl::new(timeout.saturating_mul(8).clamp(RETENTION, Ttl::MAX.get()));
-    let (Ok(()), Ok(ttl)) = (OsRandom.fill(&mut random), ttl) else { return Vec::new() };
+    let (Ok(()), Ok(ttl)) = (OsRandom.fill(&mut random), ttl) else {
+        return Vec::new();
+    };
     let token = Token::from_random(random);
     let name = format!("{prefix}{}", String::from_utf8_lossy(token.as_bytes()));
-    let Ok(resource) = Resource::new(name) else { return Vec::new() };
+    let Ok(resource) = Resource::new(name) else {
+        return Vec::new();
+    };
     let send = async |operation| {
         let request = Request::new(&resource, token.clone(), operation);
         node.call(&request).await
@@ -265,13 +308,25 @@ async fn test_lock(node: RedisNode, prefix: &str, timeout: Duration) -> Vec<(Kin
         return vec![(Kind::LockFailed, format!("a test lock failed: {error}"))];
     }
     let notified = node.subscribe(&resource).await;
-    let fenced = send(Operation::Acquire { ttl, fence: Some(Fence::new(0)) }).await;
+    let fenced = send(Operation::Acquire {
+        ttl,
+        fence: Some(Fence::new(0)),
+    })
+    .await;
     let released = send(RELEASE).await;
     let queued = test_queue(&node, &resource, &token, ttl).await;
     let listed = node.list(resource.as_str(), None).await;
     let results = [
-        (Kind::NoNotifications, notified.err(), "notify waiters, so waiting takes longer"),
-        (Kind::NoFencing, fenced.err().or(released.err()), "issue fencing tokens"),
+        (
+            Kind::NoNotifications,
+            notified.err(),
+            "notify waiters, so waiting takes longer",
+        ),
+        (
+            Kind::NoFencing,
+            fenced.err().or(released.err()),
+            "issue fencing tokens",
+        ),
         (Kind::NoListing, listed.err(), "list locks"),
     ];
     let failed = |(kind, error, text)| Some((kind, format!("it cannot {text}: {}", error?)));
@@ -292,10 +347,16 @@ async fn test_queue(
     ttl: Ttl,
 ) -> Result<bool, NodeError> {
     let ticket = Ticket::after(0, 0, ttl.get());
-    for operation in [Operation::Acquire { ttl, fence: None }, Operation::Release { notify: true }]
-    {
+    for operation in [
+        Operation::Acquire { ttl, fence: None },
+        Operation::Release { notify: true },
+    ] {
         let request = Request::new(resource, token.clone(), operation);
-        node.call(&Request { ticket: Some(ticket), ..request }).await?;
+        node.call(&Request {
+            ticket: Some(ticket),
+            ..request
+        })
+        .await?;
     }
     let key = node.inspect(resource).await;
     node.leave_queue(&resource.into(), ticket).await?;
@@ -319,10 +380,23 @@ mod tests {
         let clock = ClockOffset::new(1002, 500_000, local, Duration::from_secs(1)).unwrap();
         assert_eq!(
             clock,
-            ClockOffset { ahead: 2_000_000, uncertainty: Duration::from_millis(500) }
+            ClockOffset {
+                ahead: 2_000_000,
+                uncertainty: Duration::from_millis(500)
+            }
         );
-        assert_eq!(ClockOffset::new(999, 0, local, Duration::ZERO).unwrap().ahead, -1_000_000);
-        assert!(ClockOffset::new(u64::MAX, u64::MAX, local, Duration::ZERO).unwrap().ahead > 0);
+        assert_eq!(
+            ClockOffset::new(999, 0, local, Duration::ZERO)
+                .unwrap()
+                .ahead,
+            -1_000_000
+        );
+        assert!(
+            ClockOffset::new(u64::MAX, u64::MAX, local, Duration::ZERO)
+                .unwrap()
+                .ahead
+                > 0
+        );
     }
 
     #[test]

@@ -28,13 +28,23 @@ impl<'a> ScheduledStart<'a> {
     /// A start at the current time.
     pub(super) fn now(args: &'a Run, period: Duration) -> Result<Self, Outcome> {
         if period < MIN_PERIOD {
-            return Err(Outcome::usage(format!("--once-per must be at least {MIN_PERIOD:?}")));
+            return Err(Outcome::usage(format!(
+                "--once-per must be at least {MIN_PERIOD:?}"
+            )));
         }
-        let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+        let started = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_millis();
         // Another host reads the mark only after its wait for the lock.
         let needed = period.saturating_add(args.wait.unwrap_or(period));
         let mark_ttl = needed.min(MAX_MARK_TTL).max(args.ttl);
-        Ok(Self { name: &args.name, period, started, mark_ttl })
+        Ok(Self {
+            name: &args.name,
+            period,
+            started,
+            mark_ttl,
+        })
     }
 
     /// Whether another start of the same run has succeeded. Call it while holding the command's lock.
@@ -42,23 +52,36 @@ impl<'a> ScheduledStart<'a> {
         let marks = self.slots().map(|slot| redlock.inspect(self.mark(slot)));
         let marks = try_join_all(marks).await?;
         // One node is enough: nothing sets a mark before the command has succeeded.
-        let mut starts = marks.iter().flat_map(|mark| mark.nodes()).filter_map(|node| {
-            let Ok(KeyState::Held { token, .. }) = node.answer() else { return None };
-            token.owner()?.parse().ok()
-        });
+        let mut starts = marks
+            .iter()
+            .flat_map(|mark| mark.nodes())
+            .filter_map(|node| {
+                let Ok(KeyState::Held { token, .. }) = node.answer() else {
+                    return None;
+                };
+                token.owner()?.parse().ok()
+            });
         if starts.any(|started| self.is_same_run(started)) {
             return Ok(true);
         }
-        match marks.iter().find(|mark| matches!(mark.state(), LockState::Unknown)) {
+        match marks
+            .iter()
+            .find(|mark| matches!(mark.state(), LockState::Unknown))
+        {
             Some(mark) => Err(Error::Undecided(Box::new(mark.clone()))),
             None => Ok(false),
         }
     }
 
     pub(super) async fn mark_done(&self, redlock: &Redlock) -> Result<(), Error> {
-        let mark = redlock.lock(self.mark(self.slot())).owner(self.started.to_string());
+        let mark = redlock
+            .lock(self.mark(self.slot()))
+            .owner(self.started.to_string());
         let mark = mark.ttl(self.mark_ttl).renewal(Renewal::off());
-        let guard = mark.timeout(TIME_TO_MARK).retry(Retry::default().unlimited()).await?;
+        let guard = mark
+            .timeout(TIME_TO_MARK)
+            .retry(Retry::default().unlimited())
+            .await?;
         // The key stays until it expires.
         drop(guard.into_lease());
         Ok(())
@@ -103,7 +126,12 @@ mod tests {
     fn a_daily_job_runs_once_a_day_at_any_hour_and_with_daylight_saving_time() {
         const HOUR: u128 = 3_600_000;
         let period = Duration::from_secs(24 * 3600);
-        let at = |started| ScheduledStart { name: "a", period, started, mark_ttl: period };
+        let at = |started| ScheduledStart {
+            name: "a",
+            period,
+            started,
+            mark_ttl: period,
+        };
         for first in (0..24).map(|hour| at((500_000 + hour) * HOUR)) {
             let skips = |started| {
                 at(started).slots().contains(&first.slot())
@@ -114,7 +142,10 @@ mod tests {
             }
             for hours in [12, 23, 24, 25] {
                 let next = first.started + hours * HOUR;
-                assert!(!skips(next) && at(next).slot() != first.slot(), "{first:?} {hours}");
+                assert!(
+                    !skips(next) && at(next).slot() != first.slot(),
+                    "{first:?} {hours}"
+                );
             }
         }
     }

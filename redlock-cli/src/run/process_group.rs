@@ -60,9 +60,14 @@ impl ProcessGroup {
         // group appear to be running.
         #[cfg(target_os = "linux")]
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
-        let (program, rest) = args.command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+        let (program, rest) = args
+            .command
+            .split_first()
+            .ok_or(io::ErrorKind::InvalidInput)?;
         let deadline = SystemTime::now() + guard.remaining();
-        let deadline = deadline.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let deadline = deadline
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
         let mut command = Command::new(program);
         command
             .args(rest)
@@ -138,8 +143,12 @@ impl ProcessGroup {
         if self.status.is_some() {
             return Ok(None);
         }
-        let Some(status) = command_status(self.id)? else { return Ok(None) };
-        let code = status.exit_status().map(|code| Ok(u8::try_from(code).unwrap_or(u8::MAX)));
+        let Some(status) = command_status(self.id)? else {
+            return Ok(None);
+        };
+        let code = status
+            .exit_status()
+            .map(|code| Ok(u8::try_from(code).unwrap_or(u8::MAX)));
         self.status = code.or(status.terminating_signal().map(Err));
         Ok(status.stopping_signal())
     }
@@ -186,8 +195,13 @@ impl ProcessGroup {
     /// Ctrl-Z, suspends this process's own shell job too, until `fg` sends SIGCONT.
     fn suspended(&self, signal: i32) {
         // Without a terminal, the command was suspended on purpose. It keeps the lock.
-        let Some(terminal) = &self.terminal else { return };
-        if [Signal::TTIN, Signal::TTOU].map(Signal::as_raw).contains(&signal) {
+        let Some(terminal) = &self.terminal else {
+            return;
+        };
+        if [Signal::TTIN, Signal::TTOU]
+            .map(Signal::as_raw)
+            .contains(&signal)
+        {
             if terminal.give() {
                 self.signal(Signal::CONT);
             } else {
@@ -213,7 +227,9 @@ impl ProcessGroup {
 
     /// Sends a signal to the group.
     pub(super) fn forward(&self, number: i32) {
-        let Some(signal) = Signal::from_named_raw(number) else { return };
+        let Some(signal) = Signal::from_named_raw(number) else {
+            return;
+        };
         if let Some(terminal) = &self.terminal
             && signal == Signal::CONT
         {
@@ -234,7 +250,8 @@ impl ProcessGroup {
             return true;
         }
         self.signal(Signal::KILL);
-        self.ends_before(runtime, runtime.now().after(KILL_TIMEOUT)).await
+        self.ends_before(runtime, runtime.now().after(KILL_TIMEOUT))
+            .await
     }
 
     async fn ends_before(&mut self, runtime: &dyn Runtime, deadline: Moment) -> bool {
@@ -243,7 +260,9 @@ impl ProcessGroup {
             if now >= deadline {
                 return false;
             }
-            runtime.sleep_until(deadline.min(now.after(STOP_CHECK_INTERVAL))).await;
+            runtime
+                .sleep_until(deadline.min(now.after(STOP_CHECK_INTERVAL)))
+                .await;
         }
         true
     }
@@ -272,10 +291,16 @@ impl Drop for ProcessGroup {
 #[cfg(target_os = "linux")]
 fn command_status(id: Pid) -> rustix::io::Result<Option<WaitIdStatus>> {
     let any = WaitIdOptions::EXITED | WaitIdOptions::STOPPED;
-    let status = waitid(WaitId::Pid(id), any | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT)?;
+    let status = waitid(
+        WaitId::Pid(id),
+        any | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT,
+    )?;
     if status.as_ref().is_some_and(WaitIdStatus::stopped) {
         // Consume the stop event, so that it is reported only once.
-        let _ = waitid(WaitId::Pid(id), WaitIdOptions::STOPPED | WaitIdOptions::NOHANG);
+        let _ = waitid(
+            WaitId::Pid(id),
+            WaitIdOptions::STOPPED | WaitIdOptions::NOHANG,
+        );
     }
     Ok(status)
 }
@@ -288,7 +313,11 @@ fn command_status(id: Pid) -> rustix::io::Result<Option<rustix::process::WaitSta
 }
 
 fn in_seconds(since_epoch: Duration) -> String {
-    format!("{}.{:03}", since_epoch.as_secs(), since_epoch.subsec_millis())
+    format!(
+        "{}.{:03}",
+        since_epoch.as_secs(),
+        since_epoch.subsec_millis()
+    )
 }
 
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(5);
@@ -314,7 +343,11 @@ mod tests {
         assert!(!group.is_alive());
 
         // Another process group may get the same id. It must not receive signals.
-        let mut other = Command::new("cat").process_group(0).stdin(Stdio::piped()).spawn().unwrap();
+        let mut other = Command::new("cat")
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .spawn()
+            .unwrap();
         group.id = Pid::from_child(&other);
         group.forward(Signal::TERM.as_raw());
         drop(group);
@@ -324,6 +357,9 @@ mod tests {
 
     #[test]
     fn a_deadline_has_three_decimals() {
-        assert_eq!(in_seconds(Duration::from_micros(1_700_000_000_007_999)), "1700000000.007");
+        assert_eq!(
+            in_seconds(Duration::from_micros(1_700_000_000_007_999)),
+            "1700000000.007"
+        );
     }
 }

@@ -14,7 +14,9 @@ pub(super) fn reap_orphans(is_adopted: impl Fn(Pid) -> bool) -> bool {
         let children = fs::read_to_string(format!("/proc/{this}/task/{this}/children"));
         // Old kernels do not have this file.
         let Ok(children) = children else { return true };
-        let ids = children.split_whitespace().filter_map(|id| Pid::from_raw(id.parse().ok()?));
+        let ids = children
+            .split_whitespace()
+            .filter_map(|id| Pid::from_raw(id.parse().ok()?));
         let others: Vec<_> = ids.filter(|id| is_adopted(*id)).collect();
         let is_reaped = |id: &Pid| matches!(waitpid(Some(*id), WaitOptions::NOHANG), Ok(Some(_)));
         if others.iter().filter(|id| is_reaped(id)).count() == 0 {
@@ -94,7 +96,9 @@ fn may_hide_processes() -> bool {
 /// Parses `/proc/pid/stat`, which is described in proc(5).
 fn parse_state(stat: &str, group: Pid) -> ProcessState {
     // Split at the last `) `, because the process name before it may contain any character.
-    let Some((_, fields)) = stat.rsplit_once(") ") else { return ProcessState::Alive };
+    let Some((_, fields)) = stat.rsplit_once(") ") else {
+        return ProcessState::Alive;
+    };
     let fields: Vec<_> = fields.split(' ').collect();
     let number = |index: usize| fields.get(index)?.parse::<i32>().ok();
     match (fields.first(), number(GROUP), number(THREADS)) {

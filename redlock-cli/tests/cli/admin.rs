@@ -25,12 +25,22 @@ fn status_shows_whether_a_lock_is_held() {
         cli.assert_holder("a", Some(token.trim()));
         cli.servers[0].kill();
         let held = cli.run(&["status", "a", "--json"]);
-        assert_eq!((held.json("outcome"), held.json("owner")), ("held".into(), "me@here".into()));
-        assert!((1..60_000).contains(&held.json("remaining_ms").as_u64().unwrap()), "{held:?}");
+        assert_eq!(
+            (held.json("outcome"), held.json("owner")),
+            ("held".into(), "me@here".into())
+        );
+        assert!(
+            (1..60_000).contains(&held.json("remaining_ms").as_u64().unwrap()),
+            "{held:?}"
+        );
         assert_eq!(held.json("nodes")[0]["answer"], "failed");
         cli.servers[1].kill();
         let unknown = cli.run(&["status", "a"]);
-        assert_eq!((unknown.code, &*unknown.stdout), (Some(3), ""), "{unknown:?}");
+        assert_eq!(
+            (unknown.code, &*unknown.stdout),
+            (Some(3), ""),
+            "{unknown:?}"
+        );
     });
 }
 
@@ -42,13 +52,18 @@ fn status_and_list_count_waiting_processes_and_show_no_holder_for_a_reservation(
         let token = cli.lock("a", "60s");
         for server in cli.servers.iter() {
             let queue = "redlocks:queue:{a}";
-            server.cmd::<()>(&["ZADD", queue, "0", &ticket(1), "0", &ticket(2)]).unwrap();
+            server
+                .cmd::<()>(&["ZADD", queue, "0", &ticket(1), "0", &ticket(2)])
+                .unwrap();
         }
         assert!(cli.run(&["status", "a"]).stdout.ends_with("; 2 waiting\n"));
         assert!(cli.run(&["list"]).stdout.ends_with("\t2 waiting\n"));
         cli.run(&["unlock", "a", &token]);
         let reserved = cli.run(&["status", "a", "--json"]);
-        assert_eq!((reserved.code, reserved.json("outcome")), (Some(1), "reserved".into()));
+        assert_eq!(
+            (reserved.code, reserved.json("outcome")),
+            (Some(1), "reserved".into())
+        );
         assert_eq!(reserved.json("waiting"), 2);
         assert_eq!(cli.run(&["list"]).stdout, "");
     });
@@ -62,15 +77,25 @@ fn list_shows_each_held_lock_once() {
         cli.lock("job:1", "60s");
         cli.run(&["lock", "job:2", "60s", "--owner", "me"]);
         cli.lock("other", "60s");
-        cli.servers[2].cmd::<()>(&["SET", "job:3", "a minority", "PX", "60000"]).unwrap();
-        cli.servers[2].cmd::<()>(&["SET", "job:4", "without a TTL"]).unwrap();
+        cli.servers[2]
+            .cmd::<()>(&["SET", "job:3", "a minority", "PX", "60000"])
+            .unwrap();
+        cli.servers[2]
+            .cmd::<()>(&["SET", "job:4", "without a TTL"])
+            .unwrap();
         let listed = cli.run(&["list", "job:"]);
         assert_eq!(listed.code, Some(0), "{listed:?}");
-        let lines: Vec<Vec<_>> =
-            listed.stdout.lines().map(|line| line.split('\t').collect()).collect();
+        let lines: Vec<Vec<_>> = listed
+            .stdout
+            .lines()
+            .map(|line| line.split('\t').collect())
+            .collect();
         assert_eq!(lines.len(), 2, "{listed:?}");
         assert_in_time!(lines[0][3] != "2/3 nodes", "{listed:?}");
-        assert_eq!((lines[0][0], lines[0][1], lines[0][3]), ("job:1", "-", "3/3 nodes"));
+        assert_eq!(
+            (lines[0][0], lines[0][1], lines[0][3]),
+            ("job:1", "-", "3/3 nodes")
+        );
         assert_eq!((lines[1][0], lines[1][1]), ("job:2", "me"));
         let all = cli.run(&["list", "--all", "--json"]);
         let names: Vec<_> = all
@@ -112,7 +137,10 @@ fn reset_removes_a_lock_and_notifies_a_waiter() {
         assert_eq!(waiter.next_line().len(), 40);
         cli.servers[0].kill();
         let reset = cli.run(&["reset", "a", "--json"]);
-        assert_eq!((reset.code, reset.json("outcome")), (Some(0), "reset".into()));
+        assert_eq!(
+            (reset.code, reset.json("outcome")),
+            (Some(0), "reset".into())
+        );
         cli.servers[1].kill();
         assert_eq!(cli.run(&["reset", "a"]).code, Some(3));
     });
@@ -123,8 +151,18 @@ fn reset_removes_a_lock_and_notifies_a_waiter() {
 fn reset_stops_the_command_of_the_holder() {
     without_long_pauses(|| {
         let cli = TestCli::start();
-        let args =
-            ["run", "a", "--ttl", "3s", "--wait", "30s", "--", "sh", "-c", "echo; sleep 100"];
+        let args = [
+            "run",
+            "a",
+            "--ttl",
+            "3s",
+            "--wait",
+            "30s",
+            "--",
+            "sh",
+            "-c",
+            "echo; sleep 100",
+        ];
         let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
         running.next_line();
         let status = cli.run(&["status", "a", "--json"]);
@@ -142,11 +180,19 @@ fn keys_have_the_key_prefix() {
         let locked = cli.run(&["lock", "a", "60s", "--key-prefix", "app:"]);
         let token = locked.stdout.trim();
         cli.assert_holder("app:a", Some(token));
-        let listed = cli.command(&["list"]).env("REDLOCK_KEY_PREFIX", "app:").output().unwrap();
+        let listed = cli
+            .command(&["list"])
+            .env("REDLOCK_KEY_PREFIX", "app:")
+            .output()
+            .unwrap();
         let listed = CommandOutput::new(listed);
         assert!(listed.stdout.starts_with("a\t"), "{listed:?}");
         assert_eq!(cli.run(&["unlock", "a", token]).code, Some(1));
-        assert_eq!(cli.run(&["--key-prefix", "app:", "unlock", "a", token]).code, Some(0));
+        assert_eq!(
+            cli.run(&["--key-prefix", "app:", "unlock", "a", token])
+                .code,
+            Some(0)
+        );
     });
 }
 
@@ -161,9 +207,16 @@ fn list_ends_if_a_server_sends_locks_forever() {
             return Some("*1\r\n:0\r\n".to_owned());
         }
         let (cursor, name) = (CURSOR.fetch_add(1, Ordering::Relaxed), "r".repeat(900_000));
-        Some(format!("*4\r\n$7\r\n{cursor}\r\n$900000\r\n{name}\r\n$1\r\nt\r\n:5\r\n"))
+        Some(format!(
+            "*4\r\n$7\r\n{cursor}\r\n$900000\r\n{name}\r\n$1\r\nt\r\n:5\r\n"
+        ))
     });
-    let listed = redlock(&["list", "--node", &server.url()]).output().unwrap();
+    let listed = redlock(&["list", "--node", &server.url()])
+        .output()
+        .unwrap();
     let listed = CommandOutput::new(listed);
-    assert!(listed.code != Some(0) && listed.stderr.contains("too many locks"), "{listed:?}");
+    assert!(
+        listed.code != Some(0) && listed.stderr.contains("too many locks"),
+        "{listed:?}"
+    );
 }

@@ -14,7 +14,9 @@ use crate::{
 
 /// Three servers without problems.
 fn healthy() -> TestCli {
-    TestCli { servers: Servers::with(3, &Options::new().persistent()).unwrap() }
+    TestCli {
+        servers: Servers::with(3, &Options::new().persistent()).unwrap(),
+    }
 }
 
 /// The name and the node index of each finding.
@@ -50,8 +52,14 @@ fn persistent_servers_are_healthy() {
     assert_eq!(names(&cli, &[]), (Some(0), vec![]));
     let output = cli.run(&["doctor", "--ttl", "1m"]);
     assert_eq!((output.code, &*output.stderr), (Some(0), ""), "{output:?}");
-    assert!(output.stdout.contains("3 nodes, 2 needed, 3 can be used"), "{output:?}");
-    assert!(!output.stdout.contains('\u{1b}'), "colours without a terminal: {output:?}");
+    assert!(
+        output.stdout.contains("3 nodes, 2 needed, 3 can be used"),
+        "{output:?}"
+    );
+    assert!(
+        !output.stdout.contains('\u{1b}'),
+        "colours without a terminal: {output:?}"
+    );
     for server in cli.servers.iter() {
         let keys: Vec<String> = server.cmd(&["KEYS", "redlock-doctor*"]).unwrap();
         assert_eq!(keys, [""; 0], "the test lock is released");
@@ -65,36 +73,71 @@ fn missing_persistence_is_a_risk() {
     assert_eq!(names(&cli, &[]), (Some(0), vec![risk(0), risk(1), risk(2)]));
     let (code, strict) = names(&cli, &["--strict", "--accept", "no-persistence"]);
     assert_eq!(code, Some(1), "a strict node rejects these servers");
-    assert!(strict.contains(&("rejected".to_owned(), Some(0))), "{strict:?}");
+    assert!(
+        strict.contains(&("rejected".to_owned(), Some(0))),
+        "{strict:?}"
+    );
     let with_quarantine = names(&cli, &["--strict", "--quarantine", "1m"]);
     assert_eq!(with_quarantine, (Some(0), vec![risk(0), risk(1), risk(2)]));
     let text = cli.run(&["doctor"]).stdout;
-    let forced = cli.command(&["doctor"]).env("CLICOLOR_FORCE", "1").output().unwrap();
-    assert!(CommandOutput::new(forced).stdout.contains('\u{1b}'), "CLICOLOR_FORCE enables colours");
-    assert!(text.contains("risk [no-persistence]: it does not write each lock to disk"), "{text}");
-    let output =
-        cli.run(&["doctor", "--strict", "--json", "--ttl", "100h", "--accept", "no-persistence"]);
+    let forced = cli
+        .command(&["doctor"])
+        .env("CLICOLOR_FORCE", "1")
+        .output()
+        .unwrap();
+    assert!(
+        CommandOutput::new(forced).stdout.contains('\u{1b}'),
+        "CLICOLOR_FORCE enables colours"
+    );
+    assert!(
+        text.contains("risk [no-persistence]: it does not write each lock to disk"),
+        "{text}"
+    );
+    let output = cli.run(&[
+        "doctor",
+        "--strict",
+        "--json",
+        "--ttl",
+        "100h",
+        "--accept",
+        "no-persistence",
+    ]);
     assert_eq!(output.code, Some(1));
-    assert!(found(&cli, &output).contains(&("restarted".to_owned(), Some(0))), "{output:?}");
+    assert!(
+        found(&cli, &output).contains(&("restarted".to_owned(), Some(0))),
+        "{output:?}"
+    );
     let unknown = cli.run(&["doctor", "--accept", "replica"]);
-    assert_eq!(unknown.code, Some(2), "a problem cannot be accepted: {unknown:?}");
+    assert_eq!(
+        unknown.code,
+        Some(2),
+        "a problem cannot be accepted: {unknown:?}"
+    );
 }
 
 #[test]
 fn wrong_server_settings_are_found() {
     let mut cli = healthy();
     let set = |index: usize, name: &str, value: &str| {
-        cli.servers[index].cmd::<()>(&["CONFIG", "SET", name, value]).unwrap();
+        cli.servers[index]
+            .cmd::<()>(&["CONFIG", "SET", name, value])
+            .unwrap();
     };
     set(0, "appendfsync", "everysec");
     set(1, "maxmemory", "1gb");
     set(1, "maxmemory-policy", "volatile-lru");
-    let expected = vec![("appendfsync".to_owned(), Some(0)), ("eviction".to_owned(), Some(1))];
+    let expected = vec![
+        ("appendfsync".to_owned(), Some(0)),
+        ("eviction".to_owned(), Some(1)),
+    ];
     assert_eq!(names(&cli, &[]), (Some(0), expected));
     set(0, "appendfsync", "always");
     set(1, "maxmemory", "0");
     cli.servers[2].make_read_only().unwrap();
-    assert_eq!(names(&cli, &[]), (Some(1), vec![("replica".to_owned(), Some(2))]));
+    assert_eq!(
+        names(&cli, &[]),
+        (Some(1), vec![("replica".to_owned(), Some(2))])
+    );
     cli.servers[1].kill();
     let (code, found) = names(&cli, &[]);
     assert_eq!(code, Some(1), "one of three can be used: {found:?}");
@@ -105,35 +148,51 @@ fn wrong_server_settings_are_found() {
 fn servers_that_may_evict_keys_are_rejected_only_with_the_strict_setting() {
     let cli = healthy();
     for server in cli.servers.iter() {
-        server.cmd::<()>(&["CONFIG", "SET", "maxmemory", "1gb"]).unwrap();
-        server.cmd::<()>(&["CONFIG", "SET", "maxmemory-policy", "volatile-lru"]).unwrap();
+        server
+            .cmd::<()>(&["CONFIG", "SET", "maxmemory", "1gb"])
+            .unwrap();
+        server
+            .cmd::<()>(&["CONFIG", "SET", "maxmemory-policy", "volatile-lru"])
+            .unwrap();
     }
     let rejected = cli.run(&["lock", "a", "60s", "--strict"]);
     assert_eq!(rejected.code, Some(3), "{rejected:?}");
     assert!(rejected.stderr.contains("set noeviction"), "{rejected:?}");
     cli.lock("a", "60s");
     assert_eq!(cli.run(&["status", "a"]).code, Some(0));
-    let found: Vec<_> = (0..3).map(|index| ("eviction".to_owned(), Some(index))).collect();
+    let found: Vec<_> = (0..3)
+        .map(|index| ("eviction".to_owned(), Some(index)))
+        .collect();
     assert_eq!(names(&cli, &[]), (Some(0), found));
     assert_eq!(names(&cli, &["--strict"]).0, Some(1));
 }
 
 #[test]
 fn with_the_strict_setting_a_risk_must_be_accepted() {
-    let cli = TestCli { servers: Servers::with(1, &Options::new().persistent()).unwrap() };
+    let cli = TestCli {
+        servers: Servers::with(1, &Options::new().persistent()).unwrap(),
+    };
     let risks = vec![("single-node".to_owned(), None)];
     assert_eq!(names(&cli, &["--strict"]), (Some(1), risks.clone()));
-    assert_eq!(names(&cli, &["--strict", "--accept", "single-node"]), (Some(0), risks));
+    assert_eq!(
+        names(&cli, &["--strict", "--accept", "single-node"]),
+        (Some(0), risks)
+    );
 }
 
 #[test]
 fn a_server_that_does_not_support_the_safety_settings_is_a_problem() {
-    let options = Options::new().persistent().user("u", "secret", ["~*", "&*", "+@all", "-info"]);
+    let options = Options::new()
+        .persistent()
+        .user("u", "secret", ["~*", "&*", "+@all", "-info"]);
     let server = options.start().unwrap();
     for setting in [&["--strict"][..], &["--quarantine", "1m"]] {
         let mut doctor = redlock(&[&["doctor", "--accept", "single-node"], setting].concat());
         let output = CommandOutput::new(
-            doctor.env("REDLOCK_NODES", server.url_of("u").unwrap()).output().unwrap(),
+            doctor
+                .env("REDLOCK_NODES", server.url_of("u").unwrap())
+                .output()
+                .unwrap(),
         );
         assert!(
             output.code == Some(1) && output.stdout.contains("problem [rejected]"),
@@ -144,7 +203,9 @@ fn a_server_that_does_not_support_the_safety_settings_is_a_problem() {
 
 #[test]
 fn a_single_server_with_default_settings_passes_and_its_risks_are_shown() {
-    let cli = TestCli { servers: Servers::start(1).unwrap() };
+    let cli = TestCli {
+        servers: Servers::start(1).unwrap(),
+    };
     let output = cli.run(&["doctor"]);
     assert_eq!(output.code, Some(0), "{output:?}");
     assert!(
@@ -159,19 +220,39 @@ fn a_server_may_return_any_numbers() {
     let fake = FakeServer::start(|command| match command {
         "TIME" => Some(format!("*2\r\n$20\r\n{0}\r\n$20\r\n{0}\r\n", u64::MAX)),
         info if info.starts_with("INFO") => {
-            let names = ["uptime_in_seconds", "maxmemory", "used_memory", "connected_slaves"];
-            let info = names.map(|name| format!("{name}:{}\r\n", u64::MAX)).concat();
+            let names = [
+                "uptime_in_seconds",
+                "maxmemory",
+                "used_memory",
+                "connected_slaves",
+            ];
+            let info = names
+                .map(|name| format!("{name}:{}\r\n", u64::MAX))
+                .concat();
             Some(format!("${}\r\n{info}\r\n", info.len()))
         }
         _ => Some("-ERR no\r\n".to_owned()),
     });
-    let output = redlock(&["doctor", "--json"]).env("REDLOCK_NODES", fake.url()).output().unwrap();
+    let output = redlock(&["doctor", "--json"])
+        .env("REDLOCK_NODES", fake.url())
+        .output()
+        .unwrap();
     let output = CommandOutput::new(output);
-    assert_eq!((output.code, output.json("outcome")), (Some(1), "no_quorum".into()), "{output:?}");
-    assert!(output.json("nodes")[0]["clock_ahead_ms"].as_i64().unwrap() > 0, "{output:?}");
+    assert_eq!(
+        (output.code, output.json("outcome")),
+        (Some(1), "no_quorum".into()),
+        "{output:?}"
+    );
+    assert!(
+        output.json("nodes")[0]["clock_ahead_ms"].as_i64().unwrap() > 0,
+        "{output:?}"
+    );
     let findings = output.json("findings");
     let is_clock = |finding: &serde_json::Value| finding["name"] == "clock";
-    assert!(findings.as_array().unwrap().iter().any(is_clock), "{output:?}");
+    assert!(
+        findings.as_array().unwrap().iter().any(is_clock),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -182,9 +263,16 @@ fn a_hanging_server_is_unreachable() {
         let args = ["--timeout", "1500ms", "--accept", "no-persistence"];
         let (code, found) = names(&cli, &args);
         cli.servers[1].cont();
-        let unreachable = found.iter().filter(|(name, _)| name == "unreachable").count();
+        let unreachable = found
+            .iter()
+            .filter(|(name, _)| name == "unreachable")
+            .count();
         assert_in_time!(unreachable <= 1, "{found:?}");
-        let expected = [("no-persistence", 0), ("unreachable", 1), ("no-persistence", 2)];
+        let expected = [
+            ("no-persistence", 0),
+            ("unreachable", 1),
+            ("no-persistence", 2),
+        ];
         let expected = expected.map(|(name, index)| (name.to_owned(), Some(index)));
         assert_eq!((code, found), (Some(1), expected.to_vec()));
     });
@@ -200,8 +288,10 @@ fn a_server_with_two_addresses_is_found() {
         cli.servers[1].url(),
         cli.servers[2].url(),
     ];
-    let output =
-        redlock(&["doctor", "--json"]).env("REDLOCK_NODES", urls.join(",")).output().unwrap();
+    let output = redlock(&["doctor", "--json"])
+        .env("REDLOCK_NODES", urls.join(","))
+        .output()
+        .unwrap();
     let output = CommandOutput::new(output);
     assert_eq!(output.code, Some(1), "{output:?}");
     let findings = output.json("findings");
@@ -215,25 +305,51 @@ fn missing_permissions_are_found() {
     let options = Options::new().persistent().user(
         "job",
         "secret",
-        ["~job:*", "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha"],
+        [
+            "~job:*", "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha",
+        ],
     );
-    let cli = TestCli { servers: Servers::with(3, &options).unwrap() };
-    let urls: Vec<_> = cli.servers.iter().map(|server| server.url_of("job").unwrap()).collect();
+    let cli = TestCli {
+        servers: Servers::with(3, &options).unwrap(),
+    };
+    let urls: Vec<_> = cli
+        .servers
+        .iter()
+        .map(|server| server.url_of("job").unwrap())
+        .collect();
     let output = |args: &[&str]| {
-        CommandOutput::new(redlock(args).env("REDLOCK_NODES", urls.join(" ")).output().unwrap())
+        CommandOutput::new(
+            redlock(args)
+                .env("REDLOCK_NODES", urls.join(" "))
+                .output()
+                .unwrap(),
+        )
     };
     let refused = output(&["doctor", "--json"]);
-    assert_eq!(refused.code, Some(1), "the user may not use the default prefix: {refused:?}");
-    assert!(found(&cli, &refused).contains(&("lock-failed".to_owned(), Some(0))), "{refused:?}");
+    assert_eq!(
+        refused.code,
+        Some(1),
+        "the user may not use the default prefix: {refused:?}"
+    );
+    assert!(
+        found(&cli, &refused).contains(&("lock-failed".to_owned(), Some(0))),
+        "{refused:?}"
+    );
     let allowed = output(&["doctor", "--json", "--prefix", "job:"]);
     assert_eq!(allowed.code, Some(0), "{allowed:?}");
     let names = found(&cli, &allowed);
     for name in ["info-denied", "no-notifications", "no-queue", "no-fencing"] {
-        assert!(names.contains(&(name.to_owned(), Some(0))), "{name}: {names:?}");
+        assert!(
+            names.contains(&(name.to_owned(), Some(0))),
+            "{name}: {names:?}"
+        );
     }
     assert!(!format!("{refused:?}{allowed:?}").contains("secret"));
     let wrong = urls[0].replace("secret", "mistaken");
-    let wrong = redlock(&["doctor"]).env("REDLOCK_NODES", wrong).output().unwrap();
+    let wrong = redlock(&["doctor"])
+        .env("REDLOCK_NODES", wrong)
+        .output()
+        .unwrap();
     let wrong = CommandOutput::new(wrong);
     assert_eq!(wrong.code, Some(1), "{wrong:?}");
     assert!(!format!("{wrong:?}").contains("mistaken"), "{wrong:?}");
@@ -241,12 +357,19 @@ fn missing_permissions_are_found() {
 
 #[test]
 fn errors_of_servers_are_safe_to_print() {
-    let fake =
-        FakeServer::start(|_| Some(format!("-ERR \u{1b}[2J\u{9b}2J\u{7}{}\r\n", "x".repeat(8000))));
+    let fake = FakeServer::start(|_| {
+        Some(format!(
+            "-ERR \u{1b}[2J\u{9b}2J\u{7}{}\r\n",
+            "x".repeat(8000)
+        ))
+    });
     let run = |args: &[&str]| {
         // Parsing many long errors can take seconds on a busy machine.
-        let output =
-            redlock(args).arg("--timeout=1m").env("REDLOCK_NODES", fake.url()).output().unwrap();
+        let output = redlock(args)
+            .arg("--timeout=1m")
+            .env("REDLOCK_NODES", fake.url())
+            .output()
+            .unwrap();
         CommandOutput::new(output)
     };
     let check = |args: &[&str]| {
@@ -254,7 +377,10 @@ fn errors_of_servers_are_safe_to_print() {
         let code = if args[0] == "doctor" { 1 } else { 3 };
         assert_eq!(output.code, Some(code), "{args:?}");
         for text in [&output.stdout, &output.stderr] {
-            assert!(!text.contains(|c: char| c.is_control() && c != '\n'), "{args:?} {text:?}");
+            assert!(
+                !text.contains(|c: char| c.is_control() && c != '\n'),
+                "{args:?} {text:?}"
+            );
             assert!(text.len() < 4000, "{args:?}: {} bytes", text.len());
         }
         assert!(
@@ -283,11 +409,24 @@ fn errors_of_servers_are_safe_to_print() {
 fn settings_that_were_not_requested_are_ignored() {
     let fake = FakeServer::start(|command| {
         let settings = "*2\r\n$13\r\nredis_version\r\n$4\r\n\u{1b}[2J\r\n";
-        Some(if command.starts_with("CONFIG") { settings } else { "-ERR no\r\n" }.to_owned())
+        Some(
+            if command.starts_with("CONFIG") {
+                settings
+            } else {
+                "-ERR no\r\n"
+            }
+            .to_owned(),
+        )
     });
-    let output = redlock(&["doctor"]).env("REDLOCK_NODES", fake.url()).output().unwrap();
+    let output = redlock(&["doctor"])
+        .env("REDLOCK_NODES", fake.url())
+        .output()
+        .unwrap();
     let output = CommandOutput::new(output);
-    assert!(fake.received("CONFIG").len() == 1 && !output.stdout.contains("[2J"), "{output:?}");
+    assert!(
+        fake.received("CONFIG").len() == 1 && !output.stdout.contains("[2J"),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -311,8 +450,16 @@ fn after_a_timeout_no_more_requests_are_sent() {
                 (Some(1), "no_quorum".into()),
                 "{output:?}"
             );
-            assert_eq!(output.json("findings")[0]["name"], "unreachable", "{output:?}");
-            let own = fake.received("INFO").iter().filter(|command| *command == "INFO").count();
+            assert_eq!(
+                output.json("findings")[0]["name"],
+                "unreachable",
+                "{output:?}"
+            );
+            let own = fake
+                .received("INFO")
+                .iter()
+                .filter(|command| *command == "INFO")
+                .count();
             assert_in_time!(own >= expected, "the first request has timed out");
             assert_eq!(
                 (own, fake.received("PING").len()),
@@ -344,10 +491,16 @@ fn the_test_lock_is_released_even_if_the_answer_is_lost() {
         let findings = output.json("findings");
         assert_in_time!(findings[0]["name"] != "unreachable", "{output:?}");
         let is_failed = |finding: &serde_json::Value| finding["name"] == "lock-failed";
-        assert!(findings.as_array().unwrap().iter().any(is_failed), "{output:?}");
+        assert!(
+            findings.as_array().unwrap().iter().any(is_failed),
+            "{output:?}"
+        );
         let requests = fake.received("REDLOCK-DOCTOR:");
         assert_eq!(requests.len(), 2, "{requests:?}");
-        assert!(requests[0].starts_with("SET ") && requests[0].contains(" PX "), "{requests:?}");
+        assert!(
+            requests[0].starts_with("SET ") && requests[0].contains(" PX "),
+            "{requests:?}"
+        );
         let release: Vec<_> = requests[1].split(' ').collect();
         assert_eq!(
             (release[0], release.len()),
@@ -368,7 +521,11 @@ fn invalid_lock_settings_are_usage_errors() {
         (&["--ttl", "1s", "--timeout", "1s"], "timeout"),
     ] {
         let output = cli.run(&[&["doctor"], args].concat());
-        assert_eq!((output.code, &*output.stdout), (Some(2), ""), "{args:?} {output:?}");
+        assert_eq!(
+            (output.code, &*output.stdout),
+            (Some(2), ""),
+            "{args:?} {output:?}"
+        );
         assert!(output.stderr.contains(expected), "{args:?} {output:?}");
     }
 }

@@ -14,12 +14,18 @@ use crate::{
 fn pages() -> Vec<(PathBuf, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let mut folders = vec![root.to_owned(), root.join("docs")];
-    let entries = fs::read_dir(root).unwrap().map(|entry| entry.unwrap().path());
+    let entries = fs::read_dir(root)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
     folders.extend(entries.filter(|path| path.join("Cargo.toml").exists()));
-    let files = folders.iter().flat_map(|folder| fs::read_dir(folder).unwrap());
+    let files = folders
+        .iter()
+        .flat_map(|folder| fs::read_dir(folder).unwrap());
     let files = files.map(|file| file.unwrap().path());
     let files = files.filter(|path| path.extension().is_some_and(|ending| ending == "md"));
-    files.map(|path| (path.clone(), fs::read_to_string(path).unwrap())).collect()
+    files
+        .map(|path| (path.clone(), fs::read_to_string(path).unwrap()))
+        .collect()
 }
 
 #[test]
@@ -32,7 +38,10 @@ fn documented_sessions_print_the_documented_output() {
         }
     }
     let readme = Path::new(env!("CARGO_MANIFEST_DIR")).join("README.md");
-    assert!(found.iter().filter(|path| **path == readme).count() > 6, "{found:?}");
+    assert!(
+        found.iter().filter(|path| **path == readme).count() > 6,
+        "{found:?}"
+    );
 }
 
 #[test]
@@ -67,7 +76,10 @@ fn the_examples_of_the_help_succeed() {
         let examples = help.lines().filter_map(|line| line.strip_prefix("  $ "));
         let steps: Vec<_> = examples.map(Step::new).collect();
         assert!(!steps.is_empty(), "{command} has no examples");
-        assert!(help.contains("Exit codes: "), "the exit codes of {command} are not documented");
+        assert!(
+            help.contains("Exit codes: "),
+            "the exit codes of {command} are not documented"
+        );
         without_long_pauses(|| run_steps(&steps, Expect::Success));
     }
 }
@@ -75,7 +87,13 @@ fn the_examples_of_the_help_succeed() {
 #[test]
 fn the_help_of_every_command_is_tested() {
     let help = CommandOutput::new(redlock(&["--help"]).output().unwrap()).stdout;
-    let listed = help.split("Commands:").nth(1).unwrap().split("Options:").next().unwrap();
+    let listed = help
+        .split("Commands:")
+        .nth(1)
+        .unwrap()
+        .split("Options:")
+        .next()
+        .unwrap();
     // Continuation lines are indented further.
     let lines = listed.lines().filter_map(|line| line.strip_prefix("  "));
     let names: Vec<_> = lines
@@ -102,12 +120,19 @@ fn the_help_of_every_command_is_tested() {
 fn completions_and_manual_pages_describe_the_commands() {
     let print = |args: &[&str]| CommandOutput::new(redlock(args).output().unwrap()).stdout;
     for shell in ["bash", "zsh", "fish"] {
-        assert!(print(&["completions", shell]).contains("once-per"), "{shell}");
+        assert!(
+            print(&["completions", shell]).contains("once-per"),
+            "{shell}"
+        );
     }
     assert!(print(&["manual"]).contains(".TH redlock 1"));
     let folder =
         Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("manual-{}", std::process::id()));
     assert_eq!(print(&["manual", folder.to_str().unwrap()]), "");
-    assert!(fs::read_to_string(folder.join("redlock-run.1")).unwrap().contains(r"once\-per"));
+    assert!(
+        fs::read_to_string(folder.join("redlock-run.1"))
+            .unwrap()
+            .contains(r"once\-per")
+    );
     fs::remove_dir_all(folder).unwrap();
 }

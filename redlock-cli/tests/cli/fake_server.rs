@@ -39,7 +39,11 @@ impl FakeServer {
     /// The commands received so far that contain this text.
     pub(crate) fn received(&self, part: &str) -> Vec<String> {
         let received = self.received.lock().unwrap();
-        received.iter().filter(|command| command.contains(part)).cloned().collect()
+        received
+            .iter()
+            .filter(|command| command.contains(part))
+            .cloned()
+            .collect()
     }
 }
 

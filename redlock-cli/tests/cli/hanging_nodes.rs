@@ -32,7 +32,10 @@ fn no_command_waits_for_a_server_that_hangs() {
         assert_eq!(result, Some(code), "{args:?} {stderr}");
     }
     let mut job = cli.command(&["run", "a", "--ttl", "10m", "--timeout", "2m", "--", "true"]);
-    assert_eq!(RunningCommand::start(&mut job).wait(), (Some(0), String::new()));
+    assert_eq!(
+        RunningCommand::start(&mut job).wait(),
+        (Some(0), String::new())
+    );
 }
 
 #[cfg(target_os = "linux")]
@@ -41,10 +44,15 @@ fn no_command_waits_for_a_name_lookup_that_hangs() {
     let cli = TestCli::start();
     let library =
         cli.compile_library("int pause(void); int getaddrinfo(void) { for (;;) pause(); }");
-    let [first, second, _] = &cli.servers.urls()[..] else { panic!("not three servers") };
+    let [first, second, _] = &cli.servers.urls()[..] else {
+        panic!("not three servers")
+    };
     for args in [&["lock", "a", "10m"][..], &["status", "a"]] {
         let mut command = cli.command(args);
-        command.env("REDLOCK_NODES", format!("{first} {second} redis://name.example"));
+        command.env(
+            "REDLOCK_NODES",
+            format!("{first} {second} redis://name.example"),
+        );
         let (code, stderr) = run(command.env("LD_PRELOAD", &library));
         assert_eq!(code, Some(0), "{args:?} {stderr}");
     }

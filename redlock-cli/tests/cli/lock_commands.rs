@@ -17,7 +17,10 @@ fn commands_work_with_the_default_timeout() {
         let cli = TestCli::start();
         let run = |args: &[&str]| {
             let output = CommandOutput::new(cli.with_default_timeout(args).output().unwrap());
-            assert_in_time!(!format!("{output:?}").contains("timed out"), "{args:?} {output:?}");
+            assert_in_time!(
+                !format!("{output:?}").contains("timed out"),
+                "{args:?} {output:?}"
+            );
             assert_eq!(output.code, Some(0), "{args:?} {output:?}");
             output.stdout
         };
@@ -25,7 +28,13 @@ fn commands_work_with_the_default_timeout() {
         run(&["extend", "a", token.trim(), "20m"]);
         run(&["list"]);
         run(&["unlock", "a", token.trim()]);
-        run(&["doctor", "--accept", "no-persistence", "--accept", "restarted"]);
+        run(&[
+            "doctor",
+            "--accept",
+            "no-persistence",
+            "--accept",
+            "restarted",
+        ]);
     });
 }
 
@@ -43,7 +52,11 @@ fn lock_prints_the_token_that_unlocks() {
         assert_eq!((done.code, &*done.stdout, &*done.stderr), (Some(0), "", ""));
         cli.assert_holder("a", None);
         let again = cli.run(&["unlock", "a", &token]);
-        assert_eq!(again.code, Some(1), "a lock that is not held cannot be released: {again:?}");
+        assert_eq!(
+            again.code,
+            Some(1),
+            "a lock that is not held cannot be released: {again:?}"
+        );
         assert!(again.stderr.contains("was not held"), "{again:?}");
         assert!(!again.stderr.contains(&token), "{again:?}");
     });
@@ -55,10 +68,17 @@ fn a_held_lock_is_acquired_only_by_waiting() {
         let cli = TestCli::start();
         let token = cli.lock("a", "60s");
         let refused = cli.run(&["lock", "a", "10s"]);
-        assert_eq!((refused.code, &*refused.stdout), (Some(1), ""), "{refused:?}");
+        assert_eq!(
+            (refused.code, &*refused.stdout),
+            (Some(1), ""),
+            "{refused:?}"
+        );
         assert!(!refused.stderr.contains(&token), "{refused:?}");
         let waited = cli.run(&["lock", "a", "10s", "--wait", "200ms"]);
-        assert_in_time!(waited.code != Some(3), "no answer within the wait: {waited:?}");
+        assert_in_time!(
+            waited.code != Some(3),
+            "no answer within the wait: {waited:?}"
+        );
         assert_eq!((waited.code, &*waited.stdout), (Some(1), ""), "{waited:?}");
         let mut waiter =
             RunningCommand::start(&mut cli.command(&["lock", "a", "10s", "--wait", "1m"]));
@@ -85,7 +105,11 @@ fn extend_never_shortens_a_lock() {
         assert_eq!(wrong.code, Some(1), "{wrong:?}");
         let free = cli.run(&["extend", "b", &token, "10m"]);
         assert_eq!(free.code, Some(1), "{free:?}");
-        assert_eq!(cli.holders("b"), vec![None; 3], "extending a free lock does not acquire it");
+        assert_eq!(
+            cli.holders("b"),
+            vec![None; 3],
+            "extending a free lock does not acquire it"
+        );
     });
 }
 
@@ -94,8 +118,10 @@ fn a_token_is_read_from_a_variable_or_standard_input() {
     without_long_pauses(|| {
         let cli = TestCli::start();
         let token = cli.lock("a", "60s");
-        let extended =
-            cli.command(&["extend", "a", "env:HIDDEN", "1m"]).env("HIDDEN", &token).output();
+        let extended = cli
+            .command(&["extend", "a", "env:HIDDEN", "1m"])
+            .env("HIDDEN", &token)
+            .output();
         assert_eq!(CommandOutput::new(extended.unwrap()).code, Some(0));
         let mut unlock = cli
             .command(&["unlock", "a", "-"])
@@ -114,15 +140,29 @@ fn a_token_on_standard_input_may_contain_any_bytes() {
     let cli = TestCli::start();
     let token = " a\n\tb \r\n";
     for end in ["", "\n"] {
-        let token = if end.is_empty() { token.trim_end_matches('\n') } else { token };
+        let token = if end.is_empty() {
+            token.trim_end_matches('\n')
+        } else {
+            token
+        };
         for server in cli.servers.iter() {
-            server.cmd::<()>(&["SET", "a", token, "PX", "60000"]).unwrap();
+            server
+                .cmd::<()>(&["SET", "a", token, "PX", "60000"])
+                .unwrap();
         }
         let (input, mut writer) = std::io::pipe().unwrap();
         write!(writer, "{token}{end}").unwrap();
         drop(writer);
-        let output = cli.command(&["unlock", "a", "-"]).stdin(input).output().unwrap();
-        assert_eq!(output.status.code(), Some(0), "{token:?} {end:?} {output:?}");
+        let output = cli
+            .command(&["unlock", "a", "-"])
+            .stdin(input)
+            .output()
+            .unwrap();
+        assert_eq!(
+            output.status.code(),
+            Some(0),
+            "{token:?} {end:?} {output:?}"
+        );
     }
 }
 
@@ -130,9 +170,15 @@ fn a_token_on_standard_input_may_contain_any_bytes() {
 fn json_contains_names_without_control_characters() {
     let cli = TestCli::start();
     let name = "a\u{1b}[2J\u{7f}\u{9b}2Jb";
-    for args in [&["lock", name, "60s", "--json"][..], &["status", name, "--json"]] {
+    for args in [
+        &["lock", name, "60s", "--json"][..],
+        &["status", name, "--json"],
+    ] {
         let output = cli.run(args);
-        assert!(!output.stdout.trim_end().contains(char::is_control), "{output:?}");
+        assert!(
+            !output.stdout.trim_end().contains(char::is_control),
+            "{output:?}"
+        );
         assert_eq!(output.json("resource"), name);
     }
 }
@@ -151,11 +197,27 @@ fn json_output_is_one_object() {
     assert_eq!((refused.code, &*refused.stderr), (Some(1), ""));
     assert_eq!(refused.json("outcome"), "not_acquired");
     assert_eq!(refused.json("exit_code"), 1);
-    assert!(refused.json("message").as_str().unwrap().starts_with("\"a\" is held"));
-    assert_eq!(cli.run(&["extend", "a", &token, "20s", "--json"]).json("outcome"), "extended");
-    assert_eq!(cli.run(&["unlock", "a", &token, "--json"]).json("outcome"), "released");
+    assert!(
+        refused
+            .json("message")
+            .as_str()
+            .unwrap()
+            .starts_with("\"a\" is held")
+    );
+    assert_eq!(
+        cli.run(&["extend", "a", &token, "20s", "--json"])
+            .json("outcome"),
+        "extended"
+    );
+    assert_eq!(
+        cli.run(&["unlock", "a", &token, "--json"]).json("outcome"),
+        "released"
+    );
     let free = cli.run(&["unlock", "a", &token, "--json"]);
-    assert_eq!((free.code, free.json("outcome")), (Some(1), "not_held".into()));
+    assert_eq!(
+        (free.code, free.json("outcome")),
+        (Some(1), "not_held".into())
+    );
 }
 
 #[test]
@@ -171,7 +233,11 @@ fn without_a_majority_of_nodes_the_exit_code_is_3() {
         &["unlock", "a", &token],
     ] {
         let output = cli.run(args);
-        assert_eq!((output.code, &*output.stdout), (Some(3), ""), "{args:?} {output:?}");
+        assert_eq!(
+            (output.code, &*output.stdout),
+            (Some(3), ""),
+            "{args:?} {output:?}"
+        );
         assert!(output.stderr.contains("Connection refused"), "{output:?}");
     }
 }
@@ -183,31 +249,64 @@ fn a_hanging_node_is_awaited_only_until_the_timeout() {
     let output = cli.run(&["lock", "a", "10s", "--timeout", "123ms"]);
     cli.continue_servers();
     assert_eq!(output.code, Some(3), "{output:?}");
-    assert!(output.stderr.contains("timed out after 123 ms"), "{output:?}");
+    assert!(
+        output.stderr.contains("timed out after 123 ms"),
+        "{output:?}"
+    );
 }
 
 #[test]
 fn invalid_arguments_are_usage_errors() {
     let cli = TestCli::start();
     for (args, expected) in [
-        (&["lock", "a", "10"][..], "10s for seconds, 10ms for milliseconds"),
+        (
+            &["lock", "a", "10"][..],
+            "10s for seconds, 10ms for milliseconds",
+        ),
         (&["lock", "a", "soon"], "looks like 500ms"),
         (&["lock", "a", "0s"], "below a millisecond"),
         (&["lock", "", "10s"], "empty name"),
         (&["lock", "a"], "<TTL>"),
-        (&["lock", "a", "100ms", "--timeout", "100ms"], "node timeout"),
+        (
+            &["lock", "a", "100ms", "--timeout", "100ms"],
+            "node timeout",
+        ),
         (&["unlock", "a", ""], "the token is empty"),
-        (&["unlock", "a", "env:REDLOCK_NO_SUCH_THING"], "REDLOCK_NO_SUCH_THING"),
+        (
+            &["unlock", "a", "env:REDLOCK_NO_SUCH_THING"],
+            "REDLOCK_NO_SUCH_THING",
+        ),
         (&["unlock", "a", "-"], "the token is empty"),
         (&["extend", "a", "t", "1"], "1s for seconds"),
         (&["frobnicate"], "frobnicate"),
-        (&["lock", "a", "10s", "--node", "redis://:hush/hush@h"], "url"),
-        (&["lock", "a", "10s", "--node", "redis://h", "--node", "redis://h"], "given twice"),
+        (
+            &["lock", "a", "10s", "--node", "redis://:hush/hush@h"],
+            "url",
+        ),
+        (
+            &[
+                "lock",
+                "a",
+                "10s",
+                "--node",
+                "redis://h",
+                "--node",
+                "redis://h",
+            ],
+            "given twice",
+        ),
     ] {
         let output = cli.run(args);
-        assert_eq!((output.code, &*output.stdout), (Some(2), ""), "{args:?} {output:?}");
+        assert_eq!(
+            (output.code, &*output.stdout),
+            (Some(2), ""),
+            "{args:?} {output:?}"
+        );
         assert!(output.stderr.contains(expected), "{args:?} {output:?}");
-        assert!(!output.stderr.contains("hush"), "the password is printed: {output:?}");
+        assert!(
+            !output.stderr.contains("hush"),
+            "the password is printed: {output:?}"
+        );
     }
     let none = CommandOutput::new(redlock(&["lock", "a", "10s"]).output().unwrap());
     assert_eq!(none.code, Some(2), "{none:?}");
@@ -219,17 +318,27 @@ fn invalid_arguments_are_usage_errors() {
 fn node_urls_that_are_not_utf8_are_reported() {
     use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
     let nodes = OsStr::from_bytes(b"redis://:p\xff@h");
-    let output = redlock(&["lock", "a", "10s"]).env("REDLOCK_NODES", nodes).output().unwrap();
+    let output = redlock(&["lock", "a", "10s"])
+        .env("REDLOCK_NODES", nodes)
+        .output()
+        .unwrap();
     let output = CommandOutput::new(output);
     assert_eq!(output.code, Some(2), "{output:?}");
-    assert!(output.stderr.contains("REDLOCK_NODES is not UTF-8"), "{output:?}");
+    assert!(
+        output.stderr.contains("REDLOCK_NODES is not UTF-8"),
+        "{output:?}"
+    );
 }
 
 #[test]
 fn passwords_are_never_printed() {
     let cli = TestCli::start();
     let url = format!("redis://:secret@127.0.0.1:{}", cli.servers[0].port());
-    for args in [&["lock", "a", "10s"][..], &["lock", "a", "10s", "--json"], &["lock", "--help"]] {
+    for args in [
+        &["lock", "a", "10s"][..],
+        &["lock", "a", "10s", "--json"],
+        &["lock", "--help"],
+    ] {
         let output = CommandOutput::new(redlock(args).env("REDLOCK_NODES", &url).output().unwrap());
         let shown = format!("{output:?}");
         assert!(!shown.contains("secret"), "{shown}");
@@ -238,15 +347,28 @@ fn passwords_are_never_printed() {
 
 #[test]
 fn servers_can_use_tls() {
-    let cli = TestCli { servers: Servers::with(3, &Options::new().tls().persistent()).unwrap() };
+    let cli = TestCli {
+        servers: Servers::with(3, &Options::new().tls().persistent()).unwrap(),
+    };
     let distrusted = cli.run(&["lock", "a", "60s"]);
     assert_eq!(distrusted.code, Some(3), "{distrusted:?}");
     let certificate = |server: &Server| fs::read_to_string(server.certificate().unwrap()).unwrap();
     let trusted = cli.servers[0].folder().join("trusted.pem");
-    fs::write(&trusted, cli.servers.iter().map(certificate).collect::<String>()).unwrap();
-    for args in [&["lock", "a", "60s"][..], &["doctor", "--ttl", "1m", "--accept", "restarted"]] {
+    fs::write(
+        &trusted,
+        cli.servers.iter().map(certificate).collect::<String>(),
+    )
+    .unwrap();
+    for args in [
+        &["lock", "a", "60s"][..],
+        &["doctor", "--ttl", "1m", "--accept", "restarted"],
+    ] {
         let args: Vec<_> = args.iter().chain(&["--timeout", "10s"]).copied().collect();
-        let output = cli.command(&args).env("SSL_CERT_FILE", &trusted).output().unwrap();
+        let output = cli
+            .command(&args)
+            .env("SSL_CERT_FILE", &trusted)
+            .output()
+            .unwrap();
         let output = CommandOutput::new(output);
         assert_eq!(output.code, Some(0), "{output:?}");
     }
@@ -257,11 +379,21 @@ fn servers_can_use_tls() {
 fn a_lock_is_released_if_its_token_cannot_be_printed() {
     without_long_pauses(|| {
         let cli = TestCli::start();
-        let full = fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
-        let output =
-            CommandOutput::new(cli.command(&["lock", "a", "60s"]).stdout(full).output().unwrap());
+        let full = fs::OpenOptions::new()
+            .write(true)
+            .open("/dev/full")
+            .unwrap();
+        let output = CommandOutput::new(
+            cli.command(&["lock", "a", "60s"])
+                .stdout(full)
+                .output()
+                .unwrap(),
+        );
         assert_eq!(output.code, Some(70), "{output:?}");
-        assert!(output.stderr.contains("the lock was released"), "{output:?}");
+        assert!(
+            output.stderr.contains("the lock was released"),
+            "{output:?}"
+        );
         cli.assert_holder("a", None);
     });
 }
@@ -288,11 +420,18 @@ fn an_interrupted_acquire_is_released() {
         let cli = TestCli::start();
         // Two of the three servers never answer, so the acquire sets one key but cannot complete.
         let silent = [1, 2].map(|index| FakeServer::start(&cli.servers[index]).unwrap());
-        silent.iter().for_each(|fake| fake.answer("SET", Answer::Silence));
+        silent
+            .iter()
+            .for_each(|fake| fake.answer("SET", Answer::Silence));
         let urls = [cli.servers[0].url(), silent[0].url(), silent[1].url()];
         let mut command = redlock(&["lock", "a", "10m", "--wait", "2m", "--timeout", "2m"]);
         let mut waiter = RunningCommand::start(command.env("REDLOCK_NODES", urls.join(" ")));
-        let has_key = || cli.servers[0].cmd::<Option<String>>(&["GET", "a"]).unwrap().is_some();
+        let has_key = || {
+            cli.servers[0]
+                .cmd::<Option<String>>(&["GET", "a"])
+                .unwrap()
+                .is_some()
+        };
         wait_until("the first node has the key", has_key);
         waiter.signal(rustix::process::Signal::INT);
         let (code, stderr) = waiter.wait();

@@ -47,7 +47,11 @@ fn nothing_is_left_when_the_ttl_ends(count: usize) {
         let last = trials.last().unwrap();
         cli.wait_for_renewal(&last.name, last.ttl);
         cli.pause_writes();
-        let expiries: Vec<_> = cli.servers.iter().map(|server| expiries(server, &trials)).collect();
+        let expiries: Vec<_> = cli
+            .servers
+            .iter()
+            .map(|server| expiries(server, &trials))
+            .collect();
         for (index, trial) in trials.iter_mut().enumerate() {
             let mut ends: Vec<_> = expiries.iter().map(|of_server| of_server[index]).collect();
             // The lock loses its majority when two of the three keys have expired.
@@ -100,14 +104,24 @@ impl Trial {
         command.args(["--wait", "30s", "--", "sh", "-c", STUBBORN]);
         let mut running = RunningCommand::start(&mut command);
         let (group, ttl) = (running.next_line(), Duration::from_millis(millis));
-        Self { name, ttl, running, group, end: Instant::now(), gone: None }
+        Self {
+            name,
+            ttl,
+            running,
+            group,
+            end: Instant::now(),
+            gone: None,
+        }
     }
 }
 
 /// The earliest time at which the key of each trial can expire. This takes one round trip, because keys could expire
 /// during many.
 fn expiries(server: &Server, trials: &[Trial]) -> Vec<Instant> {
-    let commands: Vec<_> = trials.iter().map(|trial| format!("PTTL {}\r\n", trial.name)).collect();
+    let commands: Vec<_> = trials
+        .iter()
+        .map(|trial| format!("PTTL {}\r\n", trial.name))
+        .collect();
     let mut connection = TcpStream::connect(("127.0.0.1", server.port())).unwrap();
     let now = Instant::now();
     connection.write_all(commands.concat().as_bytes()).unwrap();
@@ -145,7 +159,11 @@ fn the_command_has_time_to_clean_up_after_sigterm() {
         assert_eq!(running.next_line(), "done");
         cli.continue_servers();
         let (code, stderr) = running.wait();
-        assert_eq!(code, Some(76), "the exit code of the command does not matter: {stderr}");
+        assert_eq!(
+            code,
+            Some(76),
+            "the exit code of the command does not matter: {stderr}"
+        );
         assert!(!is_alive(&group));
     });
 }
@@ -154,11 +172,15 @@ fn the_command_has_time_to_clean_up_after_sigterm() {
 fn the_command_is_stopped_if_another_client_has_the_lock() {
     without_long_pauses(|| {
         let cli = TestCli::start();
-        let args = ["run", "a", "--ttl", "3s", "--wait", "30s", "--", "sh", "-c", STUBBORN];
+        let args = [
+            "run", "a", "--ttl", "3s", "--wait", "30s", "--", "sh", "-c", STUBBORN,
+        ];
         let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
         let group = running.next_line();
         for server in cli.servers.iter() {
-            server.cmd::<()>(&["SET", "a", "another", "PX", "60000"]).unwrap();
+            server
+                .cmd::<()>(&["SET", "a", "another", "PX", "60000"])
+                .unwrap();
         }
         let (code, stderr) = running.wait();
         assert_eq!(code, Some(76), "{stderr}");
@@ -171,7 +193,16 @@ fn the_command_is_stopped_if_another_client_has_the_lock() {
 fn a_loss_is_reported_even_if_the_command_has_succeeded() {
     let cli = TestCli::start();
     let (received, sent) = std::io::pipe().unwrap();
-    let args = ["run", "a", "--ttl", "10m", "--", "sh", "-c", "echo; read end; exit 0"];
+    let args = [
+        "run",
+        "a",
+        "--ttl",
+        "10m",
+        "--",
+        "sh",
+        "-c",
+        "echo; read end; exit 0",
+    ];
     let mut command = cli.command(&args);
     let mut running = RunningCommand::start(command.stdin(received));
     running.next_line();
@@ -182,7 +213,10 @@ fn a_loss_is_reported_even_if_the_command_has_succeeded() {
     drop(sent);
     let (code, stderr) = running.wait();
     assert_eq!(code, Some(76), "{stderr}");
-    assert!(stderr.contains("another client may have held the lock"), "{stderr}");
+    assert!(
+        stderr.contains("another client may have held the lock"),
+        "{stderr}"
+    );
 }
 
 #[test]
@@ -215,12 +249,17 @@ fn a_suspended_command_is_killed() {
 fn the_command_is_stopped_when_a_suspended_run_continues() {
     without_long_pauses(|| {
         let cli = TestCli::start();
-        let args = ["run", "a", "--ttl", "2s", "--wait", "30s", "--", "sh", "-c", STUBBORN];
+        let args = [
+            "run", "a", "--ttl", "2s", "--wait", "30s", "--", "sh", "-c", STUBBORN,
+        ];
         let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
         let group = running.next_line();
         running.signal(Signal::STOP);
         wait_until("the lock has expired", || cli.holders("a") == vec![None; 3]);
-        assert!(is_alive(&group), "a suspended process cannot stop its command");
+        assert!(
+            is_alive(&group),
+            "a suspended process cannot stop its command"
+        );
         running.signal(Signal::CONT);
         let (code, stderr) = running.wait();
         assert_eq!(code, Some(76), "{stderr}");

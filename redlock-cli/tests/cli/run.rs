@@ -32,7 +32,11 @@ fn run_returns_the_exit_code_of_the_command() {
         let cli = TestCli::start();
         for code in [0, 1, 2, 3, 69, 70, 75, 76, 255] {
             let output = cli.run(&["run", "a", "--", "sh", "-c", &format!("exit {code}")]);
-            assert_eq!((output.code, &*output.stderr), (Some(code), ""), "{output:?}");
+            assert_eq!(
+                (output.code, &*output.stderr),
+                (Some(code), ""),
+                "{output:?}"
+            );
             cli.assert_holder("a", None);
         }
         for (signal, code) in [("KILL", 137), ("TERM", 143)] {
@@ -54,7 +58,11 @@ fn once_per_runs_the_command_on_one_host() {
         let failed = run("a", "exit 3");
         assert_eq!(failed.code, Some(3), "{failed:?}");
         let first = run("a", "echo one");
-        assert_eq!((first.code, &*first.stdout), (Some(0), "one\n"), "{first:?}");
+        assert_eq!(
+            (first.code, &*first.stdout),
+            (Some(0), "one\n"),
+            "{first:?}"
+        );
         let second = run("a", "echo two");
         assert_eq!((second.code, &*second.stdout), (Some(0), ""), "{second:?}");
         assert_eq!(second.stderr, "redlock: another host has run \"a\"\n");
@@ -65,7 +73,9 @@ fn once_per_runs_the_command_on_one_host() {
 }
 
 fn unix_time() -> Duration {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap()
+    SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap()
 }
 
 /// Daylight saving time shortens an interval, so two starts can fall between the same multiples of the period.
@@ -73,7 +83,9 @@ fn unix_time() -> Duration {
 fn once_per_runs_the_command_again_after_half_of_the_period() {
     let cli = TestCli::start();
     let run = || cli.run(&["run", "a", "--once-per", "4s", "--", "echo", "ran"]);
-    wait_until("a multiple of the period", || unix_time().as_secs().is_multiple_of(4));
+    wait_until("a multiple of the period", || {
+        unix_time().as_secs().is_multiple_of(4)
+    });
     assert_eq!(run().stdout, "ran\n");
     let next = unix_time() + Duration::from_secs(2);
     wait_until("half of the period has passed", || unix_time() > next);
@@ -88,7 +100,9 @@ fn once_per_runs_the_command_once_if_hosts_start_around_a_multiple_of_the_period
     let period = format!("{multiple}ms");
     let run = || cli.run(&["run", "a", "--once-per", &period, "--", "echo", "ran"]);
     assert_eq!(run().stdout, "ran\n");
-    wait_until("the multiple has passed", || unix_time().as_secs() >= multiple);
+    wait_until("the multiple has passed", || {
+        unix_time().as_secs() >= multiple
+    });
     let second = run();
     assert_eq!((second.code, &*second.stdout), (Some(0), ""), "{second:?}");
 }
@@ -97,7 +111,10 @@ fn once_per_runs_the_command_once_if_hosts_start_around_a_multiple_of_the_period
 #[test]
 fn the_command_ends_before_the_lock_if_redlock_is_killed() {
     let cli = TestCli::start();
-    let kills = [rustix::process::kill_process, rustix::process::kill_process_group];
+    let kills = [
+        rustix::process::kill_process,
+        rustix::process::kill_process_group,
+    ];
     for (name, kill) in ["process", "group"].into_iter().zip(kills) {
         let script = "trap '' HUP TERM USR1; sleep 100 & trap 'echo supervised' USR1; \
                       echo $PPID $$ $!; wait; wait";
@@ -108,13 +125,22 @@ fn the_command_ends_before_the_lock_if_redlock_is_killed() {
         // `redlock` forwards signals only after it has finished starting the command.
         running.signal(Signal::USR1);
         assert_eq!(running.next_line(), "supervised");
-        kill(Pid::from_raw(ids[0].parse().unwrap()).unwrap(), Signal::KILL).unwrap();
+        kill(
+            Pid::from_raw(ids[0].parse().unwrap()).unwrap(),
+            Signal::KILL,
+        )
+        .unwrap();
         let has_ended = |id: &&str| {
             let stat = fs::read_to_string(Path::new("/proc").join(id).join("stat"));
             stat.ok().is_none_or(|stat| stat.contains(") Z "))
         };
-        wait_until("the command and its child have ended", || ids.iter().all(has_ended));
-        assert!(cli.holders(name).iter().flatten().count() > 1, "the lock is still held");
+        wait_until("the command and its child have ended", || {
+            ids.iter().all(has_ended)
+        });
+        assert!(
+            cli.holders(name).iter().flatten().count() > 1,
+            "the lock is still held"
+        );
     }
 }
 
@@ -130,14 +156,18 @@ fn the_command_gets_the_lock_in_variables() {
             args.extend(["--", "sh", "-c", script]);
             let (reader, writer) = std::io::pipe().unwrap();
             let mut command = cli.command(&args);
-            command.env("REDLOCK_FENCING_TOKEN", "of another lock").stdin(reader);
+            command
+                .env("REDLOCK_FENCING_TOKEN", "of another lock")
+                .stdin(reader);
             let mut running = RunningCommand::start(&mut command);
             assert_eq!(running.next_line(), "a b");
             let token = running.next_line();
             wait_until("all servers have the key", || {
                 cli.holders("a b") == vec![Some(token.clone()); 3]
             });
-            let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
+            let now = SystemTime::now()
+                .duration_since(SystemTime::UNIX_EPOCH)
+                .unwrap();
             let left = running.next_line().parse::<f64>().unwrap() - now.as_secs_f64();
             assert!((400.0..599.0).contains(&left), "{left}");
             assert_eq!(running.next_line().parse::<u64>().is_ok(), fencing);
@@ -145,7 +175,11 @@ fn the_command_gets_the_lock_in_variables() {
             assert_eq!(group.trim(), id, "the command leads its process group");
             drop(command);
             drop(writer);
-            assert_eq!(running.wait().0, Some(1), "`read` fails at the end of the input");
+            assert_eq!(
+                running.wait().0,
+                Some(1),
+                "`read` fails at the end of the input"
+            );
         }
     });
 }
@@ -156,7 +190,9 @@ fn the_command_gets_the_nodes_only_if_asked() {
     let nodes = cli.servers.urls().join(" ");
     for (option, expected) in [(None, "none"), (Some("--pass-nodes"), &*nodes)] {
         let mut command = cli.command(&["run", "a"]);
-        command.args(option).args(["--", "sh", "-c", "echo ${REDLOCK_NODES-none}"]);
+        command
+            .args(option)
+            .args(["--", "sh", "-c", "echo ${REDLOCK_NODES-none}"]);
         let output = CommandOutput::new(command.output().unwrap());
         assert_eq!(output.stdout.trim_end(), expected, "{output:?}");
     }
@@ -166,17 +202,31 @@ fn the_command_gets_the_nodes_only_if_asked() {
 fn a_short_job_holds_its_lock_for_the_minimum_time() {
     without_long_pauses(|| {
         let cli = TestCli::start();
-        let args = ["run", "a", "--hold-at-least", "10m", "--", "sh", "-c", "echo $$; exit 3"];
+        let args = [
+            "run",
+            "a",
+            "--hold-at-least",
+            "10m",
+            "--",
+            "sh",
+            "-c",
+            "echo $$; exit 3",
+        ];
         let mut first = RunningCommand::start(&mut cli.command(&args));
         let group = first.next_line();
         wait_until("the job has ended", || !is_alive(&group));
         // Otherwise, the second run could be the first to reach a slow server.
-        wait_until("all servers have the key", || cli.holders("a").iter().all(Option::is_some));
+        wait_until("all servers have the key", || {
+            cli.holders("a").iter().all(Option::is_some)
+        });
         let second = cli.run(&["run", "a", "--", "true"]);
         assert_eq!(second.code, Some(75), "{second:?}");
         first.signal(Signal::TERM);
         assert_eq!(first.wait().0, Some(3));
-        assert!(cli.holders("a").iter().all(Option::is_some), "the nodes keep the lock");
+        assert!(
+            cli.holders("a").iter().all(Option::is_some),
+            "the nodes keep the lock"
+        );
         let ended = cli.run(&["run", "b", "--hold-at-least", "100ms", "--", "true"]);
         assert_eq!(ended.code, Some(0), "{ended:?}");
         cli.assert_holder("b", None);
@@ -192,7 +242,9 @@ fn the_lock_is_renewed_while_the_command_runs() {
         command.args(["--", "sh", "-c", "echo; read end; exit 9"]);
         let mut running = RunningCommand::start(command.stdin(reader));
         running.next_line();
-        wait_until("all servers have the key", || cli.holders("a").iter().all(Option::is_some));
+        wait_until("all servers have the key", || {
+            cli.holders("a").iter().all(Option::is_some)
+        });
         let holders = cli.holders("a");
         cli.wait_for_renewal("a", Duration::from_secs(7));
         assert_eq!(cli.holders("a"), holders);
@@ -212,14 +264,24 @@ fn no_lock_is_left_if_the_command_cannot_run() {
             (&["run", "a", "--", "no-such-command"][..], 127),
             (&["run", "a", "--", "/"], 126),
             (&["run", "a", "--grace", "1ms", "--", "true"], 2),
-            (&["run", "a", "--ttl", "1m", "--grace", "1m", "--", "true"], 2),
+            (
+                &["run", "a", "--ttl", "1m", "--grace", "1m", "--", "true"],
+                2,
+            ),
             (&["run", "a"], 2),
             (&["run", "taken", "--", "true"], 75),
             (&["run", "taken", "--wait", "200ms", "--", "true"], 75),
         ] {
             let output = cli.run(args);
-            assert_in_time!(output.code != Some(69), "no answer within the wait: {output:?}");
-            assert_eq!((output.code, &*output.stdout), (Some(code), ""), "{args:?} {output:?}");
+            assert_in_time!(
+                output.code != Some(69),
+                "no answer within the wait: {output:?}"
+            );
+            assert_eq!(
+                (output.code, &*output.stdout),
+                (Some(code), ""),
+                "{args:?} {output:?}"
+            );
             assert!(
                 !output.stderr.is_empty() && !output.stderr.contains(&token),
                 "{args:?} {output:?}"
@@ -274,13 +336,29 @@ fn signals_are_forwarded_to_the_process_group() {
 #[test]
 fn ignored_signals_stay_ignored() {
     let cli = TestCli::start();
-    for (name, signal) in [("HUP", Signal::HUP), ("INT", Signal::INT), ("QUIT", Signal::QUIT)] {
+    for (name, signal) in [
+        ("HUP", Signal::HUP),
+        ("INT", Signal::INT),
+        ("QUIT", Signal::QUIT),
+    ] {
         let mut command = Command::new("sh");
         command.args(["-c", &format!("trap '' {name}; exec \"$@\""), "sh"]);
-        command.args([env!("CARGO_BIN_EXE_redlock"), "run", name, LONG_TIMEOUT, "--", "sh", "-c"]);
-        command.arg(format!("echo ready; kill -{name} $$; read line; echo survived; exit 7"));
+        command.args([
+            env!("CARGO_BIN_EXE_redlock"),
+            "run",
+            name,
+            LONG_TIMEOUT,
+            "--",
+            "sh",
+            "-c",
+        ]);
+        command.arg(format!(
+            "echo ready; kill -{name} $$; read line; echo survived; exit 7"
+        ));
         let (reader, writer) = std::io::pipe().unwrap();
-        command.env("REDLOCK_NODES", cli.servers.urls().join(" ")).stdin(reader);
+        command
+            .env("REDLOCK_NODES", cli.servers.urls().join(" "))
+            .stdin(reader);
         let mut running = RunningCommand::start(&mut command);
         drop(command);
         assert_eq!(running.next_line(), "ready", "{name}");
@@ -301,7 +379,14 @@ fn the_exit_code_is_read_even_if_sigchld_was_ignored_or_blocked() {
         let cli = TestCli::start();
         for option in ["--ignore-signal=CHLD", "--block-signal=CHLD"] {
             let mut command = Command::new("env");
-            command.args([option, env!("CARGO_BIN_EXE_redlock"), "run", "a", LONG_TIMEOUT, "--"]);
+            command.args([
+                option,
+                env!("CARGO_BIN_EXE_redlock"),
+                "run",
+                "a",
+                LONG_TIMEOUT,
+                "--",
+            ]);
             // The command must not inherit an ignored SIGCHLD, or it could not wait for its own
             // children.
             command.args(["sh", "-c", "grep SigIgn /proc/$$/status; exit 3"]);
@@ -310,7 +395,11 @@ fn the_exit_code_is_read_even_if_sigchld_was_ignored_or_blocked() {
             let mask = running.next_line();
             let mask = mask.split_whitespace().last().unwrap();
             let mask = u64::from_str_radix(mask, 16).unwrap();
-            assert_eq!(mask & (1 << (Signal::CHILD.as_raw() - 1)), 0, "{option}: {mask:x}");
+            assert_eq!(
+                mask & (1 << (Signal::CHILD.as_raw() - 1)),
+                0,
+                "{option}: {mask:x}"
+            );
             assert_eq!(running.wait(), (Some(3), String::new()), "{option}");
             cli.assert_holder("a", None);
         }
@@ -342,7 +431,9 @@ fn the_command_is_reaped_after_its_background_processes() {
     let cli = TestCli::start();
     let script = "(trap 'echo asked to end' TERM; echo ready; while :; do sleep 0.01; done) & \
                   echo $$; read end; exit 0";
-    let args = ["run", "a", "--ttl", "10m", "--grace", "5m", "--", "sh", "-c", script];
+    let args = [
+        "run", "a", "--ttl", "10m", "--grace", "5m", "--", "sh", "-c", script,
+    ];
     let (reader, writer) = std::io::pipe().unwrap();
     let mut running = RunningCommand::start(cli.command(&args).stdin(reader));
     let mut lines = [running.next_line(), running.next_line()];
@@ -370,10 +461,15 @@ fn the_lock_is_kept_if_a_process_cannot_be_killed() {
                       setpgrp(0, 0); print \"$$\\n\"; \
                       syscall($ptrace, 0x4206, $child, 0, 0x40) == 0 or die \"ptrace: $!\"; \
                       print \"held\\n\"; close STDOUT; close STDERR; sleep 100 while 1;";
-        let args = ["run", "a", "--ttl", "5m", "--grace", "500ms", "--", "sh", "-c"];
+        let args = [
+            "run", "a", "--ttl", "5m", "--grace", "500ms", "--", "sh", "-c",
+        ];
         let mut command = cli.command(&args);
         let (reader, writer) = std::io::pipe().unwrap();
-        command.args(["perl -e \"$SCRIPT\" 2>&1 & read end"]).env("SCRIPT", script).stdin(reader);
+        command
+            .args(["perl -e \"$SCRIPT\" 2>&1 & read end"])
+            .env("SCRIPT", script)
+            .stdin(reader);
         let mut running = RunningCommand::start(&mut command);
         let parent = Pid::from_raw(running.next_line().parse().unwrap()).unwrap();
         let held = running.next_line();
@@ -401,14 +497,18 @@ fn a_zombie_does_not_keep_the_lock() {
         // The child ends only after the `exec`, because the shell would reap it.
         let script = "sh -c 'echo $$; while grep -qvx sleep /proc/$$/comm; do sleep 0.01; done & \
                       echo $!; exec setsid sleep 100 >/dev/null 2>&1' & read end";
-        let args = ["run", "a", "--ttl", "5m", "--grace", "1m", "--", "sh", "-c", script];
+        let args = [
+            "run", "a", "--ttl", "5m", "--grace", "1m", "--", "sh", "-c", script,
+        ];
         let (reader, writer) = std::io::pipe().unwrap();
         let mut command = cli.command(&args);
         let mut running = RunningCommand::start(command.stdin(reader));
         let (parent, child) = (running.next_line(), running.next_line());
         let stat = |id: &str| fs::read_to_string(Path::new("/proc").join(id).join("stat")).unwrap();
         wait_until("the child has ended", || stat(&child).contains(") Z "));
-        wait_until("the parent has left the group", || stat(&parent).contains("(sleep) "));
+        wait_until("the parent has left the group", || {
+            stat(&parent).contains("(sleep) ")
+        });
         drop(command);
         drop(writer);
         let (code, stderr) = running.wait();
@@ -419,7 +519,11 @@ fn a_zombie_does_not_keep_the_lock() {
         )
         .unwrap();
         assert!(left.contains(") Z "), "the zombie was not reaped: {left}");
-        assert_eq!((code, &*stderr), (Some(1), ""), "`read` fails at the end of the input");
+        assert_eq!(
+            (code, &*stderr),
+            (Some(1), ""),
+            "`read` fails at the end of the input"
+        );
         cli.assert_holder("a", None);
     });
 }
@@ -431,7 +535,9 @@ fn a_suspended_command_keeps_its_lock_and_can_be_terminated() {
         // Use `exec`: a shell that is suspended while starting a child does not show up as stopped
         // (state T).
         let script = "echo $$; exec sleep 100";
-        let args = ["run", "a", "--ttl", "7s", "--grace", "1s", "--", "sh", "-c", script];
+        let args = [
+            "run", "a", "--ttl", "7s", "--grace", "1s", "--", "sh", "-c", script,
+        ];
         let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
         let command = running.next_line();
         let state = || {
@@ -456,7 +562,9 @@ fn background_processes_are_stopped_before_the_release() {
         let cli = TestCli::start();
         let script =
             "(trap '' TERM; for n in $(seq 100); do sleep 1; done) & sleep 100 & echo $$; exit 5";
-        let args = ["run", "a", "--ttl", "10m", "--grace", "500ms", "--", "sh", "-c", script];
+        let args = [
+            "run", "a", "--ttl", "10m", "--grace", "500ms", "--", "sh", "-c", script,
+        ];
         let mut running = RunningCommand::start(&mut cli.command(&args));
         let group = running.next_line();
         while is_alive(&group) {
@@ -477,12 +585,23 @@ fn background_processes_are_stopped_before_the_release() {
 fn a_command_is_not_started_after_a_terminating_signal() {
     without_long_pauses(|| {
         let cli = TestCli::start();
-        for (signal, code) in
-            [(Signal::TERM, 143), (Signal::INT, 130), (Signal::HUP, 129), (Signal::USR1, 138)]
-        {
+        for (signal, code) in [
+            (Signal::TERM, 143),
+            (Signal::INT, 130),
+            (Signal::HUP, 129),
+            (Signal::USR1, 138),
+        ] {
             let token = cli.lock("a", "60s");
             let started = cli.servers[0].folder().join("started");
-            let args = ["run", "a", "--wait", "1m", "--", "touch", started.to_str().unwrap()];
+            let args = [
+                "run",
+                "a",
+                "--wait",
+                "1m",
+                "--",
+                "touch",
+                started.to_str().unwrap(),
+            ];
             let mut running = RunningCommand::start(&mut cli.command(&args));
             wait_for_subscriber(&cli);
             // The first two signals do not end the wait.
@@ -507,10 +626,20 @@ fn a_command_is_not_started_if_the_lock_has_expired() {
     without_pauses(Duration::from_millis(500), || {
         let cli = TestCli::start();
         let started = cli.servers[0].folder().join("started");
-        let proxies: Vec<_> = cli.servers.iter().map(|s| Proxy::start(s).unwrap()).collect();
+        let proxies: Vec<_> = cli
+            .servers
+            .iter()
+            .map(|s| Proxy::start(s).unwrap())
+            .collect();
         let urls: Vec<_> = proxies.iter().map(Proxy::url).collect();
         let mut command = cli.command(&["run", "report", "--ttl", "2s", "--grace", "100ms"]);
-        command.args(["--timeout", "1500ms", "--", "touch", started.to_str().unwrap()]);
+        command.args([
+            "--timeout",
+            "1500ms",
+            "--",
+            "touch",
+            started.to_str().unwrap(),
+        ]);
         for proxy in &proxies {
             proxy.when_request_has("report", Direction::Replies, Flow::Hold);
         }
@@ -519,8 +648,12 @@ fn a_command_is_not_started_if_the_lock_has_expired() {
             cli.holders("report").iter().all(Option::is_some)
         });
         running.signal(Signal::STOP);
-        proxies.iter().for_each(|proxy| proxy.set(Direction::Replies, Flow::Pass));
-        wait_until("the lock has expired", || cli.holders("report") == vec![None; 3]);
+        proxies
+            .iter()
+            .for_each(|proxy| proxy.set(Direction::Replies, Flow::Pass));
+        wait_until("the lock has expired", || {
+            cli.holders("report") == vec![None; 3]
+        });
         running.signal(Signal::CONT);
         let (code, stderr) = running.wait();
         assert!(!started.exists(), "{code:?} {stderr}");

@@ -18,7 +18,10 @@ pub(crate) struct Step {
 
 impl Step {
     pub(crate) fn new(command: &str) -> Self {
-        Self { command: command.to_owned(), output: Vec::new() }
+        Self {
+            command: command.to_owned(),
+            output: Vec::new(),
+        }
     }
 }
 
@@ -32,13 +35,17 @@ pub(crate) enum Expect {
 
 /// Runs all steps in one shell, with new servers, and checks the results.
 pub(crate) fn run_steps(steps: &[Step], expect: Expect) {
-    let cli = TestCli { servers: Servers::with(3, &Options::new().persistent()).unwrap() };
+    let cli = TestCli {
+        servers: Servers::with(3, &Options::new().persistent()).unwrap(),
+    };
     let urls = cli.servers.urls().join(" ");
     let mut script = String::new();
     for step in steps {
         let command = match step.command.split_once("REDLOCK_NODES=") {
             Some((before, _)) => format!("{before}REDLOCK_NODES='{urls}'"),
-            None => step.command.replace("redis://a:6379 redis://b:6379 redis://c:6379", &urls),
+            None => step
+                .command
+                .replace("redis://a:6379 redis://b:6379 redis://c:6379", &urls),
         };
         // `$?` is the exit code of the previous step.
         script += &format!("(exit $code)\n{command}\ncode=$?\necho '{MARK}'$code\n");
@@ -51,13 +58,21 @@ pub(crate) fn run_steps(steps: &[Step], expect: Expect) {
     let bin = Path::new(env!("CARGO_BIN_EXE_redlock")).parent().unwrap();
     let path = format!("{}:{}", bin.display(), env::var("PATH").unwrap());
     let mut shell = Command::new("sh");
-    shell.args(["-c", &format!("exec 2>&1; code=0\n{script}")]).env("PATH", path);
+    shell
+        .args(["-c", &format!("exec 2>&1; code=0\n{script}")])
+        .env("PATH", path);
     shell.current_dir(folder);
-    let output = shell.env("REDLOCK_NODES", &urls).env_remove("REDLOCK_OWNER").output().unwrap();
+    let output = shell
+        .env("REDLOCK_NODES", &urls)
+        .env_remove("REDLOCK_OWNER")
+        .output()
+        .unwrap();
     let all = CommandOutput::new(output).stdout;
     let mut rest = &*all;
     for step in steps {
-        let (output, after) = rest.split_once(MARK).unwrap_or_else(|| panic!("{step:?}: {all}"));
+        let (output, after) = rest
+            .split_once(MARK)
+            .unwrap_or_else(|| panic!("{step:?}: {all}"));
         let (code, after) = after.split_once('\n').unwrap();
         rest = after;
         let expected = step.output.join("\n");
@@ -66,7 +81,10 @@ pub(crate) fn run_steps(steps: &[Step], expect: Expect) {
         assert_in_time!(!signs.into_iter().any(is_late), "{step:?} prints {output}");
         match expect {
             Expect::Output => {
-                assert!(matches(output.trim_end(), &expected), "{step:?} prints {output}");
+                assert!(
+                    matches(output.trim_end(), &expected),
+                    "{step:?} prints {output}"
+                );
             }
             Expect::Success => assert_eq!(code, "0", "{step:?} prints {output}"),
         }
@@ -90,7 +108,10 @@ pub(crate) fn console_blocks(text: &str) -> Vec<Vec<Step>> {
         }
         steps
     };
-    blocks.map(block).filter(|steps| steps.iter().any(uses_redlock)).collect()
+    blocks
+        .map(block)
+        .filter(|steps| steps.iter().any(uses_redlock))
+        .collect()
 }
 
 /// Parses the `sh` blocks that use this program. Leaves out `cargo install`.
@@ -102,7 +123,9 @@ pub(crate) fn sh_blocks(text: &str) -> Vec<Vec<Step>> {
         lines.map(Step::new).collect()
     };
     let blocks = blocks.map(block);
-    blocks.filter(|steps: &Vec<Step>| steps.iter().any(uses_redlock)).collect()
+    blocks
+        .filter(|steps: &Vec<Step>| steps.iter().any(uses_redlock))
+        .collect()
 }
 
 fn uses_redlock(step: &Step) -> bool {
@@ -123,7 +146,9 @@ fn matches(text: &str, pattern: &str) -> bool {
         if parts.peek().is_none() {
             return rest.ends_with(part);
         }
-        let Some(index) = rest.find(part) else { return false };
+        let Some(index) = rest.find(part) else {
+            return false;
+        };
         rest = &rest[index + part.len()..];
     }
     true
@@ -149,7 +174,11 @@ fn an_ellipsis_matches_anything() {
 #[test]
 fn blocks_without_redlock_are_skipped() {
     let text = "```sh\nscripts/test\n```\n```sh\ncargo install redlock-cli\nredlock doctor\n```\n";
-    let commands: Vec<_> = sh_blocks(text).into_iter().flatten().map(|step| step.command).collect();
+    let commands: Vec<_> = sh_blocks(text)
+        .into_iter()
+        .flatten()
+        .map(|step| step.command)
+        .collect();
     assert_eq!(commands, ["redlock doctor"]);
     assert!(console_blocks("```console\n$ ls\nfile\n```\n").is_empty());
 }

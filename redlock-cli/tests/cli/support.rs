@@ -34,7 +34,9 @@ pub(crate) struct CommandOutput {
 
 impl TestCli {
     pub(crate) fn start() -> Self {
-        Self { servers: Servers::start(3).unwrap() }
+        Self {
+            servers: Servers::start(3).unwrap(),
+        }
     }
 
     /// Prepares a command with these servers and [`LONG_TIMEOUT`]. A `--timeout` in `args` overrides it.
@@ -63,7 +65,10 @@ impl TestCli {
 
     /// The value of a key on each server.
     pub(crate) fn holders(&self, name: &str) -> Vec<Option<String>> {
-        self.servers.iter().map(|server| server.cmd(&["GET", name]).unwrap()).collect()
+        self.servers
+            .iter()
+            .map(|server| server.cmd(&["GET", name]).unwrap())
+            .collect()
     }
 
     /// Asserts that all servers have this value, or none. It is only a missed time limit if one server has not
@@ -71,9 +76,15 @@ impl TestCli {
     #[track_caller]
     pub(crate) fn assert_holder(&self, name: &str, expected: Option<&str>) {
         let holders = self.holders(name);
-        let late: Vec<_> = holders.iter().filter(|holder| holder.as_deref() != expected).collect();
+        let late: Vec<_> = holders
+            .iter()
+            .filter(|holder| holder.as_deref() != expected)
+            .collect();
         assert!(late.len() <= 1, "{holders:?}, not {expected:?}");
-        assert!(expected.is_none() || late.iter().all(|holder| holder.is_none()), "{holders:?}");
+        assert!(
+            expected.is_none() || late.iter().all(|holder| holder.is_none()),
+            "{holders:?}"
+        );
         assert_in_time!(late.is_empty(), "{holders:?}, not {expected:?}");
     }
 
@@ -83,7 +94,11 @@ impl TestCli {
             let millis: i64 = server.cmd(&["PTTL", name]).unwrap();
             millis.try_into().ok()
         };
-        self.servers.iter().filter_map(remaining).map(Duration::from_millis).collect()
+        self.servers
+            .iter()
+            .filter_map(remaining)
+            .map(Duration::from_millis)
+            .collect()
     }
 
     /// Waits until a held lock has been renewed on every server.
@@ -106,7 +121,9 @@ impl TestCli {
         let library = source.with_extension("so");
         std::fs::write(&source, code).unwrap();
         let mut compiler = Command::new("cc");
-        compiler.args(["-shared", "-fPIC", "-fno-builtin", "-o"]).args([&library, &source]);
+        compiler
+            .args(["-shared", "-fPIC", "-fno-builtin", "-o"])
+            .args([&library, &source]);
         assert!(compiler.status().unwrap().success());
         library
     }
@@ -114,7 +131,9 @@ impl TestCli {
     /// Makes all servers delay writes, so that no lock is renewed.
     pub(crate) fn pause_writes(&self) {
         for server in self.servers.iter() {
-            server.cmd::<()>(&["CLIENT", "PAUSE", "60000", "WRITE"]).unwrap();
+            server
+                .cmd::<()>(&["CLIENT", "PAUSE", "60000", "WRITE"])
+                .unwrap();
         }
     }
 
@@ -155,7 +174,9 @@ fn isolated(args: &[&str]) -> Command {
     // Isolate the command from how the tests were started: in a terminal, under `nohup` (which
     // ignores SIGHUP), or as a background job (which ignores SIGINT).
     let mut command = Command::new("setsid");
-    command.args(["env", "--default-signal", env!("CARGO_BIN_EXE_redlock")]).args(args);
+    command
+        .args(["env", "--default-signal", env!("CARGO_BIN_EXE_redlock")])
+        .args(args);
     for variable in ["REDLOCK_NODES", "REDLOCK_KEY_PREFIX", "REDLOCK_OWNER"] {
         command.env_remove(variable);
     }
@@ -172,11 +193,19 @@ pub(crate) struct RunningCommand {
 
 impl RunningCommand {
     pub(crate) fn start(command: &mut Command) -> Self {
-        let mut process = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut process = command
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
         let stdout = BufReader::new(process.stdout.take().unwrap());
         let (sender, lines) = channel();
         // Pass the lines through a channel, because a read from a pipe cannot time out.
-        thread::spawn(move || stdout.lines().try_for_each(|line| sender.send(line.unwrap())));
+        thread::spawn(move || {
+            stdout
+                .lines()
+                .try_for_each(|line| sender.send(line.unwrap()))
+        });
         Self { process, lines }
     }
 
@@ -211,7 +240,12 @@ impl RunningCommand {
             }
         };
         let mut stderr = String::new();
-        self.process.stderr.as_mut().unwrap().read_to_string(&mut stderr).unwrap();
+        self.process
+            .stderr
+            .as_mut()
+            .unwrap()
+            .read_to_string(&mut stderr)
+            .unwrap();
         (code, stderr)
     }
 

@@ -12,9 +12,22 @@ fn start_in_terminal(cli: &TestCli, shell_command: &str) -> (RunningCommand, Pip
     let (input, keyboard) = pipe().unwrap();
     // The tests may have been started in the background, where Ctrl-C is ignored.
     let mut command = Command::new("env");
-    command.args(["--default-signal", "script", "-qec", shell_command, "/dev/null"]).stdin(input);
-    command.env("REDLOCK", env!("CARGO_BIN_EXE_redlock")).env("SHELL", "/bin/sh");
-    command.env("REDLOCK_NODES", cli.servers.urls().join(" ")).env("PS1", "").env("LC_ALL", "C");
+    command
+        .args([
+            "--default-signal",
+            "script",
+            "-qec",
+            shell_command,
+            "/dev/null",
+        ])
+        .stdin(input);
+    command
+        .env("REDLOCK", env!("CARGO_BIN_EXE_redlock"))
+        .env("SHELL", "/bin/sh");
+    command
+        .env("REDLOCK_NODES", cli.servers.urls().join(" "))
+        .env("PS1", "")
+        .env("LC_ALL", "C");
     command.env("TIMEOUT", LONG_TIMEOUT);
     (RunningCommand::start(&mut command), keyboard)
 }
@@ -83,7 +96,11 @@ fn a_suspended_command_is_stopped_if_its_lock_has_ended() {
         let cli = TestCli::start();
         let (mut running, mut keyboard) = start_in_terminal(&cli, SHELL);
         let script = "sh -c 'echo ready; read a </dev/tty; echo continued'";
-        writeln!(keyboard, "\"$REDLOCK\" run a --ttl 2s --wait 1m -- {script}").unwrap();
+        writeln!(
+            keyboard,
+            "\"$REDLOCK\" run a --ttl 2s --wait 1m -- {script}"
+        )
+        .unwrap();
         wait_for_line(&mut running, "ready");
         keyboard.write_all(CTRL_Z).unwrap();
         wait_until("the lock has expired", || cli.holders("a") == vec![None; 3]);
@@ -102,8 +119,11 @@ fn the_lock_is_not_suspended_if_another_program_needs_the_terminal() {
     let script = "trap \"kill -TTIN $PPID; kill -USR2 $PPID\" USR1; \
                   trap \"echo forwarded; exit\" USR2; \
                   kill -USR1 $PPID; while :; do sleep 0.01; done";
-    writeln!(keyboard, "\"$REDLOCK\" run $TIMEOUT a --ttl 10m -- sh -c '{script}'; exit 7")
-        .unwrap();
+    writeln!(
+        keyboard,
+        "\"$REDLOCK\" run $TIMEOUT a --ttl 10m -- sh -c '{script}'; exit 7"
+    )
+    .unwrap();
     wait_for_line(&mut running, "forwarded");
     assert_eq!(running.wait().0, Some(7));
 }

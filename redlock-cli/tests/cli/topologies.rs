@@ -27,20 +27,32 @@ fn assert_commands_work(url: &str, options: &[&str]) -> String {
 fn a_cluster_works_with_its_url_and_fails_with_that_of_a_member() {
     let cluster = Cluster::start().unwrap();
     for (name, value) in [("maxmemory", "1gb"), ("maxmemory-policy", "volatile-lru")] {
-        cluster[2].cmd::<()>(&["CONFIG", "SET", name, value]).unwrap();
+        cluster[2]
+            .cmd::<()>(&["CONFIG", "SET", name, value])
+            .unwrap();
     }
     let url = format!("redis-cluster://127.0.0.1:{}", cluster[0].port());
     let findings = assert_commands_work(&url, &[]);
-    assert!(cluster.iter().all(|master| !master.keys().unwrap().is_empty()));
     assert!(
-        findings.contains(&format!("risk [eviction]: 127.0.0.1:{}: ", cluster[2].port())),
+        cluster
+            .iter()
+            .all(|master| !master.keys().unwrap().is_empty())
+    );
+    assert!(
+        findings.contains(&format!(
+            "risk [eviction]: 127.0.0.1:{}: ",
+            cluster[2].port()
+        )),
         "{findings}"
     );
 
     for (args, code) in [(&["list"][..], 3), (&["status", "a"], 3), (&["doctor"], 1)] {
         let output = run(&cluster[0].url(), args);
         assert_eq!(output.code, Some(code), "{output:?}");
-        assert!(format!("{}{}", output.stdout, output.stderr).contains(&url), "{output:?}");
+        assert!(
+            format!("{}{}", output.stdout, output.stderr).contains(&url),
+            "{output:?}"
+        );
     }
 }
 
@@ -56,8 +68,15 @@ fn sentinels_work_with_their_url() {
 
 #[test]
 fn a_private_authority_and_a_client_certificate_work() {
-    let server = Options::new().tls().args(["--tls-auth-clients", "yes"]).start().unwrap();
-    let (certificate, key) = (server.certificate().unwrap(), server.folder().join("key.pem"));
+    let server = Options::new()
+        .tls()
+        .args(["--tls-auth-clients", "yes"])
+        .start()
+        .unwrap();
+    let (certificate, key) = (
+        server.certificate().unwrap(),
+        server.folder().join("key.pem"),
+    );
     let (certificate, key) = (certificate.to_str().unwrap(), key.to_str().unwrap());
     assert_commands_work(
         &server.url(),
@@ -82,8 +101,14 @@ fn a_private_authority_and_a_client_certificate_work() {
 fn a_quarantine_replaces_persistence_for_the_strict_setting() {
     let server = Server::start().unwrap();
     let rejected = run(&server.url(), &["lock", "a", "10m", "--strict"]);
-    assert!(rejected.stderr.contains("can forget held locks"), "{rejected:?}");
-    let waiting = run(&server.url(), &["lock", "a", "10m", "--strict", "--quarantine", "10m"]);
+    assert!(
+        rejected.stderr.contains("can forget held locks"),
+        "{rejected:?}"
+    );
+    let waiting = run(
+        &server.url(),
+        &["lock", "a", "10m", "--strict", "--quarantine", "10m"],
+    );
     assert!(waiting.stderr.contains("is in quarantine"), "{waiting:?}");
     assert_eq!([rejected.code, waiting.code], [Some(3); 2]);
 }

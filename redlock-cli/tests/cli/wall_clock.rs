@@ -28,7 +28,9 @@ fn a_wait_lasts_until_its_timeout() {
     let library = cli.compile_library(JUMPING_CLOCK);
     // Without notifications, the waiter reads its clock for each attempt.
     for server in cli.servers.iter() {
-        server.cmd::<()>(&["ACL", "SETUSER", "default", "-subscribe"]).unwrap();
+        server
+            .cmd::<()>(&["ACL", "SETUSER", "default", "-subscribe"])
+            .unwrap();
     }
     cli.lock("a", "10m");
 
@@ -38,7 +40,11 @@ fn a_wait_lasts_until_its_timeout() {
 
     assert_eq!(code, Some(1), "{stderr}");
     // The last attempt starts a little before the timeout.
-    assert!(started.elapsed() > Duration::from_secs(2), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() > Duration::from_secs(2),
+        "{:?}",
+        started.elapsed()
+    );
 }
 
 #[test]

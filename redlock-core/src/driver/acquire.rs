@@ -49,22 +49,45 @@ pub(super) async fn attempt(
     spec: &LockSpec,
     options: AttemptOptions,
 ) -> Result<Guard, Error> {
-    let AttemptOptions { place, mut split_votes } = options;
+    let AttemptOptions {
+        place,
+        mut split_votes,
+    } = options;
     inner.background.start()?;
     inner.connect().await;
-    let token = spec.token.clone().map_or_else(|| inner.random_token(spec.owner.as_ref()), Ok)?;
-    let lock = Arc::new(LockId { resources: spec.resources.clone(), token });
+    let token = spec
+        .token
+        .clone()
+        .map_or_else(|| inner.random_token(spec.owner.as_ref()), Ok)?;
+    let lock = Arc::new(LockId {
+        resources: spec.resources.clone(),
+        token,
+    });
     // The validity of the lock is measured from here, before any request is sent.
     let started = inner.now();
-    let known_fence = spec.settings.fencing.then(|| inner.fences.get(lock.resources.first()));
+    let known_fence = spec
+        .settings
+        .fencing
+        .then(|| inner.fences.get(lock.resources.first()));
     let fence = known_fence.map(|known| known.highest_seen);
-    let rules = Attempt::start(inner.quorum, spec.settings.ttl, spec.settings.timing, started);
-    let rules = if spec.settings.fencing { rules.fenced() } else { rules };
+    let rules = Attempt::start(
+        inner.quorum,
+        spec.settings.ttl,
+        spec.settings.timing,
+        started,
+    );
+    let rules = if spec.settings.fencing {
+        rules.fenced()
+    } else {
+        rules
+    };
     let time_limit = move |from: Moment| from.after(inner.node_timeout(spec.settings.ttl));
     let mut stop_at = time_limit(started);
     let mut ends_early = false;
-    let operation =
-        Operation::Acquire { ttl: spec.settings.timing.key_ttl(spec.settings.ttl), fence };
+    let operation = Operation::Acquire {
+        ttl: spec.settings.timing.key_ttl(spec.settings.ttl),
+        fence,
+    };
     let calls = inner.send_from(place.clone(), inner.quorum.all(), &lock, operation, stop_at);
     let running = RunningAttempt {
         inner,
@@ -159,7 +182,8 @@ impl RunningAttempt<'_> {
             // This is the node's second answer, so it answers the request to raise the fence.
             return self.rules.fence_raised(node, response, now);
         }
-        self.inner.warn_if_volatile(node, response, self.spec.settings.ttl);
+        self.inner
+            .warn_if_volatile(node, response, self.spec.settings.ttl);
         let progress = self.rules.answered(node, response, now);
         let responses = self.rules.responses();
         if matches!(response, NodeResponse::Vote(_))
@@ -182,7 +206,12 @@ impl RunningAttempt<'_> {
     /// Adds a timeout error for each node that granted the lock, but did not confirm its fencing token in time.
     fn record_unconfirmed(&mut self, timeout: Duration) {
         let labels = &self.inner.labels;
-        let error = |node| (node, NodeError::timed_out(Arc::clone(&labels[node]), timeout));
+        let error = |node| {
+            (
+                node,
+                NodeError::timed_out(Arc::clone(&labels[node]), timeout),
+            )
+        };
         let unconfirmed = self.calls.nodes().difference(self.rules.pending());
         self.errors.extend(unconfirmed.iter().map(error));
     }
@@ -203,13 +232,19 @@ impl RunningAttempt<'_> {
     /// fencing token is not larger than the last one issued, which the storage would reject.
     fn check_granted(&self, held: &HeldLock, last_issued: Fence) -> Result<(), Error> {
         self.inner.check_servers()?;
-        let Some(fence) = held.fence() else { return Ok(()) };
+        let Some(fence) = held.fence() else {
+            return Ok(());
+        };
         let resource = self.lock.resources.first();
         if fence > last_issued {
             self.inner.fences.issued(resource, fence);
             return Ok(());
         }
-        Err(Error::FenceRegression { resource: resource.clone(), fence, last_issued })
+        Err(Error::FenceRegression {
+            resource: resource.clone(),
+            fence,
+            last_issued,
+        })
     }
 
     /// Turns a successful attempt into the state of a guard. Unfinished calls continue in the
@@ -247,7 +282,14 @@ impl RunningAttempt<'_> {
         // More nodes may have failed since the attempt was decided.
         let is_outage = responses.failed().len() >= inner.quorum.blocking_minority();
         let errors = mem::take(&mut self.errors);
-        let mut report = Report::new(inner, Action::Acquire, resources, responses, errors, timeout);
+        let mut report = Report::new(
+            inner,
+            Action::Acquire,
+            resources,
+            responses,
+            errors,
+            timeout,
+        );
         report.deadline = self.rules.started().after(timeout);
         report.last_ticket = self.last_ticket;
         let error = match outcome {
@@ -255,7 +297,9 @@ impl RunningAttempt<'_> {
             RoundOutcome::TooLate => Error::TooSlow(Box::new(report)),
             _ => Error::Unavailable(Box::new(report)),
         };
-        self.spec.trace.attempted(&self.lock, &self.rules, Some(error.acquire_failure()));
+        self.spec
+            .trace
+            .attempted(&self.lock, &self.rules, Some(error.acquire_failure()));
         error
     }
 
@@ -282,7 +326,9 @@ impl RunningAttempt<'_> {
 
     /// Called if the caller drops the future, or a panic unwinds.
     fn cancel(self) {
-        self.spec.trace.attempted(&self.lock, &self.rules, Some(AcquireFailure::Cancelled));
+        self.spec
+            .trace
+            .attempted(&self.lock, &self.rules, Some(AcquireFailure::Cancelled));
         if !Mutant::CancelledAttemptNotReleased.is_on() {
             self.release_in_background(NodeSet::EMPTY);
         }
@@ -293,7 +339,10 @@ impl RunningAttempt<'_> {
     /// This must not poll any future: `cancel` can call it after the runtime has shut down, when
     /// polling a timer panics.
     fn release_in_background(mut self, except: NodeSet) {
-        let CleanupPlan { mut release_now, release_when_answered } = self.rules.abort();
+        let CleanupPlan {
+            mut release_now,
+            release_when_answered,
+        } = self.rules.abort();
         let overtakes = Mutant::ReleaseOvertakes.is_on();
         if overtakes {
             release_now = release_now.union(release_when_answered);
@@ -305,10 +354,16 @@ impl RunningAttempt<'_> {
         }
         let expired_at = self.rules.expired_everywhere_at(self.inner.now());
         let release = self.cleanup_release();
-        let finish = self.calls.finish(release_now, expired_at, release, move |_, response| {
-            let may_have_key = !overtakes && response.may_have_key();
-            if may_have_key { LateResponse::Release } else { LateResponse::Keep }
-        });
+        let finish = self
+            .calls
+            .finish(release_now, expired_at, release, move |_, response| {
+                let may_have_key = !overtakes && response.may_have_key();
+                if may_have_key {
+                    LateResponse::Release
+                } else {
+                    LateResponse::Keep
+                }
+            });
         self.inner.background.release(&self.lock, finish.boxed());
     }
 

@@ -41,9 +41,14 @@ impl Redlock {
     /// [`Error::NoRuntime`].
     pub fn list(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
         let labels = Arc::clone(&self.inner.labels);
-        let listed = move |node: usize, lock| ListedLock { label: Arc::clone(&labels[node]), lock };
+        let listed = move |node: usize, lock| ListedLock {
+            label: Arc::clone(&labels[node]),
+            lock,
+        };
         let locks = scan(&self.inner, &prefix.into())?;
-        Ok(locks.map(move |(node, lock)| Ok(listed(node, lock?))).boxed())
+        Ok(locks
+            .map(move |(node, lock)| Ok(listed(node, lock?)))
+            .boxed())
     }
 
     /// Deletes the lock of a resource on every node, regardless of the holder, and notifies waiters.
@@ -79,7 +84,10 @@ impl Redlock {
         let mut tokens: Vec<Token> = removed.collect();
         tokens.sort_unstable();
         tokens.dedup();
-        let failed = nodes.iter().enumerate().filter(|(_, node)| node.answer.is_err());
+        let failed = nodes
+            .iter()
+            .enumerate()
+            .filter(|(_, node)| node.answer.is_err());
         let failed: NodeSet = failed.map(|(node, _)| node).collect();
         let found = remove_until_gone(inner, &resource, &tokens, failed).await;
         for (node, found) in nodes.iter_mut().zip(found) {
@@ -123,7 +131,11 @@ impl Redlock {
             async move { stream::iter(remove_everywhere(&state.0, &state.1, node, lock).await) }
         };
         let locks = scan(inner, &prefix)?;
-        Ok(locks.map(remove).buffer_unordered(CONCURRENT_RESETS).flatten().boxed())
+        Ok(locks
+            .map(remove)
+            .buffer_unordered(CONCURRENT_RESETS)
+            .flatten()
+            .boxed())
     }
 }
 
@@ -177,7 +189,9 @@ fn scan(
         // The state says where the next page begins, and is `None` after the last one.
         let first = Some((Arc::clone(inner), Arc::clone(prefix), None::<Cursor>));
         let pages = stream::try_unfold(first, move |state| async move {
-            let Some((inner, prefix, from)) = state else { return Ok(None) };
+            let Some((inner, prefix, from)) = state else {
+                return Ok(None);
+            };
             let page = inner.nodes[node].list(&prefix, from.as_ref());
             let page = inner.ask(node, None, page).await?;
             let next = page.next.map(|cursor| (inner, prefix, Some(cursor)));
@@ -210,14 +224,21 @@ impl Reset {
 
     /// The number of nodes on which the lock was deleted.
     pub fn removed(&self) -> usize {
-        self.nodes.iter().filter(|node| matches!(node.answer, Ok(Some(_)))).count()
+        self.nodes
+            .iter()
+            .filter(|node| matches!(node.answer, Ok(Some(_))))
+            .count()
     }
 }
 
 impl fmt::Display for Reset {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (removed, nodes) = (self.removed(), self.nodes.len());
-        write!(f, "reset {:?}: removed on {removed} of {nodes} nodes", self.resource)?;
+        write!(
+            f,
+            "reset {:?}: removed on {removed} of {nodes} nodes",
+            self.resource
+        )?;
         let mut separator = ": ";
         for node in &self.nodes {
             if let Ok(Some(token)) = &node.answer {
@@ -260,8 +281,14 @@ async fn remove_everywhere(
             // Nothing to report if the lock was gone.
             removed?;
             let remaining = lock.remaining.filter(|_| node == found_on);
-            let lock = LockEntry { remaining, ..lock.clone() };
-            Some(Ok(ListedLock { label: Arc::clone(&inner.labels[node]), lock }))
+            let lock = LockEntry {
+                remaining,
+                ..lock.clone()
+            };
+            Some(Ok(ListedLock {
+                label: Arc::clone(&inner.labels[node]),
+                lock,
+            }))
         }
         Err(error) => {
             let is_first = locked(failed).insert(node);
@@ -291,12 +318,17 @@ async fn remove_until_gone(
         return removed;
     }
     let resources = ResourceSet::from(resource);
-    let lock = |token| LockId { resources: resources.clone(), token };
+    let lock = |token| LockId {
+        resources: resources.clone(),
+        token,
+    };
     let locks: Vec<_> = tokens.iter().cloned().map(lock).collect();
     for round in 1..=MAX_ROUNDS {
         let remove = |node: usize| {
             let found = remove_tokens(&*inner.nodes[node], &locks);
-            inner.ask(node, Some(&resources), found).map(move |found| (node, found))
+            inner
+                .ask(node, Some(&resources), found)
+                .map(move |found| (node, found))
         };
         let nodes = inner.quorum.all().difference(skipped);
         let mut is_gone = true;

@@ -71,8 +71,17 @@ impl Background {
         renewals: Arc<RenewalQueue>,
     ) -> Self {
         let (state, exit_thread) = (Mutex::default(), Mutex::default());
-        let jobs = Jobs { runtime, nodes: nodes.into(), renewals, state, exit_thread };
-        Self { queue: Mutex::default(), jobs: Arc::new(jobs) }
+        let jobs = Jobs {
+            runtime,
+            nodes: nodes.into(),
+            renewals,
+            state,
+            exit_thread,
+        };
+        Self {
+            queue: Mutex::default(),
+            jobs: Arc::new(jobs),
+        }
     }
 
     /// Starts the task unless it is already running. Call this before sending a request that may
@@ -86,7 +95,9 @@ impl Background {
         // Do not hold a mutex here: `spawn` may drop the task, whose destructor releases locks.
         let jobs = Arc::clone(&self.jobs);
         let on_exit: ReleaseOnExit = scopeguard::guard(jobs, |jobs| jobs.release_abandoned());
-        self.jobs.runtime.spawn(Box::pin(run_jobs(receiver, on_exit)))?;
+        self.jobs
+            .runtime
+            .spawn(Box::pin(run_jobs(receiver, on_exit)))?;
         // A runtime that is shutting down accepts the task and drops it at once.
         if !is_open(&queue) {
             return Err(NoRuntime);
@@ -94,7 +105,11 @@ impl Background {
         let mut current = locked(&self.queue);
         // If another thread has started a task meanwhile, drop the new sender to end our task.
         let is_running = current.as_ref().is_some_and(is_open);
-        let unused = if is_running { Some(queue) } else { current.replace(queue) };
+        let unused = if is_running {
+            Some(queue)
+        } else {
+            current.replace(queue)
+        };
         drop(current);
         drop(unused);
         locked(&self.jobs.state).runtime_ended_at = None;
@@ -122,10 +137,20 @@ impl Background {
         state.next_number += 1;
         state.unfinished.insert(number, DropSignal::default());
         drop(state);
-        let job = Job { work, guard: JobGuard { number, releases, jobs: Arc::clone(&self.jobs) } };
+        let job = Job {
+            work,
+            guard: JobGuard {
+                number,
+                releases,
+                jobs: Arc::clone(&self.jobs),
+            },
+        };
         // The task may not have been started yet if the lock was acquired by another process.
         let rejected = match self.start().ok().and_then(|()| locked(&self.queue).clone()) {
-            Some(queue) => queue.unbounded_send(job).err().map(TrySendError::into_inner),
+            Some(queue) => queue
+                .unbounded_send(job)
+                .err()
+                .map(TrySendError::into_inner),
             None => Some(job),
         };
         if let Some(rejected) = rejected {
@@ -139,7 +164,11 @@ impl Background {
     pub(super) async fn settled(&self) {
         let unfinished: Vec<_> = {
             let mut state = locked(&self.jobs.state);
-            state.unfinished.values_mut().map(DropSignal::subscribe).collect()
+            state
+                .unfinished
+                .values_mut()
+                .map(DropSignal::subscribe)
+                .collect()
         };
         join_all(unfinished).await;
     }
@@ -162,7 +191,10 @@ impl Jobs {
         };
         let (unreleased, released) = mpsc::channel();
         for lock in locks {
-            self.release_on_exit_thread(LastRelease { lock, _unreleased: unreleased.clone() });
+            self.release_on_exit_thread(LastRelease {
+                lock,
+                _unreleased: unreleased.clone(),
+            });
         }
         drop(unreleased);
         // Nothing is ever sent. This returns on timeout, or once every release has dropped its
@@ -176,11 +208,14 @@ impl Jobs {
         // The running thread may be just about to stop. If so, the second iteration starts a new
         // one.
         for _ in 0..2 {
-            let running = locked(&self.exit_thread).clone().filter(|queue| !queue.is_closed());
+            let running = locked(&self.exit_thread)
+                .clone()
+                .filter(|queue| !queue.is_closed());
             let queue = running.unwrap_or_else(|| {
                 let (queue, receiver) = unbounded();
                 *locked(&self.exit_thread) = Some(queue.clone());
-                self.runtime.finish(Arc::clone(self).release_until_idle(receiver).boxed());
+                self.runtime
+                    .finish(Arc::clone(self).release_until_idle(receiver).boxed());
                 queue
             });
             match queue.unbounded_send(release) {
@@ -193,7 +228,9 @@ impl Jobs {
     async fn release_until_idle(self: Arc<Self>, mut queue: UnboundedReceiver<LastRelease>) {
         let mut releases = FuturesUnordered::new();
         loop {
-            let idle = self.runtime.sleep_until(self.runtime.now().after(EXIT_THREAD_IDLE));
+            let idle = self
+                .runtime
+                .sleep_until(self.runtime.now().after(EXIT_THREAD_IDLE));
             futures::select_biased! {
                 release = queue.next() => match release {
                     Some(release) => releases.push(self.release_everywhere(release)),
@@ -218,9 +255,16 @@ impl Jobs {
         let release = |index| AssertUnwindSafe(release(index)).catch_unwind();
         let mut releases: FuturesUnordered<_> = (0..self.nodes.len()).map(release).collect();
         let time_limit = |time| self.runtime.sleep_until(self.runtime.now().after(time));
-        let majority = releases.by_ref().take(self.nodes.len() / 2 + 1).for_each(|_| ready(()));
+        let majority = releases
+            .by_ref()
+            .take(self.nodes.len() / 2 + 1)
+            .for_each(|_| ready(()));
         select(majority, time_limit(MAX_EXIT_DELAY)).await;
-        select(releases.for_each(|_| ready(())), time_limit(TIME_FOR_SLOW_NODES)).await;
+        select(
+            releases.for_each(|_| ready(())),
+            time_limit(TIME_FOR_SLOW_NODES),
+        )
+        .await;
     }
 }
 
@@ -247,7 +291,9 @@ type ReleaseOnExit = scopeguard::ScopeGuard<Arc<Jobs>, fn(Arc<Jobs>)>;
 
 /// The task: runs all jobs concurrently, and renews locks, until the last handle is gone and all jobs have ended.
 async fn run_jobs(queue: UnboundedReceiver<Job>, on_exit: ReleaseOnExit) {
-    let Jobs { renewals, runtime, .. } = &**on_exit;
+    let Jobs {
+        renewals, runtime, ..
+    } = &**on_exit;
     let jobs = queue.for_each_concurrent(None, |Job { work, mut guard }| async move {
         // A panic in one job must not end the other jobs.
         let _ = AssertUnwindSafe(work).catch_unwind().await;

@@ -173,13 +173,28 @@ impl RedlockBuilder {
     /// [`ConfigError`] if there are no nodes or too many, if two have the same label, or if settings do not fit
     /// together or are not supported by a node.
     pub fn build(self) -> Result<Redlock, ConfigError> {
-        let Self { nodes, settings, observers, key_prefix, .. } = self;
+        let Self {
+            nodes,
+            settings,
+            observers,
+            key_prefix,
+            ..
+        } = self;
         search_for_secrets!("{nodes:?}");
         let (quorum, owner) = (Quorum::of(nodes.len())?, self.owner.transpose()?);
         check_prefix(&key_prefix)?;
         let has_key_prefix = !key_prefix.is_empty();
-        let prefixed = |node| Arc::new(PrefixedNode { prefix: Arc::clone(&key_prefix), node }) as _;
-        let nodes = if has_key_prefix { nodes.into_iter().map(prefixed).collect() } else { nodes };
+        let prefixed = |node| {
+            Arc::new(PrefixedNode {
+                prefix: Arc::clone(&key_prefix),
+                node,
+            }) as _
+        };
+        let nodes = if has_key_prefix {
+            nodes.into_iter().map(prefixed).collect()
+        } else {
+            nodes
+        };
         let labels: Arc<[Arc<str>]> = nodes.iter().map(|node| Arc::from(node.label())).collect();
         for (index, label) in labels.iter().enumerate() {
             if labels[..index].contains(label) {
@@ -218,6 +233,8 @@ impl RedlockBuilder {
             warned_silent: Default::default(),
             reused_token: Default::default(),
         };
-        Ok(Redlock { inner: Arc::new(inner) })
+        Ok(Redlock {
+            inner: Arc::new(inner),
+        })
     }
 }

@@ -45,15 +45,25 @@ impl<'a> Contest<'a> {
         schedule: AttemptSchedule,
     ) -> Self {
         let poll_at = Moment::ORIGIN;
-        Self { inner, spec, shared, schedule, poll_at, subscriptions: None, split_votes: 0 }
+        Self {
+            inner,
+            spec,
+            shared,
+            schedule,
+            poll_at,
+            subscriptions: None,
+            split_votes: 0,
+        }
     }
 
     /// Makes attempts until one succeeds, or until the retry policy gives up during an outage.
     pub(super) async fn run(mut self) -> Result<Guard, Error> {
         loop {
             self.shared.is_polling.store(false, Ordering::Relaxed);
-            let options =
-                AttemptOptions { place: self.place(), split_votes: Some(self.split_votes) };
+            let options = AttemptOptions {
+                place: self.place(),
+                split_votes: Some(self.split_votes),
+            };
             let error = match attempt(self.inner, self.spec, options).await {
                 Ok(guard) => {
                     self.shared.set_obstacle(Obstacle::Others);
@@ -62,7 +72,8 @@ impl<'a> Contest<'a> {
                 }
                 Err(error) => error,
             };
-            self.shared.set_obstacle(Obstacle::Failed(Box::new(error.clone())));
+            self.shared
+                .set_obstacle(Obstacle::Failed(Box::new(error.clone())));
             if !self.may_retry(&error) {
                 return Err(error);
             }
@@ -101,11 +112,17 @@ impl<'a> Contest<'a> {
             return;
         };
         let is_split = BlockedBy::of(report.responses()) == BlockedBy::SplitVote;
-        self.split_votes = if is_split { self.split_votes.saturating_add(1) } else { 0 };
+        self.split_votes = if is_split {
+            self.split_votes.saturating_add(1)
+        } else {
+            0
+        };
         if !self.subscribe().await {
             self.listen(report).await;
         }
-        self.subscriptions.iter_mut().for_each(Subscriptions::discard);
+        self.subscriptions
+            .iter_mut()
+            .for_each(Subscriptions::discard);
         self.take_ticket(report.last_ticket);
     }
 
@@ -116,9 +133,13 @@ impl<'a> Contest<'a> {
             return false;
         }
         let inner = self.inner;
-        let until = inner.now().after(inner.node_timeout(self.spec.settings.ttl)).min(self.poll_at);
-        let subscriptions =
-            self.subscriptions.insert(Subscriptions::new(inner, &self.spec.resources));
+        let until = inner
+            .now()
+            .after(inner.node_timeout(self.spec.settings.ttl))
+            .min(self.poll_at);
+        let subscriptions = self
+            .subscriptions
+            .insert(Subscriptions::new(inner, &self.spec.resources));
         subscriptions.connect(inner, until).await;
         !subscriptions.connected.is_empty() && !Mutant::SubscribesAfterLastAttempt.is_on()
     }
@@ -127,7 +148,9 @@ impl<'a> Contest<'a> {
     async fn listen(&mut self, refusal: &Report) {
         let inner = self.inner;
         let ticket = self.place().map(|place| place.ticket);
-        let Some(subscriptions) = &mut self.subscriptions else { return };
+        let Some(subscriptions) = &mut self.subscriptions else {
+            return;
+        };
         if Mutant::NotificationDuringAttemptDropped.is_on() {
             subscriptions.discard();
         }
@@ -141,9 +164,13 @@ impl<'a> Contest<'a> {
             random: inner.random_u32(),
         };
         // If the process was paused during the attempt, the answers are old.
-        let responses = refusal.responses().older_by(context.now.since(refusal.deadline));
+        let responses = refusal
+            .responses()
+            .older_by(context.now.since(refusal.deadline));
         let mut plan = WaitPlan::after(&responses, context);
-        self.shared.is_polling.store(plan.is_polling(), Ordering::Relaxed);
+        self.shared
+            .is_polling
+            .store(plan.is_polling(), Ordering::Relaxed);
         while plan.due() > inner.now() {
             let was_subscribed = subscriptions.are_sufficient();
             let (node, event) = select_biased! {
@@ -161,15 +188,27 @@ impl<'a> Contest<'a> {
     /// Takes the ticket after the number `last`, unless the process has one or would not learn of its turn.
     fn take_ticket(&self, last: u64) {
         let (inner, spec) = (self.inner, self.spec);
-        let with_queue = inner.nodes.iter().filter(|node| node.info().supports(Capability::Queue));
+        let with_queue = inner
+            .nodes
+            .iter()
+            .filter(|node| node.info().supports(Capability::Queue));
         if spec.settings.queues
             && self.place().is_none()
-            && self.subscriptions.as_ref().is_some_and(Subscriptions::are_sufficient)
+            && self
+                .subscriptions
+                .as_ref()
+                .is_some_and(Subscriptions::are_sufficient)
             && with_queue.count() >= inner.quorum.majority()
         {
-            let last = if Mutant::TicketJumpsQueue.is_on() { 0 } else { last };
+            let last = if Mutant::TicketJumpsQueue.is_on() {
+                0
+            } else {
+                last
+            };
             // A crashed waiter blocks the lock for this long, however high the node timeout is set.
-            let reservation = inner.node_timeout(spec.settings.ttl).min(LONGEST_NODE_TIMEOUT);
+            let reservation = inner
+                .node_timeout(spec.settings.ttl)
+                .min(LONGEST_NODE_TIMEOUT);
             let ticket = Ticket::after(last, inner.random_u32(), reservation);
             let place = Arc::new(Place::new(inner, spec, ticket));
             locked(&self.shared.place).get_or_insert(place);
@@ -177,6 +216,8 @@ impl<'a> Contest<'a> {
     }
 
     fn place(&self) -> Option<Arc<Place>> {
-        locked(&self.shared.place).clone().filter(|_| self.spec.settings.queues)
+        locked(&self.shared.place)
+            .clone()
+            .filter(|_| self.spec.settings.queues)
     }
 }

@@ -179,7 +179,11 @@ impl Error {
         reason: LossReason,
         report: Option<Report>,
     ) -> Self {
-        Self::Lost { resources: resources.clone(), reason, report: report.map(Box::new) }
+        Self::Lost {
+            resources: resources.clone(),
+            reason,
+            report: report.map(Box::new),
+        }
     }
 }
 
@@ -191,5 +195,6 @@ impl fmt::Debug for Error {
 
 /// Returns `separator` followed by `text`, or an empty string if `text` is `None`.
 fn optional(separator: &str, text: Option<impl fmt::Display>) -> String {
-    text.map(|text| format!("{separator}{text}")).unwrap_or_default()
+    text.map(|text| format!("{separator}{text}"))
+        .unwrap_or_default()
 }

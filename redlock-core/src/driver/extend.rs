@@ -33,21 +33,34 @@ pub(super) async fn extend(
     ttl: Ttl,
     by: ExtendSource,
 ) -> Result<(), Error> {
-    let GuardState { inner, id, settings, .. } = &**lock;
+    let GuardState {
+        inner,
+        id,
+        settings,
+        ..
+    } = &**lock;
     let started = inner.now();
     let extension = lock.state().held.extend(ttl, started);
     let extension =
         extension.map_err(|loss| Error::lost(&id.resources, lock.mark_lost(loss), None))?;
     // Stop waiting in time to report the loss. An extension does not count once the lock has
     // expired.
-    let timeout =
-        inner.node_timeout(if Mutant::ExtensionTimesOutEarly.is_on() { settings.ttl } else { ttl });
-    let deadline = started.after(timeout).min(lock.report_loss_at().max(started));
-    let operation = Operation::Extend { ttl: settings.timing.key_ttl(ttl) };
+    let timeout = inner.node_timeout(if Mutant::ExtensionTimesOutEarly.is_on() {
+        settings.ttl
+    } else {
+        ttl
+    });
+    let deadline = started
+        .after(timeout)
+        .min(lock.report_loss_at().max(started));
+    let operation = Operation::Extend {
+        ttl: settings.timing.key_ttl(ttl),
+    };
     let calls = inner.send(extension.asked(), id, operation, deadline);
     // The calls continue even if this future is dropped.
-    let mut running =
-        guard((extension, calls), |(extension, calls)| finish(lock, extension, calls));
+    let mut running = guard((extension, calls), |(extension, calls)| {
+        finish(lock, extension, calls)
+    });
     let (extension, calls) = &mut *running;
     let mut errors = Vec::new();
     let (step, old_end) = loop {
@@ -125,13 +138,21 @@ pub(super) async fn adopt(
         return Err(Error::lost(lease.resources(), reason, None));
     }
     inner.connect().await;
-    let id = LockId { resources: lease.resources().clone(), token: lease.token().clone() };
+    let id = LockId {
+        resources: lease.resources().clone(),
+        token: lease.token().clone(),
+    };
     let started = inner.now();
     // Limit the validity to one TTL. A later expiry must have been measured with another clock.
     let latest = started.after(spec.settings.timing.validity(lease.ttl()));
     let until = lease.until().map(|until| until.min(latest));
-    let held =
-        HeldLock::resume(inner.quorum, spec.settings.timing, spec.settings.ttl, started, until);
+    let held = HeldLock::resume(
+        inner.quorum,
+        spec.settings.timing,
+        spec.settings.ttl,
+        started,
+        until,
+    );
     let held = held.with_fence(lease.fence());
     let state = GuardState::new(inner, &Arc::new(id), held, spec, started);
     extend(&state, spec.settings.ttl, ExtendSource::Holder).await?;
@@ -150,10 +171,15 @@ fn finish(lock: &Arc<GuardState>, mut extension: Extension, calls: Fanout) {
     let late = Arc::clone(lock);
     let expired_at = lock.state().held.expired_everywhere_at();
     let release = Operation::Release { notify: false };
-    let finish = calls.finish(NodeSet::EMPTY, expired_at, release, move |node, response| {
-        answered_late(&late, &mut extension, node, response);
-        LateResponse::Keep
-    });
+    let finish = calls.finish(
+        NodeSet::EMPTY,
+        expired_at,
+        release,
+        move |node, response| {
+            answered_late(&late, &mut extension, node, response);
+            LateResponse::Keep
+        },
+    );
     lock.inner.background.run(finish);
 }
 
@@ -164,7 +190,10 @@ fn answered_late(
     node: usize,
     response: NodeResponse,
 ) {
-    let loss = lock.state().held.extension_returned(extension, node, response);
+    let loss = lock
+        .state()
+        .held
+        .extension_returned(extension, node, response);
     if let Some(loss) = loss {
         lock.mark_lost(loss);
     } else if extension.has_succeeded() && response == NodeResponse::Vote(Vote::not_held()) {
@@ -178,7 +207,9 @@ fn restore_key(lock: &Arc<GuardState>, extension: &Extension, missing: NodeSet) 
     let inner = &lock.inner;
     let now = inner.now();
     let restore = lock.state().held.restore_key(extension, missing, now);
-    let Some(KeyRestore { nodes, ttl }) = restore else { return };
+    let Some(KeyRestore { nodes, ttl }) = restore else {
+        return;
+    };
     let expired_at = lock.state().held.expired_everywhere_at();
     // Restore the fencing counter too, so that these nodes give the next holder a larger token.
     let fence = lock.state().held.fence().map(|fence| fence.before());
@@ -186,12 +217,19 @@ fn restore_key(lock: &Arc<GuardState>, extension: &Extension, missing: NodeSet) 
     let calls = inner.send(nodes, &lock.id, Operation::Acquire { ttl, fence }, now);
     let late = Arc::clone(lock);
     let release = Operation::Release { notify: false };
-    let finish = calls.finish(NodeSet::EMPTY, expired_at, release, move |node, response| {
-        let action = late.late_response(node, response);
-        if let (NodeResponse::Vote(Vote::Granted { .. }), LateResponse::Keep) = (response, action) {
-            late.report_restored_key(node);
-        }
-        action
-    });
+    let finish = calls.finish(
+        NodeSet::EMPTY,
+        expired_at,
+        release,
+        move |node, response| {
+            let action = late.late_response(node, response);
+            if let (NodeResponse::Vote(Vote::Granted { .. }), LateResponse::Keep) =
+                (response, action)
+            {
+                late.report_restored_key(node);
+            }
+            action
+        },
+    );
     inner.background.run(finish);
 }

@@ -104,10 +104,18 @@ impl RedlockInner {
         operation: Operation,
         deadline: Moment,
     ) -> Fanout {
-        let sender = Sender { inner: Arc::clone(self), request: lock.request(operation), place };
+        let sender = Sender {
+            inner: Arc::clone(self),
+            request: lock.request(operation),
+            place,
+        };
         let calls =
             RequestAndCalls::new(sender, |_| nodes.iter().map(|node| (node, None)).collect());
-        Fanout { calls, deadline: LazyTimer::new(self, deadline), has_timed_out: false }
+        Fanout {
+            calls,
+            deadline: LazyTimer::new(self, deadline),
+            has_timed_out: false,
+        }
     }
 
     /// Waits until a majority of the nodes is connected, or too many have failed to connect.
@@ -139,7 +147,8 @@ impl RedlockInner {
 impl Fanout {
     /// The nodes that have not answered.
     pub(super) fn nodes(&self) -> NodeSet {
-        self.calls.with_dependent(|_, calls| calls.iter().map(|(node, _)| *node).collect())
+        self.calls
+            .with_dependent(|_, calls| calls.iter().map(|(node, _)| *node).collect())
     }
 
     /// Returns an answer that has already arrived, if any. Does not register a waker.
@@ -151,7 +160,9 @@ impl Fanout {
     pub(super) fn add(&mut self, nodes: NodeSet, operation: Operation) {
         self.calls.with_dependent_mut(|sender, calls| {
             calls.extend(
-                nodes.iter().map(|node| (node, Some(sender.send(node, operation).boxed()))),
+                nodes
+                    .iter()
+                    .map(|node| (node, Some(sender.send(node, operation).boxed()))),
             );
         });
     }
@@ -163,7 +174,8 @@ impl Fanout {
 
     /// Keeps the calls to these nodes, and drops the others.
     pub(super) fn retain(&mut self, nodes: NodeSet) {
-        self.calls.with_dependent_mut(|_, calls| calls.retain(|(node, _)| nodes.contains(*node)));
+        self.calls
+            .with_dependent_mut(|_, calls| calls.retain(|(node, _)| nodes.contains(*node)));
     }
 
     /// Cleans up after the result is known: releases the lock on the nodes in `released`, and waits for the running calls.
@@ -183,7 +195,9 @@ impl Fanout {
     ) {
         let inner = Arc::clone(&self.calls.borrow_owner().inner);
         let was_too_slow = self.has_timed_out;
-        released.iter().for_each(|node| self.add_release(node, release, expired_at));
+        released
+            .iter()
+            .for_each(|node| self.add_release(node, release, expired_at));
         // First wait until the current deadline, whose timer is already running. Few calls need the second one.
         let mut waited_until = None;
         loop {
@@ -230,7 +244,10 @@ impl Fanout {
 
     fn add_release(&mut self, node: usize, release: Operation, expired_at: Moment) {
         self.calls.with_dependent_mut(|sender, calls| {
-            calls.push((node, Some(sender.release(node, release, expired_at).boxed())));
+            calls.push((
+                node,
+                Some(sender.release(node, release, expired_at).boxed()),
+            ));
         });
     }
 }
@@ -242,7 +259,10 @@ impl Stream for Fanout {
         let answer = self.calls.with_dependent_mut(|sender, calls| {
             for (index, (node, call)) in calls.iter_mut().enumerate() {
                 let (node, label) = (*node, &sender.inner.labels[*node]);
-                let poll = || call.get_or_insert_with(|| sender.start(node)).poll_unpin(cx);
+                let poll = || {
+                    call.get_or_insert_with(|| sender.start(node))
+                        .poll_unpin(cx)
+                };
                 // Unwind safety: the call is not polled again after a panic.
                 let result = match catch_unwind(AssertUnwindSafe(poll)) {
                     Ok(Poll::Pending) => continue,
@@ -280,7 +300,10 @@ impl Sender {
         let inner = &self.inner;
         let (node, label) = (&*inner.nodes[index], &inner.labels[index]);
         let mut call = pin!(catch_panic(label, async {
-            let request = Request { operation, ..self.request.clone() };
+            let request = Request {
+                operation,
+                ..self.request.clone()
+            };
             let reply = match &self.place {
                 Some(place) => place.call(index, request).await?,
                 None => node.call(&request).await?,
@@ -326,13 +349,17 @@ impl Sender {
 
 /// Rejects a fencing counter that is implausibly large, or that the node has declined to raise.
 fn check_counter(label: &str, operation: Operation, reply: Reply) -> Result<Reply, NodeError> {
-    let Some(counter) = NodeResponse::Vote(reply.vote).fence() else { return Ok(reply) };
+    let Some(counter) = NodeResponse::Vote(reply.vote).fence() else {
+        return Ok(reply);
+    };
     let error = |reason| NodeError::new(label, FailureKind::Protocol).with_source(reason);
     match (operation, reply.vote) {
-        (Operation::RaiseFence(fence), Vote::Granted { .. }) if counter < fence => {
-            Err(error(format!("the fencing token {fence} is days ahead of the clock of this node")))
-        }
-        _ => check_fence(counter).map(|()| reply).map_err(|reason| error(reason.to_string())),
+        (Operation::RaiseFence(fence), Vote::Granted { .. }) if counter < fence => Err(error(
+            format!("the fencing token {fence} is days ahead of the clock of this node"),
+        )),
+        _ => check_fence(counter)
+            .map(|()| reply)
+            .map_err(|reason| error(reason.to_string())),
     }
 }
 

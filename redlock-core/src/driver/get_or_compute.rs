@@ -53,7 +53,9 @@ impl Redlock {
     ) -> GetOrCompute<'a> {
         let key = key.into();
         GetOrCompute {
-            lock: self.lock(format!("redlocks:compute:{key}")).timeout(Duration::from_secs(10)),
+            lock: self
+                .lock(format!("redlocks:compute:{key}"))
+                .timeout(Duration::from_secs(10)),
             cache,
             key,
             fresh_for,
@@ -210,7 +212,10 @@ impl GetOrCompute<'_> {
         let lifetime = CacheLifetime::new(self.fresh_for, self.stale_for)
             .map_err(|error| ComputeError::Lock(error.into()))?;
         // Invalid settings are reported even if the cache has a value.
-        let spec = self.lock.spec().map_err(|error| ComputeError::Lock(error.into()))?;
+        let spec = self
+            .lock
+            .spec()
+            .map_err(|error| ComputeError::Lock(error.into()))?;
         let inner = &self.lock.inner;
         let found = |value, source| Ok(CachedResult { value, source });
 
@@ -266,14 +271,21 @@ impl GetOrCompute<'_> {
                 Ok((value, stored))
             }
         };
-        let source = if guard.is_some() { ValueSource::Computed } else { ValueSource::Unlocked };
+        let source = if guard.is_some() {
+            ValueSource::Computed
+        } else {
+            ValueSource::Unlocked
+        };
         if let Some(guard) = guard {
             if matches!(computed, Ok((_, StoreResult::Yes))) {
                 inner.value_watchers.notify(guard.resource());
             }
             guard.release().await;
         }
-        computed.map(|(value, stored)| CachedResult { value, source: source(stored) })
+        computed.map(|(value, stored)| CachedResult {
+            value,
+            source: source(stored),
+        })
     }
 
     fn wait_for_lock(&self) -> BoxFuture<'static, Result<Guard, Error>> {
@@ -346,7 +358,10 @@ impl GetOrCompute<'_> {
 
 /// Whether the lock could not be acquired because too few nodes answered.
 fn is_outage(error: &Error) -> bool {
-    matches!(error.acquire_failure(), AcquireFailure::Unavailable | AcquireFailure::TooSlow)
+    matches!(
+        error.acquire_failure(),
+        AcquireFailure::Unavailable | AcquireFailure::TooSlow
+    )
 }
 
 /// The tasks of this process that wait for a value which another task may be computing.
@@ -391,7 +406,10 @@ impl<T> CachedResult<T> {
 
     /// Whether this call has computed the value.
     pub const fn is_computed(&self) -> bool {
-        matches!(self.source, ValueSource::Computed(_) | ValueSource::Unlocked(_))
+        matches!(
+            self.source,
+            ValueSource::Computed(_) | ValueSource::Unlocked(_)
+        )
     }
 }
 

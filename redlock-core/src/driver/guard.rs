@@ -109,7 +109,12 @@ impl Guard {
     /// Like [`extend`](Self::extend), but takes `&self`.
     pub(super) async fn extend_shared(&self, ttl: Duration) -> Result<(), Error> {
         let settings = &self.state.inner.settings;
-        let lock = LockSettings { ttl, renewal: Renewal::off(), max_hold: None, ..settings.lock };
+        let lock = LockSettings {
+            ttl,
+            renewal: Renewal::off(),
+            max_hold: None,
+            ..settings.lock
+        };
         let ttl = settings.check(lock)?.ttl;
         extend(&self.state, ttl, ExtendSource::Holder).await
     }
@@ -120,7 +125,9 @@ impl Guard {
     ///
     /// [`Error::Lost`].
     pub fn check(&self) -> Result<(), Error> {
-        self.state.check_loss().map_or(Ok(()), |reason| Err(self.lost_error(reason)))
+        self.state
+            .check_loss()
+            .map_or(Ok(()), |reason| Err(self.lost_error(reason)))
     }
 
     /// Runs `body` only while the lock is held, and returns its output. If the lock is lost, the body is dropped at
@@ -156,7 +163,9 @@ impl Guard {
                 // The last poll of the body may have outlasted the lock.
                 return Poll::Ready(self.check().map(|()| value));
             }
-            lost.as_mut().poll(cx).map(|reason| Err(self.lost_error(reason)))
+            lost.as_mut()
+                .poll(cx)
+                .map(|reason| Err(self.lost_error(reason)))
         })
         .await
     }
@@ -182,7 +191,9 @@ impl Guard {
     /// Returns a handle with which other tasks can detect the loss of the lock. It can be cloned,
     /// and can outlive the guard.
     pub fn loss(&self) -> LossSignal {
-        LossSignal { state: Arc::clone(&self.state) }
+        LossSignal {
+            state: Arc::clone(&self.state),
+        }
     }
 
     /// How many of the nodes that store the lock can fail before it is lost.
@@ -190,7 +201,12 @@ impl Guard {
     /// A slow node counts once its answer has been processed, which can be 5 ms after it has arrived.
     pub fn margin(&self) -> usize {
         let needed = self.state.inner.quorum.majority();
-        self.state.state().held.confirmed().len().saturating_sub(needed)
+        self.state
+            .state()
+            .held
+            .confirmed()
+            .len()
+            .saturating_sub(needed)
     }
 
     /// Releases the lock and reports the outcome.
@@ -219,7 +235,9 @@ impl Guard {
             let held = &self.state.state().held;
             held.may_have_key().difference(held.pending())
         });
-        let spec = self.state.release_spec(nodes, now, self.state.take_permit());
+        let spec = self
+            .state
+            .release_spec(nodes, now, self.state.take_permit());
         release(inner, Arc::clone(id), spec).await
     }
 
@@ -233,7 +251,11 @@ impl Guard {
         let lease = self.lease();
         self.state.detach();
         // The lock may have been lost after the lease was created.
-        if self.state.loss().is_some() { self.lease() } else { lease }
+        if self.state.loss().is_some() {
+            self.lease()
+        } else {
+            lease
+        }
     }
 }
 
@@ -331,9 +353,15 @@ impl LossSignal {
             // suspended.
             state.schedule();
             // The lock may have ended since the check.
-            let Some(signal) = state.subscribe_end() else { continue };
+            let Some(signal) = state.subscribe_end() else {
+                continue;
+            };
             // This needs its own timer, because the runtime of the background task may have ended.
-            select(signal, state.inner.runtime.sleep_until(state.report_loss_at())).await;
+            select(
+                signal,
+                state.inner.runtime.sleep_until(state.report_loss_at()),
+            )
+            .await;
             if Mutant::LossReportedEarly.is_on() {
                 return Some(LossReason::Expired);
             }

@@ -59,7 +59,12 @@ impl GuardState {
         spec: &LockSpec,
         started: Moment,
     ) -> Arc<Self> {
-        let ValidSettings { ttl, renewal, mut hold_at_least, .. } = spec.settings;
+        let ValidSettings {
+            ttl,
+            renewal,
+            mut hold_at_least,
+            ..
+        } = spec.settings;
         if Mutant::MinHoldIgnored.is_on() {
             hold_at_least = Duration::ZERO;
         }
@@ -117,7 +122,8 @@ impl GuardState {
             // This counter may be larger than the fence of this lock, and is the better hint for the next one.
             self.inner.fences.seen(self.id.resources.first(), fence);
         }
-        self.inner.warn_if_volatile(node, response, self.settings.ttl);
+        self.inner
+            .warn_if_volatile(node, response, self.settings.ttl);
         self.state().held.late_response(node, response)
     }
 
@@ -150,7 +156,9 @@ impl GuardState {
 
     /// Why the lock was lost, if it was. This does not check the clock for expiry.
     pub(super) fn loss(&self) -> Option<LossReason> {
-        let LockEnd::Lost(reason) = self.end()? else { return None };
+        let LockEnd::Lost(reason) = self.end()? else {
+            return None;
+        };
         Some(reason)
     }
 
@@ -174,7 +182,9 @@ impl GuardState {
             let ended = if is_early { now.max(valid_until) } else { now };
             let start = self.keep_until.max(ended.after(grace));
             // The release starts before the notification, because notified tasks may wait for it.
-            self.inner.background.run(self.release_after(start, loss.release, permit));
+            self.inner
+                .background
+                .run(self.release_after(start, loss.release, permit));
         }
         if !Mutant::LossSignalWithheld.is_on() {
             self.notify_end(self.state());
@@ -241,7 +251,9 @@ impl GuardState {
             permit.iter().for_each(QueuePermit::kept);
             // If the program exits before the minimum hold time is over, the keys are left to
             // expire.
-            self.inner.background.run(self.release_after(self.keep_until, nodes, permit));
+            self.inner
+                .background
+                .run(self.release_after(self.keep_until, nodes, permit));
         } else {
             let release = self.release_after(self.keep_until, nodes, permit);
             self.inner.background.release(&self.id, release.boxed());
@@ -262,7 +274,9 @@ impl GuardState {
                 inner.runtime.sleep_until(start).await;
                 spec.started = inner.now();
             }
-            RunningRelease::start(&inner, &id, spec).complete(inner, id).await;
+            RunningRelease::start(&inner, &id, spec)
+                .complete(inner, id)
+                .await;
         }
     }
 
@@ -275,19 +289,32 @@ impl GuardState {
     ) -> ReleaseSpec {
         let expired_at = self.state().held.expired_everywhere_at();
         let node_timeout = self.inner.node_timeout(self.settings.ttl);
-        ReleaseSpec { nodes, started: now, expired_at, node_timeout, permit }
+        ReleaseSpec {
+            nodes,
+            started: now,
+            expired_at,
+            node_timeout,
+            permit,
+        }
     }
 
     /// Returns a future that resolves when the lock ends, or `None` if it has already ended.
     pub(super) fn subscribe_end(&self) -> Option<oneshot::Receiver<()>> {
         let mut state = self.state();
-        state.held.end().is_none().then(|| state.end_signal.subscribe())
+        state
+            .held
+            .end()
+            .is_none()
+            .then(|| state.end_signal.subscribe())
     }
 
     /// Notifies waiting tasks and observers that the lock has ended. Unlocks the mutex first,
     /// because wakers can run arbitrary code.
     fn notify_end(&self, mut state: MutexGuard<'_, State>) {
-        let (signal, scheduled) = (std::mem::take(&mut state.end_signal), state.scheduled.take());
+        let (signal, scheduled) = (
+            std::mem::take(&mut state.end_signal),
+            state.scheduled.take(),
+        );
         let (end, valid_until) = (state.held.end(), state.held.valid_until());
         drop(state);
         if let Some(key) = scheduled {

@@ -70,7 +70,9 @@ impl RedlockInner {
     /// Random bits for jitter. If the source fails, this returns 0, and pauses are no longer random.
     pub(super) fn random_u32(&self) -> u32 {
         let mut bits = [0; 4];
-        self.random.fill(&mut bits).map_or(0, |()| u32::from_ne_bytes(bits))
+        self.random
+            .fill(&mut bits)
+            .map_or(0, |()| u32::from_ne_bytes(bits))
     }
 
     /// Checks that all nodes support what the lock needs.
@@ -79,7 +81,11 @@ impl RedlockInner {
         resources: &ResourceSet,
         fencing: bool,
     ) -> Result<(), ConfigError> {
-        let without = |capability| self.nodes.iter().find(|node| !node.info().supports(capability));
+        let without = |capability| {
+            self.nodes
+                .iter()
+                .find(|node| !node.info().supports(capability))
+        };
         let is_multi = resources.only().is_none();
         let problem = if is_multi && let Some(node) = without(Capability::MultiLock) {
             format!(
@@ -106,7 +112,9 @@ impl RedlockInner {
     /// Safety does not depend on this timeout: validity is computed from the time that actually
     /// passed.
     pub(super) fn node_timeout(&self, ttl: Ttl) -> Duration {
-        self.settings.node_timeout.unwrap_or_else(|| self.rtt.node_timeout().min(ttl.get() / 4))
+        self.settings
+            .node_timeout
+            .unwrap_or_else(|| self.rtt.node_timeout().min(ttl.get() / 4))
     }
 
     /// The longest time that nodes may take to answer, whatever the TTL.
@@ -124,7 +132,10 @@ impl RedlockInner {
         if self.background.unfinished() <= MAX_CLEAN_UPS {
             return deadline;
         }
-        deadline.min(self.now().after(self.longest_node_timeout().max(Duration::from_secs(1))))
+        deadline.min(
+            self.now()
+                .after(self.longest_node_timeout().max(Duration::from_secs(1))),
+        )
     }
 
     /// When to give up a release that starts now. There is time for one try even if the key should have expired.
@@ -134,7 +145,8 @@ impl RedlockInner {
 
     /// Notifies observers of a node that has failed.
     pub(super) fn report_failure(&self, resources: Option<&ResourceSet>, error: &NodeError) {
-        self.observers.notify(Observer::node_failed, &NodeFailed { resources, error });
+        self.observers
+            .notify(Observer::node_failed, &NodeFailed { resources, error });
     }
 
     /// Warns observers, once, if this node has granted a lock but may have forgotten another one in a restart.
@@ -144,8 +156,10 @@ impl RedlockInner {
         {
             return;
         }
-        let uptime =
-            self.nodes[index].info().volatile_uptime().filter(|uptime| *uptime < ttl.get());
+        let uptime = self.nodes[index]
+            .info()
+            .volatile_uptime()
+            .filter(|uptime| *uptime < ttl.get());
         let Some(uptime) = uptime else { return };
         if locked(&self.warned_volatile).insert(index) {
             let (label, ttl) = (Arc::clone(&self.labels[index]), ttl.get());
@@ -160,7 +174,9 @@ impl RedlockInner {
             && self.nodes[index].info().may_evict()
             && locked(&self.warned_evicting).insert(index)
         {
-            let warning = Warning::EvictingServer { label: Arc::clone(&self.labels[index]) };
+            let warning = Warning::EvictingServer {
+                label: Arc::clone(&self.labels[index]),
+            };
             self.observers.notify(Observer::warned, &warning);
         }
     }
@@ -173,7 +189,9 @@ impl RedlockInner {
         }
         let mut known: SmallVec<[(usize, ServerId); 5]> = SmallVec::new();
         for (index, node) in self.nodes.iter().enumerate() {
-            let Some(id) = node.info().server_id() else { continue };
+            let Some(id) = node.info().server_id() else {
+                continue;
+            };
             if let Some((first, _)) = known.iter().find(|(_, other)| *other == id) {
                 let [first, second] = [*first, index].map(|index| &self.labels[index]);
                 return Err(ConfigError::new(format!(

@@ -80,7 +80,12 @@ impl Lock {
 
     /// Like [`Redlock::inspect`](super::Redlock::inspect), for the first resource of this lock.
     pub(crate) async fn inspect(&self) -> Result<Status, Error> {
-        inspect(&self.inner, self.resources.clone()?.first().clone(), TIME_FOR_SLOW_NODES).await
+        inspect(
+            &self.inner,
+            self.resources.clone()?.first().clone(),
+            TIME_FOR_SLOW_NODES,
+        )
+        .await
     }
 
     /// Adds a fencing token: a number that is larger than that of every earlier holder.
@@ -99,8 +104,24 @@ impl Lock {
 impl<G> Lock<G> {
     /// The same lock with another type of guard.
     pub(super) fn with_guard<H>(self) -> Lock<H> {
-        let Self { inner, resources, settings, retry, timeout, owner, .. } = self;
-        Lock { inner, resources, settings, retry, timeout, owner, guard: PhantomData }
+        let Self {
+            inner,
+            resources,
+            settings,
+            retry,
+            timeout,
+            owner,
+            ..
+        } = self;
+        Lock {
+            inner,
+            resources,
+            settings,
+            retry,
+            timeout,
+            owner,
+            guard: PhantomData,
+        }
     }
 
     /// Sets how long to wait for the lock. Default: the [builder's](super::RedlockBuilder::timeout), or no
@@ -194,7 +215,8 @@ impl<G> Lock<G> {
     pub(super) fn spec(&self) -> Result<LockSpec, ConfigError> {
         let mut spec = self.inner.spec(self.resources.clone()?, self.settings)?;
         spec.owner = self.owner.clone()?;
-        self.inner.check_support(&spec.resources, spec.settings.fencing)?;
+        self.inner
+            .check_support(&spec.resources, spec.settings.fencing)?;
         Ok(spec)
     }
 
@@ -252,7 +274,11 @@ impl<G: LockGuard> Lock<G> {
     ///
     /// If the future is dropped, whatever it has acquired is released in the background.
     pub async fn try_acquire_as(&self, token: Token) -> Result<Option<G>, Error> {
-        self.try_spec(LockSpec { token: Some(token), ..self.spec()? }).await
+        self.try_spec(LockSpec {
+            token: Some(token),
+            ..self.spec()?
+        })
+        .await
     }
 
     /// Waits for the lock, runs `body`, and releases the lock, even if the body fails or panics.
@@ -319,7 +345,9 @@ impl<G: LockGuard> Lock<G> {
         R: RunOutput<T, E>,
         E: From<Error>,
     {
-        let Some(guard) = self.try_acquire().await? else { return Ok(None) };
+        let Some(guard) = self.try_acquire().await? else {
+            return Ok(None);
+        };
         run_under(guard.into(), body).await.map(Some)
     }
 

@@ -27,10 +27,16 @@ impl RttEstimate {
     const MAX_NANOS: u64 = 125_000_000;
 
     pub(super) fn record(&self, time: Duration) {
-        let time = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX).clamp(1, Self::MAX_NANOS);
+        let time = u64::try_from(time.as_nanos())
+            .unwrap_or(u64::MAX)
+            .clamp(1, Self::MAX_NANOS);
         // A concurrent update may be overwritten, which is acceptable for an estimate.
         let old = self.nanos.load(Ordering::Relaxed);
-        let new = if old == 0 { time } else { old - old / 8 + time / 8 };
+        let new = if old == 0 {
+            time
+        } else {
+            old - old / 8 + time / 8
+        };
         self.nanos.store(new.max(1), Ordering::Relaxed);
     }
 
@@ -83,12 +89,16 @@ impl FenceCache {
 
     /// Records a counter that a node has reported.
     pub(super) fn seen(&self, resource: &Resource, fence: Fence) {
-        self.change(resource, |known| known.highest_seen = known.highest_seen.max(fence));
+        self.change(resource, |known| {
+            known.highest_seen = known.highest_seen.max(fence)
+        });
     }
 
     /// Records the fencing token of a lock that this process has acquired.
     pub(super) fn issued(&self, resource: &Resource, fence: Fence) {
-        self.change(resource, |known| known.last_issued = known.last_issued.max(fence));
+        self.change(resource, |known| {
+            known.last_issued = known.last_issued.max(fence)
+        });
     }
 
     fn change(&self, resource: &Resource, change: impl FnOnce(&mut KnownFence)) {
@@ -112,7 +122,9 @@ impl FenceCache {
     reason = "counters follow the calendar, not the clock of the runtime"
 )]
 pub(super) fn check_fence(fence: Fence) -> Result<(), ConfigError> {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let now = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     let ahead = Duration::from_micros(fence.get()).saturating_sub(now);
     if ahead <= MAX_FENCE_AHEAD {
         return Ok(());
@@ -142,7 +154,11 @@ mod tests {
         for _ in 0..40 {
             rtt.record(Duration::from_micros(200));
         }
-        assert!(rtt.round_trip() < Duration::from_micros(205), "{:?}", rtt.round_trip());
+        assert!(
+            rtt.round_trip() < Duration::from_micros(205),
+            "{:?}",
+            rtt.round_trip()
+        );
         rtt.record(Duration::MAX);
         assert!(rtt.round_trip() < Duration::from_millis(16));
         rtt.record(Duration::ZERO);
@@ -151,7 +167,11 @@ mod tests {
     #[test]
     fn the_node_timeout_is_eight_round_trips_and_at_least_100_ms() {
         let rtt = RttEstimate::default();
-        assert_eq!(rtt.node_timeout(), Duration::from_secs(1), "nothing is known yet");
+        assert_eq!(
+            rtt.node_timeout(),
+            Duration::from_secs(1),
+            "nothing is known yet"
+        );
         for (round_trip, timeout) in [(1, 100), (12, 100), (40, 320), (125, 1000), (2000, 1000)] {
             rtt.reset();
             rtt.record(Duration::from_millis(round_trip));
@@ -167,7 +187,10 @@ mod tests {
         fences.issued(&resource(0), Fence::new(5));
         fences.seen(&resource(0), Fence::new(9));
         let known = fences.get(&resource(0));
-        assert_eq!((known.highest_seen, known.last_issued), (Fence::new(9), Fence::new(7)));
+        assert_eq!(
+            (known.highest_seen, known.last_issued),
+            (Fence::new(9), Fence::new(7))
+        );
         for number in 1..FenceCache::MAX_RESOURCES {
             fences.seen(&resource(number), Fence::new(1));
         }

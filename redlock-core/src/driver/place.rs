@@ -95,7 +95,9 @@ impl Place {
         }
         for index in nodes.iter() {
             let (inner, resources) = (Arc::clone(&self.inner), self.resources.clone());
-            self.inner.background.run(remove(inner, index, resources, self.ticket, self.retry_for));
+            self.inner
+                .background
+                .run(remove(inner, index, resources, self.ticket, self.retry_for));
         }
     }
 }

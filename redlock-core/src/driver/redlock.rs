@@ -42,8 +42,12 @@ impl Redlock {
     /// ([`Capability::MultiLock`](crate::Capability::MultiLock)). Otherwise awaiting the lock returns
     /// [`Error::Config`].
     pub fn lock_all(&self, resources: impl IntoIterator<Item = impl IntoName<Resource>>) -> Lock {
-        let resources = resources.into_iter().map(|name| name.into_name().and_then(check_name));
-        let resources = resources.collect::<Result<Vec<_>, _>>().and_then(ResourceSet::new);
+        let resources = resources
+            .into_iter()
+            .map(|name| name.into_name().and_then(check_name));
+        let resources = resources
+            .collect::<Result<Vec<_>, _>>()
+            .and_then(ResourceSet::new);
         Lock::new(&self.inner, resources)
     }
 
@@ -63,7 +67,10 @@ impl Redlock {
     /// If the future is dropped, the release continues in the background.
     pub async fn release(&self, lease: &Lease) -> Release {
         let settings = &self.inner.settings;
-        let lock = LockId { resources: lease.resources().clone(), token: lease.token().clone() };
+        let lock = LockId {
+            resources: lease.resources().clone(),
+            token: lease.token().clone(),
+        };
         let timing = Timing::new(settings.drift).grace(settings.grace);
         let started = self.inner.now();
         let spec = ReleaseSpec {
@@ -88,7 +95,11 @@ impl Redlock {
     ///
     /// If the future is dropped, the lock is held at least until its previous expiry.
     pub async fn extend(&self, lease: &Lease, ttl: Duration) -> Result<Lease, Error> {
-        let settings = LockSettings { ttl, renewal: Renewal::off(), ..LockSettings::default() };
+        let settings = LockSettings {
+            ttl,
+            renewal: Renewal::off(),
+            ..LockSettings::default()
+        };
         let extended = adopt(&self.inner, lease, settings).await?.into_lease();
         if let Some(reason) = extended.lost() {
             return Err(Error::lost(lease.resources(), reason, None));
@@ -129,7 +140,10 @@ impl Redlock {
                 format!("the lease has a ttl of {ttl:?}, at most {longest:?} can be adopted");
             return Err(ConfigError::new(error).into());
         }
-        let settings = LockSettings { ttl, ..self.inner.settings.lock };
+        let settings = LockSettings {
+            ttl,
+            ..self.inner.settings.lock
+        };
         adopt(&self.inner, lease, settings).await
     }
 

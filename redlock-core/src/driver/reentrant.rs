@@ -60,7 +60,10 @@ impl<G> Lock<G> {
     ///
     /// The fencing token of a [fenced](Self::fenced) lock is in [`Guard::lease`].
     pub fn reentrant(&self) -> Reentrant {
-        Reentrant { lock: self.clone().with_guard(), state: Arc::default() }
+        Reentrant {
+            lock: self.clone().with_guard(),
+            state: Arc::default(),
+        }
     }
 }
 
@@ -111,7 +114,11 @@ impl Reentrant {
                     let resources = self.lock.spec()?.resources;
                     let last = Box::new(Obstacle::Others.into_error(inner, &resources));
                     let timeout = timeout.unwrap_or_default();
-                    return Err(Error::TimedOut { resources, timeout, last });
+                    return Err(Error::TimedOut {
+                        resources,
+                        timeout,
+                        last,
+                    });
                 }
             }
         }
@@ -142,7 +149,9 @@ impl Reentrant {
             })
         };
         // The attempt may have lost to another task of this owner. If so, share that task's guard.
-        let shared = attempt.await?.or_else(|| locked(&self.state).held.upgrade());
+        let shared = attempt
+            .await?
+            .or_else(|| locked(&self.state).held.upgrade());
         Ok(shared.map(|shared| ReentrantGuard { shared }))
     }
 }
@@ -151,11 +160,13 @@ impl Reentrant {
 fn join<T: Clone>(running: &mut Joinable<T>, start: impl FnOnce() -> Call<T>) -> Shared<Call<T>> {
     // A future that has completed may still exist, because a call has not read its result.
     let joint = running.as_ref().and_then(WeakShared::upgrade);
-    joint.filter(|joint| joint.peek().is_none()).unwrap_or_else(|| {
-        let joint = start().shared();
-        *running = joint.downgrade();
-        joint
-    })
+    joint
+        .filter(|joint| joint.peek().is_none())
+        .unwrap_or_else(|| {
+            let joint = start().shared();
+            *running = joint.downgrade();
+            joint
+        })
 }
 
 /// Makes `guard` the guard of this owner.

@@ -30,7 +30,14 @@ impl Release {
     pub(super) fn unanswered(inner: &RedlockInner, lock: &LockId, outcome: ReleaseOutcome) -> Self {
         let responses = Responses::new(inner.quorum);
         let (action, resources) = (Action::Release, &lock.resources);
-        let report = Report::new(inner, action, resources, responses, Vec::new(), Duration::ZERO);
+        let report = Report::new(
+            inner,
+            action,
+            resources,
+            responses,
+            Vec::new(),
+            Duration::ZERO,
+        );
         Self { outcome, report }
     }
 
@@ -60,7 +67,10 @@ impl fmt::Display for Release {
                 write!(f, "{resources:?} had been taken by another client")?;
             }
             ReleaseOutcome::Kept => {
-                return write!(f, "{resources:?} is kept until its minimum hold time has passed");
+                return write!(
+                    f,
+                    "{resources:?} is kept until its minimum hold time has passed"
+                );
             }
             ReleaseOutcome::Unknown => write!(f, "{resources:?} may not be released yet")?,
         }
@@ -98,13 +108,28 @@ pub(super) async fn release(
     });
     running.is_awaited = true;
     let outcome = running.outcome(inner, &lock).await;
-    let RunningRelease { spec, calls, responses, errors, repeat, .. } =
-        ScopeGuard::into_inner(running);
+    let RunningRelease {
+        spec,
+        calls,
+        responses,
+        errors,
+        repeat,
+        ..
+    } = ScopeGuard::into_inner(running);
     let (resources, timeout) = (&lock.resources, spec.node_timeout);
     if !repeat.union(calls.nodes()).is_empty() {
-        inner.background.release(&lock, release_rest(calls, repeat, spec.expired_at));
+        inner
+            .background
+            .release(&lock, release_rest(calls, repeat, spec.expired_at));
     }
-    let report = Report::new(inner, Action::Release, resources, responses, errors, timeout);
+    let report = Report::new(
+        inner,
+        Action::Release,
+        resources,
+        responses,
+        errors,
+        timeout,
+    );
     Release { outcome, report }
 }
 
@@ -123,14 +148,26 @@ pub(super) struct RunningRelease {
 impl RunningRelease {
     pub(super) fn start(inner: &Arc<RedlockInner>, lock: &LockId, spec: ReleaseSpec) -> Self {
         let deadline = spec.started.after(spec.node_timeout);
-        let calls = inner.send(spec.nodes, lock, Operation::Release { notify: true }, deadline);
+        let calls = inner.send(
+            spec.nodes,
+            lock,
+            Operation::Release { notify: true },
+            deadline,
+        );
         let mut responses = Responses::new(inner.quorum);
         for node in inner.quorum.all().difference(spec.nodes).iter() {
             responses.record(node, NOT_HELD);
         }
         let is_awaited = spec.permit.is_some();
         let (errors, repeat) = (Vec::new(), NodeSet::EMPTY);
-        Self { spec, calls, responses, errors, repeat, is_awaited }
+        Self {
+            spec,
+            calls,
+            responses,
+            errors,
+            repeat,
+            is_awaited,
+        }
     }
 
     /// Returns when all nodes have released the lock, or their keys have expired.
@@ -144,15 +181,25 @@ impl RunningRelease {
     /// Waits until the outcome is known or the node timeout has passed. If the future is dropped, the next call
     /// continues.
     async fn outcome(&mut self, inner: &RedlockInner, lock: &LockId) -> ReleaseOutcome {
-        let Self { spec, calls, responses, .. } = self;
+        let Self {
+            spec,
+            calls,
+            responses,
+            ..
+        } = self;
         let mut known = None;
         // Once the outcome is known, collect the answers that have arrived, but wait for no more.
-        while let Some(answer) = if known.is_none() { calls.next().await } else { calls.ready() } {
+        while let Some(answer) = if known.is_none() {
+            calls.next().await
+        } else {
+            calls.ready()
+        } {
             responses.record(answer.node, answer.response());
             if repeat_if_failed(answer.response()) == LateResponse::Release {
                 self.repeat.insert(answer.node);
             }
-            self.errors.extend(answer.result.err().map(|error| (answer.node, error)));
+            self.errors
+                .extend(answer.result.err().map(|error| (answer.node, error)));
             known = known.or_else(|| ReleaseOutcome::of(responses));
             // If the key is gone from a majority, the next task need not wait for a node that hangs.
             if known.is_none() && responses.is_answered() {
@@ -166,7 +213,12 @@ impl RunningRelease {
         spec.permit = None;
         if self.is_awaited && inner.observers.is_enabled() {
             let (resources, token) = (&lock.resources, lock.token.fingerprint());
-            let event = ReleaseFinished { resources, token, outcome, responses };
+            let event = ReleaseFinished {
+                resources,
+                token,
+                outcome,
+                responses,
+            };
             inner.observers.notify(Observer::freed, &event);
         }
         outcome
@@ -176,7 +228,11 @@ impl RunningRelease {
 /// The work that remains if some nodes have failed or not answered.
 fn release_rest(calls: Fanout, repeat: NodeSet, expired_at: Moment) -> BoxFuture<'static, ()> {
     let release = Operation::Release { notify: true };
-    calls.finish(repeat, expired_at, release, |_, response| repeat_if_failed(response)).boxed()
+    calls
+        .finish(repeat, expired_at, release, |_, response| {
+            repeat_if_failed(response)
+        })
+        .boxed()
 }
 
 /// Whether a node needs another release after this response to the first one.

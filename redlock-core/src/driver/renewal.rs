@@ -81,7 +81,9 @@ impl RenewalQueue {
             let later = state.locks.split_off(&(now.after(NANOSECOND), 0));
             mem::replace(&mut state.locks, later)
         };
-        due.into_iter().filter_map(|(key, lock)| Some((key, lock.upgrade()?))).collect()
+        due.into_iter()
+            .filter_map(|(key, lock)| Some((key, lock.upgrade()?)))
+            .collect()
     }
 
     /// Renews the locks, and reports those that could not be renewed. Never returns.
@@ -103,7 +105,14 @@ impl RenewalQueue {
                     let latest = lock.latest_renewal();
                     waiting.insert((latest, number), Arc::downgrade(&lock));
                     // Wake up to start the renewal if it is still held back, and then to check for expiry.
-                    self.schedule(&lock, if now < latest { latest } else { lock.report_loss_at() });
+                    self.schedule(
+                        &lock,
+                        if now < latest {
+                            latest
+                        } else {
+                            lock.report_loss_at()
+                        },
+                    );
                 } else {
                     self.schedule(&lock, lock.due());
                 }
@@ -152,16 +161,21 @@ impl GuardState {
     /// When the lock has to be renewed, or its loss reported.
     pub(super) fn due(&self) -> Moment {
         let report_loss_at = self.report_loss_at();
-        self.state().renew_at.map_or(report_loss_at, |renew_at| renew_at.min(report_loss_at))
+        self.state()
+            .renew_at
+            .map_or(report_loss_at, |renew_at| renew_at.min(report_loss_at))
     }
 
     /// Until when a renewal can be held back: one node timeout for the renewal remains, and one in reserve.
     fn latest_renewal(&self) -> Moment {
-        self.report_loss_at().before(self.inner.node_timeout(self.settings.ttl) * 2)
+        self.report_loss_at()
+            .before(self.inner.node_timeout(self.settings.ttl) * 2)
     }
 
     fn needs_renewal(&self, now: Moment) -> bool {
-        self.state().renew_at.is_some_and(|renew_at| renew_at <= now)
+        self.state()
+            .renew_at
+            .is_some_and(|renew_at| renew_at <= now)
     }
 }
 
@@ -169,7 +183,9 @@ impl GuardState {
 ///
 /// If too few nodes answer, the lock is neither extended nor lost. The renewal is repeated until the lock ends.
 async fn renew(lock: &Arc<GuardState>) {
-    let Some(schedule) = lock.settings.renewal else { return };
+    let Some(schedule) = lock.settings.renewal else {
+        return;
+    };
     let started = lock.inner.now();
     if !lock.needs_renewal(started) {
         return;
@@ -177,7 +193,11 @@ async fn renew(lock: &Arc<GuardState>) {
     // Schedule a retry first, in case this renewal panics or its runtime shuts down. It is due only after the node
     // timeout, so that it does not start while this renewal is running.
     let timed_out = started.after(lock.inner.node_timeout(lock.settings.ttl));
-    let failed = if Mutant::RenewalsOverlap.is_on() { started } else { timed_out };
+    let failed = if Mutant::RenewalsOverlap.is_on() {
+        started
+    } else {
+        timed_out
+    };
     lock.state().renew_at = Some(schedule.retry_after_failure(failed, 0));
     let result = extend(lock, lock.settings.ttl, ExtendSource::Renewal).await;
     let jitter = lock.inner.random_u32();

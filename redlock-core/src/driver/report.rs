@@ -84,7 +84,10 @@ impl Report {
                         .then(|| NodeError::timed_out(Arc::clone(label), self.timeout))
                 };
                 let error = error.map(|(_, error)| error.clone()).or_else(timed_out);
-                NodeAnswer { label: Arc::clone(label), answer: error.map_or(Ok(response), Err) }
+                NodeAnswer {
+                    label: Arc::clone(label),
+                    answer: error.map_or(Ok(response), Err),
+                }
             };
             responses.map(node).collect()
         })
@@ -131,11 +134,23 @@ impl fmt::Display for Report {
         };
         let not_held = self.responses.missing_key();
         let mut parts = Vec::new();
-        parts.extend(list("held by another at", self.responses.refused().difference(not_held)));
+        parts.extend(list(
+            "held by another at",
+            self.responses.refused().difference(not_held),
+        ));
         parts.extend(list("not held at", not_held));
-        parts.extend(self.nodes().iter().filter_map(NodeAnswer::error).map(ToString::to_string));
+        parts.extend(
+            self.nodes()
+                .iter()
+                .filter_map(NodeAnswer::error)
+                .map(ToString::to_string),
+        );
         parts.extend(list("no answer yet from", self.responses.pending()));
-        if self.responses.iter().all(|response| response == NodeResponse::NotAsked) {
+        if self
+            .responses
+            .iter()
+            .all(|response| response == NodeResponse::NotAsked)
+        {
             let none = "no request was sent, because other holders or waiters come first";
             parts.push(none.to_owned());
         }
@@ -148,7 +163,10 @@ impl fmt::Display for Report {
                 Action::Check => "can be used",
             };
             let (granted, nodes, needed) = (self.granted(), quorum.nodes(), quorum.majority());
-            parts.insert(0, format!("{granted} of {nodes} nodes {verb}, {needed} needed"));
+            parts.insert(
+                0,
+                format!("{granted} of {nodes} nodes {verb}, {needed} needed"),
+            );
         }
         f.write_str(&parts.join("; "))
     }

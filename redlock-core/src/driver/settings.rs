@@ -66,9 +66,19 @@ impl RedlockInner {
         lock: LockSettings,
     ) -> Result<LockSpec, ConfigError> {
         let is_default = lock == self.settings.lock;
-        let settings = if is_default { self.defaults } else { self.settings.check(lock)? };
+        let settings = if is_default {
+            self.defaults
+        } else {
+            self.settings.check(lock)?
+        };
         let trace = AcquireTrace::default();
-        Ok(LockSpec { resources, settings, token: None, owner: None, trace })
+        Ok(LockSpec {
+            resources,
+            settings,
+            token: None,
+            owner: None,
+            trace,
+        })
     }
 }
 
@@ -78,9 +88,17 @@ impl Settings {
         let Self { drift, grace, .. } = *self;
         // Ignore the measured round-trip time here, so that validation always gives the same
         // result.
-        let node_timeout = self.node_timeout.unwrap_or(SHORTEST_NODE_TIMEOUT.min(ttl.get() / 4));
+        let node_timeout = self
+            .node_timeout
+            .unwrap_or(SHORTEST_NODE_TIMEOUT.min(ttl.get() / 4));
         let max_hold = lock.max_hold.unwrap_or(Duration::MAX);
-        let LockSettings { ttl: time, hold_at_least, fencing, queues, .. } = lock;
+        let LockSettings {
+            ttl: time,
+            hold_at_least,
+            fencing,
+            queues,
+            ..
+        } = lock;
         let (key_life, most) = (time.saturating_add(grace), Ttl::MAX.get());
         let problem = if node_timeout.is_zero() {
             "the node timeout is zero, no node could answer in time".to_owned()
@@ -100,7 +118,9 @@ impl Settings {
             let timing = Timing::new(drift).grace(grace).max_hold(max_hold);
             let report_early = report_early(timing.validity(ttl));
             // A renewal that takes the longest node timeout must end before the loss is reported.
-            let slowest = self.node_timeout.unwrap_or(LONGEST_NODE_TIMEOUT.min(ttl.get() / 4));
+            let slowest = self
+                .node_timeout
+                .unwrap_or(LONGEST_NODE_TIMEOUT.min(ttl.get() / 4));
             let latest = timing.validity(ttl).saturating_sub(report_early + slowest);
             let renewal = lock.renewal.schedule(ttl, timing, node_timeout)?;
             let renewal = renewal.map(|schedule| schedule.at_most(latest));

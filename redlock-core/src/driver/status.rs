@@ -56,8 +56,14 @@ impl Redlock {
             let is_final = attempts >= ATTEMPTS_FOR_MINORITY
                 || errors.iter().all(|(_, error)| error.kind().is_permanent());
             let resources = ResourceSet::from(&resource);
-            let report =
-                Report::new(inner, Action::Check, &resources, responses, errors, Duration::ZERO);
+            let report = Report::new(
+                inner,
+                Action::Check,
+                &resources,
+                responses,
+                errors,
+                Duration::ZERO,
+            );
             if report.granted() < inner.quorum.majority() {
                 let error = Error::Unavailable(Box::new(report));
                 if !error.is_retryable() || !schedule.unanswered() {
@@ -105,7 +111,10 @@ impl Redlock {
     /// Dropping the future changes nothing.
     pub async fn is_locked(&self, resource: impl IntoName<Resource>) -> Result<bool, Error> {
         let status = inspect(&self.inner, resource.into_name()?, Duration::ZERO).await?;
-        status.state.is_held().ok_or_else(|| Error::Undecided(Box::new(status)))
+        status
+            .state
+            .is_held()
+            .ok_or_else(|| Error::Undecided(Box::new(status)))
     }
 }
 
@@ -148,7 +157,9 @@ pub(super) async fn inspect(
     let (started, resources) = (inner.now(), ResourceSet::from(&resource));
     let ask = |index: usize| {
         let answer = inner.nodes[index].inspect(&resource);
-        inner.ask(index, Some(&resources), answer).map(move |answer| (index, answer))
+        inner
+            .ask(index, Some(&resources), answer)
+            .map(move |answer| (index, answer))
     };
     let calls: FuturesUnordered<_> = (0..inner.nodes.len()).map(ask).collect();
     let (mut state, mut answers) = (LockState::Unknown, vec![None; inner.nodes.len()]);
@@ -169,7 +180,12 @@ pub(super) async fn inspect(
         answer: answer.unwrap_or_else(|| Err(NodeError::timed_out(Arc::clone(label), age))),
     };
     let nodes = inner.labels.iter().zip(answers).map(node).collect();
-    Ok(Status { resource, state, waiting: 0, nodes })
+    Ok(Status {
+        resource,
+        state,
+        waiting: 0,
+        nodes,
+    })
 }
 
 /// Returns the largest number of waiting processes on the nodes that have answered an inspection.
@@ -181,10 +197,21 @@ async fn count_waiting(inner: &Arc<RedlockInner>, status: &Status) -> usize {
         if !node.info().supports(Capability::Queue) {
             return None;
         }
-        let queued = inner.ask(index, Some(resources), node.queue_length(&status.resource)).await;
-        Some(queued.ok()?.saturating_add(matches!(key, KeyState::Reserved(_)).into()))
+        let queued = inner
+            .ask(index, Some(resources), node.queue_length(&status.resource))
+            .await;
+        Some(
+            queued
+                .ok()?
+                .saturating_add(matches!(key, KeyState::Reserved(_)).into()),
+        )
     };
-    join_all((0..inner.nodes.len()).map(count)).await.into_iter().flatten().max().unwrap_or(0)
+    join_all((0..inner.nodes.len()).map(count))
+        .await
+        .into_iter()
+        .flatten()
+        .max()
+        .unwrap_or(0)
 }
 
 /// Returns the keys of a resource on the first majority of nodes that answers. `None` if too few do.
@@ -196,10 +223,20 @@ pub(super) async fn glance(
 ) -> Option<Vec<KeyState>> {
     inner.background.start().ok()?;
     let resources = ResourceSet::from(resource);
-    let ask = |index| inner.ask(index, Some(&resources), inner.nodes[index].inspect(resource));
+    let ask = |index| {
+        inner.ask(
+            index,
+            Some(&resources),
+            inner.nodes[index].inspect(resource),
+        )
+    };
     let calls: FuturesUnordered<_> = (0..inner.nodes.len()).map(ask).collect();
     let majority = inner.quorum.majority();
-    let keys: Vec<_> = calls.filter_map(|key| ready(key.ok())).take(majority).collect().await;
+    let keys: Vec<_> = calls
+        .filter_map(|key| ready(key.ok()))
+        .take(majority)
+        .collect()
+        .await;
     (keys.len() == majority).then_some(keys)
 }
 
@@ -266,7 +303,10 @@ impl Status {
     }
 
     fn count(&self, matches: impl Fn(&KeyState) -> bool) -> usize {
-        let states = self.nodes.iter().filter_map(|node| node.answer.as_ref().ok());
+        let states = self
+            .nodes
+            .iter()
+            .filter_map(|node| node.answer.as_ref().ok());
         states.filter(|state| matches(state)).count()
     }
 }
@@ -312,12 +352,18 @@ impl fmt::Display for Status {
             }
             LockState::Reserved => write!(f, "{resource:?} is reserved for the next waiter")?,
             LockState::Split => {
-                write!(f, "{resource:?} is not held, but {held} of {nodes} nodes have keys of ")?;
+                write!(
+                    f,
+                    "{resource:?} is not held, but {held} of {nodes} nodes have keys of "
+                )?;
                 f.write_str("clients without a majority")?;
             }
             LockState::Unknown => {
                 write!(f, "the state of {resource:?} is unknown: ")?;
-                write!(f, "it is free on {free} and held on {held} of {nodes} nodes")?;
+                write!(
+                    f,
+                    "it is free on {free} and held on {held} of {nodes} nodes"
+                )?;
             }
         }
         if self.waiting > 0 {
@@ -329,7 +375,9 @@ impl fmt::Display for Status {
 }
 
 fn whole_millis(time: Duration) -> Duration {
-    time.saturating_sub(Duration::from_nanos((time.subsec_nanos() % 1_000_000).into()))
+    time.saturating_sub(Duration::from_nanos(
+        (time.subsec_nanos() % 1_000_000).into(),
+    ))
 }
 
 const ATTEMPTS_FOR_MINORITY: u32 = 3;

@@ -41,7 +41,9 @@ pub(super) enum SubscriptionEvent {
 impl RedlockInner {
     /// Waits until it is time to subscribe again after this many failures in a row.
     async fn pause_subscription(&self, failures: u32) {
-        let longest = MIN_PAUSE.saturating_mul(1 << failures.min(16)).min(MAX_PAUSE);
+        let longest = MIN_PAUSE
+            .saturating_mul(1 << failures.min(16))
+            .min(MAX_PAUSE);
         let random = f64::from(self.random_u32()) / f64::from(u32::MAX);
         let end = self.now().after(longest.mul_f64(1.0 - random / 2.0));
         self.runtime.sleep_until(end).await;
@@ -50,8 +52,10 @@ impl RedlockInner {
     /// Warns observers, once, that this node sends no notifications.
     fn warn_if_silent(&self, index: usize, error: Option<NodeError>) {
         if self.observers.want_warnings() && locked(&self.warned_silent).insert(index) {
-            let warning =
-                Warning::NoNotifications { label: Arc::clone(&self.labels[index]), error };
+            let warning = Warning::NoNotifications {
+                label: Arc::clone(&self.labels[index]),
+                error,
+            };
             self.observers.notify(Observer::warned, &warning);
         }
     }
@@ -64,33 +68,39 @@ impl RedlockInner {
     ) -> BoxStream<'static, (usize, SubscriptionEvent)> {
         // The number of failures in a row, and when the last connection began.
         let first = (Arc::clone(self), resources.clone(), 0, None);
-        let connections = unfold(first, move |(this, resources, mut failures, last)| async move {
-            let now = this.now();
-            if last.is_some_and(|last| now.since(last) >= STABLE_AFTER) {
-                failures = 0;
-            }
-            if last.is_some() || failures > 0 {
-                this.pause_subscription(failures).await;
-            }
-            let (node, label) = (&this.nodes[index], &this.labels[index]);
-            let subscribe = |resource| catch_panic(label, node.subscribe(resource));
-            let subscribed = try_join_all(resources.iter().map(subscribe)).await;
-            let since = subscribed.is_ok().then(|| this.now());
-            let events = match subscribed {
-                Ok(notifications) => until_disconnected(notifications),
-                Err(error) => {
-                    if error.kind().is_permanent() {
-                        // A permanent error needs an operator to fix it, so use the longest retry
-                        // pause.
-                        this.warn_if_silent(index, Some(error));
-                        failures = MANY_FAILURES;
-                    }
-                    stream::iter([SubscriptionEvent::Disconnected]).boxed()
+        let connections = unfold(
+            first,
+            move |(this, resources, mut failures, last)| async move {
+                let now = this.now();
+                if last.is_some_and(|last| now.since(last) >= STABLE_AFTER) {
+                    failures = 0;
                 }
-            };
-            Some((events, (this, resources, failures.saturating_add(1), since)))
-        });
-        connections.flatten().map(move |event| (index, event)).boxed()
+                if last.is_some() || failures > 0 {
+                    this.pause_subscription(failures).await;
+                }
+                let (node, label) = (&this.nodes[index], &this.labels[index]);
+                let subscribe = |resource| catch_panic(label, node.subscribe(resource));
+                let subscribed = try_join_all(resources.iter().map(subscribe)).await;
+                let since = subscribed.is_ok().then(|| this.now());
+                let events = match subscribed {
+                    Ok(notifications) => until_disconnected(notifications),
+                    Err(error) => {
+                        if error.kind().is_permanent() {
+                            // A permanent error needs an operator to fix it, so use the longest retry
+                            // pause.
+                            this.warn_if_silent(index, Some(error));
+                            failures = MANY_FAILURES;
+                        }
+                        stream::iter([SubscriptionEvent::Disconnected]).boxed()
+                    }
+                };
+                Some((events, (this, resources, failures.saturating_add(1), since)))
+            },
+        );
+        connections
+            .flatten()
+            .map(move |event| (index, event))
+            .boxed()
     }
 }
 
@@ -100,11 +110,18 @@ fn until_disconnected(
 ) -> BoxStream<'static, SubscriptionEvent> {
     let with_end = notifications.into_iter().map(|notifications| {
         let notifications = AssertUnwindSafe(notifications).catch_unwind();
-        notifications.map(Result::ok).chain(stream::iter([None])).boxed()
+        notifications
+            .map(Result::ok)
+            .chain(stream::iter([None]))
+            .boxed()
     });
     let notifications = select_all(with_end).take_while(|next| ready(next.is_some()));
     stream::iter([SubscriptionEvent::Connected])
-        .chain(notifications.filter_map(ready).map(SubscriptionEvent::Notification))
+        .chain(
+            notifications
+                .filter_map(ready)
+                .map(SubscriptionEvent::Notification),
+        )
         .chain(stream::iter([SubscriptionEvent::Disconnected]))
         .boxed()
 }
@@ -112,13 +129,19 @@ fn until_disconnected(
 impl Subscriptions {
     /// Subscribes when it is first polled.
     pub(super) fn new(inner: &Arc<RedlockInner>, resources: &ResourceSet) -> Self {
-        let can_notify =
-            |index: &usize| inner.nodes[*index].info().supports(Capability::Notifications);
+        let can_notify = |index: &usize| {
+            inner.nodes[*index]
+                .info()
+                .supports(Capability::Notifications)
+        };
         let pending: NodeSet = (0..inner.nodes.len()).filter(can_notify).collect();
         for index in inner.quorum.all().difference(pending).iter() {
             inner.warn_if_silent(index, None);
         }
-        let events = pending.iter().map(|index| inner.subscribe(index, resources)).collect();
+        let events = pending
+            .iter()
+            .map(|index| inner.subscribe(index, resources))
+            .collect();
         Self {
             events,
             connected: NodeSet::EMPTY,
@@ -136,7 +159,9 @@ impl Subscriptions {
     pub(super) async fn connect(&mut self, inner: &RedlockInner, until: Moment) {
         let mut time = inner.runtime.sleep_until(until);
         while !self.are_sufficient() && !self.pending.is_empty() {
-            let Either::Left(_) = select(pin!(self.next()), &mut time).await else { return };
+            let Either::Left(_) = select(pin!(self.next()), &mut time).await else {
+                return;
+            };
         }
     }
 
@@ -146,7 +171,9 @@ impl Subscriptions {
     ///
     /// No event is lost.
     pub(super) async fn next(&mut self) -> (usize, SubscriptionEvent) {
-        let Some((node, event)) = self.events.next().await else { return pending().await };
+        let Some((node, event)) = self.events.next().await else {
+            return pending().await;
+        };
         self.pending.remove(node);
         match event {
             SubscriptionEvent::Connected => self.connected.insert(node),
@@ -160,7 +187,9 @@ impl Subscriptions {
     pub(super) fn discard(&mut self) {
         // Limited, because a faulty node may never stop sending.
         for _ in 0..MAX_DISCARDED {
-            let Some(_) = self.next().now_or_never() else { return };
+            let Some(_) = self.next().now_or_never() else {
+                return;
+            };
         }
     }
 }

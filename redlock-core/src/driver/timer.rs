@@ -18,7 +18,11 @@ pub(super) struct LazyTimer {
 
 impl LazyTimer {
     pub(super) fn new(inner: &RedlockInner, deadline: Moment) -> Self {
-        Self { runtime: Arc::clone(&inner.runtime), deadline, sleep: None }
+        Self {
+            runtime: Arc::clone(&inner.runtime),
+            deadline,
+            sleep: None,
+        }
     }
 }
 
@@ -26,8 +30,10 @@ impl Future for LazyTimer {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let mut sleep =
-            self.sleep.take().unwrap_or_else(|| self.runtime.sleep_until(self.deadline));
+        let mut sleep = self
+            .sleep
+            .take()
+            .unwrap_or_else(|| self.runtime.sleep_until(self.deadline));
         let poll = sleep.poll_unpin(cx);
         // A sleep that has ended or panicked must not be polled again, so only a pending one is put back.
         if poll.is_pending() {

@@ -62,7 +62,9 @@ impl AcquireTrace {
 
     /// Creates a relay that reports to this call.
     pub(super) fn relay(&self) -> Self {
-        self.call().map_or(Self::Off, |call| Self::Relay(Arc::new(Arc::downgrade(&call).into())))
+        self.call().map_or(Self::Off, |call| {
+            Self::Relay(Arc::new(Arc::downgrade(&call).into()))
+        })
     }
 
     /// Makes a relay report to another call.
@@ -90,7 +92,9 @@ impl AcquireTrace {
         if let Some(call) = self.call()
             && call.waits_since.set(call.inner.now()).is_ok()
         {
-            let event = WaitStarted { resources: &call.resources };
+            let event = WaitStarted {
+                resources: &call.resources,
+            };
             call.inner.observers.notify(Observer::waiting, &event);
         }
     }
@@ -143,7 +147,10 @@ impl AcquireCall {
 
     fn wait_finished(&self, now: Moment) {
         if let Some(since) = self.waits_since.get() {
-            let event = WaitFinished { resources: &self.resources, time: now.since(*since) };
+            let event = WaitFinished {
+                resources: &self.resources,
+                time: now.since(*since),
+            };
             self.inner.observers.notify(Observer::waited, &event);
         }
     }
@@ -202,10 +209,23 @@ impl GuardState {
         let (now, responses) = (self.inner.now(), extension.responses());
         let (observers, margin) = (&self.inner.observers, old_end.since(now));
         if let Some(validity) = new_end.map(|end| end.since(now)) {
-            let event = Extended { resources, token, by, margin, validity, responses };
+            let event = Extended {
+                resources,
+                token,
+                by,
+                margin,
+                validity,
+                responses,
+            };
             observers.notify(Observer::extended, &event);
         } else {
-            let event = ExtendFailed { resources, token, by, margin, responses };
+            let event = ExtendFailed {
+                resources,
+                token,
+                by,
+                margin,
+                responses,
+            };
             observers.notify(Observer::not_extended, &event);
         }
     }
@@ -214,14 +234,20 @@ impl GuardState {
     pub(super) fn report_restored_key(&self, node: usize) {
         if self.observed_since.get().is_some() && !self.is_end_reported.load(Ordering::Relaxed) {
             let (resources, token) = (&self.id.resources, self.id.token.fingerprint());
-            let event = KeyRestored { resources, token, label: &self.inner.labels[node] };
+            let event = KeyRestored {
+                resources,
+                token,
+                label: &self.inner.labels[node],
+            };
             self.inner.observers.notify(Observer::healed, &event);
         }
     }
 
     /// Reports the end of the lock, at most once.
     pub(super) fn report_end(&self, end: Option<LockEnd>, valid_until: Moment) {
-        let (Some(started), Some(end)) = (self.observed_since.get(), end) else { return };
+        let (Some(started), Some(end)) = (self.observed_since.get(), end) else {
+            return;
+        };
         let is_wanted = matches!(end, LockEnd::Lost(_)) || self.inner.observers.is_enabled();
         if self.is_end_reported.swap(true, Ordering::Relaxed) || !is_wanted {
             return;
@@ -229,10 +255,21 @@ impl GuardState {
         let now = self.inner.now();
         let (resources, token) = (&self.id.resources, self.id.token.fingerprint());
         let (held, margin) = (now.since(*started), valid_until.since(now));
-        let released = Released { resources, token, held, margin };
+        let released = Released {
+            resources,
+            token,
+            held,
+            margin,
+        };
         match end {
             LockEnd::Lost(reason) => {
-                let lost = Lost { resources, token, reason, held, margin };
+                let lost = Lost {
+                    resources,
+                    token,
+                    reason,
+                    held,
+                    margin,
+                };
                 self.inner.observers.notify(Observer::lost, &lost);
             }
             LockEnd::Released => self.inner.observers.notify(Observer::released, &released),

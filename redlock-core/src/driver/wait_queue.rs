@@ -156,7 +156,14 @@ impl RedlockInner {
             current.lock().iter().for_each(GuardState::schedule);
         }
         let (inner, resources) = (Arc::clone(self), resources.clone());
-        Position::Behind(QueueEntry { inner, resources, number, shared, permit, seen: None })
+        Position::Behind(QueueEntry {
+            inner,
+            resources,
+            number,
+            shared,
+            permit,
+            seen: None,
+        })
     }
 
     /// Takes the permit if no task has it.
@@ -165,8 +172,14 @@ impl RedlockInner {
         resources: &ResourceSet,
     ) -> Option<QueuePermit> {
         let mut all = locked(&self.queues);
-        let Entry::Vacant(entry) = all.queues.entry(resources.clone()) else { return None };
-        Some(entry.insert(Queue::new()).start(self, resources, PermitState::default()))
+        let Entry::Vacant(entry) = all.queues.entry(resources.clone()) else {
+            return None;
+        };
+        Some(
+            entry
+                .insert(Queue::new())
+                .start(self, resources, PermitState::default()),
+        )
     }
 
     /// Whether a task of this process is releasing the lock.
@@ -187,7 +200,10 @@ impl RedlockInner {
     pub(super) fn tokens_removed(&self, resource: &Resource, tokens: &[Token], nodes: NodeSet) {
         let permits: Vec<QueuePermit> = {
             let queues = locked(&self.queues);
-            let queues = queues.queues.iter().filter(|(set, _)| set.contains(resource));
+            let queues = queues
+                .queues
+                .iter()
+                .filter(|(set, _)| set.contains(resource));
             queues.filter_map(|(_, queue)| queue.current()).collect()
         };
         // The mutex must be unlocked by now: dropping the last clone of a permit locks it again.
@@ -199,7 +215,11 @@ impl RedlockInner {
 
 impl Queue {
     fn new() -> Self {
-        Self { permit: Weak::new(), shared: Arc::default(), waiters: BTreeMap::new() }
+        Self {
+            permit: Weak::new(),
+            shared: Arc::default(),
+            waiters: BTreeMap::new(),
+        }
     }
 
     /// The permit, unless it is just being passed on. It may be the last clone, so do not drop it while the queues are
@@ -268,7 +288,14 @@ impl Obstacle {
     pub(super) fn into_error(self, inner: &RedlockInner, resources: &ResourceSet) -> Error {
         let report = |responses| {
             let (errors, timeout) = (Vec::new(), Duration::ZERO);
-            Box::new(Report::new(inner, Action::Acquire, resources, responses, errors, timeout))
+            Box::new(Report::new(
+                inner,
+                Action::Acquire,
+                resources,
+                responses,
+                errors,
+                timeout,
+            ))
         };
         match self {
             Self::Unknown => {
@@ -377,7 +404,9 @@ impl Permit {
     /// Gives the next task its turn, unless that has already been done.
     fn pass_on(&self) {
         let mut all = locked(&self.inner.queues);
-        let Entry::Occupied(mut entry) = all.queues.entry(self.resources.clone()) else { return };
+        let Entry::Occupied(mut entry) = all.queues.entry(self.resources.clone()) else {
+            return;
+        };
         let queue = entry.get_mut();
         if queue.permit.as_ptr() != self {
             return;
@@ -389,7 +418,12 @@ impl Permit {
         let state = {
             let mut state = locked(&self.state);
             let (work, activity) = (state.work.take(), state.activity + 1);
-            PermitState { work, activity, had_waiters: true, ..PermitState::default() }
+            PermitState {
+                work,
+                activity,
+                had_waiters: true,
+                ..PermitState::default()
+            }
         };
         let permit = queue.start(&self.inner, &self.resources, state);
         drop(all);
@@ -417,8 +451,13 @@ impl QueueEntry {
     /// A skipped task is not cancelled. When it runs again, it competes like a client in another process.
     pub(super) fn skip_stalled_task(&mut self) {
         let seen = self.seen.take();
-        let Some(current) = self.inner.current_permit(&self.resources) else { return };
-        if current.lock().is_some_and(|lock| lock.check_end().is_none()) {
+        let Some(current) = self.inner.current_permit(&self.resources) else {
+            return;
+        };
+        if current
+            .lock()
+            .is_some_and(|lock| lock.check_end().is_none())
+        {
             return;
         }
         let (activity, waker) = {
@@ -442,7 +481,10 @@ impl Drop for QueueEntry {
             mem::forget(permit);
         }
         let leave = |queue: &mut Queue| queue.waiters.remove(&self.number);
-        let sender = locked(&self.inner.queues).queues.get_mut(&self.resources).and_then(leave);
+        let sender = locked(&self.inner.queues)
+            .queues
+            .get_mut(&self.resources)
+            .and_then(leave);
         // Dropping the sender may lock the queues, so they must be unlocked by now.
         drop(sender);
     }

@@ -44,33 +44,61 @@ impl Waiter {
     ) -> Self {
         spec.trace = AcquireTrace::start(inner, &spec);
         let timeout = timeout.map(|timeout| (timeout, inner.now().after(timeout)));
-        Self { inner: Arc::clone(inner), spec, retry, timeout }
+        Self {
+            inner: Arc::clone(inner),
+            spec,
+            retry,
+            timeout,
+        }
     }
 
     /// A waiter for another lock, as a part of the same call.
     pub(super) fn with_spec(&self, spec: LockSpec) -> Self {
-        let spec = LockSpec { trace: self.spec.trace.clone(), ..spec };
-        Self { inner: Arc::clone(&self.inner), spec, ..*self }
+        let spec = LockSpec {
+            trace: self.spec.trace.clone(),
+            ..spec
+        };
+        Self {
+            inner: Arc::clone(&self.inner),
+            spec,
+            ..*self
+        }
     }
 
     /// Waits for the lock, and acquires it.
     pub(super) async fn acquire(&self) -> Result<Guard, Error> {
         if self.has_no_time() {
             let permit = self.try_enter_queue();
-            return self.attempt(permit).boxed().await.map_err(|error| self.timed_out(error));
+            return self
+                .attempt(permit)
+                .boxed()
+                .await
+                .map_err(|error| self.timed_out(error));
         }
         let work = |waiter: Self, shared: Arc<SharedWait>| {
-            async move { Ok(Won { lock: waiter.contest(&shared).await?, more: Vec::new() }) }
-                .boxed()
+            async move {
+                Ok(Won {
+                    lock: waiter.contest(&shared).await?,
+                    more: Vec::new(),
+                })
+            }
+            .boxed()
         };
-        Ok(self.in_turn(self.enter_queue(), String::new(), work).await?.lock)
+        Ok(self
+            .in_turn(self.enter_queue(), String::new(), work)
+            .await?
+            .lock)
     }
 
     /// Makes an attempt, and repeats it if competing clients have split the votes.
     pub(crate) async fn try_acquire(&self) -> Result<Guard, Error> {
         let inner = &self.inner;
         // A token chosen by the caller must not be reused, so it gets no retries.
-        let retries = if self.spec.token.is_none() { MAX_SPLIT_VOTES } else { 0 };
+        let retries = if self.spec.token.is_none() {
+            MAX_SPLIT_VOTES
+        } else {
+            0
+        };
         let mut splits = 0;
         loop {
             let mut permit = self.try_enter_queue();
@@ -98,7 +126,14 @@ impl Waiter {
 
     /// Like [`attempt`](Self::attempt), but a split vote ends early. For a caller that has other options.
     pub(crate) async fn quick_attempt(&self, permit: Option<QueuePermit>) -> Result<Guard, Error> {
-        self.attempt_with(permit, AttemptOptions { place: None, split_votes: Some(0) }).await
+        self.attempt_with(
+            permit,
+            AttemptOptions {
+                place: None,
+                split_votes: Some(0),
+            },
+        )
+        .await
     }
 
     async fn attempt_with(
@@ -136,15 +171,19 @@ impl Waiter {
         let shared = Arc::clone(position.shared());
         let wait = pin!(async {
             let permit = self.permit(position).await?;
-            let won = permit.watched(pin!(self.work(&permit, &shared, purpose, start))).await?;
+            let won = permit
+                .watched(pin!(self.work(&permit, &shared, purpose, start)))
+                .await?;
             won.lock.state.keep(permit);
             Ok(won)
         });
         match self.until_timeout(wait).await {
             Some(result) => result,
-            None => {
-                Err(self.timed_out(shared.obstacle().into_error(&self.inner, &self.spec.resources)))
-            }
+            None => Err(self.timed_out(
+                shared
+                    .obstacle()
+                    .into_error(&self.inner, &self.spec.resources),
+            )),
         }
     }
 
@@ -156,7 +195,12 @@ impl Waiter {
         start: impl FnOnce(Self, Arc<SharedWait>) -> BoxFuture<'static, Result<Won, Error>>,
     ) -> Result<Won, Error> {
         let (settings, owner) = (self.spec.settings, self.spec.owner.clone());
-        let terms = Terms { settings, owner, retry: self.retry, purpose };
+        let terms = Terms {
+            settings,
+            owner,
+            retry: self.retry,
+            purpose,
+        };
         if let Some(work) = permit.take_work().filter(|work| work.terms == terms) {
             work.trace.redirect(&self.spec.trace);
             return poll_work(permit, work).await;
@@ -164,7 +208,15 @@ impl Waiter {
         let trace = self.spec.trace.relay();
         let mut worker = self.clone();
         worker.spec.trace = trace.clone();
-        poll_work(permit, Work { terms, trace, future: start(worker, Arc::clone(shared)) }).await
+        poll_work(
+            permit,
+            Work {
+                terms,
+                trace,
+                future: start(worker, Arc::clone(shared)),
+            },
+        )
+        .await
     }
 
     /// Competes with other clients until this process has the lock. This ignores the timeout.
@@ -176,7 +228,9 @@ impl Waiter {
             let reserve = round_trips.max(Duration::from_millis(2)).min(timeout / 2);
             schedule = schedule.with_attempt_at(deadline.before(reserve));
         }
-        Contest::new(&self.inner, &self.spec, shared, schedule).run().await
+        Contest::new(&self.inner, &self.spec, shared, schedule)
+            .run()
+            .await
     }
 
     /// Like [`contest`](Self::contest), but first waits behind the other tasks of this process. A recipe calls it
@@ -295,9 +349,15 @@ impl Waiter {
         loop {
             LazyTimer::new(inner, since.after(LONG_WAIT)).await;
             time = time.saturating_add(LONG_WAIT);
-            let status = inspect(inner, resources.first().clone(), TIME_FOR_SLOW_NODES).await.ok();
+            let status = inspect(inner, resources.first().clone(), TIME_FOR_SLOW_NODES)
+                .await
+                .ok();
             let holder = status.as_ref().and_then(|status| status.token());
-            let event = LongWait { resources, time, holder };
+            let event = LongWait {
+                resources,
+                time,
+                holder,
+            };
             inner.observers.notify(Observer::waiting_long, &event);
             since = inner.now();
         }
@@ -313,7 +373,11 @@ impl Waiter {
         match self.timeout {
             Some((timeout, _)) if last.is_retryable() => {
                 let resources = self.spec.resources.clone();
-                Error::TimedOut { resources, timeout, last: Box::new(last) }
+                Error::TimedOut {
+                    resources,
+                    timeout,
+                    last: Box::new(last),
+                }
             }
             _ => last,
         }
@@ -334,7 +398,9 @@ impl Waiter {
 
     /// Returns a random index below `count`, or 0 if `count` is 0.
     pub(crate) fn random_index(&self, count: usize) -> usize {
-        (self.inner.random_u32() as usize).checked_rem(count).unwrap_or(0)
+        (self.inner.random_u32() as usize)
+            .checked_rem(count)
+            .unwrap_or(0)
     }
 }
 

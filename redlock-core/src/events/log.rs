@@ -64,7 +64,9 @@ impl Observer for Log {
 
     fn waiting_long(&self, event: &LongWait<'_>) {
         let (resource, time) = (Names(event.resources), event.time);
-        let holder = event.holder.map(|token| field::display(Hex(token.fingerprint())));
+        let holder = event
+            .holder
+            .map(|token| field::display(Hex(token.fingerprint())));
         let owner = event.holder.and_then(Token::owner);
         debug!(target: TARGET, %resource, ?time, holder, owner, "still waiting");
     }
@@ -74,13 +76,28 @@ impl Observer for Log {
     }
 
     fn acquired(&self, event: &Acquired<'_>) {
-        let Acquired { attempts, waited, validity, .. } = *event;
+        let Acquired {
+            attempts,
+            waited,
+            validity,
+            ..
+        } = *event;
         let fence = event.fence.map(Fence::get);
-        log!(debug, event, "lock acquired", attempts, ?waited, ?validity, fence);
+        log!(
+            debug,
+            event,
+            "lock acquired",
+            attempts,
+            ?waited,
+            ?validity,
+            fence
+        );
     }
 
     fn gave_up(&self, event: &AcquireFailed<'_>) {
-        let AcquireFailed { attempts, waited, .. } = *event;
+        let AcquireFailed {
+            attempts, waited, ..
+        } = *event;
         let (resource, reason) = (Names(event.resources), event.reason.name());
         debug!(target: TARGET, %resource, reason, attempts, ?waited, "lock not acquired");
     }
@@ -91,7 +108,9 @@ impl Observer for Log {
     }
 
     fn extended(&self, event: &Extended<'_>) {
-        let Extended { margin, validity, .. } = *event;
+        let Extended {
+            margin, validity, ..
+        } = *event;
         let (by, responses) = (event.by.name(), VoteCounts(event.responses));
         log!(debug, event, "lock extended", by, ?margin, ?validity, %responses);
     }
@@ -136,7 +155,9 @@ impl fmt::Display for Names<'_> {
         if let Some(only) = self.0.only() {
             return write!(f, "{:?}", only.as_str());
         }
-        f.debug_list().entries(self.0.iter().take(MAX_NAMES).map(Resource::as_str)).finish()?;
+        f.debug_list()
+            .entries(self.0.iter().take(MAX_NAMES).map(Resource::as_str))
+            .finish()?;
         match self.0.len().saturating_sub(MAX_NAMES) {
             0 => Ok(()),
             more => write!(f, " and {more} more"),
@@ -158,6 +179,9 @@ impl fmt::Display for VoteCounts<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (granted, nodes) = (self.0.granted().len(), self.0.quorum().nodes());
         let (refused, failed) = (self.0.refused().len(), self.0.failed().len());
-        write!(f, "{granted} of {nodes} granted, {refused} refused, {failed} failed")
+        write!(
+            f,
+            "{granted} of {nodes} granted, {refused} refused, {failed} failed"
+        )
     }
 }

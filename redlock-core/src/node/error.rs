@@ -19,8 +19,16 @@ impl NodeError {
     /// there. Use [`with_delivery`](Self::with_delivery) if more is known.
     #[must_use]
     pub fn new(label: impl Into<Arc<str>>, kind: FailureKind) -> Self {
-        let failure = Failure { kind, delivery: Delivery::Unknown };
-        Self { label: label.into(), failure, time: None, source: None }
+        let failure = Failure {
+            kind,
+            delivery: Delivery::Unknown,
+        };
+        Self {
+            label: label.into(),
+            failure,
+            time: None,
+            source: None,
+        }
     }
 
     /// Creates the error for a request that the node does not support.
@@ -32,14 +40,20 @@ impl NodeError {
     /// Creates the error for a node that did not answer within `timeout`.
     #[must_use]
     pub fn timed_out(label: impl Into<Arc<str>>, timeout: Duration) -> Self {
-        Self { time: Some(timeout), ..Self::new(label, FailureKind::TimedOut) }
+        Self {
+            time: Some(timeout),
+            ..Self::new(label, FailureKind::TimedOut)
+        }
     }
 
     /// Creates the error for a request that was refused because the node's restart quarantine lasts
     /// for another `remaining`.
     #[must_use]
     pub fn quarantined(label: impl Into<Arc<str>>, remaining: Duration) -> Self {
-        let error = Self { time: Some(remaining), ..Self::new(label, FailureKind::Quarantined) };
+        let error = Self {
+            time: Some(remaining),
+            ..Self::new(label, FailureKind::Quarantined)
+        };
         error.with_delivery(Delivery::Refused)
     }
 
@@ -99,7 +113,10 @@ impl fmt::Display for NodeError {
             (Some(remaining), FailureKind::Quarantined) => {
                 // Rounded up, so that the quarantine has ended by then.
                 let seconds = remaining.as_nanos().div_ceil(1_000_000_000);
-                write!(f, " for {seconds} s more: it restarted, and may have forgotten locks")?;
+                write!(
+                    f,
+                    " for {seconds} s more: it restarted, and may have forgotten locks"
+                )?;
             }
             (Some(after), _) if after.subsec_nanos() % 1_000_000 == 0 => {
                 write!(f, " after {} ms", after.as_millis())?;
@@ -141,7 +158,10 @@ mod tests {
         assert_eq!(late.to_string(), "e timed out after 50 ms");
         assert_eq!(
             late.failure(),
-            Failure { kind: FailureKind::TimedOut, delivery: Delivery::Unknown }
+            Failure {
+                kind: FailureKind::TimedOut,
+                delivery: Delivery::Unknown
+            }
         );
         assert!(late.cause().is_none());
         assert!(late.quarantine().is_none());

@@ -40,7 +40,12 @@ impl LockNode for PrefixedNode {
 
     async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
         let resources = request.resources.with_prefix(&self.prefix);
-        self.node.call(&Request { resources, ..request.clone() }).await
+        self.node
+            .call(&Request {
+                resources,
+                ..request.clone()
+            })
+            .await
     }
 
     async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
@@ -59,15 +64,21 @@ impl LockNode for PrefixedNode {
         &self,
         resource: &Resource,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
-        self.node.subscribe(&resource.with_prefix(&self.prefix)).await
+        self.node
+            .subscribe(&resource.with_prefix(&self.prefix))
+            .await
     }
 
     async fn leave_queue(&self, resources: &ResourceSet, ticket: Ticket) -> Result<(), NodeError> {
-        self.node.leave_queue(&resources.with_prefix(&self.prefix), ticket).await
+        self.node
+            .leave_queue(&resources.with_prefix(&self.prefix), ticket)
+            .await
     }
 
     async fn queue_length(&self, resource: &Resource) -> Result<usize, NodeError> {
-        self.node.queue_length(&resource.with_prefix(&self.prefix)).await
+        self.node
+            .queue_length(&resource.with_prefix(&self.prefix))
+            .await
     }
 
     async fn list(&self, prefix: &str, from: Option<&Cursor>) -> Result<LockPage, NodeError> {
@@ -77,7 +88,10 @@ impl LockNode for PrefixedNode {
             let resource = strip(&self.prefix, &lock.resource)?;
             Some(LockEntry { resource, ..lock })
         };
-        Ok(LockPage { locks: locks.into_iter().filter_map(stripped).collect(), next })
+        Ok(LockPage {
+            locks: locks.into_iter().filter_map(stripped).collect(),
+            next,
+        })
     }
 
     async fn reset(&self, resource: &Resource) -> Result<Option<Token>, NodeError> {

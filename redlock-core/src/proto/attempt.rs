@@ -128,9 +128,15 @@ impl Attempt {
     pub fn abort(&self) -> CleanupPlan {
         if Mutant::OnlyGrantedNodesReleased.is_on() {
             let release_now = self.responses().granted();
-            return CleanupPlan { release_now, release_when_answered: NodeSet::EMPTY };
+            return CleanupPlan {
+                release_now,
+                release_when_answered: NodeSet::EMPTY,
+            };
         }
-        CleanupPlan { release_now: self.may_have_key(), release_when_answered: self.pending }
+        CleanupPlan {
+            release_now: self.may_have_key(),
+            release_when_answered: self.pending,
+        }
     }
 
     /// The nodes that have answered and may have a key that must be released.
@@ -158,7 +164,9 @@ impl Attempt {
     /// A node that has answered by `now` may have set its key only just before, however long ago it was asked.
     pub fn expired_everywhere_at(&self, now: Moment) -> Moment {
         let since_answer = now.after(self.timing.longest_key_life(self.ttl));
-        self.timing.expired_everywhere_at(self.started, self.ttl).max(since_answer)
+        self.timing
+            .expired_everywhere_at(self.started, self.ttl)
+            .max(since_answer)
     }
 
     const fn quorum(&self) -> Quorum {

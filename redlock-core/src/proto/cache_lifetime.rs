@@ -39,7 +39,10 @@ impl CacheLifetime {
                  the maximum for both is {most:?}"
             )))
         } else {
-            Ok(Self { fresh_for, stale_for })
+            Ok(Self {
+                fresh_for,
+                stale_for,
+            })
         }
     }
 
@@ -64,7 +67,11 @@ impl CacheAge {
     /// its life.
     #[must_use]
     pub fn of(remaining: Duration, stale_for: Duration) -> Self {
-        if remaining > stale_for { Self::Fresh } else { Self::Stale }
+        if remaining > stale_for {
+            Self::Fresh
+        } else {
+            Self::Stale
+        }
     }
 }
 
@@ -90,6 +97,9 @@ mod tests {
         assert_eq!([0, 1, 2].map(age_after), [CacheAge::Fresh; 3]);
         assert_eq!([3, 4, 5].map(age_after), [CacheAge::Stale; 3]);
         assert_eq!(CacheAge::of(MS, Duration::ZERO), CacheAge::Fresh);
-        assert_eq!(CacheAge::of(Duration::ZERO, Duration::ZERO), CacheAge::Stale);
+        assert_eq!(
+            CacheAge::of(Duration::ZERO, Duration::ZERO),
+            CacheAge::Stale
+        );
     }
 }

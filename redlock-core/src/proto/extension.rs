@@ -77,7 +77,12 @@ impl HeldLock {
         }
         // Stop waiting for key restores, which may never be answered. From now on, those nodes
         // receive extensions and releases like the others.
-        let HolderNodes { possible, pending, restoring, .. } = self.nodes;
+        let HolderNodes {
+            possible,
+            pending,
+            restoring,
+            ..
+        } = self.nodes;
         self.nodes.possible = possible.union(restoring);
         self.nodes.pending = pending.difference(restoring);
         self.nodes.restoring = NodeSet::EMPTY;
@@ -116,7 +121,11 @@ impl HeldLock {
             response => response,
         };
         extension.round.record(node, counted, now);
-        if extension.asked.intersection(extension.responses().pending()).is_empty() {
+        if extension
+            .asked
+            .intersection(extension.responses().pending())
+            .is_empty()
+        {
             // Every node that was asked has answered, so no more responses will come.
             extension.round.close(now);
         }

@@ -16,7 +16,11 @@ impl Fence {
     /// The fencing token with this number, or [`MAX`](Self::MAX) for a larger number.
     #[must_use]
     pub const fn new(number: u64) -> Self {
-        if number > Self::MAX.0 { Self::MAX } else { Self(number) }
+        if number > Self::MAX.0 {
+            Self::MAX
+        } else {
+            Self(number)
+        }
     }
 
     /// The fencing token as an integer.

@@ -37,7 +37,12 @@ impl FenceConfirmation {
         let counter = |node| responses.get(node).and_then(NodeResponse::fence);
         let mut confirmation = Self {
             quorum: responses.quorum(),
-            fence: responses.granted().iter().filter_map(counter).max().unwrap_or_default(),
+            fence: responses
+                .granted()
+                .iter()
+                .filter_map(counter)
+                .max()
+                .unwrap_or_default(),
             confirmed: NodeSet::EMPTY,
             below: NodeSet::EMPTY,
             raise_pending: NodeSet::EMPTY,
@@ -73,7 +78,9 @@ impl FenceConfirmation {
             return;
         }
         match response {
-            NodeResponse::Vote(Vote::Granted { counter: Some(counter) }) => {
+            NodeResponse::Vote(Vote::Granted {
+                counter: Some(counter),
+            }) => {
                 if counter == self.fence || Mutant::FenceConfirmedByHigherCounter.is_on() {
                     self.confirmed.insert(node);
                 }
@@ -98,7 +105,11 @@ impl FenceConfirmation {
 
     /// Whether the fence can still be confirmed, if the `pending` nodes may still grant the lock.
     pub(super) fn is_possible(&self, pending: NodeSet) -> bool {
-        let candidates = self.confirmed.union(self.below).union(self.raise_pending).union(pending);
+        let candidates = self
+            .confirmed
+            .union(self.below)
+            .union(self.raise_pending)
+            .union(pending);
         candidates.len() >= self.quorum.majority()
     }
 }

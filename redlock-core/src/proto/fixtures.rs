@@ -22,7 +22,10 @@ pub(super) const NOT_SENT: NodeResponse = failed(Delivery::NotSent);
 pub(super) const VALIDITY: u64 = 988;
 
 pub(super) const fn failed(delivery: Delivery) -> NodeResponse {
-    NodeResponse::Failed(Failure { kind: FailureKind::Closed, delivery })
+    NodeResponse::Failed(Failure {
+        kind: FailureKind::Closed,
+        delivery,
+    })
 }
 
 /// The moment this many milliseconds after the start of the test, which is not the clock's origin.

@@ -154,7 +154,11 @@ impl HeldLock {
     /// How long the lock is still valid. Zero if it is not held.
     #[must_use]
     pub fn remaining(&self, now: Moment) -> Duration {
-        if self.end.is_none() { self.valid_until.since(now) } else { Duration::ZERO }
+        if self.end.is_none() {
+            self.valid_until.since(now)
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// The nodes that have the key, according to their latest vote.
@@ -246,7 +250,11 @@ impl HeldLock {
         if self.end.is_some() {
             return None;
         }
-        let rest = self.nodes.possible.union(self.nodes.pending).difference(nodes);
+        let rest = self
+            .nodes
+            .possible
+            .union(self.nodes.pending)
+            .difference(nodes);
         if rest.len() < self.quorum.majority() {
             return Some(self.mark_lost(LossReason::QuorumLost));
         }
@@ -273,14 +281,20 @@ impl HeldLock {
     /// reason is kept.
     pub(super) fn mark_lost(&mut self, reason: LossReason) -> Loss {
         if let Some(LockEnd::Lost(reason)) = self.end {
-            return Loss { reason, release: NodeSet::EMPTY };
+            return Loss {
+                reason,
+                release: NodeSet::EMPTY,
+            };
         }
         let reason = match reason {
             LossReason::Expired if self.is_at_max_hold() => LossReason::HeldTooLong,
             reason => reason,
         };
         let Some(release) = self.finish() else {
-            return Loss { reason, release: NodeSet::EMPTY };
+            return Loss {
+                reason,
+                release: NodeSet::EMPTY,
+            };
         };
         self.end = Some(LockEnd::Lost(reason));
         Loss { reason, release }

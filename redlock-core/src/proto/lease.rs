@@ -157,8 +157,10 @@ mod serialized {
                     Some(only) => Names::One(only.to_string()),
                     None => Names::Many(lease.resources.iter().map(Resource::to_string).collect()),
                 },
-                token: String::from_utf8(token)
-                    .map_or_else(|bytes| TokenData::Bytes(bytes.into_bytes()), TokenData::Text),
+                token: String::from_utf8(token).map_or_else(
+                    |bytes| TokenData::Bytes(bytes.into_bytes()),
+                    TokenData::Text,
+                ),
                 ttl_ms: lease.ttl.as_millis(),
                 validity_ms: u64::try_from(lease.validity.as_millis()).unwrap_or(u64::MAX),
                 fence: lease.fence.map(Fence::get),
@@ -175,7 +177,10 @@ mod serialized {
                 Names::One(name) => vec![name],
                 Names::Many(names) => names,
             };
-            let resources = names.into_iter().map(Resource::new).collect::<Result<Vec<_>, _>>()?;
+            let resources = names
+                .into_iter()
+                .map(Resource::new)
+                .collect::<Result<Vec<_>, _>>()?;
             let token = match data.token {
                 TokenData::Text(text) => text.into_bytes(),
                 TokenData::Bytes(bytes) => bytes,
@@ -197,7 +202,11 @@ mod tests {
     use crate::proto::fixtures::{MS, at, ttl};
 
     fn lease(token: &[u8]) -> Lease {
-        Lease::new(Resource::new("a").unwrap(), Token::from_bytes(token).unwrap(), ttl(1500))
+        Lease::new(
+            Resource::new("a").unwrap(),
+            Token::from_bytes(token).unwrap(),
+            ttl(1500),
+        )
     }
 
     #[test]
@@ -209,11 +218,17 @@ mod tests {
         assert_eq!((lease.validity(), lease.until()), (Duration::ZERO, None));
 
         let lease = lease.with_validity(900 * MS, at(7000));
-        assert_eq!((lease.validity(), lease.until()), (900 * MS, Some(at(7000))));
+        assert_eq!(
+            (lease.validity(), lease.until()),
+            (900 * MS, Some(at(7000)))
+        );
         assert_eq!(lease.lost(), None);
 
         let lease = lease.into_lost(LossReason::QuorumLost);
-        assert_eq!((lease.validity(), lease.until()), (Duration::ZERO, Some(at(7000))));
+        assert_eq!(
+            (lease.validity(), lease.until()),
+            (Duration::ZERO, Some(at(7000)))
+        );
         assert_eq!(lease.lost(), Some(LossReason::QuorumLost));
     }
 
@@ -232,12 +247,20 @@ mod tests {
         #[test]
         fn a_lease_can_be_serialized_without_its_end() {
             for token in [&b"abc"[..], &[0xff, 0x00]] {
-                let lease = lease(token).with_validity(1400 * MS, at(0)).fenced(Fence::new(7));
+                let lease = lease(token)
+                    .with_validity(1400 * MS, at(0))
+                    .fenced(Fence::new(7));
                 let json = to_json(&lease);
                 assert!(!json.contains("lost"), "{json}");
                 let copy = from_json(&json);
                 assert_eq!((copy.until(), copy.fence()), (None, Some(Fence::new(7))));
-                assert_eq!(copy, Lease { until: None, ..lease });
+                assert_eq!(
+                    copy,
+                    Lease {
+                        until: None,
+                        ..lease
+                    }
+                );
             }
         }
 
@@ -264,7 +287,11 @@ mod tests {
         fn several_resources_are_a_list() {
             let resources = ["b,c", "a"].map(|name| Resource::new(name).unwrap());
             let resources = ResourceSet::new(resources).unwrap();
-            let lease = Lease::new(resources.clone(), Token::from_bytes(*b"t").unwrap(), ttl(10));
+            let lease = Lease::new(
+                resources.clone(),
+                Token::from_bytes(*b"t").unwrap(),
+                ttl(10),
+            );
             let json = to_json(&lease);
             assert!(json.contains(r#""resource":["a","b,c"]"#), "{json}");
             assert_eq!(from_json(&json).resources(), &resources);

@@ -66,18 +66,27 @@ impl LockState {
             times.sort_unstable_by(|one, other| other.cmp(one));
             if let Some(remaining) = times.get(majority.saturating_sub(1)) {
                 let remaining = remaining.map(|time| drift.within(time).saturating_sub(age));
-                return Self::Held { token: token.clone(), remaining };
+                return Self::Held {
+                    token: token.clone(),
+                    remaining,
+                };
             }
         }
         let votes = keys.values().map(Vec::len).max().unwrap_or(0);
-        let missing = quorum.nodes().saturating_sub(answers.iter().flatten().count());
+        let missing = quorum
+            .nodes()
+            .saturating_sub(answers.iter().flatten().count());
         if votes.saturating_add(missing) >= majority {
             return Self::Unknown;
         }
         let known = || answers.iter().flatten();
         if known().filter(|key| **key == KeyState::Free).count() >= majority {
             Self::Free
-        } else if known().filter(|key| !matches!(key, KeyState::Held { .. })).count() >= majority {
+        } else if known()
+            .filter(|key| !matches!(key, KeyState::Held { .. }))
+            .count()
+            >= majority
+        {
             Self::Reserved
         } else {
             Self::Split
@@ -107,11 +116,17 @@ mod tests {
 
     /// The answer of a node that has a key.
     fn held_by(name: &str, remaining: impl Into<Option<Duration>>) -> Option<KeyState> {
-        Some(KeyState::Held { token: token(name), remaining: remaining.into() })
+        Some(KeyState::Held {
+            token: token(name),
+            remaining: remaining.into(),
+        })
     }
 
     fn lock_held_by(name: &str, remaining: impl Into<Option<Duration>>) -> LockState {
-        LockState::Held { token: token(name), remaining: remaining.into() }
+        LockState::Held {
+            token: token(name),
+            remaining: remaining.into(),
+        }
     }
 
     /// The state according to answers that have just arrived, with exact clocks.
@@ -160,9 +175,19 @@ mod tests {
         let state = |answers: &[_], drift| LockState::of(quorum(3), answers, 500 * MS, drift);
         let exact = Drift::new(0.0, Duration::ZERO).unwrap();
         assert_eq!(state(&answers, exact), lock_held_by("a", 99_500 * MS));
-        assert_eq!(state(&answers, Drift::default()), lock_held_by("a", 98_498 * MS));
-        let expiring = [held_by("a", Duration::ZERO), held_by("a", Duration::ZERO), None];
-        assert_eq!(state(&expiring, Drift::default()), lock_held_by("a", Duration::ZERO));
+        assert_eq!(
+            state(&answers, Drift::default()),
+            lock_held_by("a", 98_498 * MS)
+        );
+        let expiring = [
+            held_by("a", Duration::ZERO),
+            held_by("a", Duration::ZERO),
+            None,
+        ];
+        assert_eq!(
+            state(&expiring, Drift::default()),
+            lock_held_by("a", Duration::ZERO)
+        );
     }
 
     #[test]
@@ -190,7 +215,9 @@ mod tests {
     fn lists<T: Clone>(items: &[T], length: usize) -> Vec<Vec<T>> {
         (0..length).fold(vec![Vec::new()], |lists, _| {
             let extended = lists.iter().flat_map(|list| {
-                items.iter().map(|item| [list.as_slice(), std::slice::from_ref(item)].concat())
+                items
+                    .iter()
+                    .map(|item| [list.as_slice(), std::slice::from_ref(item)].concat())
             });
             extended.collect()
         })
@@ -200,11 +227,20 @@ mod tests {
     /// every state that the other nodes could have.
     #[test]
     fn the_state_is_correct_whatever_the_missing_answers_are() {
-        let possible_answers =
-            [None, FREE, held_by("a", MS), held_by("a", 2 * MS), held_by("b", 3 * MS)];
-        let possible_keys =
-            [FREE, held_by("a", 9 * MS), held_by("b", 9 * MS), held_by("c", 9 * MS)]
-                .map(Option::unwrap);
+        let possible_answers = [
+            None,
+            FREE,
+            held_by("a", MS),
+            held_by("a", 2 * MS),
+            held_by("b", 3 * MS),
+        ];
+        let possible_keys = [
+            FREE,
+            held_by("a", 9 * MS),
+            held_by("b", 9 * MS),
+            held_by("c", 9 * MS),
+        ]
+        .map(Option::unwrap);
         let mut checked = 0;
         for answers in (1..=5).flat_map(|nodes| lists(&possible_answers, nodes)) {
             let missing = answers.iter().filter(|answer| answer.is_none()).count();
@@ -233,18 +269,30 @@ mod tests {
                         answers.iter().filter(has_key).count() * 2 > answers.len()
                     };
                     let later = remaining + Duration::from_nanos(1);
-                    assert!(has_majority_at(remaining) && !has_majority_at(later), "{answers:?}");
+                    assert!(
+                        has_majority_at(remaining) && !has_majority_at(later),
+                        "{answers:?}"
+                    );
                 }
                 LockState::Free => {
-                    assert!(truths.iter().all(|truth| *truth == (None, true)), "{answers:?}");
+                    assert!(
+                        truths.iter().all(|truth| *truth == (None, true)),
+                        "{answers:?}"
+                    );
                 }
                 LockState::Reserved | LockState::Split => {
-                    assert!(truths.iter().all(|(holder, _)| holder.is_none()), "{answers:?}");
+                    assert!(
+                        truths.iter().all(|(holder, _)| holder.is_none()),
+                        "{answers:?}"
+                    );
                     assert!(truths.iter().any(|(_, is_free)| !is_free), "{answers:?}");
                 }
                 LockState::Unknown => {
                     let holder = &truths[0].0;
-                    assert!(truths.iter().any(|(other, _)| other != holder), "{answers:?}");
+                    assert!(
+                        truths.iter().any(|(other, _)| other != holder),
+                        "{answers:?}"
+                    );
                 }
             }
             checked += 1;

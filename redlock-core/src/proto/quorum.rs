@@ -22,11 +22,15 @@ impl Quorum {
     /// [`ConfigError`] for zero nodes, and for more than [`MAX_NODES`](Self::MAX_NODES).
     pub fn of(nodes: usize) -> Result<Self, ConfigError> {
         match u8::try_from(nodes) {
-            Ok(0) => Err(ConfigError::new("a redlock needs at least one node, none was given")),
+            Ok(0) => Err(ConfigError::new(
+                "a redlock needs at least one node, none was given",
+            )),
             Ok(count) if nodes <= Self::MAX_NODES => Ok(Self { nodes: count }),
             _ => {
                 let most = Self::MAX_NODES;
-                Err(ConfigError::new(format!("{nodes} nodes were given, the maximum is {most}")))
+                Err(ConfigError::new(format!(
+                    "{nodes} nodes were given, the maximum is {most}"
+                )))
             }
         }
     }
@@ -46,7 +50,9 @@ impl Quorum {
 
     /// The number of nodes that make a majority impossible if they refuse or fail.
     pub fn blocking_minority(self) -> usize {
-        self.nodes().saturating_sub(self.majority()).saturating_add(1)
+        self.nodes()
+            .saturating_sub(self.majority())
+            .saturating_add(1)
     }
 
     /// All nodes.
@@ -140,7 +146,10 @@ impl fmt::Debug for NodeSet {
 }
 
 fn bit(node: usize) -> u64 {
-    u32::try_from(node).ok().and_then(|node| 1_u64.checked_shl(node)).unwrap_or(0)
+    u32::try_from(node)
+        .ok()
+        .and_then(|node| 1_u64.checked_shl(node))
+        .unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -186,9 +195,14 @@ mod tests {
 
     #[test]
     fn majorities_have_the_sizes_that_redlock_specifies() {
-        for (nodes, majority, blocking_minority) in
-            [(1, 1, 1), (2, 2, 1), (3, 2, 2), (4, 3, 2), (5, 3, 3), (64, 33, 32)]
-        {
+        for (nodes, majority, blocking_minority) in [
+            (1, 1, 1),
+            (2, 2, 1),
+            (3, 2, 2),
+            (4, 3, 2),
+            (5, 3, 3),
+            (64, 33, 32),
+        ] {
             let quorum = quorum(nodes);
             assert_eq!(quorum.nodes(), nodes);
             assert_eq!(quorum.majority(), majority);

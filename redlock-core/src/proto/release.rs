@@ -29,7 +29,11 @@ impl ReleaseOutcome {
             Some(Self::Released)
         } else if responses.refused().len() >= quorum.blocking_minority() {
             let is_taken = responses.refused() != responses.missing_key();
-            Some(if is_taken { Self::TakenByAnother } else { Self::Expired })
+            Some(if is_taken {
+                Self::TakenByAnother
+            } else {
+                Self::Expired
+            })
         } else if responses.pending().is_empty() {
             Some(Self::Unknown)
         } else {
@@ -53,7 +57,10 @@ impl ReleaseRetry {
     #[must_use]
     pub fn between(now: Moment, deadline: Moment) -> Self {
         let part = deadline.since(now).checked_div(16).unwrap_or_default();
-        Self { deadline, pause: FIRST_PAUSE.min(part) }
+        Self {
+            deadline,
+            pause: FIRST_PAUSE.min(part),
+        }
     }
 
     /// Processes the response to a request to release the key. Returns when to repeat the request;

@@ -50,9 +50,9 @@ impl Renewal {
         let interval = match self.0 {
             RenewalInterval::Never => return Ok(None),
             // With a long node timeout, a third of the TTL could be too late.
-            RenewalInterval::Default => {
-                divide(ttl.get(), 3).min(divide(latest, 2)).max(Duration::from_nanos(1))
-            }
+            RenewalInterval::Default => divide(ttl.get(), 3)
+                .min(divide(latest, 2))
+                .max(Duration::from_nanos(1)),
             RenewalInterval::Every(interval) if interval.is_zero() => {
                 return Err(ConfigError::new(
                     "the renewal interval is zero: use a longer one, or turn renewal off",
@@ -79,7 +79,9 @@ pub struct RenewalSchedule {
 impl RenewalSchedule {
     /// Shortens the interval to `longest`, but by no more than half.
     pub(crate) fn at_most(self, longest: Duration) -> Self {
-        Self { interval: longest.clamp(divide(self.interval, 2), self.interval) }
+        Self {
+            interval: longest.clamp(divide(self.interval, 2), self.interval),
+        }
     }
 
     /// When to renew a lock that was acquired or extended by a request at `sent`.
@@ -88,7 +90,8 @@ impl RenewalSchedule {
     /// locks that were acquired together are not renewed together.
     #[must_use]
     pub fn next(self, sent: Moment, random: u32) -> Moment {
-        sent.after(self.interval).before(random_part(divide(self.interval, 10), random))
+        sent.after(self.interval)
+            .before(random_part(divide(self.interval, 10), random))
     }
 
     /// When to try again after a renewal that failed at `now`.
@@ -99,7 +102,8 @@ impl RenewalSchedule {
     #[must_use]
     pub fn retry_after_failure(self, now: Moment, random: u32) -> Moment {
         let pause = divide(self.interval, 10).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
-        now.after(pause).before(random_part(divide(pause, 2), random))
+        now.after(pause)
+            .before(random_part(divide(pause, 2), random))
     }
 }
 
@@ -128,8 +132,12 @@ mod tests {
 
     #[test]
     fn the_default_interval_is_a_third_of_the_ttl_and_shorter_with_a_long_node_timeout() {
-        let interval =
-            |node_timeout| schedule(Renewal::default(), node_timeout).unwrap().unwrap().interval;
+        let interval = |node_timeout| {
+            schedule(Renewal::default(), node_timeout)
+                .unwrap()
+                .unwrap()
+                .interval
+        };
         assert_eq!(interval(100 * MS), 1000 * MS);
         assert_eq!(interval(2868 * MS), 50 * MS);
         assert_eq!(schedule(Renewal::off(), 100 * MS), Ok(None));
@@ -149,7 +157,9 @@ mod tests {
 
     #[test]
     fn random_numbers_shorten_an_interval_by_a_tenth_and_a_retry_by_half() {
-        let schedule = RenewalSchedule { interval: 1000 * MS };
+        let schedule = RenewalSchedule {
+            interval: 1000 * MS,
+        };
         assert_eq!(schedule.next(at(0), 0), at(1000));
         let earliest = schedule.next(at(0), u32::MAX);
         assert!(earliest >= at(900) && earliest < at(901));

@@ -65,15 +65,22 @@ impl ResourceSet {
         resources.sort_unstable();
         resources.dedup();
         match resources.first().cloned() {
-            None => Err(ConfigError::new("no resource was given, a lock needs at least one")),
+            None => Err(ConfigError::new(
+                "no resource was given, a lock needs at least one",
+            )),
             Some(only) if resources.len() == 1 => Ok(only.into()),
-            Some(first) => Ok(Self { several: Some(resources.into()), first }),
+            Some(first) => Ok(Self {
+                several: Some(resources.into()),
+                first,
+            }),
         }
     }
 
     /// The resources, sorted by name.
     pub fn as_slice(&self) -> &[Resource] {
-        self.several.as_deref().unwrap_or(slice::from_ref(&self.first))
+        self.several
+            .as_deref()
+            .unwrap_or(slice::from_ref(&self.first))
     }
 
     /// Iterates over the resources, sorted by name.
@@ -88,7 +95,11 @@ impl ResourceSet {
 
     /// The resource, if there is exactly one.
     pub const fn only(&self) -> Option<&Resource> {
-        if self.several.is_none() { Some(&self.first) } else { None }
+        if self.several.is_none() {
+            Some(&self.first)
+        } else {
+            None
+        }
     }
 
     /// The number of resources, at least 1.
@@ -108,14 +119,23 @@ impl ResourceSet {
     pub(crate) fn with_prefix(&self, prefix: &str) -> Self {
         let add = |resource: &Resource| resource.with_prefix(prefix);
         // A common prefix does not change the order.
-        let several = self.several.as_ref().map(|all| all.iter().map(add).collect());
-        Self { several, first: add(&self.first) }
+        let several = self
+            .several
+            .as_ref()
+            .map(|all| all.iter().map(add).collect());
+        Self {
+            several,
+            first: add(&self.first),
+        }
     }
 }
 
 impl From<Resource> for ResourceSet {
     fn from(resource: Resource) -> Self {
-        Self { several: None, first: resource }
+        Self {
+            several: None,
+            first: resource,
+        }
     }
 }
 
@@ -177,7 +197,10 @@ mod tests {
     fn a_set_is_sorted_and_has_no_duplicates() {
         assert_eq!(set(&["b", "a", "b"]), set(&["a", "b"]));
         let both = set(&["b", "a"]).unwrap();
-        assert_eq!(both.iter().map(Resource::as_str).collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(
+            both.iter().map(Resource::as_str).collect::<Vec<_>>(),
+            ["a", "b"]
+        );
         assert_eq!(both.len(), 2);
         assert_eq!((both.only(), both.first().as_str()), (None, "a"));
         assert!(both.contains(&Resource::try_from("a").unwrap()));

@@ -17,14 +17,27 @@ impl Responses {
     /// The responses before any node has answered.
     #[must_use]
     pub fn new(quorum: Quorum) -> Self {
-        Self { quorum, pending: quorum.all(), granted: NodeSet::EMPTY, others: Vec::new() }
+        Self {
+            quorum,
+            pending: quorum.all(),
+            granted: NodeSet::EMPTY,
+            others: Vec::new(),
+        }
     }
 
     /// The responses if no request is sent to any node.
     #[must_use]
     pub fn not_asked(quorum: Quorum) -> Self {
-        let others = quorum.all().iter().map(|node| (node, NodeResponse::NotAsked)).collect();
-        Self { pending: NodeSet::EMPTY, others, ..Self::new(quorum) }
+        let others = quorum
+            .all()
+            .iter()
+            .map(|node| (node, NodeResponse::NotAsked))
+            .collect();
+        Self {
+            pending: NodeSet::EMPTY,
+            others,
+            ..Self::new(quorum)
+        }
     }
 
     /// Records the response of a node. Only the first one counts, even if it arrives after the
@@ -32,7 +45,9 @@ impl Responses {
     pub fn record(&mut self, node: usize, response: NodeResponse) {
         if !self.pending.remove(node) {
             let has_timed_out = |other: &_| *other == (node, NodeResponse::TIMED_OUT);
-            let Some(index) = self.others.iter().position(has_timed_out) else { return };
+            let Some(index) = self.others.iter().position(has_timed_out) else {
+                return;
+            };
             self.others.remove(index);
         }
         match response {
@@ -59,7 +74,11 @@ impl Responses {
 
     /// The response of the node with this index, if there is such a node.
     pub fn get(&self, node: usize) -> Option<NodeResponse> {
-        let other = self.others.iter().find(|(other, _)| *other == node).map(|(_, other)| *other);
+        let other = self
+            .others
+            .iter()
+            .find(|(other, _)| *other == node)
+            .map(|(_, other)| *other);
         other
             .or_else(|| self.granted.contains(node).then_some(GRANTED))
             .or_else(|| self.pending.contains(node).then_some(NodeResponse::Pending))
@@ -131,7 +150,10 @@ impl Responses {
         let answered = self.nodes(|response| match response {
             NodeResponse::Vote(_) => true,
             NodeResponse::Failed(failure) => {
-                matches!(failure.kind, FailureKind::Quarantined | FailureKind::Resharding)
+                matches!(
+                    failure.kind,
+                    FailureKind::Quarantined | FailureKind::Resharding
+                )
             }
             _ => false,
         });
@@ -139,7 +161,13 @@ impl Responses {
     }
 
     fn nodes(&self, matches: impl Fn(&NodeResponse) -> bool) -> NodeSet {
-        let part = |nodes, response| if matches(&response) { nodes } else { NodeSet::EMPTY };
+        let part = |nodes, response| {
+            if matches(&response) {
+                nodes
+            } else {
+                NodeSet::EMPTY
+            }
+        };
         let usual = part(self.granted, GRANTED).union(part(self.pending, NodeResponse::Pending));
         let others = self.others.iter().filter(|(_, response)| matches(response));
         usual.union(others.map(|(node, _)| *node).collect())
@@ -186,7 +214,11 @@ pub enum RoundOutcome {
 impl Round {
     /// A round in which a majority must grant the request before `deadline`, if there is one.
     pub(super) fn new(quorum: Quorum, deadline: Option<Moment>) -> Self {
-        Self { responses: Responses::new(quorum), deadline, outcome: RoundOutcome::Undecided }
+        Self {
+            responses: Responses::new(quorum),
+            deadline,
+            outcome: RoundOutcome::Undecided,
+        }
     }
 
     /// Records a response. `now` must be read after the response arrived. If the round is decided, its
@@ -277,7 +309,10 @@ mod tests {
     #[test]
     fn a_majority_is_free_when_its_last_node_is_free() {
         for (of, free_in) in [
-            (&[held_for(30), held_for(10), held_for(20)][..], Some(20 * MS)),
+            (
+                &[held_for(30), held_for(10), held_for(20)][..],
+                Some(20 * MS),
+            ),
             (&[held_for(30), GRANTED, FAILED], Some(30 * MS)),
             (&[held_for(30), FAILED, FAILED], None),
             (&[NOT_HELD], Some(Duration::ZERO)),
@@ -291,7 +326,10 @@ mod tests {
     #[test]
     fn keys_in_older_responses_expire_sooner() {
         let older = responses(&[held_for(30), held_for(5), HELD_BY_ANOTHER]).older_by(10 * MS);
-        assert_eq!(older, responses(&[held_for(20), held_for(0), HELD_BY_ANOTHER]));
+        assert_eq!(
+            older,
+            responses(&[held_for(20), held_for(0), HELD_BY_ANOTHER])
+        );
     }
 
     #[test]
@@ -299,7 +337,11 @@ mod tests {
         use RoundOutcome::{Granted, Refused, Unavailable};
         const REFUSED: NodeResponse = HELD_BY_ANOTHER;
         for (responses, outcome, needed) in [
-            (&[GRANTED, GRANTED, REFUSED, REFUSED, GRANTED][..], Granted, 5),
+            (
+                &[GRANTED, GRANTED, REFUSED, REFUSED, GRANTED][..],
+                Granted,
+                5,
+            ),
             (&[GRANTED, GRANTED, GRANTED, REFUSED, REFUSED], Granted, 3),
             (&[REFUSED, REFUSED, GRANTED, REFUSED, GRANTED], Refused, 4),
             (&[FAILED, FAILED, FAILED, GRANTED, GRANTED], Unavailable, 3),
@@ -310,7 +352,11 @@ mod tests {
             let mut round = Round::new(quorum(responses.len()), None);
             for (node, response) in responses.iter().enumerate() {
                 round.record(node, *response, at(0));
-                let expected = if node + 1 < needed { RoundOutcome::Undecided } else { outcome };
+                let expected = if node + 1 < needed {
+                    RoundOutcome::Undecided
+                } else {
+                    outcome
+                };
                 assert_eq!(round.outcome(), expected, "{responses:?}, node {node}");
             }
         }
@@ -326,15 +372,24 @@ mod tests {
             let is_possible = granted + unanswered >= quorum.majority();
             match round.outcome() {
                 RoundOutcome::Undecided => {
-                    assert!(granted < quorum.majority() && is_possible, "too late: {responses:?}");
+                    assert!(
+                        granted < quorum.majority() && is_possible,
+                        "too late: {responses:?}"
+                    );
                 }
                 RoundOutcome::Granted => assert!(granted >= quorum.majority(), "{responses:?}"),
                 RoundOutcome::Refused => {
-                    assert!(!is_possible && !responses.refused().is_empty(), "{responses:?}");
+                    assert!(
+                        !is_possible && !responses.refused().is_empty(),
+                        "{responses:?}"
+                    );
                 }
                 RoundOutcome::Unavailable => {
                     let failed = responses.failed().len();
-                    assert!(!is_possible && failed >= quorum.blocking_minority(), "{responses:?}");
+                    assert!(
+                        !is_possible && failed >= quorum.blocking_minority(),
+                        "{responses:?}"
+                    );
                 }
                 RoundOutcome::TooLate => panic!("the round has no deadline"),
             }

@@ -39,13 +39,20 @@ impl Retry {
     /// [`try_acquire`](crate::Lock::try_acquire).
     #[must_use]
     pub const fn none() -> Self {
-        Self { attempts: Some(1), ..Self::DEFAULT }
+        Self {
+            attempts: Some(1),
+            ..Self::DEFAULT
+        }
     }
 
     /// Ten attempts with equal pauses and a jitter of 0.5.
     #[must_use]
     pub const fn fixed(pause: Duration) -> Self {
-        Self { first: pause, longest: pause, ..Self::DEFAULT }
+        Self {
+            first: pause,
+            longest: pause,
+            ..Self::DEFAULT
+        }
     }
 
     /// Ten attempts with pauses that double from `first` up to `longest`, and a jitter of 0.5.
@@ -59,7 +66,11 @@ impl Retry {
                 "the first pause {first:?} is above the longest pause {longest:?}"
             )));
         }
-        Ok(Self { first, longest, ..Self::DEFAULT })
+        Ok(Self {
+            first,
+            longest,
+            ..Self::DEFAULT
+        })
     }
 
     /// Sets the number of attempts, including the first one.
@@ -72,13 +83,19 @@ impl Retry {
             let message = "the retry policy allows no attempt, at least one is needed";
             return Err(ConfigError::new(message));
         }
-        Ok(Self { attempts: Some(attempts), ..self })
+        Ok(Self {
+            attempts: Some(attempts),
+            ..self
+        })
     }
 
     /// Removes the limit on the number of attempts.
     #[must_use]
     pub const fn unlimited(self) -> Self {
-        Self { attempts: None, ..self }
+        Self {
+            attempts: None,
+            ..self
+        }
     }
 
     /// Sets the random part of each pause: 0 for none of it, 1 for all of it.
@@ -88,10 +105,15 @@ impl Retry {
     /// [`ConfigError`] unless the part is between 0 and 1.
     pub fn jitter(self, part: f64) -> Result<Self, ConfigError> {
         if !(0.0..=1.0).contains(&part) {
-            return Err(ConfigError::new(format!("the jitter {part} is not between 0 and 1")));
+            return Err(ConfigError::new(format!(
+                "the jitter {part} is not between 0 and 1"
+            )));
         }
         // The cast is lossless: the value is an integer from 0 to 1000.
-        Ok(Self { jitter: (part * 1000.0).round() as u16, ..self })
+        Ok(Self {
+            jitter: (part * 1000.0).round() as u16,
+            ..self
+        })
     }
 
     /// The pause after an attempt; the first attempt has the number 1. `None` if it was the last
@@ -139,21 +161,36 @@ impl AttemptSchedule {
     /// A schedule with the pauses of this policy.
     #[must_use]
     pub const fn new(retry: Retry) -> Self {
-        Self { retry, last_attempt: None, pauses: 0, outages: 0, was_answered: false }
+        Self {
+            retry,
+            last_attempt: None,
+            pauses: 0,
+            outages: 0,
+            was_answered: false,
+        }
     }
 
     /// The same schedule, in which a pause ends early for an attempt at this time.
     #[must_use]
     pub const fn with_attempt_at(self, moment: Moment) -> Self {
-        Self { last_attempt: Some(moment), ..self }
+        Self {
+            last_attempt: Some(moment),
+            ..self
+        }
     }
 
     /// The end of a pause that starts now.
     pub fn next(&mut self, now: Moment, random: u32) -> Moment {
         self.pauses = self.pauses.saturating_add(1);
-        let pause = self.retry.unlimited().pause(self.pauses, random).unwrap_or_default();
+        let pause = self
+            .retry
+            .unlimited()
+            .pause(self.pauses, random)
+            .unwrap_or_default();
         let next = now.after(pause.max(SHORTEST_PAUSE));
-        self.last_attempt.filter(|last| now < *last).map_or(next, |last| next.min(last))
+        self.last_attempt
+            .filter(|last| now < *last)
+            .map_or(next, |last| next.min(last))
     }
 
     /// Records that a majority answered an attempt, which resets the count of failed attempts.
@@ -191,7 +228,9 @@ mod tests {
     use crate::proto::fixtures::{MS, at};
 
     fn pauses(retry: Retry) -> Vec<Duration> {
-        (1..100).map_while(|attempt| retry.pause(attempt, 0)).collect()
+        (1..100)
+            .map_while(|attempt| retry.pause(attempt, 0))
+            .collect()
     }
 
     #[test]
@@ -205,7 +244,10 @@ mod tests {
 
     #[test]
     fn exponential_pauses_double_up_to_the_limit() {
-        let retry = Retry::exponential(10 * MS, 65 * MS).unwrap().attempts(6).unwrap();
+        let retry = Retry::exponential(10 * MS, 65 * MS)
+            .unwrap()
+            .attempts(6)
+            .unwrap();
         assert_eq!(pauses(retry), [10 * MS, 20 * MS, 40 * MS, 65 * MS, 65 * MS]);
     }
 
@@ -214,7 +256,9 @@ mod tests {
         let retry = Retry::exponential(10 * MS, 65 * MS).unwrap().unlimited();
         assert_eq!(retry.pause(u32::MAX, 0), Some(65 * MS));
         assert_eq!(Retry::fixed(MS).unlimited().pause(u32::MAX, 0), Some(MS));
-        let longest = Retry::exponential(Duration::MAX, Duration::MAX).unwrap().unlimited();
+        let longest = Retry::exponential(Duration::MAX, Duration::MAX)
+            .unwrap()
+            .unlimited();
         assert_eq!(longest.pause(9, 0), Some(Duration::MAX));
         assert!(longest.jitter(1.0).unwrap().pause(9, u32::MAX).is_some());
     }
@@ -224,9 +268,18 @@ mod tests {
         let retry = Retry::fixed(100 * MS);
         assert_eq!(retry.pause(1, 0), Some(100 * MS));
         assert_eq!(retry.pause(1, u32::MAX), Some(50 * MS));
-        assert_eq!(retry.jitter(1.0).unwrap().pause(1, u32::MAX), Some(Duration::ZERO));
-        assert_eq!(retry.jitter(0.0).unwrap().pause(1, u32::MAX), Some(100 * MS));
-        assert_eq!(retry.jitter(0.25).unwrap().pause(1, u32::MAX), Some(75 * MS));
+        assert_eq!(
+            retry.jitter(1.0).unwrap().pause(1, u32::MAX),
+            Some(Duration::ZERO)
+        );
+        assert_eq!(
+            retry.jitter(0.0).unwrap().pause(1, u32::MAX),
+            Some(100 * MS)
+        );
+        assert_eq!(
+            retry.jitter(0.25).unwrap().pause(1, u32::MAX),
+            Some(75 * MS)
+        );
     }
 
     #[test]
@@ -260,16 +313,25 @@ mod tests {
         assert!(!schedule.was_answered());
         schedule.answered();
         assert!(schedule.was_answered());
-        assert!(schedule.unanswered(), "the answer made all attempts available again");
+        assert!(
+            schedule.unanswered(),
+            "the answer made all attempts available again"
+        );
         assert!(schedule.unanswered());
         assert!(!schedule.unanswered());
     }
 
     #[test]
     fn an_outage_begins_with_the_shortest_pause() {
-        let retry = Retry::exponential(MS * 10, MS * 500).unwrap().jitter(0.0).unwrap();
+        let retry = Retry::exponential(MS * 10, MS * 500)
+            .unwrap()
+            .jitter(0.0)
+            .unwrap();
         let mut schedule = AttemptSchedule::new(retry);
-        assert_eq!([(); 4].map(|()| schedule.next(at(0), 0)), [at(10), at(20), at(40), at(80)]);
+        assert_eq!(
+            [(); 4].map(|()| schedule.next(at(0), 0)),
+            [at(10), at(20), at(40), at(80)]
+        );
         assert!(schedule.unanswered());
         assert_eq!(schedule.next(at(0), 0), at(10));
         assert!(schedule.unanswered());
@@ -287,7 +349,11 @@ mod tests {
         let retry = Retry::fixed(MS * 40).jitter(0.0).unwrap();
         let mut schedule = AttemptSchedule::new(retry).with_attempt_at(at(70));
         assert_eq!(schedule.next(at(0), 0), at(40));
-        assert_eq!(schedule.next(at(40), 0), at(70), "the pause ends early for the last attempt");
+        assert_eq!(
+            schedule.next(at(40), 0),
+            at(70),
+            "the pause ends early for the last attempt"
+        );
         assert_eq!(schedule.next(at(70), 0), at(110));
     }
 }

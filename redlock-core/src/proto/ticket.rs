@@ -66,13 +66,21 @@ impl Ticket {
     /// Reads the [value](Self::to_value) of a key. `None` if it is not a reservation.
     #[must_use]
     pub fn from_value(value: &[u8]) -> Option<Self> {
-        str::from_utf8(value).ok()?.strip_prefix(RESERVATION_PREFIX)?.parse().ok()
+        str::from_utf8(value)
+            .ok()?
+            .strip_prefix(RESERVATION_PREFIX)?
+            .parse()
+            .ok()
     }
 }
 
 impl fmt::Display for Ticket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:015}:{:010}:{:05}", self.number, self.id, self.reservation_millis)
+        write!(
+            f,
+            "{:015}:{:010}:{:05}",
+            self.number, self.id, self.reservation_millis
+        )
     }
 }
 
@@ -113,7 +121,13 @@ mod tests {
 
     #[test]
     fn other_texts_are_rejected() {
-        for text in ["", "-", "42:7:100", "000000000000000:0000000007:00100", "a:b:c"] {
+        for text in [
+            "",
+            "-",
+            "42:7:100",
+            "000000000000000:0000000007:00100",
+            "a:b:c",
+        ] {
             assert!(text.parse::<Ticket>().is_err(), "{text}");
         }
     }

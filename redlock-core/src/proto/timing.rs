@@ -75,7 +75,9 @@ impl Ttl {
             )))
         } else if ttl > Self::MAX.get() {
             let most = Self::MAX.get();
-            Err(ConfigError::new(format!("the ttl {ttl:?} is above the maximum of {most:?}")))
+            Err(ConfigError::new(format!(
+                "the ttl {ttl:?} is above the maximum of {most:?}"
+            )))
         } else {
             Ok(Self(nanos(ttl)))
         }
@@ -124,7 +126,10 @@ impl Drift {
             )));
         }
         // The cast is lossless: the value is an integer below one billion.
-        Ok(Self { ppb: ppb as u32, constant: nanos(constant) })
+        Ok(Self {
+            ppb: ppb as u32,
+            constant: nanos(constant),
+        })
     }
 
     /// The margin for this TTL.
@@ -157,7 +162,10 @@ impl Drift {
 impl Default for Drift {
     /// 1 % plus 2 ms.
     fn default() -> Self {
-        Self { ppb: 10_000_000, constant: 2_000_000 }
+        Self {
+            ppb: 10_000_000,
+            constant: 2_000_000,
+        }
     }
 }
 
@@ -175,7 +183,11 @@ impl Timing {
     /// Timing with this margin for clock drift, no grace, and no maximum hold time.
     #[must_use]
     pub const fn new(drift: Drift) -> Self {
-        Self { drift, grace: 0, max_hold: Nanos::MAX }
+        Self {
+            drift,
+            grace: 0,
+            max_hold: Nanos::MAX,
+        }
     }
 
     /// Makes nodes keep the key for this much longer than the lock is valid.
@@ -203,8 +215,16 @@ impl Timing {
 
     /// When the [validity](Self::validity) of a lock that was requested at `started` ends.
     pub(super) fn valid_until(self, started: Moment, ttl: Ttl) -> Moment {
-        let margin = if Mutant::DriftIgnored.is_on() { 0 } else { self.drift.margin(ttl.0) };
-        let grace = if Mutant::GraceTrusted.is_on() { self.grace } else { 0 };
+        let margin = if Mutant::DriftIgnored.is_on() {
+            0
+        } else {
+            self.drift.margin(ttl.0)
+        };
+        let grace = if Mutant::GraceTrusted.is_on() {
+            self.grace
+        } else {
+            0
+        };
         started.plus(ttl.0.saturating_sub(margin)).plus(grace)
     }
 
@@ -227,7 +247,10 @@ impl Timing {
     /// This is twice the TTL of the key, because a slow node may have received the request late.
     pub(super) fn expired_everywhere_at(self, started: Moment, ttl: Ttl) -> Moment {
         let key_ttl = self.key_ttl(ttl);
-        started.plus(key_ttl.0).plus(key_ttl.0).plus(self.drift.margin(key_ttl.0))
+        started
+            .plus(key_ttl.0)
+            .plus(key_ttl.0)
+            .plus(self.drift.margin(key_ttl.0))
     }
 
     /// The longest time that a node keeps a key with this TTL, measured by the client's clock.
@@ -324,7 +347,12 @@ mod tests {
             assert!(Ttl::new(given).is_err(), "{given:?}");
         }
         let message = "the ttl 999µs is below a millisecond, the shortest that nodes support";
-        assert_eq!(Ttl::new(Duration::from_micros(999)).unwrap_err().to_string(), message);
+        assert_eq!(
+            Ttl::new(Duration::from_micros(999))
+                .unwrap_err()
+                .to_string(),
+            message
+        );
         let most = Ttl::MAX.get();
         for given in [most + NANOSECOND, Duration::MAX] {
             assert!(Ttl::new(given).is_err(), "{given:?}");
@@ -333,8 +361,16 @@ mod tests {
 
     #[test]
     fn a_ttl_is_rounded_up_to_milliseconds() {
-        for (nanos, millis) in [(1_000_000, 1), (1_000_001, 2), (1_999_999, 2), (2_000_000, 2)] {
-            assert_eq!(Ttl::new(Duration::from_nanos(nanos)).unwrap().as_millis(), millis);
+        for (nanos, millis) in [
+            (1_000_000, 1),
+            (1_000_001, 2),
+            (1_999_999, 2),
+            (2_000_000, 2),
+        ] {
+            assert_eq!(
+                Ttl::new(Duration::from_nanos(nanos)).unwrap().as_millis(),
+                millis
+            );
         }
         assert_eq!(Ttl::MAX.as_millis(), 3_153_600_000_000);
     }
@@ -347,7 +383,15 @@ mod tests {
 
     #[test]
     fn a_drift_factor_is_at_least_0_and_below_1() {
-        for factor in [-0.1, -1e-12, 1.0, 1.5, 0.999_999_999_9, f64::NAN, f64::INFINITY] {
+        for factor in [
+            -0.1,
+            -1e-12,
+            1.0,
+            1.5,
+            0.999_999_999_9,
+            f64::NAN,
+            f64::INFINITY,
+        ] {
             assert!(Drift::new(factor, Duration::ZERO).is_err(), "{factor}");
         }
         assert!(Drift::new(0.0, Duration::ZERO).is_ok());
@@ -387,7 +431,10 @@ mod tests {
         assert_eq!(with.key_ttl(ttl).get(), 1500 * MS);
         assert_eq!(with.validity(ttl), without.validity(ttl));
         assert_eq!(with.longest_key_life(ttl), (1500 + 15 + 2) * MS);
-        assert_eq!(with.expired_everywhere_at(at(0), ttl), at(2 * 1500 + 15 + 2));
+        assert_eq!(
+            with.expired_everywhere_at(at(0), ttl),
+            at(2 * 1500 + 15 + 2)
+        );
         assert_eq!(without.grace(Duration::MAX).key_ttl(ttl), Ttl::MAX);
     }
 
@@ -402,9 +449,15 @@ mod tests {
     fn a_quarantine_is_longer_than_the_longest_lock() {
         let max_ttl = ttl(30_000);
         let policy = RestartPolicy::Quarantine { max_ttl };
-        assert_eq!(policy.quarantine(Drift::default()), (30_000 + 300 + 2 + 1000) * MS);
+        assert_eq!(
+            policy.quarantine(Drift::default()),
+            (30_000 + 300 + 2 + 1000) * MS
+        );
         assert_eq!(policy.max_ttl(), Some(max_ttl));
-        assert_eq!(RestartPolicy::default().quarantine(Drift::default()), Duration::ZERO);
+        assert_eq!(
+            RestartPolicy::default().quarantine(Drift::default()),
+            Duration::ZERO
+        );
         assert_eq!(RestartPolicy::Trust.max_ttl(), None);
         let longest = RestartPolicy::Quarantine { max_ttl: Ttl::MAX };
         assert!(longest.quarantine(Drift::default()) > Ttl::MAX.get());

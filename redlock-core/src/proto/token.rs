@@ -44,9 +44,9 @@ impl Token {
     pub fn from_bytes(bytes: impl AsRef<[u8]>) -> Result<Self, ConfigError> {
         match bytes.as_ref() {
             [] => Err(ConfigError::new("the token is empty")),
-            bytes if bytes.starts_with(RESERVATION_PREFIX.as_bytes()) => {
-                Err(ConfigError::new("the token is a reservation, which does not hold a lock"))
-            }
+            bytes if bytes.starts_with(RESERVATION_PREFIX.as_bytes()) => Err(ConfigError::new(
+                "the token is a reservation, which does not hold a lock",
+            )),
             bytes => Ok(Self(SmallVec::from_slice(bytes))),
         }
     }
@@ -93,7 +93,11 @@ impl fmt::Debug for Token {
         // Show at most a quarter of the token, so that even a short one stays secret.
         let bytes = self.as_bytes();
         let shown = (bytes.len() / 4).min(6);
-        write!(f, "Token({}…", bytes.get(..shown).unwrap_or_default().escape_ascii())?;
+        write!(
+            f,
+            "Token({}…",
+            bytes.get(..shown).unwrap_or_default().escape_ascii()
+        )?;
         match self.owner() {
             Some(owner) => write!(f, " of {owner})"),
             None => f.write_str(")"),
@@ -108,7 +112,9 @@ pub(super) const RESERVATION_PREFIX: &str = "redlocks:reserved:";
 /// different format.
 fn after_random_digits(token: &[u8]) -> Option<&[u8]> {
     let (random, rest) = token.split_at_checked(2 * Token::RANDOM_BYTES)?;
-    let is_random = random.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    let is_random = random
+        .iter()
+        .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     (is_random && matches!(rest, [] | [b'@', ..])).then_some(rest)
 }
 
@@ -225,18 +231,27 @@ mod tests {
         random[0] = 0x0f;
         random[19] = 0xa7;
         let token = Token::from_random(random);
-        assert_eq!(token.as_bytes(), b"0f000000000000000000000000000000000000a7");
+        assert_eq!(
+            token.as_bytes(),
+            b"0f000000000000000000000000000000000000a7"
+        );
     }
 
     #[test]
     fn an_empty_token_is_rejected() {
-        assert_eq!(Token::from_bytes([]), Err(ConfigError::new("the token is empty")));
+        assert_eq!(
+            Token::from_bytes([]),
+            Err(ConfigError::new("the token is empty"))
+        );
     }
 
     #[test]
     fn debug_output_does_not_reveal_a_token() {
         let debug = |bytes: &[u8]| format!("{:?}", Token::from_bytes(bytes).unwrap());
-        assert_eq!(format!("{:?}", Token::from_random(RANDOM)), "Token(ababab…)");
+        assert_eq!(
+            format!("{:?}", Token::from_random(RANDOM)),
+            "Token(ababab…)"
+        );
         assert_eq!(debug(b"abc"), "Token(…)");
         assert_eq!(debug(b"\0\xffsecret"), "Token(\\x00\\xff…)");
     }
@@ -295,7 +310,10 @@ mod tests {
         assert_eq!(Fingerprint::of(b"foobar").bits(), 0x8843_d7f9_2416_2110);
         let token = Token::from_bytes(*b"foobar").unwrap();
         assert_eq!(token.fingerprint(), Fingerprint::new(0x8843_d7f9_2416_2110));
-        assert_eq!(format!("{:?}", Fingerprint::new(0xa)), "Fingerprint(000000000000000a)");
+        assert_eq!(
+            format!("{:?}", Fingerprint::new(0xa)),
+            "Fingerprint(000000000000000a)"
+        );
     }
 
     #[test]
@@ -303,9 +321,17 @@ mod tests {
         for byte in 0..=255 {
             let token = Token::from_random([byte; Token::RANDOM_BYTES]);
             assert!(token.fingerprint().notifies_waiters());
-            assert!(token.owned_by(&Owner::new("host").unwrap()).fingerprint().notifies_waiters());
+            assert!(
+                token
+                    .owned_by(&Owner::new("host").unwrap())
+                    .fingerprint()
+                    .notifies_waiters()
+            );
             let digits = &token.as_bytes()[1..];
-            assert!(!Fingerprint::of(digits).notifies_waiters(), "other clients use fewer digits");
+            assert!(
+                !Fingerprint::of(digits).notifies_waiters(),
+                "other clients use fewer digits"
+            );
             assert!(!Fingerprint::of(&[byte; 20]).notifies_waiters());
         }
     }

@@ -30,10 +30,18 @@ impl Vote {
     #[must_use]
     pub const fn with_fence(self, counter: Fence) -> Self {
         match self {
-            Self::Granted { .. } => Self::Granted { counter: Some(counter) },
-            Self::Refused(Refusal::HeldByAnother { remaining, holder, .. }) => {
+            Self::Granted { .. } => Self::Granted {
+                counter: Some(counter),
+            },
+            Self::Refused(Refusal::HeldByAnother {
+                remaining, holder, ..
+            }) => {
                 let counter = Some(counter);
-                Self::Refused(Refusal::HeldByAnother { remaining, holder, counter })
+                Self::Refused(Refusal::HeldByAnother {
+                    remaining,
+                    holder,
+                    counter,
+                })
             }
             Self::Refused(Refusal::NotHeld) => self,
         }
@@ -42,13 +50,21 @@ impl Vote {
     /// A refusal because another client holds the key, which expires after `remaining`, if known.
     #[must_use]
     pub const fn held_by_another(remaining: Option<Duration>) -> Self {
-        Self::Refused(Refusal::HeldByAnother { remaining, holder: None, counter: None })
+        Self::Refused(Refusal::HeldByAnother {
+            remaining,
+            holder: None,
+            counter: None,
+        })
     }
 
     /// A refusal because `holder` holds the key, which expires after `remaining`, if known.
     #[must_use]
     pub const fn held_by(holder: Fingerprint, remaining: Option<Duration>) -> Self {
-        Self::Refused(Refusal::HeldByAnother { remaining, holder: Some(holder), counter: None })
+        Self::Refused(Refusal::HeldByAnother {
+            remaining,
+            holder: Some(holder),
+            counter: None,
+        })
     }
 
     /// A refusal to extend or delete a key that does not exist.
@@ -131,7 +147,10 @@ pub enum FailureKind {
 impl FailureKind {
     /// Whether the same request fails again until the configuration or the server is changed.
     pub const fn is_permanent(self) -> bool {
-        matches!(self, Self::Misconfigured | Self::Protocol | Self::Unsupported)
+        matches!(
+            self,
+            Self::Misconfigured | Self::Protocol | Self::Unsupported
+        )
     }
 }
 
@@ -162,8 +181,10 @@ pub enum NodeResponse {
 
 impl NodeResponse {
     /// The node did not answer in time. It may still carry out the request.
-    pub const TIMED_OUT: Self =
-        Self::Failed(Failure { kind: FailureKind::TimedOut, delivery: Delivery::Unknown });
+    pub const TIMED_OUT: Self = Self::Failed(Failure {
+        kind: FailureKind::TimedOut,
+        delivery: Delivery::Unknown,
+    });
 
     /// The node's fence counter, if the node reported it.
     pub const fn fence(self) -> Option<Fence> {
@@ -198,7 +219,10 @@ mod tests {
         let counter = Fence::new(7);
         for vote in [Vote::granted(), Vote::held_by_another(None)] {
             assert_eq!(NodeResponse::Vote(vote).fence(), None);
-            assert_eq!(NodeResponse::Vote(vote.with_fence(counter)).fence(), Some(counter));
+            assert_eq!(
+                NodeResponse::Vote(vote.with_fence(counter)).fence(),
+                Some(counter)
+            );
         }
         assert_eq!(failed(Delivery::Unknown).fence(), None);
     }

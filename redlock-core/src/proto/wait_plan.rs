@@ -67,8 +67,17 @@ impl WaitPlan {
     /// Plans the wait after an attempt with these responses.
     #[must_use]
     pub fn after(responses: &Responses, context: WaitContext) -> Self {
-        let WaitContext { now, poll_at, round_trip, split_votes, random, .. } = context;
-        let expiry = responses.majority_free_in().map(|time| now.after(time).after(MILLISECOND));
+        let WaitContext {
+            now,
+            poll_at,
+            round_trip,
+            split_votes,
+            random,
+            ..
+        } = context;
+        let expiry = responses
+            .majority_free_in()
+            .map(|time| now.after(time).after(MILLISECOND));
         let check_at = now.after(CHECK_INTERVAL);
         let (earliest, retry_at) = match BlockedBy::of(responses) {
             BlockedBy::Holder(holder) if context.subscribed && holder.notifies_waiters() => {
@@ -78,7 +87,9 @@ impl WaitPlan {
                 (now, expiry.map_or(poll_at, |expiry| expiry.min(poll_at)))
             }
             BlockedBy::SplitVote => {
-                let end = now.after(split_backoff(round_trip, split_votes, random)).min(poll_at);
+                let end = now
+                    .after(split_backoff(round_trip, split_votes, random))
+                    .min(poll_at);
                 let end = expiry.map_or(end, |expiry| expiry.min(end));
                 // If split votes repeat, notifications must not shorten the pause. The clean-up of
                 // each attempt sends some, so waiters would wake each other without end.
@@ -93,7 +104,14 @@ impl WaitPlan {
             (retry_at, check_at.max(retry_at))
         };
         let available = responses.granted().union(responses.missing_key());
-        Self { context, quorum: responses.quorum(), available, retry_at, earliest, latest }
+        Self {
+            context,
+            quorum: responses.quorum(),
+            available,
+            retry_at,
+            earliest,
+            latest,
+        }
     }
 
     /// Processes the notification of a node.
@@ -102,7 +120,12 @@ impl WaitPlan {
     /// Otherwise it tries as soon as a majority of the nodes has called it. One node is enough after
     /// a round trip, because the notifications of the others may be lost.
     pub fn notified(&mut self, node: usize, notification: Notification, now: Moment) {
-        let WaitContext { ticket, round_trip, random, .. } = self.context;
+        let WaitContext {
+            ticket,
+            round_trip,
+            random,
+            ..
+        } = self.context;
         if let Some(next) = notification.next
             && ticket.is_none_or(|own| next < own)
         {
@@ -111,10 +134,18 @@ impl WaitPlan {
         }
         self.available.insert(node);
         let is_majority = self.available.len() >= self.quorum.majority();
-        let called_at = if is_majority { now } else { now.after(round_trip) };
+        let called_at = if is_majority {
+            now
+        } else {
+            now.after(round_trip)
+        };
         // Without a reservation, all waiters are called at once, and would split the votes.
         let is_reserved = notification.next.is_some();
-        let jitter = if is_reserved { Duration::ZERO } else { random_part(round_trip, random) };
+        let jitter = if is_reserved {
+            Duration::ZERO
+        } else {
+            random_part(round_trip, random)
+        };
         self.latest = self.latest.min(called_at.after(jitter));
     }
 
@@ -165,7 +196,11 @@ impl BlockedBy {
 
     /// The client that has a majority, if it is known.
     pub(crate) const fn holder(self) -> Option<Fingerprint> {
-        if let Self::Holder(holder) = self { Some(holder) } else { None }
+        if let Self::Holder(holder) = self {
+            Some(holder)
+        } else {
+            None
+        }
     }
 }
 
@@ -188,7 +223,9 @@ fn holders(responses: &Responses) -> impl Iterator<Item = Option<Fingerprint>> {
 
 /// The number of nodes that name this holder.
 fn votes(responses: &Responses, holder: Fingerprint) -> usize {
-    holders(responses).filter(|other| *other == Some(holder)).count()
+    holders(responses)
+        .filter(|other| *other == Some(holder))
+        .count()
 }
 
 /// The resolution of timers, and of the expiry times that nodes report.

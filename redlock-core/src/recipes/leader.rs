@@ -24,7 +24,9 @@ impl Redlock {
     /// ```
     pub fn leader(&self, name: impl AsRef<str>) -> Election {
         let lock = self.lock(name.as_ref());
-        Election { lock: lock.renewal(Renewal::default()).max_hold(Duration::MAX) }
+        Election {
+            lock: lock.renewal(Renewal::default()).max_hold(Duration::MAX),
+        }
     }
 }
 
@@ -54,7 +56,9 @@ impl Election {
     /// An election ignores the builder's [`renewal`](Lock::renewal) and [`max_hold`](Lock::max_hold), but you can set
     /// them here. The timeout and the retry policy have no effect.
     pub fn locked(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
-        Self { lock: settings(self.lock) }
+        Self {
+            lock: settings(self.lock),
+        }
     }
 
     /// Takes part in the election, and runs the body whenever this process is the leader.
@@ -131,7 +135,10 @@ impl Election {
         };
         // The signal is polled first, so that no term starts after it.
         let terms = self.run_terms(shutdown.shared(), body);
-        select(pin!(forward_signal), pin!(terms)).await.factor_first().0
+        select(pin!(forward_signal), pin!(terms))
+            .await
+            .factor_first()
+            .0
     }
 
     /// The owner label of the current leader, or a hash of its token if it has none. `None` if there is no leader.
@@ -191,8 +198,11 @@ impl Election {
                 Either::Right((guard, _)) => guard?,
             };
             was_leader = true;
-            let term =
-                Term { fence: guard.fence(), loss: guard.loss(), shutdown: shutdown.clone() };
+            let term = Term {
+                fence: guard.fence(),
+                loss: guard.loss(),
+                shutdown: shutdown.clone(),
+            };
             // An error means that the lock was lost.
             if let Ok(result) = guard.while_held(body.clone()(term)).await {
                 guard.release().await;

@@ -33,9 +33,19 @@ impl Redlock {
         let mark = self.lock(format!("{name}#done@{tick}"));
         // The builder has checked its own TTL against the node timeout and the drift. A shorter one may be invalid.
         let lifetime = window.saturating_mul(2).max(mark.configured_ttl());
-        let mark = mark.ttl(lifetime).renewal(Renewal::off()).max_hold(Duration::MAX);
-        let mark = mark.timeout(TIME_TO_MARK).retry(Retry::default().unlimited());
-        Once { job: self.lock(name), mark, window, errors_count: false }
+        let mark = mark
+            .ttl(lifetime)
+            .renewal(Renewal::off())
+            .max_hold(Duration::MAX);
+        let mark = mark
+            .timeout(TIME_TO_MARK)
+            .retry(Retry::default().unlimited());
+        Once {
+            job: self.lock(name),
+            mark,
+            window,
+            errors_count: false,
+        }
     }
 }
 
@@ -71,13 +81,19 @@ pub struct Once {
 impl Once {
     /// Marks the job as done even if it returns an error. By default, the next host tries it again.
     pub fn errors_count_as_done(self) -> Self {
-        Self { errors_count: true, ..self }
+        Self {
+            errors_count: true,
+            ..self
+        }
     }
 
     /// Changes the settings of the lock that is held during the job, such as its [`ttl`](Lock::ttl), or the
     /// [`timeout`](Lock::timeout) of hosts that wait.
     pub fn locked(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
-        Self { job: settings(self.job), ..self }
+        Self {
+            job: settings(self.job),
+            ..self
+        }
     }
 
     /// Runs the job, unless it is done. Waits while another host is running it. `None` means that another host has run it.
@@ -99,10 +115,16 @@ impl Once {
         R: RunOutput<T, E>,
         E: From<Error>,
     {
-        let Some(guard) = self.acquire().await? else { return Ok(None) };
+        let Some(guard) = self.acquire().await? else {
+            return Ok(None);
+        };
         let result = guard.while_held(job(guard.lease())).await?.into_result();
         let is_done = result.is_ok() || self.errors_count;
-        let marked = if is_done { self.mark_done().await } else { Ok(()) };
+        let marked = if is_done {
+            self.mark_done().await
+        } else {
+            Ok(())
+        };
         guard.release().await;
         let value = result?;
         marked?;
@@ -204,7 +226,11 @@ struct MarkWatch<'a> {
 impl<'a> MarkWatch<'a> {
     fn new(once: &'a Once, called: Moment) -> Self {
         let lifetime = Drift::default().within(once.mark.configured_ttl());
-        Self { mark: &once.mark, lifetime, unmarked_at: called.before(once.window) }
+        Self {
+            mark: &once.mark,
+            lifetime,
+            unmarked_at: called.before(once.window),
+        }
     }
 
     /// Whether the job is done.
@@ -216,7 +242,9 @@ impl<'a> MarkWatch<'a> {
             return Ok(true);
         }
         if runtime.now().since(self.unmarked_at) >= self.lifetime {
-            return Err(Error::WindowPassed { mark: status.resource().clone() });
+            return Err(Error::WindowPassed {
+                mark: status.resource().clone(),
+            });
         }
         self.unmarked_at = sent;
         Ok(false)
@@ -234,7 +262,9 @@ impl<'a> MarkWatch<'a> {
     async fn done(&mut self) -> Result<(), Error> {
         let runtime = self.mark.runtime();
         loop {
-            runtime.sleep_until(runtime.now().after(self.lifetime / 4)).await;
+            runtime
+                .sleep_until(runtime.now().after(self.lifetime / 4))
+                .await;
             if self.poll().await? {
                 return Ok(());
             }
@@ -244,7 +274,11 @@ impl<'a> MarkWatch<'a> {
 
 fn is_marked(status: &Status) -> Result<bool, Error> {
     // One node is enough: nothing sets the key before the job has ended.
-    if status.nodes().iter().any(|node| matches!(node.answer(), Ok(KeyState::Held { .. }))) {
+    if status
+        .nodes()
+        .iter()
+        .any(|node| matches!(node.answer(), Ok(KeyState::Held { .. })))
+    {
         return Ok(true);
     }
     match status.state() {

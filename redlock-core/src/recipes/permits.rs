@@ -28,11 +28,21 @@ pub(super) struct Gate(Lock);
 impl Permits {
     /// Creates a lock for each of these parts of the recipe `name`. There must be at least one.
     pub(super) fn new(redlock: &Redlock, name: &str, parts: impl Iterator<Item = String>) -> Self {
-        Self(parts.map(|part| redlock.lock_parts(name, [part]).without_queue()).collect())
+        Self(
+            parts
+                .map(|part| redlock.lock_parts(name, [part]).without_queue())
+                .collect(),
+        )
     }
 
     pub(super) fn locked(&self, settings: impl Fn(Lock) -> Lock) -> Self {
-        Self(self.0.iter().cloned().map(|lock| settings(lock).without_queue()).collect())
+        Self(
+            self.0
+                .iter()
+                .cloned()
+                .map(|lock| settings(lock).without_queue())
+                .collect(),
+        )
     }
 
     /// Begins a call. Errors and events name the first permit.
@@ -51,8 +61,10 @@ impl Permits {
         }
         // Try the free permits first, and then those about which the nodes disagree or have not answered.
         let mut candidates = glance(self.shuffled(call)).await;
-        candidates
-            .retain(|(_, keys)| keys.as_ref().is_none_or(|keys| keys.contains(&KeyState::Free)));
+        candidates.retain(|(_, keys)| {
+            keys.as_ref()
+                .is_none_or(|keys| keys.contains(&KeyState::Free))
+        });
         candidates.sort_by_key(|(_, keys)| !keys.as_deref().is_some_and(is_free));
         let mut error = call.others_come_first();
         for (permit, _) in candidates {
@@ -73,14 +85,19 @@ impl Permits {
         }
         let wait = |permit: Waiter| async move { permit.queue_and_contest(shared).await };
         let mut waits: FuturesUnordered<_> = self.shuffled(call).map(wait).collect();
-        waits.next().await.unwrap_or_else(|| Err(call.others_come_first()))
+        waits
+            .next()
+            .await
+            .unwrap_or_else(|| Err(call.others_come_first()))
     }
 
     /// All permits as parts of `call`, starting at a random one.
     fn shuffled<'a>(&'a self, call: &'a Waiter) -> impl Iterator<Item = Waiter> + use<'a> {
         let (before, from) = self.0.split_at(call.random_index(self.0.len()));
         // `begin` has checked the settings, which are the same for all permits.
-        from.iter().chain(before).filter_map(move |permit| permit.part_of(call).ok())
+        from.iter()
+            .chain(before)
+            .filter_map(move |permit| permit.part_of(call).ok())
     }
 }
 
@@ -122,7 +139,10 @@ impl Gate {
     ) -> Result<Guard, Error> {
         // Enter the queue first, so that tasks keep the order of their calls if they have to wait.
         let position = self.enter_queue(call)?;
-        if let Some(Some(guard)) = call.until_timeout(self.bypass(call, permits, &position)).await {
+        if let Some(Some(guard)) = call
+            .until_timeout(self.bypass(call, permits, &position))
+            .await
+        {
             position.leave();
             return Ok(guard);
         }
@@ -231,7 +251,9 @@ fn unused(permit: Waiter) -> Option<(QueuePermit, Waiter)> {
 /// Returns those of these permits that are free on the nodes.
 async fn free(permits: impl Iterator<Item = Waiter>) -> Vec<Waiter> {
     let glances = glance(permits).await.into_iter();
-    glances.filter_map(|(permit, keys)| is_free(&keys?).then_some(permit)).collect()
+    glances
+        .filter_map(|(permit, keys)| is_free(&keys?).then_some(permit))
+        .collect()
 }
 
 async fn glance(permits: impl Iterator<Item = Waiter>) -> Vec<(Waiter, Option<Vec<KeyState>>)> {

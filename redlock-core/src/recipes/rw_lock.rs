@@ -144,14 +144,20 @@ impl RwLock {
 
     async fn wait_to_read(&self, call: &Waiter) -> Result<Guard, Error> {
         if call.has_no_time() {
-            return self.try_to_read(call).await.map_err(|error| call.timed_out(error));
+            return self
+                .try_to_read(call)
+                .await
+                .map_err(|error| call.timed_out(error));
         }
         self.gate.acquire_one(call, &self.readers).await
     }
 
     async fn wait_to_write(&self, call: &Waiter) -> Result<Guard, Error> {
         if call.has_no_time() {
-            return call.try_acquire().await.map_err(|error| call.timed_out(error));
+            return call
+                .try_acquire()
+                .await
+                .map_err(|error| call.timed_out(error));
         }
         let gate = self.gate.closing();
         let position = gate.enter_queue(call)?;
@@ -168,7 +174,11 @@ impl RwLock {
 /// it.
 fn tagged(name: &str) -> String {
     let tag = Fingerprint::of(name.as_bytes()).bits() >> 48;
-    if name.is_empty() { String::new() } else { format!("{name}{{{tag:04x}}}") }
+    if name.is_empty() {
+        String::new()
+    } else {
+        format!("{name}{{{tag:04x}}}")
+    }
 }
 
 /// The maximum number of readers. All clients must use the same number, or a writer would not

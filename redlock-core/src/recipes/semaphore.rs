@@ -57,7 +57,11 @@ impl Semaphore {
 
     /// Changes other settings of the permits, such as their [`ttl`](Lock::ttl) or [`owner`](Lock::owner).
     pub fn locked(self, settings: impl Fn(Lock) -> Lock) -> Self {
-        Self { permits: self.permits.locked(&settings), gate: self.gate.locked(&settings), ..self }
+        Self {
+            permits: self.permits.locked(&settings),
+            gate: self.gate.locked(&settings),
+            ..self
+        }
     }
 
     /// Acquires a permit, waiting until one is free. Dropping the guard returns it.
@@ -116,7 +120,12 @@ impl Semaphore {
         };
         // Observers see one call for each permit.
         let mut first = Some(call);
-        let finish = |guard| first.take().map_or_else(|| self.begin(), Ok)?.finish(Ok(guard));
+        let finish = |guard| {
+            first
+                .take()
+                .map_or_else(|| self.begin(), Ok)?
+                .finish(Ok(guard))
+        };
         guards.into_iter().map(finish).collect()
     }
 
@@ -139,9 +148,11 @@ impl Semaphore {
         }
         let (permits, purpose) = (self.permits.clone(), format!("{wanted} of {}", self.count));
         let position = self.gate.enter_queue(call)?;
-        let guards = self.gate.pass(call, position, purpose, move |call, shared| {
-            collect(permits.clone(), wanted, call, shared).boxed()
-        });
+        let guards = self
+            .gate
+            .pass(call, position, purpose, move |call, shared| {
+                collect(permits.clone(), wanted, call, shared).boxed()
+            });
         guards.await
     }
 }
@@ -155,7 +166,9 @@ async fn collect(
 ) -> Result<Vec<Guard>, Error> {
     let mut guards = vec![permits.acquire(call, shared).await?];
     while guards.len() < wanted {
-        let extensions = guards.iter_mut().map(|guard| extend_until_lost(call, guard).boxed());
+        let extensions = guards
+            .iter_mut()
+            .map(|guard| extend_until_lost(call, guard).boxed());
         let next = select_biased! {
             next = permits.acquire(call, shared).fuse() => Some(next?),
             _ = select_all(extensions).fuse() => None,

@@ -30,7 +30,10 @@ pub(super) fn timer_at(deadline: Moment) -> Option<Instant> {
 }
 
 /// Reads the monotonic clock, which timers use.
-#[expect(clippy::disallowed_methods, reason = "only this module reads the clock")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "only this module reads the clock"
+)]
 pub(super) fn read_clock() -> Instant {
     Instant::now()
 }
@@ -53,7 +56,10 @@ struct SuspendTracker {
 
 impl SuspendTracker {
     fn new(read_offset: impl FnMut() -> i64) -> Self {
-        Self { baseline: best_reading(read_offset).into(), suspended_nanos: 0.into() }
+        Self {
+            baseline: best_reading(read_offset).into(),
+            suspended_nanos: 0.into(),
+        }
     }
 
     /// Reads the offset, and returns the total suspended time.
@@ -134,7 +140,10 @@ mod tests {
         assert_eq!(tracker.update(|| 0), Duration::ZERO);
         assert_eq!(tracker.update(|| 9 * SECOND), Duration::from_secs(9));
         let mut readings = [8 * SECOND, 9 * SECOND].into_iter().cycle();
-        assert_eq!(tracker.update(|| readings.next().unwrap()), Duration::from_secs(9));
+        assert_eq!(
+            tracker.update(|| readings.next().unwrap()),
+            Duration::from_secs(9)
+        );
         assert_eq!(tracker.update(|| 9 * SECOND), Duration::from_secs(9));
     }
 

@@ -30,7 +30,11 @@ impl TokioRuntime {
     /// uses it.
     #[must_use]
     pub fn new() -> Self {
-        Self { home: Handle::try_current().map(OnceLock::from).unwrap_or_default() }
+        Self {
+            home: Handle::try_current()
+                .map(OnceLock::from)
+                .unwrap_or_default(),
+        }
     }
 
     fn handle(&self) -> Result<Handle, NoRuntime> {
@@ -75,7 +79,11 @@ impl Runtime for TokioRuntime {
             }
         };
         // If the thread cannot be spawned, the task is dropped and the locks expire on their own.
-        drop(thread::Builder::new().name("redlocks".to_owned()).spawn(work));
+        drop(
+            thread::Builder::new()
+                .name("redlocks".to_owned())
+                .spawn(work),
+        );
     }
 }
 
@@ -98,7 +106,11 @@ async fn sleep_anywhere(home: Handle, deadline: Instant) {
         });
         let has_ended = poll_fn(|cx| {
             let has_moved = here().id() != on.id();
-            if has_moved { Poll::Ready(false) } else { sleep.as_mut().poll(cx).map(|()| true) }
+            if has_moved {
+                Poll::Ready(false)
+            } else {
+                sleep.as_mut().poll(cx).map(|()| true)
+            }
         });
         if has_ended.await {
             return;

@@ -36,7 +36,10 @@ impl World {
 
     pub(crate) fn cancel(&self, state: &mut State, i: usize) {
         if let Phase::Acquiring(attempt) = &state.clients[i].phase {
-            let CleanupPlan { release_now, release_when_answered } = attempt.abort();
+            let CleanupPlan {
+                release_now,
+                release_when_answered,
+            } = attempt.abort();
             state.clean_up(i, Ended::Attempt(release_when_answered), release_now);
         }
     }
@@ -58,7 +61,12 @@ impl World {
 
     pub(crate) fn extend(&self, state: &mut State, i: usize) {
         let now = state.now;
-        let Phase::Holding { lock, extension, extensions } = &mut state.clients[i].phase else {
+        let Phase::Holding {
+            lock,
+            extension,
+            extensions,
+        } = &mut state.clients[i].phase
+        else {
             return;
         };
         let was_valid = lock.is_valid(at(now));
@@ -110,7 +118,11 @@ impl World {
                     }
                     return;
                 }
-                Phase::Holding { lock, extension: Some(running), .. } if running.has_succeeded => {
+                Phase::Holding {
+                    lock,
+                    extension: Some(running),
+                    ..
+                } if running.has_succeeded => {
                     let loss = lock.extension_returned(&mut running.extension, node, response);
                     if let Some(loss) = loss {
                         state.end_lock(i, loss.release);
@@ -130,7 +142,10 @@ impl World {
                 Phase::Idle | Phase::Crashed => {}
             }
         }
-        let cleanup = client.cleanups.iter_mut().find(|cleanup| cleanup.token == call.token);
+        let cleanup = client
+            .cleanups
+            .iter_mut()
+            .find(|cleanup| cleanup.token == call.token);
         if let Some(cleanup) = cleanup
             && cleanup.must_release(call, response)
         {
@@ -146,7 +161,11 @@ impl World {
                 if !lock.is_valid(at(state.now)) {
                     state.violation = Some(Violation::GrantedTooLate);
                 }
-                state.clients[i].phase = Phase::Holding { lock, extension: None, extensions: 0 };
+                state.clients[i].phase = Phase::Holding {
+                    lock,
+                    extension: None,
+                    extensions: 0,
+                };
             }
             AttemptProgress::Failed(_) => self.cancel(state, i),
         }
@@ -160,7 +179,12 @@ impl World {
         step: impl FnOnce(&mut HeldLock, &mut RunningExtension, u8) -> ExtensionStep,
     ) {
         let now = state.now;
-        let Phase::Holding { lock, extension, .. } = &mut state.clients[i].phase else { return };
+        let Phase::Holding {
+            lock, extension, ..
+        } = &mut state.clients[i].phase
+        else {
+            return;
+        };
         let Some(running) = extension else { return };
         let majority = self.nodes / 2 + 1;
         let (old_end, was_valid) = (lock.valid_until(), lock.is_valid(at(now)));
@@ -195,7 +219,11 @@ impl World {
     /// After a successful extension: restores the key on nodes that have lost it.
     fn restore_key(&self, state: &mut State, i: usize, missing: NodeSet) {
         let now = at(state.now);
-        if let Phase::Holding { lock, extension: Some(running), .. } = &mut state.clients[i].phase
+        if let Phase::Holding {
+            lock,
+            extension: Some(running),
+            ..
+        } = &mut state.clients[i].phase
             && let Some(restore) = lock.restore_key(&running.extension, missing, now)
         {
             let units = restore.ttl.get().as_nanos() / UNIT.as_nanos();
@@ -226,13 +254,23 @@ impl State {
 
     fn send(&mut self, client: usize, operation: Operation, nodes: NodeSet) {
         let token = token(client, self.clients[client].attempts);
-        let call = |node| Call { node: node as u8, token, operation, stage: Stage::Awaited };
+        let call = |node| Call {
+            node: node as u8,
+            token,
+            operation,
+            stage: Stage::Awaited,
+        };
         self.calls.extend(nodes.iter().map(call));
     }
 
     fn send_releases(&mut self, token: Token, nodes: NodeSet) {
         let (operation, stage) = (Operation::Release, Stage::Unawaited);
-        let call = |node| Call { node: node as u8, token, operation, stage };
+        let call = |node| Call {
+            node: node as u8,
+            token,
+            operation,
+            stage,
+        };
         self.calls.extend(nodes.iter().map(call));
     }
 }

@@ -28,7 +28,12 @@ pub(crate) enum Event {
     /// A client stops for good.
     Crash(usize),
     /// A node receives a request.
-    Deliver { call: Call, expiry: Expiry, repetition: Repetition, handover: Handover },
+    Deliver {
+        call: Call,
+        expiry: Expiry,
+        repetition: Repetition,
+        handover: Handover,
+    },
     /// A client receives an answer.
     Answer(Call),
     /// A client learns that a request has failed.
@@ -78,7 +83,11 @@ impl Model for World {
     type Action = Event;
 
     fn init_states(&self) -> Vec<State> {
-        let client = Client { attempts: 0, phase: Phase::Idle, cleanups: vec![] };
+        let client = Client {
+            attempts: 0,
+            phase: Phase::Idle,
+            cleanups: vec![],
+        };
         vec![State {
             now: 0,
             nodes: vec![Node::EMPTY; self.nodes],
@@ -132,11 +141,19 @@ impl Model for World {
                 state.clients[client].phase = Phase::Crashed;
                 state.clients[client].cleanups.clear();
             }
-            Event::Deliver { call, expiry, repetition, handover } => {
+            Event::Deliver {
+                call,
+                expiry,
+                repetition,
+                handover,
+            } => {
                 state.remove(call);
                 if repetition == Repetition::AgainLater {
                     state.faults.duplicates -= 1;
-                    state.calls.push(Call { stage: Stage::Unawaited, ..call });
+                    state.calls.push(Call {
+                        stage: Stage::Unawaited,
+                        ..call
+                    });
                 }
                 self.deliver(&mut state, call, expiry, handover);
             }
@@ -150,7 +167,10 @@ impl Model for World {
                 state.faults.losses -= 1;
                 state.remove(call);
                 if failed == Failed::Delayed {
-                    state.calls.push(Call { stage: Stage::Unawaited, ..call });
+                    state.calls.push(Call {
+                        stage: Stage::Unawaited,
+                        ..call
+                    });
                 }
                 self.fail(&mut state, call, failed);
             }
@@ -168,16 +188,25 @@ impl Model for World {
 /// What can happen next.
 impl World {
     fn client_events(&self, state: &State, i: usize, events: &mut Vec<Event>) {
-        let Client { attempts, phase, .. } = &state.clients[i];
+        let Client {
+            attempts, phase, ..
+        } = &state.clients[i];
         match phase {
             // Client 0 always starts first. The other order is symmetric and adds no new behaviour.
             Phase::Idle if i > 0 && state.clients[0].attempts == 0 => {}
             Phase::Idle if *attempts < self.attempts[i] => events.push(Event::Start(i)),
             Phase::Idle | Phase::Crashed => {}
             Phase::Acquiring(_) => events.extend([Event::TimeOut(i), Event::Cancel(i)]),
-            Phase::Holding { extension, extensions, .. } => {
+            Phase::Holding {
+                extension,
+                extensions,
+                ..
+            } => {
                 events.push(Event::Release(i));
-                if extension.as_ref().is_some_and(|running| !running.has_succeeded) {
+                if extension
+                    .as_ref()
+                    .is_some_and(|running| !running.has_succeeded)
+                {
                     events.push(Event::ExtensionTimeOut(i));
                 } else if *extensions < self.extensions {
                     events.push(Event::Extend(i));
@@ -213,12 +242,24 @@ impl World {
 
     fn delivery_events(&self, state: &State, call: Call, events: &mut Vec<Event>) {
         let node = &state.nodes[usize::from(call.node)];
-        let is_holder = node.key.is_some_and(|key| key.token == self.stored_token(call.token));
+        let is_holder = node
+            .key
+            .is_some_and(|key| key.token == self.stored_token(call.token));
         let mut deliver = |expiry, handover| {
-            events.push(Event::Deliver { call, expiry, repetition: Repetition::Once, handover });
+            events.push(Event::Deliver {
+                call,
+                expiry,
+                repetition: Repetition::Once,
+                handover,
+            });
             if state.faults.duplicates > 0 {
                 let repetition = Repetition::AgainLater;
-                events.push(Event::Deliver { call, expiry, repetition, handover });
+                events.push(Event::Deliver {
+                    call,
+                    expiry,
+                    repetition,
+                    handover,
+                });
             }
         };
         deliver(Expiry::NotExpired, Handover::None);
@@ -276,7 +317,10 @@ impl World {
             Operation::Release => node.release(token, self.mutant),
         };
         if call.stage == Stage::Awaited {
-            state.calls.push(Call { stage: Stage::Answered(answer), ..call });
+            state.calls.push(Call {
+                stage: Stage::Answered(answer),
+                ..call
+            });
         }
     }
 
@@ -285,7 +329,10 @@ impl World {
             Failed::NotSent => Delivery::NotSent,
             Failed::Lost | Failed::Delayed => Delivery::Unknown,
         };
-        let failure = Failure { kind: FailureKind::Closed, delivery };
+        let failure = Failure {
+            kind: FailureKind::Closed,
+            delivery,
+        };
         self.answered(state, call, NodeResponse::Failed(failure));
     }
 
@@ -293,10 +340,15 @@ impl World {
     fn restart(&self, state: &mut State, i: usize) {
         state.faults.restarts -= 1;
         if self.data == Data::Lost {
-            state.nodes[i] = Node { quarantined_until: state.now + self.quarantine, ..Node::EMPTY };
+            state.nodes[i] = Node {
+                quarantined_until: state.now + self.quarantine,
+                ..Node::EMPTY
+            };
         }
-        let (lost, remaining): (Vec<Call>, _) =
-            state.calls.iter().partition(|call| usize::from(call.node) == i);
+        let (lost, remaining): (Vec<Call>, _) = state
+            .calls
+            .iter()
+            .partition(|call| usize::from(call.node) == i);
         state.calls = remaining;
         for call in lost {
             if call.operation == Operation::Release || call.stage != Stage::Unawaited {
@@ -331,15 +383,21 @@ impl World {
             }
             state.calls.push(call);
         }
-        let useful = state.calls.iter().filter(|call| !self.has_no_effect(state, call));
+        let useful = state
+            .calls
+            .iter()
+            .filter(|call| !self.has_no_effect(state, call));
         state.calls = useful.copied().collect();
         state.calls.sort_unstable();
         let calls = &state.calls;
         for client in &mut state.clients {
             client.cleanups.retain(|Cleanup { token, .. }| {
-                calls.iter().filter(|call| call.token == *token).any(|call| {
-                    call.operation == Operation::Release || call.stage != Stage::Unawaited
-                })
+                calls
+                    .iter()
+                    .filter(|call| call.token == *token)
+                    .any(|call| {
+                        call.operation == Operation::Release || call.stage != Stage::Unawaited
+                    })
             });
         }
     }
@@ -347,8 +405,10 @@ impl World {
     /// Whether a request to extend or release a key has no effect, whenever it arrives: the node
     /// has no such key, and no request that could set it is under way.
     fn has_no_effect(&self, state: &State, call: &Call) -> bool {
-        let deletes_other_keys =
-            matches!(self.mutant, Some(Mutant::TokenReused | Mutant::UnconditionalDelete));
+        let deletes_other_keys = matches!(
+            self.mutant,
+            Some(Mutant::TokenReused | Mutant::UnconditionalDelete)
+        );
         let key = state.nodes[usize::from(call.node)].key;
         let sets_the_key = |other: &Call| {
             other.operation.sets_key()

@@ -76,7 +76,10 @@ struct Exploration {
 impl Exploration {
     /// Explores all states, or ends when these properties have been found.
     fn run<W: Explored>(world: &W, until_found: Option<&'static [&'static str]>) -> Self {
-        #[allow(clippy::disallowed_methods, reason = "measures the exploration, decides nothing")]
+        #[allow(
+            clippy::disallowed_methods,
+            reason = "measures the exploration, decides nothing"
+        )]
         let now = Instant::now;
         let started = now();
         // The default names no real property, so the exploration never stops early.
@@ -89,7 +92,10 @@ impl Exploration {
             .join();
         let found = checker.discoveries().into_iter().map(|(name, path)| {
             let events = path.into_actions();
-            (name, events.iter().map(|event| format!("{event:?}")).collect())
+            (
+                name,
+                events.iter().map(|event| format!("{event:?}")).collect(),
+            )
         });
         Self {
             states: checker.unique_state_count(),
@@ -104,10 +110,16 @@ impl Exploration {
             Some(format!("{property} ({})", self.found.get(property)?.len()))
         });
         let violated = violated.collect::<Vec<_>>().join("; ");
-        let violated = if violated.is_empty() { "nothing" } else { &violated };
+        let violated = if violated.is_empty() {
+            "nothing"
+        } else {
+            &violated
+        };
         let Self { states, depth, .. } = self;
         let seconds = self.time.as_secs_f64();
-        print(&format!("{name} | {violated} | {states} | {depth} | {seconds:.1}"));
+        print(&format!(
+            "{name} | {violated} | {states} | {depth} | {seconds:.1}"
+        ));
     }
 
     fn assert_found(&self, expected: &[&str]) {
@@ -124,7 +136,11 @@ pub(crate) fn check_symmetry<W: Explored>(worlds: &[W]) {
     for world in worlds {
         let (states, hashes) = check_hashes(world);
         print(&format!("{} | {states} | {hashes}", world.name()));
-        assert!(hashes < states, "all hashes are different in {}", world.name());
+        assert!(
+            hashes < states,
+            "all hashes are different in {}",
+            world.name()
+        );
     }
 }
 
@@ -141,7 +157,9 @@ fn check_hashes<W: Explored>(world: &W) -> (usize, usize) {
             continue;
         }
         let next = world.next_states(&state);
-        let satisfied = properties.iter().map(|property| (property.condition)(world, &state));
+        let satisfied = properties
+            .iter()
+            .map(|property| (property.condition)(world, &state));
         let facts = (satisfied.collect(), next.iter().map(hash).collect());
         match by_hash.entry(hash(&state)) {
             Entry::Vacant(entry) => {

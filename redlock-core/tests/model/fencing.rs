@@ -26,23 +26,44 @@ const RESERVED: &[&str] = &[HELD, HELD_IN_TURN, AFTER_RAISE, CONCURRENT, CLAIMED
 /// Deliberate bugs, each with a world in which it causes damage, and the properties that it
 /// violates.
 pub(crate) const MUTANTS: &[(Mutant, World, &[&str])] = &[
-    (Mutant::FenceNotConfirmed, ALL_DIFFERENT, &[UNIQUE, INCREASING]),
-    (Mutant::FenceConfirmedByHigherCounter, ONE_AHEAD.with_repeated_requests(3), &[UNIQUE]),
+    (
+        Mutant::FenceNotConfirmed,
+        ALL_DIFFERENT,
+        &[UNIQUE, INCREASING],
+    ),
+    (
+        Mutant::FenceConfirmedByHigherCounter,
+        ONE_AHEAD.with_repeated_requests(3),
+        &[UNIQUE],
+    ),
     (Mutant::FenceRaisedForNonHolder, THREE_NODES, &[UNIQUE]),
-    (Mutant::FenceCounterLost, THREE_NODES, &[INCREASING, COUNTERS_GROW]),
-    (Mutant::ClaimKeepsFenceCounter, TWO_RESERVING, &[UNIQUE, INCREASING]),
+    (
+        Mutant::FenceCounterLost,
+        THREE_NODES,
+        &[INCREASING, COUNTERS_GROW],
+    ),
+    (
+        Mutant::ClaimKeepsFenceCounter,
+        TWO_RESERVING,
+        &[UNIQUE, INCREASING],
+    ),
 ];
 
 const ONE_AHEAD: World = THREE_NODES.named("counters 1, 0, 0").counters(&[1, 0, 0]);
 const ALL_DIFFERENT: World = THREE_NODES.named("counters 2, 1, 0").counters(&[2, 1, 0]);
-const TWO_RESERVING: World =
-    THREE_NODES.named("counters 1, 0, reservations").counters(&[1, 0]).with_reservations();
+const TWO_RESERVING: World = THREE_NODES
+    .named("counters 1, 0, reservations")
+    .counters(&[1, 0])
+    .with_reservations();
 
 /// Small enough for every run of the tests.
 #[test]
 fn fences_are_unique_and_increasing_in_a_small_world() {
     let _alone = alone();
-    explore("world with fences", &[(THREE_NODES, POSSIBLE), (TWO_RESERVING, RESERVED)]);
+    explore(
+        "world with fences",
+        &[(THREE_NODES, POSSIBLE), (TWO_RESERVING, RESERVED)],
+    );
 }
 
 #[test]
@@ -57,8 +78,14 @@ fn fences_are_unique_and_increasing_in_every_world() {
             (THREE_NODES, POSSIBLE),
             (ONE_AHEAD, POSSIBLE),
             (ALL_DIFFERENT, POSSIBLE),
-            (two.named("counters 1, 0, second attempt").attempts([2, 1]), POSSIBLE),
-            (repeated.named("counters 1, 0, 0, repeated requests, counters up to 3"), POSSIBLE),
+            (
+                two.named("counters 1, 0, second attempt").attempts([2, 1]),
+                POSSIBLE,
+            ),
+            (
+                repeated.named("counters 1, 0, 0, repeated requests, counters up to 3"),
+                POSSIBLE,
+            ),
         ],
     );
 }
@@ -72,7 +99,10 @@ fn fences_are_unique_and_increasing_with_reservations() {
     explore(
         "world with fences and reservations",
         &[
-            (repeated.named("counters 1, 0, repeated requests, counters up to 3"), RESERVED),
+            (
+                repeated.named("counters 1, 0, repeated requests, counters up to 3"),
+                RESERVED,
+            ),
             (THREE_NODES.with_reservations(), RESERVED),
         ],
     );
@@ -85,7 +115,10 @@ fn fences_are_unique_and_increasing_in_larger_worlds() {
     let repeated = THREE_NODES.with_repeated_requests(3);
     explore(
         "larger world with fences",
-        &[(repeated.named("counters 0, 0, 0, repeated requests, counters up to 3"), POSSIBLE)],
+        &[(
+            repeated.named("counters 0, 0, 0, repeated requests, counters up to 3"),
+            POSSIBLE,
+        )],
     );
 }
 
@@ -96,11 +129,17 @@ fn each_mutant_of_fencing_is_detected() {
     print_header("mutant");
     for (mutant, world, violated) in MUTANTS {
         Mutant::switch_on(Some(*mutant));
-        find_violations(&format!("{mutant:?}"), &world.with_mutant(*mutant), violated);
+        find_violations(
+            &format!("{mutant:?}"),
+            &world.with_mutant(*mutant),
+            violated,
+        );
         Mutant::switch_on(None);
     }
     for property in REQUIRED {
-        let is_violated = MUTANTS.iter().any(|(.., violated)| violated.contains(property));
+        let is_violated = MUTANTS
+            .iter()
+            .any(|(.., violated)| violated.contains(property));
         assert!(is_violated, "no mutant violates `{property}`");
     }
 }
@@ -112,7 +151,9 @@ fn states_with_the_same_hash_are_equivalent() {
     check_symmetry(&[
         THREE_NODES.named("counters 1, 0").counters(&[1, 0]),
         TWO_RESERVING,
-        THREE_NODES.named("counters 0, 0, 0, one client, second attempt").attempts([2, 0]),
+        THREE_NODES
+            .named("counters 0, 0, 0, one client, second attempt")
+            .attempts([2, 0]),
         ONE_AHEAD
             .named("counters 1, 0, 0, one client, repeated requests, counters up to 3")
             .attempts([1, 0])

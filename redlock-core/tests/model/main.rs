@@ -43,8 +43,13 @@ const THREE_RESTORE: &[&str] = &[HELD, HELD_IN_TURN, LATE_VOTE, EXTENDED, KEY_RE
 // Situations that must be reachable in the worlds with reservations.
 const RESERVED: &[&str] = &[HELD, HELD_IN_TURN, CLAIMED, ACQUIRE_REFUSED];
 const RESERVED_EXTEND: &[&str] = &[HELD, EXTENDED, CLAIMED, ACQUIRE_REFUSED, EXTENSION_REFUSED];
-const RESERVED_RESTORE: &[&str] =
-    &[HELD, KEY_RESTORED, CLAIMED, EXTENSION_REFUSED, RESTORE_REFUSED];
+const RESERVED_RESTORE: &[&str] = &[
+    HELD,
+    KEY_RESTORED,
+    CLAIMED,
+    EXTENSION_REFUSED,
+    RESTORE_REFUSED,
+];
 
 /// Small enough for every run of the tests.
 #[test]
@@ -53,8 +58,14 @@ fn the_rules_hold_in_a_small_world() {
     explore(
         "world",
         &[
-            (TWO_NODES.named("2 nodes, extension").extensions(1, 3), TWO_EXTEND),
-            (TWO_NODES.named("2 nodes, reservations").with_reservations(), RESERVED),
+            (
+                TWO_NODES.named("2 nodes, extension").extensions(1, 3),
+                TWO_EXTEND,
+            ),
+            (
+                TWO_NODES.named("2 nodes, reservations").with_reservations(),
+                RESERVED,
+            ),
         ],
     );
 }
@@ -68,9 +79,14 @@ fn the_rules_hold_in_every_world() {
         "world",
         &[
             (two.named("2 nodes, second attempt").attempts(2), TWO_RETRY),
-            (two.named("2 nodes, 2 extensions").extensions(2, 5), TWO_EXTEND),
             (
-                two.named("2 nodes, extension, each fault once").extensions(1, 3).each_fault_once(),
+                two.named("2 nodes, 2 extensions").extensions(2, 5),
+                TWO_EXTEND,
+            ),
+            (
+                two.named("2 nodes, extension, each fault once")
+                    .extensions(1, 3)
+                    .each_fault_once(),
                 TWO_EXTEND,
             ),
             (
@@ -81,12 +97,23 @@ fn the_rules_hold_in_every_world() {
                 TWO_EXTEND,
             ),
             (three, THREE),
-            (three.named("3 nodes, loss or delay").losses(1).delays(), THREE),
+            (
+                three.named("3 nodes, loss or delay").losses(1).delays(),
+                THREE,
+            ),
             (three.named("3 nodes, duplicate").duplicates(1), THREE),
-            (three.named("3 nodes, restart with data").restarts(1, Data::Kept), THREE),
+            (
+                three
+                    .named("3 nodes, restart with data")
+                    .restarts(1, Data::Kept),
+                THREE,
+            ),
             (three.named("3 nodes, crash of a client").crashes(1), THREE),
             (
-                three.named("3 nodes, extension, restored keys").extensions(1, 2).restoring_keys(),
+                three
+                    .named("3 nodes, extension, restored keys")
+                    .extensions(1, 2)
+                    .restoring_keys(),
                 THREE_RESTORE,
             ),
         ],
@@ -103,12 +130,40 @@ fn the_rules_hold_in_larger_worlds() {
     explore(
         "larger world",
         &[
-            (three.named("3 nodes, long extension").extensions(1, 3), THREE_EXTEND),
-            (extended.named("3 nodes, extension, loss or delay").losses(1).delays(), THREE_EXTEND),
-            (three.named("3 nodes, each fault once").each_fault_once(), THREE),
-            (three.named("3 nodes, 2 losses or delays").losses(2).delays(), THREE),
-            (World { attempts: [2, 2], ..two }.named("2 nodes, second attempts"), TWO_RETRY),
-            (two.named("2 nodes, 3 extensions").extensions(3, 6), TWO_EXTEND),
+            (
+                three.named("3 nodes, long extension").extensions(1, 3),
+                THREE_EXTEND,
+            ),
+            (
+                extended
+                    .named("3 nodes, extension, loss or delay")
+                    .losses(1)
+                    .delays(),
+                THREE_EXTEND,
+            ),
+            (
+                three.named("3 nodes, each fault once").each_fault_once(),
+                THREE,
+            ),
+            (
+                three
+                    .named("3 nodes, 2 losses or delays")
+                    .losses(2)
+                    .delays(),
+                THREE,
+            ),
+            (
+                World {
+                    attempts: [2, 2],
+                    ..two
+                }
+                .named("2 nodes, second attempts"),
+                TWO_RETRY,
+            ),
+            (
+                two.named("2 nodes, 3 extensions").extensions(3, 6),
+                TWO_EXTEND,
+            ),
             (
                 quarantine.named("3 nodes, 2 restarts, quarantine"),
                 &[HELD, HELD_IN_TURN, LATE_VOTE, MAJORITY_HAS_KEY],
@@ -125,17 +180,38 @@ fn the_rules_hold_in_larger_worlds() {
 fn restored_keys_are_not_left_behind() {
     const FOUND: &[&str] = &[HELD, LATE_VOTE, EXTENDED, KEY_RESTORED, MAJORITY_HAS_KEY];
     let _alone = alone();
-    let once = THREE_NODES.with_one_client().restarts(1, Data::Lost).restoring_keys();
+    let once = THREE_NODES
+        .with_one_client()
+        .restarts(1, Data::Lost)
+        .restoring_keys();
     let twice = once.extensions(2, 3);
     let once = once.extensions(1, 2);
     explore(
         "world with restored keys",
         &[
-            (once.named("extension, requests in any order").in_any_order(), FOUND),
-            (once.named("extension, loss or delay").losses(1).delays(), FOUND),
+            (
+                once.named("extension, requests in any order")
+                    .in_any_order(),
+                FOUND,
+            ),
+            (
+                once.named("extension, loss or delay").losses(1).delays(),
+                FOUND,
+            ),
             (once.named("extension, duplicate").duplicates(1), FOUND),
-            (twice.named("2 extensions, requests in any order").in_any_order(), FOUND),
-            (twice.extensions(2, 4).named("2 extensions, quarantine").quarantine(2), FOUND),
+            (
+                twice
+                    .named("2 extensions, requests in any order")
+                    .in_any_order(),
+                FOUND,
+            ),
+            (
+                twice
+                    .extensions(2, 4)
+                    .named("2 extensions, quarantine")
+                    .quarantine(2),
+                FOUND,
+            ),
         ],
     );
 }
@@ -151,7 +227,10 @@ fn the_rules_hold_if_requests_arrive_in_any_order() {
         &[
             (three.named("3 nodes, two clients"), THREE),
             (
-                three.with_one_client().named("3 nodes, one client, 2 losses").losses(2),
+                three
+                    .with_one_client()
+                    .named("3 nodes, one client, 2 losses")
+                    .losses(2),
                 &[HELD, LATE_VOTE],
             ),
         ],
@@ -163,21 +242,35 @@ fn the_rules_hold_if_requests_arrive_in_any_order() {
 #[ignore = "slow"]
 fn the_rules_hold_with_reservations() {
     let _alone = alone();
-    let (two, three) = (TWO_NODES.with_reservations(), THREE_NODES.with_reservations());
+    let (two, three) = (
+        TWO_NODES.with_reservations(),
+        THREE_NODES.with_reservations(),
+    );
     // The clock stands still in this world, which keeps it small.
     let restored = three.extensions(1, 0).losses(1).restoring_keys();
     explore(
         "world with reservations",
         &[
-            (two.named("2 nodes, extension").extensions(1, 3), RESERVED_EXTEND),
-            (two.named("2 nodes, loss or delay").losses(1).delays(), RESERVED),
+            (
+                two.named("2 nodes, extension").extensions(1, 3),
+                RESERVED_EXTEND,
+            ),
+            (
+                two.named("2 nodes, loss or delay").losses(1).delays(),
+                RESERVED,
+            ),
             (two.named("2 nodes, duplicate").duplicates(1), RESERVED),
             (
-                two.named("2 nodes, restart, quarantine").restarts(1, Data::Lost).quarantine(1),
+                two.named("2 nodes, restart, quarantine")
+                    .restarts(1, Data::Lost)
+                    .quarantine(1),
                 &[HELD, CLAIMED, ACQUIRE_REFUSED, MAJORITY_HAS_KEY],
             ),
             (World { end: 1, ..three }.named("3 nodes"), RESERVED),
-            (restored.named("3 nodes, extension, loss, restored keys"), RESERVED_RESTORE),
+            (
+                restored.named("3 nodes, extension, loss, restored keys"),
+                RESERVED_RESTORE,
+            ),
         ],
     );
 }
@@ -191,7 +284,11 @@ fn a_quarantine_protects_locks_on_nodes_without_persistence() {
     const SAFE_EXTEND: &[&str] = &[HELD, HELD_IN_TURN, EXTENDED, MAJORITY_HAS_KEY];
     let _alone = alone();
     let three = THREE_NODES.restarts(1, Data::Lost);
-    let two = World { end: 3, ..TWO_NODES }.restarts(2, Data::Lost);
+    let two = World {
+        end: 3,
+        ..TWO_NODES
+    }
+    .restarts(2, Data::Lost);
     let extended = two.extensions(1, 4);
     explore(
         "world with nodes that lose their data",
@@ -200,17 +297,24 @@ fn a_quarantine_protects_locks_on_nodes_without_persistence() {
                 three.named("3 nodes, restart, quarantine").quarantine(1),
                 &[HELD, HELD_IN_TURN, LATE_VOTE, MAJORITY_HAS_KEY],
             ),
-            (two.named("2 nodes, 2 restarts, quarantine").quarantine(1), SAFE),
+            (
+                two.named("2 nodes, 2 restarts, quarantine").quarantine(1),
+                SAFE,
+            ),
             (
                 two.named("2 nodes, 2 restarts, no quarantine"),
                 &[HELD, HELD_IN_TURN, MAJORITY_HAS_KEY, EXCLUSION],
             ),
             (
-                extended.named("2 nodes, extension, 2 restarts, quarantine").quarantine(2),
+                extended
+                    .named("2 nodes, extension, 2 restarts, quarantine")
+                    .quarantine(2),
                 SAFE_EXTEND,
             ),
             (
-                extended.named("2 nodes, extension, 2 restarts, short quarantine").quarantine(1),
+                extended
+                    .named("2 nodes, extension, 2 restarts, short quarantine")
+                    .quarantine(1),
                 &[HELD, HELD_IN_TURN, EXTENDED, MAJORITY_HAS_KEY, EXCLUSION],
             ),
         ],
@@ -224,12 +328,17 @@ fn a_quarantine_protects_locks_on_nodes_without_persistence() {
 fn broken_assumptions_cause_the_expected_damage() {
     let _alone = alone();
     let one_client = TWO_NODES.with_one_client().extensions(1, 3);
-    let strict = World { may_leave_keys: false, ..TWO_NODES };
+    let strict = World {
+        may_leave_keys: false,
+        ..TWO_NODES
+    };
     explore(
         "world with a broken assumption",
         &[
             (
-                THREE_NODES.named("3 nodes, restart without data").restarts(1, Data::Lost),
+                THREE_NODES
+                    .named("3 nodes, restart without data")
+                    .restarts(1, Data::Lost),
                 &[EXCLUSION, MAJORITY_HAS_KEY],
             ),
             (
@@ -247,7 +356,9 @@ fn broken_assumptions_cause_the_expected_damage() {
                 &[NO_KEY_LEFT],
             ),
             (
-                strict.named("2 nodes, duplicate that arrives after its release").duplicates(1),
+                strict
+                    .named("2 nodes, duplicate that arrives after its release")
+                    .duplicates(1),
                 &[NO_KEY_LEFT],
             ),
         ],
@@ -260,33 +371,82 @@ fn each_mutant_is_detected() {
     let _alone = alone();
     let (two, three) = (TWO_NODES, THREE_NODES.with_one_client());
     let extended = two.extensions(1, 3);
-    let shortened = World { extended_validity: 1, ..extended };
-    let without_data = two.with_one_client().extensions(1, 2).restarts(1, Data::Lost);
-    let restored = three.extensions(1, 2).restarts(1, Data::Lost).restoring_keys();
+    let shortened = World {
+        extended_validity: 1,
+        ..extended
+    };
+    let without_data = two
+        .with_one_client()
+        .extensions(1, 2)
+        .restarts(1, Data::Lost);
+    let restored = three
+        .extensions(1, 2)
+        .restarts(1, Data::Lost)
+        .restoring_keys();
     let two_attempts = |end| World { end, ..two }.attempts(2);
     let mutants: &[(Mutant, World, &'static [&'static str])] = &[
-        (Mutant::ValidityFromFirstReply, two, &[EXCLUSION, MAJORITY_HAS_KEY]),
+        (
+            Mutant::ValidityFromFirstReply,
+            two,
+            &[EXCLUSION, MAJORITY_HAS_KEY],
+        ),
         (Mutant::LateGrant, two, &[VALID_WHEN_GRANTED]),
         (Mutant::DriftIgnored, two, &[EXCLUSION, MAJORITY_HAS_KEY]),
         (Mutant::HalfIsQuorum, two, &[EXCLUSION, MAJORITY_HAS_KEY]),
         (Mutant::OnlyGrantedNodesReleased, two, &[NO_KEY_LEFT]),
-        (Mutant::FailedReleaseNotRetried, two.losses(1), &[NO_KEY_LEFT]),
-        (Mutant::FailedExtensionReleases, extended, &[INVALID_AFTER_END]),
+        (
+            Mutant::FailedReleaseNotRetried,
+            two.losses(1),
+            &[NO_KEY_LEFT],
+        ),
+        (
+            Mutant::FailedExtensionReleases,
+            extended,
+            &[INVALID_AFTER_END],
+        ),
         (Mutant::LateExtension, extended, &[NEVER_REVIVED]),
         (Mutant::ExtensionShortens, shortened, &[NEVER_SHORTENED]),
-        (Mutant::LostQuorumIgnored, without_data, &[LOST_WITH_MAJORITY]),
+        (
+            Mutant::LostQuorumIgnored,
+            without_data,
+            &[LOST_WITH_MAJORITY],
+        ),
         (Mutant::ValidWhileReleasing, two, &[INVALID_AFTER_END]),
         (Mutant::LateGrantNotReleased, three, &[NO_KEY_LEFT]),
         (Mutant::LateGrantRevivesLock, three, &[INVALID_AFTER_END]),
         (Mutant::GraceTrusted, extended.grace(1), &[MAJORITY_HAS_KEY]),
         (Mutant::MaxHoldIgnored, extended.max_hold(2), &[MAX_HOLD]),
-        (Mutant::MissingKeyCountsAsExtended, restored, &[ONLY_KEYS_COUNT]),
-        (Mutant::RestoredKeyForgotten, restored.in_any_order(), &[NO_KEY_LEFT]),
+        (
+            Mutant::MissingKeyCountsAsExtended,
+            restored,
+            &[ONLY_KEYS_COUNT],
+        ),
+        (
+            Mutant::RestoredKeyForgotten,
+            restored.in_any_order(),
+            &[NO_KEY_LEFT],
+        ),
         (Mutant::LossNeverReported, two, &[LOSS_REPORTED]),
-        (Mutant::ExtendedAfterEnd, extended, &[NOT_EXTENDED_AFTER_END]),
-        (Mutant::TokenReused, two_attempts(0), &[EXCLUSION, MAJORITY_HAS_KEY]),
-        (Mutant::UnconditionalDelete, two_attempts(1), &[EXCLUSION, MAJORITY_HAS_KEY]),
-        (Mutant::KeyShortened, shortened, &[EXCLUSION, MAJORITY_HAS_KEY]),
+        (
+            Mutant::ExtendedAfterEnd,
+            extended,
+            &[NOT_EXTENDED_AFTER_END],
+        ),
+        (
+            Mutant::TokenReused,
+            two_attempts(0),
+            &[EXCLUSION, MAJORITY_HAS_KEY],
+        ),
+        (
+            Mutant::UnconditionalDelete,
+            two_attempts(1),
+            &[EXCLUSION, MAJORITY_HAS_KEY],
+        ),
+        (
+            Mutant::KeyShortened,
+            shortened,
+            &[EXCLUSION, MAJORITY_HAS_KEY],
+        ),
         (
             Mutant::ClaimKeepsExpiry,
             two_attempts(0).with_reservations(),
@@ -296,16 +456,25 @@ fn each_mutant_is_detected() {
     print_header("mutant");
     for (mutant, world, violated) in mutants {
         Mutant::switch_on(Some(*mutant));
-        find_violations(&format!("{mutant:?}"), &world.with_mutant(*mutant), violated);
+        find_violations(
+            &format!("{mutant:?}"),
+            &world.with_mutant(*mutant),
+            violated,
+        );
         Mutant::switch_on(None);
     }
-    for mutant in Mutant::ALL.iter().filter(|mutant| !Mutant::DRIVER.contains(mutant)) {
+    for mutant in Mutant::ALL
+        .iter()
+        .filter(|mutant| !Mutant::DRIVER.contains(mutant))
+    {
         let is_tested = mutants.iter().any(|(tested, ..)| tested == mutant)
             || fencing::MUTANTS.iter().any(|(tested, ..)| tested == mutant);
         assert!(is_tested, "{mutant:?} is not tested");
     }
     for property in REQUIRED {
-        let is_violated = mutants.iter().any(|(.., violated)| violated.contains(property));
+        let is_violated = mutants
+            .iter()
+            .any(|(.., violated)| violated.contains(property));
         assert!(is_violated, "no mutant violates `{property}`");
     }
 }
@@ -332,7 +501,10 @@ fn states_with_the_same_hash_are_equivalent() {
             .extensions(1, 2)
             .restarts(1, Data::Lost)
             .restoring_keys(),
-        three.named("3 nodes, one client, loss, requests in any order").losses(1).in_any_order(),
+        three
+            .named("3 nodes, one client, loss, requests in any order")
+            .losses(1)
+            .in_any_order(),
         two.named("2 nodes, one client, extension, 2 restarts, quarantine")
             .extensions(1, 4)
             .restarts(2, Data::Lost)

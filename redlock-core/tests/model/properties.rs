@@ -106,7 +106,9 @@ pub(crate) fn all() -> Vec<Property<World>> {
         }),
         Property::sometimes(LATE_VOTE, |world: &World, state: &State| {
             let majority = world.nodes / 2 + 1;
-            state.valid_lock(0).is_some_and(|lock| lock.confirmed().len() > majority)
+            state
+                .valid_lock(0)
+                .is_some_and(|lock| lock.confirmed().len() > majority)
         }),
         Property::sometimes(KEY_RESTORED, |_, state: &State| {
             let is_restored = state.calls.iter().any(|call| {
@@ -134,19 +136,26 @@ pub(crate) fn all() -> Vec<Property<World>> {
 
 /// The operations that a reserved node has refused, and whose answers are still on their way.
 fn refused_by_reservation(state: &State) -> impl Iterator<Item = Operation> {
-    let calls = state.calls.iter().filter(|call| call.stage == Stage::Answered(Answer::Reserved));
+    let calls = state
+        .calls
+        .iter()
+        .filter(|call| call.stage == Stage::Answered(Answer::Reserved));
     calls.map(|call| call.operation)
 }
 
 /// When the first client's first lock expires. That lock is always requested at time zero.
 fn first_lock(state: &State) -> Option<Moment> {
-    let lock = state.valid_lock(0).filter(|_| state.clients[0].attempts == 1);
+    let lock = state
+        .valid_lock(0)
+        .filter(|_| state.clients[0].attempts == 1);
     lock.map(|lock| lock.valid_until())
 }
 
 /// Whether a majority of the nodes keeps the key for as long as the client's lock is valid.
 fn majority_has_key(world: &World, state: &State, client: usize) -> bool {
-    let Some(lock) = state.valid_lock(client) else { return true };
+    let Some(lock) = state.valid_lock(client) else {
+        return true;
+    };
     let valid_until = lock.valid_until().since_origin().as_nanos() / UNIT.as_nanos();
     let needed_until = valid_until as u8 + world.grace;
     let token = world.stored_token(token(client, state.clients[client].attempts));

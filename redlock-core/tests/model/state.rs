@@ -47,7 +47,12 @@ pub(crate) struct Faults {
 }
 
 impl Faults {
-    pub(crate) const NONE: Self = Self { losses: 0, duplicates: 0, restarts: 0, crashes: 0 };
+    pub(crate) const NONE: Self = Self {
+        losses: 0,
+        duplicates: 0,
+        restarts: 0,
+        crashes: 0,
+    };
 }
 
 /// What an event must never do. Properties that can be seen in a state are in
@@ -71,7 +76,10 @@ pub(crate) struct Token {
 }
 
 pub(crate) fn token(client: usize, attempt: u8) -> Token {
-    Token { client: client as u8, attempt }
+    Token {
+        client: client as u8,
+        attempt,
+    }
 }
 
 /// A node that keeps the contract of [`LockNode`](redlock_core::LockNode).
@@ -98,7 +106,11 @@ pub(crate) struct Key {
 }
 
 impl Node {
-    pub(crate) const EMPTY: Self = Self { key: None, is_reserved: false, quarantined_until: 0 };
+    pub(crate) const EMPTY: Self = Self {
+        key: None,
+        is_reserved: false,
+        quarantined_until: 0,
+    };
 
     /// Whether the node has a key or a reservation that may have expired by now.
     pub(crate) fn may_have_expired(&self) -> bool {
@@ -117,7 +129,11 @@ impl Node {
         match self.key {
             None if self.is_reserved => Answer::Reserved,
             None => {
-                self.key = Some(Key { token, expires_at, is_claimed: false });
+                self.key = Some(Key {
+                    token,
+                    expires_at,
+                    is_claimed: false,
+                });
                 Answer::Granted
             }
             Some(key) if key.token == token => Answer::Granted,
@@ -128,9 +144,17 @@ impl Node {
     /// Replaces the reservation with a key, as if the node were free.
     pub(crate) fn claim(&mut self, token: Token, expires_at: u8, mutant: Option<Mutant>) -> Answer {
         // A reservation is shorter than one time unit, so it can expire at any step.
-        let expires_at = if mutant == Some(Mutant::ClaimKeepsExpiry) { 0 } else { expires_at };
+        let expires_at = if mutant == Some(Mutant::ClaimKeepsExpiry) {
+            0
+        } else {
+            expires_at
+        };
         self.is_reserved = false;
-        self.key = Some(Key { token, expires_at, is_claimed: true });
+        self.key = Some(Key {
+            token,
+            expires_at,
+            is_claimed: true,
+        });
         Answer::Granted
     }
 
@@ -309,7 +333,11 @@ impl State {
     fn hash_of_node(&self, node: usize) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.nodes[node].hash(&mut hasher);
-        for call in self.calls.iter().filter(|call| usize::from(call.node) == node) {
+        for call in self
+            .calls
+            .iter()
+            .filter(|call| usize::from(call.node) == node)
+        {
             (call.token, call.operation, call.stage).hash(&mut hasher);
         }
         for client in &self.clients {
@@ -318,7 +346,9 @@ impl State {
                 Phase::Acquiring(attempt) => {
                     attempt.responses().get(node).hash(&mut hasher);
                 }
-                Phase::Holding { lock, extension, .. } => {
+                Phase::Holding {
+                    lock, extension, ..
+                } => {
                     lock.pending().contains(node).hash(&mut hasher);
                     if let Some(RunningExtension { extension, .. }) = extension {
                         extension.asked().contains(node).hash(&mut hasher);
@@ -352,9 +382,14 @@ impl Hash for State {
                 Phase::Idle => 0_u8.hash(hasher),
                 Phase::Crashed => 1_u8.hash(hasher),
                 Phase::Acquiring(attempt) => (2_u8, attempt.started()).hash(hasher),
-                Phase::Holding { lock, extension, extensions } => {
-                    let running =
-                        extension.as_ref().map(|running| (running.started, running.has_succeeded));
+                Phase::Holding {
+                    lock,
+                    extension,
+                    extensions,
+                } => {
+                    let running = extension
+                        .as_ref()
+                        .map(|running| (running.started, running.has_succeeded));
                     (3_u8, lock.valid_until(), extensions, running).hash(hasher);
                 }
             }
@@ -370,8 +405,9 @@ impl Hash for State {
                 }
             }
         }
-        let mut nodes: Vec<u64> =
-            (0..self.nodes.len()).map(|node| self.hash_of_node(node)).collect();
+        let mut nodes: Vec<u64> = (0..self.nodes.len())
+            .map(|node| self.hash_of_node(node))
+            .collect();
         nodes.sort_unstable();
         nodes.hash(hasher);
     }

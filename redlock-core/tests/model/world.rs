@@ -82,7 +82,11 @@ pub(crate) const TWO_NODES: World = World {
 };
 
 /// Two nodes form a majority, so the third may answer after the lock has been released.
-pub(crate) const THREE_NODES: World = World { name: "3 nodes", nodes: 3, ..TWO_NODES };
+pub(crate) const THREE_NODES: World = World {
+    name: "3 nodes",
+    nodes: 3,
+    ..TWO_NODES
+};
 
 /// Variants of a world.
 impl World {
@@ -91,18 +95,30 @@ impl World {
     }
 
     pub(crate) fn with_one_client(self) -> Self {
-        Self { attempts: [1, 0], ..self }
+        Self {
+            attempts: [1, 0],
+            ..self
+        }
     }
 
     /// Sets the number of attempts of the first client.
     pub(crate) fn attempts(self, first: u8) -> Self {
-        Self { attempts: [first, self.attempts[1]], ..self }
+        Self {
+            attempts: [first, self.attempts[1]],
+            ..self
+        }
     }
 
     /// Allows this many extensions per lock, and raises the validity to two units to leave time for
     /// them.
     pub(crate) fn extensions(self, extensions: u8, end: u8) -> Self {
-        Self { validity: 2, extended_validity: 2, extensions, end, ..self }
+        Self {
+            validity: 2,
+            extended_validity: 2,
+            extensions,
+            end,
+            ..self
+        }
     }
 
     pub(crate) fn grace(self, grace: u8) -> Self {
@@ -114,35 +130,73 @@ impl World {
     }
 
     pub(crate) fn restoring_keys(self) -> Self {
-        Self { restores_keys: true, ..self }
+        Self {
+            restores_keys: true,
+            ..self
+        }
     }
 
     pub(crate) fn with_reservations(self) -> Self {
-        Self { reserves_keys: true, ..self }
+        Self {
+            reserves_keys: true,
+            ..self
+        }
     }
 
     pub(crate) fn losses(self, losses: u8) -> Self {
-        Self { faults: Faults { losses, ..self.faults }, ..self }
+        Self {
+            faults: Faults {
+                losses,
+                ..self.faults
+            },
+            ..self
+        }
     }
 
     pub(crate) fn delays(self) -> Self {
-        Self { delayed_requests: true, ..self }
+        Self {
+            delayed_requests: true,
+            ..self
+        }
     }
 
     pub(crate) fn duplicates(self, duplicates: u8) -> Self {
-        Self { faults: Faults { duplicates, ..self.faults }, ..self }
+        Self {
+            faults: Faults {
+                duplicates,
+                ..self.faults
+            },
+            ..self
+        }
     }
 
     pub(crate) fn crashes(self, crashes: u8) -> Self {
-        Self { faults: Faults { crashes, ..self.faults }, ..self }
+        Self {
+            faults: Faults {
+                crashes,
+                ..self.faults
+            },
+            ..self
+        }
     }
 
     pub(crate) fn restarts(self, restarts: u8, data: Data) -> Self {
-        Self { faults: Faults { restarts, ..self.faults }, data, ..self }
+        Self {
+            faults: Faults {
+                restarts,
+                ..self.faults
+            },
+            data,
+            ..self
+        }
     }
 
     pub(crate) fn each_fault_once(self) -> Self {
-        self.losses(1).delays().duplicates(1).restarts(1, Data::Kept).crashes(1)
+        self.losses(1)
+            .delays()
+            .duplicates(1)
+            .restarts(1, Data::Kept)
+            .crashes(1)
     }
 
     pub(crate) fn quarantine(self, quarantine: u8) -> Self {
@@ -150,11 +204,17 @@ impl World {
     }
 
     pub(crate) fn in_any_order(self) -> Self {
-        Self { order: Order::Any, ..self }
+        Self {
+            order: Order::Any,
+            ..self
+        }
     }
 
     pub(crate) fn with_mutant(self, mutant: Mutant) -> Self {
-        Self { mutant: Some(mutant), ..self }
+        Self {
+            mutant: Some(mutant),
+            ..self
+        }
     }
 }
 
@@ -184,7 +244,11 @@ impl World {
 
     /// The token that nodes store.
     pub(crate) fn stored_token(&self, token: Token) -> Token {
-        let attempt = if self.mutant == Some(Mutant::TokenReused) { 1 } else { token.attempt };
+        let attempt = if self.mutant == Some(Mutant::TokenReused) {
+            1
+        } else {
+            token.attempt
+        };
         Token { attempt, ..token }
     }
 }

@@ -37,7 +37,9 @@ async fn id(client: &Client) -> u64 {
 
 /// A pool of three clients that do not reconnect, and a node that has used it.
 async fn pool(server: &Server) -> (Pool, FredNode) {
-    let pool = Builder::from_config(settings(server)).build_pool(3).unwrap();
+    let pool = Builder::from_config(settings(server))
+        .build_pool(3)
+        .unwrap();
     pool.init().await.unwrap();
     // A command that is sent just as the connection closes can wait for the whole timeout.
     let node = patient(FredNode::new(pool.clone()).unwrap()).response_timeout(PATIENCE / 6);
@@ -50,7 +52,10 @@ async fn pool(server: &Server) -> (Pool, FredNode) {
 /// The ID of the only connection whose last command was an acquire.
 fn used_connection(server: &Server) -> u64 {
     let clients: String = server.cmd(&["CLIENT", "LIST"]).unwrap();
-    let used: Vec<_> = clients.lines().filter(|line| line.contains(" cmd=set ")).collect();
+    let used: Vec<_> = clients
+        .lines()
+        .filter(|line| line.contains(" cmd=set "))
+        .collect();
     assert_eq!(used.len(), 1, "{clients}");
     used[0].split(['=', ' ']).nth(1).unwrap().parse().unwrap()
 }
@@ -60,8 +65,14 @@ async fn a_client_without_init_is_an_error_until_it_is_connected() {
     let server = Server::start().unwrap();
     let client = Builder::from_config(settings(&server)).build().unwrap();
     let node = borrow(&client);
-    let error = node.acquire(&resource("r"), &token("mine"), ttl(HOUR)).await.unwrap_err();
-    assert_eq!((error.kind(), error.delivery()), (FailureKind::Unreachable, Delivery::NotSent));
+    let error = node
+        .acquire(&resource("r"), &token("mine"), ttl(HOUR))
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (error.kind(), error.delivery()),
+        (FailureKind::Unreachable, Delivery::NotSent)
+    );
     assert!(error.to_string().contains("`init`"), "{error}");
     client.init().await.unwrap();
     until(PATIENCE, || votes(&node)).await;
@@ -73,7 +84,14 @@ async fn a_node_leaves_a_client_of_the_pool_that_has_lost_its_connection() {
     let server = Server::start().unwrap();
     let (_pool, node) = pool(&server).await;
     for _ in 0..2 {
-        server.cmd::<()>(&["CLIENT", "KILL", "ID", &used_connection(&server).to_string()]).unwrap();
+        server
+            .cmd::<()>(&[
+                "CLIENT",
+                "KILL",
+                "ID",
+                &used_connection(&server).to_string(),
+            ])
+            .unwrap();
         until(PATIENCE, || votes(&node)).await;
     }
     assert_eq!(server.connections().unwrap(), [used_connection(&server)]);
@@ -137,9 +155,17 @@ async fn the_error_of_an_acquire_is_a_refusal() {
     let server = Server::start().unwrap();
     let node = borrow(&connect(&reconnecting(settings(&server))).await);
     node.check().await.unwrap();
-    server.cmd::<()>(&["CONFIG", "SET", "maxmemory", "1"]).unwrap();
-    let error = node.acquire(&resource("r"), &token("mine"), ttl(HOUR)).await.unwrap_err();
-    assert_eq!((error.kind(), error.delivery()), (FailureKind::Rejected, Delivery::Refused));
+    server
+        .cmd::<()>(&["CONFIG", "SET", "maxmemory", "1"])
+        .unwrap();
+    let error = node
+        .acquire(&resource("r"), &token("mine"), ttl(HOUR))
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (error.kind(), error.delivery()),
+        (FailureKind::Rejected, Delivery::Refused)
+    );
 }
 
 #[tokio::test]
@@ -152,10 +178,18 @@ async fn dropping_the_node_leaves_the_client_connected() {
     assert!(votes(&node).await);
     let mut notifications = node.subscribe(&name).await.unwrap();
     node.notify(&name).await.unwrap();
-    assert!(timeout(PATIENCE, notifications.next()).await.unwrap().is_some());
+    assert!(
+        timeout(PATIENCE, notifications.next())
+            .await
+            .unwrap()
+            .is_some()
+    );
     drop((node, notifications));
     // Only the connection for notifications is closed.
-    until(PATIENCE, || async { server.connections().unwrap() == [own] }).await;
+    until(PATIENCE, || async {
+        server.connections().unwrap() == [own]
+    })
+    .await;
     assert_eq!(id(&client).await, own);
 }
 
@@ -165,13 +199,28 @@ async fn a_clustered_client_locks_and_lists_on_all_masters() {
 
     let servers = redlock_testkit::server::Cluster::start().unwrap();
     let server = ServerConfig::new_clustered(vec![("127.0.0.1", servers[0].port())]);
-    let node = borrow(&connect(&reconnecting(Config { server, ..Config::default() })).await);
+    let node = borrow(
+        &connect(&reconnecting(Config {
+            server,
+            ..Config::default()
+        }))
+        .await,
+    );
     let mine = token("mine");
-    let names: Vec<_> = (10..40).map(|number| resource(&format!("r{number}"))).collect();
+    let names: Vec<_> = (10..40)
+        .map(|number| resource(&format!("r{number}")))
+        .collect();
     for name in &names {
-        assert_eq!(node.acquire(name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
+        assert_eq!(
+            node.acquire(name, &mine, ttl(HOUR)).await.unwrap(),
+            Vote::granted()
+        );
     }
-    assert!(servers.iter().all(|server| server.calls("set").unwrap() > 0));
+    assert!(
+        servers
+            .iter()
+            .all(|server| server.calls("set").unwrap() > 0)
+    );
 
     let mut page = node.list("r", None).await.unwrap();
     let mut locks = page.locks;

@@ -31,7 +31,10 @@ async fn next(notifications: &mut Notifications) -> Option<Notification> {
 /// Acquires and releases a lock, and waits for the notification.
 async fn expect_notification(node: &Node, name: &str, notifications: &mut Notifications) {
     let (name, mine) = (resource(name), token("mine"));
-    assert_eq!(node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
+    assert_eq!(
+        node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+        Vote::granted()
+    );
     let reply = node.release_and_notify(&name, &mine).await.unwrap();
     assert_eq!(reply, Vote::granted());
     assert_eq!(next(notifications).await.unwrap().next, None);
@@ -39,11 +42,23 @@ async fn expect_notification(node: &Node, name: &str, notifications: &mut Notifi
 
 /// A node for each version of the protocol, with a user that can subscribe to some channels only.
 fn restricted_users(server: &Server) -> [Node; 2] {
-    let user = ["ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all", "resetchannels"];
+    let user = [
+        "ACL",
+        "SETUSER",
+        "u",
+        "on",
+        ">secret",
+        "~*",
+        "+@all",
+        "resetchannels",
+    ];
     let channels = ["&redlocks:released:{allowed*", "&redlocks:released:{also*"];
     server.cmd::<()>(&[&user[..], &channels].concat()).unwrap();
     ["resp2", "resp3"].map(|version| {
-        let url = format!("redis://u:secret@127.0.0.1:{}?protocol={version}", server.port());
+        let url = format!(
+            "redis://u:secret@127.0.0.1:{}?protocol={version}",
+            server.port()
+        );
         open(&url)
     })
 }
@@ -64,22 +79,53 @@ async fn a_rejected_subscription_does_not_affect_others() {
         // One connection for commands, and one for notifications.
         assert_eq!(server.connections().unwrap().len(), 2);
         drop((node, notifications));
-        until(PATIENCE, || async { server.connections().unwrap().is_empty() }).await;
+        until(PATIENCE, || async {
+            server.connections().unwrap().is_empty()
+        })
+        .await;
     }
 }
 
 #[tokio::test]
 async fn users_need_only_the_permissions_that_they_use() {
     let server = Server::start().unwrap();
-    let user = ["ACL", "SETUSER", "subscriber", "on", ">secret", "resetchannels", "&redlocks:*"];
-    server.cmd::<()>(&[&user[..], &["+subscribe", "+unsubscribe", "+ping"]].concat()).unwrap();
-    let user = ["ACL", "SETUSER", "publisher", "on", ">secret", "allkeys", "allchannels", "+@all"];
-    server.cmd::<()>(&[&user[..], &["-subscribe", "-unsubscribe", "-ping"]].concat()).unwrap();
-    let [subscriber, publisher] = ["subscriber", "publisher"]
-        .map(|name| open(&format!("redis://{name}:secret@127.0.0.1:{}", server.port())));
+    let user = [
+        "ACL",
+        "SETUSER",
+        "subscriber",
+        "on",
+        ">secret",
+        "resetchannels",
+        "&redlocks:*",
+    ];
+    server
+        .cmd::<()>(&[&user[..], &["+subscribe", "+unsubscribe", "+ping"]].concat())
+        .unwrap();
+    let user = [
+        "ACL",
+        "SETUSER",
+        "publisher",
+        "on",
+        ">secret",
+        "allkeys",
+        "allchannels",
+        "+@all",
+    ];
+    server
+        .cmd::<()>(&[&user[..], &["-subscribe", "-unsubscribe", "-ping"]].concat())
+        .unwrap();
+    let [subscriber, publisher] = ["subscriber", "publisher"].map(|name| {
+        open(&format!(
+            "redis://{name}:secret@127.0.0.1:{}",
+            server.port()
+        ))
+    });
     let mut notifications = subscribe(&subscriber, "r").await.unwrap();
     expect_notification(&publisher, "r", &mut notifications).await;
-    drop((notifications, subscribe(&subscriber, "other").await.unwrap()));
+    drop((
+        notifications,
+        subscribe(&subscriber, "other").await.unwrap(),
+    ));
     // The error names the forbidden command, although others are forbidden too.
     let error = subscribe(&publisher, "r").await.err().unwrap();
     assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
@@ -135,7 +181,10 @@ async fn late_answers_are_assigned_to_the_right_commands() {
             assert!(error.to_string().contains("NOPERM"), "{error}");
             let _also = subscribe(&node, "also").await.unwrap();
         }
-        assert!(futures::poll!(notifications.next()).is_pending(), "the subscription has ended");
+        assert!(
+            futures::poll!(notifications.next()).is_pending(),
+            "the subscription has ended"
+        );
     }
 }
 
@@ -145,7 +194,10 @@ async fn a_missing_answer_ends_the_connection() {
     let node = Node::open(&format!("redis://{address}")).unwrap();
     let mut notifications = subscribe_with_retries(&node, "allowed").await;
     let error = subscribe(&node, "forbidden").await.err().unwrap();
-    assert!([FailureKind::Closed, FailureKind::TimedOut].contains(&error.kind()), "{error}");
+    assert!(
+        [FailureKind::Closed, FailureKind::TimedOut].contains(&error.kind()),
+        "{error}"
+    );
     assert_eq!(next(&mut notifications).await, None);
     // The next connection works.
     drop(subscribe_with_retries(&node, "allowed").await);
@@ -158,7 +210,10 @@ async fn after_an_overflow_each_subscriber_has_a_notification() {
     let mut busy = subscribe(&node, "busy").await.unwrap();
     let mut quiet = subscribe(&node, "quiet").await.unwrap();
     let channels: Vec<String> = server.cmd(&["PUBSUB", "CHANNELS"]).unwrap();
-    let channel = channels.iter().find(|channel| channel.contains("busy")).unwrap();
+    let channel = channels
+        .iter()
+        .find(|channel| channel.contains("busy"))
+        .unwrap();
     let flood = "for i = 1, 20000 do redis.call('PUBLISH', ARGV[1], '0000000000000001 1') end";
     node.notify(&resource("quiet")).await.unwrap();
     server.cmd::<()>(&["EVAL", flood, "0", channel]).unwrap();
@@ -173,7 +228,10 @@ async fn subscriptions_without_messages_stay_open() {
     let mut all = join_all(nodes.iter().map(|node| subscribe(node, "allowed"))).await;
     let before = server.calls("ping").unwrap();
     // The nodes check their connections regularly.
-    until(PATIENCE, || async { server.calls("ping").unwrap() > before + 3 }).await;
+    until(PATIENCE, || async {
+        server.calls("ping").unwrap() > before + 3
+    })
+    .await;
     for (node, notifications) in nodes.iter().zip(&mut all) {
         expect_notification(node, "allowed", notifications.as_mut().unwrap()).await;
     }
@@ -197,12 +255,16 @@ async fn subscriptions_end_when_the_node_connects_to_another_server() {
     assert!(votes(&node).await);
     let mut notifications = subscribe(&node, "r").await.unwrap();
     // A new connection to the same server does not end subscriptions.
-    servers[0].cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"]).unwrap();
+    servers[0]
+        .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
+        .unwrap();
     until(PATIENCE, || votes(&node)).await;
     expect_notification(&node, "r", &mut notifications).await;
 
     proxy.lead_to(&servers[1]);
-    servers[0].cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"]).unwrap();
+    servers[0]
+        .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
+        .unwrap();
     until(PATIENCE, || votes(&node)).await;
     assert_eq!(next(&mut notifications).await, None);
     let mut notifications = subscribe(&node, "r").await.unwrap();
@@ -218,7 +280,10 @@ async fn without_subscriptions_no_task_and_no_connection_is_left() {
         // Cancel the subscription before, during and after connecting.
         poll_and_drop(subscribe(&node, "r"), polls).await;
         until(PATIENCE, || async { tasks() == 0 }).await;
-        until(PATIENCE, || async { server.connections().unwrap().is_empty() }).await;
+        until(PATIENCE, || async {
+            server.connections().unwrap().is_empty()
+        })
+        .await;
     }
     // A subscription keeps working after its node is dropped.
     let mut notifications = subscribe(&node, "r").await.unwrap();
@@ -226,7 +291,10 @@ async fn without_subscriptions_no_task_and_no_connection_is_left() {
     expect_notification(&crate::common::node(&server), "r", &mut notifications).await;
     drop(notifications);
     until(PATIENCE, || async { tasks() == 0 }).await;
-    until(PATIENCE, || async { server.connections().unwrap().is_empty() }).await;
+    until(PATIENCE, || async {
+        server.connections().unwrap().is_empty()
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -31,7 +31,10 @@ async fn dropping_the_last_clone_ends_all_tasks_and_connections() {
         drop(last);
         until(PATIENCE, || async { tasks() == 0 }).await;
         if round < 3 {
-            until(PATIENCE, || async { server.connections().unwrap().is_empty() }).await;
+            until(PATIENCE, || async {
+                server.connections().unwrap().is_empty()
+            })
+            .await;
         }
     }
 }

@@ -10,7 +10,10 @@ async fn a_missing_password_is_an_error_with_resp3_too() {
     let server = Options::new().password("s3same").start().unwrap();
     let url = format!("redis://127.0.0.1:{}?protocol=resp3", server.port());
     let node = open(&url);
-    let error = node.acquire(&resource("r"), &token("mine"), ttl(HOUR)).await.unwrap_err();
+    let error = node
+        .acquire(&resource("r"), &token("mine"), ttl(HOUR))
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
     assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
     assert!(error.to_string().contains("NOAUTH"), "{error}");

@@ -61,7 +61,11 @@ async fn a_dropped_command_is_not_sent_again_after_a_restart() {
         assert_eq!(node.inspect(&resource("r")).await.unwrap(), KeyState::Free);
     }
     let keys: u64 = server.cmd(&["DBSIZE"]).unwrap();
-    assert_eq!(server.calls("set").unwrap(), keys, "a command was sent again after the restart");
+    assert_eq!(
+        server.calls("set").unwrap(),
+        keys,
+        "a command was sent again after the restart"
+    );
 }
 
 /// A proxy that can lose an answer and close its connection.
@@ -79,7 +83,9 @@ impl Proxy {
         thread::spawn(move || {
             for client in listener.incoming() {
                 let (client, cut) = (client.unwrap(), Arc::clone(&cut));
-                let Ok(server) = TcpStream::connect(("127.0.0.1", port)) else { return };
+                let Ok(server) = TcpStream::connect(("127.0.0.1", port)) else {
+                    return;
+                };
                 let (to, from) = (server.try_clone().unwrap(), client.try_clone().unwrap());
                 thread::spawn(move || pass(from, to, || true));
                 thread::spawn(move || pass(server, client, || !cut.swap(false, Ordering::SeqCst)));
@@ -108,7 +114,12 @@ async fn a_command_without_an_answer_is_carried_out_once() {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(server.port());
     let address = ServerConfig::new_centralized("127.0.0.1", proxy.address.port());
-    for node in nodes(Config { server: address, ..Config::default() }).await {
+    for node in nodes(Config {
+        server: address,
+        ..Config::default()
+    })
+    .await
+    {
         lose_answers(&node, &server, &proxy).await;
     }
 }

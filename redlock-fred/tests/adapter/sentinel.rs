@@ -20,7 +20,9 @@ fn node(deployment: &Sentinel) -> FredNode {
 }
 
 async fn start() -> (Arc<Sentinel>, FredNode) {
-    let deployment = spawn_blocking(|| Sentinel::start(1, 3).unwrap()).await.unwrap();
+    let deployment = spawn_blocking(|| Sentinel::start(1, 3).unwrap())
+        .await
+        .unwrap();
     let node = node(&deployment);
     until(PATIENCE, || votes(&node)).await;
     (Arc::new(deployment), node)
@@ -61,7 +63,10 @@ async fn after_a_short_hang_the_connection_and_the_order_are_kept() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     master.cont();
     until(PATIENCE, || votes(&node)).await;
-    assert!(!exists(master, "r"), "the release was carried out before its acquire");
+    assert!(
+        !exists(master, "r"),
+        "the release was carried out before its acquire"
+    );
 }
 
 #[tokio::test]
@@ -79,12 +84,17 @@ async fn subscriptions_end_with_the_master_and_continue_with_the_next() {
     assert_eq!(timeout(PATIENCE, notifications.next()).await.unwrap(), None);
     happens.await.unwrap();
     until(PATIENCE, || async {
-        let Ok(mut notifications) = node.subscribe(&name).await else { return false };
+        let Ok(mut notifications) = node.subscribe(&name).await else {
+            return false;
+        };
         let Ok(Vote::Granted { .. }) = node.acquire(&name, &mine, ttl(HOUR)).await else {
             return false;
         };
         node.release_and_notify(&name, &mine).await.is_ok()
-            && timeout(PATIENCE, notifications.next()).await.unwrap().is_some()
+            && timeout(PATIENCE, notifications.next())
+                .await
+                .unwrap()
+                .is_some()
     })
     .await;
 }

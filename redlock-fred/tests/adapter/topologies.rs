@@ -22,8 +22,14 @@ use crate::common::{
 /// Starts a master with a password, and a sentinel with another one.
 async fn start_with_passwords(replicas: usize, password: Option<&str>) -> Sentinel {
     let of_sentinels = password.map_or_else(Options::new, |word| Options::new().password(word));
-    let start =
-        move || Sentinel::with(replicas, 1, &Options::new().password("m-secret"), &of_sentinels);
+    let start = move || {
+        Sentinel::with(
+            replicas,
+            1,
+            &Options::new().password("m-secret"),
+            &of_sentinels,
+        )
+    };
     spawn_blocking(start).await.unwrap().unwrap()
 }
 
@@ -67,15 +73,24 @@ fn after_a_failover_the_new_master_votes() {
         until(2 * RETURN, || votes(&node)).await;
         assert_ne!(node.info().server_id(), before);
         let (name, mine) = (resource("r"), token("mine"));
-        assert_eq!(node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
+        assert_eq!(
+            node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+            Vote::granted()
+        );
         assert!(exists(replica, "r"));
         // A demoted master rejects the request.
         replica.cmd::<()>(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
-        let error = node.acquire(&resource("x"), &mine, ttl(HOUR)).await.unwrap_err();
+        let error = node
+            .acquire(&resource("x"), &mine, ttl(HOUR))
+            .await
+            .unwrap_err();
         assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
         assert!(error.to_string().contains("READONLY"), "{error}");
         // The sentinel still reports the demoted server as master, but the node checks the role itself.
-        let error = node.acquire(&resource("x"), &mine, ttl(HOUR)).await.unwrap_err();
+        let error = node
+            .acquire(&resource("x"), &mine, ttl(HOUR))
+            .await
+            .unwrap_err();
         assert_in_time!(error.kind() != FailureKind::Unreachable, "{error}");
         assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
         assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
@@ -100,14 +115,20 @@ fn unreachable_sentinels_and_unknown_names_are_errors() {
         let unknown = patient(FredNode::sentinel_with("other", [sentinel], MASTER).unwrap());
         assert_sentinel_answers_in_time(&unknown).await;
         let alone = open_master(&[&at_port(&deployment, NOWHERE)]);
-        for (node, kind) in [(unknown, FailureKind::Rejected), (alone, FailureKind::Unreachable)] {
+        for (node, kind) in [
+            (unknown, FailureKind::Rejected),
+            (alone, FailureKind::Unreachable),
+        ] {
             let error = node.inspect(&resource("r")).await.unwrap_err();
             assert_eq!(error.kind(), kind, "{error}");
             assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
         }
         drop(node);
         let master = deployment.master().unwrap();
-        until(PATIENCE, || async { master.connections().unwrap().len() <= OF_THE_SENTINEL }).await;
+        until(PATIENCE, || async {
+            master.connections().unwrap().len() <= OF_THE_SENTINEL
+        })
+        .await;
     });
 }
 
@@ -119,7 +140,10 @@ async fn a_sentinel_that_hangs_does_not_delay_the_others() {
     // Without a password, the first command is a query, otherwise a login.
     for password in [None, Some("s-secret")] {
         let deployment = start_with_passwords(0, password).await;
-        let urls = [at_port(&deployment, silent), deployment.urls().swap_remove(0)];
+        let urls = [
+            at_port(&deployment, silent),
+            deployment.urls().swap_remove(0),
+        ];
         // Keep the short default timeouts, so that the node soon gives up on the silent sentinel.
         let node = FredNode::sentinel_with(Sentinel::NAME, &urls, MASTER).unwrap();
         // Allow time for a pause and a second attempt.
@@ -131,20 +155,38 @@ async fn a_sentinel_that_hangs_does_not_delay_the_others() {
 async fn a_cluster_is_one_node_for_all_its_masters() {
     let mut servers = Cluster::start().unwrap();
     let node = patient(FredNode::cluster([servers[0].url()]).unwrap());
-    assert_eq!(node.label(), format!("cluster:127.0.0.1:{}", servers[0].port()));
+    assert_eq!(
+        node.label(),
+        format!("cluster:127.0.0.1:{}", servers[0].port())
+    );
     let mine = token("mine");
     for number in 0..50 {
         let name = resource(&format!("r{number}"));
-        assert_eq!(node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
-        assert_eq!(node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
-        assert_eq!(node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(), Vote::granted());
+        assert_eq!(
+            node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+            Vote::granted()
+        );
+        assert_eq!(
+            node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+            Vote::granted()
+        );
+        assert_eq!(
+            node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(),
+            Vote::granted()
+        );
         assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
     }
     for server in servers.iter() {
         assert!(server.calls("set").unwrap() > 0, "a server was not used");
         assert_eq!(server.cmd::<u64>(&["DBSIZE"]).unwrap(), 0);
     }
-    assert_eq!(servers.iter().map(|server| server.calls("set").unwrap()).sum::<u64>(), 100);
+    assert_eq!(
+        servers
+            .iter()
+            .map(|server| server.calls("set").unwrap())
+            .sum::<u64>(),
+        100
+    );
     assert_eq!(node.info().server_id(), None);
 
     // The node follows a slot that moves.
@@ -152,7 +194,10 @@ async fn a_cluster_is_one_node_for_all_its_masters() {
     let slot = servers.slot("moved").unwrap();
     let target = (servers.owner(slot).unwrap() + 1) % 3;
     servers.move_slot(slot, target).unwrap();
-    until(PATIENCE, || async { node.acquire(&name, &mine, ttl(HOUR)).await.is_ok() }).await;
+    until(PATIENCE, || async {
+        node.acquire(&name, &mine, ttl(HOUR)).await.is_ok()
+    })
+    .await;
     assert!(exists(&servers[target], "moved"));
     assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
 
@@ -169,7 +214,10 @@ async fn a_cluster_is_one_node_for_all_its_masters() {
     until(PATIENCE, || async { !votes(&node).await }).await;
     drop(node);
     for server in &servers[..2] {
-        until(PATIENCE, || async { server.connections().unwrap().is_empty() }).await;
+        until(PATIENCE, || async {
+            server.connections().unwrap().is_empty()
+        })
+        .await;
     }
 }
 
@@ -180,7 +228,11 @@ async fn releases_on_all_masters_of_a_cluster_are_received() {
     let nodes = [
         FredNode::cluster([servers[0].url()]).unwrap(),
         FredNode::cluster([format!("{}?protocol=resp3", servers[1].url())]).unwrap(),
-        FredNode::new(Config { server, ..Config::default() }).unwrap(),
+        FredNode::new(Config {
+            server,
+            ..Config::default()
+        })
+        .unwrap(),
     ]
     .map(patient);
     let mine = token("mine");
@@ -189,15 +241,24 @@ async fn releases_on_all_masters_of_a_cluster_are_received() {
         for number in 0..20 {
             let name = resource(&format!("r{number}"));
             let mut notifications = receiver.subscribe(&name).await.unwrap();
-            assert_eq!(sender.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
+            assert_eq!(
+                sender.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+                Vote::granted()
+            );
             let reply = sender.release_and_notify(&name, &mine).await;
             assert_eq!(reply.unwrap(), Vote::granted());
-            let notification = timeout(PATIENCE, notifications.next()).await.unwrap().unwrap();
+            let notification = timeout(PATIENCE, notifications.next())
+                .await
+                .unwrap()
+                .unwrap();
             assert_eq!(notification.next, None);
         }
     }
     for server in servers.iter() {
-        assert!(server.calls("evalsha").unwrap() > 0, "a server was not used");
+        assert!(
+            server.calls("evalsha").unwrap() > 0,
+            "a server was not used"
+        );
     }
     // Subscriptions end when any of the servers dies.
     let mut notifications = nodes[0].subscribe(&resource("r")).await.unwrap();
@@ -221,7 +282,14 @@ const OF_THE_SENTINEL: usize = 2;
 
 /// Sends a first request, for which a sentinel must answer within 500 ms.
 async fn assert_sentinel_answers_in_time(node: &impl LockNode) {
-    let failure = node.inspect(&resource("r")).await.err().map(|error| error.kind());
-    let is_late = matches!(failure, Some(FailureKind::Unreachable | FailureKind::TimedOut));
+    let failure = node
+        .inspect(&resource("r"))
+        .await
+        .err()
+        .map(|error| error.kind());
+    let is_late = matches!(
+        failure,
+        Some(FailureKind::Unreachable | FailureKind::TimedOut)
+    );
     assert_in_time!(!is_late, "{failure:?}");
 }

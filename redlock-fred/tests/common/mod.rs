@@ -16,7 +16,11 @@ use redlock_testkit::server::Server;
 
 /// A node that trusts the server's certificate and uses the RESP version under test.
 pub(crate) fn node(server: &Server) -> Node {
-    let protocol = if module_path!().starts_with("resp3") { "resp3" } else { "resp2" };
+    let protocol = if module_path!().starts_with("resp3") {
+        "resp3"
+    } else {
+        "resp2"
+    };
     match server.certificate() {
         Some(_) => patient(Node::new(settings(server)).unwrap()),
         None => open(&format!("{}?protocol={protocol}", server.url())),
@@ -36,10 +40,16 @@ pub(crate) fn patient(node: Node) -> Node {
 /// A configuration that trusts the certificate of the server.
 pub(crate) fn settings(server: &Server) -> Config {
     let address = ServerConfig::new_centralized("127.0.0.1", server.port());
-    let config = Config { server: address, ..Config::default() };
+    let config = Config {
+        server: address,
+        ..Config::default()
+    };
     match server.certificate() {
         #[cfg(feature = "tls-ring")]
-        Some(path) => Config { tls: Some(trusting(path).into()), ..config },
+        Some(path) => Config {
+            tls: Some(trusting(path).into()),
+            ..config
+        },
         _ => config,
     }
 }
@@ -61,14 +71,22 @@ fn trusting(certificate: &std::path::Path) -> TlsConnector {
     };
 
     let mut trusted = RootCertStore::empty();
-    trusted.add(CertificateDer::from_pem_file(certificate).unwrap()).unwrap();
+    trusted
+        .add(CertificateDer::from_pem_file(certificate).unwrap())
+        .unwrap();
     let config = ClientConfig::builder_with_provider(ring::default_provider().into());
     let config = config.with_safe_default_protocol_versions().unwrap();
-    config.with_root_certificates(trusted).with_no_client_auth().into()
+    config
+        .with_root_certificates(trusted)
+        .with_no_client_auth()
+        .into()
 }
 
 /// A node from settings of the client library.
 pub(crate) fn configured(server: &Server, password: &str) -> Node {
-    let config = Config { password: Some(password.into()), ..settings(server) };
+    let config = Config {
+        password: Some(password.into()),
+        ..settings(server)
+    };
     patient(Node::new(config).unwrap())
 }

@@ -25,7 +25,10 @@ async fn scenario(observer: Arc<dyn Observer>) -> Token {
     let name = Resource::new("job:42").unwrap();
     let lock = redlock.lock(name.clone());
     // Another client holds the lock at first. Then it is acquired, extended, restored on a node, and adopted.
-    let (other, ttl) = (Token::from_bytes(SECRET.as_bytes()).unwrap(), Ttl::new(100 * MS).unwrap());
+    let (other, ttl) = (
+        Token::from_bytes(SECRET.as_bytes()).unwrap(),
+        Ttl::new(100 * MS).unwrap(),
+    );
     for node in &nodes {
         node.acquire(&name, &other, ttl).await.unwrap();
     }

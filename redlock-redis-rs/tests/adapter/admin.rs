@@ -79,7 +79,9 @@ async fn list_with_bounded_memory(locks: usize) {
     let mut nodes = Vec::new();
     for server in servers.iter() {
         create_locks(server, "job:", locks);
-        server.cmd::<()>(&["SET", "other", "t", "PX", "3600000"]).unwrap();
+        server
+            .cmd::<()>(&["SET", "other", "t", "PX", "3600000"])
+            .unwrap();
         nodes.push(Counted {
             node: open(&server.url()),
             pages: Arc::default(),
@@ -89,7 +91,9 @@ async fn list_with_bounded_memory(locks: usize) {
         });
     }
     let redlock = Redlock::builder().nodes(nodes.clone());
-    let redlock = redlock.ttl(Duration::from_millis(HOUR)).node_timeout(PATIENCE);
+    let redlock = redlock
+        .ttl(Duration::from_millis(HOUR))
+        .node_timeout(PATIENCE);
     let redlock = redlock.build().unwrap();
 
     let mut list = redlock.list("job:").unwrap();
@@ -108,7 +112,10 @@ async fn list_with_bounded_memory(locks: usize) {
         listed += 1;
     }
     // Some locks may be listed twice.
-    assert!((2 * locks..=2 * locks + locks / 10).contains(&listed), "{listed} were listed");
+    assert!(
+        (2 * locks..=2 * locks + locks / 10).contains(&listed),
+        "{listed} were listed"
+    );
 
     let mut removed = redlock.reset_all("job:").unwrap();
     let mut count = 0;
@@ -120,7 +127,10 @@ async fn list_with_bounded_memory(locks: usize) {
     for (node, server) in nodes.iter().zip(servers.iter()) {
         assert_eq!(server.keys().unwrap(), ["other"]);
         let (longest, most) = (node.longest.load(SeqCst), node.most_calls.load(SeqCst));
-        assert!(longest < 500 && most <= 16, "{longest} in a page, {most} calls at once");
+        assert!(
+            longest < 500 && most <= 16,
+            "{longest} in a page, {most} calls at once"
+        );
         assert!(most > 1, "the requests are not concurrent");
     }
 }

@@ -9,21 +9,33 @@ use redlock_testkit::server::Server;
 use crate::common::{PATIENCE, client, multiplexed, patient, restart_costs_no_vote, votes};
 
 async fn manager(server: &Server) -> ConnectionManager {
-    let config =
-        ConnectionManagerConfig::new().set_connection_timeout(None).set_response_timeout(None);
-    client(server).get_connection_manager_with_config(config).await.unwrap()
+    let config = ConnectionManagerConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None);
+    client(server)
+        .get_connection_manager_with_config(config)
+        .await
+        .unwrap()
 }
 
 #[tokio::test]
 async fn durability_is_an_error_that_names_an_alternative() {
     let server = Server::start().unwrap();
     let durability = Durability::replicated(1, PATIENCE);
-    for node in [RedisNode::new(multiplexed(&server).await), RedisNode::new(manager(&server).await)]
-    {
+    for node in [
+        RedisNode::new(multiplexed(&server).await),
+        RedisNode::new(manager(&server).await),
+    ] {
         let error = node.unwrap().durable(durability).unwrap_err();
-        assert!(error.to_string().contains("create the node from a URL"), "{error}");
+        assert!(
+            error.to_string().contains("create the node from a URL"),
+            "{error}"
+        );
     }
-    RedisNode::new(client(&server)).unwrap().durable(durability).unwrap();
+    RedisNode::new(client(&server))
+        .unwrap()
+        .durable(durability)
+        .unwrap();
 }
 
 #[tokio::test]
@@ -31,7 +43,9 @@ async fn subscribing_with_a_connection_is_an_error_that_names_an_alternative() {
     let server = Server::start().unwrap();
     let node = RedisNode::new(manager(&server).await).unwrap();
     for error in [
-        node.clone().subscribe_with(multiplexed(&server).await).unwrap_err(),
+        node.clone()
+            .subscribe_with(multiplexed(&server).await)
+            .unwrap_err(),
         node.subscribe_with(manager(&server).await).unwrap_err(),
     ] {
         assert!(error.to_string().contains("pass a client"), "{error}");

@@ -39,7 +39,10 @@ fn name_on(cluster: &Cluster, place: usize) -> String {
 
 async fn votes_on(node: &RedisNode, name: &str) -> bool {
     let (name, mine) = (resource(name), token("probe"));
-    let granted = matches!(node.acquire(&name, &mine, ttl(HOUR)).await, Ok(Vote::Granted { .. }));
+    let granted = matches!(
+        node.acquire(&name, &mine, ttl(HOUR)).await,
+        Ok(Vote::Granted { .. })
+    );
     granted && node.release(&name, &mine).await.is_ok()
 }
 
@@ -49,14 +52,25 @@ async fn each_master_counts_for_fencing_tokens() {
     let node = node(&cluster);
     let mine = token("mine");
     for name in (0..3).map(|place| name_on(&cluster, place)) {
-        for name in [name.clone(), format!("{{{name}}}:more"), format!("{name}}}")] {
+        for name in [
+            name.clone(),
+            format!("{{{name}}}:more"),
+            format!("{name}}}"),
+        ] {
             let name = resource(&name);
             let mut counts = Vec::new();
             for _ in 0..2 {
-                let vote = node.acquire_fenced(&name, &mine, ttl(HOUR), Fence::default()).await;
-                let Vote::Granted { counter, .. } = vote.unwrap() else { panic!("{name}") };
+                let vote = node
+                    .acquire_fenced(&name, &mine, ttl(HOUR), Fence::default())
+                    .await;
+                let Vote::Granted { counter, .. } = vote.unwrap() else {
+                    panic!("{name}")
+                };
                 counts.push(counter.unwrap().get());
-                let raised = node.raise_fence(&name, &mine, counter.unwrap()).await.unwrap();
+                let raised = node
+                    .raise_fence(&name, &mine, counter.unwrap())
+                    .await
+                    .unwrap();
                 assert_eq!(raised, Vote::granted().with_fence(counter.unwrap()));
                 assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
             }
@@ -69,13 +83,24 @@ async fn each_master_counts_for_fencing_tokens() {
 async fn a_borrowed_cluster_connection_supports_neither_a_quarantine_nor_durability() {
     let cluster = Cluster::start().unwrap();
     let client = ClusterClient::builder(cluster.urls()).connection_timeout(PATIENCE);
-    let connection = client.build().unwrap().get_async_connection().await.unwrap();
+    let connection = client
+        .build()
+        .unwrap()
+        .get_async_connection()
+        .await
+        .unwrap();
     let node = RedisNode::new(connection).unwrap();
     for error in [
-        node.clone().restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(HOUR) }).unwrap_err(),
-        node.durable(Durability::replicated(1, PATIENCE)).unwrap_err(),
+        node.clone()
+            .restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(HOUR) })
+            .unwrap_err(),
+        node.durable(Durability::replicated(1, PATIENCE))
+            .unwrap_err(),
     ] {
-        assert!(error.to_string().contains("use independent servers"), "{error}");
+        assert!(
+            error.to_string().contains("use independent servers"),
+            "{error}"
+        );
     }
 }
 
@@ -96,7 +121,9 @@ async fn all_keys_of_a_resource_share_a_slot_with_any_key_prefix() {
     let cluster = Cluster::start().unwrap();
     for prefix in ["app:", "{app}:", "a}"] {
         let builder = Redlock::builder().node(node(&cluster)).key_prefix(prefix);
-        let redlock = builder.node_timeout(PATIENCE).ttl(Duration::from_millis(HOUR));
+        let redlock = builder
+            .node_timeout(PATIENCE)
+            .ttl(Duration::from_millis(HOUR));
         let redlock = redlock.build().unwrap();
         for name in ["r", "{r}", "a{r}b", "a}b", "{", "{}", "}{"] {
             let guard = redlock.lock(name).fenced().await.unwrap();
@@ -110,7 +137,10 @@ async fn all_keys_of_a_resource_share_a_slot_with_any_key_prefix() {
 async fn resources_on_all_masters_can_be_locked() {
     let cluster = Cluster::start().unwrap();
     let node = node(&cluster);
-    assert_eq!(node.label(), format!("cluster:127.0.0.1:{}", cluster[0].port()));
+    assert_eq!(
+        node.label(),
+        format!("cluster:127.0.0.1:{}", cluster[0].port())
+    );
     let (mine, theirs) = (token("mine"), token("theirs"));
     let mut masters = HashSet::new();
     let start = Instant::now();
@@ -118,8 +148,14 @@ async fn resources_on_all_masters_can_be_locked() {
         let name = format!("resource-{n}");
         masters.insert(cluster.owner(cluster.slot(&name).unwrap()).unwrap());
         let name = resource(&name);
-        assert_eq!(node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
-        assert_eq!(node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
+        assert_eq!(
+            node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+            Vote::granted()
+        );
+        assert_eq!(
+            node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+            Vote::granted()
+        );
         for refused in [
             node.acquire(&name, &theirs, ttl(HOUR)).await.unwrap(),
             node.extend(&name, &theirs, ttl(HOUR)).await.unwrap(),
@@ -127,16 +163,28 @@ async fn resources_on_all_masters_can_be_locked() {
         ] {
             assert!(matches!(refused, Vote::Refused(_)), "{refused:?}");
         }
-        assert_eq!(node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(), Vote::granted());
-        assert!(matches!(node.inspect(&name).await.unwrap(), KeyState::Held { .. }));
+        assert_eq!(
+            node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(),
+            Vote::granted()
+        );
+        assert!(matches!(
+            node.inspect(&name).await.unwrap(),
+            KeyState::Held { .. }
+        ));
         assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
         assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
     }
     assert_eq!(masters.len(), 3);
     // The scripts were preloaded on every master, so no request had to fall back to `EVAL`.
-    let scripts = cluster.iter().map(|server| server.calls("eval").unwrap()).sum::<u64>();
+    let scripts = cluster
+        .iter()
+        .map(|server| server.calls("eval").unwrap())
+        .sum::<u64>();
     let checks = 3 * (1 + start.elapsed().as_secs() / 60);
-    assert!((3..=checks).contains(&scripts), "{scripts} scripts in {checks} checks of the servers");
+    assert!(
+        (3..=checks).contains(&scripts),
+        "{scripts} scripts in {checks} checks of the servers"
+    );
     assert_eq!(node.info().server_id(), None);
 }
 
@@ -180,8 +228,15 @@ async fn a_master_that_hangs_affects_only_its_own_resources() {
     until(RETURN, || votes_on(&node, &kept)).await;
     cluster[0].cont();
     until(PATIENCE, async || node.inspect(&name).await.is_ok()).await;
-    assert!(!exists(&cluster[0], &lost), "the release was carried out before its acquire");
-    assert_eq!(cluster[0].calls("set").unwrap(), before + 1, "a command was sent twice");
+    assert!(
+        !exists(&cluster[0], &lost),
+        "the release was carried out before its acquire"
+    );
+    assert_eq!(
+        cluster[0].calls("set").unwrap(),
+        before + 1,
+        "a command was sent twice"
+    );
 }
 
 #[tokio::test]
@@ -189,7 +244,9 @@ async fn one_reachable_server_is_enough_to_find_the_cluster() {
     let mut cluster = partial();
     let kept = name_on(&cluster, 1);
     // Otherwise, the last master stops serving ten seconds after it has lost the others.
-    cluster[1].cmd::<()>(&["CONFIG", "SET", "cluster-node-timeout", "600000"]).unwrap();
+    cluster[1]
+        .cmd::<()>(&["CONFIG", "SET", "cluster-node-timeout", "600000"])
+        .unwrap();
     cluster[0].kill();
     let node = node(&cluster);
     until(PATIENCE, || votes_on(&node, &kept)).await;
@@ -203,12 +260,23 @@ async fn each_master_of_a_cluster_is_checked_for_eviction() {
     let cluster = Cluster::with(3, &Options::new().persistent()).unwrap();
     assert!(votes_on(&node(&cluster).strict(), "r").await);
     for setting in [["maxmemory", "100mb"], ["maxmemory-policy", "allkeys-lru"]] {
-        cluster[2].cmd::<()>(&["CONFIG", "SET", setting[0], setting[1]]).unwrap();
+        cluster[2]
+            .cmd::<()>(&["CONFIG", "SET", setting[0], setting[1]])
+            .unwrap();
     }
     let (name, mine) = (resource("r"), token("mine"));
-    let error = node(&cluster).strict().acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+    let error = node(&cluster)
+        .strict()
+        .acquire(&name, &mine, ttl(HOUR))
+        .await
+        .unwrap_err();
     assert_eq!(error.delivery(), Delivery::NotSent);
-    assert!(error.to_string().contains("maxmemory-policy is allkeys-lru"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("maxmemory-policy is allkeys-lru"),
+        "{error}"
+    );
     let node = node(&cluster);
     assert!(votes_on(&node, "r").await && node.info().may_evict());
 }
@@ -231,7 +299,10 @@ async fn a_release_on_one_master_notifies_subscribers_on_all() {
         let reply = holder.release_and_notify(&name, &mine).await.unwrap();
         assert_eq!(reply, Vote::granted());
         for notifications in &mut all {
-            let notification = timeout(PATIENCE, notifications.next()).await.unwrap().unwrap();
+            let notification = timeout(PATIENCE, notifications.next())
+                .await
+                .unwrap()
+                .unwrap();
             assert_eq!(notification.next, None, "{name}");
         }
     }
@@ -244,7 +315,9 @@ async fn subscriptions_continue_on_another_server() {
     let name = resource(&name_on(&cluster, 2));
     let mut notifications = node.subscribe(&name).await.unwrap();
     let has_subscriber = |place: usize| {
-        let clients: String = cluster[place].cmd(&["CLIENT", "LIST", "TYPE", "pubsub"]).unwrap();
+        let clients: String = cluster[place]
+            .cmd(&["CLIENT", "LIST", "TYPE", "pubsub"])
+            .unwrap();
         !clients.is_empty()
     };
     let place = (0..3).find(|place| has_subscriber(*place)).unwrap();
@@ -259,14 +332,29 @@ async fn a_server_without_cluster_support_is_rejected() {
     let node = patient(RedisNode::cluster([server.url()]).unwrap());
     let error = node.inspect(&resource("r")).await.unwrap_err();
     assert_eq!(error.delivery(), Delivery::NotSent);
-    assert!(error.to_string().contains("cluster support disabled"), "{error}");
+    assert!(
+        error.to_string().contains("cluster support disabled"),
+        "{error}"
+    );
 
-    let error = RedisNode::cluster(["redis://:a@h", "redis://:b@h"]).unwrap_err().to_string();
-    assert_eq!(error, "url 2 differs from the first in more than host and port");
-    let error = RedisNode::cluster(["redis://a", "unix:///s"]).unwrap_err().to_string();
+    let error = RedisNode::cluster(["redis://:a@h", "redis://:b@h"])
+        .unwrap_err()
+        .to_string();
+    assert_eq!(
+        error,
+        "url 2 differs from the first in more than host and port"
+    );
+    let error = RedisNode::cluster(["redis://a", "unix:///s"])
+        .unwrap_err()
+        .to_string();
     assert!(error.starts_with("url 2 is that of a socket"), "{error}");
     let none: [&str; 0] = [];
-    assert!(RedisNode::cluster(none).unwrap_err().to_string().contains("at least one"));
+    assert!(
+        RedisNode::cluster(none)
+            .unwrap_err()
+            .to_string()
+            .contains("at least one")
+    );
 }
 
 #[tokio::test]
@@ -280,9 +368,17 @@ async fn values_are_cached_on_all_masters() {
         cache.write(&key, key.as_bytes(), freshness).await.unwrap();
         let cached = cache.read(&key).await.unwrap();
         let value = key.clone().into_bytes();
-        assert_eq!(cached, Some(CacheEntry { value, age: CacheAge::Fresh }));
+        assert_eq!(
+            cached,
+            Some(CacheEntry {
+                value,
+                age: CacheAge::Fresh
+            })
+        );
         owners.insert(
-            cluster.owner(cluster.slot(&format!("redlocks:cache:{key}")).unwrap()).unwrap(),
+            cluster
+                .owner(cluster.slot(&format!("redlocks:cache:{key}")).unwrap())
+                .unwrap(),
         );
     }
     assert_eq!(owners.len(), 3);

@@ -10,16 +10,24 @@ use crate::common::{HOUR, exists, node, poll_and_drop, resource, token, ttl};
 async fn concurrent_requests_receive_their_own_answers() {
     let server = Server::start().unwrap();
     let node = node(&server);
-    let names: Vec<_> = (0..300).map(|number| resource(&format!("r{number}"))).collect();
+    let names: Vec<_> = (0..300)
+        .map(|number| resource(&format!("r{number}")))
+        .collect();
     let (mine, theirs) = (token("mine"), token("theirs"));
     for number in (0..300).filter(|number| number % 3 == 1) {
         let name = format!("r{number}");
-        server.cmd::<()>(&["SET", &name, "theirs", "PX", "3600000"]).unwrap();
+        server
+            .cmd::<()>(&["SET", &name, "theirs", "PX", "3600000"])
+            .unwrap();
     }
     for number in (0..300).filter(|number| number % 3 == 2) {
-        server.cmd::<u64>(&["LPUSH", &format!("r{number}"), "no lock"]).unwrap();
+        server
+            .cmd::<u64>(&["LPUSH", &format!("r{number}"), "no lock"])
+            .unwrap();
     }
-    let asked = names.iter().map(|name| node.acquire(name, &mine, ttl(HOUR)));
+    let asked = names
+        .iter()
+        .map(|name| node.acquire(name, &mine, ttl(HOUR)));
     for (number, vote) in join_all(asked).await.into_iter().enumerate() {
         match number % 3 {
             0 => assert_eq!(vote.unwrap(), Vote::granted()),
@@ -37,7 +45,10 @@ async fn concurrent_requests_receive_their_own_answers() {
         match number % 3 {
             0 => assert_eq!(vote.unwrap(), Vote::granted()),
             1 => {
-                assert!(matches!(vote.unwrap(), Vote::Refused(Refusal::HeldByAnother { .. })));
+                assert!(matches!(
+                    vote.unwrap(),
+                    Vote::Refused(Refusal::HeldByAnother { .. })
+                ));
             }
             _ => assert_eq!(vote.unwrap_err().kind(), FailureKind::Misconfigured),
         }
@@ -49,11 +60,14 @@ async fn a_dropped_acquire_is_carried_out_before_its_release() {
     let server = Server::start().unwrap();
     let node = node(&server);
     node.check().await.unwrap();
-    let names: Vec<_> = (0..200).map(|number| resource(&format!("r{number}"))).collect();
+    let names: Vec<_> = (0..200)
+        .map(|number| resource(&format!("r{number}")))
+        .collect();
     let tokens: Vec<Token> = (0..200).map(|number| token(format!("t{number}"))).collect();
     let claims = || names.iter().zip(&tokens);
-    let mut acquires: Vec<_> =
-        claims().map(|(name, token)| Box::pin(node.acquire(name, token, ttl(HOUR)))).collect();
+    let mut acquires: Vec<_> = claims()
+        .map(|(name, token)| Box::pin(node.acquire(name, token, ttl(HOUR))))
+        .collect();
     for (number, acquire) in acquires.iter_mut().enumerate() {
         // Some requests are dropped while still queued, others after they were sent.
         assert!(futures::poll!(acquire).is_pending());
@@ -73,9 +87,15 @@ async fn all_requests_fail_when_the_server_dies() {
     let node = node(&server);
     node.check().await.unwrap();
     server.stop();
-    let names: Vec<_> = (0..50).map(|number| resource(&format!("r{number}"))).collect();
+    let names: Vec<_> = (0..50)
+        .map(|number| resource(&format!("r{number}")))
+        .collect();
     let mine = token("mine");
-    let asked = join_all(names.iter().map(|name| node.acquire(name, &mine, ttl(HOUR))));
+    let asked = join_all(
+        names
+            .iter()
+            .map(|name| node.acquire(name, &mine, ttl(HOUR))),
+    );
     let dies = async {
         tokio::task::yield_now().await;
         server.kill();
@@ -110,5 +130,9 @@ async fn under_load_each_task_receives_its_own_answers_in_order() {
     for task in join_all(tasks).await {
         task.unwrap();
     }
-    assert_eq!(server.keys().unwrap(), Vec::<String>::new(), "a release has overtaken its acquire");
+    assert_eq!(
+        server.keys().unwrap(),
+        Vec::<String>::new(),
+        "a release has overtaken its acquire"
+    );
 }

@@ -26,12 +26,17 @@ async fn an_acquire_is_one_set_command() {
     let node = node(&server);
     node.check().await.unwrap();
     server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
-    let vote = node.acquire(&resource("r"), &token("mine"), ttl(HOUR)).await;
+    let vote = node
+        .acquire(&resource("r"), &token("mine"), ttl(HOUR))
+        .await;
     assert_eq!(vote.unwrap(), Vote::granted());
     assert!(has_ttl(&server, "r", HOUR));
     assert_eq!(server.cmd::<String>(&["GET", "r"]).unwrap(), "mine");
     assert_eq!(server.calls("set").unwrap(), 1);
-    assert_eq!(server.calls("evalsha").unwrap() + server.calls("eval").unwrap(), 0);
+    assert_eq!(
+        server.calls("evalsha").unwrap() + server.calls("eval").unwrap(),
+        0
+    );
 }
 
 #[tokio::test]
@@ -51,10 +56,15 @@ async fn a_refusal_contains_the_remaining_time() {
     let server = Server::start().unwrap();
     let node = node(&server);
     let name = resource("r");
-    node.acquire(&name, &token("theirs"), ttl(HOUR)).await.unwrap();
+    node.acquire(&name, &token("theirs"), ttl(HOUR))
+        .await
+        .unwrap();
 
     let acquire = node.acquire(&name, &token("mine"), ttl(1)).await.unwrap();
-    let extend = node.extend(&name, &token("mine"), ttl(2 * HOUR)).await.unwrap();
+    let extend = node
+        .extend(&name, &token("mine"), ttl(2 * HOUR))
+        .await
+        .unwrap();
     let release = node.release(&name, &token("mine")).await.unwrap();
     for vote in [acquire, extend, release] {
         let left = left(vote).unwrap();
@@ -75,9 +85,15 @@ async fn an_extension_never_shortens_or_creates_a_lock() {
     assert!(!exists(&server, "r"));
 
     node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
-    assert_eq!(node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(), Vote::granted());
+    assert_eq!(
+        node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(),
+        Vote::granted()
+    );
     assert!(has_ttl(&server, "r", 2 * HOUR));
-    assert_eq!(node.extend(&name, &mine, ttl(1_000)).await.unwrap(), Vote::granted());
+    assert_eq!(
+        node.extend(&name, &mine, ttl(1_000)).await.unwrap(),
+        Vote::granted()
+    );
     assert!(has_ttl(&server, "r", 2 * HOUR));
 }
 
@@ -99,7 +115,9 @@ async fn a_lock_exists_for_its_ttl_in_whole_milliseconds() {
     let node = node(&server);
     let (name, mine) = (resource("r"), token("mine"));
     // The server records all commands in its log.
-    server.cmd::<()>(&["CONFIG", "SET", "slowlog-log-slower-than", "0"]).unwrap();
+    server
+        .cmd::<()>(&["CONFIG", "SET", "slowlog-log-slower-than", "0"])
+        .unwrap();
     for (nanos, millis) in [(1_000_000, "1"), (1_000_001, "2"), (40_000_000, "40")] {
         let asked = Duration::from_nanos(nanos);
         let start = Instant::now();
@@ -108,7 +126,10 @@ async fn a_lock_exists_for_its_ttl_in_whole_milliseconds() {
         let log: Vec<(u64, u64, u64, Vec<String>, String, String)> =
             server.cmd(&["SLOWLOG", "GET", "100"]).unwrap();
         // The latest command comes first.
-        let sent = log.into_iter().map(|entry| entry.3).find(|words| words[0] == "SET");
+        let sent = log
+            .into_iter()
+            .map(|entry| entry.3)
+            .find(|words| words[0] == "SET");
         assert_eq!(sent.unwrap(), ["SET", "r", "mine", "NX", "PX", millis]);
         while node.inspect(&name).await.unwrap() != KeyState::Free {}
         assert!(start.elapsed() >= asked, "gone after {:?}", start.elapsed());
@@ -122,7 +143,10 @@ async fn the_longest_ttl_is_supported() {
     let (name, mine) = (resource("r"), token("mine"));
     let longest = Ttl::MAX;
     node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
-    assert_eq!(node.extend(&name, &mine, longest).await.unwrap(), Vote::granted());
+    assert_eq!(
+        node.extend(&name, &mine, longest).await.unwrap(),
+        Vote::granted()
+    );
     assert!(has_ttl(&server, "r", longest.as_millis()));
 }
 
@@ -130,15 +154,37 @@ async fn the_longest_ttl_is_supported() {
 async fn tokens_can_be_any_bytes_and_resources_any_text() {
     let server = Server::start().unwrap();
     let node = node(&server);
-    let tokens: [&[u8]; 5] = [b"\0", b"\xff\xfe\r\n\0x", b"'] .. redis", b" ", &[0xAB; 1_024]];
-    let names = ["{tag}:*?[x]", " ", "\0\r\n", "clé ключ 鍵 🔑", "'; return 1 --", "%d%s"];
+    let tokens: [&[u8]; 5] = [
+        b"\0",
+        b"\xff\xfe\r\n\0x",
+        b"'] .. redis",
+        b" ",
+        &[0xAB; 1_024],
+    ];
+    let names = [
+        "{tag}:*?[x]",
+        " ",
+        "\0\r\n",
+        "clé ключ 鍵 🔑",
+        "'; return 1 --",
+        "%d%s",
+    ];
     for name in names.map(resource) {
         for mine in tokens.map(token) {
             let theirs = token(b"other");
-            assert_eq!(node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
-            assert_eq!(node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
+            assert_eq!(
+                node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+                Vote::granted()
+            );
+            assert_eq!(
+                node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+                Vote::granted()
+            );
             assert!(left(node.release(&name, &theirs).await.unwrap()).is_some());
-            assert_eq!(node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(), Vote::granted());
+            assert_eq!(
+                node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(),
+                Vote::granted()
+            );
             let KeyState::Held { token: found, .. } = node.inspect(&name).await.unwrap() else {
                 panic!("{name} is not held");
             };
@@ -167,9 +213,15 @@ async fn a_key_of_another_type_is_an_error_and_stays() {
         for error in errors {
             assert_eq!(error.kind(), FailureKind::Misconfigured);
             assert_eq!(error.delivery(), Delivery::Refused);
-            assert!(error.to_string().contains("a key of another type"), "{error}");
+            assert!(
+                error.to_string().contains("a key of another type"),
+                "{error}"
+            );
         }
-        assert_eq!(server.cmd::<Vec<u8>>(&["DUMP", name.as_str()]).unwrap(), before);
+        assert_eq!(
+            server.cmd::<Vec<u8>>(&["DUMP", name.as_str()]).unwrap(),
+            before
+        );
         assert_eq!(pttl(&server, name.as_str()), -1);
     }
 }
@@ -187,7 +239,13 @@ async fn one_of_many_concurrent_acquires_is_granted() {
         })
     });
     let votes = futures::future::join_all(asked).await;
-    assert_eq!(votes.into_iter().filter(|granted| *granted.as_ref().unwrap()).count(), 1);
+    assert_eq!(
+        votes
+            .into_iter()
+            .filter(|granted| *granted.as_ref().unwrap())
+            .count(),
+        1
+    );
     let clients: String = server.cmd(&["CLIENT", "LIST"]).unwrap();
     // Two connections: the node's, and the one that lists the clients.
     assert_eq!(clients.lines().count(), 2, "{clients}");
@@ -201,9 +259,15 @@ async fn a_lost_script_is_sent_again_once() {
     node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
     server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
     server.flush_scripts().unwrap();
-    assert_eq!(node.extend(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
+    assert_eq!(
+        node.extend(&name, &mine, ttl(HOUR)).await.unwrap(),
+        Vote::granted()
+    );
     assert_eq!(server.calls("eval").unwrap(), 1);
-    assert_eq!(node.extend(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
+    assert_eq!(
+        node.extend(&name, &mine, ttl(HOUR)).await.unwrap(),
+        Vote::granted()
+    );
     assert_eq!(server.calls("eval").unwrap(), 1);
     assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
 }
@@ -218,7 +282,10 @@ async fn scripts_can_be_lost_under_load() {
             let name = resource(&format!("r{number}"));
             for round in 0..100 {
                 let mine = token(format!("{round}"));
-                assert_eq!(node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
+                assert_eq!(
+                    node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+                    Vote::granted()
+                );
                 assert_eq!(
                     node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(),
                     Vote::granted()
@@ -241,7 +308,10 @@ async fn scripts_can_be_lost_under_load() {
             }
         }
     }
-    assert!(server.calls("eval").unwrap() > 1, "the scripts were always there");
+    assert!(
+        server.calls("eval").unwrap() > 1,
+        "the scripts were always there"
+    );
     assert_eq!(server.cmd::<u64>(&["DBSIZE"]).unwrap(), 0, "a key is left");
 }
 
@@ -249,7 +319,11 @@ async fn scripts_can_be_lost_under_load() {
 async fn a_server_has_the_same_identity_under_each_of_its_names() {
     let servers = [Server::start().unwrap(), Server::start().unwrap()];
     let by_address = node(&servers[0]);
-    assert_eq!(by_address.info().server_id(), None, "nothing is known before the first call");
+    assert_eq!(
+        by_address.info().server_id(),
+        None,
+        "nothing is known before the first call"
+    );
     let url = format!("redis://localhost:{}", servers[0].port());
     let by_name = open(&url);
     let other = node(&servers[1]);
@@ -285,12 +359,23 @@ async fn nodes_from_clients_and_from_urls_behave_alike() {
     for node in &nodes {
         let (name, mine) = (resource(node.label()), token("mine"));
         let theirs = token("theirs");
-        assert_eq!(node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
-        assert_eq!(node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
+        assert_eq!(
+            node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+            Vote::granted()
+        );
+        assert_eq!(
+            node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+            Vote::granted()
+        );
         assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
         assert_eq!(node.info().server_id(), nodes[0].info().server_id());
-        assert_eq!(node.extend(&name, &mine, ttl(1_000)).await.unwrap(), Vote::not_held());
-        server.cmd::<()>(&["SET", name.as_str(), "mine", "PX", "600000"]).unwrap();
+        assert_eq!(
+            node.extend(&name, &mine, ttl(1_000)).await.unwrap(),
+            Vote::not_held()
+        );
+        server
+            .cmd::<()>(&["SET", name.as_str(), "mine", "PX", "600000"])
+            .unwrap();
         let refused = node.acquire(&name, &theirs, ttl(1_000)).await.unwrap();
         assert!(left(refused).is_some());
         assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());

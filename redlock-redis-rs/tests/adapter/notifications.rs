@@ -28,7 +28,12 @@ async fn notifications_are_received_over_a_unix_socket() {
     let node = open(&format!("unix://{}", path.display()));
     let mut notifications = node.subscribe(&resource("r")).await.unwrap();
     node.notify(&resource("r")).await.unwrap();
-    assert!(timeout(PATIENCE, notifications.next()).await.unwrap().is_some());
+    assert!(
+        timeout(PATIENCE, notifications.next())
+            .await
+            .unwrap()
+            .is_some()
+    );
 }
 
 #[tokio::test]

@@ -31,5 +31,8 @@ async fn a_connection_survives_when_the_server_hangs_for_seconds() {
     until(PATIENCE, is_silent).await;
     server.cont();
     until(RETURN, || votes(&node)).await;
-    until(PATIENCE, async || server.connections().unwrap() == connections).await;
+    until(PATIENCE, async || {
+        server.connections().unwrap() == connections
+    })
+    .await;
 }

@@ -17,9 +17,13 @@ use crate::common::{PATIENCE, client, patient, resource, restart_costs_no_vote, 
 
 /// A pool without timeouts.
 fn pool(url: &str) -> Pool {
-    let config =
-        AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
-    Pool::builder(Manager::new_with_config(url, config).unwrap()).max_size(4).build().unwrap()
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None);
+    Pool::builder(Manager::new_with_config(url, config).unwrap())
+        .max_size(4)
+        .build()
+        .unwrap()
 }
 
 fn node(pool: Pool) -> RedisNode {
@@ -31,7 +35,12 @@ async fn concurrent_requests_share_one_connection_outside_the_pool() {
     let server = Server::start().unwrap();
     let pool = pool(&server.url());
     let node = node(pool.clone());
-    assert!(join_all((0..200).map(|_| votes(&node))).await.into_iter().all(|vote| vote));
+    assert!(
+        join_all((0..200).map(|_| votes(&node)))
+            .await
+            .into_iter()
+            .all(|vote| vote)
+    );
     assert_eq!(server.connections().unwrap().len(), 1);
     assert_eq!(pool.status().size, 0);
 }
@@ -41,12 +50,20 @@ async fn a_pool_needs_a_client_for_notifications() {
     let server = Server::start().unwrap();
     let (node, name) = (node(pool(&server.url())), resource("r"));
     assert!(!node.info().supports(Capability::Notifications));
-    assert_eq!(node.subscribe(&name).await.err().unwrap().kind(), FailureKind::Unsupported);
+    assert_eq!(
+        node.subscribe(&name).await.err().unwrap().kind(),
+        FailureKind::Unsupported
+    );
     let node = node.subscribe_with(client(&server)).unwrap();
     assert!(node.info().supports(Capability::Notifications));
     let mut notifications = node.subscribe(&name).await.unwrap();
     node.notify(&name).await.unwrap();
-    assert!(timeout(PATIENCE, notifications.next()).await.unwrap().is_some());
+    assert!(
+        timeout(PATIENCE, notifications.next())
+            .await
+            .unwrap()
+            .is_some()
+    );
 }
 
 #[tokio::test]
@@ -55,9 +72,26 @@ async fn a_node_that_cannot_subscribe_notifies_the_waiters_of_other_processes() 
     let other = crate::common::node(&server);
     let mut notifications = other.subscribe(&resource("r")).await.unwrap();
     let builder = redlock_core::Redlock::builder().node(node(pool(&server.url())));
-    let redlock = builder.ttl(10 * PATIENCE).node_timeout(PATIENCE).build().unwrap();
-    assert!(redlock.lock("r").await.unwrap().release().await.is_released());
-    assert!(timeout(PATIENCE, notifications.next()).await.unwrap().is_some());
+    let redlock = builder
+        .ttl(10 * PATIENCE)
+        .node_timeout(PATIENCE)
+        .build()
+        .unwrap();
+    assert!(
+        redlock
+            .lock("r")
+            .await
+            .unwrap()
+            .release()
+            .await
+            .is_released()
+    );
+    assert!(
+        timeout(PATIENCE, notifications.next())
+            .await
+            .unwrap()
+            .is_some()
+    );
 }
 
 #[tokio::test]
@@ -87,7 +121,10 @@ async fn a_wrong_password_is_a_configuration_error() {
     let server = Options::new().password("s3same").start().unwrap();
     let wrong = format!("redis://:w0rd@127.0.0.1:{}", server.port());
     let error = node(pool(&wrong)).check().await.unwrap_err();
-    assert_eq!((error.kind(), error.delivery()), (FailureKind::Misconfigured, Delivery::NotSent));
+    assert_eq!(
+        (error.kind(), error.delivery()),
+        (FailureKind::Misconfigured, Delivery::NotSent)
+    );
 }
 
 #[tokio::test]
@@ -99,7 +136,10 @@ async fn the_password_of_a_pool_is_not_shown_although_the_node_does_not_know_it(
         for protocol in ["resp2", "resp3"] {
             let node = node(pool(&format!("{}?protocol={protocol}", fake.url())));
             let error = node.check().await.unwrap_err();
-            assert!(!format!("{error} {error:?} {node:?}").contains("w0rd"), "{error}");
+            assert!(
+                !format!("{error} {error:?} {node:?}").contains("w0rd"),
+                "{error}"
+            );
         }
     }
 }

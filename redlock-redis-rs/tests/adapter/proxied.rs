@@ -104,21 +104,41 @@ mod broken {
 
     #[tokio::test]
     async fn a_wrong_delivery_is_detected() {
-        fails(Outage::CutInReply, Defect::ReportsNotSent, "but its delivery is NotSent").await;
+        fails(
+            Outage::CutInReply,
+            Defect::ReportsNotSent,
+            "but its delivery is NotSent",
+        )
+        .await;
     }
 
     #[tokio::test]
     async fn an_invented_vote_is_detected() {
-        fails(Outage::LostRequests, Defect::InventsVotes, "answered in an outage").await;
+        fails(
+            Outage::LostRequests,
+            Defect::InventsVotes,
+            "answered in an outage",
+        )
+        .await;
     }
 
     #[tokio::test]
     async fn a_leftover_key_is_detected() {
-        fails(Outage::Killed, Defect::KeepsKeys, "keys are left after their release").await;
+        fails(
+            Outage::Killed,
+            Defect::KeepsKeys,
+            "keys are left after their release",
+        )
+        .await;
     }
 
     #[tokio::test]
     async fn a_leftover_task_is_detected() {
-        fails(Outage::Refused, Defect::LeavesTasks, "the tasks of a dropped node").await;
+        fails(
+            Outage::Refused,
+            Defect::LeavesTasks,
+            "the tasks of a dropped node",
+        )
+        .await;
     }
 }

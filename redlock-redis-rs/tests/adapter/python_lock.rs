@@ -41,8 +41,10 @@ async fn blocked_client(server: &Server) -> tokio::task::JoinHandle<bool> {
     let before = blocked(server);
     let waiting = tokio::spawn(async move {
         let mut blpop = redis::cmd("BLPOP");
-        let woken =
-            blpop.arg("lock-signal:r").arg(0).query_async::<(String, String)>(&mut connection);
+        let woken = blpop
+            .arg("lock-signal:r")
+            .arg(0)
+            .query_async::<(String, String)>(&mut connection);
         woken.await.unwrap() == ("lock-signal:r".into(), "1".into())
     });
     until(PATIENCE, async || blocked(server) > before).await;
@@ -52,17 +54,25 @@ async fn blocked_client(server: &Server) -> tokio::task::JoinHandle<bool> {
 /// The number of connections that wait for a signal.
 fn blocked(server: &Server) -> u64 {
     let info: String = server.cmd(&["INFO", "clients"]).unwrap();
-    let line = info.lines().find_map(|line| line.strip_prefix("blocked_clients:")).unwrap();
+    let line = info
+        .lines()
+        .find_map(|line| line.strip_prefix("blocked_clients:"))
+        .unwrap();
     line.trim_end().parse().unwrap()
 }
 
 async fn take(node: &PythonLockNode, holder: &str) {
-    let vote = node.acquire(&resource("r"), &token(holder), ttl(HOUR)).await;
+    let vote = node
+        .acquire(&resource("r"), &token(holder), ttl(HOUR))
+        .await;
     assert_eq!(vote.unwrap(), Vote::granted());
 }
 
 async fn release(node: &PythonLockNode, holder: &str) {
-    let reply = node.release_and_notify(&resource("r"), &token(holder)).await.unwrap();
+    let reply = node
+        .release_and_notify(&resource("r"), &token(holder))
+        .await
+        .unwrap();
     assert_eq!(reply, Vote::granted());
 }
 
@@ -85,7 +95,10 @@ async fn each_release_leaves_one_signal_for_its_lifetime() {
     let nodes = [
         (open(&server.url()), Duration::from_secs(1)),
         (node(&server), Duration::from_millis(HOUR)),
-        (node(&server).signal_lifetime(ttl(500)), Duration::from_millis(500)),
+        (
+            node(&server).signal_lifetime(ttl(500)),
+            Duration::from_millis(500),
+        ),
     ];
     for (node, lifetime) in &nodes {
         loop {
@@ -113,7 +126,10 @@ async fn a_refused_release_leaves_no_signal() {
     assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::not_held());
     take(&node, "theirs").await;
     let reply = node.release_and_notify(&name, &mine).await.unwrap();
-    assert!(matches!(reply, Vote::Refused(Refusal::HeldByAnother { .. })), "{reply:?}");
+    assert!(
+        matches!(reply, Vote::Refused(Refusal::HeldByAnother { .. })),
+        "{reply:?}"
+    );
     assert_eq!(server.keys().unwrap(), ["lock:r"]);
     assert_eq!(node.release(&name, &theirs).await.unwrap(), Vote::granted());
 }
@@ -124,7 +140,12 @@ async fn a_release_without_notification_still_wakes_blocked_clients() {
     let node = node(&server);
     take(&node, "attempt").await;
     let other = blocked_client(&server).await;
-    assert_eq!(node.release(&resource("r"), &token("attempt")).await.unwrap(), Vote::granted());
+    assert_eq!(
+        node.release(&resource("r"), &token("attempt"))
+            .await
+            .unwrap(),
+        Vote::granted()
+    );
     assert!(timeout(PATIENCE, other).await.unwrap().unwrap());
 }
 
@@ -134,7 +155,10 @@ async fn reset_releases_any_lock_and_wakes_one_waiter() {
     let node = node(&server);
     server.cmd::<()>(&["SET", "lock:r", "theirs"]).unwrap();
     let other = blocked_client(&server).await;
-    assert_eq!(node.reset(&resource("r")).await.unwrap(), Some(token("theirs")));
+    assert_eq!(
+        node.reset(&resource("r")).await.unwrap(),
+        Some(token("theirs"))
+    );
     assert!(timeout(PATIENCE, other).await.unwrap().unwrap());
     assert_eq!(signals(&server), 0);
     assert_eq!(node.reset(&resource("r")).await.unwrap(), None);
@@ -151,10 +175,15 @@ async fn reset_all_deletes_all_locks_and_nothing_else() {
     server.cmd::<()>(&["SET", "block:r", "kept"]).unwrap();
     server.cmd::<()>(&["SET", "lock:", "kept"]).unwrap();
     server.cmd::<()>(&["SET", "lock:empty", ""]).unwrap();
-    server.cmd::<()>(&["HSET", "lock:hash", "no", "lock"]).unwrap();
+    server
+        .cmd::<()>(&["HSET", "lock:hash", "no", "lock"])
+        .unwrap();
     assert_eq!(node.reset_all().await.unwrap(), 2_500);
-    let (signals, kept): (Vec<_>, Vec<_>) =
-        server.keys().unwrap().into_iter().partition(|key| key.starts_with("lock-signal:"));
+    let (signals, kept): (Vec<_>, Vec<_>) = server
+        .keys()
+        .unwrap()
+        .into_iter()
+        .partition(|key| key.starts_with("lock-signal:"));
     assert_eq!(kept, ["block:r", "lock:", "lock:empty", "lock:hash"]);
     assert!(signals.len() <= 2_500);
     assert_eq!(node.reset_all().await.unwrap(), 0);
@@ -166,7 +195,10 @@ async fn keys_that_are_not_locks_stay() {
     let node = node(&server);
     server.cmd::<()>(&["SET", "lock:empty", ""]).unwrap();
     let error = node.reset(&resource("empty")).await.unwrap_err();
-    assert!(error.to_string().contains("a key that is not a lock"), "{error}");
+    assert!(
+        error.to_string().contains("a key that is not a lock"),
+        "{error}"
+    );
     server.cmd::<()>(&["RPUSH", "lock:r", "mine"]).unwrap();
     let (name, mine) = (resource("r"), token("mine"));
     for error in [
@@ -187,7 +219,9 @@ async fn a_server_without_free_memory_releases_and_leaves_a_signal() {
     let server = Server::start().unwrap();
     let node = node(&server);
     take(&node, "mine").await;
-    server.cmd::<()>(&["CONFIG", "SET", "maxmemory", "1"]).unwrap();
+    server
+        .cmd::<()>(&["CONFIG", "SET", "maxmemory", "1"])
+        .unwrap();
     release(&node, "mine").await;
     assert!(!exists(&server, "lock:r"));
     assert_eq!(node.inspect(&resource("r")).await.unwrap(), KeyState::Free);
@@ -196,31 +230,55 @@ async fn a_server_without_free_memory_releases_and_leaves_a_signal() {
 
 #[tokio::test]
 async fn without_permission_for_signals_locks_can_be_released() {
-    let base = ["+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha"];
+    let base = [
+        "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha",
+    ];
     let extra = ["+rpush"];
     let keys = ["~lock:*", "~lock-signal:*"];
     let server = Options::new()
-        .user("signal", "secret", keys[..1].iter().chain(&base).chain(&extra).copied())
+        .user(
+            "signal",
+            "secret",
+            keys[..1].iter().chain(&base).chain(&extra).copied(),
+        )
         .user("push", "secret", keys.iter().chain(&base).copied())
-        .user("end", "secret", keys.iter().chain(&base).chain(&extra).copied())
-        .user("enough", "secret", keys.iter().chain(&base).chain(&extra).copied())
+        .user(
+            "end",
+            "secret",
+            keys.iter().chain(&base).chain(&extra).copied(),
+        )
+        .user(
+            "enough",
+            "secret",
+            keys.iter().chain(&base).chain(&extra).copied(),
+        )
         .start()
         .unwrap();
     for user in ["signal", "push", "end", "enough"] {
         let node = open(&server.url_of(user).unwrap()).signal_lifetime(ttl(HOUR));
         take(&node, "mine").await;
         if user == "end" {
-            server.cmd::<()>(&["ACL", "SETUSER", user, "-pexpire"]).unwrap();
+            server
+                .cmd::<()>(&["ACL", "SETUSER", user, "-pexpire"])
+                .unwrap();
         }
         release(&node, "mine").await;
-        assert_eq!(server.keys().unwrap().len(), usize::from(user == "enough"), "{user}");
+        assert_eq!(
+            server.keys().unwrap().len(),
+            usize::from(user == "enough"),
+            "{user}"
+        );
         server.cmd::<()>(&["FLUSHALL"]).unwrap();
     }
 }
 
 fn redlock(server: &Server) -> Redlock {
     let redlock = Redlock::builder().node(node(server));
-    redlock.ttl(Duration::from_millis(HOUR)).node_timeout(PATIENCE).build().unwrap()
+    redlock
+        .ttl(Duration::from_millis(HOUR))
+        .node_timeout(PATIENCE)
+        .build()
+        .unwrap()
 }
 
 #[tokio::test]
@@ -241,7 +299,9 @@ async fn a_redlock_polls_until_a_lock_without_an_expiry_is_released() {
 async fn a_redlock_acquires_a_lock_that_has_expired() {
     let server = Server::start().unwrap();
     let lock = redlock(&server).lock("r");
-    server.cmd::<()>(&["SET", "lock:r", "theirs", "PX", "1500"]).unwrap();
+    server
+        .cmd::<()>(&["SET", "lock:r", "theirs", "PX", "1500"])
+        .unwrap();
     let guard = lock.clone().timeout(PATIENCE).await.unwrap();
     guard.release().await;
     assert_eq!(signals(&server), 1);

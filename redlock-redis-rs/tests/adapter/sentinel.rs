@@ -31,9 +31,15 @@ fn the_node_is_the_master_that_the_sentinels_name() {
         assert_eq!(node.label(), "sentinel:main");
         assert_sentinel_answers_in_time(&node).await;
         let (name, mine) = (resource("r"), token("mine"));
-        assert_eq!(node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
+        assert_eq!(
+            node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+            Vote::granted()
+        );
         assert!(exists(deployment.master().unwrap(), "r"));
-        assert_eq!(node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(), Vote::granted());
+        assert_eq!(
+            node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(),
+            Vote::granted()
+        );
         assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
         assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
         assert!(node.info().server_id().is_some());
@@ -55,7 +61,9 @@ async fn after_a_failover_the_promoted_replica_votes() {
     until(RETURN, || votes(&node)).await;
     assert_ne!(node.info().server_id(), before);
     let name = resource("after");
-    node.acquire(&name, &token("mine"), ttl(HOUR)).await.unwrap();
+    node.acquire(&name, &token("mine"), ttl(HOUR))
+        .await
+        .unwrap();
     assert!(exists(deployment.master().unwrap(), "after"));
 }
 
@@ -89,8 +97,11 @@ async fn after_a_promotion_the_node_leaves_a_master_that_hangs() {
 
 #[tokio::test]
 async fn the_node_leaves_a_former_master_that_still_grants_locks() {
-    let deployment =
-        Arc::new(tokio::task::spawn_blocking(|| Sentinel::start(1, 3).unwrap()).await.unwrap());
+    let deployment = Arc::new(
+        tokio::task::spawn_blocking(|| Sentinel::start(1, 3).unwrap())
+            .await
+            .unwrap(),
+    );
     let node = node(&deployment);
     until(PATIENCE, || votes(&node)).await;
     let before = node.info().server_id();
@@ -102,7 +113,10 @@ async fn the_node_leaves_a_former_master_that_still_grants_locks() {
     })
     .await;
     // The former master stays a master for a while after the sentinels have named another.
-    until(RETURN, || async { votes(&node).await && node.info().server_id() != before }).await;
+    until(RETURN, || async {
+        votes(&node).await && node.info().server_id() != before
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -114,7 +128,9 @@ async fn after_a_short_hang_the_connection_and_the_order_are_kept() {
     let connections = || -> Vec<u64> {
         let clients: String = master.cmd(&["CLIENT", "LIST", "TYPE", "normal"]).unwrap();
         let others = clients.lines().filter(|line| !line.contains("cmd=client"));
-        others.map(|line| line[3..].split(' ').next().unwrap().parse().unwrap()).collect()
+        others
+            .map(|line| line[3..].split(' ').next().unwrap().parse().unwrap())
+            .collect()
     };
     // The node's connection is the newest one, because the sentinels connected earlier.
     let own = connections().into_iter().max().unwrap();
@@ -128,7 +144,10 @@ async fn after_a_short_hang_the_connection_and_the_order_are_kept() {
     tokio::time::sleep(Duration::from_millis(400)).await;
     master.cont();
     until(PATIENCE, || votes(&node)).await;
-    assert!(!exists(master, "r"), "the release was carried out before its acquire");
+    assert!(
+        !exists(master, "r"),
+        "the release was carried out before its acquire"
+    );
     assert!(connections().contains(&own), "the node has reconnected");
 }
 
@@ -157,7 +176,12 @@ fn without_sentinels_the_node_is_unreachable() {
         let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
         assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
         assert_eq!(error.delivery(), Delivery::NotSent);
-        assert!(error.to_string().contains("none of its sentinels has answered"), "{error}");
+        assert!(
+            error
+                .to_string()
+                .contains("none of its sentinels has answered"),
+            "{error}"
+        );
         deployment.sentinels()[0].restart().unwrap();
         until(RETURN, || votes(&node)).await;
 
@@ -174,8 +198,10 @@ fn without_sentinels_the_node_is_unreachable() {
 #[test]
 fn sentinels_and_master_have_separate_passwords() {
     without_long_pauses(async || {
-        let (of_servers, of_sentinels) =
-            (Options::new().password("secret"), Options::new().password("w0rd"));
+        let (of_servers, of_sentinels) = (
+            Options::new().password("secret"),
+            Options::new().password("w0rd"),
+        );
         let deployment = Sentinel::with(0, 1, &of_servers, &of_sentinels).unwrap();
         let urls = deployment.urls();
         let open =
@@ -184,18 +210,27 @@ fn sentinels_and_master_have_separate_passwords() {
         assert_sentinel_answers_in_time(&node).await;
         assert!(votes(&node).await);
         let (name, mine) = (resource("r"), token("mine"));
-        let error =
-            open("redis://:w0rd@master").acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+        let error = open("redis://:w0rd@master")
+            .acquire(&name, &mine, ttl(HOUR))
+            .await
+            .unwrap_err();
         assert_in_time!(error.kind() != FailureKind::Unreachable, "{error}");
         assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
 
-        let keyless =
-            [format!("redis://127.0.0.1:{}", deployment.urls()[0].rsplit(':').next().unwrap())];
+        let keyless = [format!(
+            "redis://127.0.0.1:{}",
+            deployment.urls()[0].rsplit(':').next().unwrap()
+        )];
         let node =
             RedisNode::sentinel_with(Sentinel::NAME, keyless, "redis://:secret@master").unwrap();
         let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
         assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
-        assert!(error.to_string().contains("none of its sentinels has answered"), "{error}");
+        assert!(
+            error
+                .to_string()
+                .contains("none of its sentinels has answered"),
+            "{error}"
+        );
     });
 }
 
@@ -206,7 +241,10 @@ async fn dropping_the_node_closes_its_connections_to_sentinels() {
     let sentinel = &deployment.sentinels()[0];
     let listeners = || -> usize {
         let clients: String = sentinel.cmd(&["CLIENT", "LIST"]).unwrap();
-        clients.lines().filter(|line| line.contains("cmd=subscribe")).count()
+        clients
+            .lines()
+            .filter(|line| line.contains("cmd=subscribe"))
+            .count()
     };
     until(PATIENCE, || votes(&node)).await;
     until(PATIENCE, async || listeners() == 1).await;
@@ -217,14 +255,19 @@ async fn dropping_the_node_closes_its_connections_to_sentinels() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn after_a_switch_subscriptions_move_to_the_new_master() {
-    let deployment =
-        Arc::new(tokio::task::spawn_blocking(|| Sentinel::start(1, 3).unwrap()).await.unwrap());
+    let deployment = Arc::new(
+        tokio::task::spawn_blocking(|| Sentinel::start(1, 3).unwrap())
+            .await
+            .unwrap(),
+    );
     // Both nodes subscribe, but only `active` also sends requests.
     let (active, passive) = (node(&deployment), node(&deployment));
     until(PATIENCE, || votes(&active)).await;
     let name = resource("r");
-    let mut all =
-        [subscribe_with_retries(&active, "r").await, subscribe_with_retries(&passive, "r").await];
+    let mut all = [
+        subscribe_with_retries(&active, "r").await,
+        subscribe_with_retries(&passive, "r").await,
+    ];
     let switching = Arc::clone(&deployment);
     let switched = tokio::task::spawn_blocking(move || {
         let former = switching.master().unwrap().port();
@@ -243,7 +286,12 @@ async fn after_a_switch_subscriptions_move_to_the_new_master() {
         let channels: Vec<String> = master.cmd(&["PUBSUB", "CHANNELS", "redlocks:*"]).unwrap();
         assert_eq!(channels.len(), 1);
         node.notify(&name).await.unwrap();
-        assert!(timeout(PATIENCE, notifications.next()).await.unwrap().is_some());
+        assert!(
+            timeout(PATIENCE, notifications.next())
+                .await
+                .unwrap()
+                .is_some()
+        );
     }
 }
 
@@ -256,8 +304,17 @@ async fn subscriptions_to_a_healthy_former_master_end() {
     let mut notifications = subscribe_with_retries(&node, "r").await;
     let sentinel = &deployment.sentinels()[0];
     // The sentinel does not publish this change.
-    sentinel.cmd::<()>(&["SENTINEL", "REMOVE", Sentinel::NAME]).unwrap();
-    let monitor = ["SENTINEL", "MONITOR", Sentinel::NAME, "127.0.0.1", &port, "1"];
+    sentinel
+        .cmd::<()>(&["SENTINEL", "REMOVE", Sentinel::NAME])
+        .unwrap();
+    let monitor = [
+        "SENTINEL",
+        "MONITOR",
+        Sentinel::NAME,
+        "127.0.0.1",
+        &port,
+        "1",
+    ];
     sentinel.cmd::<()>(&monitor).unwrap();
     // Skip ahead to the node's next periodic query of the sentinel.
     tokio::time::pause();
@@ -265,37 +322,69 @@ async fn subscriptions_to_a_healthy_former_master_end() {
     tokio::time::resume();
     assert_eq!(timeout(PATIENCE, notifications.next()).await.unwrap(), None);
     let mut notifications = subscribe_with_retries(&node, "r").await;
-    other.cmd::<()>(&["PUBLISH", "redlocks:released:{r}", "-"]).unwrap();
-    assert!(timeout(PATIENCE, notifications.next()).await.unwrap().is_some());
+    other
+        .cmd::<()>(&["PUBLISH", "redlocks:released:{r}", "-"])
+        .unwrap();
+    assert!(
+        timeout(PATIENCE, notifications.next())
+            .await
+            .unwrap()
+            .is_some()
+    );
 }
 
 #[test]
 fn invalid_urls_are_reported_when_the_node_is_created() {
     let none: [&str; 0] = [];
     let error = RedisNode::sentinel("m", none).unwrap_err().to_string();
-    assert_eq!(error, "the url of the node is missing: there must be at least one");
-    let error =
-        RedisNode::sentinel("m", ["redis://h", "http://:secret@h"]).unwrap_err().to_string();
+    assert_eq!(
+        error,
+        "the url of the node is missing: there must be at least one"
+    );
+    let error = RedisNode::sentinel("m", ["redis://h", "http://:secret@h"])
+        .unwrap_err()
+        .to_string();
     assert!(error.starts_with("url 2 does not start with"), "{error}");
-    let error = RedisNode::sentinel_with("m", ["redis://h"], "h").unwrap_err().to_string();
-    assert!(error.starts_with("the url of the node does not start with"), "{error}");
-    let error = RedisNode::sentinel_with("m", ["redis://h"], "unix:///s").unwrap_err().to_string();
-    assert!(error.starts_with("the url of the node is that of a socket"), "{error}");
-    let error = RedisNode::sentinel("", ["redis://h"]).unwrap_err().to_string();
-    assert!(error.starts_with("the url of the node is for a master without a name"), "{error}");
+    let error = RedisNode::sentinel_with("m", ["redis://h"], "h")
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.starts_with("the url of the node does not start with"),
+        "{error}"
+    );
+    let error = RedisNode::sentinel_with("m", ["redis://h"], "unix:///s")
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.starts_with("the url of the node is that of a socket"),
+        "{error}"
+    );
+    let error = RedisNode::sentinel("", ["redis://h"])
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.starts_with("the url of the node is for a master without a name"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn more_than_half_of_the_sentinels_must_name_the_same_master() {
-    let (one, other) = (Sentinel::start(0, 2).unwrap(), Sentinel::start(0, 1).unwrap());
+    let (one, other) = (
+        Sentinel::start(0, 2).unwrap(),
+        Sentinel::start(0, 1).unwrap(),
+    );
     let urls = [other.urls(), one.urls()].concat();
     let acquire = async |urls: &[String], name: &str| {
         let node = patient(RedisNode::sentinel(Sentinel::NAME, urls).unwrap());
-        node.acquire(&resource(name), &token("mine"), ttl(HOUR)).await
+        node.acquire(&resource(name), &token("mine"), ttl(HOUR))
+            .await
     };
     // Both checks retry, because a sentinel that answers late on a busy machine is not counted.
     until(PATIENCE, || async {
-        acquire(&urls[..2], "tie").await.is_err_and(|error| error.to_string().contains("disagree"))
+        acquire(&urls[..2], "tie")
+            .await
+            .is_err_and(|error| error.to_string().contains("disagree"))
     })
     .await;
     until(PATIENCE, || async {
@@ -306,7 +395,14 @@ async fn more_than_half_of_the_sentinels_must_name_the_same_master() {
 
 /// Sends a first request, for which a sentinel must answer within 500 ms.
 async fn assert_sentinel_answers_in_time(node: &impl LockNode) {
-    let failure = node.inspect(&resource("r")).await.err().map(|error| error.kind());
-    let is_late = matches!(failure, Some(FailureKind::Unreachable | FailureKind::TimedOut));
+    let failure = node
+        .inspect(&resource("r"))
+        .await
+        .err()
+        .map(|error| error.kind());
+    let is_late = matches!(
+        failure,
+        Some(FailureKind::Unreachable | FailureKind::TimedOut)
+    );
     assert_in_time!(!is_late, "{failure:?}");
 }

@@ -17,7 +17,11 @@ use redlock_testkit::server::Server;
 
 /// A node that trusts the server's certificate and uses the RESP version under test.
 pub(crate) fn node(server: &Server) -> Node {
-    let protocol = if module_path!().starts_with("resp3") { "resp3" } else { "resp2" };
+    let protocol = if module_path!().starts_with("resp3") {
+        "resp3"
+    } else {
+        "resp2"
+    };
     match server.certificate() {
         Some(_) => patient(Node::new(client(server)).unwrap()),
         None => open(&format!("{}?protocol={protocol}", server.url())),
@@ -31,7 +35,10 @@ pub(crate) fn client(server: &Server) -> Client {
         Some(path) => {
             install_crypto_provider();
             let root_cert = Some(std::fs::read(path).unwrap());
-            let certificates = TlsCertificates { client_tls: None, root_cert };
+            let certificates = TlsCertificates {
+                client_tls: None,
+                root_cert,
+            };
             Client::build_with_tls(server.url(), certificates).unwrap()
         }
         _ => Client::open(server.url()).unwrap(),
@@ -40,9 +47,13 @@ pub(crate) fn client(server: &Server) -> Client {
 
 /// A connection without timeouts.
 pub(crate) async fn multiplexed(server: &Server) -> MultiplexedConnection {
-    let config =
-        AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
-    client(server).get_multiplexed_async_connection_with_config(&config).await.unwrap()
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None);
+    client(server)
+        .get_multiplexed_async_connection_with_config(&config)
+        .await
+        .unwrap()
 }
 
 /// A node with timeouts that are long enough for a busy machine.
@@ -57,7 +68,9 @@ pub(crate) fn patient(node: Node) -> Node {
 
 /// A node that is created from a client of the `redis` crate, with this password.
 pub(crate) fn configured(server: &Server, password: &str) -> Node {
-    let info = format!("redis://127.0.0.1:{}", server.port()).into_connection_info().unwrap();
+    let info = format!("redis://127.0.0.1:{}", server.port())
+        .into_connection_info()
+        .unwrap();
     let settings = info.redis_settings().clone().set_password(password);
     patient(Node::new(Client::open(info.set_redis_settings(settings)).unwrap()).unwrap())
 }

@@ -18,37 +18,58 @@ use redlock_testkit::{NodeExt, assert_in_time, server::Server};
 
 fn node(server: &Server) -> PythonLockNode {
     let node = RedisNode::open(&server.url()).unwrap();
-    node.connect_timeout(PATIENCE).response_timeout(PATIENCE).into()
+    node.connect_timeout(PATIENCE)
+        .response_timeout(PATIENCE)
+        .into()
 }
 
 fn redlock(server: &Server) -> Redlock {
     let redlock = Redlock::builder().node(node(server));
-    redlock.ttl(10 * PATIENCE).node_timeout(PATIENCE).build().unwrap()
+    redlock
+        .ttl(10 * PATIENCE)
+        .node_timeout(PATIENCE)
+        .build()
+        .unwrap()
 }
 
 /// The remaining time of the lock, as a refusal reports it.
 async fn left(node: &PythonLockNode) -> Option<Duration> {
-    match node.acquire(&resource("r"), &token("other"), ttl(1_000)).await.unwrap() {
+    match node
+        .acquire(&resource("r"), &token("other"), ttl(1_000))
+        .await
+        .unwrap()
+    {
         Vote::Refused(Refusal::HeldByAnother { remaining, .. }) => remaining,
         other => panic!("{other:?} is not a refusal for another holder"),
     }
 }
 
 async fn take(node: &PythonLockNode) {
-    let vote = node.acquire(&resource("r"), &token("mine"), ttl(60_000)).await.unwrap();
+    let vote = node
+        .acquire(&resource("r"), &token("mine"), ttl(60_000))
+        .await
+        .unwrap();
     assert_eq!(vote, Vote::granted());
 }
 
 async fn release(node: &PythonLockNode) {
-    let reply = node.release_and_notify(&resource("r"), &token("mine")).await.unwrap();
+    let reply = node
+        .release_and_notify(&resource("r"), &token("mine"))
+        .await
+        .unwrap();
     assert_eq!(reply, Vote::granted());
 }
 
 /// Waits until this many connections wait for a signal.
 async fn wait_until_blocked(server: &Server, count: u64) {
     let waits = format!("blocked_clients:{count}\r\n");
-    until(PATIENCE, async || server.cmd::<String>(&["INFO", "clients"]).unwrap().contains(&waits))
-        .await;
+    until(PATIENCE, async || {
+        server
+            .cmd::<String>(&["INFO", "clients"])
+            .unwrap()
+            .contains(&waits)
+    })
+    .await;
 }
 
 fn one_signal(server: &Server) {
@@ -69,17 +90,32 @@ fn both_sides_exclude_each_other() {
         let server = Server::start().unwrap();
         let (node, mut python) = (node(&server), Program::start(&server, "expire=60").await);
         take(&node).await;
-        assert_eq!(python.evaluate("lock.acquire(blocking=False)").await, "False");
+        assert_eq!(
+            python.evaluate("lock.acquire(blocking=False)").await,
+            "False"
+        );
         assert_eq!(python.evaluate("lock.locked()").await, "True");
         assert_eq!(python.evaluate("lock.get_owner_id()").await, "'mine'");
-        assert_eq!(python.evaluate("lock.release()").await, "raised NotAcquired");
+        assert_eq!(
+            python.evaluate("lock.release()").await,
+            "raised NotAcquired"
+        );
         release(&node).await;
         one_signal(&server);
-        assert_eq!(python.evaluate("lock.acquire(blocking=False)").await, "True");
+        assert_eq!(
+            python.evaluate("lock.acquire(blocking=False)").await,
+            "True"
+        );
         let left = left(&node).await.unwrap();
-        assert!((Duration::from_secs(50)..=Duration::from_secs(60)).contains(&left), "{left:?}");
+        assert!(
+            (Duration::from_secs(50)..=Duration::from_secs(60)).contains(&left),
+            "{left:?}"
+        );
         let refused = node.release(&resource("r"), &token("mine")).await.unwrap();
-        assert!(matches!(refused, Vote::Refused(Refusal::HeldByAnother { .. })), "{refused:?}");
+        assert!(
+            matches!(refused, Vote::Refused(Refusal::HeldByAnother { .. })),
+            "{refused:?}"
+        );
         assert_eq!(python.evaluate("lock.release()").await, "None");
         one_signal(&server);
         take(&node).await;
@@ -104,7 +140,11 @@ async fn a_release_in_rust_wakes_python() {
             assert_eq!(vote, Vote::granted());
         }
         assert_eq!(python.result().await, "True");
-        assert_eq!(left(&node).await, None, "without `expire`, the lock has no expiry");
+        assert_eq!(
+            left(&node).await,
+            None,
+            "without `expire`, the lock has no expiry"
+        );
         assert_eq!(server.keys().unwrap(), ["lock:r"]);
         assert_eq!(python.evaluate("lock.release()").await, "None");
     }
@@ -118,10 +158,19 @@ fn after_a_crash_in_python_the_lock_expires() {
         let (node, mut python) = (node(&server), Program::start(&server, "expire=2").await);
         let start = Instant::now();
         assert_eq!(python.evaluate("lock.acquire()").await, "True");
-        assert_in_time!(start.elapsed() < Duration::from_secs(1), "the lock is about to expire");
+        assert_in_time!(
+            start.elapsed() < Duration::from_secs(1),
+            "the lock is about to expire"
+        );
         assert!(left(&node).await.unwrap() <= Duration::from_secs(2));
         python.die().await;
-        redlock(&server).lock("r").timeout(PATIENCE).await.unwrap().release().await;
+        redlock(&server)
+            .lock("r")
+            .timeout(PATIENCE)
+            .await
+            .unwrap()
+            .release()
+            .await;
     });
 }
 
@@ -135,7 +184,10 @@ fn a_lock_that_python_renews_is_kept() {
         assert_eq!(python.evaluate("lock.acquire()").await, "True");
         let start = Instant::now();
         while start.elapsed() < Duration::from_secs(5) {
-            assert_in_time!(pttl(&server, "lock:r") > 100, "Python has not renewed its lock");
+            assert_in_time!(
+                pttl(&server, "lock:r") > 100,
+                "Python has not renewed its lock"
+            );
             assert!(left(&node).await.unwrap() <= Duration::from_secs(2));
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -165,12 +217,18 @@ fn the_id_is_enough_to_extend_and_release_on_either_side() {
             panic!("the lock is free")
         };
         assert_eq!(token, id);
-        assert_eq!(node.extend(&name, &id, ttl(90_000)).await.unwrap(), Vote::granted());
+        assert_eq!(
+            node.extend(&name, &id, ttl(90_000)).await.unwrap(),
+            Vote::granted()
+        );
         assert!((60_001..=90_000).contains(&pttl(&server, "lock:r")));
         let reply = node.release_and_notify(&name, &id).await.unwrap();
         assert_eq!(reply, Vote::granted());
         one_signal(&server);
-        assert_eq!(python.evaluate("lock.release()").await, "raised NotAcquired");
+        assert_eq!(
+            python.evaluate("lock.release()").await,
+            "raised NotAcquired"
+        );
     });
 }
 
@@ -183,25 +241,53 @@ async fn extensions_behave_as_in_python_but_never_shorten() {
 
     // The program does not hold the lock.
     assert_eq!(python.evaluate("lock.extend()").await, "raised NotAcquired");
-    assert_eq!(node.extend(&name, &mine, ttl(60_000)).await.unwrap(), Vote::not_held());
-    server.cmd::<()>(&["SET", "lock:r", "theirs", "PX", "30000"]).unwrap();
+    assert_eq!(
+        node.extend(&name, &mine, ttl(60_000)).await.unwrap(),
+        Vote::not_held()
+    );
+    server
+        .cmd::<()>(&["SET", "lock:r", "theirs", "PX", "30000"])
+        .unwrap();
     assert_eq!(python.evaluate("lock.extend()").await, "raised NotAcquired");
     let refused = node.extend(&name, &mine, ttl(60_000)).await.unwrap();
-    assert!(matches!(refused, Vote::Refused(Refusal::HeldByAnother { .. })), "{refused:?}");
+    assert!(
+        matches!(refused, Vote::Refused(Refusal::HeldByAnother { .. })),
+        "{refused:?}"
+    );
 
     // The program holds the lock, but the key has no expiry.
     server.cmd::<()>(&["SET", "lock:r", "mine"]).unwrap();
-    assert_eq!(python.evaluate("lock.extend()").await, "raised NotExpirable");
-    assert_eq!(node.extend(&name, &mine, ttl(60_000)).await.unwrap(), Vote::granted());
+    assert_eq!(
+        python.evaluate("lock.extend()").await,
+        "raised NotExpirable"
+    );
+    assert_eq!(
+        node.extend(&name, &mine, ttl(60_000)).await.unwrap(),
+        Vote::granted()
+    );
     assert_eq!(pttl(&server, "lock:r"), -1);
 
     // The program holds the lock, and the key has an expiry.
-    server.cmd::<()>(&["SET", "lock:r", "mine", "PX", "30000"]).unwrap();
-    assert_eq!(node.extend(&name, &mine, ttl(90_000)).await.unwrap(), Vote::granted());
-    assert_eq!(node.extend(&name, &mine, ttl(60_000)).await.unwrap(), Vote::granted());
-    assert!((60_001..=90_000).contains(&pttl(&server, "lock:r")), "the node has shortened it");
+    server
+        .cmd::<()>(&["SET", "lock:r", "mine", "PX", "30000"])
+        .unwrap();
+    assert_eq!(
+        node.extend(&name, &mine, ttl(90_000)).await.unwrap(),
+        Vote::granted()
+    );
+    assert_eq!(
+        node.extend(&name, &mine, ttl(60_000)).await.unwrap(),
+        Vote::granted()
+    );
+    assert!(
+        (60_001..=90_000).contains(&pttl(&server, "lock:r")),
+        "the node has shortened it"
+    );
     assert_eq!(python.evaluate("lock.extend()").await, "None");
-    assert!((1..=60_000).contains(&pttl(&server, "lock:r")), "Python does not shorten");
+    assert!(
+        (1..=60_000).contains(&pttl(&server, "lock:r")),
+        "Python does not shorten"
+    );
 }
 
 #[test]
@@ -214,7 +300,10 @@ fn either_side_can_reset_the_locks_of_the_other() {
         assert_eq!(python.evaluate("lock.reset()").await, "None");
         one_signal(&server);
         take(&node).await;
-        assert_eq!(python.evaluate("redis_lock.reset_all(client)").await, "None");
+        assert_eq!(
+            python.evaluate("redis_lock.reset_all(client)").await,
+            "None"
+        );
         assert_eq!(server.keys().unwrap(), ["lock-signal:r"]);
 
         for all in [false, true] {
@@ -229,7 +318,10 @@ fn either_side_can_reset_the_locks_of_the_other() {
             assert_eq!(python.result().await, "True");
             // Python holds it now.
             assert!(node.reset(&resource("r")).await.unwrap().is_some());
-            assert_eq!(python.evaluate("lock.release()").await, "raised NotAcquired");
+            assert_eq!(
+                python.evaluate("lock.release()").await,
+                "raised NotAcquired"
+            );
         }
     });
 }
@@ -256,8 +348,10 @@ async fn concurrent_increments_in_rust_and_python_are_not_lost() {
             let config = redis::AsyncConnectionConfig::new()
                 .set_connection_timeout(None)
                 .set_response_timeout(None);
-            let mut connection =
-                client.get_multiplexed_async_connection_with_config(&config).await.unwrap();
+            let mut connection = client
+                .get_multiplexed_async_connection_with_config(&config)
+                .await
+                .unwrap();
             let lock = redlock.lock("r");
             for _ in 0..100 {
                 let guard = lock.clone().timeout(Duration::from_secs(60)).await.unwrap();

@@ -25,7 +25,10 @@ impl Program {
         let packages = env::var("REDLOCKS_PYTHON").unwrap_or_else(|_| panic!("{ADVICE}"));
         let mut command = Command::new("python3");
         command
-            .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/python_programs/program.py"))
+            .arg(concat!(
+                env!("CARGO_MANIFEST_DIR"),
+                "/tests/python_programs/program.py"
+            ))
             .args([&server.port().to_string(), arguments])
             .env("PYTHONPATH", packages)
             .env("PYTHONDONTWRITEBYTECODE", "1")
@@ -37,7 +40,11 @@ impl Program {
             .unwrap_or_else(|error| panic!("python3 cannot be run ({error}): {ADVICE}"));
         let input = process.stdin.take().unwrap();
         let answers = BufReader::new(process.stdout.take().unwrap()).lines();
-        let mut program = Self { process, input, answers };
+        let mut program = Self {
+            process,
+            input,
+            answers,
+        };
         let version = program.evaluate("redis_lock.__version__").await;
         assert!(version.starts_with("'4."), "{version} is another format");
         program
@@ -52,13 +59,18 @@ impl Program {
     /// Starts to evaluate an expression.
     pub(crate) async fn start_expression(&mut self, expression: &str) {
         let line = format!("{expression}\n");
-        self.input.write_all(line.as_bytes()).await.unwrap_or_else(|_| panic!("{ADVICE}"));
+        self.input
+            .write_all(line.as_bytes())
+            .await
+            .unwrap_or_else(|_| panic!("{ADVICE}"));
     }
 
     /// Waits for the result of the last expression.
     pub(crate) async fn result(&mut self) -> String {
         let line = timeout(PATIENCE, self.answers.next_line()).await;
-        line.expect("the program is late").unwrap().unwrap_or_else(|| panic!("{ADVICE}"))
+        line.expect("the program is late")
+            .unwrap()
+            .unwrap_or_else(|| panic!("{ADVICE}"))
     }
 
     /// Kills the program.

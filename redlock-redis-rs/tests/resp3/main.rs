@@ -21,6 +21,9 @@ async fn these_tests_use_resp3() {
     let node = node(&server);
     assert!(votes(&node).await);
     let clients: String = server.cmd(&["CLIENT", "LIST"]).unwrap();
-    let own = clients.lines().find(|line| !line.contains("cmd=client")).unwrap();
+    let own = clients
+        .lines()
+        .find(|line| !line.contains("cmd=client"))
+        .unwrap();
     assert!(own.contains("resp=3"), "{own}");
 }

@@ -17,7 +17,10 @@ async fn list(node: &Node, prefix: &str) -> BTreeMap<String, Vec<u8>> {
     loop {
         let page = node.list(prefix, from.as_ref()).await.unwrap();
         for held in page.locks {
-            assert!(held.remaining.unwrap() <= Duration::from_millis(HOUR), "{held:?}");
+            assert!(
+                held.remaining.unwrap() <= Duration::from_millis(HOUR),
+                "{held:?}"
+            );
             found.insert(held.resource.to_string(), held.token.as_bytes().to_vec());
         }
         from = page.next;
@@ -62,9 +65,15 @@ async fn list_without_blocking(locks: usize) {
     let node = node(&server);
     create_locks(&server, "job:", locks);
     create_locks(&server, "other:", 20_000);
-    assert!(!is_bounded(&take_command_counts(&server), 1000), "commands in scripts must count");
+    assert!(
+        !is_bounded(&take_command_counts(&server), 1000),
+        "commands in scripts must count"
+    );
     server.cmd::<()>(&["KEYS", "none"]).unwrap();
-    assert!(!is_bounded(&take_command_counts(&server), 1000), "`KEYS` reads all keys");
+    assert!(
+        !is_bounded(&take_command_counts(&server), 1000),
+        "`KEYS` reads all keys"
+    );
 
     let (mut found, mut from, mut pages) = (BTreeMap::new(), None, 0);
     loop {
@@ -73,8 +82,16 @@ async fn list_without_blocking(locks: usize) {
         assert!(is_bounded(&commands, 1000), "page {pages}: {commands:?}");
         assert_eq!(commands.get("scan"), Some(&1), "page {pages}");
         pages += 1;
-        assert!(page.locks.len() < 500, "{} locks in one page", page.locks.len());
-        found.extend(page.locks.into_iter().map(|held| (held.resource, held.token)));
+        assert!(
+            page.locks.len() < 500,
+            "{} locks in one page",
+            page.locks.len()
+        );
+        found.extend(
+            page.locks
+                .into_iter()
+                .map(|held| (held.resource, held.token)),
+        );
         from = page.next;
         if from.is_none() {
             break;
@@ -82,12 +99,18 @@ async fn list_without_blocking(locks: usize) {
     }
     assert_eq!(found.len(), locks);
     assert_eq!(found[&resource("job:77")], token("t77"));
-    assert!(pages >= (locks + 20_000) / 500, "each of the {pages} pages reads too many keys");
+    assert!(
+        pages >= (locks + 20_000) / 500,
+        "each of the {pages} pages reads too many keys"
+    );
 
     for (name, token) in found.iter().take(200) {
         assert_eq!(node.reset(name).await.unwrap().as_ref(), Some(token));
         let commands = take_command_counts(&server);
-        assert!(is_bounded(&commands, 30) && !commands.contains_key("scan"), "{commands:?}");
+        assert!(
+            is_bounded(&commands, 30) && !commands.contains_key("scan"),
+            "{commands:?}"
+        );
     }
     assert_eq!(list(&node, "job:").await.len(), locks - 200);
 }
@@ -96,7 +119,9 @@ async fn list_without_blocking(locks: usize) {
 async fn only_locks_are_listed() {
     let server = Server::start().unwrap();
     let node = node(&server);
-    node.acquire(&resource("lock"), &token(b"\xff\0"), ttl(HOUR)).await.unwrap();
+    node.acquire(&resource("lock"), &token(b"\xff\0"), ttl(HOUR))
+        .await
+        .unwrap();
     for words in [
         &["SET", "endless", "v"][..],
         &["SET", "redlocks:epoch", "v", "PX", "60000"],
@@ -110,11 +135,18 @@ async fn only_locks_are_listed() {
     ] {
         server.cmd::<()>(words).unwrap();
     }
-    server.cmd::<()>(&["EVAL", r"redis.call('SET', 'l\255', 'v', 'PX', 60000)", "0"]).unwrap();
+    server
+        .cmd::<()>(&["EVAL", r"redis.call('SET', 'l\255', 'v', 'PX', 60000)", "0"])
+        .unwrap();
     let found = list(&node, "").await;
-    assert_eq!(found, BTreeMap::from([("lock".to_owned(), b"\xff\0".to_vec())]));
+    assert_eq!(
+        found,
+        BTreeMap::from([("lock".to_owned(), b"\xff\0".to_vec())])
+    );
 
-    server.cmd::<()>(&["SET", "longest", &"x".repeat(1024), "PX", "60000"]).unwrap();
+    server
+        .cmd::<()>(&["SET", "longest", &"x".repeat(1024), "PX", "60000"])
+        .unwrap();
     let found = list(&node, "longest").await;
     assert_eq!(found.len(), 1);
 
@@ -137,13 +169,18 @@ async fn data_without_an_expiry_is_not_a_lock_and_stays() {
     for error in [
         node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err(),
         node.acquire(&both, &mine, ttl(HOUR)).await.unwrap_err(),
-        node.acquire_fenced(&name, &mine, ttl(HOUR), Fence::default()).await.unwrap_err(),
+        node.acquire_fenced(&name, &mine, ttl(HOUR), Fence::default())
+            .await
+            .unwrap_err(),
         node.inspect(&name).await.unwrap_err(),
         node.reset(&name).await.unwrap_err(),
     ] {
         assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
         assert_eq!(error.delivery(), Delivery::Refused, "{error}");
-        assert!(error.to_string().contains("a key that is not a lock"), "{error}");
+        assert!(
+            error.to_string().contains("a key that is not a lock"),
+            "{error}"
+        );
     }
     assert_eq!(server.keys().unwrap(), ["settings"]);
     assert_eq!(server.cmd::<String>(&["GET", "settings"]).unwrap(), data);
@@ -154,9 +191,13 @@ async fn data_without_an_expiry_is_not_a_lock_and_stays() {
 async fn a_repeated_reset_does_not_delete_the_lock_of_the_next_holder() {
     let server = Server::start().unwrap();
     let (node, name) = (node(&server), resource("r"));
-    node.acquire(&name, &token("first"), ttl(HOUR)).await.unwrap();
+    node.acquire(&name, &token("first"), ttl(HOUR))
+        .await
+        .unwrap();
     // The server records all commands in its log, the latest one first.
-    server.cmd::<()>(&["CONFIG", "SET", "slowlog-log-slower-than", "0"]).unwrap();
+    server
+        .cmd::<()>(&["CONFIG", "SET", "slowlog-log-slower-than", "0"])
+        .unwrap();
     assert_eq!(node.reset(&name).await.unwrap(), Some(token("first")));
     let log: Vec<(u64, u64, u64, Vec<String>, String, String)> =
         server.cmd(&["SLOWLOG", "GET", "100"]).unwrap();
@@ -164,9 +205,13 @@ async fn a_repeated_reset_does_not_delete_the_lock_of_the_next_holder() {
     let scripts: Vec<_> = commands.filter(|words| words[0] == "EVALSHA").collect();
     // The first case shows that the recorded commands are those that delete the lock.
     for (holder, stays) in [("first", false), ("next", true)] {
-        node.acquire(&name, &token(holder), ttl(HOUR)).await.unwrap();
+        node.acquire(&name, &token(holder), ttl(HOUR))
+            .await
+            .unwrap();
         for words in &scripts {
-            server.cmd::<()>(&words.iter().map(String::as_str).collect::<Vec<_>>()).unwrap();
+            server
+                .cmd::<()>(&words.iter().map(String::as_str).collect::<Vec<_>>())
+                .unwrap();
         }
         assert_eq!(exists(&server, "r"), stays, "{holder}");
     }
@@ -174,7 +219,13 @@ async fn a_repeated_reset_does_not_delete_the_lock_of_the_next_holder() {
 
 fn user(server: &Server, rules: &[&str]) -> Node {
     server
-        .cmd::<()>(&[&["ACL", "SETUSER", "u", "reset", "on", ">secret", "~*"], rules].concat())
+        .cmd::<()>(
+            &[
+                &["ACL", "SETUSER", "u", "reset", "on", ">secret", "~*"],
+                rules,
+            ]
+            .concat(),
+        )
         .unwrap();
     open(&format!("redis://u:secret@127.0.0.1:{}", server.port()))
 }
@@ -191,7 +242,11 @@ async fn locks_can_be_reset_without_permission_to_publish() {
     ] {
         let node = user(&server, rules);
         node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
-        assert_eq!(node.reset(&name).await.unwrap(), Some(mine.clone()), "{rules:?}");
+        assert_eq!(
+            node.reset(&name).await.unwrap(),
+            Some(mine.clone()),
+            "{rules:?}"
+        );
         assert!(!exists(&server, "r"));
         assert_eq!(node.reset(&name).await.unwrap(), None);
     }
@@ -202,11 +257,19 @@ async fn locks_can_be_reset_without_permission_to_publish() {
 #[tokio::test]
 async fn the_documented_permissions_are_sufficient() {
     let server = Server::start().unwrap();
-    let lock = ["+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha"];
+    let lock = [
+        "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha",
+    ];
     let operator = user(&server, &[&lock[..], &["+scan", "+getrange"]].concat());
-    operator.acquire(&resource("r"), &token("mine"), ttl(HOUR)).await.unwrap();
+    operator
+        .acquire(&resource("r"), &token("mine"), ttl(HOUR))
+        .await
+        .unwrap();
     assert_eq!(list(&operator, "").await.len(), 1);
-    assert_eq!(operator.reset(&resource("r")).await.unwrap(), Some(token("mine")));
+    assert_eq!(
+        operator.reset(&resource("r")).await.unwrap(),
+        Some(token("mine"))
+    );
 
     let error = user(&server, &lock).list("", None).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
@@ -220,7 +283,12 @@ async fn an_invalid_cursor_is_rejected() {
     let error = node.list("", Some(&cursor)).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
     assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
-    assert!(error.to_string().contains("does not belong to a listing of this node"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("does not belong to a listing of this node"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -232,9 +300,15 @@ async fn a_listing_ends_even_if_the_server_never_reports_the_end() {
     fake.answer("EVALSHA", Answer::Bytes(b"*1\r\n$1\r\n5\r\n"));
     let page = node.list("", None).await.unwrap();
     let error = node.list("", page.next.as_ref()).await.unwrap_err();
-    assert!(error.to_string().contains("never reports the end"), "{error}");
+    assert!(
+        error.to_string().contains("never reports the end"),
+        "{error}"
+    );
     // A scan that keeps returning new cursors must also stop, at the page limit.
     let last = redlock_core::Cursor::new(*b"7 10000000 0 ");
     let error = node.list("", Some(&last)).await.unwrap_err();
-    assert!(error.to_string().contains("never reports the end"), "{error}");
+    assert!(
+        error.to_string().contains("never reports the end"),
+        "{error}"
+    );
 }

@@ -38,7 +38,10 @@ async fn any_value_is_read_as_it_was_written() {
         assert_eq!(cache.read(key).await.unwrap(), None);
         for value in values {
             cache.write(key, value, for_millis(HOUR, 0)).await.unwrap();
-            let expected = CacheEntry { value: value.to_vec(), age: CacheAge::Fresh };
+            let expected = CacheEntry {
+                value: value.to_vec(),
+                age: CacheAge::Fresh,
+            };
             assert_eq!(cache.read(key).await.unwrap(), Some(expected));
         }
     }
@@ -54,12 +57,17 @@ async fn any_value_is_read_as_it_was_written() {
 async fn a_value_becomes_stale_and_then_expires() {
     let server = Server::start().unwrap();
     let cache = cache(&server);
-    cache.write("k", b"v", for_millis(HOUR, 2 * HOUR)).await.unwrap();
+    cache
+        .write("k", b"v", for_millis(HOUR, 2 * HOUR))
+        .await
+        .unwrap();
     let key = "redlocks:cache:k";
     assert!(has_ttl(&server, key, 3 * HOUR));
     assert_eq!(age(&cache, "k").await, Some(CacheAge::Fresh));
     // Shorten the TTL to simulate that one hour has passed, and then three.
-    server.cmd::<u64>(&["PEXPIRE", key, &(2 * HOUR).to_string()]).unwrap();
+    server
+        .cmd::<u64>(&["PEXPIRE", key, &(2 * HOUR).to_string()])
+        .unwrap();
     assert_eq!(age(&cache, "k").await, Some(CacheAge::Stale));
     server.cmd::<u64>(&["PEXPIRE", key, "0"]).unwrap();
     assert_eq!(age(&cache, "k").await, None);
@@ -67,7 +75,10 @@ async fn a_value_becomes_stale_and_then_expires() {
     cache.write("k", b"v", for_millis(1, 0)).await.unwrap();
     until(PATIENCE, async || age(&cache, "k").await.is_none()).await;
     cache.write("k", b"v", for_millis(1, HOUR)).await.unwrap();
-    until(PATIENCE, async || age(&cache, "k").await == Some(CacheAge::Stale)).await;
+    until(PATIENCE, async || {
+        age(&cache, "k").await == Some(CacheAge::Stale)
+    })
+    .await;
     // A value without an expiry is stale.
     server.cmd::<u64>(&["PERSIST", key]).unwrap();
     assert_eq!(age(&cache, "k").await, Some(CacheAge::Stale));
@@ -77,12 +88,19 @@ async fn a_value_becomes_stale_and_then_expires() {
 async fn foreign_data_is_missing_or_an_error() {
     let server = Server::start().unwrap();
     let cache = cache(&server);
-    server.cmd::<()>(&["SET", "redlocks:cache:k", "theirs"]).unwrap();
+    server
+        .cmd::<()>(&["SET", "redlocks:cache:k", "theirs"])
+        .unwrap();
     assert_eq!(age(&cache, "k").await, None);
-    server.cmd::<u64>(&["LPUSH", "redlocks:cache:list", "theirs"]).unwrap();
+    server
+        .cmd::<u64>(&["LPUSH", "redlocks:cache:list", "theirs"])
+        .unwrap();
     let error = cache.read("list").await.unwrap_err();
     assert_eq!(kind(&error), FailureKind::Misconfigured, "{error}");
-    cache.write("list", b"v", for_millis(HOUR, 0)).await.unwrap();
+    cache
+        .write("list", b"v", for_millis(HOUR, 0))
+        .await
+        .unwrap();
     assert_eq!(age(&cache, "list").await, Some(CacheAge::Fresh));
 }
 
@@ -105,19 +123,35 @@ async fn a_stopped_server_is_an_error() {
     server.kill();
     for error in [
         cache.read("k").await.unwrap_err(),
-        cache.write("k", b"v", for_millis(HOUR, 0)).await.unwrap_err(),
+        cache
+            .write("k", b"v", for_millis(HOUR, 0))
+            .await
+            .unwrap_err(),
     ] {
         let lost = [FailureKind::Closed, FailureKind::Unreachable];
         assert!(lost.contains(&kind(&error)), "{error}");
-        assert!(error.to_string().starts_with("the cache failed: "), "{error}");
+        assert!(
+            error.to_string().starts_with("the cache failed: "),
+            "{error}"
+        );
     }
     server.restart().unwrap();
-    until(PATIENCE, async || cache.read("k").await.is_ok_and(|value| value.is_none())).await;
+    until(PATIENCE, async || {
+        cache.read("k").await.is_ok_and(|value| value.is_none())
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn the_documented_permissions_are_sufficient() {
-    let may = ["+get", "+pttl", "+set", "+eval", "+evalsha", "~redlocks:cache:*"];
+    let may = [
+        "+get",
+        "+pttl",
+        "+set",
+        "+eval",
+        "+evalsha",
+        "~redlocks:cache:*",
+    ];
     let server = Options::new().user("u", "secret", may).start().unwrap();
     let cache = Store::on(open(&server.url_of("u").unwrap()));
     cache.write("k", b"v", for_millis(HOUR, 0)).await.unwrap();

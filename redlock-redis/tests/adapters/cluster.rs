@@ -43,7 +43,9 @@ async fn hold(node: &Node, locks: usize) -> HashSet<(String, Token)> {
     let mut held = HashSet::new();
     for name in (0..locks).map(|number| format!("order:{number}")) {
         let mine = token(&name);
-        node.acquire(&resource(&name), &mine, ttl(HOUR)).await.unwrap();
+        node.acquire(&resource(&name), &mine, ttl(HOUR))
+            .await
+            .unwrap();
         held.insert((name, mine));
     }
     held
@@ -93,7 +95,9 @@ async fn the_locks_of_all_masters_are_listed_in_pages() {
     let cluster = Cluster::start().unwrap();
     let node = node(&cluster);
     let held = hold(&node, 2_000).await;
-    node.acquire(&resource("other"), &token("mine"), ttl(HOUR)).await.unwrap();
+    node.acquire(&resource("other"), &token("mine"), ttl(HOUR))
+        .await
+        .unwrap();
     let (found, pages) = list(&node, None).await.unwrap();
     assert_eq!(found, held);
     assert!(pages >= 6, "{pages} pages");
@@ -135,7 +139,10 @@ async fn move_all_slots(cluster: &Cluster, place: usize, other: usize) {
     let is_done = |server: &Server| {
         let info: String = server.cmd(&["CLUSTER", "INFO"]).unwrap();
         let nodes: String = server.cmd(&["CLUSTER", "NODES"]).unwrap();
-        let line = nodes.lines().find(|line| line.starts_with(&target)).unwrap();
+        let line = nodes
+            .lines()
+            .find(|line| line.starts_with(&target))
+            .unwrap();
         let has = |slot: &str| {
             let slot: u16 = slot.parse().unwrap();
             line.split(' ').skip(8).any(|range| {
@@ -166,7 +173,9 @@ async fn an_unknown_master_is_found() {
     let node = node(&cluster);
     let held = hold(&node, 30).await;
     assert_eq!(list(&node, None).await.unwrap().0, held);
-    cluster.move_slot(cluster.slot("order:7").unwrap(), 2).unwrap();
+    cluster
+        .move_slot(cluster.slot("order:7").unwrap(), 2)
+        .unwrap();
     expect_complete_list(&node, &held).await;
 }
 
@@ -188,11 +197,15 @@ async fn a_user_with_restricted_keys_finds_a_new_master() {
     let cluster = Cluster::start().unwrap();
     move_all_slots(&cluster, 2, 1).await;
     for server in cluster.iter() {
-        server.cmd::<()>(&["ACL", "SETUSER", "default", "resetkeys", "~order:*"]).unwrap();
+        server
+            .cmd::<()>(&["ACL", "SETUSER", "default", "resetkeys", "~order:*"])
+            .unwrap();
     }
     let lister = node(&cluster);
     assert_eq!(list(&lister, None).await.unwrap().0, HashSet::new());
-    cluster.move_slot(cluster.slot("order:7").unwrap(), 2).unwrap();
+    cluster
+        .move_slot(cluster.slot("order:7").unwrap(), 2)
+        .unwrap();
     let held = hold(&node(&cluster), 30).await;
     expect_complete_list(&lister, &held).await;
 }
@@ -203,7 +216,9 @@ async fn a_second_master_is_found() {
     move_all_slots(&cluster, 1, 0).await;
     let lister = node(&cluster);
     assert_eq!(list(&lister, None).await.unwrap().0, HashSet::new());
-    cluster.move_slot(cluster.slot("order:7").unwrap(), 1).unwrap();
+    cluster
+        .move_slot(cluster.slot("order:7").unwrap(), 1)
+        .unwrap();
     let held = hold(&node(&cluster), 30).await;
     expect_complete_list(&lister, &held).await;
 }
@@ -219,8 +234,12 @@ async fn a_cursor_for_other_masters_is_rejected() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
     let elsewhere = listener.local_addr().unwrap().to_string();
-    let connections =
-        || cluster.iter().map(|server| server.connections().unwrap()).collect::<Vec<_>>();
+    let connections = || {
+        cluster
+            .iter()
+            .map(|server| server.connections().unwrap())
+            .collect::<Vec<_>>()
+    };
     let before = connections();
     let first = address(&cluster[masters_in_order(&cluster)[0]]);
     let mut errors = Vec::new();
@@ -234,8 +253,16 @@ async fn a_cursor_for_other_masters_is_rejected() {
     assert_eq!(connections(), before);
     listener.accept().unwrap_err();
     for error in errors {
-        assert_eq!((error.kind(), error.delivery()), (FailureKind::Rejected, Delivery::NotSent));
-        assert!(error.to_string().contains("the masters of the cluster have changed"), "{error}");
+        assert_eq!(
+            (error.kind(), error.delivery()),
+            (FailureKind::Rejected, Delivery::NotSent)
+        );
+        assert!(
+            error
+                .to_string()
+                .contains("the masters of the cluster have changed"),
+            "{error}"
+        );
     }
 }
 
@@ -254,10 +281,18 @@ async fn listing_fails_if_a_master_is_replaced_meanwhile() {
         let error = list(&node, Some(from.clone())).await.unwrap_err();
         assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
         // The client notices it after a while.
-        until(PATIENCE, async || matches!(list(&node, None).await, Ok((all, _)) if all == held))
-            .await;
+        until(
+            PATIENCE,
+            async || matches!(list(&node, None).await, Ok((all, _)) if all == held),
+        )
+        .await;
         let error = list(&node, Some(from)).await.unwrap_err();
-        assert!(error.to_string().contains("the masters of the cluster have changed"), "{error}");
+        assert!(
+            error
+                .to_string()
+                .contains("the masters of the cluster have changed"),
+            "{error}"
+        );
     }
 }
 
@@ -276,7 +311,11 @@ async fn listing_fails_while_keys_are_moving() {
     let error = list(&node, None).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
     cluster.finish_move(slot, target).unwrap();
-    until(PATIENCE, async || matches!(list(&node, None).await, Ok((all, _)) if all == held)).await;
+    until(
+        PATIENCE,
+        async || matches!(list(&node, None).await, Ok((all, _)) if all == held),
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -290,7 +329,9 @@ async fn a_failed_listing_keeps_the_connections() {
     let is_there = |name: &str| cluster.owner(cluster.slot(name).unwrap()).unwrap() == source;
     let mut orders = (0..30).map(|number| format!("order:{number}"));
     let order = orders.find(|name| is_there(name)).unwrap();
-    cluster.begin_move(cluster.slot(&order).unwrap(), target).unwrap();
+    cluster
+        .begin_move(cluster.slot(&order).unwrap(), target)
+        .unwrap();
     let port = cluster[target].port().to_string();
     let migrate = ["MIGRATE", "127.0.0.1", &port, &order, "0", "5000"];
     cluster[source].cmd::<()>(&migrate).unwrap();
@@ -302,7 +343,10 @@ async fn a_failed_listing_keeps_the_connections() {
     }
     let after = cluster[third].connections().unwrap();
     // The client library may have opened an extra connection to discover masters.
-    assert!(before.iter().any(|connection| after.contains(connection)), "{before:?}, {after:?}");
+    assert!(
+        before.iter().any(|connection| after.contains(connection)),
+        "{before:?}, {after:?}"
+    );
 }
 
 #[tokio::test]
@@ -325,7 +369,9 @@ async fn listing_fails_if_the_cluster_is_down() {
     page(&cluster[0]).unwrap();
     // With this timeout from the start, a busy machine could take the cluster down too early.
     for server in cluster.iter() {
-        server.cmd::<()>(&["CONFIG", "SET", "cluster-node-timeout", "500"]).unwrap();
+        server
+            .cmd::<()>(&["CONFIG", "SET", "cluster-node-timeout", "500"])
+            .unwrap();
     }
     cluster[1].kill();
     until(PATIENCE, async || {
@@ -371,14 +417,26 @@ async fn only_resources_of_one_slot_can_be_locked_together() {
         let names = names.each_ref().map(String::as_str);
         let (all, some) = (set(&names), set(&names[..2]));
         let mut notifications = node.subscribe(&resource(names[1])).await.unwrap();
-        assert_eq!(node.acquire(&some, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
+        assert_eq!(
+            node.acquire(&some, &mine, ttl(HOUR)).await.unwrap(),
+            Vote::granted()
+        );
         let refused = node.acquire(&all, &theirs, ttl(HOUR)).await.unwrap();
         assert!(matches!(refused, Vote::Refused(_)), "{refused:?}");
-        assert_eq!(node.acquire(&all, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
-        assert_eq!(node.extend(&all, &mine, ttl(2 * HOUR)).await.unwrap(), Vote::granted());
+        assert_eq!(
+            node.acquire(&all, &mine, ttl(HOUR)).await.unwrap(),
+            Vote::granted()
+        );
+        assert_eq!(
+            node.extend(&all, &mine, ttl(2 * HOUR)).await.unwrap(),
+            Vote::granted()
+        );
         let reply = node.release_and_notify(&all, &mine).await.unwrap();
         assert_eq!(reply, Vote::granted());
-        let notification = timeout(PATIENCE, notifications.next()).await.unwrap().unwrap();
+        let notification = timeout(PATIENCE, notifications.next())
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(notification.next, None);
     }
 
@@ -390,9 +448,15 @@ async fn only_resources_of_one_slot_can_be_locked_together() {
         node.release_and_notify(&apart, &mine).await.unwrap_err(),
     ];
     for error in errors {
-        assert_eq!((error.kind(), error.delivery()), (FailureKind::Rejected, Delivery::NotSent));
+        assert_eq!(
+            (error.kind(), error.delivery()),
+            (FailureKind::Rejected, Delivery::NotSent)
+        );
         let said = error.to_string();
-        assert!(said.contains(r#""{x}:a" and "{y}:a" lie in different slots"#), "{said}");
+        assert!(
+            said.contains(r#""{x}:a" and "{y}:a" lie in different slots"#),
+            "{said}"
+        );
     }
 }
 
@@ -401,10 +465,15 @@ fn durability_and_a_quarantine_are_errors_that_name_an_alternative() {
     let node = Node::cluster(["redis://h"]).unwrap();
     let quarantine = RestartPolicy::Quarantine { max_ttl: ttl(HOUR) };
     for error in [
-        node.clone().durable(Durability::replicated(1, PATIENCE)).unwrap_err(),
+        node.clone()
+            .durable(Durability::replicated(1, PATIENCE))
+            .unwrap_err(),
         node.clone().restart_policy(quarantine).unwrap_err(),
     ] {
-        assert!(error.to_string().contains("use independent servers"), "{error}");
+        assert!(
+            error.to_string().contains("use independent servers"),
+            "{error}"
+        );
     }
     node.restart_policy(RestartPolicy::Trust).unwrap();
 }

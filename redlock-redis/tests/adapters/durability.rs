@@ -11,7 +11,9 @@ use crate::{
 };
 
 fn durable(server: &Server, replicas: u32) -> Node {
-    node(server).durable(Durability::replicated(replicas, Duration::from_millis(50))).unwrap()
+    node(server)
+        .durable(Durability::replicated(replicas, Duration::from_millis(50)))
+        .unwrap()
 }
 
 #[tokio::test]
@@ -23,15 +25,35 @@ async fn a_grant_counts_when_a_replica_has_it() {
         .durable(Durability::replicated(1, PATIENCE))
         .unwrap();
     let (name, mine) = (resource("r"), token("mine"));
-    assert_eq!(node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
+    assert_eq!(
+        node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+        Vote::granted()
+    );
     assert_eq!(replica.cmd::<String>(&["GET", "r"]).unwrap(), "mine");
-    assert_eq!(node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(), Vote::granted());
+    assert_eq!(
+        node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(),
+        Vote::granted()
+    );
     assert_eq!(master.calls("wait").unwrap(), 2);
     assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
-    let vote = node.acquire_fenced(&name, &mine, ttl(HOUR), Fence::default()).await.unwrap();
-    let Vote::Granted { counter: Some(counter), .. } = vote else { panic!("{vote:?}") };
-    assert_eq!(replica.cmd::<u64>(&["GET", "redlocks:fence:{r}"]).unwrap(), counter.get());
-    node.raise_fence(&name, &mine, Fence::new(counter.get() + 5)).await.unwrap();
+    let vote = node
+        .acquire_fenced(&name, &mine, ttl(HOUR), Fence::default())
+        .await
+        .unwrap();
+    let Vote::Granted {
+        counter: Some(counter),
+        ..
+    } = vote
+    else {
+        panic!("{vote:?}")
+    };
+    assert_eq!(
+        replica.cmd::<u64>(&["GET", "redlocks:fence:{r}"]).unwrap(),
+        counter.get()
+    );
+    node.raise_fence(&name, &mine, Fence::new(counter.get() + 5))
+        .await
+        .unwrap();
     let raised: u64 = replica.cmd(&["GET", "redlocks:fence:{r}"]).unwrap();
     assert_eq!(raised, counter.get() + 5);
     assert_eq!(master.calls("wait").unwrap(), 4);
@@ -48,12 +70,17 @@ async fn a_grant_that_is_not_replicated_in_time_is_an_error() {
             node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err(),
             node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap_err(),
         ] {
-            assert_eq!((error.kind(), error.delivery()), (FailureKind::Other, Delivery::Unknown));
+            assert_eq!(
+                (error.kind(), error.delivery()),
+                (FailureKind::Other, Delivery::Unknown)
+            );
             assert!(error.to_string().contains("has not reached"), "{error}");
             assert!(exists(&master, "r"));
         }
         assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
-        let counted = node.acquire_fenced(&name, &mine, ttl(HOUR), Fence::default()).await;
+        let counted = node
+            .acquire_fenced(&name, &mine, ttl(HOUR), Fence::default())
+            .await;
         assert_eq!(counted.unwrap_err().delivery(), Delivery::Unknown);
         assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
     }
@@ -64,8 +91,14 @@ async fn a_grant_that_is_not_replicated_in_time_is_an_error() {
 async fn a_refusal_needs_no_replicas() {
     let server = Server::start().unwrap();
     let name = resource("r");
-    node(&server).acquire(&name, &token("theirs"), ttl(HOUR)).await.unwrap();
-    let vote = durable(&server, 1).acquire(&name, &token("mine"), ttl(HOUR)).await.unwrap();
+    node(&server)
+        .acquire(&name, &token("theirs"), ttl(HOUR))
+        .await
+        .unwrap();
+    let vote = durable(&server, 1)
+        .acquire(&name, &token("mine"), ttl(HOUR))
+        .await
+        .unwrap();
     assert!(matches!(vote, Vote::Refused(_)));
 }
 
@@ -73,11 +106,16 @@ async fn a_refusal_needs_no_replicas() {
 async fn without_an_append_only_file_no_grant_is_written() {
     let server = Server::start().unwrap();
     let within = Duration::from_millis(200);
-    let node = node(&server).durable(Durability::written(0, within)).unwrap();
+    let node = node(&server)
+        .durable(Durability::written(0, within))
+        .unwrap();
     let (name, mine) = (resource("r"), token("mine"));
     // The server does not support `WAITAOF`, or has no append-only file.
     let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
     assert_eq!(error.delivery(), Delivery::Unknown);
-    assert!([FailureKind::Unsupported, FailureKind::Rejected].contains(&error.kind()), "{error}");
+    assert!(
+        [FailureKind::Unsupported, FailureKind::Rejected].contains(&error.kind()),
+        "{error}"
+    );
     assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
 }

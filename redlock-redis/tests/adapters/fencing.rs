@@ -13,11 +13,16 @@ use crate::common::{HOUR, Node, PATIENCE, exists, has_ttl, node, open, resource,
 const COUNTER: &str = "redlocks:fence:{r}";
 
 async fn acquire_fenced(node: &Node, holder: &str, hint: Fence) -> Vote {
-    node.acquire_fenced(&resource("r"), &token(holder), ttl(HOUR), hint).await.unwrap()
+    node.acquire_fenced(&resource("r"), &token(holder), ttl(HOUR), hint)
+        .await
+        .unwrap()
 }
 
 async fn release(node: &Node, holder: &str) {
-    assert_eq!(node.release(&resource("r"), &token(holder)).await.unwrap(), Vote::granted());
+    assert_eq!(
+        node.release(&resource("r"), &token(holder)).await.unwrap(),
+        Vote::granted()
+    );
 }
 
 fn count(vote: Vote) -> Fence {
@@ -50,7 +55,10 @@ async fn a_counter_starts_from_the_clock_and_grows_by_one() {
         assert_eq!(next.get(), first.get() + more);
     }
     assert!(has_ttl(&server, "r", HOUR));
-    assert_eq!(server.cmd::<u64>(&["GET", COUNTER]).unwrap(), first.get() + 3);
+    assert_eq!(
+        server.cmd::<u64>(&["GET", COUNTER]).unwrap(),
+        first.get() + 3
+    );
 }
 
 #[tokio::test]
@@ -62,10 +70,18 @@ async fn a_fenced_acquire_is_one_command() {
     let scripts = || server.calls("evalsha").unwrap();
     let before = scripts();
     match acquire_fenced(&node, "mine", Fence::default()).await {
-        Vote::Refused(Refusal::HeldByAnother { remaining, holder, counter, .. }) => {
+        Vote::Refused(Refusal::HeldByAnother {
+            remaining,
+            holder,
+            counter,
+            ..
+        }) => {
             let remaining = remaining.unwrap();
             let hour = Duration::from_millis(HOUR);
-            assert!((hour - PATIENCE..=hour).contains(&remaining), "{remaining:?}");
+            assert!(
+                (hour - PATIENCE..=hour).contains(&remaining),
+                "{remaining:?}"
+            );
             assert_eq!(holder, Some(token("theirs").fingerprint()));
             assert_eq!(counter, Some(theirs));
         }
@@ -88,12 +104,21 @@ async fn a_counter_continues_from_a_hint_of_at_most_one_day() {
     let server = Server::start().unwrap();
     let node = node(&server);
     let hint = Fence::new(micros() + 3_600_000_000);
-    assert_eq!(count(acquire_fenced(&node, "a", hint).await).get(), hint.get() + 1);
+    assert_eq!(
+        count(acquire_fenced(&node, "a", hint).await).get(),
+        hint.get() + 1
+    );
     release(&node, "a").await;
     let far = Fence::new(micros() + 48 * 3_600_000_000);
-    assert_eq!(count(acquire_fenced(&node, "b", far).await).get(), hint.get() + 2);
+    assert_eq!(
+        count(acquire_fenced(&node, "b", far).await).get(),
+        hint.get() + 2
+    );
     release(&node, "b").await;
-    assert_eq!(count(acquire_fenced(&node, "c", Fence::MAX).await).get(), hint.get() + 3);
+    assert_eq!(
+        count(acquire_fenced(&node, "c", Fence::MAX).await).get(),
+        hint.get() + 3
+    );
 }
 
 #[tokio::test]
@@ -101,18 +126,31 @@ async fn after_the_last_count_no_lock_is_granted() {
     let server = Server::start().unwrap();
     let node = node(&server);
     let last = Fence::MAX.get();
-    server.cmd::<()>(&["SET", COUNTER, &(last - 3).to_string()]).unwrap();
+    server
+        .cmd::<()>(&["SET", COUNTER, &(last - 3).to_string()])
+        .unwrap();
     for holder in ["a", "b"] {
         let before = server.cmd::<u64>(&["GET", COUNTER]).unwrap();
-        assert_eq!(count(acquire_fenced(&node, holder, Fence::default()).await).get(), before + 1);
+        assert_eq!(
+            count(acquire_fenced(&node, holder, Fence::default()).await).get(),
+            before + 1
+        );
         release(&node, holder).await;
     }
-    assert_eq!(count(acquire_fenced(&node, "c", Fence::default()).await).get(), last);
-    let raised = node.raise_fence(&resource("r"), &token("c"), Fence::MAX).await.unwrap();
+    assert_eq!(
+        count(acquire_fenced(&node, "c", Fence::default()).await).get(),
+        last
+    );
+    let raised = node
+        .raise_fence(&resource("r"), &token("c"), Fence::MAX)
+        .await
+        .unwrap();
     assert_eq!(count(raised), Fence::MAX);
     release(&node, "c").await;
     let name = resource("r");
-    let error = node.acquire_fenced(&name, &token("d"), ttl(HOUR), Fence::default()).await;
+    let error = node
+        .acquire_fenced(&name, &token("d"), ttl(HOUR), Fence::default())
+        .await;
     let error = error.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Rejected);
     assert_eq!(error.delivery(), Delivery::Refused);
@@ -127,7 +165,9 @@ async fn only_the_holder_can_raise_the_counter() {
     let node = node(&server);
     let name = resource("r");
     let raise = async |holder, to: u64| {
-        node.raise_fence(&name, &token(holder), Fence::new(to)).await.unwrap()
+        node.raise_fence(&name, &token(holder), Fence::new(to))
+            .await
+            .unwrap()
     };
     assert_eq!(raise("a", 7).await, Vote::not_held());
     assert!(!exists(&server, COUNTER));
@@ -136,12 +176,18 @@ async fn only_the_holder_can_raise_the_counter() {
     assert_eq!(count(raise("a", first + 5).await).get(), first + 9);
     assert!(matches!(
         raise("b", first + 99).await,
-        Vote::Refused(Refusal::HeldByAnother { remaining: Some(_), .. })
+        Vote::Refused(Refusal::HeldByAnother {
+            remaining: Some(_),
+            ..
+        })
     ));
     assert_eq!(server.cmd::<u64>(&["GET", COUNTER]).unwrap(), first + 9);
     release(&node, "a").await;
     assert_eq!(raise("a", first + 99).await, Vote::not_held());
-    assert_eq!(count(acquire_fenced(&node, "b", Fence::default()).await).get(), first + 10);
+    assert_eq!(
+        count(acquire_fenced(&node, "b", Fence::default()).await).get(),
+        first + 10
+    );
 }
 
 #[tokio::test]
@@ -165,18 +211,33 @@ async fn plain_and_fenced_locks_exclude_each_other() {
     let server = Server::start().unwrap();
     let node = node(&server);
     let name = resource("r");
-    assert_eq!(node.acquire(&name, &token("plain"), ttl(HOUR)).await.unwrap(), Vote::granted());
+    assert_eq!(
+        node.acquire(&name, &token("plain"), ttl(HOUR))
+            .await
+            .unwrap(),
+        Vote::granted()
+    );
     match acquire_fenced(&node, "fenced", Fence::default()).await {
-        Vote::Refused(Refusal::HeldByAnother { holder, counter: None, .. }) => {
+        Vote::Refused(Refusal::HeldByAnother {
+            holder,
+            counter: None,
+            ..
+        }) => {
             assert_eq!(holder, Some(token("plain").fingerprint()));
         }
         other => panic!("{other:?}"),
     }
     release(&node, "plain").await;
     acquire_fenced(&node, "fenced", Fence::default()).await;
-    let plain = node.acquire(&name, &token("plain"), ttl(HOUR)).await.unwrap();
+    let plain = node
+        .acquire(&name, &token("plain"), ttl(HOUR))
+        .await
+        .unwrap();
     assert!(matches!(plain, Vote::Refused(_)));
-    let extended = node.extend(&name, &token("fenced"), ttl(2 * HOUR)).await.unwrap();
+    let extended = node
+        .extend(&name, &token("fenced"), ttl(2 * HOUR))
+        .await
+        .unwrap();
     assert_eq!(extended, Vote::granted());
 }
 
@@ -187,12 +248,17 @@ async fn invalid_counters_and_locks_are_errors_and_stay() {
     let name = resource("r");
     let ask = async || {
         let hint = Fence::default();
-        node.acquire_fenced(&name, &token("mine"), ttl(HOUR), hint).await.unwrap_err()
+        node.acquire_fenced(&name, &token("mine"), ttl(HOUR), hint)
+            .await
+            .unwrap_err()
     };
     for odd in ["", "x", "1e3", "-5", "0x10", "1.5", " 7"] {
         server.cmd::<()>(&["SET", COUNTER, odd]).unwrap();
         let error = ask().await;
-        assert_eq!((error.kind(), error.delivery()), (FailureKind::Rejected, Delivery::Refused));
+        assert_eq!(
+            (error.kind(), error.delivery()),
+            (FailureKind::Rejected, Delivery::Refused)
+        );
         assert_eq!(server.cmd::<String>(&["GET", COUNTER]).unwrap(), odd);
     }
     server.cmd::<()>(&["DEL", COUNTER]).unwrap();
@@ -212,9 +278,14 @@ async fn a_full_server_grants_no_fenced_lock() {
     acquire_fenced(&node, "a", Fence::default()).await;
     server.fill_memory().unwrap();
     let name = resource("other");
-    let error = node.acquire_fenced(&name, &token("b"), ttl(HOUR), Fence::default()).await;
+    let error = node
+        .acquire_fenced(&name, &token("b"), ttl(HOUR), Fence::default())
+        .await;
     let error = error.unwrap_err();
-    assert_eq!((error.kind(), error.delivery()), (FailureKind::Rejected, Delivery::Refused));
+    assert_eq!(
+        (error.kind(), error.delivery()),
+        (FailureKind::Rejected, Delivery::Refused)
+    );
     assert!(!exists(&server, "other"));
     release(&node, "a").await;
 }
@@ -222,10 +293,16 @@ async fn a_full_server_grants_no_fenced_lock() {
 #[tokio::test]
 async fn fenced_locks_need_time_and_the_keys_of_counters() {
     let keys = ["~r", "~redlocks:fence*"];
-    let allowed = ["+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha", "+time"];
+    let allowed = [
+        "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha", "+time",
+    ];
     let enough: Vec<_> = keys.into_iter().chain(allowed).collect();
     let without = |left_out: &str| {
-        enough.iter().copied().filter(|rule| *rule != left_out).collect::<Vec<_>>()
+        enough
+            .iter()
+            .copied()
+            .filter(|rule| *rule != left_out)
+            .collect::<Vec<_>>()
     };
     let server = Options::new()
         .user("full", "secret", enough.clone())

@@ -54,7 +54,11 @@ pub(crate) fn exists(server: &Server, key: &str) -> bool {
 /// Checks that an error names this problem, and does not show the parts `secret` and `123` of the URL.
 pub(crate) fn expect_problem(url: &str, error: UrlError, problem: UrlProblem) {
     assert_eq!(error.problem(), problem, "{url}");
-    for shown in [error.to_string(), format!("{error:?}"), error.at(1).to_string()] {
+    for shown in [
+        error.to_string(),
+        format!("{error:?}"),
+        error.at(1).to_string(),
+    ] {
         assert!(!shown.contains("secret"), "{url}: {shown}");
         assert!(!shown.contains("123"), "{url}: {shown}");
     }
@@ -63,7 +67,10 @@ pub(crate) fn expect_problem(url: &str, error: UrlError, problem: UrlProblem) {
 /// Whether the node grants a lock on a new resource.
 pub(crate) async fn votes(node: &dyn LockNode) -> bool {
     let name = resource(&format!("probe:{:?}", Instant::now()));
-    matches!(node.acquire(&name, &token("probe"), ttl(HOUR)).await, Ok(Vote::Granted { .. }))
+    matches!(
+        node.acquire(&name, &token("probe"), ttl(HOUR)).await,
+        Ok(Vote::Granted { .. })
+    )
 }
 
 /// Subscribes with a node that may time out on a busy machine.
@@ -99,7 +106,11 @@ pub(crate) async fn poll_and_drop<T>(call: impl Future<Output = T>, polls: usize
         && poll_fn(|context| {
             left -= 1;
             let is_done = call.as_mut().poll(context).is_ready();
-            if is_done || left == 0 { Poll::Ready(is_done) } else { Poll::Pending }
+            if is_done || left == 0 {
+                Poll::Ready(is_done)
+            } else {
+                Poll::Pending
+            }
         })
         .await
 }
@@ -164,7 +175,9 @@ pub(crate) async fn death_ends_a_request(node: &dyn LockNode, mut server: Server
 pub(crate) async fn close_connections_repeatedly(node: &dyn LockNode, server: &Server) {
     for _ in 0..20 {
         assert!(votes(node).await);
-        server.cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"]).unwrap();
+        server
+            .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
+            .unwrap();
         until(RETURN, || votes(node)).await;
     }
 }
@@ -172,7 +185,9 @@ pub(crate) async fn close_connections_repeatedly(node: &dyn LockNode, server: &S
 /// A server that is loading its append-only file, for about 20 seconds or until [`load_quickly`].
 pub(crate) fn start_loading() -> Server {
     // The delay is in microseconds.
-    let slow = Options::new().persistent().args(["--key-load-delay", "200"]);
+    let slow = Options::new()
+        .persistent()
+        .args(["--key-load-delay", "200"]);
     let mut server = slow.start().unwrap();
     let fill = "for i = 1, 100000 do redis.call('SET', i, i) end";
     server.cmd::<()>(&["EVAL", fill, "0"]).unwrap();
@@ -196,7 +211,9 @@ pub(crate) fn create_locks(server: &Server, prefix: &str, locks: usize) {
     for first in (1..=locks).step_by(PIECE) {
         let last = locks.min(first + PIECE - 1);
         let (first, last) = (first.to_string(), last.to_string());
-        server.cmd::<()>(&["EVAL", script, "0", prefix, &first, &last]).unwrap();
+        server
+            .cmd::<()>(&["EVAL", script, "0", prefix, &first, &last])
+            .unwrap();
     }
 }
 
@@ -211,7 +228,9 @@ where
     let (start, watch) = (Instant::now(), (limit < PATIENCE).then(Stopwatch::start));
     loop {
         let done = probe().await;
-        let is_late = watch.as_ref().map_or(start.elapsed() > limit, |watch| watch.exceeds(limit));
+        let is_late = watch
+            .as_ref()
+            .map_or(start.elapsed() > limit, |watch| watch.exceeds(limit));
         assert!(!is_late, "not within {limit:?}");
         if done {
             return start.elapsed();

@@ -30,21 +30,33 @@ async fn next(notifications: &mut Notifications) -> Option<Notification> {
 
 /// Acquires a lock and releases it, both with a ticket that depends on the name. The notification names that ticket.
 async fn acquire_and_release(node: &dyn LockNode, name: &str) {
-    let acquire = Operation::Acquire { ttl: ttl(HOUR), fence: None };
+    let acquire = Operation::Acquire {
+        ttl: ttl(HOUR),
+        fence: None,
+    };
     for operation in [acquire, Operation::Release { notify: true }] {
         let request = Request::new(resource(name), token(name), operation);
-        let request = Request { ticket: Some(ticket_of(name)), ..request };
+        let request = Request {
+            ticket: Some(ticket_of(name)),
+            ..request
+        };
         assert_eq!(node.call(&request).await.unwrap().vote, Vote::granted());
     }
 }
 
 fn ticket_of(name: &str) -> Ticket {
-    Ticket::after(token(name).fingerprint().bits() >> 16, 0, Duration::from_secs(60))
+    Ticket::after(
+        token(name).fingerprint().bits() >> 16,
+        0,
+        Duration::from_secs(60),
+    )
 }
 
 /// The notification of this release.
 fn notification_of(name: &str) -> Option<Notification> {
-    Some(Notification { next: Some(ticket_of(name)) })
+    Some(Notification {
+        next: Some(ticket_of(name)),
+    })
 }
 
 /// The number of connections with subscriptions.
@@ -55,7 +67,13 @@ fn subscribed_connections(server: &Server) -> usize {
 
 fn user(server: &Server, rules: &[&str]) -> Node {
     server
-        .cmd::<()>(&[&["ACL", "SETUSER", "u", "reset", "on", ">secret", "~*"], rules].concat())
+        .cmd::<()>(
+            &[
+                &["ACL", "SETUSER", "u", "reset", "on", ">secret", "~*"],
+                rules,
+            ]
+            .concat(),
+        )
         .unwrap();
     open(&format!("redis://u:secret@127.0.0.1:{}", server.port()))
 }
@@ -70,9 +88,15 @@ async fn a_release_notifies_all_subscribers() {
     acquire_and_release(&holder, "r").await;
     assert_eq!(next(&mut first).await, notification_of("r"));
     assert_eq!(next(&mut second).await, notification_of("r"));
-    holder.leave_queue(&resource("r").into(), ticket_of("r")).await.unwrap();
+    holder
+        .leave_queue(&resource("r").into(), ticket_of("r"))
+        .await
+        .unwrap();
     assert_eq!(next(&mut first).await, Some(Notification::default()));
-    assert!(first.next().now_or_never().is_none(), "there is another notification");
+    assert!(
+        first.next().now_or_never().is_none(),
+        "there is another notification"
+    );
 }
 
 #[tokio::test]
@@ -108,7 +132,10 @@ async fn a_failed_release_sends_no_notification() {
         notifications.push(subscribe(&waiter, name.as_str()).await.unwrap());
     }
     let (mine, set) = (token("mine"), ResourceSet::new(names.clone()).unwrap());
-    assert_eq!(holder.acquire(&set, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
+    assert_eq!(
+        holder.acquire(&set, &mine, ttl(HOUR)).await.unwrap(),
+        Vote::granted()
+    );
     for user in server
         .cmd::<Vec<String>>(&["ACL", "USERS"])
         .unwrap()
@@ -138,10 +165,15 @@ async fn a_failed_release_sends_no_notification() {
 async fn names_with_special_characters_have_their_own_notifications() {
     let server = Server::start().unwrap();
     let node = node(&server);
-    let names =
-        ["r", "*", "?", "[r]", "{r}", "{r}s", "r}s{", "}", "{}", "{", "\\*", "r\r\n", "ä", ":{r}"];
+    let names = [
+        "r", "*", "?", "[r]", "{r}", "{r}s", "r}s{", "}", "{}", "{", "\\*", "r\r\n", "ä", ":{r}",
+    ];
     let subscribed = names.map(|name| subscribe(&node, name));
-    let mut all: Vec<_> = join_all(subscribed).await.into_iter().map(Result::unwrap).collect();
+    let mut all: Vec<_> = join_all(subscribed)
+        .await
+        .into_iter()
+        .map(Result::unwrap)
+        .collect();
     for name in names {
         acquire_and_release(&node, name).await;
     }
@@ -168,11 +200,19 @@ async fn subscribers_share_one_connection() {
     assert_eq!(next(&mut all[299]).await, notification_of("r299"));
     let last = all.pop();
     drop(all);
-    let channels = || server.cmd::<Vec<String>>(&["PUBSUB", "CHANNELS"]).unwrap().len();
+    let channels = || {
+        server
+            .cmd::<Vec<String>>(&["PUBSUB", "CHANNELS"])
+            .unwrap()
+            .len()
+    };
     until(PATIENCE, || async { channels() == 1 }).await;
     assert_eq!(subscribed_connections(&server), 1);
     drop(last);
-    until(PATIENCE, || async { server.connections().unwrap().len() == 1 }).await;
+    until(PATIENCE, || async {
+        server.connections().unwrap().len() == 1
+    })
+    .await;
     let mut again = subscribe(&node, "r").await.unwrap();
     acquire_and_release(&node, "r").await;
     assert_eq!(next(&mut again).await, notification_of("r"));
@@ -182,7 +222,10 @@ async fn subscribers_share_one_connection() {
 async fn subscriptions_end_when_the_server_dies() {
     let mut server = Server::start().unwrap();
     let node = node(&server);
-    let mut all = [subscribe(&node, "a").await.unwrap(), subscribe(&node, "b").await.unwrap()];
+    let mut all = [
+        subscribe(&node, "a").await.unwrap(),
+        subscribe(&node, "b").await.unwrap(),
+    ];
     server.kill();
     for notifications in &mut all {
         assert_eq!(next(notifications).await, None);
@@ -203,7 +246,9 @@ async fn a_closed_connection_ends_only_its_subscriptions() {
     let node = node(&server);
     for _ in 0..10 {
         let mut notifications = subscribe(&node, "r").await.unwrap();
-        server.cmd::<()>(&["CLIENT", "KILL", "TYPE", "pubsub"]).unwrap();
+        server
+            .cmd::<()>(&["CLIENT", "KILL", "TYPE", "pubsub"])
+            .unwrap();
         acquire_and_release(&node, "r").await;
         assert_eq!(next(&mut notifications).await, None);
     }
@@ -226,9 +271,14 @@ async fn subscriptions_to_a_server_that_hangs_time_out() {
 #[tokio::test]
 async fn locks_can_be_released_without_permission_to_publish() {
     let server = Server::start().unwrap();
-    let needed = ["+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha"];
-    let cases: [&[&str]; 3] =
-        [&[], &["+publish", "resetchannels"], &["+publish", "resetchannels", "&other:*"]];
+    let needed = [
+        "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha",
+    ];
+    let cases: [&[&str]; 3] = [
+        &[],
+        &["+publish", "resetchannels"],
+        &["+publish", "resetchannels", "&other:*"],
+    ];
     let listener = node(&server);
     let _notices = subscribe(&listener, "r").await.unwrap();
     for rules in cases {
@@ -236,17 +286,26 @@ async fn locks_can_be_released_without_permission_to_publish() {
         acquire_and_release(&node, "r").await;
         assert!(!exists(&server, "r"), "{rules:?}");
         let error = subscribe(&node, "r").await.err().unwrap();
-        assert_eq!(error.kind(), FailureKind::Misconfigured, "{rules:?}: {error}");
+        assert_eq!(
+            error.kind(),
+            FailureKind::Misconfigured,
+            "{rules:?}: {error}"
+        );
     }
 }
 
 #[tokio::test]
 async fn the_documented_permissions_are_sufficient() {
     let server = Server::start().unwrap();
-    let rules = ["+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha", "+ping"];
+    let rules = [
+        "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha", "+ping",
+    ];
     let more = ["+publish", "+subscribe", "+unsubscribe", "&redlocks:*"];
     let queue = ["+exists", "+zadd", "+zrem", "+zrange", "+zcard"];
-    let node = user(&server, &[&rules[..], &["resetchannels"], &more, &queue].concat());
+    let node = user(
+        &server,
+        &[&rules[..], &["resetchannels"], &more, &queue].concat(),
+    );
     let mut notifications = subscribe(&node, "r").await.unwrap();
     acquire_and_release(&node, "r").await;
     assert_eq!(next(&mut notifications).await, notification_of("r"));
@@ -268,7 +327,11 @@ async fn a_slow_subscriber_loses_notifications_and_delays_no_other() {
     assert_eq!(next(&mut end).await, notification_of("end"));
     let kept: Vec<_> = std::iter::from_fn(|| slow.next().now_or_never().flatten()).collect();
     assert!(kept.len() < 100, "{} are kept", kept.len());
-    assert_eq!(kept.last().copied(), notification_of("r"), "the newest one is kept");
+    assert_eq!(
+        kept.last().copied(),
+        notification_of("r"),
+        "the newest one is kept"
+    );
 }
 
 #[tokio::test]
@@ -298,7 +361,10 @@ async fn a_release_notifies_also_without_memory_or_scripts() {
         trouble(&server).unwrap();
         let reply = node.release_and_notify(&name, &mine).await.unwrap();
         assert_eq!(reply, Vote::granted());
-        assert_eq!(next(&mut notifications).await, Some(Notification::default()));
+        assert_eq!(
+            next(&mut notifications).await,
+            Some(Notification::default())
+        );
         server.free_memory().unwrap();
     }
 }
@@ -313,11 +379,18 @@ async fn cannot_subscribe_for_now(node: &Node) {
 async fn a_busy_server_rejects_subscriptions_for_now() {
     let server = Server::start().unwrap();
     let node = node(&server);
-    server.cmd::<()>(&["CONFIG", "SET", "lua-time-limit", "10"]).unwrap();
+    server
+        .cmd::<()>(&["CONFIG", "SET", "lua-time-limit", "10"])
+        .unwrap();
     let mut client = TcpStream::connect(("127.0.0.1", server.port())).unwrap();
-    client.write_all(b"EVAL \"while true do end\" 0\r\n").unwrap();
-    let is_busy =
-        || server.cmd::<()>(&["PING"]).is_err_and(|error| error.to_string().contains("BUSY"));
+    client
+        .write_all(b"EVAL \"while true do end\" 0\r\n")
+        .unwrap();
+    let is_busy = || {
+        server
+            .cmd::<()>(&["PING"])
+            .is_err_and(|error| error.to_string().contains("BUSY"))
+    };
     until(PATIENCE, async || is_busy()).await;
     cannot_subscribe_for_now(&node).await;
     server.cmd::<()>(&["SCRIPT", "KILL"]).unwrap();
@@ -359,7 +432,13 @@ async fn subscribing_while_the_server_is_loading_causes_no_permanent_error() {
 fn subscriptions_end_with_their_runtime_and_can_be_renewed_on_another() {
     let server = Server::start().unwrap();
     let node = node(&server);
-    let build = || Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let build = || {
+        Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap()
+    };
     let (first, second) = (build(), build());
     let _opened = first.block_on(subscribe(&node, "r")).unwrap();
     let mut shared = second.block_on(subscribe(&node, "r")).unwrap();
@@ -392,7 +471,9 @@ async fn no_notification_is_lost_while_others_subscribe_and_leave() {
             }
         }
     };
-    let all = names.iter().flat_map(|name| (0..4).map(|_| one(name.clone())));
+    let all = names
+        .iter()
+        .flat_map(|name| (0..4).map(|_| one(name.clone())));
     timeout(PATIENCE, join_all(all)).await.unwrap();
     until(PATIENCE, || async { subscribed_connections(&server) == 0 }).await;
 }

@@ -52,19 +52,33 @@ async fn after_a_hang_requests_are_carried_out_once_and_in_order() {
     let late = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
     assert_eq!(late.kind(), FailureKind::TimedOut);
     assert_eq!(late.delivery(), Delivery::Unknown);
-    assert!(late.to_string().ends_with("timed out after 100 ms"), "{late}");
+    assert!(
+        late.to_string().ends_with("timed out after 100 ms"),
+        "{late}"
+    );
     // The release times out too, but is carried out after the acquire.
     let late = node.release(&name, &mine).await.unwrap_err();
     assert_eq!(late.kind(), FailureKind::TimedOut);
     server.cont();
 
     until(RETURN, || votes(&node)).await;
-    assert!(!exists(&server, "r"), "the release was carried out before its acquire");
+    assert!(
+        !exists(&server, "r"),
+        "the release was carried out before its acquire"
+    );
     assert_eq!(server.calls("evalsha").unwrap(), scripts + 1);
     // One `SET` for each key, and one for the released lock.
     let keys: u64 = server.cmd(&["DBSIZE"]).unwrap();
-    assert_eq!(server.calls("set").unwrap(), keys + 1, "a command was sent twice");
-    assert_eq!(server.connections().unwrap(), connection, "the node has reconnected");
+    assert_eq!(
+        server.calls("set").unwrap(),
+        keys + 1,
+        "a command was sent twice"
+    );
+    assert_eq!(
+        server.connections().unwrap(),
+        connection,
+        "the node has reconnected"
+    );
 }
 
 #[tokio::test]
@@ -103,7 +117,10 @@ async fn dropping_the_node_closes_the_connection_to_a_server_that_hangs() {
     drop(node);
     tokio::task::yield_now().await;
     server.cont();
-    until(PATIENCE, || async { server.connections().unwrap().is_empty() }).await;
+    until(PATIENCE, || async {
+        server.connections().unwrap().is_empty()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -128,7 +145,10 @@ async fn connection_attempts_to_a_dead_server_are_limited() {
     // One attempt at the start, and one after each pause of 100 ms.
     let pauses = start.elapsed().as_millis() / 100;
     let attempts = attempts.load(Ordering::Relaxed) as u128;
-    assert!((1..=pauses + 1).contains(&attempts), "{attempts} in {pauses} pauses");
+    assert!(
+        (1..=pauses + 1).contains(&attempts),
+        "{attempts} in {pauses} pauses"
+    );
 }
 
 fn runtime() -> Runtime {

@@ -16,7 +16,10 @@ async fn a_server_that_starts_late_votes() {
     let mut server = Server::start().unwrap();
     server.kill();
     let node = node(&server);
-    let error = node.acquire(&resource("r"), &token("t"), ttl(HOUR)).await.unwrap_err();
+    let error = node
+        .acquire(&resource("r"), &token("t"), ttl(HOUR))
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), FailureKind::Unreachable);
     assert_eq!(error.delivery(), Delivery::NotSent);
     assert!(!votes(&node).await);
@@ -53,7 +56,10 @@ fn a_node_reconnects_after_its_runtime_has_ended() {
     let server = Server::start().unwrap();
     let node = node(&server);
     for _ in 0..3 {
-        assert!(runtime().block_on(votes(&node)), "the node does not vote in a new runtime");
+        assert!(
+            runtime().block_on(votes(&node)),
+            "the node does not vote in a new runtime"
+        );
     }
 }
 
@@ -61,7 +67,13 @@ fn a_node_reconnects_after_its_runtime_has_ended() {
 fn running_runtimes_share_one_connection() {
     let server = Server::start().unwrap();
     let node = node(&server);
-    let build = |_| Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let build = |_| {
+        Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap()
+    };
     let runtimes = [0; 4].map(build);
     thread::scope(|scope| {
         for (number, runtime) in runtimes.iter().enumerate() {

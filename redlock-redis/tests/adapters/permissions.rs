@@ -9,17 +9,24 @@ use crate::common::{HOUR, PATIENCE, node, open, resource, token, ttl, until};
 /// Creates this user from the documentation, and returns its URL.
 fn documented_user(server: &Server, user: &str) -> String {
     let page = include_str!("../../../docs/operating.md");
-    let commands: Vec<_> =
-        page.lines().filter(|line| line.starts_with(&format!("ACL SETUSER {user} "))).collect();
+    let commands: Vec<_> = page
+        .lines()
+        .filter(|line| line.starts_with(&format!("ACL SETUSER {user} ")))
+        .collect();
     assert!(!commands.is_empty(), "the page has no user {user}");
     for command in commands {
-        server.cmd::<()>(&command.split(' ').collect::<Vec<_>>()).unwrap();
+        server
+            .cmd::<()>(&command.split(' ').collect::<Vec<_>>())
+            .unwrap();
     }
     format!("redis://{user}:secret@127.0.0.1:{}", server.port())
 }
 
 fn redlock(node: impl LockNode, prefix: &str) -> Redlock {
-    let redlock = Redlock::builder().node(node).node_timeout(PATIENCE).ttl(10 * PATIENCE);
+    let redlock = Redlock::builder()
+        .node(node)
+        .node_timeout(PATIENCE)
+        .ttl(10 * PATIENCE);
     redlock.key_prefix(prefix).build().unwrap()
 }
 
@@ -58,7 +65,12 @@ async fn use_locks(user: &str, prefix: &str, name: &str) {
     .await;
     holder.release().await;
     waiting.await.unwrap().unwrap();
-    clients[0].lock_all(["a", "b"]).await.unwrap().release().await;
+    clients[0]
+        .lock_all(["a", "b"])
+        .await
+        .unwrap()
+        .release()
+        .await;
 }
 
 #[tokio::test]
@@ -71,7 +83,11 @@ async fn the_documented_user_cannot_change_the_locks_of_others() {
     for name in ["r", "{app:}", "}app:"] {
         held.push(theirs.lock(name).fenced().await.unwrap());
     }
-    let error = redlock(open(&url), "other:").lock("r").try_acquire().await.unwrap_err();
+    let error = redlock(open(&url), "other:")
+        .lock("r")
+        .try_acquire()
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("permissions"), "{error}");
     let mut keys = server.keys().unwrap();
     assert_eq!(keys.len(), 6, "each lock has a key and a counter: {keys:?}");
@@ -83,9 +99,25 @@ async fn the_documented_user_cannot_change_the_locks_of_others() {
             assert!(answer.contains("permissions"), "{command:?}: {answer}");
         }
     }
-    for rest in keys.iter().filter_map(|key| key.strip_prefix("redlocks:fence")) {
-        let publish = ["ACL", "DRYRUN", "app", "PUBLISH", &format!("redlocks:released{rest}"), "-"];
-        assert!(server.cmd::<String>(&publish).unwrap().contains("permissions"), "{rest}");
+    for rest in keys
+        .iter()
+        .filter_map(|key| key.strip_prefix("redlocks:fence"))
+    {
+        let publish = [
+            "ACL",
+            "DRYRUN",
+            "app",
+            "PUBLISH",
+            &format!("redlocks:released{rest}"),
+            "-",
+        ];
+        assert!(
+            server
+                .cmd::<String>(&publish)
+                .unwrap()
+                .contains("permissions"),
+            "{rest}"
+        );
     }
     let cache = ["ACL", "DRYRUN", "app", "SET", "redlocks:cache:app:r", "1"];
     assert_eq!(server.cmd::<String>(&cache).unwrap(), "OK");
@@ -98,10 +130,14 @@ async fn the_documented_user_cannot_change_the_locks_of_others() {
 async fn the_documented_user_can_use_only_its_own_quarantine() {
     let server = Server::start().unwrap();
     let url = documented_user(&server, "app");
-    let node = open(&url).restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(HOUR) }).unwrap();
+    let node = open(&url)
+        .restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(HOUR) })
+        .unwrap();
     let acquire = async |name| {
         let node = node.clone().quarantine_name(name);
-        node.acquire(&resource("app:r"), &token("mine"), ttl(HOUR)).await.unwrap_err()
+        node.acquire(&resource("app:r"), &token("mine"), ttl(HOUR))
+            .await
+            .unwrap_err()
     };
     assert_eq!(acquire("app").await.kind(), FailureKind::Quarantined);
     let error = acquire("other").await;
@@ -114,12 +150,17 @@ async fn names_of_internal_keys_are_rejected() {
     let server = Server::start().unwrap();
     let node = node(&server);
     for name in ["redlocks:fence:{pay}", "redlocks:epoch"] {
-        let error = node.acquire(&resource(name), &token("mine"), ttl(HOUR)).await.unwrap_err();
+        let error = node
+            .acquire(&resource(name), &token("mine"), ttl(HOUR))
+            .await
+            .unwrap_err();
         assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
         assert!(error.to_string().contains("reserved"), "{error}");
         let error = node.reset(&resource(name)).await.unwrap_err();
         assert!(error.to_string().contains("reserved"), "{error}");
     }
     assert!(server.keys().unwrap().is_empty());
-    node.acquire(&resource("redlocks:compute:k"), &token("mine"), ttl(HOUR)).await.unwrap();
+    node.acquire(&resource("redlocks:compute:k"), &token("mine"), ttl(HOUR))
+        .await
+        .unwrap();
 }

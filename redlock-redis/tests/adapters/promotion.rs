@@ -17,18 +17,25 @@ use crate::common::{PATIENCE, exists, resource, token, ttl, until};
 #[tokio::test]
 #[ignore = "slow"]
 async fn with_a_quarantine_a_promoted_replica_waits_for_lost_locks() {
-    let deployment = spawn_blocking(|| Sentinel::start(1, 3).unwrap()).await.unwrap();
+    let deployment = spawn_blocking(|| Sentinel::start(1, 3).unwrap())
+        .await
+        .unwrap();
     let max_ttl = ttl(5_000);
     let policy = RestartPolicy::Quarantine { max_ttl };
-    let (trusting, cautious) =
-        (node(&deployment), node(&deployment).restart_policy(policy).unwrap());
+    let (trusting, cautious) = (
+        node(&deployment),
+        node(&deployment).restart_policy(policy).unwrap(),
+    );
     until(PATIENCE, async || cautious.check().await.is_ok()).await;
 
     let [given, kept] = ["given", "kept"].map(resource);
     let (mine, theirs) = (token("mine"), token("theirs"));
     let taken = Instant::now();
     for (node, name) in [(&trusting, &given), (&cautious, &kept)] {
-        until(PATIENCE, async || node.acquire(name, &mine, max_ttl).await.is_ok()).await;
+        until(PATIENCE, async || {
+            node.acquire(name, &mine, max_ttl).await.is_ok()
+        })
+        .await;
     }
     let deployment = spawn_blocking(move || {
         let mut deployment = deployment;
@@ -40,7 +47,10 @@ async fn with_a_quarantine_a_promoted_replica_waits_for_lost_locks() {
     assert!(deployment.servers()[1].port() == deployment.master().unwrap().port());
 
     let granted = async || {
-        matches!(trusting.acquire(&given, &theirs, max_ttl).await, Ok(Vote::Granted { .. }))
+        matches!(
+            trusting.acquire(&given, &theirs, max_ttl).await,
+            Ok(Vote::Granted { .. })
+        )
     };
     until(PATIENCE, granted).await;
     let mut quarantined = 0;
@@ -66,7 +76,9 @@ async fn with_a_quarantine_a_promoted_replica_waits_for_lost_locks() {
 
 /// Deletes keys on a replica, as if its connection to the master had ended earlier.
 fn delete_on_replica(replica: &Server, keys: &[&str]) {
-    replica.cmd::<()>(&["CONFIG", "SET", "replica-read-only", "no"]).unwrap();
+    replica
+        .cmd::<()>(&["CONFIG", "SET", "replica-read-only", "no"])
+        .unwrap();
     for key in keys {
         let since = Instant::now();
         while !exists(replica, key) {

@@ -19,12 +19,16 @@ const EPOCH: &str = "redlocks:epoch";
 
 /// A node with a quarantine that does not end during a test.
 fn with_quarantine(server: &Server) -> Node {
-    node(server).restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(HOUR) }).unwrap()
+    node(server)
+        .restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(HOUR) })
+        .unwrap()
 }
 
 /// A node with a quarantine of about two seconds.
 fn with_short_quarantine(server: &Server) -> Node {
-    node(server).restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(900) }).unwrap()
+    node(server)
+        .restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(900) })
+        .unwrap()
 }
 
 /// A node with a quarantine that has ended.
@@ -36,14 +40,18 @@ fn after_quarantine(server: &Server) -> Node {
 /// Ends the quarantine by recording that the server has been running for a day.
 fn end_quarantine(server: &Server) {
     let info: String = server.cmd(&["INFO", "server"]).unwrap();
-    let id = info.lines().find_map(|line| line.strip_prefix("run_id:")).unwrap();
+    let id = info
+        .lines()
+        .find_map(|line| line.strip_prefix("run_id:"))
+        .unwrap();
     let (seconds, _): (u64, u64) = server.cmd(&["TIME"]).unwrap();
     let epoch = format!("{id} {}", (seconds - 24 * 3600) * 1_000_000);
     server.cmd::<()>(&["SET", EPOCH, &epoch]).unwrap();
 }
 
 async fn takes(node: &Node, name: &str) -> Result<Vote, NodeError> {
-    node.acquire(&resource(name), &token("mine"), ttl(HOUR)).await
+    node.acquire(&resource(name), &token("mine"), ttl(HOUR))
+        .await
 }
 
 fn is_quarantined(error: &NodeError) -> bool {
@@ -60,13 +68,23 @@ fn has_just_begun(error: &NodeError) -> bool {
 async fn a_reservation_cannot_be_claimed_in_quarantine() {
     let server = Server::start().unwrap();
     let ticket = Ticket::after(0, 0, Duration::from_secs(60));
-    server.cmd::<()>(&["SET", "r", &ticket.to_value(), "PX", "3600000"]).unwrap();
-    let acquire = Operation::Acquire { ttl: ttl(HOUR), fence: None };
-    let claim =
-        Request { ticket: Some(ticket), ..Request::new(resource("r"), token("t"), acquire) };
+    server
+        .cmd::<()>(&["SET", "r", &ticket.to_value(), "PX", "3600000"])
+        .unwrap();
+    let acquire = Operation::Acquire {
+        ttl: ttl(HOUR),
+        fence: None,
+    };
+    let claim = Request {
+        ticket: Some(ticket),
+        ..Request::new(resource("r"), token("t"), acquire)
+    };
     let error = with_quarantine(&server).call(&claim).await.unwrap_err();
     assert!(is_quarantined(&error), "{error}");
-    assert_eq!(after_quarantine(&server).call(&claim).await.unwrap().vote, Vote::granted());
+    assert_eq!(
+        after_quarantine(&server).call(&claim).await.unwrap().vote,
+        Vote::granted()
+    );
 }
 
 #[tokio::test]
@@ -77,23 +95,36 @@ async fn a_new_server_is_in_quarantine() {
     assert!(is_quarantined(&error) && has_just_begun(&error), "{error}");
     assert_eq!(error.delivery(), Delivery::Refused);
     let (name, mine) = (resource("r"), token("mine"));
-    let counted = node.acquire_fenced(&name, &mine, ttl(HOUR), Fence::default()).await;
+    let counted = node
+        .acquire_fenced(&name, &mine, ttl(HOUR), Fence::default())
+        .await;
     assert!(is_quarantined(&counted.unwrap_err()));
     assert!(!exists(&server, "r"));
     // The quarantine is the same for all nodes.
-    let left = with_quarantine(&server).check().await.unwrap_err().quarantine().unwrap();
+    let left = with_quarantine(&server)
+        .check()
+        .await
+        .unwrap_err()
+        .quarantine()
+        .unwrap();
     assert!(left <= error.quarantine().unwrap());
 }
 
 #[tokio::test]
 async fn a_server_votes_after_its_quarantine() {
     let server = Server::start().unwrap();
-    let (node, other) = (with_short_quarantine(&server), with_short_quarantine(&server));
+    let (node, other) = (
+        with_short_quarantine(&server),
+        with_short_quarantine(&server),
+    );
     let (name, mine, start) = (resource("r"), token("mine"), Instant::now());
     let error = node.acquire(&name, &mine, ttl(900)).await.unwrap_err();
     assert!(is_quarantined(&error), "{error}");
     let left = error.quarantine().unwrap();
-    until(PATIENCE, async || node.acquire(&name, &mine, ttl(900)).await.is_ok()).await;
+    until(PATIENCE, async || {
+        node.acquire(&name, &mine, ttl(900)).await.is_ok()
+    })
+    .await;
     // The clocks of the server and the client count whole milliseconds.
     let (waited, reading) = (start.elapsed(), Duration::from_millis(5));
     assert!(
@@ -108,7 +139,11 @@ async fn a_restart_an_emptied_and_a_replaced_server_start_a_quarantine() {
     let mut server = Server::start().unwrap();
     assert!(takes(&after_quarantine(&server), "ended").await.is_ok());
     assert!(has_ttl(&server, "ended", HOUR));
-    assert_eq!(server.cmd::<String>(&["GET", "ended"]).unwrap(), "mine", "the plain wire format");
+    assert_eq!(
+        server.cmd::<String>(&["GET", "ended"]).unwrap(),
+        "mine",
+        "the plain wire format"
+    );
 
     let node = after_quarantine(&server);
     server.cmd::<()>(&["FLUSHALL"]).unwrap();
@@ -116,7 +151,11 @@ async fn a_restart_an_emptied_and_a_replaced_server_start_a_quarantine() {
 
     let node = after_quarantine(&server);
     let epoch: String = server.cmd(&["GET", EPOCH]).unwrap();
-    let another = format!("{}{}", if epoch.starts_with('0') { "1" } else { "0" }, &epoch[1..]);
+    let another = format!(
+        "{}{}",
+        if epoch.starts_with('0') { "1" } else { "0" },
+        &epoch[1..]
+    );
     server.cmd::<()>(&["SET", EPOCH, &another]).unwrap();
     let error = takes(&node, "promoted").await.unwrap_err();
     assert!(has_just_begun(&error), "{error}");
@@ -126,10 +165,14 @@ async fn a_restart_an_emptied_and_a_replaced_server_start_a_quarantine() {
     server.restart().unwrap();
     // The restart starts a quarantine for existing nodes and for new ones.
     until(PATIENCE, || async {
-        takes(&node, "r").await.is_err_and(|error| error.kind() == FailureKind::Quarantined)
+        takes(&node, "r")
+            .await
+            .is_err_and(|error| error.kind() == FailureKind::Quarantined)
     })
     .await;
-    assert!(is_quarantined(&takes(&with_quarantine(&server), "r").await.unwrap_err()));
+    assert!(is_quarantined(
+        &takes(&with_quarantine(&server), "r").await.unwrap_err()
+    ));
     assert!(server.keys().unwrap().iter().all(|key| key == EPOCH));
 }
 
@@ -140,7 +183,9 @@ async fn a_clock_that_was_set_back_starts_a_new_quarantine() {
     let epoch: String = server.cmd(&["GET", EPOCH]).unwrap();
     let (id, since) = epoch.split_once(' ').unwrap();
     let later = since.parse::<u64>().unwrap() + 48 * 3_600_000_000;
-    server.cmd::<()>(&["SET", EPOCH, &format!("{id} {later}")]).unwrap();
+    server
+        .cmd::<()>(&["SET", EPOCH, &format!("{id} {later}")])
+        .unwrap();
     assert!(is_quarantined(&takes(&node, "r").await.unwrap_err()));
 }
 
@@ -149,19 +194,34 @@ async fn during_a_quarantine_locks_can_be_extended_and_released() {
     let server = Server::start().unwrap();
     let node = with_quarantine(&server);
     let name = resource("r");
-    server.cmd::<()>(&["SET", "r", "theirs", "PX", "600000"]).unwrap();
+    server
+        .cmd::<()>(&["SET", "r", "theirs", "PX", "600000"])
+        .unwrap();
     // Existing locks are reported.
     assert!(matches!(
         takes(&node, "r").await.unwrap(),
-        Vote::Refused(Refusal::HeldByAnother { holder: Some(_), .. })
+        Vote::Refused(Refusal::HeldByAnother {
+            holder: Some(_),
+            ..
+        })
     ));
-    server.cmd::<()>(&["SET", "r", "mine", "PX", "500000"]).unwrap();
+    server
+        .cmd::<()>(&["SET", "r", "mine", "PX", "500000"])
+        .unwrap();
     let error = takes(&node, "r").await.unwrap_err();
     assert!(is_quarantined(&error));
     assert_eq!(error.delivery(), Delivery::Unknown, "the key exists");
-    server.cmd::<()>(&["SET", "r", "mine", "PX", "600000"]).unwrap();
-    assert_eq!(node.extend(&name, &token("mine"), ttl(HOUR)).await.unwrap(), Vote::granted());
-    assert_eq!(node.release(&name, &token("mine")).await.unwrap(), Vote::granted());
+    server
+        .cmd::<()>(&["SET", "r", "mine", "PX", "600000"])
+        .unwrap();
+    assert_eq!(
+        node.extend(&name, &token("mine"), ttl(HOUR)).await.unwrap(),
+        Vote::granted()
+    );
+    assert_eq!(
+        node.release(&name, &token("mine")).await.unwrap(),
+        Vote::granted()
+    );
 }
 
 #[tokio::test]
@@ -175,15 +235,25 @@ async fn a_ttl_longer_than_the_quarantine_is_rejected() {
     for error in [
         node.acquire(&name, &mine, long).await.unwrap_err(),
         node.extend(&name, &mine, long).await.unwrap_err(),
-        node.acquire_fenced(&name, &mine, long, Fence::default()).await.unwrap_err(),
+        node.acquire_fenced(&name, &mine, long, Fence::default())
+            .await
+            .unwrap_err(),
     ] {
-        assert_eq!((error.kind(), error.delivery()), (FailureKind::Rejected, Delivery::NotSent));
+        assert_eq!(
+            (error.kind(), error.delivery()),
+            (FailureKind::Rejected, Delivery::NotSent)
+        );
         assert!(
-            error.to_string().contains("901ms is longer than the quarantine allows, 900ms"),
+            error
+                .to_string()
+                .contains("901ms is longer than the quarantine allows, 900ms"),
             "{error}"
         );
     }
-    assert_eq!(server.calls("evalsha").unwrap() + server.calls("eval").unwrap(), scripts);
+    assert_eq!(
+        server.calls("evalsha").unwrap() + server.calls("eval").unwrap(),
+        scripts
+    );
     assert!(node.acquire(&name, &mine, ttl(900)).await.is_ok());
 }
 
@@ -208,13 +278,18 @@ async fn fenced_locks_work_with_a_quarantine() {
 #[tokio::test]
 async fn a_quarantine_needs_permission_for_info() {
     let rules = ["~*", "&*", "+@all", "-@dangerous"];
-    let server = Options::new().user("poor", "secret", rules).start().unwrap();
+    let server = Options::new()
+        .user("poor", "secret", rules)
+        .start()
+        .unwrap();
     end_quarantine(&server);
     let url = server.url_of("poor").unwrap();
     let node = open(&url);
     node.check().await.unwrap();
     assert!(takes(&node, "trusted").await.is_ok());
-    let node = node.restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(HOUR) }).unwrap();
+    let node = node
+        .restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(HOUR) })
+        .unwrap();
     for _ in 0..2 {
         let errors = [
             node.check().await.unwrap_err(),

@@ -19,7 +19,8 @@ use redlock_testkit::{
 };
 
 async fn acquire(node: &Node) -> Result<Vote, NodeError> {
-    node.acquire(&resource("r"), &token("mine"), ttl(HOUR)).await
+    node.acquire(&resource("r"), &token("mine"), ttl(HOUR))
+        .await
 }
 
 /// Checks that an acquire fails with a temporary error that contains `words`.
@@ -53,7 +54,12 @@ async fn a_wrong_password_is_a_configuration_error() {
 async fn a_missing_password_is_a_configuration_error() {
     let server = Options::new().password("s3same").start().unwrap();
     let url = format!("redis://127.0.0.1:{}", server.port());
-    fails_with(&open(&url), "NOAUTH", (FailureKind::Misconfigured, Delivery::NotSent)).await;
+    fails_with(
+        &open(&url),
+        "NOAUTH",
+        (FailureKind::Misconfigured, Delivery::NotSent),
+    )
+    .await;
     assert!(!exists(&server, "r"));
     assert_eq!(acquire(&node(&server)).await.unwrap(), Vote::granted());
 }
@@ -61,7 +67,9 @@ async fn a_missing_password_is_a_configuration_error() {
 #[tokio::test]
 async fn a_missing_permission_is_a_configuration_error() {
     let server = Server::start().unwrap();
-    let user = ["ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all", "-set"];
+    let user = [
+        "ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all", "-set",
+    ];
     server.cmd::<()>(&user).unwrap();
     let url = format!("redis://u:secret@127.0.0.1:{}", server.port());
     is_misconfigured(&open(&url), "permissions").await;
@@ -72,16 +80,27 @@ async fn a_missing_permission_is_a_configuration_error() {
 async fn the_documented_permissions_are_sufficient() {
     let server = Server::start().unwrap();
     let mut user = vec!["ACL", "SETUSER", "u", "on", ">secret", "~lock:*"];
-    user.extend(["+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha"]);
+    user.extend([
+        "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha",
+    ]);
     server.cmd::<()>(&user).unwrap();
     let url = format!("redis://u:secret@127.0.0.1:{}", server.port());
     let node = open(&url);
     let (name, mine, theirs) = (resource("lock:r"), token("mine"), token("theirs"));
-    assert_eq!(node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
-    assert_eq!(node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
+    assert_eq!(
+        node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+        Vote::granted()
+    );
+    assert_eq!(
+        node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+        Vote::granted()
+    );
     let refused = node.acquire(&name, &theirs, ttl(HOUR)).await.unwrap();
     assert!(matches!(refused, Vote::Refused(_)));
-    assert_eq!(node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(), Vote::granted());
+    assert_eq!(
+        node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(),
+        Vote::granted()
+    );
     node.inspect(&name).await.unwrap();
     assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
     assert_eq!(node.info().server_id(), None);
@@ -97,7 +116,10 @@ async fn without_permission_to_delete_a_release_fails() {
     let node = open(&url);
     acquire(&node).await.unwrap();
     server.cmd::<()>(&["ACL", "SETUSER", "u", "-del"]).unwrap();
-    let error = node.release(&resource("r"), &token("mine")).await.unwrap_err();
+    let error = node
+        .release(&resource("r"), &token("mine"))
+        .await
+        .unwrap_err();
     assert_eq!(error.failure().kind, FailureKind::Misconfigured);
     assert_eq!(error.failure().delivery, Delivery::Refused);
     assert!(exists(&server, "r"));
@@ -123,16 +145,23 @@ async fn a_server_that_becomes_a_replica_is_rejected() {
 #[tokio::test]
 async fn requests_to_a_replica_fail_without_permission_for_info() {
     let server = Server::start().unwrap();
-    let user = ["ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all", "-info"];
+    let user = [
+        "ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all", "-info",
+    ];
     server.cmd::<()>(&user).unwrap();
     // Without `INFO`, the node does not know that the server is a replica.
     let node = open(&format!("redis://u:secret@127.0.0.1:{}", server.port()));
     assert_eq!(acquire(&node).await.unwrap(), Vote::granted());
     server.make_read_only().unwrap();
     is_rejected(&node, "READONLY You can't write").await;
-    let error = node.release(&resource("r"), &token("mine")).await.unwrap_err();
+    let error = node
+        .release(&resource("r"), &token("mine"))
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
-    server.cmd::<()>(&["CONFIG", "SET", "replica-serve-stale-data", "no"]).unwrap();
+    server
+        .cmd::<()>(&["CONFIG", "SET", "replica-serve-stale-data", "no"])
+        .unwrap();
     let error = node.inspect(&resource("r")).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
     assert!(error.to_string().contains("MASTERDOWN"), "{error}");
@@ -148,7 +177,10 @@ async fn a_server_without_free_memory_extends_and_releases() {
     // The scripts must be sent again.
     server.flush_scripts().unwrap();
     is_rejected(&node, "OOM").await;
-    assert_eq!(node.extend(&held, &mine, ttl(2 * HOUR)).await.unwrap(), Vote::granted());
+    assert_eq!(
+        node.extend(&held, &mine, ttl(2 * HOUR)).await.unwrap(),
+        Vote::granted()
+    );
     assert!(has_ttl(&server, "held", 2 * HOUR));
     assert_eq!(node.release(&held, &mine).await.unwrap(), Vote::granted());
     assert!(!exists(&server, "held") && !exists(&server, "r"));
@@ -158,7 +190,9 @@ async fn a_server_without_free_memory_extends_and_releases() {
 async fn a_server_without_enough_replicas_rejects_requests() {
     let server = Server::start().unwrap();
     let node = node(&server);
-    server.cmd::<()>(&["CONFIG", "SET", "min-replicas-to-write", "1"]).unwrap();
+    server
+        .cmd::<()>(&["CONFIG", "SET", "min-replicas-to-write", "1"])
+        .unwrap();
     is_rejected(&node, "NOREPLICAS").await;
     assert!(!exists(&server, "r"));
 }
@@ -169,7 +203,9 @@ async fn a_server_that_cannot_save_rejects_requests() {
     let node = node(&server);
     // Connect now: once saving has failed, the server would reject the handshake.
     node.inspect(&resource("r")).await.unwrap();
-    server.cmd::<()>(&["CONFIG", "SET", "save", "3600 1"]).unwrap();
+    server
+        .cmd::<()>(&["CONFIG", "SET", "save", "3600 1"])
+        .unwrap();
     fs::remove_dir_all(server.folder()).unwrap();
     server.cmd::<()>(&["BGSAVE"]).unwrap();
     until(PATIENCE, || async {
@@ -186,14 +222,22 @@ async fn a_busy_server_rejects_requests() {
     let server = Server::start().unwrap();
     let node = node(&server);
     assert!(votes(&node).await);
-    server.cmd::<()>(&["CONFIG", "SET", "lua-time-limit", "10"]).unwrap();
+    server
+        .cmd::<()>(&["CONFIG", "SET", "lua-time-limit", "10"])
+        .unwrap();
     thread::scope(|scope| {
-        scope.spawn(|| server.cmd::<()>(&["EVAL", "while true do end", "0"]).unwrap_err());
+        scope.spawn(|| {
+            server
+                .cmd::<()>(&["EVAL", "while true do end", "0"])
+                .unwrap_err()
+        });
         tokio::task::block_in_place(|| {
             tokio::runtime::Handle::current().block_on(async {
                 until(PATIENCE, || async {
                     let name = resource(&format!("{:?}", std::time::Instant::now()));
-                    node.acquire(&name, &token("mine"), ttl(HOUR)).await.is_err()
+                    node.acquire(&name, &token("mine"), ttl(HOUR))
+                        .await
+                        .is_err()
                 })
                 .await;
                 is_rejected(&node, "BUSY").await;
@@ -209,10 +253,16 @@ async fn a_busy_server_rejects_requests() {
 async fn a_server_that_was_busy_is_checked_before_it_votes() {
     let evicting = ["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"];
     let server = Options::new().args(evicting).start().unwrap();
-    server.cmd::<()>(&["CONFIG", "SET", "lua-time-limit", "10"]).unwrap();
+    server
+        .cmd::<()>(&["CONFIG", "SET", "lua-time-limit", "10"])
+        .unwrap();
     let node = node(&server).strict();
     thread::scope(|scope| {
-        scope.spawn(|| server.cmd::<()>(&["EVAL", "while true do end", "0"]).unwrap_err());
+        scope.spawn(|| {
+            server
+                .cmd::<()>(&["EVAL", "while true do end", "0"])
+                .unwrap_err()
+        });
         let pinged = || server.cmd::<()>(&["PING"]);
         let is_busy = || pinged().is_err_and(|error| error.to_string().contains("BUSY"));
         while !is_busy() {
@@ -226,7 +276,10 @@ async fn a_server_that_was_busy_is_checked_before_it_votes() {
         // still wait for the script.
         server.cmd::<()>(&["SCRIPT", "KILL"]).unwrap();
         let error = answer.unwrap_err();
-        assert_eq!((error.kind(), error.delivery()), (FailureKind::Rejected, Delivery::NotSent));
+        assert_eq!(
+            (error.kind(), error.delivery()),
+            (FailureKind::Rejected, Delivery::NotSent)
+        );
         assert!(error.to_string().contains("BUSY"), "{error}");
         assert!(identity.is_none());
     });
@@ -254,7 +307,11 @@ async fn a_server_that_is_loading_its_data_rejects_requests() {
 fn listener(serve: impl Fn(TcpStream) + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    thread::spawn(move || listener.incoming().for_each(|stream| serve(stream.unwrap())));
+    thread::spawn(move || {
+        listener
+            .incoming()
+            .for_each(|stream| serve(stream.unwrap()))
+    });
     address
 }
 
@@ -300,7 +357,11 @@ async fn a_server_that_never_answers_times_out() {
 async fn closed_ports_and_unknown_hosts_are_unreachable() {
     let mut server = Server::start().unwrap();
     server.kill();
-    fails(SocketAddr::from(([127, 0, 0, 1], server.port())), FailureKind::Unreachable).await;
+    fails(
+        SocketAddr::from(([127, 0, 0, 1], server.port())),
+        FailureKind::Unreachable,
+    )
+    .await;
 
     let node = open("redis://no-such-host.invalid");
     let error = acquire(&node).await.unwrap_err();

@@ -25,7 +25,8 @@ async fn connect(server: &Server) -> (FakeServer, Node) {
 }
 
 async fn acquire(node: &Node) -> Result<Vote, NodeError> {
-    node.acquire(&resource("r"), &token("mine"), ttl(HOUR)).await
+    node.acquire(&resource("r"), &token("mine"), ttl(HOUR))
+        .await
 }
 
 #[tokio::test]
@@ -33,7 +34,10 @@ async fn a_key_that_expires_right_after_a_refusal_has_no_time_left() {
     let server = Server::start().unwrap();
     let (fake, node) = connect(&server).await;
     fake.answer("SET", NIL);
-    assert_eq!(acquire(&node).await.unwrap(), Vote::held_by_another(Some(Duration::ZERO)));
+    assert_eq!(
+        acquire(&node).await.unwrap(),
+        Vote::held_by_another(Some(Duration::ZERO))
+    );
 }
 
 /// The key may contain this client's token, so the clean-up must not skip the node.
@@ -43,9 +47,15 @@ async fn an_acquire_has_an_unknown_outcome_if_the_holder_cannot_be_read() {
     let (fake, node) = connect(&server).await;
     fake.answer("SET", NIL);
     fake.answer("EVALSHA", Answer::Bytes(b"-WRONGTYPE not a string\r\n"));
-    assert_eq!(acquire(&node).await.unwrap_err().delivery(), Delivery::Refused);
+    assert_eq!(
+        acquire(&node).await.unwrap_err().delivery(),
+        Delivery::Refused
+    );
     fake.answer("EVALSHA", Answer::Bytes(b"-NOPERM no permission\r\n"));
-    assert_eq!(acquire(&node).await.unwrap_err().delivery(), Delivery::Unknown);
+    assert_eq!(
+        acquire(&node).await.unwrap_err().delivery(),
+        Delivery::Unknown
+    );
 }
 
 #[tokio::test]
@@ -55,7 +65,10 @@ async fn a_script_that_is_still_missing_after_it_was_sent_is_an_error() {
     server.flush_scripts().unwrap();
     let before = server.calls("evalsha").unwrap();
     fake.answer("EVAL", Answer::Bytes(b"-NOSCRIPT no matching script\r\n"));
-    let error = node.release(&resource("r"), &token("mine")).await.unwrap_err();
+    let error = node
+        .release(&resource("r"), &token("mine"))
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
     assert_eq!(server.calls("evalsha").unwrap(), before + 1);
 }
@@ -67,7 +80,10 @@ async fn a_reply_of_the_wrong_type_is_a_protocol_error() {
         let (fake, node) = connect(&server).await;
         fake.answer("SET", Answer::Bytes(reply.as_bytes()));
         let error = acquire(&node).await.unwrap_err();
-        assert_eq!((error.kind(), error.delivery()), (FailureKind::Protocol, Delivery::Unknown));
+        assert_eq!(
+            (error.kind(), error.delivery()),
+            (FailureKind::Protocol, Delivery::Unknown)
+        );
     }
 }
 
@@ -82,7 +98,9 @@ async fn an_incomplete_reply_to_a_fenced_acquire_is_a_protocol_error() {
     ] {
         let (fake, node) = connect(&server).await;
         fake.answer("EVALSHA", Answer::Bytes(reply.as_bytes()));
-        let vote = node.acquire_fenced(&name, &mine, ttl(HOUR), Fence::default()).await;
+        let vote = node
+            .acquire_fenced(&name, &mine, ttl(HOUR), Fence::default())
+            .await;
         assert_eq!(vote.unwrap_err().kind(), FailureKind::Protocol, "{reply:?}");
     }
 }
@@ -91,7 +109,9 @@ async fn an_incomplete_reply_to_a_fenced_acquire_is_a_protocol_error() {
 async fn a_written_grant_needs_the_disks_of_the_master_and_of_enough_replicas() {
     let server = Server::start().unwrap();
     let fake = FakeServer::start(&server).unwrap();
-    let node = open(&fake.url()).durable(Durability::written(2, Duration::from_secs(1))).unwrap();
+    let node = open(&fake.url())
+        .durable(Durability::written(2, Duration::from_secs(1)))
+        .unwrap();
     for (reply, expected) in [
         ("*2\r\n:1\r\n:2\r\n", Ok(Vote::granted())),
         ("*2\r\n:1\r\n:3\r\n", Ok(Vote::granted())),
@@ -99,6 +119,10 @@ async fn a_written_grant_needs_the_disks_of_the_master_and_of_enough_replicas() 
         ("*2\r\n:1\r\n:1\r\n", Err(Delivery::Unknown)),
     ] {
         fake.answer("WAITAOF", Answer::Bytes(reply.as_bytes()));
-        assert_eq!(acquire(&node).await.map_err(|error| error.delivery()), expected, "{reply:?}");
+        assert_eq!(
+            acquire(&node).await.map_err(|error| error.delivery()),
+            expected,
+            "{reply:?}"
+        );
     }
 }

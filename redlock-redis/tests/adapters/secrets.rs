@@ -65,7 +65,10 @@ fn an_invalid_url_is_not_shown() {
     let urls = ["redis://a".to_owned(), format!("redis://:{DECODED}@h")];
     let error = Node::open_all(&urls).unwrap_err();
     hidden(&shown(&error));
-    assert!(error.to_string().starts_with("url 2 is not a valid URL"), "{error}");
+    assert!(
+        error.to_string().starts_with("url 2 is not a valid URL"),
+        "{error}"
+    );
     assert_eq!(Node::open_all(&urls[..1]).unwrap()[0].label(), "a:6379");
 }
 

@@ -48,7 +48,9 @@ fn a_connection_that_ends_while_the_runtime_is_not_running_costs_no_request() {
         assert!(runtime.block_on(votes(&node)));
         // Connections are checked after a tenth of a second without requests.
         thread::sleep(2 * SHORT);
-        server.cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"]).unwrap();
+        server
+            .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
+            .unwrap();
         assert!(runtime.block_on(votes(&node)), "{}", server.url());
     }
 }
@@ -64,7 +66,11 @@ async fn a_dead_connection_is_replaced_if_new_ones_work() {
     until(PATIENCE, || votes(&node)).await;
     // The node must not reconnect too soon, or a new command could overtake one on the old
     // connection.
-    assert!(start.elapsed() > Duration::from_secs(2), "{:?}", start.elapsed());
+    assert!(
+        start.elapsed() > Duration::from_secs(2),
+        "{:?}",
+        start.elapsed()
+    );
     proxy.deliver();
     until(PATIENCE, async || server.connections().unwrap().len() == 1).await;
 }

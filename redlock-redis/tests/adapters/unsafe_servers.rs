@@ -15,7 +15,10 @@ use redlock_testkit::{
 };
 
 async fn refusal(node: &Node) -> NodeError {
-    let error = node.acquire(&resource("r"), &token("mine"), ttl(HOUR)).await.unwrap_err();
+    let error = node
+        .acquire(&resource("r"), &token("mine"), ttl(HOUR))
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
     assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
     error
@@ -23,7 +26,10 @@ async fn refusal(node: &Node) -> NodeError {
 
 /// Returns why a node cannot be used until a setting changes.
 async fn obstacle(node: &Node) -> String {
-    let error = node.acquire(&resource("r"), &token("mine"), ttl(HOUR)).await.unwrap_err();
+    let error = node
+        .acquire(&resource("r"), &token("mine"), ttl(HOUR))
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
     assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
     error.to_string()
@@ -47,7 +53,9 @@ async fn only_a_strict_node_rejects_a_server_that_may_evict_locks() {
 
 #[tokio::test]
 async fn an_eviction_policy_without_a_memory_limit_is_accepted() {
-    let options = Options::new().persistent().args(["--maxmemory-policy", "allkeys-lru"]);
+    let options = Options::new()
+        .persistent()
+        .args(["--maxmemory-policy", "allkeys-lru"]);
     let server = options.start().unwrap();
     let node = node(&server).strict();
     assert!(votes(&node).await && !node.info().may_evict());
@@ -56,7 +64,9 @@ async fn an_eviction_policy_without_a_memory_limit_is_accepted() {
 #[tokio::test]
 async fn a_strict_node_needs_persistence_or_a_quarantine() {
     let volatile = Options::new();
-    let lazy = Options::new().persistent().args(["--appendfsync", "everysec"]);
+    let lazy = Options::new()
+        .persistent()
+        .args(["--appendfsync", "everysec"]);
     for options in [volatile, lazy] {
         let server = options.start().unwrap();
         let error = obstacle(&node(&server).strict()).await;
@@ -66,22 +76,33 @@ async fn a_strict_node_needs_persistence_or_a_quarantine() {
         );
         let quarantine = RestartPolicy::Quarantine { max_ttl: ttl(HOUR) };
         let node = node(&server).strict().restart_policy(quarantine).unwrap();
-        assert_eq!(node.check().await.unwrap_err().kind(), FailureKind::Quarantined);
+        assert_eq!(
+            node.check().await.unwrap_err().kind(),
+            FailureKind::Quarantined
+        );
     }
 }
 
 #[tokio::test]
 async fn a_strict_node_rejects_a_server_that_skips_fsync_during_a_rewrite() {
-    let server =
-        Options::new().persistent().args(["--no-appendfsync-on-rewrite", "yes"]).start().unwrap();
+    let server = Options::new()
+        .persistent()
+        .args(["--no-appendfsync-on-rewrite", "yes"])
+        .start()
+        .unwrap();
     let error = obstacle(&node(&server).strict()).await;
-    assert!(error.contains("set no-appendfsync-on-rewrite no"), "{error}");
+    assert!(
+        error.contains("set no-appendfsync-on-rewrite no"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn a_strict_node_rejects_a_server_that_hides_its_settings() {
     let user = |server: Options, rule| server.user(rule, "secret", ["~*", "+@all", rule]);
-    let options = ["-info", "-config"].into_iter().fold(Options::new().persistent(), user);
+    let options = ["-info", "-config"]
+        .into_iter()
+        .fold(Options::new().persistent(), user);
     let server = options.start().unwrap();
     for (rule, way_out) in [("-info", "allow +info"), ("-config", "allow +config|get")] {
         let error = obstacle(&open(&server.url_of(rule).unwrap()).strict()).await;
@@ -100,7 +121,9 @@ async fn each_new_connection_checks_the_eviction_policy() {
     let set = |name, value| server.cmd::<()>(&["CONFIG", "SET", name, value]).unwrap();
     set("maxmemory", "100mb");
     set("maxmemory-policy", "volatile-lru");
-    server.cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"]).unwrap();
+    server
+        .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
+        .unwrap();
     until(PATIENCE, || async { !votes(&node).await }).await;
     let error = obstacle(&node).await;
     assert!(error.contains("volatile-lru"), "{error}");
@@ -119,7 +142,10 @@ async fn an_open_connection_checks_the_eviction_policy_once_a_minute() {
     let loads = || server.calls("script|load").unwrap() + server.calls("script").unwrap();
     let before = loads();
     skip_a_minute().await;
-    until(PATIENCE, async || votes(&node).await && loads() == 2 * before).await;
+    until(PATIENCE, async || {
+        votes(&node).await && loads() == 2 * before
+    })
+    .await;
     assert!(votes(&node).await);
     assert_eq!(server.connections().unwrap(), connection);
 
@@ -143,7 +169,10 @@ async fn a_node_that_is_not_strict_notices_a_new_eviction_policy_and_keeps_votin
         server.cmd::<()>(&["CONFIG", "SET", name, value]).unwrap();
     }
     skip_a_minute().await;
-    until(PATIENCE / 2, async || votes(&node).await && node.info().may_evict()).await;
+    until(PATIENCE / 2, async || {
+        votes(&node).await && node.info().may_evict()
+    })
+    .await;
 }
 
 async fn skip_a_minute() {
@@ -156,7 +185,11 @@ async fn skip_a_minute() {
 async fn an_unknown_eviction_policy_is_accepted() {
     let words = ["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"];
     let server = Options::new().args(words).start().unwrap();
-    server.cmd::<()>(&["ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all", "-info"]).unwrap();
+    server
+        .cmd::<()>(&[
+            "ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all", "-info",
+        ])
+        .unwrap();
     let url = format!("redis://u:secret@127.0.0.1:{}", server.port());
     assert!(votes(&open(&url)).await);
 }
@@ -166,10 +199,15 @@ async fn a_replica_is_rejected_until_it_is_promoted() {
     let master = Server::start().unwrap();
     let replica = Server::start().unwrap();
     let port = master.port().to_string();
-    replica.cmd::<()>(&["REPLICAOF", "127.0.0.1", &port]).unwrap();
+    replica
+        .cmd::<()>(&["REPLICAOF", "127.0.0.1", &port])
+        .unwrap();
     let node = node(&replica);
     let error = refusal(&node).await.to_string();
-    assert!(error.ends_with("it is a replica, and only masters have locks"), "{error}");
+    assert!(
+        error.ends_with("it is a replica, and only masters have locks"),
+        "{error}"
+    );
     replica.cmd::<()>(&["REPLICAOF", "NO", "ONE"]).unwrap();
     until(RETURN, || votes(&node)).await;
 }
@@ -180,19 +218,36 @@ async fn a_full_server_extends_and_releases_but_grants_no_new_lock() {
     let node = node(&server);
     let (kept, freed, mine) = (resource("kept"), resource("freed"), token("mine"));
     for name in [&kept, &freed] {
-        assert_eq!(node.acquire(name, &mine, ttl(HOUR)).await.unwrap(), Vote::granted());
+        assert_eq!(
+            node.acquire(name, &mine, ttl(HOUR)).await.unwrap(),
+            Vote::granted()
+        );
     }
-    server.cmd::<()>(&["CONFIG", "SET", "maxmemory", "4mb"]).unwrap();
+    server
+        .cmd::<()>(&["CONFIG", "SET", "maxmemory", "4mb"])
+        .unwrap();
     let ballast = "x".repeat(64 * 1024);
-    let full = (0..1_000).any(|n| server.cmd::<()>(&["SET", &format!("b{n}"), &ballast]).is_err());
+    let full = (0..1_000).any(|n| {
+        server
+            .cmd::<()>(&["SET", &format!("b{n}"), &ballast])
+            .is_err()
+    });
     assert!(full, "the server has exceeded its limit");
     // There may be room left for a small key, so the limit is lowered.
-    server.cmd::<()>(&["CONFIG", "SET", "maxmemory", "3mb"]).unwrap();
+    server
+        .cmd::<()>(&["CONFIG", "SET", "maxmemory", "3mb"])
+        .unwrap();
 
-    let error = node.acquire(&resource("new"), &mine, ttl(HOUR)).await.unwrap_err();
+    let error = node
+        .acquire(&resource("new"), &mine, ttl(HOUR))
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), FailureKind::Rejected);
     assert!(error.to_string().contains("OOM"), "{error}");
-    assert_eq!(node.extend(&kept, &mine, ttl(2 * HOUR)).await.unwrap(), Vote::granted());
+    assert_eq!(
+        node.extend(&kept, &mine, ttl(2 * HOUR)).await.unwrap(),
+        Vote::granted()
+    );
     assert_eq!(node.release(&freed, &mine).await.unwrap(), Vote::granted());
     assert!(exists(&server, "kept") && !exists(&server, "freed"));
 }
@@ -201,10 +256,17 @@ async fn a_full_server_extends_and_releases_but_grants_no_new_lock() {
 async fn a_server_that_forbids_scripts_grants_no_lock() {
     let user = |server: Options, rule| server.user(rule, "secret", ["~*", "&*", "+@all", rule]);
     let rules = ["-eval", "-evalsha", "-@scripting"];
-    let server = rules.into_iter().fold(Options::new(), user).start().unwrap();
+    let server = rules
+        .into_iter()
+        .fold(Options::new(), user)
+        .start()
+        .unwrap();
     for rule in rules {
         let node = open(&server.url_of(rule).unwrap());
-        let error = node.acquire(&resource("r"), &token("mine"), ttl(HOUR)).await.unwrap_err();
+        let error = node
+            .acquire(&resource("r"), &token("mine"), ttl(HOUR))
+            .await
+            .unwrap_err();
         assert_eq!(error.kind(), FailureKind::Misconfigured, "{rule}: {error}");
         assert_eq!(error.delivery(), Delivery::NotSent, "{rule}: {error}");
         assert!(error.to_string().contains("eval"), "{rule}: {error}");
@@ -216,7 +278,11 @@ async fn a_server_that_forbids_scripts_grants_no_lock() {
 async fn a_server_that_could_not_renew_or_release_a_lock_grants_none() {
     let user = |server: Options, rule| server.user(rule, "secret", ["~app:*", "+@all", rule]);
     let rules = ["-get", "-pttl", "-pexpire", "-del"];
-    let server = rules.into_iter().fold(Options::new(), user).start().unwrap();
+    let server = rules
+        .into_iter()
+        .fold(Options::new(), user)
+        .start()
+        .unwrap();
     for rule in rules {
         let error = obstacle(&open(&server.url_of(rule).unwrap())).await;
         assert!(
@@ -224,16 +290,31 @@ async fn a_server_that_could_not_renew_or_release_a_lock_grants_none() {
             "{error}"
         );
     }
-    let renamed = Options::new().args(["--rename-command", "pexpire", "other"]).start().unwrap();
-    assert!(obstacle(&node(&renamed)).await.contains("does not allow PEXPIRE"));
-    assert_eq!([&server, &renamed].map(|server| server.keys().unwrap().len()), [0, 0]);
+    let renamed = Options::new()
+        .args(["--rename-command", "pexpire", "other"])
+        .start()
+        .unwrap();
+    assert!(
+        obstacle(&node(&renamed))
+            .await
+            .contains("does not allow PEXPIRE")
+    );
+    assert_eq!(
+        [&server, &renamed].map(|server| server.keys().unwrap().len()),
+        [0, 0]
+    );
 }
 
 #[tokio::test]
 async fn a_user_that_can_only_read_can_inspect_locks() {
     let rules = ["~*", "+get", "+pttl", "+eval", "+evalsha"];
-    let server = Options::new().user("reader", "secret", rules).start().unwrap();
-    let state = open(&server.url_of("reader").unwrap()).inspect(&resource("r")).await;
+    let server = Options::new()
+        .user("reader", "secret", rules)
+        .start()
+        .unwrap();
+    let state = open(&server.url_of("reader").unwrap())
+        .inspect(&resource("r"))
+        .await;
     assert_eq!(state.unwrap(), KeyState::Free);
 }
 
@@ -243,16 +324,22 @@ async fn errors_never_show_a_token() {
     let fake = FakeServer::start(&server).unwrap();
     let node = open(&fake.url());
     let (name, secret) = (resource("r"), token("secret-token"));
-    assert_eq!(node.acquire(&name, &secret, ttl(HOUR)).await.unwrap(), Vote::granted());
-    for (answer, beginning) in
-        [(Answer::QuotedArguments, "unknown command"), (Answer::PlainArguments, "cannot run")]
-    {
+    assert_eq!(
+        node.acquire(&name, &secret, ttl(HOUR)).await.unwrap(),
+        Vote::granted()
+    );
+    for (answer, beginning) in [
+        (Answer::QuotedArguments, "unknown command"),
+        (Answer::PlainArguments, "cannot run"),
+    ] {
         for command in ["SET", "EVAL", "EVALSHA"] {
             fake.answer(command, answer);
         }
         for error in [
             node.acquire(&name, &secret, ttl(HOUR)).await.unwrap_err(),
-            node.acquire_fenced(&name, &secret, ttl(HOUR), Fence::default()).await.unwrap_err(),
+            node.acquire_fenced(&name, &secret, ttl(HOUR), Fence::default())
+                .await
+                .unwrap_err(),
             node.extend(&name, &secret, ttl(HOUR)).await.unwrap_err(),
             node.release(&name, &secret).await.unwrap_err(),
         ] {
@@ -276,10 +363,14 @@ async fn a_server_that_has_become_a_replica_grants_nothing() {
     server.make_read_only().unwrap();
     for error in [
         node.extend(&names[0], &mine, ttl(1)).await.unwrap_err(),
-        node.extend(&resource("lasting"), &mine, ttl(1)).await.unwrap_err(),
+        node.extend(&resource("lasting"), &mine, ttl(1))
+            .await
+            .unwrap_err(),
         node.acquire(&names[0], &mine, ttl(HOUR)).await.unwrap_err(),
         node.acquire(&set, &mine, ttl(HOUR)).await.unwrap_err(),
-        node.acquire_fenced(&names[0], &mine, ttl(HOUR), Fence::default()).await.unwrap_err(),
+        node.acquire_fenced(&names[0], &mine, ttl(HOUR), Fence::default())
+            .await
+            .unwrap_err(),
     ] {
         assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
         assert!(error.to_string().contains("READONLY"), "{error}");
@@ -296,7 +387,9 @@ async fn a_large_value_with_the_name_of_a_lock_is_not_read() {
     server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
     let sent = || {
         let stats: String = server.cmd(&["INFO", "stats"]).unwrap();
-        let line = stats.lines().find_map(|line| line.strip_prefix("total_net_output_bytes:"));
+        let line = stats
+            .lines()
+            .find_map(|line| line.strip_prefix("total_net_output_bytes:"));
         line.unwrap().parse::<u64>().unwrap()
     };
     let (name, mine, before) = (resource("r"), token("mine"), sent());
@@ -304,12 +397,17 @@ async fn a_large_value_with_the_name_of_a_lock_is_not_read() {
     for error in [
         node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err(),
         node.acquire(&set, &mine, ttl(HOUR)).await.unwrap_err(),
-        node.acquire_fenced(&name, &mine, ttl(HOUR), Fence::default()).await.unwrap_err(),
+        node.acquire_fenced(&name, &mine, ttl(HOUR), Fence::default())
+            .await
+            .unwrap_err(),
         node.inspect(&name).await.unwrap_err(),
         node.reset(&name).await.unwrap_err(),
     ] {
         assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
-        assert!(error.to_string().contains("its value is not a token"), "{error}");
+        assert!(
+            error.to_string().contains("its value is not a token"),
+            "{error}"
+        );
     }
     assert!(sent() - before < 1_000_000, "the value was sent");
     // `GET` would copy the value into a script. The only one reads the fencing counter.

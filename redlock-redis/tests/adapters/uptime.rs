@@ -34,7 +34,10 @@ impl WarningLog {
 fn redlock(node: &Node, ttl: Ttl) -> (Redlock, Arc<WarningLog>) {
     let log = Arc::new(WarningLog::default());
     let observer: Arc<dyn Observer> = Arc::<WarningLog>::clone(&log);
-    let builder = Redlock::builder().node(node.clone()).ttl(ttl.get()).observer(observer);
+    let builder = Redlock::builder()
+        .node(node.clone())
+        .ttl(ttl.get())
+        .observer(observer);
     (builder.node_timeout(ttl.get() / 2).build().unwrap(), log)
 }
 
@@ -55,14 +58,21 @@ async fn lock_with_retries(redlock: &Redlock) {
 async fn each_observer_is_warned_once_of_a_new_volatile_server() {
     let mut server = Server::start().unwrap();
     let node = node(&server);
-    assert_eq!(node.info().volatile_uptime(), None, "the node is not connected");
+    assert_eq!(
+        node.info().volatile_uptime(),
+        None,
+        "the node is not connected"
+    );
     let (first, first_log) = redlock(&node, ttl(HOUR));
     lock(&first).await;
     lock(&first).await;
     let warnings = first_log.warnings();
     assert_eq!(warnings.len(), 1, "{warnings:?}");
     assert!(warnings[0].starts_with(node.label()), "{warnings:?}");
-    assert!(warnings[0].contains("locks with a TTL of 3600s may have two holders"), "{warnings:?}");
+    assert!(
+        warnings[0].contains("locks with a TTL of 3600s may have two holders"),
+        "{warnings:?}"
+    );
     let (second, second_log) = redlock(&node, ttl(HOUR));
     lock(&second).await;
     assert_eq!(second_log.warnings().len(), 1);
@@ -78,8 +88,10 @@ async fn a_volatile_server_causes_a_warning_after_its_restart() {
     let node = node(&server);
     let (redlock, log) = redlock(&node, ttl(2_000));
     assert!(votes(&node).await);
-    until(PATIENCE, || async { node.info().volatile_uptime().unwrap() > Duration::from_secs(2) })
-        .await;
+    until(PATIENCE, || async {
+        node.info().volatile_uptime().unwrap() > Duration::from_secs(2)
+    })
+    .await;
     lock_with_retries(&redlock).await;
     assert_eq!(log.warnings(), Vec::<String>::new());
     server.restart().unwrap();
@@ -95,16 +107,25 @@ async fn a_volatile_server_causes_a_warning_after_its_restart() {
 async fn persistent_and_quarantined_servers_cause_no_warning() {
     let mut persistent = Options::new().persistent().start().unwrap();
     let rules = ["~*", "&*", "+@all", "-info"];
-    let silent = Options::new().user("poor", "secret", rules).start().unwrap();
+    let silent = Options::new()
+        .user("poor", "secret", rules)
+        .start()
+        .unwrap();
     let plain = Server::start().unwrap();
-    let cautious =
-        node(&plain).restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(60_000) }).unwrap();
+    let cautious = node(&plain)
+        .restart_policy(RestartPolicy::Quarantine {
+            max_ttl: ttl(60_000),
+        })
+        .unwrap();
     cautious.check().await.unwrap_err();
     assert_eq!(cautious.info().volatile_uptime(), None);
     for node in [node(&persistent), open(&silent.url_of("poor").unwrap())] {
         let (redlock, log) = redlock(&node, ttl(60_000));
         lock(&redlock).await;
-        assert_eq!((node.info().volatile_uptime(), log.warnings()), (None, vec![]));
+        assert_eq!(
+            (node.info().volatile_uptime(), log.warnings()),
+            (None, vec![])
+        );
     }
     let node = node(&persistent);
     let (redlock, log) = redlock(&node, ttl(60_000));
@@ -128,7 +149,10 @@ async fn a_server_that_is_loading_its_file_causes_no_warning() {
     load_quickly(&server);
     until(PATIENCE, || votes(&node)).await;
     lock(&redlock).await;
-    assert_eq!((node.info().volatile_uptime(), log.warnings()), (None, vec![]));
+    assert_eq!(
+        (node.info().volatile_uptime(), log.warnings()),
+        (None, vec![])
+    );
 }
 
 #[tokio::test]

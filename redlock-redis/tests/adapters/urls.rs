@@ -24,7 +24,10 @@ fn a_label_contains_the_address_but_no_login() {
         #[cfg(unix)]
         ("unix:///run/r.sock", "unix:/run/r.sock"),
         #[cfg(unix)]
-        ("unix:///run/r.sock?db=1&user=u&pass=secret", "unix:/run/r.sock/1"),
+        (
+            "unix:///run/r.sock?db=1&user=u&pass=secret",
+            "unix:/run/r.sock/1",
+        ),
     ] {
         assert_eq!(label(url), expected);
     }
@@ -50,7 +53,11 @@ fn errors_name_the_problem_but_do_not_show_the_url() {
 #[tokio::test]
 async fn a_url_with_a_user_but_no_password_selects_this_user() {
     let server = Server::start().unwrap();
-    server.cmd::<()>(&["ACL", "SETUSER", "free", "on", "nopass", "~*", "&*", "+@all"]).unwrap();
+    server
+        .cmd::<()>(&[
+            "ACL", "SETUSER", "free", "on", "nopass", "~*", "&*", "+@all",
+        ])
+        .unwrap();
     let node = open(&format!("redis://free@127.0.0.1:{}", server.port()));
     assert!(votes(&node).await);
     let clients: String = server.cmd(&["CLIENT", "LIST"]).unwrap();

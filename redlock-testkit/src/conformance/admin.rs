@@ -16,7 +16,10 @@ pub(super) async fn a_list_contains_all_locks(context: &Context<'_>) -> RuleResu
     let start = context.now();
     let mut locks = BTreeMap::new();
     for number in 0..30 {
-        let (name, mine) = (resource(format!("lock {number}")), token(format!("mine {number}")));
+        let (name, mine) = (
+            resource(format!("lock {number}")),
+            token(format!("mine {number}")),
+        );
         context.acquire(&name, &mine).await?;
         if number % 3 == 0 {
             context.node.release(&name, &mine).await?;
@@ -26,9 +29,15 @@ pub(super) async fn a_list_contains_all_locks(context: &Context<'_>) -> RuleResu
     }
     for prefix in ["lock ", ""] {
         let found = list(context, prefix).await?;
-        let tokens: BTreeMap<_, _> =
-            found.iter().map(|(name, lock)| (name.clone(), lock.token.clone())).collect();
-        ensure!(tokens == locks, "of {} locks, these were listed: {tokens:?}.", locks.len());
+        let tokens: BTreeMap<_, _> = found
+            .iter()
+            .map(|(name, lock)| (name.clone(), lock.token.clone()))
+            .collect();
+        ensure!(
+            tokens == locks,
+            "of {} locks, these were listed: {tokens:?}.",
+            locks.len()
+        );
         for remaining in found.values().filter_map(|lock| lock.remaining) {
             plausible(remaining, *MINUTE, context.now().since(start))?;
         }
@@ -65,12 +74,22 @@ pub(super) async fn a_list_contains_the_locks_with_the_prefix(context: &Context<
     for name in names {
         context.acquire(&resource(name), &token("mine")).await?;
     }
-    for prefix in names.into_iter().chain(["", "nothing", "aa", "*", "?", "[", "\\", "кл"]) {
+    for prefix in names
+        .into_iter()
+        .chain(["", "nothing", "aa", "*", "?", "[", "\\", "кл"])
+    {
         let found = list(context, prefix).await?;
-        let mut expected: Vec<_> =
-            names.into_iter().filter(|name| name.starts_with(prefix)).map(resource).collect();
+        let mut expected: Vec<_> = names
+            .into_iter()
+            .filter(|name| name.starts_with(prefix))
+            .map(resource)
+            .collect();
         expected.sort_unstable();
-        ensure!(found.keys().eq(&expected), "for {prefix:?}, {:?} was listed.", found.keys());
+        ensure!(
+            found.keys().eq(&expected),
+            "for {prefix:?}, {:?} was listed.",
+            found.keys()
+        );
     }
     Ok(())
 }
@@ -78,14 +97,28 @@ pub(super) async fn a_list_contains_the_locks_with_the_prefix(context: &Context<
 pub(super) async fn a_list_contains_no_counters(context: &Context<'_>) -> RuleResult {
     let (name, mine) = (resource("r"), token("mine"));
     for _ in 0..2 {
-        let vote = context.node.acquire_fenced(&name, &mine, *MINUTE, Fence::default()).await?;
+        let vote = context
+            .node
+            .acquire_fenced(&name, &mine, *MINUTE, Fence::default())
+            .await?;
         let is_granted = matches!(vote, Vote::Granted { .. });
-        ensure!(is_granted, "the answer to an acquire with a fence was {vote:?}.");
+        ensure!(
+            is_granted,
+            "the answer to an acquire with a fence was {vote:?}."
+        );
         let found = list(context, "").await?;
-        ensure!(found.keys().eq([&name]), "with one lock, {:?} was listed.", found.keys());
+        ensure!(
+            found.keys().eq([&name]),
+            "with one lock, {:?} was listed.",
+            found.keys()
+        );
         context.node.release(&name, &mine).await?;
         let found = list(context, "").await?;
-        ensure!(found.is_empty(), "without a lock, {:?} was listed.", found.keys());
+        ensure!(
+            found.is_empty(),
+            "without a lock, {:?} was listed.",
+            found.keys()
+        );
     }
     Ok(())
 }
@@ -95,18 +128,27 @@ pub(super) async fn a_list_contains_no_other_data(context: &Context<'_>) -> Rule
     context.acquire(&name, &mine).await?;
     context.subject.put_foreign(&resource("r foreign")).await?;
     let found = list(context, "r").await?;
-    ensure!(found.keys().eq([&name]), "with one lock, {:?} was listed.", found.keys());
+    ensure!(
+        found.keys().eq([&name]),
+        "with one lock, {:?} was listed.",
+        found.keys()
+    );
     Ok(())
 }
 
 pub(super) async fn a_page_searches_a_part_of_the_store(context: &Context<'_>) -> RuleResult {
     for number in 0..MANY {
-        context.acquire_for(&resource(format!("{number}")), &token("mine"), *HOUR).await?;
+        context
+            .acquire_for(&resource(format!("{number}")), &token("mine"), *HOUR)
+            .await?;
     }
     let first = page(context, "", None).await?;
     let count = first.locks.len();
     ensure!(count <= MANY / 2, "one page has {count} of {MANY} locks.");
-    ensure!(first.next.is_some(), "the only page has {count} of {MANY} locks.");
+    ensure!(
+        first.next.is_some(),
+        "the only page has {count} of {MANY} locks."
+    );
     let first = page(context, "nothing", None).await?;
     ensure!(first.next.is_some(), "one page has searched {MANY} locks.");
     let found = list(context, "").await?.len();
@@ -121,7 +163,9 @@ pub(super) async fn a_list_is_complete_while_other_locks_change(
     for number in 0..MANY {
         // Interleave the two kinds of locks, because a store may list its keys in any order.
         let kind = if number % 4 == 0 { "stays" } else { "is reset" };
-        context.acquire_for(&resource(format!("{number} {kind}")), &mine, *HOUR).await?;
+        context
+            .acquire_for(&resource(format!("{number} {kind}")), &mine, *HOUR)
+            .await?;
     }
     let (mut from, mut stayed, mut added) = (None, BTreeMap::new(), 0);
     for _ in 0..MOST_PAGES {
@@ -134,7 +178,9 @@ pub(super) async fn a_list_is_complete_while_other_locks_change(
             }
         }
         for _ in 0..5 {
-            context.acquire(&resource(format!("z {added} is added")), &mine).await?;
+            context
+                .acquire(&resource(format!("z {added} is added")), &mine)
+                .await?;
             added += 1;
         }
         from = next;
@@ -144,7 +190,10 @@ pub(super) async fn a_list_is_complete_while_other_locks_change(
     }
     ensure!(from.is_none(), "there are more than {MOST_PAGES} pages.");
     let (listed, all) = (stayed.len(), MANY / 4);
-    ensure!(listed == all, "{listed} of {all} locks were listed that existed all the time.");
+    ensure!(
+        listed == all,
+        "{listed} of {all} locks were listed that existed all the time."
+    );
     Ok(())
 }
 
@@ -153,11 +202,17 @@ pub(super) async fn a_reset_deletes_the_lock_and_returns_the_token(
 ) -> RuleResult {
     let (node, name) = (&context.node, resource("r"));
     let holder = node.reset(&name).await?;
-    ensure!(holder.is_none(), "the reset of a free resource returned {holder:?}.");
+    ensure!(
+        holder.is_none(),
+        "the reset of a free resource returned {holder:?}."
+    );
     for mine in [&b"mine"[..], b"theirs", b"\xff\0"].map(token) {
         context.acquire(&name, &mine).await?;
         let holder = node.reset(&name).await?;
-        ensure!(holder.as_ref() == Some(&mine), "a reset returned {holder:?}, not {mine:?}.");
+        ensure!(
+            holder.as_ref() == Some(&mine),
+            "a reset returned {holder:?}, not {mine:?}."
+        );
         context.expect_free(&name).await?;
         let again = node.reset(&name).await?;
         ensure!(again.is_none(), "the second reset returned {again:?}.");
@@ -173,7 +228,10 @@ pub(super) async fn after_a_reset_the_old_token_is_refused(context: &Context<'_>
     let extended = node.extend(&name, &mine, *MINUTE).await?;
     let released = node.release(&name, &mine).await?;
     for vote in [extended, released] {
-        ensure!(vote == Vote::not_held(), "the answer to the former holder was {vote:?}.");
+        ensure!(
+            vote == Vote::not_held(),
+            "the answer to the former holder was {vote:?}."
+        );
     }
     context.acquire(&name, &token("theirs")).await?;
     context.expect_held(&other, &mine).await?;
@@ -210,9 +268,9 @@ pub(super) async fn listing_an_unreachable_store_is_an_error(context: &Context<'
 /// Fetches one page. Some nodes can reset locks but cannot list them.
 async fn page(context: &Context<'_>, prefix: &str, from: Option<&Cursor>) -> RuleResult<LockPage> {
     match context.node.list(prefix, from).await {
-        Err(error) if error.kind() == FailureKind::Unsupported => {
-            Err(RuleFailure::NotApplicable("the node cannot list its locks".into()))
-        }
+        Err(error) if error.kind() == FailureKind::Unsupported => Err(RuleFailure::NotApplicable(
+            "the node cannot list its locks".into(),
+        )),
         page => Ok(page?),
     }
 }
@@ -231,7 +289,9 @@ pub(super) async fn list(
             return Ok(found);
         }
     }
-    Err(RuleFailure::Violated(format!("there are more than {MOST_PAGES} pages.")))
+    Err(RuleFailure::Violated(format!(
+        "there are more than {MOST_PAGES} pages."
+    )))
 }
 
 /// More locks than fit on one page.

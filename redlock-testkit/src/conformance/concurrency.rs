@@ -24,11 +24,18 @@ pub(super) async fn one_of_many_concurrent_acquires_is_granted(
     for round in 0..5 {
         let calls = (0..64).map(|number| {
             let (node, name) = (Arc::clone(&nodes[number % 2]), resource(format!("{round}")));
-            async move { node.acquire(&name, &token(format!("{number}")), *MINUTE).await }.boxed()
+            async move {
+                node.acquire(&name, &token(format!("{number}")), *MINUTE)
+                    .await
+            }
+            .boxed()
         });
         let votes = context.join_all(calls).await?;
         let votes = votes.into_iter().collect::<Result<Vec<_>, _>>()?;
-        let granted = votes.iter().filter(|vote| **vote == Vote::granted()).count();
+        let granted = votes
+            .iter()
+            .filter(|vote| **vote == Vote::granted())
+            .count();
         ensure!(granted == 1, "{granted} of 64 were granted.");
     }
     Ok(())
@@ -55,7 +62,11 @@ pub(super) async fn a_lock_has_one_holder_at_a_time(context: &Context<'_>) -> Ru
         }
         .boxed()
     });
-    let most = context.join_all(workers).await?.into_iter().collect::<Result<Vec<_>, _>>()?;
+    let most = context
+        .join_all(workers)
+        .await?
+        .into_iter()
+        .collect::<Result<Vec<_>, _>>()?;
     let most = most.into_iter().max().unwrap_or(0);
     ensure!(most == 1, "{most} tokens had the lock at the same time.");
     Ok(())
@@ -66,7 +77,10 @@ pub(super) async fn one_of_two_concurrent_releases_is_granted(context: &Context<
     for [one, other] in DELAYS {
         let name = resource(format!("{one} {other}"));
         context.acquire(&name, &first).await?;
-        let nodes = [(one, Arc::clone(&context.node)), (other, context.subject.open().await)];
+        let nodes = [
+            (one, Arc::clone(&context.node)),
+            (other, context.subject.open().await),
+        ];
         let [one, other] = nodes.map(|(delay, node)| {
             let (name, first) = (name.clone(), first.clone());
             async move {
@@ -78,7 +92,11 @@ pub(super) async fn one_of_two_concurrent_releases_is_granted(context: &Context<
         let acquire = acquire_when_free(context, &name, &next);
         let votes = context.join_all([one, other, acquire]).await?;
         let votes = votes.into_iter().collect::<Result<Vec<_>, _>>()?;
-        let granted = votes.iter().take(2).filter(|vote| **vote == Vote::granted()).count();
+        let granted = votes
+            .iter()
+            .take(2)
+            .filter(|vote| **vote == Vote::granted())
+            .count();
         ensure!(granted == 1, "{granted} of two releases were granted.");
         context.expect_held(&name, &next).await?;
     }
@@ -114,7 +132,10 @@ pub(super) async fn an_extension_during_a_release_changes_nothing(
         votes.into_iter().collect::<Result<Vec<_>, _>>()?;
         if let Some(remaining) = context.expect_held(&name, &next).await? {
             let extended = remaining > MINUTE.get() * 2;
-            ensure!(!extended, "the next holder's lock for a minute lasts {remaining:?}.");
+            ensure!(
+                !extended,
+                "the next holder's lock for a minute lasts {remaining:?}."
+            );
         }
     }
     Ok(())
@@ -148,13 +169,26 @@ async fn yield_times(times: u32) {
 }
 
 /// How many times each of two racing calls yields before it starts, so that either can win.
-const DELAYS: [[u32; 2]; 8] = [[0, 0], [0, 1], [1, 0], [0, 2], [2, 0], [0, 4], [4, 0], [0, 8]];
+const DELAYS: [[u32; 2]; 8] = [
+    [0, 0],
+    [0, 1],
+    [1, 0],
+    [0, 2],
+    [2, 0],
+    [0, 4],
+    [4, 0],
+    [0, 8],
+];
 
 /// Drops each call before its first poll, after it, and so on until the call returns.
 pub(super) async fn a_call_may_be_dropped_at_any_poll(context: &Context<'_>) -> RuleResult {
     let (node, mine, theirs) = (&context.node, token("mine"), token("theirs"));
-    let mut kinds =
-        vec![RequestKind::Acquire, RequestKind::Extend, RequestKind::Release, RequestKind::Inspect];
+    let mut kinds = vec![
+        RequestKind::Acquire,
+        RequestKind::Extend,
+        RequestKind::Release,
+        RequestKind::Inspect,
+    ];
     let optional = [
         (Capability::Fencing, RequestKind::RaiseFence),
         (Capability::Notifications, RequestKind::Subscribe),
@@ -164,11 +198,17 @@ pub(super) async fn a_call_may_be_dropped_at_any_poll(context: &Context<'_>) -> 
         (Capability::Admin, RequestKind::Reset),
     ];
     kinds.extend(
-        optional.iter().filter(|(needed, _)| node.info().supports(*needed)).map(|(_, kind)| kind),
+        optional
+            .iter()
+            .filter(|(needed, _)| node.info().supports(*needed))
+            .map(|(_, kind)| kind),
     );
     for kind in kinds {
         for polls in 0..=MOST_POLLS {
-            ensure!(polls < MOST_POLLS, "{kind:?} has not returned after {MOST_POLLS} polls.");
+            ensure!(
+                polls < MOST_POLLS,
+                "{kind:?} has not returned after {MOST_POLLS} polls."
+            );
             let name = resource(format!("{kind:?} {polls}"));
             if kind != RequestKind::Acquire {
                 context.acquire(&name, &mine).await?;
@@ -184,7 +224,8 @@ pub(super) async fn a_call_may_be_dropped_at_any_poll(context: &Context<'_>) -> 
                     RequestKind::Inspect => drop(node.inspect(&name).await?),
                     RequestKind::Subscribe => drop(node.subscribe(&name).await?),
                     RequestKind::LeaveQueue => {
-                        node.leave_queue(&(&name).into(), Ticket::after(0, 0, MINUTE.get())).await?
+                        node.leave_queue(&(&name).into(), Ticket::after(0, 0, MINUTE.get()))
+                            .await?
                     }
                     RequestKind::QueueLength => drop(node.queue_length(&name).await?),
                     RequestKind::List => drop(node.list(name.as_str(), None).await?),
@@ -197,7 +238,10 @@ pub(super) async fn a_call_may_be_dropped_at_any_poll(context: &Context<'_>) -> 
             let other = resource(format!("after {kind:?} {polls}"));
             context.acquire(&other, &theirs).await?;
             context.expect_held(&other, &theirs).await?;
-            granted("a release after a dropped call", node.release(&other, &theirs).await?)?;
+            granted(
+                "a release after a dropped call",
+                node.release(&other, &theirs).await?,
+            )?;
             if returned {
                 break;
             }
@@ -215,7 +259,10 @@ pub(super) async fn a_dropped_acquire_does_not_overtake_its_release(
     let mut names = Vec::new();
     for is_new in [false, true] {
         for polls in 0..=MOST_POLLS {
-            ensure!(polls < MOST_POLLS, "an acquire has not returned after {MOST_POLLS} polls.");
+            ensure!(
+                polls < MOST_POLLS,
+                "an acquire has not returned after {MOST_POLLS} polls."
+            );
             let node = match is_new {
                 true => context.subject.open().await,
                 false => Arc::<dyn LockNode>::clone(&context.node),

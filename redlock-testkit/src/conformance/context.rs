@@ -42,7 +42,11 @@ pub(super) use ensure;
 
 impl<'a> Context<'a> {
     pub(super) async fn new(subject: &'a dyn Subject) -> Self {
-        Self { subject, node: subject.open().await, runtime: subject.runtime() }
+        Self {
+            subject,
+            node: subject.open().await,
+            runtime: subject.runtime(),
+        }
     }
 
     pub(super) fn now(&self) -> Moment {
@@ -64,7 +68,10 @@ impl<'a> Context<'a> {
         token: &Token,
         ttl: Ttl,
     ) -> RuleResult {
-        granted("an acquire of a free resource", self.node.acquire(resource, token, ttl).await?)
+        granted(
+            "an acquire of a free resource",
+            self.node.acquire(resource, token, ttl).await?,
+        )
     }
 
     /// Checks that the token has the resource. Returns the remaining time, if the node knows it.
@@ -74,7 +81,10 @@ impl<'a> Context<'a> {
         token: &Token,
     ) -> RuleResult<Option<Duration>> {
         let how = match self.node.inspect(resource).await? {
-            KeyState::Held { token: found, remaining } if found == *token => return Ok(remaining),
+            KeyState::Held {
+                token: found,
+                remaining,
+            } if found == *token => return Ok(remaining),
             KeyState::Held { .. } => "another token has the resource.",
             KeyState::Free => "the resource is free.",
             KeyState::Reserved(_) => "the resource is reserved.",
@@ -97,7 +107,10 @@ impl<'a> Context<'a> {
             if free {
                 return Ok(now);
             }
-            ensure!(now < start.after(SLOWEST), "the lock still exists after {SLOWEST:?}.");
+            ensure!(
+                now < start.after(SLOWEST),
+                "the lock still exists after {SLOWEST:?}."
+            );
             self.pause(start).await;
         }
     }
@@ -107,7 +120,12 @@ impl<'a> Context<'a> {
     pub(super) async fn pause(&self, start: Moment) {
         let waited = self.now().since(start);
         let is_short = waited < Duration::from_secs(1);
-        self.sleep(if is_short { Duration::from_millis(1) } else { waited / 50 }).await;
+        self.sleep(if is_short {
+            Duration::from_millis(1)
+        } else {
+            waited / 50
+        })
+        .await;
     }
 
     /// Makes calls at the same time, each in its own task.
@@ -142,7 +160,10 @@ impl From<Lacking> for RuleFailure {
 
 /// Checks that the vote on a request is granted.
 pub(super) fn granted(request: &str, vote: Vote) -> RuleResult {
-    ensure!(vote == Vote::granted(), "the answer to {request} was {vote:?}.");
+    ensure!(
+        vote == Vote::granted(),
+        "the answer to {request} was {vote:?}."
+    );
     Ok(())
 }
 
@@ -168,7 +189,10 @@ pub(super) fn failed<T>(
         return Err(RuleFailure::Violated(format!("{request} was answered.")));
     };
     let (label, found) = (node.label(), error.label());
-    ensure!(found == label, "the error of {request} names {found:?} instead of {label:?}.");
+    ensure!(
+        found == label,
+        "the error of {request} names {found:?} instead of {label:?}."
+    );
     Ok(())
 }
 

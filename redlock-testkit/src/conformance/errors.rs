@@ -13,7 +13,10 @@ pub(super) async fn unsupported_requests_are_rejected(context: &Context<'_>) -> 
     let (node, name, mine) = (&context.node, resource("r"), token("mine"));
     context.acquire(&name, &mine).await?;
     if !node.info().supports(Capability::Fencing) {
-        unsupported("raise_fence", node.raise_fence(&name, &mine, Fence::new(1)).await)?;
+        unsupported(
+            "raise_fence",
+            node.raise_fence(&name, &mine, Fence::new(1)).await,
+        )?;
     }
     if !node.info().supports(Capability::Notifications) {
         unsupported("subscribe", node.subscribe(&name).await)?;
@@ -25,13 +28,19 @@ pub(super) async fn unsupported_requests_are_rejected(context: &Context<'_>) -> 
     context.expect_held(&name, &mine).await?;
     // Any node gets such releases, whether or not it can notify.
     let vote = node.release_and_notify(&name, &mine).await?;
-    ensure!(vote == Vote::granted(), "the answer to a release with a notification was {vote:?}.");
+    ensure!(
+        vote == Vote::granted(),
+        "the answer to a release with a notification was {vote:?}."
+    );
     Ok(())
 }
 
 fn unsupported<T>(request: &str, result: Result<T, NodeError>) -> RuleResult {
     let kind = result.err().map(|error| error.kind());
-    ensure!(kind == Some(FailureKind::Unsupported), "the error of {request} was {kind:?}.");
+    ensure!(
+        kind == Some(FailureKind::Unsupported),
+        "the error of {request} was {kind:?}."
+    );
     Ok(())
 }
 
@@ -68,8 +77,15 @@ pub(super) async fn an_unreachable_store_is_an_error(context: &Context<'_>) -> R
 pub(super) async fn errors_contain_the_label(context: &Context<'_>) -> RuleResult {
     for error in some_errors(context).await? {
         let label = context.node.label();
-        ensure!(error.label() == label, "an error of {label} names {}.", error.label());
-        ensure!(error.to_string().starts_with(label), "the message of {label} is: {error}.");
+        ensure!(
+            error.label() == label,
+            "an error of {label} names {}.",
+            error.label()
+        );
+        ensure!(
+            error.to_string().starts_with(label),
+            "the message of {label} is: {error}."
+        );
     }
     Ok(())
 }
@@ -98,7 +114,10 @@ pub(super) async fn a_closed_connection_is_replaced(context: &Context<'_>) -> Ru
     // Requests on the old connection may fail.
     let end = context.now().after(SLOWEST);
     while let Err(error) = context.node.inspect(&name).await {
-        ensure!(context.now() < end, "after {SLOWEST:?}, the error was: {error}.");
+        ensure!(
+            context.now() < end,
+            "after {SLOWEST:?}, the error was: {error}."
+        );
         context.sleep(Duration::from_millis(10)).await;
     }
     context.expect_held(&name, &mine).await?;
@@ -132,7 +151,10 @@ async fn errors(node: &Arc<dyn LockNode>, name: &Resource, mine: &Token) -> [Opt
 }
 
 fn all_fail(errors: [Option<NodeError>; 4]) -> RuleResult {
-    for (call, error) in ["acquire", "extend", "release", "inspect"].iter().zip(errors) {
+    for (call, error) in ["acquire", "extend", "release", "inspect"]
+        .iter()
+        .zip(errors)
+    {
         ensure!(error.is_some(), "{call} was answered.");
     }
     Ok(())

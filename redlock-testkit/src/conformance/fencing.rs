@@ -30,11 +30,17 @@ pub(super) async fn a_repeated_acquire_keeps_the_counter(context: &Context<'_>) 
     let first = acquire(context, &name, &mine, Fence::default()).await?;
     for fence in [Fence::default(), first, after(first, 7)] {
         let again = acquire(context, &name, &mine, fence).await?;
-        ensure!(again == first, "a repeated acquire changed the counter from {first} to {again}.");
+        ensure!(
+            again == first,
+            "a repeated acquire changed the counter from {first} to {again}."
+        );
     }
     release(context, &name, &mine).await?;
     let next = acquire(context, &name, &mine, Fence::default()).await?;
-    ensure!(next == after(first, 1), "the counter was {first}, and after a release {next}.");
+    ensure!(
+        next == after(first, 1),
+        "the counter was {first}, and after a release {next}."
+    );
     Ok(())
 }
 
@@ -54,11 +60,17 @@ pub(super) async fn the_counter_outlives_the_lock(context: &Context<'_>) -> Rule
     let first = acquire_for(context, &name, &mine, Fence::default(), millis(30)).await?;
     context.wait_until_free(&name).await?;
     let second = acquire(context, &name, &mine, Fence::default()).await?;
-    ensure!(second == after(first, 1), "the counter was {first}, and after the expiry {second}.");
+    ensure!(
+        second == after(first, 1),
+        "the counter was {first}, and after the expiry {second}."
+    );
     release(context, &name, &mine).await?;
     context.sleep(Duration::from_millis(100)).await;
     let third = acquire(context, &name, &mine, Fence::default()).await?;
-    ensure!(third == after(second, 1), "the counter was {second}, and after a release {third}.");
+    ensure!(
+        third == after(second, 1),
+        "the counter was {second}, and after a release {third}."
+    );
     Ok(())
 }
 
@@ -66,10 +78,16 @@ pub(super) async fn the_counter_outlives_the_lock(context: &Context<'_>) -> Rule
 pub(super) async fn a_new_counter_starts_from_the_clock(context: &Context<'_>) -> RuleResult {
     let (mine, start) = (token("mine"), context.now());
     let first = acquire(context, &resource("first"), &mine, Fence::default()).await?;
-    ensure!((YEAR_2001..YEAR_2200).contains(&first.get()), "the first counter is {first}.");
+    ensure!(
+        (YEAR_2001..YEAR_2200).contains(&first.get()),
+        "the first counter is {first}."
+    );
     context.sleep(Duration::from_millis(50)).await;
     let second = acquire(context, &resource("second"), &mine, Fence::default()).await?;
-    let difference = second.get().checked_sub(first.get()).map(Duration::from_micros);
+    let difference = second
+        .get()
+        .checked_sub(first.get())
+        .map(Duration::from_micros);
     let least = Duration::from_millis(40);
     let most = context.now().since(start) + Duration::from_millis(20);
     ensure!(
@@ -85,13 +103,22 @@ pub(super) async fn the_counter_exceeds_the_requested_fence(context: &Context<'_
     release(context, &name, &mine).await?;
     let larger = after(first, 1_000_000_000);
     let second = acquire(context, &name, &mine, larger).await?;
-    ensure!(second == after(larger, 1), "with the fence {larger}, the counter became {second}.");
+    ensure!(
+        second == after(larger, 1),
+        "with the fence {larger}, the counter became {second}."
+    );
     release(context, &name, &mine).await?;
     let third = acquire(context, &name, &mine, first).await?;
-    ensure!(third == after(second, 1), "a smaller fence changed {second} to {third}.");
+    ensure!(
+        third == after(second, 1),
+        "a smaller fence changed {second} to {third}."
+    );
     let (new, larger) = (resource("new"), after(first, 2_000_000_000));
     let fourth = acquire(context, &new, &mine, larger).await?;
-    ensure!(fourth == after(larger, 1), "with the fence {larger}, a new counter was {fourth}.");
+    ensure!(
+        fourth == after(larger, 1),
+        "with the fence {larger}, a new counter was {fourth}."
+    );
     Ok(())
 }
 
@@ -102,7 +129,10 @@ pub(super) async fn a_fence_in_the_far_future_is_ignored(context: &Context<'_>) 
     for fence in [Fence::MAX, Fence::MAX.before(), after(first, 2 * DAY)] {
         release(context, &name, &mine).await?;
         let next = acquire(context, &name, &mine, fence).await?;
-        ensure!(next == after(last, 1), "the fence {fence} changed the counter to {next}.");
+        ensure!(
+            next == after(last, 1),
+            "the fence {fence} changed the counter to {next}."
+        );
         last = next;
     }
     Ok(())
@@ -112,13 +142,21 @@ pub(super) async fn raise_fence_returns_the_counter(context: &Context<'_>) -> Ru
     let (name, mine) = (resource("r"), token("mine"));
     let first = acquire(context, &name, &mine, Fence::default()).await?;
     let high = after(first, 1000);
-    for (fence, expected) in [(first, first), (high, high), (after(first, 5), high), (high, high)] {
+    for (fence, expected) in [
+        (first, first),
+        (high, high),
+        (after(first, 5), high),
+        (high, high),
+    ] {
         raise(context, &name, &mine, fence, expected).await?;
     }
     context.expect_held(&name, &mine).await?;
     release(context, &name, &mine).await?;
     let next = acquire(context, &name, &mine, Fence::default()).await?;
-    ensure!(next == after(high, 1), "the counter was raised to {high}, and then was {next}.");
+    ensure!(
+        next == after(high, 1),
+        "the counter was raised to {high}, and then was {next}."
+    );
     Ok(())
 }
 
@@ -130,10 +168,16 @@ pub(super) async fn raise_fence_needs_the_holders_token(context: &Context<'_>) -
     expect_counter(context, &name, first).await?;
     release(context, &name, &theirs).await?;
     let vote = context.node.raise_fence(&name, &theirs, high).await?;
-    ensure!(vote == Vote::not_held(), "for a free resource, the answer was {vote:?}.");
+    ensure!(
+        vote == Vote::not_held(),
+        "for a free resource, the answer was {vote:?}."
+    );
     context.expect_free(&name).await?;
     let next = acquire(context, &name, &mine, Fence::default()).await?;
-    ensure!(next == after(first, 1), "the counter was {first}, and then {next}.");
+    ensure!(
+        next == after(first, 1),
+        "the counter was {first}, and then {next}."
+    );
     Ok(())
 }
 
@@ -151,7 +195,10 @@ pub(super) async fn counters_are_raised_exactly_and_within_a_limit(
     }
     release(context, &name, &mine).await?;
     let last = acquire(context, &name, &mine, Fence::default()).await?;
-    ensure!(last == after(high, 1), "after {high}, the counter was {last}.");
+    ensure!(
+        last == after(high, 1),
+        "after {high}, the counter was {last}."
+    );
     Ok(())
 }
 
@@ -159,20 +206,29 @@ pub(super) async fn fenced_and_plain_locks_exclude_each_other(context: &Context<
     let (node, mine, theirs) = (&context.node, token("mine"), token("theirs"));
     let plain = resource("plain");
     context.acquire(&plain, &theirs).await?;
-    refused(node.acquire_fenced(&plain, &mine, *MINUTE, Fence::default()).await?)?;
+    refused(
+        node.acquire_fenced(&plain, &mine, *MINUTE, Fence::default())
+            .await?,
+    )?;
     context.expect_held(&plain, &theirs).await?;
 
     let fenced = resource("fenced");
     let first = acquire(context, &fenced, &theirs, Fence::default()).await?;
     refused(node.acquire(&fenced, &mine, *MINUTE).await?)?;
     context.expect_held(&fenced, &theirs).await?;
-    granted("an extension of a fenced lock", node.extend(&fenced, &theirs, *MINUTE).await?)?;
+    granted(
+        "an extension of a fenced lock",
+        node.extend(&fenced, &theirs, *MINUTE).await?,
+    )?;
     release(context, &fenced, &theirs).await?;
     context.expect_free(&fenced).await?;
     context.acquire(&fenced, &mine).await?;
     release(context, &fenced, &mine).await?;
     let next = acquire(context, &fenced, &mine, Fence::default()).await?;
-    ensure!(next > first, "the counter was {first}, and after a lock without a fence {next}.");
+    ensure!(
+        next > first,
+        "the counter was {first}, and after a lock without a fence {next}."
+    );
     Ok(())
 }
 
@@ -182,10 +238,22 @@ pub(super) async fn each_resource_has_its_own_counter(context: &Context<'_>) -> 
     let counter = acquire(context, &first, &mine, Fence::default()).await?;
     let high = after(counter, DAY / 2);
     context.node.raise_fence(&first, &mine, high).await?;
-    let names = ["R", "r ", "{r}", "r:fence", "{r}:fence", "fence:r", "fence:{r}", "r:counter"];
+    let names = [
+        "R",
+        "r ",
+        "{r}",
+        "r:fence",
+        "{r}:fence",
+        "fence:r",
+        "fence:{r}",
+        "r:counter",
+    ];
     for name in names.map(resource) {
         let other = acquire(context, &name, &mine, Fence::default()).await?;
-        ensure!(other < high, "{name:?} got {other}, which is the counter of {first:?}.");
+        ensure!(
+            other < high,
+            "{name:?} got {other}, which is the counter of {first:?}."
+        );
     }
     expect_counter(context, &first, high).await
 }
@@ -197,7 +265,9 @@ pub(super) async fn no_two_holders_have_the_same_fence(context: &Context<'_>) ->
             let mut fences = Vec::new();
             for round in 0..20 {
                 let (name, mine) = (resource("r"), token(format!("{worker} {round}")));
-                let vote = node.acquire_fenced(&name, &mine, *MINUTE, Fence::default()).await?;
+                let vote = node
+                    .acquire_fenced(&name, &mine, *MINUTE, Fence::default())
+                    .await?;
                 if let Vote::Granted { counter, .. } = vote {
                     fences.extend(counter);
                     node.release(&name, &mine).await?;
@@ -217,7 +287,10 @@ pub(super) async fn no_two_holders_have_the_same_fence(context: &Context<'_>) ->
     let (Some(first), Some(last)) = (all.first(), all.last()) else {
         return Err(RuleFailure::Violated("no acquire was granted.".into()));
     };
-    ensure!(*last == after(*first, count - 1), "{count} holders got {first} to {last}.");
+    ensure!(
+        *last == after(*first, count - 1),
+        "{count} holders got {first} to {last}."
+    );
     Ok(())
 }
 
@@ -227,10 +300,18 @@ pub(super) async fn a_fenced_acquire_of_other_data_is_an_error(
     let (node, name, mine) = (&context.node, resource("foreign"), token("mine"));
     context.subject.put_foreign(&name).await?;
     let before = context.subject.read_foreign(&name).await?;
-    let acquired = node.acquire_fenced(&name, &mine, *MINUTE, Fence::default()).await;
-    ensure!(acquired.is_err(), "the answer to an acquire was {acquired:?}.");
+    let acquired = node
+        .acquire_fenced(&name, &mine, *MINUTE, Fence::default())
+        .await;
+    ensure!(
+        acquired.is_err(),
+        "the answer to an acquire was {acquired:?}."
+    );
     let raised = node.raise_fence(&name, &mine, Fence::MAX).await;
-    ensure!(raised.is_err(), "the answer to a raised fence was {raised:?}.");
+    ensure!(
+        raised.is_err(),
+        "the answer to a raised fence was {raised:?}."
+    );
     let found = context.subject.read_foreign(&name).await?;
     ensure!(found == before, "the key has changed.");
     Ok(())
@@ -242,8 +323,16 @@ pub(super) async fn fencing_on_an_unreachable_store_is_an_error(
     let (node, name, mine) = (&context.node, resource("r"), token("mine"));
     let first = acquire(context, &name, &mine, Fence::default()).await?;
     context.subject.take_away().await?;
-    failed(node, "acquire", node.acquire_fenced(&name, &mine, *MINUTE, first).await)?;
-    failed(node, "raise_fence", node.raise_fence(&name, &mine, first).await)
+    failed(
+        node,
+        "acquire",
+        node.acquire_fenced(&name, &mine, *MINUTE, first).await,
+    )?;
+    failed(
+        node,
+        "raise_fence",
+        node.raise_fence(&name, &mine, first).await,
+    )
 }
 
 /// Acquires for a minute, and returns the counter.
@@ -264,7 +353,10 @@ async fn acquire_for(
     ttl: Ttl,
 ) -> RuleResult<Fence> {
     match context.node.acquire_fenced(name, token, ttl, fence).await? {
-        Vote::Granted { counter: Some(counter), .. } => Ok(counter),
+        Vote::Granted {
+            counter: Some(counter),
+            ..
+        } => Ok(counter),
         other => {
             let how = format!("the answer to an acquire with a fence was {other:?}.");
             Err(RuleFailure::Violated(how))
@@ -286,14 +378,20 @@ async fn raise(
 ) -> RuleResult {
     let vote = context.node.raise_fence(name, token, fence).await?;
     let right = vote == Vote::granted().with_fence(expected);
-    ensure!(right, "raised to {fence}, the counter became {vote:?} instead of {expected}.");
+    ensure!(
+        right,
+        "raised to {fence}, the counter became {vote:?} instead of {expected}."
+    );
     expect_counter(context, name, expected).await
 }
 
 /// Checks the counter in a refusal.
 async fn expect_counter(context: &Context<'_>, name: &Resource, expected: Fence) -> RuleResult {
     let (node, other) = (&context.node, token("another"));
-    match node.acquire_fenced(name, &other, *MINUTE, Fence::default()).await? {
+    match node
+        .acquire_fenced(name, &other, *MINUTE, Fence::default())
+        .await?
+    {
         Vote::Refused(Refusal::HeldByAnother { counter, .. }) if counter == Some(expected) => {
             Ok(())
         }

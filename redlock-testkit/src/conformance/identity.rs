@@ -85,21 +85,34 @@ async fn use_lock(context: &Context<'_>, name: &Resource, mine: &Token) -> RuleR
     context.acquire(name, mine).await?;
     context.expect_held(name, mine).await?;
     refused(context.node.acquire(name, &theirs, *MINUTE).await?)?;
-    granted("an extension", context.node.extend(name, mine, *MINUTE).await?)?;
+    granted(
+        "an extension",
+        context.node.extend(name, mine, *MINUTE).await?,
+    )?;
     granted("a release", context.node.release(name, mine).await?)?;
     context.expect_free(name).await
 }
 
 pub(super) async fn no_credentials_are_shown(context: &Context<'_>) -> RuleResult {
     let secrets = context.subject.secrets()?;
-    let mut shown = vec![context.node.label().to_owned(), format!("{:?}", context.node)];
+    let mut shown = vec![
+        context.node.label().to_owned(),
+        format!("{:?}", context.node),
+    ];
     context.acquire(&resource("taken"), &token("mine")).await?;
     if let Ok(errors) = some_errors(context).await {
-        shown.extend(errors.iter().flat_map(|error| [error.to_string(), format!("{error:?}")]));
+        shown.extend(
+            errors
+                .iter()
+                .flat_map(|error| [error.to_string(), format!("{error:?}")]),
+        );
     }
     shown.push(format!("{:?}", context.node));
     for secret in secrets {
-        ensure!(!shown.iter().any(|text| text.contains(&secret)), "a secret is shown.");
+        ensure!(
+            !shown.iter().any(|text| text.contains(&secret)),
+            "a secret is shown."
+        );
     }
     Ok(())
 }
@@ -115,7 +128,10 @@ pub(super) async fn the_label_is_stable(context: &Context<'_>) -> RuleResult {
     if context.subject.take_away().await.is_ok() {
         drop(context.node.inspect(&name).await);
         let later = context.node.label();
-        ensure!(label == later, "after an error, {label} has become {later}.");
+        ensure!(
+            label == later,
+            "after an error, {label} has become {later}."
+        );
     }
     Ok(())
 }
@@ -125,7 +141,10 @@ pub(super) async fn all_nodes_of_a_store_have_the_same_locks(context: &Context<'
     let other = context.subject.open().await;
     context.acquire(&name, &mine).await?;
     refused(other.acquire(&name, &theirs, *MINUTE).await?)?;
-    granted("a repeated acquire", other.acquire(&name, &mine, *MINUTE).await?)?;
+    granted(
+        "a repeated acquire",
+        other.acquire(&name, &mine, *MINUTE).await?,
+    )?;
     granted("an extension", other.extend(&name, &mine, *MINUTE).await?)?;
     granted("a release", other.release(&name, &mine).await?)?;
     context.expect_free(&name).await
@@ -134,7 +153,10 @@ pub(super) async fn all_nodes_of_a_store_have_the_same_locks(context: &Context<'
 pub(super) async fn nodes_of_one_store_have_the_same_id(context: &Context<'_>) -> RuleResult {
     let other = context.subject.open().await;
     let (id, same) = (identify(&context.node).await?, identify(&other).await?);
-    ensure!(id == same, "two nodes of one store have the server ids {id:?} and {same:?}.");
+    ensure!(
+        id == same,
+        "two nodes of one store have the server ids {id:?} and {same:?}."
+    );
     context.sleep(Duration::from_millis(5)).await;
     let later = identify(&context.node).await?;
     ensure!(id == later, "the server id {id:?} has become {later:?}.");

@@ -35,7 +35,10 @@ pub(super) async fn a_repeated_acquire_keeps_the_expiry(context: &Context<'_>) -
     context.sleep(Duration::from_millis(20)).await;
     if let Some(remaining) = context.expect_held(&name, &mine).await? {
         let (enough, passed) = (MINUTE.get() / 2, context.now().since(start));
-        ensure!(remaining > enough || passed > enough, "{remaining:?} remained.");
+        ensure!(
+            remaining > enough || passed > enough,
+            "{remaining:?} remained."
+        );
     }
 
     let first = millis(300);
@@ -50,7 +53,9 @@ pub(super) async fn a_repeated_acquire_keeps_the_expiry(context: &Context<'_>) -
             return Ok(());
         }
     }
-    Err(RuleFailure::Violated("the node is too slow for two requests in 300 ms.".into()))
+    Err(RuleFailure::Violated(
+        "the node is too slow for two requests in 300 ms.".into(),
+    ))
 }
 
 pub(super) async fn an_acquire_of_a_held_lock_is_refused(context: &Context<'_>) -> RuleResult {
@@ -68,7 +73,10 @@ pub(super) async fn a_refusal_contains_the_remaining_time(context: &Context<'_>)
     context.acquire(&name, &token("theirs")).await?;
     for pause in [0, 10].map(Duration::from_millis) {
         context.sleep(pause).await;
-        let vote = context.node.acquire(&name, &token("mine"), millis(1)).await?;
+        let vote = context
+            .node
+            .acquire(&name, &token("mine"), millis(1))
+            .await?;
         let remaining = refused(vote)?.ok_or_else(no_remaining_time)?;
         plausible(remaining, *MINUTE, context.now().since(start))?;
         let most = MINUTE.get() - pause + Duration::from_millis(3);
@@ -82,7 +90,9 @@ pub(super) async fn a_refusal_contains_the_remaining_time(context: &Context<'_>)
 
 pub(super) async fn an_expired_lock_can_be_acquired(context: &Context<'_>) -> RuleResult {
     let (name, mine) = (resource("r"), token("mine"));
-    context.acquire_for(&name, &token("theirs"), millis(30)).await?;
+    context
+        .acquire_for(&name, &token("theirs"), millis(30))
+        .await?;
     context.wait_until_free(&name).await?;
     context.acquire(&name, &mine).await?;
     context.expect_held(&name, &mine).await?;
@@ -92,12 +102,19 @@ pub(super) async fn an_expired_lock_can_be_acquired(context: &Context<'_>) -> Ru
 pub(super) async fn a_lock_exists_for_its_whole_ttl(context: &Context<'_>) -> RuleResult {
     let mine = token("mine");
     for nanos in [1_000_000, 1_000_001, 20_000_000, 60_500_001] {
-        let (name, ttl) = (resource(format!("{nanos}")), ttl(Duration::from_nanos(nanos)));
+        let (name, ttl) = (
+            resource(format!("{nanos}")),
+            ttl(Duration::from_nanos(nanos)),
+        );
         // Read the clock before sending the request, so that the TTL cannot start before `start`.
         let start = context.now();
         context.acquire_for(&name, &mine, ttl).await?;
         let existed = context.wait_until_free(&name).await?.since(start);
-        ensure!(existed >= ttl.get(), "a lock for {:?} was gone after {existed:?}.", ttl.get());
+        ensure!(
+            existed >= ttl.get(),
+            "a lock for {:?} was gone after {existed:?}.",
+            ttl.get()
+        );
     }
     // An error proportional to the TTL is too small to see with a short TTL. Check the remaining
     // time of a long one instead.
@@ -112,7 +129,9 @@ pub(super) async fn a_lock_exists_for_its_whole_ttl(context: &Context<'_>) -> Ru
 pub(super) async fn a_lock_expires_after_its_ttl(context: &Context<'_>) -> RuleResult {
     for ttl in [1, 40] {
         let name = resource(format!("{ttl}"));
-        context.acquire_for(&name, &token("mine"), millis(ttl)).await?;
+        context
+            .acquire_for(&name, &token("mine"), millis(ttl))
+            .await?;
         context.wait_until_free(&name).await?;
     }
     Ok(())
@@ -124,7 +143,10 @@ pub(super) async fn the_longest_ttl_is_supported(context: &Context<'_>) -> RuleR
         let (name, start) = (resource(format!("{extends}")), context.now());
         if extends {
             context.acquire(&name, &mine).await?;
-            granted("an extension", context.node.extend(&name, &mine, Ttl::MAX).await?)?;
+            granted(
+                "an extension",
+                context.node.extend(&name, &mine, Ttl::MAX).await?,
+            )?;
         } else {
             context.acquire_for(&name, &mine, Ttl::MAX).await?;
         }
@@ -148,10 +170,15 @@ pub(super) async fn an_extension_lengthens_the_lock(context: &Context<'_>) -> Ru
         }
         granted("an extension", vote)?;
         let existed = context.wait_until_free(&name).await?.since(extended);
-        ensure!(existed >= longer.get(), "a lock extended to 800 ms was gone after {existed:?}.");
+        ensure!(
+            existed >= longer.get(),
+            "a lock extended to 800 ms was gone after {existed:?}."
+        );
         return Ok(());
     }
-    Err(RuleFailure::Violated("the node is too slow for two requests in 500 ms.".into()))
+    Err(RuleFailure::Violated(
+        "the node is too slow for two requests in 500 ms.".into(),
+    ))
 }
 
 pub(super) async fn an_extension_never_shortens_the_lock(context: &Context<'_>) -> RuleResult {
@@ -163,7 +190,10 @@ pub(super) async fn an_extension_never_shortens_the_lock(context: &Context<'_>) 
         context.sleep(Duration::from_millis(20)).await;
         if let Some(remaining) = context.expect_held(&name, &mine).await? {
             let (enough, passed) = (MINUTE.get() / 2, context.now().since(start));
-            ensure!(remaining > enough || passed > enough, "{remaining:?} remained.");
+            ensure!(
+                remaining > enough || passed > enough,
+                "{remaining:?} remained."
+            );
         }
     }
     // In any order of TTLs, the expiry never moves to an earlier time.
@@ -177,7 +207,10 @@ pub(super) async fn an_extension_never_shortens_the_lock(context: &Context<'_>) 
         context.node.extend(&name, &mine, ttl).await?;
         if let Some(remaining) = context.expect_held(&name, &mine).await? {
             let expiry = context.now().after(remaining);
-            ensure!(expiry.after(SLACK) >= latest, "{ttl:?} moved the expiry to an earlier time.");
+            ensure!(
+                expiry.after(SLACK) >= latest,
+                "{ttl:?} moved the expiry to an earlier time."
+            );
             latest = latest.max(expiry);
         }
     }
@@ -187,7 +220,10 @@ pub(super) async fn an_extension_never_shortens_the_lock(context: &Context<'_>) 
 pub(super) async fn an_extension_never_creates_a_lock(context: &Context<'_>) -> RuleResult {
     let (name, mine) = (resource("r"), token("mine"));
     let vote = context.node.extend(&name, &mine, *MINUTE).await?;
-    ensure!(vote == Vote::not_held(), "the answer to an extension was {vote:?}.");
+    ensure!(
+        vote == Vote::not_held(),
+        "the answer to an extension was {vote:?}."
+    );
     context.expect_free(&name).await
 }
 
@@ -210,18 +246,27 @@ pub(super) async fn an_expired_lock_cannot_be_extended(context: &Context<'_>) ->
     context.acquire_for(&name, &mine, millis(5)).await?;
     context.wait_until_free(&name).await?;
     let vote = context.node.extend(&name, &mine, *MINUTE).await?;
-    ensure!(vote == Vote::not_held(), "the answer to an extension was {vote:?}.");
+    ensure!(
+        vote == Vote::not_held(),
+        "the answer to an extension was {vote:?}."
+    );
     context.expect_free(&name).await
 }
 
 pub(super) async fn an_extension_adds_no_expiry(context: &Context<'_>) -> RuleResult {
     let (name, mine) = (resource("r"), token("mine"));
     context.subject.put_endless(&name, &mine).await?;
-    granted("an extension", context.node.extend(&name, &mine, millis(5)).await?)?;
+    granted(
+        "an extension",
+        context.node.extend(&name, &mine, millis(5)).await?,
+    )?;
     context.sleep(Duration::from_millis(30)).await;
     // Extend again to prove that the key still exists. `inspect` may not treat a key without an
     // expiry as a lock.
-    granted("a second extension", context.node.extend(&name, &mine, millis(5)).await?)
+    granted(
+        "a second extension",
+        context.node.extend(&name, &mine, millis(5)).await?,
+    )
 }
 
 pub(super) async fn a_released_lock_is_free(context: &Context<'_>) -> RuleResult {
@@ -248,7 +293,10 @@ pub(super) async fn a_release_of_a_free_lock_is_refused(context: &Context<'_>) -
     context.wait_until_free(&expired).await?;
     for name in [free, expired] {
         let vote = context.node.release(&name, &mine).await?;
-        ensure!(vote == Vote::not_held(), "the answer to the release of {name:?} was {vote:?}.");
+        ensure!(
+            vote == Vote::not_held(),
+            "the answer to the release of {name:?} was {vote:?}."
+        );
     }
     Ok(())
 }
@@ -258,7 +306,10 @@ pub(super) async fn a_second_release_is_refused(context: &Context<'_>) -> RuleRe
     context.acquire(&name, &mine).await?;
     context.node.release(&name, &mine).await?;
     let vote = context.node.release(&name, &mine).await?;
-    ensure!(vote == Vote::not_held(), "the answer to the second release was {vote:?}.");
+    ensure!(
+        vote == Vote::not_held(),
+        "the answer to the second release was {vote:?}."
+    );
     Ok(())
 }
 
@@ -274,12 +325,21 @@ pub(super) async fn an_inspection_returns_the_token(context: &Context<'_>) -> Ru
 pub(super) async fn an_inspection_returns_the_remaining_time(context: &Context<'_>) -> RuleResult {
     let (name, mine, start) = (resource("r"), token("mine"), context.now());
     context.acquire(&name, &mine).await?;
-    let first = context.expect_held(&name, &mine).await?.ok_or_else(no_remaining_time)?;
+    let first = context
+        .expect_held(&name, &mine)
+        .await?
+        .ok_or_else(no_remaining_time)?;
     plausible(first, *MINUTE, context.now().since(start))?;
     context.sleep(Duration::from_millis(20)).await;
-    let second = context.expect_held(&name, &mine).await?.ok_or_else(no_remaining_time)?;
+    let second = context
+        .expect_held(&name, &mine)
+        .await?
+        .ok_or_else(no_remaining_time)?;
     plausible(second, *MINUTE, context.now().since(start))?;
-    ensure!(second < first, "{first:?} remained, and 20 ms later {second:?}.");
+    ensure!(
+        second < first,
+        "{first:?} remained, and 20 ms later {second:?}."
+    );
     Ok(())
 }
 

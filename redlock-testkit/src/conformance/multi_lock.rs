@@ -23,8 +23,14 @@ pub(super) async fn several_resources_are_acquired_together(context: &Context<'_
     for name in &all {
         context.expect_held(name, &mine).await?;
         refused(node.acquire(name, &theirs, *MINUTE).await?)?;
-        granted("the extension of one resource", node.extend(name, &mine, *MINUTE).await?)?;
-        granted("the release of one resource", node.release(name, &mine).await?)?;
+        granted(
+            "the extension of one resource",
+            node.extend(name, &mine, *MINUTE).await?,
+        )?;
+        granted(
+            "the release of one resource",
+            node.release(name, &mine).await?,
+        )?;
         context.acquire(name, &theirs).await?;
     }
     Ok(())
@@ -54,12 +60,24 @@ pub(super) async fn a_repeated_acquire_of_several_keeps_their_expiry(
 ) -> RuleResult {
     let (node, mine, some, all) = (&context.node, token("mine"), set("ab"), set("abc"));
     granted("an acquire", node.acquire(&some, &mine, *MINUTE).await?)?;
-    granted("a repeated acquire", node.acquire(&some, &mine, *HOUR).await?)?;
-    granted("an acquire of more resources", node.acquire(&all, &mine, *HOUR).await?)?;
+    granted(
+        "a repeated acquire",
+        node.acquire(&some, &mine, *HOUR).await?,
+    )?;
+    granted(
+        "an acquire of more resources",
+        node.acquire(&all, &mine, *HOUR).await?,
+    )?;
     for name in &all {
-        let remaining = context.expect_held(name, &mine).await?.ok_or_else(no_remaining_time)?;
+        let remaining = context
+            .expect_held(name, &mine)
+            .await?
+            .ok_or_else(no_remaining_time)?;
         let is_first = remaining <= MINUTE.get() * 2;
-        ensure!(is_first == some.contains(name), "{remaining:?} remained for {name:?}.");
+        ensure!(
+            is_first == some.contains(name),
+            "{remaining:?} remained for {name:?}."
+        );
     }
     Ok(())
 }
@@ -72,7 +90,10 @@ pub(super) async fn an_extension_lengthens_all_resources(context: &Context<'_>) 
         for name in &all {
             if let Some(remaining) = context.expect_held(name, &mine).await? {
                 let extended = remaining > HOUR.get() / 2;
-                ensure!(extended, "after {request}, {remaining:?} remained for {name:?}.");
+                ensure!(
+                    extended,
+                    "after {request}, {remaining:?} remained for {name:?}."
+                );
             }
         }
     }
@@ -85,9 +106,15 @@ pub(super) async fn several_resources_are_extended_all_or_none(
     let (node, mine, theirs, all) = (&context.node, token("mine"), token("theirs"), set("abc"));
     for gap in &all {
         node.acquire(&all, &mine, *MINUTE).await?;
-        granted("the release of one resource", node.release(gap, &mine).await?)?;
+        granted(
+            "the release of one resource",
+            node.release(gap, &mine).await?,
+        )?;
         let vote = node.extend(&all, &mine, *HOUR).await?;
-        ensure!(vote == Vote::not_held(), "with {gap:?} free, the answer was {vote:?}.");
+        ensure!(
+            vote == Vote::not_held(),
+            "with {gap:?} free, the answer was {vote:?}."
+        );
         context.expect_free(gap).await?;
         context.acquire(gap, &theirs).await?;
         refused(node.extend(&all, &mine, *HOUR).await?)?;
@@ -95,7 +122,10 @@ pub(super) async fn several_resources_are_extended_all_or_none(
             let holder = if name == gap { &theirs } else { &mine };
             if let Some(remaining) = context.expect_held(name, holder).await? {
                 let unchanged = remaining <= MINUTE.get() * 2;
-                ensure!(unchanged, "a refused extension left {remaining:?} for {name:?}.");
+                ensure!(
+                    unchanged,
+                    "a refused extension left {remaining:?} for {name:?}."
+                );
             }
         }
         node.release(gap, &theirs).await?;
@@ -111,7 +141,10 @@ pub(super) async fn a_release_of_several_frees_those_that_are_held(
     granted("an acquire", node.acquire(&all, &mine, *MINUTE).await?)?;
     granted("a release", node.release(&all, &mine).await?)?;
     let vote = node.release(&all, &mine).await?;
-    ensure!(vote == Vote::not_held(), "the answer to the second release was {vote:?}.");
+    ensure!(
+        vote == Vote::not_held(),
+        "the answer to the second release was {vote:?}."
+    );
     for other in &all {
         node.acquire(&all, &mine, *MINUTE).await?;
         node.release(other, &mine).await?;
@@ -137,7 +170,11 @@ pub(super) async fn locks_with_a_common_resource_exclude_each_other(
         let letters = ["ab", "bc", "ca", "abc", "b"][number % 5];
         async move {
             let (wanted, mut most, mut grants) = (set(letters), 0, 0);
-            let counts = || letters.bytes().map(|letter| &holders[usize::from(letter - b'a')]);
+            let counts = || {
+                letters
+                    .bytes()
+                    .map(|letter| &holders[usize::from(letter - b'a')])
+            };
             for attempt in 0..25 {
                 let mine = token(format!("{number}/{attempt}"));
                 if node.acquire(&wanted, &mine, *MINUTE).await? == Vote::granted() {
@@ -161,7 +198,10 @@ pub(super) async fn locks_with_a_common_resource_exclude_each_other(
     let results = results.into_iter().collect::<Result<Vec<_>, _>>()?;
     let most = results.iter().map(|(most, _)| *most).max().unwrap_or(0);
     let grants: u32 = results.iter().map(|(_, grants)| grants).sum();
-    ensure!(most <= 1, "{most} tokens had the same resource at the same time.");
+    ensure!(
+        most <= 1,
+        "{most} tokens had the same resource at the same time."
+    );
     ensure!(grants > 0, "no acquire of several resources was granted.");
     Ok(())
 }
@@ -170,7 +210,10 @@ pub(super) async fn names_of_several_resources_are_kept_apart(context: &Context<
     let (node, mine, theirs) = (&context.node, token("mine"), token("theirs"));
     let (first, second) = (named(["{s}a", "{s}bc"]), named(["{s}ab", "{s}c"]));
     granted("an acquire", node.acquire(&first, &mine, *MINUTE).await?)?;
-    granted("an acquire of other resources", node.acquire(&second, &theirs, *MINUTE).await?)?;
+    granted(
+        "an acquire of other resources",
+        node.acquire(&second, &theirs, *MINUTE).await?,
+    )?;
     for (resources, holder) in [(&first, &mine), (&second, &theirs)] {
         for name in resources {
             context.expect_held(name, holder).await?;
@@ -183,19 +226,30 @@ pub(super) async fn other_data_among_several_resources_is_an_error(
     context: &Context<'_>,
 ) -> RuleResult {
     let (node, mine, all) = (&context.node, token("mine"), set("abc"));
-    let [first, foreign, last] = all.as_slice() else { return Ok(()) };
+    let [first, foreign, last] = all.as_slice() else {
+        return Ok(());
+    };
     context.subject.put_foreign(foreign).await?;
     let before = context.subject.read_foreign(foreign).await?;
     let acquired = node.acquire(&all, &mine, *MINUTE).await;
-    ensure!(acquired.is_err(), "the answer to an acquire was {acquired:?}.");
+    ensure!(
+        acquired.is_err(),
+        "the answer to an acquire was {acquired:?}."
+    );
     for name in [first, last] {
         context.expect_free(name).await?;
         context.acquire(name, &mine).await?;
     }
     let extended = node.extend(&all, &mine, *MINUTE).await;
-    ensure!(extended.is_err(), "the answer to an extension was {extended:?}.");
+    ensure!(
+        extended.is_err(),
+        "the answer to an extension was {extended:?}."
+    );
     let released = node.release(&all, &mine).await;
-    ensure!(released.is_err(), "the answer to a release was {released:?}.");
+    ensure!(
+        released.is_err(),
+        "the answer to a release was {released:?}."
+    );
     for name in [first, last] {
         context.expect_free(name).await?;
     }
@@ -232,14 +286,24 @@ pub(super) async fn several_resources_on_an_unreachable_store_are_an_error(
     granted("an acquire", node.acquire(&all, &mine, *MINUTE).await?)?;
     context.subject.take_away().await?;
     failed(node, "an acquire", node.acquire(&all, &mine, *MINUTE).await)?;
-    failed(node, "an extension", node.extend(&all, &mine, *MINUTE).await)?;
+    failed(
+        node,
+        "an extension",
+        node.extend(&all, &mine, *MINUTE).await,
+    )?;
     failed(node, "a release", node.release(&all, &mine).await)?;
-    failed(node, "a release with `notify`", node.release_and_notify(&all, &mine).await)
+    failed(
+        node,
+        "a release with `notify`",
+        node.release_and_notify(&all, &mine).await,
+    )
 }
 
 /// One resource for each letter, all in the same slot of a cluster.
 pub(super) fn set(letters: &str) -> ResourceSet {
-    let names = letters.chars().map(|letter| resource(format!("{{set}}{letter}")));
+    let names = letters
+        .chars()
+        .map(|letter| resource(format!("{{set}}{letter}")));
     ResourceSet::new(names).expect("there is a letter")
 }
 

@@ -17,7 +17,10 @@ pub(super) async fn a_release_with_notification_releases(context: &Context<'_>) 
     granted("a release", node.release_and_notify(&name, &mine).await?)?;
     context.expect_free(&name).await?;
     let vote = node.release_and_notify(&name, &mine).await?;
-    ensure!(vote == Vote::not_held(), "the answer to the second release was {vote:?}.");
+    ensure!(
+        vote == Vote::not_held(),
+        "the answer to the second release was {vote:?}."
+    );
     Ok(())
 }
 
@@ -31,7 +34,13 @@ pub(super) async fn a_release_notifies_subscribers(context: &Context<'_>) -> Rul
         return Ok(());
     }
     let mut barrier = DeliveryBarrier::new(context).await?;
-    barrier.expect_nothing(context, &mut subscriber, "one notification for each release").await
+    barrier
+        .expect_nothing(
+            context,
+            &mut subscriber,
+            "one notification for each release",
+        )
+        .await
 }
 
 pub(super) async fn a_refused_release_notifies_nobody(context: &Context<'_>) -> RuleResult {
@@ -40,10 +49,18 @@ pub(super) async fn a_refused_release_notifies_nobody(context: &Context<'_>) -> 
     let mut subscriber = TestSubscriber::new(node, &name).await?;
     let mut barrier = DeliveryBarrier::new(context).await?;
     node.release_and_notify(&name, &mine).await?;
-    barrier.expect_nothing(context, &mut subscriber, "the release of a free resource").await?;
+    barrier
+        .expect_nothing(context, &mut subscriber, "the release of a free resource")
+        .await?;
     context.acquire(&name, &token("theirs")).await?;
     node.release_and_notify(&name, &mine).await?;
-    barrier.expect_nothing(context, &mut subscriber, "the release of another token's lock").await
+    barrier
+        .expect_nothing(
+            context,
+            &mut subscriber,
+            "the release of another token's lock",
+        )
+        .await
 }
 
 pub(super) async fn a_silent_release_notifies_nobody(context: &Context<'_>) -> RuleResult {
@@ -54,7 +71,9 @@ pub(super) async fn a_silent_release_notifies_nobody(context: &Context<'_>) -> R
     context.acquire(&name, &mine).await?;
     for after in ["a release without `notify`", "another one"] {
         context.node.release(&name, &mine).await?;
-        barrier.expect_nothing(context, &mut subscriber, after).await?;
+        barrier
+            .expect_nothing(context, &mut subscriber, after)
+            .await?;
     }
     Ok(())
 }
@@ -81,7 +100,10 @@ pub(super) async fn notifications_are_separate_for_each_resource(
             }
             let received = subscriber.received();
             let other = names[index];
-            ensure!(received.is_empty(), "{other:?} received {received:?} of {name:?}.");
+            ensure!(
+                received.is_empty(),
+                "{other:?} received {received:?} of {name:?}."
+            );
         }
     }
     Ok(())
@@ -113,13 +135,17 @@ pub(super) async fn a_release_of_several_resources_notifies_for_each(
     node.acquire(&all, &mine, *MINUTE).await?;
     node.release(&all, &mine).await?;
     for subscriber in &mut subscribers {
-        barrier.expect_nothing(context, subscriber, "a release without `notify`").await?;
+        barrier
+            .expect_nothing(context, subscriber, "a release without `notify`")
+            .await?;
     }
     node.acquire(&all, &mine, *MINUTE).await?;
     granted("a release", node.release_and_notify(&all, &mine).await?)?;
     for subscriber in &mut subscribers {
         calls_all(subscriber.next(context).await?)?;
-        barrier.expect_nothing(context, subscriber, "one notification").await?;
+        barrier
+            .expect_nothing(context, subscriber, "one notification")
+            .await?;
     }
     // If another token has a resource by now, its subscribers are not notified.
     node.acquire(&all, &mine, *MINUTE).await?;
@@ -128,7 +154,9 @@ pub(super) async fn a_release_of_several_resources_notifies_for_each(
     refused(node.release_and_notify(&all, &mine).await?)?;
     for (name, subscriber) in all.iter().zip(&mut subscribers) {
         if name == all.first() {
-            barrier.expect_nothing(context, subscriber, "the release of the others").await?;
+            barrier
+                .expect_nothing(context, subscriber, "the release of the others")
+                .await?;
         } else {
             subscriber.next(context).await?;
         }
@@ -140,11 +168,17 @@ pub(super) async fn a_release_of_several_resources_notifies_for_each(
 async fn acquire_and_release(context: &Context<'_>, mine: &Token) -> RuleResult {
     let name = resource("r");
     context.acquire(&name, mine).await?;
-    granted("a release", context.node.release_and_notify(&name, mine).await?)
+    granted(
+        "a release",
+        context.node.release_and_notify(&name, mine).await?,
+    )
 }
 
 /// Checks that the notification of a release without a queue names no ticket.
 fn calls_all(notification: Notification) -> RuleResult {
-    ensure!(notification.next.is_none(), "without a queue, a release sent {notification:?}.");
+    ensure!(
+        notification.next.is_none(),
+        "without a queue, a release sent {notification:?}."
+    );
     Ok(())
 }

@@ -20,7 +20,9 @@ pub(super) async fn nothing_is_granted_in_quarantine(context: &Context<'_>) -> R
         let opened = context.now();
         let mut remaining = quarantined(node.acquire(&name, &mine, max_ttl).await);
         if remaining.is_ok() && node.info().supports(Capability::Fencing) {
-            let fenced = node.acquire_fenced(&name, &mine, max_ttl, Fence::default()).await;
+            let fenced = node
+                .acquire_fenced(&name, &mine, max_ttl, Fence::default())
+                .await;
             remaining = quarantined(fenced).and(remaining);
         }
         attempts += 1;
@@ -34,10 +36,16 @@ pub(super) async fn nothing_is_granted_in_quarantine(context: &Context<'_>) -> R
     let passed = context.now().since(before);
     let plausible =
         remaining <= whole + PRECISION && remaining + passed + PRECISION >= max_ttl.get();
-    ensure!(plausible, "{remaining:?} remained of a quarantine of {whole:?}.");
+    ensure!(
+        plausible,
+        "{remaining:?} remained of a quarantine of {whole:?}."
+    );
     // A node in quarantine still carries out releases.
     let vote = node.release(&name, &mine).await?;
-    ensure!(vote == Vote::not_held(), "the answer to a release was {vote:?}.");
+    ensure!(
+        vote == Vote::not_held(),
+        "the answer to a release was {vote:?}."
+    );
 
     let end = opened.after(whole + SLOWEST);
     let vote = loop {
@@ -52,7 +60,10 @@ pub(super) async fn nothing_is_granted_in_quarantine(context: &Context<'_>) -> R
     };
     granted("an acquire after the quarantine", vote)?;
     let lasted = context.now().since(before);
-    ensure!(lasted >= max_ttl.get(), "the quarantine ended after {lasted:?}.");
+    ensure!(
+        lasted >= max_ttl.get(),
+        "the quarantine ended after {lasted:?}."
+    );
     Ok(())
 }
 
@@ -66,7 +77,9 @@ pub(super) async fn a_ttl_longer_than_the_quarantine_is_rejected(
     rejected("an acquire", node.acquire(&name, &mine, longer).await)?;
     rejected("an extension", node.extend(&name, &mine, longer).await)?;
     if node.info().supports(Capability::Fencing) {
-        let acquired = node.acquire_fenced(&name, &mine, longer, Fence::default()).await;
+        let acquired = node
+            .acquire_fenced(&name, &mine, longer, Fence::default())
+            .await;
         rejected("an acquire with a fence", acquired)?;
     }
     Ok(())
@@ -90,8 +103,13 @@ fn quarantined(answer: Result<Vote, NodeError>) -> RuleResult<Duration> {
 }
 
 fn rejected(request: &str, answer: Result<Vote, NodeError>) -> RuleResult {
-    let rejected = answer.as_ref().is_err_and(|error| error.kind() == FailureKind::Rejected);
-    ensure!(rejected, "the answer to {request} for longer than {MAX_TTL} ms was {answer:?}.");
+    let rejected = answer
+        .as_ref()
+        .is_err_and(|error| error.kind() == FailureKind::Rejected);
+    ensure!(
+        rejected,
+        "the answer to {request} for longer than {MAX_TTL} ms was {answer:?}."
+    );
     Ok(())
 }
 

@@ -23,10 +23,19 @@ pub(super) async fn a_release_reserves_the_lock_for_the_smallest_ticket(
     line_up(context, &[10, 2, 9, 2]).await?;
     let mut holder = token("holder");
     for number in [2, 9, 10] {
-        granted("a release", context.node.release_and_notify(&name, &holder).await?)?;
+        granted(
+            "a release",
+            context.node.release_and_notify(&name, &holder).await?,
+        )?;
         let next = subscriber.next(context).await?.next;
-        ensure!(next == Some(ticket(number)), "at the turn of {number}, {next:?} was called.");
-        granted("a claim", acquire(context, &name, ticket(number)).await?.vote)?;
+        ensure!(
+            next == Some(ticket(number)),
+            "at the turn of {number}, {next:?} was called."
+        );
+        granted(
+            "a claim",
+            acquire(context, &name, ticket(number)).await?.vote,
+        )?;
         holder = token(ticket(number).to_string());
     }
     context.node.release_and_notify(&name, &holder).await?;
@@ -36,70 +45,123 @@ pub(super) async fn a_release_reserves_the_lock_for_the_smallest_ticket(
 pub(super) async fn a_reservation_is_not_a_lock(context: &Context<'_>) -> RuleResult {
     let (node, name) = (&context.node, reserve(context, &[1]).await?);
     let without_ticket = node.acquire(&name, &token("theirs"), *MINUTE).await?;
-    for vote in [without_ticket, acquire(context, &name, ticket(2)).await?.vote] {
+    for vote in [
+        without_ticket,
+        acquire(context, &name, ticket(2)).await?.vote,
+    ] {
         let is_named = matches!(vote, Vote::Refused(Refusal::HeldByAnother { holder, remaining: Some(_), .. })
             if holder == Some(ticket(1).fingerprint()));
-        ensure!(is_named, "the answer to an acquire of a reserved resource was {vote:?}.");
+        ensure!(
+            is_named,
+            "the answer to an acquire of a reserved resource was {vote:?}."
+        );
     }
     let extended = node.extend(&name, &token("holder"), *MINUTE).await?;
     let released = node.release_and_notify(&name, &token("holder")).await?;
     for vote in [extended, released] {
-        ensure!(matches!(vote, Vote::Refused(_)), "the former holder got the answer {vote:?}.");
+        ensure!(
+            matches!(vote, Vote::Refused(_)),
+            "the former holder got the answer {vote:?}."
+        );
     }
     expect_reserved(context, &name, 1).await
 }
 
 pub(super) async fn a_refusal_contains_the_highest_number(context: &Context<'_>) -> RuleResult {
     let name = line_up(context, &[7, 3]).await?;
-    let operation = Operation::Acquire { ttl: *MINUTE, fence: None };
+    let operation = Operation::Acquire {
+        ttl: *MINUTE,
+        fence: None,
+    };
     let request = Request::new(&name, token("theirs"), operation);
     let with_queue = context.node.call(&request).await?.last_ticket;
     context.node.leave_queue(&(&name).into(), ticket(7)).await?;
-    context.node.release_and_notify(&name, &token("holder")).await?;
+    context
+        .node
+        .release_and_notify(&name, &token("holder"))
+        .await?;
     let with_reservation = context.node.call(&request).await?.last_ticket;
     let found = (with_queue, with_reservation);
-    ensure!(found == (7, 3), "the highest numbers were {found:?} instead of (7, 3).");
+    ensure!(
+        found == (7, 3),
+        "the highest numbers were {found:?} instead of (7, 3)."
+    );
     Ok(())
 }
 
 pub(super) async fn a_claim_gets_the_whole_ttl(context: &Context<'_>) -> RuleResult {
     let name = reserve(context, &[1]).await?;
     granted("a claim", acquire(context, &name, ticket(1)).await?.vote)?;
-    let remaining = context.expect_held(&name, &token(ticket(1).to_string())).await?;
+    let remaining = context
+        .expect_held(&name, &token(ticket(1).to_string()))
+        .await?;
     let is_whole = remaining.is_none_or(|remaining| remaining > HOUR.get() / 2);
-    ensure!(is_whole, "after a claim for an hour, {remaining:?} remained.");
+    ensure!(
+        is_whole,
+        "after a claim for an hour, {remaining:?} remained."
+    );
     Ok(())
 }
 
 pub(super) async fn a_claim_increments_the_counter(context: &Context<'_>) -> RuleResult {
     let (node, name) = (&context.node, resource("r"));
-    let first = node.acquire_fenced(&name, &token("holder"), *MINUTE, Fence::default()).await?;
-    let operation = Operation::Acquire { ttl: *MINUTE, fence: Some(Fence::default()) };
-    let claim =
-        Request { ticket: Some(ticket(1)), ..Request::new(&name, token("next"), operation) };
+    let first = node
+        .acquire_fenced(&name, &token("holder"), *MINUTE, Fence::default())
+        .await?;
+    let operation = Operation::Acquire {
+        ttl: *MINUTE,
+        fence: Some(Fence::default()),
+    };
+    let claim = Request {
+        ticket: Some(ticket(1)),
+        ..Request::new(&name, token("next"), operation)
+    };
     refused(node.call(&claim).await?.vote)?;
     node.release_and_notify(&name, &token("holder")).await?;
     expect_reserved(context, &name, 1).await?;
     let second = node.call(&claim).await?.vote;
     context.expect_held(&name, &token("next")).await?;
     let [first, second] = [first, second].map(|vote| NodeResponse::Vote(vote).fence());
-    ensure!(second > first, "the counter went from {first:?} to {second:?}.");
+    ensure!(
+        second > first,
+        "the counter went from {first:?} to {second:?}."
+    );
     Ok(())
 }
 
 pub(super) async fn a_smaller_ticket_takes_over_a_reservation(context: &Context<'_>) -> RuleResult {
     let name = reserve(context, &[5]).await?;
-    granted("a claim with a smaller ticket", acquire(context, &name, ticket(4)).await?.vote)?;
-    context.node.release_and_notify(&name, &token(ticket(4).to_string())).await?;
+    granted(
+        "a claim with a smaller ticket",
+        acquire(context, &name, ticket(4)).await?.vote,
+    )?;
+    context
+        .node
+        .release_and_notify(&name, &token(ticket(4).to_string()))
+        .await?;
     expect_reserved(context, &name, 5).await
 }
 
 pub(super) async fn an_expired_reservation_clears_the_queue(context: &Context<'_>) -> RuleResult {
     let name = line_up(context, &[2, 3, 4]).await?;
-    refused(acquire(context, &name, Ticket::after(0, 0, Duration::from_millis(5))).await?.vote)?;
-    context.node.release_and_notify(&name, &token("holder")).await?;
+    refused(
+        acquire(
+            context,
+            &name,
+            Ticket::after(0, 0, Duration::from_millis(5)),
+        )
+        .await?
+        .vote,
+    )?;
+    context
+        .node
+        .release_and_notify(&name, &token("holder"))
+        .await?;
     context.wait_until_free(&name).await?;
-    granted("an acquire of a free resource", acquire(context, &name, ticket(3)).await?.vote)?;
+    granted(
+        "an acquire of a free resource",
+        acquire(context, &name, ticket(3)).await?.vote,
+    )?;
     expect_length(context, &name, 0).await
 }
 
@@ -116,7 +178,10 @@ pub(super) async fn leaving_passes_the_reservation_on(context: &Context<'_>) -> 
         if next == Some(ticket(1)) {
             next = subscriber.next(context).await?.next;
         }
-        ensure!(next == expected, "after {leaving} had left, {next:?} was called.");
+        ensure!(
+            next == expected,
+            "after {leaving} had left, {next:?} was called."
+        );
     }
     context.expect_free(&name).await
 }
@@ -124,7 +189,13 @@ pub(super) async fn leaving_passes_the_reservation_on(context: &Context<'_>) -> 
 pub(super) async fn a_release_with_a_ticket_puts_it_back(context: &Context<'_>) -> RuleResult {
     let name = line_up(context, &[2]).await?;
     let release = Request::new(&name, token("holder"), Operation::Release { notify: true });
-    context.node.call(&Request { ticket: Some(ticket(1)), ..release }).await?;
+    context
+        .node
+        .call(&Request {
+            ticket: Some(ticket(1)),
+            ..release
+        })
+        .await?;
     expect_reserved(context, &name, 1).await?;
     expect_length(context, &name, 1).await
 }
@@ -133,11 +204,19 @@ pub(super) async fn a_full_queue_keeps_the_smallest_tickets(context: &Context<'_
     let name = line_up(context, &[]).await?;
     let numbers: Vec<u64> = (1..=1030).rev().collect();
     for batch in numbers.chunks(10) {
-        try_join_all(batch.iter().map(|number| acquire(context, &name, ticket(*number)))).await?;
+        try_join_all(
+            batch
+                .iter()
+                .map(|number| acquire(context, &name, ticket(*number))),
+        )
+        .await?;
     }
     expect_length(context, &name, 1024).await?;
     let last = acquire(context, &name, ticket(1)).await?.last_ticket;
-    ensure!(last == 1024, "the highest number in a full queue was {last}.");
+    ensure!(
+        last == 1024,
+        "the highest number in a full queue was {last}."
+    );
     Ok(())
 }
 
@@ -169,11 +248,20 @@ pub(super) async fn a_ticket_waits_for_each_of_several_resources(
 pub(super) async fn a_reset_clears_the_queue(context: &Context<'_>) -> RuleResult {
     let (node, name) = (&context.node, line_up(context, &[1, 2]).await?);
     let waiting = list_waiting(context).await?;
-    ensure!(waiting == [2], "for one lock with 2 tickets, `list` counted {waiting:?}.");
+    ensure!(
+        waiting == [2],
+        "for one lock with 2 tickets, `list` counted {waiting:?}."
+    );
     node.release_and_notify(&name, &token("holder")).await?;
-    ensure!(list_waiting(context).await?.is_empty(), "`list` returned a reservation.");
+    ensure!(
+        list_waiting(context).await?.is_empty(),
+        "`list` returned a reservation."
+    );
     let holder = node.reset(&name).await?;
-    ensure!(holder.is_none(), "the reset of a reservation returned {holder:?}.");
+    ensure!(
+        holder.is_none(),
+        "the reset of a reservation returned {holder:?}."
+    );
     context.expect_free(&name).await?;
     expect_length(context, &name, 0).await
 }
@@ -189,9 +277,18 @@ async fn acquire(
     resources: impl Into<ResourceSet>,
     ticket: Ticket,
 ) -> RuleResult<Reply> {
-    let operation = Operation::Acquire { ttl: *HOUR, fence: None };
+    let operation = Operation::Acquire {
+        ttl: *HOUR,
+        fence: None,
+    };
     let request = Request::new(resources, token(ticket.to_string()), operation);
-    Ok(context.node.call(&Request { ticket: Some(ticket), ..request }).await?)
+    Ok(context
+        .node
+        .call(&Request {
+            ticket: Some(ticket),
+            ..request
+        })
+        .await?)
 }
 
 /// Acquires `r` with the token `holder`, and stores the tickets with these numbers.
@@ -207,7 +304,13 @@ async fn line_up(context: &Context<'_>, numbers: &[u64]) -> RuleResult<Resource>
 /// Like [`line_up`], but the holder then releases the lock.
 async fn reserve(context: &Context<'_>, numbers: &[u64]) -> RuleResult<Resource> {
     let name = line_up(context, numbers).await?;
-    granted("a release", context.node.release_and_notify(&name, &token("holder")).await?)?;
+    granted(
+        "a release",
+        context
+            .node
+            .release_and_notify(&name, &token("holder"))
+            .await?,
+    )?;
     Ok(name)
 }
 
@@ -222,7 +325,10 @@ async fn expect_reserved(context: &Context<'_>, name: &Resource, number: u64) ->
 
 async fn expect_length(context: &Context<'_>, name: &Resource, expected: usize) -> RuleResult {
     let length = context.node.queue_length(name).await?;
-    ensure!(length == expected, "the queue had {length} tickets instead of {expected}.");
+    ensure!(
+        length == expected,
+        "the queue had {length} tickets instead of {expected}."
+    );
     Ok(())
 }
 
@@ -232,7 +338,9 @@ async fn list_waiting(context: &Context<'_>) -> RuleResult<Vec<usize>> {
     let mut waiting = Vec::new();
     loop {
         waiting.extend(page.locks.iter().map(|lock| lock.waiting));
-        let Some(next) = page.next else { return Ok(waiting) };
+        let Some(next) = page.next else {
+            return Ok(waiting);
+        };
         page = context.node.list("r", Some(&next)).await?;
     }
 }

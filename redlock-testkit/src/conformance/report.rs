@@ -19,7 +19,9 @@ impl Report {
             let subject = subject().await;
             findings.push(check(*rule, &subject).await);
         }
-        Self { columns: vec![(name.into(), findings)] }
+        Self {
+            columns: vec![(name.into(), findings)],
+        }
     }
 
     /// Adds the columns of another report.
@@ -32,20 +34,28 @@ impl Report {
     /// Whether no subject breaks a rule.
     #[must_use]
     pub fn is_sound(&self) -> bool {
-        self.findings().all(|(_, _, finding)| !matches!(finding, Finding::Broken(_)))
+        self.findings()
+            .all(|(_, _, finding)| !matches!(finding, Finding::Broken(_)))
     }
 
     /// All results, with the names of their subjects.
     pub fn findings(&self) -> impl Iterator<Item = (&str, Rule, &Finding)> {
         self.columns.iter().flat_map(|(name, findings)| {
-            Rule::ALL.iter().zip(findings).map(|(rule, finding)| (name.as_str(), *rule, finding))
+            Rule::ALL
+                .iter()
+                .zip(findings)
+                .map(|(rule, finding)| (name.as_str(), *rule, finding))
         })
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let first = Rule::ALL.iter().map(|rule| rule.name().len()).max().unwrap_or(0);
+        let first = Rule::ALL
+            .iter()
+            .map(|rule| rule.name().len())
+            .max()
+            .unwrap_or(0);
         write!(f, "| {:first$} |", "rule")?;
         for (name, _) in &self.columns {
             write!(f, " {name:WIDTH$} |")?;
@@ -58,14 +68,23 @@ impl fmt::Display for Report {
             write!(f, "\n| {:first$} |", rule.name())?;
             for (name, findings) in &self.columns {
                 let width = name.chars().count().max(WIDTH);
-                write!(f, " {:width$} |", findings.get(index).map_or("", Finding::word))?;
+                write!(
+                    f,
+                    " {:width$} |",
+                    findings.get(index).map_or("", Finding::word)
+                )?;
             }
         }
         for (name, rule, finding) in self.findings() {
             match finding {
                 Finding::Holds => {}
                 Finding::Broken(how) => {
-                    write!(f, "\n* {name}: {} is broken: {}", rule.name(), rule.demand())?;
+                    write!(
+                        f,
+                        "\n* {name}: {} is broken: {}",
+                        rule.name(),
+                        rule.demand()
+                    )?;
                     write!(f, " But {how}")?;
                 }
                 Finding::NotApplicable(why) => {

@@ -102,8 +102,10 @@ impl fmt::Debug for Rule {
 pub async fn check(rule: Rule, subject: &dyn Subject) -> Finding {
     let check = async {
         let context = Context::new(subject).await;
-        if let Some(missing) =
-            rule.needs().iter().find(|needed| !context.node.info().supports(**needed))
+        if let Some(missing) = rule
+            .needs()
+            .iter()
+            .find(|needed| !context.node.info().supports(**needed))
         {
             return Err(RuleFailure::NotApplicable(format!(
                 "the node does not support {missing:?}"

@@ -79,7 +79,10 @@ impl DeliveryBarrier {
     ) -> RuleResult {
         self.wait(context).await?;
         let received = subscriber.received();
-        ensure!(received.is_empty(), "after {after}, a subscriber received {received:?}.");
+        ensure!(
+            received.is_empty(),
+            "after {after}, a subscriber received {received:?}."
+        );
         Ok(())
     }
 }
@@ -171,13 +174,19 @@ pub(super) async fn a_stream_ends_with_its_connection(context: &Context<'_>) -> 
         match node.subscribe(&name).await {
             Ok(stream) => break TestSubscriber(stream),
             Err(error) => {
-                ensure!(context.now() < end, "after {SLOWEST:?}, the error was: {error}.");
+                ensure!(
+                    context.now() < end,
+                    "after {SLOWEST:?}, the error was: {error}."
+                );
             }
         }
         context.sleep(Duration::from_millis(10)).await;
     };
     while let Err(error) = node.notify(&name).await {
-        ensure!(context.now() < end, "after {SLOWEST:?}, the error was: {error}.");
+        ensure!(
+            context.now() < end,
+            "after {SLOWEST:?}, the error was: {error}."
+        );
         context.sleep(Duration::from_millis(10)).await;
     }
     again.next(context).await?;
@@ -191,7 +200,11 @@ pub(super) async fn subscribing_to_an_unreachable_store_is_an_error(
     context.acquire(&name, &mine).await?;
     context.subject.take_away().await?;
     failed(node, "subscribe", node.subscribe(&name).await)?;
-    failed(node, "release_and_notify", node.release_and_notify(&name, &mine).await)
+    failed(
+        node,
+        "release_and_notify",
+        node.release_and_notify(&name, &mine).await,
+    )
 }
 
 /// Waits until the store has no subscriber.
@@ -203,7 +216,10 @@ async fn wait_until_unsubscribed(context: &Context<'_>, name: &Resource) -> Rule
             return Ok(());
         }
         let in_time = context.now() < start.after(SLOWEST);
-        ensure!(in_time, "after {SLOWEST:?}, there still were {subscribers} subscribers.");
+        ensure!(
+            in_time,
+            "after {SLOWEST:?}, there still were {subscribers} subscribers."
+        );
         context.pause(start).await;
     }
 }

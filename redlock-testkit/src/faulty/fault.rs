@@ -156,9 +156,11 @@ impl FaultPlan {
 
     pub(super) fn draw(&mut self, kind: RequestKind, resource: &Resource) -> Fault {
         let scripted = self.scripts.get_mut(&kind);
-        scripted.and_then(VecDeque::pop_front).unwrap_or_else(|| match &mut self.rule {
-            Some(rule) => rule(kind, resource),
-            None => Fault::None,
-        })
+        scripted
+            .and_then(VecDeque::pop_front)
+            .unwrap_or_else(|| match &mut self.rule {
+                Some(rule) => rule(kind, resource),
+                None => Fault::None,
+            })
     }
 }

@@ -31,7 +31,8 @@ fn fixture() -> FaultyNodeTest {
 impl FaultyNodeTest {
     fn acquire(&self) -> Result<Vote, NodeError> {
         let ttl = Ttl::new(1000 * MS).unwrap();
-        self.sim.block_on(self.node.acquire(&self.resource, &self.token, ttl))
+        self.sim
+            .block_on(self.node.acquire(&self.resource, &self.token, ttl))
     }
 
     fn acquires(&self) -> u64 {
@@ -42,7 +43,9 @@ impl FaultyNodeTest {
 #[test]
 fn a_lost_request_changes_nothing_and_a_lost_reply_does() {
     let fixture = fixture();
-    fixture.node.script(RequestKind::Acquire, [Fault::LoseRequest, Fault::LoseReply]);
+    fixture
+        .node
+        .script(RequestKind::Acquire, [Fault::LoseRequest, Fault::LoseReply]);
     for executed in [0, 1] {
         let error = fixture.acquire().unwrap_err();
         assert_eq!(error.kind(), FailureKind::Closed);
@@ -55,7 +58,9 @@ fn a_lost_request_changes_nothing_and_a_lost_reply_does() {
 #[test]
 fn a_duplicate_is_carried_out_twice() {
     let fixture = fixture();
-    fixture.node.script(RequestKind::Release, [Fault::Duplicate]);
+    fixture
+        .node
+        .script(RequestKind::Release, [Fault::Duplicate]);
     fixture.acquire().unwrap();
     let release = fixture.node.release(&fixture.resource, &fixture.token);
     assert_eq!(fixture.sim.block_on(release).unwrap(), Vote::granted());
@@ -65,7 +70,9 @@ fn a_duplicate_is_carried_out_twice() {
 #[test]
 fn a_call_that_hangs_never_returns() {
     let fixture = fixture();
-    fixture.node.script(RequestKind::Inspect, [Fault::Hang, Fault::HangAfter]);
+    fixture
+        .node
+        .script(RequestKind::Inspect, [Fault::Hang, Fault::HangAfter]);
     for executed in [0, 1] {
         let call = fixture.node.inspect(&fixture.resource);
         assert!(call.now_or_never().is_none());
@@ -89,7 +96,10 @@ fn delays_are_slept_before_or_after_the_call() {
 #[test]
 fn refusals_and_errors_do_not_reach_the_node() {
     let fixture = fixture();
-    let fail = Fault::Fail { kind: FailureKind::Rejected, delivery: Delivery::Refused };
+    let fail = Fault::Fail {
+        kind: FailureKind::Rejected,
+        delivery: Delivery::Refused,
+    };
     fixture.node.rule(move |kind, resource| {
         assert_eq!((kind, resource.as_str()), (RequestKind::Acquire, "r"));
         fail
@@ -117,8 +127,9 @@ fn the_same_seed_gives_the_same_faults() {
     let run = |seed| {
         let fixture = fixture();
         fixture.node.chances(chances, seed);
-        let answers: Vec<_> =
-            (0..30).map(|_| fixture.acquire().map_err(|error| error.failure())).collect();
+        let answers: Vec<_> = (0..30)
+            .map(|_| fixture.acquire().map_err(|error| error.failure()))
+            .collect();
         (answers, fixture.sim.now())
     };
     assert_eq!(run(1), run(1));
@@ -130,7 +141,13 @@ fn the_same_seed_gives_the_same_faults() {
 
 #[test]
 fn notifications_and_their_subscriptions_meet_the_faults_of_their_kind() {
-    let FaultyNodeTest { sim, memory, node, resource, token } = fixture();
+    let FaultyNodeTest {
+        sim,
+        memory,
+        node,
+        resource,
+        token,
+    } = fixture();
     let script = [Fault::Refuse, Fault::LoseReply, Fault::Duplicate];
     node.script(RequestKind::Subscribe, script);
     let subscribe = || sim.block_on(node.subscribe(&resource));
@@ -160,7 +177,13 @@ fn notifications_and_their_subscriptions_meet_the_faults_of_their_kind() {
 
 #[test]
 fn fenced_acquires_meet_the_faults_of_acquires_and_raised_fences_their_own() {
-    let FaultyNodeTest { sim, memory, node, resource, token } = fixture();
+    let FaultyNodeTest {
+        sim,
+        memory,
+        node,
+        resource,
+        token,
+    } = fixture();
     let ttl = Ttl::new(1000 * MS).unwrap();
     node.script(RequestKind::Acquire, [Fault::LoseReply, Fault::Refuse]);
     node.script(RequestKind::RaiseFence, [Fault::LoseRequest, Fault::Refuse]);
@@ -180,7 +203,12 @@ fn fenced_acquires_meet_the_faults_of_acquires_and_raised_fences_their_own() {
 #[test]
 fn listings_and_resets_meet_faults() {
     let fixture = fixture();
-    let FaultyNodeTest { sim, node, resource, .. } = &fixture;
+    let FaultyNodeTest {
+        sim,
+        node,
+        resource,
+        ..
+    } = &fixture;
     fixture.acquire().unwrap();
 
     node.script(RequestKind::List, [Fault::LoseRequest, Fault::Refuse]);

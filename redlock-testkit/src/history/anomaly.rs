@@ -76,27 +76,65 @@ pub enum Anomaly {
 impl fmt::Display for Anomaly {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Overlap { resource, first, second, at } => {
+            Self::Overlap {
+                resource,
+                first,
+                second,
+                at,
+            } => {
                 let at = at.since_origin();
                 write!(f, "{first} and {second} both held {resource:?} at {at:?}")
             }
-            Self::LostUpdate { resource, read, clients: [one, other] } => {
+            Self::LostUpdate {
+                resource,
+                read,
+                clients: [one, other],
+            } => {
                 write!(
                     f,
                     "{one} and {other} both read {read} under {resource:?} and wrote the next"
                 )
             }
-            Self::FenceTwice { resource, fence, clients: [one, other] } => {
-                write!(f, "{one} and {other} both got fence {fence} for {resource:?}")
+            Self::FenceTwice {
+                resource,
+                fence,
+                clients: [one, other],
+            } => {
+                write!(
+                    f,
+                    "{one} and {other} both got fence {fence} for {resource:?}"
+                )
             }
-            Self::FenceOrder { resource, earlier, later } => {
-                write!(f, "the fence of {resource:?} was {earlier}, and later {later}")
+            Self::FenceOrder {
+                resource,
+                earlier,
+                later,
+            } => {
+                write!(
+                    f,
+                    "the fence of {resource:?} was {earlier}, and later {later}"
+                )
             }
-            Self::StaleWrite { client, resource, seen, fence } => {
-                write!(f, "{resource:?} accepted fence {fence} of {client} after fence {seen}")
+            Self::StaleWrite {
+                client,
+                resource,
+                seen,
+                fence,
+            } => {
+                write!(
+                    f,
+                    "{resource:?} accepted fence {fence} of {client} after fence {seen}"
+                )
             }
-            Self::WronglyRefused { client, resource, fence } => {
-                write!(f, "{resource:?} rejected fence {fence} of {client}, which was the newest")
+            Self::WronglyRefused {
+                client,
+                resource,
+                fence,
+            } => {
+                write!(
+                    f,
+                    "{resource:?} rejected fence {fence} of {client}, which was the newest"
+                )
             }
             Self::Orphan { node, resource } => {
                 write!(f, "{node} still has a key of {resource:?}")

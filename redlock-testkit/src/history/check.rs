@@ -22,10 +22,15 @@ pub(super) fn check(events: &Events) -> Vec<Anomaly> {
     for writes in by_resource(&events.writes, |write| &write.resource).values() {
         check_writes(writes, &mut anomalies);
     }
-    anomalies.extend(events.orphans.iter().map(|(node, resource)| Anomaly::Orphan {
-        node: Arc::clone(node),
-        resource: resource.clone(),
-    }));
+    anomalies.extend(
+        events
+            .orphans
+            .iter()
+            .map(|(node, resource)| Anomaly::Orphan {
+                node: Arc::clone(node),
+                resource: resource.clone(),
+            }),
+    );
     anomalies
 }
 
@@ -61,8 +66,10 @@ fn check_overlaps(holds: &[&Hold], anomalies: &mut Vec<Anomaly>) {
 /// The fence of each hold must be larger than those of all holds that ended before it began. Overlapping holds have no
 /// order.
 fn check_hold_fences(holds: &[&Hold], anomalies: &mut Vec<Anomaly>) {
-    let mut fenced: Vec<(&Hold, u64)> =
-        holds.iter().filter_map(|hold| Some((*hold, hold.fence?))).collect();
+    let mut fenced: Vec<(&Hold, u64)> = holds
+        .iter()
+        .filter_map(|hold| Some((*hold, hold.fence?)))
+        .collect();
     fenced.sort_by_key(|(hold, _)| hold.from);
     let mut ended: Vec<(&Hold, u64)> = fenced.clone();
     ended.sort_by_key(|(hold, _)| hold.to);
@@ -74,7 +81,11 @@ fn check_hold_fences(holds: &[&Hold], anomalies: &mut Vec<Anomaly>) {
         }
         if let Some(earlier) = largest.filter(|&earlier| later <= earlier) {
             let resource = hold.resource.clone();
-            anomalies.push(Anomaly::FenceOrder { resource, earlier, later });
+            anomalies.push(Anomaly::FenceOrder {
+                resource,
+                earlier,
+                later,
+            });
         }
     }
 }
@@ -105,7 +116,11 @@ fn check_grants(grants: &[&Grant], anomalies: &mut Vec<Anomaly>) {
         // Equal fences are reported above.
         if let Some(earlier) = largest.filter(|&earlier| grant.fence < earlier) {
             let (resource, later) = (grant.resource.clone(), grant.fence);
-            anomalies.push(Anomaly::FenceOrder { resource, earlier, later });
+            anomalies.push(Anomaly::FenceOrder {
+                resource,
+                earlier,
+                later,
+            });
         }
     }
 }
@@ -113,7 +128,10 @@ fn check_grants(grants: &[&Grant], anomalies: &mut Vec<Anomaly>) {
 /// Two successful updates must not have read the same number.
 fn check_updates(updates: &[&Update], anomalies: &mut Vec<Anomaly>) {
     let mut readers: BTreeMap<u64, &Update> = BTreeMap::new();
-    for update in updates.iter().filter(|update| update.outcome == Outcome::Done) {
+    for update in updates
+        .iter()
+        .filter(|update| update.outcome == Outcome::Done)
+    {
         if let Some(other) = readers.insert(update.read, update) {
             anomalies.push(Anomaly::LostUpdate {
                 resource: update.resource.clone(),
@@ -129,18 +147,32 @@ fn check_updates(updates: &[&Update], anomalies: &mut Vec<Anomaly>) {
 fn check_writes(writes: &[&Write], anomalies: &mut Vec<Anomaly>) {
     let (mut certain, mut possible) = (None::<u64>, None::<u64>);
     for write in writes {
-        let Write { client, resource, fence, outcome } = *write;
+        let Write {
+            client,
+            resource,
+            fence,
+            outcome,
+        } = *write;
         let (client, resource, fence) = (Arc::clone(client), resource.clone(), *fence);
         match outcome {
             Outcome::Done => {
                 if let Some(seen) = certain.filter(|&seen| seen > fence) {
-                    anomalies.push(Anomaly::StaleWrite { client, resource, seen, fence });
+                    anomalies.push(Anomaly::StaleWrite {
+                        client,
+                        resource,
+                        seen,
+                        fence,
+                    });
                 }
                 certain = certain.max(Some(fence));
                 possible = possible.max(Some(fence));
             }
             Outcome::Refused if possible.is_none_or(|possible| possible <= fence) => {
-                anomalies.push(Anomaly::WronglyRefused { client, resource, fence });
+                anomalies.push(Anomaly::WronglyRefused {
+                    client,
+                    resource,
+                    fence,
+                });
             }
             Outcome::Refused => {}
             Outcome::Unknown => possible = possible.max(Some(fence)),

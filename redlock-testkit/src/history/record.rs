@@ -65,13 +65,22 @@ impl Hold {
     /// Creates a record that the client held the resource from `from` to `to`, both included.
     #[must_use]
     pub fn new(client: impl Into<Arc<str>>, resource: Resource, from: Moment, to: Moment) -> Self {
-        Self { client: client.into(), resource, from, to: to.max(from), fence: None }
+        Self {
+            client: client.into(),
+            resource,
+            from,
+            to: to.max(from),
+            fence: None,
+        }
     }
 
     /// Adds the fencing token of the lock.
     #[must_use]
     pub fn fenced(self, fence: u64) -> Self {
-        Self { fence: Some(fence), ..self }
+        Self {
+            fence: Some(fence),
+            ..self
+        }
     }
 }
 
@@ -89,7 +98,13 @@ impl Grant {
         granted: Moment,
     ) -> Self {
         let (client, granted) = (client.into(), granted.max(requested));
-        Self { client, resource, fence, requested, granted }
+        Self {
+            client,
+            resource,
+            fence,
+            requested,
+            granted,
+        }
     }
 }
 
@@ -102,7 +117,12 @@ impl Update {
         read: u64,
         outcome: Outcome,
     ) -> Self {
-        Self { client: client.into(), resource, read, outcome }
+        Self {
+            client: client.into(),
+            resource,
+            read,
+            outcome,
+        }
     }
 }
 
@@ -115,6 +135,11 @@ impl Write {
         fence: u64,
         outcome: Outcome,
     ) -> Self {
-        Self { client: client.into(), resource, fence, outcome }
+        Self {
+            client: client.into(),
+            resource,
+            fence,
+            outcome,
+        }
     }
 }

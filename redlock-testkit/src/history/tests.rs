@@ -35,15 +35,27 @@ fn check_holds(holds: impl IntoIterator<Item = Hold>) -> Vec<String> {
 fn consecutive_holds_are_allowed() {
     assert!(check_holds([hold("b", 20, 30), hold("a", 0, 10), hold("a", 11, 19)]).is_empty());
     let other = Hold::new("b", Resource::new("other").unwrap(), at(5), at(15));
-    assert!(check_holds([hold("a", 0, 10), other]).is_empty(), "different resources");
+    assert!(
+        check_holds([hold("a", 0, 10), other]).is_empty(),
+        "different resources"
+    );
 }
 
 #[test]
 fn overlapping_holds_are_reported() {
     let overlap = |at| format!(r#"a and b both held "r" at {at}ms"#);
-    assert_eq!(check_holds([hold("a", 0, 10), hold("b", 9, 20)]), [overlap(9)]);
-    assert_eq!(check_holds([hold("a", 0, 10), hold("b", 10, 20)]), [overlap(10)]);
-    assert_eq!(check_holds([hold("b", 3, 4), hold("a", 0, 10)]), [overlap(3)]);
+    assert_eq!(
+        check_holds([hold("a", 0, 10), hold("b", 9, 20)]),
+        [overlap(9)]
+    );
+    assert_eq!(
+        check_holds([hold("a", 0, 10), hold("b", 10, 20)]),
+        [overlap(10)]
+    );
+    assert_eq!(
+        check_holds([hold("b", 3, 4), hold("a", 0, 10)]),
+        [overlap(3)]
+    );
     // A long hold is compared with all later holds, not just the next one.
     let found = check_holds([hold("a", 0, 100), hold("c", 10, 20), hold("b", 50, 60)]);
     assert_eq!(found.len(), 2);
@@ -76,13 +88,31 @@ fn a_hold_ends_at_its_last_confirmation() {
 fn a_fence_that_does_not_grow_is_reported() {
     let fenced = |fences: [u64; 3]| {
         let holds = [hold("a", 0, 10), hold("b", 11, 20), hold("a", 21, 30)];
-        check_holds(holds.into_iter().zip(fences).map(|(hold, fence)| hold.fenced(fence)))
+        check_holds(
+            holds
+                .into_iter()
+                .zip(fences)
+                .map(|(hold, fence)| hold.fenced(fence)),
+        )
     };
     assert!(fenced([1, 2, 3]).is_empty());
-    assert!(fenced([1, 5, 9]).is_empty(), "attempts with an unknown outcome skip numbers");
-    assert_eq!(fenced([1, 3, 2]), [r#"the fence of "r" was 3, and later 2"#]);
-    assert_eq!(fenced([7, 7, 8]), [r#"the fence of "r" was 7, and later 7"#]);
-    let unfenced = [hold("a", 0, 10).fenced(5), hold("b", 11, 20), hold("c", 21, 30).fenced(4)];
+    assert!(
+        fenced([1, 5, 9]).is_empty(),
+        "attempts with an unknown outcome skip numbers"
+    );
+    assert_eq!(
+        fenced([1, 3, 2]),
+        [r#"the fence of "r" was 3, and later 2"#]
+    );
+    assert_eq!(
+        fenced([7, 7, 8]),
+        [r#"the fence of "r" was 7, and later 7"#]
+    );
+    let unfenced = [
+        hold("a", 0, 10).fenced(5),
+        hold("b", 11, 20),
+        hold("c", 21, 30).fenced(4),
+    ];
     assert_eq!(check_holds(unfenced).len(), 1);
 }
 
@@ -101,14 +131,23 @@ fn two_successful_updates_of_one_number_are_reported() {
         check_updates(&[(0, Done), (1, Done), (2, Unknown), (2, Done), (3, Refused)]).is_empty()
     );
     let found = check_updates(&[(0, Done), (1, Done), (0, Done)]);
-    assert_eq!(found[0].to_string(), r#"0 and 2 both read 0 under "r" and wrote the next"#);
+    assert_eq!(
+        found[0].to_string(),
+        r#"0 and 2 both read 0 under "r" and wrote the next"#
+    );
     assert_eq!(found.len(), 1);
 }
 
 fn check_grants(grants: &[(u64, u64, u64)]) -> Vec<String> {
     let (history, _) = history();
     for &(requested, granted, fence) in grants {
-        history.grant(Grant::new("a", resource(), fence, at(requested), at(granted)));
+        history.grant(Grant::new(
+            "a",
+            resource(),
+            fence,
+            at(requested),
+            at(granted),
+        ));
     }
     assert_eq!(history.grants(), grants.len());
     history.check().iter().map(ToString::to_string).collect()
@@ -154,10 +193,13 @@ fn remaining_keys_are_reported_and_crashed_nodes_are_skipped() {
     let token = Token::from_bytes(*b"t").unwrap();
     let ttl = Ttl::new(Duration::from_secs(1)).unwrap();
     for node in &nodes {
-        sim.block_on(node.acquire(&resource(), &token, ttl)).unwrap();
+        sim.block_on(node.acquire(&resource(), &token, ttl))
+            .unwrap();
     }
     nodes[1].crash();
-    let shared = nodes.clone().map(|node| Arc::new(node) as Arc<dyn LockNode>);
+    let shared = nodes
+        .clone()
+        .map(|node| Arc::new(node) as Arc<dyn LockNode>);
     sim.block_on(history.scan(&shared, &[resource(), Resource::new("free").unwrap()]));
     let found: Vec<String> = history.check().iter().map(ToString::to_string).collect();
     assert_eq!(found, [r#"up still has a key of "r""#]);

@@ -153,7 +153,8 @@ impl MemoryNode {
     /// resent it. Returns `false` if there has been no request.
     pub fn replay_last(&self) -> bool {
         let last = self.state().last_request.take();
-        last.map(|request| self.execute(|state, now| state.call(&request, now))).is_some()
+        last.map(|request| self.execute(|state, now| state.call(&request, now)))
+            .is_some()
     }
 }
 
@@ -194,7 +195,11 @@ impl MemoryNode {
     pub fn queue(&self, resource: &Resource) -> Vec<Ticket> {
         let now = self.now();
         let state = self.state();
-        state.store.queues.tickets(resource, state.clock.read(now)).collect()
+        state
+            .store
+            .queues
+            .tickets(resource, state.clock.read(now))
+            .collect()
     }
 
     /// The ticket for which a resource is reserved, if any.
@@ -202,7 +207,13 @@ impl MemoryNode {
     pub fn reservation(&self, resource: &Resource) -> Option<Ticket> {
         let now = self.now();
         let state = self.state();
-        Some(state.store.queues.reservation(resource, state.clock.read(now))?.ticket)
+        Some(
+            state
+                .store
+                .queues
+                .reservation(resource, state.clock.read(now))?
+                .ticket,
+        )
     }
 
     /// Deletes the queue and the reservation of a resource, without a notification.

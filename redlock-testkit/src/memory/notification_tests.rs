@@ -52,7 +52,11 @@ impl NotificationTest {
 
     fn acquire(&self) {
         let ttl = Ttl::new(Duration::from_secs(10)).unwrap();
-        let vote = self.node.acquire(&self.orders, &self.token, ttl).now_or_never().unwrap();
+        let vote = self
+            .node
+            .acquire(&self.orders, &self.token, ttl)
+            .now_or_never()
+            .unwrap();
         assert_eq!(vote.unwrap(), Vote::granted());
     }
 
@@ -75,7 +79,11 @@ fn a_release_notifies_the_subscribers_of_its_resource() {
     let fixture = fixture();
     let (mut one, mut other) = (fixture.subscribe(), fixture.subscribe());
     let another_resource = Resource::new("order?").unwrap();
-    let unrelated = fixture.node.subscribe(&another_resource).now_or_never().unwrap();
+    let unrelated = fixture
+        .node
+        .subscribe(&another_resource)
+        .now_or_never()
+        .unwrap();
     assert_eq!(fixture.acquire_and_release(), Vote::granted());
     for stream in [&mut one, &mut other] {
         assert_eq!(read(stream), (vec![FREE], false));
@@ -90,10 +98,18 @@ fn silent_and_refused_releases_notify_nobody() {
     let fixture = fixture();
     let mut stream = fixture.subscribe();
     fixture.acquire();
-    fixture.node.release(&fixture.orders, &fixture.token).now_or_never().unwrap().unwrap();
+    fixture
+        .node
+        .release(&fixture.orders, &fixture.token)
+        .now_or_never()
+        .unwrap()
+        .unwrap();
     fixture.acquire();
     let other = Token::from_bytes(*b"u").unwrap();
-    let refused = fixture.node.release_and_notify(&fixture.orders, &other).now_or_never();
+    let refused = fixture
+        .node
+        .release_and_notify(&fixture.orders, &other)
+        .now_or_never();
     let remaining = Some(Duration::from_secs(10));
     let vote = Vote::held_by(fixture.token.fingerprint(), remaining);
     assert_eq!(refused.unwrap().unwrap(), vote);
@@ -143,7 +159,10 @@ fn subscribing_to_a_crashed_node_fails() {
     let fixture = fixture();
     fixture.node.crash();
     let error = fixture.try_subscribe().err().unwrap();
-    assert_eq!((error.kind(), error.delivery()), (FailureKind::Unreachable, Delivery::NotSent));
+    assert_eq!(
+        (error.kind(), error.delivery()),
+        (FailureKind::Unreachable, Delivery::NotSent)
+    );
 }
 
 #[test]
@@ -156,12 +175,20 @@ fn a_hung_node_subscribes_later_unless_the_caller_has_gone() {
     assert!((&mut dropped).now_or_never().is_none());
     drop(dropped);
     fixture.node.resume();
-    assert_eq!(fixture.node.calls().subscribe, 2, "both requests had been sent");
+    assert_eq!(
+        fixture.node.calls().subscribe,
+        2,
+        "both requests had been sent"
+    );
     assert_eq!(fixture.node.subscriptions(&fixture.orders), 1);
     let mut stream = waiting.now_or_never().unwrap().unwrap();
     fixture.acquire();
     fixture.node.hang();
-    let mut release = pin!(fixture.node.release_and_notify(&fixture.orders, &fixture.token));
+    let mut release = pin!(
+        fixture
+            .node
+            .release_and_notify(&fixture.orders, &fixture.token)
+    );
     assert!(release.as_mut().now_or_never().is_none());
     assert_eq!(read(&mut stream), (vec![], false));
     fixture.node.resume();
@@ -203,7 +230,11 @@ fn notifications_can_be_lost_repeated_and_held_back() {
     fixture.node.lose_notifications(2);
     fixture.node.repeat_notifications(1);
     for expected in [0, 0, 2, 1] {
-        assert_eq!(fixture.acquire_and_release(), Vote::granted(), "the reply is not affected");
+        assert_eq!(
+            fixture.acquire_and_release(),
+            Vote::granted(),
+            "the reply is not affected"
+        );
         assert_eq!(read(&mut stream), (vec![notification; expected], false));
     }
     fixture.node.hold_notifications();
@@ -220,7 +251,11 @@ fn notifications_can_be_lost_repeated_and_held_back() {
     fixture.acquire_and_release();
     fixture.node.cut_subscriptions();
     fixture.node.deliver_notifications();
-    assert_eq!(read(&mut stream), (vec![], true), "lost with the connection");
+    assert_eq!(
+        read(&mut stream),
+        (vec![], true),
+        "lost with the connection"
+    );
 }
 
 #[test]

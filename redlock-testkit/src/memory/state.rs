@@ -104,7 +104,12 @@ impl State {
     pub(super) fn call(&mut self, request: &Request, now: ServerTime) -> Result<Reply, NodeError> {
         self.last_request = Some(request.clone());
         self.calls.count(request.operation);
-        let Request { resources, token, operation, ticket } = request;
+        let Request {
+            resources,
+            token,
+            operation,
+            ticket,
+        } = request;
         let ticket = ticket.filter(|_| self.capabilities.contains(&Capability::Queue));
         if resources.len() > 1 {
             self.check_support(Capability::MultiLock)?;
@@ -115,9 +120,17 @@ impl State {
             (Operation::Acquire { ttl, fence: None }, _) => {
                 store.acquire(resources, token, ticket, ttl, now)
             }
-            (Operation::Acquire { ttl, fence: Some(fence) }, Some(resource)) => {
+            (
+                Operation::Acquire {
+                    ttl,
+                    fence: Some(fence),
+                },
+                Some(resource),
+            ) => {
                 self.check_support(Capability::Fencing)?;
-                let vote = self.store.acquire_fenced(resource, token, ticket, ttl, fence, now);
+                let vote = self
+                    .store
+                    .acquire_fenced(resource, token, ticket, ttl, fence, now);
                 vote.ok_or_else(|| self.rejected("the fence counter is exhausted"))?
             }
             (Operation::RaiseFence(fence), Some(resource)) => {
@@ -132,16 +145,22 @@ impl State {
                 let mut released = Vec::new();
                 let vote = store.release(resources, token, now, |name| released.push(name.clone()));
                 if let Some(ticket) = ticket {
-                    resources.iter().for_each(|name| store.queues.join(name, ticket, now));
+                    resources
+                        .iter()
+                        .for_each(|name| store.queues.join(name, ticket, now));
                 }
-                released.iter().for_each(|resource| self.pass_on(resource, now));
+                released
+                    .iter()
+                    .for_each(|resource| self.pass_on(resource, now));
                 vote
             }
             _ => return Err(self.unsupported()),
         };
         let mut reply = Reply::from(vote);
         if let (Operation::Acquire { .. }, Vote::Refused(_)) = (operation, vote) {
-            let numbers = resources.iter().map(|name| self.store.queues.last_number(name, now));
+            let numbers = resources
+                .iter()
+                .map(|name| self.store.queues.last_number(name, now));
             reply.last_ticket = numbers.max().unwrap_or(0);
         }
         Ok(reply)
@@ -221,14 +240,20 @@ impl State {
     }
 
     fn check_support(&self, capability: Capability) -> Result<(), NodeError> {
-        if self.capabilities.contains(&capability) { Ok(()) } else { Err(self.unsupported()) }
+        if self.capabilities.contains(&capability) {
+            Ok(())
+        } else {
+            Err(self.unsupported())
+        }
     }
 
     fn check_notifications(&self) -> Result<(), NodeError> {
         self.check_support(Capability::Notifications)?;
         if self.subscribers.forbidden {
             let error = NodeError::new(Arc::clone(&self.label), FailureKind::Misconfigured);
-            Err(error.with_delivery(Delivery::Refused).with_source("notifications are forbidden"))
+            Err(error
+                .with_delivery(Delivery::Refused)
+                .with_source("notifications are forbidden"))
         } else {
             Ok(())
         }
@@ -240,7 +265,11 @@ impl State {
         let (Operation::Acquire { ttl, .. } | Operation::Extend { ttl }) = operation else {
             return Ok(());
         };
-        if let Some(max_ttl) = self.restart_policy.max_ttl().filter(|max_ttl| ttl > *max_ttl) {
+        if let Some(max_ttl) = self
+            .restart_policy
+            .max_ttl()
+            .filter(|max_ttl| ttl > *max_ttl)
+        {
             return Err(self.rejected(format!(
                 "the TTL of {:?} is longer than {:?}, the limit of the quarantine",
                 ttl.get(),
@@ -256,7 +285,9 @@ impl State {
 
     /// How much longer the node is in quarantine.
     fn quarantine(&self, now: ServerTime) -> Duration {
-        let Some(restarted) = self.restarted else { return Duration::ZERO };
+        let Some(restarted) = self.restarted else {
+            return Duration::ZERO;
+        };
         let lasts = self.restart_policy.quarantine(Drift::default());
         let end = Duration::from_nanos(restarted.nanos()).saturating_add(lasts);
         end.saturating_sub(Duration::from_nanos(now.nanos()))
@@ -268,6 +299,8 @@ impl State {
 
     fn rejected(&self, reason: impl Into<String>) -> NodeError {
         let error = NodeError::new(Arc::clone(&self.label), FailureKind::Rejected);
-        error.with_delivery(Delivery::Refused).with_source(reason.into())
+        error
+            .with_delivery(Delivery::Refused)
+            .with_source(reason.into())
     }
 }

@@ -51,7 +51,9 @@ impl Subscribers {
 
     /// Notifies the subscribers of a resource.
     pub(super) fn notify(&mut self, resource: &Resource, notification: Notification) {
-        let Some(subscribers) = self.subscriptions.get(resource).cloned() else { return };
+        let Some(subscribers) = self.subscriptions.get(resource).cloned() else {
+            return;
+        };
         let copies = if take_one(&mut self.lose) {
             0
         } else if take_one(&mut self.repeat) {
@@ -60,13 +62,19 @@ impl Subscribers {
             1
         };
         let messages = vec![Message::Notification(notification, subscribers); copies];
-        self.held_back.as_mut().unwrap_or(&mut self.outgoing).extend(messages);
+        self.held_back
+            .as_mut()
+            .unwrap_or(&mut self.outgoing)
+            .extend(messages);
     }
 
     /// Ends all subscriptions. Notifications that are held back are lost.
     pub(super) fn end_all(&mut self) {
         self.held_back = self.held_back.take().map(|_| Vec::new());
-        let ended = mem::take(&mut self.subscriptions).into_values().flatten().collect();
+        let ended = mem::take(&mut self.subscriptions)
+            .into_values()
+            .flatten()
+            .collect();
         self.outgoing.push(Message::End(ended));
     }
 
@@ -76,7 +84,8 @@ impl Subscribers {
 
     /// Delivers the held notifications, and stops holding back new ones.
     pub(super) fn deliver(&mut self) {
-        self.outgoing.extend(self.held_back.take().unwrap_or_default());
+        self.outgoing
+            .extend(self.held_back.take().unwrap_or_default());
     }
 
     pub(super) fn count(&self, resource: &Resource) -> usize {
@@ -96,7 +105,10 @@ impl Message {
                 sinks.for_each(|sink| sink.notify(notification));
             }
             Self::End(subscribers) => {
-                subscribers.iter().filter_map(SinkHandle::sink).for_each(|sink| sink.end());
+                subscribers
+                    .iter()
+                    .filter_map(SinkHandle::sink)
+                    .for_each(|sink| sink.end());
             }
         }
     }

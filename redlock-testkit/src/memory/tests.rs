@@ -21,7 +21,11 @@ fn fixture() -> MemoryNodeTest {
     let sim = SimRuntime::new(0);
     let node = MemoryNode::new("a", sim.shared());
     let resource = Resource::new("r").unwrap();
-    MemoryNodeTest { sim, node, resource }
+    MemoryNodeTest {
+        sim,
+        node,
+        resource,
+    }
 }
 
 fn token(name: &str) -> Token {
@@ -44,7 +48,9 @@ impl MemoryNodeTest {
 
     fn acquire_fenced(&self, name: &str) -> Result<Vote, NodeError> {
         let fence = Fence::default();
-        now(self.node.acquire_fenced(&self.resource, &token(name), ttl(100), fence))
+        now(self
+            .node
+            .acquire_fenced(&self.resource, &token(name), ttl(100), fence))
     }
 
     fn assert_granted(&self, name: &str) {
@@ -64,7 +70,10 @@ fn a_crashed_node_is_unreachable_and_restarts_with_its_data() {
     fixture.node.restart();
     assert_ne!(fixture.node.info().server_id(), before);
     let vote = fixture.acquire("u").unwrap();
-    assert_eq!(vote, Vote::held_by(token("t").fingerprint(), Some(100 * MS)));
+    assert_eq!(
+        vote,
+        Vote::held_by(token("t").fingerprint(), Some(100 * MS))
+    );
 }
 
 #[test]
@@ -89,7 +98,10 @@ fn a_hung_node_carries_out_requests_later_although_their_callers_have_gone() {
     fixture.node.resume();
     let keys = fixture.node.keys();
     assert_eq!(keys[0].token, token);
-    assert!(keys[0].remaining >= 100 * MS, "the TTL starts when the request is carried out");
+    assert!(
+        keys[0].remaining >= 100 * MS,
+        "the TTL starts when the request is carried out"
+    );
 }
 
 #[test]
@@ -114,7 +126,10 @@ fn a_crash_ends_waiting_calls_and_loses_their_requests() {
     assert!(call.as_mut().now_or_never().is_none());
     fixture.node.crash();
     let error = now(call).unwrap_err();
-    assert_eq!((error.kind(), error.delivery()), (FailureKind::Closed, Delivery::Unknown));
+    assert_eq!(
+        (error.kind(), error.delivery()),
+        (FailureKind::Closed, Delivery::Unknown)
+    );
     fixture.node.restart();
     assert!(fixture.node.keys().is_empty());
 }
@@ -175,7 +190,10 @@ fn a_fence_counter_outlives_its_key_and_crashes_but_not_the_loss_of_all_data() {
     };
     assert_eq!(node.counter(resource), None);
     let first = fence();
-    assert!(first > Fence::new(1_700_000_000_000_000), "microseconds since 1970");
+    assert!(
+        first > Fence::new(1_700_000_000_000_000),
+        "microseconds since 1970"
+    );
     node.evict(resource);
     assert_eq!(node.counter(resource), Some(first));
     assert_eq!(fence().before(), first);
@@ -186,7 +204,11 @@ fn a_fence_counter_outlives_its_key_and_crashes_but_not_the_loss_of_all_data() {
     node.crash_and_forget();
     assert_eq!(node.counter(resource), None);
     node.restart();
-    assert_eq!(fence(), Fence::new(first.get() + 200_000), "from the clock again");
+    assert_eq!(
+        fence(),
+        Fence::new(first.get() + 200_000),
+        "from the clock again"
+    );
     let raised = now(node.raise_fence(resource, &token("t"), Fence::default()));
     assert_eq!(raised.unwrap(), Vote::granted().with_fence(fence()));
     assert_eq!(node.calls().raise_fence, 1);
@@ -213,29 +235,49 @@ fn requests_of_a_disabled_feature_are_rejected() {
             ],
             Capability::Notifications => vec![now(node.subscribe(&resource)).err()],
             Capability::Admin => {
-                vec![now(node.list("", None)).err(), now(node.reset(&resource)).err()]
+                vec![
+                    now(node.list("", None)).err(),
+                    now(node.reset(&resource)).err(),
+                ]
             }
             other => panic!("{other:?}"),
         };
         let unsupported = |error: &Option<NodeError>| matches!(error, Some(error) if error.kind() == FailureKind::Unsupported);
-        assert!(errors.iter().all(unsupported) || errors.iter().all(Option::is_none), "{errors:?}");
+        assert!(
+            errors.iter().all(unsupported) || errors.iter().all(Option::is_none),
+            "{errors:?}"
+        );
         errors.iter().all(unsupported)
     };
-    for capability in
-        [Capability::MultiLock, Capability::Fencing, Capability::Notifications, Capability::Admin]
-    {
-        assert!(node.info().supports(capability) && !is_unsupported(capability), "{capability:?}");
+    for capability in [
+        Capability::MultiLock,
+        Capability::Fencing,
+        Capability::Notifications,
+        Capability::Admin,
+    ] {
+        assert!(
+            node.info().supports(capability) && !is_unsupported(capability),
+            "{capability:?}"
+        );
         node.disable(capability);
-        assert!(!node.info().supports(capability) && is_unsupported(capability), "{capability:?}");
+        assert!(
+            !node.info().supports(capability) && is_unsupported(capability),
+            "{capability:?}"
+        );
     }
-    assert_eq!(now(node.acquire(&resource, &token, ttl)).unwrap(), Vote::granted());
+    assert_eq!(
+        now(node.acquire(&resource, &token, ttl)).unwrap(),
+        Vote::granted()
+    );
 }
 
 #[test]
 fn a_node_in_quarantine_grants_nothing_until_forgotten_locks_have_expired() {
     for forgets in [false, true] {
         let fixture = fixture();
-        fixture.node.restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(1000) });
+        fixture
+            .node
+            .restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(1000) });
         fixture.assert_granted("t");
         if forgets {
             fixture.node.crash_and_forget();
@@ -247,9 +289,15 @@ fn a_node_in_quarantine_grants_nothing_until_forgotten_locks_have_expired() {
         // The quarantine lasts for the maximum TTL, plus the drift allowance, plus one second.
         fixture.sim.advance(2011 * MS);
         let error = fixture.acquire("u").unwrap_err();
-        assert_eq!((error.kind(), error.delivery()), (FailureKind::Quarantined, Delivery::Refused));
+        assert_eq!(
+            (error.kind(), error.delivery()),
+            (FailureKind::Quarantined, Delivery::Refused)
+        );
         assert_eq!(error.quarantine(), Some(MS));
-        assert_eq!(fixture.acquire_fenced("u").unwrap_err().quarantine(), Some(MS));
+        assert_eq!(
+            fixture.acquire_fenced("u").unwrap_err().quarantine(),
+            Some(MS)
+        );
         fixture.sim.advance(MS);
         fixture.assert_granted("u");
     }
@@ -259,13 +307,21 @@ fn a_node_in_quarantine_grants_nothing_until_forgotten_locks_have_expired() {
 fn locks_can_be_extended_and_released_in_quarantine() {
     let fixture = fixture();
     let max_ttl = ttl(1000);
-    fixture.node.restart_policy(RestartPolicy::Quarantine { max_ttl });
+    fixture
+        .node
+        .restart_policy(RestartPolicy::Quarantine { max_ttl });
     fixture.assert_granted("t");
     fixture.node.crash();
     fixture.node.restart();
     let (node, token) = (&fixture.node, token("t"));
-    assert_eq!(now(node.extend(&fixture.resource, &token, max_ttl)).unwrap(), Vote::granted());
-    assert_eq!(now(node.release(&fixture.resource, &token)).unwrap(), Vote::granted());
+    assert_eq!(
+        now(node.extend(&fixture.resource, &token, max_ttl)).unwrap(),
+        Vote::granted()
+    );
+    assert_eq!(
+        now(node.release(&fixture.resource, &token)).unwrap(),
+        Vote::granted()
+    );
 }
 
 #[test]
@@ -273,7 +329,9 @@ fn a_ttl_longer_than_the_quarantine_is_rejected_also_before_a_restart() {
     let fixture = fixture();
     let max_ttl = ttl(50);
     fixture.assert_granted("t");
-    fixture.node.restart_policy(RestartPolicy::Quarantine { max_ttl });
+    fixture
+        .node
+        .restart_policy(RestartPolicy::Quarantine { max_ttl });
     assert_eq!(
         fixture.acquire("u").unwrap_err().to_string(),
         "a rejected the request: the TTL of 100ms is longer than 50ms, the limit of the quarantine"
@@ -281,7 +339,10 @@ fn a_ttl_longer_than_the_quarantine_is_rejected_also_before_a_restart() {
     let (node, token) = (&fixture.node, token("t"));
     let error = now(node.extend(&fixture.resource, &token, ttl(51))).unwrap_err();
     assert_eq!(error.kind(), FailureKind::Rejected);
-    assert_eq!(now(node.extend(&fixture.resource, &token, max_ttl)).unwrap(), Vote::granted());
+    assert_eq!(
+        now(node.extend(&fixture.resource, &token, max_ttl)).unwrap(),
+        Vote::granted()
+    );
 }
 
 #[test]
@@ -295,5 +356,8 @@ fn every_node_has_its_own_id_and_clones_share_it() {
 fn debug_shows_label_and_health() {
     let fixture = fixture();
     fixture.node.hang();
-    assert_eq!(format!("{:?}", fixture.node), r#"MemoryNode { label: "a", health: Hung, .. }"#);
+    assert_eq!(
+        format!("{:?}", fixture.node),
+        r#"MemoryNode { label: "a", health: Hung, .. }"#
+    );
 }

@@ -27,7 +27,10 @@ pub(super) enum Execution {
     NotCarriedOut,
 }
 
-pub(super) const ACQUIRE: Operation = Operation::Acquire { ttl: LONG, fence: None };
+pub(super) const ACQUIRE: Operation = Operation::Acquire {
+    ttl: LONG,
+    fence: None,
+};
 pub(super) const EXTEND: Operation = Operation::Extend { ttl: LONG };
 pub(super) const RELEASE: Operation = Operation::Release { notify: false };
 
@@ -39,7 +42,10 @@ pub(super) async fn send(
 ) -> Result<Vote, NodeError> {
     let resources = Resource::new(name).map_err(invalid)?;
     let token = Token::from_bytes(TOKEN.as_bytes()).map_err(invalid)?;
-    Ok(node.call(&Request::new(resources, token, operation)).await?.vote)
+    Ok(node
+        .call(&Request::new(resources, token, operation))
+        .await?
+        .vote)
 }
 
 fn invalid(error: impl Error + Send + Sync + 'static) -> NodeError {
@@ -61,7 +67,15 @@ impl Harness {
             Outage::AbsentAtStart => server.kill(),
             _ => {}
         }
-        Ok(Self { server, proxy, fake, outage, returned: None, unknown: 0, probes: 0 })
+        Ok(Self {
+            server,
+            proxy,
+            fake,
+            outage,
+            returned: None,
+            unknown: 0,
+            probes: 0,
+        })
     }
 
     pub(super) fn url(&self) -> String {
@@ -106,7 +120,9 @@ impl Harness {
             until("the request", || Ok(self.executions(operation)? > before)).await?;
         }
         let count = self.executions(operation)? - before;
-        ensure(count <= 1, || format!("{operation:?} was carried out {count} times"))?;
+        ensure(count <= 1, || {
+            format!("{operation:?} was carried out {count} times")
+        })?;
         let delivery = error.delivery();
         ensure(count == 0 || delivery == Delivery::Unknown, || {
             format!("{operation:?} was carried out, but its delivery is {delivery:?}")
@@ -135,7 +151,9 @@ impl Harness {
             // A new name for each attempt, because the last one may have left a key.
             self.probes += 1;
             let answer = in_time(send(node, &format!("probe {}", self.probes), ACQUIRE)).await?;
-            ensure(!watch.exceeds(RECOVERY), || format!("no vote within a second: {last}"))?;
+            ensure(!watch.exceeds(RECOVERY), || {
+                format!("no vote within a second: {last}")
+            })?;
             match answer {
                 Ok(Vote::Granted { .. }) => break,
                 other => last = format!("{other:?}"),
@@ -148,9 +166,13 @@ impl Harness {
         }
         expect_granted(node, &format!("probe {}", self.probes), RELEASE).await?;
         let (vote, _) = send_until_answered(node, "r", RELEASE).await?;
-        ensure(vote == Vote::granted() || vote == Vote::not_held(), || format!("{vote:?}"))?;
+        ensure(vote == Vote::granted() || vote == Vote::not_held(), || {
+            format!("{vote:?}")
+        })?;
         let keys = self.server.keys()?;
-        ensure(keys.is_empty(), || format!("keys are left after their release: {keys:?}"))
+        ensure(keys.is_empty(), || {
+            format!("keys are left after their release: {keys:?}")
+        })
     }
 
     pub(super) async fn report(&self, most: usize) -> Result<OutageReport, Failed> {
@@ -162,11 +184,19 @@ impl Harness {
         };
         until(&format!("closing all but {most} connections"), has_few).await?;
         let returned = self.returned.ok_or("the outage has not ended")?;
-        Ok(OutageReport { outage: self.outage, returned, connections, unknown: self.unknown })
+        Ok(OutageReport {
+            outage: self.outage,
+            returned,
+            connections,
+            unknown: self.unknown,
+        })
     }
 
     pub(super) async fn expect_nothing_left(&self, tasks: usize) -> Result<(), Failed> {
-        until("the tasks of a dropped node to end", || Ok(self::tasks() <= tasks)).await?;
+        until("the tasks of a dropped node to end", || {
+            Ok(self::tasks() <= tasks)
+        })
+        .await?;
         until("the connections of a dropped node to end", || {
             Ok(self.server.connections()?.is_empty())
         })
@@ -185,7 +215,9 @@ pub(super) async fn expect_granted(
     let (vote, attempts) = send_until_answered(node, name, operation).await?;
     // If the release was retried, the first attempt may already have deleted the key.
     let granted = vote == Vote::granted() || attempts > 1 && vote == Vote::not_held();
-    ensure(granted, || format!("the answer to {operation:?} was {vote:?}"))
+    ensure(granted, || {
+        format!("the answer to {operation:?} was {vote:?}")
+    })
 }
 
 /// Sends a request, and retries after a timeout in case the machine is slow. Returns the vote and
@@ -215,7 +247,11 @@ pub(super) fn tasks() -> usize {
 }
 
 pub(super) fn ensure(holds: bool, otherwise: impl FnOnce() -> String) -> Result<(), Failed> {
-    if holds { Ok(()) } else { Err(otherwise().into()) }
+    if holds {
+        Ok(())
+    } else {
+        Err(otherwise().into())
+    }
 }
 
 /// Waits until `done` returns true, even on a slow machine.
@@ -225,7 +261,9 @@ pub(super) async fn until(
 ) -> Result<(), Failed> {
     let start = time::Instant::now();
     while !done()? {
-        ensure(start.elapsed() < TIMEOUT, || format!("{what} took longer than a minute"))?;
+        ensure(start.elapsed() < TIMEOUT, || {
+            format!("{what} took longer than a minute")
+        })?;
         time::sleep(PAUSE).await;
     }
     Ok(())

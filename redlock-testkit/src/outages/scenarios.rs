@@ -75,7 +75,9 @@ async fn hung(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> 
     let count = harness.executions(ACQUIRE)? - before;
     // One acquire was sent during the outage. The others are the probes after it.
     let sent = 1 + harness.probes();
-    ensure(count <= sent, || format!("{sent} acquires were sent, and {count} carried out"))
+    ensure(count <= sent, || {
+        format!("{sent} acquires were sent, and {count} carried out")
+    })
 }
 
 async fn refused(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
@@ -83,7 +85,9 @@ async fn refused(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Faile
     harness.proxy.refuse();
     harness.proxy.cut();
     for operation in [ACQUIRE, EXTEND, RELEASE] {
-        harness.expect_error(node, operation, Execution::NotCarriedOut).await?;
+        harness
+            .expect_error(node, operation, Execution::NotCarriedOut)
+            .await?;
     }
     harness.proxy.heal()?;
     harness.expect_recovery(node).await
@@ -92,8 +96,12 @@ async fn refused(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Faile
 async fn cut_in_reply(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
     for operation in [ACQUIRE, EXTEND, RELEASE] {
         prepare(harness, node, operation).await?;
-        harness.proxy.when_request_has(TOKEN, Direction::Replies, Flow::CutAfter(1));
-        harness.expect_error(node, operation, Execution::CarriedOut).await?;
+        harness
+            .proxy
+            .when_request_has(TOKEN, Direction::Replies, Flow::CutAfter(1));
+        harness
+            .expect_error(node, operation, Execution::CarriedOut)
+            .await?;
         harness.expect_recovery(node).await?;
     }
     Ok(())
@@ -102,11 +110,16 @@ async fn cut_in_reply(harness: &mut Harness, node: &dyn LockNode) -> Result<(), 
 async fn lost_replies(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
     for operation in [ACQUIRE, EXTEND, RELEASE] {
         prepare(harness, node, operation).await?;
-        harness.proxy.when_request_has(TOKEN, Direction::Replies, Flow::Lose);
+        harness
+            .proxy
+            .when_request_has(TOKEN, Direction::Replies, Flow::Lose);
         let lost = harness.proxy.traffic().replies.lost;
         let proxy = Arc::clone(&harness.proxy);
         let reset = async {
-            until("a reply to be lost", || Ok(proxy.traffic().replies.lost > lost)).await?;
+            until("a reply to be lost", || {
+                Ok(proxy.traffic().replies.lost > lost)
+            })
+            .await?;
             proxy.cut();
             proxy.heal().map_err(Failed::from)
         };
@@ -126,7 +139,9 @@ async fn lost_requests(harness: &mut Harness, node: &dyn LockNode) -> Result<(),
         if new_connections {
             harness.proxy.cut();
         }
-        harness.expect_error(node, ACQUIRE, Execution::NotCarriedOut).await?;
+        harness
+            .expect_error(node, ACQUIRE, Execution::NotCarriedOut)
+            .await?;
         harness.proxy.heal()?;
         harness.expect_recovery(node).await?;
     }
@@ -137,7 +152,9 @@ async fn lost_requests(harness: &mut Harness, node: &dyn LockNode) -> Result<(),
 /// However, the node must not send the request twice.
 async fn late_request(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
     harness.warm_up(node).await?;
-    harness.proxy.when_request_has(TOKEN, Direction::Requests, Flow::Hold);
+    harness
+        .proxy
+        .when_request_has(TOKEN, Direction::Requests, Flow::Hold);
     let arrived = harness.proxy.traffic().requests;
     let proxy = Arc::clone(&harness.proxy);
     let strand = async {
@@ -160,14 +177,21 @@ async fn late_request(harness: &mut Harness, node: &dyn LockNode) -> Result<(), 
 
     let before = harness.executions(ACQUIRE)?;
     harness.proxy.deliver();
-    until("the late request", || Ok(harness.executions(ACQUIRE)? > before)).await?;
+    until("the late request", || {
+        Ok(harness.executions(ACQUIRE)? > before)
+    })
+    .await?;
     let keys = harness.server.keys()?;
-    ensure(keys == ["r"], || format!("the late request has left {keys:?}"))?;
+    ensure(keys == ["r"], || {
+        format!("the late request has left {keys:?}")
+    })?;
     harness.expect_recovery(node).await
 }
 
 async fn wrong_password(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
-    harness.expect_error(node, ACQUIRE, Execution::NotCarriedOut).await?;
+    harness
+        .expect_error(node, ACQUIRE, Execution::NotCarriedOut)
+        .await?;
     harness.correct_password()?;
     harness.expect_recovery(node).await
 }
@@ -176,7 +200,9 @@ async fn replica(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Faile
     harness.warm_up(node).await?;
     let master = Server::start()?;
     harness.server.replicate(&master)?;
-    harness.expect_error(node, ACQUIRE, Execution::NotCarriedOut).await?;
+    harness
+        .expect_error(node, ACQUIRE, Execution::NotCarriedOut)
+        .await?;
     harness.server.promote()?;
     harness.expect_recovery(node).await
 }
@@ -186,7 +212,9 @@ async fn failover(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Fail
     let mut other = Server::start()?;
     harness.proxy.lead_to(&other);
     harness.server.make_read_only()?;
-    harness.expect_error(node, ACQUIRE, Execution::NotCarriedOut).await?;
+    harness
+        .expect_error(node, ACQUIRE, Execution::NotCarriedOut)
+        .await?;
     mem::swap(&mut harness.server, &mut other);
     harness.expect_recovery(node).await
 }
@@ -201,12 +229,16 @@ where
     C: Fn(String) -> F,
     F: Future<Output = Result<Arc<dyn LockNode>, Failed>>,
 {
-    harness.proxy.set(Direction::Requests, Flow::Delay(DISTANCE));
+    harness
+        .proxy
+        .set(Direction::Requests, Flow::Delay(DISTANCE));
     harness.proxy.set(Direction::Replies, Flow::Delay(DISTANCE));
     for waits in [false, true] {
         let start = Instant::now();
         loop {
-            let redlock = Redlock::builder().node(connect(harness.url()).await?).build()?;
+            let redlock = Redlock::builder()
+                .node(connect(harness.url()).await?)
+                .build()?;
             let lock = redlock.lock("r");
             let first = match waits {
                 true => lock.timeout(TIMEOUT).await.map(Some),
@@ -220,7 +252,9 @@ where
             }
             // On a busy machine, the answer may be late. Retry with a new node, which has to
             // connect again.
-            ensure(start.elapsed() < TIMEOUT, || format!("the first lock: {first:?}"))?;
+            ensure(start.elapsed() < TIMEOUT, || {
+                format!("the first lock: {first:?}")
+            })?;
         }
     }
     Ok(())
@@ -241,7 +275,9 @@ async fn dead_connection(harness: &mut Harness, node: &dyn LockNode) -> Result<(
     // A node may wait a few seconds before it reconnects, so that new requests do not overtake
     // those on the old connection.
     while let Err(error) = in_time(send(node, "r", ACQUIRE)).await? {
-        ensure(start.elapsed() < TIMEOUT, || format!("the connection is not replaced: {error}"))?;
+        ensure(start.elapsed() < TIMEOUT, || {
+            format!("the connection is not replaced: {error}")
+        })?;
         sleep(PAUSE).await;
     }
     harness.proxy.cut();
@@ -254,17 +290,24 @@ async fn dead_connection_while_reading(
     node: &Arc<dyn LockNode>,
 ) -> Result<(), Failed> {
     harness.warm_up(&**node).await?;
-    let redlock = Redlock::builder().node(Arc::clone(node)).node_timeout(SHORT_WAIT).build()?;
+    let redlock = Redlock::builder()
+        .node(Arc::clone(node))
+        .node_timeout(SHORT_WAIT)
+        .build()?;
     let election = redlock.leader("r");
     harness.proxy.freeze();
     let start = Instant::now();
     let mut failures = 0;
     while let Err(error) = in_time(election.leader()).await? {
-        ensure(start.elapsed() < TIMEOUT, || format!("the connection is not replaced: {error}"))?;
+        ensure(start.elapsed() < TIMEOUT, || {
+            format!("the connection is not replaced: {error}")
+        })?;
         failures += 1;
         sleep(PAUSE).await;
     }
-    ensure(failures > 0, || "a read was answered on a dead connection".to_owned())?;
+    ensure(failures > 0, || {
+        "a read was answered on a dead connection".to_owned()
+    })?;
     harness.proxy.cut();
     harness.expect_recovery(&**node).await
 }
@@ -276,7 +319,9 @@ async fn rejected_subscriptions(harness: &mut Harness, node: &dyn LockNode) -> R
         let loading = Answer::Bytes(b"-LOADING Redis is loading the dataset in memory\r\n");
         harness.fake.answer("SUBSCRIBE", loading);
         let rejected = in_time(node.subscribe(&name)).await?.is_err();
-        ensure(rejected, || "a rejected subscription was reported as confirmed".to_owned())?;
+        ensure(rejected, || {
+            "a rejected subscription was reported as confirmed".to_owned()
+        })?;
         harness.fake.forward_all();
         let start = Instant::now();
         let mut notifications = loop {
@@ -291,10 +336,15 @@ async fn rejected_subscriptions(harness: &mut Harness, node: &dyn LockNode) -> R
             ensure(is_slow, || error.to_string())?;
         }
         let notification = in_time(notifications.next()).await?;
-        ensure(notification.is_some(), || "the subscription has ended".to_owned())?;
+        ensure(notification.is_some(), || {
+            "the subscription has ended".to_owned()
+        })?;
         drop(notifications);
         let server = &harness.server;
-        until("the subscription to end", || Ok(server.connections()?.len() <= connections)).await?;
+        until("the subscription to end", || {
+            Ok(server.connections()?.len() <= connections)
+        })
+        .await?;
     }
     harness.expect_recovery(node).await
 }
@@ -314,13 +364,19 @@ async fn prepare(
     operation: Operation,
 ) -> Result<(), Failed> {
     harness.warm_up(node).await?;
-    if operation == ACQUIRE { Ok(()) } else { expect_granted(node, "r", ACQUIRE).await }
+    if operation == ACQUIRE {
+        Ok(())
+    } else {
+        expect_granted(node, "r", ACQUIRE).await
+    }
 }
 
 /// Checks that an acquire fails. Used when the server's command statistics are unavailable.
 async fn expect_no_answer(node: &dyn LockNode) -> Result<(), Failed> {
     let answer = in_time(send(node, "r", ACQUIRE)).await?;
-    ensure(answer.is_err(), || format!("answered in an outage: {answer:?}"))
+    ensure(answer.is_err(), || {
+        format!("answered in an outage: {answer:?}")
+    })
 }
 
 /// The latency of the distant server in each direction.

@@ -18,11 +18,21 @@ impl Certificate {
     /// Runs the `openssl` program, so that users of this crate need not compile a certificate
     /// library.
     pub(super) fn create(dir: &Path) -> Result<Self, ServerError> {
-        let created = Self { certificate: dir.join("cert.pem"), key: dir.join("key.pem") };
+        let created = Self {
+            certificate: dir.join("cert.pem"),
+            key: dir.join("key.pem"),
+        };
         let output = Command::new("openssl")
             // Generating an elliptic-curve key takes milliseconds, while an RSA key can take
             // seconds.
-            .args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1"])
+            .args([
+                "req",
+                "-x509",
+                "-newkey",
+                "ec",
+                "-pkeyopt",
+                "ec_paramgen_curve:prime256v1",
+            ])
             .args(["-nodes", "-days", "2", "-subj", "/CN=localhost"])
             .args(["-addext", "subjectAltName=DNS:localhost,IP:127.0.0.1"])
             // Clients reject a CA certificate that is used as a server certificate.
@@ -41,7 +51,11 @@ impl Certificate {
             Ok(created)
         } else {
             let errors = String::from_utf8_lossy(&output.stderr);
-            let last = errors.lines().last().unwrap_or("no error message").to_owned();
+            let last = errors
+                .lines()
+                .last()
+                .unwrap_or("no error message")
+                .to_owned();
             Err(ServerError::NoCertificate(last))
         }
     }

@@ -44,7 +44,9 @@ impl Cluster {
         if masters == 0 {
             return Err(ServerError::nothing_to_start("a cluster needs a master"));
         }
-        let started = (0..masters).map(|_| member(options)).collect::<Result<Vec<_>, _>>()?;
+        let started = (0..masters)
+            .map(|_| member(options))
+            .collect::<Result<Vec<_>, _>>()?;
         let (buses, servers): (Vec<_>, Vec<_>) = started.into_iter().unzip();
         let cluster = Self(Servers::from(servers));
         cluster.share_slots()?;
@@ -77,16 +79,23 @@ impl Cluster {
     pub fn wait_until_ok(&self) -> Result<(), ServerError> {
         let known = format!("cluster_known_nodes:{}", self.len());
         let is_ready = |server: &Server| {
-            let is_ok = server.cmd::<String>(&["CLUSTER", "INFO"]).is_ok_and(|info| {
-                let contains =
-                    |expected: &str| info.lines().any(|line| line.trim_end() == expected);
-                contains("cluster_state:ok")
-                    && contains("cluster_slots_ok:16384")
-                    && contains(&known)
-            });
-            is_ok && server.cmd(&["CLUSTER", "NODES"]).is_ok_and(|nodes: String| is_linked(&nodes))
+            let is_ok = server
+                .cmd::<String>(&["CLUSTER", "INFO"])
+                .is_ok_and(|info| {
+                    let contains =
+                        |expected: &str| info.lines().any(|line| line.trim_end() == expected);
+                    contains("cluster_state:ok")
+                        && contains("cluster_slots_ok:16384")
+                        && contains(&known)
+                });
+            is_ok
+                && server
+                    .cmd(&["CLUSTER", "NODES"])
+                    .is_ok_and(|nodes: String| is_linked(&nodes))
         };
-        wait::until(self.iter(), "the cluster", || self.iter().all(is_ready).then_some(()))
+        wait::until(self.iter(), "the cluster", || {
+            self.iter().all(is_ready).then_some(())
+        })
     }
 
     /// The slot of a key.
@@ -170,7 +179,9 @@ impl Cluster {
         let (id, port, bus) = (id(master)?, new.port().to_string(), bus.to_string());
         let all = || self.iter().chain([&new]);
         let reports = |server: &Server, command: &[&str], expected: &str| {
-            server.cmd::<String>(command).is_ok_and(|text| text.contains(expected))
+            server
+                .cmd::<String>(command)
+                .is_ok_and(|text| text.contains(expected))
         };
         let replication = ["INFO", "replication"];
         master.cmd::<()>(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus])?;
@@ -239,8 +250,14 @@ impl DerefMut for Cluster {
 fn member(options: &Options) -> Result<(u16, Server), ServerError> {
     let bus = port::free().ok_or_else(port::none_free)?;
     let port = bus.number.to_string();
-    let defaults =
-        ["--cluster-enabled", "yes", "--cluster-node-timeout", "10000", "--cluster-port", &port];
+    let defaults = [
+        "--cluster-enabled",
+        "yes",
+        "--cluster-node-timeout",
+        "10000",
+        "--cluster-port",
+        &port,
+    ];
     let mut member = options.clone();
     // Later arguments override earlier ones.
     member.args.splice(..0, defaults.map(String::from));
@@ -255,18 +272,24 @@ fn id(server: &Server) -> Result<String, ServerError> {
 
 /// Whether a server with this answer to `CLUSTER NODES` is connected to all others.
 fn is_linked(nodes: &str) -> bool {
-    nodes.lines().all(|node| node.split(' ').nth(7) == Some("connected"))
+    nodes
+        .lines()
+        .all(|node| node.split(' ').nth(7) == Some("connected"))
 }
 
 /// Whether a server reports that it has the slot, in its own line of `CLUSTER NODES`.
 fn has_slot(server: &Server, slot: u16) -> bool {
-    let nodes = server.cmd::<String>(&["CLUSTER", "NODES"]).unwrap_or_default();
+    let nodes = server
+        .cmd::<String>(&["CLUSTER", "NODES"])
+        .unwrap_or_default();
     let own = nodes.lines().find(|line| line.contains("myself"));
-    own.into_iter().flat_map(|line| line.split(' ').skip(8)).any(|range| {
-        let (first, last) = range.split_once('-').unwrap_or((range, range));
-        let bounds = (first.parse::<u16>(), last.parse::<u16>());
-        matches!(bounds, (Ok(first), Ok(last)) if (first..=last).contains(&slot))
-    })
+    own.into_iter()
+        .flat_map(|line| line.split(' ').skip(8))
+        .any(|range| {
+            let (first, last) = range.split_once('-').unwrap_or((range, range));
+            let bounds = (first.parse::<u16>(), last.parse::<u16>());
+            matches!(bounds, (Ok(first), Ok(last)) if (first..=last).contains(&slot))
+        })
 }
 
 const SLOTS: usize = 16_384;

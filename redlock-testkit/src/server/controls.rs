@@ -121,7 +121,9 @@ impl Server {
             let flags = field(line, "flags").unwrap_or_default();
             field(line, "name") != Some(CONNECTION_NAME) && !flags.contains(['M', 'S'])
         });
-        Ok(of_clients.filter_map(|line| field(line, "id")?.parse().ok()).collect())
+        Ok(of_clients
+            .filter_map(|line| field(line, "id")?.parse().ok())
+            .collect())
     }
 
     /// How often the server has carried out a command since its start, including calls in scripts.
@@ -143,5 +145,6 @@ impl Server {
 
 /// A field in a line of `CLIENT LIST`: `id=3 addr=… flags=N …`.
 fn field<'a>(line: &'a str, name: &str) -> Option<&'a str> {
-    line.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix('='))
+    line.split(' ')
+        .find_map(|field| field.strip_prefix(name)?.strip_prefix('='))
 }

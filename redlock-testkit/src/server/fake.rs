@@ -84,8 +84,16 @@ impl FakeServer {
         let address = listener.local_addr().map_err(failed)?;
         let target = SocketAddr::from(([127, 0, 0, 1], server.port()));
         let (answers, is_closed) = (Mutex::default(), AtomicBool::new(false));
-        let shared = Arc::new(Shared { target, answers, is_closed });
-        let fake = Self { url: server.url_at(address.port()), address, shared };
+        let shared = Arc::new(Shared {
+            target,
+            answers,
+            is_closed,
+        });
+        let fake = Self {
+            url: server.url_at(address.port()),
+            address,
+            shared,
+        };
         let shared = Arc::clone(&fake.shared);
         thread::spawn(move || {
             for client in listener.incoming() {
@@ -161,10 +169,18 @@ impl Shared {
             let text = String::from_utf8_lossy(&request);
             let words: Vec<_> = match text.starts_with('*') {
                 // Each word follows a line with its length.
-                true => text.split("\r\n").skip(2).step_by(2).map(str::to_owned).collect(),
+                true => text
+                    .split("\r\n")
+                    .skip(2)
+                    .step_by(2)
+                    .map(str::to_owned)
+                    .collect(),
                 false => text.split_whitespace().map(str::to_owned).collect(),
             };
-            let command = words.first().map(|word| word.to_uppercase()).unwrap_or_default();
+            let command = words
+                .first()
+                .map(|word| word.to_uppercase())
+                .unwrap_or_default();
             if let Some(answer) = self.answer_to(&command) {
                 answer.send(&words, client)?;
             } else {
@@ -198,7 +214,10 @@ fn read_message(stream: &mut impl BufRead) -> io::Result<Vec<u8>> {
     if stream.read_until(b'\n', &mut message)? == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    let count = String::from_utf8_lossy(&message[1..]).trim_end().parse().unwrap_or(-1_i64);
+    let count = String::from_utf8_lossy(&message[1..])
+        .trim_end()
+        .parse()
+        .unwrap_or(-1_i64);
     match (message[0], u64::try_from(count)) {
         (kind @ (b'*' | b'~' | b'>' | b'%'), Ok(count)) => {
             for _ in 0..if kind == b'%' { 2 * count } else { count } {

@@ -95,7 +95,11 @@ impl Options {
         rules: impl IntoIterator<Item = R>,
     ) -> Self {
         let rules = rules.into_iter().map(Into::into).collect();
-        self.users.push(AclUser { name: name.into(), password: password.into(), rules });
+        self.users.push(AclUser {
+            name: name.into(),
+            password: password.into(),
+            rules,
+        });
         self
     }
 

@@ -34,7 +34,10 @@ impl Stopwatch {
     /// Starts a stopwatch.
     #[must_use]
     pub fn start() -> Self {
-        Self { start: Instant::now(), meter: PauseMeter::start() }
+        Self {
+            start: Instant::now(),
+            meter: PauseMeter::start(),
+        }
     }
 
     /// The time since the start, including pauses.
@@ -54,7 +57,12 @@ impl Stopwatch {
     pub fn exceeds(&self, limit: Duration) -> bool {
         let elapsed = self.elapsed();
         let is_strict = self.paused() <= UNDISTURBED;
-        elapsed > if is_strict { limit } else { limit.max(TOO_LONG) }
+        elapsed
+            > if is_strict {
+                limit
+            } else {
+                limit.max(TOO_LONG)
+            }
     }
 }
 
@@ -132,7 +140,9 @@ impl PauseMeter {
             while !shared.stopped.load(Ordering::Relaxed) {
                 let pause = shared.pause();
                 shared.total.fetch_add(pause, Ordering::Relaxed);
-                shared.last.store(nanos(shared.start.elapsed()), Ordering::Relaxed);
+                shared
+                    .last
+                    .store(nanos(shared.start.elapsed()), Ordering::Relaxed);
                 thread::sleep(STEP);
             }
         });
@@ -220,20 +230,35 @@ mod tests {
         let trial = || {
             trials.set(trials.get() + 1);
             let mut runtime = tokio::runtime::Builder::new_current_thread();
-            runtime.enable_time().start_paused(true).build().unwrap().block_on(async {
-                let node = crate::MemoryNode::named("a");
-                let client =
-                    || redlock_core::Redlock::builder().node(node.clone()).build().unwrap();
-                let first = client().lock("r").await.unwrap();
-                if trials.get() == 1 {
-                    node.evict(first.resource());
-                }
-                assert!(client().lock("r").try_acquire().await.unwrap().is_none(), "two holders");
-            });
+            runtime
+                .enable_time()
+                .start_paused(true)
+                .build()
+                .unwrap()
+                .block_on(async {
+                    let node = crate::MemoryNode::named("a");
+                    let client = || {
+                        redlock_core::Redlock::builder()
+                            .node(node.clone())
+                            .build()
+                            .unwrap()
+                    };
+                    let first = client().lock("r").await.unwrap();
+                    if trials.get() == 1 {
+                        node.evict(first.resource());
+                    }
+                    assert!(
+                        client().lock("r").try_acquire().await.unwrap().is_none(),
+                        "two holders"
+                    );
+                });
         };
         let run = || repeat(Duration::ZERO, || TOO_LONG * trials.get(), trial);
         let panic = catch_unwind(AssertUnwindSafe(run)).unwrap_err();
-        assert_eq!((panic.downcast_ref::<&str>(), trials.get()), (Some(&"two holders"), 1));
+        assert_eq!(
+            (panic.downcast_ref::<&str>(), trials.get()),
+            (Some(&"two holders"), 1)
+        );
     }
 
     /// A stopwatch with this sum of pauses and this elapsed time.
@@ -246,7 +271,10 @@ mod tests {
             last: AtomicU64::new(u64::MAX),
             total: AtomicU64::new(nanos(total)),
         };
-        Stopwatch { start: now.checked_sub(elapsed).unwrap(), meter: PauseMeter(Arc::new(state)) }
+        Stopwatch {
+            start: now.checked_sub(elapsed).unwrap(),
+            meter: PauseMeter(Arc::new(state)),
+        }
     }
 
     #[test]

@@ -36,7 +36,10 @@ pub(super) fn free() -> Option<Port> {
 
 fn reserve(number: u16) -> Option<Port> {
     let address = SocketAddr::from(([127, 0, 0, 1], number));
-    let port = Port { number, _reservation: UdpSocket::bind(address).ok()? };
+    let port = Port {
+        number,
+        _reservation: UdpSocket::bind(address).ok()?,
+    };
     // Binding the port as a check could block it: a process that another thread is starting has a copy of each socket.
     let error = TcpStream::connect_timeout(&address, Duration::from_secs(1)).err()?;
     (error.kind() == io::ErrorKind::ConnectionRefused).then_some(port)

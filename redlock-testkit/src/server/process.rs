@@ -43,7 +43,10 @@ impl Server {
     pub(super) fn with(options: Options) -> Result<Self, ServerError> {
         let dir = TempDir::new().map_err(|error| ServerError::NotStarted(Arc::new(error)))?;
         let dir = Arc::new(dir);
-        let certificate = options.tls.then(|| Certificate::create(dir.path())).transpose()?;
+        let certificate = options
+            .tls
+            .then(|| Certificate::create(dir.path()))
+            .transpose()?;
         let mut last = None;
         // Another process may take the port before the server does.
         for _ in 0..PORTS_TO_TRY {
@@ -113,7 +116,10 @@ impl Server {
         }
         self.connection()
             .and_then(|mut connection| command.query(&mut connection))
-            .map_err(|source| ServerError::Command { port: self.port, source })
+            .map_err(|source| ServerError::Command {
+                port: self.port,
+                source,
+            })
     }
 
     /// The port on 127.0.0.1.
@@ -138,7 +144,11 @@ impl Server {
     #[must_use]
     pub fn url_of(&self, name: &str) -> Option<String> {
         let user = self.options.users.iter().find(|user| user.name == name)?;
-        let login = format!("{}:{}@", url_encoded(&user.name), url_encoded(&user.password));
+        let login = format!(
+            "{}:{}@",
+            url_encoded(&user.name),
+            url_encoded(&user.password)
+        );
         Some(self.address(&login, self.port))
     }
 
@@ -159,7 +169,9 @@ impl Server {
     /// `127.0.0.1`.
     #[must_use]
     pub fn certificate(&self) -> Option<&Path> {
-        self.certificate.as_ref().map(|created| &*created.certificate)
+        self.certificate
+            .as_ref()
+            .map(|created| &*created.certificate)
     }
 
     /// The working directory of this server. It is deleted when the server is dropped.
@@ -199,7 +211,11 @@ impl Server {
         // Name the connection so that it is never counted as a client, even if the server is slow
         // to notice that it closed. A server that is busy with a script rejects this command, but
         // still accepts `SCRIPT KILL`.
-        match redis::cmd("CLIENT").arg("SETNAME").arg(CONNECTION_NAME).exec(&mut connection) {
+        match redis::cmd("CLIENT")
+            .arg("SETNAME")
+            .arg(CONNECTION_NAME)
+            .exec(&mut connection)
+        {
             Err(error) if error.code().is_none() => Err(error),
             _ => Ok(connection),
         }
@@ -219,7 +235,10 @@ impl Server {
             }
             thread::sleep(Duration::from_millis(5));
         }
-        Err(ServerError::NotReady { port: self.port, log: self.log() })
+        Err(ServerError::NotReady {
+            port: self.port,
+            log: self.log(),
+        })
     }
 
     fn respawn(&mut self) -> Result<(), ServerError> {
@@ -264,7 +283,10 @@ fn spawn(
 ) -> Result<Child, ServerError> {
     let failed = |error| ServerError::NotStarted(Arc::new(error));
     // Messages that the server prints before it opens its log go to the same file.
-    let log = fs::OpenOptions::new().create(true).append(true).open(dir.join(LOG));
+    let log = fs::OpenOptions::new()
+        .create(true)
+        .append(true)
+        .open(dir.join(LOG));
     let log = log.map_err(failed)?;
     let mut command = Command::new(&options.binary);
     command
@@ -275,7 +297,10 @@ fn spawn(
         .arg("--dir")
         .arg(dir)
         .args(["--logfile", LOG])
-        .args(["--appendonly", if options.persistent { "yes" } else { "no" }])
+        .args([
+            "--appendonly",
+            if options.persistent { "yes" } else { "no" },
+        ])
         .args(["--appendfsync", "always"]);
     if let Some(password) = &options.password {
         command.arg("--requirepass").arg(password);
@@ -285,7 +310,10 @@ fn spawn(
         command.args(&user.rules);
     }
     if let Some(created) = certificate {
-        command.arg("--tls-port").arg(port.to_string()).args(["--tls-auth-clients", "no"]);
+        command
+            .arg("--tls-port")
+            .arg(port.to_string())
+            .args(["--tls-auth-clients", "no"]);
         command.arg("--tls-cert-file").arg(&created.certificate);
         command.arg("--tls-key-file").arg(&created.key);
         command.arg("--tls-ca-cert-file").arg(&created.certificate);
@@ -300,7 +328,9 @@ fn spawn(
         .stderr(log)
         .spawn()
         .map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => ServerError::NotInstalled { binary: options.binary.clone() },
+            io::ErrorKind::NotFound => ServerError::NotInstalled {
+                binary: options.binary.clone(),
+            },
             _ => failed(error),
         })
 }

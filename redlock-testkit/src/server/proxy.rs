@@ -57,7 +57,12 @@ impl Proxy {
             let listener = Mutex::new(None);
             let target = SocketAddr::from(([127, 0, 0, 1], server.port()));
             let state = Arc::new(ProxyState::new(target));
-            let proxy = Self { url: server.url_at(port.number), port, state, listener };
+            let proxy = Self {
+                url: server.url_at(port.number),
+                port,
+                state,
+                listener,
+            };
             match proxy.listen() {
                 Ok(()) => return Ok(proxy),
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
@@ -107,7 +112,8 @@ impl Proxy {
 
     /// Forwards new connections to another server, as after a failover.
     pub fn lead_to(&self, server: &Server) {
-        self.state.lead_to(SocketAddr::from(([127, 0, 0, 1], server.port())));
+        self.state
+            .lead_to(SocketAddr::from(([127, 0, 0, 1], server.port())));
     }
 
     /// Closes all connections to clients, but not those to the server. Requests that were not forwarded are held back
@@ -126,7 +132,9 @@ impl Proxy {
     /// Refuses new connections. Existing ones stay open, except those that were just being accepted.
     pub fn refuse(&self) {
         let mut listener = self.listener.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(thread) = listener.take() else { return };
+        let Some(thread) = listener.take() else {
+            return;
+        };
         self.state.close(true);
         // This connection wakes the thread, which closes the port.
         let _ = TcpStream::connect_timeout(&self.address(), WAKE_TIMEOUT);
@@ -139,7 +147,8 @@ impl Proxy {
     ///
     /// [`ServerError::NotStarted`] if another process has taken the port meanwhile.
     pub fn accept(&self) -> Result<(), ServerError> {
-        self.listen().map_err(|error| ServerError::NotStarted(Arc::new(error)))
+        self.listen()
+            .map_err(|error| ServerError::NotStarted(Arc::new(error)))
     }
 
     /// Ends all faults: accepts connections, forwards everything, and closes connections that have lost bytes.
@@ -169,7 +178,9 @@ impl Proxy {
         &self,
         mut done: impl FnMut(&Traffic) -> bool,
     ) -> Result<Traffic, ServerError> {
-        self.state.wait_until(&mut done).ok_or(ServerError::Late("traffic through a proxy"))
+        self.state
+            .wait_until(&mut done)
+            .ok_or(ServerError::Late("traffic through a proxy"))
     }
 
     fn listen(&self) -> io::Result<()> {

@@ -55,7 +55,9 @@ impl Sentinel {
         of_sentinels: &Options,
     ) -> Result<Self, ServerError> {
         if sentinels == 0 {
-            return Err(ServerError::nothing_to_start("a deployment needs a sentinel"));
+            return Err(ServerError::nothing_to_start(
+                "a deployment needs a sentinel",
+            ));
         }
         let master = server_options(of_servers).start()?;
         let follow = format!("127.0.0.1 {}", master.port());
@@ -72,7 +74,10 @@ impl Sentinel {
             .map(|index| {
                 let file = dir.path().join(format!("{index}.conf"));
                 fs::write(&file, &config).map_err(not_written)?;
-                let sentinel = Options { config_file: Some(file), ..of_sentinels.clone() };
+                let sentinel = Options {
+                    config_file: Some(file),
+                    ..of_sentinels.clone()
+                };
                 let sentinel = sentinel.args(["--sentinel"]).start()?;
                 shorten_periods(&sentinel);
                 // After a pause of two seconds, a sentinel would do nothing for half a minute (TILT mode). By then,
@@ -180,7 +185,13 @@ impl Sentinel {
     /// Sets how long a master can be silent before the sentinels replace it.
     fn set_down_after(&self, silence: Duration) {
         let millis = silence.as_millis().to_string();
-        let set = ["SENTINEL", "SET", Self::NAME, "down-after-milliseconds", &millis];
+        let set = [
+            "SENTINEL",
+            "SET",
+            Self::NAME,
+            "down-after-milliseconds",
+            &millis,
+        ];
         for sentinel in self.sentinels.iter() {
             // Sentinels that were killed do not answer.
             let _ = send::<()>(sentinel, &set);
@@ -188,7 +199,9 @@ impl Sentinel {
     }
 
     fn index_of_master(&self) -> Result<usize, ServerError> {
-        wait::until(self.sentinels.iter(), "a master", || self.index_reported_by_majority())
+        wait::until(self.sentinels.iter(), "a master", || {
+            self.index_reported_by_majority()
+        })
     }
 
     fn index_reported_by_majority(&self) -> Option<usize> {
@@ -257,13 +270,19 @@ fn sentinel_config(port: u16, quorum: usize, of_servers: &Options) -> String {
     let name = Sentinel::NAME;
     let mut lines = vec![
         format!("sentinel monitor {name} 127.0.0.1 {port} {quorum}"),
-        format!("sentinel down-after-milliseconds {name} {}", LONG_SILENCE.as_millis()),
+        format!(
+            "sentinel down-after-milliseconds {name} {}",
+            LONG_SILENCE.as_millis()
+        ),
         format!("sentinel failover-timeout {name} 2000"),
         format!("sentinel rename-command {name} SLAVEOF {SLAVEOF}"),
     ];
     if let Some(password) = &of_servers.password {
         // Without quotes, the password would end at a space.
-        let quoted: String = password.bytes().map(|byte| format!("\\x{byte:02x}")).collect();
+        let quoted: String = password
+            .bytes()
+            .map(|byte| format!("\\x{byte:02x}"))
+            .collect();
         lines.push(format!("sentinel auth-pass {name} \"{quoted}\""));
     }
     lines.join("\n") + "\n"
@@ -277,7 +296,11 @@ fn sentinel_config(port: u16, quorum: usize, of_servers: &Options) -> String {
 ///   replica again. The sentinel that promotes it notices the promotion only within a second.
 /// * A replica that has not answered for five periods of `PING` is not promoted.
 fn shorten_periods(sentinel: &Server) {
-    let periods = [("INFO-PERIOD", "100"), ("ASK-PERIOD", "100"), ("PUBLISH-PERIOD", "500")];
+    let periods = [
+        ("INFO-PERIOD", "100"),
+        ("ASK-PERIOD", "100"),
+        ("PUBLISH-PERIOD", "500"),
+    ];
     for (name, millis) in periods {
         let _ = sentinel.cmd::<()>(&["SENTINEL", "DEBUG", name, millis]);
     }

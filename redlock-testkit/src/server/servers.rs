@@ -22,7 +22,10 @@ impl Servers {
     ///
     /// The same errors as [`Options::start`].
     pub fn with(count: usize, options: &Options) -> Result<Self, ServerError> {
-        (0..count).map(|_| options.clone().start()).collect::<Result<_, _>>().map(Self)
+        (0..count)
+            .map(|_| options.clone().start())
+            .collect::<Result<_, _>>()
+            .map(Self)
     }
 
     /// The URLs of all servers.

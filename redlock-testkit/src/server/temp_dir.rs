@@ -33,7 +33,11 @@ impl TempDir {
 /// and disks can be slow.
 fn parent() -> PathBuf {
     let memory = Path::new("/dev/shm");
-    if memory.is_dir() { memory.to_owned() } else { env::temp_dir() }
+    if memory.is_dir() {
+        memory.to_owned()
+    } else {
+        env::temp_dir()
+    }
 }
 
 impl Drop for TempDir {

@@ -19,7 +19,10 @@ pub struct SimClient {
 impl SimClient {
     pub(super) fn new(executor: &Arc<Executor>) -> Self {
         let id = executor.state().add_client();
-        Self { executor: Arc::clone(executor), id }
+        Self {
+            executor: Arc::clone(executor),
+            id,
+        }
     }
 
     /// From now on, the clock runs `rate` times as fast as true time.
@@ -130,6 +133,8 @@ impl Runtime for SimClient {
 
 impl fmt::Debug for SimClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SimClient").field("id", &self.id).finish_non_exhaustive()
+        f.debug_struct("SimClient")
+            .field("id", &self.id)
+            .finish_non_exhaustive()
     }
 }

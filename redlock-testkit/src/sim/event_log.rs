@@ -11,7 +11,10 @@ pub(super) struct EventLog {
 
 impl EventLog {
     pub(super) const fn new() -> Self {
-        Self { hash: OFFSET, lines: None }
+        Self {
+            hash: OFFSET,
+            lines: None,
+        }
     }
 
     pub(super) fn keep(&mut self) {

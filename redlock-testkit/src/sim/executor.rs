@@ -88,7 +88,11 @@ impl Executor {
             }
             let Some(task) = self.ready.draw(&self.random) else {
                 let has_events = self.state().next_event().is_some();
-                return if has_events { self.run_event() } else { Step::Idle };
+                return if has_events {
+                    self.run_event()
+                } else {
+                    Step::Idle
+                };
             };
             if let Some(step) = self.poll_task(task, main) {
                 return step;
@@ -99,7 +103,11 @@ impl Executor {
     /// When the next step happens: now, if a task is ready.
     pub(super) fn next_at(&self) -> Option<Moment> {
         let state = self.state();
-        if self.ready.is_empty() { state.next_event() } else { Some(state.now()) }
+        if self.ready.is_empty() {
+            state.next_event()
+        } else {
+            Some(state.now())
+        }
     }
 
     /// Calls the hooks.
@@ -272,7 +280,11 @@ impl Executor {
         let mut state = self.state();
         let task = state.tasks.len();
         let waker = self.ready.add(task);
-        state.tasks.push(Some(Task { client, future, waker }));
+        state.tasks.push(Some(Task {
+            client,
+            future,
+            waker,
+        }));
         task
     }
 

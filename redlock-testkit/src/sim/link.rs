@@ -67,7 +67,11 @@ impl SimLink {
 
     /// From now on, each message on this link takes this much longer, in both directions.
     pub fn distance(&self, distance: Duration) {
-        *self.0.distance.lock().unwrap_or_else(PoisonError::into_inner) = distance;
+        *self
+            .0
+            .distance
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = distance;
     }
 
     /// Cuts the link, so that messages are lost in both directions. Those that were sent before still arrive.
@@ -141,7 +145,8 @@ impl LockNode for SimLink {
         };
         // If this future is dropped, so is the stream, which ends the subscription.
         let stream = SimSubscription::open(&self.0, resource);
-        self.send("subscribe", (resource.clone(), stream.handle()), call).await?;
+        self.send("subscribe", (resource.clone(), stream.handle()), call)
+            .await?;
         Ok(Box::pin(stream))
     }
 
@@ -149,7 +154,8 @@ impl LockNode for SimLink {
         let call = |node: MemoryNode, (names, ticket)| {
             async move { node.leave_queue(&names, ticket).await }.boxed()
         };
-        self.send("leave_queue", (resources.clone(), ticket), call).await
+        self.send("leave_queue", (resources.clone(), ticket), call)
+            .await
     }
 
     async fn queue_length(&self, resource: &Resource) -> Result<usize, NodeError> {
@@ -161,7 +167,8 @@ impl LockNode for SimLink {
         let call = |node: MemoryNode, (prefix, from): (String, Option<Cursor>)| {
             async move { node.list(&prefix, from.as_ref()).await }.boxed()
         };
-        self.send("list", (prefix.to_owned(), from.cloned()), call).await
+        self.send("list", (prefix.to_owned(), from.cloned()), call)
+            .await
     }
 
     async fn reset(&self, resource: &Resource) -> Result<Option<Token>, NodeError> {
@@ -182,7 +189,10 @@ impl LinkState {
         T: fmt::Debug + Send + 'static,
     {
         let (network, random) = (self.network(), self.sim.random());
-        self.sim.remark(format_args!("  to {}: {name} {arguments:?}", self.node.label()));
+        self.sim.remark(format_args!(
+            "  to {}: {name} {arguments:?}",
+            self.node.label()
+        ));
         if self.is_cut() {
             return drop(reply);
         }
@@ -199,7 +209,8 @@ impl LinkState {
             let arrival = self.arrival(connection + another, MessageKind::Request);
             let (node, arguments) = (self.node.clone(), arguments.clone());
             // The node carries out the duplicate even if it hangs at first. The reply is not needed.
-            self.sim.at(arrival, move || drop(call(node, arguments).now_or_never()));
+            self.sim
+                .at(arrival, move || drop(call(node, arguments).now_or_never()));
         }
         let reply = if random.chance(network.close_early) {
             self.fail(reply, self.node.error(FailureKind::Closed));
@@ -210,7 +221,10 @@ impl LinkState {
         let arrival = self.arrival(connection, MessageKind::Request);
         let link = Arc::clone(self);
         self.sim.at(arrival, move || {
-            link.sim.remark(format_args!("  {} received {name} {arguments:?}", link.node.label()));
+            link.sim.remark(format_args!(
+                "  {} received {name} {arguments:?}",
+                link.node.label()
+            ));
             let mut answer = call(link.node.clone(), arguments);
             match (&mut answer).now_or_never() {
                 Some(result) => link.answer(connection, result, reply),
@@ -233,7 +247,8 @@ impl LinkState {
         result: Result<T, NodeError>,
         reply: Option<ReplySender<T>>,
     ) {
-        self.sim.remark(format_args!("  {} answered {result:?}", self.node.label()));
+        self.sim
+            .remark(format_args!("  {} answered {result:?}", self.node.label()));
         let Some(reply) = reply else { return };
         if self.is_cut() {
             drop(reply);
@@ -265,7 +280,9 @@ impl LinkState {
     fn fail<T: Send + 'static>(&self, reply: ReplySender<T>, error: NodeError) {
         let longest = self.network().longest_latency / 4;
         let after = self.sim.random().between(Duration::ZERO, longest);
-        self.sim.at(self.sim.now().after(after), move || drop(reply.send(Err(error))));
+        self.sim.at(self.sim.now().after(after), move || {
+            drop(reply.send(Err(error)))
+        });
     }
 
     /// Informs the node that a subscription has ended. This message is never lost, because a closed connection ends
@@ -273,7 +290,8 @@ impl LinkState {
     pub(super) fn unsubscribe(&self, resource: Resource, subscriber: SinkHandle) {
         let arrival = self.arrival(self.connection(), MessageKind::Request);
         let node = self.node.clone();
-        self.sim.at(arrival, move || node.unsubscribe(&resource, &subscriber));
+        self.sim
+            .at(arrival, move || node.unsubscribe(&resource, &subscriber));
     }
 
     /// The index of a random connection.
@@ -291,7 +309,10 @@ impl LinkState {
             random.between(network.shortest_latency, network.longest_latency)
         };
         let latency = latency + *self.distance.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut connections = self
+            .connections
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         if connections.len() <= connection {
             connections.resize(connection + 1, [Moment::ORIGIN; 3]);
         }

@@ -116,7 +116,11 @@ impl SimCluster {
     #[must_use]
     pub fn new(sim: &SimRuntime, nodes: usize) -> Self {
         let node = |number| MemoryNode::new(format!("node-{number}"), sim.shared());
-        Self { sim: sim.clone(), nodes: (1..=nodes).map(node).collect(), network: Arc::default() }
+        Self {
+            sim: sim.clone(),
+            nodes: (1..=nodes).map(node).collect(),
+            network: Arc::default(),
+        }
     }
 
     /// Changes how messages travel from now on.
@@ -153,7 +157,9 @@ impl SimCluster {
 
 impl fmt::Debug for SimCluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SimCluster").field("nodes", &self.nodes).finish_non_exhaustive()
+        f.debug_struct("SimCluster")
+            .field("nodes", &self.nodes)
+            .finish_non_exhaustive()
     }
 }
 

@@ -25,7 +25,11 @@ impl ReadyQueue {
     /// Adds a new task, and returns its waker.
     pub(super) fn add(self: &Arc<Self>, task: TaskId) -> Arc<TaskWaker> {
         self.push(task);
-        Arc::new(TaskWaker { task, queued: AtomicBool::new(true), queue: Arc::clone(self) })
+        Arc::new(TaskWaker {
+            task,
+            queued: AtomicBool::new(true),
+            queue: Arc::clone(self),
+        })
     }
 
     pub(super) fn push(&self, task: TaskId) {

@@ -22,7 +22,12 @@ pub(super) struct SimSleep {
 
 impl SimSleep {
     pub(super) fn new(executor: &Arc<Executor>, client: ClientId, deadline: Moment) -> Self {
-        Self { executor: Arc::clone(executor), client, deadline, event: None }
+        Self {
+            executor: Arc::clone(executor),
+            client,
+            deadline,
+            event: None,
+        }
     }
 }
 
@@ -34,7 +39,9 @@ impl Future for SimSleep {
         if now >= self.deadline {
             return Poll::Ready(());
         }
-        self.event = self.executor.wake_at(self.client, self.deadline, self.event, cx.waker());
+        self.event = self
+            .executor
+            .wake_at(self.client, self.deadline, self.event, cx.waker());
         Poll::Pending
     }
 }

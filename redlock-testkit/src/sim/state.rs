@@ -174,9 +174,9 @@ impl SimState {
     /// The true time at which a client's clock reaches `moment`.
     pub(super) fn true_time(&self, client: ClientId, moment: Moment) -> Moment {
         let reading = u64::try_from(moment.since_origin().as_nanos()).unwrap_or(u64::MAX);
-        self.clients
-            .get(client)
-            .map_or(moment, |client| client.clock.when(ServerTime::from_nanos(reading)))
+        self.clients.get(client).map_or(moment, |client| {
+            client.clock.when(ServerTime::from_nanos(reading))
+        })
     }
 
     pub(super) fn freeze(&mut self, client: ClientId, random: &SimRandom, until: Moment) {

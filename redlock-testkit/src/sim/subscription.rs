@@ -50,18 +50,28 @@ impl NotificationSink for SimSubscription {
         if random.chance(network.end_streams) {
             return self.link.subscriptions.close_all();
         }
-        let copies = if random.chance(network.duplicate_notification) { 2 } else { 1 };
+        let copies = if random.chance(network.duplicate_notification) {
+            2
+        } else {
+            1
+        };
         for _ in 0..copies {
-            let arrival = self.link.arrival(self.link.connection(), MessageKind::Notification);
+            let arrival = self
+                .link
+                .arrival(self.link.connection(), MessageKind::Notification);
             let buffer = Arc::clone(&self.buffer);
-            self.link.sim.at(arrival, move || buffer.notify(notification));
+            self.link
+                .sim
+                .at(arrival, move || buffer.notify(notification));
         }
     }
 
     /// Ends the stream, even if the link is cut: a client notices by itself that a connection is
     /// dead.
     fn end(&self) {
-        let arrival = self.link.arrival(self.link.connection(), MessageKind::Notification);
+        let arrival = self
+            .link
+            .arrival(self.link.connection(), MessageKind::Notification);
         let buffer = Arc::clone(&self.buffer);
         self.link.sim.at(arrival, move || buffer.end());
     }
@@ -76,7 +86,9 @@ impl SimSubscriptions {
 
     pub(super) fn close_all(&self) {
         let all = std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
-        all.iter().filter_map(Weak::upgrade).for_each(SimSubscription::close);
+        all.iter()
+            .filter_map(Weak::upgrade)
+            .for_each(SimSubscription::close);
     }
 }
 

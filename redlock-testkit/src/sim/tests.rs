@@ -48,7 +48,11 @@ fn the_clock_jumps_to_the_next_timer() {
     });
     assert_eq!(sim.now().since(start), 5 * MS);
     sim.run_until_idle();
-    assert_eq!(sim.now().since(start), 5 * MS, "dropping a timer cancels it");
+    assert_eq!(
+        sim.now().since(start),
+        5 * MS,
+        "dropping a timer cancels it"
+    );
 }
 
 #[test]
@@ -85,7 +89,10 @@ fn a_frozen_client_pauses_while_others_continue() {
     frozen.freeze(20 * MS);
     frozen.freeze(10 * MS);
     sim.run_until_idle();
-    assert_eq!(*woken.lock().unwrap(), [("other", 5 * MS), ("frozen", 20 * MS)]);
+    assert_eq!(
+        *woken.lock().unwrap(),
+        [("other", 5 * MS), ("frozen", 20 * MS)]
+    );
     sim.shut_down();
 }
 
@@ -102,7 +109,10 @@ fn each_client_has_its_own_clock() {
     sim.block_on(slow.sleep(10 * MS));
     assert_eq!(sim.now().since(true_start), 25 * MS);
     assert_eq!(fast.now().since(start[0]), 50 * MS);
-    assert_eq!(slow.true_time(start[1].after(10 * MS)), true_start.after(20 * MS));
+    assert_eq!(
+        slow.true_time(start[1].after(10 * MS)),
+        true_start.after(20 * MS)
+    );
 }
 
 #[test]
@@ -130,8 +140,10 @@ fn invalid_clock_rates_panic() {
     let sim = SimRuntime::new(0);
     let (client, node) = (sim.client(), MemoryNode::new("n", sim.shared()));
     for rate in [-1.0, f64::NEG_INFINITY, f64::INFINITY, f64::NAN] {
-        let set: [Box<dyn Fn()>; 2] =
-            [Box::new(|| client.clock_rate(rate)), Box::new(|| node.clock_rate(rate))];
+        let set: [Box<dyn Fn()>; 2] = [
+            Box::new(|| client.clock_rate(rate)),
+            Box::new(|| node.clock_rate(rate)),
+        ];
         for set in set {
             let panic = catch_unwind(AssertUnwindSafe(set)).unwrap_err();
             let message = panic.downcast::<String>().unwrap();
@@ -140,7 +152,10 @@ fn invalid_clock_rates_panic() {
     }
     let (reading, start) = (client.now(), sim.now());
     sim.advance(10 * MS);
-    assert_eq!((client.now().since(reading), sim.now().since(start)), (10 * MS, 10 * MS));
+    assert_eq!(
+        (client.now().since(reading), sim.now().since(start)),
+        (10 * MS, 10 * MS)
+    );
 }
 
 #[test]
@@ -149,7 +164,10 @@ fn a_jump_of_the_clock_does_not_change_timers() {
     let client = sim.client();
     let (start, reading) = (sim.now(), client.now());
     let mut timer = pin!(client.sleep(20 * MS));
-    assert!(sim.block_on(futures::future::poll_immediate(&mut timer)).is_none());
+    assert!(
+        sim.block_on(futures::future::poll_immediate(&mut timer))
+            .is_none()
+    );
     client.step_clock_forward(15 * MS);
     assert_eq!(client.now().since(reading), 15 * MS);
     sim.block_on(timer);
@@ -201,7 +219,8 @@ fn waiting_without_a_timer_panics() {
 fn a_timer_in_the_distant_future_never_fires() {
     let sim = SimRuntime::new(0);
     let shared = sim.shared();
-    sim.spawn(shared.sleep_until(Moment::at(Duration::MAX))).unwrap();
+    sim.spawn(shared.sleep_until(Moment::at(Duration::MAX)))
+        .unwrap();
     sim.run_until_idle();
     assert!(sim.now() < Moment::at(Duration::from_secs(3601)));
     sim.shut_down();
@@ -243,7 +262,10 @@ fn fencing_works_over_the_simulated_network() {
     let resource = Resource::new("r").unwrap();
     let redlock = || {
         let client = sim.client();
-        Redlock::builder().nodes(cluster.links()).runtime(client.shared()).build()
+        Redlock::builder()
+            .nodes(cluster.links())
+            .runtime(client.shared())
+            .build()
     };
     let lock = redlock().unwrap().lock("r").fenced();
     let mut fences = Vec::new();
@@ -253,13 +275,19 @@ fn fencing_works_over_the_simulated_network() {
         // After this pause, the last node has answered too.
         sim.block_on(sim.sleep(1000 * MS));
         sim.block_on(guard.release());
-        let raised: u64 = cluster.nodes().iter().map(|node| node.calls().raise_fence).sum();
+        let raised: u64 = cluster
+            .nodes()
+            .iter()
+            .map(|node| node.calls().raise_fence)
+            .sum();
         assert_eq!(raised > 0, raises, "only the first counters differ");
         cluster.nodes().iter().for_each(MemoryNode::reset_calls);
     }
     assert!(fences[1] > fences[0]);
-    let confirmed =
-        cluster.nodes().iter().filter(|node| node.counter(&resource) == Some(fences[1]));
+    let confirmed = cluster
+        .nodes()
+        .iter()
+        .filter(|node| node.counter(&resource) == Some(fences[1]));
     assert!(confirmed.count() >= 2);
     cluster.nodes()[1].disable(Capability::Fencing);
     let error = sim.block_on(lock.try_acquire()).unwrap_err();

@@ -76,7 +76,11 @@ impl FenceCounters {
         now: ServerTime,
     ) -> Option<Fence> {
         let last = self.read_or_start(resource, false, now);
-        let last = if is_within(DAY, fence, now) { last.max(fence) } else { last };
+        let last = if is_within(DAY, fence, now) {
+            last.max(fence)
+        } else {
+            last
+        };
         let next = Fence::new(last.get() + 1);
         (next > last).then(|| self.set(resource, next, now))
     }
@@ -84,7 +88,11 @@ impl FenceCounters {
     /// Raises the counter of an existing key to at least `fence`.
     pub(super) fn raise(&mut self, resource: &Resource, fence: Fence, now: ServerTime) -> Fence {
         let last = self.read_or_start(resource, true, now);
-        let value = if is_within(3 * DAY, fence, now) { last.max(fence) } else { last };
+        let value = if is_within(3 * DAY, fence, now) {
+            last.max(fence)
+        } else {
+            last
+        };
         self.set(resource, value, now)
     }
 
@@ -95,7 +103,13 @@ impl FenceCounters {
     }
 
     fn set(&mut self, resource: &Resource, value: Fence, now: ServerTime) -> Fence {
-        self.counters.insert(resource.clone(), Counter { value, used: now.millis() });
+        self.counters.insert(
+            resource.clone(),
+            Counter {
+                value,
+                used: now.millis(),
+            },
+        );
         value
     }
 }
@@ -153,23 +167,47 @@ mod tests {
     fn a_counter_starts_from_the_clock_and_grows_with_each_new_key() {
         let mut store = Store::default();
         assert_eq!(acquire(&mut store, "a", 0, 5), Some(Some(START + 6)));
-        assert_eq!(acquire(&mut store, "a", 0, 7), Some(Some(START + 6)), "the key exists");
-        assert_eq!(acquire(&mut store, "b", 0, 8), Some(Some(START + 6)), "a refusal has it too");
+        assert_eq!(
+            acquire(&mut store, "a", 0, 7),
+            Some(Some(START + 6)),
+            "the key exists"
+        );
+        assert_eq!(
+            acquire(&mut store, "b", 0, 8),
+            Some(Some(START + 6)),
+            "a refusal has it too"
+        );
         release(&mut store, "a", 9);
         assert_eq!(acquire(&mut store, "b", 0, 10), Some(Some(START + 7)));
-        assert_eq!(acquire(&mut store, "c", 0, 2_000_000), Some(Some(START + 8)), "b has expired");
+        assert_eq!(
+            acquire(&mut store, "c", 0, 2_000_000),
+            Some(Some(START + 8)),
+            "b has expired"
+        );
     }
 
     #[test]
     fn a_larger_fence_raises_the_counter_unless_it_is_implausible() {
         let mut store = Store::default();
-        assert_eq!(acquire(&mut store, "a", START + 100, 0), Some(Some(START + 101)));
+        assert_eq!(
+            acquire(&mut store, "a", START + 100, 0),
+            Some(Some(START + 101))
+        );
         release(&mut store, "a", 0);
-        assert_eq!(acquire(&mut store, "a", START + 50, 0), Some(Some(START + 102)));
+        assert_eq!(
+            acquire(&mut store, "a", START + 50, 0),
+            Some(Some(START + 102))
+        );
         release(&mut store, "a", 0);
-        assert_eq!(acquire(&mut store, "a", START + DAY + 1, 0), Some(Some(START + 103)));
+        assert_eq!(
+            acquire(&mut store, "a", START + DAY + 1, 0),
+            Some(Some(START + 103))
+        );
         release(&mut store, "a", 0);
-        assert_eq!(acquire(&mut store, "a", START + DAY, 0), Some(Some(START + DAY + 1)));
+        assert_eq!(
+            acquire(&mut store, "a", START + DAY, 0),
+            Some(Some(START + DAY + 1))
+        );
     }
 
     #[test]
@@ -181,8 +219,15 @@ mod tests {
         let counted = |number| Vote::granted().with_fence(Fence::new(number));
         assert_eq!(raise("a", START + 7), counted(START + 7));
         assert_eq!(raise("a", START + 3), counted(START + 7));
-        assert!(matches!(raise("b", START + 9), Vote::Refused(Refusal::HeldByAnother { .. })));
-        assert_eq!(raise("a", 0), counted(START + 7), "the refused request changed nothing");
+        assert!(matches!(
+            raise("b", START + 9),
+            Vote::Refused(Refusal::HeldByAnother { .. })
+        ));
+        assert_eq!(
+            raise("a", 0),
+            counted(START + 7),
+            "the refused request changed nothing"
+        );
         release(&mut store, "a", 0);
         let vote = store.raise_fence(&resource(), &token("a"), Fence::new(START + 9), at(0));
         assert_eq!(vote, Vote::not_held());
@@ -194,9 +239,15 @@ mod tests {
         store.fences.retention = Some(Duration::from_secs(3600));
         acquire(&mut store, "a", START + DAY, 0).unwrap();
         release(&mut store, "a", 0);
-        assert_eq!(acquire(&mut store, "a", 0, HOUR), Some(Some(START + DAY + 2)));
+        assert_eq!(
+            acquire(&mut store, "a", 0, HOUR),
+            Some(Some(START + DAY + 2))
+        );
         release(&mut store, "a", HOUR);
-        assert_eq!(store.counter(&resource(), at(2 * HOUR)), Some(Fence::new(START + DAY + 2)));
+        assert_eq!(
+            store.counter(&resource(), at(2 * HOUR)),
+            Some(Fence::new(START + DAY + 2))
+        );
         assert_eq!(store.counter(&resource(), at(2 * HOUR + 1000)), None);
         let restarted = acquire(&mut store, "a", 0, 2 * HOUR + 1000);
         assert_eq!(restarted, Some(Some(START + 2 * HOUR + 1001)));

@@ -32,23 +32,39 @@ impl Queues {
         resource: &Resource,
         now: ServerTime,
     ) -> impl DoubleEndedIterator<Item = Ticket> {
-        let queue = self.queues.get(resource).filter(|queue| now.millis() <= queue.expires);
-        queue.into_iter().flat_map(|queue| queue.tickets.iter().copied())
+        let queue = self
+            .queues
+            .get(resource)
+            .filter(|queue| now.millis() <= queue.expires);
+        queue
+            .into_iter()
+            .flat_map(|queue| queue.tickets.iter().copied())
     }
 
     pub(crate) fn reservation(&self, resource: &Resource, now: ServerTime) -> Option<Reservation> {
-        self.reservations.get(resource).copied().filter(|found| now.millis() <= found.expires)
+        self.reservations
+            .get(resource)
+            .copied()
+            .filter(|found| now.millis() <= found.expires)
     }
 
     /// The highest number in the queue and the reservation, or 0.
     pub(crate) fn last_number(&self, resource: &Resource, now: ServerTime) -> u64 {
-        let reserved = self.reservation(resource, now).map(|reservation| reservation.ticket);
-        self.tickets(resource, now).next_back().max(reserved).map_or(0, Ticket::number)
+        let reserved = self
+            .reservation(resource, now)
+            .map(|reservation| reservation.ticket);
+        self.tickets(resource, now)
+            .next_back()
+            .max(reserved)
+            .map_or(0, Ticket::number)
     }
 
     /// Stores a ticket, unless it has the reservation.
     pub(crate) fn join(&mut self, resource: &Resource, ticket: Ticket, now: ServerTime) {
-        if self.reservation(resource, now).is_some_and(|found| found.ticket == ticket) {
+        if self
+            .reservation(resource, now)
+            .is_some_and(|found| found.ticket == ticket)
+        {
             return;
         }
         let queue = self.queues.entry(resource.clone()).or_default();
@@ -80,7 +96,8 @@ impl Queues {
                 self.queues.remove(resource);
             }
         }
-        self.reservation(resource, now).is_some_and(|found| found.ticket == ticket)
+        self.reservation(resource, now)
+            .is_some_and(|found| found.ticket == ticket)
             && self.reservations.remove(resource).is_some()
     }
 
@@ -101,7 +118,8 @@ impl Queues {
         self.leave(resource, ticket, now);
         let millis = u64::try_from(ticket.reservation().as_millis()).unwrap_or(u64::MAX);
         let expires = now.millis().saturating_add(millis);
-        self.reservations.insert(resource.clone(), Reservation { ticket, expires });
+        self.reservations
+            .insert(resource.clone(), Reservation { ticket, expires });
         Some(ticket)
     }
 
@@ -113,7 +131,8 @@ impl Queues {
 
     pub(crate) fn remove_expired(&mut self, now: ServerTime) {
         self.queues.retain(|_, queue| now.millis() <= queue.expires);
-        self.reservations.retain(|_, reservation| now.millis() <= reservation.expires);
+        self.reservations
+            .retain(|_, reservation| now.millis() <= reservation.expires);
     }
 
     /// The number of stored queues and reservations, including expired ones.

@@ -18,7 +18,11 @@ impl Node {
             return Ok(LockPage::default());
         }
         let locks = &self.store.locks;
-        let from = if self.has(ListRepeatsTheFirstPage) { None } else { from };
+        let from = if self.has(ListRepeatsTheFirstPage) {
+            None
+        } else {
+            from
+        };
         let searched = if self.has(ListTreatsPrefixesAsPatterns) {
             prefix.trim_end_matches('*')
         } else {
@@ -42,13 +46,17 @@ impl Node {
     }
 
     pub(crate) async fn reset_lock(&self, resource: &Resource) -> Result<Option<Token>, NodeError> {
-        let Some(resource) = &self.reach(resource).await? else { return Ok(None) };
+        let Some(resource) = &self.reach(resource).await? else {
+            return Ok(None);
+        };
         let (locks, holder) = (&self.store.locks, self.holder(resource).await?);
         match self.defect {
             Some(ResetDoesNothing) => return Ok(holder),
             Some(ResetReturnsAnotherToken) => {
                 locks.reset(resource).await?;
-                return Ok(Some(Token::from_bytes(*b"operator").expect("it is not empty")));
+                return Ok(Some(
+                    Token::from_bytes(*b"operator").expect("it is not empty"),
+                ));
             }
             Some(ResetDeletesAllLocks) => {
                 for key in locks.keys() {
@@ -91,7 +99,10 @@ impl Node {
         let next = (start + PAGE < keys.len()).then(|| Cursor::new(vec![0; start + PAGE]));
         match store.list("", None).await {
             Err(error) if error.kind() == FailureKind::Unreachable => Err(error),
-            _ => Ok(LockPage { locks: locks.collect(), next }),
+            _ => Ok(LockPage {
+                locks: locks.collect(),
+                next,
+            }),
         }
     }
 

@@ -32,7 +32,10 @@ async fn defects_break_the_expected_rules() {
         for (_, name) in rules.filter(|(index, name)| checked.insert(**name) || *index == 0) {
             let rule = Rule::named(name).unwrap();
             let finding = check(rule, &DefectiveStore::new(Some(*defect))).await;
-            assert!(matches!(finding, Finding::Broken(_)), "{defect:?} {rule:?}: {finding:?}");
+            assert!(
+                matches!(finding, Finding::Broken(_)),
+                "{defect:?} {rule:?}: {finding:?}"
+            );
         }
     }
 }
@@ -43,7 +46,9 @@ async fn defects_break_only_the_expected_rules() {
     let mut wrong = String::new();
     for (defect, rules) in expected() {
         let report = Report::of("broken", async || DefectiveStore::new(Some(*defect))).await;
-        let broken = report.findings().filter(|(_, _, found)| matches!(found, Finding::Broken(_)));
+        let broken = report
+            .findings()
+            .filter(|(_, _, found)| matches!(found, Finding::Broken(_)));
         let broken: BTreeSet<_> = broken.map(|(_, rule, _)| rule.name()).collect();
         if broken.is_empty() || broken != rules.iter().copied().collect() {
             wrong.push_str(&format!("({defect:?}, &{broken:#?}),\n"));

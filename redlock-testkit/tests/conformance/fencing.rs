@@ -38,16 +38,21 @@ impl Node {
             tokio::task::yield_now().await;
         }
         let vote = locks.acquire_fenced(resource, token, ttl, fence).await?;
-        let Vote::Granted { counter: Some(granted), .. } = vote else {
+        let Vote::Granted {
+            counter: Some(granted),
+            ..
+        } = vote
+        else {
             return Ok(match vote {
                 Vote::Refused(Refusal::HeldByAnother { remaining, .. })
                     if self.has(RefusalsOmitTheCounter) =>
                 {
                     Vote::held_by_another(remaining)
                 }
-                Vote::Refused(Refusal::HeldByAnother { counter: Some(counter), .. }) => {
-                    vote.with_fence(self.rounded(counter))
-                }
+                Vote::Refused(Refusal::HeldByAnother {
+                    counter: Some(counter),
+                    ..
+                }) => vote.with_fence(self.rounded(counter)),
                 vote => vote,
             });
         };
@@ -79,15 +84,27 @@ impl Node {
         token: &Token,
         fence: Fence,
     ) -> Result<Vote, NodeError> {
-        let Some(resource) = &self.reach(resource).await? else { return Ok(Vote::not_held()) };
+        let Some(resource) = &self.reach(resource).await? else {
+            return Ok(Vote::not_held());
+        };
         let locks = &self.store.locks;
         let token = match self.holder(resource).await? {
             Some(holder) if self.has(RaiseIgnoresTheToken) => &holder.clone(),
             _ => token,
         };
-        let fence = if self.has(RaiseDoesNothing) { Fence::default() } else { fence };
+        let fence = if self.has(RaiseDoesNothing) {
+            Fence::default()
+        } else {
+            fence
+        };
         let vote = locks.raise_fence(resource, token, fence).await?;
-        let Vote::Granted { counter: Some(raised), .. } = vote else { return Ok(vote) };
+        let Vote::Granted {
+            counter: Some(raised),
+            ..
+        } = vote
+        else {
+            return Ok(vote);
+        };
         let largest = &mut self.store.extras().largest;
         *largest = (*largest).max(raised);
         let echoes = self.has(RaiseReturnsTheRequestedFence);

@@ -24,7 +24,9 @@ impl Node {
         );
         let reached = self.reach_all(resources).await;
         delayed.cancel();
-        let Some(resources) = &reached? else { return Ok(Vote::held_by_another(None)) };
+        let Some(resources) = &reached? else {
+            return Ok(Vote::held_by_another(None));
+        };
         let locks = &self.store.locks;
         match self.defect {
             Some(RefusesSeveralResources) => return Ok(Vote::held_by_another(None)),
@@ -47,7 +49,10 @@ impl Node {
             Some(MultiAcquireIsNotAtomic) => {
                 let mut free = true;
                 for resource in resources {
-                    free &= self.holder(resource).await?.is_none_or(|holder| holder == *token);
+                    free &= self
+                        .holder(resource)
+                        .await?
+                        .is_none_or(|holder| holder == *token);
                 }
                 tokio::task::yield_now().await;
                 if free {
@@ -66,7 +71,9 @@ impl Node {
         ttl: Ttl,
     ) -> Result<Vote, NodeError> {
         let reached = self.reach_all(resources).await?;
-        let Some(resources) = &reached else { return Ok(Vote::not_held()) };
+        let Some(resources) = &reached else {
+            return Ok(Vote::not_held());
+        };
         let locks = &self.store.locks;
         match self.defect {
             Some(ExtendsOnlyTheFirstResource) => {
@@ -144,7 +151,13 @@ impl Node {
             }
         }
         if self.has(ConcatenatesResourceNames) && failed.is_none() {
-            reached = self.reach_all(resources).await?.iter().flatten().cloned().collect();
+            reached = self
+                .reach_all(resources)
+                .await?
+                .iter()
+                .flatten()
+                .cloned()
+                .collect();
         }
         let mut own = Vec::new();
         for resource in &reached {

@@ -50,14 +50,24 @@ impl Node {
     }
 
     fn fails(&self, kind: FailureKind) -> NodeError {
-        NodeError::new(if self.has(ErrorsHaveAnotherLabel) { "another node" } else { "full" }, kind)
+        NodeError::new(
+            if self.has(ErrorsHaveAnotherLabel) {
+                "another node"
+            } else {
+                "full"
+            },
+            kind,
+        )
     }
 
     /// Sends a request to the store. Returns the name under which the store knows the resource, or `None` if the
     /// node must refuse the request instead of failing.
     pub(crate) async fn reach(&self, resource: &Resource) -> Result<Option<Resource>, NodeError> {
         self.calls.fetch_add(1, SeqCst);
-        let mut detector = DropDetector { node: self, done: false };
+        let mut detector = DropDetector {
+            node: self,
+            done: false,
+        };
         tokio::task::yield_now().await;
         detector.done = true;
         if self.has(NeverAnswers) {
@@ -66,9 +76,18 @@ impl Node {
         if self.broken.load(SeqCst) {
             return Err(self.fails(FailureKind::Closed));
         }
-        let refusing = |refuses, kind| if refuses { Ok(None) } else { Err(self.fails(kind)) };
+        let refusing = |refuses, kind| {
+            if refuses {
+                Ok(None)
+            } else {
+                Err(self.fails(kind))
+            }
+        };
         if self.store.away.load(SeqCst) {
-            return refusing(self.has(UnreachableStoreCausesRefusals), FailureKind::Unreachable);
+            return refusing(
+                self.has(UnreachableStoreCausesRefusals),
+                FailureKind::Unreachable,
+            );
         }
         let current = self.store.connection.load(SeqCst);
         if self.connection.load(SeqCst) != current {
@@ -90,8 +109,11 @@ impl Node {
         if self.has(ResourceNamesAreNotEscaped) && name.contains('\'') {
             return Err(self.fails(FailureKind::Rejected));
         }
-        let same =
-            if self.has(ResourceNamesIgnoreCase) { name.to_lowercase() } else { name.into() };
+        let same = if self.has(ResourceNamesIgnoreCase) {
+            name.to_lowercase()
+        } else {
+            name.into()
+        };
         Ok(Some(Resource::new(same).expect("it is not empty")))
     }
 
@@ -130,7 +152,11 @@ impl Node {
             Some(TruncatesTtlsTo32Bits) => Duration::from_millis(ttl.as_millis() & 0xffff_ffff),
             _ => return ttl,
         };
-        Ttl::new(changed).unwrap_or(if changed > ttl.get() { Ttl::MAX } else { Ttl::MIN })
+        Ttl::new(changed).unwrap_or(if changed > ttl.get() {
+            Ttl::MAX
+        } else {
+            Ttl::MIN
+        })
     }
 }
 
@@ -145,7 +171,12 @@ impl LockNode for Node {
     }
 
     async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
-        let Request { resources, token, operation, ticket } = request;
+        let Request {
+            resources,
+            token,
+            operation,
+            ticket,
+        } = request;
         if ticket.is_some() {
             return self.call_with_ticket(request).await;
         }
@@ -156,9 +187,13 @@ impl LockNode for Node {
             (Operation::Acquire { ttl, fence: None }, None) => {
                 self.acquire_all(resources, token, ttl).await?
             }
-            (Operation::Acquire { ttl, fence: Some(fence) }, Some(resource)) => {
-                self.acquire_with_fence(resource, token, ttl, fence).await?
-            }
+            (
+                Operation::Acquire {
+                    ttl,
+                    fence: Some(fence),
+                },
+                Some(resource),
+            ) => self.acquire_with_fence(resource, token, ttl, fence).await?,
             (Operation::RaiseFence(fence), Some(resource)) => {
                 self.raise(resource, token, fence).await?
             }
@@ -181,21 +216,32 @@ impl LockNode for Node {
     }
 
     async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
-        let Some(resource) = &self.reach(resource).await? else { return Ok(KeyState::Free) };
+        let Some(resource) = &self.reach(resource).await? else {
+            return Ok(KeyState::Free);
+        };
         if let Some(token) = self.endless(resource) {
-            return Ok(KeyState::Held { token, remaining: None });
+            return Ok(KeyState::Held {
+                token,
+                remaining: None,
+            });
         }
         let found = self.store.locks.inspect(resource).await?;
         Ok(match (self.defect, found) {
             (Some(ReservationsLookHeld), KeyState::Reserved(ticket)) => {
                 let token = Token::from_bytes(ticket.to_string()).expect("it is not empty");
-                KeyState::Held { token, remaining: None }
+                KeyState::Held {
+                    token,
+                    remaining: None,
+                }
             }
             (Some(InspectReturnsAFalseHolder), KeyState::Free)
                 if !self.store.extras().last.contains_key(resource) =>
             {
                 let token = Token::from_bytes(*b"?").expect("it is not empty");
-                KeyState::Held { token, remaining: None }
+                KeyState::Held {
+                    token,
+                    remaining: None,
+                }
             }
             (Some(InspectRoundsToSeconds), KeyState::Held { token, remaining }) => {
                 let remaining = remaining.map(|left| Duration::from_secs(left.as_secs()));
@@ -220,7 +266,9 @@ impl LockNode for Node {
             Some(ServerIdIsConstant) => Some(ServerId::new(0)),
             _ => self.store.locks.info().server_id(),
         };
-        let info = NodeInfo::new().with_server_id(server_id).with(Capability::MultiLock);
+        let info = NodeInfo::new()
+            .with_server_id(server_id)
+            .with(Capability::MultiLock);
         if self.has(CarriesOutUnsupportedRequests) {
             return info;
         }
@@ -271,11 +319,17 @@ impl Node {
         let delayed = DelayedAcquire::new(self, DroppedAcquiresArriveLate, resource, token, ttl);
         let reached = self.reach(resource).await;
         delayed.cancel();
-        let Some(resource) = reached? else { return Ok(Vote::held_by_another(None)) };
+        let Some(resource) = reached? else {
+            return Ok(Vote::held_by_another(None));
+        };
         let (resource, token, set) = (&resource, &self.stored(token), self.set_ttl(ttl));
         if let Some(holder) = self.endless(resource) {
             let own = holder == *token;
-            return Ok(if own { Vote::granted() } else { Vote::held_by_another(None) });
+            return Ok(if own {
+                Vote::granted()
+            } else {
+                Vote::held_by_another(None)
+            });
         }
         let holder = self.holder(resource).await?;
         match self.defect {
@@ -314,7 +368,10 @@ impl Node {
             answer => answer?,
         };
         if vote == Vote::granted() {
-            self.store.extras().last.insert(resource.clone(), token.clone());
+            self.store
+                .extras()
+                .last
+                .insert(resource.clone(), token.clone());
         }
         Ok(match vote {
             Vote::Refused(Refusal::HeldByAnother { .. })
@@ -333,7 +390,9 @@ impl Node {
         ttl: Ttl,
     ) -> Result<Vote, NodeError> {
         let locks = &self.store.locks;
-        let Some(resource) = self.reach(resource).await? else { return Ok(Vote::not_held()) };
+        let Some(resource) = self.reach(resource).await? else {
+            return Ok(Vote::not_held());
+        };
         let (resource, token, set) = (&resource, &self.stored(token), self.set_ttl(ttl));
         if let Some(holder) = self.endless(resource) {
             if holder != *token {
@@ -385,7 +444,9 @@ impl Node {
         token: &Token,
     ) -> Result<Vote, NodeError> {
         let locks = &self.store.locks;
-        let Some(resource) = self.reach(resource).await? else { return Ok(Vote::not_held()) };
+        let Some(resource) = self.reach(resource).await? else {
+            return Ok(Vote::not_held());
+        };
         let (resource, token) = (&resource, &self.stored(token));
         let holder = self.holder(resource).await?;
         match self.defect {
@@ -458,7 +519,14 @@ impl DelayedAcquire {
         ttl: Ttl,
     ) -> Self {
         let delayed = node.has(defect);
-        Self(delayed.then(|| (node.store.locks.clone(), resource.clone(), token.clone(), ttl)))
+        Self(delayed.then(|| {
+            (
+                node.store.locks.clone(),
+                resource.clone(),
+                token.clone(),
+                ttl,
+            )
+        }))
     }
 
     pub(crate) fn cancel(mut self) {

@@ -23,7 +23,9 @@ impl Node {
         let vote = match self.has(NotifyingReleaseIgnoresTheToken) {
             true => {
                 let reached = self.reach(resource).await?;
-                reached.iter().for_each(|resource| self.store.locks.evict(resource));
+                reached
+                    .iter()
+                    .for_each(|resource| self.store.locks.evict(resource));
                 Vote::granted()
             }
             false => self.release_one(resource, token).await?,
@@ -51,9 +53,14 @@ impl Node {
         let earlier = locks.subscriptions(&channel);
         let leak = LeaksSubscription::new(self, SubscriptionsNeverEnd, &channel);
         let stream = match self.has(SubscribeReturnsTooEarly) {
-            true => async move { locks.subscribe(&channel).await.expect("the store is reachable") }
-                .flatten_stream()
-                .boxed(),
+            true => async move {
+                locks
+                    .subscribe(&channel)
+                    .await
+                    .expect("the store is reachable")
+            }
+            .flatten_stream()
+            .boxed(),
             false => locks.subscribe(&channel).await?,
         };
         Ok(match self.defect {
@@ -83,7 +90,10 @@ impl Node {
     /// Subscribers of a resource are notified under this name.
     fn channel(&self, resource: &Resource) -> Resource {
         let name = resource.as_str();
-        let plain: String = name.chars().filter(|letter| letter.is_alphanumeric()).collect();
+        let plain: String = name
+            .chars()
+            .filter(|letter| letter.is_alphanumeric())
+            .collect();
         match self.has(ChannelsIgnorePunctuation) && !plain.is_empty() {
             true => Resource::new(plain).expect("it is not empty"),
             false => resource.clone(),
@@ -98,7 +108,9 @@ impl Store {
         };
         // Only a reset notifies the subscribers of a held lock.
         self.locks.reset(channel).await?;
-        let ttl = remaining.and_then(|time| Ttl::new(time).ok()).unwrap_or(Ttl::MIN);
+        let ttl = remaining
+            .and_then(|time| Ttl::new(time).ok())
+            .unwrap_or(Ttl::MIN);
         self.locks.acquire(channel, &token, ttl).await.map(drop)
     }
 }
@@ -125,7 +137,10 @@ struct LeaksSubscription(Option<(Arc<Store>, Resource)>);
 
 impl LeaksSubscription {
     fn new(node: &Node, defect: Defect, channel: &Resource) -> Self {
-        Self(node.has(defect).then(|| (Arc::clone(&node.store), channel.clone())))
+        Self(
+            node.has(defect)
+                .then(|| (Arc::clone(&node.store), channel.clone())),
+        )
     }
 
     fn cancel(mut self) {

@@ -31,7 +31,13 @@ impl Node {
         if self.has(ExpiryKeepsTheQueue) && reserved.is_none() && reply.vote == Vote::granted() {
             for ticket in queue {
                 let token = redlock_core::Token::from_random([1; 20]);
-                locks.call(&Request { ticket: Some(ticket), token, ..request.clone() }).await?;
+                locks
+                    .call(&Request {
+                        ticket: Some(ticket),
+                        token,
+                        ..request.clone()
+                    })
+                    .await?;
             }
         }
         Ok(reply)
@@ -40,9 +46,13 @@ impl Node {
     /// The reply to a request without a ticket.
     pub(crate) fn with_last_ticket(&self, request: &Request, vote: Vote) -> Reply {
         let (locks, resource) = (&self.store.locks, request.resource());
-        let reserved =
-            locks.reservation(resource).filter(|_| !self.has(RefusalsOmitTheReservation));
+        let reserved = locks
+            .reservation(resource)
+            .filter(|_| !self.has(RefusalsOmitTheReservation));
         let last = locks.queue(resource).pop().max(reserved);
-        Reply { vote, last_ticket: last.map_or(0, Ticket::number) }
+        Reply {
+            vote,
+            last_ticket: last.map_or(0, Ticket::number),
+        }
     }
 }

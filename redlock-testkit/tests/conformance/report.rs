@@ -71,8 +71,12 @@ async fn a_supported_feature_must_not_be_listed() {
 #[tokio::test(start_paused = true)]
 #[should_panic(expected = "there is no rule releasing_freezes")]
 async fn a_misspelled_rule_fails() {
-    assert_conforms("a_released_lock_is_free", &DefectiveStore::new(None), &["releasing_freezes"])
-        .await;
+    assert_conforms(
+        "a_released_lock_is_free",
+        &DefectiveStore::new(None),
+        &["releasing_freezes"],
+    )
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -84,11 +88,21 @@ async fn a_report_shows_broken_rules_and_those_that_are_not_applicable() {
     assert!(!report.is_sound());
     let text = report.to_string();
     let row = |rule: &str| {
-        let line = text.lines().find(|line| line.starts_with(&format!("| {rule} "))).unwrap();
-        line.split('|').skip(2).take(2).map(|cell| cell.trim().to_owned()).collect::<Vec<_>>()
+        let line = text
+            .lines()
+            .find(|line| line.starts_with(&format!("| {rule} ")))
+            .unwrap();
+        line.split('|')
+            .skip(2)
+            .take(2)
+            .map(|cell| cell.trim().to_owned())
+            .collect::<Vec<_>>()
     };
     assert_eq!(row("a_free_resource_is_granted"), ["holds", "holds"]);
-    assert_eq!(row("a_release_needs_the_holders_token"), ["holds", "BROKEN"]);
+    assert_eq!(
+        row("a_release_needs_the_holders_token"),
+        ["holds", "BROKEN"]
+    );
     assert_eq!(row("no_credentials_are_shown"), ["n/a", "holds"]);
     let broken = "* bad: a_release_needs_the_holders_token is broken: A release with another token \
                   is refused, and the holder keeps the lock. But";

@@ -33,7 +33,10 @@ pub(crate) struct DefectiveStore {
 
 impl DefectiveStore {
     pub(crate) fn new(defect: Option<Defect>) -> Self {
-        Self { store: Store::new(), defect }
+        Self {
+            store: Store::new(),
+            defect,
+        }
     }
 
     fn end_streams(&self) {
@@ -120,16 +123,28 @@ impl Subject for DefectiveStore {
     }
 
     async fn put_foreign(&self, resource: &Resource) -> Result<(), Lacking> {
-        self.store.extras().foreign.insert(resource.clone(), b"a list".to_vec());
+        self.store
+            .extras()
+            .foreign
+            .insert(resource.clone(), b"a list".to_vec());
         Ok(())
     }
 
     async fn read_foreign(&self, resource: &Resource) -> Result<Vec<u8>, Lacking> {
-        Ok(self.store.extras().foreign.get(resource).cloned().unwrap_or_default())
+        Ok(self
+            .store
+            .extras()
+            .foreign
+            .get(resource)
+            .cloned()
+            .unwrap_or_default())
     }
 
     async fn put_endless(&self, resource: &Resource, token: &Token) -> Result<(), Lacking> {
-        self.store.extras().endless.insert(resource.clone(), token.clone());
+        self.store
+            .extras()
+            .endless
+            .insert(resource.clone(), token.clone());
         Ok(())
     }
 
@@ -146,7 +161,9 @@ impl Subject for DefectiveStore {
 
     async fn open_in_quarantine(&self, max_ttl: Ttl) -> Result<Arc<dyn LockNode>, Lacking> {
         if self.defect != Some(HasNoQuarantine) {
-            self.store.locks.restart_policy(RestartPolicy::Quarantine { max_ttl });
+            self.store
+                .locks
+                .restart_policy(RestartPolicy::Quarantine { max_ttl });
         }
         self.store.extras().max_ttl = Some(max_ttl);
         self.store.locks.crash_and_forget();

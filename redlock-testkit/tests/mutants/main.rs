@@ -134,7 +134,10 @@ fn first_violation(
 fn first_violated_property(seeds: u64) -> Option<(u64, String)> {
     (0..seeds).find_map(|seed| {
         PROPERTIES.iter().find_map(|(name, check)| {
-            Some((seed, format!("{name}: {}", property_violation(*check, seed)?)))
+            Some((
+                seed,
+                format!("{name}: {}", property_violation(*check, seed)?),
+            ))
         })
     })
 }
@@ -171,11 +174,20 @@ fn the_simulation_detects_each_mutant() {
         (1, MutantTest::Overload),
         (1_000, MutantTest::Fencing),
     ] {
-        assert_eq!(test.detect(seeds), None, "there is a violation without a mutant");
+        assert_eq!(
+            test.detect(seeds),
+            None,
+            "there is a violation without a mutant"
+        );
     }
-    print_uncaptured(format_args!("\nmutant | after seeds | violation\n---|--:|---"));
+    print_uncaptured(format_args!(
+        "\nmutant | after seeds | violation\n---|--:|---"
+    ));
     let mut missed = Vec::new();
-    for &mutant in Mutant::ALL.iter().filter(|mutant| !Mutant::NODE.contains(mutant)) {
+    for &mutant in Mutant::ALL
+        .iter()
+        .filter(|mutant| !Mutant::NODE.contains(mutant))
+    {
         let test = MutantTest::of(mutant);
         if let MutantTest::Run(_, kind) = test {
             // Without the mutant, this scenario must not have the expected violation.
@@ -219,7 +231,10 @@ fn each_property_is_violated_by_a_mutant() {
         Mutant::switch_on(Some(mutant));
         let violation = (0..50).find_map(|seed| property_violation(check, seed));
         Mutant::switch_on(None);
-        assert!(violation.is_some(), "{mutant:?} does not violate the property {name:?}");
+        assert!(
+            violation.is_some(),
+            "{mutant:?} does not violate the property {name:?}"
+        );
     }
 }
 
@@ -233,7 +248,10 @@ fn surplus_holders_of_permits_are_detected() {
         let semaphore = first_violation(10_000, |seed| permits::run_semaphore(seed, false), "hold");
         let writer = first_violation(2_000, |seed| permits::run_rw_lock(seed, false), "a writer");
         Mutant::switch_on(None);
-        assert!(semaphore.is_some() && writer.is_some(), "{mutant:?}: {semaphore:?}, {writer:?}");
+        assert!(
+            semaphore.is_some() && writer.is_some(),
+            "{mutant:?}: {semaphore:?}, {writer:?}"
+        );
     }
 }
 

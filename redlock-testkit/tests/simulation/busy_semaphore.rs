@@ -37,7 +37,11 @@ fn permits_are_in_use_while_nodes_hang_and_crash() {
 
 fn check(faults: fn(&SimRuntime, &SimCluster)) {
     for (seed, hold) in [(0, 100 * MS), (1, 300 * MS)] {
-        let Usage { all_in_use, longest_wait, .. } = run(seed, hold, faults);
+        let Usage {
+            all_in_use,
+            longest_wait,
+            ..
+        } = run(seed, hold, faults);
         let share = all_in_use.div_duration_f64(DURATION) * 100.0;
         println!(
             "seed {seed}, holds of {hold:?}: all in use {share:.1} % of the time, longest wait {longest_wait:.1?}"
@@ -51,12 +55,21 @@ fn run(seed: u64, hold: Duration, faults: fn(&SimRuntime, &SimCluster)) -> Usage
     let _shut_down = ShutDownOnDrop(sim.clone());
     let cluster = SimCluster::new(&sim, 5);
     let (shortest_latency, longest_latency) = (MS / 10, MS * 3 / 10);
-    cluster.network(Network { shortest_latency, longest_latency, ..Network::default() });
+    cluster.network(Network {
+        shortest_latency,
+        longest_latency,
+        ..Network::default()
+    });
     faults(&sim, &cluster);
-    let usage = Arc::new(Mutex::new(Usage { changed: sim.now(), ..Usage::default() }));
+    let usage = Arc::new(Mutex::new(Usage {
+        changed: sim.now(),
+        ..Usage::default()
+    }));
     for process in 0..PROCESSES {
         let random = Arc::new(SimRandom::new(sim.random().number()));
-        let redlock = Redlock::builder().nodes(cluster.links()).runtime(sim.shared());
+        let redlock = Redlock::builder()
+            .nodes(cluster.links())
+            .runtime(sim.shared());
         let semaphore = redlock.random(random).build().unwrap().semaphore("s", 5);
         for _ in 0..8 {
             let (clock, semaphore, usage) = (sim.clone(), semaphore.clone(), Arc::clone(&usage));
@@ -64,7 +77,9 @@ fn run(seed: u64, hold: Duration, faults: fn(&SimRuntime, &SimCluster)) -> Usage
                 loop {
                     let permit = semaphore.acquire().await.unwrap();
                     usage.lock().unwrap().until(clock.now()).held[process] += 1;
-                    clock.sleep(clock.random().between(hold / 2, hold * 3 / 2)).await;
+                    clock
+                        .sleep(clock.random().between(hold / 2, hold * 3 / 2))
+                        .await;
                     usage.lock().unwrap().until(clock.now()).held[process] -= 1;
                     permit.release().await;
                 }
@@ -95,7 +110,11 @@ impl Usage {
             self.all_in_use += time;
         }
         for (held, wait) in self.held.iter().zip(&mut self.waits) {
-            *wait = if *held == 0 { *wait + time } else { Duration::ZERO };
+            *wait = if *held == 0 {
+                *wait + time
+            } else {
+                Duration::ZERO
+            };
             self.longest_wait = self.longest_wait.max(*wait);
         }
         self

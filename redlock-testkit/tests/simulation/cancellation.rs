@@ -25,9 +25,16 @@ impl CancellationTest {
         let sim = SimRuntime::new(seed);
         let cluster = SimCluster::new(&sim, 3);
         let connections = 1 + usize::from(seed % 2 == 1);
-        cluster.network(Network { connections, ..Network::default() });
+        cluster.network(Network {
+            connections,
+            ..Network::default()
+        });
         let (_, redlock) = Self::add_client(&sim, &cluster, seed);
-        Self { sim, cluster, redlock }
+        Self {
+            sim,
+            cluster,
+            redlock,
+        }
     }
 
     fn add_client(sim: &SimRuntime, cluster: &SimCluster, seed: u64) -> (SimClient, Redlock) {
@@ -44,13 +51,20 @@ impl CancellationTest {
     }
 
     fn acquire(&self) -> Guard {
-        self.sim.block_on(self.redlock.lock("r").try_acquire()).unwrap().unwrap()
+        self.sim
+            .block_on(self.redlock.lock("r").try_acquire())
+            .unwrap()
+            .unwrap()
     }
 
     /// Another client holds the lock for some milliseconds.
     fn contended(self) -> Self {
         let (other, redlock) = Self::add_client(&self.sim, &self.cluster, 77);
-        let guard = self.sim.block_on(redlock.lock("r").try_acquire()).unwrap().unwrap();
+        let guard = self
+            .sim
+            .block_on(redlock.lock("r").try_acquire())
+            .unwrap()
+            .unwrap();
         let hold = other.sleep(12 * MS);
         let task = async move {
             hold.await;
@@ -62,7 +76,11 @@ impl CancellationTest {
     }
 
     fn keys(&self) -> usize {
-        self.cluster.nodes().iter().map(|node| node.keys().len()).sum()
+        self.cluster
+            .nodes()
+            .iter()
+            .map(|node| node.keys().len())
+            .sum()
     }
 
     /// Polls the operation at most this often, and drops it after a pause. Returns whether it has completed.
@@ -129,7 +147,10 @@ fn expect_no_keys(fixture: fn(u64) -> CancellationTest, operation: impl AsyncFn(
     at_every_point(|seed, polls, pause| {
         let fixture = fixture(seed);
         let done = fixture.poll_and_drop(operation(&fixture.redlock), polls, pause);
-        assert!(fixture.is_clean(), "seed {seed}: keys after {polls} polls and {pause:?}");
+        assert!(
+            fixture.is_clean(),
+            "seed {seed}: keys after {polls} polls and {pause:?}"
+        );
         fixture.sim.shut_down();
         done
     });
@@ -144,7 +165,9 @@ fn a_dropped_try_acquire_leaves_no_key() {
 
 #[test]
 fn a_dropped_acquire_leaves_no_key() {
-    expect_no_keys(CancellationTest::new, async |redlock| drop(redlock.lock("r").await));
+    expect_no_keys(CancellationTest::new, async |redlock| {
+        drop(redlock.lock("r").await)
+    });
     expect_no_keys(
         |seed| CancellationTest::new(seed).contended(),
         async |redlock| drop(redlock.lock("r").await),
@@ -172,7 +195,10 @@ fn a_dropped_release_leaves_no_key() {
         let fixture = CancellationTest::new(seed);
         let guard = fixture.acquire();
         let done = fixture.poll_and_drop(guard.release(), polls, pause);
-        assert!(fixture.is_clean(), "seed {seed}: keys after {polls} polls and {pause:?}");
+        assert!(
+            fixture.is_clean(),
+            "seed {seed}: keys after {polls} polls and {pause:?}"
+        );
         fixture.sim.shut_down();
         done
     });
@@ -185,7 +211,10 @@ fn a_dropped_release_of_a_lease_leaves_no_key() {
         let lease = fixture.acquire().into_lease();
         let done = fixture.poll_and_drop(fixture.redlock.release(&lease), polls, pause);
         if polls > 0 {
-            assert!(fixture.is_clean(), "seed {seed}: keys after {polls} polls and {pause:?}");
+            assert!(
+                fixture.is_clean(),
+                "seed {seed}: keys after {polls} polls and {pause:?}"
+            );
         }
         fixture.sim.shut_down();
         done
@@ -196,19 +225,28 @@ fn a_dropped_release_of_a_lease_leaves_no_key() {
 /// stays until its TTL expires.
 #[test]
 fn a_vote_after_the_release_of_a_lease_expires_with_its_ttl() {
-    let delays =
-        Network { connections: 3, spikes: 0.4, longest_spike: 50 * MS, ..Network::default() };
+    let delays = Network {
+        connections: 3,
+        spikes: 0.4,
+        longest_spike: 50 * MS,
+        ..Network::default()
+    };
     let mut left = 0;
     for seed in 0..50 {
         let fixture = CancellationTest::new(seed);
         fixture.cluster.network(delays);
-        let acquired = fixture.sim.block_on(fixture.redlock.lock("r").try_acquire());
+        let acquired = fixture
+            .sim
+            .block_on(fixture.redlock.lock("r").try_acquire());
         if let Ok(Some(lease)) = acquired.map(|guard| guard.map(Guard::into_lease)) {
             fixture.sim.block_on(fixture.redlock.release(&lease));
         }
         fixture.sim.advance(100 * MS);
         fixture.sim.block_on(fixture.redlock.settled());
-        assert!(fixture.keys() < 2, "seed {seed}: a majority of the nodes has the key");
+        assert!(
+            fixture.keys() < 2,
+            "seed {seed}: a majority of the nodes has the key"
+        );
         left += fixture.keys();
         fixture.sim.advance(TTL);
         assert_eq!(fixture.keys(), 0, "seed {seed}");
@@ -232,7 +270,10 @@ fn a_dropped_extend_does_not_change_the_guard() {
             assert_eq!(guard.lease().until(), before);
         }
         drop(guard);
-        assert!(fixture.is_clean(), "seed {seed}: keys after {polls} polls and {pause:?}");
+        assert!(
+            fixture.is_clean(),
+            "seed {seed}: keys after {polls} polls and {pause:?}"
+        );
         fixture.sim.shut_down();
         done
     });
@@ -255,8 +296,14 @@ fn a_lease_can_be_released_after_a_dropped_adopt() {
         let done = fixture.poll_and_drop(adopt, polls, pause);
         assert_eq!(done, adopted.get());
         let release = fixture.sim.block_on(fixture.redlock.release(&lease));
-        assert!(release.is_released(), "seed {seed}: lost after {polls} polls and {pause:?}");
-        assert!(fixture.is_clean(), "seed {seed}: keys after {polls} polls and {pause:?}");
+        assert!(
+            release.is_released(),
+            "seed {seed}: lost after {polls} polls and {pause:?}"
+        );
+        assert!(
+            fixture.is_clean(),
+            "seed {seed}: keys after {polls} polls and {pause:?}"
+        );
         fixture.sim.shut_down();
         done
     });
@@ -267,13 +314,20 @@ fn a_guard_can_outlive_its_redlock() {
     for seed in 0..20 {
         let fixture = CancellationTest::new(seed);
         let guard = fixture.acquire();
-        let CancellationTest { sim, cluster, redlock } = fixture;
+        let CancellationTest {
+            sim,
+            cluster,
+            redlock,
+        } = fixture;
         drop(redlock);
         sim.advance(10 * MS);
         assert!(guard.is_valid());
         drop(guard);
         sim.advance(10 * MS);
-        assert!(cluster.nodes().iter().all(|node| node.keys().is_empty()), "seed {seed}");
+        assert!(
+            cluster.nodes().iter().all(|node| node.keys().is_empty()),
+            "seed {seed}"
+        );
         sim.shut_down();
     }
 }

@@ -27,10 +27,15 @@ impl ClientWorkload {
             return;
         }
         for node in &*self.nodes {
-            if let Some(key) = node.keys().iter().find(|key| self.tokens.contains(&key.token)) {
+            if let Some(key) = node
+                .keys()
+                .iter()
+                .find(|key| self.tokens.contains(&key.token))
+            {
                 let number = self.number;
-                self.invariants
-                    .fail(format!("an orphan of client {number} {when}: {node:?} has {key:?}"));
+                self.invariants.fail(format!(
+                    "an orphan of client {number} {when}: {node:?} has {key:?}"
+                ));
             }
         }
     }
@@ -42,15 +47,23 @@ impl ClientWorkload {
         body: impl Future<Output = ()>,
     ) {
         let mut body = pin!(body);
-        let limit = lease.until().map(|until| until.after(self.scenario.max_hold));
+        let limit = lease
+            .until()
+            .map(|until| until.after(self.scenario.max_hold));
         poll_fn(|cx| {
-            self.invariants.body_polled(self.number, lease.resource(), lease.token());
+            self.invariants
+                .body_polled(self.number, lease.resource(), lease.token());
             let now = self.sim.at_once(|| self.client.now());
-            let end = if self.scenario.renewal == Renewal::off() { lease.until() } else { limit };
+            let end = if self.scenario.renewal == Renewal::off() {
+                lease.until()
+            } else {
+                limit
+            };
             // The client may stall between reading the clock and polling the body.
             if self.scenario.stalls == 0.0 && end.is_some_and(|end| now >= end) {
                 let number = self.number;
-                self.invariants.fail(format!("client {number} runs its body without the lock"));
+                self.invariants
+                    .fail(format!("client {number} runs its body without the lock"));
             }
             body.as_mut().poll(cx)
         })
@@ -61,7 +74,8 @@ impl ClientWorkload {
     pub(crate) fn expect_valid(&self, guard: &Guard) {
         if self.scenario.stalls == 0.0 && !self.sim.at_once(|| guard.is_valid()) {
             let number = self.number;
-            self.invariants.fail(format!("client {number} got a guard that is not valid"));
+            self.invariants
+                .fail(format!("client {number} got a guard that is not valid"));
         }
     }
 
@@ -69,7 +83,9 @@ impl ClientWorkload {
     pub(crate) fn expect_no_requests(&self, error: &Error) {
         if !matches!(error, Error::Lost { report: None, .. }) {
             let number = self.number;
-            self.invariants.fail(format!("client {number} sent requests to extend a lost lock"));
+            self.invariants.fail(format!(
+                "client {number} sent requests to extend a lost lock"
+            ));
         }
     }
 
@@ -84,8 +100,9 @@ impl ClientWorkload {
         });
         if certain && !matches!(error, Error::Lost { .. }) {
             let number = self.number;
-            self.invariants
-                .fail(format!("client {number} has lost its lock, but the error was another one"));
+            self.invariants.fail(format!(
+                "client {number} has lost its lock, but the error was another one"
+            ));
         }
     }
 
@@ -98,9 +115,13 @@ impl ClientWorkload {
         call: impl Future<Output = T>,
     ) -> Option<T> {
         let (start, steps, stalled) = (self.sim.now(), self.sim.steps(), self.sim.stalled());
-        self.sim.note(format_args!("client {} begins {name}, cancel: {cancel:?}", self.number));
+        self.sim.note(format_args!(
+            "client {} begins {name}, cancel: {cancel:?}",
+            self.number
+        ));
         let result = self.until_cancelled(cancel, call).await;
-        self.sim.note(format_args!("client {} ends {name}", self.number));
+        self.sim
+            .note(format_args!("client {} ends {name}", self.number));
         let (now, took) = (self.sim.now(), self.sim.now().since(start));
         let steps = u32::try_from(self.sim.steps() - steps).unwrap_or(u32::MAX);
         let paused = self.sim.stalled() - stalled

@@ -22,13 +22,20 @@ impl FreezeLog {
     pub(crate) fn frozen(&self, client: usize, from: Moment, to: Moment) -> Duration {
         let freezes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let overlap = |&(frozen, start, end): &(usize, Moment, Moment)| {
-            if frozen == client { end.min(to).since(start.max(from)) } else { Duration::ZERO }
+            if frozen == client {
+                end.min(to).since(start.max(from))
+            } else {
+                Duration::ZERO
+            }
         };
         freezes.iter().map(overlap).sum()
     }
 
     fn add(&self, client: usize, start: Moment, end: Moment) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push((client, start, end));
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push((client, start, end));
     }
 }
 
@@ -51,7 +58,9 @@ pub(crate) fn schedule(
         });
     };
     for _ in 0..scenario.faults {
-        let start = sim.now().after(random.between(Duration::ZERO, scenario.horizon));
+        let start = sim
+            .now()
+            .after(random.between(Duration::ZERO, scenario.horizon));
         let duration = random.between(Duration::ZERO, scenario.ttl);
         let end = start.after(duration);
         let node = cluster.nodes()[index(random, scenario.nodes)].clone();
@@ -101,7 +110,9 @@ fn break_assumption(
 ) {
     let random = sim.random();
     for _ in 0..3 {
-        let at = sim.now().after(random.between(Duration::ZERO, scenario.horizon));
+        let at = sim
+            .now()
+            .after(random.between(Duration::ZERO, scenario.horizon));
         let (nodes, ttl) = (cluster.nodes().to_vec(), scenario.ttl);
         sim.at(at, move || {
             for node in nodes {

@@ -74,8 +74,14 @@ fn fences_grow_and_prevent_lost_updates_without_timing_assumptions() {
     ));
     if seeds >= 100 {
         // The test is only meaningful if the lock alone loses updates often enough.
-        assert!(seeds_with_losses >= seeds / 5, "updates were lost in {seeds_with_losses} seeds");
-        assert!(total.holders >= seeds * 5 && total.rejected_writes >= seeds / 5, "{total:?}");
+        assert!(
+            seeds_with_losses >= seeds / 5,
+            "updates were lost in {seeds_with_losses} seeds"
+        );
+        assert!(
+            total.holders >= seeds * 5 && total.rejected_writes >= seeds / 5,
+            "{total:?}"
+        );
     }
 }
 
@@ -85,8 +91,14 @@ fn fences_grow_and_prevent_lost_updates_without_timing_assumptions() {
 #[ignore = "slow"]
 fn lost_fence_counters_are_detected() {
     let outcomes = || (0..500).map(|seed| run(seed, FenceCounters::Lost, false));
-    assert!(outcomes().any(|outcome| outcome.regressions > 0), "no client got an error");
-    assert!(outcomes().any(|outcome| outcome.violation.is_some()), "no history shows it");
+    assert!(
+        outcomes().any(|outcome| outcome.regressions > 0),
+        "no client got an error"
+    );
+    assert!(
+        outcomes().any(|outcome| outcome.violation.is_some()),
+        "no history shows it"
+    );
 }
 
 #[test]
@@ -115,7 +127,13 @@ fn a_quarantine_prevents_two_holders_after_empty_restarts() {
         "{seeds} seeds: {holds} holds with a quarantine; without it, two holders in {overlaps} seeds"
     ));
     if seeds >= 100 {
-        assert!(overlaps >= seeds / 20, "there were two holders in {overlaps} seeds");
-        assert!(holds >= 10 * usize::try_from(seeds).unwrap(), "there were {holds} holds");
+        assert!(
+            overlaps >= seeds / 20,
+            "there were two holders in {overlaps} seeds"
+        );
+        assert!(
+            holds >= 10 * usize::try_from(seeds).unwrap(),
+            "there were {holds} holds"
+        );
     }
 }

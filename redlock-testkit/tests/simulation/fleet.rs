@@ -32,7 +32,11 @@ impl Fleet {
             longest_latency: latency,
             ..Network::default()
         });
-        Self { _shut_down: ShutDownOnDrop(sim.clone()), sim, cluster }
+        Self {
+            _shut_down: ShutDownOnDrop(sim.clone()),
+            sim,
+            cluster,
+        }
     }
 
     pub(crate) fn nodes(&self) -> &[MemoryNode] {
@@ -44,7 +48,10 @@ impl Fleet {
         let links = self.cluster.links();
         links.iter().for_each(|link| link.distance(distance));
         let random = Arc::new(SimRandom::new(self.sim.random().number()));
-        Redlock::builder().nodes(links).runtime(self.sim.shared()).random(random)
+        Redlock::builder()
+            .nodes(links)
+            .runtime(self.sim.shared())
+            .random(random)
     }
 
     pub(crate) fn process(&self) -> Redlock {
@@ -80,7 +87,9 @@ impl Fleet {
 
     /// Polls a future that must still be waiting after this time.
     pub(crate) fn poll_for(&self, time: Duration, future: &mut (impl Future + Unpin)) {
-        let ended = self.sim.block_on(select(future, self.sim.sleep(time).boxed()));
+        let ended = self
+            .sim
+            .block_on(select(future, self.sim.sleep(time).boxed()));
         assert!(matches!(ended, Either::Right(_)), "it has stopped waiting");
     }
 

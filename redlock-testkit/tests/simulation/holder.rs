@@ -19,10 +19,16 @@ impl ClientWorkload {
         let ttl = self.scenario.ttl;
         let renewed = self.scenario.renewal != Renewal::off();
         for _ in 0..self.random().below(if renewed { 2 } else { 4 }) {
-            self.client.sleep(self.random().between(Duration::ZERO, ttl * 6 / 10)).await;
+            self.client
+                .sleep(self.random().between(Duration::ZERO, ttl * 6 / 10))
+                .await;
             self.extend(&mut guard).await;
         }
-        let too_long = if self.random().chance(0.2) { ttl } else { Duration::ZERO };
+        let too_long = if self.random().chance(0.2) {
+            ttl
+        } else {
+            Duration::ZERO
+        };
         let duration = self.random().between(Duration::ZERO, ttl / 2) + too_long;
         let duration = if renewed { duration * 2 } else { duration };
         let (before, margin) = (self.until(&guard), guard.margin());
@@ -60,16 +66,21 @@ impl ClientWorkload {
     }
 
     async fn extend(&self, guard: &mut Guard) {
-        let ttl = self.random().between(self.scenario.ttl / 2, self.scenario.ttl * 2);
+        let ttl = self
+            .random()
+            .between(self.scenario.ttl / 2, self.scenario.ttl * 2);
         // A shorter TTL might be rejected as too short for the node timeout.
         let ttl = ttl.max(self.scenario.ttl);
         let (before, timeout) = (self.until(guard), self.scenario.node_timeout);
         let cancel = self.cancel_point();
         let held = self.sim.at_once(|| guard.is_valid());
-        let result = self.limited("extend", cancel, timeout, guard.extend(ttl)).await;
+        let result = self
+            .limited("extend", cancel, timeout, guard.extend(ttl))
+            .await;
         if self.until(guard) < before {
             let number = self.number;
-            self.invariants.fail(format!("client {number}'s extension shortened its lock"));
+            self.invariants
+                .fail(format!("client {number}'s extension shortened its lock"));
         }
         match result {
             None => self.saw("extend cancelled"),
@@ -91,7 +102,14 @@ impl ClientWorkload {
         let (timeout, cancel) = (self.scenario.node_timeout, self.cancel_point());
         let choice = self.random().below(8);
         let detaches = self.scenario.leases && matches!(choice, 1..=4);
-        self.invariants.ending(hold, if detaches { HoldEnd::Detached } else { HoldEnd::Released });
+        self.invariants.ending(
+            hold,
+            if detaches {
+                HoldEnd::Detached
+            } else {
+                HoldEnd::Released
+            },
+        );
         match choice {
             0 => {
                 let panics = AssertUnwindSafe(async move {
@@ -105,7 +123,10 @@ impl ClientWorkload {
             1 | 2 if detaches => {
                 let lease = guard.into_lease();
                 let release = self.redlock.release(&lease);
-                drop(self.limited("release lease", cancel, timeout, release).await);
+                drop(
+                    self.limited("release lease", cancel, timeout, release)
+                        .await,
+                );
                 self.saw("lease released");
             }
             3 | 4 if detaches => self.adopt(guard.into_lease()).await,
@@ -113,7 +134,10 @@ impl ClientWorkload {
                 drop(guard);
                 self.saw("dropped");
             }
-            _ => match self.limited("release", cancel, timeout, guard.release()).await {
+            _ => match self
+                .limited("release", cancel, timeout, guard.release())
+                .await
+            {
                 Some(release) if release.is_released() => self.saw("released"),
                 Some(release) if release.outcome() == ReleaseOutcome::Kept => self.saw("kept"),
                 Some(_) => self.saw("released too late"),
@@ -126,14 +150,18 @@ impl ClientWorkload {
     async fn adopt(&self, lease: Lease) {
         let timeout = self.scenario.node_timeout;
         let adopt = self.redlock.adopt(&lease);
-        match self.limited("adopt", CancelPoint::Never, timeout * 2, adopt).await {
+        match self
+            .limited("adopt", CancelPoint::Never, timeout * 2, adopt)
+            .await
+        {
             Some(Ok(guard)) => {
                 self.saw("adopted");
                 self.expect_valid(&guard);
                 let expired = self.sim.at_once(|| Some(self.client.now())) >= lease.until();
                 if self.scenario.stalls == 0.0 && expired {
                     let number = self.number;
-                    self.invariants.fail(format!("client {number} adopted an expired lease"));
+                    self.invariants
+                        .fail(format!("client {number} adopted an expired lease"));
                 }
                 self.hold_and_release(guard).await;
             }

@@ -40,7 +40,12 @@ impl Invariants {
         scenario: &Arc<Scenario>,
     ) -> Arc<Self> {
         let (sim, nodes, scenario) = (sim.clone(), nodes.to_vec(), Arc::clone(scenario));
-        Arc::new(Self { sim, nodes, scenario, state: Mutex::default() })
+        Arc::new(Self {
+            sim,
+            nodes,
+            scenario,
+            state: Mutex::default(),
+        })
     }
 
     /// Frozen clients may report losses late.
@@ -108,7 +113,9 @@ impl Invariants {
                     ));
                 }
                 (None, None) => {
-                    return Some(format!("`lost` returned while client {client} held {resource}"));
+                    return Some(format!(
+                        "`lost` returned while client {client} held {resource}"
+                    ));
                 }
                 (None, Some(_)) => return None,
                 (Some(_), _) => {}
@@ -121,7 +128,11 @@ impl Invariants {
             let margin = hold.until.since(hold.client.now());
             late = margin.is_zero();
             let margin = Some(margin).filter(|_| !late);
-            *timings = timings.and(LossTimings { losses: 1, margin, body_polls: 0 });
+            *timings = timings.and(LossTimings {
+                losses: 1,
+                margin,
+                body_polls: 0,
+            });
             None
         });
         if let Some(violation) = violation {
@@ -135,8 +146,14 @@ impl Invariants {
         self.check();
         self.sim.at_once(|| {
             let mut state = self.state();
-            let State { holds, reservations, .. } = &mut *state;
-            let Some(hold) = holds.get_mut(&number) else { return };
+            let State {
+                holds,
+                reservations,
+                ..
+            } = &mut *state;
+            let Some(hold) = holds.get_mut(&number) else {
+                return;
+            };
             // A lock that was lost before cannot be detached.
             let detached = end == HoldEnd::Detached && hold.signal.is_valid();
             hold.end = Some(if detached { end } else { HoldEnd::Released });
@@ -171,7 +188,11 @@ impl Invariants {
         let kept_for = if stalls == 0.0 {
             let drift = Drift::default().allowance(ttl(self.scenario.ttl));
             // Drifting clocks may use up the whole drift allowance.
-            let drift = if self.scenario.clock_error == 0.0 { drift } else { Duration::ZERO };
+            let drift = if self.scenario.clock_error == 0.0 {
+                drift
+            } else {
+                Duration::ZERO
+            };
             self.reliable_grace() + drift
         } else if grace > self.scenario.longest_stall() {
             // Require no margin, because the client may have stalled since it read its clock.
@@ -202,7 +223,9 @@ impl Invariants {
     pub(crate) fn fail(&self, violation: String) {
         let now = self.sim.now().since_origin();
         let mut state = self.state();
-        state.violation.get_or_insert_with(|| format!("{violation} (at {now:?})"));
+        state
+            .violation
+            .get_or_insert_with(|| format!("{violation} (at {now:?})"));
         let alarm = state.alarm.take();
         drop(state);
         if let Some(alarm) = alarm {
@@ -239,7 +262,12 @@ impl Invariants {
             return Some(format!("the run has not ended after {MOST_STEPS} steps"));
         }
         let mut state = self.state();
-        let State { holds, reservations, freezes, .. } = &mut *state;
+        let State {
+            holds,
+            reservations,
+            freezes,
+            ..
+        } = &mut *state;
         let now = self.sim.now();
         if !reservations.is_empty() {
             reservations.retain(|reservation| reservation.until > now);
@@ -263,7 +291,9 @@ impl Invariants {
             hold.until = hold.client.now().after(remaining);
             if hold.invalid_since.is_some() {
                 // Another client may have held it meanwhile.
-                return Some(format!("client {client}'s lock of {resource} became valid again"));
+                return Some(format!(
+                    "client {client}'s lock of {resource} became valid again"
+                ));
             }
             if hold.until > hold.acquired.after(self.scenario.max_hold) {
                 return Some(format!(
@@ -294,13 +324,18 @@ impl Invariants {
 
     /// Whether a quorum of nodes keeps the key until the end of validity and of the grace.
     fn is_kept_by_quorum(&self, hold: &TrackedHold) -> bool {
-        let until = hold.client.true_time(hold.until).after(self.reliable_grace());
+        let until = hold
+            .client
+            .true_time(hold.until)
+            .after(self.reliable_grace());
         self.is_kept(&hold.resource, &hold.token, until)
     }
 
     fn is_kept(&self, resource: &Resource, token: &Token, until: Moment) -> bool {
-        let keeps =
-            |node: &&MemoryNode| node.end_of_key(resource, token).is_some_and(|end| end >= until);
+        let keeps = |node: &&MemoryNode| {
+            node.end_of_key(resource, token)
+                .is_some_and(|end| end >= until)
+        };
         self.nodes.iter().filter(keeps).count() > self.nodes.len() / 2
     }
 
@@ -309,7 +344,9 @@ impl Invariants {
         if hold.end.is_some() || self.scenario.grace.is_zero() || !self.scenario.checks_nodes {
             return None;
         }
-        let until = now.min(hold.client.true_time(hold.until)).after(self.reliable_grace());
+        let until = now
+            .min(hold.client.true_time(hold.until))
+            .after(self.reliable_grace());
         Some(hold.reservation(number, until, "within the grace"))
     }
 
@@ -323,7 +360,9 @@ impl Invariants {
 
     /// Whether the loss of an invalid lock should have been reported by now.
     fn is_late(&self, hold: &TrackedHold, freezes: &FreezeLog, now: Moment) -> bool {
-        let Some(invalid_since) = hold.invalid_since else { return false };
+        let Some(invalid_since) = hold.invalid_since else {
+            return false;
+        };
         if hold.listener != LossListener::Waiting || hold.end.is_some() {
             return false;
         }

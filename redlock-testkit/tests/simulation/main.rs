@@ -61,9 +61,10 @@ fn run_seed(seed: u64, (filter, run): SeedTest) -> Result<RunOutcome, String> {
         )
     };
     match catch_unwind(AssertUnwindSafe(|| run(seed, false))) {
-        Ok(RunOutcome { violation: Some(violation), .. }) => {
-            Err(explain(&format!("seed {seed}: {violation}")))
-        }
+        Ok(RunOutcome {
+            violation: Some(violation),
+            ..
+        }) => Err(explain(&format!("seed {seed}: {violation}"))),
         Ok(outcome) => Ok(outcome),
         Err(_) => Err(explain(&format!("seed {seed}: a panic, see above"))),
     }
@@ -71,7 +72,10 @@ fn run_seed(seed: u64, (filter, run): SeedTest) -> Result<RunOutcome, String> {
 
 fn number_from_environment(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|error| panic!("{name}={text} is not a number: {error}")))
+    Some(
+        text.parse()
+            .unwrap_or_else(|error| panic!("{name}={text} is not a number: {error}")),
+    )
 }
 
 /// Prints a line that the test harness does not capture.
@@ -83,7 +87,9 @@ fn print_uncaptured(line: fmt::Arguments<'_>) {
 #[test]
 fn seeds_violate_no_invariant() {
     let seeds = number_from_environment("SIM_SEEDS").unwrap_or(100_000);
-    let Some(totals) = run_seeds(seeds, ("seeds", run_valid)) else { return };
+    let Some(totals) = run_seeds(seeds, ("seeds", run_valid)) else {
+        return;
+    };
     print_uncaptured(format_args!("{totals}"));
     totals.expect_events(&EXPECTED_EVENTS);
     // This event needs many consecutive split votes, so it only occurs in large runs.
@@ -97,26 +103,43 @@ fn seeds_violate_no_invariant() {
 #[test]
 fn every_loss_is_reported_in_time() {
     // Most seeds have no loss, so a few are not enough.
-    let seeds = number_from_environment("SIM_SEEDS").unwrap_or(10_000).clamp(60, 10_000);
+    let seeds = number_from_environment("SIM_SEEDS")
+        .unwrap_or(10_000)
+        .clamp(60, 10_000);
     let run = |seed, verbose| run(seed, Scenario::with_loss_listeners, verbose);
-    let Some(totals) = run_seeds(seeds, ("every_loss", run)) else { return };
-    let LossTimings { losses, margin, body_polls } = totals.loss_timings;
+    let Some(totals) = run_seeds(seeds, ("every_loss", run)) else {
+        return;
+    };
+    let LossTimings {
+        losses,
+        margin,
+        body_polls,
+    } = totals.loss_timings;
     print_uncaptured(format_args!(
         "{seeds} seeds, {losses} losses, reported at least {margin:?} before the end, {body_polls} polls of bodies"
     ));
-    assert!(losses >= seeds / 2 && body_polls >= seeds, "too few losses or polls");
+    assert!(
+        losses >= seeds / 2 && body_polls >= seeds,
+        "too few losses or polls"
+    );
 }
 
 #[test]
 fn a_lock_that_renews_itself_is_not_lost() {
-    let seeds = number_from_environment("SIM_SEEDS").unwrap_or(2_000).min(2_000);
-    let Some(totals) = run_seeds(seeds, ("renews_itself", renewal::run)) else { return };
+    let seeds = number_from_environment("SIM_SEEDS")
+        .unwrap_or(2_000)
+        .min(2_000);
+    let Some(totals) = run_seeds(seeds, ("renews_itself", renewal::run)) else {
+        return;
+    };
     print_uncaptured(format_args!("{totals}"));
 }
 
 #[test]
 fn several_connections_leave_no_keys() {
-    let seeds = number_from_environment("SIM_SEEDS").unwrap_or(5_000).min(5_000);
+    let seeds = number_from_environment("SIM_SEEDS")
+        .unwrap_or(5_000)
+        .min(5_000);
     let run = |seed, verbose| run(seed, Scenario::with_several_connections, verbose);
     run_seeds(seeds, ("several_connections", run));
 }
@@ -125,8 +148,12 @@ fn several_connections_leave_no_keys() {
 /// task may wait for longer than its timeout.
 #[test]
 fn waiters_acquire_in_time_and_in_order() {
-    let seeds = number_from_environment("SIM_SEEDS").unwrap_or(10_000).min(10_000);
-    let Some(totals) = run_seeds(seeds, ("waiters_acquire", waiting::run)) else { return };
+    let seeds = number_from_environment("SIM_SEEDS")
+        .unwrap_or(10_000)
+        .min(10_000);
+    let Some(totals) = run_seeds(seeds, ("waiters_acquire", waiting::run)) else {
+        return;
+    };
     print_uncaptured(format_args!("{totals}"));
     totals.expect_events(&EXPECTED_EVENTS_OF_WAITERS);
 }
@@ -135,8 +162,12 @@ fn waiters_acquire_in_time_and_in_order() {
 /// blames nodes that answer in time.
 #[test]
 fn processes_take_turns() {
-    let seeds = number_from_environment("SIM_SEEDS").unwrap_or(5_000).min(20_000);
-    let Some(totals) = run_seeds(seeds, ("take_turns", turns::run)) else { return };
+    let seeds = number_from_environment("SIM_SEEDS")
+        .unwrap_or(5_000)
+        .min(20_000);
+    let Some(totals) = run_seeds(seeds, ("take_turns", turns::run)) else {
+        return;
+    };
     print_uncaptured(format_args!("{totals}"));
     totals.expect_events(&turns::EXPECTED_EVENTS);
 }
@@ -145,8 +176,12 @@ fn processes_take_turns() {
 /// block each other forever.
 #[test]
 fn overlapping_sets_are_exclusive_and_never_deadlock() {
-    let seeds = number_from_environment("SIM_SEEDS").unwrap_or(2_000).min(10_000);
-    let Some(totals) = run_seeds(seeds, ("overlapping_sets", sets::run)) else { return };
+    let seeds = number_from_environment("SIM_SEEDS")
+        .unwrap_or(2_000)
+        .min(10_000);
+    let Some(totals) = run_seeds(seeds, ("overlapping_sets", sets::run)) else {
+        return;
+    };
     print_uncaptured(format_args!("{totals}"));
     totals.expect_events(&sets::EXPECTED_EVENTS);
 }
@@ -186,7 +221,9 @@ fn writers_are_alone_in_many_seeds() {
 
 fn check_permits(seeds: u64, test: SeedTest) {
     let seeds = number_from_environment("SIM_SEEDS").unwrap_or(seeds);
-    let Some(totals) = run_seeds(seeds, test) else { return };
+    let Some(totals) = run_seeds(seeds, test) else {
+        return;
+    };
     print_uncaptured(format_args!("{totals}"));
     totals.expect_events(&permits::EXPECTED_EVENTS);
 }
@@ -196,7 +233,9 @@ fn votes_for_different_permits_cause_surplus_holders() {
     use permits::{Shared, Votes};
     let found = (0..500).any(|seed| {
         let outcome = permits::run(seed, Shared::Semaphore, Votes::ForAnyPermit, false);
-        outcome.violation.is_some_and(|violation| violation.contains("permits"))
+        outcome
+            .violation
+            .is_some_and(|violation| violation.contains("permits"))
     });
     assert!(found);
 }
@@ -215,7 +254,10 @@ impl Totals {
     fn expect_events(&self, events: &[&'static str]) {
         if self.seeds >= 1000 {
             for event in events {
-                assert!(self.coverage.contains_key(event), "{event:?} has not occurred");
+                assert!(
+                    self.coverage.contains_key(event),
+                    "{event:?} has not occurred"
+                );
             }
         }
     }
@@ -223,9 +265,18 @@ impl Totals {
 
 impl fmt::Display for Totals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seeds, steps, took, coverage, .. } = self;
+        let Self {
+            seeds,
+            steps,
+            took,
+            coverage,
+            ..
+        } = self;
         let rate = *seeds as f64 / took.as_secs_f64();
-        write!(f, "{seeds} seeds, {steps} steps in {took:.1?}: {rate:.0} seeds/s\n{coverage:#?}")
+        write!(
+            f,
+            "{seeds} seeds, {steps} steps in {took:.1?}: {rate:.0} seeds/s\n{coverage:#?}"
+        )
     }
 }
 
@@ -273,7 +324,13 @@ fn run_seeds(seeds: u64, test: SeedTest) -> Option<Totals> {
     let failures = failures.into_inner().unwrap();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     let (steps, coverage, loss_timings) = sums.into_inner().unwrap();
-    Some(Totals { seeds, steps, took: start.elapsed(), coverage, loss_timings })
+    Some(Totals {
+        seeds,
+        steps,
+        took: start.elapsed(),
+        coverage,
+        loss_timings,
+    })
 }
 
 #[test]

@@ -41,7 +41,13 @@ pub(crate) fn check() -> Result<(), String> {
 /// Makes this many calls at random times within about a second, and returns how many have succeeded by then.
 fn successes(call: Call, nodes: usize, processes: usize, calls: u32) -> u32 {
     let fleet = Fleet::new(nodes, MS);
-    let build = |_| fleet.builder(Duration::ZERO).timeout(100 * MS).build().unwrap();
+    let build = |_| {
+        fleet
+            .builder(Duration::ZERO)
+            .timeout(100 * MS)
+            .build()
+            .unwrap()
+    };
     let redlocks: Vec<_> = (0..processes).map(build).collect();
     let log = Log::default();
     for (_, redlock) in (0..calls).zip(redlocks.iter().cycle()) {
@@ -52,7 +58,12 @@ fn successes(call: Call, nodes: usize, processes: usize, calls: u32) -> u32 {
                 sim.sleep(MS).await;
             }
         });
-        fleet.sim.advance(fleet.sim.random().between(Duration::ZERO, 2 * SECOND / calls));
+        fleet.sim.advance(
+            fleet
+                .sim
+                .random()
+                .between(Duration::ZERO, 2 * SECOND / calls),
+        );
     }
     u32::try_from(log.len()).unwrap()
 }

@@ -92,17 +92,27 @@ pub(crate) fn run(seed: u64, shared: Shared, votes: Votes, verbose: bool) -> Run
     for node in cluster.nodes() {
         node.clock_rate(clock_rate(random, scenario.clock_error));
     }
-    let clients: Vec<(SimClient, Vec<SimLink>)> =
-        (0..processes).map(|_| (sim.client(), cluster.links())).collect();
+    let clients: Vec<(SimClient, Vec<SimLink>)> = (0..processes)
+        .map(|_| (sim.client(), cluster.links()))
+        .collect();
     let faults_are_over = Arc::<AtomicBool>::default();
     schedule(&sim, &scenario, &cluster, &clients, &faults_are_over);
-    let holders = Arc::new(Holders { sim: sim.clone(), shared, permits, state: Mutex::default() });
+    let holders = Arc::new(Holders {
+        sim: sim.clone(),
+        shared,
+        permits,
+        state: Mutex::default(),
+    });
     let redlocks: Vec<Redlock> = clients
         .iter()
         .map(|(client, links)| {
             client.clock_rate(clock_rate(random, scenario.clock_error));
-            let given =
-                |link: SimLink| PermitNode { link, votes, permits, given: Mutex::default() };
+            let given = |link: SimLink| PermitNode {
+                link,
+                votes,
+                permits,
+                given: Mutex::default(),
+            };
             scenario
                 .redlock(client)
                 .nodes(links.iter().cloned().map(given))
@@ -125,7 +135,11 @@ pub(crate) fn run(seed: u64, shared: Shared, votes: Votes, verbose: bool) -> Run
     sim.block_on(async {
         let alarm = holders.alarm();
         let to_end = async {
-            for_each(&tasks, |task| async move { task.work(rounds, horizon).await }).await;
+            for_each(
+                &tasks,
+                |task| async move { task.work(rounds, horizon).await },
+            )
+            .await;
             if votes == Votes::ForAnyPermit {
                 return;
             }
@@ -136,8 +150,15 @@ pub(crate) fn run(seed: u64, shared: Shared, votes: Votes, verbose: bool) -> Run
             // Keep the latency below even the shortest node timeout.
             let longest_latency = (scenario.node_timeout / 4).min(scenario.ttl / 100);
             let shortest_latency = longest_latency / 10;
-            cluster.network(Network { shortest_latency, longest_latency, ..Network::default() });
-            clients.iter().flat_map(|(_, links)| links).for_each(SimLink::mend);
+            cluster.network(Network {
+                shortest_latency,
+                longest_latency,
+                ..Network::default()
+            });
+            clients
+                .iter()
+                .flat_map(|(_, links)| links)
+                .for_each(SimLink::mend);
             if is_long || seed.is_multiple_of(10) {
                 for_each(&tasks, |task| async move { task.last_round().await }).await;
             }
@@ -154,9 +175,20 @@ pub(crate) fn run(seed: u64, shared: Shared, votes: Votes, verbose: bool) -> Run
         };
         select(Box::pin(to_end), alarm).await;
     });
-    let State { violation, coverage, .. } = std::mem::take(&mut *holders.state());
+    let State {
+        violation,
+        coverage,
+        ..
+    } = std::mem::take(&mut *holders.state());
     let (hash, steps, log) = (sim.log_hash(), sim.steps(), sim.log_lines());
-    RunOutcome { violation, hash, steps, coverage, loss_timings: LossTimings::default(), log }
+    RunOutcome {
+        violation,
+        hash,
+        steps,
+        coverage,
+        loss_timings: LossTimings::default(),
+        log,
+    }
 }
 
 /// Runs `work` for all tasks at the same time.
@@ -230,7 +262,14 @@ impl Holders {
             let mut state = self.state();
             state.holds_so_far += 1;
             let number = state.holds_so_far;
-            state.holds.insert(number, Hold { task, is_writer, permit: guard.loss() });
+            state.holds.insert(
+                number,
+                Hold {
+                    task,
+                    is_writer,
+                    permit: guard.loss(),
+                },
+            );
             let valid = state.holds.values().filter(|hold| hold.permit.is_valid());
             let valid: Vec<&Hold> = valid.collect();
             let tasks = || valid.iter().map(|hold| hold.task).collect::<Vec<_>>();
@@ -239,7 +278,10 @@ impl Holders {
                     Some(format!("tasks {:?} hold {} permits", tasks(), self.permits))
                 }
                 Shared::RwLock if valid.len() > 1 && valid.iter().any(|hold| hold.is_writer) => {
-                    Some(format!("tasks {:?} are in at the same time as a writer", tasks()))
+                    Some(format!(
+                        "tasks {:?} are in at the same time as a writer",
+                        tasks()
+                    ))
                 }
                 _ => None,
             };
@@ -291,8 +333,11 @@ impl Task {
         let is_alone = self.random().chance(0.2);
         let tries = self.random().chance(0.3);
         let acquire = self.acquire(|lock| lock.timeout(timeout), is_alone, tries);
-        let cancel_after =
-            if self.random().chance(0.2) { self.up_to(self.ttl) } else { self.ttl * 1000 };
+        let cancel_after = if self.random().chance(0.2) {
+            self.up_to(self.ttl)
+        } else {
+            self.ttl * 1000
+        };
         let acquired = match select(Box::pin(acquire), self.client.sleep(cancel_after)).await {
             Either::Left((acquired, _)) => acquired,
             Either::Right(_) => return self.holders.saw("cancelled"),
@@ -306,7 +351,8 @@ impl Task {
                 Error::Unavailable(_) => "unavailable",
                 Error::TooSlow(_) => "too slow",
                 other => {
-                    self.holders.fail(format!("the error of task {} was {other}", self.number));
+                    self.holders
+                        .fail(format!("the error of task {} was {other}", self.number));
                     "other"
                 }
             }),
@@ -324,7 +370,10 @@ impl Task {
         let maybe = |guard: Option<Guard>| guard.into_iter().collect();
         match self.holders.shared {
             Shared::Semaphore => {
-                let semaphore = self.redlock.semaphore("s", self.holders.permits).locked(settings);
+                let semaphore = self
+                    .redlock
+                    .semaphore("s", self.holders.permits)
+                    .locked(settings);
                 match (is_alone, tries) {
                     (true, _) => semaphore.acquire_many(self.holders.permits).await,
                     (false, true) => semaphore.try_acquire().await.map(maybe),
@@ -344,7 +393,11 @@ impl Task {
     }
 
     async fn hold(&self, guards: Vec<Guard>, is_alone: bool) {
-        self.holders.saw(if is_alone { "all acquired" } else { "one acquired" });
+        self.holders.saw(if is_alone {
+            "all acquired"
+        } else {
+            "one acquired"
+        });
         let add = |guard| self.holders.add(self.number, guard, is_alone);
         let numbers: Vec<u64> = guards.iter().map(add).collect();
         self.client.sleep(self.up_to(self.ttl)).await;
@@ -353,13 +406,21 @@ impl Task {
                 0 => drop(guard),
                 1 => {
                     let extended = guard.extend(self.ttl).await;
-                    self.holders.saw(if extended.is_ok() { "extended" } else { "not extended" });
+                    self.holders.saw(if extended.is_ok() {
+                        "extended"
+                    } else {
+                        "not extended"
+                    });
                     self.client.sleep(self.up_to(self.ttl / 4)).await;
                     drop(guard);
                 }
                 _ => {
                     let released = guard.release().await.is_released();
-                    self.holders.saw(if released { "released" } else { "released too late" });
+                    self.holders.saw(if released {
+                        "released"
+                    } else {
+                        "released too late"
+                    });
                 }
             }
             self.holders.remove(number);
@@ -382,11 +443,14 @@ impl Task {
                     let numbers: Vec<u64> = guards.iter().map(add).collect();
                     self.client.sleep(self.ttl / 10).await;
                     drop(guards);
-                    numbers.into_iter().for_each(|number| self.holders.remove(number));
+                    numbers
+                        .into_iter()
+                        .for_each(|number| self.holders.remove(number));
                 }
                 Err(error) => {
                     let number = self.number;
-                    self.holders.fail(format!("task {number} makes no progress: {error}"));
+                    self.holders
+                        .fail(format!("task {number} makes no progress: {error}"));
                 }
             }
         }
@@ -410,8 +474,10 @@ impl LockNode for PermitNode {
     }
 
     async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
-        let request_for =
-            |permit: Resource| Request { resources: permit.into(), ..request.clone() };
+        let request_for = |permit: Resource| Request {
+            resources: permit.into(),
+            ..request.clone()
+        };
         if self.votes == Votes::ForOnePermit || !request.resource().as_str().contains(":permit:") {
             return self.link.call(request).await;
         }
@@ -423,11 +489,19 @@ impl LockNode for PermitNode {
                 }
                 let permit = Resource::new(format!("s#redlocks:permit:{permit}")).expect("a name");
                 reply = self.link.call(&request_for(permit.clone())).await?;
-                self.given.lock().expect("nobody panics").insert(request.token.clone(), permit);
+                self.given
+                    .lock()
+                    .expect("nobody panics")
+                    .insert(request.token.clone(), permit);
             }
             return Ok(reply);
         }
-        let given = self.given.lock().expect("nobody panics").get(&request.token).cloned();
+        let given = self
+            .given
+            .lock()
+            .expect("nobody panics")
+            .get(&request.token)
+            .cloned();
         match given {
             Some(permit) => self.link.call(&request_for(permit)).await,
             None => self.link.call(request).await,

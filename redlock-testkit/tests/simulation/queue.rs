@@ -37,7 +37,10 @@ fn a_distant_waiter_gets_its_turn() {
             fleet.sim.advance(50 * MS);
             let took = fleet.time(distant.lock("r").run(async |_| ()).map(Result::unwrap));
             // One turn of each other process, and its own round trips.
-            assert!(took < 8 * 3 * MS + distance * 14, "{nodes} nodes, {distance:?}: {took:?}");
+            assert!(
+                took < 8 * 3 * MS + distance * 14,
+                "{nodes} nodes, {distance:?}: {took:?}"
+            );
         }
         assert!(turns.len() > 100);
     }
@@ -50,19 +53,28 @@ fn a_queued_process_makes_at_most_one_attempt_for_each_hand_over() {
         let fleet = Fleet::new(nodes, MS / 10);
         let guard = fleet.acquire(fleet.process().lock("r"));
         for number in 0..8 {
-            let (lock, sim) =
-                (fleet.builder(MS * (number % 3)).build().unwrap().lock("r"), fleet.sim.clone());
+            let (lock, sim) = (
+                fleet.builder(MS * (number % 3)).build().unwrap().lock("r"),
+                fleet.sim.clone(),
+            );
             fleet.spawn(async move { lock.run(async |_| sim.sleep(hold).await).await.unwrap() });
         }
         fleet.sim.advance(SECOND);
         fleet.nodes()[0].reset_calls();
         fleet.sim.advance(10 * SECOND);
-        assert_eq!(fleet.nodes()[0].calls().acquire, 8 * 2, "one check every five seconds");
+        assert_eq!(
+            fleet.nodes()[0].calls().acquire,
+            8 * 2,
+            "one check every five seconds"
+        );
         fleet.nodes()[0].reset_calls();
         drop(guard);
         fleet.sim.advance(9 * SECOND);
         let calls = fleet.nodes()[0].calls();
-        assert_eq!((calls.acquire, calls.release), (8 + per_hand_over * (1..8).sum::<u64>(), 9));
+        assert_eq!(
+            (calls.acquire, calls.release),
+            (8 + per_hand_over * (1..8).sum::<u64>(), 9)
+        );
     }
 }
 
@@ -86,7 +98,10 @@ fn a_leader_that_steps_down_is_followed_by_a_distant_candidate() {
     }
     fleet.sim.advance(20 * SECOND);
     let terms = terms.take();
-    assert!(terms.len() >= 8 && terms.windows(2).all(|pair| pair[0] != pair[1]), "{terms:?}");
+    assert!(
+        terms.len() >= 8 && terms.windows(2).all(|pair| pair[0] != pair[1]),
+        "{terms:?}"
+    );
 }
 
 #[test]
@@ -96,7 +111,10 @@ fn a_call_that_is_dropped_after_its_grant_wakes_waiters() {
     let mut call = distant.lock("r").into_future();
     assert!((&mut call).now_or_never().is_none());
     fleet.sim.advance(22 * MS);
-    assert!(fleet.nodes().iter().all(|node| node.keys().len() == 1), "the nodes have granted it");
+    assert!(
+        fleet.nodes().iter().all(|node| node.keys().len() == 1),
+        "the nodes have granted it"
+    );
     let waiter = fleet.process().lock("r").into_future();
     let cancel = fleet.sim.sleep(10 * MS).map(|()| drop(call));
     let took = fleet.time(async { drop(futures::join!(waiter, cancel).0.unwrap()) });
@@ -108,7 +126,9 @@ fn tasks_get_permits_in_the_order_of_their_calls() {
     for (permits, held) in [(1, 0), (1, 1), (2, 0), (2, 2)] {
         let fleet = Fleet::new(3, MS);
         let other = fleet.process().semaphore("s", permits);
-        let guards: Vec<_> = (0..held).map(|_| fleet.sim.block_on(other.acquire())).collect();
+        let guards: Vec<_> = (0..held)
+            .map(|_| fleet.sim.block_on(other.acquire()))
+            .collect();
         let (semaphore, order) = (fleet.process().semaphore("s", permits), Log::default());
         let tasks = join_all((0..5).map(async |task| {
             let _permit = semaphore.acquire().await.unwrap();
@@ -117,14 +137,21 @@ fn tasks_get_permits_in_the_order_of_their_calls() {
         }));
         let release = fleet.sim.sleep(50 * MS).map(|()| drop(guards));
         fleet.sim.block_on(async { futures::join!(tasks, release) });
-        assert_eq!(order.take(), [0, 1, 2, 3, 4], "{held} of {permits} permits were held");
+        assert_eq!(
+            order.take(),
+            [0, 1, 2, 3, 4],
+            "{held} of {permits} permits were held"
+        );
     }
 }
 
 #[test]
 fn a_hanging_node_does_not_delay_a_new_client_of_a_busy_semaphore() {
     let fleet = Fleet::new(3, MS);
-    let mut guards = fleet.sim.block_on(fleet.process().semaphore("s", 3).acquire_many(3)).unwrap();
+    let mut guards = fleet
+        .sim
+        .block_on(fleet.process().semaphore("s", 3).acquire_many(3))
+        .unwrap();
     // The two other nodes disagree about this permit.
     fleet.nodes()[0].evict(guards[0].resource());
     fleet.nodes()[2].hang();
@@ -137,7 +164,11 @@ fn a_hanging_node_does_not_delay_a_new_client_of_a_busy_semaphore() {
 #[test]
 fn semaphores_reader_writer_locks_and_plain_locks_share_no_keys() {
     let fleet = Fleet::new(1, MS);
-    let redlock = fleet.builder(Duration::ZERO).timeout(SECOND).build().unwrap();
+    let redlock = fleet
+        .builder(Duration::ZERO)
+        .timeout(SECOND)
+        .build()
+        .unwrap();
     fleet.sim.block_on(async {
         let permits = redlock.semaphore("x", 8).acquire_many(8).await.unwrap();
         let writer = redlock.rw_lock("x").write().await.unwrap();
@@ -153,9 +184,17 @@ fn semaphores_reader_writer_locks_and_plain_locks_share_no_keys() {
 fn a_waiter_whose_ticket_was_lost_gets_the_lock() {
     let fleet = Fleet::new(3, MS / 10);
     let guard = fleet.acquire(fleet.process().lock("r"));
-    let mut waiter = fleet.builder(5 * MS).build().unwrap().lock("r").into_future();
+    let mut waiter = fleet
+        .builder(5 * MS)
+        .build()
+        .unwrap()
+        .lock("r")
+        .into_future();
     fleet.poll_for(100 * MS, &mut waiter);
-    fleet.nodes().iter().for_each(|node| node.forget_queue(&name()));
+    fleet
+        .nodes()
+        .iter()
+        .for_each(|node| node.forget_queue(&name()));
     fleet.keep_busy(4, |redlock| redlock.lock("r"));
     fleet.poll_for(100 * MS, &mut waiter);
     drop(guard);
@@ -169,18 +208,31 @@ fn waiters_that_die_together_cost_one_reservation() {
     let guard = fleet.acquire(fleet.process().lock("r"));
     let clients: Vec<SimClient> = (0..200).map(|_| fleet.sim.client()).collect();
     for client in &clients {
-        let redlock = fleet.builder(Duration::ZERO).runtime(client.shared()).build().unwrap();
-        client.spawn(redlock.lock("r").into_future().map(drop)).unwrap();
+        let redlock = fleet
+            .builder(Duration::ZERO)
+            .runtime(client.shared())
+            .build()
+            .unwrap();
+        client
+            .spawn(redlock.lock("r").into_future().map(drop))
+            .unwrap();
     }
     fleet.sim.advance(10 * MS);
-    clients.iter().for_each(|client| client.freeze(3600 * SECOND));
+    clients
+        .iter()
+        .for_each(|client| client.freeze(3600 * SECOND));
     let mut waiter = fleet.process().lock("r").into_future();
     fleet.poll_for(10 * MS, &mut waiter);
     assert_eq!(fleet.nodes()[0].queue(&name()).len(), 201);
     drop(guard);
     let took = fleet.time(waiter.map(|guard| drop(guard.unwrap())));
     assert!(took < 110 * MS, "{took:?}");
-    assert!(fleet.nodes().iter().all(|node| node.queue(&name()).is_empty()));
+    assert!(
+        fleet
+            .nodes()
+            .iter()
+            .all(|node| node.queue(&name()).is_empty())
+    );
 }
 
 #[test]
@@ -192,18 +244,29 @@ fn a_waiter_does_not_wake_itself_on_a_node_that_the_holder_lacks() {
     fleet.poll_for(15 * SECOND, &mut fleet.process().lock("r").into_future());
     let attempts = fleet.nodes()[1].calls().acquire;
     assert!(attempts <= 5, "{attempts} attempts");
-    assert!(fleet.nodes()[0].end_of_key(&name(), guard.token()).is_some(), "the key is restored");
+    assert!(
+        fleet.nodes()[0]
+            .end_of_key(&name(), guard.token())
+            .is_some(),
+        "the key is restored"
+    );
 }
 
 #[test]
 fn a_winner_removes_its_ticket_from_a_node_that_refused_it() {
     let fleet = Fleet::new(3, MS / 10);
-    let alone = Redlock::builder().node(fleet.nodes()[0].clone()).runtime(fleet.sim.shared());
+    let alone = Redlock::builder()
+        .node(fleet.nodes()[0].clone())
+        .runtime(fleet.sim.shared());
     let _blocks_one_node = fleet.acquire(alone.build().unwrap().lock("r"));
     let turns = fleet.keep_busy(8, |redlock| redlock.lock("r"));
     fleet.sim.advance(2 * SECOND);
     let tickets = fleet.nodes()[0].queue(&name()).len();
-    assert!(turns.len() > 500 && tickets <= 8, "{} turns, {tickets} tickets", turns.len());
+    assert!(
+        turns.len() > 500 && tickets <= 8,
+        "{} turns, {tickets} tickets",
+        turns.len()
+    );
 }
 
 #[test]
@@ -224,7 +287,10 @@ fn a_waiter_that_is_blocked_by_one_resource_does_not_slow_down_the_other() {
     let fleet = Fleet::new(3, MS / 10);
     let _guard = fleet.acquire(fleet.process().lock("b"));
     let turns = fleet.keep_busy(4, |redlock| redlock.lock("a"));
-    fleet.poll_for(2 * SECOND, &mut fleet.process().lock_all(["a", "b"]).into_future());
+    fleet.poll_for(
+        2 * SECOND,
+        &mut fleet.process().lock_all(["a", "b"]).into_future(),
+    );
     assert!(turns.len() > 700, "{} turns", turns.len());
 }
 
@@ -240,7 +306,9 @@ fn a_semaphore_recovers_from_a_burst_while_calls_keep_coming() {
             served.add(());
             sim.sleep(10 * MS).await;
         });
-        fleet.sim.advance(if number < 100 { Duration::ZERO } else { 2 * MS });
+        fleet
+            .sim
+            .advance(if number < 100 { Duration::ZERO } else { 2 * MS });
     }
     assert!(served.len() > 1080, "{} of 1100 calls", served.len());
 }
@@ -250,8 +318,10 @@ fn a_writer_gets_its_turn_among_more_readers_than_there_are_permits() {
     let fleet = Fleet::new(1, MS / 10);
     for number in 0..40 {
         let distance = if number == 39 { 5 * MS } else { Duration::ZERO };
-        let (lock, sim) =
-            (fleet.builder(distance).build().unwrap().rw_lock("r"), fleet.sim.clone());
+        let (lock, sim) = (
+            fleet.builder(distance).build().unwrap().rw_lock("r"),
+            fleet.sim.clone(),
+        );
         fleet.spawn(async move {
             loop {
                 let _guard = lock.read().await.unwrap();
@@ -270,11 +340,17 @@ fn a_writer_gets_its_turn_among_more_readers_than_there_are_permits() {
 #[test]
 fn collected_permits_expire_if_their_future_is_no_longer_polled() {
     let fleet = Fleet::new(3, MS);
-    let (here, there) = (fleet.process().semaphore("s", 2), fleet.process().semaphore("s", 2));
+    let (here, there) = (
+        fleet.process().semaphore("s", 2),
+        fleet.process().semaphore("s", 2),
+    );
     let _held = fleet.sim.block_on(there.acquire()).unwrap();
     let mut idle = here.acquire_many(2).boxed();
     fleet.poll_for(30 * SECOND, &mut idle);
-    assert!(fleet.sim.block_on(there.try_acquire()).unwrap().is_none(), "it keeps its permit");
+    assert!(
+        fleet.sim.block_on(there.try_acquire()).unwrap().is_none(),
+        "it keeps its permit"
+    );
     let took = fleet.time(there.acquire().map(|guard| drop(guard.unwrap())));
     assert!(took <= 10 * SECOND, "{took:?}");
 }
@@ -282,11 +358,17 @@ fn collected_permits_expire_if_their_future_is_no_longer_polled() {
 #[test]
 fn timeouts_of_readers_behind_a_writer_do_not_blame_the_nodes() {
     let fleet = Fleet::new(3, MS);
-    let _writing = fleet.sim.block_on(fleet.process().rw_lock("r").write()).unwrap();
+    let _writing = fleet
+        .sim
+        .block_on(fleet.process().rw_lock("r").write())
+        .unwrap();
     let lock = fleet.process().rw_lock("r");
     for timeout in 5..20 {
         fleet.sim.advance(50 * MS);
-        let error = fleet.sim.block_on(lock.clone().timeout(timeout * MS).read()).unwrap_err();
+        let error = fleet
+            .sim
+            .block_on(lock.clone().timeout(timeout * MS).read())
+            .unwrap_err();
         assert!(error.is_contended(), "{error}");
     }
 }
@@ -311,20 +393,37 @@ fn an_inspection_counts_waiting_processes_and_a_reservation_has_no_holder() {
     let redlock = fleet.process();
     let guard = fleet.acquire(redlock.lock("r"));
     let mut waiters = [(); 2].map(|()| fleet.process().lock("r").into_future());
-    waiters.iter_mut().for_each(|waiter| fleet.poll_for(20 * MS, waiter));
+    waiters
+        .iter_mut()
+        .for_each(|waiter| fleet.poll_for(20 * MS, waiter));
     let status = fleet.sim.block_on(redlock.inspect("r")).unwrap();
     assert_eq!((status.token(), status.waiting()), (Some(guard.token()), 2));
     fleet.sim.block_on(guard.release());
     let status = fleet.sim.block_on(redlock.inspect("r")).unwrap();
-    assert_eq!((status.state(), status.token()), (&LockState::Reserved, None));
-    assert_eq!(status.to_string(), "\"r\" is reserved for the next waiter; 2 waiting");
-    assert!(fleet.sim.block_on(redlock.lock("r").try_acquire()).unwrap().is_none());
+    assert_eq!(
+        (status.state(), status.token()),
+        (&LockState::Reserved, None)
+    );
+    assert_eq!(
+        status.to_string(),
+        "\"r\" is reserved for the next waiter; 2 waiting"
+    );
+    assert!(
+        fleet
+            .sim
+            .block_on(redlock.lock("r").try_acquire())
+            .unwrap()
+            .is_none()
+    );
 }
 
 #[test]
 fn a_future_that_is_no_longer_polled_at_a_gate_delays_others_by_one_ttl_at_most() {
     let fleet = Fleet::new(3, MS);
-    let (here, there) = (fleet.process().semaphore("s", 2), fleet.process().semaphore("s", 2));
+    let (here, there) = (
+        fleet.process().semaphore("s", 2),
+        fleet.process().semaphore("s", 2),
+    );
     for next in [&here, &there] {
         let guards = fleet.sim.block_on(there.acquire_many(2)).unwrap();
         let mut idle = here.acquire().boxed();

@@ -30,7 +30,10 @@ pub(crate) fn run(seed: u64, verbose: bool) -> RunOutcome {
     }
     let violation = programs.iter().find_map(|usages| {
         let violation = run_program(&sim, &conditions, usages).err()?;
-        Some(format!("{violation}, in a process with {} holders, {conditions:?}", usages.len()))
+        Some(format!(
+            "{violation}, in a process with {} holders, {conditions:?}",
+            usages.len()
+        ))
     });
     let outcome = RunOutcome {
         violation,
@@ -93,7 +96,10 @@ impl Usage {
     /// Whether all extensions are renewals of one lock.
     const fn only_renews(self) -> bool {
         use Usage::{Adopted, CancelsExtensions, Extends, ExtendsBriefly, Writer};
-        !matches!(self, Extends | ExtendsBriefly | CancelsExtensions | Adopted | Writer)
+        !matches!(
+            self,
+            Extends | ExtendsBriefly | CancelsExtensions | Adopted | Writer
+        )
     }
 }
 
@@ -141,7 +147,11 @@ impl Conditions {
             nodes: [1, 3, 3, 5][index(random, 4)],
             ttl,
             round_trip,
-            shortest_round_trip: if random.chance(0.5) { round_trip } else { round_trip / 2 },
+            shortest_round_trip: if random.chance(0.5) {
+                round_trip
+            } else {
+                round_trip / 2
+            },
             node_timeout,
             variant,
             minority_hangs: random.chance(0.3),
@@ -174,7 +184,13 @@ impl Conditions {
 
 /// Runs one process with its own nodes, and a task for each usage.
 fn run_program(sim: &SimRuntime, conditions: &Conditions, usages: &[Usage]) -> Result<(), String> {
-    let Conditions { nodes, ttl, variant, minority_hangs, .. } = *conditions;
+    let Conditions {
+        nodes,
+        ttl,
+        variant,
+        minority_hangs,
+        ..
+    } = *conditions;
     let (cluster, client) = (SimCluster::new(sim, nodes), sim.client());
     let redlock = conditions.redlock(&cluster, &client, sim.random().number());
     if variant != Variant::SlowsDown {
@@ -191,28 +207,37 @@ fn run_program(sim: &SimRuntime, conditions: &Conditions, usages: &[Usage]) -> R
                 random: SimRandom::new(sim.random().number()),
                 state: Mutex::default(),
             });
-            client.spawn(Arc::clone(&holder).run()).expect("the simulation runs");
+            client
+                .spawn(Arc::clone(&holder).run())
+                .expect("the simulation runs");
             holder
         })
         .collect();
     sim.advance(ttl);
     cluster.network(conditions.network());
     if minority_hangs {
-        cluster.nodes()[nodes / 2 + 1..].iter().for_each(|node| node.hang());
+        cluster.nodes()[nodes / 2 + 1..]
+            .iter()
+            .for_each(|node| node.hang());
     }
     sim.advance(ttl * (TTLS - 1));
     // This process must not use up steps while the next one runs.
     client.freeze(ttl * 1000);
     // A lost lock never becomes valid again, so one check at the end covers the whole run.
     for holder in &holders {
-        holder.verdict().map_err(|violation| format!("{:?}: {violation}", holder.usage))?;
+        holder
+            .verdict()
+            .map_err(|violation| format!("{:?}: {violation}", holder.usage))?;
     }
     if variant == Variant::Defaults && usages.iter().all(|usage| usage.only_renews()) {
         // The interval is a third of the TTL, and jitter shortens it by up to a tenth.
         let most = u64::from(TTLS * 10 / 3) * usages.len() as u64;
         let renewals = cluster.nodes()[0].calls().extend;
         if renewals > most {
-            return Err(format!("{:?}: {renewals} renewals instead of {most}", usages[0]));
+            return Err(format!(
+                "{:?}: {renewals} renewals instead of {most}",
+                usages[0]
+            ));
         }
     }
     Ok(())
@@ -263,7 +288,10 @@ impl Holder {
         let guard = match self.usage {
             Usage::Run => return lock.run(async |_| self.work(None).await).await,
             Usage::Leader => {
-                return redlock.leader(name).run(|term: Term| self.work(Some(term.loss()))).await;
+                return redlock
+                    .leader(name)
+                    .run(|term: Term| self.work(Some(term.loss())))
+                    .await;
             }
             Usage::Reentrant => {
                 let owner = lock.reentrant();
@@ -274,7 +302,9 @@ impl Holder {
             Usage::Fenced => lock.fenced().await?.into(),
             Usage::Adopted => redlock.adopt(&lock.await?.into_lease()).await?,
             Usage::SeveralResources => {
-                redlock.lock_all([format!("{name}a"), format!("{name}b")]).await?
+                redlock
+                    .lock_all([format!("{name}a"), format!("{name}b")])
+                    .await?
             }
             Usage::Permit => redlock.semaphore(name, 3).acquire().await?,
             Usage::Reader => redlock.rw_lock(name).read().await?,
@@ -286,7 +316,12 @@ impl Holder {
     }
 
     async fn watch(&self, mut guard: Guard) -> Result<(), Error> {
-        let Conditions { ttl, round_trip, variant, .. } = self.conditions;
+        let Conditions {
+            ttl,
+            round_trip,
+            variant,
+            ..
+        } = self.conditions;
         let sleep = |shortest, longest| self.client.sleep(self.random.between(shortest, longest));
         // Pauses are short enough that calls follow each other without a gap if the nodes are slow.
         let pause = || sleep(ttl / 100, ttl / 10);

@@ -69,7 +69,9 @@ pub(crate) fn run(
         }
     });
     let mut coverage = BTreeMap::new();
-    run.clients.iter().for_each(|client| client.coverage.add_to(&mut coverage));
+    run.clients
+        .iter()
+        .for_each(|client| client.coverage.add_to(&mut coverage));
     RunOutcome {
         violation: run.invariants.violation(),
         hash: run.sim.log_hash(),
@@ -93,8 +95,9 @@ impl SimRun {
         let invariants = Invariants::new(&sim, cluster.nodes(), &scenario);
         let hook = Arc::clone(&invariants);
         sim.after_each_step(move || hook.check());
-        let clients: Vec<(SimClient, Vec<SimLink>)> =
-            (0..scenario.clients).map(|_| (sim.client(), cluster.links())).collect();
+        let clients: Vec<(SimClient, Vec<SimLink>)> = (0..scenario.clients)
+            .map(|_| (sim.client(), cluster.links()))
+            .collect();
         let faults_are_over = Arc::default();
         let freezes = schedule(&sim, &scenario, &cluster, &clients, &faults_are_over);
         invariants.allow_freezes(&freezes);
@@ -144,7 +147,10 @@ impl SimRun {
         let horizon = self.sim.now().after(self.scenario.horizon);
         self.for_each_task(|client: ClientWorkload| async move { client.work(horizon).await })
             .await;
-        if !matches!(self.scenario.broken, None | Some(BrokenAssumption::ReleasesAreCarriedOut)) {
+        if !matches!(
+            self.scenario.broken,
+            None | Some(BrokenAssumption::ReleasesAreCarriedOut)
+        ) {
             return;
         }
         self.heal();
@@ -160,7 +166,10 @@ impl SimRun {
         F: Future<Output = ()> + Send + 'static,
     {
         let mut ends = Vec::new();
-        let tasks = self.clients.iter().flat_map(|client| vec![client; self.scenario.tasks]);
+        let tasks = self
+            .clients
+            .iter()
+            .flat_map(|client| vec![client; self.scenario.tasks]);
         for workload in tasks {
             let (end, ended) = oneshot::channel::<()>();
             let (client, work) = (workload.client.clone(), work(workload.clone()));
@@ -191,23 +200,38 @@ impl SimRun {
         let steps = u32::try_from(self.sim.steps() - steps).unwrap_or(u32::MAX);
         let limit = self.longest_cleanup() + self.scenario.step_time * steps;
         if took > limit {
-            self.invariants.fail(format!("cleanup {when} took {took:?}, longer than {limit:?}"));
+            self.invariants.fail(format!(
+                "cleanup {when} took {took:?}, longer than {limit:?}"
+            ));
         }
         if !self.scenario.cleanup_is_complete() {
             // Wait for the remaining keys to expire.
-            let Scenario { network, ttl, grace, .. } = &*self.scenario;
+            let Scenario {
+                network,
+                ttl,
+                grace,
+                ..
+            } = &*self.scenario;
             let expiry = network.longest_spike + *ttl * 3 + *grace;
             self.sim.sleep(expiry + expiry / 50).await;
         }
         for node in self.cluster.nodes() {
             if let Some(key) = node.keys().first() {
-                self.invariants.fail(format!("an orphan {when}: {node:?} has {key:?}"));
+                self.invariants
+                    .fail(format!("an orphan {when}: {node:?} has {key:?}"));
             }
         }
     }
 
     fn longest_cleanup(&self) -> Duration {
-        let Scenario { network, ttl, node_timeout, grace, min_hold, .. } = &*self.scenario;
+        let Scenario {
+            network,
+            ttl,
+            node_timeout,
+            grace,
+            min_hold,
+            ..
+        } = &*self.scenario;
         let now = self.sim.now();
         let frozen = (0..self.clients.len()).map(|client| {
             let start = now.before(*ttl * 4);
@@ -242,7 +266,10 @@ fn node(link: SimLink, client: &SimClient, scenario: &Scenario) -> FaultyNode<Si
 
 /// A random clock rate that differs from 1 by at most `error`.
 pub(crate) fn clock_rate(random: &SimRandom, error: f64) -> f64 {
-    let part = random.between(Duration::ZERO, Duration::from_secs(2)).as_secs_f64() - 1.0;
+    let part = random
+        .between(Duration::ZERO, Duration::from_secs(2))
+        .as_secs_f64()
+        - 1.0;
     1.0 + error * part
 }
 

@@ -85,7 +85,11 @@ impl Scenario {
             retry: retry(random, ttl),
             renewal: renewal(random, ttl, validity - node_timeout),
             grace: zero_or_up_to(random, ttl),
-            max_hold: if random.chance(0.5) { DAY } else { random.between(ttl, ttl * 4) },
+            max_hold: if random.chance(0.5) {
+                DAY
+            } else {
+                random.between(ttl, ttl * 4)
+            },
             min_hold: zero_or_up_to(random, ttl),
             loss_listeners: 0.5,
             network: network(random, node_timeout, ttl),
@@ -104,8 +108,15 @@ impl Scenario {
     /// Like `valid`, but with more faults. A task waits for the loss of each lock, and clients do not stall after they
     /// have read the clock.
     pub(crate) fn with_loss_listeners(random: &SimRandom) -> Self {
-        let scenario = Self { loss_listeners: 1.0, stalls: 0.0, ..Self::valid(random) };
-        Self { faults: 2 + random.below(5), ..scenario }
+        let scenario = Self {
+            loss_listeners: 1.0,
+            stalls: 0.0,
+            ..Self::valid(random)
+        };
+        Self {
+            faults: 2 + random.below(5),
+            ..scenario
+        }
     }
 
     /// Like `valid`, but a release that is sent too early would often overtake its acquire, and
@@ -113,16 +124,34 @@ impl Scenario {
     pub(crate) fn with_several_connections(random: &SimRandom) -> Self {
         let scenario = Self::valid(random);
         let longest_spike = scenario.ttl / 4;
-        let network = Network { connections: 3, spikes: 0.3, longest_spike, ..Network::default() };
-        Self { nodes: 5, network, leases: false, crashes: false, ..scenario }
+        let network = Network {
+            connections: 3,
+            spikes: 0.3,
+            longest_spike,
+            ..Network::default()
+        };
+        Self {
+            nodes: 5,
+            network,
+            leases: false,
+            crashes: false,
+            ..scenario
+        }
     }
 
     pub(crate) fn broken(random: &SimRandom, broken: BrokenAssumption) -> Self {
-        Self { broken: Some(broken), resources: 1, ..Self::valid(random) }
+        Self {
+            broken: Some(broken),
+            resources: 1,
+            ..Self::valid(random)
+        }
     }
 
     pub(crate) fn without_node_checks(self) -> Self {
-        Self { checks_nodes: false, ..self }
+        Self {
+            checks_nodes: false,
+            ..self
+        }
     }
 
     /// Whether no key is left after cleanup has ended. Otherwise a key can exist until its TTL ends, because
@@ -142,7 +171,11 @@ impl Scenario {
 
     /// The longest stall after a client has read its clock.
     pub(crate) fn longest_stall(&self) -> Duration {
-        if self.stalls > 0.0 { self.ttl / 4 } else { Duration::ZERO }
+        if self.stalls > 0.0 {
+            self.ttl / 4
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// Whether every call returns, at least with an error.
@@ -172,7 +205,11 @@ fn renewal(random: &SimRandom, ttl: Duration, spare: Duration) -> Renewal {
 }
 
 fn zero_or_up_to(random: &SimRandom, longest: Duration) -> Duration {
-    if random.chance(0.6) { Duration::ZERO } else { random.between(Duration::ZERO, longest) }
+    if random.chance(0.6) {
+        Duration::ZERO
+    } else {
+        random.between(Duration::ZERO, longest)
+    }
 }
 
 fn network(random: &SimRandom, node_timeout: Duration, ttl: Duration) -> Network {

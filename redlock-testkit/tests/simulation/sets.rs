@@ -39,8 +39,10 @@ pub(crate) fn run_with(seed: u64, persistence: Persistence, verbose: bool) -> Ru
     let end = sim.now().after(ttl * 15);
     schedule_faults(&sim, &cluster, &clients, (ttl, end), persistence);
     let holders = Arc::<Holders>::default();
-    let redlocks: Vec<_> =
-        clients.iter().map(|client| redlock(&cluster, client, random, ttl)).collect();
+    let redlocks: Vec<_> = clients
+        .iter()
+        .map(|client| redlock(&cluster, client, random, ttl))
+        .collect();
     let mut tasks = Vec::new();
     for (client, redlock) in clients.iter().zip(&redlocks) {
         for _ in 0..1 + index(random, 3) {
@@ -70,7 +72,14 @@ pub(crate) fn run_with(seed: u64, persistence: Persistence, verbose: bool) -> Ru
     };
     let (hash, steps, log) = (sim.log_hash(), sim.steps(), sim.log_lines());
     sim.shut_down();
-    RunOutcome { violation, hash, steps, coverage, loss_timings: LossTimings::default(), log }
+    RunOutcome {
+        violation,
+        hash,
+        steps,
+        coverage,
+        loss_timings: LossTimings::default(),
+        log,
+    }
 }
 
 fn redlock(cluster: &SimCluster, client: &SimClient, random: &SimRandom, ttl: Duration) -> Redlock {
@@ -79,7 +88,11 @@ fn redlock(cluster: &SimCluster, client: &SimClient, random: &SimRandom, ttl: Du
         .ttl(ttl)
         .node_timeout(ttl / 4)
         .retry(Retry::fixed(ttl / 10).unlimited())
-        .renewal(if random.chance(0.5) { Renewal::default() } else { Renewal::off() })
+        .renewal(if random.chance(0.5) {
+            Renewal::default()
+        } else {
+            Renewal::off()
+        })
         .random(Arc::new(SimRandom::new(random.number())))
         .runtime(client.shared())
         .build()
@@ -117,7 +130,10 @@ impl Holders {
         for resource in guard.resources() {
             let holders = state.by_resource.entry(resource.clone()).or_default();
             holders.retain(|(_, held)| held.is_valid());
-            let other = holders.first().map(|(other, _)| *other).filter(|_| guard.is_valid());
+            let other = holders
+                .first()
+                .map(|(other, _)| *other)
+                .filter(|_| guard.is_valid());
             holders.push((task, guard.loss()));
             if let Some(other) = other {
                 state.violation.get_or_insert_with(|| {
@@ -161,7 +177,9 @@ impl Task {
     /// One to three names in a random order, possibly with duplicates.
     fn names(&self) -> Vec<&'static str> {
         let count = 1 + index(self.random(), 3);
-        (0..count).map(|_| NAMES[index(self.random(), NAMES.len() as u64)]).collect()
+        (0..count)
+            .map(|_| NAMES[index(self.random(), NAMES.len() as u64)])
+            .collect()
     }
 
     fn up_to(&self, longest: Duration) -> Duration {
@@ -170,7 +188,8 @@ impl Task {
 
     async fn round(&self) {
         let names = self.names();
-        self.sim.note(format_args!("task {} acquires {names:?}", self.number));
+        self.sim
+            .note(format_args!("task {} acquires {names:?}", self.number));
         let lock = self.redlock.lock_all(names);
         let timeout = self.up_to(self.ttl * 3);
         let acquire = async {
@@ -180,8 +199,11 @@ impl Task {
                 lock.clone().timeout(timeout).await.map(Some)
             }
         };
-        let cancel_after =
-            if self.random().chance(0.2) { self.up_to(self.ttl) } else { self.ttl * 100 };
+        let cancel_after = if self.random().chance(0.2) {
+            self.up_to(self.ttl)
+        } else {
+            self.ttl * 100
+        };
         let acquired = match select(Box::pin(acquire), self.client.sleep(cancel_after)).await {
             Either::Left((acquired, _)) => acquired,
             Either::Right(_) => return self.holders.saw("cancelled"),
@@ -196,7 +218,8 @@ impl Task {
                     Error::Unavailable(_) => "unavailable",
                     Error::TooSlow(_) => "too slow",
                     other => {
-                        self.holders.fail(format!("the error of task {} was {other}", self.number));
+                        self.holders
+                            .fail(format!("the error of task {} was {other}", self.number));
                         "other"
                     }
                 });
@@ -207,12 +230,20 @@ impl Task {
 
     async fn hold(&self, mut guard: Guard) {
         let is_set = guard.resources().len() > 1;
-        self.holders.saw(if is_set { "a set acquired" } else { "one acquired" });
+        self.holders.saw(if is_set {
+            "a set acquired"
+        } else {
+            "one acquired"
+        });
         self.holders.add(self.number, &guard, self.sim.now());
         self.client.sleep(self.up_to(self.ttl)).await;
         if self.random().chance(0.5) {
             match guard.extend(self.ttl).await {
-                Ok(()) => self.holders.saw(if is_set { "a set extended" } else { "one extended" }),
+                Ok(()) => self.holders.saw(if is_set {
+                    "a set extended"
+                } else {
+                    "one extended"
+                }),
                 Err(Error::Lost { .. }) if is_set => self.holders.saw("a set lost"),
                 Err(_) => self.holders.saw("not extended"),
             }
@@ -226,7 +257,11 @@ impl Task {
             }
             _ => {
                 let released = guard.release().await.is_released();
-                self.holders.saw(if released { "released" } else { "released too late" });
+                self.holders.saw(if released {
+                    "released"
+                } else {
+                    "released too late"
+                });
             }
         }
     }
@@ -241,7 +276,8 @@ impl Task {
                 guard.release().await;
             }
             Err(error) => {
-                self.holders.fail(format!("task {} makes no progress: {error}", self.number));
+                self.holders
+                    .fail(format!("task {} makes no progress: {error}", self.number));
             }
         }
     }
@@ -276,7 +312,9 @@ fn schedule_faults(
         let node = nodes[index(random, nodes.len() as u64)].clone();
         let failed = node.clone();
         let start = sim.now().after(random.between(Duration::ZERO, ttl * 13));
-        let until = start.after(random.between(Duration::ZERO, ttl * 2)).min(end);
+        let until = start
+            .after(random.between(Duration::ZERO, ttl * 2))
+            .min(end);
         match random.below(3) {
             0 => {
                 sim.at(start, move || match persistence {

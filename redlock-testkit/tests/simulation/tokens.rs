@@ -15,11 +15,17 @@ pub(crate) struct TokenLog {
 
 impl TokenLog {
     pub(crate) fn new(seed: u64) -> Self {
-        Self { random: SimRandom::new(seed), tokens: Mutex::default() }
+        Self {
+            random: SimRandom::new(seed),
+            tokens: Mutex::default(),
+        }
     }
 
     pub(crate) fn contains(&self, token: &Token) -> bool {
-        self.tokens.lock().unwrap_or_else(PoisonError::into_inner).contains(token)
+        self.tokens
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .contains(token)
     }
 }
 
@@ -29,7 +35,10 @@ impl Random for TokenLog {
         // Random bytes of any other length are used for jitter, not for tokens.
         if let Ok(bits) = <[u8; Token::RANDOM_BYTES]>::try_from(&*bytes) {
             let token = Token::from_random(bits);
-            self.tokens.lock().unwrap_or_else(PoisonError::into_inner).insert(token);
+            self.tokens
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .insert(token);
         }
         Ok(())
     }

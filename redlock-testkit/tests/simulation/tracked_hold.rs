@@ -18,7 +18,11 @@ impl LossTimings {
     pub(crate) fn and(self, other: Self) -> Self {
         let margin = [self.margin, other.margin].into_iter().flatten().min();
         let body_polls = self.body_polls + other.body_polls;
-        Self { losses: self.losses + other.losses, margin, body_polls }
+        Self {
+            losses: self.losses + other.losses,
+            margin,
+            body_polls,
+        }
     }
 }
 
@@ -81,7 +85,14 @@ impl TrackedHold {
         reason: &'static str,
     ) -> Reservation {
         let (token, resource) = (self.token.clone(), self.resource.clone());
-        Reservation { number, client_number: self.client_number, token, resource, until, reason }
+        Reservation {
+            number,
+            client_number: self.client_number,
+            token,
+            resource,
+            until,
+            reason,
+        }
     }
 }
 

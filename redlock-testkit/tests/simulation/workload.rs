@@ -38,7 +38,12 @@ pub(crate) struct Coverage(Mutex<std::collections::BTreeMap<&'static str, u64>>)
 
 impl Coverage {
     pub(crate) fn count(&self, event: &'static str) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(event).or_default() += 1;
+        *self
+            .0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entry(event)
+            .or_default() += 1;
     }
 
     pub(crate) fn add_to(&self, total: &mut std::collections::BTreeMap<&'static str, u64>) {
@@ -52,12 +57,17 @@ impl ClientWorkload {
     /// Works until `horizon`, while faults occur.
     pub(crate) async fn work(&self, horizon: Moment) {
         for _ in 0..OPERATIONS {
-            self.client.sleep(self.random().between(Duration::ZERO, self.scenario.ttl / 2)).await;
+            self.client
+                .sleep(self.random().between(Duration::ZERO, self.scenario.ttl / 2))
+                .await;
             if self.sim.now() >= horizon {
                 break;
             }
             let resource = self.resources[index(self.random(), self.resources.len())].clone();
-            let lock = self.redlock.lock(&resource).hold_at_least(self.scenario.min_hold);
+            let lock = self
+                .redlock
+                .lock(&resource)
+                .hold_at_least(self.scenario.min_hold);
             if self.random().chance(0.2) {
                 self.run(&lock).await;
             } else {
@@ -74,12 +84,16 @@ impl ClientWorkload {
     pub(crate) async fn acquire_each(&self) {
         for resource in &*self.resources {
             // Retry without limit, because messages can still take longer than the node timeout.
-            let lock = self.redlock.lock(resource).retry(Retry::default().unlimited());
+            let lock = self
+                .redlock
+                .lock(resource)
+                .retry(Retry::default().unlimited());
             match lock.timeout(ENOUGH_FOR_ALL).await {
                 Ok(guard) => self.hold_and_release(guard).await,
                 Err(error) => {
                     let number = self.number;
-                    self.invariants.fail(format!("client {number} makes no progress: {error}"));
+                    self.invariants
+                        .fail(format!("client {number} makes no progress: {error}"));
                 }
             }
         }
@@ -100,15 +114,23 @@ impl ClientWorkload {
             0 => {
                 // The limit allows for the retries that follow split votes.
                 let limit = (timeout * 2 + SPLIT_VOTE_PAUSE) * MOST_SPLIT_VOTES;
-                match self.limited("try_acquire", cancel, limit, lock.try_acquire()).await {
+                match self
+                    .limited("try_acquire", cancel, limit, lock.try_acquire())
+                    .await
+                {
                     Some(Ok(None)) => return self.saw("held by another"),
                     done => done.map(|done| done.map(|guard| guard.expect("it is not held"))),
                 }
             }
             // This call has no time limit, because it waits as long as others hold the lock.
-            1 => self.limited("acquire", cancel, UNLIMITED, lock.clone().into_future()).await,
+            1 => {
+                self.limited("acquire", cancel, UNLIMITED, lock.clone().into_future())
+                    .await
+            }
             _ => {
-                let timeout = self.random().between(Duration::from_nanos(1), self.scenario.ttl * 2);
+                let timeout = self
+                    .random()
+                    .between(Duration::from_nanos(1), self.scenario.ttl * 2);
                 let acquire = lock.clone().timeout(timeout).into_future();
                 self.limited("timeout", cancel, timeout, acquire).await
             }
@@ -125,7 +147,9 @@ impl ClientWorkload {
     }
 
     async fn run(&self, lock: &Lock) {
-        let duration = self.random().between(Duration::ZERO, self.scenario.ttl * 12 / 10);
+        let duration = self
+            .random()
+            .between(Duration::ZERO, self.scenario.ttl * 12 / 10);
         let panics = self.random().chance(0.1);
         let workload = self.clone();
         let body = async move |lease: Lease| {
@@ -151,7 +175,8 @@ impl ClientWorkload {
 
     /// Adds a hold to the invariants. Returns its number.
     pub(crate) fn track(&self, guard: &Guard, min_hold: Duration) -> u64 {
-        self.invariants.acquired(&self.client, self.number, guard, min_hold)
+        self.invariants
+            .acquired(&self.client, self.number, guard, min_hold)
     }
 
     pub(crate) fn until(&self, guard: &Guard) -> Option<Moment> {
@@ -163,7 +188,8 @@ impl ClientWorkload {
     }
 
     pub(crate) fn saw(&self, event: &'static str) {
-        self.sim.note(format_args!("client {}: {event}", self.number));
+        self.sim
+            .note(format_args!("client {}: {event}", self.number));
         self.coverage.count(event);
     }
 
@@ -172,8 +198,14 @@ impl ClientWorkload {
             Error::Contended(_) => "contended",
             Error::Unavailable(_) => "unavailable",
             Error::TooSlow(_) => "too slow",
-            Error::Lost { reason: LossReason::Expired, .. } => "lost: expired",
-            Error::Lost { reason: LossReason::HeldTooLong, .. } => "lost: held too long",
+            Error::Lost {
+                reason: LossReason::Expired,
+                ..
+            } => "lost: expired",
+            Error::Lost {
+                reason: LossReason::HeldTooLong,
+                ..
+            } => "lost: held too long",
             Error::Lost { .. } => "lost: quorum",
             Error::TimedOut { .. } => "timed out",
             other => panic!("the scenario is valid, but the error was: {other}"),

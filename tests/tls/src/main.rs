@@ -8,17 +8,24 @@ use rustls::{ClientConfig, crypto::CryptoProvider};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let Some(url) = env::args().nth(1) else { return run_with_server() };
+    let Some(url) = env::args().nth(1) else {
+        return run_with_server();
+    };
 
     redlocks::open("redis://127.0.0.1")?;
     let opened = RedisNode::open(&url);
-    assert!(CryptoProvider::get_default().is_none(), "redlocks has installed a provider");
+    assert!(
+        CryptoProvider::get_default().is_none(),
+        "redlocks has installed a provider"
+    );
 
     #[cfg(feature = "installed")]
     {
         let error = opened.expect_err("there is no provider").to_string();
         assert!(error.contains("`tls-ring` and `tls-aws-lc`"), "{error}");
-        rustls::crypto::ring::default_provider().install_default().expect("there is no provider");
+        rustls::crypto::ring::default_provider()
+            .install_default()
+            .expect("there is no provider");
     }
     #[cfg(not(feature = "installed"))]
     opened?;
@@ -37,14 +44,22 @@ fn run_with_server() -> Result<(), Box<dyn Error>> {
     let server = Options::new().tls().start()?;
     let certificate = server.certificate().expect("the server has TLS");
     let mut program = Command::new(env::current_exe()?);
-    let status = program.arg(server.url()).env("SSL_CERT_FILE", certificate).status()?;
+    let status = program
+        .arg(server.url())
+        .env("SSL_CERT_FILE", certificate)
+        .status()?;
     assert!(status.success());
     Ok(())
 }
 
 async fn lock(node: impl LockNode) -> Result<(), redlocks::Error> {
     let redlock = Redlock::builder().node(node).build()?;
-    redlock.lock("nightly-report").timeout(Duration::from_secs(60)).await?.release().await;
+    redlock
+        .lock("nightly-report")
+        .timeout(Duration::from_secs(60))
+        .await?
+        .release()
+        .await;
     println!("locked over TLS");
     Ok(())
 }

@@ -24,8 +24,14 @@ impl Library for Fred {
     type Command = FredCommand;
 
     async fn connect(url: &str) -> Result<Client, Failure> {
-        let tcp = TcpConfig { nodelay: Some(true), ..TcpConfig::default() };
-        let connection = ConnectionConfig { tcp, ..ConnectionConfig::default() };
+        let tcp = TcpConfig {
+            nodelay: Some(true),
+            ..TcpConfig::default()
+        };
+        let connection = ConnectionConfig {
+            tcp,
+            ..ConnectionConfig::default()
+        };
         let client = Client::new(Config::from_url(url)?, None, Some(connection), None);
         client.init().await?;
         client.script_load::<String, _>(RELEASE).await?;
@@ -33,18 +39,32 @@ impl Library for Fred {
     }
 
     fn acquire(resource: &str, token: &Token) -> FredCommand {
-        FredCommand { resource: resource.to_owned(), token: *token, is_release: false }
+        FredCommand {
+            resource: resource.to_owned(),
+            token: *token,
+            is_release: false,
+        }
     }
 
     fn release(resource: &str, token: &Token) -> FredCommand {
-        FredCommand { is_release: true, ..Self::acquire(resource, token) }
+        FredCommand {
+            is_release: true,
+            ..Self::acquire(resource, token)
+        }
     }
 
     async fn send(server: Client, command: &FredCommand) -> bool {
-        let FredCommand { resource, token, is_release } = command;
+        let FredCommand {
+            resource,
+            token,
+            is_release,
+        } = command;
         let (resource, token) = (resource.as_str(), &token[..]);
         if *is_release {
-            return server.evalsha(SCRIPT.get_hash(), resource, token).await.unwrap_or(false);
+            return server
+                .evalsha(SCRIPT.get_hash(), resource, token)
+                .await
+                .unwrap_or(false);
         }
         let expiry = Some(Expiration::PX(TTL.as_millis() as i64));
         let set = server.set(resource, token, expiry, Some(SetOptions::NX), false);

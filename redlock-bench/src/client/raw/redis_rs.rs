@@ -24,13 +24,23 @@ impl Library for RedisRs {
 
     fn acquire(resource: &str, token: &Token) -> Cmd {
         let mut set = command(resource);
-        set.arg("SET").arg(resource).arg(token).arg("NX").arg("PX").arg(TTL.as_millis() as u64);
+        set.arg("SET")
+            .arg(resource)
+            .arg(token)
+            .arg("NX")
+            .arg("PX")
+            .arg(TTL.as_millis() as u64);
         set
     }
 
     fn release(resource: &str, token: &Token) -> Cmd {
         let mut release = command(resource);
-        release.arg("EVALSHA").arg(SCRIPT.get_hash()).arg(1).arg(resource).arg(token);
+        release
+            .arg("EVALSHA")
+            .arg(SCRIPT.get_hash())
+            .arg(1)
+            .arg(resource)
+            .arg(token);
         release
     }
 

@@ -7,7 +7,12 @@ use crate::proto::{
 };
 
 fn start(nodes: usize) -> Attempt {
-    Attempt::start(quorum(nodes), ttl(1000), Timing::new(Drift::default()), at(0))
+    Attempt::start(
+        quorum(nodes),
+        ttl(1000),
+        Timing::new(Drift::default()),
+        at(0),
+    )
 }
 
 fn granted(progress: AttemptProgress) -> HeldLock {
@@ -20,7 +25,10 @@ fn granted(progress: AttemptProgress) -> HeldLock {
 #[test]
 fn validity_is_counted_from_the_start_of_the_attempt() {
     let mut attempt = start(3);
-    assert_eq!(attempt.answered(1, GRANTED, at(100)), AttemptProgress::Undecided);
+    assert_eq!(
+        attempt.answered(1, GRANTED, at(100)),
+        AttemptProgress::Undecided
+    );
     let lock = granted(attempt.answered(0, GRANTED, at(200)));
     assert_eq!(lock.valid_until(), at(VALIDITY));
     assert_eq!(attempt.started(), at(0));
@@ -32,7 +40,10 @@ fn an_attempt_fails_if_a_majority_grants_it_after_the_validity() {
     let late = at(VALIDITY).after(Duration::from_nanos(1));
     let progress = attempt.answered(0, GRANTED, late);
     assert_eq!(progress, AttemptProgress::Failed(RoundOutcome::TooLate));
-    let clean_up = CleanupPlan { release_now: nodes([0]), release_when_answered: nodes([]) };
+    let clean_up = CleanupPlan {
+        release_now: nodes([0]),
+        release_when_answered: nodes([]),
+    };
     assert_eq!(attempt.abort(), clean_up);
 }
 
@@ -44,12 +55,18 @@ fn clean_up_skips_only_nodes_that_certainly_have_no_key() {
     attempt.answered(1, FAILED, at(1));
     attempt.answered(2, NOT_SENT, at(1));
     assert_eq!(attempt.answered(3, HELD_BY_ANOTHER, at(1)), refused);
-    let clean_up = CleanupPlan { release_now: nodes([0, 1]), release_when_answered: nodes([4]) };
+    let clean_up = CleanupPlan {
+        release_now: nodes([0, 1]),
+        release_when_answered: nodes([4]),
+    };
     assert_eq!(attempt.abort(), clean_up);
 
     // A late grant changes the clean-up, but not the result.
     assert_eq!(attempt.answered(4, GRANTED, at(2)), refused);
-    let clean_up = CleanupPlan { release_now: nodes([0, 1, 4]), release_when_answered: nodes([]) };
+    let clean_up = CleanupPlan {
+        release_now: nodes([0, 1, 4]),
+        release_when_answered: nodes([]),
+    };
     assert_eq!(attempt.abort(), clean_up);
 }
 
@@ -60,7 +77,10 @@ fn a_node_that_timed_out_has_failed_but_may_still_answer() {
     let progress = attempt.timed_out(at(50));
     assert_eq!(progress, AttemptProgress::Failed(RoundOutcome::Unavailable));
     assert_eq!(attempt.responses().failed(), nodes([1, 2]));
-    let clean_up = CleanupPlan { release_now: nodes([0]), release_when_answered: nodes([1, 2]) };
+    let clean_up = CleanupPlan {
+        release_now: nodes([0]),
+        release_when_answered: nodes([1, 2]),
+    };
     assert_eq!(attempt.abort(), clean_up);
 }
 
@@ -83,14 +103,20 @@ fn every_attempt_is_decided_after_the_timeout() {
 
 #[test]
 fn a_cancelled_attempt_waits_for_every_node_before_it_releases_the_node() {
-    let clean_up = CleanupPlan { release_now: nodes([]), release_when_answered: nodes([0, 1, 2]) };
+    let clean_up = CleanupPlan {
+        release_now: nodes([]),
+        release_when_answered: nodes([0, 1, 2]),
+    };
     assert_eq!(start(3).abort(), clean_up);
 }
 
 #[test]
 fn keys_of_an_attempt_expire_after_twice_their_ttl_at_the_latest() {
     assert_eq!(start(1).expired_everywhere_at(at(0)), at(2 * 1000 + 12));
-    assert!(start(1).expired_everywhere_at(at(1900)) > at(1900 + 1000), "a late answer");
+    assert!(
+        start(1).expired_everywhere_at(at(1900)) > at(1900 + 1000),
+        "a late answer"
+    );
 }
 
 #[test]

@@ -24,7 +24,12 @@ fn answer(
 /// Extends a lock with the responses of nodes 0 and 1.
 fn extend(lock: &mut HeldLock, started: Moment, answers: [NodeResponse; 2]) -> ExtensionStep {
     let mut extension = lock.extend(ttl(1000), started).unwrap();
-    answer(lock, &mut extension, &[(0, answers[0]), (1, answers[1])], started.after(MS))
+    answer(
+        lock,
+        &mut extension,
+        &[(0, answers[0]), (1, answers[1])],
+        started.after(MS),
+    )
 }
 
 #[test]
@@ -44,13 +49,21 @@ fn the_new_validity_is_counted_from_the_start_of_the_extension() {
 fn an_extension_with_a_short_ttl_does_not_shorten_the_lock() {
     let mut lock = held_lock();
     let mut extension = lock.extend(ttl(100), at(0)).unwrap();
-    let step = answer(&mut lock, &mut extension, &[(0, GRANTED), (1, GRANTED)], at(1));
+    let step = answer(
+        &mut lock,
+        &mut extension,
+        &[(0, GRANTED), (1, GRANTED)],
+        at(1),
+    );
     assert_eq!(step, ExtensionStep::Extended(at(VALIDITY)));
 }
 
 #[test]
 fn a_node_that_has_not_answered_the_acquire_request_is_not_asked_to_extend() {
-    assert_eq!(held_lock().extend(ttl(1000), at(0)).unwrap().asked(), nodes([0, 1]));
+    assert_eq!(
+        held_lock().extend(ttl(1000), at(0)).unwrap().asked(),
+        nodes([0, 1])
+    );
 }
 
 #[test]
@@ -61,7 +74,10 @@ fn an_extension_is_decided_when_all_nodes_that_were_asked_have_answered() {
         ([FAILED, NOT_HELD], RoundOutcome::Refused),
     ] {
         let mut lock = held_lock();
-        assert_eq!(extend(&mut lock, at(100), answers), ExtensionStep::Unchanged(outcome));
+        assert_eq!(
+            extend(&mut lock, at(100), answers),
+            ExtensionStep::Unchanged(outcome)
+        );
         assert_eq!(lock.valid_until(), at(VALIDITY));
     }
 }
@@ -69,10 +85,16 @@ fn an_extension_is_decided_when_all_nodes_that_were_asked_have_answered() {
 #[test]
 fn an_expired_lock_is_lost_instead_of_extended() {
     let mut lock = held_lock();
-    let loss = Loss { reason: LossReason::Expired, release: nodes([0, 1]) };
+    let loss = Loss {
+        reason: LossReason::Expired,
+        release: nodes([0, 1]),
+    };
     assert_eq!(lock.extend(ttl(1000), at(VALIDITY)), Err(loss));
     assert!(!lock.is_valid(at(0)));
-    let reported_before = Loss { release: NodeSet::EMPTY, ..loss };
+    let reported_before = Loss {
+        release: NodeSet::EMPTY,
+        ..loss
+    };
     assert_eq!(lock.extend(ttl(1000), at(VALIDITY)), Err(reported_before));
     assert_eq!(lock.finish(), None);
 }
@@ -83,7 +105,10 @@ fn a_majority_that_answers_after_the_lock_expired_is_too_late() {
     let mut extension = lock.extend(ttl(1000), at(900)).unwrap();
     let answers = [(0, GRANTED), (1, GRANTED)];
     let step = answer(&mut lock, &mut extension, &answers, at(VALIDITY));
-    let loss = Loss { reason: LossReason::Expired, release: nodes([0, 1]) };
+    let loss = Loss {
+        reason: LossReason::Expired,
+        release: nodes([0, 1]),
+    };
     assert_eq!(step, ExtensionStep::Lost(loss));
 }
 
@@ -105,21 +130,38 @@ fn a_failed_extension_does_not_change_the_lock() {
 
     let mut extension = lock.extend(ttl(1000), at(900)).unwrap();
     let step = lock.extension_timed_out(&mut extension, at(VALIDITY));
-    assert!(matches!(step, ExtensionStep::Lost(Loss { reason: LossReason::Expired, .. })));
+    assert!(matches!(
+        step,
+        ExtensionStep::Lost(Loss {
+            reason: LossReason::Expired,
+            ..
+        })
+    ));
 }
 
 #[test]
 fn a_lock_is_lost_at_once_when_a_majority_has_lost_its_key() {
-    for answers in
-        [[NOT_HELD, NOT_HELD], [HELD_BY_ANOTHER, NOT_HELD], [HELD_BY_ANOTHER, HELD_BY_ANOTHER]]
-    {
+    for answers in [
+        [NOT_HELD, NOT_HELD],
+        [HELD_BY_ANOTHER, NOT_HELD],
+        [HELD_BY_ANOTHER, HELD_BY_ANOTHER],
+    ] {
         let mut lock = held_lock();
         lock.late_response(2, GRANTED);
-        let loss = Loss { reason: LossReason::QuorumLost, release: nodes([0, 1, 2]) };
-        assert_eq!(extend(&mut lock, at(100), answers), ExtensionStep::Lost(loss));
+        let loss = Loss {
+            reason: LossReason::QuorumLost,
+            release: nodes([0, 1, 2]),
+        };
+        assert_eq!(
+            extend(&mut lock, at(100), answers),
+            ExtensionStep::Lost(loss)
+        );
         assert!(!lock.is_valid(at(102)));
         // The original reason for the loss is kept, although the lock has since expired.
-        let reported_before = Loss { release: NodeSet::EMPTY, ..loss };
+        let reported_before = Loss {
+            release: NodeSet::EMPTY,
+            ..loss
+        };
         assert_eq!(lock.extend(ttl(1000), at(VALIDITY)), Err(reported_before));
     }
 }
@@ -131,8 +173,14 @@ fn a_majority_without_the_key_is_also_noticed_after_the_extension_was_decided() 
     lock.extension_timed_out(&mut extension, at(1));
     assert_eq!(lock.extension_returned(&mut extension, 1, NOT_HELD), None);
     assert!(lock.is_valid(at(1)));
-    let loss = Loss { reason: LossReason::QuorumLost, release: nodes([0, 1]) };
-    assert_eq!(lock.extension_returned(&mut extension, 0, HELD_BY_ANOTHER), Some(loss));
+    let loss = Loss {
+        reason: LossReason::QuorumLost,
+        release: nodes([0, 1]),
+    };
+    assert_eq!(
+        lock.extension_returned(&mut extension, 0, HELD_BY_ANOTHER),
+        Some(loss)
+    );
     assert!(!lock.is_valid(at(1)));
     let again = lock.extension_returned(&mut extension, 2, NOT_HELD);
     assert_eq!(again, None, "a loss is reported once");
@@ -145,7 +193,10 @@ fn overlapping_extensions_count_in_any_order() {
         let mut lock = held_lock();
         let mut extensions = [100, 200].map(|now| lock.extend(ttl(1000), at(now)).unwrap());
         let steps = order.map(|index| answer(&mut lock, &mut extensions[index], &answers, at(300)));
-        assert_eq!(steps, ends.map(|end| ExtensionStep::Extended(at(end + VALIDITY))));
+        assert_eq!(
+            steps,
+            ends.map(|end| ExtensionStep::Extended(at(end + VALIDITY)))
+        );
     }
 }
 
@@ -165,7 +216,10 @@ fn responses_after_the_end_are_ignored() {
     let mut lock = held_lock();
     let mut extension = lock.extend(ttl(1000), at(200)).unwrap();
     lock.finish();
-    assert_eq!(answer(&mut lock, &mut extension, &answers, at(300)), ExtensionStep::Ignored);
+    assert_eq!(
+        answer(&mut lock, &mut extension, &answers, at(300)),
+        ExtensionStep::Ignored
+    );
     assert!(!lock.is_valid(at(301)));
 }
 
@@ -174,7 +228,10 @@ fn late_responses_to_an_extension_show_which_nodes_have_the_key() {
     let mut lock = held_lock();
     let mut extension = lock.extend(ttl(1000), at(500)).unwrap();
     for (node, response) in [(1, NOT_HELD), (2, GRANTED), (0, FAILED)] {
-        assert_eq!(lock.extension_returned(&mut extension, node, response), None);
+        assert_eq!(
+            lock.extension_returned(&mut extension, node, response),
+            None
+        );
     }
     assert_eq!(lock.confirmed(), nodes([0, 2]));
     lock.finish();
@@ -207,7 +264,10 @@ fn a_lock_cannot_be_extended_beyond_its_maximum_hold_time() {
 
 #[test]
 fn a_detached_or_released_lock_cannot_be_extended_or_lost() {
-    let loss = Loss { reason: LossReason::Expired, release: NodeSet::EMPTY };
+    let loss = Loss {
+        reason: LossReason::Expired,
+        release: NodeSet::EMPTY,
+    };
     let mut detached = held_lock();
     detached.detach();
     assert!(!detached.is_valid(at(1)));
@@ -242,23 +302,41 @@ fn a_restored_key_expires_with_the_others_and_is_no_vote() {
     let (mut lock, extension) = extended();
     let missing = extension.responses().missing_key();
     assert_eq!(missing, nodes([2]));
-    let restore = KeyRestore { nodes: nodes([2]), ttl: ttl(1450) };
-    assert_eq!(lock.restore_key(&extension, missing, at(150)), Some(restore));
-    assert_eq!(lock.restore_key(&extension, missing, at(150)), None, "the node was asked");
+    let restore = KeyRestore {
+        nodes: nodes([2]),
+        ttl: ttl(1450),
+    };
+    assert_eq!(
+        lock.restore_key(&extension, missing, at(150)),
+        Some(restore)
+    );
+    assert_eq!(
+        lock.restore_key(&extension, missing, at(150)),
+        None,
+        "the node was asked"
+    );
 
     assert_eq!(lock.late_response(2, GRANTED), LateResponse::Keep);
     assert_eq!(lock.confirmed(), nodes([0, 1]));
     assert_eq!(lock.may_have_key(), nodes([0, 1, 2]));
     let mut next = lock.extend(ttl(1000), at(200)).unwrap();
     lock.extension_answered(&mut next, 2, GRANTED, at(210));
-    assert_eq!(lock.confirmed(), nodes([0, 1, 2]), "the next extension is a vote");
+    assert_eq!(
+        lock.confirmed(),
+        nodes([0, 1, 2]),
+        "the next extension is a vote"
+    );
 }
 
 #[test]
 fn a_key_that_is_restored_after_the_end_is_released() {
     let (mut lock, extension) = extended();
     lock.restore_key(&extension, nodes([2]), at(150)).unwrap();
-    assert_eq!(lock.finish(), Some(nodes([0, 1])), "a release could overtake the request");
+    assert_eq!(
+        lock.finish(),
+        Some(nodes([0, 1])),
+        "a release could overtake the request"
+    );
     assert_eq!(lock.late_response(2, GRANTED), LateResponse::Release);
 }
 
@@ -268,7 +346,10 @@ fn a_node_that_does_not_answer_is_asked_again_by_the_next_extension() {
     lock.restore_key(&extension, nodes([2]), at(150)).unwrap();
     let next = lock.extend(ttl(1000), at(200)).unwrap();
     assert_eq!(next.asked(), nodes([0, 1, 2]));
-    assert!(lock.restore_key(&next, nodes([2]), at(210)).is_some(), "the first may be lost");
+    assert!(
+        lock.restore_key(&next, nodes([2]), at(210)).is_some(),
+        "the first may be lost"
+    );
     lock.extend(ttl(1000), at(300)).unwrap();
     assert_eq!(lock.finish(), Some(nodes([0, 1, 2])));
     for _ in 0..2 {
@@ -279,7 +360,10 @@ fn a_node_that_does_not_answer_is_asked_again_by_the_next_extension() {
 #[test]
 fn a_key_is_only_restored_while_the_lock_is_held() {
     let (mut lock, extension) = extended();
-    assert_eq!(lock.restore_key(&extension, nodes([2]), at(100 + VALIDITY)), None);
+    assert_eq!(
+        lock.restore_key(&extension, nodes([2]), at(100 + VALIDITY)),
+        None
+    );
     lock.finish();
     assert_eq!(lock.restore_key(&extension, nodes([2]), at(150)), None);
 }
@@ -290,7 +374,10 @@ fn a_node_that_refuses_to_restore_several_keys_may_still_have_some_of_them() {
     lock.nodes.possible.insert(2);
     assert!(lock.restore_key(&extension, nodes([2]), at(120)).is_some());
     assert_eq!(lock.finish(), Some(nodes([0, 1])));
-    assert_eq!(lock.late_response(2, HELD_BY_ANOTHER), LateResponse::Release);
+    assert_eq!(
+        lock.late_response(2, HELD_BY_ANOTHER),
+        LateResponse::Release
+    );
 }
 
 /// Resumes a lease that was valid until `until`, and extends it by a second on a single node.
@@ -309,7 +396,10 @@ fn a_resumed_lease_must_be_extended_before_it_expires() {
         ExtensionStep::Extended(at(VALIDITY))
     );
     let (lock, step) = resumed(Timing::new(Drift::default()), 300, 300);
-    let loss = Loss { reason: LossReason::Expired, release: nodes([0]) };
+    let loss = Loss {
+        reason: LossReason::Expired,
+        release: nodes([0]),
+    };
     assert_eq!(step, ExtensionStep::Lost(loss));
     assert!(!lock.is_valid(at(299)));
 
@@ -328,5 +418,9 @@ fn resuming_a_lease_never_shortens_it() {
     }
     let timing = Timing::new(Drift::default()).max_hold(1500 * MS);
     let (_, step) = resumed(timing, 5000, 1);
-    assert_eq!(step, ExtensionStep::Extended(at(1500)), "the maximum hold time still applies");
+    assert_eq!(
+        step,
+        ExtensionStep::Extended(at(1500)),
+        "the maximum hold time still applies"
+    );
 }

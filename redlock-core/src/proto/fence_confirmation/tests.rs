@@ -19,7 +19,12 @@ const fn counter(value: u64) -> NodeResponse {
 }
 
 fn start(nodes: usize) -> Attempt {
-    Attempt::start(quorum(nodes), ttl(1000), Timing::new(Drift::default()), at(0))
+    Attempt::start(
+        quorum(nodes),
+        ttl(1000),
+        Timing::new(Drift::default()),
+        at(0),
+    )
 }
 
 /// What happens to a fenced attempt.
@@ -80,13 +85,23 @@ fn equal_counters_confirm_the_fence_without_another_request() {
         Voted(2, counter(7)),
         Voted(4, counter(7)),
     ];
-    assert_eq!(states(5, events), [Undecided, Undecided, Undecided, Confirmed(7)]);
+    assert_eq!(
+        states(5, events),
+        [Undecided, Undecided, Undecided, Confirmed(7)]
+    );
 }
 
 #[test]
 fn the_highest_counter_is_the_fence_after_a_majority_has_it() {
-    let events = [Voted(0, counter(3)), Voted(1, counter(5)), Raised(0, counter(5))];
-    assert_eq!(states(3, events), [Undecided, Raise(nodes([0]), 5), Confirmed(5)]);
+    let events = [
+        Voted(0, counter(3)),
+        Voted(1, counter(5)),
+        Raised(0, counter(5)),
+    ];
+    assert_eq!(
+        states(3, events),
+        [Undecided, Raise(nodes([0]), 5), Confirmed(5)]
+    );
     let events = [
         Voted(0, counter(3)),
         Voted(1, counter(5)),
@@ -94,7 +109,13 @@ fn the_highest_counter_is_the_fence_after_a_majority_has_it() {
         Raised(2, counter(5)),
         Raised(0, counter(5)),
     ];
-    let expected = [Undecided, Undecided, Raise(nodes([0, 2]), 5), Undecided, Confirmed(5)];
+    let expected = [
+        Undecided,
+        Undecided,
+        Raise(nodes([0, 2]), 5),
+        Undecided,
+        Confirmed(5),
+    ];
     assert_eq!(states(5, events), expected);
 }
 
@@ -111,8 +132,16 @@ fn a_late_vote_can_confirm_the_fence() {
         (vote, raise)
     };
     assert_eq!(after_late_vote(5).0, Confirmed(5), "an equal counter");
-    assert_eq!(after_late_vote(4), (Raise(nodes([2]), 5), Confirmed(5)), "a lower counter");
-    assert_eq!(after_late_vote(6), (Undecided, Undecided), "a higher counter");
+    assert_eq!(
+        after_late_vote(4),
+        (Raise(nodes([2]), 5), Confirmed(5)),
+        "a lower counter"
+    );
+    assert_eq!(
+        after_late_vote(6),
+        (Undecided, Undecided),
+        "a higher counter"
+    );
 }
 
 /// If the counter is higher, the node has set the key twice, and another holder may have had the
@@ -128,7 +157,11 @@ fn a_node_confirms_the_fence_only_if_its_counter_is_equal_after_the_raise() {
         (FAILED, Failed(Unavailable)),
         (WITHOUT_COUNTER, Failed(Unavailable)),
     ] {
-        let events = [Voted(0, counter(3)), Voted(1, counter(5)), Raised(0, response)];
+        let events = [
+            Voted(0, counter(3)),
+            Voted(1, counter(5)),
+            Raised(0, response),
+        ];
         assert_eq!(states(2, events)[2], expected, "{response:?}");
     }
 }
@@ -148,12 +181,24 @@ fn the_attempt_fails_as_soon_as_no_majority_can_confirm_the_fence() {
         (vote, raise)
     };
     let refused = (Failed(Refused), Failed(Refused));
-    assert_eq!(after_lost_vote(counter(4)), (Raise(nodes([2]), 5), Confirmed(5)));
+    assert_eq!(
+        after_lost_vote(counter(4)),
+        (Raise(nodes([2]), 5), Confirmed(5))
+    );
     assert_eq!(after_lost_vote(counter(6)), refused);
     assert_eq!(after_lost_vote(HELD_BY_ANOTHER), refused);
-    assert_eq!(after_lost_vote(FAILED), refused, "a single failure does not block three nodes");
+    assert_eq!(
+        after_lost_vote(FAILED),
+        refused,
+        "a single failure does not block three nodes"
+    );
 
-    let events = [Voted(0, counter(3)), Voted(2, FAILED), Voted(1, counter(5)), Raised(0, FAILED)];
+    let events = [
+        Voted(0, counter(3)),
+        Voted(2, FAILED),
+        Voted(1, counter(5)),
+        Raised(0, FAILED),
+    ];
     assert_eq!(states(3, events)[3], Failed(Unavailable));
 }
 
@@ -167,7 +212,11 @@ fn a_timeout_ends_the_confirmation() {
         Voted(2, counter(5)),
         Timeout,
     ];
-    assert_eq!(states(3, events)[2..], [Failed(Unavailable); 4], "later responses are ignored");
+    assert_eq!(
+        states(3, events)[2..],
+        [Failed(Unavailable); 4],
+        "later responses are ignored"
+    );
     let events = [Voted(0, counter(5)), Timeout, Voted(1, counter(5))];
     assert_eq!(states(3, events)[1..], [Failed(Unavailable); 2]);
 
@@ -180,7 +229,11 @@ fn a_timeout_ends_the_confirmation() {
         Raised(1, counter(5)),
         Timeout,
     ];
-    assert_eq!(states(5, events)[6], Failed(Refused), "only one of five nodes did not answer");
+    assert_eq!(
+        states(5, events)[6],
+        Failed(Refused),
+        "only one of five nodes did not answer"
+    );
 }
 
 #[test]
@@ -193,20 +246,35 @@ fn a_fence_that_is_confirmed_after_the_validity_is_too_late() {
         assert_eq!(apply(&mut attempt, Timeout, now), state);
         state
     };
-    assert_eq!(confirmed_at(at(VALIDITY).before(Duration::from_nanos(1))), Confirmed(5));
+    assert_eq!(
+        confirmed_at(at(VALIDITY).before(Duration::from_nanos(1))),
+        Confirmed(5)
+    );
     assert_eq!(confirmed_at(at(VALIDITY)), Failed(TooLate));
     assert_eq!(confirmed_at(at(VALIDITY + 1)), Failed(TooLate));
     let mut attempt = start(1).fenced();
-    assert_eq!(apply(&mut attempt, Voted(0, counter(3)), at(VALIDITY)), Failed(TooLate));
+    assert_eq!(
+        apply(&mut attempt, Voted(0, counter(3)), at(VALIDITY)),
+        Failed(TooLate)
+    );
 }
 
 #[test]
 fn nodes_without_a_counter_do_not_confirm_the_fence() {
-    assert_eq!(states(1, [Voted(0, WITHOUT_COUNTER)]), [Failed(Unavailable)]);
+    assert_eq!(
+        states(1, [Voted(0, WITHOUT_COUNTER)]),
+        [Failed(Unavailable)]
+    );
     for (events, last) in [
         ([WITHOUT_COUNTER, counter(1), counter(1)], Confirmed(1)),
-        ([WITHOUT_COUNTER, counter(1), HELD_BY_ANOTHER], Failed(Refused)),
-        ([counter(1), WITHOUT_COUNTER, WITHOUT_COUNTER], Failed(Unavailable)),
+        (
+            [WITHOUT_COUNTER, counter(1), HELD_BY_ANOTHER],
+            Failed(Refused),
+        ),
+        (
+            [counter(1), WITHOUT_COUNTER, WITHOUT_COUNTER],
+            Failed(Unavailable),
+        ),
     ] {
         let [first, second, third] = events;
         let states = states(3, [Voted(0, first), Voted(1, second), Voted(2, third)]);
@@ -286,7 +354,9 @@ impl Exploration {
             if self.votes[node].is_none() {
                 let counters = [counter(1), counter(2), counter(3)];
                 for response in
-                    counters.into_iter().chain([WITHOUT_COUNTER, HELD_BY_ANOTHER, FAILED])
+                    counters
+                        .into_iter()
+                        .chain([WITHOUT_COUNTER, HELD_BY_ANOTHER, FAILED])
                 {
                     let event = Voted(node, response);
                     assert_eq!(apply(&mut timed_out.clone(), event, at(1)), failed);
@@ -295,7 +365,10 @@ impl Exploration {
             }
             if self.asked_to_raise.contains(node) && self.raises[node].is_none() {
                 let counters = [counter(1), counter(2), counter(3), counter(4)];
-                for response in counters.into_iter().chain([WITHOUT_COUNTER, NOT_HELD, FAILED]) {
+                for response in counters
+                    .into_iter()
+                    .chain([WITHOUT_COUNTER, NOT_HELD, FAILED])
+                {
                     let event = Raised(node, response);
                     assert_eq!(apply(&mut timed_out.clone(), event, at(1)), failed);
                     self.clone().raised(node, response, decided);
@@ -354,7 +427,11 @@ impl Exploration {
             *decided += 1;
         } else {
             let to_raise = below.difference(self.asked_to_raise);
-            let expected = if to_raise.is_empty() { Undecided } else { Raise(to_raise, fence) };
+            let expected = if to_raise.is_empty() {
+                Undecided
+            } else {
+                Raise(to_raise, fence)
+            };
             assert_eq!(state, expected);
             self.asked_to_raise = below;
             self.explore(decided);

@@ -45,9 +45,11 @@ fn a_late_grant_is_released_after_the_lock_has_ended() {
 
 #[test]
 fn a_node_with_a_late_failure_is_released_unless_it_certainly_has_no_key() {
-    for (response, released) in
-        [(FAILED, nodes([0, 1, 2])), (NOT_SENT, nodes([0, 1])), (HELD_BY_ANOTHER, nodes([0, 1]))]
-    {
+    for (response, released) in [
+        (FAILED, nodes([0, 1, 2])),
+        (NOT_SENT, nodes([0, 1])),
+        (HELD_BY_ANOTHER, nodes([0, 1])),
+    ] {
         let mut lock = held_lock();
         lock.late_response(2, response);
         assert_eq!(lock.finish(), Some(released));
@@ -69,7 +71,10 @@ fn a_loss_is_reported_once_and_shortly_before_the_lock_expires() {
     let mut lock = held_lock();
     assert_eq!(lock.expire(at(VALIDITY - 3), 2 * MS), None);
     assert_eq!(lock.end(), None);
-    let loss = Loss { reason: LossReason::Expired, release: nodes([0, 1]) };
+    let loss = Loss {
+        reason: LossReason::Expired,
+        release: nodes([0, 1]),
+    };
     assert_eq!(lock.expire(at(VALIDITY - 2), 2 * MS), Some(loss));
     assert!(!lock.is_valid(at(VALIDITY - 2)));
     assert_eq!(lock.end(), Some(LockEnd::Lost(LossReason::Expired)));
@@ -98,7 +103,10 @@ fn a_force_released_lock_is_lost_when_no_majority_is_left() {
         assert_eq!(lock.is_valid(at(1)), loss.is_none(), "{removed:?}");
         if loss.is_some() {
             // Node 2 is released when it has answered.
-            let expected = Loss { reason: LossReason::QuorumLost, release: nodes([0, 1]) };
+            let expected = Loss {
+                reason: LossReason::QuorumLost,
+                release: nodes([0, 1]),
+            };
             assert_eq!(loss, Some(expected));
             assert_eq!(lock.end(), Some(LockEnd::Lost(LossReason::QuorumLost)));
         } else {
@@ -111,8 +119,15 @@ fn a_force_released_lock_is_lost_when_no_majority_is_left() {
 fn a_node_without_the_key_does_not_count_after_a_force_release() {
     let mut lock = held_lock();
     assert_eq!(lock.late_response(2, HELD_BY_ANOTHER), LateResponse::Keep);
-    let loss = Loss { reason: LossReason::QuorumLost, release: nodes([0, 1]) };
-    assert_eq!(lock.tokens_removed(nodes([0])), Some(loss), "only node 1 has the key");
+    let loss = Loss {
+        reason: LossReason::QuorumLost,
+        release: nodes([0, 1]),
+    };
+    assert_eq!(
+        lock.tokens_removed(nodes([0])),
+        Some(loss),
+        "only node 1 has the key"
+    );
     assert!(!lock.is_valid(at(1)));
 }
 

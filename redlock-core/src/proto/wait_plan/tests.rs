@@ -34,7 +34,9 @@ fn ticket(number: u64) -> Ticket {
 }
 
 fn turn_of(number: u64) -> Notification {
-    Notification { next: Some(ticket(number)) }
+    Notification {
+        next: Some(ticket(number)),
+    }
 }
 
 #[test]
@@ -72,7 +74,11 @@ fn a_missing_response_can_reveal_the_holder() {
         (&[a, b], false),
         (&[a, GRANTED], false),
     ] {
-        assert_eq!(BlockedBy::could_still_change(&responses(of)), expected, "{of:?}");
+        assert_eq!(
+            BlockedBy::could_still_change(&responses(of)),
+            expected,
+            "{of:?}"
+        );
     }
 }
 
@@ -80,14 +86,25 @@ fn a_missing_response_can_reveal_the_holder() {
 fn a_subscribed_waiter_sleeps_until_a_majority_could_be_free() {
     let held = [held_by(A, 3000), held_by(A, 1000), held_by(A, 2000)];
     assert_eq!(plan(&held, context()).due(), at(2001));
-    assert_eq!(plan(&[held_by(A, 60_000)], context()).due(), at(5000), "the regular check");
+    assert_eq!(
+        plan(&[held_by(A, 60_000)], context()).due(),
+        at(5000),
+        "the regular check"
+    );
 }
 
 #[test]
 fn a_waiter_polls_if_it_would_not_be_notified() {
-    assert_eq!(plan(&[held_by(OTHER_LIBRARY, 3000)], context()).due(), at(400));
+    assert_eq!(
+        plan(&[held_by(OTHER_LIBRARY, 3000)], context()).due(),
+        at(400)
+    );
     assert_eq!(plan(&[held_by(OTHER_LIBRARY, 30)], context()).due(), at(31));
-    let unsubscribed = WaitContext { subscribed: false, ticket: None, ..context() };
+    let unsubscribed = WaitContext {
+        subscribed: false,
+        ticket: None,
+        ..context()
+    };
     assert_eq!(plan(&[held_by(A, 3000)], unsubscribed).due(), at(400));
 }
 
@@ -101,7 +118,11 @@ fn a_waiter_tries_when_its_own_ticket_a_later_one_or_none_is_called() {
         plan.notified(2, notification, at(10));
         assert_eq!(plan.due(), at(10));
         plan.notified(1, turn_of(4), at(10));
-        assert_eq!(plan.due(), at(10), "a late notification does not cancel the attempt");
+        assert_eq!(
+            plan.due(),
+            at(10),
+            "a late notification does not cancel the attempt"
+        );
     }
 }
 
@@ -115,7 +136,13 @@ fn nodes_that_were_free_count_towards_the_majority() {
 #[test]
 fn the_turn_of_an_earlier_ticket_postpones_the_attempt_but_not_the_regular_check() {
     for ticket in [Some(ticket(5)), None] {
-        let mut plan = plan(&[held_by(A, 30)], WaitContext { ticket, ..context() });
+        let mut plan = plan(
+            &[held_by(A, 30)],
+            WaitContext {
+                ticket,
+                ..context()
+            },
+        );
         plan.notified(0, turn_of(3), at(10));
         assert_eq!(plan.due(), at(111));
         plan.notified(0, turn_of(4), at(4990));
@@ -126,7 +153,13 @@ fn the_turn_of_an_earlier_ticket_postpones_the_attempt_but_not_the_regular_check
 #[test]
 fn waiters_try_at_random_times_unless_the_lock_is_reserved() {
     for (notification, due) in [(turn_of(5), at(10)), (Notification::default(), at(11))] {
-        let mut plan = plan(&[held_by(A, 3000)], WaitContext { random: u32::MAX, ..context() });
+        let mut plan = plan(
+            &[held_by(A, 3000)],
+            WaitContext {
+                random: u32::MAX,
+                ..context()
+            },
+        );
         plan.notified(0, notification, at(10));
         assert_eq!(plan.due(), due);
     }
@@ -142,7 +175,11 @@ fn a_waiter_tries_again_when_it_may_have_missed_a_notification() {
 #[test]
 fn the_pause_after_a_split_vote_doubles_and_only_the_first_ends_with_a_notification() {
     for (split_votes, pause) in [(1, 4), (2, 8), (3, 16), (30, 400)] {
-        let context = WaitContext { split_votes, random: u32::MAX, ..context() };
+        let context = WaitContext {
+            split_votes,
+            random: u32::MAX,
+            ..context()
+        };
         let mut plan = plan(&[held_by(A, 3000), held_by(B, 3000), GRANTED], context);
         assert_eq!(plan.due(), at(pause));
         (0..3).for_each(|node| plan.notified(node, turn_of(5), at(1)));

@@ -46,9 +46,21 @@ impl Model for World {
     type Action = Event;
 
     fn init_states(&self) -> Vec<State> {
-        let client = Client { attempts: 0, running: None, hint: 0, locks: vec![] };
+        let client = Client {
+            attempts: 0,
+            running: None,
+            hint: 0,
+            locks: vec![],
+        };
         vec![State {
-            nodes: self.counters.iter().map(|&counter| Node { key: Key::Free, counter }).collect(),
+            nodes: self
+                .counters
+                .iter()
+                .map(|&counter| Node {
+                    key: Key::Free,
+                    counter,
+                })
+                .collect(),
             requests: vec![],
             replies: vec![],
             clients: [client.clone(), client],
@@ -114,7 +126,10 @@ impl Model for World {
         let mut nodes = last.nodes.iter().zip(&state.nodes);
         state.counter_has_decreased |= nodes.any(|(before, after)| after.counter < before.counter);
         state.simplify();
-        let is_explored = state.nodes.iter().all(|node| node.counter <= self.highest_counter);
+        let is_explored = state
+            .nodes
+            .iter()
+            .all(|node| node.counter <= self.highest_counter);
         (is_explored && state != *last).then_some(state)
     }
 
@@ -128,7 +143,11 @@ impl World {
         let quorum = Quorum::of(self.counters.len()).expect("at least one node");
         let ttl = Ttl::new(Duration::from_secs(10)).expect("a valid constant");
         let timing = Timing::new(Drift::default());
-        let highest_before = state.locks().map(|lock| lock.fence).max().unwrap_or_default();
+        let highest_before = state
+            .locks()
+            .map(|lock| lock.fence)
+            .max()
+            .unwrap_or_default();
         let client = &mut state.clients[i];
         client.attempts += 1;
         client.running = Some(RunningAttempt {
@@ -154,7 +173,14 @@ impl World {
     }
 
     fn claim(&self, state: &mut State, request: Request) {
-        let Request { node, token, operation: Operation::Acquire(hint) } = request else { return };
+        let Request {
+            node,
+            token,
+            operation: Operation::Acquire(hint),
+        } = request
+        else {
+            return;
+        };
         let answer = state.nodes[usize::from(node)].claim(token, hint, self.mutant);
         if state.awaits(&request)
             && let Some(running) = &mut state.clients[usize::from(token.client)].running
@@ -191,7 +217,9 @@ impl World {
 impl State {
     fn answered(&mut self, Reply { request, answer }: Reply) {
         let (i, node) = (usize::from(request.token.client), usize::from(request.node));
-        let Some(running) = &mut self.clients[i].running else { return };
+        let Some(running) = &mut self.clients[i].running else {
+            return;
+        };
         let response = NodeResponse::from(answer);
         let progress = match request.operation {
             Operation::Acquire(_) => running.attempt.answered(node, response, NOW),
@@ -240,7 +268,11 @@ impl State {
 
     fn send(&mut self, client: usize, nodes: NodeSet, operation: Operation) {
         let token = token(client, self.clients[client].attempts);
-        let request = |node| Request { node: node as u8, token, operation };
+        let request = |node| Request {
+            node: node as u8,
+            token,
+            operation,
+        };
         self.requests.extend(nodes.iter().map(request));
     }
 

@@ -54,7 +54,11 @@ impl Node {
     /// Acquires a reserved key as if it were free.
     pub(crate) fn claim(&mut self, token: Token, hint: u8, mutant: Option<Mutant>) -> Answer {
         let keeps_counter = mutant == Some(Mutant::ClaimKeepsFenceCounter);
-        self.key = if keeps_counter { Key::Held(token) } else { Key::Free };
+        self.key = if keeps_counter {
+            Key::Held(token)
+        } else {
+            Key::Free
+        };
         self.acquire(token, hint)
     }
 
@@ -176,7 +180,11 @@ impl State {
     fn hash_of_node(&self, node: usize) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.nodes[node].hash(&mut hasher);
-        for request in self.requests.iter().filter(|request| usize::from(request.node) == node) {
+        for request in self
+            .requests
+            .iter()
+            .filter(|request| usize::from(request.node) == node)
+        {
             (0_u8, request.token, request.operation).hash(&mut hasher);
         }
         for Reply { request, answer } in &self.replies {
@@ -184,7 +192,11 @@ impl State {
                 (1_u8, request.token, request.operation, answer).hash(&mut hasher);
             }
         }
-        for running in self.clients.iter().filter_map(|client| client.running.as_ref()) {
+        for running in self
+            .clients
+            .iter()
+            .filter_map(|client| client.running.as_ref())
+        {
             running.attempt.responses().get(node).hash(&mut hasher);
             for nodes in [running.asked, running.pending, running.confirmed] {
                 nodes.contains(node).hash(&mut hasher);
@@ -204,11 +216,18 @@ impl Hash for State {
             (client.attempts, client.hint, &client.locks).hash(hasher);
             let running = client.running.as_ref();
             running
-                .map(|running| (running.highest_before, running.raised_to, running.has_claimed))
+                .map(|running| {
+                    (
+                        running.highest_before,
+                        running.raised_to,
+                        running.has_claimed,
+                    )
+                })
                 .hash(hasher);
         }
-        let mut nodes: Vec<u64> =
-            (0..self.nodes.len()).map(|node| self.hash_of_node(node)).collect();
+        let mut nodes: Vec<u64> = (0..self.nodes.len())
+            .map(|node| self.hash_of_node(node))
+            .collect();
         nodes.sort_unstable();
         nodes.hash(hasher);
     }

@@ -59,16 +59,27 @@ impl World {
     }
 
     pub(crate) const fn with_repeated_requests(self, highest_counter: u8) -> Self {
-        Self { requests: Requests::Repeated, highest_counter, ..self }
+        Self {
+            requests: Requests::Repeated,
+            highest_counter,
+            ..self
+        }
     }
 
     pub(crate) const fn with_reservations(self) -> Self {
-        Self { reserves_keys: true, ..self }
+        Self {
+            reserves_keys: true,
+            ..self
+        }
     }
 
     pub(crate) fn with_mutant(self, mutant: Mutant) -> Self {
         let lost_counters = u8::from(mutant == Mutant::FenceCounterLost);
-        Self { lost_counters, mutant: Some(mutant), ..self }
+        Self {
+            lost_counters,
+            mutant: Some(mutant),
+            ..self
+        }
     }
 }
 
@@ -98,13 +109,20 @@ pub(crate) const CLAIMED: &str = "a client claims a reservation and holds a lock
 pub(crate) fn properties() -> Vec<Property<World>> {
     vec![
         Property::always(UNIQUE, |_, state: &State| {
-            let with_fence = |fence| state.locks().filter(move |lock| lock.fence == fence).count();
+            let with_fence = |fence| {
+                state
+                    .locks()
+                    .filter(move |lock| lock.fence == fence)
+                    .count()
+            };
             state.locks().all(|lock| with_fence(lock.fence) == 1)
         }),
         Property::always(INCREASING, |_, state: &State| {
             state.locks().all(|lock| lock.fence > lock.highest_before)
         }),
-        Property::always(COUNTERS_GROW, |_, state: &State| !state.counter_has_decreased),
+        Property::always(COUNTERS_GROW, |_, state: &State| {
+            !state.counter_has_decreased
+        }),
         Property::sometimes(HELD, |_, state: &State| state.locks().next().is_some()),
         Property::sometimes(HELD_IN_TURN, |_, state: &State| {
             state.locks().any(|lock| lock.highest_before > 0)
@@ -117,7 +135,9 @@ pub(crate) fn properties() -> Vec<Property<World>> {
             state.locks().filter(is_first).count() > 1
         }),
         Property::sometimes(CLAIMED, |_, state: &State| {
-            state.locks().any(|lock| lock.has_claimed && lock.highest_before > 0)
+            state
+                .locks()
+                .any(|lock| lock.has_claimed && lock.highest_before > 0)
         }),
     ]
 }

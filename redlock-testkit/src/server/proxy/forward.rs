@@ -37,18 +37,21 @@ fn connect(client: TcpStream, state: &Arc<ProxyState>) -> std::io::Result<()> {
     let server = TcpStream::connect_timeout(&state.target(), CONNECT_TIMEOUT)?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
-    let ends =
-        [(client.try_clone()?, server.try_clone()?), (server.try_clone()?, client.try_clone()?)];
+    let ends = [
+        (client.try_clone()?, server.try_clone()?),
+        (server.try_clone()?, client.try_clone()?),
+    ];
     let id = state.add_connection(client, server);
-    let threads = [Direction::Requests, Direction::Replies].into_iter().zip(ends).map(
-        |(direction, (from, to))| {
+    let threads = [Direction::Requests, Direction::Replies]
+        .into_iter()
+        .zip(ends)
+        .map(|(direction, (from, to))| {
             let state = Arc::clone(state);
             thread::spawn(move || {
                 forward(&state, id, direction, from, to);
                 state.thread_ended(id);
             })
-        },
-    );
+        });
     let threads: Vec<_> = threads.collect();
     state.keep_threads(threads);
     Ok(())

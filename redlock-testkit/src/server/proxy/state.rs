@@ -100,7 +100,10 @@ impl ProxyState {
             threads: Vec::new(),
             closed: false,
         };
-        Self { state: Mutex::new(state), changed: Condvar::new() }
+        Self {
+            state: Mutex::new(state),
+            changed: Condvar::new(),
+        }
     }
 
     // Called by the test.
@@ -110,7 +113,13 @@ impl ProxyState {
     }
 
     pub(super) fn arm(&self, bytes: Vec<u8>, direction: Direction, flow: Flow) {
-        self.change(|state| state.armed = Some(ArmedFlow { bytes, direction, flow }));
+        self.change(|state| {
+            state.armed = Some(ArmedFlow {
+                bytes,
+                direction,
+                flow,
+            })
+        });
     }
 
     pub(super) fn heal(&self) {
@@ -118,7 +127,10 @@ impl ProxyState {
             state.armed = None;
             state.set(Direction::Requests, Flow::Pass);
             state.set(Direction::Replies, Flow::Pass);
-            state.connections.values_mut().for_each(|pair| pair.frozen = false);
+            state
+                .connections
+                .values_mut()
+                .for_each(|pair| pair.frozen = false);
         });
     }
 
@@ -130,7 +142,12 @@ impl ProxyState {
     }
 
     pub(super) fn freeze(&self) {
-        self.change(|state| state.connections.values_mut().for_each(|pair| pair.frozen = true));
+        self.change(|state| {
+            state
+                .connections
+                .values_mut()
+                .for_each(|pair| pair.frozen = true)
+        });
     }
 
     pub(super) fn strand(&self) {
@@ -152,7 +169,10 @@ impl ProxyState {
 
     pub(super) fn deliver(&self) {
         self.change(|state| {
-            state.connections.values_mut().for_each(|pair| pair.frozen = false);
+            state
+                .connections
+                .values_mut()
+                .for_each(|pair| pair.frozen = false);
         });
     }
 
@@ -194,7 +214,13 @@ impl ProxyState {
             id = state.traffic.connections;
             state.traffic.connections += 1;
             let has_lost = [false; 2];
-            let pair = ConnectionPair { client, server, threads: 2, has_lost, frozen: false };
+            let pair = ConnectionPair {
+                client,
+                server,
+                threads: 2,
+                has_lost,
+                frozen: false,
+            };
             state.connections.insert(id, pair);
         });
         id
@@ -257,14 +283,23 @@ impl ProxyState {
     ) -> ForwardStep {
         let mut state = self.state();
         loop {
-            let Some(pair) = state.connections.get_mut(&id) else { return ForwardStep::Closed };
+            let Some(pair) = state.connections.get_mut(&id) else {
+                return ForwardStep::Closed;
+            };
             let all = ForwardStep::Pass { count, cut: false };
             let held = pair.frozen && direction == Direction::Requests;
-            let flow = if held { Flow::Hold } else { *state.flow_mut(direction) };
+            let flow = if held {
+                Flow::Hold
+            } else {
+                *state.flow_mut(direction)
+            };
             let (due, step) = match flow {
                 Flow::Pass => return all,
                 Flow::Hold => {
-                    state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+                    state = self
+                        .changed
+                        .wait(state)
+                        .unwrap_or_else(PoisonError::into_inner);
                     continue;
                 }
                 Flow::Lose => {
@@ -281,11 +316,17 @@ impl ProxyState {
                 }
                 Flow::CutAfter(left) => {
                     *state.flow_mut(direction) = Flow::Pass;
-                    return ForwardStep::Pass { count: left, cut: true };
+                    return ForwardStep::Pass {
+                        count: left,
+                        cut: true,
+                    };
                 }
                 Flow::Delay(by) => (since + by.min(FOREVER), all),
                 Flow::Throttle(rate) => {
-                    let one = ForwardStep::Pass { count: 1, cut: false };
+                    let one = ForwardStep::Pass {
+                        count: 1,
+                        cut: false,
+                    };
                     (since + Duration::from_secs(1) / rate.get(), one)
                 }
             };
@@ -293,8 +334,11 @@ impl ProxyState {
             if left.is_zero() {
                 return step;
             }
-            state =
-                self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+            state = self
+                .changed
+                .wait_timeout(state, left)
+                .unwrap_or_else(PoisonError::into_inner)
+                .0;
         }
     }
 

@@ -18,7 +18,12 @@ fn fixture(network: Network) -> LinkTest {
     cluster.network(network);
     let link = cluster.links().remove(0);
     let resource = Resource::new("r").unwrap();
-    LinkTest { sim, cluster, link, resource }
+    LinkTest {
+        sim,
+        cluster,
+        link,
+        resource,
+    }
 }
 
 fn token(name: &str) -> Token {
@@ -38,7 +43,11 @@ impl LinkTest {
     }
 
     fn tokens(&self) -> Vec<Token> {
-        self.cluster.nodes()[0].keys().into_iter().map(|key| key.token).collect()
+        self.cluster.nodes()[0]
+            .keys()
+            .into_iter()
+            .map(|key| key.token)
+            .collect()
     }
 }
 
@@ -52,14 +61,25 @@ fn requests_and_replies_have_a_latency() {
     let start = fixture.sim.now();
     assert_eq!(fixture.acquire("a").unwrap().unwrap(), Vote::granted());
     let took = fixture.sim.now().since(start);
-    assert!(took >= 4 * MS && took <= 6 * MS + Duration::from_micros(1), "{took:?}");
+    assert!(
+        took >= 4 * MS && took <= 6 * MS + Duration::from_micros(1),
+        "{took:?}"
+    );
 }
 
 #[test]
 fn a_lost_request_is_not_carried_out_and_a_lost_reply_leaves_a_key() {
     for (silence, name) in [(0.0, "closed"), (1.0, "silent")] {
-        let lose_request = Network { lose_request: 1.0, silence, ..Network::default() };
-        let lose_reply = Network { lose_reply: 1.0, silence, ..Network::default() };
+        let lose_request = Network {
+            lose_request: 1.0,
+            silence,
+            ..Network::default()
+        };
+        let lose_reply = Network {
+            lose_reply: 1.0,
+            silence,
+            ..Network::default()
+        };
         for (network, keys) in [(lose_request, 0), (lose_reply, 1)] {
             let fixture = fixture(network);
             match fixture.acquire(name) {
@@ -103,12 +123,19 @@ fn a_call_can_fail_before_its_request_arrives() {
 /// Whether a release overtakes an earlier acquire at least once in many attempts.
 fn overtakes(connections: usize) -> bool {
     (0..100).any(|_| {
-        let fixture = fixture(Network { connections, ..Network::default() });
+        let fixture = fixture(Network {
+            connections,
+            ..Network::default()
+        });
         let (a, ttl) = (token("a"), Ttl::new(10_000 * MS).unwrap());
         for _ in 0..20 {
             let acquire = fixture.link.acquire(&fixture.resource, &a, ttl);
             let release = fixture.link.release(&fixture.resource, &a);
-            fixture.sim.block_on(async { futures::join!(acquire, release) }).0.unwrap();
+            fixture
+                .sim
+                .block_on(async { futures::join!(acquire, release) })
+                .0
+                .unwrap();
             if !fixture.tokens().is_empty() {
                 return true;
             }
@@ -125,7 +152,10 @@ fn messages_keep_their_order_on_one_connection_only() {
 
 #[test]
 fn a_duplicate_is_carried_out_again() {
-    let fixture = fixture(Network { duplicate: 1.0, ..Network::default() });
+    let fixture = fixture(Network {
+        duplicate: 1.0,
+        ..Network::default()
+    });
     fixture.acquire("a").unwrap().unwrap();
     fixture.sim.run_until_idle();
     assert_eq!(fixture.cluster.nodes()[0].calls().acquire, 2);
@@ -158,5 +188,8 @@ fn a_cut_link_is_silent_until_it_is_mended() {
     fixture.link.mend();
     fixture.acquire("a").unwrap().unwrap();
     assert_eq!(fixture.link.label(), "node-1");
-    assert_eq!(fixture.link.info().server_id(), fixture.cluster.nodes()[0].info().server_id());
+    assert_eq!(
+        fixture.link.info().server_id(),
+        fixture.cluster.nodes()[0].info().server_id()
+    );
 }

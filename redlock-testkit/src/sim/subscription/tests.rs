@@ -21,7 +21,12 @@ fn fixture(seed: u64) -> SubscriptionTest {
     let sim = SimRuntime::new(seed);
     let cluster = SimCluster::new(&sim, 1);
     let link = cluster.links().remove(0);
-    SubscriptionTest { sim, cluster, link, orders: Resource::new("orders").unwrap() }
+    SubscriptionTest {
+        sim,
+        cluster,
+        link,
+        orders: Resource::new("orders").unwrap(),
+    }
 }
 
 impl SubscriptionTest {
@@ -42,11 +47,15 @@ impl SubscriptionTest {
         let token = Token::from_bytes(token.as_bytes()).unwrap();
         let ticket = Ticket::after(token.fingerprint().bits() >> 16, 0, MS);
         let ttl = Ttl::new(1_000 * MS).unwrap();
-        for operation in
-            [Operation::Acquire { ttl, fence: None }, Operation::Release { notify: true }]
-        {
+        for operation in [
+            Operation::Acquire { ttl, fence: None },
+            Operation::Release { notify: true },
+        ] {
             let request = Request::new(&self.orders, token.clone(), operation);
-            let request = Request { ticket: Some(ticket), ..request };
+            let request = Request {
+                ticket: Some(ticket),
+                ..request
+            };
             let reply = self.node().call(&request).now_or_never().unwrap();
             assert_eq!(reply.unwrap().vote, Vote::granted());
         }
@@ -71,7 +80,11 @@ impl SubscriptionTest {
 #[test]
 fn a_notification_takes_the_latency_of_the_network() {
     let fixture = fixture(1);
-    let slow = Network { shortest_latency: 5 * MS, longest_latency: 9 * MS, ..Network::default() };
+    let slow = Network {
+        shortest_latency: 5 * MS,
+        longest_latency: 9 * MS,
+        ..Network::default()
+    };
     fixture.cluster.network(slow);
     let mut stream = fixture.subscribe();
     let start = fixture.sim.now();
@@ -87,18 +100,34 @@ fn requests_for_notifications_use_the_network() {
     let mut stream = fixture.subscribe();
     let token = Token::from_bytes(*b"t").unwrap();
     let ttl = Ttl::new(1_000 * MS).unwrap();
-    fixture.sim.block_on(fixture.link.acquire(&fixture.orders, &token, ttl)).unwrap();
+    fixture
+        .sim
+        .block_on(fixture.link.acquire(&fixture.orders, &token, ttl))
+        .unwrap();
     let release = fixture.link.release_and_notify(&fixture.orders, &token);
     let reply = fixture.sim.block_on(release).unwrap();
     assert_eq!(reply, Vote::granted());
-    assert_eq!(fixture.read(&mut stream), (vec![Notification::default()], false));
+    assert_eq!(
+        fixture.read(&mut stream),
+        (vec![Notification::default()], false)
+    );
 
-    fixture.cluster.network(Network { lose_request: 1.0, ..Network::default() });
-    assert_eq!(fixture.try_subscribe(&fixture.link).err().unwrap().kind(), FailureKind::Closed);
+    fixture.cluster.network(Network {
+        lose_request: 1.0,
+        ..Network::default()
+    });
+    assert_eq!(
+        fixture.try_subscribe(&fixture.link).err().unwrap().kind(),
+        FailureKind::Closed
+    );
     fixture.cluster.network(Network::default());
     fixture.node().forbid_notifications();
     let forbidden = fixture.try_subscribe(&fixture.link).err().unwrap();
-    assert_eq!(forbidden.kind(), FailureKind::Misconfigured, "not a closed connection");
+    assert_eq!(
+        forbidden.kind(),
+        FailureKind::Misconfigured,
+        "not a closed connection"
+    );
     fixture.node().disable(Capability::Notifications);
     assert!(!fixture.link.info().supports(Capability::Notifications));
 }
@@ -110,10 +139,17 @@ fn notifications_are_lost_and_duplicated_as_configured() {
     for (lose_notification, duplicate_notification, times) in
         [(1.0, 1.0, 0), (0.0, 1.0, 2), (0.0, 0.0, 1)]
     {
-        let network = Network { lose_notification, duplicate_notification, ..Network::default() };
+        let network = Network {
+            lose_notification,
+            duplicate_notification,
+            ..Network::default()
+        };
         fixture.cluster.network(network);
         let notification = fixture.acquire_and_release("t");
-        assert_eq!(fixture.read(&mut stream), (vec![notification; times], false));
+        assert_eq!(
+            fixture.read(&mut stream),
+            (vec![notification; times], false)
+        );
     }
 }
 
@@ -122,7 +158,10 @@ fn notifications_overtake_each_other_only_on_different_connections() {
     let overtakes = |connections| {
         (0..50).any(|seed| {
             let fixture = fixture(seed);
-            fixture.cluster.network(Network { connections, ..Network::default() });
+            fixture.cluster.network(Network {
+                connections,
+                ..Network::default()
+            });
             let mut stream = fixture.subscribe();
             let sent = [
                 fixture.acquire_and_release("t"),
@@ -148,9 +187,15 @@ fn all_streams_of_a_link_end_with_its_connection() {
         let mut streams = [fixture.subscribe(), fixture.subscribe()];
         let mut others = fixture.try_subscribe(&other).unwrap();
         if by_network {
-            fixture.cluster.network(Network { end_streams: 1.0, ..Network::default() });
+            fixture.cluster.network(Network {
+                end_streams: 1.0,
+                ..Network::default()
+            });
             fixture.acquire_and_release("t");
-            assert!(fixture.read(&mut others).1, "it was notified too, so its connection closed");
+            assert!(
+                fixture.read(&mut others).1,
+                "it was notified too, so its connection closed"
+            );
             fixture.cluster.network(Network::default());
         } else {
             fixture.link.end_streams();
@@ -171,8 +216,11 @@ fn all_streams_of_a_link_end_with_its_connection() {
 
 #[test]
 fn streams_end_when_the_node_crashes_or_notifications_are_forbidden() {
-    let end: [fn(&MemoryNode); 3] =
-        [MemoryNode::crash, MemoryNode::cut_subscriptions, MemoryNode::forbid_notifications];
+    let end: [fn(&MemoryNode); 3] = [
+        MemoryNode::crash,
+        MemoryNode::cut_subscriptions,
+        MemoryNode::forbid_notifications,
+    ];
     for end in end {
         for cut in [false, true] {
             let fixture = fixture(5);
@@ -181,7 +229,10 @@ fn streams_end_when_the_node_crashes_or_notifications_are_forbidden() {
                 fixture.link.cut();
             }
             end(fixture.node());
-            assert!(stream.next().now_or_never().is_none(), "the message takes time");
+            assert!(
+                stream.next().now_or_never().is_none(),
+                "the message takes time"
+            );
             assert_eq!(fixture.read(&mut stream), (vec![], true));
         }
     }
@@ -203,15 +254,27 @@ fn a_cut_link_loses_notifications_until_it_is_mended() {
 fn a_dropped_subscribe_leaves_no_subscription() {
     for seed in 0..200 {
         let fixture = fixture(seed);
-        let unreliable =
-            Network { duplicate: 0.5, lose_reply: 0.3, connections: 3, ..Network::default() };
+        let unreliable = Network {
+            duplicate: 0.5,
+            lose_reply: 0.3,
+            connections: 3,
+            ..Network::default()
+        };
         fixture.cluster.network(unreliable);
         let timeout = fixture.sim.random().between(Duration::ZERO, 3 * MS);
         let timeout = std::pin::pin!(fixture.sim.sleep(timeout));
         let subscribe = fixture.link.subscribe(&fixture.orders);
-        drop(fixture.sim.block_on(futures::future::select(subscribe, timeout)));
+        drop(
+            fixture
+                .sim
+                .block_on(futures::future::select(subscribe, timeout)),
+        );
         fixture.sim.run_until_idle();
-        assert_eq!(fixture.node().subscriptions(&fixture.orders), 0, "seed {seed}");
+        assert_eq!(
+            fixture.node().subscriptions(&fixture.orders),
+            0,
+            "seed {seed}"
+        );
     }
 }
 

@@ -35,7 +35,10 @@ pub(super) const EXPECTED: Expected = &[
             "a_ticket_waits_for_each_of_several_resources",
         ],
     ),
-    (RefusedReleasesNotify, &["a_refused_release_notifies_nobody"]),
+    (
+        RefusedReleasesNotify,
+        &["a_refused_release_notifies_nobody"],
+    ),
     (
         ReleasesAlwaysNotify,
         &[
@@ -65,7 +68,10 @@ pub(super) const EXPECTED: Expected = &[
     ),
     (
         OnlyTheFirstSubscriberIsNotified,
-        &["all_subscribers_are_notified", "dropping_a_stream_ends_no_other_subscription"],
+        &[
+            "all_subscribers_are_notified",
+            "dropping_a_stream_ends_no_other_subscription",
+        ],
     ),
     (
         SubscribeReturnsTooEarly,
@@ -88,10 +94,19 @@ pub(super) const EXPECTED: Expected = &[
     ),
     (
         SubscriptionsNeverEnd,
-        &["dropping_a_stream_ends_its_subscription", "a_dropped_subscribe_leaves_no_subscription"],
+        &[
+            "dropping_a_stream_ends_its_subscription",
+            "a_dropped_subscribe_leaves_no_subscription",
+        ],
     ),
-    (DroppingAStreamEndsAll, &["dropping_a_stream_ends_no_other_subscription"]),
-    (DroppedSubscribesLeak, &["a_dropped_subscribe_leaves_no_subscription"]),
+    (
+        DroppingAStreamEndsAll,
+        &["dropping_a_stream_ends_no_other_subscription"],
+    ),
+    (
+        DroppedSubscribesLeak,
+        &["a_dropped_subscribe_leaves_no_subscription"],
+    ),
     (
         KeepsAllNotifications,
         &[
@@ -100,8 +115,14 @@ pub(super) const EXPECTED: Expected = &[
             "a_slow_subscriber_gets_at_least_one_notification",
         ],
     ),
-    (SlowReadersLoseEverything, &["a_slow_subscriber_gets_at_least_one_notification"]),
-    (StreamsOutliveTheirConnections, &["a_stream_ends_with_its_connection"]),
+    (
+        SlowReadersLoseEverything,
+        &["a_slow_subscriber_gets_at_least_one_notification"],
+    ),
+    (
+        StreamsOutliveTheirConnections,
+        &["a_stream_ends_with_its_connection"],
+    ),
     // Queues.
     (
         ReservationsLookHeld,
@@ -114,18 +135,36 @@ pub(super) const EXPECTED: Expected = &[
             "a_ticket_waits_for_each_of_several_resources",
         ],
     ),
-    (RefusalsOmitTheReservation, &["a_refusal_contains_the_highest_number"]),
+    (
+        RefusalsOmitTheReservation,
+        &["a_refusal_contains_the_highest_number"],
+    ),
     (ClaimsKeepTheCounter, &["a_claim_increments_the_counter"]),
     (ClaimsKeepTheExpiry, &["a_claim_gets_the_whole_ttl"]),
-    (OnlyTheOwnerClaims, &["a_smaller_ticket_takes_over_a_reservation"]),
-    (ExpiryKeepsTheQueue, &["an_expired_reservation_clears_the_queue"]),
+    (
+        OnlyTheOwnerClaims,
+        &["a_smaller_ticket_takes_over_a_reservation"],
+    ),
+    (
+        ExpiryKeepsTheQueue,
+        &["an_expired_reservation_clears_the_queue"],
+    ),
     (
         LeavingDoesNothing,
-        &["a_refusal_contains_the_highest_number", "leaving_passes_the_reservation_on"],
+        &[
+            "a_refusal_contains_the_highest_number",
+            "leaving_passes_the_reservation_on",
+        ],
     ),
-    (ReleasesIgnoreTheTicket, &["a_release_with_a_ticket_puts_it_back"]),
+    (
+        ReleasesIgnoreTheTicket,
+        &["a_release_with_a_ticket_puts_it_back"],
+    ),
     (QueuesAreShort, &["a_full_queue_keeps_the_smallest_tickets"]),
-    (TicketsForSeveralAreIgnored, &["a_ticket_waits_for_each_of_several_resources"]),
+    (
+        TicketsForSeveralAreIgnored,
+        &["a_ticket_waits_for_each_of_several_resources"],
+    ),
     // Fence counters.
     (
         FencesDoNotGrow,
@@ -157,7 +196,10 @@ pub(super) const EXPECTED: Expected = &[
             "no_two_holders_have_the_same_fence",
         ],
     ),
-    (RepeatedAcquireIncreasesTheFence, &["a_repeated_acquire_keeps_the_counter"]),
+    (
+        RepeatedAcquireIncreasesTheFence,
+        &["a_repeated_acquire_keeps_the_counter"],
+    ),
     (
         FencedLocksAreSeparate,
         &[
@@ -178,10 +220,16 @@ pub(super) const EXPECTED: Expected = &[
     ),
     (
         FencesAreNotAtomic,
-        &["the_counter_exceeds_the_requested_fence", "no_two_holders_have_the_same_fence"],
+        &[
+            "the_counter_exceeds_the_requested_fence",
+            "no_two_holders_have_the_same_fence",
+        ],
     ),
     (CountersExpireWithTheirKeys, COUNTERS),
-    (CountersStartInTheFuture, &["a_new_counter_starts_from_the_clock"]),
+    (
+        CountersStartInTheFuture,
+        &["a_new_counter_starts_from_the_clock"],
+    ),
     (CountersAreShared, &["each_resource_has_its_own_counter"]),
     (CountersAreRounded, COUNTERS),
     (
@@ -194,9 +242,18 @@ pub(super) const EXPECTED: Expected = &[
             "each_resource_has_its_own_counter",
         ],
     ),
-    (IgnoresTheRequestedFence, &["the_counter_exceeds_the_requested_fence"]),
-    (AcceptsImplausibleFences, &["a_fence_in_the_far_future_is_ignored"]),
-    (RaiseIgnoresTheToken, &["raise_fence_needs_the_holders_token"]),
+    (
+        IgnoresTheRequestedFence,
+        &["the_counter_exceeds_the_requested_fence"],
+    ),
+    (
+        AcceptsImplausibleFences,
+        &["a_fence_in_the_far_future_is_ignored"],
+    ),
+    (
+        RaiseIgnoresTheToken,
+        &["raise_fence_needs_the_holders_token"],
+    ),
     (
         RaiseDoesNothing,
         &[
@@ -207,7 +264,10 @@ pub(super) const EXPECTED: Expected = &[
     ),
     (
         RaiseReturnsTheRequestedFence,
-        &["raise_fence_returns_the_counter", "counters_are_raised_exactly_and_within_a_limit"],
+        &[
+            "raise_fence_returns_the_counter",
+            "counters_are_raised_exactly_and_within_a_limit",
+        ],
     ),
     // Listing and resetting.
     (ListHasOnePage, &["a_page_searches_a_part_of_the_store"]),
@@ -222,7 +282,10 @@ pub(super) const EXPECTED: Expected = &[
     ),
     (ListIncludesCounters, &["a_list_contains_no_counters"]),
     (ListIncludesForeignKeys, &["a_list_contains_no_other_data"]),
-    (ListTreatsPrefixesAsPatterns, &["a_list_contains_the_locks_with_the_prefix"]),
+    (
+        ListTreatsPrefixesAsPatterns,
+        &["a_list_contains_the_locks_with_the_prefix"],
+    ),
     (
         ListIncludesExpiredLocks,
         &[
@@ -231,7 +294,10 @@ pub(super) const EXPECTED: Expected = &[
             "a_reset_clears_the_queue",
         ],
     ),
-    (PagesBeginAtAnIndex, &["a_list_is_complete_while_other_locks_change"]),
+    (
+        PagesBeginAtAnIndex,
+        &["a_list_is_complete_while_other_locks_change"],
+    ),
     (
         ResetDoesNothing,
         &[
@@ -243,7 +309,10 @@ pub(super) const EXPECTED: Expected = &[
     ),
     (
         ResetReturnsAnotherToken,
-        &["a_reset_deletes_the_lock_and_returns_the_token", "a_reset_clears_the_queue"],
+        &[
+            "a_reset_deletes_the_lock_and_returns_the_token",
+            "a_reset_clears_the_queue",
+        ],
     ),
     (
         ResetDeletesAllLocks,
@@ -253,14 +322,26 @@ pub(super) const EXPECTED: Expected = &[
             "a_reset_clears_the_queue",
         ],
     ),
-    (ResetNeverNotifies, &["a_reset_notifies_subscribers", "a_reset_clears_the_queue"]),
+    (
+        ResetNeverNotifies,
+        &["a_reset_notifies_subscribers", "a_reset_clears_the_queue"],
+    ),
     // Quarantine.
     (
         HasNoQuarantine,
-        &["nothing_is_granted_in_quarantine", "a_ttl_longer_than_the_quarantine_is_rejected"],
+        &[
+            "nothing_is_granted_in_quarantine",
+            "a_ttl_longer_than_the_quarantine_is_rejected",
+        ],
     ),
-    (QuarantineCausesRefusals, &["nothing_is_granted_in_quarantine"]),
-    (ShortensTtlsToTheQuarantine, &["a_ttl_longer_than_the_quarantine_is_rejected"]),
+    (
+        QuarantineCausesRefusals,
+        &["nothing_is_granted_in_quarantine"],
+    ),
+    (
+        ShortensTtlsToTheQuarantine,
+        &["a_ttl_longer_than_the_quarantine_is_rejected"],
+    ),
     // Several resources.
     (
         RefusesSeveralResources,
@@ -276,9 +357,15 @@ pub(super) const EXPECTED: Expected = &[
             "several_resources_on_an_unreachable_store_are_an_error",
         ],
     ),
-    (AcquiresSomeOfSeveralResources, &["several_resources_are_acquired_all_or_none"]),
+    (
+        AcquiresSomeOfSeveralResources,
+        &["several_resources_are_acquired_all_or_none"],
+    ),
     (AcquiresOnlyTheFirstResource, SEVERAL_RESOURCES),
-    (AcquireExtendsOwnResources, &["a_repeated_acquire_of_several_keeps_their_expiry"]),
+    (
+        AcquireExtendsOwnResources,
+        &["a_repeated_acquire_of_several_keeps_their_expiry"],
+    ),
     (
         MultiAcquireIsNotAtomic,
         &[
@@ -288,10 +375,19 @@ pub(super) const EXPECTED: Expected = &[
     ),
     (
         ExtendsOnlyTheFirstResource,
-        &["an_extension_lengthens_all_resources", "several_resources_are_extended_all_or_none"],
+        &[
+            "an_extension_lengthens_all_resources",
+            "several_resources_are_extended_all_or_none",
+        ],
     ),
-    (ExtendsTheRemainingResources, &["several_resources_are_extended_all_or_none"]),
-    (ExtendAcquiresMissingResources, &["several_resources_are_extended_all_or_none"]),
+    (
+        ExtendsTheRemainingResources,
+        &["several_resources_are_extended_all_or_none"],
+    ),
+    (
+        ExtendAcquiresMissingResources,
+        &["several_resources_are_extended_all_or_none"],
+    ),
     (
         ReleasesAllResourcesOrNone,
         &[
@@ -307,10 +403,22 @@ pub(super) const EXPECTED: Expected = &[
         ],
     ),
     (ConcatenatesResourceNames, SEVERAL_RESOURCES),
-    (MultiReleaseAlwaysNotifies, &["a_release_of_several_resources_notifies_for_each"]),
-    (MultiReleaseNeverNotifies, &["a_release_of_several_resources_notifies_for_each"]),
-    (MultiReleaseNotifiesTheFirst, &["a_release_of_several_resources_notifies_for_each"]),
-    (MultiReleaseNotifiesAll, &["a_release_of_several_resources_notifies_for_each"]),
+    (
+        MultiReleaseAlwaysNotifies,
+        &["a_release_of_several_resources_notifies_for_each"],
+    ),
+    (
+        MultiReleaseNeverNotifies,
+        &["a_release_of_several_resources_notifies_for_each"],
+    ),
+    (
+        MultiReleaseNotifiesTheFirst,
+        &["a_release_of_several_resources_notifies_for_each"],
+    ),
+    (
+        MultiReleaseNotifiesAll,
+        &["a_release_of_several_resources_notifies_for_each"],
+    ),
     (
         IgnoresErrorsOfSomeResources,
         &[

@@ -87,16 +87,28 @@ pub(super) const EXPECTED: Expected = &[
     ),
     (
         RefusesRepeatedAcquires,
-        &["a_repeated_acquire_is_granted", "all_nodes_of_a_store_have_the_same_locks"],
+        &[
+            "a_repeated_acquire_is_granted",
+            "all_nodes_of_a_store_have_the_same_locks",
+        ],
     ),
-    (RepeatedAcquireExtends, &["a_repeated_acquire_keeps_the_expiry"]),
+    (
+        RepeatedAcquireExtends,
+        &["a_repeated_acquire_keeps_the_expiry"],
+    ),
     (
         ComparesTokenPrefixes,
-        &["an_acquire_of_a_held_lock_is_refused", "one_of_many_concurrent_acquires_is_granted"],
+        &[
+            "an_acquire_of_a_held_lock_is_refused",
+            "one_of_many_concurrent_acquires_is_granted",
+        ],
     ),
     (
         RefusalContainsTheRequestedTtl,
-        &["a_refusal_contains_the_remaining_time", "a_reservation_is_not_a_lock"],
+        &[
+            "a_refusal_contains_the_remaining_time",
+            "a_reservation_is_not_a_lock",
+        ],
     ),
     (RefusesAfterExpiry, &["an_expired_lock_can_be_acquired"]),
     (
@@ -127,8 +139,17 @@ pub(super) const EXPECTED: Expected = &[
         ],
     ),
     (TruncatesTtlsTo32Bits, &["the_longest_ttl_is_supported"]),
-    (ExtendDoesNothing, &["the_longest_ttl_is_supported", "an_extension_lengthens_the_lock"]),
-    (ExtendReplacesTheExpiry, &["an_extension_never_shortens_the_lock"]),
+    (
+        ExtendDoesNothing,
+        &[
+            "the_longest_ttl_is_supported",
+            "an_extension_lengthens_the_lock",
+        ],
+    ),
+    (
+        ExtendReplacesTheExpiry,
+        &["an_extension_never_shortens_the_lock"],
+    ),
     (
         ExtendCreatesKeys,
         &[
@@ -140,11 +161,17 @@ pub(super) const EXPECTED: Expected = &[
     ),
     (
         ExtendIgnoresTheToken,
-        &["an_extension_needs_the_holders_token", "an_extension_during_a_release_changes_nothing"],
+        &[
+            "an_extension_needs_the_holders_token",
+            "an_extension_during_a_release_changes_nothing",
+        ],
     ),
     (
         ExtendGrantsExpiredLocks,
-        &["an_expired_lock_cannot_be_extended", "a_reservation_is_not_a_lock"],
+        &[
+            "an_expired_lock_cannot_be_extended",
+            "a_reservation_is_not_a_lock",
+        ],
     ),
     (ExtendAddsAnExpiry, &["an_extension_adds_no_expiry"]),
     (
@@ -246,7 +273,10 @@ pub(super) const EXPECTED: Expected = &[
     ),
     (
         InspectRoundsToSeconds,
-        &["the_longest_ttl_is_supported", "an_inspection_returns_the_remaining_time"],
+        &[
+            "the_longest_ttl_is_supported",
+            "an_inspection_returns_the_remaining_time",
+        ],
     ),
     (
         InspectExtends,
@@ -271,15 +301,27 @@ pub(super) const EXPECTED: Expected = &[
             "locks_with_a_common_resource_exclude_each_other",
         ],
     ),
-    (ReleaseIsNotAtomic, &["one_of_two_concurrent_releases_is_granted"]),
-    (ExtendIsNotAtomic, &["an_extension_during_a_release_changes_nothing"]),
+    (
+        ReleaseIsNotAtomic,
+        &["one_of_two_concurrent_releases_is_granted"],
+    ),
+    (
+        ExtendIsNotAtomic,
+        &["an_extension_during_a_release_changes_nothing"],
+    ),
     (
         TokensMustBeUtf8,
-        &["tokens_can_be_any_bytes", "a_reset_deletes_the_lock_and_returns_the_token"],
+        &[
+            "tokens_can_be_any_bytes",
+            "a_reset_deletes_the_lock_and_returns_the_token",
+        ],
     ),
     (
         ResourceNamesAreNotEscaped,
-        &["names_can_be_any_text", "a_list_contains_the_locks_with_the_prefix"],
+        &[
+            "names_can_be_any_text",
+            "a_list_contains_the_locks_with_the_prefix",
+        ],
     ),
     (
         ResourceNamesIgnoreCase,
@@ -299,7 +341,10 @@ pub(super) const EXPECTED: Expected = &[
             "a_dropped_acquire_of_several_does_not_overtake_its_release",
         ],
     ),
-    (DroppedAcquiresArriveLate, &["a_dropped_acquire_does_not_overtake_its_release"]),
+    (
+        DroppedAcquiresArriveLate,
+        &["a_dropped_acquire_does_not_overtake_its_release"],
+    ),
     (
         OverwritesForeignKeys,
         &[
@@ -339,7 +384,13 @@ pub(super) const EXPECTED: Expected = &[
         ],
     ),
     (NeedsPreparedScripts, &["lost_scripts_are_loaded_again"]),
-    (NeverReconnects, &["a_closed_connection_is_replaced", "a_stream_ends_with_its_connection"]),
+    (
+        NeverReconnects,
+        &[
+            "a_closed_connection_is_replaced",
+            "a_stream_ends_with_its_connection",
+        ],
+    ),
     (ShowsThePassword, &["no_credentials_are_shown"]),
     (
         ChangesItsLabel,
@@ -380,8 +431,17 @@ pub(super) const EXPECTED: Expected = &[
     ),
     (
         ServerIdOfTheConnection,
-        &["nodes_of_one_store_have_the_same_id", "nodes_of_different_stores_have_different_ids"],
+        &[
+            "nodes_of_one_store_have_the_same_id",
+            "nodes_of_different_stores_have_different_ids",
+        ],
     ),
-    (ServerIdIsConstant, &["nodes_of_different_stores_have_different_ids"]),
-    (CarriesOutUnsupportedRequests, &["unsupported_requests_are_rejected"]),
+    (
+        ServerIdIsConstant,
+        &["nodes_of_different_stores_have_different_ids"],
+    ),
+    (
+        CarriesOutUnsupportedRequests,
+        &["unsupported_requests_are_rejected"],
+    ),
 ];

@@ -20,7 +20,11 @@ pub(crate) fn run(seed: u64, policy: fn(Ttl) -> RestartPolicy) -> RestartOutcome
     let random = sim.random();
     let ttl = random.between(MS * 50, MS * 500);
     let cluster = SimCluster::new(&sim, [3, 5][index(random, 2)]);
-    cluster.network(Network { longest_latency: ttl / 20, lose_reply: 0.02, ..Network::default() });
+    cluster.network(Network {
+        longest_latency: ttl / 20,
+        lose_reply: 0.02,
+        ..Network::default()
+    });
     for node in cluster.nodes() {
         node.restart_policy(policy(Ttl::new(ttl).expect("it is valid")));
         node.clock_rate(0.996 + random.between(Duration::ZERO, MS * 8).as_secs_f64());
@@ -31,7 +35,11 @@ pub(crate) fn run(seed: u64, policy: fn(Ttl) -> RestartPolicy) -> RestartOutcome
         let end = start.after(random.between(Duration::ZERO, ttl / 10));
         let all = random.chance(0.3);
         let first = index(random, cluster.nodes().len() as u64);
-        let nodes = if all { cluster.nodes() } else { &cluster.nodes()[first..=first] };
+        let nodes = if all {
+            cluster.nodes()
+        } else {
+            &cluster.nodes()[first..=first]
+        };
         for node in nodes {
             let (node, crashed) = (node.clone(), node.clone());
             sim.at(start, move || node.crash_and_forget());
@@ -57,9 +65,13 @@ pub(crate) fn run(seed: u64, policy: fn(Ttl) -> RestartPolicy) -> RestartOutcome
         let work = async move {
             while sim.now() < end {
                 let lock = redlock.lock("r");
-                let Ok(guard) = lock.timeout(ttl * 4).await else { continue };
+                let Ok(guard) = lock.timeout(ttl * 4).await else {
+                    continue;
+                };
                 hold(&sim, &worker, number, guard, &history).await;
-                worker.sleep(sim.random().between(Duration::ZERO, ttl / 2)).await;
+                worker
+                    .sleep(sim.random().between(Duration::ZERO, ttl / 2))
+                    .await;
             }
             drop(done);
         };
@@ -83,7 +95,12 @@ async fn hold(
     let record = history.begin(format!("client {number}"), &named("r"), || guard.is_valid());
     let Some(record) = record else { return };
     for _ in 0..sim.random().below(20) {
-        client.sleep(sim.random().between(Duration::ZERO, guard.lease().ttl().get() / 5)).await;
+        client
+            .sleep(
+                sim.random()
+                    .between(Duration::ZERO, guard.lease().ttl().get() / 5),
+            )
+            .await;
         if sim.random().chance(0.1) {
             // A failed extension either loses the lock or leaves its validity unchanged.
             let ttl = guard.lease().ttl().get();

@@ -25,8 +25,18 @@ pub(super) fn schedule(
             0 => sim.at(start, move || node.step_clock_forward(jump)),
             1 => sim.at(start, move || node.step_clock_back(jump)),
             2 => sim.at(start, move || node.clock_rate(rate)),
-            3 => between(sim, node, (start, MemoryNode::crash), (end, MemoryNode::restart)),
-            4 => between(sim, node, (start, MemoryNode::hang), (end, MemoryNode::resume)),
+            3 => between(
+                sim,
+                node,
+                (start, MemoryNode::crash),
+                (end, MemoryNode::restart),
+            ),
+            4 => between(
+                sim,
+                node,
+                (start, MemoryNode::hang),
+                (end, MemoryNode::resume),
+            ),
             5 => sim.at(start, move || node.evict(&named("r"))),
             6 => sim.at(start, move || client.freeze(duration)),
             7 => sim.at(start, move || client.step_clock_forward(duration)),
@@ -67,7 +77,11 @@ fn between(sim: &SimRuntime, node: MemoryNode, begin: Change, end: Change) {
 /// Usually a few TTLs, but sometimes so far that the node considers other nodes' fences
 /// implausible.
 fn clock_jump(random: &SimRandom, ttl: Duration) -> Duration {
-    if random.chance(0.1) { DAY * 2 } else { random.between(Duration::ZERO, ttl * 3) }
+    if random.chance(0.1) {
+        DAY * 2
+    } else {
+        random.between(Duration::ZERO, ttl * 3)
+    }
 }
 
 fn clock_rate(random: &SimRandom) -> f64 {

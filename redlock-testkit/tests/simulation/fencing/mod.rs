@@ -64,7 +64,11 @@ pub(crate) fn run(seed: u64, counters: FenceCounters, verbose: bool) -> FencingO
     let ttl = random.between(MS * 20, MS * 100);
     let cluster = SimCluster::new(&sim, [1, 3, 3, 3, 3, 5][index(random, 6)]);
     let keys_are_evicted = random.chance(0.3);
-    cluster.network(if keys_are_evicted { fast_network(ttl) } else { slow_network(random, ttl) });
+    cluster.network(if keys_are_evicted {
+        fast_network(ttl)
+    } else {
+        slow_network(random, ttl)
+    });
     let history = History::new(sim.shared());
     let resource = ProtectedResource::new(&sim, &history, ttl * 2);
     let clients: Vec<SimClient> = (0..2 + index(random, 3)).map(|_| sim.client()).collect();
@@ -73,26 +77,29 @@ pub(crate) fn run(seed: u64, counters: FenceCounters, verbose: bool) -> FencingO
         faults::schedule_evictions(&sim, &cluster, ttl);
     }
     let outcome = Arc::<std::sync::Mutex<FencingOutcome>>::default();
-    let workers = clients.into_iter().enumerate().map(|(number, client)| Worker {
-        redlock: Redlock::builder()
-            .nodes(cluster.links())
-            .ttl(ttl)
-            .node_timeout(ttl * 3 / 4)
-            .retry(Retry::none())
-            .renewal(Renewal::off())
-            .random(Arc::new(SimRandom::new(random.number())))
-            .runtime(client.shared())
-            .build()
-            .expect("the settings are valid"),
-        sim: sim.clone(),
-        client,
-        number,
-        history: history.clone(),
-        resource: resource.clone(),
-        ttl,
-        idle: if keys_are_evicted { 0.7 } else { 0.0 },
-        outcome: Arc::clone(&outcome),
-    });
+    let workers = clients
+        .into_iter()
+        .enumerate()
+        .map(|(number, client)| Worker {
+            redlock: Redlock::builder()
+                .nodes(cluster.links())
+                .ttl(ttl)
+                .node_timeout(ttl * 3 / 4)
+                .retry(Retry::none())
+                .renewal(Renewal::off())
+                .random(Arc::new(SimRandom::new(random.number())))
+                .runtime(client.shared())
+                .build()
+                .expect("the settings are valid"),
+            sim: sim.clone(),
+            client,
+            number,
+            history: history.clone(),
+            resource: resource.clone(),
+            ttl,
+            idle: if keys_are_evicted { 0.7 } else { 0.0 },
+            outcome: Arc::clone(&outcome),
+        });
     let ends: Vec<_> = workers.map(Worker::start).collect();
     sim.block_on(join_all(ends));
     let mut outcome = std::mem::take(&mut *outcome.lock().expect("no user panics"));
@@ -104,7 +111,11 @@ pub(crate) fn run(seed: u64, counters: FenceCounters, verbose: bool) -> FencingO
             other => outcome.violation = outcome.violation.or(Some(other.to_string())),
         }
     }
-    outcome.raises = cluster.nodes().iter().map(|node| node.calls().raise_fence).sum();
+    outcome.raises = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.calls().raise_fence)
+        .sum();
     (outcome.steps, outcome.hash, outcome.log) = (sim.steps(), sim.log_hash(), sim.log_lines());
     sim.shut_down();
     outcome
@@ -151,7 +162,8 @@ impl Worker {
         let client = format!("client {}", self.number);
         let granted = self.sim.now();
         self.sim.note(format_args!("{client} has fence {fence}"));
-        self.history.grant(Grant::new(client, named("r"), fence, requested, granted));
+        self.history
+            .grant(Grant::new(client, named("r"), fence, requested, granted));
         self.count(|outcome| outcome.holders += 1);
         if self.random().chance(self.idle) {
             drop(guard.release().await);
@@ -161,7 +173,8 @@ impl Worker {
         for _ in 0..=self.random().below(2) {
             let counters = self.resource.read(fence).await;
             if self.random().chance(0.2) {
-                self.client.freeze(self.random().between(self.ttl, self.ttl * 3));
+                self.client
+                    .freeze(self.random().between(self.ttl, self.ttl * 3));
             }
             self.pause().await;
             if !self.resource.write(self.number, fence, counters).await {
@@ -179,7 +192,9 @@ impl Worker {
     }
 
     async fn pause(&self) {
-        self.client.sleep(self.random().between(Duration::ZERO, self.ttl / 4)).await;
+        self.client
+            .sleep(self.random().between(Duration::ZERO, self.ttl / 4))
+            .await;
     }
 
     fn count(&self, change: impl FnOnce(&mut FencingOutcome)) {

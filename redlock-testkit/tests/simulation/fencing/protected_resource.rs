@@ -37,7 +37,12 @@ pub(super) struct Counters {
 impl ProtectedResource {
     pub(super) fn new(sim: &SimRuntime, history: &History, longest_latency: Duration) -> Self {
         let (sim, history) = (sim.clone(), history.clone());
-        Self { sim, history, state: Arc::default(), longest_latency }
+        Self {
+            sim,
+            history,
+            state: Arc::default(),
+            longest_latency,
+        }
     }
 
     /// Reads both counters.
@@ -50,7 +55,10 @@ impl ProtectedResource {
                 state.largest_fence = fence;
                 state.fenced
             });
-            Counters { fenced, unfenced: state.unfenced }
+            Counters {
+                fenced,
+                unfenced: state.unfenced,
+            }
         })
         .await
     }
@@ -64,13 +72,24 @@ impl ProtectedResource {
             };
             state.unfenced = read.unfenced + 1;
             update(UNFENCED, read.unfenced, Outcome::Done);
-            let Some(fenced) = read.fenced else { return false };
+            let Some(fenced) = read.fenced else {
+                return false;
+            };
             let accepted = fence >= state.largest_fence;
-            let outcome = if accepted { Outcome::Done } else { Outcome::Refused };
+            let outcome = if accepted {
+                Outcome::Done
+            } else {
+                Outcome::Refused
+            };
             if accepted {
                 (state.largest_fence, state.fenced) = (fence, fenced + 1);
                 // Rejected writes are left out, because the history does not contain the fences of reads.
-                history.write(Write::new(Arc::clone(&client), named(FENCED), fence, outcome));
+                history.write(Write::new(
+                    Arc::clone(&client),
+                    named(FENCED),
+                    fence,
+                    outcome,
+                ));
             }
             update(FENCED, fenced, outcome);
             accepted
@@ -87,7 +106,10 @@ impl ProtectedResource {
         let resource = self.clone();
         let arrival = self.sim.now().after(self.latency());
         self.sim.at(arrival, move || {
-            let mut state = resource.state.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut state = resource
+                .state
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
             let result = request(&mut state, &resource.history);
             let arrival = resource.sim.now().after(resource.latency());
             // The caller may have dropped its future.
@@ -98,8 +120,11 @@ impl ProtectedResource {
 
     fn latency(&self) -> Duration {
         let random = self.sim.random();
-        let longest =
-            if random.chance(0.1) { self.longest_latency } else { self.longest_latency / 20 };
+        let longest = if random.chance(0.1) {
+            self.longest_latency
+        } else {
+            self.longest_latency / 20
+        };
         random.between(Duration::ZERO, longest)
     }
 }

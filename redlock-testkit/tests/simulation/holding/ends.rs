@@ -17,10 +17,16 @@ pub(crate) fn ends_at_max_hold_if_forgotten(seed: u64) -> CheckResult {
     let loss = guard.loss();
     std::mem::forget(guard);
     let free = fixture.next_holder().since(start);
-    check(free + TTL / 50 >= max_hold, || format!("free after {free:?}, not {max_hold:?}"))?;
-    check(free <= max_hold + TTL, || format!("held for {free:?}, not {max_hold:?}"))?;
+    check(free + TTL / 50 >= max_hold, || {
+        format!("free after {free:?}, not {max_hold:?}")
+    })?;
+    check(free <= max_hold + TTL, || {
+        format!("held for {free:?}, not {max_hold:?}")
+    })?;
     let reason = loss.reason();
-    check(reason == Some(LossReason::HeldTooLong), || format!("the loss was {reason:?}"))
+    check(reason == Some(LossReason::HeldTooLong), || {
+        format!("the loss was {reason:?}")
+    })
 }
 
 /// If the holder crashes, the lock becomes free after the TTL plus the grace period, with a
@@ -36,13 +42,19 @@ pub(crate) fn expires_after_a_crash(seed: u64) -> CheckResult {
     fixture.sim.advance(random.between(Duration::ZERO, TTL * 3));
     let crashed = fixture.sim.now();
     let until = crashed.after(loss.remaining());
-    check(loss.is_valid(), || "the lock was lost before the crash".to_owned())?;
+    check(loss.is_valid(), || {
+        "the lock was lost before the crash".to_owned()
+    })?;
     holder.freeze(Duration::from_secs(365 * 24 * 3600));
     let next = fixture.next_holder();
     let earliest = until.after(grace);
-    check(next >= earliest, || format!("free {:?} too early", earliest.since(next)))?;
+    check(next >= earliest, || {
+        format!("free {:?} too early", earliest.since(next))
+    })?;
     let (after, lifetime) = (next.since(crashed), TTL + grace);
-    check(after <= lifetime * 21 / 20, || format!("free after {after:?}, not {lifetime:?}"))?;
+    check(after <= lifetime * 21 / 20, || {
+        format!("free after {after:?}, not {lifetime:?}")
+    })?;
     std::mem::forget(guard);
     Ok(())
 }
@@ -55,16 +67,23 @@ pub(crate) fn is_kept_for_the_minimum_hold_time(seed: u64) -> CheckResult {
     let redlock = redlock.build().expect("valid");
     let start = fixture.sim.now();
     let lock = redlock.lock("r").hold_at_least(min_hold);
-    let guard =
-        fixture.sim.block_on(lock.try_acquire()).expect("there are no faults").expect("it is free");
-    fixture.sim.advance(fixture.random().between(Duration::ZERO, min_hold / 2));
+    let guard = fixture
+        .sim
+        .block_on(lock.try_acquire())
+        .expect("there are no faults")
+        .expect("it is free");
+    fixture
+        .sim
+        .advance(fixture.random().between(Duration::ZERO, min_hold / 2));
     match seed % 3 {
         0 => drop(guard),
         1 => drop(fixture.sim.block_on(guard.release())),
         // The lock is lost, because a majority of the nodes loses the key.
         _ => {
             let resource = guard.resource().clone();
-            fixture.cluster.nodes()[..2].iter().for_each(|node| node.evict(&resource));
+            fixture.cluster.nodes()[..2]
+                .iter()
+                .for_each(|node| node.evict(&resource));
             let mut guard = guard;
             drop(fixture.sim.block_on(guard.extend(TTL)));
             drop(fixture.sim.block_on(guard.release()));
@@ -74,8 +93,12 @@ pub(crate) fn is_kept_for_the_minimum_hold_time(seed: u64) -> CheckResult {
     }
     drop(client);
     let held = fixture.next_holder().since(start);
-    check(held >= min_hold, || format!("free after {held:?}, not {min_hold:?}"))?;
-    check(held <= min_hold + PAUSE * 4, || format!("held for {held:?}, not {min_hold:?}"))
+    check(held >= min_hold, || {
+        format!("free after {held:?}, not {min_hold:?}")
+    })?;
+    check(held <= min_hold + PAUSE * 4, || {
+        format!("held for {held:?}, not {min_hold:?}")
+    })
 }
 
 /// Renewal stops when the guard is released or dropped, even by a panic.
@@ -86,7 +109,9 @@ pub(crate) fn is_not_renewed_without_its_guard(seed: u64) -> CheckResult {
     let guard = fixture.acquire(&redlock);
     // This must not keep the lock alive.
     let _loss = guard.loss();
-    fixture.sim.advance(fixture.random().between(Duration::ZERO, TTL * 2));
+    fixture
+        .sim
+        .advance(fixture.random().between(Duration::ZERO, TTL * 2));
     match seed % 3 {
         0 => drop(guard),
         1 => drop(fixture.sim.block_on(guard.release())),
@@ -97,14 +122,19 @@ pub(crate) fn is_not_renewed_without_its_guard(seed: u64) -> CheckResult {
             };
             let panics = futures::FutureExt::catch_unwind(std::panic::AssertUnwindSafe(panics));
             let task = async move { drop::<Result<(), _>>(panics.await) };
-            fixture.sim.block_on(client.run(task)).expect("the simulation runs");
+            fixture
+                .sim
+                .block_on(client.run(task))
+                .expect("the simulation runs");
         }
     }
     fixture.sim.advance(NODE_TIMEOUT);
     check(fixture.keys() == 0, || "a key is left".to_owned())?;
     let before = fixture.extends();
     fixture.sim.advance(TTL * 5);
-    check(fixture.extends() == before, || "the lock was renewed after its end".to_owned())
+    check(fixture.extends() == before, || {
+        "the lock was renewed after its end".to_owned()
+    })
 }
 
 /// After a system suspend, a process immediately sees that its locks have expired. Tasks waiting
@@ -112,19 +142,35 @@ pub(crate) fn is_not_renewed_without_its_guard(seed: u64) -> CheckResult {
 pub(crate) fn expires_during_a_suspend(seed: u64) -> CheckResult {
     let fixture = HoldingTest::new(seed, 3);
     let (client, redlock) = fixture.client();
-    let renewal = if seed.is_multiple_of(2) { Renewal::off() } else { Renewal::default() };
-    let redlock = redlock.ttl(LONG_TTL).renewal(renewal).build().expect("valid");
+    let renewal = if seed.is_multiple_of(2) {
+        Renewal::off()
+    } else {
+        Renewal::default()
+    };
+    let redlock = redlock
+        .ttl(LONG_TTL)
+        .renewal(renewal)
+        .build()
+        .expect("valid");
     let guard = fixture.acquire(&redlock);
     let loss = guard.loss();
     let lost = client.run(async move { loss.lost().await });
-    fixture.sim.advance(fixture.random().between(Duration::ZERO, LONG_TTL / 2));
+    fixture
+        .sim
+        .advance(fixture.random().between(Duration::ZERO, LONG_TTL / 2));
     client.step_clock_forward(LONG_TTL + fixture.random().between(Duration::ZERO, LONG_TTL));
-    check(!guard.is_valid(), || "the guard is valid after the suspend".to_owned())?;
+    check(!guard.is_valid(), || {
+        "the guard is valid after the suspend".to_owned()
+    })?;
     let resumed = fixture.sim.now();
     let reason = fixture.sim.block_on(lost).expect("the simulation runs");
     let after = fixture.sim.now().since(resumed);
-    check(reason == Some(LossReason::Expired), || format!("the loss was {reason:?}"))?;
-    check(after <= Duration::from_secs(1), || format!("reported {after:?} after the suspend"))
+    check(reason == Some(LossReason::Expired), || {
+        format!("the loss was {reason:?}")
+    })?;
+    check(after <= Duration::from_secs(1), || {
+        format!("reported {after:?} after the suspend")
+    })
 }
 
 /// If a majority of the nodes has lost the key, the next renewal reports the loss, before the validity ends.
@@ -135,21 +181,31 @@ pub(crate) fn reports_a_lost_quorum(seed: u64) -> CheckResult {
     let guard = fixture.acquire(&redlock);
     let loss = guard.loss();
     let lost = client.run(async move { loss.lost().await });
-    fixture.sim.advance(fixture.random().between(Duration::ZERO, TTL * 2));
+    fixture
+        .sim
+        .advance(fixture.random().between(Duration::ZERO, TTL * 2));
     let evicted = fixture.sim.now();
     // Delete the keys twice, because a renewal in progress can restore them.
     for _ in 0..2 {
-        fixture.cluster.nodes()[1..].iter().for_each(|node| node.evict(guard.resource()));
+        fixture.cluster.nodes()[1..]
+            .iter()
+            .for_each(|node| node.evict(guard.resource()));
         fixture.sim.advance(PAUSE);
     }
     let reason = fixture.sim.block_on(lost).expect("the simulation runs");
     let after = fixture.sim.now().since(evicted);
-    check(reason == Some(LossReason::QuorumLost), || format!("the loss was {reason:?}"))?;
-    check(after <= TTL / 3 + NODE_TIMEOUT, || format!("reported after {after:?}"))?;
+    check(reason == Some(LossReason::QuorumLost), || {
+        format!("the loss was {reason:?}")
+    })?;
+    check(after <= TTL / 3 + NODE_TIMEOUT, || {
+        format!("reported after {after:?}")
+    })?;
     let extended = fixture.sim.block_on({
         let mut guard = guard;
         async move { guard.extend(TTL).await }
     });
     let without_requests = matches!(extended, Err(Error::Lost { report: None, .. }));
-    check(without_requests, || format!("the extension of a lost lock returned {extended:?}"))
+    check(without_requests, || {
+        format!("the extension of a lost lock returned {extended:?}")
+    })
 }

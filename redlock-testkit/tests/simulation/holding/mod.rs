@@ -43,26 +43,38 @@ impl HoldingTest {
     }
 
     fn acquire(&self, redlock: &Redlock) -> Guard {
-        self.sim.block_on(redlock.lock("r").into_future()).expect("there are no faults")
+        self.sim
+            .block_on(redlock.lock("r").into_future())
+            .expect("there are no faults")
     }
 
     /// Waits until another client has acquired the lock, and returns when that was.
     fn next_holder(&self) -> Moment {
         let (_, redlock) = self.client();
         let redlock = redlock.renewal(Renewal::off()).build().expect("valid");
-        let next = self.sim.block_on(redlock.lock("r").timeout(TTL * 100).into_future());
+        let next = self
+            .sim
+            .block_on(redlock.lock("r").timeout(TTL * 100).into_future());
         drop(next.expect("every lock expires"));
         self.sim.now()
     }
 
     /// The number of keys on all nodes.
     fn keys(&self) -> usize {
-        self.cluster.nodes().iter().map(|node| node.keys().len()).sum()
+        self.cluster
+            .nodes()
+            .iter()
+            .map(|node| node.keys().len())
+            .sum()
     }
 
     /// The number of extensions that all nodes have carried out.
     fn extends(&self) -> u64 {
-        self.cluster.nodes().iter().map(|node| node.calls().extend).sum()
+        self.cluster
+            .nodes()
+            .iter()
+            .map(|node| node.calls().extend)
+            .sum()
     }
 }
 
@@ -77,17 +89,41 @@ fn check(holds: bool, violation: impl FnOnce() -> String) -> CheckResult {
 }
 
 pub(crate) const PROPERTIES: [Property; 13] = [
-    ("survives failures of single nodes", stays_held::survives_failures_of_single_nodes),
-    ("leaves no restored keys", stays_held::leaves_no_restored_keys),
-    ("ends at `max_hold` if forgotten", ends::ends_at_max_hold_if_forgotten),
+    (
+        "survives failures of single nodes",
+        stays_held::survives_failures_of_single_nodes,
+    ),
+    (
+        "leaves no restored keys",
+        stays_held::leaves_no_restored_keys,
+    ),
+    (
+        "ends at `max_hold` if forgotten",
+        ends::ends_at_max_hold_if_forgotten,
+    ),
     ("expires after a crash", ends::expires_after_a_crash),
-    ("is kept for the minimum hold time", ends::is_kept_for_the_minimum_hold_time),
-    ("can be handed to another client", stays_held::can_be_handed_to_another_client),
-    ("is renewed after each extension", stays_held::is_renewed_after_each_extension),
-    ("can be extended while renewed", stays_held::can_be_extended_while_renewed),
+    (
+        "is kept for the minimum hold time",
+        ends::is_kept_for_the_minimum_hold_time,
+    ),
+    (
+        "can be handed to another client",
+        stays_held::can_be_handed_to_another_client,
+    ),
+    (
+        "is renewed after each extension",
+        stays_held::is_renewed_after_each_extension,
+    ),
+    (
+        "can be extended while renewed",
+        stays_held::can_be_extended_while_renewed,
+    ),
     ("restores keys again", stays_held::restores_keys_again),
     ("expires during a suspend", ends::expires_during_a_suspend),
-    ("is not renewed without its guard", ends::is_not_renewed_without_its_guard),
+    (
+        "is not renewed without its guard",
+        ends::is_not_renewed_without_its_guard,
+    ),
     ("counts only kept keys", stays_held::counts_only_kept_keys),
     ("reports a lost quorum", ends::reports_a_lost_quorum),
 ];

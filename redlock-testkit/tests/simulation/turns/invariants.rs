@@ -49,7 +49,10 @@ struct Queued {
 
 impl Turns {
     pub(super) fn new(sim: &SimRuntime, cluster: &SimCluster, scenario: &Arc<Scenario>) -> Self {
-        let process = |_| ProcessState { running_tasks: scenario.tasks, ..ProcessState::default() };
+        let process = |_| ProcessState {
+            running_tasks: scenario.tasks,
+            ..ProcessState::default()
+        };
         Self {
             sim: sim.clone(),
             nodes: cluster.nodes().to_vec(),
@@ -72,9 +75,16 @@ impl Turns {
         if process.ticket.replace(ticket) != Some(ticket) {
             process.queued = None;
         }
-        let Some(queued) = &mut process.queued else { return };
+        let Some(queued) = &mut process.queued else {
+            return;
+        };
         queued.attempts += 1;
-        let Queued { since, hand_overs, attempts, .. } = *queued;
+        let Queued {
+            since,
+            hand_overs,
+            attempts,
+            ..
+        } = *queued;
         // The process may have joined while a release and a claim were under way.
         let allowed = 2 + u64::from(hand_overs) + now.since(since).as_secs() / 5;
         if u64::from(attempts) > allowed && !self.was_disturbed {
@@ -89,7 +99,9 @@ impl Turns {
         let is_valid =
             |process: &ProcessState| process.holds.as_ref().is_some_and(LossSignal::is_valid);
         if guard.is_valid() && self.processes.iter().any(is_valid) {
-            self.fail(format!("process {number} and another one hold the lock at the same time"));
+            self.fail(format!(
+                "process {number} and another one hold the lock at the same time"
+            ));
         }
         let process = &mut self.processes[number];
         process.waiting_tasks -= 1;
@@ -99,13 +111,19 @@ impl Turns {
             self.saw(number, "served from the queue");
         }
         let mut most = 0;
-        for queued in self.processes.iter_mut().filter_map(|other| other.queued.as_mut()) {
+        for queued in self
+            .processes
+            .iter_mut()
+            .filter_map(|other| other.queued.as_mut())
+        {
             let times = queued.overtaken_by.entry(number).or_default();
             *times += 1;
             most = most.max(*times);
         }
         if most > 2 && !self.was_disturbed {
-            self.fail(format!("process {number} got the lock {most} times before a queued one"));
+            self.fail(format!(
+                "process {number} got the lock {most} times before a queued one"
+            ));
         }
     }
 
@@ -117,7 +135,14 @@ impl Turns {
 
     /// A task was cancelled, or got this error.
     pub(super) fn gave_up(&mut self, number: usize, error: Option<&Error>) {
-        self.saw(number, if error.is_some() { "timed out" } else { "cancelled" });
+        self.saw(
+            number,
+            if error.is_some() {
+                "timed out"
+            } else {
+                "cancelled"
+            },
+        );
         let process = &mut self.processes[number];
         process.waiting_tasks -= 1;
         let has_always_run = process.stopped_until == Moment::ORIGIN;
@@ -126,17 +151,31 @@ impl Turns {
             process.queued = None;
             self.passed_on(number);
         }
-        let Some(error) = error.filter(|_| has_always_run) else { return };
-        let nodes = error.report().map(|report| report.nodes()).unwrap_or_default();
+        let Some(error) = error.filter(|_| has_always_run) else {
+            return;
+        };
+        let nodes = error
+            .report()
+            .map(|report| report.nodes())
+            .unwrap_or_default();
         if !matches!(error, Error::TimedOut { .. })
             || nodes.iter().any(|node| NodeAnswer::error(node).is_some())
         {
-            self.fail(format!("an error blames nodes that answer in time: {error}"));
+            self.fail(format!(
+                "an error blames nodes that answer in time: {error}"
+            ));
         }
     }
 
     pub(super) fn stopped(&mut self, number: usize, duration: Duration) {
-        self.saw(number, if duration == FOREVER { "died" } else { "frozen" });
+        self.saw(
+            number,
+            if duration == FOREVER {
+                "died"
+            } else {
+                "frozen"
+            },
+        );
         let process = &mut self.processes[number];
         process.stopped_until = process.stopped_until.max(self.sim.now().after(duration));
         self.was_disturbed = true;
@@ -177,11 +216,18 @@ impl Turns {
                 process.last_waited = Some(now);
             }
             if let Some(ticket) = process.ticket.filter(|_| process.queued.is_none())
-                && self.nodes.iter().all(|node| node.queue(&self.resource).contains(&ticket))
+                && self
+                    .nodes
+                    .iter()
+                    .all(|node| node.queue(&self.resource).contains(&ticket))
             {
                 let overtaken_by = BTreeMap::new();
-                process.queued =
-                    Some(Queued { since: now, overtaken_by, hand_overs: 0, attempts: 0 });
+                process.queued = Some(Queued {
+                    since: now,
+                    overtaken_by,
+                    hand_overs: 0,
+                    attempts: 0,
+                });
                 self.saw(number, "queued");
             }
         }
@@ -205,15 +251,24 @@ impl Turns {
     /// A few round trips of the most distant process that takes part, and a few node timeouts if some have stopped.
     fn longest_idle_time(&self) -> Duration {
         let takes_part = |process: &ProcessState| {
-            process.last_waited.is_some_and(|last| last.after(NODE_TIMEOUT) >= self.due_since)
+            process
+                .last_waited
+                .is_some_and(|last| last.after(NODE_TIMEOUT) >= self.due_since)
         };
         let distances = self.processes.iter().zip(&self.scenario.distances);
-        let distance =
-            distances.filter(|(process, _)| takes_part(process)).map(|(_, far)| *far).max();
+        let distance = distances
+            .filter(|(process, _)| takes_part(process))
+            .map(|(_, far)| *far)
+            .max();
         let round_trip = (self.scenario.latency + distance.unwrap_or_default()) * 2;
         // Pauses after split votes last for a millisecond or more.
         let round_trips = round_trip.max(super::MS) * ROUND_TRIPS;
-        round_trips + if self.was_disturbed { NODE_TIMEOUT * 3 } else { Duration::ZERO }
+        round_trips
+            + if self.was_disturbed {
+                NODE_TIMEOUT * 3
+            } else {
+                Duration::ZERO
+            }
     }
 
     fn has_key_of_stopped_process(&self) -> bool {
@@ -227,7 +282,9 @@ impl Turns {
             let number: usize = key.token.owner().unwrap().parse().unwrap();
             self.processes[number].stopped_until > now
         });
-        keys.map(|key| now.after(key.remaining)).max().unwrap_or(now)
+        keys.map(|key| now.after(key.remaining))
+            .max()
+            .unwrap_or(now)
     }
 
     /// A process has released the lock or left the queue, so it is the turn of the next one.
@@ -239,7 +296,11 @@ impl Turns {
 
     /// A split vote counts too, because its keys are passed on to the first ticket.
     pub(super) fn count_hand_over(&mut self) {
-        for queued in self.processes.iter_mut().filter_map(|process| process.queued.as_mut()) {
+        for queued in self
+            .processes
+            .iter_mut()
+            .filter_map(|process| process.queued.as_mut())
+        {
             queued.hand_overs += 1;
         }
     }

@@ -29,8 +29,15 @@ use crate::{
 };
 
 /// Events that must occur at least once in a thousand seeds.
-pub(crate) const EXPECTED_EVENTS: [&str; 7] =
-    ["acquired", "cancelled", "died", "frozen", "queued", "served from the queue", "timed out"];
+pub(crate) const EXPECTED_EVENTS: [&str; 7] = [
+    "acquired",
+    "cancelled",
+    "died",
+    "frozen",
+    "queued",
+    "served from the queue",
+    "timed out",
+];
 
 /// The settings of one run, drawn from its seed.
 #[derive(Debug)]
@@ -60,7 +67,11 @@ impl Scenario {
             tasks: 1 + index(random, 3),
             longest_hold: [MS, 10 * MS, 600 * MS][index(random, 3)],
             gives_up: if random.chance(0.5) { 0.0 } else { 0.3 },
-            stops: if random.chance(0.6) { 0 } else { 1 + random.below(4) },
+            stops: if random.chance(0.6) {
+                0
+            } else {
+                1 + random.below(4)
+            },
         }
     }
 
@@ -94,10 +105,20 @@ pub(crate) fn run(seed: u64, verbose: bool) -> RunOutcome {
     let processes: Vec<_> = (0..scenario.distances.len()).map(start).collect();
     for _ in 0..scenario.stops {
         let process = processes[index(random, processes.len())].clone();
-        let duration = if random.chance(0.5) { FOREVER } else { random.between(MS, 1000 * MS) };
-        let moment = sim.now().after(random.between(Duration::ZERO, scenario.round() * 3));
+        let duration = if random.chance(0.5) {
+            FOREVER
+        } else {
+            random.between(MS, 1000 * MS)
+        };
+        let moment = sim
+            .now()
+            .after(random.between(Duration::ZERO, scenario.round() * 3));
         sim.at(moment, move || {
-            process.turns.lock().unwrap().stopped(process.number, duration);
+            process
+                .turns
+                .lock()
+                .unwrap()
+                .stopped(process.number, duration);
             process.client.freeze(duration);
         });
     }
@@ -107,7 +128,14 @@ pub(crate) fn run(seed: u64, verbose: bool) -> RunOutcome {
     sim.advance(2 * NODE_TIMEOUT);
     let (violation, coverage) = turns.lock().unwrap().finish();
     let (hash, steps, log) = (sim.log_hash(), sim.steps(), sim.log_lines());
-    RunOutcome { violation, hash, steps, coverage, loss_timings: LossTimings::default(), log }
+    RunOutcome {
+        violation,
+        hash,
+        steps,
+        coverage,
+        loss_timings: LossTimings::default(),
+        log,
+    }
 }
 
 #[derive(Clone)]
@@ -131,7 +159,12 @@ impl Process {
         let client = sim.client();
         let node = |(index, link): (usize, SimLink)| {
             link.distance(scenario.distances[number]);
-            ReportingNode { link, process: number, is_first: index == 0, turns: Arc::clone(turns) }
+            ReportingNode {
+                link,
+                process: number,
+                is_first: index == 0,
+                turns: Arc::clone(turns),
+            }
         };
         let redlock = Redlock::builder()
             .nodes(cluster.links().into_iter().enumerate().map(node))
@@ -143,10 +176,20 @@ impl Process {
             .build()
             .expect("the scenario is valid");
         let (sim, scenario, turns) = (sim.clone(), Arc::clone(scenario), Arc::clone(turns));
-        let process = Self { sim, client, number, redlock, scenario, turns };
+        let process = Self {
+            sim,
+            client,
+            number,
+            redlock,
+            scenario,
+            turns,
+        };
         for _ in 0..process.scenario.tasks {
             let task = process.clone();
-            process.client.spawn(async move { task.work().await }).expect("the simulation runs");
+            process
+                .client
+                .spawn(async move { task.work().await })
+                .expect("the simulation runs");
         }
         process
     }
@@ -155,7 +198,9 @@ impl Process {
         let random = self.sim.random();
         for _ in 0..CALLS {
             if random.chance(0.5) {
-                self.client.sleep(random.between(Duration::ZERO, self.scenario.round())).await;
+                self.client
+                    .sleep(random.between(Duration::ZERO, self.scenario.round()))
+                    .await;
             }
             self.call().await;
         }
@@ -177,10 +222,18 @@ impl Process {
         };
         let guard = match result {
             Ok(guard) => guard,
-            Err(error) => return self.turns.lock().unwrap().gave_up(self.number, Some(&error)),
+            Err(error) => {
+                return self
+                    .turns
+                    .lock()
+                    .unwrap()
+                    .gave_up(self.number, Some(&error));
+            }
         };
         self.turns.lock().unwrap().acquired(self.number, &guard);
-        self.client.sleep(random.between(Duration::ZERO, self.scenario.longest_hold)).await;
+        self.client
+            .sleep(random.between(Duration::ZERO, self.scenario.longest_hold))
+            .await;
         self.turns.lock().unwrap().released(self.number);
         if random.chance(0.5) {
             guard.release().await;

@@ -80,7 +80,12 @@ impl WaitInvariants {
             alarm: None,
         };
         let (quorum, nodes) = (scenario.quorum(), OnceLock::new());
-        Arc::new(Self { sim: sim.clone(), quorum, nodes, state: Mutex::new(state) })
+        Arc::new(Self {
+            sim: sim.clone(),
+            quorum,
+            nodes,
+            state: Mutex::new(state),
+        })
     }
 
     pub(super) fn set_nodes(&self, nodes: &[MemoryNode]) {
@@ -107,7 +112,10 @@ impl WaitInvariants {
         let mut state = self.state();
         state.max_wait = max_wait;
         for resource in state.resources.values_mut() {
-            resource.clients.values_mut().for_each(|client| client.attempts = 0);
+            resource
+                .clients
+                .values_mut()
+                .for_each(|client| client.attempts = 0);
         }
     }
 
@@ -125,7 +133,12 @@ impl WaitInvariants {
 
     /// How long a client can have been frozen since this moment.
     pub(super) fn frozen_since(&self, client: usize, moment: Moment) -> Duration {
-        self.state().frozen_until.get(&client).copied().unwrap_or_default().since(moment)
+        self.state()
+            .frozen_until
+            .get(&client)
+            .copied()
+            .unwrap_or_default()
+            .since(moment)
     }
 
     /// A task begins to wait. Returns its number.
@@ -134,8 +147,13 @@ impl WaitInvariants {
         let mut state = self.state();
         state.task_count += 1;
         let task = state.task_count;
-        state.resource(resource).waiting.insert(task, WaitingTask { client, since });
-        self.sim.note(format_args!("client {client}: task {task} waits for {resource}"));
+        state
+            .resource(resource)
+            .waiting
+            .insert(task, WaitingTask { client, since });
+        self.sim.note(format_args!(
+            "client {client}: task {task} waits for {resource}"
+        ));
         task
     }
 
@@ -144,8 +162,11 @@ impl WaitInvariants {
         let now = self.sim.now();
         let mut state = self.state();
         let resource = state.resource(resource);
-        let Some(WaitingTask { client, .. }) = resource.waiting.remove(&task) else { return };
-        self.sim.note(format_args!("client {client}: task {task} gives up"));
+        let Some(WaitingTask { client, .. }) = resource.waiting.remove(&task) else {
+            return;
+        };
+        self.sim
+            .note(format_args!("client {client}: task {task} gives up"));
         resource.clients.entry(client).or_default().last_active = now;
     }
 
@@ -153,13 +174,23 @@ impl WaitInvariants {
         let valid = self.sim.at_once(|| guard.is_valid());
         let mut state = self.state();
         let resource = state.resource(guard.resource());
-        let Some(WaitingTask { client, .. }) = resource.waiting.remove(&task) else { return };
-        self.sim.note(format_args!("client {client}: task {task} acquired {:?}", guard.token()));
+        let Some(WaitingTask { client, .. }) = resource.waiting.remove(&task) else {
+            return;
+        };
+        self.sim.note(format_args!(
+            "client {client}: task {task} acquired {:?}",
+            guard.token()
+        ));
         resource.holders.insert(task, (client, guard.loss()));
-        let earlier = resource.waiting.range(..task).find(|(_, other)| other.client == client);
+        let earlier = resource
+            .waiting
+            .range(..task)
+            .find(|(_, other)| other.client == client);
         let earlier = earlier.map(|(earlier, _)| *earlier);
         if let Some(earlier) = earlier {
-            state.fail(format!("client {client}: task {task} has overtaken task {earlier}"));
+            state.fail(format!(
+                "client {client}: task {task} has overtaken task {earlier}"
+            ));
         }
         if !valid {
             state.fail(format!("client {client} got a guard that is not valid"));
@@ -173,7 +204,9 @@ impl WaitInvariants {
         let mut state = self.state();
         let is_reliable = state.max_wait.notifications == Notifications::Reliable;
         let resource = state.resource(resource);
-        let Some((client, loss)) = resource.holders.remove(&task) else { return };
+        let Some((client, loss)) = resource.holders.remove(&task) else {
+            return;
+        };
         if self.sim.at_once(|| loss.is_valid()) {
             resource.last_held = now;
             if is_reliable {
@@ -198,7 +231,11 @@ impl WaitInvariants {
     /// An attempt of a client has ended.
     pub(super) fn attempt_finished(&self, client: usize, event: &AttemptFinished<'_>) {
         let mut state = self.state();
-        let client = state.resource(event.resources.first()).clients.entry(client).or_default();
+        let client = state
+            .resource(event.resources.first())
+            .clients
+            .entry(client)
+            .or_default();
         let is_split = event.failure == Some(AcquireFailure::Contended) && event.holder.is_none();
         client.split_votes = if is_split { client.split_votes + 1 } else { 0 };
     }
@@ -228,15 +265,28 @@ impl WaitInvariants {
             return;
         }
         self.read_keys(&mut state, now);
-        let State { resources, max_wait, cuts, frozen_until, .. } = &mut *state;
+        let State {
+            resources,
+            max_wait,
+            cuts,
+            frozen_until,
+            ..
+        } = &mut *state;
         let violation = resources.iter_mut().find_map(|(name, resource)| {
-            let held = resource.holders.values().filter(|(_, loss)| loss.is_valid()).count();
+            let held = resource
+                .holders
+                .values()
+                .filter(|(_, loss)| loss.is_valid())
+                .count();
             if held > 1 {
                 return Some(format!("{held} tasks hold {name} at the same time"));
             }
             if held == 1 {
                 resource.last_held = now;
-                resource.clients.values_mut().for_each(|client| client.attempts = 0);
+                resource
+                    .clients
+                    .values_mut()
+                    .for_each(|client| client.attempts = 0);
                 return None;
             }
             let longest = |attempts| max_wait.after(attempts, cuts);
@@ -276,7 +326,8 @@ impl WaitInvariants {
 impl State {
     fn resource(&mut self, resource: &Resource) -> &mut ResourceState {
         if !self.resources.contains_key(resource) {
-            self.resources.insert(resource.clone(), ResourceState::default());
+            self.resources
+                .insert(resource.clone(), ResourceState::default());
         }
         self.resources.get_mut(resource).expect("it was inserted")
     }
@@ -299,7 +350,11 @@ impl ResourceState {
         frozen_until: &BTreeMap<usize, Moment>,
         now: Moment,
     ) -> Option<String> {
-        let free_since = self.expiries.values().copied().fold(self.last_held, Moment::max);
+        let free_since = self
+            .expiries
+            .values()
+            .copied()
+            .fold(self.last_held, Moment::max);
         if free_since >= now {
             return None;
         }
@@ -310,7 +365,10 @@ impl ResourceState {
             idle.entry(*client).or_insert_with(|| {
                 let state = self.clients.get(client).copied().unwrap_or_default();
                 let frozen_until = frozen_until.get(client).copied().unwrap_or_default();
-                let since = free_since.max(*since).max(state.last_active).max(frozen_until);
+                let since = free_since
+                    .max(*since)
+                    .max(state.last_active)
+                    .max(frozen_until);
                 (since, state.attempts.max(state.split_votes))
             });
         }
@@ -324,7 +382,11 @@ impl ResourceState {
         }
         let since = idle.values().map(|(since, _)| *since).max()?;
         let last_active = self.clients.values().map(|client| client.last_active).max();
-        let attempts = idle.values().map(|(_, attempts)| *attempts).max().unwrap_or_default();
+        let attempts = idle
+            .values()
+            .map(|(_, attempts)| *attempts)
+            .max()
+            .unwrap_or_default();
         let idle = now.since(last_active.unwrap_or_default().max(since));
         let longest = longest(attempts);
         if idle > longest {

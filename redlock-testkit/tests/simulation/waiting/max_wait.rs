@@ -58,7 +58,12 @@ impl MaxWait {
         let notified = round_trip + measured_round_trip * 2;
         let begun_attempt = round_trip * 3;
         let base = notified + begun_attempt + MS * 2;
-        Self { base, measured_round_trip, round_trip, notifications: Notifications::Reliable }
+        Self {
+            base,
+            measured_round_trip,
+            round_trip,
+            notifications: Notifications::Reliable,
+        }
     }
 
     /// The longest time from the expiry of the last key, or from a client's last attempt, until
@@ -69,7 +74,10 @@ impl MaxWait {
     /// * the latency of the reply that reports the key's remaining TTL, plus clock drift;
     /// * a pause of the retry policy, for attempts that too few nodes answer.
     fn without_notifications(scenario: &WaitScenario) -> Self {
-        let latency = scenario.network.longest_latency.max(scenario.network.longest_spike);
+        let latency = scenario
+            .network
+            .longest_latency
+            .max(scenario.network.longest_spike);
         let clocks = scenario.ttl.mul_f64(0.02);
         let pause = scenario.longest_pause;
         // Nodes round remaining times to milliseconds.
@@ -93,8 +101,17 @@ impl MaxWait {
             Notifications::Reliable => cuts.pause(),
             Notifications::Unreliable => Duration::ZERO,
         };
-        let limit = self.base + if attempts > 0 { split_vote } else { Duration::ZERO };
-        let reconnect = if reconnect.is_zero() { reconnect } else { reconnect + self.round_trip };
+        let limit = self.base
+            + if attempts > 0 {
+                split_vote
+            } else {
+                Duration::ZERO
+            };
+        let reconnect = if reconnect.is_zero() {
+            reconnect
+        } else {
+            reconnect + self.round_trip
+        };
         let limit = limit + reconnect;
         limit + limit / 50
     }
@@ -119,7 +136,11 @@ impl SubscriptionCuts {
     }
 
     fn pause(&self) -> Duration {
-        if self.count == 0 { Duration::ZERO } else { RECONNECT * (1 << self.count.min(16)) }
+        if self.count == 0 {
+            Duration::ZERO
+        } else {
+            RECONNECT * (1 << self.count.min(16))
+        }
     }
 }
 

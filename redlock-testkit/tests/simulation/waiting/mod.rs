@@ -105,10 +105,16 @@ impl WaitRun {
                 is_first: index == 0,
                 invariants: Arc::clone(&invariants),
             };
-            let observer =
-                RecordingObserver { client: number, invariants: Arc::clone(&invariants) };
+            let observer = RecordingObserver {
+                client: number,
+                invariants: Arc::clone(&invariants),
+            };
             let builder = Redlock::builder().observer(Arc::new(observer));
-            let builder = if scenario.queues { builder } else { builder.without_queue() };
+            let builder = if scenario.queues {
+                builder
+            } else {
+                builder.without_queue()
+            };
             let redlock = builder
                 .nodes(links.into_iter().enumerate().map(recording))
                 .ttl(scenario.ttl)
@@ -131,8 +137,15 @@ impl WaitRun {
             });
         }
         let faults_are_over = Arc::default();
-        let run =
-            Self { sim, scenario, cluster, waiters, links: all_links, invariants, faults_are_over };
+        let run = Self {
+            sim,
+            scenario,
+            cluster,
+            waiters,
+            links: all_links,
+            invariants,
+            faults_are_over,
+        };
         run.schedule_faults();
         run
     }
@@ -140,7 +153,10 @@ impl WaitRun {
     fn schedule_faults(&self) {
         let random = self.sim.random();
         for fault in 0..self.scenario.cuts + self.scenario.faults {
-            let start = self.sim.now().after(random.between(Duration::ZERO, self.scenario.horizon));
+            let start = self
+                .sim
+                .now()
+                .after(random.between(Duration::ZERO, self.scenario.horizon));
             let duration = random.between(Duration::ZERO, self.scenario.ttl / 2);
             let end = start.after(duration);
             let node = self.cluster.nodes()[index(random, self.scenario.nodes)].clone();
@@ -198,13 +214,16 @@ impl WaitRun {
     }
 
     async fn run_to_end(&self) {
-        self.for_each_task(|waiter: Waiter| async move { waiter.work().await }).await;
+        self.for_each_task(|waiter: Waiter| async move { waiter.work().await })
+            .await;
         *self.faults_are_over.lock().expect("no user panics") = true;
         self.settle("after the faults").await;
         self.cluster.heal();
         self.links.iter().flatten().for_each(SimLink::mend);
-        self.invariants.set_max_wait(MaxWait::after_faults(&self.scenario));
-        self.for_each_task(|waiter: Waiter| async move { waiter.acquire_each().await }).await;
+        self.invariants
+            .set_max_wait(MaxWait::after_faults(&self.scenario));
+        self.for_each_task(|waiter: Waiter| async move { waiter.acquire_each().await })
+            .await;
         self.settle("at the end").await;
     }
 
@@ -214,7 +233,11 @@ impl WaitRun {
         F: Future<Output = ()> + Send + 'static,
     {
         let mut ends = Vec::new();
-        for waiter in self.waiters.iter().flat_map(|waiter| vec![waiter; self.scenario.tasks]) {
+        for waiter in self
+            .waiters
+            .iter()
+            .flat_map(|waiter| vec![waiter; self.scenario.tasks])
+        {
             let (end, ended) = oneshot::channel::<()>();
             let work = work(waiter.clone());
             let task = async move {
@@ -238,7 +261,9 @@ impl WaitRun {
             // Wait for the expiry of keys that cleanup did not know about.
             pause += self.scenario.ttl * 3;
         }
-        self.sim.sleep(pause + pause / 20 + Duration::from_millis(5)).await;
+        self.sim
+            .sleep(pause + pause / 20 + Duration::from_millis(5))
+            .await;
         self.invariants.expect_nothing_left(when);
     }
 }

@@ -46,8 +46,11 @@ pub(crate) enum Notifications {
 impl WaitScenario {
     pub(crate) fn draw(random: &SimRandom) -> Self {
         let is_reliable = random.chance(0.5);
-        let notifications =
-            if is_reliable { Notifications::Reliable } else { Notifications::Unreliable };
+        let notifications = if is_reliable {
+            Notifications::Reliable
+        } else {
+            Notifications::Unreliable
+        };
         let ttl = match notifications {
             // Long enough that no lock expires, and no task suspects the one ahead of it of having
             // stalled.
@@ -78,7 +81,11 @@ impl WaitScenario {
             },
             clock_error: if random.chance(0.5) { 0.0 } else { CLOCK_ERROR },
             notifications,
-            cuts: if random.chance(0.5) { 0 } else { random.below(8) },
+            cuts: if random.chance(0.5) {
+                0
+            } else {
+                random.below(8)
+            },
             faults: if is_reliable { 0 } else { random.below(5) },
             horizon: if is_reliable { longest * 400 } else { ttl },
             cancels: if random.chance(0.3) { 0.0 } else { 0.3 },

@@ -51,8 +51,11 @@ impl Waiter {
         for _ in 0..OPERATIONS {
             self.sleep(self.pause()).await;
             let resource = self.resources[index(self.random(), self.resources.len())].clone();
-            let renewal =
-                if self.random().chance(0.5) { Renewal::off() } else { Renewal::default() };
+            let renewal = if self.random().chance(0.5) {
+                Renewal::off()
+            } else {
+                Renewal::default()
+            };
             let lock = self.redlock.lock(&resource).renewal(renewal);
             let lock = lock.max_hold(self.scenario.ttl * 3 / 2);
             if let Some((task, guard)) = self.acquire(&lock, &resource).await {
@@ -64,8 +67,14 @@ impl Waiter {
     /// Acquires each lock after all faults have ended.
     pub(super) async fn acquire_each(&self) {
         for resource in &*self.resources {
-            let lock = self.redlock.lock(resource).retry(Retry::default().unlimited());
-            match self.wait(resource, lock.timeout(ENOUGH_FOR_ALL).into_future()).await {
+            let lock = self
+                .redlock
+                .lock(resource)
+                .retry(Retry::default().unlimited());
+            match self
+                .wait(resource, lock.timeout(ENOUGH_FOR_ALL).into_future())
+                .await
+            {
                 Ok((task, guard)) => {
                     self.sleep(MS).await;
                     self.invariants.hold_ended(task, resource, guard.token());
@@ -73,7 +82,8 @@ impl Waiter {
                 }
                 Err(error) => {
                     let number = self.number;
-                    self.invariants.fail(format!("client {number} makes no progress: {error}"));
+                    self.invariants
+                        .fail(format!("client {number} makes no progress: {error}"));
                 }
             }
         }
@@ -82,7 +92,9 @@ impl Waiter {
     /// Acquires with or without a timeout, and checks that the timeout is observed.
     async fn acquire(&self, lock: &Lock, resource: &Resource) -> Option<(u64, Guard)> {
         if self.random().chance(0.15) {
-            return self.may_cancel(self.wait(resource, lock.clone().into_future())).await;
+            return self
+                .may_cancel(self.wait(resource, lock.clone().into_future()))
+                .await;
         }
         let timeout = if self.random().chance(0.5) {
             self.random().between(MS, self.scenario.ttl / 4)
@@ -92,14 +104,20 @@ impl Waiter {
         self.may_cancel(async {
             // Freezes are measured in true time, but the timeout on the client's clock.
             let start = self.sim.now();
-            let true_timeout = self.client.true_time(self.now().after(timeout)).since(start);
-            let result = self.wait(resource, lock.clone().timeout(timeout).into_future()).await;
+            let true_timeout = self
+                .client
+                .true_time(self.now().after(timeout))
+                .since(start);
+            let result = self
+                .wait(resource, lock.clone().timeout(timeout).into_future())
+                .await;
             let took = self.sim.now().since(start);
             let frozen = self.invariants.frozen_since(self.number, start);
             if took > true_timeout + MS + frozen {
                 let number = self.number;
-                self.invariants
-                    .fail(format!("client {number} waited for {took:?}, not {true_timeout:?}"));
+                self.invariants.fail(format!(
+                    "client {number} waited for {took:?}, not {true_timeout:?}"
+                ));
             }
             result
         })
@@ -165,7 +183,11 @@ impl Waiter {
             // A task enters the queue at its first poll.
             entry.get_or_insert_with(|| {
                 let task = self.invariants.wait_started(self.number, resource);
-                QueueEntry { waiter: self, resource, task }
+                QueueEntry {
+                    waiter: self,
+                    resource,
+                    task,
+                }
             });
             acquire.as_mut().poll(cx)
         })
@@ -193,7 +215,10 @@ impl Waiter {
             9 => {
                 self.saw("forgotten");
                 let loss = guard.loss();
-                self.forgotten.lock().unwrap_or_else(PoisonError::into_inner).push(guard);
+                self.forgotten
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .push(guard);
                 loss.lost().await;
                 hold_ended();
             }
@@ -206,7 +231,8 @@ impl Waiter {
                 if self.scenario.notifications == Notifications::Unreliable {
                     self.saw("frozen");
                     let duration = self.random().between(Duration::ZERO, self.scenario.ttl);
-                    self.invariants.frozen(self.number, self.sim.now().after(duration));
+                    self.invariants
+                        .frozen(self.number, self.sim.now().after(duration));
                     self.client.freeze(duration);
                     self.sleep(MS).await;
                 }
@@ -219,8 +245,11 @@ impl Waiter {
     /// Usually a few message latencies, and sometimes much longer.
     fn pause(&self) -> Duration {
         let messages = self.scenario.network.longest_latency * 6;
-        let longest =
-            if self.random().chance(0.8) { messages } else { messages.max(self.scenario.ttl / 20) };
+        let longest = if self.random().chance(0.8) {
+            messages
+        } else {
+            messages.max(self.scenario.ttl / 20)
+        };
         self.random().between(Duration::ZERO, longest)
     }
 
@@ -237,7 +266,8 @@ impl Waiter {
     }
 
     fn saw(&self, event: &'static str) {
-        self.sim.note(format_args!("client {}: {event}", self.number));
+        self.sim
+            .note(format_args!("client {}: {event}", self.number));
         self.coverage.count(event);
     }
 }
