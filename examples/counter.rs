@@ -1,5 +1,5 @@
-//! Many tasks increment a counter in a file. Without the lock, they would lose updates. Start the program twice to see
-//! that this also works between processes.
+//! Many tasks increment a counter in a file. Without the lock, they would lose updates. Start the
+//! program twice to see that this also works between processes.
 //!
 //! `cargo run --example counter -- FILE TASKS TIMES URL…`
 

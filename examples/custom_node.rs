@@ -127,7 +127,8 @@ fn vote(db: &Connection, request: &Request) -> Result<Option<Vote>, BoxError> {
     ))
 }
 
-/// Reads the state of a lock. Fails if the token is not a BLOB, because then another program has written the row.
+/// Reads the state of a lock. Fails if the token is not a BLOB, because then another program has
+/// written the row.
 fn read(db: &Connection, resource: &Resource) -> Result<KeyState, BoxError> {
     let select = "SELECT token, expires - ?2 FROM locks WHERE name = ?1";
     let row = db.query_row(select, (resource.as_str(), now()), |row| {

@@ -1,5 +1,5 @@
-//! A value in a shared folder that rejects late writes. Each version has its own file, named after the fencing token of
-//! its writer, and readers use the largest number. See `docs/fencing.md`.
+//! A value in a shared folder that rejects late writes. Each version has its own file, named after
+//! the fencing token of its writer, and readers use the largest number. See `docs/fencing.md`.
 //!
 //! `cargo run --example fenced_file`
 
@@ -17,8 +17,8 @@ use redlocks::{Fence, Redlock, Renewal, fencing::StaleFence};
 /// A folder with two kinds of files: `<fence>.holder` registers a holder, and `<fence>.value`
 /// contains the value that it wrote.
 ///
-/// A file system cannot compare a number and rename a file in one step. But a late write creates a file with a smaller
-/// number, which is ignored.
+/// A file system cannot compare a number and rename a file in one step. But a late write creates a
+/// file with a smaller number, which is ignored.
 pub(crate) struct Versions {
     folder: PathBuf,
 }
@@ -47,7 +47,8 @@ impl Versions {
 
     /// Registers a new holder, and reads the current value.
     ///
-    /// Later writes of earlier holders are rejected. All their accepted writes are included in this value.
+    /// Later writes of earlier holders are rejected. All their accepted writes are included in this
+    /// value.
     pub(crate) fn enter(&self, fence: Fence) -> io::Result<Result<Option<Vec<u8>>, StaleFence>> {
         self.register(fence)?;
         match self.check(fence)? {
@@ -58,7 +59,8 @@ impl Versions {
 
     /// Writes a value, unless a later holder has registered.
     ///
-    /// If the writer is paused between the two checks, readers may see the rejected value until the next holder writes.
+    /// If the writer is paused between the two checks, readers may see the rejected value until the
+    /// next holder writes.
     pub(crate) fn write(&self, fence: Fence, value: &[u8]) -> io::Result<Result<(), StaleFence>> {
         if let Err(stale) = self.check(fence)? {
             return Ok(Err(stale));

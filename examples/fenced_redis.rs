@@ -1,5 +1,5 @@
-//! A value in Redis that rejects late writes: a script compares the fencing token and writes in one step. The server
-//! need not be one of those that store the lock. See `docs/fencing.md`.
+//! A value in Redis that rejects late writes: a script compares the fencing token and writes in one
+//! step. The server need not be one of those that store the lock. See `docs/fencing.md`.
 //!
 //! `cargo run --example fenced_redis -- redis://127.0.0.1:6379`
 
@@ -10,10 +10,11 @@ mod value {
         redis_rs::redis::{Cmd, RedisResult, aio::MultiplexedConnection, cmd},
     };
 
-    /// Reads and writes a hash with the fields `value` and `fence`. They are in one key, so that they expire together.
+    /// Reads and writes a hash with the fields `value` and `fence`. They are in one key, so that
+    /// they expire together.
     ///
-    /// The second argument is the new value. Without it, the script only registers the fence and reads. Lua compares
-    /// the fences exactly, because a double can represent all of them.
+    /// The second argument is the new value. Without it, the script only registers the fence and
+    /// reads. Lua compares the fences exactly, because a double can represent all of them.
     const ACCESS: &str = "
         local seen = redis.call('HGET', KEYS[1], 'fence')
         if seen and tonumber(seen) > tonumber(ARGV[1]) then

@@ -1,5 +1,5 @@
-//! A database that rejects late writes: each statement or transaction compares the fencing token of the lock. This
-//! example uses SQLite, but works with any SQL database. See `docs/fencing.md`.
+//! A database that rejects late writes: each statement or transaction compares the fencing token of
+//! the lock. This example uses SQLite, but works with any SQL database. See `docs/fencing.md`.
 //!
 //! `cargo run --example fenced_sql`
 
@@ -9,8 +9,8 @@ use redlocks::testkit::MemoryNode;
 use redlocks::{Fence, Redlock, Renewal, fencing::StaleFence};
 use rusqlite::{Connection, Row, Transaction, TransactionBehavior};
 
-/// There is a lock for each document, and its fence is in the row of the document. There is one lock for all accounts,
-/// and its fence is in the table `fences`.
+/// There is a lock for each document, and its fence is in the row of the document. There is one
+/// lock for all accounts, and its fence is in the table `fences`.
 pub(crate) const TABLES: &str = "
     CREATE TABLE documents (
         id INTEGER PRIMARY KEY, text TEXT NOT NULL, fence INTEGER NOT NULL DEFAULT 0);
@@ -56,8 +56,8 @@ pub(crate) fn transfer(
     Ok(Ok(()))
 }
 
-/// Registers the fence of a lock, unless there is a larger one. Other transactions with this lock wait until this one
-/// ends.
+/// Registers the fence of a lock, unless there is a larger one. Other transactions with this lock
+/// wait until this one ends.
 pub(crate) fn admit(
     transaction: &Transaction<'_>,
     resource: &str,

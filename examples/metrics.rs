@@ -1,10 +1,11 @@
-//! Workers compete for locks while one of five nodes fails. Then the program prints the metrics in the format of
-//! Prometheus.
+//! Workers compete for locks while one of five nodes fails. Then the program prints the metrics in
+//! the format of Prometheus.
 //!
 //! `cargo run --example metrics --features metrics`
 //!
-//! A real program serves this text over HTTP, for example with the listener of `metrics-exporter-prometheus`. The
-//! Grafana dashboard `metrics_dashboard.json` shows these metrics.
+//! A real program serves this text over HTTP, for example with the listener of
+//! `metrics-exporter-prometheus`. The Grafana dashboard `metrics_dashboard.json` shows these
+//! metrics.
 
 use std::time::Duration;
 
@@ -19,7 +20,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &BUCKETS)?
         .install_recorder()?;
 
-    // The label is the part of the name before the colon. The whole name would create too many time series.
+    // The label is the part of the name before the colon. The whole name would create too many time
+    // series.
     let kind = |resource: &Resource| {
         resource
             .as_str()

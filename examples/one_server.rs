@@ -1,4 +1,5 @@
-//! One Redis server. This is enough to avoid duplicate work. While the server is down, no client can get a lock.
+//! One Redis server. This is enough to avoid duplicate work. While the server is down, no client
+//! can get a lock.
 //!
 //! `cargo run --example one_server -- redis://127.0.0.1:6379`
 

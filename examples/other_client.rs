@@ -62,7 +62,8 @@ fn value(reply: redis::Value) -> Value {
 
 fn client_error(error: RedisError) -> ClientError {
     match error.code() {
-        // The node needs the code of an error reply, for example to load a script again after `NOSCRIPT`.
+        // The node needs the code of an error reply, for example to load a script again after
+        // `NOSCRIPT`.
         Some(code) => {
             let detail = error.detail().unwrap_or_default();
             ClientError::Server(ServerError::new(&format!("{code} {detail}")))

@@ -1,7 +1,7 @@
 //! Only one process at a time does the work.
 //!
-//! `cargo run --example quickstart` needs no server: it locks on five nodes in memory.
-//! `cargo run --example quickstart -- redis://127.0.0.1:6379` locks on Redis. Start it twice at once.
+//! `cargo run --example quickstart` needs no server: it locks on five nodes in memory. `cargo run
+//! --example quickstart -- redis://127.0.0.1:6379` locks on Redis. Start it twice at once.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! A job that each host starts at the same time, and that runs only once. Start this twice within an hour.
+//! A job that each host starts at the same time, and that runs only once. Start this twice within
+//! an hour.
 //!
 //! `cargo run --example scheduled_job -- redis://127.0.0.1:6379`
 

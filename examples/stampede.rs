@@ -1,8 +1,9 @@
-//! Fifty clients need the same value at the same moment. One computes it, and the others wait for it. When the value
-//! is stale, one client computes the next one, while the others use the old one. See `docs/caching.md`.
+//! Fifty clients need the same value at the same moment. One computes it, and the others wait for
+//! it. When the value is stale, one client computes the next one, while the others use the old one.
+//! See `docs/caching.md`.
 //!
-//! `cargo run --example stampede` uses nodes and a cache in memory.
-//! `cargo run --example stampede -- redis://127.0.0.1:7001 …` uses Redis. The first server is also the cache.
+//! `cargo run --example stampede` uses nodes and a cache in memory. `cargo run --example stampede
+//! -- redis://127.0.0.1:7001 …` uses Redis. The first server is also the cache.
 
 use std::{error::Error, sync::Arc, time::Duration};
 

@@ -13,19 +13,21 @@
 //! }
 //! ```
 //!
-//! The lock renews itself while the guard exists. Dropping the guard releases the lock. If the process crashes, others
-//! get the lock when its TTL has passed: 10 seconds by default.
+//! The lock renews itself while the guard exists. Dropping the guard releases the lock. If the
+//! process crashes, others get the lock when its TTL has passed: 10 seconds by default.
 //!
-//! **One server is enough to avoid duplicate work. Use three or five to survive outages. Add [fencing](Lock::fenced) if
-//! data must never be corrupted.**
+//! **One server is enough to avoid duplicate work. Use three or five to survive outages. Add
+//! [fencing](Lock::fenced) if data must never be corrupted.**
 //!
 //! * [`Redlock`] connects to the servers. Create one at the start of the program and clone it.
 //! * [`Lock`] describes one lock: how long to wait, what happens after a crash, fencing.
-//! * [`Guard`] is a held lock. It renews itself, reports when it is lost, and releases the lock when dropped.
+//! * [`Guard`] is a held lock. It renews itself, reports when it is lost, and releases the lock
+//!   when dropped.
 //!
 //! Lost locks and warnings are logged with `tracing`, under the target `redlocks`.
 //!
-//! The [book] explains all of this: [common tasks], [what can go wrong], and [how to set up the servers].
+//! The [book] explains all of this: [common tasks], [what can go wrong], and [how to set up the
+//! servers].
 //!
 //! [book]: https://github.com/redlocks/redlocks/blob/main/docs/README.md
 //! [common tasks]: https://github.com/redlocks/redlocks/blob/main/docs/common-tasks.md
@@ -106,7 +108,8 @@ pub mod memory {
     pub use redlock_testkit::in_memory as builder;
 }
 
-/// A node is one server that stores locks. Implement [`LockNode`](node::LockNode) to use another store.
+/// A node is one server that stores locks. Implement [`LockNode`](node::LockNode) to use another
+/// store.
 pub mod node {
     pub use redlock_core::{
         Capability, Cursor, Delivery, Failure, FailureKind, Fingerprint, IntoName, KeyState,
@@ -129,8 +132,9 @@ pub mod observe {
 
 /// Semaphores, reader-writer locks, scheduled jobs and leader election, built from ordinary locks.
 ///
-/// Start with [`Redlock::semaphore`](crate::Redlock::semaphore), [`rw_lock`](crate::Redlock::rw_lock),
-/// [`once`](crate::Redlock::once) or [`leader`](crate::Redlock::leader).
+/// Start with [`Redlock::semaphore`](crate::Redlock::semaphore),
+/// [`rw_lock`](crate::Redlock::rw_lock), [`once`](crate::Redlock::once) or
+/// [`leader`](crate::Redlock::leader).
 pub mod recipes {
     pub use redlock_core::{Election, Once, RwLock, Semaphore, Term};
 }

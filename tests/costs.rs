@@ -53,7 +53,8 @@ fn a_waiter_needs_less_than_4_kb() {
     assert!(waiting.bytes_current < 4_000 * MANY as i64, "{waiting:?}");
 }
 
-/// Three nodes, and a runtime with virtual time. It runs on this thread, because allocations are counted per thread.
+/// Three nodes, and a runtime with virtual time. It runs on this thread, because allocations are
+/// counted per thread.
 fn setup() -> (Runtime, Redlock) {
     let tokio = Builder::new_current_thread()
         .enable_time()

@@ -1,4 +1,5 @@
-//! An application that uses locks, tested in a simulated network and in virtual time. `docs/testing.md` explains it.
+//! An application that uses locks, tested in a simulated network and in virtual time.
+//! `docs/testing.md` explains it.
 
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
 
@@ -13,7 +14,8 @@ mod app {
 
     use redlocks::Redlock;
 
-    /// The finished jobs and steps, which all runners share. A real application would use a database.
+    /// The finished jobs and steps, which all runners share. A real application would use a
+    /// database.
     #[derive(Clone, Default)]
     pub(crate) struct Journal(Arc<Mutex<(BTreeSet<String>, Vec<String>)>>);
 
@@ -95,7 +97,8 @@ use redlocks::Redlock;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A runner in its own process. Its random numbers depend on the seed, so a failed run can be repeated.
+/// A runner in its own process. Its random numbers depend on the seed, so a failed run can be
+/// repeated.
 fn runner(sim: &SimRuntime, cluster: &SimCluster, journal: &Journal) -> (Runner, SimClient) {
     let process = sim.client();
     let redlock = Redlock::builder()

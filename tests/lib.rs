@@ -1,8 +1,10 @@
-//! Compiles and runs the examples of the README and the book, and has a helper for the test programs.
+//! Compiles and runs the examples of the README and the book, and has a helper for the test
+//! programs.
 
 use std::{env, path::PathBuf};
 
-/// The folder for temporary files. It is in memory if possible, because a write to a busy disk can take seconds.
+/// The folder for temporary files. It is in memory if possible, because a write to a busy disk can
+/// take seconds.
 #[must_use]
 pub fn temp_dir() -> PathBuf {
     let memory = PathBuf::from("/dev/shm");

@@ -23,7 +23,8 @@ use self::server::{Answer, FakeNode, fake_node};
 const SECOND: Duration = Duration::from_secs(1);
 const SECRET: &str = "0123456789abcdef0123456789abcdeffedcba98";
 
-/// The first byte selects a call. The rest are replies in RESP: the first for `INFO`, and then one for each other command.
+/// The first byte selects a call. The rest are replies in RESP: the first for `INFO`, and then one
+/// for each other command.
 ///
 /// In an error, `@` stands for the token of the command.
 pub fn replies(input: &[u8]) {
@@ -78,7 +79,8 @@ pub fn replies(input: &[u8]) {
     });
 }
 
-/// Each line is a message to a waiter whose lock is never released. It must make at most one attempt for each, and time out.
+/// Each line is a message to a waiter whose lock is never released. It must make at most one
+/// attempt for each, and time out.
 pub fn notifications(input: &[u8]) {
     let lines = input.split(|byte| *byte == b'\n').map(<[u8]>::to_vec);
     let attempts = Arc::new(AtomicU32::new(0));
@@ -103,7 +105,8 @@ pub fn notifications(input: &[u8]) {
     );
 }
 
-/// The input is a URL, and then the password of a URL. Neither labels nor errors may show a password.
+/// The input is a URL, and then the password of a URL. Neither labels nor errors may show a
+/// password.
 pub fn urls(input: &[u8]) {
     let Ok(text) = str::from_utf8(input) else {
         return;
@@ -123,7 +126,8 @@ pub fn urls(input: &[u8]) {
     check_error(redlock_redis::NodeUrl::parse(text));
 }
 
-/// The input is a lease in JSON, for a node that grants everything. Its TTL and fencing token must have limits.
+/// The input is a lease in JSON, for a node that grants everything. Its TTL and fencing token must
+/// have limits.
 pub fn leases(input: &[u8]) {
     let Ok(lease) = serde_json::from_slice::<Lease>(input) else {
         return;
@@ -148,7 +152,8 @@ pub fn leases(input: &[u8]) {
     });
 }
 
-/// The input is the cursor of a caller, a line feed, and the cursor that the server always returns. The listing must end.
+/// The input is the cursor of a caller, a line feed, and the cursor that the server always returns.
+/// The listing must end.
 pub fn cursors(input: &[u8]) {
     let mut lines = input.splitn(2, |byte| *byte == b'\n').map(<[u8]>::to_vec);
     let mut cursor = lines
@@ -189,7 +194,8 @@ fn answer(reply: redis::Value, token: &str) -> Answer {
     })
 }
 
-/// The fuzzer learns the secret from comparisons. If it is part of the input, showing it is no leak.
+/// The fuzzer learns the secret from comparisons. If it is part of the input, showing it is no
+/// leak.
 fn contains_secret(input: &[u8]) -> bool {
     SECRET
         .as_bytes()

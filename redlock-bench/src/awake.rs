@@ -10,8 +10,9 @@ use crate::Failure;
 
 /// Keeps all processors busy until this is dropped, with one process each at the lowest priority.
 ///
-/// On a virtual machine, waking an idle processor can take longer than everything that is measured here, and its
-/// frequency depends on unrelated details. On a machine with other work, processors are rarely idle.
+/// On a virtual machine, waking an idle processor can take longer than everything that is measured
+/// here, and its frequency depends on unrelated details. On a machine with other work, processors
+/// are rarely idle.
 pub(crate) struct Awake(Vec<Child>);
 
 impl Awake {

@@ -118,8 +118,8 @@ impl Round {
     }
 }
 
-/// Calls `measure` with each case in many short rounds, so that other work on the machine affects all cases. Each round
-/// has another order, because a case can affect the next one.
+/// Calls `measure` with each case in many short rounds, so that other work on the machine affects
+/// all cases. Each round has another order, because a case can affect the next one.
 pub(crate) fn run_rounds<C>(
     cases: &mut [C],
     rounds: usize,

@@ -35,8 +35,8 @@ pub(crate) trait LockClient: Send + Sync {
 /// A lock that is held.
 #[async_trait]
 pub(crate) trait HeldLock: Send {
-    /// Releases the lock, and returns when the client's own call returns. The result is whether the client has reported
-    /// success, or true if it reports nothing.
+    /// Releases the lock, and returns when the client's own call returns. The result is whether the
+    /// client has reported success, or true if it reports nothing.
     async fn release(self: Box<Self>) -> bool;
 }
 

@@ -3,7 +3,8 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-/// A reading of the system's monotonic clock. Unlike [`std::time::Instant`], it can be sent to other processes.
+/// A reading of the system's monotonic clock. Unlike [`std::time::Instant`], it can be sent to
+/// other processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Instant(u64);
 

@@ -97,7 +97,8 @@ pub(crate) struct Contest {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Attempt {
     started: Instant,
-    /// When the acquire returned, and when the release was called. `None` if the contest ended before.
+    /// When the acquire returned, and when the release was called. `None` if the contest ended
+    /// before.
     held: Option<(Instant, Instant)>,
 }
 
@@ -128,7 +129,8 @@ impl Contest {
         Ok(ContestResult::of(&attempts, end))
     }
 
-    /// Runs the tasks of one worker. Each repeatedly acquires, holds and releases the lock until the contest ends.
+    /// Runs the tasks of one worker. Each repeatedly acquires, holds and releases the lock until
+    /// the contest ends.
     pub(crate) async fn run(self, client: &Arc<dyn LockClient>) -> Result<Vec<Attempt>, Failure> {
         sleep(self.from.since(Instant::now())).await;
         let tasks = (0..self.tasks).map(|_| self.run_task(client.as_ref()));
@@ -156,8 +158,8 @@ impl Contest {
             };
             let lock = acquired?;
             let from = Instant::now();
-            // In another thread, because a sleep of a millisecond with tokio can take two. A busy loop would take a
-            // processor from the waiting processes.
+            // In another thread, because a sleep of a millisecond with tokio can take two. A busy
+            // loop would take a processor from the waiting processes.
             spawn_blocking(move || thread::sleep(hold)).await?;
             attempts.push(Attempt {
                 started,
@@ -171,7 +173,8 @@ impl Contest {
 /// How the lock was distributed in one contest.
 #[derive(Debug)]
 pub(crate) struct ContestResult {
-    /// How long each acquire took, in milliseconds. For those that had not ended, the time until the end of the contest.
+    /// How long each acquire took, in milliseconds. For those that had not ended, the time until
+    /// the end of the contest.
     pub(crate) waits: Series,
     /// The number of acquisitions of each process.
     by_process: Vec<u32>,

@@ -84,7 +84,8 @@ impl HotLockCase {
     }
 
     fn measure(&mut self, length: Duration, settings: &Settings) -> Result<(), Failure> {
-        // Each round needs new connections, because PostgreSQL does not cancel an acquire that was dropped.
+        // Each round needs new connections, because PostgreSQL does not cancel an acquire that was
+        // dropped.
         let start = |_| Worker::start(None, self.kind, &self.urls, settings.threads);
         let mut workers = (0..CLIENTS).map(start).collect::<Result<Vec<_>, _>>()?;
         let resource = format!("hot {}", self.rounds.len());

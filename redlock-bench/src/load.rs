@@ -66,8 +66,8 @@ impl Load {
         Ok(sum)
     }
 
-    /// Each process has its own names. Some clients leave keys on a minority of the servers, which would slow down the
-    /// next client.
+    /// Each process has its own names. Some clients leave keys on a minority of the servers, which
+    /// would slow down the next client.
     fn resource(self, task: usize) -> String {
         format!("{:07}:{}:{task}", process::id(), self.tasks)
     }

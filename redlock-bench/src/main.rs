@@ -35,21 +35,24 @@ struct Cli {
 /// The options of every benchmark.
 #[derive(Clone, Debug, Args)]
 struct Settings {
-    /// Takes seconds instead of minutes, to check that the benchmark works. The results are not reliable.
+    /// Takes seconds instead of minutes, to check that the benchmark works. The results are not
+    /// reliable.
     #[arg(long, global = true)]
     quick: bool,
-    /// The threads of the tokio runtime in each process that locks. With one, it is a current-thread runtime.
+    /// The threads of the tokio runtime in each process that locks. With one, it is a
+    /// current-thread runtime.
     #[arg(long, global = true, default_value = "1")]
     threads: NonZeroUsize,
-    /// Keeps all processors busy at the lowest priority. On a virtual machine, waking an idle one takes longer than
-    /// most measured operations.
+    /// Keeps all processors busy at the lowest priority. On a virtual machine, waking an idle one
+    /// takes longer than most measured operations.
     #[arg(long, global = true)]
     awake: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum Benchmark {
-    /// Acquires and releases without contention: latency, pairs per second, processor time and allocations.
+    /// Acquires and releases without contention: latency, pairs per second, processor time and
+    /// allocations.
     Pairs {
         #[command(flatten)]
         selection: Selection,
@@ -63,7 +66,8 @@ enum Benchmark {
     Handoff,
     /// Many processes compete for one resource: acquisitions per second, waits and fairness.
     Contention,
-    /// 32 clients compete for one lock: throughput and waits, compared with an advisory lock of PostgreSQL.
+    /// 32 clients compete for one lock: throughput and waits, compared with an advisory lock of
+    /// PostgreSQL.
     HotLock,
     /// A process that locks. Other benchmarks start it.
     #[command(hide = true)]

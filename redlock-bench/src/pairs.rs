@@ -76,8 +76,9 @@ pub(crate) fn measure(
                 run_rounds(cases, rounds, measure)?;
                 continue;
             }
-            // The clients differ by only a few percent, which is no more than the noise between processes, or from one
-            // second to the next. So latency is measured in more and shorter rounds, and in many processes.
+            // The clients differ by only a few percent, which is no more than the noise between
+            // processes, or from one second to the next. So latency is measured in more and shorter
+            // rounds, and in many processes.
             for _ in 0..rounds {
                 cases.iter_mut().try_for_each(Case::restart)?;
                 run_rounds(cases, repetitions, measure)?;
@@ -145,8 +146,8 @@ fn over_raw(
     )
 }
 
-/// All clients with their most important figures, relative to the raw loop. A cell has a figure for each number of
-/// servers.
+/// All clients with their most important figures, relative to the raw loop. A cell has a figure for
+/// each number of servers.
 fn overview(selection: &Selection, cases: &[Case<'_>]) -> Table {
     let counts: Vec<_> = selection.servers.iter().map(ToString::to_string).collect();
     let counts = counts.join(" / ");

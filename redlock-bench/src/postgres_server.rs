@@ -25,7 +25,8 @@ pub(crate) struct PostgresServer {
 }
 
 impl PostgresServer {
-    /// Starts a server, and waits until it accepts connections. Returns `None` if PostgreSQL is not installed.
+    /// Starts a server, and waits until it accepts connections. Returns `None` if PostgreSQL is not
+    /// installed.
     pub(crate) fn start() -> Result<Option<Self>, Failure> {
         let Some(programs) = find_programs() else {
             return Ok(None);
@@ -114,7 +115,8 @@ impl PostgresServer {
 impl Drop for PostgresServer {
     fn drop(&mut self) {
         if let Some(process) = &mut self.process {
-            // Unlike SIGKILL, this also ends the server's child processes and frees its shared memory.
+            // Unlike SIGKILL, this also ends the server's child processes and frees its shared
+            // memory.
             let _ = kill_process(Pid::from_child(process), Signal::QUIT);
             let _ = process.wait();
         }

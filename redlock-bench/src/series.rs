@@ -1,7 +1,7 @@
 /// One figure of each round, for example the median latency, in the order of the rounds.
 ///
-/// The ratio of two series is calculated round by round. A disturbance changes both figures of a round, but hardly
-/// their ratio. A figure that was not measured is NaN.
+/// The ratio of two series is calculated round by round. A disturbance changes both figures of a
+/// round, but hardly their ratio. A figure that was not measured is NaN.
 #[derive(Clone, Debug)]
 pub(crate) struct Series(Vec<f64>);
 

@@ -1,7 +1,8 @@
 //! Processes that lock.
 //!
-//! A [`Worker`] is the handle of the benchmark to one of them. It runs this program, or another build of it, with a
-//! hidden subcommand: [`serve`]. They exchange lines of JSON: a [`Request`], and its result or an error.
+//! A [`Worker`] is the handle of the benchmark to one of them. It runs this program, or another
+//! build of it, with a hidden subcommand: [`serve`]. They exchange lines of JSON: a [`Request`],
+//! and its result or an error.
 
 use std::{
     env,
@@ -55,7 +56,8 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    /// Starts a process, and waits until it is connected. It runs `program`, or this one by default.
+    /// Starts a process, and waits until it is connected. It runs `program`, or this one by
+    /// default.
     pub(crate) fn start(
         program: Option<&Path>,
         kind: ClientKind,
@@ -118,8 +120,8 @@ impl Drop for Worker {
     }
 }
 
-/// Carries out the requests on the standard input until it ends. So the worker ends with its parent, even if that is
-/// killed.
+/// Carries out the requests on the standard input until it ends. So the worker ends with its
+/// parent, even if that is killed.
 pub(crate) fn serve(
     kind: ClientKind,
     urls: &[String],

@@ -7,7 +7,8 @@ use crate::{Redlock, runtime_thread::RuntimeThread};
 
 /// Inspecting and removing locks.
 impl Redlock {
-    /// Returns the state of a lock, and its holder: [`Redlock::inspect`](redlock_core::Redlock::inspect).
+    /// Returns the state of a lock, and its holder:
+    /// [`Redlock::inspect`](redlock_core::Redlock::inspect).
     ///
     /// # Errors
     ///
@@ -16,7 +17,8 @@ impl Redlock {
         self.thread.wait(self.thread.redlock.inspect(resource))?
     }
 
-    /// Whether the lock of a resource is held: [`Redlock::is_locked`](redlock_core::Redlock::is_locked).
+    /// Whether the lock of a resource is held:
+    /// [`Redlock::is_locked`](redlock_core::Redlock::is_locked).
     ///
     /// # Errors
     ///
@@ -25,8 +27,8 @@ impl Redlock {
         self.thread.wait(self.thread.redlock.is_locked(resource))?
     }
 
-    /// Takes a lock away from its holder. This **breaks mutual exclusion** if the holder is still running:
-    /// [`Redlock::reset`](redlock_core::Redlock::reset).
+    /// Takes a lock away from its holder. This **breaks mutual exclusion** if the holder is still
+    /// running: [`Redlock::reset`](redlock_core::Redlock::reset).
     ///
     /// # Errors
     ///
@@ -35,7 +37,8 @@ impl Redlock {
         self.thread.wait(self.thread.redlock.reset(resource))?
     }
 
-    /// Lists the locks with a name that begins with `prefix`: [`Redlock::list`](redlock_core::Redlock::list).
+    /// Lists the locks with a name that begins with `prefix`:
+    /// [`Redlock::list`](redlock_core::Redlock::list).
     ///
     /// # Errors
     ///
@@ -51,8 +54,9 @@ impl Redlock {
         })
     }
 
-    /// Resets all locks with a name that begins with `prefix`. The iterator returns each deleted key, and does nothing
-    /// until it is read: [`Redlock::reset_all`](redlock_core::Redlock::reset_all).
+    /// Resets all locks with a name that begins with `prefix`. The iterator returns each deleted
+    /// key, and does nothing until it is read:
+    /// [`Redlock::reset_all`](redlock_core::Redlock::reset_all).
     ///
     /// # Errors
     ///
@@ -71,8 +75,9 @@ impl Redlock {
 
 /// An iterator over listed or reset locks. Created by [`Redlock::list`] and [`Redlock::reset_all`].
 ///
-/// It requests a page when the next lock is needed, and continues after the error of a node. If it is dropped early
-/// during a reset, a few locks may be deleted on some nodes only, and the others remain.
+/// It requests a page when the next lock is needed, and continues after the error of a node. If it
+/// is dropped early during a reset, a few locks may be deleted on some nodes only, and the others
+/// remain.
 #[derive(derive_more::Debug)]
 #[debug("Listing {{ ended: {}, .. }}", locks.is_none())]
 #[must_use = "iterators are lazy and do nothing unless consumed"]
@@ -89,8 +94,8 @@ pub enum ListingError {
     /// A node failed. The iterator continues with the others.
     #[error(transparent)]
     Node(#[from] NodeError),
-    /// The call was [refused](crate#refusals-to-wait). The iterator has ended: otherwise, a loop that ignores errors
-    /// would never stop.
+    /// The call was [refused](crate#refusals-to-wait). The iterator has ended: otherwise, a loop
+    /// that ignores errors would never stop.
     #[error(transparent)]
     Refused(Error),
 }

@@ -7,11 +7,12 @@ use tokio::sync::oneshot;
 use crate::{Lock, Redlock, runtime_thread::RuntimeThread};
 
 impl Redlock {
-    /// Returns a value from a cache, or computes it. If several clients ask at the same time, only one computes it:
-    /// [`Redlock::get_or_compute`](redlock_core::Redlock::get_or_compute).
+    /// Returns a value from a cache, or computes it. If several clients ask at the same time, only
+    /// one computes it: [`Redlock::get_or_compute`](redlock_core::Redlock::get_or_compute).
     ///
-    /// The cache is the same as in the async API, and both APIs use the same locks. The cache is called on the current
-    /// thread. Tasks that it spawns run on the background thread of this redlock.
+    /// The cache is the same as in the async API, and both APIs use the same locks. The cache is
+    /// called on the current thread. Tasks that it spawns run on the background thread of this
+    /// redlock.
     #[must_use = "this only has settings: call `run`"]
     pub fn get_or_compute<'a>(
         &self,
@@ -42,7 +43,8 @@ settings! { [] GetOrCompute [<'_>] around inner:
 }
 
 impl GetOrCompute<'_> {
-    /// Changes the settings of the lock: [`GetOrCompute::locked`](redlock_core::GetOrCompute::locked).
+    /// Changes the settings of the lock:
+    /// [`GetOrCompute::locked`](redlock_core::GetOrCompute::locked).
     #[must_use]
     pub fn locked(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         let inner = self
@@ -54,8 +56,8 @@ impl GetOrCompute<'_> {
     /// Returns the value from the cache, or computes and stores it:
     /// [`GetOrCompute::run`](redlock_core::GetOrCompute::run).
     ///
-    /// The computation runs on the current thread. It may block and use other locks. The background thread renews the
-    /// lock meanwhile.
+    /// The computation runs on the current thread. It may block and use other locks. The background
+    /// thread renews the lock meanwhile.
     ///
     /// # Errors
     ///
@@ -76,12 +78,14 @@ impl GetOrCompute<'_> {
     }
 }
 
-/// Runs the async call until it requests the computation, then the computation, then the rest of the call.
+/// Runs the async call until it requests the computation, then the computation, then the rest of
+/// the call.
 ///
 /// The computation must run outside `block_on`, where it can make blocking calls without an error
 /// or a panic.
 ///
-/// `call` gets a future that stands in for the computation: it sends the request, and waits for the result.
+/// `call` gets a future that stands in for the computation: it sends the request, and waits for the
+/// result.
 fn alternate<'a, R: 'a, T, E, F: Future<Output = Result<T, ComputeError<E>>>>(
     thread: &RuntimeThread,
     call: impl FnOnce(LocalBoxFuture<'a, R>) -> F,
@@ -97,7 +101,8 @@ fn alternate<'a, R: 'a, T, E, F: Future<Output = Result<T, ComputeError<E>>>>(
         };
         result
     });
-    // The computation may fork. In the child, dropping the call would release the lock of the parent.
+    // The computation may fork. In the child, dropping the call would release the lock of the
+    // parent.
     let mut call = scopeguard::guard(Box::pin(call(computed)), |call| {
         if thread.is_forked() {
             mem::forget(call);

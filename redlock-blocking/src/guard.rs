@@ -42,8 +42,8 @@ macro_rules! guard {
                 Self { inner: scopeguard::guard(inner, Self::release_on_drop) }
             }
 
-            /// Waits until the lock is lost, at most for `limit`. Returns the reason, or `None` if the lock is still
-            /// held: [`Guard::lost`](redlock_core::Guard::lost).
+            /// Waits until the lock is lost, at most for `limit`. Returns the reason, or `None` if
+            /// the lock is still held: [`Guard::lost`](redlock_core::Guard::lost).
             ///
             /// # Errors
             ///
@@ -55,8 +55,8 @@ macro_rules! guard {
             /// Runs `body` if the lock is held, and returns its output:
             /// [`Guard::while_held`](redlock_core::Guard::while_held).
             ///
-            /// Unlike a future, a closure cannot be stopped when the lock is lost: [check](Self::check) the guard
-            /// before each step that needs the lock.
+            /// Unlike a future, a closure cannot be stopped when the lock is lost:
+            /// [check](Self::check) the guard before each step that needs the lock.
             ///
             /// # Errors
             ///
@@ -88,7 +88,8 @@ macro_rules! guard {
             ///
             /// # Errors
             ///
-            /// A [refusal to wait](crate#refusals-to-wait). The lock is then released as if the guard had been dropped.
+            /// A [refusal to wait](crate#refusals-to-wait). The lock is then released as if the
+            /// guard had been dropped.
             pub fn release(self) -> Result<$release, Error> {
                 let GuardInner { guard, thread } = ScopeGuard::into_inner(self.inner);
                 thread.wait(guard.release())
@@ -99,7 +100,8 @@ macro_rules! guard {
                     return mem::forget(guard);
                 }
                 match guard.check() {
-                    // If this thread must not wait, the guard is dropped, which releases the lock in the background.
+                    // If this thread must not wait, the guard is dropped, which releases the lock
+                    // in the background.
                     Ok(()) => thread.wait_at_most(async move { drop(guard.release().await) }),
                     // A lost lock needs no release.
                     Err(_) => drop(guard),
@@ -122,16 +124,16 @@ struct GuardInner<G> {
 guard! {
     /// A held lock: [`Guard`](redlock_core::Guard), for code that is not async.
     ///
-    /// Dropping it releases the lock, and waits at most one second for the answer of a majority. On a thread of an
-    /// async runtime, it does not wait, and the lock is released in the background. In a forked process, it releases
-    /// nothing, because the lock belongs to the parent.
+    /// Dropping it releases the lock, and waits at most one second for the answer of a majority. On
+    /// a thread of an async runtime, it does not wait, and the lock is released in the background.
+    /// In a forked process, it releases nothing, because the lock belongs to the parent.
     Guard around redlock_core::Guard, released as Release
 }
 
 guard! {
-    /// A lock that its owner can acquire again: [`ReentrantGuard`](redlock_core::ReentrantGuard), for code that is not
-    /// async. Dropping the last guard of the owner releases the lock, and waits like a [`Guard`]. For the other guards,
-    /// `release` returns `None`.
+    /// A lock that its owner can acquire again: [`ReentrantGuard`](redlock_core::ReentrantGuard),
+    /// for code that is not async. Dropping the last guard of the owner releases the lock, and
+    /// waits like a [`Guard`]. For the other guards, `release` returns `None`.
     ReentrantGuard around redlock_core::ReentrantGuard, released as Option<Release>
 }
 
@@ -167,7 +169,8 @@ impl FencedGuard {
     ///
     /// # Errors
     ///
-    /// A [refusal to wait](crate#refusals-to-wait). The lock is then released as if the guard had been dropped.
+    /// A [refusal to wait](crate#refusals-to-wait). The lock is then released as if the guard had
+    /// been dropped.
     pub fn release(self) -> Result<Release, Error> {
         self.guard.release()
     }
@@ -179,8 +182,8 @@ impl FencedGuard {
     }
 }
 
-/// Reports the loss of a lock to other threads: [`LossSignal`](redlock_core::LossSignal), for code that is not async.
-/// Created by [`Guard::loss`].
+/// Reports the loss of a lock to other threads: [`LossSignal`](redlock_core::LossSignal), for code
+/// that is not async. Created by [`Guard::loss`].
 #[derive(Clone, Debug)]
 pub struct LossSignal {
     signal: redlock_core::LossSignal,
@@ -188,8 +191,8 @@ pub struct LossSignal {
 }
 
 impl LossSignal {
-    /// Waits until the lock has ended, at most for `limit`. Returns the reason if it was lost, and `None` if it is
-    /// still held, was released, or was turned into a lease.
+    /// Waits until the lock has ended, at most for `limit`. Returns the reason if it was lost, and
+    /// `None` if it is still held, was released, or was turned into a lease.
     ///
     /// # Errors
     ///

@@ -102,9 +102,9 @@ impl<G: Blocking> Lock<G> {
 
     /// Waits for the lock, runs `body`, and releases the lock, even if the body fails or panics.
     ///
-    /// The body returns `()` or a `Result` whose error can be made from an [`Error`]. Unlike an async body,
-    /// a closure cannot be stopped when the lock is lost: [check](Guard::check) the guard before each step
-    /// that needs the lock.
+    /// The body returns `()` or a `Result` whose error can be made from an [`Error`]. Unlike an
+    /// async body, a closure cannot be stopped when the lock is lost: [check](Guard::check) the
+    /// guard before each step that needs the lock.
     ///
     /// # Errors
     ///
@@ -122,8 +122,8 @@ impl<G: Blocking> Lock<G> {
         run_under(self.lock()?, body)?.into_result()
     }
 
-    /// [Runs](Self::run) `body` under the lock, but only if the lock is free. `None` means that another client holds
-    /// it, and the body did not run.
+    /// [Runs](Self::run) `body` under the lock, but only if the lock is free. `None` means that
+    /// another client holds it, and the body did not run.
     ///
     /// # Errors
     ///
@@ -159,7 +159,8 @@ impl<G: Blocking> Clone for Lock<G> {
     }
 }
 
-/// An owner that can acquire its lock again while it holds it: [`Reentrant`](redlock_core::Reentrant).
+/// An owner that can acquire its lock again while it holds it:
+/// [`Reentrant`](redlock_core::Reentrant).
 ///
 /// Threads that share it, or use clones of it, are one owner.
 #[derive(Clone, Debug)]

@@ -33,7 +33,8 @@ impl Redlock {
         }
     }
 
-    /// A job that several hosts start, and that must run only once: [`Redlock::once`](redlock_core::Redlock::once).
+    /// A job that several hosts start, and that must run only once:
+    /// [`Redlock::once`](redlock_core::Redlock::once).
     pub fn once(&self, name: impl AsRef<str>, tick: impl fmt::Display, window: Duration) -> Once {
         let name = name.as_ref();
         let once = self.thread.redlock.once(name, tick, window);
@@ -56,7 +57,8 @@ pub struct Semaphore {
 settings! { [] Semaphore [] around semaphore: timeout: Duration }
 
 impl Semaphore {
-    /// Acquires a permit, waiting until one is free: [`Semaphore::acquire`](redlock_core::Semaphore::acquire).
+    /// Acquires a permit, waiting until one is free:
+    /// [`Semaphore::acquire`](redlock_core::Semaphore::acquire).
     ///
     /// # Errors
     ///
@@ -66,7 +68,8 @@ impl Semaphore {
         Ok(Guard::new(guard, &self.thread))
     }
 
-    /// Acquires a permit if one is free: [`Semaphore::try_acquire`](redlock_core::Semaphore::try_acquire).
+    /// Acquires a permit if one is free:
+    /// [`Semaphore::try_acquire`](redlock_core::Semaphore::try_acquire).
     ///
     /// # Errors
     ///
@@ -116,7 +119,8 @@ impl RwLock {
         ))
     }
 
-    /// Acquires the lock for reading, if there is no writer: [`RwLock::try_read`](redlock_core::RwLock::try_read).
+    /// Acquires the lock for reading, if there is no writer:
+    /// [`RwLock::try_read`](redlock_core::RwLock::try_read).
     ///
     /// # Errors
     ///
@@ -139,7 +143,8 @@ impl RwLock {
         ))
     }
 
-    /// Acquires the lock for writing, if it is free: [`RwLock::try_write`](redlock_core::RwLock::try_write).
+    /// Acquires the lock for writing, if it is free:
+    /// [`RwLock::try_write`](redlock_core::RwLock::try_write).
     ///
     /// # Errors
     ///
@@ -176,7 +181,8 @@ impl Once {
         }
     }
 
-    /// Runs the job, unless it is done: [`Once::run`](redlock_core::Once::run). `None` means that another host has run it.
+    /// Runs the job, unless it is done: [`Once::run`](redlock_core::Once::run). `None` means that
+    /// another host has run it.
     ///
     /// Unlike an async job, it cannot be stopped when the lock is lost:
     /// [check](Guard::check) the guard before each step that needs the lock.

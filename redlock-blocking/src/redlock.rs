@@ -5,7 +5,8 @@ use tokio::time::timeout;
 
 use crate::{Guard, Lock, runtime_thread::RuntimeThread};
 
-/// Acquires locks in code that is not async. The blocking version of [`Redlock`](redlock_core::Redlock).
+/// Acquires locks in code that is not async. The blocking version of
+/// [`Redlock`](redlock_core::Redlock).
 ///
 /// It is cheap to clone and to share between threads. All clones use one background thread.
 #[derive(Clone, Debug)]
@@ -31,8 +32,8 @@ impl Redlock {
         })
     }
 
-    /// Waits until the lock is free and acquires it. [`options`](Self::options) has a timeout and other
-    /// settings.
+    /// Waits until the lock is free and acquires it. [`options`](Self::options) has a timeout and
+    /// other settings.
     ///
     /// ```
     /// # fn example(redlock: redlock_blocking::Redlock) -> Result<(), redlock_core::Error> {
@@ -87,7 +88,8 @@ impl Redlock {
         Lock::new(self.thread.redlock.lock(resource), &self.thread)
     }
 
-    /// Returns a lock with its own [settings](Self::options) for several resources that are locked together.
+    /// Returns a lock with its own [settings](Self::options) for several resources that are locked
+    /// together.
     pub fn options_all(
         &self,
         resources: impl IntoIterator<Item = impl IntoName<Resource>>,
@@ -130,7 +132,8 @@ impl Redlock {
         self.thread.redlock.nodes()
     }
 
-    /// Connects to all nodes and checks that a majority can be used: [`Redlock::check`](redlock_core::Redlock::check).
+    /// Connects to all nodes and checks that a majority can be used:
+    /// [`Redlock::check`](redlock_core::Redlock::check).
     ///
     /// # Errors
     ///
@@ -145,8 +148,8 @@ impl Redlock {
         self.thread.redlock.quorum()
     }
 
-    /// Waits until all pending releases have ended, at most for `limit`. Returns `false` if the limit has passed:
-    /// [`Redlock::settled`](redlock_core::Redlock::settled).
+    /// Waits until all pending releases have ended, at most for `limit`. Returns `false` if the
+    /// limit has passed: [`Redlock::settled`](redlock_core::Redlock::settled).
     ///
     /// # Errors
     ///
@@ -157,7 +160,8 @@ impl Redlock {
     }
 }
 
-/// Connects to one or several independent servers, with the default settings: [`open`](redlock_redis_rs::open).
+/// Connects to one or several independent servers, with the default settings:
+/// [`open`](redlock_redis_rs::open).
 ///
 /// # Errors
 ///

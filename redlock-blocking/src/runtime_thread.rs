@@ -16,8 +16,8 @@ use tokio::{
     time::timeout,
 };
 
-/// A redlock, and a background thread with the runtime for its connections, timers and renewals. Dropping it ends the
-/// thread.
+/// A redlock, and a background thread with the runtime for its connections, timers and renewals.
+/// Dropping it ends the thread.
 #[derive(Debug)]
 #[expect(
     unnameable_types,
@@ -41,7 +41,8 @@ impl RuntimeThread {
         let (alive, ended) = mpsc::channel::<()>();
         let (stop, stopped) = oneshot::channel::<()>();
         let background_redlock = redlock.clone();
-        // The runtime is created and dropped on its own thread, because dropping one on a thread of a runtime panics.
+        // The runtime is created and dropped on its own thread, because dropping one on a thread of
+        // a runtime panics.
         let work = move || {
             let runtime = match Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => runtime,
@@ -71,7 +72,8 @@ impl RuntimeThread {
         })
     }
 
-    /// Polls `work` on the current thread until it is ready. The background thread drives its connections and timers.
+    /// Polls `work` on the current thread until it is ready. The background thread drives its
+    /// connections and timers.
     pub(crate) fn wait<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
         if self.is_forked() {
             // Dropping `work` could release locks that belong to the parent process.
@@ -80,14 +82,15 @@ impl RuntimeThread {
         }
         match Handle::try_current() {
             Ok(_) => Err(Error::InsideRuntime),
-            // `block_on` would panic. A panic in a destructor of a thread-local value aborts the process.
+            // `block_on` would panic. A panic in a destructor of a thread-local value aborts the
+            // process.
             Err(error) if error.is_thread_local_destroyed() => Err(Error::ThreadEnding),
             Err(_) => Ok(self.runtime.block_on(work)),
         }
     }
 
-    /// Runs `work` on the background thread, and waits for it at most for [`DROP_TIMEOUT`]. If this thread must not
-    /// wait, `work` is dropped instead.
+    /// Runs `work` on the background thread, and waits for it at most for [`DROP_TIMEOUT`]. If this
+    /// thread must not wait, `work` is dropped instead.
     ///
     /// This never panics, so it can be used while a panic unwinds.
     pub(crate) fn wait_at_most(&self, work: impl Future<Output = ()> + Send + 'static) {
@@ -156,8 +159,8 @@ mod tests {
         RuntimeThread::start(redlock).unwrap()
     }
 
-    /// Simulates a fork, which would need unsafe code, by changing the process id. Unlike after a real fork, the thread
-    /// still runs, and would carry out a release that must not happen.
+    /// Simulates a fork, which would need unsafe code, by changing the process id. Unlike after a
+    /// real fork, the thread still runs, and would carry out a release that must not happen.
     fn fork(thread: &RuntimeThread) {
         thread.process.fetch_add(1, Ordering::Relaxed);
     }

@@ -97,8 +97,8 @@ fn lease() -> Lease {
     unreachable!("the closures never run")
 }
 
-/// Parses a source file. Returns the type and name of each public method outside of traits, and whether it takes
-/// `&self`.
+/// Parses a source file. Returns the type and name of each public method outside of traits, and
+/// whether it takes `&self`.
 fn parse_methods(source: &str) -> Vec<(String, String, bool)> {
     let mut found = Vec::new();
     let mut current_type = None;

@@ -148,14 +148,16 @@ fn redlock(common: &Common) -> Result<Redlock, Outcome> {
 /// The labels of the nodes that store a lock, with its remaining time there.
 type NodeHolders = BTreeMap<String, Option<Duration>>;
 
-/// How much longer a majority of the nodes stores the lock. `None` if too few nodes returned a time.
+/// How much longer a majority of the nodes stores the lock. `None` if too few nodes returned a
+/// time.
 fn remaining(nodes: &NodeHolders, quorum: Quorum) -> Option<Duration> {
     let mut times: Vec<_> = nodes.values().flatten().copied().collect();
     times.sort_unstable_by(|a, b| b.cmp(a));
     times.get(quorum.majority().saturating_sub(1)).copied()
 }
 
-/// The columns of one lock: name, owner, remaining time, number of nodes, number of waiting processes.
+/// The columns of one lock: name, owner, remaining time, number of nodes, number of waiting
+/// processes.
 fn line(
     resource: &Resource,
     token: &Token,
@@ -173,7 +175,8 @@ fn line(
     )
 }
 
-/// How many bytes `list` keeps for one node: about 400,000 locks. A faulty server could send locks forever.
+/// How many bytes `list` keeps for one node: about 400,000 locks. A faulty server could send locks
+/// forever.
 const LARGEST_LISTING: usize = 256 << 20;
 
 /// The estimated memory for a listed lock, without its name and token.

@@ -34,15 +34,15 @@ pub(crate) struct Common {
     /// REDLOCK_NODES. There, write a space or comma in a password as %20 or %2C.
     #[arg(long = "node", value_name = "URL", global = true)]
     pub(crate) nodes: Vec<String>,
-    /// How long a node may take to connect and answer. The default is 1s, or a quarter of the TTL if
-    /// that is less
+    /// How long a node may take to connect and answer. The default is 1s, or a quarter of the TTL
+    /// if that is less
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, global = true)]
     pub(crate) timeout: Option<Duration>,
     /// A prefix for all keys, such as app:. Programs that share the locks need the same one
     #[arg(long, value_name = "TEXT", env = "REDLOCK_KEY_PREFIX", global = true)]
     pub(crate) key_prefix: Option<String>,
-    /// Reject nodes that can lose held locks: by eviction when their memory is full, or in a restart.
-    /// For `doctor`, exit with 1 if there is any risk
+    /// Reject nodes that can lose held locks: by eviction when their memory is full, or in a
+    /// restart. For `doctor`, exit with 1 if there is any risk
     #[arg(long, env = "REDLOCK_STRICT", value_parser = FalseyValueParser::new(), global = true)]
     pub(crate) strict: bool,
     /// After a node has restarted, do not use it until all locks that it may have forgotten have
@@ -124,8 +124,8 @@ Exit codes: 0 released, 1 not held by this token, 2 usage, 3 too few nodes answe
 pub(crate) struct Unlock {
     /// The name of the lock
     pub(crate) name: String,
-    /// The token that `lock` printed; `-` reads it from standard input, without the last line break,
-    /// and `env:VARIABLE` from a variable
+    /// The token that `lock` printed; `-` reads it from standard input, without the last line
+    /// break, and `env:VARIABLE` from a variable
     pub(crate) token: OsString,
 }
 
@@ -141,8 +141,8 @@ Exit codes: 0 extended, 1 not held by this token, 2 usage, 3 too few nodes answe
 pub(crate) struct Extend {
     /// The name of the lock
     pub(crate) name: String,
-    /// The token that `lock` printed; `-` reads it from standard input, without the last line break,
-    /// and `env:VARIABLE` from a variable
+    /// The token that `lock` printed; `-` reads it from standard input, without the last line
+    /// break, and `env:VARIABLE` from a variable
     pub(crate) token: OsString,
     /// How long the nodes keep the lock from now
     #[arg(value_parser = duration::parse)]
@@ -151,15 +151,15 @@ pub(crate) struct Extend {
 
 /// Run a command while holding a lock, and stop it if the lock is lost
 ///
-/// The command starts when the lock is held, in its own process group, and the lock is renewed while
-/// it runs. The signals HUP, INT, QUIT, TERM, USR1, USR2, ALRM, WINCH, TSTP and CONT are passed on to
-/// the group. If the lock is lost, the group gets SIGTERM, and SIGKILL before the lock expires on the
-/// nodes. Background processes in the group are stopped in the same way before the lock is released.
-/// If `redlock` itself is killed, the group gets SIGKILL at once.
+/// The command starts when the lock is held, in its own process group, and the lock is renewed
+/// while it runs. The signals HUP, INT, QUIT, TERM, USR1, USR2, ALRM, WINCH, TSTP and CONT are
+/// passed on to the group. If the lock is lost, the group gets SIGTERM, and SIGKILL before the lock
+/// expires on the nodes. Background processes in the group are stopped in the same way before the
+/// lock is released. If `redlock` itself is killed, the group gets SIGKILL at once.
 ///
 /// The command gets these environment variables: REDLOCK_RESOURCE, the name of the lock;
-/// REDLOCK_TOKEN; REDLOCK_DEADLINE, when the lock ends if it is not renewed, as it was at the start,
-/// in seconds since 1970 with three decimals; with --fencing REDLOCK_FENCING_TOKEN. It gets
+/// REDLOCK_TOKEN; REDLOCK_DEADLINE, when the lock ends if it is not renewed, as it was at the
+/// start, in seconds since 1970 with three decimals; with --fencing REDLOCK_FENCING_TOKEN. It gets
 /// REDLOCK_NODES only with --pass-nodes.
 ///
 /// The lock is held as long as the command runs. The command can read from the terminal. Ctrl-Z
@@ -180,7 +180,8 @@ n arrived before the command was started.")]
 pub(crate) struct Run {
     /// The name of the lock: any text
     pub(crate) name: String,
-    /// How long the nodes keep the lock if it is not renewed. The command is stopped before this ends
+    /// How long the nodes keep the lock if it is not renewed. The command is stopped before this
+    /// ends
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "30s")]
     pub(crate) ttl: Duration,
     /// Wait for the lock, at most this long
@@ -190,17 +191,19 @@ pub(crate) struct Run {
     /// SIGKILL, and a margin. The default is 5s, or a third of the TTL if that is less
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     pub(crate) grace: Option<Duration>,
-    /// Hold the lock at least this long. If the command ends earlier, `redlock` waits before it releases
-    /// the lock. Otherwise, hosts whose clocks differ may run the same short job one after the other
+    /// Hold the lock at least this long. If the command ends earlier, `redlock` waits before it
+    /// releases the lock. Otherwise, hosts whose clocks differ may run the same short job one after
+    /// the other
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     pub(crate) hold_at_least: Option<Duration>,
-    /// Run the command on one host only, although cron starts it on several. Give the shortest interval
-    /// of the schedule. The other hosts wait, and skip the command if a start less than half of this
-    /// time from their own has succeeded. A command that fails is run again by the next host
+    /// Run the command on one host only, although cron starts it on several. Give the shortest
+    /// interval of the schedule. The other hosts wait, and skip the command if a start less than
+    /// half of this time from their own has succeeded. A command that fails is run again by the
+    /// next host
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, conflicts_with = "hold_at_least")]
     pub(crate) once_per: Option<Duration>,
-    /// Keep REDLOCK_NODES in the environment of the command. By default, it is removed, because it may
-    /// contain passwords
+    /// Keep REDLOCK_NODES in the environment of the command. By default, it is removed, because it
+    /// may contain passwords
     #[arg(long)]
     pub(crate) pass_nodes: bool,
     /// A label that shows the holder of the lock: up to 128 visible ASCII characters. It is part of
@@ -233,9 +236,9 @@ pub(crate) struct Status {
 
 /// List the held locks: name, owner, remaining time and number of nodes
 ///
-/// Nodes do not know which keys are locks, so this shows every string with a TTL. If they store other
-/// data too, give your locks a common prefix. Locks that are acquired or released during the listing
-/// may be missing.
+/// Nodes do not know which keys are locks, so this shows every string with a TTL. If they store
+/// other data too, give your locks a common prefix. Locks that are acquired or released during the
+/// listing may be missing.
 #[derive(Args, Debug)]
 #[command(after_long_help = "\
 Examples:
@@ -272,9 +275,10 @@ pub(crate) struct Reset {
 
 /// Check each node, and report problems and risks
 ///
-/// Reads the INFO, the configuration and the clock of each node, and acquires and releases a lock with
-/// a random name. With a problem, a node cannot vote, or its votes are worthless. With a risk, two
-/// clients may hold the same lock, or locks are slower than necessary. A note is for your information.
+/// Reads the INFO, the configuration and the clock of each node, and acquires and releases a lock
+/// with a random name. With a problem, a node cannot vote, or its votes are worthless. With a risk,
+/// two clients may hold the same lock, or locks are slower than necessary. A note is for your
+/// information.
 #[derive(Args, Debug)]
 #[command(after_long_help = "\
 Examples:

@@ -116,7 +116,8 @@ enum Severity {
     Note,
 }
 
-/// What a finding is about. The name in the output and for `--accept` is that of the variant, as in `no-persistence`.
+/// What a finding is about. The name in the output and for `--accept` is that of the variant, as in
+/// `no-persistence`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, ValueEnum)]
 pub(crate) enum Kind {
     // Problems:

@@ -151,8 +151,8 @@ fn lease(name: &str, token: &OsStr, ttl: Duration) -> Result<Lease, Outcome> {
     ))
 }
 
-/// Parses a token argument. `-` reads standard input without its final line break, and `env:VARIABLE` reads an
-/// environment variable. Anything else is the token itself.
+/// Parses a token argument. `-` reads standard input without its final line break, and
+/// `env:VARIABLE` reads an environment variable. Anything else is the token itself.
 fn read_token(argument: &OsStr, mut stdin: impl io::Read) -> Result<Token, String> {
     // On Unix, the encoded bytes are the original ones. On Windows, they are UTF-8.
     let mut bytes = argument.as_encoded_bytes().to_vec();

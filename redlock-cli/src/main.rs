@@ -24,7 +24,8 @@ use self::{
 
 fn main() -> process::ExitCode {
     let Cli { common, command } = Cli::parse();
-    // rustls cannot choose if a build has two providers. This fails only if one is installed already.
+    // rustls cannot choose if a build has two providers. This fails only if one is installed
+    // already.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let outcome = match Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => {
@@ -44,7 +45,8 @@ fn main() -> process::ExitCode {
 async fn execute(common: &Common, command: &Command) -> Outcome {
     let result = match command {
         Command::Lock(args) => match lock_commands::lock(common, args).await {
-            // `lock` prints its own result, because it releases the lock if the token cannot be printed.
+            // `lock` prints its own result, because it releases the lock if the token cannot be
+            // printed.
             Ok(outcome) => return outcome,
             error => error,
         },

@@ -77,7 +77,8 @@ pub(crate) fn builder(common: &Common, ttl: Duration) -> Result<RedlockBuilder, 
     Ok(builder.key_prefix(common.key_prefix.as_deref().unwrap_or_default()))
 }
 
-/// The TTL for commands that do not take one. It is at least four times the timeout, if a quarantine allows that.
+/// The TTL for commands that do not take one. It is at least four times the timeout, if a
+/// quarantine allows that.
 pub(crate) fn default_ttl(common: &Common) -> Duration {
     let ttl = DEFAULT_TTL.max(common.timeout.unwrap_or_default().saturating_mul(4));
     common.quarantine.map_or(ttl, |longest| ttl.min(longest))

@@ -30,7 +30,8 @@ pub(crate) struct Outcome {
     pub(crate) exit_code: ExitCode,
     /// Text for standard output. It is not part of the JSON object.
     output: String,
-    /// The JSON object, without the exit code. As text, only its `message` is printed, on standard error.
+    /// The JSON object, without the exit code. As text, only its `message` is printed, on standard
+    /// error.
     fields: Map<String, Value>,
 }
 
@@ -84,8 +85,8 @@ impl Outcome {
         self
     }
 
-    /// If Ctrl-C ended the command, ends this process by SIGINT, too. Otherwise, a shell would continue its script or
-    /// loop.
+    /// If Ctrl-C ended the command, ends this process by SIGINT, too. Otherwise, a shell would
+    /// continue its script or loop.
     #[cfg(unix)]
     pub(crate) fn end_by_interrupt(&self) {
         use std::{os::unix::process::CommandExt, process::Command};
@@ -101,8 +102,8 @@ impl Outcome {
         }
     }
 
-    /// Returns the JSON object in one line. In addition to the rules of JSON, it escapes all characters that a terminal
-    /// may interpret.
+    /// Returns the JSON object in one line. In addition to the rules of JSON, it escapes all
+    /// characters that a terminal may interpret.
     fn to_json_line(&self) -> String {
         let mut fields = self.fields.clone();
         fields.insert("exit_code".into(), self.exit_code.0.into());
@@ -134,7 +135,8 @@ impl Outcome {
         stdout.flush()
     }
 
-    /// Prints the result on standard error, for when standard output is unusable or belongs to a child process.
+    /// Prints the result on standard error, for when standard output is unusable or belongs to a
+    /// child process.
     pub(crate) fn print_to_stderr(&self, common: &Common) {
         if common.json {
             let _ = writeln!(anstream::stderr(), "{}", self.to_json_line());

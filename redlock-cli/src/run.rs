@@ -81,7 +81,8 @@ struct RunCommand<'a> {
 impl RunCommand<'_> {
     /// Acquires the lock, runs the command, and releases the lock.
     async fn run(&mut self, redlock: &Redlock) -> Result<Outcome, Outcome> {
-        // Read the clock before waiting for the lock, because the wait may last until the next scheduled run.
+        // Read the clock before waiting for the lock, because the wait may last until the next
+        // scheduled run.
         let once = self
             .args
             .once_per
@@ -101,7 +102,8 @@ impl RunCommand<'_> {
                 return Ok(Outcome::new(ExitCode::DONE, "done_before").message(message));
             }
         }
-        // Signals that have already arrived end this process. Later ones are forwarded to the command.
+        // Signals that have already arrived end this process. Later ones are forwarded to the
+        // command.
         yield_now().await;
         if let Some(signal) = next_termination(&mut self.signals).now_or_never() {
             guard.release().await;
@@ -124,8 +126,8 @@ impl RunCommand<'_> {
                 None => print_message("stopping processes that the command has left running"),
             }
             if !group.stop(&self.runtime, self.kill_deadline(&guard)).await {
-                // After a release, the next holder would run at the same time as these processes. So the nodes keep
-                // the lock until its TTL has passed.
+                // After a release, the next holder would run at the same time as these processes.
+                // So the nodes keep the lock until its TTL has passed.
                 drop(guard.into_lease());
                 return Err(self.not_stopped());
             }
@@ -188,7 +190,8 @@ impl RunCommand<'_> {
         }
     }
 
-    /// Forwards signals until the command has ended or the lock is lost. Returns the reason if it is lost.
+    /// Forwards signals until the command has ended or the lock is lost. Returns the reason if it
+    /// is lost.
     async fn supervise(&mut self, guard: &Guard, group: &mut ProcessGroup) -> Option<LossReason> {
         loop {
             tokio::select! {
@@ -200,8 +203,8 @@ impl RunCommand<'_> {
         }
     }
 
-    /// Returns when to kill the remaining processes. The grace starts when the validity of the lock ended, or now if
-    /// it has not ended yet.
+    /// Returns when to kill the remaining processes. The grace starts when the validity of the lock
+    /// ended, or now if it has not ended yet.
     fn kill_deadline(&self, guard: &Guard) -> Moment {
         let now = self.runtime.now();
         let end = guard.lease().until().map_or(now, |until| until.min(now));
@@ -245,7 +248,8 @@ fn ended(group: &ProcessGroup) -> Outcome {
     }
 }
 
-/// Waits for a signal that ends a program. Ignores the others, because there is no command that could receive them.
+/// Waits for a signal that ends a program. Ignores the others, because there is no command that
+/// could receive them.
 async fn next_termination(signals: &mut Signals) -> i32 {
     let ignored = [Signal::WINCH, Signal::CONT, Signal::TSTP].map(Signal::as_raw);
     loop {
@@ -256,8 +260,8 @@ async fn next_termination(signals: &mut Signals) -> i32 {
     }
 }
 
-/// How long before the end of the grace the processes are killed. On a busy machine, this process may wake up late, and
-/// killed processes take time to end.
+/// How long before the end of the grace the processes are killed. On a busy machine, this process
+/// may wake up late, and killed processes take time to end.
 fn kill_margin(grace: Duration) -> Duration {
     (grace / 2).min(Duration::from_millis(500))
 }

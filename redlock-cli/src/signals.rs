@@ -20,8 +20,8 @@ impl Signals {
         Self(Vec::new()).and(&[Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM])
     }
 
-    /// Adds signals, except those that this process ignores. `nohup` ignores SIGHUP, and a script ignores SIGINT in
-    /// its background jobs. They must stay ignored here and in child processes.
+    /// Adds signals, except those that this process ignores. `nohup` ignores SIGHUP, and a script
+    /// ignores SIGINT in its background jobs. They must stay ignored here and in child processes.
     pub(crate) fn and(mut self, signals: &[Signal]) -> io::Result<Self> {
         // Read `/proc` because `sigaction` needs `unsafe`. Without `/proc`, no signal counts as
         // ignored.

@@ -12,9 +12,10 @@ use crate::proto::{CacheAge, CacheLifetime};
 /// # Contract
 ///
 /// * After [`write`](Self::write) has returned, all clients read the new value.
-/// * The cache measures the lifetime of a value **with its own clock**, so all readers see the same [`CacheAge`]. A value
-///   whose lifetime is over does not exist.
-/// * It may lose any value at any time, but never returns a part of one, or the value of another key.
+/// * The cache measures the lifetime of a value **with its own clock**, so all readers see the same
+///   [`CacheAge`]. A value whose lifetime is over does not exist.
+/// * It may lose any value at any time, but never returns a part of one, or the value of another
+///   key.
 /// * Keys are arbitrary text, and values are arbitrary bytes.
 /// * Dropping the future of a call leaves the cache usable.
 #[async_trait]
@@ -119,8 +120,8 @@ pub trait CacheValue: Sized {
     ///
     /// # Errors
     ///
-    /// If the conversion fails, for example because another version of the program has stored the bytes. The value is
-    /// then computed again.
+    /// If the conversion fails, for example because another version of the program has stored the
+    /// bytes. The value is then computed again.
     fn from_bytes(bytes: Vec<u8>) -> Result<Self, Self::Error>;
 }
 

@@ -1,9 +1,10 @@
-//! The driver: sends requests to the nodes, gives the answers to the rules in [`proto`](crate::proto), and carries out
-//! what they decide.
+//! The driver: sends requests to the nodes, gives the answers to the rules in
+//! [`proto`](crate::proto), and carries out what they decide.
 //!
-//! An uncontended lock takes this path: [`Lock`] → [`waiter`] → [`contest`] → [`acquire`] → [`fanout`] → the nodes. The caller polls
-//! the calls itself, and no task is spawned. Calls that are still running when the result is known move to the
-//! [`background`] task, which finishes them and undoes what they have set.
+//! An uncontended lock takes this path: [`Lock`] → [`waiter`] → [`contest`] → [`acquire`] →
+//! [`fanout`] → the nodes. The caller polls the calls itself, and no task is spawned. Calls that
+//! are still running when the result is known move to the [`background`] task, which finishes them
+//! and undoes what they have set.
 
 mod acquire;
 mod admin;

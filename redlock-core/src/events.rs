@@ -25,17 +25,18 @@ pub use types::*;
 ///
 /// * Each call that wants a lock, and has valid settings, ends with [`acquired`](Self::acquired) or
 ///   [`gave_up`](Self::gave_up).
-/// * Each lock that was [`acquired`](Self::acquired) or [`adopted`](Self::adopted) ends with [`lost`](Self::lost),
-///   [`released`](Self::released) or [`handed_on`](Self::handed_on). So you can count the held locks.
+/// * Each lock that was [`acquired`](Self::acquired) or [`adopted`](Self::adopted) ends with
+///   [`lost`](Self::lost), [`released`](Self::released) or [`handed_on`](Self::handed_on). So you
+///   can count the held locks.
 /// * Each [`waiting`](Self::waiting) is followed by one [`waited`](Self::waited).
 ///
 /// If the process exits, the second event of a pair may be missing.
 ///
 /// # Implementing it
 ///
-/// The methods are called on the thread that causes the event, even in a `Drop`, and by several threads at once. They
-/// delay the lock, so send slow work to another thread. If an observer panics, the lock and the other observers are not
-/// affected.
+/// The methods are called on the thread that causes the event, even in a `Drop`, and by several
+/// threads at once. They delay the lock, so send slow work to another thread. If an observer
+/// panics, the lock and the other observers are not affected.
 #[expect(unused_variables, reason = "the default methods ignore their events")]
 #[auto_impl(Arc)]
 pub trait Observer: fmt::Debug + Send + Sync + 'static {
@@ -60,7 +61,8 @@ pub trait Observer: fmt::Debug + Send + Sync + 'static {
     /// A call has ended without a lock.
     fn gave_up(&self, event: &AcquireFailed<'_>) {}
 
-    /// The lock of a lease was [adopted](crate::Redlock::adopt), or [extended](crate::Redlock::extend).
+    /// The lock of a lease was [adopted](crate::Redlock::adopt), or
+    /// [extended](crate::Redlock::extend).
     fn adopted(&self, event: &Acquired<'_>) {}
 
     /// A lock was extended.
@@ -82,8 +84,8 @@ pub trait Observer: fmt::Debug + Send + Sync + 'static {
     /// A guard was turned into a lease.
     fn handed_on(&self, event: &Released<'_>) {}
 
-    /// The nodes have answered a release. Only reported if the answer is needed: by the caller of `release`, or the
-    /// next task of this process.
+    /// The nodes have answered a release. Only reported if the answer is needed: by the caller of
+    /// `release`, or the next task of this process.
     fn freed(&self, event: &ReleaseFinished<'_>) {}
 
     /// A node has failed a request, or has not answered it within the
@@ -100,8 +102,8 @@ impl Observers {
         self.0.push(Arc::new(observer));
     }
 
-    /// Whether an observer or the log wants all events. Otherwise, only losses and warnings are reported, which needs
-    /// no allocations, timers or clock readings while all is well.
+    /// Whether an observer or the log wants all events. Otherwise, only losses and warnings are
+    /// reported, which needs no allocations, timers or clock readings while all is well.
     pub(crate) fn is_enabled(&self) -> bool {
         !self.0.is_empty() || Log::wants_details()
     }
@@ -111,7 +113,8 @@ impl Observers {
         !self.0.is_empty() || Log::wants_warnings()
     }
 
-    /// Passes the event to each observer. No mutex may be locked, because an observer can call any method of a lock.
+    /// Passes the event to each observer. No mutex may be locked, because an observer can call any
+    /// method of a lock.
     ///
     /// Panics are caught, so that a faulty observer cannot interrupt a request or a clean-up.
     pub(crate) fn notify<E: fmt::Debug>(&self, method: fn(&dyn Observer, &E), event: &E) {

@@ -1,7 +1,8 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-/// Lets this project's tests search a text for passwords and tokens. Does nothing without the feature `mutants`.
+/// Lets this project's tests search a text for passwords and tokens. Does nothing without the
+/// feature `mutants`.
 macro_rules! search_for_secrets {
     ($($text:tt)*) => {
         #[cfg(feature = "mutants")]

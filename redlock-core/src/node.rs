@@ -22,8 +22,8 @@ use crate::proto::{
 /// An independent lock store that has one vote in the quorum, such as a Redis server or a database
 /// table.
 ///
-/// Only three methods are required. The others belong to optional features: implement them, and report the
-/// feature in [`info`](Self::info).
+/// Only three methods are required. The others belong to optional features: implement them, and
+/// report the feature in [`info`](Self::info).
 ///
 /// ```
 /// use std::{collections::HashMap, sync::Mutex};
@@ -74,21 +74,25 @@ use crate::proto::{
 ///
 /// # Contract
 ///
-/// Mutual exclusion depends on these rules. The conformance suite of `redlock-testkit` tests all of them, except
-/// the one about repeated resets.
+/// Mutual exclusion depends on these rules. The conformance suite of `redlock-testkit` tests all of
+/// them, except the one about repeated resets.
 ///
 /// * Each request is carried out **atomically**.
-/// * Repeating a request, as some client libraries do, is safe. Avoid it if you can: a repeated acquire may leave a
-///   key behind for one TTL. A repeated [`reset`](Self::reset) must not delete the next holder's lock.
+/// * Repeating a request, as some client libraries do, is safe. Avoid it if you can: a repeated
+///   acquire may leave a key behind for one TTL. A repeated [`reset`](Self::reset) must not delete
+///   the next holder's lock.
 /// * [`Operation`] defines what a node does and answers. Any answer about the lock is a
 ///   [`Vote`](crate::Vote). A [`NodeError`] means that there is no answer to count.
-/// * A node never overwrites or deletes a key that was not set by a lock, even if it has the name of a resource.
+/// * A node never overwrites or deletes a key that was not set by a lock, even if it has the name
+///   of a resource.
 /// * The TTL is exact to the millisecond: the key exists for at least that long.
-/// * **Dropping the future** of a call leaves the connection usable and the outcome unknown. If a call has
-///   returned an answer, later calls with the same token are carried out after it.
-/// * Tokens are arbitrary bytes and names are arbitrary text. Neither is ever inserted into a script.
+/// * **Dropping the future** of a call leaves the connection usable and the outcome unknown. If a
+///   call has returned an answer, later calls with the same token are carried out after it.
+/// * Tokens are arbitrary bytes and names are arbitrary text. Neither is ever inserted into a
+///   script.
 ///
-/// A call may take any amount of time. The lock has its own node timeout, and continues without this node.
+/// A call may take any amount of time. The lock has its own node timeout, and continues without
+/// this node.
 #[expect(
     unused_variables,
     reason = "the default methods ignore their arguments"
@@ -117,11 +121,13 @@ pub trait LockNode: fmt::Debug + Send + Sync + 'static {
     /// [`NodeError`] if the node did not answer.
     async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError>;
 
-    /// Opens a connection to the store. Returns `None` if the node is already connected, or needs no connection.
+    /// Opens a connection to the store. Returns `None` if the node is already connected, or needs
+    /// no connection.
     ///
-    /// Before the first request for a lock, a majority of the nodes is connected. This does not count against the node
-    /// timeout, so the future must have a time limit of its own. A node that connects within
-    /// [`call`](Self::call) need not implement this, but then its first answers may come too late.
+    /// Before the first request for a lock, a majority of the nodes is connected. This does not
+    /// count against the node timeout, so the future must have a time limit of its own. A node that
+    /// connects within [`call`](Self::call) need not implement this, but then its first answers may
+    /// come too late.
     ///
     /// # Errors
     ///
@@ -130,21 +136,23 @@ pub trait LockNode: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Returns the optional features and the limits of this node, and what it knows about its store.
+    /// Returns the optional features and the limits of this node, and what it knows about its
+    /// store.
     ///
     /// This is called for each lock, so it must not send a request.
     fn info(&self) -> NodeInfo {
         NodeInfo::new()
     }
 
-    /// Subscribes to the [notifications](Notification) of a resource ([`Capability::Notifications`]). Returns when
-    /// no later notification can be missed.
+    /// Subscribes to the [notifications](Notification) of a resource
+    /// ([`Capability::Notifications`]). Returns when no later notification can be missed.
     ///
     /// * The stream ends when the connection ends. The caller then subscribes again.
     /// * If the reader is too slow, the oldest notifications are dropped.
     /// * Dropping the stream ends the subscription.
     ///
-    /// Notifications only make waiting faster. A lost one delays the waiter, and an unneeded one costs an attempt.
+    /// Notifications only make waiting faster. A lost one delays the waiter, and an unneeded one
+    /// costs an attempt.
     ///
     /// # Errors
     ///
@@ -160,8 +168,9 @@ pub trait LockNode: fmt::Debug + Send + Sync + 'static {
         Err(NodeError::unsupported(self.label()))
     }
 
-    /// Removes a ticket from the [queues](Request::ticket) of these resources ([`Capability::Queue`]). If one is
-    /// reserved for this ticket, it is passed on as by a release that notifies.
+    /// Removes a ticket from the [queues](Request::ticket) of these resources
+    /// ([`Capability::Queue`]). If one is reserved for this ticket, it is passed on as by a release
+    /// that notifies.
     ///
     /// # Errors
     ///
@@ -170,8 +179,8 @@ pub trait LockNode: fmt::Debug + Send + Sync + 'static {
         Err(NodeError::unsupported(self.label()))
     }
 
-    /// Returns the number of tickets in the [queue](Request::ticket) of a resource ([`Capability::Queue`]), without
-    /// the one that has the reservation. Changes nothing.
+    /// Returns the number of tickets in the [queue](Request::ticket) of a resource
+    /// ([`Capability::Queue`]), without the one that has the reservation. Changes nothing.
     ///
     /// # Errors
     ///
@@ -180,13 +189,15 @@ pub trait LockNode: fmt::Debug + Send + Sync + 'static {
         Err(NodeError::unsupported(self.label()))
     }
 
-    /// Returns a page of the locks with names that begin with `prefix`, in any order ([`Capability::Admin`]). `from` is
-    /// where the previous page [ended](LockPage::next).
+    /// Returns a page of the locks with names that begin with `prefix`, in any order
+    /// ([`Capability::Admin`]). `from` is where the previous page [ended](LockPage::next).
     ///
-    /// * One call does a bounded amount of work, however many keys there are. A page can be empty although others
-    ///   follow.
-    /// * A lock that exists from before the first page until after the last one is returned at least once.
-    /// * Reservations are left out. So are keys that were not set by a lock, as far as the node can distinguish them.
+    /// * One call does a bounded amount of work, however many keys there are. A page can be empty
+    ///   although others follow.
+    /// * A lock that exists from before the first page until after the last one is returned at
+    ///   least once.
+    /// * Reservations are left out. So are keys that were not set by a lock, as far as the node can
+    ///   distinguish them.
     ///
     /// # Errors
     ///
@@ -196,10 +207,12 @@ pub trait LockNode: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Deletes the lock of a resource, regardless of the holder, and notifies all subscribers
-    /// ([`Capability::Admin`]). Also deletes its queue and its reservation. Returns the token of the holder.
+    /// ([`Capability::Admin`]). Also deletes its queue and its reservation. Returns the token of
+    /// the holder.
     ///
-    /// If the client library may send a request twice, read the token first, and delete the key only if it still has
-    /// that token. Otherwise the second request could delete the next holder's lock.
+    /// If the client library may send a request twice, read the token first, and delete the key
+    /// only if it still has that token. Otherwise the second request could delete the next holder's
+    /// lock.
     ///
     /// # Errors
     ///
@@ -264,19 +277,27 @@ pub struct Request {
     pub operation: Operation,
     /// The ticket of a waiting process. A node without [`Capability::Queue`] ignores it.
     ///
-    /// A node with that capability stores a queue of tickets for each resource, and follows these rules:
+    /// A node with that capability stores a queue of tickets for each resource, and follows these
+    /// rules:
     ///
-    /// * A release that notifies removes the smallest ticket from the queue, reserves the resource for it for
-    ///   [`Ticket::reservation`], and names it in the notification. If the release has a ticket, that is stored first.
-    /// * A reserved resource is refused like a held one, with [`Ticket::fingerprint`] as the holder.
-    /// * For an acquire with that ticket or a smaller one, a reserved resource is **free**. So the node checks its
-    ///   quarantine, increments the fencing counter and sets the key. A displaced ticket returns to the queue.
-    /// * An acquire that is granted removes its ticket. One that is refused stores it, for each resource that is not
-    ///   free. If it already waits for one of those, it is stored again only for that one.
-    /// * If an acquire with a ticket is granted on a resource that was not reserved, the node deletes the queue.
-    ///   A key has expired then, so the waiters that are still alive are about to send their tickets again.
-    /// * A queue expires 15 seconds after a ticket was last stored. It keeps the smallest 1,024 tickets.
-    /// * An error about the queue never fails a request. If a queue is lost, only the order suffers.
+    /// * A release that notifies removes the smallest ticket from the queue, reserves the resource
+    ///   for it for [`Ticket::reservation`], and names it in the notification. If the release has a
+    ///   ticket, that is stored first.
+    /// * A reserved resource is refused like a held one, with [`Ticket::fingerprint`] as the
+    ///   holder.
+    /// * For an acquire with that ticket or a smaller one, a reserved resource is **free**. So the
+    ///   node checks its quarantine, increments the fencing counter and sets the key. A displaced
+    ///   ticket returns to the queue.
+    /// * An acquire that is granted removes its ticket. One that is refused stores it, for each
+    ///   resource that is not free. If it already waits for one of those, it is stored again only
+    ///   for that one.
+    /// * If an acquire with a ticket is granted on a resource that was not reserved, the node
+    ///   deletes the queue. A key has expired then, so the waiters that are still alive are about
+    ///   to send their tickets again.
+    /// * A queue expires 15 seconds after a ticket was last stored. It keeps the smallest 1,024
+    ///   tickets.
+    /// * An error about the queue never fails a request. If a queue is lost, only the order
+    ///   suffers.
     pub ticket: Option<Ticket>,
 }
 
@@ -288,31 +309,33 @@ pub struct Request {
 pub enum Operation {
     /// Locks the resource for this token.
     ///
-    /// Granted if the resource is free, or already locked with this token. In the second case the expiry does not
-    /// change: a client library may have sent the request twice.
+    /// Granted if the resource is free, or already locked with this token. In the second case the
+    /// expiry does not change: a client library may have sent the request twice.
     Acquire {
         /// The time until the key expires.
         ttl: Ttl,
         /// If set, the node also increments its fencing counter
         /// ([`Fencing`](Capability::Fencing)).
         ///
-        /// The node stores a counter for each resource. When it sets the key, the counter becomes one more than the
-        /// larger of its old value and this one. The vote [contains](Vote::with_fence) the counter, even if it is
-        /// refused or the token already had the lock.
+        /// The node stores a counter for each resource. When it sets the key, the counter becomes
+        /// one more than the larger of its old value and this one. The vote
+        /// [contains](Vote::with_fence) the counter, even if it is refused or the token already had
+        /// the lock.
         ///
         /// * The counter never decreases, and outlives the key.
         /// * Without a counter, the node starts from its clock in microseconds since 1970.
         /// * A value that is more than a day ahead of that clock is ignored.
         fence: Option<Fence>,
     },
-    /// Raises the [counter](Self::Acquire::fence) to at least this value, if the token has the lock. The vote
-    /// contains the counter after that.
+    /// Raises the [counter](Self::Acquire::fence) to at least this value, if the token has the
+    /// lock. The vote contains the counter after that.
     ///
-    /// A value that is more than three days ahead of the node's clock is ignored. So a fencing token counts only if a
-    /// majority finds it plausible, whatever one node reports and whatever the client's clock shows.
+    /// A value that is more than three days ahead of the node's clock is ignored. So a fencing
+    /// token counts only if a majority finds it plausible, whatever one node reports and whatever
+    /// the client's clock shows.
     RaiseFence(Fence),
-    /// Makes the key exist for at least this long from now. It never shortens the life of a key, and never creates
-    /// one.
+    /// Makes the key exist for at least this long from now. It never shortens the life of a key,
+    /// and never creates one.
     Extend {
         /// The minimum time until the key expires.
         ttl: Ttl,
@@ -321,8 +344,9 @@ pub enum Operation {
     /// deleted, and the vote is granted only if all of them had it.
     Release {
         /// Also [notifies](LockNode::subscribe) subscribers, in the same step
-        /// ([`Notifications`](Capability::Notifications)). If the node or its permissions do not allow that, the key
-        /// is deleted anyway. Only such a release passes the lock on to the [queue](Request::ticket).
+        /// ([`Notifications`](Capability::Notifications)). If the node or its permissions do not
+        /// allow that, the key is deleted anyway. Only such a release passes the lock on to the
+        /// [queue](Request::ticket).
         notify: bool,
     },
 }
@@ -332,8 +356,8 @@ pub enum Operation {
 pub struct Reply {
     /// Whether the node carried out the request.
     pub vote: Vote,
-    /// If an acquire was refused, the highest [number](Ticket::number) in the queues and reservations of its
-    /// resources. Otherwise, or if there is none, 0.
+    /// If an acquire was refused, the highest [number](Ticket::number) in the queues and
+    /// reservations of its resources. Otherwise, or if there is none, 0.
     pub last_ticket: u64,
 }
 

@@ -20,15 +20,18 @@ pub use self::tokio::TokioRuntime;
 /// This crate uses no other clock, so a simulated runtime makes every run repeatable.
 #[auto_impl(Arc)]
 pub trait Runtime: fmt::Debug + Send + Sync + 'static {
-    /// The time that decides whether a lock is valid. It never goes back, and runs at the rate of real time.
+    /// The time that decides whether a lock is valid. It never goes back, and runs at the rate of
+    /// real time.
     ///
-    /// It should include the time in which the machine is suspended. Otherwise a holder that wakes up relies on a lock
-    /// that has long expired. It must not follow the wall clock, because a jump would end all timeouts early.
+    /// It should include the time in which the machine is suspended. Otherwise a holder that wakes
+    /// up relies on a lock that has long expired. It must not follow the wall clock, because a jump
+    /// would end all timeouts early.
     fn now(&self) -> Moment;
 
     /// Resolves when [`now`](Self::now) has reached `deadline`, or a little later.
     ///
-    /// The future may be created on one runtime and polled on another one, after the first has ended.
+    /// The future may be created on one runtime and polled on another one, after the first has
+    /// ended.
     fn sleep_until(&self, deadline: Moment) -> BoxFuture<'static, ()>;
 
     /// Runs a task in the background until it completes or the runtime ends.
@@ -40,8 +43,8 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
 
     /// Runs a task after the runtime has shut down, for example on a new thread.
     ///
-    /// Destructors use this to release locks at the end of a program. By default the task is dropped, and the locks are
-    /// free when their TTL has passed.
+    /// Destructors use this to release locks at the end of a program. By default the task is
+    /// dropped, and the locks are free when their TTL has passed.
     fn finish(&self, task: BoxFuture<'static, ()>) {
         drop(task);
     }

@@ -1,7 +1,9 @@
-//! Searches errors, events and `Debug` output for passwords and tokens while this project's tests run.
+//! Searches errors, events and `Debug` output for passwords and tokens while this project's tests
+//! run.
 //!
-//! The search is on if the variable `REDLOCKS_LEAKS` names a file. Each text with a secret is appended to that file.
-//! A panic would not be enough, because panics of nodes and observers are caught.
+//! The search is on if the variable `REDLOCKS_LEAKS` names a file. Each text with a secret is
+//! appended to that file. A panic would not be enough, because panics of nodes and observers are
+//! caught.
 
 use std::{env, ffi::OsString, fs::File, io::Write, sync::LazyLock};
 

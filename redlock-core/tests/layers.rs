@@ -1,6 +1,6 @@
-//! Checks the layers of the crate: `recipes` is above `driver`, then come `events` and the ports, and
-//! `proto` is at the bottom. Imports only point down. `recipes` uses only what the crate exports.
-//! `proto` is pure, and its modules have no import cycles.
+//! Checks the layers of the crate: `recipes` is above `driver`, then come `events` and the ports,
+//! and `proto` is at the bottom. Imports only point down. `recipes` uses only what the crate
+//! exports. `proto` is pure, and its modules have no import cycles.
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
 
 use std::{

@@ -30,7 +30,8 @@ fn borrow(
     clients: Vec<Client>,
 ) -> Result<SharedConnector<FredConnection>, ConfigError> {
     if config.server.is_clustered() {
-        // The program's commands follow redirections, which can mix up replies: see the module `redirection`.
+        // The program's commands follow redirections, which can mix up replies: see the module
+        // `redirection`.
         return config.into_connector();
     }
     Ok(Arc::new(Borrowed { config, clients }))
@@ -47,9 +48,11 @@ impl Connector<FredConnection> for Borrowed {
         label(&self.config)
     }
 
-    /// Uses one client until it loses its connection. On two connections, a release could overtake its acquire.
+    /// Uses one client until it loses its connection. On two connections, a release could overtake
+    /// its acquire.
     ///
-    /// Chooses the first client that answers, because `is_connected` stays true for a client without a reconnect policy.
+    /// Chooses the first client that answers, because `is_connected` stays true for a client
+    /// without a reconnect policy.
     async fn connect(&self, _timeout: Duration) -> Result<Opened<FredConnection>, ClientError> {
         let mut answers = FuturesUnordered::new();
         for client in self.clients.iter().filter(|client| client.is_connected()) {

@@ -33,7 +33,8 @@ pub struct FredConnection {
     pub(crate) direct: DirectConnections,
 }
 
-/// The task in which `fred` drives a client that the node has opened. Dropping this closes the connection.
+/// The task in which `fred` drives a client that the node has opened. Dropping this closes the
+/// connection.
 struct Task {
     handle: AbortHandle,
     ended: Shared<BoxFuture<'static, ()>>,
@@ -69,7 +70,8 @@ impl Connection for FredConnection {
         if !is_moved || !self.client.is_clustered() {
             return reply;
         }
-        // `fred` delays its writes while a redirection is queued, and flushes them only with the next command.
+        // `fred` delays its writes while a redirection is queued, and flushes them only with the
+        // next command.
         let flush = self.while_open(self.ping(command.routing_key())).boxed();
         let reply = match command.server() {
             Some(_) => future::ready(reply).boxed(),
@@ -152,7 +154,8 @@ impl FredConnection {
         &self.client
     }
 
-    /// Completes when the connection has ended. A borrowed client may then reconnect, possibly to another server.
+    /// Completes when the connection has ended. A borrowed client may then reconnect, possibly to
+    /// another server.
     pub(crate) fn ended(&self) -> BoxFuture<'static, ()> {
         match &self.task {
             Some(task) => task.ended.clone().boxed(),
@@ -163,8 +166,8 @@ impl FredConnection {
         }
     }
 
-    /// Waits for an answer, as long as there is a connection. `fred` would wait forever if the command was sent after the
-    /// end of its task.
+    /// Waits for an answer, as long as there is a connection. `fred` would wait forever if the
+    /// command was sent after the end of its task.
     pub(crate) async fn while_open<T>(
         &self,
         answer: impl Future<Output = Result<T, ClientError>>,
@@ -203,8 +206,9 @@ impl FredConnection {
         if let Some(redirected) = redirected(&error) {
             return Err(redirected);
         }
-        // The error may be the reply to another command: depending on its settings, `fred` disconnects after some
-        // replies, and passes them to every pending command. It reports that before it handles the next command.
+        // The error may be the reply to another command: depending on its settings, `fred`
+        // disconnects after some replies, and passes them to every pending command. It reports that
+        // before it handles the next command.
         let is_own_reply = tokio::select! {
             biased;
             _ = disconnects.recv() => false,
@@ -368,7 +372,8 @@ pub(crate) fn client_error(error: &Error) -> ClientError {
     ClientError::new(kind, describe(error.details()))
 }
 
-/// The error reply that `fred` has wrapped in this error, if there is one. It begins with a code in capitals.
+/// The error reply that `fred` has wrapped in this error, if there is one. It begins with a code in
+/// capitals.
 fn server_error(error: &Error) -> Option<ClientError> {
     let code = error.details().split(' ').next().unwrap_or_default();
     let is_code = code.len() > 1 && code.bytes().all(|byte| byte.is_ascii_uppercase());

@@ -246,8 +246,8 @@ fn check(config: &Config) -> Result<(), ConfigError> {
     }
 }
 
-/// With RESP3, `fred` sends the login as one line of words without quotes. The server could read another password, and
-/// repeat a part of it in an error.
+/// With RESP3, `fred` sends the login as one line of words without quotes. The server could read
+/// another password, and repeat a part of it in an error.
 fn can_send_login(config: &Config) -> bool {
     let is_special = |c: char| c.is_ascii_control() || matches!(c, ' ' | '"' | '\'');
     let mut login = config.username.iter().chain(&config.password);

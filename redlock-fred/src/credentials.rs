@@ -8,7 +8,8 @@ use fred::{
 };
 use redlock_core::async_trait;
 
-/// Returns a configuration whose connections ask the provider of credentials only when they connect.
+/// Returns a configuration whose connections ask the provider of credentials only when they
+/// connect.
 ///
 /// This is for connections that last only a moment, and for subscribers, which cannot log in again.
 pub(crate) fn without_refresh(mut config: Config) -> Config {

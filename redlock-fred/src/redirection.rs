@@ -1,8 +1,9 @@
 //! Follows the redirections of a cluster.
 //!
-//! `fred` 10.1 cannot be left to do this. After an `ASK`, it sends the command to the old server again. It also takes
-//! the next reply of the new server for the reply to `ASKING`, even if another command is still waiting for it. That
-//! command then gets `OK`, which for an acquire would mean a second holder.
+//! `fred` 10.1 cannot be left to do this. After an `ASK`, it sends the command to the old server
+//! again. It also takes the next reply of the new server for the reply to `ASKING`, even if another
+//! command is still waiting for it. That command then gets `OK`, which for an acquire would mean a
+//! second holder.
 
 use std::{
     collections::HashMap,
@@ -22,7 +23,8 @@ use tokio::sync::oneshot;
 
 use crate::{FredConnection, credentials::without_refresh};
 
-/// Converts the error that `fred` returns instead of following a redirection. It does not name the new server.
+/// Converts the error that `fred` returns instead of following a redirection. It does not name the
+/// new server.
 pub(crate) fn redirected(error: &Error) -> Option<ClientError> {
     let is_redirected =
         *error.kind() == ErrorKind::Routing && error.details() == "Too many redirections.";
@@ -30,10 +32,11 @@ pub(crate) fn redirected(error: &Error) -> Option<ClientError> {
 }
 
 impl FredConnection {
-    /// Sends a command that the cluster has redirected. The server that redirected it has not run it.
+    /// Sends a command that the cluster has redirected. The server that redirected it has not run
+    /// it.
     ///
-    /// Each step uses a connection to a single server, on which `fred` returns the redirection itself. This only happens
-    /// while the command's slot is moving, and once afterwards.
+    /// Each step uses a connection to a single server, on which `fred` returns the redirection
+    /// itself. This only happens while the command's slot is moving, and once afterwards.
     pub(crate) async fn follow_redirections(
         &self,
         command: &Command<'_>,
@@ -76,7 +79,8 @@ impl FredConnection {
 
 /// Idle connections to single servers of a cluster, at most one for each.
 ///
-/// A command takes a connection out while it uses it, because `ASKING` applies to whichever command comes next.
+/// A command takes a connection out while it uses it, because `ASKING` applies to whichever command
+/// comes next.
 #[derive(Clone, Default)]
 pub(crate) struct DirectConnections(Arc<Mutex<HashMap<Server, FredConnection>>>);
 
@@ -94,7 +98,8 @@ impl DirectConnections {
             ..without_refresh(cluster)
         };
         let (caller, opened) = oneshot::channel();
-        // Connecting to a distant server can take longer than the caller waits. The next one then gets the connection.
+        // Connecting to a distant server can take longer than the caller waits. The next one then
+        // gets the connection.
         tokio::spawn(async move {
             if let Err(Ok(connection)) =
                 caller.send(FredConnection::open(config, CONNECT_TIMEOUT).await)

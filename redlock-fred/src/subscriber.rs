@@ -28,7 +28,8 @@ pub(crate) struct FredSubscriber {
     messages: Receiver<Message>,
     /// The unanswered command. `None` before the first subscription, and after an error.
     unanswered: Option<Answer>,
-    /// Set when it is unknown which command the next reply belongs to. The connection then counts as closed.
+    /// Set when it is unknown which command the next reply belongs to. The connection then counts
+    /// as closed.
     is_out_of_step: bool,
 }
 
@@ -77,11 +78,13 @@ impl FredSubscriber {
             return Ok(Ok(()));
         };
         if refusal.code() != "NOPERM" {
-            // A server that is loading accepts subscriptions, but no `PING`. So it is unknown which command was rejected.
+            // A server that is loading accepts subscriptions, but no `PING`. So it is unknown which
+            // command was rejected.
             self.is_out_of_step = true;
             return Ok(Err(refusal));
         }
-        // The error may belong to the subscription or to the `PING` after it. Another `PING` shows which.
+        // The error may belong to the subscription or to the `PING` after it. Another `PING` shows
+        // which.
         match self.next_answer().await? {
             Ok(_) => {
                 if let Some(last) = self.unanswered.take() {
@@ -115,8 +118,8 @@ impl FredSubscriber {
         }
     }
 
-    /// Sends a command to the server that holds the subscriptions. In a cluster, `fred` chooses that server by hashing
-    /// the client's ID.
+    /// Sends a command to the server that holds the subscriptions. In a cluster, `fred` chooses
+    /// that server by hashing the client's ID.
     fn send(&self, name: &'static str, arguments: Vec<String>) -> Answer {
         let connection = self.connection.clone();
         Box::pin(async move {

@@ -11,8 +11,8 @@ use crate::label_values;
 
 /// Records the [`METRICS`] with the crate `metrics`.
 ///
-/// Install a recorder before the first lock is acquired. Without one, the metrics are lost, and the gauges would miss
-/// locks that are already held.
+/// Install a recorder before the first lock is acquired. Without one, the metrics are lost, and the
+/// gauges would miss locks that are already held.
 ///
 /// All labels have low cardinality: their values are outcomes, reasons and node labels.
 #[derive(Clone, derive_more::Debug)]
@@ -27,7 +27,8 @@ type ResourceLabel = dyn Fn(&Resource) -> String + Send + Sync;
 type LabelValues<'a> = &'a [&'static str];
 
 impl MetricsObserver {
-    /// Creates an observer, and registers the descriptions of the metrics. Install the recorder first.
+    /// Creates an observer, and registers the descriptions of the metrics. Install the recorder
+    /// first.
     #[must_use]
     pub fn new() -> Self {
         for Metric {
@@ -48,13 +49,13 @@ impl MetricsObserver {
         }
     }
 
-    /// Adds the label `resource` to all metrics [about a resource](Metric::of_resource). The function returns its
-    /// value.
+    /// Adds the label `resource` to all metrics [about a resource](Metric::of_resource). The
+    /// function returns its value.
     ///
-    /// Each value creates time series that are kept forever. Return one of a few values, such as the first part of
-    /// the name, and never the input of users. Always return the same value for the same resource, or the gauges
-    /// become wrong. A lock with several resources counts once, with the value of the first one in alphabetical
-    /// order.
+    /// Each value creates time series that are kept forever. Return one of a few values, such as
+    /// the first part of the name, and never the input of users. Always return the same value for
+    /// the same resource, or the gauges become wrong. A lock with several resources counts once,
+    /// with the value of the first one in alphabetical order.
     #[must_use]
     pub fn resource_label<L: Into<String>>(
         mut self,
@@ -193,7 +194,8 @@ pub struct Metric {
     pub name: &'static str,
     /// Whether the metric is a counter, a gauge or a histogram.
     pub kind: MetricKind,
-    /// The names of the labels, without the optional label [`resource`](MetricsObserver::resource_label).
+    /// The names of the labels, without the optional label
+    /// [`resource`](MetricsObserver::resource_label).
     pub labels: &'static [&'static str],
     /// Whether the metric is about a resource, and can have the label `resource`.
     pub of_resource: bool,

@@ -16,8 +16,8 @@ use tokio::{
     task::yield_now,
 };
 
-/// A connection to one server. Under load, it sends the commands of many tasks as one [`Pipeline`], which takes much
-/// less time for each of them.
+/// A connection to one server. Under load, it sends the commands of many tasks as one [`Pipeline`],
+/// which takes much less time for each of them.
 #[derive(Clone)]
 pub(crate) struct Batcher<C> {
     connection: C,

@@ -48,13 +48,16 @@ impl Connector<RedisConnection> for ClusterConnector {
             .iter()
             .map(|server| server.get_connection_info().clone());
         let mut builder = ClusterClient::builder(servers)
-            // The library counts redirections as retries. Its default pauses are longer than a node timeout.
+            // The library counts redirections as retries. Its default pauses are longer than a node
+            // timeout.
             .retries(RETRIES)
             .min_retry_wait(1)
             .max_retry_wait(10)
-            // Use only part of the timeout, so that there is time to try other servers if one hangs.
+            // Use only part of the timeout, so that there is time to try other servers if one
+            // hangs.
             .connection_timeout(timeout / 4)
-            // Without this limit, one hanging server would block all commands during master discovery.
+            // Without this limit, one hanging server would block all commands during master
+            // discovery.
             .response_timeout(timeout)
             .tcp_settings(self.servers[0].get_connection_info().tcp_settings().clone());
         if let Some(provider) = &self.config.provider {
@@ -69,7 +72,8 @@ impl Connector<RedisConnection> for ClusterConnector {
             Ok(connection) => return Ok(Opened::new(RedisConnection::of_cluster(connection))),
             Err(error) => client_error(error),
         };
-        // The cluster client reports a rejected login as an I/O error. A connection to one server has the real one.
+        // The cluster client reports a rejected login as an I/O error. A connection to one server
+        // has the real one.
         match within(timeout / 4, self.subscriber(timeout)).await {
             Err(
                 login @ (ClientError::Server(_)
@@ -113,5 +117,6 @@ impl Connector<RedisConnection> for ClusterConnector {
 
 /// Enough for a `MOVED` and an `ASK`. After that, the lock's own retry policy applies.
 ///
-/// The number is even, so that a command that bounces between two masters ends with the `ASK` of the first.
+/// The number is even, so that a command that bounces between two masters ends with the `ASK` of
+/// the first.
 const RETRIES: u32 = 2;

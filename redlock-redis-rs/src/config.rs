@@ -18,9 +18,11 @@ use crate::{
     credentials::Provider,
 };
 
-/// The URL of a node, and the settings that a URL cannot contain: changing credentials, and certificates.
+/// The URL of a node, and the settings that a URL cannot contain: changing credentials, and
+/// certificates.
 ///
-/// Pass it to [`RedisNode::new`](crate::RedisNode::new). The URL can be that of a server, a cluster or sentinels.
+/// Pass it to [`RedisNode::new`](crate::RedisNode::new). The URL can be that of a server, a cluster
+/// or sentinels.
 ///
 /// ```
 /// use redlock_core::Error;
@@ -50,20 +52,25 @@ impl RedisConfig {
         NodeUrl::parse(url).map(Self::from)
     }
 
-    /// Logs in with the credentials from this provider, instead of the user and password in the URL.
+    /// Logs in with the credentials from this provider, instead of the user and password in the
+    /// URL.
     ///
-    /// Each of the provider's streams must yield the current credentials at once, and then each change. The connection
-    /// for commands logs in again after each change. The connection for notifications logs in only when it connects.
+    /// Each of the provider's streams must yield the current credentials at once, and then each
+    /// change. The connection for commands logs in again after each change. The connection for
+    /// notifications logs in only when it connects.
     ///
-    /// Behind sentinels, the credentials are for the master. The sentinels use the login in the URL's parameters.
+    /// Behind sentinels, the credentials are for the master. The sentinels use the login in the
+    /// URL's parameters.
     pub fn credentials(mut self, provider: impl StreamingCredentialsProvider + 'static) -> Self {
         self.provider = Some(Provider(Arc::new(provider)));
         self
     }
 
-    /// Trusts a private certificate authority instead of those of the system, or sends a client certificate, or both.
+    /// Trusts a private certificate authority instead of those of the system, or sends a client
+    /// certificate, or both.
     ///
-    /// The URL must ask for TLS. The certificates apply to all servers of the node, including sentinels.
+    /// The URL must ask for TLS. The certificates apply to all servers of the node, including
+    /// sentinels.
     #[cfg(feature = "tls")]
     pub fn certificates(mut self, certificates: redis::TlsCertificates) -> Self {
         self.certificates = Some(certificates);

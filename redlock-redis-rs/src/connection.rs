@@ -73,7 +73,8 @@ impl fmt::Debug for RedisConnection {
     }
 }
 
-/// Whether a `PING` fails without waiting. The `redis` crate has no other way to report a closed connection.
+/// Whether a `PING` fails without waiting. The `redis` crate has no other way to report a closed
+/// connection.
 ///
 /// On an open connection, the `PING` is dropped, and the crate skips it.
 fn fails_at_once(mut connection: impl ConnectionLike) -> bool {
@@ -105,9 +106,9 @@ async fn send_to_cluster(
     {
         return reply;
     }
-    // The library waits for the reply to its `ASKING` before it sends the command, so on a busy connection another
-    // command uses up the permission. It redirects a pipeline as a whole. This is only safe after an `ASK`, which says
-    // that the key has left its old master.
+    // The library waits for the reply to its `ASKING` before it sends the command, so on a busy
+    // connection another command uses up the permission. It redirects a pipeline as a whole. This
+    // is only safe after an `ASK`, which says that the key has left its old master.
     let mut pipeline = redis::pipe();
     pipeline.cmd("ASKING").add_command(cmd(command));
     let owner = SingleNodeRoutingInfo::SpecificNode(Route::with_key(

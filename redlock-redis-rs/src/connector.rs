@@ -106,8 +106,8 @@ fn address(client: &Client) -> Option<ServerAddress> {
     })
 }
 
-/// Creates a client with `TCP_NODELAY`. Unless they are set, it adds keepalive probes and a user timeout to detect dead
-/// connections.
+/// Creates a client with `TCP_NODELAY`. Unless they are set, it adds keepalive probes and a user
+/// timeout to detect dead connections.
 ///
 /// A username without a password gets a placeholder password. Otherwise the `redis` crate would log
 /// in as the default user.

@@ -1,7 +1,7 @@
 //! Redis and Valkey servers as nodes of `redlocks`, through the [`redis`] crate.
 //!
-//! Use it as `redlocks::redis_rs`. Most programs need only [`open`]. To change the settings of a node, or to
-//! use the connection that your program already has, build a [`RedisNode`] yourself:
+//! Use it as `redlocks::redis_rs`. Most programs need only [`open`]. To change the settings of a
+//! node, or to use the connection that your program already has, build a [`RedisNode`] yourself:
 //!
 //! ```
 //! use std::time::Duration;
@@ -23,31 +23,34 @@
 //! * `tls-ring`, `tls-aws-lc`: the same, and one of these providers
 //! * `deadpool`: [`RedisNode`] accepts a pool of `deadpool-redis`
 //! * `sentinel`: `redis-sentinel://` URLs, for the current master of a name
-//! * `cluster`: a cluster that counts as one node, from a `redis-cluster://` URL or a `ClusterConnection`
+//! * `cluster`: a cluster that counts as one node, from a `redis-cluster://` URL or a
+//!   `ClusterConnection`
 //! * `python-redis-lock`: `PythonLockNode`, which shares its locks with that Python package
 //!
-//! A failover can lose locks. Read the documentation of `RedisNode::sentinel` or `RedisNode::cluster` before you use
-//! either.
+//! A failover can lose locks. Read the documentation of `RedisNode::sentinel` or
+//! `RedisNode::cluster` before you use either.
 //!
 //! # Behaviour
 //!
-//! The first three points describe a node that opens its own connection to one server. In a cluster, the `redis` crate
-//! manages the connections.
+//! The first three points describe a node that opens its own connection to one server. In a
+//! cluster, the `redis` crate manages the connections.
 //!
 //! * **Connections.** A node has one connection, and reconnects when it is needed. While tasks wait
-//!   for a lock, it has a second one that reports releases. Concurrent commands are sent as one pipeline.
-//! * **Silent servers.** After three seconds without an answer, requests fail at once until the server answers
-//!   again, or a new connection works.
-//! * **No repeated commands.** Each command is sent at most once. Commands for one lock stay in order, as long as
-//!   the connection lasts.
-//! * **Unsafe servers.** Replicas, and servers that could not renew or release a lock, do not vote. Servers that may
-//!   evict keys cause a warning, unless the node is [strict](RedisNode::strict) and rejects them. This is checked for
-//!   each new connection, and then once a minute.
-//! * **Other data is safe.** A key without an expiry is not a lock. Requests for it fail, and it stays as it is.
-//! * **Restarts.** By default, a server is trusted to keep its locks when it restarts. If yours does not, set a
-//!   [restart policy](RedisNode::restart_policy).
-//! * **Fencing.** Each server counts the holders of a fenced lock in the key `redlocks:fence:{name}`, which is
-//!   kept for [a week](RedisNode::counter_retention).
+//!   for a lock, it has a second one that reports releases. Concurrent commands are sent as one
+//!   pipeline.
+//! * **Silent servers.** After three seconds without an answer, requests fail at once until the
+//!   server answers again, or a new connection works.
+//! * **No repeated commands.** Each command is sent at most once. Commands for one lock stay in
+//!   order, as long as the connection lasts.
+//! * **Unsafe servers.** Replicas, and servers that could not renew or release a lock, do not vote.
+//!   Servers that may evict keys cause a warning, unless the node is [strict](RedisNode::strict)
+//!   and rejects them. This is checked for each new connection, and then once a minute.
+//! * **Other data is safe.** A key without an expiry is not a lock. Requests for it fail, and it
+//!   stays as it is.
+//! * **Restarts.** By default, a server is trusted to keep its locks when it restarts. If yours
+//!   does not, set a [restart policy](RedisNode::restart_policy).
+//! * **Fencing.** Each server counts the holders of a fenced lock in the key
+//!   `redlocks:fence:{name}`, which is kept for [a week](RedisNode::counter_retention).
 //!
 //! # Permissions
 //!
@@ -90,7 +93,8 @@ pub use self::{config::RedisConfig, connection::RedisConnection};
 
 /// A Redis or Valkey server as a node, through version 1 of the `redis` crate.
 ///
-/// [`open`](RedisNode::open) takes a URL. [`new`](RedisNode::new) takes what your program already has:
+/// [`open`](RedisNode::open) takes a URL. [`new`](RedisNode::new) takes what your program already
+/// has:
 ///
 /// | type | the node's connection | waiters |
 /// |---|---|---|
@@ -101,7 +105,8 @@ pub use self::{config::RedisConfig, connection::RedisConnection};
 /// | [`MultiplexedConnection`](redis::aio::MultiplexedConnection), which never reconnects | borrowed | poll |
 /// | `ClusterConnection` (feature `cluster`) | borrowed | poll |
 ///
-/// To notify waiters instead of polling, add a client with [`subscribe_with`](RedisNode::subscribe_with):
+/// To notify waiters instead of polling, add a client with
+/// [`subscribe_with`](RedisNode::subscribe_with):
 ///
 /// ```
 /// use redlock_core::{Error, Redlock};
@@ -113,11 +118,11 @@ pub use self::{config::RedisConfig, connection::RedisConnection};
 /// }
 /// ```
 ///
-/// On a borrowed connection, your program must not send `SELECT`, blocking commands, or a `MULTI` outside a pipeline.
-/// They would break or delay the locks.
+/// On a borrowed connection, your program must not send `SELECT`, blocking commands, or a `MULTI`
+/// outside a pipeline. They would break or delay the locks.
 ///
-/// The connection from a pool's manager does not count towards the pool's size, so locks are renewed even if the pool
-/// is exhausted. The pool's hooks do not run on it.
+/// The connection from a pool's manager does not count towards the pool's size, so locks are
+/// renewed even if the pool is exhausted. The pool's hooks do not run on it.
 pub type RedisNode = redlock_redis::Node<RedisConnection>;
 
 /// A Redis or Valkey server as a cache, for [`get_or_compute`](Redlock::get_or_compute).
@@ -147,23 +152,25 @@ pub type PythonLockNode = redlock_redis::PythonLockNode<RedisConnection>;
 /// # }
 /// ```
 ///
-/// It connects when the first lock needs it, and again after a connection was lost. To find a wrong address or
-/// password earlier, call [`Redlock::check`]. For other settings, pass the nodes from [`RedisNode::open_all`] to
-/// [`Redlock::builder`].
+/// It connects when the first lock needs it, and again after a connection was lost. To find a wrong
+/// address or password earlier, call [`Redlock::check`]. For other settings, pass the nodes from
+/// [`RedisNode::open_all`] to [`Redlock::builder`].
 ///
 /// # Errors
 ///
-/// [`Error::Config`] if a URL is invalid, if there is none, or if two name the same server. Messages do
-/// not show passwords.
+/// [`Error::Config`] if a URL is invalid, if there is none, or if two name the same server.
+/// Messages do not show passwords.
 pub fn open<Kind>(urls: impl IntoUrls<Kind>) -> Result<Redlock, Error> {
     Ok(Redlock::builder()
         .nodes(RedisNode::open_all(urls.into_urls())?)
         .build()?)
 }
 
-/// The argument of [`open`]: one URL as a string, or several in an array, a slice, a `Vec` or an iterator.
+/// The argument of [`open`]: one URL as a string, or several in an array, a slice, a `Vec` or an
+/// iterator.
 ///
-/// The compiler infers `Kind`. It only keeps the implementations for strings and for iterators from overlapping.
+/// The compiler infers `Kind`. It only keeps the implementations for strings and for iterators from
+/// overlapping.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is neither a URL nor a list of URLs",
     note = "pass a string, or an array, a `Vec` or an iterator of strings"

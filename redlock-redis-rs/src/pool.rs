@@ -13,7 +13,8 @@ use crate::{RedisConnection, connection::client_error};
 
 /// Lets the pool's manager open one connection for the node, outside the pool's limit.
 ///
-/// A node that took its connection from the pool could not renew its locks while the program uses all of them.
+/// A node that took its connection from the pool could not renew its locks while the program uses
+/// all of them.
 struct PoolConnector(Pool);
 
 #[async_trait]

@@ -81,8 +81,8 @@ impl<C: Connection> Call<'_, C> {
 
     /// Implements [`LockNode::reset`](redlock_core::LockNode::reset).
     ///
-    /// It names the token that it has seen. Otherwise, a client library that repeats the command could delete the lock
-    /// of the next holder.
+    /// It names the token that it has seen. Otherwise, a client library that repeats the command
+    /// could delete the lock of the next holder.
     pub(crate) async fn reset(&self, resource: &Resource) -> Result<Option<Token>, NodeError> {
         self.check_name(resource)?;
         let resources = ResourceSet::from(resource);
@@ -130,8 +130,8 @@ struct Position {
 }
 
 impl Position {
-    /// Reads a cursor. Also returns the addresses of all masters when it was created. If they have changed since, the
-    /// listing could miss keys that have moved.
+    /// Reads a cursor. Also returns the addresses of all masters when it was created. If they have
+    /// changed since, the listing could miss keys that have moved.
     fn parse(cursor: &Cursor) -> Option<(Self, &str)> {
         let mut parts = std::str::from_utf8(cursor.as_bytes()).ok()?.splitn(4, ' ');
         let mut number = || parts.next()?.parse().ok();
@@ -176,7 +176,8 @@ fn read_page(answer: Value, prefix: &str) -> Option<(Vec<LockEntry>, u64)> {
     Some((locks, next))
 }
 
-/// Returns `None` for keys that redlocks uses for other purposes, for reservations, and for names that are not valid UTF-8.
+/// Returns `None` for keys that redlocks uses for other purposes, for reservations, and for names
+/// that are not valid UTF-8.
 fn entry(name: Vec<u8>, token: Vec<u8>, remaining: i64) -> Option<LockEntry> {
     let name = String::from_utf8(name).ok()?;
     (!is_reserved(&name)).then_some(LockEntry {
@@ -187,8 +188,9 @@ fn entry(name: Vec<u8>, token: Vec<u8>, remaining: i64) -> Option<LockEntry> {
     })
 }
 
-/// A larger page blocks the server for longer, and does not make a listing faster: the total time is the same for pages
-/// of 50 to 1,000 keys. With 120,000 locks, Redis 7.0 needed at most 1.1 ms for a page of 100.
+/// A larger page blocks the server for longer, and does not make a listing faster: the total time
+/// is the same for pages of 50 to 1,000 keys. With 120,000 locks, Redis 7.0 needed at most 1.1 ms
+/// for a page of 100.
 const KEYS_PER_PAGE: u64 = 100;
 
 /// The page limit of a listing, enough for a billion keys. It stops a faulty server from making a

@@ -7,10 +7,11 @@ use redlock_core::{Cache, CacheAge, CacheEntry, CacheError, CacheLifetime};
 
 use crate::{Command, Connection, FromUrl, Node, UrlError, config::Requirements, script::Script};
 
-/// A Redis or Valkey server as a cache, for [`get_or_compute`](redlock_core::Redlock::get_or_compute).
+/// A Redis or Valkey server as a cache, for
+/// [`get_or_compute`](redlock_core::Redlock::get_or_compute).
 ///
-/// The value of the key `rates` is stored under `redlocks:cache:rates`. The server may evict it. A value that was not
-/// written by a cache counts as missing.
+/// The value of the key `rates` is stored under `redlocks:cache:rates`. The server may evict it. A
+/// value that was not written by a cache counts as missing.
 #[derive(Clone, derive_more::Debug)]
 #[debug("ServerCache({})", node.config.label)]
 pub struct ServerCache<C> {
@@ -29,8 +30,8 @@ impl<C: FromUrl> ServerCache<C> {
 }
 
 impl<C: Connection> ServerCache<C> {
-    /// Uses the server of this node as a cache. Unless the node has borrowed its connection, the cache has its own, so
-    /// that large values do not delay locks.
+    /// Uses the server of this node as a cache. Unless the node has borrowed its connection, the
+    /// cache has its own, so that large values do not delay locks.
     #[must_use]
     pub fn on(node: Node<C>) -> Self {
         Self {

@@ -21,12 +21,14 @@ use crate::{ClientError, Command, NodeUrl, ServerAddress, UrlError, Value};
 pub trait Connection: Clone + Send + Sync + 'static {
     /// Sends a command, and returns the reply.
     ///
-    /// The node limits the time that this may take. Locks stay safe if commands are repeated or reordered. But a
-    /// release that overtakes its acquire leaves a key behind until it expires, so prefer one connection to a pool.
+    /// The node limits the time that this may take. Locks stay safe if commands are repeated or
+    /// reordered. But a release that overtakes its acquire leaves a key behind until it expires, so
+    /// prefer one connection to a pool.
     ///
     /// # Errors
     ///
-    /// [`ClientError::Server`] if the reply is an error. Another [`ClientError`] if there is no reply.
+    /// [`ClientError::Server`] if the reply is an error. Another [`ClientError`] if there is no
+    /// reply.
     ///
     /// # Cancel safety
     ///
@@ -38,7 +40,8 @@ pub trait Connection: Clone + Send + Sync + 'static {
 
     /// Whether the connection is known to have ended.
     ///
-    /// The node checks this after an idle time, so that a connection that the server has closed does not cost a request.
+    /// The node checks this after an idle time, so that a connection that the server has closed
+    /// does not cost a request.
     fn is_closed(&self) -> bool {
         false
     }
@@ -54,8 +57,8 @@ pub trait Connector<C>: Send + Sync + 'static {
 
     /// Returns a connection that is logged in.
     ///
-    /// The node calls this when it is first used, and again after the connection has failed. It stops waiting after
-    /// `timeout`.
+    /// The node calls this when it is first used, and again after the connection has failed. It
+    /// stops waiting after `timeout`.
     ///
     /// # Errors
     ///
@@ -82,12 +85,14 @@ pub trait Connector<C>: Send + Sync + 'static {
         false
     }
 
-    /// Whether the program uses the same connection. The node then neither blocks it nor tries to replace it.
+    /// Whether the program uses the same connection. The node then neither blocks it nor tries to
+    /// replace it.
     fn is_borrowed(&self) -> bool {
         false
     }
 
-    /// Whether the connection leads to a cluster. It must then route each [`Command`], and replace lost connections.
+    /// Whether the connection leads to a cluster. It must then route each [`Command`], and replace
+    /// lost connections.
     fn is_cluster(&self) -> bool {
         false
     }
@@ -166,7 +171,8 @@ impl<C: Connection> Connector<C> for Borrowed<C> {
     }
 }
 
-/// Returns a new label such as `pool 2`, for a client that does not reveal the address of its server.
+/// Returns a new label such as `pool 2`, for a client that does not reveal the address of its
+/// server.
 #[must_use]
 pub fn numbered_label(kind: &str) -> String {
     static NEXT: AtomicU64 = AtomicU64::new(1);

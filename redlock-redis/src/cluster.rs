@@ -68,14 +68,15 @@ pub(crate) fn in_slot(name: &str, slot: u16) -> String {
     )
 }
 
-/// Returns the name of a key or channel that belongs to a resource and has the same slot in a cluster.
+/// Returns the name of a key or channel that belongs to a resource and has the same slot in a
+/// cluster.
 ///
 /// `kind` must consist of letters and colons. Each pair of kind and resource gets a distinct name.
 ///
 /// * A resource with a hash tag keeps it: `{a}b` becomes `kind={a}b`.
 /// * A resource without a `}` becomes a hash tag: `ab` becomes `kind:{ab}`.
-/// * Any other resource cannot become a hash tag, because of its `}`. It gets a generated tag with the same slot:
-///   `a}b` becomes `kind#{BFBI}a}b`.
+/// * Any other resource cannot become a hash tag, because of its `}`. It gets a generated tag with
+///   the same slot: `a}b` becomes `kind#{BFBI}a}b`.
 pub(crate) fn companion(kind: &str, resource: &str) -> String {
     if !resource.contains('}') {
         return [kind, ":{", resource, "}"].concat();
@@ -92,13 +93,15 @@ pub(crate) fn slot(key: &str) -> u16 {
     crc16(hash_tag(key).unwrap_or(key).as_bytes()) % SLOTS
 }
 
-/// The part of a key between the first `{` and the next `}`, unless it is empty. It alone decides the slot.
+/// The part of a key between the first `{` and the next `}`, unless it is empty. It alone decides
+/// the slot.
 fn hash_tag(key: &str) -> Option<&str> {
     let (tag, _) = key.split_once('{')?.1.split_once('}')?;
     (!tag.is_empty()).then_some(tag)
 }
 
-/// Returns four characters from `@` to `O` that hash to this slot. A test shows that they exist for each slot.
+/// Returns four characters from `@` to `O` that hash to this slot. A test shows that they exist for
+/// each slot.
 fn tag_of_slot(slot: u16) -> [u8; 4] {
     // A search for each command would take milliseconds, and untrusted input can choose such names.
     static TAGS: LazyLock<Vec<[u8; 4]>> = LazyLock::new(|| {

@@ -6,7 +6,8 @@ use redlock_core::Token;
 
 use crate::{ClientError, script::Script};
 
-/// A command for a server: its name and its arguments. `Debug` omits the arguments, because one may be a token.
+/// A command for a server: its name and its arguments. `Debug` omits the arguments, because one may
+/// be a token.
 #[derive(Clone, derive_more::Debug)]
 #[debug("{name} with {} arguments", args.len())]
 pub struct Command<'a> {
@@ -48,7 +49,8 @@ impl<'a> Command<'a> {
         self.args.iter().map(|arg| &*arg.0)
     }
 
-    /// The key that decides which server of a cluster gets the command. Empty if any server can run it.
+    /// The key that decides which server of a cluster gets the command. Empty if any server can run
+    /// it.
     #[must_use]
     pub const fn routing_key(&self) -> &'a str {
         self.key
@@ -86,7 +88,8 @@ impl<'a> Command<'a> {
         keys.into_iter().fold(command, Self::key)
     }
 
-    /// Adds a key as an argument. In a cluster, the command is sent to the server that has this key.
+    /// Adds a key as an argument. In a cluster, the command is sent to the server that has this
+    /// key.
     pub(crate) fn key(self, key: &'a str) -> Self {
         self.to_server_of(key).arg(key)
     }

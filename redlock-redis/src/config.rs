@@ -59,7 +59,8 @@ impl<C: 'static> Config<C> {
         self.restart_policy != RestartPolicy::Trust
     }
 
-    /// Converts an error that occurred before any lock command was sent, and removes passwords from it.
+    /// Converts an error that occurred before any lock command was sent, and removes passwords from
+    /// it.
     pub(crate) fn connecting_failed(&self, error: ClientError) -> NodeError {
         let error = error.without(self.listener.password());
         error.of_connecting(&self.label, self.connector.password())

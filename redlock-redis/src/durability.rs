@@ -6,11 +6,12 @@ use crate::{ClientError, Command, Connection, Value, node::Call};
 
 /// A requirement that a lock reaches replicas or disks before it counts as granted.
 ///
-/// After acquiring or extending a lock, the node sends `WAIT` or `WAITAOF` on the same connection. **The server
-/// answers no other command on that connection until then**, so all locks of the node wait. If a grant is not
-/// confirmed in time, the request fails, and the lock is released.
+/// After acquiring or extending a lock, the node sends `WAIT` or `WAITAOF` on the same connection.
+/// **The server answers no other command on that connection until then**, so all locks of the node
+/// wait. If a grant is not confirmed in time, the request fails, and the lock is released.
 ///
-/// A failover is then less likely to lose a lock, but it still can: a replica without the lock may be promoted.
+/// A failover is then less likely to lose a lock, but it still can: a replica without the lock may
+/// be promoted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Durability {
     replicas: u32,
@@ -19,8 +20,8 @@ pub struct Durability {
 }
 
 impl Durability {
-    /// Requires that this many replicas receive the grant (`WAIT`) within this time. The time must be shorter than
-    /// the response timeout of the node and the node timeout of the lock.
+    /// Requires that this many replicas receive the grant (`WAIT`) within this time. The time must
+    /// be shorter than the response timeout of the node and the node timeout of the lock.
     #[must_use]
     pub const fn replicated(replicas: u32, within: Duration) -> Self {
         Self {
@@ -30,8 +31,8 @@ impl Durability {
         }
     }
 
-    /// Requires that the server and this many replicas write the grant to disk (`WAITAOF`) within this time. This
-    /// needs `appendonly yes`, and Redis 7.2 or Valkey.
+    /// Requires that the server and this many replicas write the grant to disk (`WAITAOF`) within
+    /// this time. This needs `appendonly yes`, and Redis 7.2 or Valkey.
     #[must_use]
     pub const fn written(replicas: u32, within: Duration) -> Self {
         Self {

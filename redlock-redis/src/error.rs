@@ -41,7 +41,8 @@ pub struct ServerError {
     pub(crate) details: String,
 }
 
-/// A text of this crate. It is not searched for the password, which may be an ordinary word such as `redis`.
+/// A text of this crate. It is not searched for the password, which may be an ordinary word such as
+/// `redis`.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Advice(String);
@@ -64,7 +65,8 @@ impl ServerError {
         }
     }
 
-    /// Whether the server has refused the command because of its current state, such as full memory.
+    /// Whether the server has refused the command because of its current state, such as full
+    /// memory.
     pub(crate) fn is_about_state(&self) -> bool {
         WITHOUT_EFFECT.contains(&self.code()) || self.kind == FailureKind::Resharding
     }
@@ -75,7 +77,8 @@ impl ServerError {
         &self.code
     }
 
-    /// The server that a cluster names with `MOVED` or `ASK`. An empty host means the host that has answered.
+    /// The server that a cluster names with `MOVED` or `ASK`. An empty host means the host that has
+    /// answered.
     #[must_use]
     pub fn redirection(&self) -> Option<Address> {
         let details = matches!(self.code(), "ASK" | "MOVED").then_some(&self.details)?;
@@ -87,14 +90,15 @@ impl ServerError {
     }
 }
 
-/// Returns the beginning of a text from a server: up to the arguments of a command, if it repeats them, and at most 200
-/// characters. Control characters are escaped.
+/// Returns the beginning of a text from a server: up to the arguments of a command, if it repeats
+/// them, and at most 200 characters. Control characters are escaped.
 fn readable(text: &str) -> String {
     let text = text
         .split(", with args beginning with")
         .next()
         .unwrap_or_default();
-    // A password follows `AUTH`. Cut the text there, because the node does not know the password of an existing pool.
+    // A password follows `AUTH`. Cut the text there, because the node does not know the password of
+    // an existing pool.
     let text = text.split(" AUTH ").next().unwrap_or_default();
     let is_quote = |character| matches!(character, '\'' | '`' | '"');
     // An apostrophe inside a word does not start a quotation.
@@ -124,7 +128,8 @@ fn printable(text: &str) -> String {
     printable
 }
 
-/// Finds an argument of a command. Searches only for the first eight bytes, because servers may shorten long arguments.
+/// Finds an argument of a command. Searches only for the first eight bytes, because servers may
+/// shorten long arguments.
 ///
 /// A shorter argument must be a whole word, because it could be part of any other word.
 fn find_word(text: &str, word: &[u8]) -> Option<usize> {
@@ -183,7 +188,8 @@ impl ClientError {
         Self::new(FailureKind::Closed, source)
     }
 
-    /// An error for a server that cannot be used until a setting changes. The advice must not quote a server's error.
+    /// An error for a server that cannot be used until a setting changes. The advice must not quote
+    /// a server's error.
     pub(crate) fn unusable(advice: impl Into<String>) -> Self {
         let source = Box::new(Advice(advice.into()));
         Self::Failed {
@@ -258,8 +264,9 @@ impl ClientError {
         )
     }
 
-    /// Whether a new connection is needed. A server that has become a replica answers `READONLY` or `MASTERDOWN`, and
-    /// its address may lead to the master by now. `NOAUTH` means that the login has expired.
+    /// Whether a new connection is needed. A server that has become a replica answers `READONLY` or
+    /// `MASTERDOWN`, and its address may lead to the master by now. `NOAUTH` means that the login
+    /// has expired.
     pub(crate) fn ends_connection(&self) -> bool {
         matches!(self.code(), Some("READONLY" | "MASTERDOWN" | "NOAUTH"))
             || matches!(
@@ -289,7 +296,8 @@ impl ClientError {
         }
     }
 
-    /// Converts an error that occurred while connecting, before any lock command was sent. Removes the password from it.
+    /// Converts an error that occurred while connecting, before any lock command was sent. Removes
+    /// the password from it.
     #[must_use]
     pub fn of_connecting(self, label: &Arc<str>, password: Option<&str>) -> NodeError {
         let error = match self.without(password) {
@@ -339,8 +347,9 @@ pub(crate) fn not_sent(label: &Arc<str>, kind: FailureKind, reason: impl Into<Ca
 
 /// Classifies an error reply: the kind of failure, and whether the command may have taken effect.
 ///
-/// Some errors are returned before the command has any effect. After any other error, the command may have been
-/// carried out: for example, a proxy may forward the command and then lose its connection to the server.
+/// Some errors are returned before the command has any effect. After any other error, the command
+/// may have been carried out: for example, a proxy may forward the command and then lose its
+/// connection to the server.
 fn classify(code: &str, details: &str) -> (FailureKind, Delivery) {
     let is_about_url = code == "ERR" && URL_ERRORS.iter().any(|text| details.starts_with(text));
     // The server rejected a command inside a script. Redis 7 and Valkey word this differently. The

@@ -64,14 +64,16 @@ async fn cluster_handshake<C: Connection>(
 ) -> Result<ServerInfo, ClientError> {
     let masters = cluster::masters(connection.send(&cluster::slots_command()).await?)?;
     let may_evict = async |(address, slot)| {
-        // Each master gets a key that it owns. A redirection would make the client library read all slots again.
+        // Each master gets a key that it owns. A redirection would make the client library read all
+        // slots again.
         let key = cluster::in_slot(CHECK_KEY, slot);
         let master = Server {
             connection,
             address: Some(address),
             key,
         };
-        // Use only part of the connect timeout, so that one hanging master cannot fail the handshake.
+        // Use only part of the connect timeout, so that one hanging master cannot fail the
+        // handshake.
         let limit = config.connect_timeout / 4;
         match timeout(limit, master.greet())
             .await
@@ -104,7 +106,8 @@ struct Server<'a, C> {
 }
 
 impl<C: Connection> Server<'_, C> {
-    /// Returns the server's `INFO`, and why it could not renew or release locks, if so. This takes one round trip.
+    /// Returns the server's `INFO`, and why it could not renew or release locks, if so. This takes
+    /// one round trip.
     async fn greet(&self) -> Result<(String, Option<Obstacle>), ClientError> {
         let section = async |name| optional(self.send(Command::new("INFO").arg(name)).await);
         let sections =
@@ -121,7 +124,8 @@ impl<C: Connection> Server<'_, C> {
         Ok((sections.join("\n"), obstacle))
     }
 
-    /// Tries a script, and the commands that the scripts of plain locks call. None of them changes anything.
+    /// Tries a script, and the commands that the scripts of plain locks call. None of them changes
+    /// anything.
     async fn try_commands(&self) -> Result<Option<Obstacle>, ClientError> {
         let script = Command::script(Script::INSPECT, [&*self.key]);
         let command = |name| Command::new(name).key(&self.key);
@@ -152,7 +156,8 @@ impl<C: Connection> Server<'_, C> {
         Ok(None)
     }
 
-    /// Rejects a server that would grant locks without renewing or releasing them. Applies the strict setting.
+    /// Rejects a server that would grant locks without renewing or releasing them. Applies the
+    /// strict setting.
     async fn check(
         &self,
         info: &str,
@@ -198,7 +203,8 @@ impl<C: Connection> Server<'_, C> {
         ))
     }
 
-    /// Whether the server sends some keys elsewhere. This reveals a cluster to a user that may not use `INFO`.
+    /// Whether the server sends some keys elsewhere. This reveals a cluster to a user that may not
+    /// use `INFO`.
     async fn redirects(&self) -> bool {
         let keys = [0, 8192, 16_383].map(|slot| cluster::in_slot(CHECK_KEY, slot));
         let answers = join_all(
@@ -222,7 +228,8 @@ impl<C: Connection> Server<'_, C> {
             .is_err_and(|error| forbids(&set, &error))
     }
 
-    /// Returns the settings about `fsync` as lines like those of `INFO`. Empty if the server does not show them.
+    /// Returns the settings about `fsync` as lines like those of `INFO`. Empty if the server does
+    /// not show them.
     async fn fsync_settings(&self) -> Result<String, ClientError> {
         match self
             .send(Command::new("CONFIG").args(["GET", "*appendfsync*"]))
@@ -270,7 +277,8 @@ fn breaks_scripts(error: &ClientError) -> bool {
     matches!(error, ClientError::Server(error) if error.code() != "NOPERM" && !error.is_about_state())
 }
 
-/// The error for a server of a cluster that is used as a single server. It would grant only the locks of its own slots.
+/// The error for a server of a cluster that is used as a single server. It would grant only the
+/// locks of its own slots.
 pub(crate) fn in_cluster<C: 'static>(config: &Config<C>) -> ClientError {
     let url = url_for("cluster", config);
     ClientError::unusable(format!(
@@ -297,8 +305,8 @@ fn url_for<C: 'static>(topology: &str, config: &Config<C>) -> String {
 }
 
 impl ServerInfo {
-    /// Chooses between this answer and that of an earlier connection. Servers report their uptime in whole seconds,
-    /// so the earlier answer may be more precise.
+    /// Chooses between this answer and that of an earlier connection. Servers report their uptime
+    /// in whole seconds, so the earlier answer may be more precise.
     pub(crate) fn after(self, earlier: Self) -> Self {
         match (self.volatile_uptime(), earlier.volatile_uptime()) {
             (Some(uptime), Some(known)) if self.id == earlier.id && known > uptime => Self {
@@ -328,7 +336,8 @@ fn optional(answer: Result<Value, ClientError>) -> Result<String, ClientError> {
     }
 }
 
-/// The policy of a server that may evict locks: one with a memory limit and a policy other than `noeviction`.
+/// The policy of a server that may evict locks: one with a memory limit and a policy other than
+/// `noeviction`.
 ///
 /// Some managed services show a policy but hide their limit.
 fn eviction_policy(info: &str) -> Option<&str> {
@@ -336,7 +345,8 @@ fn eviction_policy(info: &str) -> Option<&str> {
     (policy != "noeviction" && field(info, "maxmemory") != Some("0")).then_some(policy)
 }
 
-/// Requires that the server shows that it evicts no keys. The error continues a sentence about the server.
+/// Requires that the server shows that it evicts no keys. The error continues a sentence about the
+/// server.
 fn check_eviction(info: &str) -> Result<(), String> {
     if field(info, "maxmemory_policy").is_none() {
         return Err("does not show its maxmemory-policy: allow +info".to_owned());

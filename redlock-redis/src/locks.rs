@@ -134,9 +134,11 @@ impl<C: Connection> Call<'_, C> {
         self.reply_of_key(answer, &request.token)
     }
 
-    /// Converts the highest number in a queue, the value of its key, and the remaining milliseconds.
+    /// Converts the highest number in a queue, the value of its key, and the remaining
+    /// milliseconds.
     ///
-    /// The value must not come first: fred takes three values that begin with `subscribe` for a confirmation.
+    /// The value must not come first: fred takes three values that begin with `subscribe` for a
+    /// confirmation.
     fn reply_of_key(&self, answer: Value, token: &Token) -> Result<Reply, NodeError> {
         match answer.into_array().as_deref() {
             Some([_, Value::Bytes(holder), _]) if holder == token.as_bytes() => {
@@ -197,7 +199,8 @@ impl<C: Connection> Call<'_, C> {
         self.vote(self.run(command.arg(ttl.as_millis())).await)
     }
 
-    /// The reply if another client has the key or its reservation. An error if the key is not a lock.
+    /// The reply if another client has the key or its reservation. An error if the key is not a
+    /// lock.
     fn held_by(&self, value: &[u8], remaining: i64, last_ticket: i64) -> Result<Reply, NodeError> {
         self.check_lock(value, remaining)?;
         let holder =

@@ -11,8 +11,9 @@ use crate::{ClientError, Connector, Opened, ServerAddress, SharedConnector, Subs
 
 /// Wraps a connector that gets its credentials from a provider.
 ///
-/// A rejected login is normally a permanent error, which ends every wait. But a provider can be unavailable, or learn
-/// a new password a moment after the server. So once a login has worked, this reports later failures as temporary.
+/// A rejected login is normally a permanent error, which ends every wait. But a provider can be
+/// unavailable, or learn a new password a moment after the server. So once a login has worked, this
+/// reports later failures as temporary.
 #[derive(derive_more::Debug)]
 #[debug("ChangingLogin")]
 pub struct ChangingLogin<C> {

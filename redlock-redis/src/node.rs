@@ -30,11 +30,13 @@ use crate::{
 
 /// A Redis or Valkey server as a node. `C` is the connection type of a client library.
 ///
-/// [`open`](Self::open) takes a URL, and [`new`](Self::new) takes the client or connection that your program already
-/// has. The node connects when it is first needed. Clones share the connection.
+/// [`open`](Self::open) takes a URL, and [`new`](Self::new) takes the client or connection that
+/// your program already has. The node connects when it is first needed. Clones share the
+/// connection.
 ///
-/// The connection runs on the tokio runtime that first uses the node. Other runtimes can use the node while that one is
-/// running. When it shuts down, the node connects again on the runtime of the next caller.
+/// The connection runs on the tokio runtime that first uses the node. Other runtimes can use the
+/// node while that one is running. When it shuts down, the node connects again on the runtime of
+/// the next caller.
 #[derive(Clone, derive_more::Debug)]
 #[debug("Node({})", config.label)]
 pub struct Node<C> {
@@ -47,12 +49,13 @@ pub struct Node<C> {
 }
 
 impl<C: FromUrl> Node<C> {
-    /// Creates a node for the server, cluster or sentinels at this URL. [`NodeUrl`] describes all forms.
+    /// Creates a node for the server, cluster or sentinels at this URL. [`NodeUrl`] describes all
+    /// forms.
     ///
     /// * `redis://[[user]:password@]host[:port][/database]`, or `rediss://…` for TLS
     /// * `redis-cluster://host:port`: a [cluster](Self::cluster), with the feature `cluster`
-    /// * `redis-sentinel://host:port?sentinelServiceName=name`: the master that sentinels name, with the feature
-    ///   `sentinel`
+    /// * `redis-sentinel://host:port?sentinelServiceName=name`: the master that sentinels name,
+    ///   with the feature `sentinel`
     ///
     /// # Errors
     ///
@@ -73,23 +76,26 @@ impl<C: FromUrl> Node<C> {
         urls.into_iter().enumerate().map(open).collect()
     }
 
-    /// Creates **one** node, with one vote, for the cluster that these servers belong to. This needs the feature
-    /// `cluster`.
+    /// Creates **one** node, with one vote, for the cluster that these servers belong to. This
+    /// needs the feature `cluster`.
     ///
-    /// One URL is enough. Further URLs help if the first server is down. All must have the same user, password and TLS.
-    /// The label is `cluster:` and the first address.
+    /// One URL is enough. Further URLs help if the first server is down. All must have the same
+    /// user, password and TLS. The label is `cluster:` and the first address.
     ///
     /// # Limits
     ///
     /// * A failover inside the cluster can lose locks, because replication is asynchronous.
-    /// * While a master is down, resources in its slots are unavailable. With `fred`, all resources are.
-    /// * While a slot moves to another master, locks on one resource stay held. Fenced locks and locks on several
-    ///   resources may have to wait until the move has ended, and a held lock on several resources can be lost.
+    /// * While a master is down, resources in its slots are unavailable. With `fred`, all resources
+    ///   are.
+    /// * While a slot moves to another master, locks on one resource stay held. Fenced locks and
+    ///   locks on several resources may have to wait until the move has ended, and a held lock on
+    ///   several resources can be lost.
     /// * Two nodes for the same cluster are not detected. Do not create them.
     ///
     /// # Errors
     ///
-    /// [`UrlError`] for the first invalid URL, with its position; if there is none; or if their settings differ.
+    /// [`UrlError`] for the first invalid URL, with its position; if there is none; or if their
+    /// settings differ.
     pub fn cluster<U: AsRef<str>>(urls: impl IntoIterator<Item = U>) -> Result<Self, UrlError> {
         C::connector(&NodeUrl::Cluster(ServerUrl::parse_cluster(urls)?)).map(Self::with_connector)
     }
@@ -98,7 +104,8 @@ impl<C: FromUrl> Node<C> {
 impl<C: Connection> Node<C> {
     /// Creates a node that uses a client, pool or connection of your program.
     ///
-    /// The documentation of `RedisNode` and `FredNode` lists the types that they accept. Any [`Connection`] works too.
+    /// The documentation of `RedisNode` and `FredNode` lists the types that they accept. Any
+    /// [`Connection`] works too.
     ///
     /// # Errors
     ///
@@ -107,10 +114,11 @@ impl<C: Connection> Node<C> {
         client.into_connector().map(Self::with_connector)
     }
 
-    /// Receives notifications of releases through this client, which must lead to the same server or cluster.
+    /// Receives notifications of releases through this client, which must lead to the same server
+    /// or cluster.
     ///
-    /// Use this if the node's own connection or pool cannot subscribe. Otherwise, its waiters poll. While tasks wait for
-    /// a lock, the node has one more connection.
+    /// Use this if the node's own connection or pool cannot subscribe. Otherwise, its waiters poll.
+    /// While tasks wait for a lock, the node has one more connection.
     ///
     /// # Errors
     ///
@@ -125,26 +133,28 @@ impl<C: Connection> Node<C> {
         Ok(self.with(|config| config.listener = listener))
     }
 
-    /// Sets how long connecting can take, including TLS, login and the checks of the server: 3 s by default.
+    /// Sets how long connecting can take, including TLS, login and the checks of the server: 3 s by
+    /// default.
     ///
-    /// Before its first attempt, a lock waits until a majority of the nodes is connected. If a server cannot be
-    /// reached, later attempts do not wait for it again.
+    /// Before its first attempt, a lock waits until a majority of the nodes is connected. If a
+    /// server cannot be reached, later attempts do not wait for it again.
     #[must_use]
     pub fn connect_timeout(self, connect_timeout: Duration) -> Self {
         self.with(|config| config.connect_timeout = connect_timeout)
     }
 
-    /// Sets how long the answer to a command can take: 500 ms by default. A borrowed connection may have a shorter
-    /// timeout of its own.
+    /// Sets how long the answer to a command can take: 500 ms by default. A borrowed connection may
+    /// have a shorter timeout of its own.
     ///
-    /// One slow node does not delay a lock if a majority answers. After a timeout, the connection stays open, so that
-    /// commands are carried out in order.
+    /// One slow node does not delay a lock if a majority answers. After a timeout, the connection
+    /// stays open, so that commands are carried out in order.
     #[must_use]
     pub fn response_timeout(self, response_timeout: Duration) -> Self {
         self.with(|config| config.response_timeout = response_timeout)
     }
 
-    /// Rejects a server that can lose held locks. By default, such a server works, and causes a warning.
+    /// Rejects a server that can lose held locks. By default, such a server works, and causes a
+    /// warning.
     ///
     /// The server must meet both conditions:
     ///
@@ -152,32 +162,33 @@ impl<C: Connection> Node<C> {
     /// * It keeps its locks in a restart, with `appendonly yes` and `appendfsync always`. A
     ///   [quarantine](Self::restart_policy) can replace this.
     ///
-    /// A server that does not show these settings is rejected too. The node needs the permission `+info`, and without
-    /// a quarantine also `+config|get`. It checks each new connection, and then once a minute. In a cluster, it checks
-    /// the masters that have slots.
+    /// A server that does not show these settings is rejected too. The node needs the permission
+    /// `+info`, and without a quarantine also `+config|get`. It checks each new connection, and
+    /// then once a minute. In a cluster, it checks the masters that have slots.
     ///
-    /// A rejected server does not vote. If no majority is left, calls fail at once with the reason. This setting does
-    /// not prevent the loss of locks in a failover to a replica.
+    /// A rejected server does not vote. If no majority is left, calls fail at once with the reason.
+    /// This setting does not prevent the loss of locks in a failover to a replica.
     #[must_use]
     pub fn strict(self) -> Self {
         self.with(|config| config.requirements = Requirements::Strict)
     }
 
-    /// Sets how long the counter for [fencing tokens](Capability::Fencing) is kept after the last lock of a resource: a
-    /// week by default. All clients should use the same time.
+    /// Sets how long the counter for [fencing tokens](Capability::Fencing) is kept after the last
+    /// lock of a resource: a week by default. All clients should use the same time.
     ///
-    /// A counter that does not exist starts from the server's clock in microseconds. This is higher than any earlier
-    /// value, unless the clock was set back by more than this time.
+    /// A counter that does not exist starts from the server's clock in microseconds. This is higher
+    /// than any earlier value, unless the clock was set back by more than this time.
     #[must_use]
     pub fn counter_retention(self, retention: Duration) -> Self {
         self.with(|config| config.counter_retention = retention)
     }
 
-    /// Sets what happens after the server restarts. By default, it is [trusted](RestartPolicy) to have kept its locks.
+    /// Sets what happens after the server restarts. By default, it is [trusted](RestartPolicy) to
+    /// have kept its locks.
     ///
-    /// With a [quarantine](RestartPolicy::Quarantine), the server does not vote until every lock that it may have
-    /// forgotten has expired. This also delays the first lock on a new server. To start the waiting time early, call
-    /// [`check`](Self::check) when the program starts.
+    /// With a [quarantine](RestartPolicy::Quarantine), the server does not vote until every lock
+    /// that it may have forgotten has expired. This also delays the first lock on a new server. To
+    /// start the waiting time early, call [`check`](Self::check) when the program starts.
     ///
     /// * All clients must use the same policy, and no TTL longer than the policy allows.
     /// * It needs the permission `+info`, and does not support locks on several resources.
@@ -196,14 +207,16 @@ impl<C: Connection> Node<C> {
         Ok(self.with(|config| config.restart_policy = policy))
     }
 
-    /// Gives an application its own [quarantine](Self::restart_policy), stored in the key `redlocks:epoch:<name>`. By
-    /// default, all clients of a server share `redlocks:epoch`, so each of them can end the quarantine for the others.
+    /// Gives an application its own [quarantine](Self::restart_policy), stored in the key
+    /// `redlocks:epoch:<name>`. By default, all clients of a server share `redlocks:epoch`, so each
+    /// of them can end the quarantine for the others.
     #[must_use]
     pub fn quarantine_name(self, name: &str) -> Self {
         self.with(|config| config.epoch_key = format!("redlocks:epoch:{name}"))
     }
 
-    /// Counts a lock as granted only when it has reached replicas or disks. See [`Durability`] for the cost.
+    /// Counts a lock as granted only when it has reached replicas or disks. See [`Durability`] for
+    /// the cost.
     ///
     /// # Errors
     ///
@@ -224,18 +237,20 @@ impl<C: Connection> Node<C> {
         Ok(self.with(|config| config.durability = Some(durability)))
     }
 
-    /// Sets the name in errors and logs. The default is the address, or a number if the client does not reveal it.
+    /// Sets the name in errors and logs. The default is the address, or a number if the client does
+    /// not reveal it.
     #[must_use]
     pub fn labelled(self, label: impl Into<Arc<str>>) -> Self {
         self.with(|config| config.label = label.into())
     }
 
-    /// Connects, and checks that the server can be used for locks. Under a quarantine, this starts the waiting time of
-    /// a server that was never used.
+    /// Connects, and checks that the server can be used for locks. Under a quarantine, this starts
+    /// the waiting time of a server that was never used.
     ///
     /// # Errors
     ///
-    /// [`NodeError`] if the server cannot be reached, rejects the login, is not safe for locks, or is in quarantine.
+    /// [`NodeError`] if the server cannot be reached, rejects the login, is not safe for locks, or
+    /// is in quarantine.
     ///
     /// # Cancel safety
     ///
@@ -309,7 +324,8 @@ impl<C: Connection> Node<C> {
         }
     }
 
-    /// Makes the next request connect again, or check the server again if the connection is borrowed.
+    /// Makes the next request connect again, or check the server again if the connection is
+    /// borrowed.
     fn leave(&self, session: &Arc<Session<C>>) {
         self.session
             .take_if(|current| Arc::ptr_eq(current, session));
@@ -355,8 +371,8 @@ impl<C: Connection> LockNode for Node<C> {
         self.begin().await?.inspect(resource).await
     }
 
-    /// Returns an error at once after a recent failure, because a server that is down may let each attempt wait for the
-    /// whole timeout. The next request connects in the background.
+    /// Returns an error at once after a recent failure, because a server that is down may let each
+    /// attempt wait for the whole timeout. The next request connects in the background.
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
         match self.session.state() {
             SlotState::Ready(session) if session.try_use() => None,
@@ -402,8 +418,8 @@ impl<C: Connection> LockNode for Node<C> {
         self.begin().await?.queue_length(resource).await
     }
 
-    /// Lists the string keys that have a TTL and a value of at most 1,024 bytes. In a cluster, the masters are listed
-    /// one after another.
+    /// Lists the string keys that have a TTL and a value of at most 1,024 bytes. In a cluster, the
+    /// masters are listed one after another.
     async fn list(&self, prefix: &str, from: Option<&Cursor>) -> Result<LockPage, NodeError> {
         self.begin().await?.list(prefix, from).await
     }
@@ -447,14 +463,15 @@ impl<C: Connection> Call<'_, C> {
                 FailureKind::Resharding,
                 "its servers redirect to each other",
             ),
-            // The handshake misses a cluster if the user may use neither `INFO` nor the keys of the check.
+            // The handshake misses a cluster if the user may use neither `INFO` nor the keys of the
+            // check.
             Some("ASK" | "MOVED") => in_cluster(self.config()),
             _ => command.redact(error),
         })
     }
 
-    /// Runs a script. If the server does not know the script, sends it again with its source. A separate `SCRIPT
-    /// LOAD` would give later commands more time to overtake this one.
+    /// Runs a script. If the server does not know the script, sends it again with its source. A
+    /// separate `SCRIPT LOAD` would give later commands more time to overtake this one.
     pub(crate) async fn run(&self, script: Command<'_>) -> Result<Value, ClientError> {
         match self.send(&script).await {
             Err(error) if error.code() == Some("NOSCRIPT") => {

@@ -6,7 +6,8 @@ use url::Url;
 
 use crate::{ServerUrl, UrlError, UrlProblem};
 
-/// The URL of a node: one server, a cluster, or the master that sentinels name. Each is **one** node with one vote.
+/// The URL of a node: one server, a cluster, or the master that sentinels name. Each is **one**
+/// node with one vote.
 ///
 /// | node | URL |
 /// |---|---|
@@ -16,10 +17,11 @@ use crate::{ServerUrl, UrlError, UrlProblem};
 ///
 /// These are the forms that `fred` uses.
 ///
-/// * For TLS, write `rediss` instead of `redis`. With sentinels, it applies to them and to the master.
+/// * For TLS, write `rediss` instead of `redis`. With sentinels, it applies to them and to the
+///   master.
 /// * `node` names a further server of the cluster, or a further sentinel. It can be repeated.
-/// * With sentinels, the user, password and database are those of the master. If the sentinels need a login, add
-///   `sentinelUsername` and `sentinelPassword`.
+/// * With sentinels, the user, password and database are those of the master. If the sentinels need
+///   a login, add `sentinelUsername` and `sentinelPassword`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeUrl {
     /// One server.
@@ -37,7 +39,8 @@ pub struct SentinelUrl {
     pub name: String,
     /// The sentinels. There is at least one.
     pub sentinels: Vec<ServerUrl>,
-    /// The settings for the master. Its host and port are replaced by those that the sentinels name.
+    /// The settings for the master. Its host and port are replaced by those that the sentinels
+    /// name.
     pub master: ServerUrl,
 }
 

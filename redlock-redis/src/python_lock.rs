@@ -11,24 +11,27 @@ use redlock_core::{
 
 use crate::{Command, Connection, FromUrl, Node, UrlError, script::Script};
 
-/// A server whose locks are shared with programs that use the Python package [python-redis-lock]. Rust and Python
-/// programs exclude each other. A release wakes a waiter in Python, and waiters in Rust poll.
+/// A server whose locks are shared with programs that use the Python package [python-redis-lock].
+/// Rust and Python programs exclude each other. A release wakes a waiter in Python, and waiters in
+/// Rust poll.
 ///
-/// Use it as the only node of a `Redlock`, because Python programs ask only one server. It is as safe as
-/// python-redis-lock: if the server loses the lock, another client can get it.
+/// Use it as the only node of a `Redlock`, because Python programs ask only one server. It is as
+/// safe as python-redis-lock: if the server loses the lock, another client can get it.
 ///
 /// # Keys
 ///
 /// The key `lock:{resource}` contains the token, which Python calls the `id` of the lock. The key
 /// `lock-signal:{resource}` is a list. A release leaves one element in the list for [a
-/// second](Self::signal_lifetime), and one Python waiter takes it. So `redis_lock.Lock(client, name, id=token)` can
-/// extend and release a lock of this node, and a [`Token`] made from an `id` can release one of Python.
+/// second](Self::signal_lifetime), and one Python waiter takes it. So
+/// `redis_lock.Lock(client, name, id=token)` can extend and release a lock of this node, and a
+/// [`Token`] made from an `id` can release one of Python.
 ///
 /// Python counts in whole seconds. A lock that Python holds without `expire` never expires.
 ///
 /// # Permissions
 ///
-/// The same as for other nodes, on both keys, and also `+rpush`. [`reset_all`](Self::reset_all) needs `+scan`.
+/// The same as for other nodes, on both keys, and also `+rpush`. [`reset_all`](Self::reset_all)
+/// needs `+scan`.
 ///
 /// [python-redis-lock]: https://pypi.org/project/python-redis-lock/
 #[derive(Clone, derive_more::Debug)]
@@ -62,7 +65,8 @@ impl<C: Connection> From<Node<C>> for PythonLockNode<C> {
 }
 
 impl<C: Connection> PythonLockNode<C> {
-    /// How long the signal of a release exists: a second by default, as in Python (`signal_expire`).
+    /// How long the signal of a release exists: a second by default, as in Python
+    /// (`signal_expire`).
     #[must_use]
     pub fn signal_lifetime(self, signal_lifetime: Ttl) -> Self {
         Self {
@@ -71,8 +75,8 @@ impl<C: Connection> PythonLockNode<C> {
         }
     }
 
-    /// Releases all locks on the server, also those of other clients, and returns how many there were: `reset_all` in
-    /// Python.
+    /// Releases all locks on the server, also those of other clients, and returns how many there
+    /// were: `reset_all` in Python.
     ///
     /// # Errors
     ///

@@ -16,8 +16,8 @@ pub(crate) enum QueueChange {
 }
 
 impl<C: Connection> Call<'_, C> {
-    /// Implements [`LockNode::leave_queue`](redlock_core::LockNode::leave_queue), as the release of the ticket's
-    /// reservation.
+    /// Implements [`LockNode::leave_queue`](redlock_core::LockNode::leave_queue), as the release of
+    /// the ticket's reservation.
     pub(crate) async fn leave_queue(
         &self,
         resources: &ResourceSet,

@@ -4,10 +4,13 @@
 ///
 /// * `OK` if they have acquired or extended the lock
 /// * nil if a key does not exist
-/// * an integer if another token has the lock: the remaining milliseconds, or -1 if it does not expire
-/// * an error. Errors inside a script are returned, not raised, because old servers hide their codes otherwise.
+/// * an integer if another token has the lock: the remaining milliseconds, or -1 if it does not
+///   expire
+/// * an error. Errors inside a script are returned, not raised, because old servers hide their
+///   codes otherwise.
 ///
-/// None of them begins with `#!lua`: a server over its memory limit would then reject even a release.
+/// None of them begins with `#!lua`: a server over its memory limit would then reject even a
+/// release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Script {
     /// The Lua code.
@@ -33,39 +36,42 @@ scripts! {
     /// Like `READ`, but returns at most 1,025 bytes, enough to detect a value too long to be a
     /// token.
     ///
-    /// The scripts that return another client's token truncate it in the same way. If `ARGV[1]` names the queue,
-    /// its highest number comes first.
+    /// The scripts that return another client's token truncate it in the same way. If `ARGV[1]`
+    /// names the queue, its highest number comes first.
     INSPECT = ["scripts/get.lua", "scripts/queue.lua", "scripts/inspect.lua"], "8dfa94cc8b8a76c000fbb0ec94a5195fba85aec3";
 
-    /// Makes each key exist for at least `ARGV[2]` more milliseconds, if all have this token. Keys without an expiry
-    /// stay as they are.
+    /// Makes each key exist for at least `ARGV[2]` more milliseconds, if all have this token. Keys
+    /// without an expiry stay as they are.
     ///
-    /// Like the scripts that acquire, this one always writes, so that a replica answers with an error instead of a
-    /// vote.
+    /// Like the scripts that acquire, this one always writes, so that a replica answers with an
+    /// error instead of a vote.
     EXTEND = ["scripts/extend.lua"], "4f159a5741c50524c095e1544ef18577cd4d96ff";
 
     /// Deletes the keys that contain this token, and returns `OK` if all keys did.
     ///
-    /// To pass the lock on and notify waiters, add these arguments. The keys are deleted even if that is not permitted.
+    /// To pass the lock on and notify waiters, add these arguments. The keys are deleted even if
+    /// that is not permitted.
     ///
-    /// * `ARGV[2]`: what to do with the queues first: `join` or `leave` with the ticket in `ARGV[3]`, `clear` or `keep`
+    /// * `ARGV[2]`: what to do with the queues first: `join` or `leave` with the ticket in
+    ///   `ARGV[3]`, `clear` or `keep`
     /// * From `ARGV[4]` on: the channel and the queue of each key
     RELEASE = ["scripts/queue.lua", "scripts/release.lua"], "177afdc4a0e3052ae75c3bd5d5fe7173421d099e";
 
     /// Sets all keys to this token for `ARGV[2]` milliseconds, or none of them. If a key contains
-    /// another token, returns the highest number in the queues, that token and its remaining milliseconds.
+    /// another token, returns the highest number in the queues, that token and its remaining
+    /// milliseconds.
     ///
     /// `ARGV[3]` is the ticket or empty. The queues of the keys follow.
     ACQUIRE_ALL = ["scripts/get.lua", "scripts/queue.lua", "scripts/acquire_all.lua"], "e121b01f424d013414fa735244ce919afb98a753";
 
     /// Sets the key to this token for `ARGV[2]` milliseconds, unless it exists.
     ///
-    /// * If `ARGV[4]` is not 0, the acquisition is counted in `KEYS[2]`, which exists for `ARGV[4]` milliseconds longer
-    ///   than the lock. The new value is one more than the larger of the old one and `ARGV[3]`. Without an old value,
-    ///   the server's clock in microseconds is used.
+    /// * If `ARGV[4]` is not 0, the acquisition is counted in `KEYS[2]`, which exists for `ARGV[4]`
+    ///   milliseconds longer than the lock. The new value is one more than the larger of the old
+    ///   one and `ARGV[3]`. Without an old value, the server's clock in microseconds is used.
     /// * `ARGV[5]` is the ticket or empty, and `ARGV[6]` the queue.
-    /// * If `ARGV[7]` is not 0, the server must have been running for that many microseconds. The last key stores
-    ///   its `run_id`, and when it was first seen.
+    /// * If `ARGV[7]` is not 0, the server must have been running for that many microseconds. The
+    ///   last key stores its `run_id`, and when it was first seen.
     ///
     /// Returns one of these arrays. A counter of -1 means that there is none.
     ///
@@ -92,15 +98,18 @@ scripts! {
     /// Returns the length of each queue that an argument names.
     QUEUE_LENGTHS = ["scripts/queue_lengths.lua"], "003911f5bfb6a427f1ba93513bddd506d8fd05aa";
 
-    /// Deletes a lock of python-redis-lock if it has this token, and leaves a signal in `KEYS[2]` for `ARGV[2]`
-    /// milliseconds. If `ARGV[3]` is `reset`, a lock that is already free gets a signal too.
+    /// Deletes a lock of python-redis-lock if it has this token, and leaves a signal in `KEYS[2]`
+    /// for `ARGV[2]` milliseconds. If `ARGV[3]` is `reset`, a lock that is already free gets a
+    /// signal too.
     ///
-    /// The lock is deleted first, and errors after that are ignored: a server over its memory limit must still release.
+    /// The lock is deleted first, and errors after that are ignored: a server over its memory limit
+    /// must still release.
     PYTHON_RELEASE = ["scripts/python_release.lua"], "8b727a4c084a59c8d1ba723e85eb71d27e83504f";
 }
 
 impl Script {
-    /// The scripts of plain locks, which are loaded when a connection is made. Others are sent when first needed.
+    /// The scripts of plain locks, which are loaded when a connection is made. Others are sent when
+    /// first needed.
     pub(crate) const PRELOADED: [Self; 3] = [Self::INSPECT, Self::EXTEND, Self::RELEASE];
 }
 

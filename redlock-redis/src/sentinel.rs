@@ -18,25 +18,29 @@ use crate::{
 };
 
 impl<C: FromUrl> Node<C> {
-    /// Creates a node that follows the master that these sentinels monitor. Its label is `sentinel:` and the name.
+    /// Creates a node that follows the master that these sentinels monitor. Its label is
+    /// `sentinel:` and the name.
     ///
-    /// The URLs are those of the sentinels, with port 26379 by default. The node connects to the master without a
-    /// password, and with TLS if the first sentinel has it. For other settings, use
-    /// [`sentinel_with`](Self::sentinel_with). When the sentinels name another master, the node follows within about a
-    /// second.
+    /// The URLs are those of the sentinels, with port 26379 by default. The node connects to the
+    /// master without a password, and with TLS if the first sentinel has it. For other settings,
+    /// use [`sentinel_with`](Self::sentinel_with). When the sentinels name another master, the node
+    /// follows within about a second.
     ///
     /// # A failover can lose locks
     ///
-    /// Replication is asynchronous, so a replica that is promoted may not have the latest locks. With three such nodes,
-    /// one failover at the wrong moment can give two clients a majority. A former master can also grant locks for
-    /// seconds after the failover. `min-replicas-to-write 1` shortens this time.
+    /// Replication is asynchronous, so a replica that is promoted may not have the latest locks.
+    /// With three such nodes, one failover at the wrong moment can give two clients a majority. A
+    /// former master can also grant locks for seconds after the failover. `min-replicas-to-write 1`
+    /// shortens this time.
     ///
-    /// Independent servers without failover are safer, and a majority of them is just as available. If you must use
-    /// sentinels, protect the data with [fencing tokens](redlock_core::Capability::Fencing).
+    /// Independent servers without failover are safer, and a majority of them is just as available.
+    /// If you must use sentinels, protect the data with [fencing
+    /// tokens](redlock_core::Capability::Fencing).
     ///
     /// # Errors
     ///
-    /// [`UrlError`] for the first invalid URL, with its position; if there is none; or if the name is empty.
+    /// [`UrlError`] for the first invalid URL, with its position; if there is none; or if the name
+    /// is empty.
     pub fn sentinel<U: AsRef<str>>(
         name: &str,
         sentinels: impl IntoIterator<Item = U>,
@@ -51,16 +55,17 @@ impl<C: FromUrl> Node<C> {
         Self::sentinel_with(name, sentinels, &format!("{scheme}://master"))
     }
 
-    /// Creates a [`sentinel`](Self::sentinel) node with a URL that contains the settings for the master:
-    /// `rediss://user:password@master/2`.
+    /// Creates a [`sentinel`](Self::sentinel) node with a URL that contains the settings for the
+    /// master: `rediss://user:password@master/2`.
     ///
-    /// Host and port of this URL are replaced by those that the sentinels name. With TLS, the certificate must be valid
-    /// for that host, which is often an IP address. `sentinel announce-hostnames yes` makes the sentinels report a
-    /// hostname instead.
+    /// Host and port of this URL are replaced by those that the sentinels name. With TLS, the
+    /// certificate must be valid for that host, which is often an IP address.
+    /// `sentinel announce-hostnames yes` makes the sentinels report a hostname instead.
     ///
     /// # Errors
     ///
-    /// The same errors as [`sentinel`](Self::sentinel), and [`UrlError`] without a position if this URL is invalid.
+    /// The same errors as [`sentinel`](Self::sentinel), and [`UrlError`] without a position if this
+    /// URL is invalid.
     pub fn sentinel_with<U: AsRef<str>>(
         name: &str,
         sentinels: impl IntoIterator<Item = U>,
@@ -86,9 +91,11 @@ fn require_host(url: &ServerUrl) -> Result<(), UrlError> {
     }
 }
 
-/// Connects to the master that a majority of the sentinels names. Its connections end when that master is replaced.
+/// Connects to the master that a majority of the sentinels names. Its connections end when that
+/// master is replaced.
 ///
-/// The client libraries have sentinel code of their own, but they keep using a former master while it answers.
+/// The client libraries have sentinel code of their own, but they keep using a former master while
+/// it answers.
 #[derive(Clone, derive_more::Debug)]
 #[debug("Sentinels({name})")]
 pub struct Sentinels<C> {
@@ -141,7 +148,8 @@ fn ending_with<T>(opened: Opened<T>, replaced: BoxFuture<'static, ()>) -> Opened
 }
 
 impl<C: Connection> Sentinels<C> {
-    /// Follows the master with this name. `master_at` returns the connector for the host and port of a master.
+    /// Follows the master with this name. `master_at` returns the connector for the host and port
+    /// of a master.
     pub fn new(
         name: &str,
         sentinels: Vec<SharedConnector<C>>,
@@ -154,7 +162,8 @@ impl<C: Connection> Sentinels<C> {
         }
     }
 
-    /// Follows the master of this URL. `sentinel` and `master` return the connectors for the two kinds of server.
+    /// Follows the master of this URL. `sentinel` and `master` return the connectors for the two
+    /// kinds of server.
     ///
     /// # Errors
     ///
@@ -191,7 +200,8 @@ impl<C: Connection> Sentinels<C> {
         Ok(Self::new(&url.name, sentinels, master_at))
     }
 
-    /// Returns the connector for the current master, and a future that completes when another one replaces it.
+    /// Returns the connector for the current master, and a future that completes when another one
+    /// replaces it.
     async fn locate(
         &self,
         connect_timeout: Duration,
@@ -320,7 +330,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// How often the sentinels are queried although none has reported a change.
 const WATCH_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The shortest time between two queries. Otherwise, a sentinel that floods its channel would cause a flood of queries.
+/// The shortest time between two queries. Otherwise, a sentinel that floods its channel would cause
+/// a flood of queries.
 const SHORTEST_INTERVAL: Duration = Duration::from_millis(100);
 
 #[cfg(test)]

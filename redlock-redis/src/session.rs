@@ -1,4 +1,5 @@
-//! The life of a connection for commands: connecting, checking the server, and leaving a dead connection.
+//! The life of a connection for commands: connecting, checking the server, and leaving a dead
+//! connection.
 
 use std::{
     pin::pin,
@@ -39,8 +40,8 @@ pub(crate) struct Session<C> {
     is_silent: AtomicBool,
 }
 
-/// Connects, provides the session to callers, and keeps it until it ends or is no longer needed. `checked` receives the
-/// result of each check of the server.
+/// Connects, provides the session to callers, and keeps it until it ends or is no longer needed.
+/// `checked` receives the result of each check of the server.
 pub(crate) async fn run<C: Connection>(
     config: Arc<Config<C>>,
     slot: Provider<Arc<Session<C>>>,
@@ -73,7 +74,8 @@ pub(crate) async fn run<C: Connection>(
 impl<C: Connection> Session<C> {
     /// Sends a command, and waits for the reply for at most `limit`.
     ///
-    /// After a timeout, the connection stays open, because commands on a new one could overtake those already sent.
+    /// After a timeout, the connection stays open, because commands on a new one could overtake
+    /// those already sent.
     pub(crate) async fn send(
         &self,
         command: &Command<'_>,
@@ -84,7 +86,8 @@ impl<C: Connection> Session<C> {
             let reason = "it has not answered for seconds";
             return Err(ClientError::not_sent(FailureKind::Unreachable, reason));
         }
-        // This also runs if the caller is dropped, so recovery does not depend on how long callers wait.
+        // This also runs if the caller is dropped, so recovery does not depend on how long callers
+        // wait.
         let unanswered = scopeguard::guard((), |()| self.unanswered.notify_one());
         let reply = within(limit, self.connection.send(command)).await;
         if !reply.as_ref().is_err_and(ClientError::is_timeout) {
@@ -93,8 +96,8 @@ impl<C: Connection> Session<C> {
         reply
     }
 
-    /// Records a use, unless the connection has been idle for so long that it needs [`wake`](Self::wake). Returns
-    /// whether it has recorded it.
+    /// Records a use, unless the connection has been idle for so long that it needs
+    /// [`wake`](Self::wake). Returns whether it has recorded it.
     pub(crate) fn try_use(&self) -> bool {
         let now = self.age();
         let last = self.last_use.load(Ordering::Relaxed);
@@ -107,7 +110,8 @@ impl<C: Connection> Session<C> {
 
     /// Checks a connection that has been idle. Returns whether it is still open.
     pub(crate) async fn wake(&self) -> bool {
-        // Let the library's task run. If the runtime was paused, it may not have seen the socket close.
+        // Let the library's task run. If the runtime was paused, it may not have seen the socket
+        // close.
         for _ in 0..3 {
             yield_now().await;
         }
@@ -128,9 +132,11 @@ impl<C: Connection> Session<C> {
         u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Repeats the checks of the server while the connection is in use, and completes when they fail.
+    /// Repeats the checks of the server while the connection is in use, and completes when they
+    /// fail.
     ///
-    /// The server's settings can change, and a borrowed client can move to another server unnoticed.
+    /// The server's settings can change, and a borrowed client can move to another server
+    /// unnoticed.
     async fn until_rejected(&self, config: &Config<C>, checked: &impl Fn(ServerInfo)) {
         loop {
             sleep(CHECK_INTERVAL).await;
@@ -138,7 +144,8 @@ impl<C: Connection> Session<C> {
             match within(config.connect_timeout, handshake(&self.connection, config)).await {
                 Ok(info) => checked(info),
                 Err(error) if error.is_timeout() => {}
-                // One server of the cluster is down. A new client would know only the servers in the URLs.
+                // One server of the cluster is down. A new client would know only the servers in
+                // the URLs.
                 Err(error) if error.ends_connection() && config.connector.is_cluster() => {}
                 Err(_) => return,
             }
@@ -157,7 +164,8 @@ impl<C: Connection> Session<C> {
                 if asked.elapsed() < LONGEST_SILENCE {
                     continue;
                 }
-                // The server accepted a new connection but still ignores this one, so this one is dead.
+                // The server accepted a new connection but still ignores this one, so this one is
+                // dead.
                 if has_alternative {
                     return;
                 }

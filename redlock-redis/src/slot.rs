@@ -13,8 +13,9 @@ use crate::error::no_runtime;
 
 /// Holds a connection that all callers share.
 ///
-/// A task opens the connection and keeps it, because a caller may be dropped while others wait for the same connection.
-/// When that task or its runtime has ended, the next caller starts a new one on its own runtime.
+/// A task opens the connection and keeps it, because a caller may be dropped while others wait for
+/// the same connection. When that task or its runtime has ended, the next caller starts a new one
+/// on its own runtime.
 pub(crate) struct Slot<T>(Mutex<Option<Entry<T>>>);
 
 /// What a caller would get from a [`Slot`].
@@ -46,8 +47,8 @@ enum Progress<T> {
 impl<T: Clone> Slot<T> {
     /// Returns the connection. If there is none, `start` returns the task that provides it.
     ///
-    /// The task must report its result within `limit`. After a failure, all callers get the same error for a tenth of a
-    /// second.
+    /// The task must report its result within `limit`. After a failure, all callers get the same
+    /// error for a tenth of a second.
     pub(crate) async fn get<F>(
         &self,
         label: &Arc<str>,
@@ -104,7 +105,8 @@ impl<T: Clone> Slot<T> {
         }
     }
 
-    /// Takes the connection out of the slot if it meets the condition, so that the next caller gets a new one.
+    /// Takes the connection out of the slot if it meets the condition, so that the next caller gets
+    /// a new one.
     pub(crate) fn take_if(&self, condition: impl FnOnce(&T) -> bool) -> Option<T> {
         let mut slot = self.lock();
         let connection = match &*slot.as_ref()?.progress.borrow() {
@@ -115,7 +117,8 @@ impl<T: Clone> Slot<T> {
         Some(connection)
     }
 
-    /// Returns the progress of the current task. If a new task is needed, also returns its side of the slot.
+    /// Returns the progress of the current task. If a new task is needed, also returns its side of
+    /// the slot.
     fn enter(&self, runtime: &Handle) -> (watch::Receiver<Progress<T>>, Option<Provider<T>>) {
         let mut slot = self.lock();
         let mut is_retry = false;
@@ -151,8 +154,9 @@ impl<T> Default for Slot<T> {
 impl<T> Entry<T> {
     /// Whether the connection belongs to another runtime, and that runtime is shutting down.
     ///
-    /// The last locks of a program are released on a new runtime while the old one is still dropping its tasks. The
-    /// connection then exists, but nothing drives it. A runtime in that state cancels each new task at once.
+    /// The last locks of a program are released on a new runtime while the old one is still
+    /// dropping its tasks. The connection then exists, but nothing drives it. A runtime in that
+    /// state cancels each new task at once.
     fn is_abandoned(&self, caller: &Handle) -> bool {
         self.runtime.id() != caller.id()
             && matches!(
@@ -189,7 +193,8 @@ impl<T> Drop for Provider<T> {
     }
 }
 
-/// A server that is down gets at most ten connection attempts per second, however many callers there are.
+/// A server that is down gets at most ten connection attempts per second, however many callers
+/// there are.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(100);
 
 /// A failure within this time after the last one belongs to the same outage.

@@ -73,7 +73,8 @@ impl Subscriptions {
         self.0.close_channel();
     }
 
-    /// Returns when the server has confirmed the subscription. `None` if the connection has just been closed.
+    /// Returns when the server has confirmed the subscription. `None` if the connection has just
+    /// been closed.
     async fn subscribe(
         &self,
         channel: String,
@@ -235,7 +236,8 @@ impl Hub {
     }
 }
 
-/// Notifies waiters. One with a full buffer loses its oldest notification, because the newest may name its ticket.
+/// Notifies waiters. One with a full buffer loses its oldest notification, because the newest may
+/// name its ticket.
 fn notify(waiters: &[broadcast::Sender<Notification>], notification: Notification) {
     for waiter in waiters {
         let _ = waiter.send(notification);
@@ -247,7 +249,8 @@ pub(crate) fn channel(resource: &str) -> String {
     companion("redlocks:released", resource)
 }
 
-/// Reads the message of a release: the ticket that has the reservation. Any other message calls all waiters.
+/// Reads the message of a release: the ticket that has the reservation. Any other message calls all
+/// waiters.
 fn parse(payload: &[u8]) -> Notification {
     Notification {
         next: str::from_utf8(payload)
@@ -259,7 +262,8 @@ fn parse(payload: &[u8]) -> Notification {
 /// How many unread notifications are kept for each waiter.
 const CAPACITY: usize = 16;
 
-/// The connection stays open for this long after the last waiter, because the next one often comes soon.
+/// The connection stays open for this long after the last waiter, because the next one often comes
+/// soon.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a connection can be silent before the next `PING`.
@@ -271,7 +275,8 @@ mod tests {
 
     use super::*;
 
-    /// A server that confirms everything, and counts the `PING`s. It can send an event at an interval.
+    /// A server that confirms everything, and counts the `PING`s. It can send an event at an
+    /// interval.
     struct Confirming(Arc<AtomicU32>, Option<Duration>);
 
     /// Returns a handle, and the future that serves it.

@@ -6,8 +6,9 @@ use url::{Host, Url};
 
 /// The URL of a server.
 ///
-/// `redis://[[user]:password@]host[:port][/database]`, `rediss://…` for TLS, or `unix:///path?db=…&user=…&pass=…`.
-/// Each can have `?protocol=resp3`. `valkey` can be used instead of `redis`.
+/// `redis://[[user]:password@]host[:port][/database]`, `rediss://…` for TLS, or
+/// `unix:///path?db=…&user=…&pass=…`. Each can have `?protocol=resp3`. `valkey` can be used instead
+/// of `redis`.
 ///
 /// All adapters parse URLs in the same way. Anything else is rejected, because clients that
 /// interpret a setting differently might not exclude each other.
@@ -20,8 +21,8 @@ pub struct ServerUrl {
     pub address: ServerAddress,
     /// The user. If there is none, the default user of the server is used.
     pub username: Option<String>,
-    /// The password. If the URL has only a user, this is a placeholder, because the server may not require a
-    /// password.
+    /// The password. If the URL has only a user, this is a placeholder, because the server may not
+    /// require a password.
     pub password: Option<String>,
     /// The number of the database.
     pub database: u32,
@@ -153,7 +154,8 @@ impl ServerUrl {
     }
 
     fn of_host(url: &Url, tls: bool, default_port: u16) -> Result<Self, UrlProblem> {
-        // If a password contains an unescaped `/`, `?` or `#`, its beginning would be taken for the host.
+        // If a password contains an unescaped `/`, `?` or `#`, its beginning would be taken for the
+        // host.
         let rest = [Some(url.path()), url.query(), url.fragment()];
         if rest.into_iter().flatten().any(|part| part.contains('@')) {
             return Err(UrlProblem::Unescaped);
@@ -256,7 +258,8 @@ fn decode(text: &str) -> Result<String, UrlProblem> {
 
 /// The error for a URL that cannot be used for a node.
 ///
-/// The message contains no part of the URL, because any part of an invalid URL may belong to a password.
+/// The message contains no part of the URL, because any part of an invalid URL may belong to a
+/// password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{} {problem}", position.map_or("the url of the node".into(), |n| format!("url {n}")))]
 pub struct UrlError {

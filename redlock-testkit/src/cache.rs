@@ -136,7 +136,8 @@ impl MemoryCache {
         }
     }
 
-    /// Locks the state. Drop the guard before an await or a call to other code, such as the runtime.
+    /// Locks the state. Drop the guard before an await or a call to other code, such as the
+    /// runtime.
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -137,8 +137,8 @@ fn nanos(duration: Duration) -> u64 {
 
 const SECOND: u64 = 1_000_000_000;
 
-/// The first reading of a server's clock: about 56 years after 1970, as on a real server. It leaves room for jumps in
-/// both directions.
+/// The first reading of a server's clock: about 56 years after 1970, as on a real server. It leaves
+/// room for jumps in both directions.
 const START: ServerTime = ServerTime(56 * 365 * 24 * 3600 * SECOND);
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Checks whether a node follows the contract of [`LockNode`].
 //!
-//! Implement [`Subject`] for your store. [`conformance_tests!`](crate::conformance_tests) then creates a test for
-//! each [`Rule`]. [`Report::of`] checks all rules, and can compare several nodes.
+//! Implement [`Subject`] for your store. [`conformance_tests!`](crate::conformance_tests) then
+//! creates a test for each [`Rule`]. [`Report::of`] checks all rules, and can compare several
+//! nodes.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -29,10 +30,12 @@
 //! # }
 //! ```
 //!
-//! Rules about features that a node does not [support](redlock_core::NodeInfo::supports) are not applicable.
+//! Rules about features that a node does not [support](redlock_core::NodeInfo::supports) are not
+//! applicable.
 //!
-//! One rule needs a test of your own: a repeated reset does not delete the next holder's lock. That is only visible if
-//! replies are lost on the way, for example with the [proxy](crate::server::Proxy) of this crate.
+//! One rule needs a test of your own: a repeated reset does not delete the next holder's lock. That
+//! is only visible if replies are lost on the way, for example with the
+//! [proxy](crate::server::Proxy) of this crate.
 
 mod admin;
 mod concurrency;
@@ -103,7 +106,8 @@ pub trait Subject: Send + Sync {
         Err(Lacking::because("the subject cannot store other keys"))
     }
 
-    /// Returns the value and the expiry of a key that was stored with [`put_foreign`](Self::put_foreign).
+    /// Returns the value and the expiry of a key that was stored with
+    /// [`put_foreign`](Self::put_foreign).
     async fn read_foreign(&self, _resource: &Resource) -> Result<Vec<u8>, Lacking> {
         Err(Lacking::because("the subject cannot read other keys"))
     }

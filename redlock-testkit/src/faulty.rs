@@ -70,16 +70,17 @@ impl<N: LockNode> FaultyNode<N> {
         self.plan().script(kind, faults);
     }
 
-    /// Sets a rule that chooses the fault for requests without a scripted one. The rule must not call this node.
+    /// Sets a rule that chooses the fault for requests without a scripted one. The rule must not
+    /// call this node.
     ///
-    /// If a request has several resources, the rule receives the first. For [`RequestKind::List`], it receives the
-    /// prefix, or `*` if the prefix is empty.
+    /// If a request has several resources, the rule receives the first. For [`RequestKind::List`],
+    /// it receives the prefix, or `*` if the prefix is empty.
     pub fn rule(&self, rule: impl FnMut(RequestKind, &Resource) -> Fault + Send + 'static) {
         self.plan().set_rule(Box::new(rule));
     }
 
-    /// Injects random faults into requests without a scripted one. The same seed gives the same faults for the same
-    /// calls.
+    /// Injects random faults into requests without a scripted one. The same seed gives the same
+    /// faults for the same calls.
     pub fn chances(&self, chances: Chances, seed: u64) {
         let draw = chances.seeded(seed);
         self.plan().set_rule(Box::new(move |_, _| draw()));
@@ -96,8 +97,8 @@ impl<N: LockNode> FaultyNode<N> {
         &self.inner
     }
 
-    /// Makes a call with the next fault. `refusal` is the answer for [`Fault::Refuse`]; without one, the call is
-    /// rejected.
+    /// Makes a call with the next fault. `refusal` is the answer for [`Fault::Refuse`]; without
+    /// one, the call is rejected.
     async fn with_fault<'a, T: Send>(
         &'a self,
         kind: RequestKind,

@@ -19,19 +19,21 @@ use self::{check::check, record::Events};
 
 /// Records what clients do while they hold locks, so that a test can check it afterwards.
 ///
-/// It works for any lock and any nodes, including real servers. All clients must read the same clock. Threads of one
-/// process do; holds of other processes on the same machine can be added with [`add_hold`](Self::add_hold).
+/// It works for any lock and any nodes, including real servers. All clients must read the same
+/// clock. Threads of one process do; holds of other processes on the same machine can be added with
+/// [`add_hold`](Self::add_hold).
 ///
 /// The check finds:
 ///
 /// * **overlaps**: two holds of one resource at the same time, each confirmed by its own guard;
 /// * **lost updates**: two clients that read the same value, and both wrote the next one;
-/// * **wrong fences**: fencing tokens that are not unique or do not grow, and writes that a protected resource should
-///   have rejected;
+/// * **wrong fences**: fencing tokens that are not unique or do not grow, and writes that a
+///   protected resource should have rejected;
 /// * **orphans**: keys that still exist after all clients have finished.
 ///
-/// There are no false positives. The hold of a client that was killed ends when it was last known to be valid, and an
-/// update with an [unknown](Outcome::Unknown) outcome may or may not have happened.
+/// There are no false positives. The hold of a client that was killed ends when it was last known
+/// to be valid, and an update with an [unknown](Outcome::Unknown) outcome may or may not have
+/// happened.
 ///
 /// ```
 /// use redlock_core::{Redlock, Resource};
@@ -60,7 +62,8 @@ pub struct History {
     events: Arc<Mutex<Events>>,
 }
 
-/// A hold that is being recorded. After it is dropped, the history keeps the part that was confirmed.
+/// A hold that is being recorded. After it is dropped, the history keeps the part that was
+/// confirmed.
 #[derive(Debug)]
 #[must_use = "without `confirm`, the hold is recorded as a single moment"]
 pub struct HoldRecord {
@@ -78,7 +81,8 @@ impl History {
         }
     }
 
-    /// Records the start of a hold. Call this after a lock was acquired. `is_valid` returns whether the guard is valid.
+    /// Records the start of a hold. Call this after a lock was acquired. `is_valid` returns whether
+    /// the guard is valid.
     ///
     /// Returns `None` if the guard is no longer valid. Then nothing is recorded.
     pub fn begin(
@@ -87,7 +91,8 @@ impl History {
         resource: &Resource,
         is_valid: impl FnOnce() -> bool,
     ) -> Option<HoldRecord> {
-        // The clock is read first: if the guard is still valid afterwards, it was also valid at this time.
+        // The clock is read first: if the guard is still valid afterwards, it was also valid at
+        // this time.
         let now = self.clock.now();
         if !is_valid() {
             return None;
@@ -111,7 +116,8 @@ impl History {
         self.events().grants.push(grant);
     }
 
-    /// Records that a client with the lock of `resource` has read a counter and written the next number.
+    /// Records that a client with the lock of `resource` has read a counter and written the next
+    /// number.
     pub fn update(&self, update: Update) {
         self.events().updates.push(update);
     }
@@ -123,7 +129,8 @@ impl History {
         self.events().writes.push(write);
     }
 
-    /// Searches all nodes for keys of these resources. Call this after all clients have finished and cleaned up.
+    /// Searches all nodes for keys of these resources. Call this after all clients have finished
+    /// and cleaned up.
     ///
     /// Nodes that do not answer are skipped.
     ///
@@ -147,13 +154,15 @@ impl History {
         check(&self.events())
     }
 
-    /// The number of recorded grants. Assert that there are some: the check of an empty history proves nothing.
+    /// The number of recorded grants. Assert that there are some: the check of an empty history
+    /// proves nothing.
     #[must_use]
     pub fn grants(&self) -> usize {
         self.events().grants.len()
     }
 
-    /// The number of recorded holds. Assert that there are some: the check of an empty history proves nothing.
+    /// The number of recorded holds. Assert that there are some: the check of an empty history
+    /// proves nothing.
     #[must_use]
     pub fn holds(&self) -> usize {
         self.events().holds.len()

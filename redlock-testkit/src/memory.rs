@@ -31,17 +31,19 @@ use crate::{
 
 /// A node that stores its locks in the memory of this process.
 ///
-/// It is the reference implementation of [`LockNode`], and behaves like one Redis server. It has methods for
-/// everything that can happen to a server, for example:
+/// It is the reference implementation of [`LockNode`], and behaves like one Redis server. It has
+/// methods for everything that can happen to a server, for example:
 ///
-/// * it can [crash](Self::crash) and [restart](Self::restart), with its data or [without](Self::crash_and_forget);
+/// * it can [crash](Self::crash) and [restart](Self::restart), with its data or
+///   [without](Self::crash_and_forget);
 /// * it can [hang](Self::hang);
 /// * its clock can [jump](Self::step_clock_forward) or [run too fast](Self::clock_rate);
 /// * its notifications can be [lost](Self::lose_notifications) or [late](Self::hold_notifications).
 ///
-/// Keys expire on the clock of the [`Runtime`] that the node was created with, so a test with paused or simulated
-/// time never sleeps. The node supports every [`Capability`](redlock_core::Capability). Tests can
-/// [disable](Self::disable) and [enable](Self::enable) them.
+/// Keys expire on the clock of the [`Runtime`] that the node was created with, so a test with
+/// paused or simulated time never sleeps. The node supports every
+/// [`Capability`](redlock_core::Capability). Tests can [disable](Self::disable) and
+/// [enable](Self::enable) them.
 ///
 /// Clones refer to the same node. Give one to the redlock, and keep another for the test.
 ///
@@ -73,7 +75,8 @@ struct Inner {
     state: Mutex<State>,
 }
 
-/// Creates a [`Redlock`](redlock_core::Redlock) with this many nodes in memory, for tests without a server.
+/// Creates a [`Redlock`](redlock_core::Redlock) with this many nodes in memory, for tests without a
+/// server.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -86,8 +89,8 @@ struct Inner {
 /// # }
 /// ```
 ///
-/// The locks of two calls are independent. To share nodes between clients, or to let them fail, build a `Redlock`
-/// with [`MemoryNode::cluster`].
+/// The locks of two calls are independent. To share nodes between clients, or to let them fail,
+/// build a `Redlock` with [`MemoryNode::cluster`].
 ///
 /// # Panics
 ///
@@ -101,13 +104,15 @@ pub fn redlock(nodes: usize) -> redlock_core::Redlock {
     built.unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// Creates a builder for locks that exist only in the memory of this process. They do not exclude other processes.
+/// Creates a builder for locks that exist only in the memory of this process. They do not exclude
+/// other processes.
 ///
-/// Use it in production where no server is configured. All kinds of locks work as with one server. Memory depends on
-/// how many locks are held at once, not on how many names were ever used.
+/// Use it in production where no server is configured. All kinds of locks work as with one server.
+/// Memory depends on how many locks are held at once, not on how many names were ever used.
 ///
-/// Each call has its own locks, so build one `Redlock` and clone it. Fencing tokens start from the time of day. They
-/// also grow from one run of the program to the next, unless the clock is set back.
+/// Each call has its own locks, so build one `Redlock` and clone it. Fencing tokens start from the
+/// time of day. They also grow from one run of the program to the next, unless the clock is set
+/// back.
 #[cfg(feature = "tokio")]
 pub fn in_memory() -> redlock_core::RedlockBuilder {
     let node = MemoryNode::named("memory");
@@ -234,7 +239,8 @@ impl MemoryNode {
         self.0.runtime.now()
     }
 
-    /// Locks the state. Drop the guard before an await or a call to other code, such as the runtime.
+    /// Locks the state. Drop the guard before an await or a call to other code, such as the
+    /// runtime.
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -262,7 +268,8 @@ impl LockNode for MemoryNode {
         None
     }
 
-    /// The server ID is different for each node, and after each restart, like the `run_id` of Redis.
+    /// The server ID is different for each node, and after each restart, like the `run_id` of
+    /// Redis.
     fn info(&self) -> NodeInfo {
         let now = self.now();
         let state = self.state();

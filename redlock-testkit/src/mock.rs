@@ -11,7 +11,8 @@ use redlock_core::{
 };
 
 mockall::mock! {
-    /// A mock of [`LockNode`], by [`mockall`]. Each method needs an expectation before it is called.
+    /// A mock of [`LockNode`], by [`mockall`]. Each method needs an expectation before it is
+    /// called.
     ///
     /// ```
     /// use redlock_core::{LockNode, NodeInfo, Operation, Resource, Vote};

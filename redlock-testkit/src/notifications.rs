@@ -11,7 +11,8 @@ use std::{
 use futures::Stream;
 use redlock_core::Notification;
 
-/// Receives the notifications of one subscription. Never called while a node is locked, so it may use the node.
+/// Receives the notifications of one subscription. Never called while a node is locked, so it may
+/// use the node.
 pub(crate) trait NotificationSink: Send + Sync {
     fn notify(&self, notification: Notification);
 
@@ -59,7 +60,8 @@ pub(crate) struct NotificationStream {
 type OnUnsubscribe = Box<dyn FnOnce(&SinkHandle) + Send>;
 
 impl NotificationStream {
-    /// A stream of what `sink` puts into the buffer. `unsubscribe` is called when the stream is dropped.
+    /// A stream of what `sink` puts into the buffer. `unsubscribe` is called when the stream is
+    /// dropped.
     pub(crate) fn new(
         buffer: Arc<NotificationBuffer>,
         sink: Arc<dyn NotificationSink>,

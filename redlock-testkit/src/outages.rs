@@ -57,7 +57,8 @@ pub enum Outage {
     ClosedWhileIdle,
     /// The existing connection stops delivering requests, but new connections work.
     DeadConnection,
-    /// The same, for a client that only reads, and that drops its calls before the node's own timeout.
+    /// The same, for a client that only reads, and that drops its calls before the node's own
+    /// timeout.
     DeadConnectionWhileReading,
     /// Subscriptions are rejected for a while.
     RejectedSubscriptions,
@@ -124,11 +125,11 @@ pub type Failed = Box<dyn Error + Send + Sync>;
 
 /// Tests a node in one outage.
 ///
-/// `connect` creates the node for the server with this URL, which may be unreachable. `connections` is how many
-/// connections the node may have.
+/// `connect` creates the node for the server with this URL, which may be unreachable. `connections`
+/// is how many connections the node may have.
 ///
-/// Nothing else should use the tokio runtime of the caller, because its tasks are counted. The calling thread blocks
-/// while a server starts.
+/// Nothing else should use the tokio runtime of the caller, because its tasks are counted. The
+/// calling thread blocks while a server starts.
 ///
 /// # Errors
 ///
@@ -161,7 +162,8 @@ where
 
 /// Creates a test for each [`Outage`]: `outage_tests!(connect, connections: 1)`.
 ///
-/// The arguments are those of [`run`](crate::outages::run). Your crate needs `tokio` with the feature `macros`.
+/// The arguments are those of [`run`](crate::outages::run). Your crate needs `tokio` with the
+/// feature `macros`.
 #[macro_export]
 macro_rules! outage_tests {
     ($connect:expr, connections: $connections:expr) => {

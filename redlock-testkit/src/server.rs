@@ -11,8 +11,8 @@
 //! # Ok::<(), redlock_testkit::server::ServerError>(())
 //! ```
 //!
-//! The program is `redis-server` on the `PATH`, unless the environment variable `REDLOCKS_SERVER` names another one. If
-//! there is none, tests fail. They are never skipped.
+//! The program is `redis-server` on the `PATH`, unless the environment variable `REDLOCKS_SERVER`
+//! names another one. If there is none, tests fail. They are never skipped.
 //!
 //! A [`Proxy`] simulates failures of the network, and a [`FakeServer`] gives wrong answers.
 

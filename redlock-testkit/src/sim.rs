@@ -36,15 +36,16 @@ use crate::SimRandom;
 
 /// An async runtime in virtual time. A run depends only on its seed.
 ///
-/// When no task is ready, the clock jumps to the next timer, so an hour of waiting takes no time. If several tasks are
-/// ready, or several timers fire at the same moment, a random one comes first. The same seed always gives the same
-/// order.
+/// When no task is ready, the clock jumps to the next timer, so an hour of waiting takes no time.
+/// If several tasks are ready, or several timers fire at the same moment, a random one comes first.
+/// The same seed always gives the same order.
 ///
-/// A redlock also needs its [random numbers](redlock_core::RedlockBuilder::random) from a seed: give it a
-/// [`SimRandom`]. By default it uses those of the operating system.
+/// A redlock also needs its [random numbers](redlock_core::RedlockBuilder::random) from a seed:
+/// give it a [`SimRandom`]. By default it uses those of the operating system.
 ///
-/// * [`block_on`](Self::block_on), [`run_until_idle`](Self::run_until_idle) and [`advance`](Self::advance) run the
-///   tasks, on the calling thread. Between these calls, nothing happens.
+/// * [`block_on`](Self::block_on), [`run_until_idle`](Self::run_until_idle) and
+///   [`advance`](Self::advance) run the tasks, on the calling thread. Between these calls, nothing
+///   happens.
 /// * [`client`](Self::client) simulates another process, with its own clock.
 /// * [`after_each_step`](Self::after_each_step) checks invariants.
 /// * [`log_hash`](Self::log_hash) identifies a run.
@@ -72,20 +73,21 @@ impl SimRuntime {
         Self(Arc::new(Executor::new(seed)))
     }
 
-    /// From now on, each step takes a random time up to `longest`. The default is zero: the clock only jumps from
-    /// timer to timer.
+    /// From now on, each step takes a random time up to `longest`. The default is zero: the clock
+    /// only jumps from timer to timer.
     pub fn step_time(&self, longest: Duration) {
         self.0.state().step_time = longest;
     }
 
-    /// From now on, reading a [client's](Self::client) clock is followed by a pause with this probability, as if the
-    /// process had been descheduled at this moment. By default, there are no pauses.
+    /// From now on, reading a [client's](Self::client) clock is followed by a pause with this
+    /// probability, as if the process had been descheduled at this moment. By default, there are no
+    /// pauses.
     pub fn stalls(&self, probability: f64, longest: Duration) {
         self.0.state().stalls = (probability, longest);
     }
 
-    /// Calls `hook` after each step, that is after each poll of a task and each event. A panic of the hook ends the
-    /// run.
+    /// Calls `hook` after each step, that is after each poll of a task and each event. A panic of
+    /// the hook ends the run.
     ///
     /// Reading clocks in the hook causes no [stalls](Self::stalls).
     pub fn after_each_step(&self, hook: impl FnMut() + Send + 'static) {

@@ -14,8 +14,9 @@ use crate::clock::ServerTime;
 
 /// The data of one node, on a clock of whole milliseconds like that of Redis.
 ///
-/// A key exists until the clock shows *more* than the time at which it was set plus its TTL. Both times are
-/// rounded down to the millisecond, so a key exists for at least its TTL, and at most a millisecond longer.
+/// A key exists until the clock shows *more* than the time at which it was set plus its TTL. Both
+/// times are rounded down to the millisecond, so a key exists for at least its TTL, and at most a
+/// millisecond longer.
 #[derive(Debug, Default)]
 pub(crate) struct Store {
     keys: BTreeMap<Resource, StoredKey>,
@@ -65,7 +66,8 @@ impl Store {
             .read(resource, self.entry(resource, now).is_some(), now)
     }
 
-    /// Sets the keys of all resources, unless another client has one of them. Existing keys stay as they are.
+    /// Sets the keys of all resources, unless another client has one of them. Existing keys stay as
+    /// they are.
     pub(crate) fn acquire(
         &mut self,
         resources: &ResourceSet,
@@ -248,10 +250,11 @@ impl Store {
         }
     }
 
-    /// Removes expired keys and queues, and the counters of free resources, if the store has doubled since the last sweep.
+    /// Removes expired keys and queues, and the counters of free resources, if the store has
+    /// doubled since the last sweep.
     ///
-    /// So memory is proportional to the most locks that were held at once, and an acquire pays a constant share of the
-    /// work.
+    /// So memory is proportional to the most locks that were held at once, and an acquire pays a
+    /// constant share of the work.
     fn sweep(&mut self, now: ServerTime) {
         if self.keys.len() + self.fences.len() + self.queues.len() > SMALL.max(2 * self.kept) {
             self.keys.retain(|_, key| key.exists(now));

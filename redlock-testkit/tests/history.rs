@@ -1,4 +1,5 @@
-//! Clients that update a counter which only the lock protects, in a simulation. `History` checks the result.
+//! Clients that update a counter which only the lock protects, in a simulation. `History` checks
+//! the result.
 
 #![expect(clippy::unwrap_used, reason = "a panic in a test is its failure")]
 
@@ -20,7 +21,8 @@ use redlock_testkit::{
 const CLIENTS: usize = 4;
 const TTL: Duration = Duration::from_secs(2);
 
-/// Acquires the lock, reads the counter, and writes the next number if the guard is still valid. Repeats this.
+/// Acquires the lock, reads the counter, and writes the next number if the guard is still valid.
+/// Repeats this.
 async fn count(
     name: String,
     client: SimClient,

@@ -244,7 +244,8 @@ fn connections_end_while_the_server_is_killed() {
     ping(&client(&proxy));
 }
 
-/// The threads and sockets of this process cannot be counted, because other tests run at the same time.
+/// The threads and sockets of this process cannot be counted, because other tests run at the same
+/// time.
 #[test]
 fn dropping_a_proxy_closes_its_connections_and_its_port() {
     let (server, proxy) = start();

@@ -115,7 +115,8 @@ fn with_resp3(kind: Kind) -> OnServer {
     })
 }
 
-/// Checks the rules one after another, and reports all that fail. They share servers until a rule stops them.
+/// Checks the rules one after another, and reports all that fail. They share servers until a rule
+/// stops them.
 fn assert_all(rules: &[Rule], start: impl Fn() -> OnServer, lacking: &[&str]) {
     let mut subject = start();
     let mut failed = Vec::new();

@@ -1,4 +1,5 @@
-//! Runs the conformance suite of `redlock-testkit` for all nodes of this workspace. For the main nodes, each rule is a test.
+//! Runs the conformance suite of `redlock-testkit` for all nodes of this workspace. For the main
+//! nodes, each rule is a test.
 //!
 //! This prints a table of all rules and these nodes:
 //!

@@ -56,7 +56,8 @@ pub(crate) enum Timeouts {
 }
 
 impl Kind {
-    /// Creates a node as a program would. A borrowed connection is closed after the node is dropped.
+    /// Creates a node as a program would. A borrowed connection is closed after the node is
+    /// dropped.
     pub(crate) async fn open(
         self,
         url: &str,
@@ -66,7 +67,8 @@ impl Kind {
         let redis = |node: RedisNode| configure(node, timeouts, policy);
         let fred = |node: FredNode| configure(node, timeouts, policy);
         let is_long = timeouts == Timeouts::Long;
-        // A client of `fred` keeps a command while it reconnects. If the server is gone, only a timeout ends the call.
+        // A client of `fred` keeps a command while it reconnects. If the server is gone, only a
+        // timeout ends the call.
         let borrowed_fred = |mut node: FredNode| {
             if is_long {
                 node = node
@@ -85,7 +87,8 @@ impl Kind {
             Self::RedisUrl => redis(RedisNode::open(url)?),
             Self::RedisClient => redis(RedisNode::new(Client::open(url)?)?),
             Self::ConnectionManager => {
-                // By default, the pause between attempts grows to seconds, and the node cannot vote any earlier.
+                // By default, the pause between attempts grows to seconds, and the node cannot vote
+                // any earlier.
                 let mut config = ConnectionManagerConfig::new().set_max_delay(RECONNECT_PAUSE);
                 if is_long {
                     config = config
@@ -161,7 +164,8 @@ pub(crate) fn fred_builder(url: &str) -> Result<Builder, Failed> {
     Ok(builder)
 }
 
-/// Closes the program's clients after the node is dropped. Dropping a client of `fred` does not close it.
+/// Closes the program's clients after the node is dropped. Dropping a client of `fred` does not
+/// close it.
 fn quit_after(node: &Arc<dyn LockNode>, clients: Vec<clients::Client>, task: ConnectHandle) {
     let node = Arc::downgrade(node);
     tokio::spawn(async move {

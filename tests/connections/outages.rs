@@ -52,8 +52,8 @@ fn fred_pool() {
     assert_survives_outages(Kind::FredPool);
 }
 
-/// The suite does not apply to a cluster: its client connects to the addresses that the servers announce, and so
-/// bypasses the proxy. This test has the outages that need no proxy.
+/// The suite does not apply to a cluster: its client connects to the addresses that the servers
+/// announce, and so bypasses the proxy. This test has the outages that need no proxy.
 #[tokio::test]
 async fn cluster_connection() {
     let mut cluster = Cluster::start().unwrap();

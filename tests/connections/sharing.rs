@@ -158,7 +158,8 @@ impl Monitor {
         Self(lines)
     }
 
-    /// Checks that all commands for the lock came from one address, and that the program has used this address too.
+    /// Checks that all commands for the lock came from one address, and that the program has used
+    /// this address too.
     fn assert_one_connection_of_the_program(self, server: &Server) {
         server.cmd::<()>(&["ECHO", "the end"]).unwrap();
         let lines: Vec<String> = self

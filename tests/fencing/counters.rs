@@ -1,4 +1,5 @@
-//! Nodes that lose their fence counters start again from their clocks. `docs/guarantees.md` describes the consequences.
+//! Nodes that lose their fence counters start again from their clocks. `docs/guarantees.md`
+//! describes the consequences.
 
 use std::time::Duration;
 
@@ -69,7 +70,8 @@ async fn a_smaller_fence_than_before_is_an_error() {
     assert!(next_fence(&first).await.unwrap() > before);
 }
 
-/// The clocks of these nodes are a year behind the client's, so the client cannot tell that the counter is false.
+/// The clocks of these nodes are a year behind the client's, so the client cannot tell that the
+/// counter is false.
 #[tokio::test(start_paused = true)]
 async fn a_majority_does_not_follow_a_counter_that_is_far_ahead() {
     let nodes = MemoryNode::cluster(3);
@@ -86,7 +88,8 @@ async fn a_majority_does_not_follow_a_counter_that_is_far_ahead() {
     assert_eq!(next_fence(&redlock).await.unwrap().get(), before.get() + 2);
 }
 
-/// This is why a counter is compared with the clocks of the other nodes, and not with their counters.
+/// This is why a counter is compared with the clocks of the other nodes, and not with their
+/// counters.
 #[tokio::test(start_paused = true)]
 async fn the_counters_of_healthy_nodes_can_be_months_apart() {
     let (nodes, resource) = (MemoryNode::cluster(3), Resource::new("r").unwrap());

@@ -1,5 +1,5 @@
-//! A late write in simulated time: a holder checks its lock, is paused for longer than its lease, and then writes.
-//! Meanwhile, the next holder has written.
+//! A late write in simulated time: a holder checks its lock, is paused for longer than its lease,
+//! and then writes. Meanwhile, the next holder has written.
 
 use std::{
     sync::{Arc, Mutex},

@@ -1,4 +1,5 @@
-//! Storage that compares fencing tokens rejects late writes. The same storage without the comparison loses updates.
+//! Storage that compares fencing tokens rejects late writes. The same storage without the
+//! comparison loses updates.
 
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
 

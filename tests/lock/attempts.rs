@@ -354,7 +354,8 @@ fn dropping_a_call_after_its_runtime_has_ended_polls_no_node() {
         .unwrap();
     let polls_outside = Arc::new(AtomicU32::new(0));
     let count = Arc::clone(&polls_outside);
-    // Timers panic when they are polled outside of their runtime, so the node counts such polls instead.
+    // Timers panic when they are polled outside of their runtime, so the node counts such polls
+    // instead.
     let inner = runtime.block_on(async { MemoryNode::named("inner") });
     let node = CustomNode::new("c", inner, move |_, _| {
         let count = Arc::clone(&count);

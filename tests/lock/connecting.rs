@@ -17,7 +17,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::{MS, SECOND, VALIDITY};
 
-/// A node that takes `time` to connect. With `None`, it never connects; with zero, it fails at once.
+/// A node that takes `time` to connect. With `None`, it never connects; with zero, it fails at
+/// once.
 #[derive(Debug)]
 struct ConnectingNode {
     inner: MemoryNode,

@@ -31,7 +31,8 @@ impl EventLog {
         self.shown.lock().unwrap().push_str(&format!("{event:?}\n"));
     }
 
-    /// Returns the events since the last call, except those of finished releases, which come from the background.
+    /// Returns the events since the last call, except those of finished releases, which come from
+    /// the background.
     pub(crate) fn read(&self) -> Vec<String> {
         let mut lines = mem::take(&mut *self.lines.lock().unwrap());
         lines.retain(|line| !line.starts_with("freed"));

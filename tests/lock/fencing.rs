@@ -160,7 +160,8 @@ impl LockNode for LyingNode {
     }
 }
 
-/// The second case is the limit of majorities that `docs/security.md` describes: no honest node sees both holders.
+/// The second case is the limit of majorities that `docs/security.md` describes: no honest node
+/// sees both holders.
 #[tokio::test(start_paused = true)]
 async fn a_lying_node_repeats_a_fence_only_if_two_majorities_share_no_honest_node() {
     for (unreachable, expected) in [

@@ -217,7 +217,8 @@ async fn renewal_restores_a_resource_that_one_node_has_lost() {
     sleep(SECOND).await;
     assert_eq!(guard.margin(), 1, "the key on node b is not restored");
     assert_eq!(nodes.tokens("b")[1].as_ref(), Some(guard.token()));
-    // A resource that another client has acquired is not restored. The others on that node are released.
+    // A resource that another client has acquired is not restored. The others on that node are
+    // released.
     nodes.memory(2).evict(&resource("a"));
     nodes.occupy([2], "a", 60 * SECOND).await;
     sleep(SECOND).await;

@@ -229,7 +229,8 @@ async fn the_next_waiter_gets_the_permit_after_an_error() {
     nodes.assert_clean(&redlock).await;
 }
 
-/// The pauses of the first task have grown to seconds, which is longer than the timeout of the second.
+/// The pauses of the first task have grown to seconds, which is longer than the timeout of the
+/// second.
 #[tokio::test(start_paused = true)]
 async fn the_next_waiter_polls_with_its_own_pauses() {
     let nodes = Nodes::new(3);

@@ -127,7 +127,8 @@ async fn concurrent_calls_fail_together_and_then_retry_separately() {
     let owner = redlock.lock("r").retry(retry).reentrant();
     nodes.memory(0).hang();
     nodes.memory(1).hang();
-    // An attempt takes as long as the node timeout. Twenty calls must not take twenty times as long.
+    // An attempt takes as long as the node timeout. Twenty calls must not take twenty times as
+    // long.
     let start = tokio::time::Instant::now();
     let failed = join_all((0..20).map(|_| owner.try_lock())).await;
     assert!(
@@ -309,7 +310,8 @@ async fn of_two_concurrent_releases_only_one_sends_requests() {
     }
 }
 
-/// If the second acquire replaced the token of the first one, its key would stay until the TTL passes.
+/// If the second acquire replaced the token of the first one, its key would stay until the TTL
+/// passes.
 #[tokio::test(start_paused = true)]
 async fn acquiring_a_plain_lock_twice_leaves_no_key() {
     let nodes = Nodes::new(3);

@@ -57,7 +57,8 @@ async fn a_lock_is_renewed_while_its_guard_exists() {
     );
 }
 
-/// The background task sleeps for a second. The new locks are due before, at and after the end of that sleep.
+/// The background task sleeps for a second. The new locks are due before, at and after the end of
+/// that sleep.
 #[tokio::test(start_paused = true)]
 async fn locks_that_are_acquired_while_the_renewal_task_sleeps_are_renewed() {
     let nodes = Nodes::new(1);
@@ -188,7 +189,8 @@ async fn renewal_restores_keys_that_nodes_have_lost() {
     assert_eq!(guard.margin(), 1);
     for round in 0..12 {
         nodes.memory(round % 3).evict(&r());
-        // One renewal restores the key, and the next confirms it. Each timer can be a millisecond late.
+        // One renewal restores the key, and the next confirms it. Each timer can be a millisecond
+        // late.
         sleep(2 * (SECOND / 3 + MS)).await;
         assert!(guard.is_valid(), "lost in round {round}");
         assert_eq!(nodes.tokens("r"), vec![Some(guard.token().clone()); 3]);

@@ -80,8 +80,8 @@ impl TwoRuntimes {
         unblock
     }
 
-    /// Ends the second runtime and drops a call on it. When the background task on the first runtime has taken over,
-    /// unblocks the nodes and checks them.
+    /// Ends the second runtime and drops a call on it. When the background task on the first
+    /// runtime has taken over, unblocks the nodes and checks them.
     fn end_second(self, call: Pin<Box<impl Future>>, unblock: oneshot::Sender<()>) {
         let Self {
             first,

@@ -69,7 +69,8 @@ impl<'a> Move<'a> {
     }
 }
 
-/// The fenced waiter needs the lock and its counter on one master, so it gets `TRYAGAIN` all the time.
+/// The fenced waiter needs the lock and its counter on one master, so it gets `TRYAGAIN` all the
+/// time.
 async fn a_lock_and_its_waiter_survive_a_slow_migration<C: FromUrl>() {
     let cluster = Cluster::start().unwrap();
     let client = || redlock(open::<C>(&cluster_url(&cluster)));

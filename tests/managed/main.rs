@@ -1,4 +1,5 @@
-//! Locks on servers as managed services run them: with eviction, clusters, sentinels, TLS and changing passwords.
+//! Locks on servers as managed services run them: with eviction, clusters, sentinels, TLS and
+//! changing passwords.
 
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
 

@@ -103,7 +103,8 @@ async fn a_plain_url_of_a_cluster_fails_for_every_name<C: FromUrl>() {
     assert_eq!(cluster[0].calls("set").unwrap(), 0);
 
     let owner = cluster.owner(cluster.slot("r").unwrap()).unwrap();
-    // Without `INFO`, the keys of the check reveal the cluster. Without those, the first redirection does.
+    // Without `INFO`, the keys of the check reveal the cluster. Without those, the first
+    // redirection does.
     for (user, master) in [("blind", owner), ("restricted", (owner + 1) % 3)] {
         let member = redlock(open::<C>(&cluster[master].url_of(user).unwrap()));
         let error = member.lock("r").await.unwrap_err();

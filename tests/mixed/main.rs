@@ -1,5 +1,5 @@
-//! Runs the tests in `tests/servers` with a different client for each node: a pool, fred, redis-rs, and the last
-//! two with RESP3.
+//! Runs the tests in `tests/servers` with a different client for each node: a pool, fred, redis-rs,
+//! and the last two with RESP3.
 
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
 

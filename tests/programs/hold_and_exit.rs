@@ -1,5 +1,5 @@
-//! Acquires a lock, and exits while it holds the lock. The first argument says how to exit, or which client to use.
-//! The others are the URLs of the servers.
+//! Acquires a lock, and exits while it holds the lock. The first argument says how to exit, or
+//! which client to use. The others are the URLs of the servers.
 
 use std::{env, error::Error, process};
 

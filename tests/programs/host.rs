@@ -1,5 +1,5 @@
-//! One host of several. It takes part in an election, shares a semaphore, or runs a job unless another host has run it.
-//! It prints when it is at work.
+//! One host of several. It takes part in an election, shares a semaphore, or runs a job unless
+//! another host has run it. It prints when it is at work.
 
 use std::{
     env,
@@ -37,7 +37,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
 }
 
-/// Runs 8 tasks until the input ends. Each prints its number, and from when to when it had a permit.
+/// Runs 8 tasks until the input ends. Each prints its number, and from when to when it had a
+/// permit.
 async fn hold_permits(redlock: &Redlock, average: Duration) -> Result<(), Box<dyn Error>> {
     let input = thread::spawn(|| io::stdin().lines().count());
     let semaphore = redlock.semaphore("render", 5).locked(|lock| lock.ttl(LONG));
@@ -68,14 +69,15 @@ async fn hold_permits(redlock: &Redlock, average: Duration) -> Result<(), Box<dy
     Ok(())
 }
 
-/// Prints the fencing token, the start of the term and the time, while this host is the leader. Steps down after this
-/// many records.
+/// Prints the fencing token, the start of the term and the time, while this host is the leader.
+/// Steps down after this many records.
 async fn lead(redlock: &Redlock, name: &str, records: usize) -> Result<(), Box<dyn Error>> {
     let report = async |term: Term| {
         let from = micros();
         for _ in 0..records {
             sleep(Duration::from_millis(5)).await;
-            // Read the clock first: if the term is still valid afterwards, it was valid at this time.
+            // Read the clock first: if the term is still valid afterwards, it was valid at this
+            // time.
             let to = micros();
             if term.loss().is_valid() {
                 println!("{} {from} {to}", term.fence());

@@ -1,4 +1,5 @@
-//! Semaphores, reader-writer locks, scheduled jobs and leader election, on nodes in memory and in tokio's paused time.
+//! Semaphores, reader-writer locks, scheduled jobs and leader election, on nodes in memory and in
+//! tokio's paused time.
 
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
 

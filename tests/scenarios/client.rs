@@ -15,7 +15,8 @@ pub(crate) const SECOND: Duration = Duration::from_secs(1);
 /// Longer than any call here takes, even on a slow machine.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
 
-/// A redlock of either API. All calls that wait are async. Those of the blocking API complete at the first poll.
+/// A redlock of either API. All calls that wait are async. Those of the blocking API complete at
+/// the first poll.
 pub(crate) trait Client {
     type Lock: Lock;
 
@@ -80,7 +81,8 @@ pub(crate) trait Held {
     fn margin(&self) -> usize;
     fn check(&self) -> Result<(), Error>;
     fn reason(&self) -> Option<LossReason>;
-    /// Whether the lock is held and for how long, according to its [`LossSignal`](redlocks::LossSignal).
+    /// Whether the lock is held and for how long, according to its
+    /// [`LossSignal`](redlocks::LossSignal).
     fn signal(&self) -> (bool, Duration);
     /// Waits for the loss; `None` if the lock is still held after this time.
     async fn lost(&self, limit: Duration) -> Option<LossReason>;
@@ -116,8 +118,8 @@ impl Nodes {
         &self.0[index]
     }
 
-    /// Deletes the data of two nodes. Both are down at the same time. Otherwise a renewal in between could restore
-    /// the key.
+    /// Deletes the data of two nodes. Both are down at the same time. Otherwise a renewal in
+    /// between could restore the key.
     pub(crate) fn lose_the_majority(&self) {
         self.0[..2].iter().for_each(MemoryNode::crash_and_forget);
         self.0[..2].iter().for_each(MemoryNode::restart);
@@ -138,9 +140,11 @@ impl Nodes {
     }
 }
 
-/// Waits until no node has a key of this resource. The TTL must be long, so that the key does not expire.
+/// Waits until no node has a key of this resource. The TTL must be long, so that the key does not
+/// expire.
 ///
-/// Use this after a loss. The loss is reported before the clean-up starts, so `settled` could return too early.
+/// Use this after a loss. The loss is reported before the clean-up starts, so `settled` could
+/// return too early.
 pub(crate) async fn until_gone<C: Client>(nodes: &Nodes, client: &C, resource: &str) {
     let start = std::time::Instant::now();
     while nodes.count_keys(resource) > 0 {
@@ -149,7 +153,8 @@ pub(crate) async fn until_gone<C: Client>(nodes: &Nodes, client: &C, resource: &
     }
 }
 
-/// Runs a scenario of the async API on a runtime with this number of threads; `None` for the current thread.
+/// Runs a scenario of the async API on a runtime with this number of threads; `None` for the
+/// current thread.
 pub(crate) fn run_async(body: impl Future<Output = ()>, threads: Option<usize>) {
     let mut builder = match threads {
         Some(threads) => {

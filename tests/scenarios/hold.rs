@@ -85,8 +85,8 @@ pub(crate) async fn a_lock_without_renewal_expires<C: Client>(nodes: &Nodes, cli
         calls,
         "an expired lock is not extended"
     );
-    // Another client acquires the lock, perhaps before the old key has expired on the last node. Dropping the old
-    // guard must not remove any new key.
+    // Another client acquires the lock, perhaps before the old key has expired on the last node.
+    // Dropping the old guard must not remove any new key.
     let next = client
         .lock("r")
         .ttl(LONG)

@@ -1,8 +1,9 @@
 //! Runs each scenario with the async API and with the blocking API. Both implement the trait
 //! [`Client`](client::Client).
 //!
-//! The nodes are in memory. The tests run in real time, because blocking threads cannot use a virtual clock. So
-//! TTLs are long, unless a scenario waits for an expiry. It is repeated only if it missed a time limit during a pause.
+//! The nodes are in memory. The tests run in real time, because blocking threads cannot use a
+//! virtual clock. So TTLs are long, unless a scenario waits for an expiry. It is repeated only if
+//! it missed a time limit during a pause.
 
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
 

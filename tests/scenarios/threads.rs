@@ -149,7 +149,8 @@ fn blocking_calls_inside_an_async_runtime_return_an_error() {
     );
 }
 
-/// The background thread continues until the lock is released, although the drop does not wait for it.
+/// The background thread continues until the lock is released, although the drop does not wait for
+/// it.
 #[test]
 fn the_last_handle_can_be_dropped_inside_an_async_runtime() {
     for number in 0..100 {

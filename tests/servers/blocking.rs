@@ -98,8 +98,8 @@ fn after_a_reset_by_another_process_the_other_resource_stays_locked() {
     });
 }
 
-/// A redlock that labels its nodes `0` to `4`. The node timeout is long enough for a busy machine, and short enough to
-/// wait for a hanging server.
+/// A redlock that labels its nodes `0` to `4`. The node timeout is long enough for a busy machine,
+/// and short enough to wait for a hanging server.
 fn connect(servers: &[Server]) -> blocking::Redlock {
     let nodes = servers
         .iter()

@@ -56,8 +56,8 @@ pub(crate) fn with_short_timeout(
         .unwrap()
 }
 
-/// Runs a test that depends on real time, and repeats it if it misses a time limit during pauses of more than
-/// `allowed`.
+/// Runs a test that depends on real time, and repeats it if it misses a time limit during pauses of
+/// more than `allowed`.
 pub(crate) fn without_long_pauses(allowed: Duration, test: impl AsyncFn()) {
     without_pauses(allowed, || {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();

@@ -38,7 +38,8 @@ fn example(name: &str) -> PathBuf {
 
 /// Runs an example on this number of servers, and checks its output.
 ///
-/// Examples have short TTLs and the default node timeout. So a run that times out is repeated if the machine paused.
+/// Examples have short TTLs and the default node timeout. So a run that times out is repeated if
+/// the machine paused.
 fn run_example(example: &Path, servers: usize, check: impl Fn(&str, &[Server])) {
     let servers = Servers::start(servers).unwrap();
     without_pauses(ALLOWED_PAUSE, || {

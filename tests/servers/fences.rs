@@ -25,8 +25,8 @@ use redlocks::{
 
 use crate::support::{MS, redis_node};
 
-/// A node that sends each `Acquire` and `RaiseFence` a second time, a few milliseconds later and through another
-/// connection.
+/// A node that sends each `Acquire` and `RaiseFence` a second time, a few milliseconds later and
+/// through another connection.
 #[derive(Debug)]
 struct DuplicatingNode {
     node: RedisNode,
@@ -39,8 +39,8 @@ struct DuplicatingNode {
 struct Counters {
     /// Late acquires that created the key again after it had expired.
     revived: AtomicU64,
-    /// `RaiseFence` requests that found a larger counter. If they confirmed the fence, two locks could get the same
-    /// one.
+    /// `RaiseFence` requests that found a larger counter. If they confirmed the fence, two locks
+    /// could get the same one.
     mismatched: AtomicU64,
 }
 
@@ -179,7 +179,8 @@ async fn fences_are_unique_and_grow_although_commands_arrive_late_and_twice() {
     panic!("there were too few locks, or no late command created a key");
 }
 
-/// Checks the fences with TTLs and delays of a few `unit`s. Returns whether there were enough locks and late commands.
+/// Checks the fences with TTLs and delays of a few `unit`s. Returns whether there were enough locks
+/// and late commands.
 async fn check_fences(unit: Duration) -> bool {
     let seconds = env::var("FENCES_SECS").map_or(1, |seconds| seconds.parse().unwrap());
     let servers = Servers::start(3).unwrap();

@@ -79,8 +79,9 @@ async fn locks_exclude_each_other_while_servers_are_stopped_killed_and_restarted
             ))
         })
         .collect();
-    // Two servers are down at a time, so there is always a majority. Each server is stopped once and killed once. On a
-    // busy machine, there are more and longer rounds, until the lock was held often enough.
+    // Two servers are down at a time, so there is always a majority. Each server is stopped once
+    // and killed once. On a busy machine, there are more and longer rounds, until the lock was held
+    // often enough.
     let start = Instant::now();
     let continues = |round| round < 5 || (history.holds() <= 50 && start.elapsed() < 5 * LONG);
     for round in (0..).take_while(|round| continues(*round)) {

@@ -206,7 +206,8 @@ fn status(name: &str) -> u64 {
 /// The processor time that this process has used, with a resolution of 10 ms.
 fn processor_time() -> Duration {
     let stat = fs::read_to_string("/proc/self/stat").unwrap();
-    // The name in field 2 may contain spaces. After it, the state is field 3, and the times are fields 14 and 15.
+    // The name in field 2 may contain spaces. After it, the state is field 3, and the times are
+    // fields 14 and 15.
     let fields: Vec<_> = stat
         .rsplit(')')
         .next()

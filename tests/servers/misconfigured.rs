@@ -90,7 +90,8 @@ async fn a_port_with_another_protocol_is_reported() {
             let mut client = client.unwrap();
             let _ = client.read(&mut [0; 1024]);
             let _ = client.write_all(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n");
-            // Closing with unread requests would reset the connection, perhaps before the answer is read.
+            // Closing with unread requests would reset the connection, perhaps before the answer is
+            // read.
             let _ = client.shutdown(Shutdown::Write);
             thread::spawn(move || client.read_to_end(&mut Vec::new()));
         }

@@ -65,7 +65,8 @@ async fn work(
         }
         assert!(guard.is_valid(), "the lock expired during the test");
         result.acquired += 1;
-        // On a busy machine, the release may time out. The end of the test checks that there are no keys.
+        // On a busy machine, the release may time out. The end of the test checks that there are no
+        // keys.
         guard.release().await;
     }
     result

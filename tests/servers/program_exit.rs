@@ -9,7 +9,8 @@ use redlock_testkit::{
 
 use crate::support::count_keys;
 
-/// Runs a program that exits while it holds a lock. At most `most` servers may have the key afterwards.
+/// Runs a program that exits while it holds a lock. At most `most` servers may have the key
+/// afterwards.
 fn assert_released(how: &str, servers: &Servers, most: u64) {
     // The program waits a second for a majority, and then 100 ms for the others.
     without_pauses(ALLOWED_PAUSE, || {

@@ -55,7 +55,8 @@ fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap()
 }
 
-/// Divides the time from `start` to `end` into periods, and returns the number of holders and the length of each.
+/// Divides the time from `start` to `end` into periods, and returns the number of holders and the
+/// length of each.
 fn periods<'a>(
     holds: impl IntoIterator<Item = &'a Hold>,
     start: Duration,

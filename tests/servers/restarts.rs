@@ -58,8 +58,8 @@ struct Observed {
     quarantines: u32,
 }
 
-/// Restarts one of the two servers that have granted a lock, without its data. Meanwhile, another client tries to
-/// acquire the lock.
+/// Restarts one of the two servers that have granted a lock, without its data. Meanwhile, another
+/// client tries to acquire the lock.
 async fn restart_while_locked(policy: RestartPolicy, ttl: Duration) -> Observed {
     let mut servers = Servers::start(3).unwrap();
     let [first, second, third] = [0, 1, 2].map(|index: usize| servers[index].url());
@@ -74,7 +74,8 @@ async fn restart_while_locked(policy: RestartPolicy, ttl: Duration) -> Observed 
     let mut observed = Observed::default();
     // The first attempts may fail because the connection has ended.
     while held.is_valid() && !observed.overlap {
-        // Makes one attempt. Whether `try_acquire` returns a report depends on the order of the answers.
+        // Makes one attempt. Whether `try_acquire` returns a report depends on the order of the
+        // answers.
         match other.lock("r").timeout(Duration::ZERO).await {
             Ok(both) => {
                 observed.overlap = held.is_valid() && both.is_valid();
@@ -103,7 +104,8 @@ async fn a_trusted_server_that_has_lost_its_data_grants_a_held_lock_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_server_in_quarantine_does_not_grant_a_held_lock_again() {
-    // On a busy machine, a short lock can expire before the other client reaches the restarted server.
+    // On a busy machine, a short lock can expire before the other client reaches the restarted
+    // server.
     for ttl in [3, 12, 48].map(Duration::from_secs) {
         let policy = RestartPolicy::Quarantine {
             max_ttl: Ttl::new(ttl).unwrap(),

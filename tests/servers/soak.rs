@@ -60,7 +60,8 @@ async fn work(task: usize, redlock: Redlock, shared: Arc<Shared>) -> TaskResult 
         result.late = result.late.max(start.elapsed().saturating_sub(timeout));
         let Ok(guard) = outcome else {
             result.timeouts += 1;
-            // On a slow machine, each task could reach the front of its queue with too little time left for an attempt.
+            // On a slow machine, each task could reach the front of its queue with too little time
+            // left for an attempt.
             timeout = (2 * timeout).min(LONG / 2);
             continue;
         };
@@ -122,7 +123,8 @@ async fn soak(seconds: u64) {
         workers.spawn(work(task, redlock.clone(), Arc::clone(&shared)));
     }
     let mut rounds = disturb(&mut servers, || watch.elapsed().as_secs() < seconds).await;
-    // On a busy machine, the next failure can come before the client has recovered. So these rounds wait for locks.
+    // On a busy machine, the next failure can come before the client has recovered. So these rounds
+    // wait for locks.
     while shared.acquired() <= MIN_ACQUIRED {
         let before = shared.acquired();
         fail_two_servers(&mut servers, rounds).await;

@@ -86,8 +86,8 @@ impl LockClient for RedisLock {
         Err("redis-lock has no acquire".into())
     }
 
-    /// Its only call acquires, runs a future and releases. It expects each connection in a mutex. The mutexes are new
-    /// for each call, because tasks would wait for each other otherwise.
+    /// Its only call acquires, runs a future and releases. It expects each connection in a mutex.
+    /// The mutexes are new for each call, because tasks would wait for each other otherwise.
     async fn pair(&self, resource: &str) -> Result<bool, Failure> {
         let servers: Vec<_> = self
             .0

@@ -1,8 +1,8 @@
-//! What a program does without a lock library: a loop that sends the commands of a lock to all servers, and returns
-//! when a majority has answered.
+//! What a program does without a lock library: a loop that sends the commands of a lock to all
+//! servers, and returns when a majority has answered.
 //!
-//! It is as fast as the client library allows. But it does not wait for a free lock, and leaves keys behind after a
-//! failed acquire.
+//! It is as fast as the client library allows. But it does not wait for a free lock, and leaves
+//! keys behind after a failed acquire.
 
 mod deadpool;
 mod fred;

@@ -1,5 +1,5 @@
-//! `redlocks`, through its public API. Only this file depends on it, so that the benchmark can be built with older
-//! versions.
+//! `redlocks`, through its public API. Only this file depends on it, so that the benchmark can be
+//! built with older versions.
 
 use std::time::Duration;
 

@@ -68,7 +68,8 @@ impl NodeInfo {
         this
     }
 
-    /// Adds a problem if locks work, but not with the strict setting or the quarantine of this node.
+    /// Adds a problem if locks work, but not with the strict setting or the quarantine of this
+    /// node.
     pub(super) async fn check_settings(mut self, node: &RedisNode) -> Self {
         let has_failed = self
             .lock_test
@@ -139,8 +140,8 @@ impl NodeInfo {
         Ok(())
     }
 
-    /// Reads the `INFO`, fsync policy, latency and clock of the server, or of this master of a cluster. Fails if a
-    /// command gets no answer.
+    /// Reads the `INFO`, fsync policy, latency and clock of the server, or of this master of a
+    /// cluster. Fails if a command gets no answer.
     async fn query_server(
         &mut self,
         connection: &impl Connection,
@@ -339,7 +340,8 @@ async fn test_lock(node: RedisNode, prefix: &str, timeout: Duration) -> Vec<(Kin
     findings
 }
 
-/// Returns whether a release reserves the lock for a ticket. A node does not report errors about its queues.
+/// Returns whether a release reserves the lock for a ticket. A node does not report errors about
+/// its queues.
 async fn test_queue(
     node: &RedisNode,
     resource: &Resource,

@@ -12,9 +12,10 @@ use crate::{args::Run, outcome::Outcome};
 
 /// One start of a command that is scheduled on several hosts.
 ///
-/// Starts that are less than half a period apart belong to the same run. A successful one leaves a mark: a lock that is
-/// never released, with the time of the start as its owner label. Time is divided into slots of half a period, and each
-/// slot has its own mark. So the mark of the same run is in the slot of this start, or in one next to it.
+/// Starts that are less than half a period apart belong to the same run. A successful one leaves a
+/// mark: a lock that is never released, with the time of the start as its owner label. Time is
+/// divided into slots of half a period, and each slot has its own mark. So the mark of the same run
+/// is in the slot of this start, or in one next to it.
 #[derive(Debug)]
 pub(super) struct ScheduledStart<'a> {
     name: &'a str,
@@ -47,7 +48,8 @@ impl<'a> ScheduledStart<'a> {
         })
     }
 
-    /// Whether another start of the same run has succeeded. Call it while holding the command's lock.
+    /// Whether another start of the same run has succeeded. Call it while holding the command's
+    /// lock.
     pub(super) async fn is_done(&self, redlock: &Redlock) -> Result<bool, Error> {
         let marks = self.slots().map(|slot| redlock.inspect(self.mark(slot)));
         let marks = try_join_all(marks).await?;

@@ -34,7 +34,8 @@ use super::{
 };
 use crate::{args::Run, outcome::print_message};
 
-/// A command in its own process group. The group is killed if this is dropped, or if this process is killed.
+/// A command in its own process group. The group is killed if this is dropped, or if this process
+/// is killed.
 #[derive(Debug)]
 pub(super) struct ProcessGroup {
     /// The group ID, which is also the command's process ID. On Linux, the command is reaped last,
@@ -43,7 +44,8 @@ pub(super) struct ProcessGroup {
     child_changed: unix::Signal,
     /// The exit code of the command, or the signal that has ended it.
     pub(super) status: Option<Result<u8, i32>>,
-    /// Whether all processes have ended. Then the id may belong to another group, which must not get signals.
+    /// Whether all processes have ended. Then the id may belong to another group, which must not
+    /// get signals.
     has_ended: bool,
     /// `None` without a terminal.
     terminal: Option<Terminal>,
@@ -86,8 +88,9 @@ impl ProcessGroup {
     }
 
     fn spawn(command: &mut Command) -> io::Result<Self> {
-        // This process may have been started with SIGCHLD ignored. Then children would leave no exit status, and would
-        // inherit the setting. So the handler must be installed before the first child is started.
+        // This process may have been started with SIGCHLD ignored. Then children would leave no
+        // exit status, and would inherit the setting. So the handler must be installed before the
+        // first child is started.
         let child_changed = unix::signal(SignalKind::child())?;
         let mut watchdog = match Watchdog::start() {
             Ok(watchdog) => Some(watchdog),
@@ -115,8 +118,8 @@ impl ProcessGroup {
         })
     }
 
-    /// Waits until the command has ended. Meanwhile, handles its suspensions and reaps other children. If waiting
-    /// fails, this prints the error and returns, and the status stays unknown.
+    /// Waits until the command has ended. Meanwhile, handles its suspensions and reaps other
+    /// children. If waiting fails, this prints the error and returns, and the status stays unknown.
     ///
     /// # Cancel safety
     ///
@@ -131,7 +134,8 @@ impl ProcessGroup {
                     return print_message(format_args!("cannot wait for the command: {error}"));
                 }
             }
-            // This process may have been started with SIGCHLD blocked, so it cannot rely on the signal.
+            // This process may have been started with SIGCHLD blocked, so it cannot rely on the
+            // signal.
             let _ = timeout(REAP_INTERVAL, self.child_changed.recv()).await;
         }
     }
@@ -178,14 +182,16 @@ impl ProcessGroup {
             }
             if let Some(mut have_ended) = self.members.have_ended() {
                 if have_ended {
-                    // The check may have missed a process that started during it. After SIGKILL, no new one can start.
+                    // The check may have missed a process that started during it. After SIGKILL, no
+                    // new one can start.
                     self.signal(Signal::KILL);
                     have_ended = self.members.have_ended() == Some(true);
                 }
                 return have_ended;
             }
         }
-        // Without procfs, zombies count as running. So all children that have ended are reaped, even the command.
+        // Without procfs, zombies count as running. So all children that have ended are reaped,
+        // even the command.
         while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
         // Any other error, such as a missing permission, means that there is a process.
         test_kill_process_group(self.id) == Err(Errno::SRCH)
@@ -216,8 +222,8 @@ impl ProcessGroup {
         }
     }
 
-    /// After Ctrl-C, interrupts the script or pipeline to which this process belongs: if the command was in the
-    /// foreground, nothing else got the signal.
+    /// After Ctrl-C, interrupts the script or pipeline to which this process belongs: if the
+    /// command was in the foreground, nothing else got the signal.
     pub(super) fn pass_on_interrupt(&self) {
         let is_interrupted = self.status == Some(Err(Signal::INT.as_raw()));
         if is_interrupted && self.terminal.as_ref().is_some_and(Terminal::is_given) {
@@ -242,8 +248,8 @@ impl ProcessGroup {
         }
     }
 
-    /// Sends SIGTERM, and SIGKILL at the deadline. Returns whether all processes have ended. If not, some cannot be
-    /// killed, and may still do their work.
+    /// Sends SIGTERM, and SIGKILL at the deadline. Returns whether all processes have ended. If
+    /// not, some cannot be killed, and may still do their work.
     pub(super) async fn stop(&mut self, runtime: &dyn Runtime, deadline: Moment) -> bool {
         self.forward(Signal::TERM.as_raw());
         if self.ends_before(runtime, deadline).await {

@@ -1,4 +1,5 @@
-//! The state of child processes and of the processes in a group, read from `/proc`: [`GroupMembers`].
+//! The state of child processes and of the processes in a group, read from `/proc`:
+//! [`GroupMembers`].
 
 use std::fs;
 
@@ -30,7 +31,8 @@ pub(super) fn reap_orphans(is_adopted: impl Fn(Pid) -> bool) -> bool {
 #[derive(Debug)]
 pub(super) struct GroupMembers {
     group: Pid,
-    /// The process that was found alive last time. It is checked first, because reading all processes is slow.
+    /// The process that was found alive last time. It is checked first, because reading all
+    /// processes is slow.
     alive: Option<String>,
 }
 
@@ -49,8 +51,8 @@ impl GroupMembers {
         Self { group, alive: None }
     }
 
-    /// Whether the group consists of zombies only; `None` if that is unknown. May miss a process that is started during
-    /// the call.
+    /// Whether the group consists of zombies only; `None` if that is unknown. May miss a process
+    /// that is started during the call.
     pub(super) fn have_ended(&mut self) -> Option<bool> {
         if let Some(id) = &self.alive
             && self.state(id) == ProcessState::Alive
@@ -143,7 +145,8 @@ mod tests {
     fn this_process_is_alive() {
         let mut members = GroupMembers::new(rustix::process::getpgrp());
         assert_ne!(members.have_ended(), Some(true));
-        // The first call caches a running process, so the second one does not have to search `/proc`.
+        // The first call caches a running process, so the second one does not have to search
+        // `/proc`.
         assert_eq!(members.alive.is_some(), !may_hide_processes());
         assert_ne!(members.have_ended(), Some(true));
     }

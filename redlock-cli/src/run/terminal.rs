@@ -12,7 +12,8 @@ use rustix::{
     termios::{tcgetpgrp, tcsetpgrp},
 };
 
-/// The controlling terminal. Only the process group in the foreground can read from it, and gets Ctrl-C and Ctrl-Z.
+/// The controlling terminal. Only the process group in the foreground can read from it, and gets
+/// Ctrl-C and Ctrl-Z.
 #[derive(Debug)]
 pub(super) struct Terminal {
     device: File,
@@ -64,8 +65,9 @@ impl Drop for Terminal {
     }
 }
 
-/// Blocks the signals that suspend a process group in the background when one of its processes uses the terminal.
-/// Otherwise, they would suspend this process, and the command would continue without a lock.
+/// Blocks the signals that suspend a process group in the background when one of its processes uses
+/// the terminal. Otherwise, they would suspend this process, and the command would continue without
+/// a lock.
 pub(super) fn block_signals() {
     let _ = signals().thread_block();
 }

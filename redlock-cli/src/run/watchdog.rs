@@ -9,15 +9,17 @@ use std::{
 
 use rustix::process::Pid;
 
-/// A helper process that kills a process group if this process ends without dropping the `Watchdog`.
+/// A helper process that kills a process group if this process ends without dropping the
+/// `Watchdog`.
 ///
-/// The helper reads from a pipe, which the kernel closes when this process ends. It is a shell, so that it needs little
-/// memory, and survives a `killall redlock`.
+/// The helper reads from a pipe, which the kernel closes when this process ends. It is a shell, so
+/// that it needs little memory, and survives a `killall redlock`.
 #[derive(Debug)]
 pub(super) struct Watchdog(Child);
 
 impl Watchdog {
-    /// Starts the helper, in its own process group: a signal for the group of this process must not reach it.
+    /// Starts the helper, in its own process group: a signal for the group of this process must not
+    /// reach it.
     pub(super) fn start() -> io::Result<Self> {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", SCRIPT]).env_clear().process_group(0);

@@ -7,8 +7,8 @@ use std::{
     thread,
 };
 
-/// Returns the answer to a command, or `None` for no answer. The command is in capitals, with spaces between its
-/// arguments.
+/// Returns the answer to a command, or `None` for no answer. The command is in capitals, with
+/// spaces between its arguments.
 type AnswerFn = fn(command: &str) -> Option<String>;
 
 /// A server that runs until the test program ends.

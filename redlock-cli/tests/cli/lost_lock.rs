@@ -115,8 +115,8 @@ impl Trial {
     }
 }
 
-/// The earliest time at which the key of each trial can expire. This takes one round trip, because keys could expire
-/// during many.
+/// The earliest time at which the key of each trial can expire. This takes one round trip, because
+/// keys could expire during many.
 fn expiries(server: &Server, trials: &[Trial]) -> Vec<Instant> {
     let commands: Vec<_> = trials
         .iter()

@@ -78,7 +78,8 @@ fn unix_time() -> Duration {
         .unwrap()
 }
 
-/// Daylight saving time shortens an interval, so two starts can fall between the same multiples of the period.
+/// Daylight saving time shortens an interval, so two starts can fall between the same multiples of
+/// the period.
 #[test]
 fn once_per_runs_the_command_again_after_half_of_the_period() {
     let cli = TestCli::start();
@@ -570,7 +571,8 @@ fn background_processes_are_stopped_before_the_release() {
         while is_alive(&group) {
             let holders = cli.holders("a");
             let held = holders.iter().flatten().count() > 1;
-            // The processes may have exited and released the lock since the loop condition was checked.
+            // The processes may have exited and released the lock since the loop condition was
+            // checked.
             assert!(held || !is_alive(&group), "{holders:?}");
             std::thread::sleep(Duration::from_millis(5));
         }

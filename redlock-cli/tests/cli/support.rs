@@ -16,7 +16,8 @@ use redlock_testkit::{
 /// Longer than any operation takes on a busy machine.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
 
-/// A node timeout for a busy machine. It must be shorter than the TTL, which is 10 s by default in `doctor`.
+/// A node timeout for a busy machine. It must be shorter than the TTL, which is 10 s by default in
+/// `doctor`.
 pub(crate) const LONG_TIMEOUT: &str = "--timeout=9s";
 
 /// Runs `redlock` commands with several servers.
@@ -39,12 +40,14 @@ impl TestCli {
         }
     }
 
-    /// Prepares a command with these servers and [`LONG_TIMEOUT`]. A `--timeout` in `args` overrides it.
+    /// Prepares a command with these servers and [`LONG_TIMEOUT`]. A `--timeout` in `args`
+    /// overrides it.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
         self.with_default_timeout(&[&[LONG_TIMEOUT], args].concat())
     }
 
-    /// Prepares a command with a TTL that is too short for [`LONG_TIMEOUT`]. Use it in [`without_long_pauses`].
+    /// Prepares a command with a TTL that is too short for [`LONG_TIMEOUT`]. Use it in
+    /// [`without_long_pauses`].
     pub(crate) fn with_default_timeout(&self, args: &[&str]) -> Command {
         let mut command = isolated(args);
         command.env("REDLOCK_NODES", self.servers.urls().join(" "));
@@ -71,8 +74,8 @@ impl TestCli {
             .collect()
     }
 
-    /// Asserts that all servers have this value, or none. It is only a missed time limit if one server has not
-    /// received the last acquire or release.
+    /// Asserts that all servers have this value, or none. It is only a missed time limit if one
+    /// server has not received the last acquire or release.
     #[track_caller]
     pub(crate) fn assert_holder(&self, name: &str, expected: Option<&str>) {
         let holders = self.holders(name);
@@ -164,7 +167,8 @@ impl CommandOutput {
     }
 }
 
-/// Prepares a command without servers, and with [`LONG_TIMEOUT`]. A `--timeout` in `args` overrides it.
+/// Prepares a command without servers, and with [`LONG_TIMEOUT`]. A `--timeout` in `args` overrides
+/// it.
 pub(crate) fn redlock(args: &[&str]) -> Command {
     isolated(&[&[LONG_TIMEOUT], args].concat())
 }
@@ -292,8 +296,9 @@ pub(crate) fn wait_until(description: &str, mut condition: impl FnMut() -> bool)
     }
 }
 
-/// Runs a test that has a short TTL or needs the answers of all servers, and repeats it if it misses a time limit
-/// while the machine pauses. After a majority has answered, `redlock` waits only 200 ms for the other servers.
+/// Runs a test that has a short TTL or needs the answers of all servers, and repeats it if it
+/// misses a time limit while the machine pauses. After a majority has answered, `redlock` waits
+/// only 200 ms for the other servers.
 pub(crate) fn without_long_pauses(test: impl FnMut()) {
     without_pauses(Duration::from_millis(50), test);
 }

@@ -7,7 +7,8 @@ use std::{
 
 use crate::support::{LONG_TIMEOUT, RunningCommand, TestCli, wait_until, without_long_pauses};
 
-/// Runs a shell command in a new terminal. `$REDLOCK` is the program, and `$TIMEOUT` is [`LONG_TIMEOUT`].
+/// Runs a shell command in a new terminal. `$REDLOCK` is the program, and `$TIMEOUT` is
+/// [`LONG_TIMEOUT`].
 fn start_in_terminal(cli: &TestCli, shell_command: &str) -> (RunningCommand, PipeWriter) {
     let (input, keyboard) = pipe().unwrap();
     // The tests may have been started in the background, where Ctrl-C is ignored.

@@ -30,16 +30,18 @@ use crate::{
 pub(super) struct AttemptOptions {
     /// The waiter's place in the queue.
     pub(super) place: Option<Arc<Place>>,
-    /// The number of split votes in a row before this attempt. If it is set, a split vote ends early, because the
-    /// other nodes may hang, and the keys of the attempt block all clients meanwhile. The time for those nodes doubles
-    /// with each split vote, because they may be slow and needed.
+    /// The number of split votes in a row before this attempt. If it is set, a split vote ends
+    /// early, because the other nodes may hang, and the keys of the attempt block all clients
+    /// meanwhile. The time for those nodes doubles with each split vote, because they may be slow
+    /// and needed.
     pub(super) split_votes: Option<u32>,
 }
 
-/// Makes one attempt to acquire a lock: sends a request to each node, and waits at most for the node timeout. If too
-/// few nodes are connected, it connects first.
+/// Makes one attempt to acquire a lock: sends a request to each node, and waits at most for the
+/// node timeout. If too few nodes are connected, it connects first.
 ///
-/// The lock is neither renewed nor reported to observers until the caller [starts](GuardState::start) it.
+/// The lock is neither renewed nor reported to observers until the caller
+/// [starts](GuardState::start) it.
 ///
 /// # Cancel safety
 ///
@@ -100,15 +102,16 @@ pub(super) async fn attempt(
         last_ticket: 0,
     };
     let mut running = guard(running, RunningAttempt::cancel);
-    // Ends as soon as the attempt is decided, without waiting for slower nodes. The clean-up after a failure is boxed,
-    // which keeps this future small.
+    // Ends as soon as the attempt is decided, without waiting for slower nodes. The clean-up after
+    // a failure is boxed, which keeps this future small.
     let failure = loop {
         let answer = running.calls.next().await;
         // Read the clock after the answer arrives, to detect a majority that came too late.
         let now = inner.now();
         let progress = match answer {
             Some(answer) => running.record(answer, now),
-            // The remaining nodes have not exceeded the node timeout, so they do not count as failed.
+            // The remaining nodes have not exceeded the node timeout, so they do not count as
+            // failed.
             None if ends_early => AttemptProgress::Failed(RoundOutcome::Refused),
             None => {
                 running.record_unconfirmed(stop_at.since(started));
@@ -203,7 +206,8 @@ impl RunningAttempt<'_> {
         granted < majority && granted + responses.refused().len() >= majority
     }
 
-    /// Adds a timeout error for each node that granted the lock, but did not confirm its fencing token in time.
+    /// Adds a timeout error for each node that granted the lock, but did not confirm its fencing
+    /// token in time.
     fn record_unconfirmed(&mut self, timeout: Duration) {
         let labels = &self.inner.labels;
         let error = |node| {
@@ -216,8 +220,8 @@ impl RunningAttempt<'_> {
         self.errors.extend(unconfirmed.iter().map(error));
     }
 
-    /// After a refusal, waits a little for more answers if they may identify the holder. Then the caller can sleep
-    /// until that client releases the lock.
+    /// After a refusal, waits a little for more answers if they may identify the holder. Then the
+    /// caller can sleep until that client releases the lock.
     async fn wait_for_holder(&mut self, now: Moment) {
         let soon = now.after(self.inner.rtt.round_trip().saturating_mul(4));
         let mut timer = LazyTimer::new(self.inner, soon);
@@ -303,8 +307,8 @@ impl RunningAttempt<'_> {
         error
     }
 
-    /// Releases what a failed attempt may have set. Waits a limited time for the nodes that granted the lock, so that
-    /// the next attempt finds no old keys.
+    /// Releases what a failed attempt may have set. Waits a limited time for the nodes that granted
+    /// the lock, so that the next attempt finds no old keys.
     async fn release(self, time_limit: impl FnOnce(Moment) -> Moment) {
         let (inner, lock) = (self.inner, Arc::clone(&self.lock));
         let granted = self.rules.responses().granted();
@@ -334,7 +338,8 @@ impl RunningAttempt<'_> {
         }
     }
 
-    /// Ends the attempt, and releases what it may have set, except on nodes that the caller releases itself.
+    /// Ends the attempt, and releases what it may have set, except on nodes that the caller
+    /// releases itself.
     ///
     /// This must not poll any future: `cancel` can call it after the runtime has shut down, when
     /// polling a timer panics.
@@ -369,8 +374,9 @@ impl RunningAttempt<'_> {
 
     /// The release that cleans up after this attempt.
     ///
-    /// If the lock has a holder, the keys are deleted silently: a waiter that wins a node which the holder lacks would
-    /// otherwise wake itself without end. In all other cases, waiters may have taken this attempt for the holder.
+    /// If the lock has a holder, the keys are deleted silently: a waiter that wins a node which the
+    /// holder lacks would otherwise wake itself without end. In all other cases, waiters may have
+    /// taken this attempt for the holder.
     fn cleanup_release(&self) -> Operation {
         let notify = match BlockedBy::of(self.rules.responses()) {
             BlockedBy::Holder(_) | BlockedBy::UnknownHolder => {

@@ -30,9 +30,10 @@ impl Redlock {
     /// A lock on three nodes is listed three times. Keys of clients that never got a majority are
     /// listed too: [`inspect`](Self::inspect) shows whether a client holds the lock.
     ///
-    /// The nodes return pages, and the next one is requested when you need it. A lock that is acquired or released
-    /// meanwhile may be missing, and any lock may be listed twice. On a Redis server, **every string with a TTL**
-    /// counts as a lock, so use a prefix if you store other data there.
+    /// The nodes return pages, and the next one is requested when you need it. A lock that is
+    /// acquired or released meanwhile may be missing, and any lock may be listed twice. On a Redis
+    /// server, **every string with a TTL** counts as a lock, so use a prefix if you store other
+    /// data there.
     ///
     /// A node that fails adds one error to the stream, and then no more locks.
     ///
@@ -51,7 +52,8 @@ impl Redlock {
             .boxed())
     }
 
-    /// Deletes the lock of a resource on every node, regardless of the holder, and notifies waiters.
+    /// Deletes the lock of a resource on every node, regardless of the holder, and notifies
+    /// waiters.
     ///
     /// **This breaks mutual exclusion** if the holder is still running. Use it only if you know
     /// that the holder has stopped. A holder that uses this `Redlock` or a clone usually notices
@@ -62,7 +64,8 @@ impl Redlock {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] for an invalid name, and [`Error::NoRuntime`]. Errors of nodes are in the [`Reset`].
+    /// [`Error::Config`] for an invalid name, and [`Error::NoRuntime`]. Errors of nodes are in the
+    /// [`Reset`].
     ///
     /// # Cancel safety
     ///
@@ -100,19 +103,20 @@ impl Redlock {
         Ok(Reset { resource, nodes })
     }
 
-    /// Resets all locks with names that begin with `prefix`. The stream returns each deleted key, and does nothing
-    /// until it is polled.
+    /// Resets all locks with names that begin with `prefix`. The stream returns each deleted key,
+    /// and does nothing until it is polled.
     ///
-    /// Like [`reset`](Self::reset), this **breaks mutual exclusion**. A lock that changes hands meanwhile is left to
-    /// the new holder, and one that is acquired meanwhile may remain.
+    /// Like [`reset`](Self::reset), this **breaks mutual exclusion**. A lock that changes hands
+    /// meanwhile is left to the new holder, and one that is acquired meanwhile may remain.
     ///
     /// The stream continues after an error. It reports the first failure of each node, and each
     /// later failure to delete a lock on the node that listed it.
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] if there is neither a prefix nor a [key prefix](super::RedlockBuilder::key_prefix), because
-    /// that would delete every string with a TTL. [`Error::NoRuntime`].
+    /// [`Error::Config`] if there is neither a prefix nor a [key
+    /// prefix](super::RedlockBuilder::key_prefix), because that would delete every string with a
+    /// TTL. [`Error::NoRuntime`].
     ///
     /// # Cancel safety
     ///
@@ -178,7 +182,8 @@ impl ListedLock {
     }
 }
 
-/// Lists the locks of all nodes, each with the index of its node. The listing of a node ends with its first error.
+/// Lists the locks of all nodes, each with the index of its node. The listing of a node ends with
+/// its first error.
 fn scan(
     inner: &Arc<RedlockInner>,
     prefix: &Arc<str>,
@@ -211,8 +216,8 @@ pub struct Reset {
 }
 
 impl Reset {
-    /// The token that each node has deleted, in the order in which the nodes were given. `None` if the resource was free
-    /// there.
+    /// The token that each node has deleted, in the order in which the nodes were given. `None` if
+    /// the resource was free there.
     pub fn nodes(&self) -> &[NodeAnswer<Option<Token>>] {
         &self.nodes
     }
@@ -300,9 +305,9 @@ async fn remove_everywhere(
 
 /// Deletes the locks with these tokens until no node has one of them.
 ///
-/// Nodes carry out a reset one after the other. If the holder renews the lock in between, it still has a majority, and
-/// sets the key again on the other nodes. So the tokens are deleted again until one round finds none. Locks with other
-/// tokens are left alone.
+/// Nodes carry out a reset one after the other. If the holder renews the lock in between, it still
+/// has a majority, and sets the key again on the other nodes. So the tokens are deleted again until
+/// one round finds none. Locks with other tokens are left alone.
 ///
 /// No requests are sent to the nodes in `skipped`, which have already failed.
 ///

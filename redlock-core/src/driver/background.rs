@@ -17,7 +17,8 @@ use futures::{
 use super::{fanout::LockId, guard_state::DropSignal, inner::locked, renewal::RenewalQueue};
 use crate::{LockNode, Moment, NoRuntime, Operation, Runtime};
 
-/// The background task of a `Redlock`. It renews locks, and finishes calls and releases that no caller waits for.
+/// The background task of a `Redlock`. It renews locks, and finishes calls and releases that no
+/// caller waits for.
 ///
 /// Jobs can be added from anywhere without waiting: from a `Drop`, during a panic, from a thread
 /// without a runtime. If the runtime ends first, [`Runtime::finish`] releases the remaining locks,
@@ -121,7 +122,8 @@ impl Background {
         self.add(Box::pin(work), None);
     }
 
-    /// Runs a job that releases this lock. If the runtime ends first, the lock is released all the same.
+    /// Runs a job that releases this lock. If the runtime ends first, the lock is released all the
+    /// same.
     pub(super) fn release(&self, lock: &Arc<LockId>, work: BoxFuture<'static, ()>) {
         self.add(work, Some(Arc::clone(lock)));
     }
@@ -159,8 +161,8 @@ impl Background {
         }
     }
 
-    /// Waits until all jobs that exist now have ended. Later ones are not waited for: a `Redlock` that is in use
-    /// always has some.
+    /// Waits until all jobs that exist now have ended. Later ones are not waited for: a `Redlock`
+    /// that is in use always has some.
     pub(super) async fn settled(&self) {
         let unfinished: Vec<_> = {
             let mut state = locked(&self.jobs.state);
@@ -289,7 +291,8 @@ impl Drop for JobGuard {
 /// Releases abandoned locks when the background task is dropped with its runtime.
 type ReleaseOnExit = scopeguard::ScopeGuard<Arc<Jobs>, fn(Arc<Jobs>)>;
 
-/// The task: runs all jobs concurrently, and renews locks, until the last handle is gone and all jobs have ended.
+/// The task: runs all jobs concurrently, and renews locks, until the last handle is gone and all
+/// jobs have ended.
 async fn run_jobs(queue: UnboundedReceiver<Job>, on_exit: ReleaseOnExit) {
     let Jobs {
         renewals, runtime, ..

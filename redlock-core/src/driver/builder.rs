@@ -56,8 +56,8 @@ impl RedlockBuilder {
         nodes.into_iter().fold(self, Self::node)
     }
 
-    /// How long the nodes keep a lock if this process stops renewing it, unless the lock has its own
-    /// [`ttl`](super::Lock::ttl).
+    /// How long the nodes keep a lock if this process stops renewing it, unless the lock has its
+    /// own [`ttl`](super::Lock::ttl).
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.settings.lock.ttl = ttl;
         self
@@ -69,8 +69,8 @@ impl RedlockBuilder {
         self
     }
 
-    /// How long to pause between attempts, and how many to make while too few nodes answer, unless the lock has its own
-    /// [`retry`](super::Lock::retry).
+    /// How long to pause between attempts, and how many to make while too few nodes answer, unless
+    /// the lock has its own [`retry`](super::Lock::retry).
     pub fn retry(mut self, retry: Retry) -> Self {
         self.settings.retry = retry;
         self
@@ -82,7 +82,8 @@ impl RedlockBuilder {
         self
     }
 
-    /// Whether and how often held locks are renewed, unless the lock has its own [`renewal`](super::Lock::renewal).
+    /// Whether and how often held locks are renewed, unless the lock has its own
+    /// [`renewal`](super::Lock::renewal).
     pub fn renewal(mut self, renewal: Renewal) -> Self {
         self.settings.lock.renewal = renewal;
         self
@@ -99,8 +100,9 @@ impl RedlockBuilder {
 
     /// How much longer the nodes keep a lock than its guard is valid.
     ///
-    /// Work that stops within this time after a [loss](super::Guard::lost) does not overlap with the next holder.
-    /// Clocks of servers may also jump forward by this much. But after a crash, others wait for the TTL and the grace.
+    /// Work that stops within this time after a [loss](super::Guard::lost) does not overlap with
+    /// the next holder. Clocks of servers may also jump forward by this much. But after a crash,
+    /// others wait for the TTL and the grace.
     pub fn grace(mut self, grace: Duration) -> Self {
         self.settings.grace = grace;
         self
@@ -118,8 +120,8 @@ impl RedlockBuilder {
     /// This does not include the time to connect, which is limited by the node's own connect
     /// timeout.
     ///
-    /// A lock is acquired as soon as a majority has answered, so slow nodes do not delay it. An attempt takes this long
-    /// if a majority does not answer.
+    /// A lock is acquired as soon as a majority has answered, so slow nodes do not delay it. An
+    /// attempt takes this long if a majority does not answer.
     ///
     /// The default is eight times the measured round-trip time, but at least 100 ms, or one second
     /// before the first measurement. The default never exceeds a quarter of the TTL.
@@ -128,8 +130,8 @@ impl RedlockBuilder {
         self
     }
 
-    /// A label for the holder of the locks, such as the host or the process, unless the lock has its own
-    /// [`owner`](super::Lock::owner). 1 to 128 visible ASCII characters.
+    /// A label for the holder of the locks, such as the host or the process, unless the lock has
+    /// its own [`owner`](super::Lock::owner). 1 to 128 visible ASCII characters.
     ///
     /// The label is appended to the random part of the token: `<40 hexadecimal digits>@<owner>`.
     /// Every client that can read the keys can see it.
@@ -138,7 +140,8 @@ impl RedlockBuilder {
         self
     }
 
-    /// A prefix for the keys of all locks, such as `app:`. Applications that share servers then do not share locks.
+    /// A prefix for the keys of all locks, such as `app:`. Applications that share servers then do
+    /// not share locks.
     ///
     /// Errors, events and listings show resource names without the prefix. In a Redis cluster, the
     /// prefix `{app}:` puts all locks into one slot. It does not apply to the keys of a
@@ -170,8 +173,8 @@ impl RedlockBuilder {
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] if there are no nodes or too many, if two have the same label, or if settings do not fit
-    /// together or are not supported by a node.
+    /// [`ConfigError`] if there are no nodes or too many, if two have the same label, or if
+    /// settings do not fit together or are not supported by a node.
     pub fn build(self) -> Result<Redlock, ConfigError> {
         let Self {
             nodes,

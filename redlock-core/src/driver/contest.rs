@@ -84,8 +84,8 @@ impl<'a> Contest<'a> {
     }
 
     fn may_retry(&mut self, error: &Error) -> bool {
-        // Retry even permanent errors if a majority answered earlier: a server was reconfigured during
-        // the wait, and may be fixed again.
+        // Retry even permanent errors if a majority answered earlier: a server was reconfigured
+        // during the wait, and may be fixed again.
         let was_reconfigured =
             self.schedule.was_answered() && matches!(error, Error::Unavailable(_));
         if !error.is_retryable() && !was_reconfigured {
@@ -126,8 +126,8 @@ impl<'a> Contest<'a> {
         self.take_ticket(report.last_ticket);
     }
 
-    /// Subscribes after the first refusal. Returns whether to try again at once, because the lock may have been
-    /// released before the subscription began.
+    /// Subscribes after the first refusal. Returns whether to try again at once, because the lock
+    /// may have been released before the subscription began.
     async fn subscribe(&mut self) -> bool {
         if self.subscriptions.is_some() {
             return false;
@@ -185,7 +185,8 @@ impl<'a> Contest<'a> {
         }
     }
 
-    /// Takes the ticket after the number `last`, unless the process has one or would not learn of its turn.
+    /// Takes the ticket after the number `last`, unless the process has one or would not learn of
+    /// its turn.
     fn take_ticket(&self, last: u64) {
         let (inner, spec) = (self.inner, self.spec);
         let with_queue = inner

@@ -8,8 +8,8 @@ use crate::{
 
 /// Why a lock could not be acquired or kept.
 ///
-/// [`report`](Self::report) has the answer of each node. `Debug` prints the same sentence as `Display`, because that is
-/// what users see when `main` returns the error.
+/// [`report`](Self::report) has the answer of each node. `Debug` prints the same sentence as
+/// `Display`, because that is what users see when `main` returns the error.
 #[derive(Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -72,8 +72,8 @@ pub enum Error {
         "a blocking call was made by a destructor of a thread that is ending, and can no longer wait"
     )]
     ThreadEnding,
-    /// The fencing token is not larger than an earlier one, because nodes have lost their counters. The storage would
-    /// reject the holder, so the lock was released.
+    /// The fencing token is not larger than an earlier one, because nodes have lost their counters.
+    /// The storage would reject the holder, so the lock was released.
     #[error(
         "the fencing token {fence} of {resource:?} is not larger than the earlier {last_issued}: \
          nodes have lost their counters"
@@ -90,8 +90,8 @@ pub enum Error {
     /// Too few nodes answered whether the lock is held ([`is_locked`](super::Redlock::is_locked)).
     #[error("{0}")]
     Undecided(Box<Status>),
-    /// A [scheduled job](crate::Once) was not run, because this host was frozen or cut off for longer than the window.
-    /// Another host may have run it.
+    /// A [scheduled job](crate::Once) was not run, because this host was frozen or cut off for
+    /// longer than the window. Another host may have run it.
     #[error(
         "the job was not run, because this host could not read {mark:?} for longer than the window, \
          and another host may have run it: use a longer window"
@@ -119,8 +119,8 @@ impl Error {
         }
     }
 
-    /// Whether another client held the lock, or was acquiring it, when the last attempt was made. Every other error is
-    /// a failure.
+    /// Whether another client held the lock, or was acquiring it, when the last attempt was made.
+    /// Every other error is a failure.
     pub fn is_contended(&self) -> bool {
         self.acquire_failure() == AcquireFailure::Contended
     }
@@ -146,7 +146,8 @@ impl Error {
     pub(super) fn is_answered(&self) -> bool {
         match self {
             Self::Contended(report) => report.responses().is_answered(),
-            // A majority that has granted the lock may have failed later, when it had to confirm the fencing token.
+            // A majority that has granted the lock may have failed later, when it had to confirm
+            // the fencing token.
             Self::Unavailable(report) => {
                 let responses = report.responses();
                 responses.is_answered() && report.granted() < responses.quorum().majority()

@@ -99,7 +99,8 @@ pub(super) async fn extend(
             return Ok(());
         }
         ExtensionStep::Lost(loss) => Some(lock.mark_lost(loss)),
-        // The lock may still be held: another extension has succeeded, or it is being adopted with an unknown expiry.
+        // The lock may still be held: another extension has succeeded, or it is being adopted with
+        // an unknown expiry.
         ExtensionStep::Unchanged(RoundOutcome::TooLate) => None,
         // If the response was ignored, the lock has ended.
         _ => lock.check_loss(),
@@ -162,8 +163,8 @@ pub(super) async fn adopt(
     Ok(Guard::new(state))
 }
 
-/// Continues the running calls in the background. A node whose request was never sent would forget the lock before
-/// the others.
+/// Continues the running calls in the background. A node whose request was never sent would forget
+/// the lock before the others.
 fn finish(lock: &Arc<GuardState>, mut extension: Extension, calls: Fanout) {
     if calls.nodes().is_empty() {
         return;
@@ -201,8 +202,8 @@ fn answered_late(
     }
 }
 
-/// Sets the key again, in the background, on nodes that have lost it. Otherwise a lock that is renewed for a long time
-/// would lose a node with each server that restarts.
+/// Sets the key again, in the background, on nodes that have lost it. Otherwise a lock that is
+/// renewed for a long time would lose a node with each server that restarts.
 fn restore_key(lock: &Arc<GuardState>, extension: &Extension, missing: NodeSet) {
     let inner = &lock.inner;
     let now = inner.now();

@@ -35,9 +35,9 @@ impl LockId {
 
 /// Requests about one lock to several nodes at the same time, with one deadline.
 ///
-/// As a stream, it returns the answers, and ends when all calls have returned or the deadline has passed. The task that
-/// waits for them polls the calls, so no task is spawned. Calls that are still running when the result is known can be
-/// [finished](Self::finish) in the background.
+/// As a stream, it returns the answers, and ends when all calls have returned or the deadline has
+/// passed. The task that waits for them polls the calls, so no task is spawned. Calls that are
+/// still running when the result is known can be [finished](Self::finish) in the background.
 pub(super) struct Fanout {
     calls: RequestAndCalls,
     deadline: LazyTimer,
@@ -45,7 +45,8 @@ pub(super) struct Fanout {
 }
 
 self_cell::self_cell!(
-    /// One allocation for the request and the calls that borrow it, so that they can move to the background together.
+    /// One allocation for the request and the calls that borrow it, so that they can move to the
+    /// background together.
     struct RequestAndCalls {
         owner: Sender,
         #[not_covariant]
@@ -61,7 +62,8 @@ struct Sender {
     place: Option<Arc<Place>>,
 }
 
-/// The calls that have not returned, with the index of their node. A call is `None` until it is first polled.
+/// The calls that have not returned, with the index of their node. A call is `None` until it is
+/// first polled.
 ///
 /// A wake-up polls all of them. A waker for each, as in `FuturesUnordered`, would cost more.
 type Calls<'a> = SmallVec<[(usize, Option<NodeCall<'a>>); 5]>;
@@ -120,8 +122,8 @@ impl RedlockInner {
 
     /// Waits until a majority of the nodes is connected, or too many have failed to connect.
     ///
-    /// Connecting to a distant server takes several round trips. It must neither use up the node timeout nor shorten the
-    /// validity of the lock.
+    /// Connecting to a distant server takes several round trips. It must neither use up the node
+    /// timeout nor shorten the validity of the lock.
     pub(super) async fn connect(&self) {
         let mut connecting = Vec::new();
         for (node, label) in self.nodes.iter().zip(&*self.labels) {
@@ -178,14 +180,16 @@ impl Fanout {
             .with_dependent_mut(|_, calls| calls.retain(|(node, _)| nodes.contains(*node)));
     }
 
-    /// Cleans up after the result is known: releases the lock on the nodes in `released`, and waits for the running calls.
+    /// Cleans up after the result is known: releases the lock on the nodes in `released`, and waits
+    /// for the running calls.
     ///
-    /// Each call may still set a key, so its node is released too if `decide` returns [`LateResponse::Release`]. The
-    /// release is sent after the call has returned, so it cannot overtake it.
+    /// Each call may still set a key, so its node is released too if `decide` returns
+    /// [`LateResponse::Release`]. The release is sent after the call has returned, so it cannot
+    /// overtake it.
     ///
-    /// Stops waiting at `expired_at`, when the lock's keys should have expired. A node that still has
-    /// not answered gets one release. Any key that it sets later expires with its TTL. A late answer postpones
-    /// `expired_at`, because the node may have set its key only just before.
+    /// Stops waiting at `expired_at`, when the lock's keys should have expired. A node that still
+    /// has not answered gets one release. Any key that it sets later expires with its TTL. A late
+    /// answer postpones `expired_at`, because the node may have set its key only just before.
     pub(super) async fn finish(
         mut self,
         mut released: NodeSet,
@@ -198,7 +202,8 @@ impl Fanout {
         released
             .iter()
             .for_each(|node| self.add_release(node, release, expired_at));
-        // First wait until the current deadline, whose timer is already running. Few calls need the second one.
+        // First wait until the current deadline, whose timer is already running. Few calls need the
+        // second one.
         let mut waited_until = None;
         loop {
             while let Some(answer) = self.next().await {
@@ -295,7 +300,8 @@ impl Sender {
         self.inner.nodes[index].call(&self.request)
     }
 
-    /// Calls a node. Notifies observers once if the call fails or exceeds the node timeout, even in the background.
+    /// Calls a node. Notifies observers once if the call fails or exceeds the node timeout, even in
+    /// the background.
     async fn send(&self, index: usize, operation: Operation) -> Result<Reply, NodeError> {
         let inner = &self.inner;
         let (node, label) = (&*inner.nodes[index], &inner.labels[index]);

@@ -20,9 +20,11 @@ use crate::{
 };
 
 impl Redlock {
-    /// Returns a value from a cache, or computes it. However many clients ask at the same time, only one computes.
+    /// Returns a value from a cache, or computes it. However many clients ask at the same time,
+    /// only one computes.
     ///
-    /// The value is fresh for `fresh_for`, which must be at least a millisecond. Then it is computed again.
+    /// The value is fresh for `fresh_for`, which must be at least a millisecond. Then it is
+    /// computed again.
     ///
     /// The lock has the name `redlocks:compute:{key}`, so use different keys in different caches.
     ///
@@ -67,7 +69,8 @@ impl Redlock {
     }
 }
 
-/// A request to read a value from a cache, or have one client compute it. Created by [`Redlock::get_or_compute`].
+/// A request to read a value from a cache, or have one client compute it. Created by
+/// [`Redlock::get_or_compute`].
 ///
 /// | setting | default |
 /// |---|---|
@@ -112,7 +115,8 @@ pub struct CachedResult<T> {
 pub enum ValueSource {
     /// From the cache, and fresh.
     Cached,
-    /// From the cache, but no longer fresh. Another client is computing the next value, or the lock is unavailable.
+    /// From the cache, but no longer fresh. Another client is computing the next value, or the lock
+    /// is unavailable.
     Stale,
     /// Computed by this call, under the lock.
     Computed(StoreResult),
@@ -138,7 +142,8 @@ pub enum StoreResult {
 pub enum ComputeError<E> {
     /// The computation failed.
     Compute(E),
-    /// The lock could not be acquired. [`Error::TimedOut`] means that another client was still computing.
+    /// The lock could not be acquired. [`Error::TimedOut`] means that another client was still
+    /// computing.
     Lock(Error),
     /// The cache could not be read.
     Cache(CacheError),
@@ -155,7 +160,8 @@ impl GetOrCompute<'_> {
         self
     }
 
-    /// How long to wait for another client that computes the value. Does not limit the computation of this call.
+    /// How long to wait for another client that computes the value. Does not limit the computation
+    /// of this call.
     pub fn timeout(self, timeout: Duration) -> Self {
         self.locked(|lock| lock.timeout(timeout))
     }
@@ -166,17 +172,18 @@ impl GetOrCompute<'_> {
         self
     }
 
-    /// What to do if the cache cannot be read. A value that cannot be written is never an error: see [`StoreResult`].
+    /// What to do if the cache cannot be read. A value that cannot be written is never an error:
+    /// see [`StoreResult`].
     pub const fn on_cache_outage(mut self, outage: OnOutage) -> Self {
         self.on_cache_outage = outage;
         self
     }
 
-    /// What to do if the lock is unavailable because too few nodes answer. A caller that waits notices that within five
-    /// seconds.
+    /// What to do if the lock is unavailable because too few nodes answer. A caller that waits
+    /// notices that within five seconds.
     ///
-    /// With [`OnOutage::Compute`], there is only one attempt, unless you set a [retry policy](Lock::retry) with
-    /// [`locked`](Self::locked).
+    /// With [`OnOutage::Compute`], there is only one attempt, unless you set a [retry
+    /// policy](Lock::retry) with [`locked`](Self::locked).
     pub const fn on_lock_outage(mut self, outage: OnOutage) -> Self {
         self.on_lock_outage = outage;
         self
@@ -203,7 +210,8 @@ impl GetOrCompute<'_> {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the computation is dropped and the lock is released in the background.
+    /// If the future is dropped, the computation is dropped and the lock is released in the
+    /// background.
     pub async fn run<T, E, F>(self, compute: F) -> Result<CachedResult<T>, ComputeError<E>>
     where
         T: CacheValue,
@@ -296,8 +304,8 @@ impl GetOrCompute<'_> {
         lock.into_future()
     }
 
-    /// Resolves when another client has stored a fresh value. Tasks of this process notify each other, and the cache is
-    /// read from time to time.
+    /// Resolves when another client has stored a fresh value. Tasks of this process notify each
+    /// other, and the cache is read from time to time.
     async fn watch<T: CacheValue>(&self, spec: &LockSpec) -> T {
         let (inner, resource) = (&self.lock.inner, spec.resources.first());
         let started = inner.now();
@@ -383,7 +391,8 @@ impl ValueWatchers {
     /// Notifies the watchers of this resource that its value is now in the cache.
     fn notify(&self, resource: &Resource) {
         let signal = locked(&self.0).remove(resource);
-        // This runs the wakers of the waiting tasks, which must not happen while the mutex is locked.
+        // This runs the wakers of the waiting tasks, which must not happen while the mutex is
+        // locked.
         drop(signal);
     }
 }

@@ -18,13 +18,14 @@ use crate::{
 
 /// A held lock. It renews itself, and dropping it releases the lock in the background.
 ///
-/// At the end of a program, the locks of guards that are dropped are released too: when `main` returns, also
-/// with an error, and when a panic unwinds. The shutdown of the tokio runtime waits for that, for at most one
-/// second. Nothing is released by [`std::process::exit`], an abort, SIGKILL, or tokio's `shutdown_background`:
-/// others then get the lock when its TTL has passed.
+/// At the end of a program, the locks of guards that are dropped are released too: when `main`
+/// returns, also with an error, and when a panic unwinds. The shutdown of the tokio runtime waits
+/// for that, for at most one second. Nothing is released by [`std::process::exit`], an abort,
+/// SIGKILL, or tokio's `shutdown_background`: others then get the lock when its TTL has passed.
 ///
-/// A lock can be lost while its guard exists, for example because too few nodes answer. [`lost`](Self::lost)
-/// reports that, and [`check`](Self::check) tests it before a step that needs the lock.
+/// A lock can be lost while its guard exists, for example because too few nodes answer.
+/// [`lost`](Self::lost) reports that, and [`check`](Self::check) tests it before a step that needs
+/// the lock.
 #[derive(derive_more::Debug)]
 #[debug("Guard({:?}, {:?}, valid for {:?})", self.resources(), self.token(), self.remaining())]
 #[must_use = "a guard that is dropped releases its lock at once"]
@@ -60,8 +61,8 @@ impl Guard {
 
     /// The lock as plain data, for logs or for recovery after a crash.
     ///
-    /// To hand the lock to another process, use [`into_lease`](Self::into_lease). Do not release or adopt this
-    /// lease while the guard exists: the guard would not notice.
+    /// To hand the lock to another process, use [`into_lease`](Self::into_lease). Do not release or
+    /// adopt this lease while the guard exists: the guard would not notice.
     pub fn lease(&self) -> Lease {
         let now = self.state.inner.now();
         let state = self.state.state();
@@ -95,8 +96,8 @@ impl Guard {
     /// # Errors
     ///
     /// * [`Error::Lost`] if the lock is no longer held.
-    /// * [`Error::Unavailable`] if too few nodes answered, or [`Error::TooSlow`] if they answered too late. The lock
-    ///   is still held until its previous end, so this call can be repeated.
+    /// * [`Error::Unavailable`] if too few nodes answered, or [`Error::TooSlow`] if they answered
+    ///   too late. The lock is still held until its previous end, so this call can be repeated.
     /// * [`Error::Config`] for an invalid TTL.
     ///
     /// # Cancel safety
@@ -130,10 +131,11 @@ impl Guard {
             .map_or(Ok(()), |reason| Err(self.lost_error(reason)))
     }
 
-    /// Runs `body` only while the lock is held, and returns its output. If the lock is lost, the body is dropped at
-    /// its next `.await`.
+    /// Runs `body` only while the lock is held, and returns its output. If the lock is lost, the
+    /// body is dropped at its next `.await`.
     ///
-    /// Unlike [`Lock::run`](super::Lock::run), this takes any future, and does not release the lock.
+    /// Unlike [`Lock::run`](super::Lock::run), this takes any future, and does not release the
+    /// lock.
     ///
     /// ```
     /// # async fn import() -> std::io::Result<()> { Ok(()) }
@@ -176,9 +178,9 @@ impl Guard {
 
     /// Waits until the lock is lost, and returns the reason.
     ///
-    /// This resolves before the lock expires on the nodes, even if the network is down. If the whole process was
-    /// paused, it resolves when the process continues, which can be too late. [Fencing](super::Lock::fenced)
-    /// protects data in that case.
+    /// This resolves before the lock expires on the nodes, even if the network is down. If the
+    /// whole process was paused, it resolves when the process continues, which can be too late.
+    /// [Fencing](super::Lock::fenced) protects data in that case.
     ///
     /// # Cancel safety
     ///
@@ -198,7 +200,8 @@ impl Guard {
 
     /// How many of the nodes that store the lock can fail before it is lost.
     ///
-    /// A slow node counts once its answer has been processed, which can be 5 ms after it has arrived.
+    /// A slow node counts once its answer has been processed, which can be 5 ms after it has
+    /// arrived.
     pub fn margin(&self) -> usize {
         let needed = self.state.inner.quorum.majority();
         self.state
@@ -211,10 +214,11 @@ impl Guard {
 
     /// Releases the lock and reports the outcome.
     ///
-    /// This returns as soon as a majority has answered. Other nodes are released in the background. If too few
-    /// nodes answer, the outcome is [`Unknown`](crate::ReleaseOutcome::Unknown), and the release is repeated in the
-    /// background. If the lock has a [minimum hold time](super::Lock::hold_at_least), it is released when that has
-    /// passed, and the outcome is [`Kept`](crate::ReleaseOutcome::Kept).
+    /// This returns as soon as a majority has answered. Other nodes are released in the background.
+    /// If too few nodes answer, the outcome is [`Unknown`](crate::ReleaseOutcome::Unknown), and the
+    /// release is repeated in the background. If the lock has a [minimum hold
+    /// time](super::Lock::hold_at_least), it is released when that has passed, and the outcome is
+    /// [`Kept`](crate::ReleaseOutcome::Kept).
     ///
     /// # Cancel safety
     ///
@@ -241,9 +245,9 @@ impl Guard {
         release(inner, Arc::clone(id), spec).await
     }
 
-    /// Takes the lock out of its guard, to hand it to another process. Nothing renews or releases it any more: use
-    /// [`Redlock::adopt`](super::Redlock::adopt), [`extend`](super::Redlock::extend) or
-    /// [`release`](super::Redlock::release) with the lease.
+    /// Takes the lock out of its guard, to hand it to another process. Nothing renews or releases
+    /// it any more: use [`Redlock::adopt`](super::Redlock::adopt),
+    /// [`extend`](super::Redlock::extend) or [`release`](super::Redlock::release) with the lease.
     ///
     /// The lease of a lost lock is [lost](Lease::lost) as well, and can only be released.
     #[must_use = "without its lease the lock stays until its ttl is over"]
@@ -273,7 +277,8 @@ pub struct FencedGuard {
 impl FencedGuard {
     /// The fencing token: larger than that of every earlier holder.
     ///
-    /// Send it with each write, and let the storage reject a smaller number than the largest it has seen.
+    /// Send it with each write, and let the storage reject a smaller number than the largest it has
+    /// seen.
     pub const fn fence(&self) -> Fence {
         self.fence
     }
@@ -338,8 +343,8 @@ pub struct LossSignal {
 }
 
 impl LossSignal {
-    /// Waits until the lock has ended. Returns the reason if it was lost, and `None` if its guard has released it or
-    /// turned it into a lease.
+    /// Waits until the lock has ended. Returns the reason if it was lost, and `None` if its guard
+    /// has released it or turned it into a lease.
     ///
     /// This resolves before the lock expires on the nodes, even if the network is down.
     ///

@@ -102,8 +102,8 @@ impl GuardState {
         permit.acquired(self);
     }
 
-    /// Schedules the next renewal, if there is one, and the check whether the lock has ended. Does nothing before the
-    /// lock is [started](Self::start).
+    /// Schedules the next renewal, if there is one, and the check whether the lock has ended. Does
+    /// nothing before the lock is [started](Self::start).
     pub(super) fn schedule(self: &Arc<Self>) {
         // Without a runtime, the end of the lock is noticed when the guard is used.
         if self.observed_since.get().is_some() && self.inner.background.start().is_ok() {
@@ -119,7 +119,8 @@ impl GuardState {
     /// Records an answer that arrived after the lock was granted.
     pub(super) fn late_response(&self, node: usize, response: NodeResponse) -> LateResponse {
         if let Some(fence) = response.fence() {
-            // This counter may be larger than the fence of this lock, and is the better hint for the next one.
+            // This counter may be larger than the fence of this lock, and is the better hint for
+            // the next one.
             self.inner.fences.seen(self.id.resources.first(), fence);
         }
         self.inner
@@ -176,7 +177,8 @@ impl GuardState {
             } else {
                 self.inner.settings.grace
             };
-            // An expiry is reported a little early. The grace still counts from the end of the validity.
+            // An expiry is reported a little early. The grace still counts from the end of the
+            // validity.
             let (now, valid_until) = (self.inner.now(), self.state().held.valid_until());
             let is_early = !grace.is_zero() && valid_until <= now.after(self.settings.report_early);
             let ended = if is_early { now.max(valid_until) } else { now };

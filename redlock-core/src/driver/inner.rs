@@ -67,7 +67,8 @@ impl RedlockInner {
         Ok(owner.map(|owner| token.owned_by(owner)).unwrap_or(token))
     }
 
-    /// Random bits for jitter. If the source fails, this returns 0, and pauses are no longer random.
+    /// Random bits for jitter. If the source fails, this returns 0, and pauses are no longer
+    /// random.
     pub(super) fn random_u32(&self) -> u32 {
         let mut bits = [0; 4];
         self.random
@@ -138,7 +139,8 @@ impl RedlockInner {
         )
     }
 
-    /// When to give up a release that starts now. There is time for one try even if the key should have expired.
+    /// When to give up a release that starts now. There is time for one try even if the key should
+    /// have expired.
     pub(super) fn release_deadline(&self, expired_at: Moment) -> Moment {
         self.limit_clean_up(expired_at.max(self.now().after(self.longest_node_timeout())))
     }
@@ -149,7 +151,8 @@ impl RedlockInner {
             .notify(Observer::node_failed, &NodeFailed { resources, error });
     }
 
-    /// Warns observers, once, if this node has granted a lock but may have forgotten another one in a restart.
+    /// Warns observers, once, if this node has granted a lock but may have forgotten another one in
+    /// a restart.
     pub(super) fn warn_if_volatile(&self, index: usize, response: NodeResponse, ttl: Ttl) {
         if !self.observers.want_warnings()
             || !matches!(response, NodeResponse::Vote(Vote::Granted { .. }))
@@ -181,8 +184,8 @@ impl RedlockInner {
         }
     }
 
-    /// Returns an error if two nodes are the same server, which would have two votes. Nodes identify their server when
-    /// they connect.
+    /// Returns an error if two nodes are the same server, which would have two votes. Nodes
+    /// identify their server when they connect.
     pub(super) fn check_servers(&self) -> Result<(), ConfigError> {
         if self.nodes.len() == 1 {
             return Ok(());

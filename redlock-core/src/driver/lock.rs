@@ -90,9 +90,9 @@ impl Lock {
 
     /// Adds a fencing token: a number that is larger than that of every earlier holder.
     ///
-    /// Send [`FencedGuard::fence`] with each write, and let the storage reject a smaller number than the
-    /// largest it has seen. This keeps a holder that was paused for longer than its lease from
-    /// overwriting newer data.
+    /// Send [`FencedGuard::fence`] with each write, and let the storage reject a smaller number
+    /// than the largest it has seen. This keeps a holder that was paused for longer than its lease
+    /// from overwriting newer data.
     ///
     /// Locks on several resources do not support fencing tokens.
     pub fn fenced(mut self) -> Lock<FencedGuard> {
@@ -124,8 +124,8 @@ impl<G> Lock<G> {
         }
     }
 
-    /// Sets how long to wait for the lock. Default: the [builder's](super::RedlockBuilder::timeout), or no
-    /// limit.
+    /// Sets how long to wait for the lock. Default: the
+    /// [builder's](super::RedlockBuilder::timeout), or no limit.
     ///
     /// If the lock is not free by then, the result is [`Error::TimedOut`].
     pub const fn timeout(mut self, timeout: Duration) -> Self {
@@ -135,7 +135,8 @@ impl<G> Lock<G> {
 
     /// How long the nodes keep the lock if this process stops renewing it. Default: 10 s.
     ///
-    /// Set it to the longest time that others may wait after a crash, not to the duration of the job.
+    /// Set it to the longest time that others may wait after a crash, not to the duration of the
+    /// job.
     pub const fn ttl(mut self, ttl: Duration) -> Self {
         self.settings.ttl = ttl;
         self
@@ -156,11 +157,11 @@ impl<G> Lock<G> {
         self
     }
 
-    /// The shortest time that the lock stays taken, counted from the request. Default: none. At most
-    /// the TTL.
+    /// The shortest time that the lock stays taken, counted from the request. Default: none. At
+    /// most the TTL.
     ///
-    /// If the guard is released earlier, the nodes keep the lock until then. This stops a short job from
-    /// running twice when several hosts start it at slightly different times.
+    /// If the guard is released earlier, the nodes keep the lock until then. This stops a short job
+    /// from running twice when several hosts start it at slightly different times.
     pub const fn hold_at_least(mut self, hold_at_least: Duration) -> Self {
         self.settings.hold_at_least = hold_at_least;
         self
@@ -173,17 +174,19 @@ impl<G> Lock<G> {
         self
     }
 
-    /// How long to pause between attempts, and how many attempts to make while too few nodes answer.
-    /// Default: 10 attempts, 50 ms to 1 s apart.
+    /// How long to pause between attempts, and how many attempts to make while too few nodes
+    /// answer. Default: 10 attempts, 50 ms to 1 s apart.
     pub const fn retry(mut self, retry: Retry) -> Self {
         self.retry = Some(retry);
         self
     }
 
-    /// Waits without taking a place in the queue. After each release, all such waiters race for the lock.
+    /// Waits without taking a place in the queue. After each release, all such waiters race for the
+    /// lock.
     ///
-    /// Use this for a busy lock that you share with another library, and in all processes that use it. A queue passes
-    /// the lock from one waiter to the next, so that library would never find it free.
+    /// Use this for a busy lock that you share with another library, and in all processes that use
+    /// it. A queue passes the lock from one waiter to the next, so that library would never find it
+    /// free.
     pub const fn without_queue(mut self) -> Self {
         self.settings.queues = false;
         self
@@ -238,16 +241,16 @@ impl<G> Lock<G> {
 }
 
 impl<G: LockGuard> Lock<G> {
-    /// Acquires the lock if it is free. `None` means that another client holds it, or that it is reserved for the
-    /// next waiter.
+    /// Acquires the lock if it is free. `None` means that another client holds it, or that it is
+    /// reserved for the next waiter.
     ///
     /// If several clients try at the same moment and none gets a majority, each tries again after a
     /// short random pause, so one of them succeeds.
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`] if too few nodes answered, [`Error::TooSlow`] if they answered too late, and
-    /// [`Error::Contended`] in the rare case that no client gets a majority for seconds.
+    /// [`Error::Unavailable`] if too few nodes answered, [`Error::TooSlow`] if they answered too
+    /// late, and [`Error::Contended`] in the rare case that no client gets a majority for seconds.
     /// [`Error::Config`] for invalid settings.
     ///
     /// # Cancel safety
@@ -258,11 +261,11 @@ impl<G: LockGuard> Lock<G> {
     }
 
     /// Acquires the lock if it is free, using a token that you choose. Use it instead of
-    /// [`try_acquire`](Self::try_acquire) if another program must know the token. The [owner label](Self::owner) is not
-    /// added to it.
+    /// [`try_acquire`](Self::try_acquire) if another program must know the token. The [owner
+    /// label](Self::owner) is not added to it.
     ///
-    /// * Use another token for each attempt, even after a failed one: the release of the first attempt may still be
-    ///   under way, and would remove the votes of the second.
+    /// * Use another token for each attempt, even after a failed one: the release of the first
+    ///   attempt may still be under way, and would remove the votes of the second.
     /// * Never give one token to two holders: each would be granted the other's lock.
     /// * Make it impossible to guess: any client can release the lock with it.
     ///
@@ -293,10 +296,11 @@ impl<G: LockGuard> Lock<G> {
     /// # }
     /// ```
     ///
-    /// The body runs only while the lock is held. If the lock is lost, the body is dropped at its next
-    /// `.await`.
+    /// The body runs only while the lock is held. If the lock is lost, the body is dropped at its
+    /// next `.await`.
     ///
-    /// If the compiler reports "type annotations needed", name the error type in the body's last `Ok`:
+    /// If the compiler reports "type annotations needed", name the error type in the body's last
+    /// `Ok`:
     ///
     /// ```
     /// # async fn import() -> std::io::Result<()> { Ok(()) }
@@ -329,8 +333,8 @@ impl<G: LockGuard> Lock<G> {
         run_under(self.acquire().await?.into(), body).await
     }
 
-    /// [Runs](Self::run) `body` under the lock, but only if the lock is free. `None` means that another client holds
-    /// it, and the body did not run.
+    /// [Runs](Self::run) `body` under the lock, but only if the lock is free. `None` means that
+    /// another client holds it, and the body did not run.
     ///
     /// # Errors
     ///
@@ -380,12 +384,12 @@ impl<G: LockGuard> IntoFuture for Lock<G> {
     /// Waits until the lock is free, for as long as that takes unless there is a
     /// [timeout](Lock::timeout).
     ///
-    /// Processes take turns, in the order in which they joined the queue. Tasks of one process get the lock in the
-    /// order in which they started to wait.
+    /// Processes take turns, in the order in which they joined the queue. Tasks of one process get
+    /// the lock in the order in which they started to wait.
     ///
-    /// Errors: [`Error::TimedOut`]; [`Error::Unavailable`] or [`Error::TooSlow`] if too few nodes answer, after
-    /// the attempts of the [retry policy](Lock::retry), or at once if retrying cannot help, as with a wrong
-    /// password; [`Error::Config`] for invalid settings.
+    /// Errors: [`Error::TimedOut`]; [`Error::Unavailable`] or [`Error::TooSlow`] if too few nodes
+    /// answer, after the attempts of the [retry policy](Lock::retry), or at once if retrying cannot
+    /// help, as with a wrong password; [`Error::Config`] for invalid settings.
     ///
     /// If the future is dropped, whatever it has acquired is released in the background.
     fn into_future(self) -> Self::IntoFuture {
@@ -405,7 +409,8 @@ where
     value.into_result()
 }
 
-/// What the body of [`Lock::run`] may return: `()`, or a `Result` whose error can be made from an [`Error`].
+/// What the body of [`Lock::run`] may return: `()`, or a `Result` whose error can be made from an
+/// [`Error`].
 #[diagnostic::on_unimplemented(
     message = "the job must return `()` or a `Result`, not `{Self}`",
     label = "this job returns `{Self}`",

@@ -135,8 +135,8 @@ pub(super) fn check_fence(fence: Fence) -> Result<(), ConfigError> {
     )))
 }
 
-/// A counter can be one day ahead of the clock of its node, because nodes accept such fences from clients. The second
-/// day allows for a difference between that clock and the local one.
+/// A counter can be one day ahead of the clock of its node, because nodes accept such fences from
+/// clients. The second day allows for a difference between that clock and the local one.
 const MAX_FENCE_AHEAD: Duration = Duration::from_secs(2 * 24 * 3600);
 
 #[cfg(test)]

@@ -17,8 +17,9 @@ use crate::{
 
 /// A ticket, and the nodes from which it must be removed when the process stops waiting.
 ///
-/// A removal must not overtake a request that stores the ticket. So a node counts only once such a request has
-/// ended, and a request that ends after [`leave`](Self::leave) is followed by a removal of its own.
+/// A removal must not overtake a request that stores the ticket. So a node counts only once such a
+/// request has ended, and a request that ends after [`leave`](Self::leave) is followed by a removal
+/// of its own.
 pub(super) struct Place {
     inner: Arc<RedlockInner>,
     resources: ResourceSet,
@@ -46,7 +47,8 @@ impl Place {
         }
     }
 
-    /// Sends a request of an attempt or of its clean-up to a node, and adds the ticket where it is needed.
+    /// Sends a request of an attempt or of its clean-up to a node, and adds the ticket where it is
+    /// needed.
     pub(super) async fn call(
         &self,
         index: usize,
@@ -102,8 +104,8 @@ impl Place {
     }
 }
 
-/// Removes a ticket from one node. This is repeated for a while if it fails, because the node would reserve the lock for
-/// the ticket when it is back.
+/// Removes a ticket from one node. This is repeated for a while if it fails, because the node would
+/// reserve the lock for the ticket when it is back.
 async fn remove(
     inner: Arc<RedlockInner>,
     index: usize,

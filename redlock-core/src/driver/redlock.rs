@@ -15,8 +15,8 @@ use crate::{ConfigError, IntoName, Lease, Quorum, Renewal, Resource, ResourceSet
 /// The entry point for creating locks: a set of nodes and default settings. Create one at the start
 /// of the program, and clone it.
 ///
-/// It renews and releases locks on the async runtime on which it was first used. A program with several runtimes needs
-/// one for each.
+/// It renews and releases locks on the async runtime on which it was first used. A program with
+/// several runtimes needs one for each.
 #[derive(Clone, derive_more::Debug)]
 #[debug("Redlock({:?})", inner.labels)]
 pub struct Redlock {
@@ -34,13 +34,13 @@ impl Redlock {
 
     /// Creates a [`Lock`] for several resources, which are locked together or not at all.
     ///
-    /// It excludes every other lock that contains one of the resources. No client holds some of them while it waits for
-    /// the others, so overlapping sets cannot cause a deadlock. The order of the names does not matter, and duplicates
-    /// count once.
+    /// It excludes every other lock that contains one of the resources. No client holds some of
+    /// them while it waits for the others, so overlapping sets cannot cause a deadlock. The order
+    /// of the names does not matter, and duplicates count once.
     ///
     /// It cannot have a [fencing token](Lock::fenced), and all nodes must support it
-    /// ([`Capability::MultiLock`](crate::Capability::MultiLock)). Otherwise awaiting the lock returns
-    /// [`Error::Config`].
+    /// ([`Capability::MultiLock`](crate::Capability::MultiLock)). Otherwise awaiting the lock
+    /// returns [`Error::Config`].
     pub fn lock_all(&self, resources: impl IntoIterator<Item = impl IntoName<Resource>>) -> Lock {
         let resources = resources
             .into_iter()
@@ -51,7 +51,8 @@ impl Redlock {
         Lock::new(&self.inner, resources)
     }
 
-    /// A lock on parts of the recipe `name`, such as the permits of a semaphore. No other lock has their names.
+    /// A lock on parts of the recipe `name`, such as the permits of a semaphore. No other lock has
+    /// their names.
     pub(crate) fn lock_parts(&self, name: &str, parts: impl IntoIterator<Item = String>) -> Lock {
         let resources = Resource::new(name).and_then(check_name).and_then(|name| {
             let part = |part| Resource::new(format!("{name}{PART_SEPARATOR}{part}"));
@@ -112,12 +113,14 @@ impl Redlock {
         })
     }
 
-    /// Turns a lease into a guard, which renews the lock. This is how a process takes over the lock of another one.
+    /// Turns a lease into a guard, which renews the lock. This is how a process takes over the lock
+    /// of another one.
     ///
-    /// A majority of nodes must confirm that the token still holds the lock, and extend it by the TTL of the lease.
+    /// A majority of nodes must confirm that the token still holds the lock, and extend it by the
+    /// TTL of the lease.
     ///
-    /// Copies of a lease are the same lock. Adopt it only once: if one guard releases the lock, the other one does not
-    /// notice.
+    /// Copies of a lease are the same lock. Adopt it only once: if one guard releases the lock, the
+    /// other one does not notice.
     ///
     /// Adopt leases only from programs that you trust: the nodes verify the token, but not the TTL
     /// or the fencing token. A lease is rejected if its TTL exceeds both one day and the TTL of
@@ -126,7 +129,8 @@ impl Redlock {
     /// # Errors
     ///
     /// * [`Error::Lost`] if the lock has expired or was released.
-    /// * [`Error::Unavailable`] or [`Error::TooSlow`] if too few nodes answered in time. The lease may still be valid.
+    /// * [`Error::Unavailable`] or [`Error::TooSlow`] if too few nodes answered in time. The lease
+    ///   may still be valid.
     /// * [`Error::Config`] if the TTL of the lease does not fit the settings of this `Redlock`.
     ///
     /// # Cancel safety

@@ -18,11 +18,11 @@ use crate::proto::Moment;
 
 /// An owner that can acquire its lock again while it holds it. Created by [`Lock::reentrant`].
 ///
-/// The owner is this value and its clones, not a task or thread. Each call of [`lock`](Self::lock) returns another
-/// guard, and the last guard releases the lock.
+/// The owner is this value and its clones, not a task or thread. Each call of [`lock`](Self::lock)
+/// returns another guard, and the last guard releases the lock.
 ///
-/// If the lock is lost, `lock` returns [`Error::Lost`] until all guards are dropped, because their tasks may still rely
-/// on it.
+/// If the lock is lost, `lock` returns [`Error::Lost`] until all guards are dropped, because their
+/// tasks may still rely on it.
 #[derive(Clone, derive_more::Debug)]
 pub struct Reentrant {
     lock: Lock,
@@ -30,7 +30,8 @@ pub struct Reentrant {
     state: Arc<Mutex<OwnerState>>,
 }
 
-/// A guard of a [`Reentrant`] owner. It dereferences to the [`Guard`] that all guards of this owner share.
+/// A guard of a [`Reentrant`] owner. It dereferences to the [`Guard`] that all guards of this owner
+/// share.
 #[derive(derive_more::Debug)]
 #[debug("{shared:?}")]
 #[must_use = "the last guard that is dropped releases the lock at once"]
@@ -68,7 +69,8 @@ impl<G> Lock<G> {
 }
 
 impl Reentrant {
-    /// Acquires the lock, waiting if necessary. If this owner holds it already, this returns at once.
+    /// Acquires the lock, waiting if necessary. If this owner holds it already, this returns at
+    /// once.
     ///
     /// # Errors
     ///
@@ -77,7 +79,8 @@ impl Reentrant {
     ///
     /// # Cancel safety
     ///
-    /// If all calls that wait are dropped, whatever they have acquired is released in the background.
+    /// If all calls that wait are dropped, whatever they have acquired is released in the
+    /// background.
     pub async fn lock(&self) -> Result<ReentrantGuard, Error> {
         let (inner, timeout) = (&self.lock.inner, self.lock.timeout);
         let deadline = timeout.map(|timeout| inner.now().after(timeout));
@@ -124,7 +127,8 @@ impl Reentrant {
         }
     }
 
-    /// Acquires the lock if it is free, or held by this owner. `None` means that another client holds it.
+    /// Acquires the lock if it is free, or held by this owner. `None` means that another client
+    /// holds it.
     ///
     /// # Errors
     ///
@@ -195,7 +199,8 @@ impl ReentrantGuard {
         self.shared.extend_shared(ttl).await
     }
 
-    /// Drops this guard. The last one releases the lock and returns the outcome, and the others return `None`.
+    /// Drops this guard. The last one releases the lock and returns the outcome, and the others
+    /// return `None`.
     ///
     /// # Cancel safety
     ///
@@ -205,7 +210,8 @@ impl ReentrantGuard {
         Some(shared.release().await)
     }
 
-    /// How many guards this owner has, including this one. Other tasks may change the number at any time.
+    /// How many guards this owner has, including this one. Other tasks may change the number at any
+    /// time.
     pub fn depth(&self) -> usize {
         Arc::strong_count(&self.shared)
     }

@@ -17,8 +17,9 @@ use crate::{
 
 /// The result of releasing a lock.
 ///
-/// You can ignore it: nodes that did not answer are released in the background, and their keys expire with the TTL. But
-/// an outcome other than [`Released`](ReleaseOutcome::Released) may mean that the lock was lost before.
+/// You can ignore it: nodes that did not answer are released in the background, and their keys
+/// expire with the TTL. But an outcome other than [`Released`](ReleaseOutcome::Released) may mean
+/// that the lock was lost before.
 #[derive(Clone, Debug)]
 pub struct Release {
     outcome: ReleaseOutcome,
@@ -95,7 +96,8 @@ pub(super) struct ReleaseSpec {
 ///
 /// # Cancel safety
 ///
-/// Nodes that have failed or not answered are released in the background, even if the future is dropped.
+/// Nodes that have failed or not answered are released in the background, even if the future is
+/// dropped.
 pub(super) async fn release(
     inner: &Arc<RedlockInner>,
     lock: Arc<LockId>,
@@ -178,8 +180,8 @@ impl RunningRelease {
         }
     }
 
-    /// Waits until the outcome is known or the node timeout has passed. If the future is dropped, the next call
-    /// continues.
+    /// Waits until the outcome is known or the node timeout has passed. If the future is dropped,
+    /// the next call continues.
     async fn outcome(&mut self, inner: &RedlockInner, lock: &LockId) -> ReleaseOutcome {
         let Self {
             spec,
@@ -201,7 +203,8 @@ impl RunningRelease {
             self.errors
                 .extend(answer.result.err().map(|error| (answer.node, error)));
             known = known.or_else(|| ReleaseOutcome::of(responses));
-            // If the key is gone from a majority, the next task need not wait for a node that hangs.
+            // If the key is gone from a majority, the next task need not wait for a node that
+            // hangs.
             if known.is_none() && responses.is_answered() {
                 spec.permit = None;
             }

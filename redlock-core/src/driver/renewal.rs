@@ -39,8 +39,9 @@ struct State {
     next_number: u64,
     /// When the task wakes up by itself. Dropping the sender wakes it earlier.
     sleep: Option<(Moment, oneshot::Sender<()>)>,
-    /// The due time of the lock that has woken the task. The task sleeps until then even if that lock has ended.
-    /// Otherwise, it would find the queue empty, and every short lock would wake it again.
+    /// The due time of the lock that has woken the task. The task sleeps until then even if that
+    /// lock has ended. Otherwise, it would find the queue empty, and every short lock would wake it
+    /// again.
     woken_for: Option<Moment>,
 }
 
@@ -104,7 +105,8 @@ impl RenewalQueue {
                 if lock.needs_renewal(now) {
                     let latest = lock.latest_renewal();
                     waiting.insert((latest, number), Arc::downgrade(&lock));
-                    // Wake up to start the renewal if it is still held back, and then to check for expiry.
+                    // Wake up to start the renewal if it is still held back, and then to check for
+                    // expiry.
                     self.schedule(
                         &lock,
                         if now < latest {
@@ -166,7 +168,8 @@ impl GuardState {
             .map_or(report_loss_at, |renew_at| renew_at.min(report_loss_at))
     }
 
-    /// Until when a renewal can be held back: one node timeout for the renewal remains, and one in reserve.
+    /// Until when a renewal can be held back: one node timeout for the renewal remains, and one in
+    /// reserve.
     fn latest_renewal(&self) -> Moment {
         self.report_loss_at()
             .before(self.inner.node_timeout(self.settings.ttl) * 2)
@@ -181,7 +184,8 @@ impl GuardState {
 
 /// Renews a lock, and sets the time of the next renewal.
 ///
-/// If too few nodes answer, the lock is neither extended nor lost. The renewal is repeated until the lock ends.
+/// If too few nodes answer, the lock is neither extended nor lost. The renewal is repeated until
+/// the lock ends.
 async fn renew(lock: &Arc<GuardState>) {
     let Some(schedule) = lock.settings.renewal else {
         return;
@@ -190,8 +194,8 @@ async fn renew(lock: &Arc<GuardState>) {
     if !lock.needs_renewal(started) {
         return;
     }
-    // Schedule a retry first, in case this renewal panics or its runtime shuts down. It is due only after the node
-    // timeout, so that it does not start while this renewal is running.
+    // Schedule a retry first, in case this renewal panics or its runtime shuts down. It is due only
+    // after the node timeout, so that it does not start while this renewal is running.
     let timed_out = started.after(lock.inner.node_timeout(lock.settings.ttl));
     let failed = if Mutant::RenewalsOverlap.is_on() {
         started
@@ -211,7 +215,8 @@ async fn renew(lock: &Arc<GuardState>) {
     lock.state().renew_at = renew_at;
 }
 
-/// How many locks are renewed at the same time, unless more would expire otherwise. Thousands may be due at once.
+/// How many locks are renewed at the same time, unless more would expire otherwise. Thousands may
+/// be due at once.
 const MAX_CONCURRENT: usize = 128;
 
 const HEARTBEAT: Duration = Duration::from_secs(1);

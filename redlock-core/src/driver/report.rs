@@ -126,7 +126,8 @@ impl fmt::Debug for Report {
 }
 
 impl fmt::Display for Report {
-    /// How many nodes agreed, how many were needed, and what the others answered. With a single node, only its answer.
+    /// How many nodes agreed, how many were needed, and what the others answered. With a single
+    /// node, only its answer.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list = |text: &str, nodes: NodeSet| {
             let labels: Vec<&str> = nodes.iter().map(|node| &*self.labels[node]).collect();

@@ -151,8 +151,8 @@ impl Default for LockSettings {
     }
 }
 
-/// How long before the end of validity a loss is reported. Timers have a resolution of a millisecond, and on a busy
-/// machine the woken task runs later.
+/// How long before the end of validity a loss is reported. Timers have a resolution of a
+/// millisecond, and on a busy machine the woken task runs later.
 fn report_early(validity: Duration) -> Duration {
     const MIN: Duration = Duration::from_millis(2);
     const MAX: Duration = Duration::from_millis(100);

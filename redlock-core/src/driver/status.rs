@@ -20,10 +20,11 @@ use crate::{
 };
 
 impl Redlock {
-    /// Connects to all nodes and checks that a majority can be used. Optional: without it, the first lock connects.
+    /// Connects to all nodes and checks that a majority can be used. Optional: without it, the
+    /// first lock connects.
     ///
-    /// Call it at the start of a program, to find a wrong password or address before the first lock does. The result
-    /// also contains the nodes that cannot be used, if they are a minority.
+    /// Call it at the start of a program, to find a wrong password or address before the first lock
+    /// does. The result also contains the nodes that cannot be used, if they are a minority.
     ///
     /// # Errors
     ///
@@ -78,11 +79,12 @@ impl Redlock {
         }
     }
 
-    /// Returns the holder of a lock, the number of waiting processes, and the answer of each node. Changes nothing.
+    /// Returns the holder of a lock, the number of waiting processes, and the answer of each node.
+    /// Changes nothing.
     ///
-    /// When a majority has determined the state, the other nodes get another 200 ms, and then count as timed out. If
-    /// too many nodes fail or exceed the [node timeout](super::RedlockBuilder::node_timeout), the state is
-    /// [`LockState::Unknown`].
+    /// When a majority has determined the state, the other nodes get another 200 ms, and then count
+    /// as timed out. If too many nodes fail or exceed the [node
+    /// timeout](super::RedlockBuilder::node_timeout), the state is [`LockState::Unknown`].
     ///
     /// # Errors
     ///
@@ -99,12 +101,14 @@ impl Redlock {
 
     /// Whether the lock of a resource is held. Returns as soon as enough nodes have answered.
     ///
-    /// The answer may be outdated when you read it. To do something only while the lock is free, acquire it. Votes of
-    /// competing clients without a majority ([`LockState::Split`]) do not count as held.
+    /// The answer may be outdated when you read it. To do something only while the lock is free,
+    /// acquire it. Votes of competing clients without a majority ([`LockState::Split`]) do not
+    /// count as held.
     ///
     /// # Errors
     ///
-    /// [`Error::Undecided`] if too many nodes failed, [`Error::Config`] for an invalid name, and [`Error::NoRuntime`].
+    /// [`Error::Undecided`] if too many nodes failed, [`Error::Config`] for an invalid name, and
+    /// [`Error::NoRuntime`].
     ///
     /// # Cancel safety
     ///
@@ -214,7 +218,8 @@ async fn count_waiting(inner: &Arc<RedlockInner>, status: &Status) -> usize {
         .unwrap_or(0)
 }
 
-/// Returns the keys of a resource on the first majority of nodes that answers. `None` if too few do.
+/// Returns the keys of a resource on the first majority of nodes that answers. `None` if too few
+/// do.
 ///
 /// Unlike [`inspect`], this does not wait for a node that hangs if the others disagree.
 pub(super) async fn glance(
@@ -291,8 +296,9 @@ impl Status {
         }
     }
 
-    /// The number of processes that wait in the queue, including one that has a reservation. All tasks that share a
-    /// `Redlock` count as one. A process that has crashed counts until its turn has passed.
+    /// The number of processes that wait in the queue, including one that has a reservation. All
+    /// tasks that share a `Redlock` count as one. A process that has crashed counts until its turn
+    /// has passed.
     pub const fn waiting(&self) -> usize {
         self.waiting
     }

@@ -86,8 +86,8 @@ impl RedlockInner {
                     Ok(notifications) => until_disconnected(notifications),
                     Err(error) => {
                         if error.kind().is_permanent() {
-                            // A permanent error needs an operator to fix it, so use the longest retry
-                            // pause.
+                            // A permanent error needs an operator to fix it, so use the longest
+                            // retry pause.
                             this.warn_if_silent(index, Some(error));
                             failures = MANY_FAILURES;
                         }
@@ -200,7 +200,8 @@ const MANY_FAILURES: u32 = 16;
 /// A subscription that lasts this long resets the failure count.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 
-/// The most events that one call of `discard` skips. The buffers of the nodes usually contain far fewer.
+/// The most events that one call of `discard` skips. The buffers of the nodes usually contain far
+/// fewer.
 const MAX_DISCARDED: usize = 1024;
 
 const MIN_PAUSE: Duration = Duration::from_millis(20);

@@ -35,7 +35,8 @@ impl Future for LazyTimer {
             .take()
             .unwrap_or_else(|| self.runtime.sleep_until(self.deadline));
         let poll = sleep.poll_unpin(cx);
-        // A sleep that has ended or panicked must not be polled again, so only a pending one is put back.
+        // A sleep that has ended or panicked must not be polled again, so only a pending one is put
+        // back.
         if poll.is_pending() {
             self.sleep = Some(sleep);
         }

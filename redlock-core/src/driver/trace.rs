@@ -32,7 +32,8 @@ pub(super) enum AcquireTrace {
     #[default]
     Off,
     Call(Arc<AcquireCall>),
-    /// The trace of work that can outlive its call. It reports to the call that currently has the work.
+    /// The trace of work that can outlive its call. It reports to the call that currently has the
+    /// work.
     Relay(Arc<Mutex<Weak<AcquireCall>>>),
 }
 

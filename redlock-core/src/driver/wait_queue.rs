@@ -29,11 +29,12 @@ use crate::{
     proto::{NodeSet, Responses, mutant::Mutant},
 };
 
-/// Decides which task of this process may acquire which lock: one at a time, in the order in which they started to
-/// wait.
+/// Decides which task of this process may acquire which lock: one at a time, in the order in which
+/// they started to wait.
 ///
-/// A set of resources has its own queue. It competes with locks of single resources, and with overlapping sets, only on
-/// the nodes. So no task waits in one queue while it holds what another queue waits for.
+/// A set of resources has its own queue. It competes with locks of single resources, and with
+/// overlapping sets, only on the nodes. So no task waits in one queue while it holds what another
+/// queue waits for.
 ///
 /// Calls that do not wait, such as `try_acquire`, never queue. If the permit is taken, they make
 /// their attempt without it.
@@ -61,8 +62,8 @@ pub(crate) struct SharedWait {
     obstacle: Mutex<Obstacle>,
     /// The place of this process in the queue on the nodes.
     pub(super) place: Mutex<Option<Arc<Place>>>,
-    /// Whether the work is in a pause of its retry policy. The next task then starts anew, with the shortest pause and
-    /// all of its attempts. It still inherits the place.
+    /// Whether the work is in a pause of its retry policy. The next task then starts anew, with the
+    /// shortest pause and all of its attempts. It still inherits the place.
     pub(super) is_polling: AtomicBool,
 }
 
@@ -78,8 +79,9 @@ pub(super) enum Obstacle {
     Failed(Box<Error>),
 }
 
-/// The wait at the nodes, including a running attempt. If the first task gives up, the next one continues it.
-/// Otherwise, under overload, no task would be first for long enough to complete an attempt.
+/// The wait at the nodes, including a running attempt. If the first task gives up, the next one
+/// continues it. Otherwise, under overload, no task would be first for long enough to complete an
+/// attempt.
 pub(super) struct Work {
     pub(super) terms: Terms,
     pub(super) trace: AcquireTrace,
@@ -104,8 +106,8 @@ pub(crate) struct Won {
     pub(crate) more: Vec<Guard>,
 }
 
-/// The right to acquire a lock, and to hold it. Clones are the same permit. When the last one is dropped, the next
-/// task gets it.
+/// The right to acquire a lock, and to hold it. Clones are the same permit. When the last one is
+/// dropped, the next task gets it.
 #[derive(Clone)]
 pub(crate) struct QueuePermit(Arc<Permit>);
 
@@ -152,7 +154,8 @@ impl RedlockInner {
         drop(all);
         if let Some(current) = current {
             current.state().had_waiters = true;
-            // Schedule an expiry check, so that a leaked guard without renewal cannot block the queue.
+            // Schedule an expiry check, so that a leaked guard without renewal cannot block the
+            // queue.
             current.lock().iter().for_each(GuardState::schedule);
         }
         let (inner, resources) = (Arc::clone(self), resources.clone());
@@ -222,8 +225,8 @@ impl Queue {
         }
     }
 
-    /// The permit, unless it is just being passed on. It may be the last clone, so do not drop it while the queues are
-    /// locked.
+    /// The permit, unless it is just being passed on. It may be the last clone, so do not drop it
+    /// while the queues are locked.
     fn current(&self) -> Option<QueuePermit> {
         self.permit.upgrade().map(QueuePermit)
     }
@@ -260,7 +263,8 @@ impl Position {
         !matches!(self.shared().obstacle(), Obstacle::Unknown)
     }
 
-    /// Records that others hold what this queue waits for, unless an attempt has already shown why it waits.
+    /// Records that others hold what this queue waits for, unless an attempt has already shown why
+    /// it waits.
     pub(crate) fn set_blocked(&self) {
         let mut obstacle = locked(&self.shared().obstacle);
         if matches!(*obstacle, Obstacle::Unknown) {
@@ -268,8 +272,8 @@ impl Position {
         }
     }
 
-    /// Leaves the queue, because the task did not have to wait after all. If it is the first, what earlier tasks have
-    /// left is obsolete.
+    /// Leaves the queue, because the task did not have to wait after all. If it is the first, what
+    /// earlier tasks have left is obsolete.
     pub(crate) fn leave(self) {
         let permit = match self {
             Self::First(permit) => Some(permit),
@@ -336,7 +340,8 @@ impl Drop for SharedWait {
 }
 
 impl QueuePermit {
-    /// Awaits `future`, and shows the tasks behind this one that it is [still polled](QueueEntry::skip_stalled_task).
+    /// Awaits `future`, and shows the tasks behind this one that it is [still
+    /// polled](QueueEntry::skip_stalled_task).
     pub(super) fn watched<F: Future + Unpin>(
         &self,
         mut future: F,
@@ -357,7 +362,8 @@ impl QueuePermit {
         self.state().work.take()
     }
 
-    /// Leaves unfinished work to the next task. Without one, it is cancelled when the permit is dropped.
+    /// Leaves unfinished work to the next task. Without one, it is cancelled when the permit is
+    /// dropped.
     pub(super) fn leave_work(&self, work: Work) {
         let is_polling = self.0.shared.is_polling.load(Ordering::Relaxed);
         if !is_polling && !Mutant::AttemptNotInherited.is_on() {
@@ -445,10 +451,11 @@ pub(crate) struct QueueEntry {
 }
 
 impl QueueEntry {
-    /// Wakes the task with the permit, unless it holds the lock. If that task has not run since the previous call, its
-    /// future is no longer polled, and the permit goes to the next task.
+    /// Wakes the task with the permit, unless it holds the lock. If that task has not run since the
+    /// previous call, its future is no longer polled, and the permit goes to the next task.
     ///
-    /// A skipped task is not cancelled. When it runs again, it competes like a client in another process.
+    /// A skipped task is not cancelled. When it runs again, it competes like a client in another
+    /// process.
     pub(super) fn skip_stalled_task(&mut self) {
         let seen = self.seen.take();
         let Some(current) = self.inner.current_permit(&self.resources) else {

@@ -25,7 +25,8 @@ use crate::{
 
 /// A call that acquires a lock. Recipes combine several of them into one call.
 ///
-/// The guards that its methods return must be passed to [`finish`](Self::finish), which starts their renewal.
+/// The guards that its methods return must be passed to [`finish`](Self::finish), which starts
+/// their renewal.
 #[derive(Clone)]
 pub(crate) struct Waiter {
     inner: Arc<RedlockInner>,
@@ -124,7 +125,8 @@ impl Waiter {
         self.attempt_with(permit, AttemptOptions::default()).await
     }
 
-    /// Like [`attempt`](Self::attempt), but a split vote ends early. For a caller that has other options.
+    /// Like [`attempt`](Self::attempt), but a split vote ends early. For a caller that has other
+    /// options.
     pub(crate) async fn quick_attempt(&self, permit: Option<QueuePermit>) -> Result<Guard, Error> {
         self.attempt_with(
             permit,
@@ -158,10 +160,11 @@ impl Waiter {
         result
     }
 
-    /// Waits until this task is the first in its queue, and then polls the work of that queue until the timeout.
+    /// Waits until this task is the first in its queue, and then polls the work of that queue until
+    /// the timeout.
     ///
-    /// It continues the work that the previous task has left, if that had the same settings and `purpose`. Otherwise,
-    /// `start` creates the work.
+    /// It continues the work that the previous task has left, if that had the same settings and
+    /// `purpose`. Otherwise, `start` creates the work.
     pub(crate) async fn in_turn(
         &self,
         position: Position,
@@ -233,8 +236,8 @@ impl Waiter {
             .await
     }
 
-    /// Like [`contest`](Self::contest), but first waits behind the other tasks of this process. A recipe calls it
-    /// within the work of another lock, whose queue has `shared`.
+    /// Like [`contest`](Self::contest), but first waits behind the other tasks of this process. A
+    /// recipe calls it within the work of another lock, whose queue has `shared`.
     pub(crate) async fn queue_and_contest(&self, shared: &SharedWait) -> Result<Guard, Error> {
         let permit = self.permit(self.enter_queue()).await?;
         let guard = permit.watched(pin!(self.contest(shared))).await?;
@@ -258,8 +261,8 @@ impl Waiter {
         }
     }
 
-    /// Waits behind other tasks of this process. During an outage, a queued task sends no requests, but still gives
-    /// up when its own retry policy is exhausted.
+    /// Waits behind other tasks of this process. During an outage, a queued task sends no requests,
+    /// but still gives up when its own retry policy is exhausted.
     async fn wait_in_queue(&self, mut entry: QueueEntry) -> Result<QueuePermit, Error> {
         let inner = &self.inner;
         self.spec.trace.waits();
@@ -298,8 +301,8 @@ impl Waiter {
         }
     }
 
-    /// Waits until a task of this process has released the lock, and returns its permit. A dropped guard releases its
-    /// lock in the background, which takes only a moment.
+    /// Waits until a task of this process has released the lock, and returns its permit. A dropped
+    /// guard releases its lock in the background, which takes only a moment.
     async fn wait_for_release(&self) -> Option<QueuePermit> {
         let mut entry = match self.enter_queue() {
             Position::First(permit) => return Some(permit),
@@ -311,8 +314,8 @@ impl Waiter {
         }
     }
 
-    /// Returns the keys of the lock on a majority of the nodes. `None` if too few answer, or if this process is just
-    /// releasing the lock.
+    /// Returns the keys of the lock on a majority of the nodes. `None` if too few answer, or if
+    /// this process is just releasing the lock.
     pub(crate) async fn glance(&self) -> Option<Vec<KeyState>> {
         if self.inner.is_releasing(&self.spec.resources) {
             return None;

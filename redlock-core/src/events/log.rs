@@ -11,8 +11,8 @@ use super::{
 };
 use crate::proto::{Fence, Fingerprint, Resource, ResourceSet, Responses, Token};
 
-/// The observer that every `Redlock` has. It logs with `tracing`: lost locks and warnings at the level `warn`, and the
-/// rest at `debug` or `trace`.
+/// The observer that every `Redlock` has. It logs with `tracing`: lost locks and warnings at the
+/// level `warn`, and the rest at `debug` or `trace`.
 #[derive(Debug)]
 pub(super) struct Log;
 
@@ -147,7 +147,8 @@ impl Observer for Log {
     }
 }
 
-/// Formats the name of a resource, or the first names of a set. Names are quoted, so that they cannot forge a line.
+/// Formats the name of a resource, or the first names of a set. Names are quoted, so that they
+/// cannot forge a line.
 struct Names<'a>(&'a ResourceSet);
 
 impl fmt::Display for Names<'_> {

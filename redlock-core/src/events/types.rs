@@ -19,8 +19,8 @@ pub struct AttemptFinished<'a> {
     pub number: u32,
     /// Why it has failed; `None` if a majority has granted the lock.
     pub failure: Option<AcquireFailure>,
-    /// The hash of the holder's token. `None` if no client has a majority, or its token is unknown. While the lock
-    /// is reserved for another waiter, this is the hash of the reservation.
+    /// The hash of the holder's token. `None` if no client has a majority, or its token is unknown.
+    /// While the lock is reserved for another waiter, this is the hash of the reservation.
     pub holder: Option<Fingerprint>,
     /// How much longer other clients keep the lock without a renewal, if that is known.
     pub remaining: Option<Duration>,
@@ -38,7 +38,8 @@ pub struct WaitStarted<'a> {
     pub resources: &'a ResourceSet,
 }
 
-/// A call has been waiting for a long time: [`Observer::waiting_long`](super::Observer::waiting_long).
+/// A call has been waiting for a long time:
+/// [`Observer::waiting_long`](super::Observer::waiting_long).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct LongWait<'a> {
@@ -46,8 +47,8 @@ pub struct LongWait<'a> {
     pub resources: &'a ResourceSet,
     /// The time since the wait began.
     pub time: Duration,
-    /// The holder's token, with its [label](Token::owner). With several resources, the holder of the first one. `None`
-    /// if no client has a majority, or too few nodes answered.
+    /// The holder's token, with its [label](Token::owner). With several resources, the holder of
+    /// the first one. `None` if no client has a majority, or too few nodes answered.
     pub holder: Option<&'a Token>,
 }
 
@@ -202,7 +203,8 @@ pub struct Lost<'a> {
     pub margin: Duration,
 }
 
-/// A guard was released, dropped, or turned into a lease: [`Observer::released`](super::Observer::released),
+/// A guard was released, dropped, or turned into a lease:
+/// [`Observer::released`](super::Observer::released),
 /// [`Observer::handed_on`](super::Observer::handed_on).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
@@ -255,8 +257,8 @@ impl ExtendSource {
 #[derive(Clone, Debug, derive_more::Display)]
 #[non_exhaustive]
 pub enum Warning {
-    /// This node does not notify waiters of releases. They try again after the pauses of the retry policy, unless
-    /// enough other nodes notify them.
+    /// This node does not notify waiters of releases. They try again after the pauses of the retry
+    /// policy, unless enough other nodes notify them.
     #[display(
         "{label} does not report releases, so waiting takes longer{}",
         error.as_ref().map_or(String::new(), |error| format!(": {error}"))
@@ -268,8 +270,8 @@ pub enum Warning {
         /// Why subscribing failed, or `None` if the node does not support notifications.
         error: Option<NodeError>,
     },
-    /// This node forgets its locks when it restarts, and it started less than a TTL ago. If that was a restart, two
-    /// clients may hold the same lock.
+    /// This node forgets its locks when it restarts, and it started less than a TTL ago. If that
+    /// was a restart, two clients may hold the same lock.
     ///
     /// [`RestartPolicy::Quarantine`](crate::RestartPolicy) prevents this. The warning is harmless
     /// if the server has started for the first time.
@@ -286,7 +288,8 @@ pub enum Warning {
         /// The TTL of the lock that was granted.
         ttl: Duration,
     },
-    /// This node deletes keys when its memory is full. If it deletes a held lock, another client can get it.
+    /// This node deletes keys when its memory is full. If it deletes a held lock, another client
+    /// can get it.
     #[display(
         "{label} may evict held locks when its memory is full, so a lock may have two holders: set its \
          maxmemory-policy to noeviction"

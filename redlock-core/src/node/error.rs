@@ -15,8 +15,8 @@ pub struct NodeError {
 impl NodeError {
     /// An error of the node with this label.
     ///
-    /// Its delivery is [`Delivery::Unknown`]: the node may have carried out the request, so the lock is released
-    /// there. Use [`with_delivery`](Self::with_delivery) if more is known.
+    /// Its delivery is [`Delivery::Unknown`]: the node may have carried out the request, so the
+    /// lock is released there. Use [`with_delivery`](Self::with_delivery) if more is known.
     #[must_use]
     pub fn new(label: impl Into<Arc<str>>, kind: FailureKind) -> Self {
         let failure = Failure {

@@ -23,7 +23,8 @@ pub struct NodeInfo {
 }
 
 impl NodeInfo {
-    /// Describes a node that has no optional features and no limits, and knows nothing about its store.
+    /// Describes a node that has no optional features and no limits, and knows nothing about its
+    /// store.
     pub const fn new() -> Self {
         Self {
             capabilities: 0,
@@ -82,8 +83,8 @@ impl NodeInfo {
         self.max_ttl
     }
 
-    /// How long the store has been running, if it forgets locks when it restarts. `None` if it does not, or if
-    /// that is not known.
+    /// How long the store has been running, if it forgets locks when it restarts. `None` if it does
+    /// not, or if that is not known.
     ///
     /// Only used for a [warning](crate::Warning::VolatileServer).
     pub const fn volatile_uptime(&self) -> Option<Duration> {
@@ -103,17 +104,22 @@ impl NodeInfo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Capability {
-    /// Requests for [several resources](crate::Redlock::lock_all), which are locked together or not at all.
+    /// Requests for [several resources](crate::Redlock::lock_all), which are locked together or not
+    /// at all.
     MultiLock,
-    /// [Fencing tokens](crate::Lock::fenced): [`Acquire`](super::Operation::Acquire) with a fence, and
-    /// [`RaiseFence`](super::Operation::RaiseFence).
+    /// [Fencing tokens](crate::Lock::fenced): [`Acquire`](super::Operation::Acquire) with a fence,
+    /// and [`RaiseFence`](super::Operation::RaiseFence).
     Fencing,
-    /// Notifying waiters: [`subscribe`](super::LockNode::subscribe), and a release that notifies subscribers.
+    /// Notifying waiters: [`subscribe`](super::LockNode::subscribe), and a release that notifies
+    /// subscribers.
     Notifications,
-    /// Serving waiters in order: [tickets](super::Request::ticket), [`leave_queue`](super::LockNode::leave_queue) and
-    /// [`queue_length`](super::LockNode::queue_length). Waiters use it only if they can also subscribe.
+    /// Serving waiters in order: [tickets](super::Request::ticket),
+    /// [`leave_queue`](super::LockNode::leave_queue) and
+    /// [`queue_length`](super::LockNode::queue_length). Waiters use it only if they can also
+    /// subscribe.
     Queue,
-    /// Listing and removing locks: [`list`](super::LockNode::list) and [`reset`](super::LockNode::reset).
+    /// Listing and removing locks: [`list`](super::LockNode::list) and
+    /// [`reset`](super::LockNode::reset).
     Admin,
 }
 

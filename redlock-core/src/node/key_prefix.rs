@@ -15,8 +15,8 @@ pub(crate) struct PrefixedNode {
 
 /// Rejects a prefix that would disable hash tags.
 pub(crate) fn check_prefix(prefix: &str) -> Result<(), ConfigError> {
-    // A hash tag is the text between the first `{` and the next `}`. If the prefix opened one without closing
-    // it, the tags of the resources would have no effect.
+    // A hash tag is the text between the first `{` and the next `}`. If the prefix opened one
+    // without closing it, the tags of the resources would have no effect.
     let tag = prefix.split_once('{').map(|(_, rest)| rest.split_once('}'));
     match tag {
         Some(None | Some(("", _))) => Err(ConfigError::new(format!(

@@ -161,7 +161,8 @@ impl Attempt {
 
     /// When the key has expired on every node, so that requests to release it are no longer needed.
     ///
-    /// A node that has answered by `now` may have set its key only just before, however long ago it was asked.
+    /// A node that has answered by `now` may have set its key only just before, however long ago it
+    /// was asked.
     pub fn expired_everywhere_at(&self, now: Moment) -> Moment {
         let since_answer = now.after(self.timing.longest_key_life(self.ttl));
         self.timing

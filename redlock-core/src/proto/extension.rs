@@ -5,8 +5,9 @@ use super::{
 
 /// One attempt to extend a [`HeldLock`].
 ///
-/// Extensions of one lock may overlap. Each needs its own majority before the validity that it started with has ended,
-/// and none shortens a key or the validity. So the order of their requests and responses does not matter.
+/// Extensions of one lock may overlap. Each needs its own majority before the validity that it
+/// started with has ended, and none shortens a key or the validity. So the order of their requests
+/// and responses does not matter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Extension {
     /// The new validity is counted from this moment.
@@ -23,8 +24,9 @@ pub enum ExtensionStep {
     Undecided,
     /// The lock is valid until this moment.
     Extended(Moment),
-    /// The extension failed, and the lock keeps its expiry. This also covers a majority that answered too late, if
-    /// another extension has succeeded meanwhile, or the lock is being adopted with an unknown expiry.
+    /// The extension failed, and the lock keeps its expiry. This also covers a majority that
+    /// answered too late, if another extension has succeeded meanwhile, or the lock is being
+    /// adopted with an unknown expiry.
     Unchanged(RoundOutcome),
     /// The lock is lost and no longer valid. Its nodes can now be released.
     Lost(Loss),
@@ -88,8 +90,8 @@ impl HeldLock {
         self.nodes.restoring = NodeSet::EMPTY;
         let expired_everywhere_at = self.timing.expired_everywhere_at(now, ttl);
         self.expired_everywhere_at = self.expired_everywhere_at.max(expired_everywhere_at);
-        // A majority must answer while the lock is still valid. Otherwise, another client may have held
-        // the lock in between.
+        // A majority must answer while the lock is still valid. Otherwise, another client may have
+        // held the lock in between.
         let deadline = (!Mutant::LateExtension.is_on()).then_some(self.valid_until);
         Ok(Extension {
             started: now,
@@ -141,8 +143,8 @@ impl HeldLock {
         self.apply(extension, now)
     }
 
-    /// Processes a response that arrives after the extension was decided. Returns a loss if too many
-    /// nodes no longer have the key.
+    /// Processes a response that arrives after the extension was decided. Returns a loss if too
+    /// many nodes no longer have the key.
     ///
     /// This matters when node errors decide an extension before the nodes without the key have
     /// answered.

@@ -106,8 +106,8 @@ impl HeldLock {
     /// Rebuilds a lock from a lease, so that [`extend`](Self::extend) can take it over. Any node
     /// may have its key.
     ///
-    /// `until` is when the lease expires. `None` if this process does not know it: then only the nodes
-    /// show whether it is still held.
+    /// `until` is when the lease expires. `None` if this process does not know it: then only the
+    /// nodes show whether it is still held.
     #[must_use]
     pub fn resume(
         quorum: Quorum,

@@ -61,8 +61,8 @@ impl LockState {
             }
         }
         for (&token, times) in &mut keys {
-            // The key that completes a majority, if there is one, decides how long the lock is held. Unknown times
-            // are sorted last, so the result is never too long.
+            // The key that completes a majority, if there is one, decides how long the lock is
+            // held. Unknown times are sorted last, so the result is never too long.
             times.sort_unstable_by(|one, other| other.cmp(one));
             if let Some(remaining) = times.get(majority.saturating_sub(1)) {
                 let remaining = remaining.map(|time| drift.within(time).saturating_sub(age));

@@ -71,8 +71,8 @@ impl NodeSet {
     /// The empty set.
     pub const EMPTY: Self = Self(0);
 
-    /// Adds a node. Returns whether it is new. Indexes from [`Quorum::MAX_NODES`] on do not exist and
-    /// are ignored.
+    /// Adds a node. Returns whether it is new. Indexes from [`Quorum::MAX_NODES`] on do not exist
+    /// and are ignored.
     pub fn insert(&mut self, node: usize) -> bool {
         let is_new = !self.contains(node);
         self.0 |= bit(node);

@@ -27,8 +27,8 @@ impl Renewal {
     /// Renews the lock at this interval, but not more than once in a millisecond.
     ///
     /// The interval plus the node timeout must be shorter than the validity of the lock. This is
-    /// checked when the lock is acquired. An interval close to that limit is shortened, so that slow
-    /// nodes can answer before the loss is reported.
+    /// checked when the lock is acquired. An interval close to that limit is shortened, so that
+    /// slow nodes can answer before the loss is reported.
     #[must_use]
     pub const fn every(interval: Duration) -> Self {
         Self(RenewalInterval::Every(interval))

@@ -221,8 +221,8 @@ impl Round {
         }
     }
 
-    /// Records a response. `now` must be read after the response arrived. If the round is decided, its
-    /// outcome does not change.
+    /// Records a response. `now` must be read after the response arrived. If the round is decided,
+    /// its outcome does not change.
     pub(super) fn record(&mut self, node: usize, response: NodeResponse, now: Moment) {
         self.responses.record(node, response);
         self.decide(now);

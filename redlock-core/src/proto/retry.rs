@@ -7,8 +7,8 @@ use super::{
 
 /// How long to pause between attempts, and how many attempts to make while too few nodes answer.
 ///
-/// The number of attempts matters only while too few nodes answer, and the count starts again when a
-/// majority does. While another client holds the lock, the number of attempts is not limited.
+/// The number of attempts matters only while too few nodes answer, and the count starts again when
+/// a majority does. While another client holds the lock, the number of attempts is not limited.
 ///
 /// Each pause has a random part, the jitter, so that clients that failed together do not try again
 /// together. The shortest pause is a millisecond.

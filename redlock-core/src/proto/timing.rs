@@ -53,7 +53,8 @@ impl Moment {
 #[debug("Ttl({:?})", self.get())]
 pub struct Ttl(Nanos);
 
-/// A duration in nanoseconds. Arithmetic on integers compiles to far less code than on a [`Duration`].
+/// A duration in nanoseconds. Arithmetic on integers compiles to far less code than on a
+/// [`Duration`].
 type Nanos = u64;
 
 impl Ttl {

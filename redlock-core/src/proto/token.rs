@@ -171,8 +171,8 @@ convert_text! { Owner from &str, &String, String }
 
 /// A 64-bit hash that identifies a [`Token`]. It is the same in every process.
 ///
-/// Its first 15 hexadecimal digits are those of the token's SHA-1, which scripts on a Redis server can compute too. The
-/// last digit is 1 if this library made the token, which means that the holder
+/// Its first 15 hexadecimal digits are those of the token's SHA-1, which scripts on a Redis server
+/// can compute too. The last digit is 1 if this library made the token, which means that the holder
 /// [notifies waiters](Self::notifies_waiters). Otherwise it is 0.
 ///
 /// It does not allow a client to extend or release the lock, so responses and notifications can

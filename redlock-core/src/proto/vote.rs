@@ -136,7 +136,8 @@ pub enum FailureKind {
     /// see [`RestartPolicy`](super::RestartPolicy).
     #[display("is in quarantine")]
     Quarantined,
-    /// The resource is moving between the servers of a cluster. Waiters keep waiting until it has arrived.
+    /// The resource is moving between the servers of a cluster. Waiters keep waiting until it has
+    /// arrived.
     #[display("is moving the resource to another server")]
     Resharding,
     /// Anything else. The source of the error has the details.

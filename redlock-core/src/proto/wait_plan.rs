@@ -117,8 +117,8 @@ impl WaitPlan {
     /// Processes the notification of a node.
     ///
     /// If it is the turn of an earlier ticket, the waiter sleeps until that reservation expires.
-    /// Otherwise it tries as soon as a majority of the nodes has called it. One node is enough after
-    /// a round trip, because the notifications of the others may be lost.
+    /// Otherwise it tries as soon as a majority of the nodes has called it. One node is enough
+    /// after a round trip, because the notifications of the others may be lost.
     pub fn notified(&mut self, node: usize, notification: Notification, now: Moment) {
         let WaitContext {
             ticket,

@@ -53,8 +53,9 @@ pub struct Term {
 impl Election {
     /// Changes the settings of the lock, such as its [`ttl`](Lock::ttl) or [`owner`](Lock::owner).
     ///
-    /// An election ignores the builder's [`renewal`](Lock::renewal) and [`max_hold`](Lock::max_hold), but you can set
-    /// them here. The timeout and the retry policy have no effect.
+    /// An election ignores the builder's [`renewal`](Lock::renewal) and
+    /// [`max_hold`](Lock::max_hold), but you can set them here. The timeout and the retry policy
+    /// have no effect.
     pub fn locked(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         Self {
             lock: settings(self.lock),
@@ -66,14 +67,15 @@ impl Election {
     /// * If the leadership is lost, the body is dropped at its next `.await`.
     /// * To **step down**, return from the body. Another process can become the leader at once.
     /// * In both cases, this process takes part again after one second.
-    /// * To leave the election, use [`run_with_shutdown`](Self::run_with_shutdown), or return an error from the body.
+    /// * To leave the election, use [`run_with_shutdown`](Self::run_with_shutdown), or return an
+    ///   error from the body.
     ///
     /// An outage does not end this call: the process takes part again as soon as a majority of the
     /// nodes answers.
     ///
-    /// Each term runs its own clone of the body, with clones of the values that the body owns. Borrow values that
-    /// are not `Clone`. Keep state that must outlast a term behind a reference or an `Arc`, for example in a `Mutex`.
-    /// The return types are the same as for [`Lock::run`].
+    /// Each term runs its own clone of the body, with clones of the values that the body owns.
+    /// Borrow values that are not `Clone`. Keep state that must outlast a term behind a reference
+    /// or an `Arc`, for example in a `Mutex`. The return types are the same as for [`Lock::run`].
     ///
     /// # Errors
     ///
@@ -85,7 +87,8 @@ impl Election {
     /// If the future is dropped, the body is dropped, and the lock is released in the background.
     pub async fn run<F, R, E>(&self, body: F) -> Result<(), E>
     where
-        // With `AsyncFnMut`, the compiler cannot prove that the future is `Send` if the body holds a reference.
+        // With `AsyncFnMut`, the compiler cannot prove that the future is `Send` if the body holds
+        // a reference.
         F: AsyncFnOnce(Term) -> R + Clone,
         R: RunOutput<(), E>,
         E: From<Error>,
@@ -96,10 +99,12 @@ impl Election {
     /// Like [`run`](Self::run), but leaves the election and returns `Ok` when `signal` resolves.
     ///
     /// * A follower returns at once.
-    /// * The leader keeps its lock until the body returns, and then releases it. The body learns of the signal from
-    ///   [`Term::shutdown`], and has no time limit. It is still dropped if the lock is lost meanwhile.
+    /// * The leader keeps its lock until the body returns, and then releases it. The body learns of
+    ///   the signal from [`Term::shutdown`], and has no time limit. It is still dropped if the lock
+    ///   is lost meanwhile.
     ///
-    /// The signal can be any future, such as `tokio::signal::ctrl_c()` or `token.cancelled()`. Its output is ignored.
+    /// The signal can be any future, such as `tokio::signal::ctrl_c()` or `token.cancelled()`. Its
+    /// output is ignored.
     ///
     /// ```
     /// # use redlock_core::{Error, Redlock, Term};
@@ -141,7 +146,8 @@ impl Election {
             .0
     }
 
-    /// The owner label of the current leader, or a hash of its token if it has none. `None` if there is no leader.
+    /// The owner label of the current leader, or a hash of its token if it has none. `None` if
+    /// there is no leader.
     ///
     /// # Errors
     ///
@@ -162,12 +168,12 @@ impl Election {
         Ok(status.token().map(label))
     }
 
-    /// A stream that yields the current [leader](Self::leader), and then each different one that it observes. A
-    /// process can use it without taking part in the election.
+    /// A stream that yields the current [leader](Self::leader), and then each different one that it
+    /// observes. A process can use it without taking part in the election.
     ///
-    /// The stream polls the nodes once a second while it is awaited, and yields nothing during an outage. It can miss
-    /// short terms, and consecutive terms with the same owner label look like one. To record every term, do so in the
-    /// body of [`run`](Self::run).
+    /// The stream polls the nodes once a second while it is awaited, and yields nothing during an
+    /// outage. It can miss short terms, and consecutive terms with the same owner label look like
+    /// one. To record every term, do so in the body of [`run`](Self::run).
     pub fn changes(&self) -> impl Stream<Item = Option<String>> + Send + use<> {
         unfold((self.clone(), None), |(election, last)| async move {
             loop {
@@ -217,7 +223,8 @@ impl Election {
         let lock = lock.retry(Retry::default().unlimited());
         loop {
             if was_leader {
-                // Lets other processes go first, and keeps a body that returns at once from causing a busy loop.
+                // Lets other processes go first, and keeps a body that returns at once from causing
+                // a busy loop.
                 self.pause().await;
             }
             match lock.clone().await {
@@ -236,7 +243,8 @@ impl Election {
 impl Term {
     /// The fencing token: larger than that of every earlier leader.
     ///
-    /// Send it with each write, and let the storage reject a smaller number than the largest it has seen.
+    /// Send it with each write, and let the storage reject a smaller number than the largest it has
+    /// seen.
     pub const fn fence(&self) -> Fence {
         self.fence
     }
@@ -246,10 +254,11 @@ impl Term {
         self.loss.clone()
     }
 
-    /// Waits until the signal of [`Election::run_with_shutdown`] has resolved. The body should then finish its work
-    /// and return.
+    /// Waits until the signal of [`Election::run_with_shutdown`] has resolved. The body should then
+    /// finish its work and return.
     ///
-    /// In a task that outlives the call to `run` or `run_with_shutdown`, this also resolves when that call ends.
+    /// In a task that outlives the call to `run` or `run_with_shutdown`, this also resolves when
+    /// that call ends.
     ///
     /// # Cancel safety
     ///
@@ -258,8 +267,8 @@ impl Term {
         let _ = self.shutdown.clone().await;
     }
 
-    /// Whether [`shutdown`](Self::shutdown) would return at once. The signal is noticed only while the body waits at
-    /// an `.await`.
+    /// Whether [`shutdown`](Self::shutdown) would return at once. The signal is noticed only while
+    /// the body waits at an `.await`.
     #[must_use]
     pub fn is_shutting_down(&self) -> bool {
         self.shutdown().now_or_never().is_some()

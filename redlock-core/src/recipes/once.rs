@@ -31,7 +31,8 @@ impl Redlock {
     pub fn once(&self, name: impl AsRef<str>, tick: impl fmt::Display, window: Duration) -> Once {
         let name = name.as_ref();
         let mark = self.lock(format!("{name}#done@{tick}"));
-        // The builder has checked its own TTL against the node timeout and the drift. A shorter one may be invalid.
+        // The builder has checked its own TTL against the node timeout and the drift. A shorter one
+        // may be invalid.
         let lifetime = window.saturating_mul(2).max(mark.configured_ttl());
         let mark = mark
             .ttl(lifetime)
@@ -52,21 +53,23 @@ impl Redlock {
 /// A job that runs once, although several hosts start it. Created by [`Redlock::once`].
 ///
 /// The host that acquires the job's lock runs the job, and then marks it as done. The other hosts
-/// wait for the lock, see the mark, and skip the job. If a host crashes during the job, the next one
-/// runs it when the lock expires. All ticks use the same lock, so their runs never overlap.
+/// wait for the lock, see the mark, and skip the job. If a host crashes during the job, the next
+/// one runs it when the lock expires. All ticks use the same lock, so their runs never overlap.
 ///
 /// A job runs more than once if
 ///
-/// * a host calls this later than `window` after the job was done: choose a window that is longer than the difference
-///   between the clocks of the hosts, plus the longest delay of their schedulers;
-/// * a host crashes, or loses the lock, after the job and before it has stored that the job is done;
+/// * a host calls this later than `window` after the job was done: choose a window that is longer
+///   than the difference between the clocks of the hosts, plus the longest delay of their
+///   schedulers;
+/// * a host crashes, or loses the lock, after the job and before it has stored that the job is
+///   done;
 /// * the nodes lose their data.
 ///
 /// So the job should tolerate a rare repetition.
 ///
-/// The nodes keep the mark for twice the window, or for the [builder's TTL](crate::RedlockBuilder::ttl) if that is
-/// longer. Use the same values on all hosts. If a quarantine sets a `max_ttl`, twice the
-/// window plus the grace must not exceed it.
+/// The nodes keep the mark for twice the window, or for the [builder's
+/// TTL](crate::RedlockBuilder::ttl) if that is longer. Use the same values on all hosts. If a
+/// quarantine sets a `max_ttl`, twice the window plus the grace must not exceed it.
 #[derive(Clone, Debug)]
 #[must_use = "nothing runs until you call `run`"]
 pub struct Once {
@@ -87,8 +90,8 @@ impl Once {
         }
     }
 
-    /// Changes the settings of the lock that is held during the job, such as its [`ttl`](Lock::ttl), or the
-    /// [`timeout`](Lock::timeout) of hosts that wait.
+    /// Changes the settings of the lock that is held during the job, such as its
+    /// [`ttl`](Lock::ttl), or the [`timeout`](Lock::timeout) of hosts that wait.
     pub fn locked(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         Self {
             job: settings(self.job),
@@ -96,15 +99,16 @@ impl Once {
         }
     }
 
-    /// Runs the job, unless it is done. Waits while another host is running it. `None` means that another host has run it.
+    /// Runs the job, unless it is done. Waits while another host is running it. `None` means that
+    /// another host has run it.
     ///
     /// The job has the same return types as the body of [`Lock::run`], and is dropped if the lock
     /// is lost.
     ///
     /// # Errors
     ///
-    /// Any error from [`acquire`](Self::acquire), [`mark_done`](Self::mark_done) or the job, and [`Error::Lost`].
-    /// After an error, the job may have run, and another host may repeat it.
+    /// Any error from [`acquire`](Self::acquire), [`mark_done`](Self::mark_done) or the job, and
+    /// [`Error::Lost`]. After an error, the job may have run, and another host may repeat it.
     ///
     /// # Cancel safety
     ///
@@ -133,13 +137,14 @@ impl Once {
 
     /// Waits for the job's lock. `None` means that the job is done.
     ///
-    /// Only for programs that do not use [`run`](Self::run): do the work, call [`mark_done`](Self::mark_done), and
-    /// then release the guard.
+    /// Only for programs that do not use [`run`](Self::run): do the work, call
+    /// [`mark_done`](Self::mark_done), and then release the guard.
     ///
     /// # Errors
     ///
-    /// Any error from awaiting a [`Lock`], or from [`is_done`](Self::is_done). [`Error::WindowPassed`] if this host was
-    /// frozen or cut off for so long that it may have missed the mark.
+    /// Any error from awaiting a [`Lock`], or from [`is_done`](Self::is_done).
+    /// [`Error::WindowPassed`] if this host was frozen or cut off for so long that it may have
+    /// missed the mark.
     ///
     /// # Cancel safety
     ///
@@ -151,7 +156,8 @@ impl Once {
         if watch.poll().await? {
             return Ok(None);
         }
-        // Other ticks may hold the lock until the mark has expired, so watch the mark during the wait.
+        // Other ticks may hold the lock until the mark has expired, so watch the mark during the
+        // wait.
         let lock = self.job.clone().timeout_since(called).into_future();
         let guard = match select(pin!(watch.done()), lock).await {
             Either::Left((done, _)) => return done.map(|()| None),
@@ -171,7 +177,8 @@ impl Once {
     ///
     /// # Errors
     ///
-    /// [`Error::Undecided`] if too few nodes answered. [`Error::Config`] if the window is too short or too long.
+    /// [`Error::Undecided`] if too few nodes answered. [`Error::Config`] if the window is too short
+    /// or too long.
     ///
     /// # Cancel safety
     ///
@@ -250,7 +257,8 @@ impl<'a> MarkWatch<'a> {
         Ok(false)
     }
 
-    /// Reads the mark, but ignores an outage: the lock's retry policy decides how long to tolerate one.
+    /// Reads the mark, but ignores an outage: the lock's retry policy decides how long to tolerate
+    /// one.
     async fn poll(&mut self) -> Result<bool, Error> {
         match self.read().await {
             Err(Error::Undecided(_)) => Ok(false),

@@ -1,8 +1,9 @@
 //! What semaphores and reader-writer locks share: some permits, and a gate in front of them.
 //!
-//! Each permit is an ordinary lock, so there are never more holders than permits. The gate is one more lock, and only
-//! decides the order. A caller that cannot have a permit at once waits for the gate, and then waits for a permit while
-//! it holds the gate. So the permits have no queues, and only one process watches them.
+//! Each permit is an ordinary lock, so there are never more holders than permits. The gate is one
+//! more lock, and only decides the order. A caller that cannot have a permit at once waits for the
+//! gate, and then waits for a permit while it holds the gate. So the permits have no queues, and
+//! only one process watches them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -50,7 +51,8 @@ impl Permits {
         Ok(self.0[0].begin()?)
     }
 
-    /// Acquires a permit without waiting. The error is [`Error::Contended`] if others hold all of them.
+    /// Acquires a permit without waiting. The error is [`Error::Contended`] if others hold all of
+    /// them.
     ///
     /// The first attempt is a guess, which saves a round trip while most permits are free.
     pub(super) async fn try_acquire(&self, call: &Waiter) -> Result<Guard, Error> {
@@ -59,7 +61,8 @@ impl Permits {
         {
             return Ok(guard);
         }
-        // Try the free permits first, and then those about which the nodes disagree or have not answered.
+        // Try the free permits first, and then those about which the nodes disagree or have not
+        // answered.
         let mut candidates = glance(self.shuffled(call)).await;
         candidates.retain(|(_, keys)| {
             keys.as_ref()
@@ -117,7 +120,8 @@ impl Gate {
         Ok(self.0.part_of(call)?.enter_queue())
     }
 
-    /// The same gate for a caller that needs all permits at once. While it holds the gate, no other caller passes.
+    /// The same gate for a caller that needs all permits at once. While it holds the gate, no other
+    /// caller passes.
     pub(super) fn closing(&self) -> Self {
         Self(self.0.clone().owner(CLOSED))
     }
@@ -156,8 +160,8 @@ impl Gate {
 
     /// Acquires a permit without the gate, if no other caller waits or if permits are plentiful.
     ///
-    /// The gate lets only one caller through at a time. If all new callers had to join its queue, that might never
-    /// become empty again, although most permits are free.
+    /// The gate lets only one caller through at a time. If all new callers had to join its queue,
+    /// that might never become empty again, although most permits are free.
     async fn bypass(&self, call: &Waiter, permits: &Permits, position: &Position) -> Option<Guard> {
         let is_first = !position.is_blocked();
         // Tasks of this process choose different permits, in the order of their first polls.
@@ -213,7 +217,8 @@ impl Gate {
         let work = |call: Waiter, shared: Arc<SharedWait>| {
             async move {
                 let gate = gate.part_of(&call)?;
-                // If the gate is lost, start again. Otherwise, two callers could each collect some of the permits.
+                // If the gate is lost, start again. Otherwise, two callers could each collect some
+                // of the permits.
                 loop {
                     let mut lock = gate.contest(&shared).await?;
                     let more = select_biased! {
@@ -229,8 +234,8 @@ impl Gate {
     }
 }
 
-/// Keeps a lock held while its caller waits for another. The background task must not do this: a future that is no
-/// longer polled would then block all other clients forever.
+/// Keeps a lock held while its caller waits for another. The background task must not do this: a
+/// future that is no longer polled would then block all other clients forever.
 pub(super) async fn extend_until_lost(call: &Waiter, guard: &mut Guard) {
     let ttl = call.ttl();
     loop {

@@ -6,7 +6,8 @@ use super::permits::{Gate, Permits, only, unless_contended};
 use crate::{Error, Fingerprint, Guard, Lock, Redlock, Waiter};
 
 impl Redlock {
-    /// A reader-writer lock: either one writer, or up to 32 readers at the same time, in all processes together.
+    /// A reader-writer lock: either one writer, or up to 32 readers at the same time, in all
+    /// processes together.
     ///
     /// ```
     /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
@@ -35,23 +36,25 @@ impl Redlock {
 /// A distributed lock that allows either several readers or one writer. Created by
 /// [`Redlock::rw_lock`].
 ///
-/// It is a [`Semaphore`](crate::Semaphore) with 32 permits: a reader holds one of them, and a writer all of them
-/// together. Both have an ordinary [`Guard`], which renews itself and can be lost.
+/// It is a [`Semaphore`](crate::Semaphore) with 32 permits: a reader holds one of them, and a
+/// writer all of them together. Both have an ordinary [`Guard`], which renews itself and can be
+/// lost.
 ///
-/// Neither side starves: while a writer waits or writes, new readers and writers take turns like the waiters of an
-/// ordinary lock.
+/// Neither side starves: while a writer waits or writes, new readers and writers take turns like
+/// the waiters of an ordinary lock.
 ///
 /// # Deadlocks
 ///
-/// A task that holds a read guard must not wait for this lock again. A `write` would wait for the task itself. A second
-/// `read` would wait behind any writer that has arrived meanwhile, and that writer waits for the first guard. tokio's
-/// `RwLock` has the same rule.
+/// A task that holds a read guard must not wait for this lock again. A `write` would wait for the
+/// task itself. A second `read` would wait behind any writer that has arrived meanwhile, and that
+/// writer waits for the first guard. tokio's `RwLock` has the same rule.
 ///
 /// # Keys
 ///
-/// Writing needs nodes that support [several resources](Redlock::lock_all). The locks of `rw_lock("prices")` are called
-/// `prices{d403}#redlocks:reader:0` and so on. The part in braces is a hash of the name, and puts them into one slot of
-/// a Redis Cluster. There, a name must not contain the empty tag `{}`.
+/// Writing needs nodes that support [several resources](Redlock::lock_all). The locks of
+/// `rw_lock("prices")` are called `prices{d403}#redlocks:reader:0` and so on. The part in braces is
+/// a hash of the name, and puts them into one slot of a Redis Cluster. There, a name must not
+/// contain the empty tag `{}`.
 #[derive(Clone, Debug)]
 #[must_use = "this holds nothing until you read or write"]
 pub struct RwLock {
@@ -63,12 +66,14 @@ pub struct RwLock {
 }
 
 impl RwLock {
-    /// Sets how long to wait for the lock. Default: the [builder's](crate::RedlockBuilder::timeout), or no limit.
+    /// Sets how long to wait for the lock. Default: the
+    /// [builder's](crate::RedlockBuilder::timeout), or no limit.
     pub fn timeout(self, timeout: Duration) -> Self {
         self.locked(|lock| lock.timeout(timeout))
     }
 
-    /// Changes other settings of the locks, such as their [`ttl`](Lock::ttl) or [`owner`](Lock::owner).
+    /// Changes other settings of the locks, such as their [`ttl`](Lock::ttl) or
+    /// [`owner`](Lock::owner).
     pub fn locked(self, settings: impl Fn(Lock) -> Lock) -> Self {
         Self {
             readers: self.readers.locked(&settings),
@@ -121,7 +126,8 @@ impl RwLock {
         call.finish(self.wait_to_write(&call).await)
     }
 
-    /// Acquires the lock for writing, if it is free. `None` means that there are readers or another writer.
+    /// Acquires the lock for writing, if it is free. `None` means that there are readers or another
+    /// writer.
     ///
     /// # Errors
     ///
@@ -168,10 +174,11 @@ impl RwLock {
     }
 }
 
-/// Appends a hash tag, so that a cluster stores all permits on one server. A tag in the name itself takes precedence.
+/// Appends a hash tag, so that a cluster stores all permits on one server. A tag in the name itself
+/// takes precedence.
 ///
-/// The name stays in front, for ACL patterns and listings by prefix. An empty name stays empty, so that the lock rejects
-/// it.
+/// The name stays in front, for ACL patterns and listings by prefix. An empty name stays empty, so
+/// that the lock rejects it.
 fn tagged(name: &str) -> String {
     let tag = Fingerprint::of(name.as_bytes()).bits() >> 48;
     if name.is_empty() {

@@ -33,12 +33,13 @@ impl Redlock {
 
 /// Limits how many clients do something at the same time. Created by [`Redlock::semaphore`].
 ///
-/// A permit is an ordinary lock with its own [`Guard`]. It renews itself, and it can be lost. The locks of the semaphore
-/// `render` are called `render#redlocks:permit:0`, `render#redlocks:permit:1` and so on.
+/// A permit is an ordinary lock with its own [`Guard`]. It renews itself, and it can be lost. The
+/// locks of the semaphore `render` are called `render#redlocks:permit:0`,
+/// `render#redlocks:permit:1` and so on.
 ///
-/// Callers that have to wait line up at one more lock, `render#redlocks:gate`. They pass it one at a time, which takes
-/// about four round trips each. If the first of them crashes, the others wait for one TTL. While four or more permits
-/// are free, a new caller may take one without lining up.
+/// Callers that have to wait line up at one more lock, `render#redlocks:gate`. They pass it one at
+/// a time, which takes about four round trips each. If the first of them crashes, the others wait
+/// for one TTL. While four or more permits are free, a new caller may take one without lining up.
 ///
 /// All clients should use the same number of permits. If they do not, the largest number applies.
 #[derive(Clone, Debug)]
@@ -50,12 +51,14 @@ pub struct Semaphore {
 }
 
 impl Semaphore {
-    /// Sets how long to wait for permits. Default: the [builder's](crate::RedlockBuilder::timeout), or no limit.
+    /// Sets how long to wait for permits. Default: the [builder's](crate::RedlockBuilder::timeout),
+    /// or no limit.
     pub fn timeout(self, timeout: Duration) -> Self {
         self.locked(|lock| lock.timeout(timeout))
     }
 
-    /// Changes other settings of the permits, such as their [`ttl`](Lock::ttl) or [`owner`](Lock::owner).
+    /// Changes other settings of the permits, such as their [`ttl`](Lock::ttl) or
+    /// [`owner`](Lock::owner).
     pub fn locked(self, settings: impl Fn(Lock) -> Lock) -> Self {
         Self {
             permits: self.permits.locked(&settings),
@@ -66,7 +69,8 @@ impl Semaphore {
 
     /// Acquires a permit, waiting until one is free. Dropping the guard returns it.
     ///
-    /// Waiting processes take turns. Tasks of one process get permits in the order in which they started to wait.
+    /// Waiting processes take turns. Tasks of one process get permits in the order in which they
+    /// started to wait.
     ///
     /// # Errors
     ///

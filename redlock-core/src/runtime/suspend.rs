@@ -1,9 +1,11 @@
 //! The clock of the tokio runtime, which includes the time in which the machine was suspended.
 //!
-//! On Linux and macOS, [`Instant`] and the timers stop while the machine is suspended. A holder would then rely on a
-//! lock that has long expired. So this module adds the time by which a clock that keeps running has got ahead.
+//! On Linux and macOS, [`Instant`] and the timers stop while the machine is suspended. A holder
+//! would then rely on a lock that has long expired. So this module adds the time by which a clock
+//! that keeps running has got ahead.
 //!
-//! It never reads the wall clock. A change to the time of day would look like a suspension, and end all timeouts early.
+//! It never reads the wall clock. A change to the time of day would look like a suspension, and end
+//! all timeouts early.
 
 use std::{
     sync::{
@@ -17,7 +19,8 @@ use crate::proto::Moment;
 
 /// Reads the clock of a runtime, and adds the time for which the machine was suspended.
 pub(super) fn read_moment(clock: impl FnOnce() -> Instant) -> Moment {
-    // In this order, a pause between the two readings cannot make the result older than the first of them.
+    // In this order, a pause between the two readings cannot make the result older than the first
+    // of them.
     let suspended = TRACKER.update(read_offset);
     Moment::at(clock().saturating_duration_since(*ORIGIN)).after(suspended)
 }
@@ -72,7 +75,8 @@ impl SuspendTracker {
         if change > MAX_READING_ERROR {
             self.suspended_nanos.fetch_max(suspended, Ordering::SeqCst);
         } else if change < -MAX_READING_ERROR {
-            // On macOS, time synchronization can slow down the running clock. Its lag must not hide a later suspension.
+            // On macOS, time synchronization can slow down the running clock. Its lag must not hide
+            // a later suspension.
             let lowered = best_reading(read_offset).saturating_sub(known);
             self.baseline.fetch_min(lowered, Ordering::SeqCst);
         }
@@ -91,7 +95,8 @@ fn best_reading(mut read_offset: impl FnMut() -> i64) -> i64 {
 
 /// How many nanoseconds the clock that runs during a suspension is ahead of the monotonic clock.
 ///
-/// The monotonic clock is read last. So if the thread is paused between the readings, the result is too small.
+/// The monotonic clock is read last. So if the thread is paused between the readings, the result is
+/// too small.
 #[cfg(any(target_os = "android", target_os = "linux", target_vendor = "apple"))]
 fn read_offset() -> i64 {
     use rustix::time::{ClockId, clock_gettime};

@@ -14,7 +14,8 @@ use crate::proto::Moment;
 
 /// The tokio runtime of the caller.
 ///
-/// It uses tokio's clock, which tests can pause, and adds the time in which the machine was suspended.
+/// It uses tokio's clock, which tests can pause, and adds the time in which the machine was
+/// suspended.
 ///
 /// The background tasks of a `Redlock` run on the runtime on which it was first used. If that
 /// runtime shuts down, they move to the next runtime that uses the `Redlock`. So create one
@@ -87,15 +88,16 @@ impl Runtime for TokioRuntime {
     }
 }
 
-/// Checks that the runtime was built with `enable_time`. Tokio has no query for this, so create a timer
-/// and see whether it panics.
+/// Checks that the runtime was built with `enable_time`. Tokio has no query for this, so create a
+/// timer and see whether it panics.
 fn check_timers(handle: &Handle) -> Result<(), NoRuntime> {
     let _inside = handle.enter();
     catch_unwind(|| drop(sleep_until(read_clock().into()))).map_err(|_| NoRuntime)
 }
 
-/// Sleeps until `deadline`, moving the timer to whichever runtime polls the future, or to `home` if none does. A timer
-/// left behind would panic if its runtime shut down, or never fire if that runtime were idle.
+/// Sleeps until `deadline`, moving the timer to whichever runtime polls the future, or to `home` if
+/// none does. A timer left behind would panic if its runtime shut down, or never fire if that
+/// runtime were idle.
 async fn sleep_anywhere(home: Handle, deadline: Instant) {
     let here = || Handle::try_current().unwrap_or_else(|_| home.clone());
     loop {

@@ -2,8 +2,8 @@
 //!
 //! Two clients use the rules that are shipped ([`Attempt`], [`HeldLock`] and [`Extension`]). Around
 //! them are simulated nodes, a network that delays, loses and duplicates requests, and a clock.
-//! Fencing tokens have worlds without a clock in [`fencing`]. `docs/design/model-checking.md` explains the
-//! method and its limits.
+//! Fencing tokens have worlds without a clock in [`fencing`]. `docs/design/model-checking.md`
+//! explains the method and its limits.
 //!
 //! [`Attempt`]: redlock_core::proto::Attempt
 //! [`HeldLock`]: redlock_core::proto::HeldLock
@@ -216,7 +216,8 @@ fn restored_keys_are_not_left_behind() {
     );
 }
 
-/// On a connection that the program has lent to a node, requests may not arrive in the order in which they were sent.
+/// On a connection that the program has lent to a node, requests may not arrive in the order in
+/// which they were sent.
 #[test]
 #[ignore = "slow"]
 fn the_rules_hold_if_requests_arrive_in_any_order() {

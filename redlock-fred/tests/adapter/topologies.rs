@@ -86,7 +86,8 @@ fn after_a_failover_the_new_master_votes() {
             .unwrap_err();
         assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
         assert!(error.to_string().contains("READONLY"), "{error}");
-        // The sentinel still reports the demoted server as master, but the node checks the role itself.
+        // The sentinel still reports the demoted server as master, but the node checks the role
+        // itself.
         let error = node
             .acquire(&resource("x"), &mine, ttl(HOUR))
             .await

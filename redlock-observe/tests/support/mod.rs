@@ -24,7 +24,8 @@ async fn scenario(observer: Arc<dyn Observer>) -> Token {
     let redlock = builder.ttl(SECOND).node_timeout(50 * MS).build().unwrap();
     let name = Resource::new("job:42").unwrap();
     let lock = redlock.lock(name.clone());
-    // Another client holds the lock at first. Then it is acquired, extended, restored on a node, and adopted.
+    // Another client holds the lock at first. Then it is acquired, extended, restored on a node,
+    // and adopted.
     let (other, ttl) = (
         Token::from_bytes(SECRET.as_bytes()).unwrap(),
         Ttl::new(100 * MS).unwrap(),

@@ -113,7 +113,8 @@ async fn under_load_each_task_receives_its_own_answers_in_order() {
     let tasks = (0..64).map(|number| {
         let (node, name) = (node.clone(), resource(&format!("r{number}")));
         tokio::spawn(async move {
-            // Tasks end at different times, so the node changes between batches and single commands.
+            // Tasks end at different times, so the node changes between batches and single
+            // commands.
             for round in 0..2 * number {
                 let mine = token(format!("{number}:{round}"));
                 node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();

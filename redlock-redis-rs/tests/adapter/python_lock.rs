@@ -35,7 +35,8 @@ fn signals(server: &Server) -> u64 {
     server.cmd(&["LLEN", "lock-signal:r"]).unwrap()
 }
 
-/// Another client that waits like python-redis-lock, without a timeout. Returns `true` after a signal.
+/// Another client that waits like python-redis-lock, without a timeout. Returns `true` after a
+/// signal.
 async fn blocked_client(server: &Server) -> tokio::task::JoinHandle<bool> {
     let mut connection = multiplexed(server).await;
     let before = blocked(server);

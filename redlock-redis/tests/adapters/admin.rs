@@ -30,7 +30,8 @@ async fn list(node: &Node, prefix: &str) -> BTreeMap<String, Vec<u8>> {
     }
 }
 
-/// Returns how often the server has run each command since the last call, including commands within scripts.
+/// Returns how often the server has run each command since the last call, including commands within
+/// scripts.
 ///
 /// Unlike times, these numbers do not depend on the load of the machine.
 fn take_command_counts(server: &Server) -> BTreeMap<String, u64> {

@@ -1,4 +1,5 @@
-//! A server as a cache. Each adapter includes these tests, next to `common` and its cache as `Store`.
+//! A server as a cache. Each adapter includes these tests, next to `common` and its cache as
+//! `Store`.
 
 use std::time::Duration;
 

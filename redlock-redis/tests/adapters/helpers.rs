@@ -51,7 +51,8 @@ pub(crate) fn exists(server: &Server, key: &str) -> bool {
     server.cmd(&["EXISTS", key]).unwrap()
 }
 
-/// Checks that an error names this problem, and does not show the parts `secret` and `123` of the URL.
+/// Checks that an error names this problem, and does not show the parts `secret` and `123` of the
+/// URL.
 pub(crate) fn expect_problem(url: &str, error: UrlError, problem: UrlProblem) {
     assert_eq!(error.problem(), problem, "{url}");
     for shown in [
@@ -90,8 +91,8 @@ pub(crate) async fn subscribe_with_retries(
 
 /// Polls a future this many times, and drops it. Returns whether it had finished.
 ///
-/// After the first 20 polls, the future is polled only when it is woken. So a slow server needs no more polls than a
-/// fast one.
+/// After the first 20 polls, the future is polled only when it is woken. So a slow server needs no
+/// more polls than a fast one.
 pub(crate) async fn poll_and_drop<T>(call: impl Future<Output = T>, polls: usize) -> bool {
     let mut call = pin!(call);
     let early = polls.min(20);
@@ -146,9 +147,11 @@ pub(crate) async fn restart_costs_no_vote(node: &dyn LockNode, mut server: Serve
         server
     });
     let _server = restarted.await.unwrap();
-    // A node checks its connection only after this time without a request, and a restart can be faster.
+    // A node checks its connection only after this time without a request, and a restart can be
+    // faster.
     tokio::time::sleep(Duration::from_millis(100)).await;
-    // Lets the tasks of the node see the end of the connection. The runtime must have only this thread.
+    // Lets the tasks of the node see the end of the connection. The runtime must have only this
+    // thread.
     for _ in 0..20 {
         tokio::task::yield_now().await;
     }
@@ -197,7 +200,8 @@ pub(crate) fn start_loading() -> Server {
 }
 
 pub(crate) fn load_quickly(server: &Server) {
-    // This fails before Redis 7, where the configuration cannot be changed while the server is loading.
+    // This fails before Redis 7, where the configuration cannot be changed while the server is
+    // loading.
     let _ = server.cmd::<()>(&["CONFIG", "SET", "key-load-delay", "0"]);
 }
 
@@ -241,7 +245,8 @@ where
     }
 }
 
-/// Runs a test that depends on a short time, and repeats it if it misses a time limit while the machine pauses.
+/// Runs a test that depends on a short time, and repeats it if it misses a time limit while the
+/// machine pauses.
 ///
 /// Some times cannot be set: a sentinel must answer within 500 ms.
 pub(crate) fn without_long_pauses(test: impl AsyncFn()) {

@@ -28,7 +28,8 @@ async fn next(notifications: &mut Notifications) -> Option<Notification> {
     timeout(PATIENCE, notifications.next()).await.unwrap()
 }
 
-/// Acquires a lock and releases it, both with a ticket that depends on the name. The notification names that ticket.
+/// Acquires a lock and releases it, both with a ticket that depends on the name. The notification
+/// names that ticket.
 async fn acquire_and_release(node: &dyn LockNode, name: &str) {
     let acquire = Operation::Acquire {
         ttl: ttl(HOUR),

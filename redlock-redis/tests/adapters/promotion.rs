@@ -1,4 +1,5 @@
-//! Locks that are lost in a failover. Each adapter includes this test in a module with a function `node`.
+//! Locks that are lost in a failover. Each adapter includes this test in a module with a function
+//! `node`.
 
 use std::time::{Duration, Instant};
 

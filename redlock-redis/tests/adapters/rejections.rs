@@ -333,7 +333,8 @@ async fn an_http_server_is_a_protocol_error() {
     let address = listener(|mut stream| {
         let _ = stream.read(&mut [0; 1024]);
         let _ = stream.write_all(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n");
-        // Closing with unread requests would reset the connection, perhaps before the answer is read.
+        // Closing with unread requests would reset the connection, perhaps before the answer is
+        // read.
         let _ = stream.shutdown(Shutdown::Write);
         thread::spawn(move || stream.read_to_end(&mut Vec::new()));
     });

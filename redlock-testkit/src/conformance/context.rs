@@ -167,8 +167,8 @@ pub(super) fn granted(request: &str, vote: Vote) -> RuleResult {
     Ok(())
 }
 
-/// Checks that the vote is refused because another token has the resource. Returns the remaining time, if the node
-/// knows it.
+/// Checks that the vote is refused because another token has the resource. Returns the remaining
+/// time, if the node knows it.
 pub(super) fn refused(vote: Vote) -> RuleResult<Option<Duration>> {
     match vote {
         Vote::Refused(Refusal::HeldByAnother { remaining, .. }) => Ok(remaining),

@@ -4,8 +4,8 @@ use super::{Finding, Rule, Subject, check};
 
 /// The results of all rules, for one subject or several.
 ///
-/// `Display` prints a Markdown table with a row for each rule and a column for each subject. Below it are the
-/// reasons of all results other than `holds`.
+/// `Display` prints a Markdown table with a row for each rule and a column for each subject. Below
+/// it are the reasons of all results other than `holds`.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     columns: Vec<(String, Vec<Finding>)>,

@@ -27,12 +27,12 @@ pub async fn assert_conforms(name: &str, subject: &dyn Subject, lacking: &[&str]
     }
 }
 
-/// Creates a test for each [`Rule`](crate::conformance::Rule), from an expression that returns a new
-/// [`Subject`](crate::conformance::Subject) and may await.
+/// Creates a test for each [`Rule`](crate::conformance::Rule), from an expression that returns a
+/// new [`Subject`](crate::conformance::Subject) and may await.
 ///
-/// List the rules that cannot be checked under `lacking`. A test fails if its rule is not applicable and not
-/// listed, or if it is listed and holds. These words stand for all rules of an optional feature: `multi_lock`,
-/// `fencing`, `notifications`, `admin` and `quarantine`.
+/// List the rules that cannot be checked under `lacking`. A test fails if its rule is not
+/// applicable and not listed, or if it is listed and holds. These words stand for all rules of an
+/// optional feature: `multi_lock`, `fencing`, `notifications`, `admin` and `quarantine`.
 ///
 /// The tests have the attribute `#[tokio::test]`, unless another one is given.
 ///

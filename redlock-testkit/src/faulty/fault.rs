@@ -57,8 +57,8 @@ pub enum Fault {
     DelayRequest(Duration),
     /// The reply comes back this much later.
     DelayReply(Duration),
-    /// The request is lost and the connection closes. The node does not carry it out, but the caller cannot know
-    /// that.
+    /// The request is lost and the connection closes. The node does not carry it out, but the
+    /// caller cannot know that.
     LoseRequest,
     /// The node carries out the request, and the connection closes before the reply arrives.
     LoseReply,
@@ -68,8 +68,9 @@ pub enum Fault {
     Hang,
     /// The node carries out the request, and the call never returns.
     HangAfter,
-    /// The request is refused without calling the node. An acquire is refused as if another token held the lock.
-    /// Extending, releasing or raising a fence is refused as if the lock were free. Other requests are rejected.
+    /// The request is refused without calling the node. An acquire is refused as if another token
+    /// held the lock. Extending, releasing or raising a fence is refused as if the lock were free.
+    /// Other requests are rejected.
     Refuse,
     /// The call fails with this error, and the node is not called.
     Fail {

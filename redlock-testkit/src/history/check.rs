@@ -42,7 +42,8 @@ fn by_resource<T>(events: &[T], of: fn(&T) -> &Resource) -> BTreeMap<&Resource, 
     sorted
 }
 
-/// Holds include their first and last moment, so two holds also overlap if they have only one moment in common.
+/// Holds include their first and last moment, so two holds also overlap if they have only one
+/// moment in common.
 fn check_overlaps(holds: &[&Hold], anomalies: &mut Vec<Anomaly>) {
     let mut holds = holds.to_vec();
     holds.sort_by_key(|hold| hold.from);
@@ -63,8 +64,8 @@ fn check_overlaps(holds: &[&Hold], anomalies: &mut Vec<Anomaly>) {
     }
 }
 
-/// The fence of each hold must be larger than those of all holds that ended before it began. Overlapping holds have no
-/// order.
+/// The fence of each hold must be larger than those of all holds that ended before it began.
+/// Overlapping holds have no order.
 fn check_hold_fences(holds: &[&Hold], anomalies: &mut Vec<Anomaly>) {
     let mut fenced: Vec<(&Hold, u64)> = holds
         .iter()
@@ -90,8 +91,8 @@ fn check_hold_fences(holds: &[&Hold], anomalies: &mut Vec<Anomaly>) {
     }
 }
 
-/// Fences must be unique. A lock that was requested after another was granted must have the larger fence, even if the
-/// holds overlap.
+/// Fences must be unique. A lock that was requested after another was granted must have the larger
+/// fence, even if the holds overlap.
 fn check_grants(grants: &[&Grant], anomalies: &mut Vec<Anomaly>) {
     let mut holders: BTreeMap<u64, &Grant> = BTreeMap::new();
     for grant in grants {

@@ -22,7 +22,8 @@ pub struct Grant {
     pub(super) granted: Moment,
 }
 
-/// An update of a counter that only a lock protects: the client read a number and wrote the next one.
+/// An update of a counter that only a lock protects: the client read a number and wrote the next
+/// one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Update {
     pub(super) client: Arc<str>,
@@ -85,8 +86,8 @@ impl Hold {
 }
 
 impl Grant {
-    /// Creates a record that the client requested the lock no earlier than `requested`, and held it with this fence at
-    /// `granted`.
+    /// Creates a record that the client requested the lock no earlier than `requested`, and held it
+    /// with this fence at `granted`.
     ///
     /// Do not record attempts with an unknown outcome. At most, they leave gaps between fences.
     #[must_use]

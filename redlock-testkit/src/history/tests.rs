@@ -220,8 +220,8 @@ proptest! {
         prop_assert_eq!(!found.is_empty(), expected);
     }
 
-    /// Compares the check with the definition: if one hold ends before another begins, the later one has the larger
-    /// fence.
+    /// Compares the check with the definition: if one hold ends before another begins, the later
+    /// one has the larger fence.
     #[test]
     fn a_wrong_order_of_fences_is_reported_exactly_if_there_is_one(
         holds in prop::collection::vec((0_u64..40, 0_u64..6, 0_u64..8), 0..10),

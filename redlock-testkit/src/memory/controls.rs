@@ -69,8 +69,9 @@ impl CallCounts {
 impl MemoryNode {
     /// Stops the server, as `kill -9` does. Its data survives, as if stored on disk.
     ///
-    /// Calls fail with [`FailureKind::Unreachable`](redlock_core::FailureKind::Unreachable). Requests that were
-    /// waiting because the server hung are lost, and subscriptions end. Keys still expire.
+    /// Calls fail with [`FailureKind::Unreachable`](redlock_core::FailureKind::Unreachable).
+    /// Requests that were waiting because the server hung are lost, and subscriptions end. Keys
+    /// still expire.
     pub fn crash(&self) {
         // Dropping the queued requests wakes their callers, so do it after the mutex is released.
         drop(self.update(|state| state.crash()));
@@ -89,23 +90,24 @@ impl MemoryNode {
         self.state().restart(now);
     }
 
-    /// What the node does after a restart, with or without its data. The default is [`RestartPolicy::Trust`].
+    /// What the node does after a restart, with or without its data. The default is
+    /// [`RestartPolicy::Trust`].
     ///
     /// The quarantine is measured with the server's clock. A new node is not in quarantine.
     pub fn restart_policy(&self, policy: RestartPolicy) {
         self.state().restart_policy = policy;
     }
 
-    /// From now on, the node has a [`volatile_uptime`](redlock_core::NodeInfo::volatile_uptime), as a server
-    /// without persistence does. It has none while its restart policy is a quarantine.
+    /// From now on, the node has a [`volatile_uptime`](redlock_core::NodeInfo::volatile_uptime), as
+    /// a server without persistence does. It has none while its restart policy is a quarantine.
     pub fn report_uptime(&self) {
         self.state().reports_uptime = true;
     }
 
     /// Makes the server stop answering, as after `SIGSTOP`, but its machine still accepts requests.
     ///
-    /// They wait until the server [resumes](Self::resume), and are then carried out in order, even if their callers
-    /// have given up. Keys still expire.
+    /// They wait until the server [resumes](Self::resume), and are then carried out in order, even
+    /// if their callers have given up. Keys still expire.
     pub fn hang(&self) {
         let mut state = self.state();
         if state.health == Health::Up {
@@ -137,7 +139,8 @@ impl MemoryNode {
         self.state().clock.step_back(now, by);
     }
 
-    /// From now on, the server's clock runs `rate` times as fast as true time. At 0, no key expires.
+    /// From now on, the server's clock runs `rate` times as fast as true time. At 0, no key
+    /// expires.
     ///
     /// # Panics
     ///
@@ -160,8 +163,8 @@ impl MemoryNode {
 
 /// Stored data and supported features.
 impl MemoryNode {
-    /// From now on, the node does not [support](redlock_core::NodeInfo::supports) this feature. At first, it
-    /// supports all of them.
+    /// From now on, the node does not [support](redlock_core::NodeInfo::supports) this feature. At
+    /// first, it supports all of them.
     pub fn disable(&self, capability: Capability) {
         self.update(|state| {
             state.capabilities.retain(|other| *other != capability);
@@ -221,8 +224,8 @@ impl MemoryNode {
         self.state().store.queues.remove(resource);
     }
 
-    /// When the key of this resource and token expires, in true time. This can be in the past. `None` if there is no
-    /// such key.
+    /// When the key of this resource and token expires, in true time. This can be in the past.
+    /// `None` if there is no such key.
     #[must_use]
     pub fn end_of_key(&self, resource: &Resource, token: &Token) -> Option<Moment> {
         let state = self.state();
@@ -247,8 +250,8 @@ impl MemoryNode {
         self.state().store.fences.remove(resource);
     }
 
-    /// From now on, the node deletes fence counters that were not used for this long on the server's clock, unless
-    /// their key exists. At first, it keeps them forever.
+    /// From now on, the node deletes fence counters that were not used for this long on the
+    /// server's clock, unless their key exists. At first, it keeps them forever.
     pub fn keep_counters_for(&self, retention: Duration) {
         self.state().store.fences.retention = Some(retention);
     }
@@ -292,8 +295,8 @@ impl MemoryNode {
         self.state().subscribers.repeat = count;
     }
 
-    /// Holds notifications back until [`deliver_notifications`](Self::deliver_notifications). Releases are carried
-    /// out and answered.
+    /// Holds notifications back until [`deliver_notifications`](Self::deliver_notifications).
+    /// Releases are carried out and answered.
     pub fn hold_notifications(&self) {
         self.state().subscribers.hold_back();
     }

@@ -102,8 +102,8 @@ impl Harness {
         Ok(())
     }
 
-    /// Sends a request during the outage. The call must return an error, and the server must carry out the request
-    /// at most once.
+    /// Sends a request during the outage. The call must return an error, and the server must carry
+    /// out the request at most once.
     pub(super) async fn expect_error(
         &mut self,
         node: &dyn LockNode,
@@ -143,7 +143,8 @@ impl Harness {
         })
     }
 
-    /// Checks after the outage that the node votes within a second, and that a release leaves no key.
+    /// Checks after the outage that the node votes within a second, and that a release leaves no
+    /// key.
     pub(super) async fn expect_recovery(&mut self, node: &dyn LockNode) -> Result<(), Failed> {
         let watch = Stopwatch::start();
         let mut last = String::new();

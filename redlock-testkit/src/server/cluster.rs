@@ -9,9 +9,10 @@ use super::{Options, Server, ServerError, Servers, port, wait};
 ///
 /// The servers end when this is dropped, even by a panic. Needs Redis 7.0 or newer, or Valkey.
 ///
-/// If one server fails, the whole cluster is down, unless it was started with `--cluster-require-full-coverage no`. The
-/// others notice the failure after ten seconds, which can be changed with `--cluster-node-timeout`. With a shorter
-/// timeout, a busy machine could cause false alarms.
+/// If one server fails, the whole cluster is down, unless it was started with
+/// `--cluster-require-full-coverage no`. The others notice the failure after ten seconds, which can
+/// be changed with `--cluster-node-timeout`. With a shorter timeout, a busy machine could cause
+/// false alarms.
 ///
 /// ```no_run
 /// use redlock_testkit::server::Cluster;
@@ -26,7 +27,8 @@ use super::{Options, Server, ServerError, Servers, port, wait};
 pub struct Cluster(Servers);
 
 impl Cluster {
-    /// Starts three masters, the smallest cluster, and waits until it is ready. This takes about two seconds.
+    /// Starts three masters, the smallest cluster, and waits until it is ready. This takes about
+    /// two seconds.
     ///
     /// # Errors
     ///
@@ -128,7 +130,8 @@ impl Cluster {
         self.finish_move(slot, to)
     }
 
-    /// Begins to move a slot. For keys that it does not have, the old master redirects clients with `ASK`.
+    /// Begins to move a slot. For keys that it does not have, the old master redirects clients with
+    /// `ASK`.
     ///
     /// # Errors
     ///
@@ -140,8 +143,8 @@ impl Cluster {
         source.cmd::<()>(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &into])
     }
 
-    /// Completes the move of a slot: moves the keys, and informs all servers. Now the old master redirects clients with
-    /// `MOVED`.
+    /// Completes the move of a slot: moves the keys, and informs all servers. Now the old master
+    /// redirects clients with `MOVED`.
     ///
     /// # Errors
     ///
@@ -162,8 +165,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Replaces a master by a new server, which gets its slots and keys. The old master becomes a replica of the new
-    /// one.
+    /// Replaces a master by a new server, which gets its slots and keys. The old master becomes a
+    /// replica of the new one.
     ///
     /// The slice still contains the old master. The new one is returned.
     ///
@@ -202,7 +205,8 @@ impl Cluster {
         new.cmd::<()>(&["CLUSTER", "FAILOVER"])?;
         let mut started = Instant::now();
         wait::until(all(), "the new master", || {
-            // On a busy machine, the failover can time out, which takes five seconds. Then it must be repeated.
+            // On a busy machine, the failover can time out, which takes five seconds. Then it must
+            // be repeated.
             let is_replica = || reports(&new, &replication, "role:slave");
             if started.elapsed() > Duration::from_secs(6) && is_replica() {
                 new.cmd::<()>(&["CLUSTER", "FAILOVER"]).ok()?;

@@ -18,8 +18,8 @@ impl Server {
         self.cmd(&["SCRIPT", "FLUSH"])
     }
 
-    /// Makes the server a replica of a master that does not exist. It keeps its data, and rejects writes until it is
-    /// [promoted](Self::promote).
+    /// Makes the server a replica of a master that does not exist. It keeps its data, and rejects
+    /// writes until it is [promoted](Self::promote).
     ///
     /// # Errors
     ///
@@ -65,7 +65,8 @@ impl Server {
         self.cmd(&["REPLICAOF", "NO", "ONE"])
     }
 
-    /// Sets the memory limit so low that the server rejects new keys, until [`free_memory`](Self::free_memory).
+    /// Sets the memory limit so low that the server rejects new keys, until
+    /// [`free_memory`](Self::free_memory).
     ///
     /// # Errors
     ///
@@ -83,7 +84,8 @@ impl Server {
         self.cmd(&["CONFIG", "SET", "maxmemory", "0"])
     }
 
-    /// Changes the password of the default user, also for later restarts. Existing connections stay authenticated.
+    /// Changes the password of the default user, also for later restarts. Existing connections stay
+    /// authenticated.
     ///
     /// # Errors
     ///

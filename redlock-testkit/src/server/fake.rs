@@ -37,7 +37,8 @@ pub struct FakeServer {
 pub enum Answer {
     /// These bytes.
     Bytes(&'static [u8]),
-    /// An error that repeats the arguments of the command in quotes, as Redis does for an unknown command.
+    /// An error that repeats the arguments of the command in quotes, as Redis does for an unknown
+    /// command.
     QuotedArguments,
     /// An error that repeats the command's arguments without quotes.
     PlainArguments,
@@ -195,7 +196,8 @@ impl Shared {
     }
 }
 
-/// After a subscription, the server sends messages at any time. From then on, everything is forwarded.
+/// After a subscription, the server sends messages at any time. From then on, everything is
+/// forwarded.
 fn forward_messages(mut client: &TcpStream, mut server: &TcpStream) -> io::Result<()> {
     thread::scope(|scope| {
         scope.spawn(|| {

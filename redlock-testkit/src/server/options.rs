@@ -60,7 +60,8 @@ impl Options {
         self
     }
 
-    /// Makes the server write each change to disk before it answers, so it has all its data after a restart.
+    /// Makes the server write each change to disk before it answers, so it has all its data after a
+    /// restart.
     #[must_use]
     pub const fn persistent(mut self) -> Self {
         self.persistent = true;
@@ -74,8 +75,8 @@ impl Options {
         self
     }
 
-    /// Makes the port accept only TLS. Clients must trust the [certificate](Server::certificate), which is created for
-    /// this server.
+    /// Makes the port accept only TLS. Clients must trust the [certificate](Server::certificate),
+    /// which is created for this server.
     ///
     /// This needs `openssl`, and a server that was built with TLS, such as Debian's.
     #[must_use]
@@ -114,10 +115,10 @@ impl Options {
     ///
     /// # Errors
     ///
-    /// * [`ServerError::NotInstalled`], [`ServerError::NotStarted`] or [`ServerError::NotReady`] if the server does not
-    ///   start;
-    /// * [`ServerError::NoOpenssl`] or [`ServerError::NoCertificate`] if there is no certificate for
-    ///   [`tls`](Self::tls).
+    /// * [`ServerError::NotInstalled`], [`ServerError::NotStarted`] or [`ServerError::NotReady`] if
+    ///   the server does not start;
+    /// * [`ServerError::NoOpenssl`] or [`ServerError::NoCertificate`] if there is no certificate
+    ///   for [`tls`](Self::tls).
     pub fn start(self) -> Result<Server, ServerError> {
         Server::with(self)
     }

@@ -11,8 +11,8 @@ use std::{
 
 /// Checks a wall-clock time limit in a way that tolerates a busy machine.
 ///
-/// If the machine has paused for more than 10 ms in total, the elapsed time is no measure of the code under test. Then
-/// the limit is at least a minute, which only a test that hangs exceeds.
+/// If the machine has paused for more than 10 ms in total, the elapsed time is no measure of the
+/// code under test. Then the limit is at least a minute, which only a test that hangs exceeds.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -52,7 +52,8 @@ impl Stopwatch {
         self.meter.total()
     }
 
-    /// Whether more than `limit` has passed since the start, and not because the machine has paused.
+    /// Whether more than `limit` has passed since the start, and not because the machine has
+    /// paused.
     #[must_use]
     pub fn exceeds(&self, limit: Duration) -> bool {
         let elapsed = self.elapsed();
@@ -68,8 +69,9 @@ impl Stopwatch {
 
 /// Asserts that a time limit was met. This is the only failure that [`without_pauses`] repeats.
 ///
-/// Never use it for a rule that must hold however slow the machine is, such as mutual exclusion. If a result is only
-/// certain within a limit, first get the result, then check the limit with this macro, and then the result with `assert!`.
+/// Never use it for a rule that must hold however slow the machine is, such as mutual exclusion. If
+/// a result is only certain within a limit, first get the result, then check the limit with this
+/// macro, and then the result with `assert!`.
 #[macro_export]
 macro_rules! assert_in_time {
     ($condition:expr, $($message:tt)+) => {
@@ -77,14 +79,17 @@ macro_rules! assert_in_time {
     };
 }
 
-/// Runs a trial that depends on real time, and repeats it if it misses a time limit while the machine pauses.
+/// Runs a trial that depends on real time, and repeats it if it misses a time limit while the
+/// machine pauses.
 ///
-/// During the trial, another thread adds up the pauses of the machine. The trial is repeated only if it fails in
-/// [`assert_in_time!`](crate::assert_in_time), and the pauses were longer than `allowed` in total.
+/// During the trial, another thread adds up the pauses of the machine. The trial is repeated only
+/// if it fails in [`assert_in_time!`](crate::assert_in_time), and the pauses were longer than
+/// `allowed` in total.
 ///
 /// # Panics
 ///
-/// As the trial does, if it fails in any other way, misses a limit without such pauses, or misses one 20 times in a row.
+/// As the trial does, if it fails in any other way, misses a limit without such pauses, or misses
+/// one 20 times in a row.
 pub fn without_pauses<T>(allowed: Duration, trial: impl FnMut() -> T) -> T {
     let meter = PauseMeter::start();
     repeat(allowed, || meter.total(), trial)
@@ -223,7 +228,8 @@ mod tests {
         }
     }
 
-    /// The second holder is only in the first trial, like a rare race. Every trial has a long pause.
+    /// The second holder is only in the first trial, like a rare race. Every trial has a long
+    /// pause.
     #[test]
     fn a_second_holder_fails_its_test_although_the_machine_pauses() {
         let trials = Cell::new(0);

@@ -15,11 +15,13 @@ use super::ServerError;
 #[derive(Debug)]
 pub(super) struct Port {
     pub(super) number: u16,
-    /// The UDP port with the same number. Only one process can bind it, and it is free again if that process dies.
+    /// The UDP port with the same number. Only one process can bind it, and it is free again if
+    /// that process dies.
     _reservation: UdpSocket,
 }
 
-/// Reserves a free port. Programs other than tests can still take it, so the caller must check which process answers.
+/// Reserves a free port. Programs other than tests can still take it, so the caller must check
+/// which process answers.
 ///
 /// The port is below the ephemeral range. Otherwise, a client that reconnects while the server is
 /// down could be assigned the same port and connect to itself.
@@ -40,7 +42,8 @@ fn reserve(number: u16) -> Option<Port> {
         number,
         _reservation: UdpSocket::bind(address).ok()?,
     };
-    // Binding the port as a check could block it: a process that another thread is starting has a copy of each socket.
+    // Binding the port as a check could block it: a process that another thread is starting has a
+    // copy of each socket.
     let error = TcpStream::connect_timeout(&address, Duration::from_secs(1)).err()?;
     (error.kind() == io::ErrorKind::ConnectionRefused).then_some(port)
 }

@@ -34,8 +34,8 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// [`ServerError::NotInstalled`], [`ServerError::NotStarted`] or [`ServerError::NotReady`] if the server does not
-    /// start.
+    /// [`ServerError::NotInstalled`], [`ServerError::NotStarted`] or [`ServerError::NotReady`] if
+    /// the server does not start.
     pub fn start() -> Result<Self, ServerError> {
         Self::with(Options::new())
     }
@@ -74,7 +74,8 @@ impl Server {
         self.signal(Signal::STOP);
     }
 
-    /// Continues a suspended process (SIGCONT). It carries out the requests that have arrived meanwhile.
+    /// Continues a suspended process (SIGCONT). It carries out the requests that have arrived
+    /// meanwhile.
     pub fn cont(&self) {
         self.signal(Signal::CONT);
     }
@@ -84,7 +85,8 @@ impl Server {
         self.end();
     }
 
-    /// Restarts the process on the same port, without its data unless it is [persistent](Options::persistent).
+    /// Restarts the process on the same port, without its data unless it is
+    /// [persistent](Options::persistent).
     ///
     /// # Errors
     ///
@@ -134,7 +136,8 @@ impl Server {
         self.child.id()
     }
 
-    /// The URL for clients, with the password if there is one. With [`Options::tls`], it begins with `rediss://`.
+    /// The URL for clients, with the password if there is one. With [`Options::tls`], it begins
+    /// with `rediss://`.
     #[must_use]
     pub fn url(&self) -> String {
         self.url_at(self.port)
@@ -165,8 +168,8 @@ impl Server {
         format!("{scheme}://{login}127.0.0.1:{port}/0")
     }
 
-    /// The path of the certificate of a server with [`Options::tls`], in PEM. It is valid for `localhost` and
-    /// `127.0.0.1`.
+    /// The path of the certificate of a server with [`Options::tls`], in PEM. It is valid for
+    /// `localhost` and `127.0.0.1`.
     #[must_use]
     pub fn certificate(&self) -> Option<&Path> {
         self.certificate

@@ -19,7 +19,8 @@ use super::{
     port::{self, Port},
 };
 
-/// A proxy in front of a server, which can delay, hold back and lose data. Clients connect to [`url`](Self::url).
+/// A proxy in front of a server, which can delay, hold back and lose data. Clients connect to
+/// [`url`](Self::url).
 ///
 /// Once a connection has [lost](Flow::Lose) bytes, it forwards no later ones. Otherwise, a client
 /// could match replies to the wrong requests.
@@ -91,7 +92,8 @@ impl Proxy {
         self.state.set(direction, flow);
     }
 
-    /// Calls [`set`](Self::set) as soon as a request with these bytes arrives, before the server receives it.
+    /// Calls [`set`](Self::set) as soon as a request with these bytes arrives, before the server
+    /// receives it.
     ///
     /// This happens once. The bytes are only found if the client sends them in one write.
     pub fn when_request_has(&self, bytes: impl AsRef<[u8]>, direction: Direction, flow: Flow) {
@@ -103,7 +105,8 @@ impl Proxy {
         self.state.cut();
     }
 
-    /// Holds back the requests on existing connections until [`deliver`](Self::deliver). New connections work.
+    /// Holds back the requests on existing connections until [`deliver`](Self::deliver). New
+    /// connections work.
     ///
     /// This simulates a firewall that has forgotten a connection.
     pub fn freeze(&self) {
@@ -116,20 +119,22 @@ impl Proxy {
             .lead_to(SocketAddr::from(([127, 0, 0, 1], server.port())));
     }
 
-    /// Closes all connections to clients, but not those to the server. Requests that were not forwarded are held back
-    /// until [`deliver`](Self::deliver).
+    /// Closes all connections to clients, but not those to the server. Requests that were not
+    /// forwarded are held back until [`deliver`](Self::deliver).
     ///
     /// This simulates a request that arrives after the client has reconnected and sent others.
     pub fn strand(&self) {
         self.state.strand();
     }
 
-    /// Forwards the requests that [`freeze`](Self::freeze) or [`strand`](Self::strand) has held back.
+    /// Forwards the requests that [`freeze`](Self::freeze) or [`strand`](Self::strand) has held
+    /// back.
     pub fn deliver(&self) {
         self.state.deliver();
     }
 
-    /// Refuses new connections. Existing ones stay open, except those that were just being accepted.
+    /// Refuses new connections. Existing ones stay open, except those that were just being
+    /// accepted.
     pub fn refuse(&self) {
         let mut listener = self.listener.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(thread) = listener.take() else {
@@ -151,7 +156,8 @@ impl Proxy {
             .map_err(|error| ServerError::NotStarted(Arc::new(error)))
     }
 
-    /// Ends all faults: accepts connections, forwards everything, and closes connections that have lost bytes.
+    /// Ends all faults: accepts connections, forwards everything, and closes connections that have
+    /// lost bytes.
     ///
     /// # Errors
     ///
@@ -169,7 +175,8 @@ impl Proxy {
 
     /// Blocks until `done` returns true for the traffic.
     ///
-    /// If the calling thread also runs the client, call [`traffic`](Self::traffic) repeatedly instead.
+    /// If the calling thread also runs the client, call [`traffic`](Self::traffic) repeatedly
+    /// instead.
     ///
     /// # Errors
     ///

@@ -37,8 +37,8 @@ impl Sentinel {
     ///
     /// # Errors
     ///
-    /// As [`Server::start`], if `sentinels` is 0, and [`ServerError::NotAgreed`] if the processes do not find each
-    /// other.
+    /// As [`Server::start`], if `sentinels` is 0, and [`ServerError::NotAgreed`] if the processes
+    /// do not find each other.
     pub fn start(replicas: usize, sentinels: usize) -> Result<Self, ServerError> {
         Self::with(replicas, sentinels, &Options::new(), &Options::new())
     }
@@ -80,8 +80,9 @@ impl Sentinel {
                 };
                 let sentinel = sentinel.args(["--sentinel"]).start()?;
                 shorten_periods(&sentinel);
-                // After a pause of two seconds, a sentinel would do nothing for half a minute (TILT mode). By then,
-                // the replica of a dead master is too outdated to be promoted. This command needs Redis 7.
+                // After a pause of two seconds, a sentinel would do nothing for half a minute (TILT
+                // mode). By then, the replica of a dead master is too outdated to be promoted. This
+                // command needs Redis 7.
                 let _ = sentinel.cmd::<()>(&["SENTINEL", "DEBUG", "TILT-TRIGGER", "3600000"]);
                 Ok(sentinel)
             })
@@ -146,7 +147,8 @@ impl Sentinel {
         self.wait_for_promotion(port)
     }
 
-    /// Makes a planned failover: a replica becomes the master, and the master a replica. No server is killed.
+    /// Makes a planned failover: a replica becomes the master, and the master a replica. No server
+    /// is killed.
     ///
     /// # Errors
     ///
@@ -292,8 +294,9 @@ fn sentinel_config(port: u16, quorum: usize, of_servers: &Options) -> String {
 ///
 /// Some periods must not be too short:
 ///
-/// * After four periods of `PUBLISH`, other sentinels assume that a promoted replica is misconfigured, and make it a
-///   replica again. The sentinel that promotes it notices the promotion only within a second.
+/// * After four periods of `PUBLISH`, other sentinels assume that a promoted replica is
+///   misconfigured, and make it a replica again. The sentinel that promotes it notices the
+///   promotion only within a second.
 /// * A replica that has not answered for five periods of `PING` is not promoted.
 fn shorten_periods(sentinel: &Server) {
     let periods = [

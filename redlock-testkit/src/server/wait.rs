@@ -28,5 +28,6 @@ pub(super) fn until<'a, T>(
 }
 
 /// Generous, because Sentinel elections can fail repeatedly on a busy machine, and each retry takes
-/// seconds. Before Redis 7, a sentinel that was paused for two seconds also stays inactive for half a minute.
+/// seconds. Before Redis 7, a sentinel that was paused for two seconds also stays inactive for half
+/// a minute.
 const TIMEOUT: Duration = Duration::from_secs(120);

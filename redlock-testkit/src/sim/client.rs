@@ -38,14 +38,14 @@ impl SimClient {
         self.executor.state().set_rate(self.id, rate);
     }
 
-    /// Moves the clock forward, but existing timers fire when they would have fired before. This is what a process
-    /// observes after its machine was suspended.
+    /// Moves the clock forward, but existing timers fire when they would have fired before. This is
+    /// what a process observes after its machine was suspended.
     pub fn step_clock_forward(&self, by: Duration) {
         self.executor.state().step_clock_forward(self.id, by);
     }
 
-    /// Pauses all tasks of the process for this long, as `SIGSTOP` or a long garbage collection does. Its clock
-    /// continues.
+    /// Pauses all tasks of the process for this long, as `SIGSTOP` or a long garbage collection
+    /// does. Its clock continues.
     pub fn freeze(&self, by: Duration) {
         let until = self.executor.state().now().after(by);
         self.executor.freeze(self.id, until);
@@ -104,7 +104,8 @@ impl SimClient {
         Arc::new(self.clone())
     }
 
-    /// The reading of this process's clock. It cannot be compared with other clocks, nor with true time.
+    /// The reading of this process's clock. It cannot be compared with other clocks, nor with true
+    /// time.
     #[must_use]
     pub fn now(&self) -> Moment {
         self.executor.read_clock(self.id)

@@ -30,7 +30,8 @@ impl EventLog {
 
     /// Adds a message to the hash and to the kept messages.
     pub(super) fn text(&mut self, millis: f64, what: fmt::Arguments<'_>) {
-        // Hashing cannot fail. If the `Display` of a value fails, the rest of the message is not hashed.
+        // Hashing cannot fail. If the `Display` of a value fails, the rest of the message is not
+        // hashed.
         let _ = self.write_fmt(what);
         self.remark(millis, what);
     }
@@ -52,7 +53,8 @@ impl EventLog {
 
     const fn mix(&mut self, number: u64) {
         self.hash = (self.hash ^ number).wrapping_mul(PRIME);
-        // FNV-1a is made for bytes. With whole words, the high bits would hardly affect the low ones.
+        // FNV-1a is made for bytes. With whole words, the high bits would hardly affect the low
+        // ones.
         self.hash ^= self.hash >> 32;
     }
 }

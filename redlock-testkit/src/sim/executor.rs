@@ -18,7 +18,8 @@ use crate::SimRandom;
 
 /// Runs the tasks and events of a simulation in a random order.
 ///
-/// The state is never locked while a task is polled or dropped, or an event runs, because these may use the executor.
+/// The state is never locked while a task is polled or dropped, or an event runs, because these may
+/// use the executor.
 pub(super) struct Executor {
     state: Mutex<SimState>,
     ready: Arc<ReadyQueue>,
@@ -296,7 +297,8 @@ impl Executor {
     }
 }
 
-/// Locks a mutex, even after a task has panicked: a panic cannot leave the data in an invalid state.
+/// Locks a mutex, even after a task has panicked: a panic cannot leave the data in an invalid
+/// state.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -74,7 +74,8 @@ impl SimLink {
             .unwrap_or_else(PoisonError::into_inner) = distance;
     }
 
-    /// Cuts the link, so that messages are lost in both directions. Those that were sent before still arrive.
+    /// Cuts the link, so that messages are lost in both directions. Those that were sent before
+    /// still arrive.
     pub fn cut(&self) {
         self.0.cut.store(true, Ordering::Relaxed);
     }
@@ -84,7 +85,8 @@ impl SimLink {
         self.0.cut.store(false, Ordering::Relaxed);
     }
 
-    /// Closes the connection for notifications: all streams of this link end, and the node is informed.
+    /// Closes the connection for notifications: all streams of this link end, and the node is
+    /// informed.
     pub fn end_streams(&self) {
         self.0.subscriptions.close_all();
     }
@@ -208,7 +210,8 @@ impl LinkState {
             let another = usize::from(network.connections > 1 && random.chance(0.5));
             let arrival = self.arrival(connection + another, MessageKind::Request);
             let (node, arguments) = (self.node.clone(), arguments.clone());
-            // The node carries out the duplicate even if it hangs at first. The reply is not needed.
+            // The node carries out the duplicate even if it hangs at first. The reply is not
+            // needed.
             self.sim
                 .at(arrival, move || drop(call(node, arguments).now_or_never()));
         }
@@ -285,8 +288,8 @@ impl LinkState {
         });
     }
 
-    /// Informs the node that a subscription has ended. This message is never lost, because a closed connection ends
-    /// its subscriptions too.
+    /// Informs the node that a subscription has ended. This message is never lost, because a closed
+    /// connection ends its subscriptions too.
     pub(super) fn unsubscribe(&self, resource: Resource, subscriber: SinkHandle) {
         let arrival = self.arrival(self.connection(), MessageKind::Request);
         let node = self.node.clone();
@@ -300,7 +303,8 @@ impl LinkState {
         usize::try_from(self.sim.random().below(connections)).unwrap_or(0)
     }
 
-    /// The arrival time of a message that is sent now. Messages of one kind arrive in order on each connection.
+    /// The arrival time of a message that is sent now. Messages of one kind arrive in order on each
+    /// connection.
     pub(super) fn arrival(&self, connection: usize, kind: MessageKind) -> Moment {
         let (network, random) = (self.network(), self.sim.random());
         let latency = if random.chance(network.spikes) {

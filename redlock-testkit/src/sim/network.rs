@@ -27,19 +27,21 @@ pub struct Network {
     pub spikes: f64,
     /// The longest time that such a message takes.
     pub longest_spike: Duration,
-    /// How many connections a client has to each node. Messages keep their order only on the same connection.
+    /// How many connections a client has to each node. Messages keep their order only on the same
+    /// connection.
     pub connections: usize,
     /// The probability that a request is lost.
     pub lose_request: f64,
     /// The probability that a reply is lost.
     pub lose_reply: f64,
-    /// The probability that a lost message causes no error: the call never returns. Otherwise the connection closes,
-    /// and the caller gets an error.
+    /// The probability that a lost message causes no error: the call never returns. Otherwise the
+    /// connection closes, and the caller gets an error.
     pub silence: f64,
-    /// The probability that the connection closes after a request was sent. The caller gets an error, but the request
-    /// arrives.
+    /// The probability that the connection closes after a request was sent. The caller gets an
+    /// error, but the request arrives.
     pub close_early: f64,
-    /// The probability that a request arrives twice. A node that follows the contract never sends an acquire twice.
+    /// The probability that a request arrives twice. A node that follows the contract never sends
+    /// an acquire twice.
     pub duplicate: f64,
     /// The probability that a notification is lost on the way to one subscriber.
     ///
@@ -48,8 +50,8 @@ pub struct Network {
     pub lose_notification: f64,
     /// The probability that a notification arrives twice.
     pub duplicate_notification: f64,
-    /// The probability that a notification is lost because its connection closes. All streams of that client from
-    /// that node end.
+    /// The probability that a notification is lost because its connection closes. All streams of
+    /// that client from that node end.
     pub end_streams: f64,
 }
 
@@ -76,8 +78,8 @@ impl Default for Network {
 
 /// Nodes in memory behind a simulated network.
 ///
-/// Each client gets its own [links](Self::links). A request that was sent arrives even if the client drops the future
-/// of the call.
+/// Each client gets its own [links](Self::links). A request that was sent arrives even if the
+/// client drops the future of the call.
 ///
 /// ```
 /// use std::time::Duration;
@@ -128,7 +130,8 @@ impl SimCluster {
         *self.conditions() = network;
     }
 
-    /// Restarts and resumes all nodes, and sets the default [`Network`]. Links that were cut stay cut.
+    /// Restarts and resumes all nodes, and sets the default [`Network`]. Links that were cut stay
+    /// cut.
     pub fn heal(&self) {
         self.network(Network::default());
         for node in self.nodes() {

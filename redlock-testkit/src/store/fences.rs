@@ -37,7 +37,8 @@ impl FenceCounters {
         self.counters.len()
     }
 
-    /// Drops the counters of the resources that are not held. Their next values are still larger than their last.
+    /// Drops the counters of the resources that are not held. Their next values are still larger
+    /// than their last.
     pub(super) fn retain(&mut self, is_held: impl Fn(&Resource) -> bool) {
         self.counters.retain(|resource, counter| {
             let is_kept = is_held(resource);
@@ -96,7 +97,8 @@ impl FenceCounters {
         self.set(resource, value, now)
     }
 
-    /// The value of the counter. A new one starts from the clock, or from the floor if that is larger.
+    /// The value of the counter. A new one starts from the clock, or from the floor if that is
+    /// larger.
     fn read_or_start(&self, resource: &Resource, key_exists: bool, now: ServerTime) -> Fence {
         let start = Fence::new(now.micros()).max(self.floor);
         self.read(resource, key_exists, now).unwrap_or(start)

@@ -78,8 +78,8 @@ impl Queues {
         }
     }
 
-    /// Stores the ticket of an acquire that these resources have refused. If it already waits for one of them, it joins
-    /// no other queue.
+    /// Stores the ticket of an acquire that these resources have refused. If it already waits for
+    /// one of them, it joins no other queue.
     pub(crate) fn refused(&mut self, resources: &[&Resource], ticket: Ticket, now: ServerTime) {
         let waits_for = |name: &&&Resource| self.tickets(name, now).any(|other| other == ticket);
         let queued = resources.iter().find(waits_for).map(std::slice::from_ref);

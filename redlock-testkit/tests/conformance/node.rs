@@ -60,8 +60,8 @@ impl Node {
         )
     }
 
-    /// Sends a request to the store. Returns the name under which the store knows the resource, or `None` if the
-    /// node must refuse the request instead of failing.
+    /// Sends a request to the store. Returns the name under which the store knows the resource, or
+    /// `None` if the node must refuse the request instead of failing.
     pub(crate) async fn reach(&self, resource: &Resource) -> Result<Option<Resource>, NodeError> {
         self.calls.fetch_add(1, SeqCst);
         let mut detector = DropDetector {

@@ -238,7 +238,8 @@ fn each_property_is_violated_by_a_mutant() {
     }
 }
 
-/// With the first bug, a client uses a permit that has expired. With the second one, half of the votes are enough.
+/// With the first bug, a client uses a permit that has expired. With the second one, half of the
+/// votes are enough.
 #[test]
 #[ignore = "slow"]
 fn surplus_holders_of_permits_are_detected() {

@@ -1,4 +1,5 @@
-//! 8 processes with 8 tasks each share 5 permits. The permits must be in use, and each process must get its turn.
+//! 8 processes with 8 tasks each share 5 permits. The permits must be in use, and each process must
+//! get its turn.
 
 use std::{
     sync::{Arc, Mutex},

@@ -83,7 +83,8 @@ impl CancellationTest {
             .sum()
     }
 
-    /// Polls the operation at most this often, and drops it after a pause. Returns whether it has completed.
+    /// Polls the operation at most this often, and drops it after a pause. Returns whether it has
+    /// completed.
     fn poll_and_drop<T>(
         &self,
         operation: impl Future<Output = T>,
@@ -98,7 +99,8 @@ impl CancellationTest {
         })
     }
 
-    /// Waits for the cleanup, and returns whether no key is left. The cleanup must not wait for the keys to expire.
+    /// Waits for the cleanup, and returns whether no key is left. The cleanup must not wait for the
+    /// keys to expire.
     fn is_clean(&self) -> bool {
         let start = self.sim.now();
         self.sim.block_on(async {
@@ -129,8 +131,8 @@ async fn poll_times<F: Future>(mut future: Pin<&mut F>, polls: u32) -> Option<F:
     .await
 }
 
-/// Calls `operation` with 0, 1, 2 and more polls until it completes, with several seeds and several pauses between the
-/// last poll and the drop.
+/// Calls `operation` with 0, 1, 2 and more polls until it completes, with several seeds and several
+/// pauses between the last poll and the drop.
 fn at_every_point(operation: impl Fn(u64, u32, Duration) -> bool) {
     let mut most = 0;
     for seed in 0..10 {

@@ -20,7 +20,8 @@ pub(crate) enum CancelPoint {
 }
 
 impl ClientWorkload {
-    /// Checks that no key of this client is left. Call this after all its calls and their cleanup have ended.
+    /// Checks that no key of this client is left. Call this after all its calls and their cleanup
+    /// have ended.
     pub(crate) fn expect_no_orphans(&self, when: &str) {
         // Other tasks of this client may hold locks.
         if !self.scenario.cleanup_is_complete() || self.scenario.tasks > 1 {

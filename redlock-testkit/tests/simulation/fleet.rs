@@ -69,7 +69,8 @@ impl Fleet {
         self.sim.spawn(task).unwrap();
     }
 
-    /// Starts processes that hold a lock for 2 ms, again and again. Returns the times of their turns.
+    /// Starts processes that hold a lock for 2 ms, again and again. Returns the times of their
+    /// turns.
     pub(crate) fn keep_busy(&self, processes: usize, lock: fn(&Redlock) -> Lock) -> Log<Moment> {
         let turns = Log::default();
         for _ in 0..processes {

@@ -14,7 +14,8 @@ use crate::{
     tracked_hold::{HoldEnd, LossListener, LossTimings, Reservation, TrackedHold},
 };
 
-/// Checks after each step that the locks of all clients are consistent with each other and with the nodes.
+/// Checks after each step that the locks of all clients are consistent with each other and with the
+/// nodes.
 pub(crate) struct Invariants {
     sim: SimRuntime,
     nodes: Vec<MemoryNode>,

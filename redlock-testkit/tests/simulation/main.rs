@@ -1,7 +1,7 @@
 //! The lock in a simulation: virtual time, an unreliable network, and nodes and clients that fail.
 //!
-//! Each run depends only on its seed. `SIM_SEEDS=n` sets the number of seeds. `SEED=n` runs one seed and prints its
-//! log.
+//! Each run depends only on its seed. `SIM_SEEDS=n` sets the number of seeds. `SEED=n` runs one
+//! seed and prints its log.
 
 #![expect(clippy::unwrap_used, reason = "a panic in a test is its failure")]
 
@@ -98,8 +98,8 @@ fn seeds_violate_no_invariant() {
     }
 }
 
-/// `lost()` must complete before the validity ends, and `run` must not poll its body afterwards. A process that is
-/// paused at that moment must be notified as soon as it continues.
+/// `lost()` must complete before the validity ends, and `run` must not poll its body afterwards. A
+/// process that is paused at that moment must be notified as soon as it continues.
 #[test]
 fn every_loss_is_reported_in_time() {
     // Most seeds have no loss, so a few are not enough.
@@ -144,8 +144,8 @@ fn several_connections_leave_no_keys() {
     run_seeds(seeds, ("several_connections", run));
 }
 
-/// Waiting tasks must acquire the lock at most some round trips after it is free, even if notifications are lost. No
-/// task may wait for longer than its timeout.
+/// Waiting tasks must acquire the lock at most some round trips after it is free, even if
+/// notifications are lost. No task may wait for longer than its timeout.
 #[test]
 fn waiters_acquire_in_time_and_in_order() {
     let seeds = number_from_environment("SIM_SEEDS")
@@ -158,8 +158,8 @@ fn waiters_acquire_in_time_and_in_order() {
     totals.expect_events(&EXPECTED_EVENTS_OF_WAITERS);
 }
 
-/// A free lock is taken within a few round trips, no process gets it more than twice before a queued one, and no error
-/// blames nodes that answer in time.
+/// A free lock is taken within a few round trips, no process gets it more than twice before a
+/// queued one, and no error blames nodes that answer in time.
 #[test]
 fn processes_take_turns() {
     let seeds = number_from_environment("SIM_SEEDS")
@@ -172,8 +172,8 @@ fn processes_take_turns() {
     totals.expect_events(&turns::EXPECTED_EVENTS);
 }
 
-/// At any time, a resource has at most one holder, alone or in a set. Tasks that wait for overlapping sets must not
-/// block each other forever.
+/// At any time, a resource has at most one holder, alone or in a set. Tasks that wait for
+/// overlapping sets must not block each other forever.
 #[test]
 fn overlapping_sets_are_exclusive_and_never_deadlock() {
     let seeds = number_from_environment("SIM_SEEDS")
@@ -280,7 +280,8 @@ impl fmt::Display for Totals {
     }
 }
 
-/// Runs all seeds, and panics if one fails. With `SEED`, runs only that one, prints its log and returns `None`.
+/// Runs all seeds, and panics if one fails. With `SEED`, runs only that one, prints its log and
+/// returns `None`.
 fn run_seeds(seeds: u64, test: SeedTest) -> Option<Totals> {
     if let Some(seed) = number_from_environment("SEED") {
         let outcome = test.1(seed, true);

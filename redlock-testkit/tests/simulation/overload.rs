@@ -1,4 +1,5 @@
-//! More calls than a lock can serve. Each holds it for 1 ms, and has a timeout of 100 ms. The nodes are 1 ms away.
+//! More calls than a lock can serve. Each holds it for 1 ms, and has a timeout of 100 ms. The nodes
+//! are 1 ms away.
 
 use std::time::Duration;
 
@@ -38,7 +39,8 @@ pub(crate) fn check() -> Result<(), String> {
     Ok(())
 }
 
-/// Makes this many calls at random times within about a second, and returns how many have succeeded by then.
+/// Makes this many calls at random times within about a second, and returns how many have succeeded
+/// by then.
 fn successes(call: Call, nodes: usize, processes: usize, calls: u32) -> u32 {
     let fleet = Fleet::new(nodes, MS);
     let build = |_| {

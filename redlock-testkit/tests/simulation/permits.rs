@@ -61,7 +61,8 @@ pub(crate) fn run(seed: u64, shared: Shared, votes: Votes, verbose: bool) -> Run
     }
     let random = sim.random();
     let permits = 1 + index(random, 5);
-    // Higher seeds are short runs, so that there can be many: one task more than permits, and one round.
+    // Higher seeds are short runs, so that there can be many: one task more than permits, and one
+    // round.
     let is_long = seed < 5_000;
     let tasks = match shared {
         _ if is_long => 3 + index(random, 18),

@@ -1,7 +1,7 @@
 //! A lock that renews itself is not lost while a majority answers within the node timeout.
 //!
-//! Each run uses every [`Usage`] twice: alone in its process, and together with the others. Ten consecutive seeds cover
-//! round trips from nothing to a fifth of the TTL.
+//! Each run uses every [`Usage`] twice: alone in its process, and together with the others. Ten
+//! consecutive seeds cover round trips from nothing to a fifth of the TTL.
 
 use std::{
     collections::BTreeMap,
@@ -120,7 +120,8 @@ struct Conditions {
 enum Variant {
     Defaults,
     RenewedEvery(Duration),
-    /// The network is fast during the first TTL, so the measured node timeout is too short at first.
+    /// The network is fast during the first TTL, so the measured node timeout is too short at
+    /// first.
     SlowsDown,
 }
 
@@ -335,7 +336,8 @@ impl Holder {
                 }
                 Usage::Extends => {
                     let extended = guard.extend(ttl).await;
-                    // In the other variants, the time that is left for the call can be below a round trip.
+                    // In the other variants, the time that is left for the call can be below a
+                    // round trip.
                     if variant == Variant::Defaults {
                         extended?;
                     }

@@ -105,8 +105,8 @@ impl Scenario {
         }
     }
 
-    /// Like `valid`, but with more faults. A task waits for the loss of each lock, and clients do not stall after they
-    /// have read the clock.
+    /// Like `valid`, but with more faults. A task waits for the loss of each lock, and clients do
+    /// not stall after they have read the clock.
     pub(crate) fn with_loss_listeners(random: &SimRandom) -> Self {
         let scenario = Self {
             loss_listeners: 1.0,
@@ -154,7 +154,8 @@ impl Scenario {
         }
     }
 
-    /// Whether no key is left after cleanup has ended. Otherwise a key can exist until its TTL ends, because
+    /// Whether no key is left after cleanup has ended. Otherwise a key can exist until its TTL
+    /// ends, because
     ///
     /// * a request reaches its node after its call has returned, or after cleanup has given up;
     /// * releases fail, and the TTL is too short for another attempt;

@@ -60,7 +60,8 @@ pub(crate) fn run_with(seed: u64, persistence: Persistence, verbose: bool) -> Ru
     sim.block_on(join_all(tasks));
     sim.block_on(join_all(redlocks.iter().map(Redlock::settled)));
     let left: usize = cluster.nodes().iter().map(|node| node.keys().len()).sum();
-    // A node without its data can answer a release with "not held" before a delayed acquire sets the key.
+    // A node without its data can answer a release with "not held" before a delayed acquire sets
+    // the key.
     if left > 0 && persistence == Persistence::On {
         holders.fail(format!("{left} keys are left"));
     }
@@ -124,7 +125,8 @@ impl Holders {
         self.state().violation.get_or_insert(violation);
     }
 
-    /// Adds the task as the holder of all resources of its guard, and checks that there is no other one.
+    /// Adds the task as the holder of all resources of its guard, and checks that there is no other
+    /// one.
     fn add(&self, task: usize, guard: &Guard, now: Moment) {
         let mut state = self.state();
         for resource in guard.resources() {

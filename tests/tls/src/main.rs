@@ -1,4 +1,5 @@
-//! Checks that redlocks neither chooses a crypto provider for a program, nor gets in the way of its own.
+//! Checks that redlocks neither chooses a crypto provider for a program, nor gets in the way of its
+//! own.
 
 use std::{env, error::Error, process::Command, time::Duration};
 

@@ -22,7 +22,8 @@ pub enum Flow {
     ///
     /// If requests are lost, the server seems to accept connections and never answer.
     Lose,
-    /// This many bytes are forwarded, and then the connection is closed, for example in the middle of a reply.
+    /// This many bytes are forwarded, and then the connection is closed, for example in the middle
+    /// of a reply.
     ///
     /// This happens to one connection. Then the flow is [`Pass`](Self::Pass) again.
     CutAfter(usize),

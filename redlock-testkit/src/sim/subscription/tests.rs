@@ -42,7 +42,8 @@ impl SubscriptionTest {
         self.try_subscribe(&self.link).unwrap()
     }
 
-    /// Acquires and releases without the network. Returns the expected notification, which is different for each token.
+    /// Acquires and releases without the network. Returns the expected notification, which is
+    /// different for each token.
     fn acquire_and_release(&self, token: &str) -> Notification {
         let token = Token::from_bytes(token.as_bytes()).unwrap();
         let ticket = Ticket::after(token.fingerprint().bits() >> 16, 0, MS);

@@ -13,8 +13,8 @@ pub(crate) struct RestartOutcome {
     pub(crate) holds: usize,
 }
 
-/// Clients hold, extend and renew a lock, while its nodes restart without their data. All other assumptions of the lock
-/// hold.
+/// Clients hold, extend and renew a lock, while its nodes restart without their data. All other
+/// assumptions of the lock hold.
 pub(crate) fn run(seed: u64, policy: fn(Ttl) -> RestartPolicy) -> RestartOutcome {
     let sim = SimRuntime::new(seed);
     let random = sim.random();

@@ -1,6 +1,6 @@
-//! Fencing tokens without any assumption about time: clocks jump and run at any rate, holders are frozen for longer
-//! than their lease, and messages are late and duplicated. There can be several holders at the same time, but a
-//! resource that checks fences loses no update.
+//! Fencing tokens without any assumption about time: clocks jump and run at any rate, holders are
+//! frozen for longer than their lease, and messages are late and duplicated. There can be several
+//! holders at the same time, but a resource that checks fences loses no update.
 
 pub(crate) mod empty_restarts;
 mod faults;

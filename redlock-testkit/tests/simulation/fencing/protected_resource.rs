@@ -7,7 +7,8 @@ use futures::channel::oneshot;
 use redlock_core::Resource;
 use redlock_testkit::{History, Outcome, SimRuntime, Update, Write};
 
-/// Two counters that clients read and write while they hold a lock. One of them checks fencing tokens.
+/// Two counters that clients read and write while they hold a lock. One of them checks fencing
+/// tokens.
 ///
 /// Clients reach the counters over a separate network, which delays messages but never loses them.
 #[derive(Clone)]
@@ -83,7 +84,8 @@ impl ProtectedResource {
             };
             if accepted {
                 (state.largest_fence, state.fenced) = (fence, fenced + 1);
-                // Rejected writes are left out, because the history does not contain the fences of reads.
+                // Rejected writes are left out, because the history does not contain the fences of
+                // reads.
                 history.write(Write::new(
                     Arc::clone(&client),
                     named(FENCED),

@@ -173,7 +173,8 @@ pub(crate) fn expires_during_a_suspend(seed: u64) -> CheckResult {
     })
 }
 
-/// If a majority of the nodes has lost the key, the next renewal reports the loss, before the validity ends.
+/// If a majority of the nodes has lost the key, the next renewal reports the loss, before the
+/// validity ends.
 pub(crate) fn reports_a_lost_quorum(seed: u64) -> CheckResult {
     let fixture = HoldingTest::new(seed, 3);
     let (client, redlock) = fixture.client();

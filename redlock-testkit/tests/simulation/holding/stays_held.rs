@@ -11,8 +11,8 @@ use redlock_testkit::{Network, SimRandom};
 use super::{CheckResult, HoldingTest, NODE_TIMEOUT, ROUNDS, SHORT_TTL, TTL, check};
 use crate::scenario::index;
 
-/// One node after the other hangs, or restarts without its data. Renewal must restore the keys, or the lock would be
-/// lost after some rounds.
+/// One node after the other hangs, or restarts without its data. Renewal must restore the keys, or
+/// the lock would be lost after some rounds.
 pub(crate) fn survives_failures_of_single_nodes(seed: u64) -> CheckResult {
     let nodes = if seed.is_multiple_of(2) { 3 } else { 5 };
     let fixture = HoldingTest::new(seed, nodes);
@@ -110,8 +110,8 @@ pub(crate) fn leaves_no_restored_keys(seed: u64) -> CheckResult {
     Ok(())
 }
 
-/// After an extension, a quorum of nodes keeps the key until the new end of validity. Nodes that had lost the key do
-/// not count, even if it is restored.
+/// After an extension, a quorum of nodes keeps the key until the new end of validity. Nodes that
+/// had lost the key do not count, even if it is restored.
 pub(crate) fn counts_only_kept_keys(seed: u64) -> CheckResult {
     let nodes = if seed.is_multiple_of(2) { 3 } else { 5 };
     let fixture = HoldingTest::new(seed, nodes);
@@ -204,8 +204,8 @@ pub(crate) fn can_be_extended_while_renewed(seed: u64) -> CheckResult {
     check(extended.is_ok(), || "the extension has failed".to_owned())
 }
 
-/// A client takes the lease out of its guard, and another one adopts it. Only the second client renews the lock, and
-/// the first one neither releases it nor reports a loss.
+/// A client takes the lease out of its guard, and another one adopts it. Only the second client
+/// renews the lock, and the first one neither releases it nor reports a loss.
 pub(crate) fn can_be_handed_to_another_client(seed: u64) -> CheckResult {
     let fixture = HoldingTest::new(seed, 3);
     let ((_, first), (_, second)) = (fixture.client(), fixture.client());

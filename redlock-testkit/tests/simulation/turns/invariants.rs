@@ -29,7 +29,8 @@ struct ProcessState {
     holds: Option<LossSignal>,
     /// The end of the last freeze.
     stopped_until: Moment,
-    /// When the process was last a part of the contest: it may then still have a reservation or keys.
+    /// When the process was last a part of the contest: it may then still have a reservation or
+    /// keys.
     last_waited: Option<Moment>,
     ticket: Option<Ticket>,
     /// Set once every node stores the ticket.
@@ -248,7 +249,8 @@ impl Turns {
         }
     }
 
-    /// A few round trips of the most distant process that takes part, and a few node timeouts if some have stopped.
+    /// A few round trips of the most distant process that takes part, and a few node timeouts if
+    /// some have stopped.
     fn longest_idle_time(&self) -> Duration {
         let takes_part = |process: &ProcessState| {
             process
@@ -322,5 +324,6 @@ impl ProcessState {
     }
 }
 
-/// A hand-over takes one and a half round trips. It takes more if the waiter has yet to join, or votes are split.
+/// A hand-over takes one and a half round trips. It takes more if the waiter has yet to join, or
+/// votes are split.
 const ROUND_TRIPS: u32 = 16;

@@ -1,5 +1,5 @@
-//! Processes at different distances take turns at one lock. Tasks give up and are cancelled, and processes freeze and
-//! die. No message is lost.
+//! Processes at different distances take turns at one lock. Tasks give up and are cancelled, and
+//! processes freeze and die. No message is lost.
 
 mod invariants;
 

@@ -13,7 +13,8 @@ use super::{
     scenario::{Notifications, WaitScenario},
 };
 
-/// Checks after each step that waiting tasks try to acquire a free lock in time, and that there is at most one holder.
+/// Checks after each step that waiting tasks try to acquire a free lock in time, and that there is
+/// at most one holder.
 pub(super) struct WaitInvariants {
     sim: SimRuntime,
     quorum: usize,
@@ -41,8 +42,8 @@ struct ResourceState {
     holders: BTreeMap<u64, (usize, LossSignal)>,
     /// The nodes that have had a key of each token, and the latest expiry of those keys.
     keys: BTreeMap<Token, (BTreeSet<usize>, Moment)>,
-    /// The latest expiry of each token's keys, if a quorum of nodes has had them. One attempt can find them all, even if
-    /// they never existed at the same time.
+    /// The latest expiry of each token's keys, if a quorum of nodes has had them. One attempt can
+    /// find them all, even if they never existed at the same time.
     expiries: BTreeMap<Token, Moment>,
     /// The tokens of locks that were released while they were valid.
     released: BTreeSet<Token>,
@@ -58,7 +59,8 @@ struct ClientState {
     last_active: Moment,
     /// The number of attempts since the resource was last held.
     attempts: u32,
-    /// How many of its last attempts in a row were split votes. Other clients may have held the resource since.
+    /// How many of its last attempts in a row were split votes. Other clients may have held the
+    /// resource since.
     split_votes: u32,
 }
 
@@ -240,7 +242,8 @@ impl WaitInvariants {
         client.split_votes = if is_split { client.split_votes + 1 } else { 0 };
     }
 
-    /// Checks that no subscription and no key is left. Call this when no task waits, and all messages have arrived.
+    /// Checks that no subscription and no key is left. Call this when no task waits, and all
+    /// messages have arrived.
     pub(super) fn expect_nothing_left(&self, when: &str) {
         let state = &mut *self.state();
         for node in self.nodes.get().into_iter().flatten() {

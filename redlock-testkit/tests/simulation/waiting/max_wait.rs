@@ -1,5 +1,6 @@
-//! The longest time that can pass between two attempts while a resource is free. It follows from the rules of waiting
-//! ([`WaitPlan`](redlock_core::proto::WaitPlan)) and from the settings of the scenario.
+//! The longest time that can pass between two attempts while a resource is free. It follows from
+//! the rules of waiting ([`WaitPlan`](redlock_core::proto::WaitPlan)) and from the settings of the
+//! scenario.
 
 use std::time::Duration;
 
@@ -43,7 +44,8 @@ impl MaxWait {
     ///
     /// 1. the release and its notification;
     /// 2. an attempt that has already begun, its cleanup, and the first subscription of its client;
-    /// 3. a round trip for the notifications of the other nodes, and a random one for a waiter without a ticket.
+    /// 3. a round trip for the notifications of the other nodes, and a random one for a waiter
+    ///    without a ticket.
     fn with_notifications(
         scenario: &WaitScenario,
         latency: Duration,
@@ -69,8 +71,8 @@ impl MaxWait {
     /// The longest time from the expiry of the last key, or from a client's last attempt, until
     /// that client makes its next attempt. It is the sum of:
     ///
-    /// * four node timeouts: for an attempt that has already begun, its cleanup, a subscription without an answer, and
-    ///   the release of another task in the same process;
+    /// * four node timeouts: for an attempt that has already begun, its cleanup, a subscription
+    ///   without an answer, and the release of another task in the same process;
     /// * the latency of the reply that reports the key's remaining TTL, plus clock drift;
     /// * a pause of the retry policy, for attempts that too few nodes answer.
     fn without_notifications(scenario: &WaitScenario) -> Self {

@@ -1,5 +1,5 @@
-//! Many tasks wait for a lock, in several clients. Holders release, drop, forget or lose it, and notifications can be
-//! lost.
+//! Many tasks wait for a lock, in several clients. Holders release, drop, forget or lose it, and
+//! notifications can be lost.
 
 mod invariants;
 mod max_wait;

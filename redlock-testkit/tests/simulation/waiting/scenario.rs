@@ -37,7 +37,8 @@ pub(crate) struct WaitScenario {
 /// Whether waiting tasks can rely on notifications.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Notifications {
-    /// Requests, replies and nodes do not fail. Notifications are only lost if a subscription is cut.
+    /// Requests, replies and nodes do not fail. Notifications are only lost if a subscription is
+    /// cut.
     Reliable,
     /// Everything can fail.
     Unreliable,

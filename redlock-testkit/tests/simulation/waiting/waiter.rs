@@ -171,7 +171,8 @@ impl Waiter {
         result.ok()
     }
 
-    /// Runs an acquire, and reports to the invariants that a task waits. Returns the number of the task.
+    /// Runs an acquire, and reports to the invariants that a task waits. Returns the number of the
+    /// task.
     async fn wait(
         &self,
         resource: &Resource,
