@@ -5,7 +5,7 @@ use std::{
 };
 
 use rand::seq::SliceRandom;
-use redlock_testkit::server::{Server, Servers};
+use redlocks_tests::server::{Server, Servers};
 
 use crate::{
     Failure,

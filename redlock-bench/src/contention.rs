@@ -3,7 +3,7 @@
 use std::{sync::Arc, thread, time::Duration};
 
 use futures::future::try_join_all;
-use redlock_testkit::server::Servers;
+use redlocks_tests::server::Servers;
 use serde::{Deserialize, Serialize};
 use tokio::{
     task::spawn_blocking,

@@ -2,7 +2,7 @@
 
 use std::{mem, thread, time::Duration};
 
-use redlock_testkit::server::Servers;
+use redlocks_tests::server::Servers;
 
 use crate::{
     Failure, Settings,

@@ -1,6 +1,6 @@
 use std::{fs, thread};
 
-use redlock_testkit::server::Server;
+use redlocks_tests::server::Server;
 
 use crate::Failure;
 

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::Args;
-use redlock_testkit::server::Servers;
+use redlocks_tests::server::Servers;
 
 use crate::{
     Failure, Settings,

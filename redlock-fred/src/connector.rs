@@ -288,7 +288,7 @@ fn address(server: &Server) -> String {
 mod tests {
     use redlock_core::FailureKind;
     use redlock_redis::{Command, Connection};
-    use redlock_testkit::server::Server;
+    use redlocks_tests::server::Server;
 
     use super::*;
 

@@ -12,11 +12,7 @@ mod memory;
 mod mock;
 mod node_ext;
 mod notifications;
-#[cfg(feature = "server")]
-pub mod outages;
 mod random;
-#[cfg(feature = "server")]
-pub mod server;
 mod sim;
 mod store;
 

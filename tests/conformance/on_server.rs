@@ -3,16 +3,16 @@
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use futures::{FutureExt, future::BoxFuture};
-use redlock_testkit::{
-    conformance::{Lacking, Subject},
-    outages::Failed,
-    server::{Cluster, Options, Server, ServerError},
-};
+use redlock_testkit::conformance::{Lacking, Subject};
 use redlocks::{
     node::{LockNode, Resource, Token, Ttl, async_trait},
     redis_rs::redis::FromRedisValue,
     runtime::{Runtime, TokioRuntime},
     settings::RestartPolicy,
+};
+use redlocks_tests::{
+    outages::Failed,
+    server::{Cluster, Options, Server, ServerError},
 };
 
 use crate::kind::{Kind, Timeouts};

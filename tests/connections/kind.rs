@@ -2,7 +2,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use redlock_testkit::outages::Failed;
 use redlocks::{
     adapter::{Connection, Node},
     fred::{
@@ -27,6 +26,7 @@ use redlocks::{
     },
     settings::RestartPolicy,
 };
+use redlocks_tests::outages::Failed;
 
 /// What a node is created from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

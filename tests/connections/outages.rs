@@ -2,11 +2,11 @@
 
 use std::time::Instant;
 
-use redlock_testkit::{
+use redlocks::{Redlock, settings::RestartPolicy};
+use redlocks_tests::{
     outages::{self, Outage},
     server::Cluster,
 };
-use redlocks::{Redlock, settings::RestartPolicy};
 use tokio::runtime;
 
 use crate::{

@@ -6,7 +6,6 @@ use std::{
     time::Duration,
 };
 
-use redlock_testkit::server::Server;
 use redlocks::{
     Redlock, Renewal,
     fred::{FredNode, fred::interfaces::ClientLike},
@@ -20,6 +19,7 @@ use redlocks::{
         },
     },
 };
+use redlocks_tests::server::Server;
 
 use crate::{
     common::{LONG, NODE_TIMEOUT, wait_for_renewals},

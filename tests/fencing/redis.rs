@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use redlock_testkit::{
-    MemoryNode,
-    server::{Server, Servers},
-};
+use redlock_testkit::MemoryNode;
 use redlocks::{
     Fence, Redlock, Renewal,
     fencing::StaleFence,
@@ -14,6 +11,7 @@ use redlocks::{
         redis::{AsyncCommands, AsyncConnectionConfig, Client, aio::MultiplexedConnection},
     },
 };
+use redlocks_tests::server::{Server, Servers};
 
 use crate::fenced_redis::{enter, write};
 

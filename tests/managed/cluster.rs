@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::{TryFutureExt, future::join_all};
-use redlock_testkit::{NodeExt, server::Cluster};
+use redlock_testkit::NodeExt;
 use redlocks::{
     Retry,
     adapter::FromUrl,
@@ -13,6 +13,7 @@ use redlocks::{
     },
     node::{LockNode, Resource, Token, Vote},
 };
+use redlocks_tests::server::Cluster;
 use tokio::time::{sleep, timeout};
 
 use crate::support::{PATIENCE, cluster_url, has_subscriber, hour, open, patient, redlock, until};

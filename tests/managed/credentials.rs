@@ -9,13 +9,13 @@ use futures::{
     stream::{self, BoxStream},
 };
 use redis::{BasicAuth, RedisResult, StreamingCredentialsProvider};
-use redlock_testkit::server::{Cluster, Options, Sentinel, Server};
 use redlocks::{
     adapter::{Connection, Node},
     fred::{FredConnection, FredNode},
     node::{FailureKind, LockNode, Resource},
     redis_rs::{RedisConfig, RedisConnection, RedisNode},
 };
+use redlocks_tests::server::{Cluster, Options, Sentinel, Server};
 use tokio::{sync::watch, time::timeout};
 
 use crate::support::{

@@ -5,13 +5,13 @@ use std::{
     time::Duration,
 };
 
-use redlock_testkit::server::{Options, Server};
 use redlocks::{
     Error, Redlock,
     adapter::FromUrl,
     node::{FailureKind, NodeError},
     observe::{Observer, Warning},
 };
+use redlocks_tests::server::{Options, Server};
 use tokio::time::timeout;
 
 use crate::support::{PATIENCE, open, redlock, until};

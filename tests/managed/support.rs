@@ -1,11 +1,11 @@
 use std::time::Duration;
 
-use redlock_testkit::server::{Cluster, Sentinel, Server};
 use redlocks::{
     Redlock,
     adapter::{Connection, FromUrl, Node},
     node::Ttl,
 };
+use redlocks_tests::server::{Cluster, Sentinel, Server};
 use tokio::time::{Instant, sleep};
 
 /// Longer than anything takes on a busy machine.

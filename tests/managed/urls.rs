@@ -3,7 +3,6 @@
 use std::fs;
 
 use futures::TryStreamExt;
-use redlock_testkit::server::{Cluster, Options, Sentinel};
 use redlocks::{
     Redlock,
     adapter::FromUrl,
@@ -13,6 +12,7 @@ use redlocks::{
         redis::{ClientTlsConfig, TlsCertificates},
     },
 };
+use redlocks_tests::server::{Cluster, Options, Sentinel};
 
 use crate::support::{PATIENCE, cluster_url, open, patient, redlock, sentinel_url};
 

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use redlock_testkit::server::Server;
 use redlocks::{
     Redlock,
     cache::Cache,
@@ -14,6 +13,7 @@ use redlocks::{
         redis::AsyncConnectionConfig,
     },
 };
+use redlocks_tests::server::Server;
 
 use crate::common::NODE_TIMEOUT;
 pub(crate) use crate::common::{MS, count_keys, five};

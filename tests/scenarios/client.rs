@@ -2,13 +2,14 @@
 
 use std::{future::Future, time::Duration};
 
-use redlock_testkit::{MemoryCache, MemoryNode, server::without_pauses};
+use redlock_testkit::{MemoryCache, MemoryNode};
 use redlocks::{
     Error, Lease, LossReason, Redlock, RedlockBuilder, Release, Renewal, Retry,
     admin::{ListedLock, Reset, Status},
     cache::{CachedResult, ComputeError},
     node::{ResourceSet, Token},
 };
+use redlocks_tests::server::without_pauses;
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);

@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use redlock_testkit::assert_in_time;
 use redlocks::{Error, LossReason, ReleaseOutcome, Renewal};
+use redlocks_tests::assert_in_time;
 
 use crate::client::{Client, Guard, Held, LONG, Lock, MS, Nodes, SECOND, until_gone};
 

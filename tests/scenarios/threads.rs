@@ -12,12 +12,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_testkit::{Fault, FaultyNode, MemoryNode, RequestKind, assert_in_time};
+use redlock_testkit::{Fault, FaultyNode, MemoryNode, RequestKind};
 use redlocks::{
     Error, LossReason, Renewal, Retry,
     blocking::Redlock,
     runtime::{Runtime, TokioRuntime},
 };
+use redlocks_tests::assert_in_time;
 
 use crate::client::{LONG, MS, Nodes, SECOND, without_long_pauses};
 

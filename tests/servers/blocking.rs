@@ -7,14 +7,14 @@ use std::{
     time::Instant,
 };
 
-use redlock_testkit::{
-    assert_in_time,
-    server::{Server, without_pauses},
-};
 use redlocks::{
     Error, Redlock, Renewal,
     blocking::{self, ListingError},
     redis_rs::RedisCache,
+};
+use redlocks_tests::{
+    assert_in_time,
+    server::{Server, without_pauses},
 };
 
 use crate::{

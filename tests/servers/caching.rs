@@ -6,11 +6,11 @@ use std::sync::{
 };
 
 use futures::{StreamExt, future::join_all};
-use redlock_testkit::server::Server;
 use redlocks::{
     Redlock,
     cache::{Cache, CachedResult, ValueSource},
 };
+use redlocks_tests::server::Server;
 
 use crate::{
     common::LONG,

@@ -5,8 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_testkit::server::{Server, Servers, without_pauses};
 use redlocks::{Guard, Redlock, RedlockBuilder, node::LockNode};
+use redlocks_tests::server::{Server, Servers, without_pauses};
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
 /// The node timeout of these tests. It is longer than a healthy server takes on a busy machine.

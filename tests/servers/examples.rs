@@ -11,11 +11,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_testkit::{
+use redlocks::blocking;
+use redlocks_tests::{
     assert_in_time,
     server::{Server, Servers, without_pauses},
 };
-use redlocks::blocking;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{count_keys, five};

@@ -9,10 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_testkit::{
-    Grant, History,
-    server::{Direction, Flow, Proxy, Server, Servers},
-};
+use redlock_testkit::{Grant, History};
 use redlocks::{
     Fence, Redlock, Renewal,
     node::{
@@ -22,6 +19,7 @@ use redlocks::{
     redis_rs::RedisNode,
     runtime::{Runtime, TokioRuntime},
 };
+use redlocks_tests::server::{Direction, Flow, Proxy, Server, Servers};
 
 use crate::support::{MS, redis_node};
 

@@ -8,11 +8,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_testkit::{
-    History, Outcome, Update,
-    server::{Options, Servers},
-};
+use redlock_testkit::{History, Outcome, Update};
 use redlocks::{Redlock, node::Resource, runtime::TokioRuntime};
+use redlocks_tests::server::{Options, Servers};
 
 use crate::{
     common::{LONG, with_short_timeout},

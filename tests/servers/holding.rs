@@ -8,11 +8,11 @@ use std::{
 };
 
 use futures::future::join_all;
-use redlock_testkit::{
+use redlocks::{Error, Guard, LossReason, RedlockBuilder, Renewal};
+use redlocks_tests::{
     assert_in_time,
     server::{Server, Servers},
 };
-use redlocks::{Error, Guard, LossReason, RedlockBuilder, Renewal};
 
 use crate::{
     common::{LONG, builder, wait_for_renewals, wait_until, without_long_pauses},

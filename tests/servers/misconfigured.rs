@@ -7,7 +7,6 @@ use std::{
     time::Duration,
 };
 
-use redlock_testkit::server::{Options, Servers};
 use redlocks::{
     Error, Redlock, Retry,
     fred::FredNode,
@@ -18,6 +17,7 @@ use redlocks::{
         redis::AsyncConnectionConfig,
     },
 };
+use redlocks_tests::server::{Options, Servers};
 
 use crate::{
     common::{LONG, NODE_TIMEOUT, over},

@@ -10,8 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_testkit::server::Servers;
 use redlocks::{Redlock, node::Ttl, redis_rs::RedisNode, settings::RestartPolicy};
+use redlocks_tests::server::Servers;
 use tokio::task::JoinSet;
 
 use crate::support::{count_keys, redlock};

@@ -1,10 +1,10 @@
 //! Compatibility with clients that follow the Redis documentation.
 
-use redlock_testkit::server::Server;
 use redlocks::{
     Lease, ReleaseOutcome,
     node::{Resource, Token, Ttl},
 };
+use redlocks_tests::server::Server;
 
 use crate::support::{MS, count_keys, five, redlock};
 

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
-use redlock_testkit::{assert_in_time, server::Server};
 use redlocks::{Error, ReleaseOutcome, node::FailureKind};
+use redlocks_tests::{assert_in_time, server::Server};
 
 use crate::{
     common::{LONG, NODE_TIMEOUT, builder, over, without_long_pauses},

@@ -2,7 +2,7 @@
 
 use std::{process::Command, time::Duration};
 
-use redlock_testkit::{
+use redlocks_tests::{
     assert_in_time,
     server::{Servers, Stopwatch, without_pauses},
 };

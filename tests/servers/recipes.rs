@@ -16,8 +16,8 @@ use std::{
 };
 
 use futures::future::join_all;
-use redlock_testkit::server::{Options, Servers};
 use redlocks::Redlock;
+use redlocks_tests::server::{Options, Servers};
 
 use crate::{
     common::{LONG, builder},

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use redlock_testkit::server::{Server, Servers};
 use redlocks::{
     Redlock, Renewal,
     node::{FailureKind, NodeError, Ttl},
     redis_rs::RedisNode,
     settings::RestartPolicy,
 };
+use redlocks_tests::server::{Server, Servers};
 
 use crate::{
     common::LONG,

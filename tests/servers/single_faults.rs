@@ -6,7 +6,7 @@ use crate::{
     common::{NODE_TIMEOUT, over},
     support::{count_keys, five, node},
 };
-use redlock_testkit::server::{Direction, Flow, Proxy, Server};
+use redlocks_tests::server::{Direction, Flow, Proxy, Server};
 
 /// Breaks the first server or the connection to it.
 type Fault = fn(&Server, &Proxy);

@@ -9,8 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_testkit::server::{Options, Server, Servers, Stopwatch};
 use redlocks::Redlock;
+use redlocks_tests::server::{Options, Server, Servers, Stopwatch};
 use tokio::{runtime::Handle, task::JoinSet};
 
 use crate::{

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use redlock_testkit::server::Server;
 use redlocks::{
     Redlock,
     cache::Cache,
     node::LockNode,
     redis_rs::{RedisCache, RedisNode},
 };
+use redlocks_tests::server::Server;
 
 use crate::common::NODE_TIMEOUT;
 pub(crate) use crate::common::{MS, count_keys, five};

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use redlock_testkit::assert_in_time;
+use redlocks_tests::assert_in_time;
 
 use crate::{
     fake_server::FakeServer,

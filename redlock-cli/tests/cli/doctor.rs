@@ -2,7 +2,7 @@
 
 use std::{thread, time::Duration};
 
-use redlock_testkit::{
+use redlocks_tests::{
     assert_in_time,
     server::{Options, Servers, without_pauses},
 };

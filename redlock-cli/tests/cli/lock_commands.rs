@@ -2,7 +2,7 @@
 
 use std::{fs, io::Write, process::Stdio, time::Duration};
 
-use redlock_testkit::{
+use redlocks_tests::{
     assert_in_time,
     server::{Answer, FakeServer, Options, Server, Servers},
 };

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_testkit::{
+use redlocks_tests::{
     assert_in_time,
     server::{Server, without_pauses},
 };

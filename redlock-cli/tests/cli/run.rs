@@ -7,7 +7,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use redlock_testkit::{
+use redlocks_tests::{
     assert_in_time,
     server::{Direction, Flow, Proxy, Server, without_pauses},
 };

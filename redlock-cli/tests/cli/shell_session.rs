@@ -2,7 +2,7 @@
 
 use std::{env, fs, os::unix::fs::PermissionsExt, path::Path, process::Command};
 
-use redlock_testkit::{
+use redlocks_tests::{
     assert_in_time,
     server::{Options, Servers},
 };

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_testkit::{
+use redlocks_tests::{
     assert_in_time,
     server::{Server, Servers, without_pauses},
 };

@@ -1,6 +1,6 @@
 //! Clusters, sentinels, TLS and quarantines.
 
-use redlock_testkit::server::{Cluster, Options, Sentinel, Server};
+use redlocks_tests::server::{Cluster, Options, Sentinel, Server};
 
 use crate::support::{CommandOutput, redlock};
 

@@ -11,10 +11,8 @@ use redlock_fred::{
         types::Builder,
     },
 };
-use redlock_testkit::{
-    NodeExt,
-    server::{Options, Server},
-};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::{Options, Server};
 use tokio::time::timeout;
 
 use crate::common::{
@@ -197,7 +195,7 @@ async fn dropping_the_node_leaves_the_client_connected() {
 async fn a_clustered_client_locks_and_lists_on_all_masters() {
     use redlock_fred::fred::types::config::{Config, ServerConfig};
 
-    let servers = redlock_testkit::server::Cluster::start().unwrap();
+    let servers = redlocks_tests::server::Cluster::start().unwrap();
     let server = ServerConfig::new_clustered(vec![("127.0.0.1", servers[0].port())]);
     let node = borrow(
         &connect(&reconnecting(Config {

@@ -8,10 +8,8 @@ use redlock_fred::{
     FredNode,
     fred::types::{RespVersion, config::Config},
 };
-use redlock_testkit::{
-    NodeExt,
-    server::{Options, Server},
-};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::{Options, Server};
 use tokio::time::timeout;
 
 use crate::common::{

@@ -4,10 +4,8 @@ use std::time::Duration;
 
 use futures::{StreamExt, future::join_all, stream::BoxStream};
 use redlock_core::{Delivery, FailureKind, LockNode, NodeError, Notification, Vote};
-use redlock_testkit::{
-    NodeExt,
-    server::{Proxy, Server},
-};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::{Proxy, Server};
 use tokio::{runtime::Handle, time::timeout};
 
 use crate::{

@@ -1,7 +1,7 @@
 //! Dropped nodes.
 
 use redlock_core::LockNode;
-use redlock_testkit::server::Server;
+use redlocks_tests::server::Server;
 use tokio::runtime::Handle;
 
 use crate::common::{PATIENCE, node, poll_and_drop, resource, until, votes};

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use redlock_core::LockNode;
 use redlock_fred::FredNode;
-use redlock_testkit::outages::Failed;
+use redlocks_tests::outages::Failed;
 
 async fn connect(url: String) -> Result<Arc<dyn LockNode>, Failed> {
     Ok(Arc::new(FredNode::open(&url)?))
 }
 
-redlock_testkit::outage_tests!(connect, connections: 1);
+redlocks_tests::outage_tests!(connect, connections: 1);

@@ -1,7 +1,8 @@
 //! Errors of servers with RESP3.
 
 use redlock_core::{Delivery, FailureKind};
-use redlock_testkit::{NodeExt, server::Options};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::Options;
 
 use crate::common::{HOUR, exists, open, resource, token, ttl};
 

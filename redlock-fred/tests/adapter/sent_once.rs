@@ -19,7 +19,8 @@ use redlock_fred::{
         types::config::{Config, ServerConfig},
     },
 };
-use redlock_testkit::{NodeExt, server::Server};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::Server;
 
 use crate::common::{
     HOUR, PATIENCE, exists, patient, reconnecting, resource, settings, token, ttl, until, votes,

@@ -8,7 +8,8 @@ use std::{sync::Arc, time::Duration};
 use futures::StreamExt;
 use redlock_core::{FailureKind, LockNode, Vote};
 use redlock_fred::FredNode;
-use redlock_testkit::{NodeExt, server::Sentinel};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::Sentinel;
 use tokio::{task::spawn_blocking, time::timeout};
 
 use crate::common::{

@@ -6,10 +6,8 @@ use redlock_fred::{
     FredNode,
     fred::types::config::{Config, ServerConfig},
 };
-use redlock_testkit::{
-    NodeExt,
-    server::{Options, Server},
-};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::{Options, Server};
 use tokio::time::timeout;
 
 use crate::common::{PATIENCE, RETURN, node, open, patient, resource, settings, until, votes};

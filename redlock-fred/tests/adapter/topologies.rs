@@ -8,8 +8,9 @@ use redlock_fred::{
     FredNode,
     fred::types::config::{Config, ServerConfig},
 };
-use redlock_testkit::{
-    NodeExt, assert_in_time,
+use redlock_testkit::NodeExt;
+use redlocks_tests::{
+    assert_in_time,
     server::{Cluster, Options, Sentinel},
 };
 use tokio::{task::spawn_blocking, time::timeout};

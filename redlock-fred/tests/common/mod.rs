@@ -12,7 +12,7 @@ use redlock_fred::fred::types::{
     Builder,
     config::{Config, ReconnectPolicy, ServerConfig},
 };
-use redlock_testkit::server::Server;
+use redlocks_tests::server::Server;
 
 /// A node that trusts the server's certificate and uses the RESP version under test.
 pub(crate) fn node(server: &Server) -> Node {

@@ -14,7 +14,7 @@ use redlock_core::{
     Resource, Token, async_trait,
 };
 use redlock_redis_rs::RedisNode;
-use redlock_testkit::server::Servers;
+use redlocks_tests::server::Servers;
 
 use crate::common::{HOUR, PATIENCE, create_locks, open};
 

@@ -4,7 +4,7 @@ use redlock_redis_rs::{
     Durability, RedisNode,
     redis::aio::{ConnectionManager, ConnectionManagerConfig},
 };
-use redlock_testkit::server::Server;
+use redlocks_tests::server::Server;
 
 use crate::common::{PATIENCE, client, multiplexed, patient, restart_costs_no_vote, votes};
 

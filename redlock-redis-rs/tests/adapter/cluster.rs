@@ -11,10 +11,8 @@ use redlock_core::{
     Redlock, RestartPolicy, Vote,
 };
 use redlock_redis_rs::{Durability, RedisCache, RedisNode, redis::cluster::ClusterClient};
-use redlock_testkit::{
-    NodeExt,
-    server::{Cluster, Options, Server},
-};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::{Cluster, Options, Server};
 use tokio::time::timeout;
 
 use crate::common::{HOUR, PATIENCE, RETURN, exists, patient, resource, token, ttl, until};

@@ -2,7 +2,8 @@
 
 use futures::future::join_all;
 use redlock_core::{FailureKind, KeyState, LockNode, Refusal, Token, Vote};
-use redlock_testkit::{NodeExt, server::Server};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::Server;
 
 use crate::common::{HOUR, exists, node, poll_and_drop, resource, token, ttl};
 

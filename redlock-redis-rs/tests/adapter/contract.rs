@@ -4,10 +4,8 @@ use std::time::{Duration, Instant};
 
 use redlock_core::{Delivery, FailureKind, KeyState, LockNode, Refusal, Ttl, Vote};
 use redlock_redis_rs::{RedisNode, redis};
-use redlock_testkit::{
-    NodeExt,
-    server::{Options, Server},
-};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::{Options, Server};
 
 use crate::common::{
     HOUR, PATIENCE, exists, has_ttl, node, open, patient, pttl, resource, token, ttl,

@@ -3,10 +3,8 @@
 use futures::StreamExt;
 use redlock_core::{FailureKind, LockNode};
 use redlock_redis_rs::RedisNode;
-use redlock_testkit::{
-    NodeExt,
-    server::{Options, Server},
-};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::{Options, Server};
 use tokio::time::timeout;
 
 use crate::common::{PATIENCE, ends_when_the_server_hangs, node, open, resource};

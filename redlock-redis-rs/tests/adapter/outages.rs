@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redlock_core::{FailureKind, LockNode};
-use redlock_testkit::server::Server;
+use redlocks_tests::server::Server;
 
 use crate::common::{PATIENCE, RETURN, node, resource, until, votes};
 

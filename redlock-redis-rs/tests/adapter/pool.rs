@@ -7,10 +7,8 @@ use redlock_redis_rs::{
     deadpool_redis::{Manager, Pool},
     redis::AsyncConnectionConfig,
 };
-use redlock_testkit::{
-    NodeExt,
-    server::{Answer, FakeServer, Options, Proxy, Server},
-};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::{Answer, FakeServer, Options, Proxy, Server};
 use tokio::time::timeout;
 
 use crate::common::{PATIENCE, client, patient, resource, restart_costs_no_vote, votes};

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use redlock_core::LockNode;
 use redlock_redis_rs::RedisNode;
-use redlock_testkit::outages::Failed;
+use redlocks_tests::outages::Failed;
 
 async fn connect(url: String) -> Result<Arc<dyn LockNode>, Failed> {
     Ok(Arc::new(RedisNode::open(&url)?))
 }
 
-redlock_testkit::outage_tests!(connect, connections: 1);
+redlocks_tests::outage_tests!(connect, connections: 1);
 
 mod broken {
     //! Nodes with defects, which the suite detects.
@@ -18,7 +18,7 @@ mod broken {
     use redlock_core::{
         Delivery, KeyState, NodeError, Operation, Reply, Request, Resource, Vote, async_trait,
     };
-    use redlock_testkit::outages::{Outage, run};
+    use redlocks_tests::outages::{Outage, run};
 
     use super::{Arc, Failed, LockNode, RedisNode};
 

@@ -10,10 +10,8 @@ use std::{
 
 use redlock_core::{Capability, FailureKind, KeyState, LockNode, Redlock, Refusal, Vote};
 use redlock_redis_rs::{PythonLockNode, redis};
-use redlock_testkit::{
-    NodeExt,
-    server::{Options, Server},
-};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::{Options, Server};
 use tokio::time::timeout;
 
 use crate::common::{

@@ -8,8 +8,9 @@ use std::{sync::Arc, time::Duration};
 use futures::StreamExt;
 use redlock_core::{Delivery, FailureKind, KeyState, LockNode, Vote};
 use redlock_redis_rs::RedisNode;
-use redlock_testkit::{
-    NodeExt, assert_in_time,
+use redlock_testkit::NodeExt;
+use redlocks_tests::{
+    assert_in_time,
     server::{Options, Sentinel, Server},
 };
 use tokio::time::timeout;

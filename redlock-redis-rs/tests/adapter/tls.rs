@@ -5,7 +5,8 @@ use std::{env, process::Command};
 use futures::StreamExt;
 use redlock_core::{Delivery, FailureKind, KeyState, LockNode};
 use redlock_redis_rs::{RedisNode, UrlProblem};
-use redlock_testkit::{NodeExt, server::Options};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::Options;
 use tokio::time::timeout;
 
 use crate::common::{PATIENCE, RETURN, expect_problem, node, open, resource, until, votes};

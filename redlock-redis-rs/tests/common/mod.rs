@@ -13,7 +13,7 @@ use redlock_redis_rs::redis::TlsCertificates;
 use redlock_redis_rs::redis::{
     AsyncConnectionConfig, Client, IntoConnectionInfo, aio::MultiplexedConnection,
 };
-use redlock_testkit::server::Server;
+use redlocks_tests::server::Server;
 
 /// A node that trusts the server's certificate and uses the RESP version under test.
 pub(crate) fn node(server: &Server) -> Node {

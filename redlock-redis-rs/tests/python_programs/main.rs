@@ -14,7 +14,8 @@ use helpers::{PATIENCE, pttl, resource, token, ttl, until, without_long_pauses};
 use program::Program;
 use redlock_core::{KeyState, LockNode, Redlock, Refusal, Vote};
 use redlock_redis_rs::{PythonLockNode, RedisNode, redis};
-use redlock_testkit::{NodeExt, assert_in_time, server::Server};
+use redlock_testkit::NodeExt;
+use redlocks_tests::{assert_in_time, server::Server};
 
 fn node(server: &Server) -> PythonLockNode {
     let node = RedisNode::open(&server.url()).unwrap();

@@ -4,7 +4,7 @@ use std::{
     time::Duration,
 };
 
-use redlock_testkit::server::Server;
+use redlocks_tests::server::Server;
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines},
     process::{Child, ChildStdin, ChildStdout},

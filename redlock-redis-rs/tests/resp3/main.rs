@@ -13,7 +13,7 @@ mod every_adapter {
 mod notifications;
 
 use common::{node, votes};
-use redlock_testkit::server::Server;
+use redlocks_tests::server::Server;
 
 #[tokio::test]
 async fn these_tests_use_resp3() {

@@ -4,10 +4,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures::StreamExt;
 use redlock_core::{Delivery, FailureKind, Fence, LockNode, ResourceSet};
-use redlock_testkit::{
-    NodeExt,
-    server::{Answer, FakeServer, Server},
-};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::{Answer, FakeServer, Server};
 
 use crate::common::{HOUR, Node, create_locks, exists, node, open, pttl, resource, token, ttl};
 

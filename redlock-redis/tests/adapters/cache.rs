@@ -6,7 +6,7 @@ use std::time::Duration;
 use redlock_core::{
     Cache, CacheAge, CacheEntry, CacheError, CacheLifetime, FailureKind, NodeError,
 };
-use redlock_testkit::server::{Options, Server};
+use redlocks_tests::server::{Options, Server};
 
 use crate::{
     Store,

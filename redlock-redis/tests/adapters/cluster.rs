@@ -11,8 +11,8 @@ use redlock_redis::Durability;
 use redlock_testkit::{
     NodeExt,
     conformance::{Subject, assert_conforms},
-    server::{Cluster, Options, Server},
 };
+use redlocks_tests::server::{Cluster, Options, Server};
 use tokio::time::timeout;
 
 use crate::common::{HOUR, Node, PATIENCE, patient, resource, token, ttl, until, votes};

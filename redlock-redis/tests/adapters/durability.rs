@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use redlock_core::{Delivery, FailureKind, Fence, Vote};
-use redlock_testkit::{NodeExt, server::Server};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::Server;
 
 use crate::{
     Durability,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redlock_core::{Delivery, FailureKind, LockNode};
-use redlock_testkit::server::Server;
+use redlocks_tests::server::Server;
 
 use crate::common::{Node, open, resource, votes};
 

@@ -3,10 +3,8 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use redlock_core::{Delivery, FailureKind, Fence, Refusal, Vote};
-use redlock_testkit::{
-    NodeExt,
-    server::{Options, Server},
-};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::{Options, Server};
 
 use crate::common::{HOUR, Node, PATIENCE, exists, has_ttl, node, open, resource, token, ttl};
 

@@ -12,10 +12,8 @@ use redlock_core::{
     Delivery, FailureKind, KeyState, LockNode, Notification, Resource, Token, Ttl, Vote,
 };
 use redlock_redis::{UrlError, UrlProblem};
-use redlock_testkit::{
-    NodeExt,
-    server::{Options, Server, Stopwatch, without_pauses},
-};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::{Options, Server, Stopwatch, without_pauses};
 
 /// rustls cannot choose a provider by itself in a build with all features.
 pub(crate) fn install_crypto_provider() {

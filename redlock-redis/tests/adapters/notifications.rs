@@ -15,7 +15,8 @@ use futures::{FutureExt, StreamExt, future::join_all, stream::BoxStream};
 use redlock_core::{
     FailureKind, LockNode, NodeError, Notification, Operation, Request, ResourceSet, Ticket, Vote,
 };
-use redlock_testkit::{NodeExt, server::Server};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::Server;
 use tokio::{runtime::Builder, time::timeout};
 
 type Notifications = BoxStream<'static, Notification>;

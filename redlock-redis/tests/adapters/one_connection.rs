@@ -14,7 +14,8 @@ use std::{
 
 use futures::future::join_all;
 use redlock_core::{Delivery, FailureKind, KeyState, LockNode, Vote};
-use redlock_testkit::{NodeExt, server::Server};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::Server;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::common::{

@@ -4,7 +4,8 @@
 use std::thread;
 
 use redlock_core::{Delivery, FailureKind, LockNode, Vote};
-use redlock_testkit::{NodeExt, server::Server};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::Server;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::common::{

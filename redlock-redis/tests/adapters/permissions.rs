@@ -2,7 +2,8 @@
 //! tests with its own `common` module.
 
 use redlock_core::{FailureKind, LockNode, Redlock, RestartPolicy};
-use redlock_testkit::{NodeExt, server::Server};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::Server;
 
 use crate::common::{HOUR, PATIENCE, node, open, resource, token, ttl, until};
 

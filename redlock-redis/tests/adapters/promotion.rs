@@ -4,10 +4,8 @@
 use std::time::{Duration, Instant};
 
 use redlock_core::{FailureKind, RestartPolicy, Vote};
-use redlock_testkit::{
-    NodeExt,
-    server::{Sentinel, Server},
-};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::{Sentinel, Server};
 use tokio::task::spawn_blocking;
 
 use super::node;

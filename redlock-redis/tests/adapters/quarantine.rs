@@ -6,10 +6,8 @@ use redlock_core::{
     Delivery, FailureKind, Fence, LockNode, NodeError, Operation, Refusal, Request, RestartPolicy,
     Ticket, Vote,
 };
-use redlock_testkit::{
-    NodeExt,
-    server::{Options, Server},
-};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::{Options, Server};
 
 use crate::common::{
     HOUR, Node, PATIENCE, exists, has_ttl, node, open, resource, token, ttl, until,

@@ -13,10 +13,8 @@ use crate::common::{
     start_loading, token, ttl, until, votes,
 };
 use redlock_core::{Delivery, FailureKind, LockNode, NodeError, Vote};
-use redlock_testkit::{
-    NodeExt,
-    server::{Options, Server},
-};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::{Options, Server};
 
 async fn acquire(node: &Node) -> Result<Vote, NodeError> {
     node.acquire(&resource("r"), &token("mine"), ttl(HOUR))

@@ -4,10 +4,8 @@
 use std::time::Duration;
 
 use redlock_core::{Delivery, FailureKind, Fence, NodeError, Vote};
-use redlock_testkit::{
-    NodeExt,
-    server::{Answer, FakeServer, Server},
-};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::{Answer, FakeServer, Server};
 
 use crate::{
     Durability,

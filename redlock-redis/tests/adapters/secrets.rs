@@ -4,7 +4,7 @@ use std::error::Error;
 
 use crate::common::{Node, configured, open, resource, votes};
 use redlock_core::LockNode;
-use redlock_testkit::server::{Answer, FakeServer, Options};
+use redlocks_tests::server::{Answer, FakeServer, Options};
 
 const SECRET: &str = "pa%2Fs3%40w0rd%3A%23";
 const DECODED: &str = "pa/s3@w0rd:#";

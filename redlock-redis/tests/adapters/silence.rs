@@ -7,10 +7,8 @@ use std::{
 };
 
 use redlock_core::{Delivery, FailureKind};
-use redlock_testkit::{
-    NodeExt,
-    server::{Options, Proxy, Server},
-};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::{Options, Proxy, Server};
 use tokio::runtime::Builder;
 
 use crate::common::{HOUR, PATIENCE, RETURN, node, open, resource, token, ttl, until, votes};

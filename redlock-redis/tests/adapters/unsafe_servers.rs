@@ -9,10 +9,8 @@ use crate::common::{
 use redlock_core::{
     Delivery, FailureKind, Fence, KeyState, LockNode, NodeError, ResourceSet, RestartPolicy, Vote,
 };
-use redlock_testkit::{
-    NodeExt,
-    server::{Answer, FakeServer, Options, Server},
-};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::{Answer, FakeServer, Options, Server};
 
 async fn refusal(node: &Node) -> NodeError {
     let error = node

@@ -7,7 +7,7 @@ use std::{
 };
 
 use redlock_core::{LockNode, Observer, Redlock, RestartPolicy, Ttl, Warning};
-use redlock_testkit::server::{Options, Server};
+use redlocks_tests::server::{Options, Server};
 
 use crate::common::{
     HOUR, Node, PATIENCE, load_quickly, node, open, start_loading, ttl, until, votes,

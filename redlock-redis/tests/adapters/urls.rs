@@ -2,7 +2,7 @@
 
 use redlock_core::LockNode;
 use redlock_redis::UrlProblem;
-use redlock_testkit::server::Server;
+use redlocks_tests::server::Server;
 
 use crate::common::{Node, expect_problem, open, votes};
 

@@ -3,8 +3,8 @@
 
 use std::{env, error::Error, process::Command, time::Duration};
 
-use redlock_testkit::server::Options;
 use redlocks::{Redlock, node::LockNode, redis_rs::RedisNode};
+use redlocks_tests::server::Options;
 use rustls::{ClientConfig, crypto::CryptoProvider};
 
 #[tokio::main(flavor = "current_thread")]

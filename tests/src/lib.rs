@@ -1,5 +1,11 @@
-//! Compiles and runs the examples of the README and the book, and has a helper for the test
-//! programs.
+//! The harness of the test programs: real servers, proxies and outages.
+//!
+//! The doctests of this library also compile and run the examples of the README and the book.
+
+#[cfg(feature = "harness")]
+pub mod outages;
+#[cfg(feature = "harness")]
+pub mod server;
 
 use std::{env, path::PathBuf};
 
@@ -15,11 +21,11 @@ pub fn temp_dir() -> PathBuf {
     }
 }
 
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "full"))]
 mod docs {
     macro_rules! pages {
         ($($page:ident $file:literal)*) => {
-            $(#[doc = include_str!(concat!("../", $file))] mod $page {})*
+            $(#[doc = include_str!(concat!("../../", $file))] mod $page {})*
         };
     }
 

@@ -26,13 +26,13 @@ use super::{
 /// could match replies to the wrong requests.
 ///
 /// ```no_run
-/// use redlock_testkit::server::{Direction, Flow, Proxy, Server};
+/// use redlocks_tests::server::{Direction, Flow, Proxy, Server};
 ///
 /// let server = Server::start()?;
 /// let proxy = Proxy::start(&server)?;
 /// // The next `SET` of a client at `proxy.url()` is carried out, but its reply is lost.
 /// proxy.when_request_has("SET", Direction::Replies, Flow::CutAfter(1));
-/// # Ok::<(), redlock_testkit::server::ServerError>(())
+/// # Ok::<(), redlocks_tests::server::ServerError>(())
 /// ```
 ///
 /// Dropping the proxy closes all its connections.

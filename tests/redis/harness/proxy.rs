@@ -1,5 +1,4 @@
 //! The proxy of the module `server`, with real clients and servers.
-#![cfg(feature = "server")]
 #![allow(clippy::unwrap_used, reason = "a panic in a test is the failure")]
 
 use std::{
@@ -10,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_testkit::server::{Direction, Flow, Proxy, Server, Traffic};
+use redlocks_tests::server::{Direction, Flow, Proxy, Server, Traffic};
 
 fn start() -> (Server, Proxy) {
     let server = Server::start().unwrap();

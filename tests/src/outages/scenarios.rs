@@ -9,6 +9,7 @@ use std::{
 
 use futures::{StreamExt, future};
 use redlock_core::{Capability, FailureKind, LockNode, Operation, Redlock, Resource};
+use redlock_testkit::NodeExt;
 use tokio::time::sleep;
 
 use super::{
@@ -18,7 +19,7 @@ use super::{
         expect_granted, in_time, send, until,
     },
 };
-use crate::NodeExt;
+
 use crate::server::{Answer, Direction, Flow, Server};
 
 pub(super) async fn run(

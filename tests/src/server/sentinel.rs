@@ -9,13 +9,13 @@ use super::{Options, Server, ServerError, Servers, temp_dir::TempDir, wait};
 /// All processes end when this is dropped, even by a panic.
 ///
 /// ```no_run
-/// use redlock_testkit::server::Sentinel;
+/// use redlocks_tests::server::Sentinel;
 ///
 /// let mut deployment = Sentinel::start(1, 3)?;
 /// let before = deployment.master()?.port();
 /// deployment.fail_over()?; // kills the master, and waits until a replica is promoted
 /// assert_ne!(deployment.master()?.port(), before);
-/// # Ok::<(), redlock_testkit::server::ServerError>(())
+/// # Ok::<(), redlocks_tests::server::ServerError>(())
 /// ```
 #[derive(Debug)]
 pub struct Sentinel {

@@ -1,8 +1,7 @@
 //! The sentinels and clusters of the module `server`.
-#![cfg(feature = "server")]
 #![allow(clippy::unwrap_used, reason = "a panic in a test is the failure")]
 
-use redlock_testkit::server::{Cluster, Options, Sentinel};
+use redlocks_tests::server::{Cluster, Options, Sentinel};
 
 #[test]
 fn sentinels_promote_a_replica_of_a_dead_master() {

@@ -1,5 +1,4 @@
 //! The servers of the module `server`.
-#![cfg(feature = "server")]
 #![allow(clippy::unwrap_used, reason = "a panic in a test is the failure")]
 
 use std::{
@@ -10,7 +9,7 @@ use std::{
     path::PathBuf,
 };
 
-use redlock_testkit::server::{Options, Server, ServerError, Servers};
+use redlocks_tests::server::{Options, Server, ServerError, Servers};
 
 fn get(server: &Server) -> Option<String> {
     server.cmd(&["GET", "key"]).unwrap()

@@ -16,7 +16,7 @@ use std::{
 ///
 /// ```no_run
 /// use std::time::Duration;
-/// use redlock_testkit::server::Stopwatch;
+/// use redlocks_tests::server::Stopwatch;
 ///
 /// # fn is_back() -> bool { true }
 /// let watch = Stopwatch::start();
@@ -242,7 +242,7 @@ mod tests {
                 .build()
                 .unwrap()
                 .block_on(async {
-                    let node = crate::MemoryNode::named("a");
+                    let node = redlock_testkit::MemoryNode::named("a");
                     let client = || {
                         redlock_core::Redlock::builder()
                             .node(node.clone())

@@ -15,13 +15,13 @@ use super::{Options, Server, ServerError, Servers, port, wait};
 /// false alarms.
 ///
 /// ```no_run
-/// use redlock_testkit::server::Cluster;
+/// use redlocks_tests::server::Cluster;
 ///
 /// let cluster = Cluster::start()?;
 /// let slot = cluster.slot("key")?;
 /// let owner = cluster.owner(slot)?;
 /// cluster.move_slot(slot, (owner + 1) % cluster.len())?;
-/// # Ok::<(), redlock_testkit::server::ServerError>(())
+/// # Ok::<(), redlocks_tests::server::ServerError>(())
 /// ```
 #[derive(Debug)]
 pub struct Cluster(Servers);

@@ -7,7 +7,7 @@
 //! }
 //!
 //! // One test for each outage. The node may have one connection.
-//! redlock_testkit::outage_tests!(connect, connections: 1);
+//! redlocks_tests::outage_tests!(connect, connections: 1);
 //! ```
 //!
 //! Each test checks that

@@ -18,12 +18,12 @@ use super::{Server, ServerError};
 /// connect to [`url`](Self::url).
 ///
 /// ```no_run
-/// use redlock_testkit::server::{Answer, FakeServer, Server};
+/// use redlocks_tests::server::{Answer, FakeServer, Server};
 ///
 /// let server = Server::start()?;
 /// let fake = FakeServer::start(&server)?;
 /// fake.answer("SET", Answer::Silence);
-/// # Ok::<(), redlock_testkit::server::ServerError>(())
+/// # Ok::<(), redlocks_tests::server::ServerError>(())
 /// ```
 pub struct FakeServer {
     url: String,

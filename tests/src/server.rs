@@ -1,14 +1,14 @@
 //! Real servers for tests: [`Server`], [`Servers`], [`Sentinel`] and [`Cluster`].
 //!
 //! ```no_run
-//! use redlock_testkit::server::Server;
+//! use redlocks_tests::server::Server;
 //!
 //! let mut server = Server::start()?;
 //! server.cmd::<()>(&["SET", "key", "value"])?;
 //! server.kill(); // as if the machine lost power
 //! server.restart()?; // on the same port, empty
 //! assert_eq!(server.cmd::<Option<String>>(&["GET", "key"])?, None);
-//! # Ok::<(), redlock_testkit::server::ServerError>(())
+//! # Ok::<(), redlocks_tests::server::ServerError>(())
 //! ```
 //!
 //! The program is `redis-server` on the `PATH`, unless the environment variable `REDLOCKS_SERVER`

@@ -1,0 +1,3 @@
+//! Tests on real Redis servers.
+
+mod harness;
