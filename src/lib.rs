@@ -122,9 +122,9 @@ pub mod node {
 /// Lock events, for metrics and alerts.
 pub mod observe {
     pub use redlock_core::{
-        AcquireFailed, AcquireFailure, Acquired, AttemptFinished, ExtendFailed, ExtendSource,
-        Extended, KeyRestored, LongWait, Lost, NodeFailed, Observer, ReleaseFinished, Released,
-        WaitFinished, WaitStarted, Warning,
+        AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed,
+        ExtendSource, Extended, HandedOn, KeyRestored, LongWait, Lost, NodeFailed, Observer,
+        ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
     };
     #[cfg(feature = "metrics")]
     pub use redlock_observe::*;

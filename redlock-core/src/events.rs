@@ -16,19 +16,20 @@ pub use types::*;
 
 /// Receives lock events, for example for metrics. Logging with `tracing` needs no observer.
 ///
-/// There is one method for each kind of event, and each does nothing by default. Only
-/// [`waiting_long`](Self::waiting_long) exposes a whole [`Token`](crate::Token), which can release
+/// Each kind of event has a method of the same name, which does nothing by default. Only
+/// [`long_wait`](Self::long_wait) exposes a whole [`Token`](crate::Token), which can release
 /// the lock and must be kept secret. All events of a lock have the same
 /// [`Fingerprint`](crate::Fingerprint).
 ///
 /// # Pairs
 ///
 /// * Each call that wants a lock, and has valid settings, ends with [`acquired`](Self::acquired) or
-///   [`gave_up`](Self::gave_up).
+///   [`acquire_failed`](Self::acquire_failed).
 /// * Each lock that was [`acquired`](Self::acquired) or [`adopted`](Self::adopted) ends with
 ///   [`lost`](Self::lost), [`released`](Self::released) or [`handed_on`](Self::handed_on). So you
 ///   can count the held locks.
-/// * Each [`waiting`](Self::waiting) is followed by one [`waited`](Self::waited).
+/// * Each [`wait_started`](Self::wait_started) is followed by one
+///   [`wait_finished`](Self::wait_finished).
 ///
 /// If the process exits, the second event of a pair may be missing.
 ///
@@ -41,38 +42,38 @@ pub use types::*;
 #[auto_impl(Arc)]
 pub trait Observer: fmt::Debug + Send + Sync + 'static {
     /// There is a problem that an operator should fix. Reported once for each node and kind.
-    fn warned(&self, warning: &Warning) {}
+    fn warning(&self, warning: &Warning) {}
 
     /// An attempt to acquire a lock has ended.
-    fn attempted(&self, event: &AttemptFinished<'_>) {}
+    fn attempt_finished(&self, event: &AttemptFinished<'_>) {}
 
     /// A call has to wait for a lock. Reported once for each call.
-    fn waiting(&self, event: &WaitStarted<'_>) {}
+    fn wait_started(&self, event: &WaitStarted<'_>) {}
 
     /// A call has been waiting for 30 s. Reported every 30 s, with the holder.
-    fn waiting_long(&self, event: &LongWait<'_>) {}
+    fn long_wait(&self, event: &LongWait<'_>) {}
 
     /// A call has stopped waiting, because it has the lock or gives up.
-    fn waited(&self, event: &WaitFinished<'_>) {}
+    fn wait_finished(&self, event: &WaitFinished<'_>) {}
 
     /// A lock was acquired.
     fn acquired(&self, event: &Acquired<'_>) {}
 
     /// A call has ended without a lock.
-    fn gave_up(&self, event: &AcquireFailed<'_>) {}
+    fn acquire_failed(&self, event: &AcquireFailed<'_>) {}
 
     /// The lock of a lease was [adopted](crate::Redlock::adopt), or
     /// [extended](crate::Redlock::extend).
-    fn adopted(&self, event: &Acquired<'_>) {}
+    fn adopted(&self, event: &Adopted<'_>) {}
 
     /// A lock was extended.
     fn extended(&self, event: &Extended<'_>) {}
 
     /// An extension has failed. The lock is held until its previous expiry.
-    fn not_extended(&self, event: &ExtendFailed<'_>) {}
+    fn extend_failed(&self, event: &ExtendFailed<'_>) {}
 
     /// The key of a held lock was restored on a node that had lost it.
-    fn healed(&self, event: &KeyRestored<'_>) {}
+    fn key_restored(&self, event: &KeyRestored<'_>) {}
 
     /// A lock was lost, and its holder has been notified.
     fn lost(&self, event: &Lost<'_>) {}
@@ -82,11 +83,11 @@ pub trait Observer: fmt::Debug + Send + Sync + 'static {
     fn released(&self, event: &Released<'_>) {}
 
     /// A guard was turned into a lease.
-    fn handed_on(&self, event: &Released<'_>) {}
+    fn handed_on(&self, event: &HandedOn<'_>) {}
 
     /// The nodes have answered a release. Only reported if the answer is needed: by the caller of
     /// `release`, or the next task of this process.
-    fn freed(&self, event: &ReleaseFinished<'_>) {}
+    fn release_finished(&self, event: &ReleaseFinished<'_>) {}
 
     /// A node has failed a request, or has not answered it within the
     /// [node timeout](crate::RedlockBuilder::node_timeout). Reported once for each request.
@@ -137,7 +138,7 @@ mod tests {
     struct Named(&'static str, Arc<Mutex<Vec<&'static str>>>);
 
     impl Observer for Named {
-        fn warned(&self, _: &Warning) {
+        fn warning(&self, _: &Warning) {
             let first = {
                 let mut called = self.1.lock().unwrap();
                 called.push(self.0);
@@ -162,8 +163,8 @@ mod tests {
             error: None,
         };
         assert!(observers.is_enabled());
-        observers.notify(Observer::warned, &warning);
-        observers.notify(Observer::warned, &warning);
+        observers.notify(Observer::warning, &warning);
+        observers.notify(Observer::warning, &warning);
         assert_eq!(*called.lock().unwrap(), ["a", "b", "a", "b"]);
     }
 }

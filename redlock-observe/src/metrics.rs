@@ -2,9 +2,9 @@ use std::{sync::Arc, time::Duration};
 
 use metrics::{Gauge, Histogram, Label, Unit};
 use redlock_core::{
-    AcquireFailed, AcquireFailure, Acquired, AttemptFinished, ExtendFailed, Extended, KeyRestored,
-    LongWait, Lost, NodeFailed, Observer, ReleaseFinished, Released, Resource, ResourceSet,
-    WaitFinished, WaitStarted, Warning,
+    AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, Extended,
+    HandedOn, KeyRestored, LongWait, Lost, NodeFailed, Observer, ReleaseFinished, Released,
+    Resource, ResourceSet, WaitFinished, WaitStarted, Warning,
 };
 
 use crate::label_values;
@@ -109,25 +109,25 @@ impl Default for MetricsObserver {
 
 #[deny(clippy::missing_trait_methods)]
 impl Observer for MetricsObserver {
-    fn warned(&self, warning: &Warning) {
+    fn warning(&self, warning: &Warning) {
         count_for_node(WARNINGS, &[warning.node(), warning.kind()]);
     }
 
-    fn attempted(&self, event: &AttemptFinished<'_>) {
+    fn attempt_finished(&self, event: &AttemptFinished<'_>) {
         let outcome = event.failure.map_or("granted", AcquireFailure::name);
         self.count(ATTEMPTS, event.resources, &[outcome]);
         self.histogram(ATTEMPT_SECONDS, event.resources, &[])
             .record(event.took);
     }
 
-    fn waiting(&self, event: &WaitStarted<'_>) {
+    fn wait_started(&self, event: &WaitStarted<'_>) {
         self.gauge(WAITERS, event.resources).increment(1.0);
     }
 
-    /// Records nothing, because `waiting` has already counted this waiter.
-    fn waiting_long(&self, _: &LongWait<'_>) {}
+    /// Records nothing, because `wait_started` has already counted this waiter.
+    fn long_wait(&self, _: &LongWait<'_>) {}
 
-    fn waited(&self, event: &WaitFinished<'_>) {
+    fn wait_finished(&self, event: &WaitFinished<'_>) {
         self.gauge(WAITERS, event.resources).decrement(1.0);
     }
 
@@ -137,11 +137,11 @@ impl Observer for MetricsObserver {
         self.gauge(HELD, event.resources).increment(1.0);
     }
 
-    fn gave_up(&self, event: &AcquireFailed<'_>) {
+    fn acquire_failed(&self, event: &AcquireFailed<'_>) {
         self.count(FAILURES, event.resources, &[event.reason.name()]);
     }
 
-    fn adopted(&self, event: &Acquired<'_>) {
+    fn adopted(&self, event: &Adopted<'_>) {
         self.gauge(HELD, event.resources).increment(1.0);
     }
 
@@ -151,11 +151,11 @@ impl Observer for MetricsObserver {
             .record(event.margin);
     }
 
-    fn not_extended(&self, event: &ExtendFailed<'_>) {
+    fn extend_failed(&self, event: &ExtendFailed<'_>) {
         self.count(EXTENSIONS, event.resources, &[event.by.name(), "failed"]);
     }
 
-    fn healed(&self, event: &KeyRestored<'_>) {
+    fn key_restored(&self, event: &KeyRestored<'_>) {
         count_for_node(HEALS, &[event.label]);
     }
 
@@ -168,11 +168,11 @@ impl Observer for MetricsObserver {
         self.record_end(event.resources, "released", event.held);
     }
 
-    fn handed_on(&self, event: &Released<'_>) {
+    fn handed_on(&self, event: &HandedOn<'_>) {
         self.record_end(event.resources, "handed_on", event.held);
     }
 
-    fn freed(&self, event: &ReleaseFinished<'_>) {
+    fn release_finished(&self, event: &ReleaseFinished<'_>) {
         self.count(
             RELEASES,
             event.resources,

@@ -9,9 +9,9 @@ use std::{
 };
 
 use redlocks::observe::{
-    AcquireFailed, AcquireFailure, Acquired, AttemptFinished, ExtendFailed, Extended, KeyRestored,
-    LongWait, Lost, NodeFailed, Observer, ReleaseFinished, Released, WaitFinished, WaitStarted,
-    Warning,
+    AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, Extended,
+    HandedOn, KeyRestored, LongWait, Lost, NodeFailed, Observer, ReleaseFinished, Released,
+    WaitFinished, WaitStarted, Warning,
 };
 
 use crate::support::SECOND;
@@ -73,11 +73,11 @@ impl EventLog {
 
 #[deny(clippy::missing_trait_methods)]
 impl Observer for EventLog {
-    fn warned(&self, event: &Warning) {
+    fn warning(&self, event: &Warning) {
         self.note("warned".to_owned(), event);
     }
 
-    fn attempted(&self, event: &AttemptFinished<'_>) {
+    fn attempt_finished(&self, event: &AttemptFinished<'_>) {
         let AttemptFinished {
             number,
             failure,
@@ -93,16 +93,16 @@ impl Observer for EventLog {
         self.note(format!("attempted {number} {outcome}{until}"), event);
     }
 
-    fn waiting(&self, event: &WaitStarted<'_>) {
+    fn wait_started(&self, event: &WaitStarted<'_>) {
         self.waiters.fetch_add(1, Ordering::Relaxed);
         self.note("waiting".to_owned(), event);
     }
 
-    fn waiting_long(&self, event: &LongWait<'_>) {
+    fn long_wait(&self, event: &LongWait<'_>) {
         self.note(format!("waiting for {:?}", event.time), event);
     }
 
-    fn waited(&self, event: &WaitFinished<'_>) {
+    fn wait_finished(&self, event: &WaitFinished<'_>) {
         self.waiters.fetch_sub(1, Ordering::Relaxed);
         self.note(format!("waited {:?}", event.time), event);
     }
@@ -121,7 +121,7 @@ impl Observer for EventLog {
         );
     }
 
-    fn gave_up(&self, event: &AcquireFailed<'_>) {
+    fn acquire_failed(&self, event: &AcquireFailed<'_>) {
         let (reason, attempts, waited) = (event.reason.name(), event.attempts, event.waited);
         self.note(
             format!("gave up {reason} after {attempts} in {waited:?}"),
@@ -129,7 +129,7 @@ impl Observer for EventLog {
         );
     }
 
-    fn adopted(&self, event: &Acquired<'_>) {
+    fn adopted(&self, event: &Adopted<'_>) {
         self.held.fetch_add(1, Ordering::Relaxed);
         self.note(format!("adopted for {:?}", event.validity), event);
     }
@@ -142,11 +142,11 @@ impl Observer for EventLog {
         );
     }
 
-    fn not_extended(&self, event: &ExtendFailed<'_>) {
+    fn extend_failed(&self, event: &ExtendFailed<'_>) {
         self.note(format!("not extended by {}", event.by.name()), event);
     }
 
-    fn healed(&self, event: &KeyRestored<'_>) {
+    fn key_restored(&self, event: &KeyRestored<'_>) {
         self.note(format!("healed {}", event.label), event);
     }
 
@@ -168,12 +168,12 @@ impl Observer for EventLog {
         );
     }
 
-    fn handed_on(&self, event: &Released<'_>) {
+    fn handed_on(&self, event: &HandedOn<'_>) {
         self.held.fetch_sub(1, Ordering::Relaxed);
         self.note(format!("handed on after {:?}", event.held), event);
     }
 
-    fn freed(&self, event: &ReleaseFinished<'_>) {
+    fn release_finished(&self, event: &ReleaseFinished<'_>) {
         self.note(format!("freed {:?}", event.outcome), event);
     }
 

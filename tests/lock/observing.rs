@@ -12,8 +12,9 @@ use redlocks::{
     Error, Redlock, RedlockBuilder, Renewal, Retry,
     node::{Capability, Resource, Token},
     observe::{
-        AcquireFailed, Acquired, AttemptFinished, ExtendFailed, Extended, KeyRestored, LongWait,
-        Lost, NodeFailed, Observer, ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
+        AcquireFailed, Acquired, Adopted, AttemptFinished, ExtendFailed, Extended, HandedOn,
+        KeyRestored, LongWait, Lost, NodeFailed, Observer, ReleaseFinished, Released, WaitFinished,
+        WaitStarted, Warning,
     },
 };
 use tokio::time::sleep;
@@ -404,10 +405,22 @@ macro_rules! panics {
 }
 
 panics! {
-    warned Warning, attempted AttemptFinished<'_>, waiting WaitStarted<'_>,
-    waiting_long LongWait<'_>, waited WaitFinished<'_>, acquired Acquired<'_>, gave_up AcquireFailed<'_>, adopted Acquired<'_>,
-    extended Extended<'_>, not_extended ExtendFailed<'_>, healed KeyRestored<'_>, lost Lost<'_>,
-    released Released<'_>, handed_on Released<'_>, freed ReleaseFinished<'_>, node_failed NodeFailed<'_>,
+    warning Warning,
+    attempt_finished AttemptFinished<'_>,
+    wait_started WaitStarted<'_>,
+    long_wait LongWait<'_>,
+    wait_finished WaitFinished<'_>,
+    acquired Acquired<'_>,
+    acquire_failed AcquireFailed<'_>,
+    adopted Adopted<'_>,
+    extended Extended<'_>,
+    extend_failed ExtendFailed<'_>,
+    key_restored KeyRestored<'_>,
+    lost Lost<'_>,
+    released Released<'_>,
+    handed_on HandedOn<'_>,
+    release_finished ReleaseFinished<'_>,
+    node_failed NodeFailed<'_>,
 }
 
 /// Causes all events.
@@ -552,7 +565,7 @@ async fn a_long_wait_is_reported_every_thirty_seconds_with_the_holder() {
     struct LongWaits(Mutex<Vec<(Duration, Option<String>)>>);
 
     impl Observer for LongWaits {
-        fn waiting_long(&self, event: &LongWait<'_>) {
+        fn long_wait(&self, event: &LongWait<'_>) {
             let owner = event.holder.and_then(Token::owner).map(str::to_owned);
             self.0.lock().unwrap().push((event.time, owner));
         }

@@ -17,7 +17,7 @@ use crate::support::{MS, Nodes, SECOND};
 pub(crate) struct WarningLog(Mutex<Vec<String>>);
 
 impl Observer for WarningLog {
-    fn warned(&self, warning: &Warning) {
+    fn warning(&self, warning: &Warning) {
         self.0.lock().unwrap().push(warning.to_string());
     }
 }

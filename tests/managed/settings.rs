@@ -31,7 +31,7 @@ fn evicting() -> Server {
 struct Warnings(Mutex<Vec<String>>);
 
 impl Observer for Warnings {
-    fn warned(&self, warning: &Warning) {
+    fn warning(&self, warning: &Warning) {
         self.0.lock().unwrap().push(warning.to_string());
     }
 }

@@ -299,13 +299,13 @@ async fn observers_see_one_call_and_the_permit() {
         fn released(&self, event: &Released<'_>) {
             self.add(format!("released {:?}", event.resources));
         }
-        fn gave_up(&self, event: &AcquireFailed<'_>) {
+        fn acquire_failed(&self, event: &AcquireFailed<'_>) {
             self.add(format!("gave up {:?}", event.reason));
         }
-        fn waiting(&self, _: &WaitStarted<'_>) {
+        fn wait_started(&self, _: &WaitStarted<'_>) {
             self.add("waiting".into());
         }
-        fn waited(&self, _: &WaitFinished<'_>) {
+        fn wait_finished(&self, _: &WaitFinished<'_>) {
             self.add("waited".into());
         }
     }

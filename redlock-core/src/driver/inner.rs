@@ -167,7 +167,7 @@ impl RedlockInner {
         if locked(&self.warned_volatile).insert(index) {
             let (label, ttl) = (Arc::clone(&self.labels[index]), ttl.get());
             let warning = Warning::VolatileServer { label, uptime, ttl };
-            self.observers.notify(Observer::warned, &warning);
+            self.observers.notify(Observer::warning, &warning);
         }
     }
 
@@ -180,7 +180,7 @@ impl RedlockInner {
             let warning = Warning::EvictingServer {
                 label: Arc::clone(&self.labels[index]),
             };
-            self.observers.notify(Observer::warned, &warning);
+            self.observers.notify(Observer::warning, &warning);
         }
     }
 

@@ -222,7 +222,7 @@ impl RunningRelease {
                 outcome,
                 responses,
             };
-            inner.observers.notify(Observer::freed, &event);
+            inner.observers.notify(Observer::release_finished, &event);
         }
         outcome
     }

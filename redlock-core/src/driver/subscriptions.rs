@@ -56,7 +56,7 @@ impl RedlockInner {
                 label: Arc::clone(&self.labels[index]),
                 error,
             };
-            self.observers.notify(Observer::warned, &warning);
+            self.observers.notify(Observer::warning, &warning);
         }
     }
 

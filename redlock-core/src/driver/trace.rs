@@ -1,11 +1,8 @@
 //! Reports the progress of acquire calls and the life cycle of held locks to observers.
 
-use std::{
-    sync::{
-        Arc, Mutex, OnceLock, Weak,
-        atomic::{AtomicBool, AtomicU32, Ordering},
-    },
-    time::Duration,
+use std::sync::{
+    Arc, Mutex, OnceLock, Weak,
+    atomic::{AtomicBool, AtomicU32, Ordering},
 };
 
 use super::{
@@ -18,8 +15,8 @@ use super::{
 use crate::{
     Observer, ResourceSet,
     events::{
-        AcquireFailed, AcquireFailure, Acquired, AttemptFinished, ExtendFailed, ExtendSource,
-        Extended, KeyRestored, Lost, Released, WaitFinished, WaitStarted,
+        AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed,
+        ExtendSource, Extended, HandedOn, KeyRestored, Lost, Released, WaitFinished, WaitStarted,
     },
     proto::{Attempt, BlockedBy, Extension, LockEnd, Moment},
 };
@@ -96,7 +93,7 @@ impl AcquireTrace {
             let event = WaitStarted {
                 resources: &call.resources,
             };
-            call.inner.observers.notify(Observer::waiting, &event);
+            call.inner.observers.notify(Observer::wait_started, &event);
         }
     }
 
@@ -120,7 +117,9 @@ impl AcquireTrace {
             responses,
             took: call.inner.now().since(attempt.started()),
         };
-        call.inner.observers.notify(Observer::attempted, &event);
+        call.inner
+            .observers
+            .notify(Observer::attempt_finished, &event);
     }
 
     /// Marks the call as finished, and reports its error, if any.
@@ -143,7 +142,9 @@ impl AcquireCall {
             attempts: self.attempts.load(Ordering::Relaxed),
             waited: now.since(self.started),
         };
-        self.inner.observers.notify(Observer::gave_up, &event);
+        self.inner
+            .observers
+            .notify(Observer::acquire_failed, &event);
     }
 
     fn wait_finished(&self, now: Moment) {
@@ -152,7 +153,7 @@ impl AcquireCall {
                 resources: &self.resources,
                 time: now.since(*since),
             };
-            self.inner.observers.notify(Observer::waited, &event);
+            self.inner.observers.notify(Observer::wait_finished, &event);
         }
     }
 }
@@ -175,21 +176,31 @@ impl GuardState {
             return;
         }
         let started = inner.now();
-        let call = call.call();
-        let call = call.as_deref();
         let held = self.state().held.clone();
-        let event = Acquired {
-            resources: &self.id.resources,
-            token: self.id.token.fingerprint(),
-            attempts: call.map_or(0, |call| call.attempts.load(Ordering::Relaxed)),
-            waited: call.map_or(Duration::ZERO, |call| started.since(call.started)),
-            validity: held.remaining(started),
-            fence: held.fence(),
-        };
-        if let Some(call) = call {
+        let resources = &self.id.resources;
+        let token = self.id.token.fingerprint();
+        let validity = held.remaining(started);
+        let fence = held.fence();
+        if let Some(call) = call.call() {
+            let attempts = call.attempts.load(Ordering::Relaxed);
+            let waited = started.since(call.started);
+            let event = Acquired {
+                resources,
+                token,
+                attempts,
+                waited,
+                validity,
+                fence,
+            };
             call.wait_finished(started);
             inner.observers.notify(Observer::acquired, &event);
         } else {
+            let event = Adopted {
+                resources,
+                token,
+                validity,
+                fence,
+            };
             inner.observers.notify(Observer::adopted, &event);
         }
         self.observed_since.get_or_init(|| started);
@@ -227,7 +238,7 @@ impl GuardState {
                 margin,
                 responses,
             };
-            observers.notify(Observer::not_extended, &event);
+            observers.notify(Observer::extend_failed, &event);
         }
     }
 
@@ -240,7 +251,7 @@ impl GuardState {
                 token,
                 label: &self.inner.labels[node],
             };
-            self.inner.observers.notify(Observer::healed, &event);
+            self.inner.observers.notify(Observer::key_restored, &event);
         }
     }
 
@@ -256,12 +267,6 @@ impl GuardState {
         let now = self.inner.now();
         let (resources, token) = (&self.id.resources, self.id.token.fingerprint());
         let (held, margin) = (now.since(*started), valid_until.since(now));
-        let released = Released {
-            resources,
-            token,
-            held,
-            margin,
-        };
         match end {
             LockEnd::Lost(reason) => {
                 let lost = Lost {
@@ -273,8 +278,24 @@ impl GuardState {
                 };
                 self.inner.observers.notify(Observer::lost, &lost);
             }
-            LockEnd::Released => self.inner.observers.notify(Observer::released, &released),
-            LockEnd::Detached => self.inner.observers.notify(Observer::handed_on, &released),
+            LockEnd::Released => {
+                let event = Released {
+                    resources,
+                    token,
+                    held,
+                    margin,
+                };
+                self.inner.observers.notify(Observer::released, &event);
+            }
+            LockEnd::Detached => {
+                let event = HandedOn {
+                    resources,
+                    token,
+                    held,
+                    margin,
+                };
+                self.inner.observers.notify(Observer::handed_on, &event);
+            }
         }
     }
 }

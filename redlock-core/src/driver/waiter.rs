@@ -361,7 +361,7 @@ impl Waiter {
                 time,
                 holder,
             };
-            inner.observers.notify(Observer::waiting_long, &event);
+            inner.observers.notify(Observer::long_wait, &event);
             since = inner.now();
         }
     }

@@ -5,9 +5,9 @@ use std::fmt;
 use tracing::{Level, debug, field, level_filters::LevelFilter, trace, warn};
 
 use super::{
-    AcquireFailed, AcquireFailure, Acquired, AttemptFinished, ExtendFailed, Extended, KeyRestored,
-    LongWait, Lost, NodeFailed, Observer, ReleaseFinished, Released, WaitFinished, WaitStarted,
-    Warning,
+    AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, Extended,
+    HandedOn, KeyRestored, LongWait, Lost, NodeFailed, Observer, ReleaseFinished, Released,
+    WaitFinished, WaitStarted, Warning,
 };
 use crate::proto::{Fence, Fingerprint, Resource, ResourceSet, Responses, Token};
 
@@ -45,11 +45,11 @@ macro_rules! log {
 
 #[deny(clippy::missing_trait_methods)]
 impl Observer for Log {
-    fn warned(&self, warning: &Warning) {
+    fn warning(&self, warning: &Warning) {
         warn!(target: TARGET, "{warning}");
     }
 
-    fn attempted(&self, event: &AttemptFinished<'_>) {
+    fn attempt_finished(&self, event: &AttemptFinished<'_>) {
         let AttemptFinished { number, took, .. } = *event;
         let outcome = event.failure.map_or("granted", AcquireFailure::name);
         let responses = VoteCounts(event.responses);
@@ -58,11 +58,11 @@ impl Observer for Log {
         log!(trace, event, "attempt", number, outcome, %responses, ?took, holder, remaining);
     }
 
-    fn waiting(&self, event: &WaitStarted<'_>) {
+    fn wait_started(&self, event: &WaitStarted<'_>) {
         debug!(target: TARGET, resource = %Names(event.resources), "waiting");
     }
 
-    fn waiting_long(&self, event: &LongWait<'_>) {
+    fn long_wait(&self, event: &LongWait<'_>) {
         let (resource, time) = (Names(event.resources), event.time);
         let holder = event
             .holder
@@ -71,7 +71,7 @@ impl Observer for Log {
         debug!(target: TARGET, %resource, ?time, holder, owner, "still waiting");
     }
 
-    fn waited(&self, event: &WaitFinished<'_>) {
+    fn wait_finished(&self, event: &WaitFinished<'_>) {
         debug!(target: TARGET, resource = %Names(event.resources), time = ?event.time, "waited");
     }
 
@@ -94,7 +94,7 @@ impl Observer for Log {
         );
     }
 
-    fn gave_up(&self, event: &AcquireFailed<'_>) {
+    fn acquire_failed(&self, event: &AcquireFailed<'_>) {
         let AcquireFailed {
             attempts, waited, ..
         } = *event;
@@ -102,7 +102,7 @@ impl Observer for Log {
         debug!(target: TARGET, %resource, reason, attempts, ?waited, "lock not acquired");
     }
 
-    fn adopted(&self, event: &Acquired<'_>) {
+    fn adopted(&self, event: &Adopted<'_>) {
         let (validity, fence) = (event.validity, event.fence.map(Fence::get));
         log!(debug, event, "lock adopted", ?validity, fence);
     }
@@ -115,12 +115,12 @@ impl Observer for Log {
         log!(debug, event, "lock extended", by, ?margin, ?validity, %responses);
     }
 
-    fn not_extended(&self, event: &ExtendFailed<'_>) {
+    fn extend_failed(&self, event: &ExtendFailed<'_>) {
         let (by, responses) = (event.by.name(), VoteCounts(event.responses));
         log!(debug, event, "lock not extended", by, margin = ?event.margin, %responses);
     }
 
-    fn healed(&self, event: &KeyRestored<'_>) {
+    fn key_restored(&self, event: &KeyRestored<'_>) {
         log!(debug, event, "key restored", node = event.label);
     }
 
@@ -132,11 +132,11 @@ impl Observer for Log {
         log!(debug, event, "lock released", held = ?event.held, margin = ?event.margin);
     }
 
-    fn handed_on(&self, event: &Released<'_>) {
+    fn handed_on(&self, event: &HandedOn<'_>) {
         log!(debug, event, "lock handed on", held = ?event.held, margin = ?event.margin);
     }
 
-    fn freed(&self, event: &ReleaseFinished<'_>) {
+    fn release_finished(&self, event: &ReleaseFinished<'_>) {
         let responses = VoteCounts(event.responses);
         log!(trace, event, "release finished", outcome = ?event.outcome, %responses);
     }

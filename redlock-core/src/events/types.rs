@@ -7,7 +7,8 @@ use crate::{
     proto::{Fence, Fingerprint, LossReason, ReleaseOutcome, ResourceSet, Responses, Token},
 };
 
-/// An attempt to acquire a lock has ended: [`Observer::attempted`](super::Observer::attempted).
+/// An attempt to acquire a lock has ended:
+/// [`Observer::attempt_finished`](super::Observer::attempt_finished).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct AttemptFinished<'a> {
@@ -30,7 +31,7 @@ pub struct AttemptFinished<'a> {
     pub took: Duration,
 }
 
-/// A call has to wait: [`Observer::waiting`](super::Observer::waiting).
+/// A call has to wait: [`Observer::wait_started`](super::Observer::wait_started).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct WaitStarted<'a> {
@@ -39,7 +40,7 @@ pub struct WaitStarted<'a> {
 }
 
 /// A call has been waiting for a long time:
-/// [`Observer::waiting_long`](super::Observer::waiting_long).
+/// [`Observer::long_wait`](super::Observer::long_wait).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct LongWait<'a> {
@@ -52,18 +53,17 @@ pub struct LongWait<'a> {
     pub holder: Option<&'a Token>,
 }
 
-/// A call has stopped waiting: [`Observer::waited`](super::Observer::waited).
+/// A call has stopped waiting: [`Observer::wait_finished`](super::Observer::wait_finished).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct WaitFinished<'a> {
     /// The resources of the lock.
     pub resources: &'a ResourceSet,
-    /// The time since [`waiting`](super::Observer::waiting).
+    /// The time since [`wait_started`](super::Observer::wait_started).
     pub time: Duration,
 }
 
-/// A lock was acquired, or a lease was adopted: [`Observer::acquired`](super::Observer::acquired),
-/// [`Observer::adopted`](super::Observer::adopted).
+/// A lock was acquired: [`Observer::acquired`](super::Observer::acquired).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Acquired<'a> {
@@ -71,9 +71,9 @@ pub struct Acquired<'a> {
     pub resources: &'a ResourceSet,
     /// The hash of the lock's token.
     pub token: Fingerprint,
-    /// The number of attempts that the call has made; 0 if the lock was adopted.
+    /// The number of attempts that the call has made.
     pub attempts: u32,
-    /// The time since the call began; zero if the lock was adopted.
+    /// The time since the call began.
     pub waited: Duration,
     /// How long the lock is held without a renewal.
     pub validity: Duration,
@@ -81,7 +81,21 @@ pub struct Acquired<'a> {
     pub fence: Option<Fence>,
 }
 
-/// A call has ended without a lock: [`Observer::gave_up`](super::Observer::gave_up).
+/// The lock of a lease was adopted: [`Observer::adopted`](super::Observer::adopted).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Adopted<'a> {
+    /// The locked resources.
+    pub resources: &'a ResourceSet,
+    /// The hash of the lock's token.
+    pub token: Fingerprint,
+    /// How long the lock is held without a renewal.
+    pub validity: Duration,
+    /// The fencing token, if the lock has one.
+    pub fence: Option<Fence>,
+}
+
+/// A call has ended without a lock: [`Observer::acquire_failed`](super::Observer::acquire_failed).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct AcquireFailed<'a> {
@@ -149,7 +163,7 @@ pub struct Extended<'a> {
     pub responses: &'a Responses,
 }
 
-/// An extension has failed: [`Observer::not_extended`](super::Observer::not_extended).
+/// An extension has failed: [`Observer::extend_failed`](super::Observer::extend_failed).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct ExtendFailed<'a> {
@@ -175,7 +189,8 @@ pub enum ExtendSource {
     Holder,
 }
 
-/// A node has the key of a held lock again: [`Observer::healed`](super::Observer::healed).
+/// A node has the key of a held lock again:
+/// [`Observer::key_restored`](super::Observer::key_restored).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct KeyRestored<'a> {
@@ -203,9 +218,7 @@ pub struct Lost<'a> {
     pub margin: Duration,
 }
 
-/// A guard was released, dropped, or turned into a lease:
-/// [`Observer::released`](super::Observer::released),
-/// [`Observer::handed_on`](super::Observer::handed_on).
+/// A guard was released or dropped: [`Observer::released`](super::Observer::released).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Released<'a> {
@@ -219,7 +232,22 @@ pub struct Released<'a> {
     pub margin: Duration,
 }
 
-/// The nodes have answered a release: [`Observer::freed`](super::Observer::freed).
+/// A guard was turned into a lease: [`Observer::handed_on`](super::Observer::handed_on).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct HandedOn<'a> {
+    /// The resources that stay locked.
+    pub resources: &'a ResourceSet,
+    /// The hash of the lock's token.
+    pub token: Fingerprint,
+    /// How long this guard held the lock.
+    pub held: Duration,
+    /// How much validity was left.
+    pub margin: Duration,
+}
+
+/// The nodes have answered a release:
+/// [`Observer::release_finished`](super::Observer::release_finished).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct ReleaseFinished<'a> {

@@ -18,7 +18,7 @@ use crate::common::{
 struct WarningLog(Mutex<Vec<String>>);
 
 impl Observer for WarningLog {
-    fn warned(&self, warning: &Warning) {
+    fn warning(&self, warning: &Warning) {
         if matches!(warning, Warning::VolatileServer { .. }) {
             self.0.lock().unwrap().push(warning.to_string());
         }

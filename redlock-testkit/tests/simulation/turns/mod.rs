@@ -296,7 +296,7 @@ impl fmt::Debug for ReportingNode {
 struct SplitVotes(Arc<Mutex<Turns>>);
 
 impl Observer for SplitVotes {
-    fn attempted(&self, event: &AttemptFinished<'_>) {
+    fn attempt_finished(&self, event: &AttemptFinished<'_>) {
         if event.failure.is_some() && event.holder.is_none() {
             self.0.lock().unwrap().count_hand_over();
         }

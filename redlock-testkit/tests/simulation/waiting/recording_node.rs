@@ -83,7 +83,7 @@ pub(super) struct RecordingObserver {
 }
 
 impl Observer for RecordingObserver {
-    fn attempted(&self, event: &AttemptFinished<'_>) {
+    fn attempt_finished(&self, event: &AttemptFinished<'_>) {
         self.invariants.attempt_finished(self.client, event);
     }
 }
