@@ -1,8 +1,10 @@
 //! Bounds on the memory of held locks and waiters, including that of the nodes.
+//!
+//! These tests are a program of their own, because counting replaces the global allocator.
 
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use redlock_testkit::MemoryNode;
 use redlocks::Redlock;
@@ -53,14 +55,39 @@ fn a_waiter_needs_less_than_4_kb() {
     assert!(waiting.bytes_current < 4_000 * MANY as i64, "{waiting:?}");
 }
 
-/// Three nodes, and a runtime with virtual time. It runs on this thread, because allocations are
-/// counted per thread.
-fn setup() -> (Runtime, Redlock) {
-    let tokio = Builder::new_current_thread()
+#[test]
+fn locks_in_memory_do_not_grow_with_the_number_of_names() {
+    let tokio = paused_runtime();
+    let redlock = tokio.block_on(async { redlocks::memory::builder().build().unwrap() });
+    // The client remembers the fencing tokens of up to 4,096 names.
+    tokio.block_on(abandon_locks(&redlock, 0..4096));
+    let more = || tokio.block_on(abandon_locks(&redlock, 4096..8192));
+    let grown = allocation_counter::measure(more).bytes_current;
+    assert!(grown < 100_000, "{grown} bytes");
+}
+
+/// Each name leaves behind a key that expires, a fence counter, and a subscription that has ended.
+async fn abandon_locks(redlock: &Redlock, numbers: Range<u32>) {
+    for number in numbers {
+        let lock = redlock.lock(format!("order:{number}")).ttl(100 * MS);
+        drop(lock.clone().fenced().await.unwrap().into_lease());
+        lock.timeout(10 * MS).await.unwrap_err();
+    }
+    redlock.settled().await;
+}
+
+/// A runtime with virtual time. It runs on this thread, because allocations are counted per thread.
+fn paused_runtime() -> Runtime {
+    Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build()
-        .unwrap();
+        .unwrap()
+}
+
+/// A runtime, and a `Redlock` with three nodes.
+fn setup() -> (Runtime, Redlock) {
+    let tokio = paused_runtime();
     let build = async {
         Redlock::builder()
             .nodes(MemoryNode::cluster(3))
@@ -72,3 +99,4 @@ fn setup() -> (Runtime, Redlock) {
 }
 
 const MANY: usize = 1000;
+const MS: Duration = Duration::from_millis(1);

@@ -1,0 +1,146 @@
+//! The documentation and the dashboard use exactly the metrics that exist.
+
+use std::{collections::BTreeSet, fs, path::Path};
+
+use redlocks::observe::{METRICS, Metric, MetricKind};
+use serde_json::Value;
+
+fn file(path: &str) -> String {
+    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)).unwrap()
+}
+
+/// The row of a metric in the table of the documentation.
+fn row(metric: &Metric) -> String {
+    let labels: Vec<_> = metric
+        .labels
+        .iter()
+        .map(|label| format!("`{label}`"))
+        .collect();
+    let labels = if labels.is_empty() {
+        String::new()
+    } else {
+        format!("{} ", labels.join(", "))
+    };
+    let Metric {
+        name,
+        kind,
+        meaning,
+        ..
+    } = metric;
+    let unit = if *kind == MetricKind::Histogram {
+        "seconds"
+    } else {
+        "count"
+    };
+    let kind = format!("{kind:?}").to_lowercase();
+    format!("| `{name}` | {kind} | {unit} | {labels}| {meaning} |")
+}
+
+#[test]
+fn the_documentation_lists_all_metrics() {
+    let page = file("docs/observing.md");
+    let listed: Vec<_> = page
+        .lines()
+        .filter(|line| line.starts_with("| `redlock_"))
+        .collect();
+    assert_eq!(listed, METRICS.iter().map(row).collect::<Vec<_>>());
+}
+
+/// All queries of the dashboard.
+fn queries(value: &Value, found: &mut Vec<String>) {
+    match value {
+        Value::Object(fields) => {
+            for (name, value) in fields {
+                match value {
+                    Value::String(text) if name == "expr" || name == "query" => {
+                        found.push(text.clone());
+                    }
+                    value => queries(value, found),
+                }
+            }
+        }
+        Value::Array(values) => values.iter().for_each(|value| queries(value, found)),
+        _ => {}
+    }
+}
+
+/// The words of a query, except in quoted strings.
+fn words(query: &str) -> Vec<&str> {
+    let unquoted = query.split('"').step_by(2);
+    let words = unquoted.flat_map(|part| part.split(|c: char| !c.is_alphanumeric() && c != '_'));
+    words.filter(|word| !word.is_empty()).collect()
+}
+
+/// The metric that a time series belongs to, and the suffix of the series.
+fn metric(series: &str) -> Option<(&'static Metric, &str)> {
+    METRICS.iter().find_map(|metric| {
+        let suffix = series.strip_prefix(metric.name)?;
+        let known = match metric.kind {
+            MetricKind::Histogram => ["_bucket", "_count", "_sum"].contains(&suffix),
+            _ => suffix.is_empty(),
+        };
+        known.then_some((metric, suffix))
+    })
+}
+
+/// The errors in a query.
+fn errors(query: &str) -> Vec<String> {
+    let mut errors = Vec::new();
+    let mut labels = BTreeSet::new();
+    for series in words(query)
+        .iter()
+        .filter(|word| word.starts_with("redlock"))
+    {
+        match metric(series) {
+            None => errors.push(format!("unknown metric {series}")),
+            Some((metric, suffix)) => {
+                labels.extend(metric.labels.iter().copied());
+                labels.extend((suffix == "_bucket").then_some("le"));
+            }
+        }
+    }
+    let grouped = query
+        .split("by (")
+        .skip(1)
+        .map(|rest| rest.split(')').next().unwrap_or_default());
+    for label in grouped.flat_map(|list| list.split(',').map(str::trim)) {
+        if !labels.contains(label) {
+            errors.push(format!("unknown label {label}"));
+        }
+    }
+    errors
+}
+
+#[test]
+fn the_dashboard_uses_all_metrics_and_no_others() {
+    let dashboard = serde_json::from_str(&file("examples/metrics_dashboard.json")).unwrap();
+    let mut found = Vec::new();
+    queries(&dashboard, &mut found);
+    let mut used = BTreeSet::new();
+    for query in &found {
+        assert_eq!(errors(query), [""; 0], "{query}");
+        let metrics = words(query).into_iter().filter_map(metric);
+        used.extend(metrics.map(|(metric, _)| metric.name));
+    }
+    let all: BTreeSet<_> = METRICS.iter().map(|metric| metric.name).collect();
+    assert_eq!(used, all);
+}
+
+#[test]
+fn errors_in_queries_are_found() {
+    assert_eq!(
+        errors("sum by (reason) (rate(redlock_losses_total[5m]))"),
+        [""; 0]
+    );
+    assert_eq!(errors("redlock_lost"), ["unknown metric redlock_lost"]);
+    assert_eq!(errors("redlock_held_bucket").len(), 1);
+    assert_eq!(
+        errors("redlock_wait_seconds").len(),
+        1,
+        "the series of a histogram have suffixes"
+    );
+    assert_eq!(
+        errors("sum by (kind) (redlock_losses_total)"),
+        ["unknown label kind"]
+    );
+}

@@ -1,0 +1,97 @@
+//! `redlocks::memory::builder`: locks within one process that runs for a long time.
+
+use std::{
+    ops::Range,
+    time::{Duration, SystemTime},
+};
+
+use redlocks::{
+    Lease, Redlock, blocking,
+    node::{Resource, Token, Ttl},
+};
+
+const MS: Duration = Duration::from_millis(1);
+
+/// Each name leaves behind a key that expires, a fence counter, and a subscription that has ended.
+async fn abandon_locks(redlock: &Redlock, numbers: Range<u32>) {
+    for number in numbers {
+        let lock = redlock.lock(format!("order:{number}")).ttl(100 * MS);
+        drop(lock.clone().fenced().await.unwrap().into_lease());
+        lock.timeout(10 * MS).await.unwrap_err();
+    }
+    redlock.settled().await;
+}
+
+/// The clock stands still, so it cannot make the later token larger.
+#[tokio::test(start_paused = true)]
+async fn a_fencing_token_does_not_go_back_when_its_counter_is_removed() {
+    let redlock = redlocks::memory::builder().build().unwrap();
+    let fence = async |name: &str| {
+        let guard = redlock.lock(name).fenced().await.unwrap();
+        let fence = guard.fence();
+        guard.release().await;
+        fence
+    };
+    fence("account").await;
+    let before = fence("account").await;
+    for number in 0..5000 {
+        fence(&format!("order:{number}")).await;
+    }
+    assert!(fence("account").await > before);
+}
+
+/// So the tokens of a restarted program are larger than those that it has stored.
+#[tokio::test]
+async fn fencing_tokens_start_from_the_time_of_day() {
+    let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_micros();
+    let before = now();
+    let redlock = redlocks::memory::builder().build().unwrap();
+    let fence = redlock
+        .lock("account")
+        .fenced()
+        .await
+        .unwrap()
+        .fence()
+        .get();
+    assert!(
+        (before..now() + 1_000_000).contains(&fence.into()),
+        "{fence}, {before}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn held_locks_outlive_the_removal_of_expired_ones() {
+    let redlock = redlocks::memory::builder().build().unwrap();
+    let guard = redlock.lock("held").fenced().await.unwrap();
+    abandon_locks(&redlock, 0..600).await;
+    assert_eq!(
+        redlock.inspect("held").await.unwrap().token(),
+        Some(guard.token())
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_task_unlocks_by_name_and_token() {
+    let redlock = redlocks::memory::builder().build().unwrap();
+    let lease = redlock.lock("job").await.unwrap().into_lease();
+    let unlock = |token: &[u8]| {
+        let (name, ttl) = (
+            Resource::new("job").unwrap(),
+            Ttl::new(10_000 * MS).unwrap(),
+        );
+        let lease = Lease::new(name, Token::from_bytes(token).unwrap(), ttl);
+        let redlock = redlock.clone();
+        tokio::spawn(async move { redlock.release(&lease).await.is_released() })
+    };
+    assert!(!unlock(b"another token").await.unwrap());
+    assert!(redlock.is_locked("job").await.unwrap());
+    assert!(unlock(lease.token().as_bytes()).await.unwrap());
+    assert!(!redlock.is_locked("job").await.unwrap());
+}
+
+#[test]
+fn the_blocking_api_has_locks_in_memory() {
+    let redlock = blocking::Redlock::new(redlocks::memory::builder().ttl(600_000 * MS)).unwrap();
+    let _guard = redlock.lock("job").unwrap();
+    assert!(redlock.try_lock("job").unwrap().is_none());
+}

@@ -1,0 +1,429 @@
+//! Inspecting, listing and resetting locks.
+
+use std::collections::BTreeSet;
+
+use futures::StreamExt;
+use redlock_testkit::{Fault, MemoryNode, NodeExt, RequestKind};
+use redlocks::{
+    Error, Guard, LossReason, Redlock, Renewal,
+    admin::{KeyState, ListedLock, LockState, NodeAnswer},
+    node::{Delivery, FailureKind, NodeError, Resource},
+};
+use tokio::time::Instant;
+
+use super::custom_node::CustomNode;
+use crate::support::{MS, Nodes, SECOND, VALIDITY};
+
+const DOWN: Fault = Fault::Fail {
+    kind: FailureKind::Unreachable,
+    delivery: Delivery::NotSent,
+};
+
+#[tokio::test(start_paused = true)]
+async fn inspect_returns_the_holder_and_the_remaining_time() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    let status = redlock.inspect("r").await.unwrap();
+    assert_eq!(*status.state(), LockState::Free);
+    assert_eq!(status.to_string(), "\"r\" is free on 3 of 3 nodes");
+    assert!(!redlock.is_locked("r").await.unwrap());
+
+    let guard = redlock.lock("r").await.unwrap();
+    let status = redlock.inspect("r").await.unwrap();
+    assert_eq!(status.token(), Some(guard.token()));
+    // One second minus the drift allowance.
+    assert_eq!(status.remaining(), Some(VALIDITY));
+    assert_eq!(
+        status.to_string(),
+        "\"r\" is held for another 988ms on 3 of 3 nodes"
+    );
+    assert_eq!(status.nodes().len(), 3);
+    for node in status.nodes() {
+        assert!(
+            matches!(node.answer(), Ok(KeyState::Held { .. })),
+            "{node:?}"
+        );
+    }
+    assert!(redlock.is_locked("r").await.unwrap());
+    guard.release().await;
+    assert!(!redlock.is_locked("r").await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_state_is_unknown_if_too_many_nodes_fail() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    let guard = redlock.lock("r").await.unwrap();
+    redlock.settled().await;
+    nodes.script(1, RequestKind::Inspect, DOWN);
+    nodes.script(2, RequestKind::Inspect, Fault::Hang);
+    let start = Instant::now();
+    let status = redlock.inspect("r").await.unwrap();
+    assert_eq!(start.elapsed(), 50 * MS);
+    assert_eq!(*status.state(), LockState::Unknown);
+    assert_eq!(
+        status.to_string(),
+        "the state of \"r\" is unknown: it is free on 0 and held on 1 of 3 nodes; \
+         b unreachable; c timed out after 50 ms"
+    );
+    let failed = |node: usize| status.nodes()[node].answer().unwrap_err().kind();
+    assert_eq!(
+        (failed(1), failed(2)),
+        (FailureKind::Unreachable, FailureKind::TimedOut)
+    );
+
+    for node in 0..2 {
+        nodes.script(node, RequestKind::Inspect, DOWN);
+    }
+    let error = redlock.is_locked("r").await.unwrap_err();
+    assert!(matches!(error, Error::Undecided(_)), "{error:?}");
+
+    // A majority is enough, so the hanging node causes no delay.
+    nodes.script(2, RequestKind::Inspect, Fault::Hang);
+    let start = Instant::now();
+    assert!(redlock.is_locked("r").await.unwrap());
+    assert!(start.elapsed().is_zero());
+    guard.release().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hanging_node_delays_inspect_only_briefly() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes
+        .builder()
+        .ttl(60 * SECOND)
+        .node_timeout(10 * SECOND)
+        .build()
+        .unwrap();
+    nodes.script(2, RequestKind::Inspect, Fault::Hang);
+    let start = Instant::now();
+    let status = redlock.inspect("r").await.unwrap();
+    assert_eq!(start.elapsed(), 200 * MS);
+    assert_eq!(
+        status.to_string(),
+        "\"r\" is free on 2 of 3 nodes; c timed out after 200 ms"
+    );
+    let failed = status.nodes()[2].answer().unwrap_err();
+    assert_eq!(
+        (status.nodes().len(), failed.kind()),
+        (3, FailureKind::TimedOut)
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn split_votes_are_not_a_holder() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    for (node, token) in [(0, "x"), (1, "y"), (2, "z")] {
+        let token = redlocks::node::Token::from_bytes(token.as_bytes()).unwrap();
+        let (ttl, name) = (
+            redlocks::node::Ttl::new(SECOND).unwrap(),
+            Resource::new("r").unwrap(),
+        );
+        nodes
+            .memory(node)
+            .acquire(&name, &token, ttl)
+            .await
+            .unwrap();
+    }
+    let status = redlock.inspect("r").await.unwrap();
+    assert_eq!(*status.state(), LockState::Split);
+    assert!(!redlock.is_locked("r").await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reset_reports_the_removed_keys_and_notifies_waiters() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes
+        .builder()
+        .ttl(60 * SECOND)
+        .node_timeout(50 * MS)
+        .build()
+        .unwrap();
+    let guard = redlock.lock("r").await.unwrap();
+    redlock.settled().await;
+    nodes.script(2, RequestKind::Reset, DOWN);
+    let other = nodes.redlock();
+    let start = Instant::now();
+    let waiting = tokio::spawn(async move { other.lock("r").timeout(30 * SECOND).await });
+    tokio::time::sleep(100 * MS).await;
+
+    // A separate redlock simulates another process.
+    let operator = nodes.redlock();
+    let reset = operator.reset("r").await.unwrap();
+    assert_eq!((reset.removed(), reset.is_complete()), (2, false));
+    assert_eq!(
+        reset.nodes()[0].answer().unwrap().as_ref(),
+        Some(guard.token())
+    );
+    assert_eq!(
+        reset.nodes()[2].error().unwrap().kind(),
+        FailureKind::Unreachable
+    );
+    assert_eq!(
+        reset.to_string(),
+        "reset \"r\": removed on 2 of 3 nodes: a, b; c unreachable"
+    );
+
+    // Only a notification can wake the waiter this soon: its next retry is seconds away, and the
+    // TTL is a minute.
+    let next: Guard = waiting.await.unwrap().unwrap();
+    assert!(start.elapsed() < 2 * SECOND, "{:?}", start.elapsed());
+    // The old holder notices at its next renewal, long before the lock would have expired.
+    let reason = guard.lost().await;
+    assert_eq!(reason, LossReason::QuorumLost);
+    assert!(start.elapsed() < 21 * SECOND, "{:?}", start.elapsed());
+    assert!(!guard.is_valid());
+    drop((guard, next));
+
+    let again = redlock.reset("free").await.unwrap();
+    assert_eq!((again.removed(), again.is_complete()), (0, true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_extension_after_a_reset_fails() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    let mut guard = redlock.lock("r").await.unwrap();
+    redlock.settled().await;
+    assert!(nodes.redlock().reset("r").await.unwrap().is_complete());
+    assert!(
+        guard.is_valid(),
+        "the holder has not contacted the nodes yet"
+    );
+    let error = guard.extend(SECOND).await.unwrap_err();
+    assert!(
+        matches!(
+            error,
+            Error::Lost {
+                reason: LossReason::QuorumLost,
+                ..
+            }
+        ),
+        "{error:?}"
+    );
+    assert!(!guard.is_valid());
+}
+
+async fn collect(redlock: &Redlock, prefix: &str) -> (BTreeSet<(String, String)>, Vec<NodeError>) {
+    split(redlock.list(prefix).unwrap().collect().await)
+}
+
+fn split(
+    found: Vec<Result<ListedLock, NodeError>>,
+) -> (BTreeSet<(String, String)>, Vec<NodeError>) {
+    let (mut listed, mut errors) = (BTreeSet::new(), Vec::new());
+    for found in found {
+        match found {
+            Ok(found) => {
+                let name = (found.resource().to_string(), found.label().to_owned());
+                assert!(listed.insert(name), "{found:?} is listed twice");
+            }
+            Err(error) => errors.push(error),
+        }
+    }
+    (listed, errors)
+}
+
+/// Locks with two prefixes, 100 each, on three nodes.
+async fn two_hundred_locks(nodes: &Nodes) -> (Redlock, Vec<Guard>) {
+    let redlock = nodes
+        .builder()
+        .ttl(60 * SECOND)
+        .renewal(Renewal::off())
+        .build()
+        .unwrap();
+    let mut guards = Vec::new();
+    for number in 0..100 {
+        for kind in ["order", "other"] {
+            guards.push(redlock.lock(format!("{kind}:{number}")).await.unwrap());
+        }
+    }
+    redlock.settled().await;
+    (redlock, guards)
+}
+
+#[tokio::test(start_paused = true)]
+async fn list_returns_the_keys_and_errors_of_each_node() {
+    let nodes = Nodes::new(3);
+    let (redlock, guards) = two_hundred_locks(&nodes).await;
+    let (listed, errors) = collect(&redlock, "order:").await;
+    assert_eq!(listed.len(), 300);
+    assert!(errors.is_empty());
+    assert!(listed.contains(&("order:99".to_owned(), "c".to_owned())));
+    assert_eq!(collect(&redlock, "").await.0.len(), 600);
+    assert_eq!(collect(&redlock, "order:9").await.0.len(), 33);
+    assert_eq!(collect(&redlock, "nothing").await.0.len(), 0);
+
+    // One node returns only its first page. The others are not affected.
+    nodes.0[1].script(RequestKind::List, [Fault::None, Fault::Hang]);
+    nodes.script(2, RequestKind::List, DOWN);
+    let (listed, errors) = collect(&redlock, "order:").await;
+    let of = |label: &str| listed.iter().filter(|(_, on)| on == label).count();
+    assert_eq!((of("a"), of("b"), of("c")), (100, 8, 0));
+    let texts: BTreeSet<_> = errors.iter().map(ToString::to_string).collect();
+    let expected = ["b timed out after 100 ms", "c unreachable"].map(str::to_owned);
+    assert_eq!(texts, BTreeSet::from(expected));
+    drop(guards);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_paused_listing_requests_no_more_pages() {
+    let nodes = Nodes::new(3);
+    let (redlock, _guards) = two_hundred_locks(&nodes).await;
+    let mut list = redlock.list("").unwrap();
+    for _ in 0..6 {
+        list.next().await.unwrap().unwrap();
+    }
+    let pages: Vec<u64> = nodes
+        .0
+        .iter()
+        .map(|node| node.inner().calls().list)
+        .collect();
+    assert!(pages.iter().all(|pages| *pages <= 2), "{pages:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn reset_all_removes_only_locks_with_the_prefix() {
+    let nodes = Nodes::new(3);
+    let (redlock, guards) = two_hundred_locks(&nodes).await;
+    let tokens: BTreeSet<_> = guards.iter().map(|guard| guard.token().clone()).collect();
+    let mut removed = redlock.reset_all("order:").unwrap();
+    let mut found = Vec::new();
+    while let Some(one) = removed.next().await {
+        found.push(one);
+    }
+    assert!(
+        found
+            .iter()
+            .flatten()
+            .all(|one| tokens.contains(one.token()))
+    );
+    let (listed, errors) = split(found);
+    assert_eq!((listed.len(), errors.len()), (300, 0));
+    assert_eq!(nodes.count_keys(), 300);
+    assert_eq!(collect(&redlock, "order:").await.0.len(), 0);
+    assert_eq!(collect(&redlock, "other:").await.0.len(), 300);
+
+    let error = redlock.reset_all("").map(drop).unwrap_err();
+    assert!(
+        error
+            .to_string()
+            .starts_with("cannot reset all locks without a prefix"),
+        "{error}"
+    );
+    assert_eq!(nodes.count_keys(), 300);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_without_admin_support_is_an_error_of_this_node_only() {
+    let nodes = Nodes::new(2);
+    let unsupported = CustomNode::new(
+        "unsupported",
+        MemoryNode::named("unsupported"),
+        |_, answer| answer,
+    );
+    let redlock = nodes.builder().node(unsupported).build().unwrap();
+    let reset = redlock.reset("r").await.unwrap();
+    let errors: Vec<_> = reset.nodes().iter().filter_map(NodeAnswer::error).collect();
+    assert_eq!(errors.len(), 1);
+    assert_eq!(errors[0].kind(), FailureKind::Unsupported);
+    let (_, errors) = collect(&redlock, "").await;
+    assert_eq!((errors.len(), errors[0].label()), (1, "unsupported"));
+}
+
+#[test]
+fn without_a_runtime_no_request_is_sent() {
+    let runtime = redlock_testkit::SimRuntime::new(1);
+    let redlock = Redlock::builder()
+        .node(MemoryNode::new("a", runtime.shared()))
+        .build()
+        .unwrap();
+    assert!(matches!(
+        redlock.list("").map(drop),
+        Err(Error::NoRuntime(_))
+    ));
+    assert!(matches!(
+        redlock.reset_all("x").map(drop),
+        Err(Error::NoRuntime(_))
+    ));
+    let inspected = futures::executor::block_on(redlock.inspect("r"));
+    assert!(matches!(inspected, Err(Error::NoRuntime(_))));
+}
+
+/// A concurrent extension restores the key on the first nodes before the reset reaches the last
+/// node.
+#[tokio::test(start_paused = true)]
+async fn a_reset_removes_a_lock_that_is_being_extended() {
+    let nodes = Nodes::new(3);
+    let builder = nodes.builder().ttl(8 * SECOND).node_timeout(2 * SECOND);
+    let redlock = builder.renewal(Renewal::off()).build().unwrap();
+    let mut guard = redlock.lock("r").await.unwrap();
+    redlock.settled().await;
+    nodes.script(1, RequestKind::Reset, Fault::DelayRequest(500 * MS));
+    nodes.script(2, RequestKind::Reset, Fault::DelayRequest(1000 * MS));
+    let operator = nodes.builder().node_timeout(2 * SECOND).build().unwrap();
+    let mut extended = 0;
+    let extending = async {
+        while guard.extend(8 * SECOND).await.is_ok() {
+            extended += 1;
+            tokio::time::sleep(100 * MS).await;
+        }
+    };
+    let (reset, lost) = futures::join!(
+        operator.reset("r"),
+        tokio::time::timeout(3 * SECOND, extending)
+    );
+    let reset = reset.unwrap();
+    assert_eq!((reset.removed(), reset.is_complete()), (3, true));
+    assert!(lost.is_ok(), "extended {extended} times");
+    assert!(extended > 5 && !guard.is_valid());
+    redlock.settled().await;
+    assert_eq!(nodes.count_keys(), 0);
+}
+
+/// A new holder acquires the lock before the reset verifies that the old holder is gone.
+#[tokio::test(start_paused = true)]
+async fn a_reset_does_not_remove_the_next_holder() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes
+        .builder()
+        .ttl(60 * SECOND)
+        .node_timeout(2 * SECOND)
+        .build()
+        .unwrap();
+    let _guard = redlock.lock("r").await.unwrap();
+    redlock.settled().await;
+    nodes.script(2, RequestKind::Reset, Fault::DelayReply(SECOND));
+    let next = async {
+        tokio::time::sleep(100 * MS).await;
+        nodes.redlock().lock("r").ttl(60 * SECOND).await.unwrap()
+    };
+    let (reset, next) = futures::join!(redlock.reset("r"), next);
+    assert!(reset.unwrap().is_complete());
+    assert_eq!(nodes.tokens("r"), vec![Some(next.token().clone()); 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn with_a_key_prefix_resetting_one_resource_ends_a_lock_on_several() {
+    let nodes = Nodes::new(3);
+    let builder = nodes
+        .builder()
+        .ttl(60 * SECOND)
+        .node_timeout(50 * MS)
+        .key_prefix("{app}:");
+    let redlock = builder.build().unwrap();
+    let guard = redlock.lock_all(["a", "b", "c"]).await.unwrap();
+    redlock.settled().await;
+    let operator = nodes.builder().key_prefix("{app}:").build().unwrap();
+    assert_eq!(operator.reset("b").await.unwrap().removed(), 3);
+    let start = Instant::now();
+    assert_eq!(guard.lost().await, LossReason::QuorumLost);
+    assert!(start.elapsed() < 21 * SECOND, "{:?}", start.elapsed());
+    redlock.settled().await;
+    assert_eq!(
+        nodes.count_keys(),
+        0,
+        "the other resources must be released"
+    );
+}

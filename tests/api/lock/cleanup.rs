@@ -1,0 +1,337 @@
+//! The clean-up in the background: late grants, failed releases, hanging nodes.
+
+use std::{
+    future::Future,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    task::{Context, Waker},
+    time::Duration,
+};
+
+use super::custom_node::CustomNode;
+use crate::support::{MS, Nodes, SECOND};
+use futures::FutureExt;
+use redlock_testkit::{Fault, MemoryNode, RequestKind};
+use redlocks::ReleaseOutcome;
+use tokio::time::{Instant, sleep};
+
+#[tokio::test(start_paused = true)]
+async fn an_unreachable_node_is_not_released() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    nodes.memory(2).crash();
+    let start = Instant::now();
+    let release = redlock.lock("r").await.unwrap().release().await;
+    assert!(release.is_released());
+    drop(redlock.lock("r").await.unwrap());
+    redlock.settled().await;
+    assert_eq!(start.elapsed(), Duration::ZERO);
+    assert_eq!(nodes.memory(2).calls().total(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_release_is_repeated() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    for node in 0..3 {
+        let lost = [Fault::LoseRequest, Fault::LoseRequest];
+        nodes.0[node].script(RequestKind::Release, lost);
+    }
+    let release = redlock.lock("r").await.unwrap().release().await;
+    assert_eq!(release.outcome(), ReleaseOutcome::Unknown);
+    assert_eq!(nodes.count_keys(), 3);
+    nodes.assert_clean(&redlock).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_grant_counts_for_the_held_lock_and_is_released_with_it() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    nodes.script(2, RequestKind::Acquire, Fault::DelayRequest(30 * MS));
+    let start = Instant::now();
+    let guard = redlock.lock("r").await.unwrap();
+    assert_eq!(
+        start.elapsed(),
+        Duration::ZERO,
+        "the slow node must not delay the lock"
+    );
+    assert_eq!(nodes.count_keys(), 2);
+    sleep(31 * MS).await;
+    assert_eq!(nodes.count_keys(), 3, "the late grant is missing");
+    guard.release().await;
+    nodes.assert_clean(&redlock).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_grant_after_the_release_is_released_too() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    nodes.script(2, RequestKind::Acquire, Fault::DelayRequest(30 * MS));
+    let guard = redlock.lock("r").await.unwrap();
+    let start = Instant::now();
+    let release = guard.release().await;
+    assert_eq!(release.outcome(), ReleaseOutcome::Released);
+    assert_eq!(
+        start.elapsed(),
+        Duration::ZERO,
+        "the slow node must not delay the lock"
+    );
+    assert_eq!(
+        nodes.memory(2).calls().release,
+        0,
+        "the release must not overtake the acquire"
+    );
+    nodes.assert_clean(&redlock).await;
+    assert_eq!(nodes.memory(2).calls().release, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_hung_is_released_when_it_continues() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    nodes.memory(2).hang();
+    let guard = redlock.lock("r").await.unwrap();
+    guard.release().await;
+    sleep(400 * MS).await;
+    nodes.memory(2).resume();
+    nodes.assert_clean(&redlock).await;
+}
+
+/// The TTL of the key starts when the node carries out the request.
+#[tokio::test(start_paused = true)]
+async fn the_release_after_a_late_grant_is_repeated_until_the_key_would_expire() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    nodes.memory(2).hang();
+    redlock.lock("r").await.unwrap().release().await;
+    sleep(1990 * MS).await;
+    nodes.0[2].script(RequestKind::Release, [Fault::LoseRequest; 3]);
+    nodes.memory(2).resume();
+    nodes.assert_clean(&redlock).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_clean_up_after_a_late_grant_lasts_as_long_as_its_key() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    nodes.memory(2).hang();
+    redlock.lock("r").await.unwrap().release().await;
+    sleep(1990 * MS).await;
+    nodes.0[2].rule(|_, _| Fault::LoseRequest);
+    nodes.memory(2).resume();
+    sleep(500 * MS).await;
+    assert_eq!(
+        nodes.count_keys(),
+        1,
+        "the node has granted the lock, and lost each release"
+    );
+    nodes.0[2].rule(|_, _| Fault::None);
+    sleep(400 * MS).await;
+    assert_eq!(
+        nodes.count_keys(),
+        0,
+        "the key has not expired yet, so it must be released"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_release_of_a_lock_with_a_short_ttl_is_repeated() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    nodes.0[2].script(RequestKind::Release, [Fault::LoseRequest; 2]);
+    let lock = nodes.builder().build().unwrap().lock("r").ttl(40 * MS);
+    let guard = lock.clone().await.unwrap();
+    let start = Instant::now();
+    guard.release().await;
+    while nodes.count_keys() > 0 {
+        sleep(MS).await;
+    }
+    assert!(
+        start.elapsed() < 30 * MS,
+        "the key may have expired: {:?}",
+        start.elapsed()
+    );
+    nodes.assert_clean(&redlock).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_never_returns_is_abandoned() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    nodes.script(2, RequestKind::Acquire, Fault::HangAfter);
+    let guard = redlock.lock("r").await.unwrap();
+    guard.release().await;
+    let start = Instant::now();
+    redlock.settled().await;
+    assert!(start.elapsed() < 3 * SECOND, "{:?}", start.elapsed());
+    assert_eq!(
+        nodes.memory(2).calls().release,
+        1,
+        "there must be one more release before the call is abandoned"
+    );
+    assert_eq!(nodes.count_keys(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn settled_does_not_wait_for_later_locks() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    nodes.0[2].rule(|operation, _| match operation {
+        RequestKind::Acquire => Fault::DelayReply(30 * MS),
+        _ => Fault::None,
+    });
+    let busy = async {
+        loop {
+            // The background task is never idle, because the slow node answers after the next lock.
+            redlock.lock("busy").await.unwrap().release().await;
+            sleep(10 * MS).await;
+        }
+    };
+    let settled = async {
+        sleep(25 * MS).await;
+        redlock.lock("r").await.unwrap().release().await;
+        let start = Instant::now();
+        redlock.settled().await;
+        start.elapsed()
+    };
+    let took = tokio::select! {
+        () = busy => unreachable!("the loop never ends"),
+        took = settled => took,
+        () = sleep(SECOND) => panic!("not settled, although no call takes longer than 30 ms"),
+    };
+    assert_eq!(took, 30 * MS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waker_called_by_the_clean_up_may_use_the_redlock() {
+    struct DropGuard(std::sync::Mutex<Option<redlocks::Guard>>);
+
+    impl std::task::Wake for DropGuard {
+        fn wake(self: Arc<Self>) {
+            drop(self.0.lock().unwrap().take());
+        }
+    }
+
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    let guard = redlock.lock("later").await.unwrap();
+    let waker = Waker::from(Arc::new(DropGuard(std::sync::Mutex::new(Some(guard)))));
+    drop(redlock.lock("r").await.unwrap());
+    let mut settled = Box::pin(redlock.settled());
+    assert!(
+        settled
+            .as_mut()
+            .poll(&mut Context::from_waker(&waker))
+            .is_pending()
+    );
+    sleep(MS).await;
+    assert!(settled.now_or_never().is_some());
+    nodes.assert_clean(&redlock).await;
+}
+
+/// Counts a call until it is dropped.
+struct PendingCall(Arc<AtomicU32>);
+
+impl PendingCall {
+    fn new(count: &Arc<AtomicU32>) -> Self {
+        count.fetch_add(1, Ordering::Relaxed);
+        Self(Arc::clone(count))
+    }
+}
+
+impl Drop for PendingCall {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "slow"]
+async fn a_hanging_node_has_a_bounded_number_of_pending_calls() {
+    let nodes = Nodes::new(2);
+    let waiting = Arc::new(AtomicU32::new(0));
+    let count = Arc::clone(&waiting);
+    let hanging = CustomNode::new("c", MemoryNode::named("inner"), move |_, _| {
+        let call = PendingCall::new(&count);
+        async move {
+            let _call = call;
+            std::future::pending().await
+        }
+        .boxed()
+    });
+    let redlock = nodes
+        .builder()
+        .node(hanging)
+        .ttl(600 * SECOND)
+        .build()
+        .unwrap();
+    for attempt in 0..15_000 {
+        let guard = redlock
+            .lock(format!("r{attempt}"))
+            .try_acquire()
+            .await
+            .unwrap()
+            .unwrap();
+        // Half of them are released, half are dropped.
+        if attempt % 2 == 0 {
+            guard.release().await;
+        }
+        if attempt % 100 == 0 {
+            sleep(10 * MS).await;
+        }
+    }
+    sleep(5 * SECOND).await;
+    let waiting = waiting.load(Ordering::Relaxed);
+    assert!(waiting <= 10_001, "{waiting} calls are pending");
+    assert_eq!(nodes.count_keys(), 0);
+
+    // Releases on the other nodes are still repeated.
+    nodes.script(0, RequestKind::Release, Fault::LoseRequest);
+    nodes.script(1, RequestKind::Acquire, Fault::DelayReply(50 * MS));
+    nodes.script(1, RequestKind::Release, Fault::LoseRequest);
+    redlock
+        .lock("last")
+        .try_acquire()
+        .await
+        .unwrap()
+        .unwrap()
+        .release()
+        .await;
+    sleep(2 * SECOND).await;
+    assert_eq!(nodes.count_keys(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_guards_dropped_at_once_are_all_released() {
+    drop_at_once(2_000).await;
+}
+
+/// Drops more guards than the per-node limit on concurrent clean-ups.
+#[tokio::test(start_paused = true)]
+#[ignore = "slow"]
+async fn thousands_of_guards_dropped_at_once_are_all_released() {
+    drop_at_once(12_000).await;
+}
+
+async fn drop_at_once(count: usize) {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    let mut guards = vec![];
+    for attempt in 0..count {
+        guards.push(
+            redlock
+                .lock(format!("r{attempt}"))
+                .try_acquire()
+                .await
+                .unwrap()
+                .unwrap(),
+        );
+    }
+    for node in 0..3 {
+        nodes.0[node].rule(|_, _| Fault::DelayRequest(200 * MS));
+    }
+    drop(guards);
+    nodes.assert_clean(&redlock).await;
+}

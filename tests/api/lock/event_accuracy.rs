@@ -1,0 +1,197 @@
+//! Events are accurate: they name all resources and each failed node, and never report a lock that
+//! was not held.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use futures::{StreamExt, future::join};
+use redlock_testkit::{Fault, MemoryCache, RequestKind};
+use redlocks::{
+    Redlock, RedlockBuilder, Renewal, Retry,
+    cache::{CachedResult, OnOutage, StoreResult, ValueSource},
+    node::{Delivery, FailureKind},
+    observe::Observer,
+};
+use tokio::time::{Instant, sleep};
+
+use super::event_log::EventLog;
+use crate::support::{MS, Nodes, SECOND};
+
+const DOWN: Fault = Fault::Fail {
+    kind: FailureKind::Unreachable,
+    delivery: Delivery::NotSent,
+};
+
+fn observed(builder: RedlockBuilder) -> (Redlock, Arc<EventLog>) {
+    let log = Arc::<EventLog>::default();
+    let observer: Arc<dyn Observer> = Arc::<EventLog>::clone(&log);
+    let builder = builder
+        .ttl(SECOND)
+        .node_timeout(50 * MS)
+        .renewal(Renewal::off());
+    (builder.observer(observer).build().unwrap(), log)
+}
+
+#[tokio::test(start_paused = true)]
+async fn events_contain_all_resources() {
+    let nodes = Nodes::new(3);
+    let (redlock, log) = observed(nodes.builder());
+    nodes.script(2, RequestKind::Acquire, DOWN);
+    redlock
+        .lock_all(["first", "second", "third"])
+        .await
+        .unwrap()
+        .release()
+        .await;
+    redlock.settled().await;
+    let events = log.shown();
+    assert_eq!(events.len(), 5, "{events:?}");
+    for event in events {
+        for name in ["\"first\"", "\"second\"", "\"third\""] {
+            assert!(event.contains(name), "{event}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_rejected_for_a_duplicate_server_is_not_reported_as_acquired() {
+    let (redlock, log) = observed(super::config_errors::with_alias());
+    redlock.lock("r").await.unwrap_err();
+    redlock.settled().await;
+    assert_eq!(
+        log.read(),
+        ["attempted 1 granted", "gave up unusable after 1 in 0ns"]
+    );
+    assert_eq!(log.gauges(), (0, 0));
+
+    let nodes = Nodes::new(1);
+    let lease = nodes.redlock().lock("r").await.unwrap().into_lease();
+    redlock.adopt(&lease).await.unwrap_err();
+    assert_eq!(log.read(), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_rejected_for_its_fence_is_not_reported_as_acquired() {
+    let nodes = Nodes::new(3);
+    let (redlock, log) = observed(nodes.builder());
+    redlock.lock("r").fenced().await.unwrap().release().await;
+    redlock.settled().await;
+    log.read();
+    for node in 0..3 {
+        nodes.memory(node).forget_counter(&"r".try_into().unwrap());
+        nodes.memory(node).step_clock_back(40 * 24 * 3600 * SECOND);
+    }
+    redlock
+        .lock("r")
+        .fenced()
+        .retry(Retry::none())
+        .await
+        .unwrap_err();
+    redlock.settled().await;
+    let events = log.read();
+    assert!(
+        events
+            .iter()
+            .all(|line| !line.starts_with("acquired") && !line.starts_with("released"))
+    );
+    assert_eq!(
+        events.last().unwrap(),
+        "gave up fence_regression after 1 in 0ns",
+        "{events:?}"
+    );
+    assert_eq!(log.gauges(), (0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_that_fail_an_admin_request_are_reported() {
+    let nodes = Nodes::new(3);
+    let (redlock, log) = observed(nodes.builder());
+    let holder = nodes.redlock();
+    let guard = holder.lock("order:1").await.unwrap();
+    holder.settled().await;
+    let failed = ["failed b Unreachable", "failed c TimedOut"].map(str::to_owned);
+    let events = || log.read().into_iter().collect::<BTreeSet<_>>();
+
+    for operation in [RequestKind::Inspect, RequestKind::List, RequestKind::Reset] {
+        nodes.script(1, operation, DOWN);
+        nodes.script(2, operation, Fault::Hang);
+        match operation {
+            RequestKind::Inspect => drop(redlock.inspect("order:1").await.unwrap()),
+            RequestKind::List => drop(redlock.list("").unwrap().collect::<Vec<_>>().await),
+            _ => drop(redlock.reset("order:2").await.unwrap()),
+        }
+        assert_eq!(events(), BTreeSet::from(failed.clone()), "{operation:?}");
+    }
+    nodes.script(1, RequestKind::List, DOWN);
+    nodes.script(2, RequestKind::Release, Fault::Hang);
+    drop(
+        redlock
+            .reset_all("order:")
+            .unwrap()
+            .collect::<Vec<_>>()
+            .await,
+    );
+    assert_eq!(events(), BTreeSet::from(failed));
+    // A node whose answer is not needed is not reported.
+    nodes.script(2, RequestKind::Inspect, Fault::Hang);
+    assert!(!redlock.is_locked("order:1").await.unwrap());
+    assert_eq!(events(), BTreeSet::new());
+    drop(guard);
+}
+
+/// The resource that is locked to compute the key `k`.
+const RESOURCE: &str = "redlocks:compute:k";
+
+async fn compute(redlock: &Redlock, cache: &MemoryCache) -> CachedResult<String> {
+    let request = redlock
+        .get_or_compute(cache, "k", 60 * SECOND)
+        .timeout(20 * SECOND);
+    let request = request.on_lock_outage(OnOutage::Compute);
+    request
+        .run(async || Ok::<_, std::io::Error>("value".to_owned()))
+        .await
+        .unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn get_or_compute_reports_one_wait_with_many_attempts() {
+    let nodes = Nodes::new(3);
+    let (redlock, log) = observed(nodes.builder());
+    let cache = MemoryCache::on_tokio();
+    nodes.occupy(0..3, RESOURCE, 5 * SECOND).await;
+    let found = compute(&redlock, &cache).await;
+    assert!(
+        matches!(found.source(), ValueSource::Computed(StoreResult::Yes)),
+        "{found:?}"
+    );
+    let events = log.read();
+    let count = |start: &str| events.iter().filter(|line| line.starts_with(start)).count();
+    assert_eq!(
+        (count("waiting"), count("acquired"), count("gave up")),
+        (1, 1, 0),
+        "{events:?}"
+    );
+    assert!(count("attempted") > 1, "{events:?}");
+}
+
+/// The caller notices no later than its next attempt, which it makes every five seconds.
+#[tokio::test(start_paused = true)]
+async fn a_waiting_caller_notices_an_outage() {
+    let nodes = Nodes::new(3);
+    let (redlock, log) = observed(nodes.builder());
+    let cache = MemoryCache::on_tokio();
+    nodes.occupy(0..3, RESOURCE, 60 * SECOND).await;
+    log.read();
+    let start = Instant::now();
+    let outage = async {
+        sleep(2200 * MS).await;
+        nodes.memory(0).hang();
+        nodes.memory(1).hang();
+    };
+    let (found, ()) = join(compute(&redlock, &cache), outage).await;
+    assert!(
+        matches!(found.source(), ValueSource::Unlocked(_)),
+        "{found:?}"
+    );
+    assert!(start.elapsed() < 6 * SECOND, "{:?}", start.elapsed());
+    assert_eq!((log.count("waiting"), log.count("gave up")), (1, 1));
+}

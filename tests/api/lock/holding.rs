@@ -1,0 +1,594 @@
+//! Held locks: validity, extension, loss, release, and leases.
+
+use super::custom_node::CustomNode;
+use crate::support::{MS, Nodes, SECOND, VALIDITY};
+use std::{pin::pin, time::Duration};
+
+use futures::{FutureExt, poll};
+use redlock_testkit::{Fault, MemoryNode, RequestKind};
+use redlocks::{
+    Error, Lease, LossReason, ReleaseOutcome,
+    node::{Delivery, FailureKind, NodeError, Resource},
+};
+use tokio::time::{Instant, advance, sleep};
+
+#[tokio::test(start_paused = true)]
+async fn a_guard_becomes_invalid_before_the_key_expires_on_any_node() {
+    let nodes = Nodes::new(3);
+    let guard = nodes.redlock().lock("r").await.unwrap();
+    sleep(VALIDITY - MS).await;
+    assert!(guard.is_valid());
+    assert_eq!(guard.remaining(), MS);
+    sleep(MS).await;
+    assert!(!guard.is_valid());
+    assert_eq!(guard.remaining(), Duration::ZERO);
+    assert_eq!(nodes.count_keys(), 3);
+    assert_eq!(guard.lease().validity(), Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_extension_counts_from_its_start_and_never_shortens_the_lock() {
+    let nodes = Nodes::new(3);
+    let mut guard = nodes.redlock().lock("r").await.unwrap();
+    sleep(500 * MS).await;
+    guard.extend(2 * SECOND).await.unwrap();
+    let validity = 1978 * MS;
+    assert_eq!(guard.remaining(), validity);
+    assert_eq!(guard.lease().ttl().get(), 2 * SECOND);
+    guard.extend(SECOND).await.unwrap();
+    assert_eq!(guard.remaining(), validity);
+    for node in 0..3 {
+        assert!(nodes.memory(node).keys()[0].remaining > 1990 * MS);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn extending_an_expired_guard_sends_no_request() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    let mut guard = redlock.lock("r").await.unwrap();
+    sleep(VALIDITY).await;
+    let lost = guard.extend(SECOND).await.unwrap_err();
+    assert!(matches!(
+        lost,
+        Error::Lost {
+            reason: LossReason::Expired,
+            report: None,
+            ..
+        }
+    ));
+    assert_eq!(nodes.memory(0).calls().extend, 0);
+    assert_eq!(
+        lost.to_string(),
+        r#"lost "r": it expired before it was extended"#
+    );
+    // The key briefly outlives the validity, and the clean-up removes it.
+    redlock.settled().await;
+    assert_eq!(nodes.count_keys(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_extension_does_not_change_the_lock() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    let mut guard = redlock.lock("r").await.unwrap();
+    nodes.memory(0).hang();
+    nodes.script(1, RequestKind::Extend, Fault::LoseRequest);
+    sleep(100 * MS).await;
+    let error = guard.extend(SECOND).await.unwrap_err();
+    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+    assert_eq!(guard.remaining(), VALIDITY - 150 * MS);
+    assert_eq!(
+        nodes.memory(1).calls().release,
+        0,
+        "a held lock is not released"
+    );
+    // The extension can be repeated.
+    guard.extend(SECOND).await.unwrap();
+    assert_eq!(guard.remaining(), VALIDITY);
+    nodes.memory(0).resume();
+    drop(guard);
+    nodes.assert_clean(&redlock).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn too_many_nodes_without_the_key_are_a_loss_in_any_order_of_replies() {
+    for down in 0..5 {
+        let nodes = Nodes::new(5);
+        let redlock = nodes.redlock();
+        let mut guard = redlock.lock("r").await.unwrap();
+        for evicted in [1, 2, 3] {
+            nodes.memory((down + evicted) % 5).evict(guard.resource());
+        }
+        nodes.memory(down).crash();
+        let lost = guard.extend(SECOND).await.unwrap_err();
+        assert!(
+            matches!(
+                lost,
+                Error::Lost {
+                    reason: LossReason::QuorumLost,
+                    ..
+                }
+            ),
+            "{lost}"
+        );
+        assert!(!guard.is_valid());
+        nodes.memory(down).restart();
+        nodes.assert_clean(&redlock).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_reply_to_a_failed_extension_can_reveal_the_loss() {
+    let nodes = Nodes::new(5);
+    let redlock = nodes.redlock();
+    let mut guard = redlock.lock("r").await.unwrap();
+    for evicted in [1, 2, 3] {
+        nodes.memory(evicted).evict(guard.resource());
+    }
+    nodes.memory(0).crash();
+    nodes.script(3, RequestKind::Extend, Fault::DelayReply(10 * MS));
+    let error = guard.extend(SECOND).await.unwrap_err();
+    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+    assert!(
+        guard.is_valid(),
+        "three of five nodes may still store the key"
+    );
+    sleep(11 * MS).await;
+    assert!(!guard.is_valid());
+    nodes.memory(0).restart();
+    nodes.assert_clean(&redlock).await;
+    let lost = guard.extend(SECOND).await.unwrap_err();
+    assert!(
+        matches!(
+            lost,
+            Error::Lost {
+                reason: LossReason::QuorumLost,
+                ..
+            }
+        ),
+        "{lost}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_extended_by_less_is_released_until_its_first_end() {
+    for by_guard in [true, false] {
+        let nodes = Nodes::new(3);
+        let redlock = nodes.redlock();
+        let mut guard = redlock.lock("r").ttl(10 * SECOND).await.unwrap();
+        let until = guard.remaining();
+        let lease = if by_guard {
+            guard.extend(SECOND).await.unwrap();
+            guard.into_lease()
+        } else {
+            redlock.extend(&guard.into_lease(), SECOND).await.unwrap()
+        };
+        assert_eq!(
+            lease.validity(),
+            until,
+            "an extension never shortens a lock"
+        );
+        nodes.0[2].rule(|operation, _| match operation {
+            RequestKind::Release => Fault::LoseRequest,
+            _ => Fault::None,
+        });
+        assert!(redlock.release(&lease).await.is_released());
+        sleep(3 * SECOND).await;
+        nodes.0[2].heal();
+        sleep(2 * SECOND).await;
+        assert_eq!(nodes.count_keys(), 0);
+    }
+}
+
+/// Nodes never shorten a key's TTL, so the lease stays valid even if the future is polled too late.
+#[tokio::test(start_paused = true)]
+async fn a_shorter_extension_that_is_polled_late_does_not_change_the_lease() {
+    for from_another_process in [false, true] {
+        let nodes = Nodes::new(3);
+        let redlock = nodes.redlock();
+        let lease = redlock
+            .lock("r")
+            .ttl(60 * SECOND)
+            .await
+            .unwrap()
+            .into_lease();
+        let arrived = Lease::new(lease.resource().clone(), lease.token().clone(), lease.ttl());
+        for node in 0..3 {
+            nodes.script(node, RequestKind::Extend, Fault::DelayReply(10 * MS));
+        }
+        {
+            let mut extending = pin!(redlock.extend(
+                if from_another_process {
+                    &arrived
+                } else {
+                    &lease
+                },
+                SECOND
+            ));
+            assert!(poll!(&mut extending).is_pending());
+            advance(2 * SECOND).await;
+            if from_another_process {
+                let error = extending.await.unwrap_err();
+                assert!(
+                    matches!(error, Error::TooSlow(_)),
+                    "the end of this lease is not known: {error}"
+                );
+            } else {
+                let extended = extending.await.unwrap();
+                assert_eq!(extended.until(), lease.until());
+                assert_eq!(extended.ttl(), lease.ttl());
+            }
+        }
+        redlock.settled().await;
+        assert_eq!(nodes.count_keys(), 3);
+        assert!(redlock.adopt(&arrived).await.unwrap().is_valid());
+    }
+}
+
+/// A loss is reported shortly before the end of the validity, and the keys are released then.
+#[tokio::test(start_paused = true)]
+async fn a_lease_taken_after_the_loss_was_reported_is_lost() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    let guard = redlock.lock("r").await.unwrap();
+    let start = Instant::now();
+    assert_eq!(guard.lost().await, LossReason::Expired);
+    assert!(start.elapsed() < VALIDITY, "later, every lease has expired");
+    let lease = guard.into_lease();
+    assert_eq!(lease.validity(), Duration::ZERO);
+    let error = redlock.adopt(&lease).await.unwrap_err();
+    assert!(matches!(error, Error::Lost { .. }), "{error}");
+    nodes.assert_clean(&redlock).await;
+}
+
+/// Nodes keep the key during the grace period, so the lease itself must record that the lock was
+/// lost.
+#[tokio::test(start_paused = true)]
+async fn a_lost_lease_is_lost_in_other_processes_too() {
+    for extended in [false, true] {
+        let nodes = Nodes::new(3);
+        let builder = || nodes.builder().ttl(SECOND).grace(5 * SECOND);
+        let (first, second) = (
+            builder().renewal(redlocks::Renewal::off()).build().unwrap(),
+            builder().build(),
+        );
+        let second = second.unwrap();
+        let guard = first.lock("r").await.unwrap();
+        guard.lost().await;
+        let sent = serde_json::to_string(&guard.into_lease()).unwrap();
+        let arrived: Lease = serde_json::from_str(&sent).unwrap();
+        assert_eq!(nodes.count_keys(), 3, "nodes still store the keys");
+        let error = if extended {
+            second.extend(&arrived, SECOND).await.unwrap_err()
+        } else {
+            second.adopt(&arrived).await.unwrap_err()
+        };
+        assert!(
+            matches!(
+                error,
+                Error::Lost {
+                    reason: LossReason::Expired,
+                    ..
+                }
+            ),
+            "{error}"
+        );
+        assert_eq!(nodes.memory(0).calls().extend, 0);
+        assert!(
+            second.release(&arrived).await.is_released(),
+            "a lost lease can be released"
+        );
+        assert_eq!(nodes.count_keys(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_of_a_lost_lock_contains_the_reason() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    let mut guard = redlock.lock("r").await.unwrap();
+    assert_eq!(guard.lease().lost(), None);
+    nodes.memory(0).evict(guard.resource());
+    nodes.memory(1).evict(guard.resource());
+    guard.extend(SECOND).await.unwrap_err();
+    assert_eq!(guard.lease().lost(), Some(LossReason::QuorumLost));
+    let lease = guard.into_lease();
+    assert_eq!(lease.lost(), Some(LossReason::QuorumLost));
+    let error = redlock.adopt(&lease).await.unwrap_err();
+    assert!(
+        matches!(
+            error,
+            Error::Lost {
+                reason: LossReason::QuorumLost,
+                ..
+            }
+        ),
+        "{error}"
+    );
+    nodes.assert_clean(&redlock).await;
+}
+
+/// A node without the key does not mean that there is another holder.
+#[tokio::test(start_paused = true)]
+async fn an_extension_that_fails_during_an_outage_is_unavailable_and_not_contended() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    let mut guard = redlock.lock("r").await.unwrap();
+    nodes.memory(0).evict(guard.resource());
+    nodes.memory(1).crash();
+    let error = guard.extend(SECOND).await.unwrap_err();
+    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+    assert!(guard.is_valid());
+    let error = redlock.adopt(&guard.into_lease()).await.unwrap_err();
+    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_extension_granted_after_the_old_end_is_a_loss() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    let mut guard = redlock.lock("r").await.unwrap();
+    sleep(VALIDITY - 10 * MS).await;
+    for node in 0..3 {
+        nodes.script(node, RequestKind::Extend, Fault::DelayReply(20 * MS));
+    }
+    let lost = guard.extend(SECOND).await.unwrap_err();
+    assert!(
+        matches!(
+            lost,
+            Error::Lost {
+                reason: LossReason::Expired,
+                ..
+            }
+        ),
+        "{lost}"
+    );
+    assert!(!guard.is_valid());
+    nodes.assert_clean(&redlock).await;
+    assert_eq!(guard.release().await.outcome(), ReleaseOutcome::Expired);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_loss_is_reported_before_all_nodes_have_answered() {
+    let nodes = Nodes::new(5);
+    let redlock = nodes.redlock();
+    let mut guard = redlock.lock("r").await.unwrap();
+    for node in [0, 1, 2] {
+        nodes.memory(node).evict(&Resource::new("r").unwrap());
+    }
+    nodes.occupy([2], "r", SECOND).await;
+    let lost = guard.extend(SECOND).await.unwrap_err();
+    assert!(
+        matches!(
+            lost,
+            Error::Lost {
+                reason: LossReason::QuorumLost,
+                ..
+            }
+        ),
+        "{lost}"
+    );
+    assert!(!guard.is_valid());
+    assert_eq!(
+        lost.to_string(),
+        "lost \"r\": too few nodes still have its key; 0 of 5 nodes extended, 3 needed; \
+         held by another at c; not held at a, b; no answer yet from d, e",
+    );
+    nodes.vacate([2], "r").await;
+    nodes.assert_clean(&redlock).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_reports_the_state_of_the_lock() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+
+    let guard = redlock.lock("r").await.unwrap();
+    let release = guard.release().await;
+    assert!(release.is_released());
+    assert!(
+        release
+            .to_string()
+            .starts_with(r#"released "r": 3 of 3 nodes released, 2 needed"#)
+    );
+
+    let guard = redlock.lock("r").await.unwrap();
+    sleep(2 * SECOND).await;
+    let release = guard.release().await;
+    assert_eq!(release.outcome(), ReleaseOutcome::Expired);
+    assert!(
+        release
+            .to_string()
+            .starts_with(r#""r" had expired: 0 of 3 nodes"#),
+        "{release}"
+    );
+
+    let guard = redlock.lock("r").await.unwrap();
+    sleep(2 * SECOND).await;
+    nodes.occupy([0, 1, 2], "r", SECOND).await;
+    let release = guard.release().await;
+    assert_eq!(release.outcome(), ReleaseOutcome::TakenByAnother);
+    assert_eq!(
+        nodes.count_keys(),
+        3,
+        "the keys of the other client are not touched"
+    );
+    nodes.vacate([0, 1, 2], "r").await;
+
+    let guard = redlock.lock("r").await.unwrap();
+    nodes.memory(0).hang();
+    nodes.memory(1).hang();
+    let release = guard.release().await;
+    assert_eq!(release.outcome(), ReleaseOutcome::Unknown);
+    assert!(
+        release.to_string().contains("a timed out after 50 ms"),
+        "{release}"
+    );
+    nodes.memory(0).resume();
+    nodes.memory(1).resume();
+    nodes.assert_clean(&redlock).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_process_can_extend_adopt_and_release_a_lease() {
+    let nodes = Nodes::new(3);
+    let first = nodes.redlock();
+    let second = nodes.redlock();
+
+    let lease = first.lock("r").await.unwrap().into_lease();
+    first.settled().await;
+    assert_eq!(nodes.count_keys(), 3, "into_lease releases nothing");
+
+    // Another process knows only the resource, the token and the TTL.
+    let arrived = Lease::new(lease.resource().clone(), lease.token().clone(), lease.ttl());
+    sleep(300 * MS).await;
+    let extended = second.extend(&arrived, 3 * SECOND).await.unwrap();
+    assert_eq!(extended.ttl().get(), 3 * SECOND);
+    assert!(nodes.memory(0).keys()[0].remaining > 2 * SECOND);
+
+    let guard = second.adopt(&extended).await.unwrap();
+    assert!(guard.is_valid());
+    let lease = guard.into_lease();
+    assert!(first.release(&lease).await.is_released());
+    assert_eq!(nodes.count_keys(), 0);
+
+    let lost = second.adopt(&arrived).await.unwrap_err();
+    assert!(
+        matches!(
+            lost,
+            Error::Lost {
+                reason: LossReason::QuorumLost,
+                ..
+            }
+        ),
+        "{lost}"
+    );
+    assert_eq!(
+        first.release(&lease).await.outcome(),
+        ReleaseOutcome::Expired
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_lease_is_not_extended() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    let lease = redlock.lock("r").await.unwrap().into_lease();
+    sleep(VALIDITY).await;
+    let lost = redlock.extend(&lease, SECOND).await.unwrap_err();
+    assert!(
+        matches!(
+            lost,
+            Error::Lost {
+                reason: LossReason::Expired,
+                ..
+            }
+        ),
+        "{lost}"
+    );
+    assert_eq!(nodes.memory(0).calls().extend, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_can_be_adopted_after_an_outage() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    let lease = redlock.lock("r").await.unwrap().into_lease();
+    nodes.memory(0).hang();
+    nodes.memory(1).hang();
+    let error = redlock.adopt(&lease).await.unwrap_err();
+    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+    nodes.memory(0).resume();
+    nodes.memory(1).resume();
+    redlock.settled().await;
+    assert_eq!(nodes.count_keys(), 3);
+    assert!(redlock.adopt(&lease).await.unwrap().is_valid());
+    nodes.assert_clean(&redlock).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn adopting_a_lost_lease_removes_its_keys() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    let lease = redlock.lock("r").await.unwrap().into_lease();
+    for node in [0, 1] {
+        nodes.memory(node).evict(lease.resource());
+    }
+    redlock.adopt(&lease).await.unwrap_err();
+    nodes.assert_clean(&redlock).await;
+}
+
+/// A node that never received the extension may still have the key from the acquire.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_did_not_receive_the_extension_is_released_too() {
+    let nodes = Nodes::new(2);
+    let memory = MemoryNode::named("inner");
+    // Without a connection, an extension fails after a while and is never sent.
+    let reconnecting = CustomNode::new("reconnecting", memory.clone(), |operation, answer| {
+        if operation != RequestKind::Extend {
+            return answer;
+        }
+        async {
+            sleep(10 * MS).await;
+            let error = NodeError::new("reconnecting", FailureKind::Unreachable);
+            Err(error.with_delivery(Delivery::NotSent))
+        }
+        .boxed()
+    });
+    let builder = nodes.builder().node(reconnecting);
+    let redlock = builder.ttl(SECOND).node_timeout(50 * MS).build().unwrap();
+
+    let lease = redlock.lock("r").await.unwrap().into_lease();
+    let guard = redlock.adopt(&lease).await.unwrap();
+    assert!(guard.release().await.is_released());
+    nodes.assert_clean(&redlock).await;
+    assert!(
+        memory.keys().is_empty(),
+        "the lock was released before the extension had returned"
+    );
+
+    let lease = redlock.lock("r").await.unwrap().into_lease();
+    nodes.memory(0).evict(lease.resource());
+    nodes.script(0, RequestKind::Extend, Fault::DelayReply(20 * MS));
+    nodes.script(1, RequestKind::Extend, Fault::DelayReply(20 * MS));
+    nodes.memory(1).evict(lease.resource());
+    let lost = redlock.adopt(&lease).await.unwrap_err();
+    assert!(
+        matches!(
+            lost,
+            Error::Lost {
+                reason: LossReason::QuorumLost,
+                ..
+            }
+        ),
+        "{lost}"
+    );
+    nodes.assert_clean(&redlock).await;
+    assert!(
+        memory.keys().is_empty(),
+        "the lock was lost after the extension had returned"
+    );
+
+    let lease = redlock.lock("r").await.unwrap().into_lease();
+    nodes.memory(0).evict(lease.resource());
+    nodes.memory(1).evict(lease.resource());
+    redlock.adopt(&lease).await.unwrap_err();
+    nodes.assert_clean(&redlock).await;
+    assert!(
+        memory.keys().is_empty(),
+        "the lock was lost before the extension had returned"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_lock_can_have_only_one_guard() {
+    let nodes = Nodes::new(3);
+    let redlock = nodes.redlock();
+    let lock = redlock.lock("r");
+    let first = lock.try_acquire().await.unwrap().unwrap();
+    assert!(lock.try_acquire().await.unwrap().is_none());
+    assert!(first.is_valid());
+    first.release().await;
+    nodes.assert_clean(&redlock).await;
+}

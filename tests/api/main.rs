@@ -1,0 +1,12 @@
+//! Tests of the public API that need no server. The nodes are in memory.
+
+#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+
+mod documented_metrics;
+mod in_memory;
+mod job_runner;
+mod lock;
+mod open;
+mod recipes;
+mod scenarios;
+mod support;

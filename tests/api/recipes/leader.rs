@@ -1,0 +1,327 @@
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicU32, Ordering},
+};
+
+use futures::StreamExt;
+use redlocks::{Error, Redlock, recipes::Term};
+use tokio::{
+    sync::oneshot,
+    task::JoinHandle,
+    time::{Instant, sleep, timeout},
+};
+
+use super::process;
+use crate::support::{MS, Nodes, SECOND};
+
+/// The leaders so far, with their fencing tokens.
+#[derive(Default)]
+struct Terms {
+    leaders: AtomicU32,
+    fences: Mutex<Vec<u64>>,
+}
+
+/// Takes part in the election. A term ends after this many milliseconds.
+fn candidate(redlock: Redlock, terms: &Arc<Terms>, millis: u32) -> JoinHandle<()> {
+    let terms = Arc::clone(terms);
+    tokio::spawn(async move {
+        let body = async |term: Term| {
+            assert_eq!(
+                terms.leaders.fetch_add(1, Ordering::SeqCst),
+                0,
+                "there are two leaders"
+            );
+            let _end = OnDrop(|| _ = terms.leaders.fetch_sub(1, Ordering::SeqCst));
+            terms.fences.lock().unwrap().push(term.fence().get());
+            assert!(term.loss().is_valid());
+            sleep(millis * MS).await;
+        };
+        redlock.leader("l").run(body).await.unwrap();
+    })
+}
+
+struct OnDrop<F: FnMut()>(F);
+
+impl<F: FnMut()> Drop for OnDrop<F> {
+    fn drop(&mut self) {
+        (self.0)();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_leader_follows_a_crash_a_shutdown_and_a_resignation() {
+    let nodes = Nodes::new(3);
+    let (one, two) = (process(&nodes, "one"), process(&nodes, "two"));
+    let terms = Arc::new(Terms::default());
+    let first = candidate(one.clone(), &terms, 1_000_000);
+    sleep(10 * MS).await;
+    let second = candidate(two.clone(), &terms, 500);
+    sleep(5 * SECOND).await;
+    let election = process(&nodes, "observer").leader("l");
+    assert_eq!(election.leader().await.unwrap().as_deref(), Some("one"));
+    // The future is dropped, which releases the lock.
+    first.abort();
+    sleep(20 * MS).await;
+    assert_eq!(election.leader().await.unwrap().as_deref(), Some("two"));
+    // The second one steps down after half a second, and is elected again because it is alone.
+    sleep(5 * SECOND).await;
+    second.abort();
+    sleep(20 * MS).await;
+    assert_eq!(election.leader().await.unwrap(), None);
+    let fences = terms.fences.lock().unwrap();
+    assert!(fences.len() >= 5 && fences.is_sorted(), "{fences:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_ends_the_term_but_not_the_election() {
+    let nodes = Nodes::new(3);
+    let terms = Arc::new(Terms::default());
+    let tasks = ["one", "two"].map(|owner| candidate(process(&nodes, owner), &terms, 1_000_000));
+    sleep(SECOND).await;
+    for round in 1..4 {
+        assert_eq!(terms.fences.lock().unwrap().len(), round);
+        (0..2).for_each(|node| nodes.memory(node).crash());
+        sleep(60 * SECOND).await;
+        assert_eq!(
+            terms.leaders.load(Ordering::SeqCst),
+            0,
+            "the leader does not know of its loss"
+        );
+        (0..2).for_each(|node| nodes.memory(node).restart());
+        sleep(5 * SECOND).await;
+    }
+    tasks.iter().for_each(JoinHandle::abort);
+}
+
+#[tokio::test(start_paused = true)]
+async fn observers_see_each_leader_that_lasts() {
+    let nodes = Nodes::new(3);
+    let election = process(&nodes, "observer").leader("l");
+    let mut changes = Box::pin(election.changes());
+    assert_eq!(changes.next().await, Some(None));
+    for owner in ["one", "two"] {
+        let start = Instant::now();
+        let guard = process(&nodes, owner).lock("l").await.unwrap();
+        assert_eq!(changes.next().await, Some(Some(owner.to_owned())));
+        guard.release().await;
+        assert_eq!(changes.next().await, Some(None));
+        assert!(start.elapsed() < 3 * SECOND);
+    }
+    let unnamed = nodes.redlock().lock("l").await.unwrap();
+    let leader = changes.next().await.unwrap().unwrap();
+    assert_eq!(
+        leader,
+        format!("{:016x}", unnamed.token().fingerprint().bits())
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_error_of_the_body_ends_the_election() {
+    let nodes = Nodes::new(3);
+    let election = process(&nodes, "one").leader("l");
+    let error = election
+        .run(async |_| Err(anyhow::anyhow!("no work")))
+        .await
+        .unwrap_err();
+    assert_eq!(error.to_string(), "no work");
+    assert_eq!(election.leader().await.unwrap(), None);
+    let invalid = process(&nodes, "one")
+        .leader("")
+        .run(async |_| ())
+        .await
+        .unwrap_err();
+    assert!(matches!(invalid, Error::Config(_)), "{invalid}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn observers_skip_a_short_term_and_see_the_current_leader() {
+    let nodes = Nodes::new(3);
+    let mut changes = Box::pin(process(&nodes, "observer").leader("l").changes());
+    assert_eq!(changes.next().await, Some(None));
+    let two_terms = async {
+        sleep(100 * MS).await;
+        process(&nodes, "short")
+            .lock("l")
+            .await
+            .unwrap()
+            .release()
+            .await;
+        process(&nodes, "long").lock("l").await.unwrap()
+    };
+    let (seen, _guard) = tokio::join!(changes.next(), two_terms);
+    assert_eq!(seen, Some(Some("long".to_owned())));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_body_that_returns_at_once_runs_once_a_second() {
+    let nodes = Nodes::new(3);
+    let terms = AtomicU32::new(0);
+    let body = async |_| assert!(terms.fetch_add(1, Ordering::SeqCst) < 100, "a busy loop");
+    timeout(3500 * MS, process(&nodes, "one").leader("l").run(body))
+        .await
+        .unwrap_err();
+    assert_eq!(terms.into_inner(), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_shuts_down_keeps_the_lock_until_its_body_has_returned() {
+    let nodes = Nodes::new(3);
+    let election = process(&nodes, "one").leader("l");
+    let start = Instant::now();
+    let body = async |term: Term| {
+        assert!(!term.is_shutting_down());
+        term.shutdown().await;
+        assert!(term.is_shutting_down());
+        assert_eq!(start.elapsed(), 2 * SECOND);
+        // The clean-up takes longer than the TTL.
+        sleep(3 * SECOND).await;
+        assert_eq!(election.leader().await.unwrap().as_deref(), Some("one"));
+    };
+    election
+        .run_with_shutdown(sleep(2 * SECOND), body)
+        .await
+        .unwrap();
+    assert_eq!(start.elapsed(), 5 * SECOND);
+    assert_eq!(election.leader().await.unwrap(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_process_that_does_not_lead_shuts_down_at_once() {
+    let nodes = Nodes::new(3);
+    let election = process(&nodes, "one").leader("l");
+    let shuts_down = async |expected_terms: u32| {
+        let (start, terms) = (Instant::now(), AtomicU32::new(0));
+        let body = async |_| _ = terms.fetch_add(1, Ordering::SeqCst);
+        election
+            .run_with_shutdown(sleep(500 * MS), body)
+            .await
+            .unwrap();
+        assert_eq!(
+            (start.elapsed(), terms.into_inner()),
+            (500 * MS, expected_terms)
+        );
+    };
+    // After it has stepped down.
+    shuts_down(1).await;
+    // As a follower.
+    let _leader = process(&nodes, "two").lock("l").await.unwrap();
+    shuts_down(0).await;
+    // During an outage.
+    (0..3).for_each(|node| nodes.memory(node).crash());
+    shuts_down(0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_term_starts_after_the_signal() {
+    let nodes = Nodes::new(3);
+    let body = async |_| -> Result<(), Error> { panic!("elected after the signal") };
+    process(&nodes, "one")
+        .leader("l")
+        .run_with_shutdown(async {}, body)
+        .await
+        .unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_loss_stops_the_clean_up_and_ends_the_shutdown() {
+    let nodes = Nodes::new(3);
+    let body = async |term: Term| -> Result<(), Error> {
+        term.shutdown().await;
+        (0..3).for_each(|node| nodes.memory(node).crash());
+        sleep(SECOND).await;
+        panic!("the clean-up has outlasted the lock");
+    };
+    process(&nodes, "one")
+        .leader("l")
+        .run_with_shutdown(sleep(SECOND), body)
+        .await
+        .unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_error_of_the_clean_up_is_returned() {
+    let nodes = Nodes::new(3);
+    let election = process(&nodes, "one").leader("l");
+    let body = async |term: Term| {
+        term.shutdown().await;
+        Err(anyhow::anyhow!("not flushed"))
+    };
+    let error = election
+        .run_with_shutdown(sleep(SECOND), body)
+        .await
+        .unwrap_err();
+    assert_eq!(error.to_string(), "not flushed");
+    assert_eq!(election.leader().await.unwrap(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_spawned_body_can_own_and_borrow_its_captures() {
+    let nodes = Nodes::new(3);
+    let election = process(&nodes, "one").leader("l");
+    let (stop, stopped) = oneshot::channel::<()>();
+    let task = tokio::spawn(async move {
+        let names = Mutex::new(Vec::new());
+        let (borrowed, owned) = (&names, "term".to_owned());
+        let pause: Arc<dyn Fn() -> u32 + Send + Sync> = Arc::new(|| 1);
+        let body = async move |_| {
+            sleep(pause() * MS).await;
+            borrowed.lock().unwrap().push(owned);
+        };
+        election.run_with_shutdown(stopped, body).await.unwrap();
+        names.into_inner().unwrap()
+    });
+    sleep(1500 * MS).await;
+    stop.send(()).unwrap();
+    assert_eq!(task.await.unwrap(), ["term", "term"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_term_outlasts_the_ttl_whatever_the_settings_of_the_builder() {
+    let nodes = Nodes::new(3);
+    let builder = super::builder(&nodes)
+        .renewal(redlocks::Renewal::off())
+        .max_hold(2 * SECOND);
+    let terms = Arc::default();
+    let leader = candidate(builder.build().unwrap(), &terms, 60_000);
+    sleep(10 * SECOND).await;
+    assert_eq!(terms.fences.lock().unwrap().len(), 1);
+    assert_eq!(terms.leaders.load(Ordering::SeqCst), 1);
+    leader.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn locked_sets_the_maximum_hold_time_of_a_term() {
+    let nodes = Nodes::new(3);
+    let election = process(&nodes, "one")
+        .leader("l")
+        .locked(|lock| lock.max_hold(2 * SECOND));
+    let terms = AtomicU32::new(0);
+    let body = async |term: Term| {
+        terms.fetch_add(1, Ordering::SeqCst);
+        term.shutdown().await;
+    };
+    election
+        .run_with_shutdown(sleep(4 * SECOND), body)
+        .await
+        .unwrap();
+    assert_eq!(terms.into_inner(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn locked_sets_how_soon_a_leader_notices_that_its_lock_is_gone() {
+    let nodes = Nodes::new(3);
+    let often = redlocks::Renewal::every(100 * MS);
+    let election = process(&nodes, "one")
+        .leader("l")
+        .locked(|lock| lock.ttl(60 * SECOND).renewal(often));
+    let body = async |_| -> Result<(), Error> {
+        (0..3).for_each(|node| nodes.memory(node).crash_and_forget());
+        (0..3).for_each(|node| nodes.memory(node).restart());
+        sleep(200 * MS).await;
+        panic!("the term has outlasted its keys");
+    };
+    election
+        .run_with_shutdown(sleep(500 * MS), body)
+        .await
+        .unwrap();
+}

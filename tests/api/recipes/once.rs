@@ -1,0 +1,224 @@
+use std::{
+    cell::RefCell,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+};
+
+use futures::future::join_all;
+use redlock_testkit::Fault;
+use redlocks::{Error, Redlock, node::Ttl, settings::RestartPolicy};
+use tokio::time::{Instant, sleep};
+
+use super::{builder, process};
+use crate::support::{MS, Nodes, SECOND};
+
+type Runs = Arc<AtomicU32>;
+
+/// Runs a job of 50 ms as one host, on a task of its own.
+async fn host(redlock: Redlock, tick: u32, runs: Runs) -> Option<()> {
+    let work = async move {
+        let job = async |_| {
+            runs.fetch_add(1, Ordering::Relaxed);
+            sleep(50 * MS).await;
+        };
+        redlock
+            .once("job", tick, 60 * SECOND)
+            .run(job)
+            .await
+            .unwrap()
+    };
+    tokio::spawn(work).await.unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_tick_runs_once_although_the_hosts_start_at_different_times() {
+    let nodes = Nodes::new(3);
+    let runs = Runs::default();
+    for tick in 0..20 {
+        let start = async |number: u32| {
+            sleep(number * 300 * MS).await;
+            host(process(&nodes, "host"), tick, Arc::clone(&runs)).await
+        };
+        let results = join_all((0..3).map(start)).await;
+        assert_eq!(results, [Some(()), None, None]);
+        assert_eq!(runs.load(Ordering::Relaxed), tick + 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_hosts_wait_for_a_job_that_is_running_and_take_over_after_a_crash() {
+    let nodes = Nodes::new(3);
+    let runs = Runs::default();
+    // This host crashes during the job: nothing renews or releases its lock.
+    let crashed = nodes.redlock().lock("job").await.unwrap();
+    std::mem::forget(crashed);
+    let start = Instant::now();
+    let others = (0..3).map(|_| host(process(&nodes, "host"), 7, Arc::clone(&runs)));
+    let ran = join_all(others).await.into_iter().flatten().count();
+    assert_eq!((ran, runs.load(Ordering::Relaxed)), (1, 1));
+    let took = start.elapsed();
+    assert!(took >= SECOND && took < 2 * SECOND, "{took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_job_is_repeated_unless_errors_count_as_done() {
+    let nodes = Nodes::new(3);
+    let fail = async |_| Err::<(), _>(anyhow::anyhow!("no paper"));
+    let succeed = async |_| Ok::<_, anyhow::Error>("printed");
+    let print = process(&nodes, "a").once("print", "monday", 60 * SECOND);
+    assert_eq!(print.run(fail).await.unwrap_err().to_string(), "no paper");
+    assert_eq!(print.run(succeed).await.unwrap(), Some("printed"));
+    assert_eq!(print.run(succeed).await.unwrap(), None);
+
+    let print = process(&nodes, "a")
+        .once("print", "tuesday", 60 * SECOND)
+        .errors_count_as_done();
+    assert_eq!(print.run(fail).await.unwrap_err().to_string(), "no paper");
+    assert_eq!(print.run(succeed).await.unwrap(), None);
+    // After twice the window, the nodes no longer know that the job was done.
+    sleep(121 * SECOND).await;
+    assert_eq!(print.run(succeed).await.unwrap(), Some("printed"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_node_that_knows_that_the_job_is_done_is_enough() {
+    let nodes = Nodes::new(3);
+    let runs = Runs::default();
+    host(process(&nodes, "a"), 1, Arc::clone(&runs))
+        .await
+        .unwrap();
+    for lost in 0..2 {
+        nodes.memory(lost).crash_and_forget();
+        nodes.memory(lost).restart();
+    }
+    assert_eq!(host(process(&nodes, "b"), 1, Arc::clone(&runs)).await, None);
+    // An invalid window is reported before the job runs.
+    let zero = process(&nodes, "a").once("job", 2, std::time::Duration::ZERO);
+    let job = async |_| -> Result<(), Error> { panic!("it runs") };
+    assert!(matches!(zero.run(job).await, Err(Error::Config(_))));
+    // Without an answer from a majority, the job is not repeated.
+    let once = process(&nodes, "c").once("job", 2, 60 * SECOND);
+    (0..2).for_each(|node| nodes.memory(node).crash());
+    let error = once.is_done().await.unwrap_err();
+    assert!(matches!(error, Error::Undecided(_)), "{error}");
+}
+
+/// Otherwise the job would run before the nodes reject the window, and each host would repeat it.
+#[tokio::test(start_paused = true)]
+async fn no_job_runs_if_the_nodes_do_not_accept_the_window() {
+    let nodes = Nodes::new(3);
+    let max_ttl = Ttl::new(30 * SECOND).unwrap();
+    (0..3).for_each(|node| {
+        nodes
+            .memory(node)
+            .restart_policy(RestartPolicy::Quarantine { max_ttl })
+    });
+    sleep(60 * SECOND).await;
+    let redlock = process(&nodes, "host");
+    let runs = Runs::default();
+    let count = async |_| {
+        runs.fetch_add(1, Ordering::Relaxed);
+    };
+    let error = redlock
+        .once("job", 1, 60 * SECOND)
+        .run(count)
+        .await
+        .unwrap_err();
+    let Error::Config(error) = error else {
+        panic!("{error}")
+    };
+    assert_eq!(
+        error.to_string(),
+        "the nodes cannot keep the job's mark for twice the window of 60s: a does not accept a TTL of \
+         120s, but at most 30s"
+    );
+    assert_eq!(runs.load(Ordering::Relaxed), 0);
+    assert_eq!(
+        redlock
+            .once("job", 1, 15 * SECOND)
+            .run(count)
+            .await
+            .unwrap(),
+        Some(())
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_tick_runs_once_although_the_job_takes_longer_than_the_interval() {
+    for hosts in 2..=4 {
+        let nodes = Nodes::new(3);
+        let hosts: Vec<_> = (0..hosts).map(|_| process(&nodes, "host")).collect();
+        let runs = RefCell::new(Vec::new());
+        let start = async |(redlock, tick): (&Redlock, u32)| {
+            sleep(tick * 2 * SECOND).await;
+            let job = async |_| {
+                runs.borrow_mut().push(tick);
+                sleep(2500 * MS).await;
+            };
+            redlock.once("job", tick, SECOND).run(job).await.unwrap();
+        };
+        let calls = hosts
+            .iter()
+            .flat_map(|host| (0..20).map(move |tick| (host, tick)));
+        join_all(calls.map(start)).await;
+        let mut runs = runs.into_inner();
+        runs.sort_unstable();
+        assert_eq!(runs, Vec::from_iter(0..20));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_distant_host_that_calls_at_the_end_of_the_window_skips_the_job() {
+    let nodes = Nodes::new(3);
+    let runs = Runs::default();
+    host(process(&nodes, "near"), 1, Arc::clone(&runs))
+        .await
+        .unwrap();
+    sleep(60 * SECOND - MS).await;
+    for node in &nodes.0 {
+        node.rule(|_, _| Fault::DelayRequest(40 * MS));
+    }
+    assert_eq!(host(process(&nodes, "distant"), 1, runs).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_host_that_was_frozen_until_the_mark_expired_does_not_repeat_the_job() {
+    let nodes = Nodes::new(3);
+    let earlier_tick = process(&nodes, "a").lock("job").await.unwrap();
+    let once = process(&nodes, "frozen").once("job", 1, 60 * SECOND);
+    let mut frozen = Box::pin(once.run(async |_| -> Result<(), Error> { panic!("it runs again") }));
+    // The call waits for the lock, and is then not polled for a long time.
+    tokio::time::timeout(SECOND, &mut frozen).await.unwrap_err();
+    earlier_tick.release().await;
+    host(process(&nodes, "a"), 1, Runs::default())
+        .await
+        .unwrap();
+    sleep(600 * SECOND).await;
+    let error = frozen.await.unwrap_err().to_string();
+    assert!(error.contains("use a longer window"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_is_marked_as_done_after_a_short_outage_whatever_the_retry_policy() {
+    for retry in [
+        redlocks::Retry::none(),
+        redlocks::Retry::fixed(3600 * SECOND),
+    ] {
+        let nodes = Nodes::new(3);
+        let redlock = builder(&nodes)
+            .ttl(10 * SECOND)
+            .retry(retry)
+            .build()
+            .unwrap();
+        let once = redlock.once("job", 1, 60 * SECOND);
+        let job = async |_| (0..3).for_each(|node| nodes.memory(node).crash());
+        let restart = async {
+            sleep(SECOND).await;
+            (0..3).for_each(|node| nodes.memory(node).restart());
+        };
+        assert_eq!(tokio::join!(once.run(job), restart).0.unwrap(), Some(()));
+        assert!(once.is_done().await.unwrap());
+    }
+}

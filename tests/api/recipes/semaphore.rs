@@ -1,0 +1,359 @@
+use std::{collections::BTreeSet, time::Duration};
+
+use futures::future::join_all;
+use redlock_testkit::{Fault, MemoryNode, RequestKind};
+use redlocks::{Error, Guard, observe::*};
+use tokio::time::{Instant, sleep};
+
+use super::{builder, process};
+use crate::support::{MS, Nodes, SECOND};
+
+#[tokio::test(start_paused = true)]
+async fn a_permit_is_a_lock_of_its_own() {
+    let nodes = Nodes::new(3);
+    let redlock = process(&nodes, "a");
+    let semaphore = redlock.semaphore("s", 3);
+    let guards = join_all((0..3).map(|_| semaphore.acquire())).await;
+    let names = guards
+        .iter()
+        .map(|guard| guard.as_ref().unwrap().resource().as_str());
+    assert_eq!(
+        names.collect::<BTreeSet<_>>(),
+        [
+            "s#redlocks:permit:0",
+            "s#redlocks:permit:1",
+            "s#redlocks:permit:2"
+        ]
+        .into()
+    );
+    assert!(semaphore.try_acquire().await.unwrap().is_none());
+    let fourth = semaphore
+        .clone()
+        .timeout(100 * MS)
+        .acquire()
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(fourth, Error::TimedOut { .. }) && fourth.is_contended(),
+        "{fourth}"
+    );
+    // The permits are renewed.
+    sleep(5 * SECOND).await;
+    assert!(
+        guards
+            .iter()
+            .all(|guard| guard.as_ref().unwrap().is_valid())
+    );
+    drop(guards);
+    assert!(
+        semaphore.try_acquire().await.unwrap().is_some(),
+        "waits for the release"
+    );
+    nodes.assert_clean(&redlock).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_free_permit_is_found_in_one_attempt_or_after_one_question() {
+    let nodes = Nodes::new(1);
+    let (here, there) = (process(&nodes, "a"), process(&nodes, "b"));
+    let first = here.semaphore("s", 20).acquire().await.unwrap();
+    let calls = nodes.memory(0).calls();
+    assert_eq!(
+        (calls.acquire, calls.inspect),
+        (1, 1),
+        "the inspection is that of the gate"
+    );
+    // Another client takes the remaining 19 permits.
+    let mut others: Vec<Guard> = Vec::new();
+    for _ in 0..19 {
+        others.push(there.semaphore("s", 20).acquire().await.unwrap());
+    }
+    let calls = nodes.memory(0).calls();
+    assert!(calls.acquire <= 1 + 2 * 19, "{calls:?}");
+    assert!(
+        there
+            .semaphore("s", 20)
+            .try_acquire()
+            .await
+            .unwrap()
+            .is_none()
+    );
+    drop((first, others));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_release_of_any_permit_wakes_a_waiter_of_another_process() {
+    let nodes = Nodes::new(3);
+    let (here, there) = (process(&nodes, "a"), process(&nodes, "b"));
+    let semaphore = here.semaphore("s", 3).locked(|lock| lock.ttl(60 * SECOND));
+    for released in 0..3 {
+        let mut guards: Vec<Guard> = Vec::new();
+        for _ in 0..3 {
+            guards.push(semaphore.acquire().await.unwrap());
+        }
+        let there = there.clone();
+        let waiting = tokio::spawn(async move { there.semaphore("s", 3).acquire().await });
+        sleep(SECOND / 2).await;
+        let asked = nodes.memory(0).calls();
+        sleep(SECOND / 2).await;
+        let calls = nodes.memory(0).calls();
+        let extensions = calls.extend - asked.extend;
+        assert_eq!(
+            calls.total() - extensions,
+            asked.total(),
+            "the waiter is polling"
+        );
+        let start = Instant::now();
+        let guard = guards.remove(released);
+        let name = guard.resource().clone();
+        guard.release().await;
+        assert_eq!(*waiting.await.unwrap().unwrap().resource(), name);
+        assert!(start.elapsed() < 20 * MS, "{:?}", start.elapsed());
+        drop(guards);
+        here.settled().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn permits_that_are_released_together_reach_as_many_waiters() {
+    // The processes of the waiters. The first process is the holder.
+    for waiters in [[0, 0, 0], [0, 1, 1], [1, 1, 1], [1, 2, 3]] {
+        let nodes = Nodes::new(3);
+        let semaphores = ["a", "b", "c", "d"].map(|name| process(&nodes, name).semaphore("s", 3));
+        let guards = semaphores[0].acquire_many(3).await.unwrap();
+        let release = async {
+            sleep(100 * MS).await;
+            drop(guards);
+            Instant::now()
+        };
+        let waiting = join_all(waiters.map(|process| semaphores[process].acquire()));
+        let (permits, released) = futures::join!(waiting, release);
+        assert!(permits.iter().all(Result::is_ok));
+        assert!(
+            released.elapsed() < 20 * MS,
+            "{waiters:?}: {:?}",
+            released.elapsed()
+        );
+    }
+}
+
+/// A waiter for several permits ends a split vote early. If it needs the vote of a slow node, that
+/// costs one pause of the retry policy.
+#[tokio::test(start_paused = true)]
+async fn a_slow_node_decides_a_split_vote() {
+    for permits in [1, 2] {
+        let (nodes, start) = (Nodes::new(3), Instant::now());
+        nodes.occupy(0..3, "s#redlocks:permit:1", 60 * SECOND).await;
+        nodes.occupy(0..1, "s#redlocks:permit:0", 60 * SECOND).await;
+        nodes.occupy(1..3, "s#redlocks:permit:0", SECOND).await;
+        for _ in 0..100 {
+            nodes.script(2, RequestKind::Acquire, Fault::DelayReply(40 * MS));
+        }
+        // The slow node never reports its expiry in time, so the waiter polls. The default pauses
+        // are random, and up to a second long.
+        let redlock = builder(&nodes)
+            .retry(redlocks::Retry::fixed(50 * MS))
+            .build()
+            .unwrap();
+        drop(redlock.semaphore("s", permits).acquire().await.unwrap());
+        assert!(
+            start.elapsed() < 1500 * MS,
+            "{permits} permits: {:?}",
+            start.elapsed()
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_permit_of_a_crashed_holder_is_free_after_its_ttl() {
+    let nodes = Nodes::new(3);
+    let (here, there) = (nodes.redlock(), process(&nodes, "b"));
+    let start = Instant::now();
+    for _ in 0..2 {
+        // As after a crash, the permit is neither renewed nor released.
+        std::mem::forget(here.semaphore("s", 3).acquire().await.unwrap());
+        sleep(300 * MS).await;
+    }
+    let other = there.semaphore("s", 3).acquire().await.unwrap();
+    drop(there.semaphore("s", 3).acquire().await.unwrap());
+    let took = start.elapsed();
+    assert!(took >= SECOND && took <= SECOND + 50 * MS, "{took:?}");
+    drop(other);
+}
+
+/// Other callers keep taking single permits, so the permits are never all free by chance.
+#[tokio::test(start_paused = true)]
+async fn a_caller_that_wants_all_permits_is_not_starved() {
+    let nodes = Nodes::new(3);
+    let busy: Vec<_> = (0..6)
+        .map(|number| {
+            let redlock = process(&nodes, &format!("busy{number}"));
+            tokio::spawn(async move {
+                loop {
+                    let guard = redlock.semaphore("s", 3).acquire().await.unwrap();
+                    sleep(100 * MS).await;
+                    guard.release().await;
+                }
+            })
+        })
+        .collect();
+    sleep(SECOND).await;
+    let (one, two) = (process(&nodes, "one"), process(&nodes, "two"));
+    let all = async |redlock: redlocks::Redlock| {
+        let semaphore = redlock.semaphore("s", 3).timeout(30 * SECOND);
+        let guards = semaphore.acquire_many(3).await.unwrap();
+        assert!(guards.len() == 3 && guards.iter().all(Guard::is_valid));
+        assert!(
+            redlock
+                .semaphore("s", 3)
+                .try_acquire()
+                .await
+                .unwrap()
+                .is_none()
+        );
+    };
+    // The two clients must not wait for each other.
+    futures::join!(all(one), all(two));
+    busy.iter().for_each(tokio::task::JoinHandle::abort);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tasks_of_a_process_are_served_in_order_and_one_of_them_waits_at_the_nodes() {
+    let nodes = Nodes::new(3);
+    let (here, there) = (process(&nodes, "a"), process(&nodes, "b"));
+    let guards = there.semaphore("s", 2).acquire_many(2).await.unwrap();
+    let order = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
+    let mut tasks = Vec::new();
+    for number in 0..20 {
+        let (here, order) = (here.clone(), std::sync::Arc::clone(&order));
+        tasks.push(tokio::spawn(async move {
+            let guard = here.semaphore("s", 2).acquire().await.unwrap();
+            order.lock().unwrap().push(number);
+            sleep(10 * MS).await;
+            guard.release().await;
+        }));
+        sleep(MS).await;
+    }
+    let subscribers = nodes.memory(0).subscriptions(guards[0].resource());
+    assert_eq!(subscribers, 1);
+    drop(guards);
+    join_all(tasks).await;
+    assert!(order.lock().unwrap().is_sorted(), "{order:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_survives_an_outage() {
+    let nodes = Nodes::new(3);
+    let redlock = process(&nodes, "a");
+    (0..2).for_each(|node| nodes.memory(node).crash());
+    let semaphore = redlock.semaphore("s", 3);
+    let error = semaphore.try_acquire().await.unwrap_err();
+    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+    let waiting = tokio::spawn(async move { semaphore.acquire().await });
+    sleep(SECOND).await;
+    (0..2).for_each(|node| nodes.memory(node).restart());
+    assert!(waiting.await.unwrap().is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_numbers_and_names_are_rejected_before_any_request() {
+    let nodes = Nodes::new(1);
+    let redlock = process(&nodes, "a");
+    let check = async |name: &str, permits: usize, wanted: usize, expected: &str| {
+        let semaphore = redlock.semaphore(name, permits);
+        let many = semaphore.acquire_many(wanted).await.unwrap_err();
+        let one = semaphore.acquire().await.map(drop);
+        for error in [one.err().unwrap_or_else(|| many.clone()), many] {
+            assert!(matches!(error, Error::Config(_)), "{error}");
+            assert_eq!(error.to_string(), expected);
+        }
+    };
+    for permits in [0, 65] {
+        let message =
+            format!("{permits} permits are not possible, the number must be between 1 and 64");
+        check("s", permits, permits, &message).await;
+    }
+    check("", 3, 1, "the resource has an empty name").await;
+    assert_eq!(nodes.memory(0).calls().total(), 0);
+    let error = redlock.semaphore("s", 3).acquire_many(4).await.unwrap_err();
+    let expected = "4 permits are not possible, the number must be between 1 and 3";
+    assert_eq!(error.to_string(), expected);
+}
+
+/// Metrics would be wrong if events named every permit, or if one wait counted as several calls.
+#[tokio::test(start_paused = true)]
+async fn observers_see_one_call_and_the_permit() {
+    #[derive(Debug, Default)]
+    struct Log(std::sync::Mutex<Vec<String>>);
+    impl Log {
+        fn add(&self, text: String) {
+            self.0.lock().unwrap().push(text);
+        }
+    }
+    impl Observer for Log {
+        fn acquired(&self, event: &Acquired<'_>) {
+            self.add(format!("acquired {:?}", event.resources));
+        }
+        fn released(&self, event: &Released<'_>) {
+            self.add(format!("released {:?}", event.resources));
+        }
+        fn acquire_failed(&self, event: &AcquireFailed<'_>) {
+            self.add(format!("gave up {:?}", event.reason));
+        }
+        fn wait_started(&self, _: &WaitStarted<'_>) {
+            self.add("waiting".into());
+        }
+        fn wait_finished(&self, _: &WaitFinished<'_>) {
+            self.add("waited".into());
+        }
+    }
+    let nodes = Nodes::new(3);
+    let log = std::sync::Arc::new(Log::default());
+    let here = builder(&nodes)
+        .observer(std::sync::Arc::clone(&log))
+        .build()
+        .unwrap();
+    let there = process(&nodes, "b");
+    let mut held = there.semaphore("s", 2).acquire_many(2).await.unwrap();
+    let waiting = tokio::spawn(async move {
+        let guard = here.semaphore("s", 2).acquire().await.unwrap();
+        let name = guard.resource().clone();
+        guard.release().await;
+        name
+    });
+    sleep(SECOND).await;
+    let first = held.remove(0);
+    first.release().await;
+    let name = waiting.await.unwrap();
+    let expected = [
+        "waiting".to_owned(),
+        "waited".to_owned(),
+        format!("acquired {name:?}"),
+        format!("released {name:?}"),
+    ];
+    assert_eq!(*log.0.lock().unwrap(), expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_permits_of_different_names_are_independent() {
+    let redlock = redlocks::Redlock::builder()
+        .nodes(MemoryNode::cluster(3))
+        .build()
+        .unwrap();
+    let first = redlock.semaphore("a", 1).acquire().await.unwrap();
+    let second = redlock
+        .semaphore("b", 1)
+        .timeout(Duration::ZERO)
+        .acquire()
+        .await
+        .unwrap();
+    assert!(
+        redlock
+            .semaphore("a", 1)
+            .try_acquire()
+            .await
+            .unwrap()
+            .is_none()
+    );
+    drop((first, second));
+}

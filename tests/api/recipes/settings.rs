@@ -1,0 +1,82 @@
+//! The settings of the builder must not break the locks that recipes use internally.
+
+use std::time::Duration;
+
+use redlock_testkit::MemoryCache;
+use redlocks::{Error, Redlock, RedlockBuilder, Renewal, Retry, settings::Drift};
+use tokio::time::sleep;
+
+use super::builder;
+use crate::support::{MS, Nodes, SECOND};
+
+/// A `Redlock` on new nodes for each unusual setting.
+fn redlocks() -> impl Iterator<Item = (&'static str, Redlock)> {
+    type Setting = fn(RedlockBuilder) -> RedlockBuilder;
+    let settings: [(&str, Setting); 11] = [
+        ("max_hold", |builder| builder.max_hold(SECOND)),
+        ("ttl", |builder| builder.ttl(3600 * SECOND)),
+        ("node_timeout", |builder| {
+            builder.ttl(60 * SECOND).node_timeout(20 * SECOND)
+        }),
+        ("drift", |builder| {
+            builder
+                .ttl(60 * SECOND)
+                .drift(Drift::new(0.5, 5 * SECOND).unwrap())
+        }),
+        ("grace", |builder| builder.grace(60 * SECOND)),
+        ("no renewal", |builder| builder.renewal(Renewal::off())),
+        ("rare renewal", |builder| {
+            builder
+                .ttl(60 * SECOND)
+                .renewal(Renewal::every(50 * SECOND))
+        }),
+        ("timeout", |builder| builder.timeout(Duration::ZERO)),
+        ("retry", |builder| builder.retry(Retry::none())),
+        ("owner", |builder| builder.owner("host")),
+        ("key_prefix", |builder| builder.key_prefix("app:")),
+    ];
+    let build = |(name, set): (_, Setting)| (name, set(builder(&Nodes::new(3))).build().unwrap());
+    settings.into_iter().map(build)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_runs_once_with_any_setting_and_window() {
+    let mut failures = Vec::new();
+    for (setting, redlock) in redlocks() {
+        for window in [20 * MS, SECOND, 48 * 3600 * SECOND] {
+            let once = redlock.once("job", window.as_millis(), window);
+            let first = once.run(async |_| ()).await;
+            sleep(window - MS).await;
+            let results = (first, once.run(async |_| ()).await);
+            if !matches!(results, (Ok(Some(())), Ok(None))) {
+                failures.push(format!("{setting}, {window:?}: {results:?}"));
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn permits_readers_writers_and_computations_work_with_any_setting() {
+    for (setting, redlock) in redlocks() {
+        let recipes = async {
+            for permit in redlock.semaphore("s", 3).acquire_many(3).await? {
+                permit.release().await;
+            }
+            let lock = redlock.rw_lock("r");
+            lock.write().await?.release().await;
+            redlock.settled().await;
+            lock.read().await?.release().await;
+            let cache = MemoryCache::on_tokio();
+            let compute = async || Ok::<_, Error>(String::new());
+            redlock
+                .get_or_compute(&cache, "k", 3600 * SECOND)
+                .run(compute)
+                .await?;
+            anyhow::Ok(())
+        };
+        recipes
+            .await
+            .unwrap_or_else(|error| panic!("{setting}: {error}"));
+    }
+}
