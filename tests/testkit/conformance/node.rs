@@ -17,7 +17,7 @@ use redlock_core::{
 };
 use redlock_testkit::{MemoryNode, NodeExt};
 
-use crate::{
+use crate::conformance::{
     defect::Defect::{self, *},
     store::{PASSWORD, Store},
 };

@@ -51,7 +51,7 @@ fn fences_grow_and_prevent_lost_updates_without_timing_assumptions() {
         let regression = (outcome.regressions > 0).then(|| "a fence regression".to_owned());
         if let Some(violation) = outcome.violation.or(regression) {
             panic!(
-                "seed {seed}: {violation}\nreplay: SEED={seed} cargo test -p redlock-testkit --test simulation fences_grow -- --nocapture"
+                "seed {seed}: {violation}\nreplay: SEED={seed} cargo test -p redlocks-tests --no-default-features --test simulation fences_grow -- --nocapture"
             );
         }
         let (total, seeds_with_losses) = &mut *sums.lock().unwrap();

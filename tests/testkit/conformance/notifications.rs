@@ -8,7 +8,7 @@ use redlock_core::{
 };
 use redlock_testkit::NodeExt;
 
-use crate::{
+use crate::conformance::{
     defect::Defect::{self, *},
     node::Node,
     store::Store,

@@ -3,7 +3,7 @@
 use redlock_core::{NodeError, Resource, ResourceSet, Token, Ttl, Vote};
 use redlock_testkit::NodeExt;
 
-use crate::{
+use crate::conformance::{
     defect::Defect::*,
     node::{DelayedAcquire, Node},
 };

@@ -3,7 +3,7 @@
 use redlock_core::{Fence, NodeError, Refusal, Resource, Token, Ttl, Vote};
 use redlock_testkit::NodeExt;
 
-use crate::{defect::Defect::*, node::Node};
+use crate::conformance::{defect::Defect::*, node::Node};
 
 impl Node {
     pub(crate) async fn acquire_with_fence(

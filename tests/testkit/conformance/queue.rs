@@ -2,7 +2,7 @@
 
 use redlock_core::{LockNode, NodeError, Operation, Reply, Request, Ticket, Ttl, Vote};
 
-use crate::{defect::Defect::*, node::Node};
+use crate::conformance::{defect::Defect::*, node::Node};
 
 impl Node {
     pub(crate) async fn call_with_ticket(&self, request: &Request) -> Result<Reply, NodeError> {

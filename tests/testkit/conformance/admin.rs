@@ -5,7 +5,7 @@ use redlock_core::{
 };
 use redlock_testkit::NodeExt;
 
-use crate::{defect::Defect::*, node::Node};
+use crate::conformance::{defect::Defect::*, node::Node};
 
 impl Node {
     pub(crate) async fn list_locks(

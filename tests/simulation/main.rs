@@ -12,6 +12,7 @@ mod faults;
 mod fenced;
 mod fencing;
 mod fleet;
+mod history;
 mod holder;
 mod holding;
 mod invariants;
@@ -57,7 +58,7 @@ fn run_valid(seed: u64, verbose: bool) -> RunOutcome {
 fn run_seed(seed: u64, (filter, run): SeedTest) -> Result<RunOutcome, String> {
     let explain = |what: &str| {
         format!(
-            "{what}\nreplay: SEED={seed} cargo test -p redlock-testkit --test simulation {filter} -- --nocapture"
+            "{what}\nreplay: SEED={seed} cargo test -p redlocks-tests --no-default-features --test simulation {filter} -- --nocapture"
         )
     };
     match catch_unwind(AssertUnwindSafe(|| run(seed, false))) {

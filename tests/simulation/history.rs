@@ -1,8 +1,6 @@
 //! Clients that update a counter which only the lock protects, in a simulation. `History` checks
 //! the result.
 
-#![expect(clippy::unwrap_used, reason = "a panic in a test is its failure")]
-
 use std::{
     sync::{
         Arc,

@@ -6,7 +6,7 @@ use redlock_testkit::{
     conformance::{Finding, Report, Rule, assert_conforms},
 };
 
-use crate::{defect::Defect, memory::Memory, store::DefectiveStore};
+use crate::conformance::{defect::Defect, memory::Memory, store::DefectiveStore};
 
 #[tokio::test(start_paused = true)]
 #[should_panic(expected = "After a release, the resource is free. But the resource is not free.")]

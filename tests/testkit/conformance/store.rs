@@ -18,7 +18,7 @@ use redlock_testkit::{
     conformance::{Lacking, Subject},
 };
 
-use crate::{
+use crate::conformance::{
     defect::Defect::{
         self, EachNodeHasItsOwnStore, HasNoQuarantine, StreamsOutliveTheirConnections,
     },

@@ -1,6 +1,6 @@
 //! The defects that a node can have.
 
-/// What a [`Node`](crate::node::Node) does wrong.
+/// What a [`Node`](crate::conformance::node::Node) does wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Defect {
     GrantsNothing,

@@ -1,7 +1,7 @@
 //! Defects in the operations that every node supports.
 
 use super::Expected;
-use crate::defect::Defect::*;
+use crate::conformance::defect::Defect::*;
 
 pub(super) const EXPECTED: Expected = &[
     (

@@ -1,7 +1,7 @@
 //! Defects of optional features.
 
 use super::Expected;
-use crate::defect::Defect::*;
+use crate::conformance::defect::Defect::*;
 
 pub(super) const EXPECTED: Expected = &[
     // Notifications and subscriptions.

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use redlock_testkit::conformance::{Finding, Report, Rule, check};
 
-use crate::{
+use crate::conformance::{
     defect::Defect::{self, NeverAnswers},
     store::DefectiveStore,
 };
