@@ -13,7 +13,7 @@ use redlock_core::RestartPolicy;
 use crate::{
     THREADS,
     fencing::{FenceCounters, FencingOutcome, empty_restarts, run},
-    number_from_environment, print_uncaptured,
+    number_from_environment, print_uncaptured, seed_count,
 };
 
 /// Calls `run` for all seeds, on several threads.
@@ -44,7 +44,7 @@ fn fences_grow_and_prevent_lost_updates_without_timing_assumptions() {
         assert_eq!(outcome.violation, None);
         return;
     }
-    let seeds = number_from_environment("SIM_SEEDS").unwrap_or(5_000);
+    let seeds = seed_count(5_000);
     let (start, sums) = (Instant::now(), Mutex::new((FencingOutcome::default(), 0)));
     for_each_seed(seeds, |seed| {
         let outcome = run(seed, FenceCounters::Kept, false);
@@ -103,7 +103,7 @@ fn lost_fence_counters_are_detected() {
 
 #[test]
 fn a_seed_always_gives_the_same_fences() {
-    for seed in 0..number_from_environment("SIM_SEEDS").unwrap_or(50).min(50) {
+    for seed in 0..seed_count(50) {
         let hash = |verbose| run(seed, FenceCounters::Kept, verbose).hash;
         assert_eq!(hash(false), hash(true), "seed {seed}");
     }
@@ -111,7 +111,7 @@ fn a_seed_always_gives_the_same_fences() {
 
 #[test]
 fn a_quarantine_prevents_two_holders_after_empty_restarts() {
-    let seeds = number_from_environment("SIM_SEEDS").unwrap_or(500).min(500);
+    let seeds = seed_count(500);
     let sums = Mutex::new((0, 0));
     for_each_seed(seeds, |seed| {
         let quarantine = |max_ttl| RestartPolicy::Quarantine { max_ttl };

@@ -16,6 +16,8 @@ use redlock_testkit::{
     Update,
 };
 
+use crate::seed_count;
+
 const CLIENTS: usize = 4;
 const TTL: Duration = Duration::from_secs(2);
 
@@ -103,15 +105,10 @@ fn run(seed: u64, fault: fn(&MemoryNode)) -> (Vec<Anomaly>, usize) {
     (history.check(), history.holds())
 }
 
-/// The number of seeds: `most`, or fewer if `SIM_SEEDS` says so.
-fn seeds(most: u64) -> u64 {
-    std::env::var("SIM_SEEDS").map_or(most, |seeds| most.min(seeds.parse().unwrap()))
-}
-
 #[test]
 fn locks_are_exclusive_while_nodes_hang_and_resume() {
     let mut holds = 0;
-    for seed in 0..seeds(200) {
+    for seed in 0..seed_count(200) {
         let (anomalies, count) = run(seed, |node| {
             if node.is_up() {
                 node.hang()
@@ -123,14 +120,14 @@ fn locks_are_exclusive_while_nodes_hang_and_resume() {
         holds += count;
     }
     assert!(
-        holds as u64 > 5 * seeds(200),
+        holds as u64 > 5 * seed_count(200),
         "there were only {holds} holds"
     );
 }
 
 #[test]
 fn nodes_that_lose_their_data_cause_overlaps_and_lost_updates() {
-    let anomalies: Vec<Anomaly> = (0..seeds(100))
+    let anomalies: Vec<Anomaly> = (0..seed_count(100))
         .flat_map(|seed| {
             run(seed, |node| {
                 node.crash_and_forget();

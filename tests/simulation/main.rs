@@ -1,7 +1,11 @@
 //! The lock in a simulation: virtual time, an unreliable network, and nodes and clients that fail.
 //!
-//! Each run depends only on its seed. `SIM_SEEDS=n` sets the number of seeds. `SEED=n` runs one
-//! seed and prints its log.
+//! Each run depends only on its seed. By default, a test runs a few seeds. These variables change
+//! that:
+//!
+//! * `SIM_SEEDS=all` runs up to 100,000 seeds, depending on the test. Use the profile `proofs`.
+//! * `SIM_SEEDS=n` runs `n` seeds.
+//! * `SEED=n` runs one seed and prints its log.
 
 #![expect(clippy::unwrap_used, reason = "a panic in a test is its failure")]
 
@@ -79,6 +83,14 @@ fn number_from_environment(name: &str) -> Option<u64> {
     )
 }
 
+/// The number of seeds that a test runs, given the number that it runs with `SIM_SEEDS=all`.
+fn seed_count(all: u64) -> u64 {
+    if std::env::var_os("SIM_SEEDS").is_some_and(|seeds| seeds == "all") {
+        return all;
+    }
+    number_from_environment("SIM_SEEDS").unwrap_or(FEW_SEEDS)
+}
+
 /// Prints a line that the test harness does not capture.
 fn print_uncaptured(line: fmt::Arguments<'_>) {
     use std::io::Write;
@@ -87,7 +99,7 @@ fn print_uncaptured(line: fmt::Arguments<'_>) {
 
 #[test]
 fn seeds_violate_no_invariant() {
-    let seeds = number_from_environment("SIM_SEEDS").unwrap_or(100_000);
+    let seeds = seed_count(100_000);
     let Some(totals) = run_seeds(seeds, ("seeds", run_valid)) else {
         return;
     };
@@ -104,9 +116,7 @@ fn seeds_violate_no_invariant() {
 #[test]
 fn every_loss_is_reported_in_time() {
     // Most seeds have no loss, so a few are not enough.
-    let seeds = number_from_environment("SIM_SEEDS")
-        .unwrap_or(10_000)
-        .clamp(60, 10_000);
+    let seeds = seed_count(10_000).max(60);
     let run = |seed, verbose| run(seed, Scenario::with_loss_listeners, verbose);
     let Some(totals) = run_seeds(seeds, ("every_loss", run)) else {
         return;
@@ -127,9 +137,7 @@ fn every_loss_is_reported_in_time() {
 
 #[test]
 fn a_lock_that_renews_itself_is_not_lost() {
-    let seeds = number_from_environment("SIM_SEEDS")
-        .unwrap_or(2_000)
-        .min(2_000);
+    let seeds = seed_count(2_000);
     let Some(totals) = run_seeds(seeds, ("renews_itself", renewal::run)) else {
         return;
     };
@@ -138,9 +146,7 @@ fn a_lock_that_renews_itself_is_not_lost() {
 
 #[test]
 fn several_connections_leave_no_keys() {
-    let seeds = number_from_environment("SIM_SEEDS")
-        .unwrap_or(5_000)
-        .min(5_000);
+    let seeds = seed_count(5_000);
     let run = |seed, verbose| run(seed, Scenario::with_several_connections, verbose);
     run_seeds(seeds, ("several_connections", run));
 }
@@ -149,9 +155,7 @@ fn several_connections_leave_no_keys() {
 /// notifications are lost. No task may wait for longer than its timeout.
 #[test]
 fn waiters_acquire_in_time_and_in_order() {
-    let seeds = number_from_environment("SIM_SEEDS")
-        .unwrap_or(10_000)
-        .min(10_000);
+    let seeds = seed_count(10_000);
     let Some(totals) = run_seeds(seeds, ("waiters_acquire", waiting::run)) else {
         return;
     };
@@ -163,9 +167,7 @@ fn waiters_acquire_in_time_and_in_order() {
 /// queued one, and no error blames nodes that answer in time.
 #[test]
 fn processes_take_turns() {
-    let seeds = number_from_environment("SIM_SEEDS")
-        .unwrap_or(5_000)
-        .min(20_000);
+    let seeds = seed_count(5_000);
     let Some(totals) = run_seeds(seeds, ("take_turns", turns::run)) else {
         return;
     };
@@ -177,9 +179,7 @@ fn processes_take_turns() {
 /// overlapping sets must not block each other forever.
 #[test]
 fn overlapping_sets_are_exclusive_and_never_deadlock() {
-    let seeds = number_from_environment("SIM_SEEDS")
-        .unwrap_or(2_000)
-        .min(10_000);
+    let seeds = seed_count(2_000);
     let Some(totals) = run_seeds(seeds, ("overlapping_sets", sets::run)) else {
         return;
     };
@@ -221,7 +221,7 @@ fn writers_are_alone_in_many_seeds() {
 }
 
 fn check_permits(seeds: u64, test: SeedTest) {
-    let seeds = number_from_environment("SIM_SEEDS").unwrap_or(seeds);
+    let seeds = seed_count(seeds);
     let Some(totals) = run_seeds(seeds, test) else {
         return;
     };
@@ -337,9 +337,8 @@ fn run_seeds(seeds: u64, test: SeedTest) -> Option<Totals> {
 
 #[test]
 fn held_locks_have_the_expected_properties() {
-    let seeds = number_from_environment("SIM_SEEDS").unwrap_or(SEEDS_OF_PROPERTIES);
     for (name, check) in PROPERTIES {
-        for seed in 0..seeds.min(SEEDS_OF_PROPERTIES) {
+        for seed in 0..seed_count(200) {
             if let Err(violation) = check(seed) {
                 panic!("{name}, seed {seed}: {violation}");
             }
@@ -350,7 +349,7 @@ fn held_locks_have_the_expected_properties() {
 #[test]
 #[ignore = "slow"]
 fn a_seed_always_gives_the_same_run() {
-    let seeds = number_from_environment("SIM_SEEDS").unwrap_or(100).min(100);
+    let seeds = seed_count(100);
     for run in [run_valid, waiting::run, sets::run] {
         for seed in 0..seeds {
             let (first, second) = (run(seed, false), run(seed, true));
@@ -363,7 +362,7 @@ fn a_seed_always_gives_the_same_run() {
 /// Memory addresses and hash map seeds differ between processes, and must not affect a run.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {
-    let hashes: Vec<String> = (0..number_from_environment("SIM_SEEDS").unwrap_or(50).min(50))
+    let hashes: Vec<String> = (0..seed_count(50))
         .flat_map(|seed| [run_valid(seed, false), waiting::run(seed, false)])
         .map(|outcome| outcome.hash.to_string())
         .collect();
@@ -429,8 +428,8 @@ fn keys_that_are_not_released_are_detected() {
 
 const PRINT_HASHES: &str = "SIM_PRINT_HASHES";
 const TWO_HOLDERS: &str = "at the same time";
+const FEW_SEEDS: u64 = 10;
 const THREADS: usize = 2;
-const SEEDS_OF_PROPERTIES: u64 = 200;
 const MOST_FAILURES: usize = 5;
 
 /// Events that must occur at least once in a thousand seeds.
