@@ -63,7 +63,7 @@ pub(crate) fn run(seed: u64, shared: Shared, votes: Votes, verbose: bool) -> Run
     let permits = 1 + index(random, 5);
     // Higher seeds are short runs, so that there can be many: one task more than permits, and one
     // round.
-    let is_long = seed < 5_000;
+    let is_long = seed < 20_000;
     let tasks = match shared {
         _ if is_long => 3 + index(random, 18),
         Shared::Semaphore => 3.max(permits + 1),
