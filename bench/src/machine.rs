@@ -62,7 +62,7 @@ fn versions<'a>(lock: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
     })
 }
 
-const LOCK: &str = include_str!("../../Cargo.lock");
+const LOCK: &str = include_str!("../Cargo.lock");
 
 const CLIENTS: &[&str] = &[
     "redlocks",
