@@ -59,6 +59,7 @@
 
 #[cfg(feature = "blocking")]
 pub mod blocking;
+pub mod observe;
 
 pub use redlock_core::{
     ConfigError, Error, Fence, FencedGuard, Guard, Lease, Lock, LockGuard, LossReason, LossSignal,
@@ -117,17 +118,6 @@ pub mod node {
         Refusal, Reply, Report, Request, Resource, ResourceSet, ServerId, Ticket, Token, Ttl, Vote,
         async_trait,
     };
-}
-
-/// Lock events, for metrics and alerts.
-pub mod observe {
-    pub use redlock_core::{
-        AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed,
-        ExtendSource, Extended, HandedOn, KeyRestored, LongWait, Lost, NodeFailed, Observer,
-        ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
-    };
-    #[cfg(feature = "metrics")]
-    pub use redlock_observe::*;
 }
 
 /// Semaphores, reader-writer locks, scheduled jobs and leader election, built from ordinary locks.

@@ -2,11 +2,13 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
 
+mod blocking;
 mod documented_metrics;
 mod in_memory;
 mod job_runner;
 mod lock;
 mod open;
 mod recipes;
+mod recorded_metrics;
 mod scenarios;
 mod support;

@@ -7,7 +7,7 @@ use redlock_core::{
     Resource, ResourceSet, WaitFinished, WaitStarted, Warning,
 };
 
-use crate::label_values;
+use super::label_values;
 
 /// Records the [`METRICS`] with the crate `metrics`.
 ///

@@ -1,12 +1,10 @@
 //! Listing and resetting locks.
 
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
-
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use redlock_blocking::{ListingError, Redlock};
 use redlock_core::{Delivery, Error, FailureKind, ListedLock, NodeError, Runtime, TokioRuntime};
 use redlock_testkit::{Fault, FaultyNode, MemoryNode, RequestKind, SimRuntime};
+use redlocks::blocking::{ListingError, Redlock};
 
 const LONG: Duration = Duration::from_secs(60);
 const PER_NODE: usize = 40;

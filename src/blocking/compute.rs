@@ -4,11 +4,11 @@ use futures::future::{Either, LocalBoxFuture, select};
 use redlock_core::{Cache, CacheValue, CachedResult, ComputeError, OnOutage};
 use tokio::sync::oneshot;
 
-use crate::{Lock, Redlock, runtime_thread::RuntimeThread};
+use super::{Lock, Redlock, runtime_thread::RuntimeThread};
 
 impl Redlock {
     /// Returns a value from a cache, or computes it. If several clients ask at the same time, only
-    /// one computes it: [`Redlock::get_or_compute`](redlock_core::Redlock::get_or_compute).
+    /// one computes it: [`Redlock::get_or_compute`](crate::Redlock::get_or_compute).
     ///
     /// The cache is the same as in the async API, and both APIs use the same locks. The cache is
     /// called on the current thread. Tasks that it spawns run on the background thread of this
@@ -30,7 +30,7 @@ impl Redlock {
 
 /// A request to read a value from a cache, or compute it. Created by [`Redlock::get_or_compute`].
 ///
-/// The settings are those of the async [`GetOrCompute`](redlock_core::GetOrCompute).
+/// The settings are those of the async [`GetOrCompute`](crate::cache::GetOrCompute).
 #[derive(Clone, Debug)]
 pub struct GetOrCompute<'a> {
     inner: redlock_core::GetOrCompute<'a>,
@@ -44,7 +44,7 @@ settings! { [] GetOrCompute [<'_>] around inner:
 
 impl GetOrCompute<'_> {
     /// Changes the settings of the lock:
-    /// [`GetOrCompute::locked`](redlock_core::GetOrCompute::locked).
+    /// [`GetOrCompute::locked`](crate::cache::GetOrCompute::locked).
     #[must_use]
     pub fn locked(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         let inner = self
@@ -54,14 +54,14 @@ impl GetOrCompute<'_> {
     }
 
     /// Returns the value from the cache, or computes and stores it:
-    /// [`GetOrCompute::run`](redlock_core::GetOrCompute::run).
+    /// [`GetOrCompute::run`](crate::cache::GetOrCompute::run).
     ///
     /// The computation runs on the current thread. It may block and use other locks. The background
     /// thread renews the lock meanwhile.
     ///
     /// # Errors
     ///
-    /// Any error from the async call. A [refusal to wait](crate#refusals-to-wait) is a
+    /// Any error from the async call. A [refusal to wait](super#refusals-to-wait) is a
     /// [`ComputeError::Lock`]. Then the computation has not started.
     ///
     /// # Panics

@@ -1,7 +1,5 @@
 //! `get_or_compute`, with computations that block, use other locks, or panic.
 
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
-
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
@@ -12,9 +10,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_blocking::Redlock;
 use redlock_core::{ComputeError, Error, OnOutage, Renewal, StoreResult, ValueSource};
 use redlock_testkit::{CacheFault, MemoryCache, MemoryNode};
+use redlocks::blocking::Redlock;
 
 const MS: Duration = Duration::from_millis(1);
 const LONG: Duration = Duration::from_secs(60);

@@ -1,12 +1,9 @@
 //! `METRICS` lists exactly the metrics that are recorded.
 
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
-
-mod support;
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 use metrics::Unit;
@@ -14,10 +11,56 @@ use metrics_util::{
     MetricKind as Kind,
     debugging::{DebugValue, DebuggingRecorder},
 };
-use redlock_core::Resource;
-use redlock_observe::{METRICS, Metric, MetricKind, MetricsObserver};
+use redlock_testkit::{MemoryNode, NodeExt};
+use redlocks::{
+    Redlock,
+    node::{Capability, Resource, Token, Ttl},
+    observe::{METRICS, Metric, MetricKind, MetricsObserver, Observer},
+};
+use tokio::time::sleep;
 
-use self::support::run_scenario;
+const MS: Duration = Duration::from_millis(1);
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Causes every kind of event on this thread, in tokio's paused time.
+fn run_scenario(observer: Arc<dyn Observer>) {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().start_paused(true).build().unwrap();
+    runtime.block_on(scenario(observer));
+}
+
+async fn scenario(observer: Arc<dyn Observer>) {
+    let nodes = ["a", "b", "c"].map(MemoryNode::named);
+    nodes[0].disable(Capability::Notifications);
+    nodes[1].report_uptime();
+    let builder = Redlock::builder().nodes(nodes.clone()).observer(observer);
+    let redlock = builder.ttl(SECOND).node_timeout(50 * MS).build().unwrap();
+    let name = Resource::new("job:42").unwrap();
+    let lock = redlock.lock(name.clone());
+    // Another client holds the lock at first. Then it is acquired, extended, restored on a node,
+    // and adopted.
+    let other = Token::from_bytes(b"the token of another client").unwrap();
+    let ttl = Ttl::new(100 * MS).unwrap();
+    for node in &nodes {
+        node.acquire(&name, &other, ttl).await.unwrap();
+    }
+    let mut guard = lock.clone().timeout(SECOND).await.unwrap();
+    assert!(lock.try_acquire().await.unwrap().is_none());
+    guard.extend(SECOND).await.unwrap();
+    nodes[1].evict(&name);
+    sleep(400 * MS).await;
+    let guard = redlock.adopt(&guard.into_lease()).await.unwrap();
+    // Without a majority, the lock cannot be renewed and expires.
+    nodes[0].crash();
+    nodes[1].crash();
+    guard.lost().await;
+    lock.try_acquire().await.unwrap_err();
+    nodes[0].restart();
+    nodes[1].restart();
+    redlock.settled().await;
+    lock.clone().await.unwrap().release().await;
+    redlock.settled().await;
+}
 
 /// Everything that was recorded for one metric.
 #[derive(Debug, Default)]

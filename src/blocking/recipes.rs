@@ -4,13 +4,13 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use redlock_core::{Error, RunOutput};
 
-use crate::{Guard, Lock, Redlock, runtime_thread::RuntimeThread};
+use super::{Guard, Lock, Redlock, runtime_thread::RuntimeThread};
 
 impl Redlock {
-    /// A semaphore, with 1 to 64 permits: [`Redlock::semaphore`](redlock_core::Redlock::semaphore).
+    /// A semaphore, with 1 to 64 permits: [`Redlock::semaphore`](crate::Redlock::semaphore).
     ///
     /// ```
-    /// # fn example(redlock: redlock_blocking::Redlock) -> Result<(), redlock_core::Error> {
+    /// # fn example(redlock: redlocks::blocking::Redlock) -> Result<(), redlocks::Error> {
     /// let permit = redlock.semaphore("render", 5).acquire()?;
     /// // At most five threads are here, in all processes together.
     /// drop(permit);
@@ -25,7 +25,7 @@ impl Redlock {
         }
     }
 
-    /// A reader-writer lock: [`Redlock::rw_lock`](redlock_core::Redlock::rw_lock).
+    /// A reader-writer lock: [`Redlock::rw_lock`](crate::Redlock::rw_lock).
     pub fn rw_lock(&self, name: impl AsRef<str>) -> RwLock {
         RwLock {
             lock: self.thread.redlock.rw_lock(name),
@@ -34,7 +34,7 @@ impl Redlock {
     }
 
     /// A job that several hosts start, and that must run only once:
-    /// [`Redlock::once`](redlock_core::Redlock::once).
+    /// [`Redlock::once`](crate::Redlock::once).
     pub fn once(&self, name: impl AsRef<str>, tick: impl fmt::Display, window: Duration) -> Once {
         let name = name.as_ref();
         let once = self.thread.redlock.once(name, tick, window);
@@ -46,7 +46,7 @@ impl Redlock {
     }
 }
 
-/// Limits how many threads do something at the same time: [`Semaphore`](redlock_core::Semaphore).
+/// Limits how many threads do something at the same time: [`Semaphore`](crate::recipes::Semaphore).
 #[derive(Clone, Debug)]
 #[must_use = "a semaphore does nothing until you acquire a permit"]
 pub struct Semaphore {
@@ -58,33 +58,33 @@ settings! { [] Semaphore [] around semaphore: timeout: Duration }
 
 impl Semaphore {
     /// Acquires a permit, waiting until one is free:
-    /// [`Semaphore::acquire`](redlock_core::Semaphore::acquire).
+    /// [`Semaphore::acquire`](crate::recipes::Semaphore::acquire).
     ///
     /// # Errors
     ///
-    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn acquire(&self) -> Result<Guard, Error> {
         let guard = self.thread.wait(self.semaphore.acquire())??;
         Ok(Guard::new(guard, &self.thread))
     }
 
     /// Acquires a permit if one is free:
-    /// [`Semaphore::try_acquire`](redlock_core::Semaphore::try_acquire).
+    /// [`Semaphore::try_acquire`](crate::recipes::Semaphore::try_acquire).
     ///
     /// # Errors
     ///
-    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn try_acquire(&self) -> Result<Option<Guard>, Error> {
         let guard = self.thread.wait(self.semaphore.try_acquire())??;
         Ok(guard.map(|guard| Guard::new(guard, &self.thread)))
     }
 
     /// Acquires this many permits, waiting if necessary:
-    /// [`Semaphore::acquire_many`](redlock_core::Semaphore::acquire_many).
+    /// [`Semaphore::acquire_many`](crate::recipes::Semaphore::acquire_many).
     ///
     /// # Errors
     ///
-    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn acquire_many(&self, permits: usize) -> Result<Vec<Guard>, Error> {
         let guards = self.thread.wait(self.semaphore.acquire_many(permits))??;
         Ok(guards
@@ -95,7 +95,7 @@ impl Semaphore {
 }
 
 /// A distributed lock that allows either several readers or one writer:
-/// [`RwLock`](redlock_core::RwLock).
+/// [`RwLock`](crate::recipes::RwLock).
 #[derive(Clone, Debug)]
 #[must_use = "this holds nothing until you read or write"]
 pub struct RwLock {
@@ -107,11 +107,11 @@ settings! { [] RwLock [] around lock: timeout: Duration }
 
 impl RwLock {
     /// Acquires the lock for reading, waiting if necessary:
-    /// [`RwLock::read`](redlock_core::RwLock::read).
+    /// [`RwLock::read`](crate::recipes::RwLock::read).
     ///
     /// # Errors
     ///
-    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn read(&self) -> Result<Guard, Error> {
         Ok(Guard::new(
             self.thread.wait(self.lock.read())??,
@@ -120,22 +120,22 @@ impl RwLock {
     }
 
     /// Acquires the lock for reading, if there is no writer:
-    /// [`RwLock::try_read`](redlock_core::RwLock::try_read).
+    /// [`RwLock::try_read`](crate::recipes::RwLock::try_read).
     ///
     /// # Errors
     ///
-    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn try_read(&self) -> Result<Option<Guard>, Error> {
         let guard = self.thread.wait(self.lock.try_read())??;
         Ok(guard.map(|guard| Guard::new(guard, &self.thread)))
     }
 
     /// Acquires the lock for writing, waiting if necessary:
-    /// [`RwLock::write`](redlock_core::RwLock::write).
+    /// [`RwLock::write`](crate::recipes::RwLock::write).
     ///
     /// # Errors
     ///
-    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn write(&self) -> Result<Guard, Error> {
         Ok(Guard::new(
             self.thread.wait(self.lock.write())??,
@@ -144,18 +144,18 @@ impl RwLock {
     }
 
     /// Acquires the lock for writing, if it is free:
-    /// [`RwLock::try_write`](redlock_core::RwLock::try_write).
+    /// [`RwLock::try_write`](crate::recipes::RwLock::try_write).
     ///
     /// # Errors
     ///
-    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn try_write(&self) -> Result<Option<Guard>, Error> {
         let guard = self.thread.wait(self.lock.try_write())??;
         Ok(guard.map(|guard| Guard::new(guard, &self.thread)))
     }
 }
 
-/// A job that runs once, although several hosts start it: [`Once`](redlock_core::Once).
+/// A job that runs once, although several hosts start it: [`Once`](crate::recipes::Once).
 #[derive(Clone, Debug)]
 #[must_use = "nothing runs until you call `run`"]
 pub struct Once {
@@ -181,7 +181,7 @@ impl Once {
         }
     }
 
-    /// Runs the job, unless it is done: [`Once::run`](redlock_core::Once::run). `None` means that
+    /// Runs the job, unless it is done: [`Once::run`](crate::recipes::Once::run). `None` means that
     /// another host has run it.
     ///
     /// Unlike an async job, it cannot be stopped when the lock is lost:
@@ -189,7 +189,7 @@ impl Once {
     ///
     /// # Errors
     ///
-    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     ///
     /// # Panics
     ///

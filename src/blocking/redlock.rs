@@ -3,10 +3,10 @@ use std::{sync::Arc, time::Duration};
 use redlock_core::{Error, IntoName, Lease, Quorum, RedlockBuilder, Release, Report, Resource};
 use tokio::time::timeout;
 
-use crate::{Guard, Lock, runtime_thread::RuntimeThread};
+use super::{Guard, Lock, runtime_thread::RuntimeThread};
 
 /// Acquires locks in code that is not async. The blocking version of
-/// [`Redlock`](redlock_core::Redlock).
+/// [`Redlock`](crate::Redlock).
 ///
 /// It is cheap to clone and to share between threads. All clones use one background thread.
 #[derive(Clone, Debug)]
@@ -36,7 +36,7 @@ impl Redlock {
     /// other settings.
     ///
     /// ```
-    /// # fn example(redlock: redlock_blocking::Redlock) -> Result<(), redlock_core::Error> {
+    /// # fn example(redlock: redlocks::blocking::Redlock) -> Result<(), redlocks::Error> {
     /// let guard = redlock.lock("job")?;
     /// // Only one process at a time is here.
     /// drop(guard); // has released the lock when it returns
@@ -46,8 +46,8 @@ impl Redlock {
     ///
     /// # Errors
     ///
-    /// Any error from awaiting the async [`Lock`](redlock_core::Lock), and a [refusal to
-    /// wait](crate#refusals-to-wait).
+    /// Any error from awaiting the async [`Lock`](crate::Lock), and a [refusal to
+    /// wait](super#refusals-to-wait).
     pub fn lock(&self, resource: impl IntoName<Resource>) -> Result<Guard, Error> {
         self.options(resource).lock()
     }
@@ -56,14 +56,14 @@ impl Redlock {
     ///
     /// # Errors
     ///
-    /// Any error from [`Lock::try_acquire`](redlock_core::Lock::try_acquire), and a [refusal to
-    /// wait](crate#refusals-to-wait).
+    /// Any error from [`Lock::try_acquire`](crate::Lock::try_acquire), and a [refusal to
+    /// wait](super#refusals-to-wait).
     pub fn try_lock(&self, resource: impl IntoName<Resource>) -> Result<Option<Guard>, Error> {
         self.options(resource).try_lock()
     }
 
     /// Waits until several resources are free and locks them together:
-    /// [`Redlock::lock_all`](redlock_core::Redlock::lock_all).
+    /// [`Redlock::lock_all`](crate::Redlock::lock_all).
     ///
     /// # Errors
     ///
@@ -79,7 +79,7 @@ impl Redlock {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// # fn example(redlock: redlock_blocking::Redlock) -> Result<(), redlock_core::Error> {
+    /// # fn example(redlock: redlocks::blocking::Redlock) -> Result<(), redlocks::Error> {
     /// let guard = redlock.options("job").timeout(Duration::from_secs(5)).lock()?;
     /// # Ok(())
     /// # }
@@ -97,31 +97,31 @@ impl Redlock {
         Lock::new(self.thread.redlock.lock_all(resources), &self.thread)
     }
 
-    /// Releases the lock of a lease: [`Redlock::release`](redlock_core::Redlock::release).
+    /// Releases the lock of a lease: [`Redlock::release`](crate::Redlock::release).
     ///
     /// # Errors
     ///
-    /// A [refusal to wait](crate#refusals-to-wait).
+    /// A [refusal to wait](super#refusals-to-wait).
     pub fn release(&self, lease: &Lease) -> Result<Release, Error> {
         self.thread.wait(self.thread.redlock.release(lease))
     }
 
-    /// Extends the lock of a lease: [`Redlock::extend`](redlock_core::Redlock::extend).
+    /// Extends the lock of a lease: [`Redlock::extend`](crate::Redlock::extend).
     ///
     /// # Errors
     ///
-    /// Any error from [`Redlock::extend`](redlock_core::Redlock::extend), and a [refusal to
-    /// wait](crate#refusals-to-wait).
+    /// Any error from [`Redlock::extend`](crate::Redlock::extend), and a [refusal to
+    /// wait](super#refusals-to-wait).
     pub fn extend(&self, lease: &Lease, ttl: Duration) -> Result<Lease, Error> {
         self.thread.wait(self.thread.redlock.extend(lease, ttl))?
     }
 
-    /// Returns a guard for the lock of a lease: [`Redlock::adopt`](redlock_core::Redlock::adopt).
+    /// Returns a guard for the lock of a lease: [`Redlock::adopt`](crate::Redlock::adopt).
     ///
     /// # Errors
     ///
-    /// Any error from [`Redlock::adopt`](redlock_core::Redlock::adopt), and a [refusal to
-    /// wait](crate#refusals-to-wait).
+    /// Any error from [`Redlock::adopt`](crate::Redlock::adopt), and a [refusal to
+    /// wait](super#refusals-to-wait).
     pub fn adopt(&self, lease: &Lease) -> Result<Guard, Error> {
         let guard = self.thread.wait(self.thread.redlock.adopt(lease))??;
         Ok(Guard::new(guard, &self.thread))
@@ -133,11 +133,11 @@ impl Redlock {
     }
 
     /// Connects to all nodes and checks that a majority can be used:
-    /// [`Redlock::check`](redlock_core::Redlock::check).
+    /// [`Redlock::check`](crate::Redlock::check).
     ///
     /// # Errors
     ///
-    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn check(&self) -> Result<Report, Error> {
         self.thread.wait(self.thread.redlock.check())?
     }
@@ -149,11 +149,11 @@ impl Redlock {
     }
 
     /// Waits until all pending releases have ended, at most for `limit`. Returns `false` if the
-    /// limit has passed: [`Redlock::settled`](redlock_core::Redlock::settled).
+    /// limit has passed: [`Redlock::settled`](crate::Redlock::settled).
     ///
     /// # Errors
     ///
-    /// A [refusal to wait](crate#refusals-to-wait).
+    /// A [refusal to wait](super#refusals-to-wait).
     pub fn settled(&self, limit: Duration) -> Result<bool, Error> {
         self.thread
             .wait(async { timeout(limit, self.thread.redlock.settled()).await.is_ok() })
@@ -161,7 +161,7 @@ impl Redlock {
 }
 
 /// Connects to one or several independent servers, with the default settings:
-/// [`open`](redlock_redis_rs::open).
+/// [`open`](crate::open).
 ///
 /// # Errors
 ///

@@ -1,5 +1,4 @@
-#![doc = include_str!("../README.md")]
-#![cfg_attr(docsrs, feature(doc_cfg))]
+#![doc = include_str!("../../docs/blocking.md")]
 
 /// Defines setters that pass their value on to a type of the async API.
 macro_rules! settings {

@@ -2,20 +2,20 @@ use std::{sync::Arc, time::Duration};
 
 use redlock_core::{Error, IntoName, Owner, Renewal, Retry, RunOutput, Token};
 
-use crate::{FencedGuard, Guard, ReentrantGuard, guard::Blocking, runtime_thread::RuntimeThread};
+use super::{FencedGuard, Guard, ReentrantGuard, guard::Blocking, runtime_thread::RuntimeThread};
 
-/// A lock with its own settings. Created by [`Redlock::options`](crate::Redlock::options).
+/// A lock with its own settings. Created by [`Redlock::options`](super::Redlock::options).
 ///
 /// ```
 /// use std::time::Duration;
 ///
-/// # fn example(redlock: redlock_blocking::Redlock) -> Result<(), redlock_core::Error> {
+/// # fn example(redlock: redlocks::blocking::Redlock) -> Result<(), redlocks::Error> {
 /// let guard = redlock.options("job").timeout(Duration::from_secs(5)).lock()?;
 /// # Ok(())
 /// # }
 /// ```
 ///
-/// The settings are those of the async [`Lock`](redlock_core::Lock).
+/// The settings are those of the async [`Lock`](crate::Lock).
 #[derive(derive_more::Debug)]
 #[debug("{lock:?}")]
 #[must_use = "this only has settings: call `lock` or `try_lock`"]
@@ -30,7 +30,7 @@ settings! { [<G: Blocking>] Lock [<G>] around lock:
 }
 
 impl<G: Blocking> Lock<G> {
-    /// Like [`Lock::without_queue`](redlock_core::Lock::without_queue).
+    /// Like [`Lock::without_queue`](crate::Lock::without_queue).
     pub fn without_queue(self) -> Self {
         Self {
             lock: self.lock.without_queue(),
@@ -47,7 +47,7 @@ impl Lock {
         }
     }
 
-    /// Adds a fencing token: [`Lock::fenced`](redlock_core::Lock::fenced).
+    /// Adds a fencing token: [`Lock::fenced`](crate::Lock::fenced).
     pub fn fenced(self) -> Lock<FencedGuard> {
         Lock {
             lock: self.lock.fenced(),
@@ -58,7 +58,7 @@ impl Lock {
 
 impl<G: Blocking> Lock<G> {
     /// Creates an owner that can acquire this lock again while it holds it:
-    /// [`Lock::reentrant`](redlock_core::Lock::reentrant).
+    /// [`Lock::reentrant`](crate::Lock::reentrant).
     #[must_use]
     pub fn reentrant(&self) -> Reentrant {
         Reentrant {
@@ -71,30 +71,30 @@ impl<G: Blocking> Lock<G> {
     ///
     /// # Errors
     ///
-    /// Any error from awaiting the async [`Lock`](redlock_core::Lock), and a [refusal to
-    /// wait](crate#refusals-to-wait).
+    /// Any error from awaiting the async [`Lock`](crate::Lock), and a [refusal to
+    /// wait](super#refusals-to-wait).
     pub fn lock(&self) -> Result<G, Error> {
         let guard = self.thread.wait(self.lock.clone().into_future())??;
         Ok(G::from_async(guard, &self.thread))
     }
 
     /// Acquires the lock if it is free. `None` means that another client holds it:
-    /// [`Lock::try_acquire`](redlock_core::Lock::try_acquire).
+    /// [`Lock::try_acquire`](crate::Lock::try_acquire).
     ///
     /// # Errors
     ///
-    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn try_lock(&self) -> Result<Option<G>, Error> {
         let guard = self.thread.wait(self.lock.try_acquire())??;
         Ok(guard.map(|guard| G::from_async(guard, &self.thread)))
     }
 
     /// Acquires the lock if it is free, using a token that you choose:
-    /// [`Lock::try_acquire_as`](redlock_core::Lock::try_acquire_as).
+    /// [`Lock::try_acquire_as`](crate::Lock::try_acquire_as).
     ///
     /// # Errors
     ///
-    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn try_lock_as(&self, token: Token) -> Result<Option<G>, Error> {
         let guard = self.thread.wait(self.lock.try_acquire_as(token))??;
         Ok(guard.map(|guard| G::from_async(guard, &self.thread)))
@@ -160,7 +160,7 @@ impl<G: Blocking> Clone for Lock<G> {
 }
 
 /// An owner that can acquire its lock again while it holds it:
-/// [`Reentrant`](redlock_core::Reentrant).
+/// [`Reentrant`](crate::Reentrant).
 ///
 /// Threads that share it, or use clones of it, are one owner.
 #[derive(Clone, Debug)]
@@ -171,22 +171,22 @@ pub struct Reentrant {
 
 impl Reentrant {
     /// Waits for the lock, unless this owner holds it already:
-    /// [`Reentrant::lock`](redlock_core::Reentrant::lock).
+    /// [`Reentrant::lock`](crate::Reentrant::lock).
     ///
     /// # Errors
     ///
-    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn lock(&self) -> Result<ReentrantGuard, Error> {
         let guard = self.thread.wait(self.lock.lock())??;
         Ok(ReentrantGuard::new(guard, &self.thread))
     }
 
     /// Acquires the lock if it is free or held by this owner:
-    /// [`Reentrant::try_lock`](redlock_core::Reentrant::try_lock).
+    /// [`Reentrant::try_lock`](crate::Reentrant::try_lock).
     ///
     /// # Errors
     ///
-    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn try_lock(&self) -> Result<Option<ReentrantGuard>, Error> {
         let guard = self.thread.wait(self.lock.try_lock())??;
         Ok(guard.map(|guard| ReentrantGuard::new(guard, &self.thread)))

@@ -6,7 +6,7 @@ use redlock_core::{
 use scopeguard::ScopeGuard;
 use tokio::time::timeout;
 
-use crate::runtime_thread::RuntimeThread;
+use super::runtime_thread::RuntimeThread;
 
 /// Defines methods that do not block, with the same names as in the async API.
 macro_rules! getters {
@@ -43,17 +43,17 @@ macro_rules! guard {
             }
 
             /// Waits until the lock is lost, at most for `limit`. Returns the reason, or `None` if
-            /// the lock is still held: [`Guard::lost`](redlock_core::Guard::lost).
+            /// the lock is still held: [`Guard::lost`](crate::Guard::lost).
             ///
             /// # Errors
             ///
-            /// A [refusal to wait](crate#refusals-to-wait).
+            /// A [refusal to wait](super#refusals-to-wait).
             pub fn lost(&self, limit: Duration) -> Result<Option<LossReason>, Error> {
                 self.loss().lost(limit)
             }
 
             /// Runs `body` if the lock is held, and returns its output:
-            /// [`Guard::while_held`](redlock_core::Guard::while_held).
+            /// [`Guard::while_held`](crate::Guard::while_held).
             ///
             /// Unlike a future, a closure cannot be stopped when the lock is lost:
             /// [check](Self::check) the guard before each step that needs the lock.
@@ -77,8 +77,8 @@ macro_rules! guard {
             ///
             /// # Errors
             ///
-            /// Any error from [`Guard::extend`](redlock_core::Guard::extend), and a [refusal to
-            /// wait](crate#refusals-to-wait).
+            /// Any error from [`Guard::extend`](crate::Guard::extend), and a [refusal to
+            /// wait](super#refusals-to-wait).
             pub fn extend(&mut self, ttl: Duration) -> Result<(), Error> {
                 let GuardInner { guard, thread } = &mut *self.inner;
                 thread.wait(guard.extend(ttl))?
@@ -88,7 +88,7 @@ macro_rules! guard {
             ///
             /// # Errors
             ///
-            /// A [refusal to wait](crate#refusals-to-wait). The lock is then released as if the
+            /// A [refusal to wait](super#refusals-to-wait). The lock is then released as if the
             /// guard had been dropped.
             pub fn release(self) -> Result<$release, Error> {
                 let GuardInner { guard, thread } = ScopeGuard::into_inner(self.inner);
@@ -122,7 +122,7 @@ struct GuardInner<G> {
 }
 
 guard! {
-    /// A held lock: [`Guard`](redlock_core::Guard), for code that is not async.
+    /// A held lock: [`Guard`](crate::Guard), for code that is not async.
     ///
     /// Dropping it releases the lock, and waits at most one second for the answer of a majority. On
     /// a thread of an async runtime, it does not wait, and the lock is released in the background.
@@ -131,7 +131,7 @@ guard! {
 }
 
 guard! {
-    /// A lock that its owner can acquire again: [`ReentrantGuard`](redlock_core::ReentrantGuard),
+    /// A lock that its owner can acquire again: [`ReentrantGuard`](crate::ReentrantGuard),
     /// for code that is not async. Dropping the last guard of the owner releases the lock, and
     /// waits like a [`Guard`]. For the other guards, `release` returns `None`.
     ReentrantGuard around redlock_core::ReentrantGuard, released as Option<Release>
@@ -139,7 +139,7 @@ guard! {
 
 impl Guard {
     /// Turns the guard into a lease, which can be sent to another process:
-    /// [`Guard::into_lease`](redlock_core::Guard::into_lease).
+    /// [`Guard::into_lease`](crate::Guard::into_lease).
     #[must_use = "without the lease, the lock is held until its TTL has passed"]
     pub fn into_lease(self) -> Lease {
         ScopeGuard::into_inner(self.inner).guard.into_lease()
@@ -159,7 +159,7 @@ pub struct FencedGuard {
 }
 
 impl FencedGuard {
-    /// The fencing token: [`FencedGuard::fence`](redlock_core::FencedGuard::fence).
+    /// The fencing token: [`FencedGuard::fence`](crate::FencedGuard::fence).
     #[must_use]
     pub const fn fence(&self) -> Fence {
         self.fence
@@ -169,7 +169,7 @@ impl FencedGuard {
     ///
     /// # Errors
     ///
-    /// A [refusal to wait](crate#refusals-to-wait). The lock is then released as if the guard had
+    /// A [refusal to wait](super#refusals-to-wait). The lock is then released as if the guard had
     /// been dropped.
     pub fn release(self) -> Result<Release, Error> {
         self.guard.release()
@@ -182,7 +182,7 @@ impl FencedGuard {
     }
 }
 
-/// Reports the loss of a lock to other threads: [`LossSignal`](redlock_core::LossSignal), for code
+/// Reports the loss of a lock to other threads: [`LossSignal`](crate::LossSignal), for code
 /// that is not async. Created by [`Guard::loss`].
 #[derive(Clone, Debug)]
 pub struct LossSignal {
@@ -196,7 +196,7 @@ impl LossSignal {
     ///
     /// # Errors
     ///
-    /// A [refusal to wait](crate#refusals-to-wait).
+    /// A [refusal to wait](super#refusals-to-wait).
     pub fn lost(&self, limit: Duration) -> Result<Option<LossReason>, Error> {
         self.thread
             .wait(async { timeout(limit, self.signal.lost()).await.ok().flatten() })
@@ -207,7 +207,7 @@ getters! { LossSignal like LossSignal, loss => loss.signal;
     reason -> Option<LossReason>, is_valid -> bool, remaining -> Duration
 }
 
-/// The guards that a [`Lock`](crate::Lock) can return.
+/// The guards that a [`Lock`](super::Lock) can return.
 #[expect(unnameable_types, reason = "other crates must not implement it")]
 pub trait Blocking: Sized {
     /// The guard of the async API.

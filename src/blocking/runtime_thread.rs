@@ -146,7 +146,7 @@ mod tests {
     use redlock_testkit::{MemoryCache, MemoryNode};
 
     use super::*;
-    use crate::{Guard, Listing, ListingError, ReentrantGuard};
+    use crate::blocking::{Guard, Listing, ListingError, ReentrantGuard};
 
     const LONG: Duration = Duration::from_secs(60);
 
@@ -226,7 +226,7 @@ mod tests {
             .ttl(LONG)
             .build()
             .unwrap();
-        let redlock = crate::Redlock::start(original.clone()).unwrap();
+        let redlock = crate::blocking::Redlock::start(original.clone()).unwrap();
         let cache = MemoryCache::on_tokio();
         let result = redlock.get_or_compute(&cache, "key", LONG).run(|| {
             fork(&redlock.thread);

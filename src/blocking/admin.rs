@@ -3,46 +3,46 @@ use std::sync::Arc;
 use futures::{StreamExt, stream::BoxStream};
 use redlock_core::{Error, IntoName, ListedLock, NodeError, Reset, Resource, Status};
 
-use crate::{Redlock, runtime_thread::RuntimeThread};
+use super::{Redlock, runtime_thread::RuntimeThread};
 
 /// Inspecting and removing locks.
 impl Redlock {
     /// Returns the state of a lock, and its holder:
-    /// [`Redlock::inspect`](redlock_core::Redlock::inspect).
+    /// [`Redlock::inspect`](crate::Redlock::inspect).
     ///
     /// # Errors
     ///
-    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn inspect(&self, resource: impl IntoName<Resource>) -> Result<Status, Error> {
         self.thread.wait(self.thread.redlock.inspect(resource))?
     }
 
     /// Whether the lock of a resource is held:
-    /// [`Redlock::is_locked`](redlock_core::Redlock::is_locked).
+    /// [`Redlock::is_locked`](crate::Redlock::is_locked).
     ///
     /// # Errors
     ///
-    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn is_locked(&self, resource: impl IntoName<Resource>) -> Result<bool, Error> {
         self.thread.wait(self.thread.redlock.is_locked(resource))?
     }
 
     /// Takes a lock away from its holder. This **breaks mutual exclusion** if the holder is still
-    /// running: [`Redlock::reset`](redlock_core::Redlock::reset).
+    /// running: [`Redlock::reset`](crate::Redlock::reset).
     ///
     /// # Errors
     ///
-    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait).
+    /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn reset(&self, resource: impl IntoName<Resource>) -> Result<Reset, Error> {
         self.thread.wait(self.thread.redlock.reset(resource))?
     }
 
     /// Lists the locks with a name that begins with `prefix`:
-    /// [`Redlock::list`](redlock_core::Redlock::list).
+    /// [`Redlock::list`](crate::Redlock::list).
     ///
     /// # Errors
     ///
-    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait). The iterator
+    /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait). The iterator
     /// returns the errors of nodes.
     pub fn list(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
         let locks = self
@@ -56,11 +56,11 @@ impl Redlock {
 
     /// Resets all locks with a name that begins with `prefix`. The iterator returns each deleted
     /// key, and does nothing until it is read:
-    /// [`Redlock::reset_all`](redlock_core::Redlock::reset_all).
+    /// [`Redlock::reset_all`](crate::Redlock::reset_all).
     ///
     /// # Errors
     ///
-    /// Any error from the async call, and a [refusal to wait](crate#refusals-to-wait). The iterator
+    /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait). The iterator
     /// returns the errors of nodes.
     pub fn reset_all(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
         let locks = self
@@ -94,7 +94,7 @@ pub enum ListingError {
     /// A node failed. The iterator continues with the others.
     #[error(transparent)]
     Node(#[from] NodeError),
-    /// The call was [refused](crate#refusals-to-wait). The iterator has ended: otherwise, a loop
+    /// The call was [refused](super#refusals-to-wait). The iterator has ended: otherwise, a loop
     /// that ignores errors would never stop.
     #[error(transparent)]
     Refused(Error),
@@ -104,7 +104,7 @@ impl Iterator for Listing {
     type Item = Result<ListedLock, ListingError>;
 
     /// Blocks until the next lock is listed. This may take several requests, each limited by the
-    /// [node timeout](redlock_core::RedlockBuilder::node_timeout).
+    /// [node timeout](crate::RedlockBuilder::node_timeout).
     fn next(&mut self) -> Option<Self::Item> {
         let mut locks = self.locks.take()?;
         let next = match self.thread.wait(locks.next()) {

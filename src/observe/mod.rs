@@ -1,0 +1,18 @@
+//! Lock events, for metrics and alerts.
+//!
+//! Implement [`Observer`] to receive the events. With the feature `metrics`, `MetricsObserver`
+//! records them as counters, gauges and histograms.
+
+#[cfg(feature = "metrics")]
+mod label_values;
+#[cfg(feature = "metrics")]
+mod metrics;
+
+pub use redlock_core::{
+    AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, ExtendSource,
+    Extended, HandedOn, KeyRestored, LongWait, Lost, NodeFailed, Observer, ReleaseFinished,
+    Released, WaitFinished, WaitStarted, Warning,
+};
+
+#[cfg(feature = "metrics")]
+pub use self::metrics::{METRICS, Metric, MetricKind, MetricsObserver};
