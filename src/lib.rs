@@ -26,13 +26,9 @@
 //!
 //! Lost locks and warnings are logged with `tracing`, under the target `redlocks`.
 //!
-//! The [book] explains all of this: [common tasks], [what can go wrong], and [how to set up the
-//! servers].
-//!
-//! [book]: https://github.com/redlocks/redlocks/blob/main/docs/README.md
-//! [common tasks]: https://github.com/redlocks/redlocks/blob/main/docs/common-tasks.md
-//! [what can go wrong]: https://github.com/redlocks/redlocks/blob/main/docs/guarantees.md
-//! [how to set up the servers]: https://github.com/redlocks/redlocks/blob/main/docs/operating.md
+//! The book is in the folder `docs` of the repository, and starts at `docs/README.md`. It explains
+//! common tasks (`docs/common-tasks.md`), what can go wrong (`docs/guarantees.md`), and how to set
+//! up the servers (`docs/operating.md`).
 //!
 //! # Cargo features
 //!
