@@ -22,7 +22,7 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A SQLite file with a table of locks. Several processes can use it.
 #[derive(Debug)]
-pub(crate) struct SqliteNode {
+pub struct SqliteNode {
     label: String,
     server_id: ServerId,
     db: Arc<Mutex<Connection>>,
@@ -30,7 +30,7 @@ pub(crate) struct SqliteNode {
 
 impl SqliteNode {
     /// Opens the file, and creates it if it does not exist.
-    pub(crate) fn open(path: impl AsRef<Path>) -> rusqlite::Result<Self> {
+    pub fn open(path: impl AsRef<Path>) -> rusqlite::Result<Self> {
         let db = Connection::open(&path)?;
         db.execute_batch(
             "BEGIN IMMEDIATE;

@@ -19,19 +19,21 @@ use redlocks::{Fence, Redlock, Renewal, fencing::StaleFence};
 ///
 /// A file system cannot compare a number and rename a file in one step. But a late write creates a
 /// file with a smaller number, which is ignored.
-pub(crate) struct Versions {
+#[derive(Debug)]
+pub struct Versions {
     folder: PathBuf,
 }
 
 impl Versions {
-    pub(crate) fn open(folder: impl Into<PathBuf>) -> io::Result<Self> {
+    /// Opens the folder, and creates it if it does not exist.
+    pub fn open(folder: impl Into<PathBuf>) -> io::Result<Self> {
         let folder = folder.into();
         fs::create_dir_all(&folder)?;
         Ok(Self { folder })
     }
 
     /// Reads the current value.
-    pub(crate) fn read(&self) -> io::Result<Option<Vec<u8>>> {
+    pub fn read(&self) -> io::Result<Option<Vec<u8>>> {
         loop {
             let Some(newest) = self.largest(&[VALUE])? else {
                 return Ok(None);
@@ -49,7 +51,7 @@ impl Versions {
     ///
     /// Later writes of earlier holders are rejected. All their accepted writes are included in this
     /// value.
-    pub(crate) fn enter(&self, fence: Fence) -> io::Result<Result<Option<Vec<u8>>, StaleFence>> {
+    pub fn enter(&self, fence: Fence) -> io::Result<Result<Option<Vec<u8>>, StaleFence>> {
         self.register(fence)?;
         match self.check(fence)? {
             Ok(()) => self.read().map(Ok),
@@ -61,7 +63,7 @@ impl Versions {
     ///
     /// If the writer is paused between the two checks, readers may see the rejected value until the
     /// next holder writes.
-    pub(crate) fn write(&self, fence: Fence, value: &[u8]) -> io::Result<Result<(), StaleFence>> {
+    pub fn write(&self, fence: Fence, value: &[u8]) -> io::Result<Result<(), StaleFence>> {
         if let Err(stale) = self.check(fence)? {
             return Ok(Err(stale));
         }
@@ -78,13 +80,13 @@ impl Versions {
     }
 
     /// Registers a holder. The file is on disk when this returns.
-    pub(crate) fn register(&self, fence: Fence) -> io::Result<()> {
+    pub fn register(&self, fence: Fence) -> io::Result<()> {
         File::create(self.path(fence, HOLDER))?.sync_all()?;
         sync(&self.folder)
     }
 
     /// Writes a version atomically. The file is on disk when this returns.
-    pub(crate) fn put(&self, fence: Fence, value: &[u8]) -> io::Result<()> {
+    pub fn put(&self, fence: Fence, value: &[u8]) -> io::Result<()> {
         let unfinished = self.path(fence, "unfinished");
         let mut file = File::create(&unfinished)?;
         file.write_all(value)?;
@@ -94,7 +96,7 @@ impl Versions {
     }
 
     /// Returns an error if a later holder has registered.
-    pub(crate) fn check(&self, fence: Fence) -> io::Result<Result<(), StaleFence>> {
+    pub fn check(&self, fence: Fence) -> io::Result<Result<(), StaleFence>> {
         let seen = self.largest(&[HOLDER, VALUE])?.unwrap_or_default();
         Ok(if seen > fence {
             Err(StaleFence::new(fence, seen))

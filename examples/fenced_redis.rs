@@ -3,85 +3,76 @@
 //!
 //! `cargo run --example fenced_redis -- redis://127.0.0.1:6379`
 
-mod value {
-    use redlocks::{
-        Fence,
-        fencing::StaleFence,
-        redis_rs::redis::{Cmd, RedisResult, aio::MultiplexedConnection, cmd},
-    };
+use std::{error::Error, time::Duration};
 
-    /// Reads and writes a hash with the fields `value` and `fence`. They are in one key, so that
-    /// they expire together.
-    ///
-    /// The second argument is the new value. Without it, the script only registers the fence and
-    /// reads. Lua compares the fences exactly, because a double can represent all of them.
-    const ACCESS: &str = "
-        local seen = redis.call('HGET', KEYS[1], 'fence')
-        if seen and tonumber(seen) > tonumber(ARGV[1]) then
-            return { seen, false }
-        end
-        redis.call('HSET', KEYS[1], 'fence', ARGV[1])
-        if ARGV[2] then
-            redis.call('HSET', KEYS[1], 'value', ARGV[2])
-        end
-        return { ARGV[1], redis.call('HGET', KEYS[1], 'value') }";
+use redlocks::{
+    Fence, Redlock, Renewal,
+    fencing::StaleFence,
+    redis_rs::redis::{Client, Cmd, RedisResult, aio::MultiplexedConnection, cmd},
+    testkit::MemoryNode,
+};
 
-    fn access(key: &str, fence: Fence) -> Cmd {
-        cmd("EVAL")
-            .arg(ACCESS)
-            .arg(1)
-            .arg(key)
-            .arg(fence.get())
-            .to_owned()
-    }
+/// Reads and writes a hash with the fields `value` and `fence`. They are in one key, so that
+/// they expire together.
+///
+/// The second argument is the new value. Without it, the script only registers the fence and
+/// reads. Lua compares the fences exactly, because a double can represent all of them.
+const ACCESS: &str = "
+    local seen = redis.call('HGET', KEYS[1], 'fence')
+    if seen and tonumber(seen) > tonumber(ARGV[1]) then
+        return { seen, false }
+    end
+    redis.call('HSET', KEYS[1], 'fence', ARGV[1])
+    if ARGV[2] then
+        redis.call('HSET', KEYS[1], 'value', ARGV[2])
+    end
+    return { ARGV[1], redis.call('HGET', KEYS[1], 'value') }";
 
-    /// Registers the fence of a new holder, and returns the current value.
-    pub(crate) async fn enter(
-        server: &mut MultiplexedConnection,
-        key: &str,
-        fence: Fence,
-    ) -> RedisResult<Result<Option<Vec<u8>>, StaleFence>> {
-        let reply = access(key, fence).query_async(server).await?;
-        Ok(check(fence, reply))
-    }
+fn access(key: &str, fence: Fence) -> Cmd {
+    cmd("EVAL")
+        .arg(ACCESS)
+        .arg(1)
+        .arg(key)
+        .arg(fence.get())
+        .to_owned()
+}
 
-    /// Writes the value, unless a later holder has registered its fence.
-    pub(crate) async fn write(
-        server: &mut MultiplexedConnection,
-        key: &str,
-        fence: Fence,
-        value: &[u8],
-    ) -> RedisResult<Result<(), StaleFence>> {
-        let reply = access(key, fence).arg(value).query_async(server).await?;
-        Ok(check(fence, reply).map(drop))
-    }
+/// Registers the fence of a new holder, and returns the current value.
+pub async fn enter(
+    server: &mut MultiplexedConnection,
+    key: &str,
+    fence: Fence,
+) -> RedisResult<Result<Option<Vec<u8>>, StaleFence>> {
+    let reply = access(key, fence).query_async(server).await?;
+    Ok(check(fence, reply))
+}
 
-    /// Interprets the script's reply, which contains the largest fence registered so far.
-    fn check(
-        fence: Fence,
-        (largest, value): (u64, Option<Vec<u8>>),
-    ) -> Result<Option<Vec<u8>>, StaleFence> {
-        let largest = Fence::new(largest);
-        if largest == fence {
-            Ok(value)
-        } else {
-            Err(StaleFence::new(fence, largest))
-        }
+/// Writes the value, unless a later holder has registered its fence.
+pub async fn write(
+    server: &mut MultiplexedConnection,
+    key: &str,
+    fence: Fence,
+    value: &[u8],
+) -> RedisResult<Result<(), StaleFence>> {
+    let reply = access(key, fence).arg(value).query_async(server).await?;
+    Ok(check(fence, reply).map(drop))
+}
+
+/// Interprets the script's reply, which contains the largest fence registered so far.
+fn check(
+    fence: Fence,
+    (largest, value): (u64, Option<Vec<u8>>),
+) -> Result<Option<Vec<u8>>, StaleFence> {
+    let largest = Fence::new(largest);
+    if largest == fence {
+        Ok(value)
+    } else {
+        Err(StaleFence::new(fence, largest))
     }
 }
 
-pub(crate) use value::{enter, write};
-
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    use std::time::Duration;
-
-    use redlocks::testkit::MemoryNode;
-    use redlocks::{
-        Redlock, Renewal,
-        redis_rs::redis::{Client, cmd},
-    };
-
+async fn main() -> Result<(), Box<dyn Error>> {
     let url = std::env::args().nth(1).ok_or("usage: fenced_redis URL")?;
     let mut server = Client::open(url)?
         .get_multiplexed_async_connection()

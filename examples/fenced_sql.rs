@@ -11,7 +11,7 @@ use rusqlite::{Connection, Row, Transaction, TransactionBehavior};
 
 /// There is a lock for each document, and its fence is in the row of the document. There is one
 /// lock for all accounts, and its fence is in the table `fences`.
-pub(crate) const TABLES: &str = "
+pub const TABLES: &str = "
     CREATE TABLE documents (
         id INTEGER PRIMARY KEY, text TEXT NOT NULL, fence INTEGER NOT NULL DEFAULT 0);
     CREATE TABLE accounts (name TEXT PRIMARY KEY, balance INTEGER NOT NULL);
@@ -20,7 +20,7 @@ pub(crate) const TABLES: &str = "
     INSERT INTO accounts VALUES ('savings', 100), ('current', 0);";
 
 /// Writes one row. The same statement compares the fence.
-pub(crate) fn write(
+pub fn write(
     database: &Connection,
     id: i64,
     text: &str,
@@ -40,7 +40,7 @@ pub(crate) fn write(
 }
 
 /// Changes several rows in a transaction. Its first statement compares the fence.
-pub(crate) fn transfer(
+pub fn transfer(
     database: &mut Connection,
     amount: i64,
     fence: Fence,
@@ -58,7 +58,7 @@ pub(crate) fn transfer(
 
 /// Registers the fence of a lock, unless there is a larger one. Other transactions with this lock
 /// wait until this one ends.
-pub(crate) fn admit(
+pub fn admit(
     transaction: &Transaction<'_>,
     resource: &str,
     fence: Fence,

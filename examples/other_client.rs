@@ -30,7 +30,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 /// The adapter. It cannot subscribe, so waiters poll.
 #[derive(Clone)]
-pub(crate) struct Managed(pub(crate) ConnectionManager);
+#[expect(missing_debug_implementations, reason = "the manager has no `Debug`")]
+pub struct Managed(pub ConnectionManager);
 
 impl Connection for Managed {
     async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {

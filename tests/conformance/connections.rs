@@ -5,12 +5,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use redis_0_32::aio::{ConnectionManager, ConnectionManagerConfig};
 use redlock_testkit::conformance::{Rule, assert_conforms};
 use redlocks::adapter::Node;
+use redlocks_examples::other_client::Managed;
 use tokio::runtime;
 
 use crate::{
     kind::{Kind, RECONNECT_PAUSE, Timeouts, configure},
     on_server::OnServer,
-    other_client::Managed,
 };
 
 #[test]

@@ -10,17 +10,11 @@
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
 
 mod connections;
-#[path = "../../examples/custom_node.rs"]
-#[expect(dead_code, reason = "the tests of the examples run it")]
-mod custom_node;
 mod fred;
 #[path = "../connections/kind.rs"]
 mod kind;
 mod memory;
 mod on_server;
-#[path = "../../examples/other_client.rs"]
-#[expect(dead_code, reason = "the tests of the examples run it")]
-mod other_client;
 mod python_lock;
 mod redis_rs;
 mod report;

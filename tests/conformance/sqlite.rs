@@ -15,9 +15,8 @@ use redlocks::{
     node::{LockNode, Resource, Token, async_trait},
     runtime::{Runtime, TokioRuntime},
 };
+use redlocks_examples::custom_node::SqliteNode;
 use rusqlite::Connection;
-
-use crate::custom_node::SqliteNode;
 
 pub(crate) struct Sqlite {
     folder: PathBuf,

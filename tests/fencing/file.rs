@@ -9,11 +9,9 @@ use std::{
 };
 
 use redlocks::{Fence, fencing::StaleFence};
+use redlocks_examples::fenced_file::Versions;
 
-use crate::{
-    fenced_file::Versions,
-    late_write::{SEEDS, Store, late_write},
-};
+use crate::late_write::{SEEDS, Store, late_write};
 
 /// A temporary folder.
 struct Folder(PathBuf);

@@ -11,9 +11,8 @@ use redlocks::{
         redis::{AsyncCommands, AsyncConnectionConfig, Client, aio::MultiplexedConnection},
     },
 };
+use redlocks_examples::fenced_redis::{enter, write};
 use redlocks_tests::server::{Server, Servers};
-
-use crate::fenced_redis::{enter, write};
 
 async fn connect(server: &Server) -> MultiplexedConnection {
     let client = Client::open(server.url()).unwrap();

@@ -3,12 +3,10 @@
 use std::{fs, process, time::Duration};
 
 use redlocks::{Fence, fencing::StaleFence};
+use redlocks_examples::fenced_sql::{TABLES, admit, transfer, write};
 use rusqlite::{Connection, ErrorCode, TransactionBehavior};
 
-use crate::{
-    fenced_sql::{TABLES, admit, transfer, write},
-    late_write::{SEEDS, Store, late_write},
-};
+use crate::late_write::{SEEDS, Store, late_write};
 
 fn database() -> Connection {
     let database = Connection::open_in_memory().unwrap();

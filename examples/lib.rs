@@ -1,0 +1,10 @@
+//! The examples that contain code for reuse, as modules. The tests in `tests/` call this code.
+
+#![cfg(feature = "library")]
+#![expect(dead_code, reason = "only the examples call their `main` functions")]
+
+pub mod custom_node;
+pub mod fenced_file;
+pub mod fenced_redis;
+pub mod fenced_sql;
+pub mod other_client;
