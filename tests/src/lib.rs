@@ -2,12 +2,17 @@
 //!
 //! The doctests of this library also compile and run the examples of the README and the book.
 
+#[cfg(feature = "full")]
+pub mod adapter;
 #[cfg(feature = "harness")]
 pub mod outages;
 #[cfg(feature = "harness")]
 pub mod server;
 
 use std::{env, path::PathBuf};
+
+#[cfg(feature = "full")]
+pub use self::adapter::Adapter;
 
 /// The folder for temporary files. It is in memory if possible, because a write to a busy disk can
 /// take seconds.

@@ -1,0 +1,162 @@
+//! A client library as a value, so that a test is written and compiled once for all of them.
+//!
+//! ```no_run
+//! use redlocks_tests::{Adapter, each_adapter, server::Server};
+//!
+//! // The tests `a_new_server_is_usable::redis_rs` and `a_new_server_is_usable::fred`.
+//! each_adapter!(a_new_server_is_usable);
+//! async fn a_new_server_is_usable(adapter: Adapter) {
+//!     let server = Server::start().unwrap();
+//!     adapter.node(&server).check().await.unwrap();
+//! }
+//! ```
+
+#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+
+mod any_connection;
+pub mod clients;
+
+use std::time::Duration;
+
+use redlocks::{
+    adapter::{Connection, FromUrl, Node, NodeUrl, ServerUrl, UrlError},
+    fred::FredConnection,
+    redis_rs::RedisConnection,
+};
+
+pub use self::any_connection::{AnyConnection, AnyNode, any_node};
+use crate::server::Server;
+
+/// Long enough for a busy machine. If a test reaches this timeout, something is wrong.
+pub const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A client library, and the protocol that [`Adapter::node`] uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Adapter {
+    /// The `redis` crate.
+    RedisRs(Protocol),
+    /// The `fred` crate.
+    Fred(Protocol),
+}
+
+/// A version of the Redis protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    /// The default of both libraries.
+    Resp2,
+    /// Needs Redis 6 or newer.
+    Resp3,
+}
+
+impl Adapter {
+    /// The `redis` crate with its default protocol.
+    pub const REDIS_RS: Self = Self::RedisRs(Protocol::Resp2);
+    /// The `fred` crate with its default protocol.
+    pub const FRED: Self = Self::Fred(Protocol::Resp2);
+
+    /// A [patient] node for this server. It trusts the server's certificate.
+    #[must_use]
+    pub fn node(self, server: &Server) -> AnyNode {
+        let url = server.url();
+        match (self, server.certificate()) {
+            (Self::RedisRs(_), Some(_)) => patient(any_node(clients::redis_client(server))),
+            (Self::Fred(_), Some(_)) => patient(any_node(clients::fred_config(server))),
+            (Self::RedisRs(protocol) | Self::Fred(protocol), None) => match protocol {
+                Protocol::Resp2 => self.open(&format!("{url}?protocol=resp2")),
+                Protocol::Resp3 => self.open(&format!("{url}?protocol=resp3")),
+            },
+        }
+    }
+
+    /// A [patient] node for the server, cluster or sentinels at this URL.
+    #[must_use]
+    pub fn open(self, url: &str) -> AnyNode {
+        patient(self.try_open(url).unwrap())
+    }
+
+    /// A node with the default timeouts, as from [`Node::open`].
+    pub fn try_open(self, url: &str) -> Result<AnyNode, UrlError> {
+        self.connect_to(&NodeUrl::parse(url)?)
+    }
+
+    /// A [patient] node for the cluster that these servers belong to, as from [`Node::cluster`].
+    pub fn cluster(self, urls: impl IntoIterator<Item = impl AsRef<str>>) -> AnyNode {
+        let url = NodeUrl::Cluster(ServerUrl::parse_cluster(urls).unwrap());
+        patient(self.connect_to(&url).unwrap())
+    }
+
+    fn connect_to(self, url: &NodeUrl) -> Result<AnyNode, UrlError> {
+        install_crypto_provider();
+        Ok(match self {
+            Self::RedisRs(_) => any_node(RedisConnection::connector(url)?),
+            Self::Fred(_) => any_node(FredConnection::connector(url)?),
+        })
+    }
+}
+
+/// Gives a node timeouts that are long enough for a busy machine.
+pub fn patient<C: Connection>(node: Node<C>) -> Node<C> {
+    node.connect_timeout(PATIENCE).response_timeout(PATIENCE)
+}
+
+/// Chooses ring. rustls cannot choose a provider by itself in a build with all features.
+pub fn install_crypto_provider() {
+    // This fails if another test has installed it.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+}
+
+/// Turns `async fn name(adapter: Adapter)` into the tests `name::redis_rs` and `name::fred`.
+///
+/// | form | effect |
+/// |---|---|
+/// | `each_adapter!(name)` | runs on a runtime with one thread |
+/// | `each_adapter!(name, flavor = "multi_thread")` | passes the arguments to `tokio::test` |
+/// | `each_adapter!(#[ignore = "slow"] name)` | gives each test these attributes |
+/// | `each_adapter!(sync name)` | calls a function that is not async |
+/// | `each_adapter!(resp3 name)` | adds `name::redis_rs_resp3` and `name::fred_resp3` |
+///
+/// The repeats with RESP3 are ignored by default.
+#[macro_export]
+macro_rules! each_adapter {
+    ($(#[$attribute:meta])* sync $name:ident) => {
+        mod $name {
+            #[test]
+            $(#[$attribute])*
+            fn redis_rs() {
+                super::$name($crate::Adapter::REDIS_RS);
+            }
+
+            #[test]
+            $(#[$attribute])*
+            fn fred() {
+                super::$name($crate::Adapter::FRED);
+            }
+        }
+    };
+    ($(#[$attribute:meta])* resp3 $name:ident $(, $($runtime:tt)+)?) => {
+        $crate::each_adapter!(@tests $name ($($($runtime)+)?)
+            $(#[$attribute])* redis_rs = RedisRs(Resp2),
+            $(#[$attribute])* fred = Fred(Resp2),
+            #[ignore = "repeat"] redis_rs_resp3 = RedisRs(Resp3),
+            #[ignore = "repeat"] fred_resp3 = Fred(Resp3)
+        );
+    };
+    ($(#[$attribute:meta])* $name:ident $(, $($runtime:tt)+)?) => {
+        $crate::each_adapter!(@tests $name ($($($runtime)+)?)
+            $(#[$attribute])* redis_rs = RedisRs(Resp2),
+            $(#[$attribute])* fred = Fred(Resp2)
+        );
+    };
+    (@tests $name:ident $runtime:tt
+        $($(#[$attribute:meta])* $test:ident = $library:ident($protocol:ident)),+
+    ) => {
+        mod $name {$(
+            #[tokio::test $runtime]
+            $(#[$attribute])*
+            async fn $test() {
+                let protocol = $crate::adapter::Protocol::$protocol;
+                super::$name($crate::Adapter::$library(protocol)).await;
+            }
+        )+}
+    };
+}

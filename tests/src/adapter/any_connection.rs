@@ -1,0 +1,112 @@
+//! One type of node for the connections of all client libraries.
+
+use std::{sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use redlocks::{
+    adapter::{
+        ClientError, Command, Connection, Connector, IntoConnector, Node, Opened, ServerAddress,
+        SharedConnector, Subscriber, Value,
+    },
+    fred::FredConnection,
+    redis_rs::RedisConnection,
+};
+
+/// A node that behaves like a `RedisNode` or a `FredNode`, whichever it was created as.
+pub type AnyNode = Node<AnyConnection>;
+
+/// Creates a node from anything that `RedisNode::new` or `FredNode::new` accepts.
+pub fn any_node<C: Connection + Into<AnyConnection>>(client: impl IntoConnector<C>) -> AnyNode {
+    let connector = AnyConnector(client.into_connector().unwrap());
+    let connector: SharedConnector<AnyConnection> = Arc::new(connector);
+    Node::new(connector).unwrap()
+}
+
+/// A connection of either client library.
+#[derive(Clone, Debug)]
+pub enum AnyConnection {
+    /// A connection of the `redis` crate.
+    RedisRs(RedisConnection),
+    /// A connection of the `fred` crate.
+    Fred(FredConnection),
+}
+
+impl From<RedisConnection> for AnyConnection {
+    fn from(connection: RedisConnection) -> Self {
+        Self::RedisRs(connection)
+    }
+}
+
+impl From<FredConnection> for AnyConnection {
+    fn from(connection: FredConnection) -> Self {
+        Self::Fred(connection)
+    }
+}
+
+#[warn(
+    clippy::missing_trait_methods,
+    reason = "a default would hide the adapter's method"
+)]
+impl Connection for AnyConnection {
+    async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {
+        match self {
+            Self::RedisRs(connection) => connection.send(command).await,
+            Self::Fred(connection) => connection.send(command).await,
+        }
+    }
+
+    fn is_closed(&self) -> bool {
+        match self {
+            Self::RedisRs(connection) => connection.is_closed(),
+            Self::Fred(connection) => connection.is_closed(),
+        }
+    }
+}
+
+struct AnyConnector<C>(SharedConnector<C>);
+
+#[warn(
+    clippy::missing_trait_methods,
+    reason = "a default would hide the adapter's method"
+)]
+#[async_trait]
+impl<C: Connection + Into<AnyConnection>> Connector<AnyConnection> for AnyConnector<C> {
+    fn label(&self) -> String {
+        self.0.label()
+    }
+
+    async fn connect(&self, timeout: Duration) -> Result<Opened<AnyConnection>, ClientError> {
+        let Opened { connection, ended } = self.0.connect(timeout).await?;
+        Ok(Opened {
+            connection: connection.into(),
+            ended,
+        })
+    }
+
+    async fn subscriber(
+        &self,
+        timeout: Duration,
+    ) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
+        self.0.subscriber(timeout).await
+    }
+
+    fn can_subscribe(&self) -> bool {
+        self.0.can_subscribe()
+    }
+
+    fn is_borrowed(&self) -> bool {
+        self.0.is_borrowed()
+    }
+
+    fn is_cluster(&self) -> bool {
+        self.0.is_cluster()
+    }
+
+    fn address(&self) -> Option<ServerAddress> {
+        self.0.address()
+    }
+
+    fn password(&self) -> Option<&str> {
+        self.0.password()
+    }
+}

@@ -1,0 +1,50 @@
+//! The settings of each client library for a test server.
+
+use std::{fs, path::Path};
+
+use fred::types::config::{Config, ServerConfig, TlsConnector};
+use redis::{Client, TlsCertificates};
+use rustls::{
+    ClientConfig, RootCertStore,
+    crypto::ring,
+    pki_types::{CertificateDer, pem::PemObject},
+};
+
+use super::install_crypto_provider;
+use crate::server::Server;
+
+/// A client of the `redis` crate that trusts the certificate of the server.
+#[must_use]
+pub fn redis_client(server: &Server) -> Client {
+    let Some(certificate) = server.certificate() else {
+        return Client::open(server.url()).unwrap();
+    };
+    install_crypto_provider();
+    let certificates = TlsCertificates {
+        client_tls: None,
+        root_cert: Some(fs::read(certificate).unwrap()),
+    };
+    Client::build_with_tls(server.url(), certificates).unwrap()
+}
+
+/// A configuration of `fred` that trusts the certificate of the server. It has no password.
+#[must_use]
+pub fn fred_config(server: &Server) -> Config {
+    Config {
+        server: ServerConfig::new_centralized("127.0.0.1", server.port()),
+        tls: server.certificate().map(|path| trusting(path).into()),
+        ..Config::default()
+    }
+}
+
+fn trusting(certificate: &Path) -> TlsConnector {
+    let mut trusted = RootCertStore::empty();
+    let certificate = CertificateDer::from_pem_file(certificate).unwrap();
+    trusted.add(certificate).unwrap();
+    ClientConfig::builder_with_provider(ring::default_provider().into())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(trusted)
+        .with_no_client_auth()
+        .into()
+}
