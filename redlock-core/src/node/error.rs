@@ -50,11 +50,10 @@ impl NodeError {
     /// for another `remaining`.
     #[must_use]
     pub fn quarantined(label: impl Into<Arc<str>>, remaining: Duration) -> Self {
-        let error = Self {
+        Self {
             time: Some(remaining),
-            ..Self::new(label, FailureKind::Quarantined)
-        };
-        error.with_delivery(Delivery::Refused)
+            ..Self::new(label, FailureKind::Quarantined).with_delivery(Delivery::Refused)
+        }
     }
 
     /// Sets whether the node may have carried out the request.

@@ -17,17 +17,15 @@ pub(crate) struct PrefixedNode {
 pub(crate) fn check_prefix(prefix: &str) -> Result<(), ConfigError> {
     // A hash tag is the text between the first `{` and the next `}`. If the prefix opened one
     // without closing it, the tags of the resources would have no effect.
-    let tag = prefix.split_once('{').map(|(_, rest)| rest.split_once('}'));
-    match tag {
-        Some(None | Some(("", _))) => Err(ConfigError::new(format!(
+    let Some((_, after_brace)) = prefix.split_once('{') else {
+        return Ok(());
+    };
+    match after_brace.split_once('}') {
+        Some((tag, _)) if !tag.is_empty() => Ok(()),
+        _ => Err(ConfigError::new(format!(
             "the key prefix {prefix:?} has an opening brace, but no hash tag like {{app}}"
         ))),
-        _ => Ok(()),
     }
-}
-
-fn strip(prefix: &str, resource: &Resource) -> Option<Resource> {
-    Resource::new(resource.as_str().strip_prefix(prefix)?).ok()
 }
 
 // The lint ensures that every trait method is forwarded, including those with a default.
@@ -39,13 +37,11 @@ impl LockNode for PrefixedNode {
     }
 
     async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
-        let resources = request.resources.with_prefix(&self.prefix);
-        self.node
-            .call(&Request {
-                resources,
-                ..request.clone()
-            })
-            .await
+        let request = Request {
+            resources: request.resources.with_prefix(&self.prefix),
+            ..request.clone()
+        };
+        self.node.call(&request).await
     }
 
     async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
@@ -84,19 +80,25 @@ impl LockNode for PrefixedNode {
     async fn list(&self, prefix: &str, from: Option<&Cursor>) -> Result<LockPage, NodeError> {
         let prefix = format!("{}{prefix}", self.prefix);
         let LockPage { locks, next } = self.node.list(&prefix, from).await?;
-        let stripped = |lock: LockEntry| {
-            let resource = strip(&self.prefix, &lock.resource)?;
-            Some(LockEntry { resource, ..lock })
-        };
-        Ok(LockPage {
-            locks: locks.into_iter().filter_map(stripped).collect(),
-            next,
-        })
+        let locks = locks
+            .into_iter()
+            .filter_map(|lock| {
+                let resource = strip(&self.prefix, &lock.resource)?;
+                Some(LockEntry { resource, ..lock })
+            })
+            .collect();
+        Ok(LockPage { locks, next })
     }
 
     async fn reset(&self, resource: &Resource) -> Result<Option<Token>, NodeError> {
         self.node.reset(&resource.with_prefix(&self.prefix)).await
     }
+}
+
+/// The resource without the prefix. `None` if its name has no such prefix, or nothing else.
+fn strip(prefix: &str, resource: &Resource) -> Option<Resource> {
+    let name = resource.as_str().strip_prefix(prefix)?;
+    Resource::new(name).ok()
 }
 
 #[cfg(test)]

@@ -88,11 +88,14 @@ impl Attempt {
         if Mutant::ValidityFromFirstReply.is_on() && self.pending == self.quorum().all() {
             *self = Self::start(self.quorum(), self.ttl, self.timing, now);
         }
-        let is_first = response != NodeResponse::Pending && self.pending.remove(node);
+        let is_first_answer = match response {
+            NodeResponse::Pending => false,
+            _ => self.pending.remove(node),
+        };
         self.round.record(node, response, now);
         if let Fencing::On(Some(confirmation)) = &mut self.fencing
             && let NodeResponse::Vote(Vote::Granted { counter }) = response
-            && is_first
+            && is_first_answer
         {
             confirmation.granted(node, counter);
         }
@@ -139,11 +142,6 @@ impl Attempt {
         }
     }
 
-    /// The nodes that have answered and may have a key that must be released.
-    fn may_have_key(&self) -> NodeSet {
-        self.responses().may_have_key().difference(self.pending)
-    }
-
     /// The nodes that have not answered the request to acquire the lock.
     pub const fn pending(&self) -> NodeSet {
         self.pending
@@ -170,6 +168,11 @@ impl Attempt {
             .max(since_answer)
     }
 
+    /// The nodes that have answered and may have a key that must be released.
+    fn may_have_key(&self) -> NodeSet {
+        self.responses().may_have_key().difference(self.pending)
+    }
+
     const fn quorum(&self) -> Quorum {
         self.round.responses.quorum()
     }
@@ -188,33 +191,41 @@ impl Attempt {
         let confirmation = match &mut self.fencing {
             Fencing::Off => return AttemptProgress::Granted(self.held_lock(None)),
             Fencing::Failed(outcome) => return AttemptProgress::Failed(*outcome),
-            Fencing::On(confirmation) => {
-                confirmation.get_or_insert_with(|| FenceConfirmation::new(&self.round.responses))
-            }
+            Fencing::On(Some(confirmation)) => confirmation,
+            Fencing::On(unstarted) => match FenceConfirmation::start(&self.round.responses) {
+                Some(confirmation) => unstarted.insert(confirmation),
+                None => return self.fail_fencing(RoundOutcome::Unavailable),
+            },
         };
         let fence = confirmation.fence;
-        let outcome = if confirmation.is_confirmed() {
+
+        if confirmation.is_confirmed() {
             // Check the validity again, because it may have run out during the confirmation.
             let valid_until = self.timing.valid_until(self.started, self.ttl);
             if now < valid_until || Mutant::LateGrant.is_on() {
                 return AttemptProgress::Granted(self.held_lock(Some(fence)));
             }
-            RoundOutcome::TooLate
-        } else if confirmation.is_possible(self.round.responses.pending()) {
+            return self.fail_fencing(RoundOutcome::TooLate);
+        }
+
+        if confirmation.is_possible(self.round.responses.pending()) {
             let nodes = confirmation.nodes_to_raise();
-            return if nodes.is_empty() {
-                AttemptProgress::Undecided
-            } else {
-                AttemptProgress::RaiseFence(nodes, fence)
-            };
-        } else {
-            let failed = self.round.responses.failed().union(confirmation.failed);
-            if failed.len() >= self.quorum().blocking_minority() {
-                RoundOutcome::Unavailable
-            } else {
-                RoundOutcome::Refused
+            if nodes.is_empty() {
+                return AttemptProgress::Undecided;
             }
-        };
+            return AttemptProgress::RaiseFence(nodes, fence);
+        }
+
+        let failed = self.round.responses.failed().union(confirmation.failed);
+        if failed.len() >= self.quorum().blocking_minority() {
+            self.fail_fencing(RoundOutcome::Unavailable)
+        } else {
+            self.fail_fencing(RoundOutcome::Refused)
+        }
+    }
+
+    /// Fails the attempt for good: later responses cannot confirm a fencing token.
+    fn fail_fencing(&mut self, outcome: RoundOutcome) -> AttemptProgress {
         self.fencing = Fencing::Failed(outcome);
         AttemptProgress::Failed(outcome)
     }

@@ -28,22 +28,22 @@ impl CacheLifetime {
     ///
     /// [`ConfigError`] if `fresh_for` is below a millisecond, or the sum is above a hundred years.
     pub fn new(fresh_for: Duration, stale_for: Duration) -> Result<Self, ConfigError> {
-        let most = Ttl::MAX.get();
         if fresh_for < Ttl::MIN.get() {
-            Err(ConfigError::new(format!(
+            return Err(ConfigError::new(format!(
                 "a cached value cannot be fresh for {fresh_for:?}, the minimum is 1ms"
-            )))
-        } else if fresh_for.saturating_add(stale_for) > most {
-            Err(ConfigError::new(format!(
-                "a cached value cannot be fresh for {fresh_for:?} and then stale for {stale_for:?}, \
-                 the maximum for both is {most:?}"
-            )))
-        } else {
-            Ok(Self {
-                fresh_for,
-                stale_for,
-            })
+            )));
         }
+        let maximum = Ttl::MAX.get();
+        if fresh_for.saturating_add(stale_for) > maximum {
+            return Err(ConfigError::new(format!(
+                "a cached value cannot be fresh for {fresh_for:?} and then stale for \
+                 {stale_for:?}, the maximum for both is {maximum:?}"
+            )));
+        }
+        Ok(Self {
+            fresh_for,
+            stale_for,
+        })
     }
 
     /// How long the value is fresh.

@@ -18,21 +18,6 @@ impl ConfigError {
     }
 }
 
-/// Implements `TryFrom` for the given string types by calling `new`, which can fail with a
-/// [`ConfigError`].
-macro_rules! convert_text {
-    ($name:ident from $($text:ty),*) => {
-        $(impl TryFrom<$text> for $name {
-            type Error = ConfigError;
-
-            fn try_from(text: $text) -> Result<Self, ConfigError> {
-                Self::new(AsRef::<str>::as_ref(&text))
-            }
-        })*
-    };
-}
-pub(super) use convert_text;
-
 /// Conversion into a validated name: a [`Resource`](super::Resource) or an [`Owner`](super::Owner).
 /// It is implemented for strings and for the name types themselves.
 pub trait IntoName<T> {

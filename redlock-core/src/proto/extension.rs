@@ -123,11 +123,8 @@ impl HeldLock {
             response => response,
         };
         extension.round.record(node, counted, now);
-        if extension
-            .asked
-            .intersection(extension.responses().pending())
-            .is_empty()
-        {
+        let pending = extension.responses().pending();
+        if extension.asked.intersection(pending).is_empty() {
             // Every node that was asked has answered, so no more responses will come.
             extension.round.close(now);
         }
@@ -159,8 +156,10 @@ impl HeldLock {
             return None;
         }
         self.record_vote(node, response);
-        self.has_lost_majority(extension.responses())
-            .then(|| self.mark_lost(LossReason::QuorumLost))
+        if self.has_lost_majority(extension.responses()) {
+            return Some(self.mark_lost(LossReason::QuorumLost));
+        }
+        None
     }
 
     /// Plans how to restore the key on the `missing` nodes after a successful extension.
@@ -178,7 +177,9 @@ impl HeldLock {
             return None;
         }
         let key_ttl = self.timing.key_ttl(extension.ttl).get();
-        let ttl = Ttl::new(key_ttl.saturating_sub(now.since(extension.started))).ok()?;
+        let remaining = key_ttl.saturating_sub(now.since(extension.started));
+        // A key with less than the shortest TTL left is not worth restoring.
+        let ttl = Ttl::new(remaining).ok()?;
         let nodes = missing.difference(self.nodes.pending);
         if nodes.is_empty() {
             return None;

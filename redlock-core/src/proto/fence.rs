@@ -38,8 +38,8 @@ impl Fence {
 /// For signed database columns.
 impl From<Fence> for i64 {
     fn from(fence: Fence) -> Self {
-        // At most 2⁵³ − 1, so it fits.
-        Self::try_from(fence.0).unwrap_or(Self::MAX)
+        // The cast is lossless: the value is at most 2⁵³ − 1.
+        fence.0 as Self
     }
 }
 

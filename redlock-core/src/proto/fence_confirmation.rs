@@ -18,8 +18,8 @@ use super::{Fence, NodeResponse, NodeSet, Quorum, Responses, Vote, mutant::Mutan
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct FenceConfirmation {
     quorum: Quorum,
-    /// The chosen fencing token. The lock may use it only after it [is
-    /// confirmed](Self::is_confirmed).
+    /// The chosen fencing token. The lock may use it only after it is
+    /// [confirmed](Self::is_confirmed).
     pub(super) fence: Fence,
     confirmed: NodeSet,
     /// Nodes that have granted the lock with a lower counter, and have not received a request to
@@ -33,16 +33,13 @@ pub(super) struct FenceConfirmation {
 
 impl FenceConfirmation {
     /// Chooses the fence from the responses of a majority that granted the lock.
-    pub(super) fn new(responses: &Responses) -> Self {
+    /// `None` if none of them has reported a counter.
+    pub(super) fn start(responses: &Responses) -> Option<Self> {
         let counter = |node| responses.get(node).and_then(NodeResponse::fence);
+        let fence = responses.granted().iter().filter_map(counter).max()?;
         let mut confirmation = Self {
             quorum: responses.quorum(),
-            fence: responses
-                .granted()
-                .iter()
-                .filter_map(counter)
-                .max()
-                .unwrap_or_default(),
+            fence,
             confirmed: NodeSet::EMPTY,
             below: NodeSet::EMPTY,
             raise_pending: NodeSet::EMPTY,
@@ -51,7 +48,7 @@ impl FenceConfirmation {
         for node in responses.granted().iter() {
             confirmation.granted(node, counter(node));
         }
-        confirmation
+        Some(confirmation)
     }
 
     /// Records that a node granted the lock. `counter` is `None` if it does not support fencing.

@@ -240,8 +240,10 @@ impl HeldLock {
     /// Timers are not exact, so a loss is reported a little early rather than late.
     pub fn expire(&mut self, now: Moment, lead: Duration) -> Option<Loss> {
         let has_expired = now.after(lead) >= self.valid_until;
-        (has_expired && self.end.is_none() && !Mutant::LossNeverReported.is_on())
-            .then(|| self.mark_lost(LossReason::Expired))
+        if has_expired && self.end.is_none() && !Mutant::LossNeverReported.is_on() {
+            return Some(self.mark_lost(LossReason::Expired));
+        }
+        None
     }
 
     /// Records that a reset deleted the key on these nodes. The lock is lost if the remaining nodes
@@ -250,12 +252,9 @@ impl HeldLock {
         if self.end.is_some() {
             return None;
         }
-        let rest = self
-            .nodes
-            .possible
-            .union(self.nodes.pending)
-            .difference(nodes);
-        if rest.len() < self.quorum.majority() {
+        let before = self.nodes.possible.union(self.nodes.pending);
+        let remaining = before.difference(nodes);
+        if remaining.len() < self.quorum.majority() {
             return Some(self.mark_lost(LossReason::QuorumLost));
         }
         self.nodes.confirmed = self.nodes.confirmed.difference(nodes);
@@ -265,16 +264,22 @@ impl HeldLock {
     /// Gives up the lock without releasing it, so that another holder can continue with the same
     /// token.
     pub fn detach(&mut self) {
-        self.end.get_or_insert(LockEnd::Detached);
+        if self.end.is_none() {
+            self.end = Some(LockEnd::Detached);
+        }
     }
 
     /// Records whether a node has the key, if its response shows that.
     pub(super) fn record_vote(&mut self, node: usize, response: NodeResponse) {
         match response {
-            NodeResponse::Vote(Vote::Granted { .. }) => self.nodes.confirmed.insert(node),
-            NodeResponse::Vote(Vote::Refused(_)) => self.nodes.confirmed.remove(node),
-            NodeResponse::Pending | NodeResponse::NotAsked | NodeResponse::Failed(_) => false,
-        };
+            NodeResponse::Vote(Vote::Granted { .. }) => {
+                self.nodes.confirmed.insert(node);
+            }
+            NodeResponse::Vote(Vote::Refused(_)) => {
+                self.nodes.confirmed.remove(node);
+            }
+            NodeResponse::Pending | NodeResponse::NotAsked | NodeResponse::Failed(_) => {}
+        }
     }
 
     /// Marks the lock as lost, unless it has already ended. If it was lost before, the original

@@ -151,16 +151,17 @@ mod serialized {
 
     impl From<Lease> for LeaseData {
         fn from(lease: Lease) -> Self {
-            let token = lease.token.as_bytes().to_vec();
+            let resource = match lease.resources.only() {
+                Some(only) => Names::One(only.to_string()),
+                None => Names::Many(lease.resources.iter().map(Resource::to_string).collect()),
+            };
+            let token = match String::from_utf8(lease.token.as_bytes().to_vec()) {
+                Ok(text) => TokenData::Text(text),
+                Err(error) => TokenData::Bytes(error.into_bytes()),
+            };
             Self {
-                resource: match lease.resources.only() {
-                    Some(only) => Names::One(only.to_string()),
-                    None => Names::Many(lease.resources.iter().map(Resource::to_string).collect()),
-                },
-                token: String::from_utf8(token).map_or_else(
-                    |bytes| TokenData::Bytes(bytes.into_bytes()),
-                    TokenData::Text,
-                ),
+                resource,
+                token,
                 ttl_ms: lease.ttl.as_millis(),
                 validity_ms: u64::try_from(lease.validity.as_millis()).unwrap_or(u64::MAX),
                 fence: lease.fence.map(Fence::get),
@@ -186,11 +187,13 @@ mod serialized {
                 TokenData::Bytes(bytes) => bytes,
             };
             let ttl = Ttl::new(Duration::from_millis(data.ttl_ms))?;
+            let resources = ResourceSet::new(resources)?;
+            let token = Token::from_bytes(token)?;
             Ok(Self {
                 validity: Duration::from_millis(data.validity_ms),
                 fence: data.fence.map(Fence::new),
                 lost: data.lost,
-                ..Self::new(ResourceSet::new(resources)?, Token::from_bytes(token)?, ttl)
+                ..Self::new(resources, token, ttl)
             })
         }
     }

@@ -53,14 +53,20 @@ impl LockState {
     #[must_use]
     pub fn of(quorum: Quorum, answers: &[Option<KeyState>], age: Duration, drift: Drift) -> Self {
         let majority = quorum.majority();
-        // The remaining time of each key, by token.
-        let mut keys = BTreeMap::<_, Vec<_>>::new();
+        let mut free: usize = 0;
+        let mut reserved: usize = 0;
+        let mut times_by_token = BTreeMap::<&Token, Vec<Option<Duration>>>::new();
         for key in answers.iter().flatten() {
-            if let KeyState::Held { token, remaining } = key {
-                keys.entry(token).or_default().push(*remaining);
+            match key {
+                KeyState::Free => free = free.saturating_add(1),
+                KeyState::Reserved(_) => reserved = reserved.saturating_add(1),
+                KeyState::Held { token, remaining } => {
+                    times_by_token.entry(token).or_default().push(*remaining);
+                }
             }
         }
-        for (&token, times) in &mut keys {
+
+        for (&token, times) in &mut times_by_token {
             // The key that completes a majority, if there is one, decides how long the lock is
             // held. Unknown times are sorted last, so the result is never too long.
             times.sort_unstable_by(|one, other| other.cmp(one));
@@ -72,21 +78,14 @@ impl LockState {
                 };
             }
         }
-        let votes = keys.values().map(Vec::len).max().unwrap_or(0);
-        let missing = quorum
-            .nodes()
-            .saturating_sub(answers.iter().flatten().count());
-        if votes.saturating_add(missing) >= majority {
-            return Self::Unknown;
-        }
-        let known = || answers.iter().flatten();
-        if known().filter(|key| **key == KeyState::Free).count() >= majority {
+        let most_votes = times_by_token.values().map(Vec::len).max().unwrap_or(0);
+        let answered = answers.iter().flatten().count();
+        let missing = quorum.nodes().saturating_sub(answered);
+        if most_votes.saturating_add(missing) >= majority {
+            Self::Unknown
+        } else if free >= majority {
             Self::Free
-        } else if known()
-            .filter(|key| !matches!(key, KeyState::Held { .. }))
-            .count()
-            >= majority
-        {
+        } else if free.saturating_add(reserved) >= majority {
             Self::Reserved
         } else {
             Self::Split

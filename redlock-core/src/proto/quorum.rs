@@ -26,12 +26,10 @@ impl Quorum {
                 "a redlock needs at least one node, none was given",
             )),
             Ok(count) if nodes <= Self::MAX_NODES => Ok(Self { nodes: count }),
-            _ => {
-                let most = Self::MAX_NODES;
-                Err(ConfigError::new(format!(
-                    "{nodes} nodes were given, the maximum is {most}"
-                )))
-            }
+            _ => Err(ConfigError::new(format!(
+                "{nodes} nodes were given, the maximum is {}",
+                Self::MAX_NODES
+            ))),
         }
     }
 
@@ -126,8 +124,12 @@ impl NodeSet {
         // Jump from one set bit to the next instead of testing all 64, because this runs for every
         // request.
         iter::from_fn(move || {
+            if rest == 0 {
+                return None;
+            }
             let node = rest.trailing_zeros();
-            rest &= rest.checked_sub(1)?;
+            // Clear the lowest bit.
+            rest &= rest.wrapping_sub(1);
             Some(node as usize)
         })
     }
@@ -145,11 +147,13 @@ impl fmt::Debug for NodeSet {
     }
 }
 
+/// The bit of a node in a [`NodeSet`], or no bit for an index that cannot exist.
 fn bit(node: usize) -> u64 {
-    u32::try_from(node)
-        .ok()
-        .and_then(|node| 1_u64.checked_shl(node))
-        .unwrap_or(0)
+    if node < Quorum::MAX_NODES {
+        1 << node
+    } else {
+        0
+    }
 }
 
 #[cfg(test)]

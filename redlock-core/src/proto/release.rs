@@ -28,12 +28,11 @@ impl ReleaseOutcome {
         if responses.granted().len() >= quorum.majority() {
             Some(Self::Released)
         } else if responses.refused().len() >= quorum.blocking_minority() {
-            let is_taken = responses.refused() != responses.missing_key();
-            Some(if is_taken {
-                Self::TakenByAnother
+            if responses.refused() == responses.missing_key() {
+                Some(Self::Expired)
             } else {
-                Self::Expired
-            })
+                Some(Self::TakenByAnother)
+            }
         } else if responses.pending().is_empty() {
             Some(Self::Unknown)
         } else {
@@ -56,10 +55,10 @@ impl ReleaseRetry {
     /// long, up to a second.
     #[must_use]
     pub fn between(now: Moment, deadline: Moment) -> Self {
-        let part = deadline.since(now).checked_div(16).unwrap_or_default();
+        let sixteenth = deadline.since(now).checked_div(16).unwrap_or_default();
         Self {
             deadline,
-            pause: FIRST_PAUSE.min(part),
+            pause: FIRST_PAUSE.min(sixteenth),
         }
     }
 

@@ -60,8 +60,8 @@ impl Renewal {
             }
             RenewalInterval::Every(interval) if interval >= latest => {
                 return Err(ConfigError::new(format!(
-                    "the renewal interval {interval:?} plus the node timeout {node_timeout:?} is not \
-                     below the validity {validity:?}: renew more often, or use a longer ttl"
+                    "the renewal interval {interval:?} plus the node timeout {node_timeout:?} is \
+                     not below the validity {validity:?}: renew more often, or use a longer ttl"
                 )));
             }
             RenewalInterval::Every(interval) => interval.max(SHORTEST_PAUSE),
@@ -90,8 +90,8 @@ impl RenewalSchedule {
     /// locks that were acquired together are not renewed together.
     #[must_use]
     pub fn next(self, sent: Moment, random: u32) -> Moment {
-        sent.after(self.interval)
-            .before(random_part(divide(self.interval, 10), random))
+        let jitter = random_part(divide(self.interval, 10), random);
+        sent.after(self.interval).before(jitter)
     }
 
     /// When to try again after a renewal that failed at `now`.
@@ -102,14 +102,15 @@ impl RenewalSchedule {
     #[must_use]
     pub fn retry_after_failure(self, now: Moment, random: u32) -> Moment {
         let pause = divide(self.interval, 10).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
-        now.after(pause)
-            .before(random_part(divide(pause, 2), random))
+        let jitter = random_part(divide(pause, 2), random);
+        now.after(pause).before(jitter)
     }
 }
 
 const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
+/// Replaces `/`, which the lints of the rules reject. `by` is always a positive literal.
 fn divide(whole: Duration, by: u32) -> Duration {
     whole.checked_div(by).unwrap_or_default()
 }

@@ -1,6 +1,6 @@
 use std::{fmt, slice, sync::Arc};
 
-use super::config_error::{ConfigError, convert_text};
+use super::config_error::ConfigError;
 
 /// The name of what a lock protects: any text that is not empty.
 ///
@@ -35,7 +35,29 @@ impl Resource {
     }
 }
 
-convert_text! { Resource from &str, &String, String }
+impl TryFrom<&str> for Resource {
+    type Error = ConfigError;
+
+    fn try_from(name: &str) -> Result<Self, ConfigError> {
+        Self::new(name)
+    }
+}
+
+impl TryFrom<&String> for Resource {
+    type Error = ConfigError;
+
+    fn try_from(name: &String) -> Result<Self, ConfigError> {
+        Self::new(name.as_str())
+    }
+}
+
+impl TryFrom<String> for Resource {
+    type Error = ConfigError;
+
+    fn try_from(name: String) -> Result<Self, ConfigError> {
+        Self::new(name)
+    }
+}
 
 impl From<&Self> for Resource {
     fn from(resource: &Self) -> Self {
@@ -78,9 +100,10 @@ impl ResourceSet {
 
     /// The resources, sorted by name.
     pub fn as_slice(&self) -> &[Resource] {
-        self.several
-            .as_deref()
-            .unwrap_or(slice::from_ref(&self.first))
+        match &self.several {
+            Some(all) => all,
+            None => slice::from_ref(&self.first),
+        }
     }
 
     /// Iterates over the resources, sorted by name.
@@ -117,15 +140,15 @@ impl ResourceSet {
 
     /// Returns the set with `prefix` prepended to each name.
     pub(crate) fn with_prefix(&self, prefix: &str) -> Self {
-        let add = |resource: &Resource| resource.with_prefix(prefix);
+        let prefixed = |resource: &Resource| resource.with_prefix(prefix);
         // A common prefix does not change the order.
         let several = self
             .several
             .as_ref()
-            .map(|all| all.iter().map(add).collect());
+            .map(|all| all.iter().map(prefixed).collect());
         Self {
             several,
-            first: add(&self.first),
+            first: prefixed(&self.first),
         }
     }
 }

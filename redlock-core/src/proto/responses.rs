@@ -43,16 +43,22 @@ impl Responses {
     /// Records the response of a node. Only the first one counts, even if it arrives after the
     /// timeout. A node that does not exist is ignored.
     pub fn record(&mut self, node: usize, response: NodeResponse) {
-        if !self.pending.remove(node) {
-            let has_timed_out = |other: &_| *other == (node, NodeResponse::TIMED_OUT);
-            let Some(index) = self.others.iter().position(has_timed_out) else {
+        let was_pending = self.pending.remove(node);
+        if !was_pending {
+            // A late response replaces a timeout, and nothing else.
+            let timeout = (node, NodeResponse::TIMED_OUT);
+            let Some(index) = self.others.iter().position(|entry| *entry == timeout) else {
                 return;
             };
             self.others.remove(index);
         }
         match response {
-            GRANTED => _ = self.granted.insert(node),
-            NodeResponse::Pending => _ = self.pending.insert(node),
+            GRANTED => {
+                self.granted.insert(node);
+            }
+            NodeResponse::Pending => {
+                self.pending.insert(node);
+            }
             _ => {
                 let index = self.others.partition_point(|(other, _)| *other < node);
                 self.others.insert(index, (node, response));
@@ -74,14 +80,14 @@ impl Responses {
 
     /// The response of the node with this index, if there is such a node.
     pub fn get(&self, node: usize) -> Option<NodeResponse> {
-        let other = self
-            .others
-            .iter()
-            .find(|(other, _)| *other == node)
-            .map(|(_, other)| *other);
-        other
-            .or_else(|| self.granted.contains(node).then_some(GRANTED))
-            .or_else(|| self.pending.contains(node).then_some(NodeResponse::Pending))
+        if self.granted.contains(node) {
+            return Some(GRANTED);
+        }
+        if self.pending.contains(node) {
+            return Some(NodeResponse::Pending);
+        }
+        let (_, response) = self.others.iter().find(|(other, _)| *other == node)?;
+        Some(*response)
     }
 
     /// The responses, in the order of the nodes.
@@ -91,27 +97,27 @@ impl Responses {
 
     /// The nodes that granted the request.
     pub fn granted(&self) -> NodeSet {
-        self.nodes(|response| matches!(response, NodeResponse::Vote(Vote::Granted { .. })))
+        self.nodes_with(|response| matches!(response, NodeResponse::Vote(Vote::Granted { .. })))
     }
 
     /// The nodes that refused the request.
     pub fn refused(&self) -> NodeSet {
-        self.nodes(|response| matches!(response, NodeResponse::Vote(Vote::Refused(_))))
+        self.nodes_with(|response| matches!(response, NodeResponse::Vote(Vote::Refused(_))))
     }
 
     /// The nodes that refused the request because the key does not exist.
     pub fn missing_key(&self) -> NodeSet {
-        self.nodes(|response| *response == NodeResponse::Vote(Vote::not_held()))
+        self.nodes_with(|response| *response == NodeResponse::Vote(Vote::not_held()))
     }
 
     /// The nodes that may have stored the key.
     pub fn may_have_key(&self) -> NodeSet {
-        self.nodes(|response| response.may_have_key())
+        self.nodes_with(|response| response.may_have_key())
     }
 
     /// The nodes with a failed request.
     pub fn failed(&self) -> NodeSet {
-        self.nodes(|response| matches!(response, NodeResponse::Failed(_)))
+        self.nodes_with(|response| matches!(response, NodeResponse::Failed(_)))
     }
 
     /// The nodes that have not answered yet.
@@ -147,7 +153,7 @@ impl Responses {
 
     /// Whether a majority of the nodes voted, or reported a condition that ends by itself.
     pub(crate) fn is_answered(&self) -> bool {
-        let answered = self.nodes(|response| match response {
+        let answered = self.nodes_with(|response| match response {
             NodeResponse::Vote(_) => true,
             NodeResponse::Failed(failure) => {
                 matches!(
@@ -160,22 +166,27 @@ impl Responses {
         answered.len() >= self.quorum.majority()
     }
 
-    fn nodes(&self, matches: impl Fn(&NodeResponse) -> bool) -> NodeSet {
-        let part = |nodes, response| {
-            if matches(&response) {
-                nodes
-            } else {
-                NodeSet::EMPTY
+    /// The nodes whose response satisfies `predicate`.
+    fn nodes_with(&self, predicate: impl Fn(&NodeResponse) -> bool) -> NodeSet {
+        let mut nodes = NodeSet::EMPTY;
+        if predicate(&GRANTED) {
+            nodes = nodes.union(self.granted);
+        }
+        if predicate(&NodeResponse::Pending) {
+            nodes = nodes.union(self.pending);
+        }
+        for (node, response) in &self.others {
+            if predicate(response) {
+                nodes.insert(*node);
             }
-        };
-        let usual = part(self.granted, GRANTED).union(part(self.pending, NodeResponse::Pending));
-        let others = self.others.iter().filter(|(_, response)| matches(response));
-        usual.union(others.map(|(node, _)| *node).collect())
+        }
+        nodes
     }
 }
 
 const GRANTED: NodeResponse = NodeResponse::Vote(Vote::granted());
 
+/// The time until the resource is free on the node that sent this response, if it is known.
 fn free_in(response: NodeResponse) -> Option<Duration> {
     match response {
         NodeResponse::Vote(Vote::Granted { .. } | Vote::Refused(Refusal::NotHeld)) => {
@@ -245,16 +256,16 @@ impl Round {
         }
         let quorum = self.responses.quorum();
         let failed = self.responses.failed().len();
-        self.outcome = if self.responses.granted().len() >= quorum.majority() {
+        let refused = self.responses.refused().len();
+        let granted = self.responses.granted().len();
+        self.outcome = if granted >= quorum.majority() {
             match self.deadline {
                 Some(deadline) if now >= deadline => RoundOutcome::TooLate,
                 _ => RoundOutcome::Granted,
             }
         } else if failed >= quorum.blocking_minority() {
             RoundOutcome::Unavailable
-        } else if failed.saturating_add(self.responses.refused().len())
-            >= quorum.blocking_minority()
-        {
+        } else if failed.saturating_add(refused) >= quorum.blocking_minority() {
             RoundOutcome::Refused
         } else {
             RoundOutcome::Undecided

@@ -122,13 +122,20 @@ impl Retry {
     /// `random` selects how much of the jitter is subtracted from the pause.
     #[must_use]
     pub fn pause(&self, attempt: u32, random: u32) -> Option<Duration> {
-        self.allows_another(attempt).then(|| {
-            let doublings = attempt.saturating_sub(1).min(31);
-            let pause = self.first.saturating_mul(1 << doublings).min(self.longest);
-            let jitter = u128::from(nanos(pause)).saturating_mul(self.jitter.into()) / 1000;
-            let jitter = Duration::from_nanos(u64::try_from(jitter).unwrap_or(u64::MAX));
-            pause.saturating_sub(random_part(jitter, random))
-        })
+        if self.allows_another(attempt) {
+            Some(self.backoff(attempt, random))
+        } else {
+            None
+        }
+    }
+
+    /// The pause after an attempt, regardless of the limit on attempts.
+    fn backoff(&self, attempt: u32, random: u32) -> Duration {
+        let doublings = attempt.saturating_sub(1).min(31);
+        let pause = self.first.saturating_mul(1 << doublings).min(self.longest);
+        let jitter_nanos = u128::from(nanos(pause)).saturating_mul(self.jitter.into()) / 1000;
+        let jitter = Duration::from_nanos(u64::try_from(jitter_nanos).unwrap_or(u64::MAX));
+        pause.saturating_sub(random_part(jitter, random))
     }
 
     /// Whether another attempt may follow after this many.
@@ -182,15 +189,12 @@ impl AttemptSchedule {
     /// The end of a pause that starts now.
     pub fn next(&mut self, now: Moment, random: u32) -> Moment {
         self.pauses = self.pauses.saturating_add(1);
-        let pause = self
-            .retry
-            .unlimited()
-            .pause(self.pauses, random)
-            .unwrap_or_default();
-        let next = now.after(pause.max(SHORTEST_PAUSE));
-        self.last_attempt
-            .filter(|last| now < *last)
-            .map_or(next, |last| next.min(last))
+        let pause = self.retry.backoff(self.pauses, random).max(SHORTEST_PAUSE);
+        let next = now.after(pause);
+        match self.last_attempt {
+            Some(last) if now < last => next.min(last),
+            _ => next,
+        }
     }
 
     /// Records that a majority answered an attempt, which resets the count of failed attempts.

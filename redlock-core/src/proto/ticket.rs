@@ -66,11 +66,18 @@ impl Ticket {
     /// Reads the [value](Self::to_value) of a key. `None` if it is not a reservation.
     #[must_use]
     pub fn from_value(value: &[u8]) -> Option<Self> {
-        str::from_utf8(value)
-            .ok()?
-            .strip_prefix(RESERVATION_PREFIX)?
-            .parse()
-            .ok()
+        let text = str::from_utf8(value).ok()?;
+        text.strip_prefix(RESERVATION_PREFIX)?.parse().ok()
+    }
+
+    /// Reads the three fields, whether or not they are padded and within their limits.
+    fn from_fields(text: &str) -> Option<Self> {
+        let (number, rest) = text.split_once(':')?;
+        let (id, millis) = rest.split_once(':')?;
+        let last = number.parse::<u64>().ok()?.checked_sub(1)?;
+        let id = id.parse().ok()?;
+        let reservation = Duration::from_millis(millis.parse().ok()?);
+        Some(Self::after(last, id, reservation))
     }
 }
 
@@ -88,16 +95,11 @@ impl FromStr for Ticket {
     type Err = ConfigError;
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
-        let read = || {
-            let (number, rest) = text.split_once(':')?;
-            let (id, millis) = rest.split_once(':')?;
-            let last = number.parse::<u64>().ok()?.checked_sub(1)?;
-            let reservation = Duration::from_millis(millis.parse().ok()?);
-            Some(Self::after(last, id.parse().ok()?, reservation))
-        };
-        read()
-            .filter(|ticket| ticket.to_string() == text)
-            .ok_or_else(|| ConfigError::new("the text is not a ticket"))
+        match Self::from_fields(text) {
+            // Accept only the exact text that `Display` writes.
+            Some(ticket) if ticket.to_string() == text => Ok(ticket),
+            _ => Err(ConfigError::new("the text is not a ticket")),
+        }
     }
 }
 

@@ -31,10 +31,6 @@ impl Moment {
         self.plus(nanos(by))
     }
 
-    const fn plus(self, nanos: Nanos) -> Self {
-        Self(self.0.saturating_add(nanos))
-    }
-
     /// Subtracts a duration, saturating at the origin.
     #[must_use]
     pub fn before(self, by: Duration) -> Self {
@@ -45,6 +41,10 @@ impl Moment {
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
+    }
+
+    const fn plus(self, nanos: Nanos) -> Self {
+        Self(self.0.saturating_add(nanos))
     }
 }
 
@@ -75,9 +75,9 @@ impl Ttl {
                 "the ttl {ttl:?} is below a millisecond, the shortest that nodes support"
             )))
         } else if ttl > Self::MAX.get() {
-            let most = Self::MAX.get();
+            let maximum = Self::MAX.get();
             Err(ConfigError::new(format!(
-                "the ttl {ttl:?} is above the maximum of {most:?}"
+                "the ttl {ttl:?} is above the maximum of {maximum:?}"
             )))
         } else {
             Ok(Self(nanos(ttl)))
@@ -149,14 +149,18 @@ impl Drift {
     /// bound. Saturates at zero.
     #[must_use]
     pub fn within(self, time: Duration) -> Duration {
-        Duration::from_nanos(nanos(time).saturating_sub(self.margin(nanos(time))))
+        let time = nanos(time);
+        Duration::from_nanos(time.saturating_sub(self.margin(time)))
     }
 
     fn margin(self, time: Nanos) -> Nanos {
         // Seconds and nanoseconds are scaled separately, because dividing 128-bit numbers is slow.
-        let scale = |number: u64| number.saturating_mul(self.ppb.into());
-        let part = scale(time / BILLION).saturating_add(scale(time % BILLION).div_ceil(BILLION));
-        part.saturating_add(self.constant)
+        let ppb = u64::from(self.ppb);
+        let of_seconds = (time / BILLION).saturating_mul(ppb);
+        let of_nanos = (time % BILLION).saturating_mul(ppb).div_ceil(BILLION);
+        of_seconds
+            .saturating_add(of_nanos)
+            .saturating_add(self.constant)
     }
 }
 

@@ -3,7 +3,7 @@ use std::{fmt, sync::Arc};
 use sha1_smol::Sha1;
 use smallvec::SmallVec;
 
-use super::config_error::{ConfigError, convert_text};
+use super::config_error::ConfigError;
 
 /// The proof that a client holds a lock. Nodes store it as the value of the key.
 ///
@@ -30,7 +30,7 @@ impl Token {
     pub fn from_random(random: [u8; Self::RANDOM_BYTES]) -> Self {
         let mut digits = [0; Self::INLINE_BYTES];
         for (pair, byte) in digits.chunks_exact_mut(2).zip(random) {
-            pair.copy_from_slice(&[hex_digit(byte >> 4), hex_digit(byte & 15)]);
+            pair.copy_from_slice(&[hex_digit(byte >> 4), hex_digit(byte & 0xf)]);
         }
         Self(SmallVec::from_buf(digits))
     }
@@ -57,8 +57,10 @@ impl Token {
     /// does not find the label.
     #[must_use]
     pub fn owned_by(&self, owner: &Owner) -> Self {
-        let label = owner.as_str().bytes();
-        Self(self.0.iter().copied().chain([b'@']).chain(label).collect())
+        let mut bytes = self.0.clone();
+        bytes.push(b'@');
+        bytes.extend_from_slice(owner.as_str().as_bytes());
+        Self(bytes)
     }
 
     /// The owner label, if the token has one. Tokens of other client libraries usually have none.
@@ -81,8 +83,9 @@ impl Token {
 
     /// A cheap hash of the first and the last bytes, for the jitter of the first renewal.
     pub(crate) fn hash_code(&self) -> u32 {
-        let number = |bytes: Option<&[u8; 8]>| bytes.copied().map_or(0, u64::from_le_bytes);
-        let bits = number(self.0.first_chunk()) ^ number(self.0.last_chunk()).swap_bytes();
+        let first = self.0.first_chunk().copied().map_or(0, u64::from_le_bytes);
+        let last = self.0.last_chunk().copied().map_or(0, u64::from_be_bytes);
+        let bits = first ^ last;
         // Fibonacci hashing: the upper half of the product depends on all bytes.
         (bits.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u32
     }
@@ -92,12 +95,8 @@ impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Show at most a quarter of the token, so that even a short one stays secret.
         let bytes = self.as_bytes();
-        let shown = (bytes.len() / 4).min(6);
-        write!(
-            f,
-            "Token({}…",
-            bytes.get(..shown).unwrap_or_default().escape_ascii()
-        )?;
+        let (shown, _secret) = bytes.split_at((bytes.len() / 4).min(6));
+        write!(f, "Token({}…", shown.escape_ascii())?;
         match self.owner() {
             Some(owner) => write!(f, " of {owner})"),
             None => f.write_str(")"),
@@ -148,13 +147,14 @@ impl Owner {
     ///
     /// [`ConfigError`] if the text is empty or too long, or has other characters.
     pub fn new(name: impl Into<Arc<str>>) -> Result<Self, ConfigError> {
-        let (name, most) = (name.into(), Self::MAX_BYTES);
-        if Self::is_valid(name.as_bytes()) {
-            return Ok(Self(name));
+        let name = name.into();
+        if !Self::is_valid(name.as_bytes()) {
+            return Err(ConfigError::new(format!(
+                "the owner label {name:?} is invalid, it needs 1 to {} visible ASCII characters",
+                Self::MAX_BYTES
+            )));
         }
-        Err(ConfigError::new(format!(
-            "the owner label {name:?} is invalid, it needs 1 to {most} visible ASCII characters"
-        )))
+        Ok(Self(name))
     }
 
     /// The text of the label.
@@ -167,7 +167,29 @@ impl Owner {
     }
 }
 
-convert_text! { Owner from &str, &String, String }
+impl TryFrom<&str> for Owner {
+    type Error = ConfigError;
+
+    fn try_from(name: &str) -> Result<Self, ConfigError> {
+        Self::new(name)
+    }
+}
+
+impl TryFrom<&String> for Owner {
+    type Error = ConfigError;
+
+    fn try_from(name: &String) -> Result<Self, ConfigError> {
+        Self::new(name.as_str())
+    }
+}
+
+impl TryFrom<String> for Owner {
+    type Error = ConfigError;
+
+    fn try_from(name: String) -> Result<Self, ConfigError> {
+        Self::new(name)
+    }
+}
 
 /// A 64-bit hash that identifies a [`Token`]. It is the same in every process.
 ///
@@ -185,9 +207,10 @@ impl Fingerprint {
     /// The fingerprint of the token with these bytes.
     #[must_use]
     pub fn of(token: &[u8]) -> Self {
-        let digest = Sha1::from(token).digest().bytes();
-        let hash = digest.first_chunk().copied().map_or(0, u64::from_be_bytes);
-        Self(hash & !0xf | u64::from(after_random_digits(token).is_some()))
+        let [a, b, c, d, e, f, g, h, ..] = Sha1::from(token).digest().bytes();
+        let hash = u64::from_be_bytes([a, b, c, d, e, f, g, h]);
+        let notifies_waiters = after_random_digits(token).is_some();
+        Self((hash & !0xf) | u64::from(notifies_waiters))
     }
 
     /// The fingerprint with these bits.

@@ -35,14 +35,11 @@ impl Vote {
             },
             Self::Refused(Refusal::HeldByAnother {
                 remaining, holder, ..
-            }) => {
-                let counter = Some(counter);
-                Self::Refused(Refusal::HeldByAnother {
-                    remaining,
-                    holder,
-                    counter,
-                })
-            }
+            }) => Self::Refused(Refusal::HeldByAnother {
+                remaining,
+                holder,
+                counter: Some(counter),
+            }),
             Self::Refused(Refusal::NotHeld) => self,
         }
     }

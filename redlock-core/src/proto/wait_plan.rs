@@ -87,13 +87,13 @@ impl WaitPlan {
                 (now, expiry.map_or(poll_at, |expiry| expiry.min(poll_at)))
             }
             BlockedBy::SplitVote => {
-                let end = now
-                    .after(split_backoff(round_trip, split_votes, random))
-                    .min(poll_at);
+                let backoff = split_backoff(round_trip, split_votes, random);
+                let end = now.after(backoff).min(poll_at);
                 let end = expiry.map_or(end, |expiry| expiry.min(end));
                 // If split votes repeat, notifications must not shorten the pause. The clean-up of
                 // each attempt sends some, so waiters would wake each other without end.
-                (if split_votes > 1 { end } else { now }, end)
+                let earliest = if split_votes > 1 { end } else { now };
+                (earliest, end)
             }
             BlockedBy::Outage => (poll_at, poll_at),
         };
@@ -189,7 +189,8 @@ impl BlockedBy {
     /// not a majority.
     #[must_use]
     pub fn could_still_change(responses: &Responses) -> bool {
-        let (pending, majority) = (responses.pending().len(), responses.quorum().majority());
+        let pending = responses.pending().len();
+        let majority = responses.quorum().majority();
         let could_win = |holder| votes(responses, holder).saturating_add(pending) >= majority;
         Self::of(responses) == Self::SplitVote && holders(responses).flatten().any(could_win)
     }

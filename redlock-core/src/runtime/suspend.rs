@@ -107,6 +107,7 @@ fn read_offset() -> i64 {
     const RUNNING_CLOCK: ClockId = ClockId::Monotonic;
 
     let nanos = |time: Duration| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
+    // The clock is never negative. If it were, zero would count as a reading that is too small.
     let running = Duration::try_from(clock_gettime(RUNNING_CLOCK)).unwrap_or_default();
     let monotonic = read_clock().saturating_duration_since(*ORIGIN);
     nanos(running).saturating_sub(nanos(monotonic))

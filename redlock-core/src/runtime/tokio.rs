@@ -31,19 +31,25 @@ impl TokioRuntime {
     /// uses it.
     #[must_use]
     pub fn new() -> Self {
-        Self {
-            home: Handle::try_current()
-                .map(OnceLock::from)
-                .unwrap_or_default(),
-        }
+        let home = match Handle::try_current() {
+            Ok(current) => OnceLock::from(current),
+            Err(_) => OnceLock::new(),
+        };
+        Self { home }
     }
 
+    /// The current runtime, or the fallback on a thread outside any runtime.
     fn handle(&self) -> Result<Handle, NoRuntime> {
-        let Ok(here) = Handle::try_current() else {
-            return self.home.get().cloned().ok_or(NoRuntime);
-        };
-        self.home.get_or_init(|| here.clone());
-        Ok(here)
+        let home = self.home()?;
+        Ok(current_or(home))
+    }
+
+    /// The fallback runtime. If there is none yet, the current runtime becomes the fallback.
+    fn home(&self) -> Result<&Handle, NoRuntime> {
+        match Handle::try_current() {
+            Ok(current) => Ok(self.home.get_or_init(|| current)),
+            Err(_) => self.home.get().ok_or(NoRuntime),
+        }
     }
 }
 
@@ -54,12 +60,13 @@ impl Runtime for TokioRuntime {
     }
 
     fn sleep_until(&self, deadline: Moment) -> BoxFuture<'static, ()> {
-        let home = self.handle().ok().and_then(|_| self.home.get().cloned());
-        match (home, timer_at(deadline)) {
-            (Some(home), Some(deadline)) => Box::pin(sleep_anywhere(home, deadline.into())),
-            (Some(_), None) => Box::pin(std::future::pending()),
+        let Ok(home) = self.home() else {
             // Without a runtime there are no timers, so return at once rather than hang.
-            (None, _) => Box::pin(std::future::ready(())),
+            return Box::pin(std::future::ready(()));
+        };
+        match timer_at(deadline) {
+            Some(deadline) => Box::pin(sleep_anywhere(home.clone(), deadline.into())),
+            None => Box::pin(std::future::pending()),
         }
     }
 
@@ -80,11 +87,8 @@ impl Runtime for TokioRuntime {
             }
         };
         // If the thread cannot be spawned, the task is dropped and the locks expire on their own.
-        drop(
-            thread::Builder::new()
-                .name("redlocks".to_owned())
-                .spawn(work),
-        );
+        let thread = thread::Builder::new().name("redlocks".to_owned());
+        drop(thread.spawn(work));
     }
 }
 
@@ -99,15 +103,14 @@ fn check_timers(handle: &Handle) -> Result<(), NoRuntime> {
 /// none does. A timer left behind would panic if its runtime shut down, or never fire if that
 /// runtime were idle.
 async fn sleep_anywhere(home: Handle, deadline: Instant) {
-    let here = || Handle::try_current().unwrap_or_else(|_| home.clone());
     loop {
-        let on = here();
+        let runtime = current_or(&home);
         let mut sleep = pin!({
-            let _inside = on.enter();
+            let _inside = runtime.enter();
             sleep_until(deadline)
         });
         let has_ended = poll_fn(|cx| {
-            let has_moved = here().id() != on.id();
+            let has_moved = current_or(&home).id() != runtime.id();
             if has_moved {
                 Poll::Ready(false)
             } else {
@@ -118,4 +121,8 @@ async fn sleep_anywhere(home: Handle, deadline: Instant) {
             return;
         }
     }
+}
+
+fn current_or(fallback: &Handle) -> Handle {
+    Handle::try_current().unwrap_or_else(|_| fallback.clone())
 }
