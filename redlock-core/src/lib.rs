@@ -10,29 +10,59 @@ macro_rules! search_for_secrets {
     };
 }
 
-pub mod proto;
+// Each folder imports only from the folders above it in this list.
+mod types;
 
-mod cache;
-mod driver;
-mod events;
+// Public only for the model checker. It is not part of the API, and can change in any release.
+#[doc(hidden)]
+pub mod rules;
+
 mod node;
-mod random;
-mod recipes;
+
 mod runtime;
+
+mod events;
+
+mod outcome;
+
+mod fanout;
+
+mod held;
+
+mod acquire;
+
+mod client;
+
+mod recipes;
+
 #[cfg(feature = "mutants")]
 mod secret_search;
 
 pub use async_trait::async_trait;
-pub use cache::*;
-pub use driver::*;
-pub use events::*;
-pub use node::*;
-pub use proto::{
-    CacheAge, CacheLifetime, ConfigError, Delivery, Drift, Failure, FailureKind, Fence,
-    FencedValue, Fingerprint, IntoName, KeyState, Lease, LockState, LossReason, Moment,
-    NodeResponse, Notification, Owner, Quorum, Refusal, ReleaseOutcome, Renewal, Resource,
-    ResourceSet, RestartPolicy, Retry, StaleFence, Ticket, Token, Ttl, Vote,
+pub use client::{Lock, LockGuard, Redlock, RedlockBuilder, RunOutput};
+pub use events::{
+    AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, ExtendSource,
+    Extended, HandedOn, KeyRestored, LongWait, Lost, NodeFailed, Observer, ReleaseFinished,
+    Released, WaitFinished, WaitStarted, Warning,
 };
-pub use random::*;
-pub use recipes::*;
-pub use runtime::*;
+pub use held::{FencedGuard, Guard, LossSignal};
+pub use node::{
+    Capability, Cursor, LockEntry, LockNode, LockPage, NodeError, NodeInfo, Operation, Reply,
+    Request, ServerId,
+};
+pub use outcome::{Error, ListedLock, NodeAnswer, Release, Report, Reset, Status};
+pub use recipes::{
+    Cache, CacheEntry, CacheError, CacheValue, CachedResult, ComputeError, Election, GetOrCompute,
+    OnOutage, Once, Reentrant, ReentrantGuard, RwLock, Semaphore, StoreResult, Term, ValueSource,
+};
+pub use rules::{
+    Drift, LockState, NodeSet, Quorum, ReleaseOutcome, Renewal, Responses, RestartPolicy, Retry,
+};
+#[cfg(feature = "tokio")]
+pub use runtime::TokioRuntime;
+pub use runtime::{NoRuntime, OsRandom, Random, RandomError, Runtime};
+pub use types::{
+    CacheAge, CacheLifetime, ConfigError, Delivery, Failure, FailureKind, Fence, FencedValue,
+    Fingerprint, IntoName, KeyState, Lease, LossReason, Moment, NodeResponse, Notification, Owner,
+    Refusal, Resource, ResourceSet, StaleFence, Ticket, Token, Ttl, Vote,
+};

@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use proptest::{collection::vec, prelude::*, test_runner::TestCaseResult};
-use redlock_core::proto::{
-    Attempt, AttemptProgress, Delivery, Drift, Extension, ExtensionStep, Failure, FailureKind,
-    Fence, HeldLock, LockEnd, Moment, NodeResponse, NodeSet, Quorum, ReleaseRetry, Renewal,
-    RoundOutcome, Timing, Ttl, Vote,
+use redlock_core::rules::{
+    Attempt, AttemptProgress, Drift, Extension, ExtensionStep, HeldLock, LockEnd, NodeSet, Quorum,
+    ReleaseRetry, Renewal, RoundOutcome, Timing,
 };
+use redlock_core::{Delivery, Failure, FailureKind, Fence, Moment, NodeResponse, Ttl, Vote};
 
 proptest! {
     #[test]

@@ -46,7 +46,7 @@ use std::{
 };
 
 use holding::PROPERTIES;
-use redlock_core::proto::Mutant;
+use redlock_core::rules::Mutant;
 use redlock_testkit::SimRandom;
 use run::{RunOutcome, run};
 use scenario::{BrokenAssumption, Scenario};

@@ -5,11 +5,17 @@ use std::fmt;
 use tracing::{Level, debug, field, level_filters::LevelFilter, trace, warn};
 
 use super::{
-    AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, Extended,
-    HandedOn, KeyRestored, LongWait, Lost, NodeFailed, Observer, ReleaseFinished, Released,
-    WaitFinished, WaitStarted, Warning,
+    Observer,
+    types::{
+        AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, Extended,
+        HandedOn, KeyRestored, LongWait, Lost, NodeFailed, ReleaseFinished, Released, WaitFinished,
+        WaitStarted, Warning,
+    },
 };
-use crate::proto::{Fence, Fingerprint, Resource, ResourceSet, Responses, Token};
+use crate::{
+    rules::Responses,
+    types::{Fence, Fingerprint, Resource, ResourceSet, Token},
+};
 
 /// The observer that every `Redlock` has. It logs with `tracing`: lost locks and warnings at the
 /// level `warn`, and the rest at `debug` or `trace`.

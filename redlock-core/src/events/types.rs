@@ -4,7 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{
     node::NodeError,
-    proto::{Fence, Fingerprint, LossReason, ReleaseOutcome, ResourceSet, Responses, Token},
+    rules::{ReleaseOutcome, Responses},
+    types::{Fence, Fingerprint, LossReason, ResourceSet, Token},
 };
 
 /// An attempt to acquire a lock has ended:

@@ -1,6 +1,6 @@
 use std::{error::Error, fmt, sync::Arc, time::Duration};
 
-use crate::proto::{Delivery, Failure, FailureKind};
+use crate::types::{Delivery, Failure, FailureKind};
 
 /// An error from a request to a node. The message names the node, the problem and its cause.
 #[derive(Clone, Debug)]

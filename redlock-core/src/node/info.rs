@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use crate::proto::Ttl;
+use crate::types::Ttl;
 
 /// Facts about a node: its optional features, its limits, and what it knows about its store.
 ///

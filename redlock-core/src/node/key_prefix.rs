@@ -3,8 +3,10 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures::{future::BoxFuture, stream::BoxStream};
 
-use super::{Cursor, LockEntry, LockNode, LockPage, NodeError, NodeInfo, Reply, Request};
-use crate::proto::{ConfigError, KeyState, Notification, Resource, ResourceSet, Ticket, Token};
+use super::{
+    Cursor, LockEntry, LockNode, LockPage, Reply, Request, error::NodeError, info::NodeInfo,
+};
+use crate::types::{ConfigError, KeyState, Notification, Resource, ResourceSet, Ticket, Token};
 
 /// A node that adds a prefix to each name, and removes it from the names in its answers.
 #[derive(Debug)]

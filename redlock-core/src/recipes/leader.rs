@@ -8,8 +8,11 @@ use futures::{
 };
 
 use crate::{
-    Error, Fence, FencedGuard, Lock, LockState, LossSignal, Redlock, Renewal, Retry, RunOutput,
-    Token,
+    client::{Lock, Redlock, RunOutput},
+    held::{FencedGuard, LossSignal},
+    outcome::Error,
+    rules::{LockState, Renewal, Retry},
+    types::{Fence, Token},
 };
 
 impl Redlock {

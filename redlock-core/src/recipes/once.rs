@@ -3,8 +3,11 @@ use std::{fmt, pin::pin, time::Duration};
 use futures::future::{Either, select};
 
 use crate::{
-    ConfigError, Drift, Error, Guard, KeyState, Lease, Lock, LockState, Moment, Redlock, Renewal,
-    Retry, RunOutput, Status,
+    client::{Lock, Redlock, RunOutput},
+    held::Guard,
+    outcome::{Error, Status},
+    rules::{Drift, LockState, Renewal, Retry},
+    types::{ConfigError, KeyState, Lease, Moment},
 };
 
 impl Redlock {

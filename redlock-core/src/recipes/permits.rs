@@ -15,7 +15,12 @@ use futures::{
 };
 
 use crate::{
-    Error, Guard, KeyState, Lock, Position, QueuePermit, Redlock, Renewal, SharedWait, Waiter, Won,
+    acquire::{Position, QueuePermit, SharedWait, Waiter, Won},
+    client::{Lock, Redlock},
+    held::Guard,
+    outcome::Error,
+    rules::Renewal,
+    types::KeyState,
 };
 
 /// Some locks, of which a caller needs any one.

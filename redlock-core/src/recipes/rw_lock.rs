@@ -3,7 +3,13 @@ use std::time::Duration;
 use futures::FutureExt;
 
 use super::permits::{Gate, Permits, only, unless_contended};
-use crate::{Error, Fingerprint, Guard, Lock, Redlock, Waiter};
+use crate::{
+    acquire::Waiter,
+    client::{Lock, Redlock},
+    held::Guard,
+    outcome::Error,
+    types::Fingerprint,
+};
 
 impl Redlock {
     /// A reader-writer lock: either one writer, or up to 32 readers at the same time, in all

@@ -3,7 +3,13 @@ use std::time::Duration;
 use futures::{FutureExt, future::select_all, select_biased};
 
 use super::permits::{Gate, Permits, extend_until_lost, only, unless_contended};
-use crate::{ConfigError, Error, Guard, Lock, Redlock, SharedWait, Waiter};
+use crate::{
+    acquire::{SharedWait, Waiter},
+    client::{Lock, Redlock},
+    held::Guard,
+    outcome::Error,
+    types::ConfigError,
+};
 
 impl Redlock {
     /// Creates a semaphore that allows at most `permits` holders across all processes. `permits`

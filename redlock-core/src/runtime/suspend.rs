@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::proto::Moment;
+use crate::types::Moment;
 
 /// Reads the clock of a runtime, and adds the time for which the machine was suspended.
 pub(super) fn read_moment(clock: impl FnOnce() -> Instant) -> Moment {

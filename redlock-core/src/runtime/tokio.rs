@@ -10,7 +10,7 @@ use super::{
     NoRuntime, Runtime,
     suspend::{read_clock, read_moment, timer_at},
 };
-use crate::proto::Moment;
+use crate::types::Moment;
 
 /// The tokio runtime of the caller.
 ///

@@ -2,10 +2,11 @@
 
 use std::{mem, time::Duration};
 
-use redlock_core::proto::{
-    Attempt, AttemptProgress, CleanupPlan, ExtensionStep, HeldLock, LateResponse, LockEnd,
-    NodeResponse, NodeSet, Quorum, ReleaseRetry, Vote,
+use redlock_core::rules::{
+    Attempt, AttemptProgress, CleanupPlan, ExtensionStep, HeldLock, LateResponse, LockEnd, NodeSet,
+    Quorum, ReleaseRetry,
 };
+use redlock_core::{NodeResponse, Vote};
 
 use crate::{
     state::{

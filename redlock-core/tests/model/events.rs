@@ -1,6 +1,7 @@
 //! The events that are possible in each state, and their effects.
 
-use redlock_core::proto::{Delivery, Failure, FailureKind, Mutant, NodeResponse};
+use redlock_core::rules::Mutant;
+use redlock_core::{Delivery, Failure, FailureKind, NodeResponse};
 use stateright::{Model, Property};
 
 use crate::{

@@ -7,7 +7,7 @@ mod events;
 mod state;
 mod world;
 
-use redlock_core::proto::Mutant;
+use redlock_core::rules::Mutant;
 
 use self::world::{
     AFTER_RAISE, CLAIMED, CONCURRENT, COUNTERS_GROW, HELD, HELD_IN_TURN, INCREASING, REQUIRED,

@@ -5,9 +5,9 @@
 //! Fencing tokens have worlds without a clock in [`fencing`]. `docs/design/model-checking.md`
 //! explains the method and its limits.
 //!
-//! [`Attempt`]: redlock_core::proto::Attempt
-//! [`HeldLock`]: redlock_core::proto::HeldLock
-//! [`Extension`]: redlock_core::proto::Extension
+//! [`Attempt`]: redlock_core::rules::Attempt
+//! [`HeldLock`]: redlock_core::rules::HeldLock
+//! [`Extension`]: redlock_core::rules::Extension
 
 mod client;
 mod events;
@@ -19,7 +19,7 @@ mod world;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use redlock_core::proto::Mutant;
+use redlock_core::rules::Mutant;
 
 use crate::{
     explore::{check_symmetry, explore, find_violations, print_header},

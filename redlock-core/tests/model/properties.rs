@@ -1,6 +1,6 @@
 //! The invariants of the model, and the situations that must be reachable.
 
-use redlock_core::proto::Moment;
+use redlock_core::Moment;
 use stateright::Property;
 
 use crate::{

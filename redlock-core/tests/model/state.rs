@@ -5,13 +5,11 @@ use std::{
     time::Duration,
 };
 
-use redlock_core::proto::{
-    Attempt, Delivery, Extension, Failure, FailureKind, HeldLock, Moment, Mutant, NodeResponse,
-    NodeSet, Vote,
-};
+use redlock_core::rules::{Attempt, Extension, HeldLock, Mutant, NodeSet};
+use redlock_core::{Delivery, Failure, FailureKind, Moment, NodeResponse, Vote};
 
 /// The time unit. It is much longer than the pauses of
-/// [`ReleaseRetry`](redlock_core::proto::ReleaseRetry), so that all retries fit into one unit.
+/// [`ReleaseRetry`](redlock_core::rules::ReleaseRetry), so that all retries fit into one unit.
 pub(crate) const UNIT: Duration = Duration::from_secs(10);
 
 /// The moment after this many units.

@@ -1,7 +1,8 @@
 //! The settings of a world: how many clients, nodes and time units there are, and which faults can
 //! happen.
 
-use redlock_core::proto::{Drift, Mutant, Timing, Ttl};
+use redlock_core::Ttl;
+use redlock_core::rules::{Drift, Mutant, Timing};
 
 use crate::{
     explore::Explored,

@@ -1,5 +1,5 @@
 //! The longest time that can pass between two attempts while a resource is free. It follows from
-//! the rules of waiting ([`WaitPlan`](redlock_core::proto::WaitPlan)) and from the settings of the
+//! the rules of waiting ([`WaitPlan`](redlock_core::rules::WaitPlan)) and from the settings of the
 //! scenario.
 
 use std::time::Duration;

@@ -2,10 +2,8 @@
 
 use std::{mem, time::Duration};
 
-use redlock_core::proto::{
-    Attempt, AttemptProgress, Drift, Fence, Moment, Mutant, NodeResponse, NodeSet, Quorum, Timing,
-    Ttl,
-};
+use redlock_core::rules::{Attempt, AttemptProgress, Drift, Mutant, NodeSet, Quorum, Timing};
+use redlock_core::{Fence, Moment, NodeResponse, Ttl};
 use stateright::{Model, Property};
 
 use crate::{

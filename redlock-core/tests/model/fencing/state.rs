@@ -2,7 +2,8 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use redlock_core::proto::{Attempt, Fence, Mutant, NodeResponse, NodeSet, Vote};
+use redlock_core::rules::{Attempt, Mutant, NodeSet};
+use redlock_core::{Fence, NodeResponse, Vote};
 
 use crate::state::Token;
 

@@ -1,6 +1,6 @@
 //! The settings of a world with fencing tokens, and its properties.
 
-use redlock_core::proto::Mutant;
+use redlock_core::rules::Mutant;
 use stateright::Property;
 
 use crate::{

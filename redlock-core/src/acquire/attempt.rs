@@ -1,0 +1,384 @@
+use std::{mem, sync::Arc, time::Duration};
+
+use futures::{
+    FutureExt, StreamExt,
+    future::{Either, select},
+};
+use scopeguard::{ScopeGuard, guard};
+
+use crate::{
+    events::AcquireFailure,
+    fanout::{Fanout, LockId, NodeResult, Place, RedlockInner},
+    held::{Guard, GuardState, LockSpec},
+    node::{NodeError, Operation},
+    outcome::{Action, Error, Report},
+    rules::{
+        Attempt, AttemptProgress, BlockedBy, CleanupPlan, HeldLock, LateResponse, NodeSet,
+        RoundOutcome, mutant::Mutant,
+    },
+    runtime::LazyTimer,
+    types::{Fence, Moment, NodeResponse},
+};
+
+/// What distinguishes the attempts of a waiter from a single one.
+#[derive(Default)]
+pub(crate) struct AttemptOptions {
+    /// The waiter's place in the queue.
+    pub(crate) place: Option<Arc<Place>>,
+    /// The number of split votes in a row before this attempt. If it is set, a split vote ends
+    /// early, because the other nodes may hang, and the keys of the attempt block all clients
+    /// meanwhile. The time for those nodes doubles with each split vote, because they may be slow
+    /// and needed.
+    pub(crate) split_votes: Option<u32>,
+}
+
+/// Makes one attempt to acquire a lock: sends a request to each node, and waits at most for the
+/// node timeout. If too few nodes are connected, it connects first.
+///
+/// The lock is neither renewed nor reported to observers until the caller
+/// [starts](GuardState::start) it.
+///
+/// # Cancel safety
+///
+/// If the future is dropped, everything that may have been set is released in the background.
+pub(crate) async fn attempt(
+    inner: &Arc<RedlockInner>,
+    spec: &LockSpec,
+    options: AttemptOptions,
+) -> Result<Guard, Error> {
+    let AttemptOptions {
+        place,
+        mut split_votes,
+    } = options;
+    inner.background.start()?;
+    inner.connect().await;
+    let token = spec
+        .token
+        .clone()
+        .map_or_else(|| inner.random_token(spec.owner.as_ref()), Ok)?;
+    let lock = Arc::new(LockId {
+        resources: spec.resources.clone(),
+        token,
+    });
+    // The validity of the lock is measured from here, before any request is sent.
+    let started = inner.now();
+    let known_fence = spec
+        .settings
+        .fencing
+        .then(|| inner.fences.get(lock.resources.first()));
+    let fence = known_fence.map(|known| known.highest_seen);
+    let rules = Attempt::start(
+        inner.quorum,
+        spec.settings.ttl,
+        spec.settings.timing,
+        started,
+    );
+    let rules = if spec.settings.fencing {
+        rules.fenced()
+    } else {
+        rules
+    };
+    let time_limit = move |from: Moment| from.after(inner.node_timeout(spec.settings.ttl));
+    let mut stop_at = time_limit(started);
+    let mut ends_early = false;
+    let operation = Operation::Acquire {
+        ttl: spec.settings.timing.key_ttl(spec.settings.ttl),
+        fence,
+    };
+    let calls = inner.send_from(place.clone(), inner.quorum.all(), &lock, operation, stop_at);
+    let running = RunningAttempt {
+        inner,
+        spec,
+        lock,
+        place,
+        rules,
+        calls,
+        errors: Vec::new(),
+        last_ticket: 0,
+    };
+    let mut running = guard(running, RunningAttempt::cancel);
+    // Ends as soon as the attempt is decided, without waiting for slower nodes. The clean-up after
+    // a failure is boxed, which keeps this future small.
+    let failure = loop {
+        let answer = running.calls.next().await;
+        // Read the clock after the answer arrives, to detect a majority that came too late.
+        let now = inner.now();
+        let progress = match answer {
+            Some(answer) => running.record(answer, now),
+            // The remaining nodes have not exceeded the node timeout, so they do not count as
+            // failed.
+            None if ends_early => AttemptProgress::Failed(RoundOutcome::Refused),
+            None => {
+                running.record_unconfirmed(stop_at.since(started));
+                running.rules.timed_out(now)
+            }
+        };
+        match progress {
+            AttemptProgress::Undecided => {
+                if let Some(count) = split_votes.take_if(|_| running.is_split()) {
+                    let round_trip = inner.rtt.round_trip().max(Duration::from_millis(1));
+                    let soon = now.after(round_trip * (2 << count.min(16)));
+                    ends_early = soon < stop_at;
+                    running.calls.stop_at(stop_at.min(soon));
+                }
+            }
+            AttemptProgress::RaiseFence(nodes, fence) => {
+                ends_early = false;
+                stop_at = time_limit(now);
+                running.calls.add(nodes, Operation::RaiseFence(fence));
+                running.calls.stop_at(stop_at);
+            }
+            AttemptProgress::Granted(held) => {
+                let last_issued = known_fence.unwrap_or_default().last_issued;
+                let checked = running.check_granted(&held, last_issued);
+                let state = ScopeGuard::into_inner(running).into_guard_state(held);
+                if let Err(error) = checked {
+                    break Guard::new(state).release().map(|_| error).boxed();
+                }
+                return Ok(Guard::new(state));
+            }
+            AttemptProgress::Failed(outcome) => {
+                break Box::pin(async move {
+                    if outcome == RoundOutcome::Refused {
+                        running.wait_for_holder(now).await;
+                    }
+                    let error = running.error(outcome, stop_at.since(started));
+                    ScopeGuard::into_inner(running).release(time_limit).await;
+                    error
+                });
+            }
+        }
+    };
+    Err(failure.await)
+}
+
+/// An attempt in progress: the calls to the nodes, and the rules that count their answers.
+struct RunningAttempt<'a> {
+    inner: &'a Arc<RedlockInner>,
+    spec: &'a LockSpec,
+    lock: Arc<LockId>,
+    place: Option<Arc<Place>>,
+    rules: Attempt,
+    calls: Fanout,
+    errors: Vec<(usize, NodeError)>,
+    /// The highest number in the queues of the nodes that have refused.
+    last_ticket: u64,
+}
+
+impl RunningAttempt<'_> {
+    fn record(&mut self, answer: NodeResult, now: Moment) -> AttemptProgress {
+        let (node, response) = (answer.node, answer.response());
+        if let Some(fence) = response.fence() {
+            // The next attempt sends this counter as a hint, so all nodes choose the same token.
+            self.inner.fences.seen(self.lock.resources.first(), fence);
+        }
+        match answer.result {
+            Ok(reply) => self.last_ticket = self.last_ticket.max(reply.last_ticket),
+            Err(error) => self.errors.push((node, error)),
+        }
+        if !self.rules.pending().contains(node) {
+            // This is the node's second answer, so it answers the request to raise the fence.
+            return self.rules.fence_raised(node, response, now);
+        }
+        self.inner
+            .warn_if_volatile(node, response, self.spec.settings.ttl);
+        let progress = self.rules.answered(node, response, now);
+        let responses = self.rules.responses();
+        if matches!(response, NodeResponse::Vote(_))
+            && responses.granted().len() + responses.refused().len() == self.inner.quorum.majority()
+        {
+            // Measure only the time to a majority, so that hanging nodes do not inflate the
+            // estimate.
+            self.inner.rtt.record(now.since(self.rules.started()));
+        }
+        progress
+    }
+
+    /// Whether a majority has voted, but too few nodes have granted the lock.
+    fn is_split(&self) -> bool {
+        let responses = self.rules.responses();
+        let (granted, majority) = (responses.granted().len(), self.inner.quorum.majority());
+        granted < majority && granted + responses.refused().len() >= majority
+    }
+
+    /// Adds a timeout error for each node that granted the lock, but did not confirm its fencing
+    /// token in time.
+    fn record_unconfirmed(&mut self, timeout: Duration) {
+        let labels = &self.inner.labels;
+        let error = |node| {
+            (
+                node,
+                NodeError::timed_out(Arc::clone(&labels[node]), timeout),
+            )
+        };
+        let unconfirmed = self.calls.nodes().difference(self.rules.pending());
+        self.errors.extend(unconfirmed.iter().map(error));
+    }
+
+    /// After a refusal, waits a little for more answers if they may identify the holder. Then the
+    /// caller can sleep until that client releases the lock.
+    async fn wait_for_holder(&mut self, now: Moment) {
+        let soon = now.after(self.inner.rtt.round_trip().saturating_mul(4));
+        let mut timer = LazyTimer::new(self.inner, soon);
+        while BlockedBy::could_still_change(self.rules.responses())
+            && let Either::Left((Some(answer), _)) = select(self.calls.next(), &mut timer).await
+        {
+            self.record(answer, self.inner.now());
+        }
+    }
+
+    /// Checks that a granted lock is safe to use. Fails if two nodes are the same server, or if the
+    /// fencing token is not larger than the last one issued, which the storage would reject.
+    fn check_granted(&self, held: &HeldLock, last_issued: Fence) -> Result<(), Error> {
+        self.inner.check_servers()?;
+        let Some(fence) = held.fence() else {
+            return Ok(());
+        };
+        let resource = self.lock.resources.first();
+        if fence > last_issued {
+            self.inner.fences.issued(resource, fence);
+            return Ok(());
+        }
+        Err(Error::FenceRegression {
+            resource: resource.clone(),
+            fence,
+            last_issued,
+        })
+    }
+
+    /// Turns a successful attempt into the state of a guard. Unfinished calls continue in the
+    /// background, and any keys that they set are released with the lock.
+    fn into_guard_state(self, held: HeldLock) -> Arc<GuardState> {
+        let (inner, spec) = (self.inner, self.spec);
+        spec.trace.attempted(&self.lock, &self.rules, None);
+        let (pending, expired_at) = (held.pending(), held.expired_everywhere_at());
+        let state = GuardState::new(inner, &self.lock, held, spec, self.rules.started());
+        if pending.is_empty() {
+            return state;
+        }
+        let mut calls = self.calls;
+        calls.retain(pending);
+        while let Some(answer) = calls.ready() {
+            state.late_response(answer.node, answer.response());
+        }
+        if !calls.nodes().is_empty() {
+            let late = Arc::clone(&state);
+            let decide = move |node, response| late.late_response(node, response);
+            let release = Operation::Release { notify: true };
+            let finish = calls.finish(NodeSet::EMPTY, expired_at, release, decide);
+            inner.background.run(finish);
+        }
+        state
+    }
+
+    /// Reports a failed attempt, and returns its error with all answers that have arrived.
+    fn error(&mut self, outcome: RoundOutcome, timeout: Duration) -> Error {
+        let inner = self.inner;
+        while let Some(answer) = self.calls.ready() {
+            self.record(answer, inner.now());
+        }
+        let (resources, responses) = (&self.lock.resources, self.rules.responses().clone());
+        // More nodes may have failed since the attempt was decided.
+        let is_outage = responses.failed().len() >= inner.quorum.blocking_minority();
+        let errors = mem::take(&mut self.errors);
+        let mut report = Report::new(
+            inner,
+            Action::Acquire,
+            resources,
+            responses,
+            errors,
+            timeout,
+        );
+        report.deadline = self.rules.started().after(timeout);
+        report.last_ticket = self.last_ticket;
+        let error = match outcome {
+            RoundOutcome::Refused if !is_outage => Error::Contended(Box::new(report)),
+            RoundOutcome::TooLate => Error::TooSlow(Box::new(report)),
+            _ => Error::Unavailable(Box::new(report)),
+        };
+        self.spec
+            .trace
+            .attempted(&self.lock, &self.rules, Some(error.acquire_failure()));
+        error
+    }
+
+    /// Releases what a failed attempt may have set. Waits a limited time for the nodes that granted
+    /// the lock, so that the next attempt finds no old keys.
+    async fn release(self, time_limit: impl FnOnce(Moment) -> Moment) {
+        let (inner, lock) = (self.inner, Arc::clone(&self.lock));
+        let granted = self.rules.responses().granted();
+        let expired_at = self.rules.expired_everywhere_at(inner.now());
+        let (release, place) = (self.cleanup_release(), self.place.clone());
+        self.release_in_background(granted);
+        if granted.is_empty() {
+            return;
+        }
+        let deadline = time_limit(inner.now());
+        // `finish` sends the releases, because it repeats those that fail.
+        let calls = inner.send_from(place, NodeSet::EMPTY, &lock, release, deadline);
+        let work = calls.finish(granted, expired_at, release, |_, _| LateResponse::Keep);
+        let mut work = guard(work.boxed(), |work| inner.background.release(&lock, work));
+        if let Either::Left(_) = select(&mut *work, LazyTimer::new(inner, deadline)).await {
+            drop(ScopeGuard::into_inner(work));
+        }
+    }
+
+    /// Called if the caller drops the future, or a panic unwinds.
+    fn cancel(self) {
+        self.spec
+            .trace
+            .attempted(&self.lock, &self.rules, Some(AcquireFailure::Cancelled));
+        if !Mutant::CancelledAttemptNotReleased.is_on() {
+            self.release_in_background(NodeSet::EMPTY);
+        }
+    }
+
+    /// Ends the attempt, and releases what it may have set, except on nodes that the caller
+    /// releases itself.
+    ///
+    /// This must not poll any future: `cancel` can call it after the runtime has shut down, when
+    /// polling a timer panics.
+    fn release_in_background(mut self, except: NodeSet) {
+        let CleanupPlan {
+            mut release_now,
+            release_when_answered,
+        } = self.rules.abort();
+        let overtakes = Mutant::ReleaseOvertakes.is_on();
+        if overtakes {
+            release_now = release_now.union(release_when_answered);
+        }
+        let release_now = release_now.difference(except);
+        self.calls.retain(release_when_answered);
+        if release_now.is_empty() && self.calls.nodes().is_empty() {
+            return;
+        }
+        let expired_at = self.rules.expired_everywhere_at(self.inner.now());
+        let release = self.cleanup_release();
+        let finish = self
+            .calls
+            .finish(release_now, expired_at, release, move |_, response| {
+                let may_have_key = !overtakes && response.may_have_key();
+                if may_have_key {
+                    LateResponse::Release
+                } else {
+                    LateResponse::Keep
+                }
+            });
+        self.inner.background.release(&self.lock, finish.boxed());
+    }
+
+    /// The release that cleans up after this attempt.
+    ///
+    /// If the lock has a holder, the keys are deleted silently: a waiter that wins a node which the
+    /// holder lacks would otherwise wake itself without end. In all other cases, waiters may have
+    /// taken this attempt for the holder.
+    fn cleanup_release(&self) -> Operation {
+        let notify = match BlockedBy::of(self.rules.responses()) {
+            BlockedBy::Holder(_) | BlockedBy::UnknownHolder => {
+                Mutant::CleanupNotifiesWaiters.is_on()
+            }
+            BlockedBy::SplitVote | BlockedBy::Outage => !Mutant::CleanupNeverNotifies.is_on(),
+        };
+        Operation::Release { notify }
+    }
+}

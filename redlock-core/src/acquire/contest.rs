@@ -1,0 +1,222 @@
+//! The wait at the nodes: attempts, and the pauses between them.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use futures::{FutureExt, select_biased};
+
+use super::{
+    attempt::{AttemptOptions, attempt},
+    subscriptions::{SubscriptionEvent, Subscriptions},
+    wait_queue::{Obstacle, SharedWait},
+};
+use crate::{
+    fanout::{Place, RedlockInner},
+    held::{Guard, LONGEST_NODE_TIMEOUT, LockSpec},
+    node::Capability,
+    outcome::{Error, Report},
+    rules::{AttemptSchedule, BlockedBy, WaitContext, WaitPlan, mutant::Mutant},
+    runtime::{LazyTimer, locked},
+    types::{Moment, Ticket},
+};
+
+/// The competition of this process with other clients for one lock.
+///
+/// It knows no timeout. The task that polls it stops doing so when its timeout has passed.
+pub(crate) struct Contest<'a> {
+    inner: &'a Arc<RedlockInner>,
+    spec: &'a LockSpec,
+    shared: &'a SharedWait,
+    schedule: AttemptSchedule,
+    /// When the retry policy makes the next attempt.
+    poll_at: Moment,
+    /// `None` until an attempt has been refused.
+    subscriptions: Option<Subscriptions>,
+    /// The number of consecutive attempts with a split vote.
+    split_votes: u32,
+}
+
+impl<'a> Contest<'a> {
+    pub(crate) const fn new(
+        inner: &'a Arc<RedlockInner>,
+        spec: &'a LockSpec,
+        shared: &'a SharedWait,
+        schedule: AttemptSchedule,
+    ) -> Self {
+        let poll_at = Moment::ORIGIN;
+        Self {
+            inner,
+            spec,
+            shared,
+            schedule,
+            poll_at,
+            subscriptions: None,
+            split_votes: 0,
+        }
+    }
+
+    /// Makes attempts until one succeeds, or until the retry policy gives up during an outage.
+    pub(crate) async fn run(mut self) -> Result<Guard, Error> {
+        loop {
+            self.shared.is_polling.store(false, Ordering::Relaxed);
+            let options = AttemptOptions {
+                place: self.place(),
+                split_votes: Some(self.split_votes),
+            };
+            let error = match attempt(self.inner, self.spec, options).await {
+                Ok(guard) => {
+                    self.shared.set_obstacle(Obstacle::Others);
+                    self.shared.leave();
+                    return Ok(guard);
+                }
+                Err(error) => error,
+            };
+            self.shared
+                .set_obstacle(Obstacle::Failed(Box::new(error.clone())));
+            if !self.may_retry(&error) {
+                return Err(error);
+            }
+            self.spec.trace.waits();
+            // Boxed, so that the future for a free lock stays small.
+            self.pause(&error).boxed().await;
+        }
+    }
+
+    fn may_retry(&mut self, error: &Error) -> bool {
+        // Retry even permanent errors if a majority answered earlier: a server was reconfigured
+        // during the wait, and may be fixed again.
+        let was_reconfigured =
+            self.schedule.was_answered() && matches!(error, Error::Unavailable(_));
+        if !error.is_retryable() && !was_reconfigured {
+            return false;
+        }
+        if error.is_answered() {
+            self.schedule.answered();
+            return true;
+        }
+        error.is_contended() || self.schedule.unanswered()
+    }
+
+    /// Waits after an attempt that has failed with this error, and prepares the next one.
+    async fn pause(&mut self, error: &Error) {
+        let inner = self.inner;
+        let now = inner.now();
+        if self.poll_at <= now {
+            self.poll_at = self.schedule.next(now, inner.random_u32());
+        }
+        let Error::Contended(report) = error else {
+            // Nodes that do not answer send no notifications.
+            self.shared.is_polling.store(true, Ordering::Relaxed);
+            inner.runtime.sleep_until(self.poll_at).await;
+            return;
+        };
+        let is_split = BlockedBy::of(report.responses()) == BlockedBy::SplitVote;
+        self.split_votes = if is_split {
+            self.split_votes.saturating_add(1)
+        } else {
+            0
+        };
+        if !self.subscribe().await {
+            self.listen(report).await;
+        }
+        self.subscriptions
+            .iter_mut()
+            .for_each(Subscriptions::discard);
+        self.take_ticket(report.last_ticket);
+    }
+
+    /// Subscribes after the first refusal. Returns whether to try again at once, because the lock
+    /// may have been released before the subscription began.
+    async fn subscribe(&mut self) -> bool {
+        if self.subscriptions.is_some() {
+            return false;
+        }
+        let inner = self.inner;
+        let until = inner
+            .now()
+            .after(inner.node_timeout(self.spec.settings.ttl))
+            .min(self.poll_at);
+        let subscriptions = self
+            .subscriptions
+            .insert(Subscriptions::new(inner, &self.spec.resources));
+        subscriptions.connect(inner, until).await;
+        !subscriptions.connected.is_empty() && !Mutant::SubscribesAfterLastAttempt.is_on()
+    }
+
+    /// Processes notifications until the next attempt is due.
+    async fn listen(&mut self, refusal: &Report) {
+        let inner = self.inner;
+        let ticket = self.place().map(|place| place.ticket);
+        let Some(subscriptions) = &mut self.subscriptions else {
+            return;
+        };
+        if Mutant::NotificationDuringAttemptDropped.is_on() {
+            subscriptions.discard();
+        }
+        let context = WaitContext {
+            now: inner.now(),
+            poll_at: self.poll_at,
+            subscribed: subscriptions.are_sufficient(),
+            ticket,
+            split_votes: self.split_votes,
+            round_trip: inner.rtt.round_trip(),
+            random: inner.random_u32(),
+        };
+        // If the process was paused during the attempt, the answers are old.
+        let responses = refusal
+            .responses()
+            .older_by(context.now.since(refusal.deadline));
+        let mut plan = WaitPlan::after(&responses, context);
+        self.shared
+            .is_polling
+            .store(plan.is_polling(), Ordering::Relaxed);
+        while plan.due() > inner.now() {
+            let was_subscribed = subscriptions.are_sufficient();
+            let (node, event) = select_biased! {
+                event = subscriptions.next().fuse() => event,
+                () = LazyTimer::new(inner, plan.due()).fuse() => return,
+            };
+            if let SubscriptionEvent::Notification(notification) = event {
+                plan.notified(node, notification, inner.now());
+            } else if subscriptions.are_sufficient() && !was_subscribed {
+                plan.resubscribed(inner.now());
+            }
+        }
+    }
+
+    /// Takes the ticket after the number `last`, unless the process has one or would not learn of
+    /// its turn.
+    fn take_ticket(&self, last: u64) {
+        let (inner, spec) = (self.inner, self.spec);
+        let with_queue = inner
+            .nodes
+            .iter()
+            .filter(|node| node.info().supports(Capability::Queue));
+        if spec.settings.queues
+            && self.place().is_none()
+            && self
+                .subscriptions
+                .as_ref()
+                .is_some_and(Subscriptions::are_sufficient)
+            && with_queue.count() >= inner.quorum.majority()
+        {
+            let last = if Mutant::TicketJumpsQueue.is_on() {
+                0
+            } else {
+                last
+            };
+            // A crashed waiter blocks the lock for this long, however high the node timeout is set.
+            let reservation = inner
+                .node_timeout(spec.settings.ttl)
+                .min(LONGEST_NODE_TIMEOUT);
+            let ticket = Ticket::after(last, inner.random_u32(), reservation);
+            let place = Arc::new(Place::new(inner, spec, ticket));
+            locked(&self.shared.place).get_or_insert(place);
+        }
+    }
+
+    fn place(&self) -> Option<Arc<Place>> {
+        locked(&self.shared.place)
+            .clone()
+            .filter(|_| self.spec.settings.queues)
+    }
+}

@@ -1,0 +1,282 @@
+use std::sync::{Arc, Mutex};
+
+use futures::{
+    FutureExt, Stream, StreamExt, TryStreamExt,
+    future::join_all,
+    stream::{self, BoxStream},
+};
+
+use super::redlock::Redlock;
+use crate::{
+    fanout::{LockId, RedlockInner},
+    node::{Cursor, LockEntry, LockNode, NodeError, Operation},
+    outcome::{Error, ListedLock, NodeAnswer, Reset},
+    rules::NodeSet,
+    runtime::locked,
+    types::{ConfigError, FailureKind, IntoName, Resource, ResourceSet, Token, Vote},
+};
+
+type Listing = BoxStream<'static, Result<ListedLock, NodeError>>;
+
+impl Redlock {
+    /// Lists the locks with names that begin with `prefix`, as each node stores them, in any order.
+    ///
+    /// A lock on three nodes is listed three times. Keys of clients that never got a majority are
+    /// listed too: [`inspect`](Self::inspect) shows whether a client holds the lock.
+    ///
+    /// The nodes return pages, and the next one is requested when you need it. A lock that is
+    /// acquired or released meanwhile may be missing, and any lock may be listed twice. On a Redis
+    /// server, **every string with a TTL** counts as a lock, so use a prefix if you store other
+    /// data there.
+    ///
+    /// A node that fails adds one error to the stream, and then no more locks.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NoRuntime`].
+    pub fn list(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
+        let labels = Arc::clone(&self.inner.labels);
+        let listed = move |node: usize, lock| ListedLock {
+            label: Arc::clone(&labels[node]),
+            lock,
+        };
+        let locks = scan(&self.inner, &prefix.into())?;
+        Ok(locks
+            .map(move |(node, lock)| Ok(listed(node, lock?)))
+            .boxed())
+    }
+
+    /// Deletes the lock of a resource on every node, regardless of the holder, and notifies
+    /// waiters.
+    ///
+    /// **This breaks mutual exclusion** if the holder is still running. Use it only if you know
+    /// that the holder has stopped. A holder that uses this `Redlock` or a clone usually notices
+    /// the loss at once, others at their next renewal. With [fencing](crate::Lock::fenced), the
+    /// storage rejects its writes as soon as the next holder has written.
+    ///
+    /// A node that cannot be reached keeps its key until the TTL has passed.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Config`] for an invalid name, and [`Error::NoRuntime`]. Errors of nodes are in the
+    /// [`Reset`].
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, some nodes may have deleted the lock.
+    pub async fn reset(&self, resource: impl IntoName<Resource>) -> Result<Reset, Error> {
+        let resource: Resource = resource.into_name()?;
+        let inner = &self.inner;
+        inner.background.start()?;
+        let resources = ResourceSet::from(&resource);
+        let reset = |(node, label): (usize, &Arc<str>)| {
+            let (label, removed) = (Arc::clone(label), inner.nodes[node].reset(&resource));
+            let removed = inner.ask(node, Some(&resources), removed);
+            removed.map(|answer| NodeAnswer { label, answer })
+        };
+        let mut nodes = join_all(inner.labels.iter().enumerate().map(reset)).await;
+
+        // The holder may have renewed the lock on some nodes meanwhile.
+        let removed = nodes.iter().filter_map(|node| node.answer.clone().ok()?);
+        let mut tokens: Vec<Token> = removed.collect();
+        tokens.sort_unstable();
+        tokens.dedup();
+        let failed = nodes
+            .iter()
+            .enumerate()
+            .filter(|(_, node)| node.answer.is_err());
+        let failed: NodeSet = failed.map(|(node, _)| node).collect();
+        let found = remove_until_gone(inner, &resource, &tokens, failed).await;
+        for (node, found) in nodes.iter_mut().zip(found) {
+            match (found, &mut node.answer) {
+                (Err(error), answer) => *answer = Err(error),
+                (Ok(found), Ok(removed @ None)) => *removed = found,
+                (Ok(_), _) => {}
+            }
+        }
+        Ok(Reset { resource, nodes })
+    }
+
+    /// Resets all locks with names that begin with `prefix`. The stream returns each deleted key,
+    /// and does nothing until it is polled.
+    ///
+    /// Like [`reset`](Self::reset), this **breaks mutual exclusion**. A lock that changes hands
+    /// meanwhile is left to the new holder, and one that is acquired meanwhile may remain.
+    ///
+    /// The stream continues after an error. It reports the first failure of each node, and each
+    /// later failure to delete a lock on the node that listed it.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Config`] if there is neither a prefix nor a [key
+    /// prefix](crate::RedlockBuilder::key_prefix), because that would delete every string with a
+    /// TTL. [`Error::NoRuntime`].
+    ///
+    /// # Cancel safety
+    ///
+    /// If the stream is dropped, up to 16 locks may be deleted on some nodes only.
+    pub fn reset_all(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
+        let (prefix, inner) = (prefix.into(), &self.inner);
+        if prefix.is_empty() && !inner.has_key_prefix {
+            let problem = "cannot reset all locks without a prefix, it would delete other keys too";
+            return Err(ConfigError::new(problem).into());
+        }
+        // The set contains the nodes whose last answer was an error. Until such a node recovers, it
+        // is only asked to delete locks from its own listing.
+        let state = Arc::new((Arc::clone(inner), Mutex::new(NodeSet::EMPTY)));
+        let remove = move |(node, lock): (usize, Result<LockEntry, NodeError>)| {
+            let state = Arc::clone(&state);
+            async move { stream::iter(remove_everywhere(&state.0, &state.1, node, lock).await) }
+        };
+        let locks = scan(inner, &prefix)?;
+        Ok(locks
+            .map(remove)
+            .buffer_unordered(CONCURRENT_RESETS)
+            .flatten()
+            .boxed())
+    }
+}
+
+/// Lists the locks of all nodes, each with the index of its node. The listing of a node ends with
+/// its first error.
+fn scan(
+    inner: &Arc<RedlockInner>,
+    prefix: &Arc<str>,
+) -> Result<impl Stream<Item = (usize, Result<LockEntry, NodeError>)> + Send + use<>, Error> {
+    // The background task is not needed here, but starting it reports a missing runtime.
+    inner.background.start()?;
+    let scan_node = |node: usize| {
+        // The state says where the next page begins, and is `None` after the last one.
+        let first = Some((Arc::clone(inner), Arc::clone(prefix), None::<Cursor>));
+        let pages = stream::try_unfold(first, move |state| async move {
+            let Some((inner, prefix, from)) = state else {
+                return Ok(None);
+            };
+            let page = inner.nodes[node].list(&prefix, from.as_ref());
+            let page = inner.ask(node, None, page).await?;
+            let next = page.next.map(|cursor| (inner, prefix, Some(cursor)));
+            Ok(Some((stream::iter(page.locks.into_iter().map(Ok)), next)))
+        });
+        pages.try_flatten().map(move |lock| (node, lock)).boxed()
+    };
+    Ok(stream::select_all((0..inner.nodes.len()).map(scan_node)))
+}
+
+/// Deletes a lock that was found on one node from all nodes, except those that have failed before.
+async fn remove_everywhere(
+    inner: &Arc<RedlockInner>,
+    failed: &Mutex<NodeSet>,
+    found_on: usize,
+    lock: Result<LockEntry, NodeError>,
+) -> Vec<Result<ListedLock, NodeError>> {
+    let lock = match lock {
+        Ok(lock) => lock,
+        Err(error) => {
+            let is_first = locked(failed).insert(found_on);
+            return is_first.then_some(Err(error)).into_iter().collect();
+        }
+    };
+    let mut skipped = *locked(failed);
+    skipped.remove(found_on);
+    let tokens = [lock.token.clone()];
+    let removed = remove_until_gone(inner, &lock.resource, &tokens, skipped).await;
+    let removed = removed.into_iter().enumerate();
+    let listed = removed.filter_map(|(node, removed)| match removed {
+        Ok(removed) => {
+            if node == found_on {
+                locked(failed).remove(node);
+            }
+            // Nothing to report if the lock was gone.
+            removed?;
+            let remaining = lock.remaining.filter(|_| node == found_on);
+            let lock = LockEntry {
+                remaining,
+                ..lock.clone()
+            };
+            Some(Ok(ListedLock {
+                label: Arc::clone(&inner.labels[node]),
+                lock,
+            }))
+        }
+        Err(error) => {
+            let is_first = locked(failed).insert(node);
+            (is_first || node == found_on).then_some(Err(error))
+        }
+    });
+    listed.collect()
+}
+
+/// Deletes the locks with these tokens until no node has one of them.
+///
+/// Nodes carry out a reset one after the other. If the holder renews the lock in between, it still
+/// has a majority, and sets the key again on the other nodes. So the tokens are deleted again until
+/// one round finds none. Locks with other tokens are left alone.
+///
+/// No requests are sent to the nodes in `skipped`, which have already failed.
+///
+/// Returns, for each node, the token that it deleted last, or its error.
+async fn remove_until_gone(
+    inner: &Arc<RedlockInner>,
+    resource: &Resource,
+    tokens: &[Token],
+    mut skipped: NodeSet,
+) -> Vec<Result<Option<Token>, NodeError>> {
+    let mut removed = vec![Ok(None); inner.nodes.len()];
+    if tokens.is_empty() {
+        return removed;
+    }
+    let resources = ResourceSet::from(resource);
+    let lock = |token| LockId {
+        resources: resources.clone(),
+        token,
+    };
+    let locks: Vec<_> = tokens.iter().cloned().map(lock).collect();
+    for round in 1..=MAX_ROUNDS {
+        let remove = |node: usize| {
+            let found = remove_tokens(&*inner.nodes[node], &locks);
+            inner
+                .ask(node, Some(&resources), found)
+                .map(move |found| (node, found))
+        };
+        let nodes = inner.quorum.all().difference(skipped);
+        let mut is_gone = true;
+        for (node, found) in join_all(nodes.iter().map(remove)).await {
+            removed[node] = match found {
+                Ok(None) => continue,
+                Ok(Some(_)) if round == MAX_ROUNDS => {
+                    let error = NodeError::new(Arc::clone(&inner.labels[node]), FailureKind::Other);
+                    Err(error.with_source("the holder keeps renewing the lock"))
+                }
+                found => found,
+            };
+            if removed[node].is_ok() {
+                is_gone = false;
+            } else {
+                skipped.insert(node);
+            }
+        }
+        if is_gone {
+            break;
+        }
+    }
+    inner.tokens_removed(resource, tokens, inner.quorum.all().difference(skipped));
+    removed
+}
+
+/// Deletes the locks with these tokens on one node, and returns the token that it had.
+async fn remove_tokens(node: &dyn LockNode, locks: &[LockId]) -> Result<Option<Token>, NodeError> {
+    let mut found = None;
+    for lock in locks {
+        let request = lock.request(Operation::Release { notify: true });
+        if let Vote::Granted { .. } = node.call(&request).await?.vote {
+            found = Some(request.token);
+        }
+    }
+    Ok(found)
+}
+
+/// The maximum number of deletion rounds in a reset. Two are enough unless the holder keeps
+/// extending the lock.
+const MAX_ROUNDS: u32 = 8;
+
+const CONCURRENT_RESETS: usize = 16;

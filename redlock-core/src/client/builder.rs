@@ -1,0 +1,245 @@
+use std::{sync::Arc, time::Duration};
+
+use super::redlock::Redlock;
+use crate::{
+    events::{Observer, Observers},
+    fanout::{Background, RedlockInner},
+    held::{RenewalQueue, Settings},
+    node::{LockNode, PrefixedNode, check_prefix},
+    rules::{Drift, Quorum, Renewal, Retry},
+    runtime::{OsRandom, Random, Runtime},
+    types::{ConfigError, IntoName, Owner},
+};
+
+/// Creates a [`Redlock`].
+///
+/// | setting | default |
+/// |---|---|
+/// | [`ttl`](Self::ttl) | 10 s |
+/// | [`node_timeout`](Self::node_timeout) | 8 round trips, but at least 100 ms |
+/// | [`drift`](Self::drift) | 1 % of the TTL and 2 ms |
+/// | [`timeout`](Self::timeout) | none: a wait ends when the lock is free |
+/// | [`retry`](Self::retry) | 10 attempts, 50 ms to 1 s apart, half of it random |
+/// | [`renewal`](Self::renewal) | every third of the TTL |
+/// | [`max_hold`](Self::max_hold) | no limit |
+/// | [`grace`](Self::grace) | none |
+/// | [`owner`](Self::owner) | none |
+/// | [`key_prefix`](Self::key_prefix) | none |
+#[derive(Clone, Debug, Default)]
+#[must_use = "a builder does nothing until it is built"]
+pub struct RedlockBuilder {
+    nodes: Vec<Arc<dyn LockNode>>,
+    settings: Settings,
+    runtime: Option<Arc<dyn Runtime>>,
+    random: Option<Arc<dyn Random>>,
+    observers: Observers,
+    owner: Option<Result<Owner, ConfigError>>,
+    key_prefix: Arc<str>,
+}
+
+impl Redlock {
+    /// A builder without nodes, and with the default settings.
+    pub fn builder() -> RedlockBuilder {
+        RedlockBuilder::default()
+    }
+}
+
+impl RedlockBuilder {
+    /// Adds a node. Nodes must be independent: no replicas, and no two addresses of one server.
+    ///
+    /// Use an odd number. Four nodes tolerate one failure, like three, and two tolerate none.
+    pub fn node(mut self, node: impl LockNode) -> Self {
+        self.nodes.push(Arc::new(node));
+        self
+    }
+
+    /// Adds several nodes of the same type.
+    pub fn nodes<N: LockNode>(self, nodes: impl IntoIterator<Item = N>) -> Self {
+        nodes.into_iter().fold(self, Self::node)
+    }
+
+    /// How long the nodes keep a lock if this process stops renewing it, unless the lock has its
+    /// own [`ttl`](crate::Lock::ttl).
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.settings.lock.ttl = ttl;
+        self
+    }
+
+    /// How long to wait for a lock, unless the lock has its own [`timeout`](crate::Lock::timeout).
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.settings.timeout = Some(timeout);
+        self
+    }
+
+    /// How long to pause between attempts, and how many to make while too few nodes answer, unless
+    /// the lock has its own [`retry`](crate::Lock::retry).
+    pub fn retry(mut self, retry: Retry) -> Self {
+        self.settings.retry = retry;
+        self
+    }
+
+    /// Makes all locks [wait without a queue](crate::Lock::without_queue).
+    pub fn without_queue(mut self) -> Self {
+        self.settings.lock.queues = false;
+        self
+    }
+
+    /// Whether and how often held locks are renewed, unless the lock has its own
+    /// [`renewal`](crate::Lock::renewal).
+    pub fn renewal(mut self, renewal: Renewal) -> Self {
+        self.settings.lock.renewal = renewal;
+        self
+    }
+
+    /// The longest time that a lock is held, including renewals, unless the lock has its own
+    /// [`max_hold`](crate::Lock::max_hold). Default: no limit.
+    ///
+    /// This limit frees a lock whose guard was leaked or whose task hangs.
+    pub fn max_hold(mut self, max_hold: Duration) -> Self {
+        self.settings.lock.max_hold = Some(max_hold);
+        self
+    }
+
+    /// How much longer the nodes keep a lock than its guard is valid.
+    ///
+    /// Work that stops within this time after a [loss](crate::Guard::lost) does not overlap with
+    /// the next holder. Clocks of servers may also jump forward by this much. But after a crash,
+    /// others wait for the TTL and the grace.
+    pub fn grace(mut self, grace: Duration) -> Self {
+        self.settings.grace = grace;
+        self
+    }
+
+    /// The allowance for clock drift: how long before the end of the TTL the holder treats its lock
+    /// as expired.
+    pub fn drift(mut self, drift: Drift) -> Self {
+        self.settings.drift = drift;
+        self
+    }
+
+    /// How long a node may take to answer. Must be less than the TTL.
+    ///
+    /// This does not include the time to connect, which is limited by the node's own connect
+    /// timeout.
+    ///
+    /// A lock is acquired as soon as a majority has answered, so slow nodes do not delay it. An
+    /// attempt takes this long if a majority does not answer.
+    ///
+    /// The default is eight times the measured round-trip time, but at least 100 ms, or one second
+    /// before the first measurement. The default never exceeds a quarter of the TTL.
+    pub fn node_timeout(mut self, node_timeout: Duration) -> Self {
+        self.settings.node_timeout = Some(node_timeout);
+        self
+    }
+
+    /// A label for the holder of the locks, such as the host or the process, unless the lock has
+    /// its own [`owner`](crate::Lock::owner). 1 to 128 visible ASCII characters.
+    ///
+    /// The label is appended to the random part of the token: `<40 hexadecimal digits>@<owner>`.
+    /// Every client that can read the keys can see it.
+    pub fn owner(mut self, owner: impl IntoName<Owner>) -> Self {
+        self.owner = Some(owner.into_name());
+        self
+    }
+
+    /// A prefix for the keys of all locks, such as `app:`. Applications that share servers then do
+    /// not share locks.
+    ///
+    /// Errors, events and listings show resource names without the prefix. In a Redis cluster, the
+    /// prefix `{app}:` puts all locks into one slot. It does not apply to the keys of a
+    /// [cache](crate::Cache).
+    pub fn key_prefix(mut self, prefix: impl Into<Arc<str>>) -> Self {
+        self.key_prefix = prefix.into();
+        self
+    }
+
+    /// Adds an observer, which is notified of everything that happens to the locks.
+    pub fn observer(mut self, observer: impl Observer) -> Self {
+        self.observers.add(observer);
+        self
+    }
+
+    /// The async runtime. Default: tokio, with the feature `tokio`.
+    pub fn runtime(mut self, runtime: impl Runtime) -> Self {
+        self.runtime = Some(Arc::new(runtime));
+        self
+    }
+
+    /// The source of tokens and jitter. Default: the operating system.
+    pub fn random(mut self, random: impl Random) -> Self {
+        self.random = Some(Arc::new(random));
+        self
+    }
+
+    /// Checks the settings and creates the `Redlock`. Nothing is connected yet.
+    ///
+    /// # Errors
+    ///
+    /// [`ConfigError`] if there are no nodes or too many, if two have the same label, or if
+    /// settings do not fit together or are not supported by a node.
+    pub fn build(self) -> Result<Redlock, ConfigError> {
+        let Self {
+            nodes,
+            settings,
+            observers,
+            key_prefix,
+            ..
+        } = self;
+        search_for_secrets!("{nodes:?}");
+        let (quorum, owner) = (Quorum::of(nodes.len())?, self.owner.transpose()?);
+        check_prefix(&key_prefix)?;
+        let has_key_prefix = !key_prefix.is_empty();
+        let prefixed = |node| {
+            Arc::new(PrefixedNode {
+                prefix: Arc::clone(&key_prefix),
+                node,
+            }) as _
+        };
+        let nodes = if has_key_prefix {
+            nodes.into_iter().map(prefixed).collect()
+        } else {
+            nodes
+        };
+        let labels: Arc<[Arc<str>]> = nodes.iter().map(|node| Arc::from(node.label())).collect();
+        for (index, label) in labels.iter().enumerate() {
+            if labels[..index].contains(label) {
+                return Err(ConfigError::new(format!(
+                    "node {label} was given twice, each node must be independent of the others"
+                )));
+            }
+        }
+        let defaults = settings.check(settings.lock)?;
+        let runtime = self.runtime;
+        #[cfg(feature = "tokio")]
+        let runtime = runtime.or_else(|| Some(Arc::new(crate::TokioRuntime::new())));
+        let runtime = runtime.ok_or_else(|| {
+            ConfigError::new("no runtime was given, and the default one needs the feature `tokio`")
+        })?;
+        let renewals = Arc::<RenewalQueue>::default();
+        let inner = RedlockInner {
+            background: Background::new(Arc::clone(&runtime), &nodes, Arc::clone(&renewals)),
+            nodes,
+            labels,
+            quorum,
+            settings,
+            defaults,
+            owner,
+            has_key_prefix,
+            renewals,
+            runtime,
+            random: self.random.unwrap_or_else(|| Arc::new(OsRandom)),
+            queues: Default::default(),
+            rtt: Default::default(),
+            fences: Default::default(),
+            value_watchers: Default::default(),
+            observers,
+            warned_volatile: Default::default(),
+            warned_evicting: Default::default(),
+            warned_silent: Default::default(),
+            reused_token: Default::default(),
+        };
+        Ok(Redlock {
+            inner: Arc::new(inner),
+        })
+    }
+}

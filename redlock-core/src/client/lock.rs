@@ -1,0 +1,467 @@
+use std::{marker::PhantomData, sync::Arc, time::Duration};
+
+use futures::future::BoxFuture;
+
+use super::{
+    inspect::{TIME_FOR_SLOW_NODES, inspect},
+    sealed::Sealed,
+};
+use crate::{
+    acquire::Waiter,
+    fanout::RedlockInner,
+    held::{FencedGuard, Guard, LockSettings, LockSpec},
+    outcome::{Error, Status},
+    rules::{BlockedBy, Renewal, Retry},
+    runtime::Runtime,
+    types::{ConfigError, IntoName, Lease, Moment, Owner, ResourceSet, Token},
+};
+
+/// A named lock and its settings, not yet acquired. Awaiting it waits until the lock is free:
+///
+/// ```
+/// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+/// let guard = redlock.lock("job").await?;
+/// # drop(guard);
+/// # Ok(())
+/// # }
+/// ```
+///
+/// `let _guard = redlock.lock("job");` without `.await` holds nothing, as with tokio's mutex.
+///
+/// | what you want | how |
+/// |---|---|
+/// | wait until the lock is free | `lock.await?` |
+/// | wait for at most five seconds | `lock.timeout(Duration::from_secs(5)).await?` |
+/// | skip the work if the lock is held | [`try_acquire`](Self::try_acquire), [`try_run`](Self::try_run) |
+/// | run a job and release afterwards | [`run`](Self::run) |
+///
+/// Created by [`Redlock::lock`](crate::Redlock::lock) and [`lock_all`](crate::Redlock::lock_all).
+/// Clones compete for the lock like separate clients.
+///
+/// `G` is the type of guard that is returned: a [`Guard`], or after [`fenced`](Self::fenced) a
+/// [`FencedGuard`].
+#[derive(derive_more::Debug)]
+#[debug("Lock {{ resources: {resources:?}, settings: {settings:?}, .. }}")]
+#[must_use = "a lock holds nothing until it is awaited"]
+pub struct Lock<G = Guard> {
+    pub(crate) inner: Arc<RedlockInner>,
+    resources: Result<ResourceSet, ConfigError>,
+    settings: LockSettings,
+    /// `None` means that the retry policy of the `Redlock` applies.
+    pub(crate) retry: Option<Retry>,
+    pub(crate) timeout: Option<Duration>,
+    owner: Result<Option<Owner>, ConfigError>,
+    guard: PhantomData<fn() -> G>,
+}
+
+impl Lock {
+    pub(crate) fn new(
+        inner: &Arc<RedlockInner>,
+        resources: Result<ResourceSet, ConfigError>,
+    ) -> Self {
+        Self {
+            inner: Arc::clone(inner),
+            resources,
+            settings: inner.settings.lock,
+            retry: None,
+            timeout: inner.settings.timeout,
+            owner: Ok(inner.owner.clone()),
+            guard: PhantomData,
+        }
+    }
+
+    pub(crate) fn runtime(&self) -> &dyn Runtime {
+        &*self.inner.runtime
+    }
+
+    pub(crate) const fn configured_ttl(&self) -> Duration {
+        self.settings.ttl
+    }
+
+    /// Like [`Redlock::inspect`](crate::Redlock::inspect), for the first resource of this lock.
+    pub(crate) async fn inspect(&self) -> Result<Status, Error> {
+        inspect(
+            &self.inner,
+            self.resources.clone()?.first().clone(),
+            TIME_FOR_SLOW_NODES,
+        )
+        .await
+    }
+
+    /// Adds a fencing token: a number that is larger than that of every earlier holder.
+    ///
+    /// Send [`FencedGuard::fence`] with each write, and let the storage reject a smaller number
+    /// than the largest it has seen. This keeps a holder that was paused for longer than its lease
+    /// from overwriting newer data.
+    ///
+    /// Locks on several resources do not support fencing tokens.
+    pub fn fenced(mut self) -> Lock<FencedGuard> {
+        self.settings.fencing = true;
+        self.with_guard()
+    }
+}
+
+impl<G> Lock<G> {
+    /// The same lock with another type of guard.
+    pub(crate) fn with_guard<H>(self) -> Lock<H> {
+        let Self {
+            inner,
+            resources,
+            settings,
+            retry,
+            timeout,
+            owner,
+            ..
+        } = self;
+        Lock {
+            inner,
+            resources,
+            settings,
+            retry,
+            timeout,
+            owner,
+            guard: PhantomData,
+        }
+    }
+
+    /// Sets how long to wait for the lock. Default: the
+    /// [builder's](crate::RedlockBuilder::timeout), or no limit.
+    ///
+    /// If the lock is not free by then, the result is [`Error::TimedOut`].
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = Some(timeout);
+        self
+    }
+
+    /// How long the nodes keep the lock if this process stops renewing it. Default: 10 s.
+    ///
+    /// Set it to the longest time that others may wait after a crash, not to the duration of the
+    /// job.
+    pub const fn ttl(mut self, ttl: Duration) -> Self {
+        self.settings.ttl = ttl;
+        self
+    }
+
+    /// Whether and how often the lock is renewed while it is held. Default: every third of the TTL.
+    pub const fn renewal(mut self, renewal: Renewal) -> Self {
+        self.settings.renewal = renewal;
+        self
+    }
+
+    /// The longest time that the lock is held, including renewals. Default: no limit.
+    ///
+    /// After this time, the lock is [lost](crate::LossReason::HeldTooLong). Must be at least the
+    /// TTL; [`Duration::MAX`] means no limit.
+    pub const fn max_hold(mut self, max_hold: Duration) -> Self {
+        self.settings.max_hold = Some(max_hold);
+        self
+    }
+
+    /// The shortest time that the lock stays taken, counted from the request. Default: none. At
+    /// most the TTL.
+    ///
+    /// If the guard is released earlier, the nodes keep the lock until then. This stops a short job
+    /// from running twice when several hosts start it at slightly different times.
+    pub const fn hold_at_least(mut self, hold_at_least: Duration) -> Self {
+        self.settings.hold_at_least = hold_at_least;
+        self
+    }
+
+    /// A label for the holder of the lock: host, process or purpose. 1 to 128 visible ASCII
+    /// characters, stored [in the token](crate::RedlockBuilder::owner).
+    pub fn owner(mut self, owner: impl IntoName<Owner>) -> Self {
+        self.owner = owner.into_name().map(Some);
+        self
+    }
+
+    /// How long to pause between attempts, and how many attempts to make while too few nodes
+    /// answer. Default: 10 attempts, 50 ms to 1 s apart.
+    pub const fn retry(mut self, retry: Retry) -> Self {
+        self.retry = Some(retry);
+        self
+    }
+
+    /// Waits without taking a place in the queue. After each release, all such waiters race for the
+    /// lock.
+    ///
+    /// Use this for a busy lock that you share with another library, and in all processes that use
+    /// it. A queue passes the lock from one waiter to the next, so that library would never find it
+    /// free.
+    pub const fn without_queue(mut self) -> Self {
+        self.settings.queues = false;
+        self
+    }
+
+    /// Subtracts the time that has passed since `started` from the timeout.
+    pub(crate) fn timeout_since(self, started: Moment) -> Self {
+        let waited = self.inner.now().since(started);
+        let timeout = self.timeout.map(|timeout| timeout.saturating_sub(waited));
+        Self { timeout, ..self }
+    }
+
+    /// Checks the settings of a lock that is acquired later, and whether all nodes accept its TTL.
+    pub(crate) fn check(&self) -> Result<(), ConfigError> {
+        let settings = self.spec()?.settings;
+        let ttl = settings.timing.key_ttl(settings.ttl);
+        for node in &self.inner.nodes {
+            if let Some(longest) = node.info().max_ttl().filter(|longest| ttl > *longest) {
+                let (label, ttl, longest) = (node.label(), ttl.get(), longest.get());
+                return Err(ConfigError::new(format!(
+                    "{label} does not accept a TTL of {ttl:?}, but at most {longest:?}"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the settings, before anything is sent.
+    pub(crate) fn spec(&self) -> Result<LockSpec, ConfigError> {
+        let mut spec = self.inner.spec(self.resources.clone()?, self.settings)?;
+        spec.owner = self.owner.clone()?;
+        self.inner
+            .check_support(&spec.resources, spec.settings.fencing)?;
+        Ok(spec)
+    }
+
+    /// Checks the settings, and begins a call.
+    pub(crate) fn begin(&self) -> Result<Waiter, ConfigError> {
+        Ok(self.waiter(self.spec()?))
+    }
+
+    /// Begins a call: its timeout starts now, and observers see how it ends.
+    pub(crate) fn waiter(&self, spec: LockSpec) -> Waiter {
+        let retry = self.retry.unwrap_or(self.inner.settings.retry);
+        Waiter::new(&self.inner, spec, retry, self.timeout)
+    }
+
+    /// Checks the settings, and returns a waiter for this lock that is a part of `call`.
+    pub(crate) fn part_of(&self, call: &Waiter) -> Result<Waiter, ConfigError> {
+        Ok(call.with_spec(self.spec()?))
+    }
+}
+
+impl<G: LockGuard> Lock<G> {
+    /// Acquires the lock if it is free. `None` means that another client holds it, or that it is
+    /// reserved for the next waiter.
+    ///
+    /// If several clients try at the same moment and none gets a majority, each tries again after a
+    /// short random pause, so one of them succeeds.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Unavailable`] if too few nodes answered, [`Error::TooSlow`] if they answered too
+    /// late, and [`Error::Contended`] in the rare case that no client gets a majority for seconds.
+    /// [`Error::Config`] for invalid settings.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, whatever it has acquired is released in the background.
+    pub async fn try_acquire(&self) -> Result<Option<G>, Error> {
+        self.try_spec(self.spec()?).await
+    }
+
+    /// Acquires the lock if it is free, using a token that you choose. Use it instead of
+    /// [`try_acquire`](Self::try_acquire) if another program must know the token. The [owner
+    /// label](Self::owner) is not added to it.
+    ///
+    /// * Use another token for each attempt, even after a failed one: the release of the first
+    ///   attempt may still be under way, and would remove the votes of the second.
+    /// * Never give one token to two holders: each would be granted the other's lock.
+    /// * Make it impossible to guess: any client can release the lock with it.
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`try_acquire`](Self::try_acquire).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, whatever it has acquired is released in the background.
+    pub async fn try_acquire_as(&self, token: Token) -> Result<Option<G>, Error> {
+        self.try_spec(LockSpec {
+            token: Some(token),
+            ..self.spec()?
+        })
+        .await
+    }
+
+    /// Waits for the lock, runs `body`, and releases the lock, even if the body fails or panics.
+    ///
+    /// The body returns `()` or a `Result` whose error can be made from an [`Error`]:
+    ///
+    /// ```
+    /// # async fn import() -> Result<(), Box<dyn std::error::Error>> { Ok(()) }
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), Box<dyn std::error::Error>> {
+    /// redlock.lock("import").run(async |lease| import().await).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// The body runs only while the lock is held. If the lock is lost, the body is dropped at its
+    /// next `.await`.
+    ///
+    /// If the compiler reports "type annotations needed", name the error type in the body's last
+    /// `Ok`:
+    ///
+    /// ```
+    /// # async fn import() -> std::io::Result<()> { Ok(()) }
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), Box<dyn std::error::Error>> {
+    /// let body = async |_lease| {
+    ///     import().await?;
+    ///     Ok::<_, Box<dyn std::error::Error>>(())
+    /// };
+    /// redlock.lock("import").run(body).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// For other return types, such as [`std::io::Result`], use [`Guard::while_held`].
+    ///
+    /// # Errors
+    ///
+    /// Any error from acquiring the lock, in which case the body did not run; [`Error::Lost`] if
+    /// the lock was lost before the body ended; or the error that the body returned.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the body is dropped and the lock is released in the background.
+    pub async fn run<F, R, T, E>(&self, body: F) -> Result<T, E>
+    where
+        F: AsyncFnOnce(Lease) -> R,
+        R: RunOutput<T, E>,
+        E: From<Error>,
+    {
+        run_under(self.acquire().await?.into(), body).await
+    }
+
+    /// [Runs](Self::run) `body` under the lock, but only if the lock is free. `None` means that
+    /// another client holds it, and the body did not run.
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`try_acquire`](Self::try_acquire) and [`run`](Self::run).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the body is dropped and the lock is released in the background.
+    pub async fn try_run<F, R, T, E>(&self, body: F) -> Result<Option<T>, E>
+    where
+        F: AsyncFnOnce(Lease) -> R,
+        R: RunOutput<T, E>,
+        E: From<Error>,
+    {
+        let Some(guard) = self.try_acquire().await? else {
+            return Ok(None);
+        };
+        run_under(guard.into(), body).await.map(Some)
+    }
+
+    async fn try_spec(&self, spec: LockSpec) -> Result<Option<G>, Error> {
+        let waiter = self.waiter(spec);
+        match waiter.finish(waiter.try_acquire().await) {
+            // Also treat the lock as held if the nodes that have not answered yet could give
+            // another client a majority.
+            Err(Error::Contended(report))
+                if BlockedBy::of(report.responses()) != BlockedBy::SplitVote
+                    || BlockedBy::could_still_change(report.responses()) =>
+            {
+                Ok(None)
+            }
+            result => result.map(G::from_guard).map(Some),
+        }
+    }
+
+    /// Waits for the lock, and acquires it.
+    async fn acquire(&self) -> Result<G, Error> {
+        let waiter = self.begin()?;
+        waiter.finish(waiter.acquire().await).map(G::from_guard)
+    }
+}
+
+impl<G: LockGuard> IntoFuture for Lock<G> {
+    type Output = Result<G, Error>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    /// Waits until the lock is free, for as long as that takes unless there is a
+    /// [timeout](Lock::timeout).
+    ///
+    /// Processes take turns, in the order in which they joined the queue. Tasks of one process get
+    /// the lock in the order in which they started to wait.
+    ///
+    /// Errors: [`Error::TimedOut`]; [`Error::Unavailable`] or [`Error::TooSlow`] if too few nodes
+    /// answer, after the attempts of the [retry policy](Lock::retry), or at once if retrying cannot
+    /// help, as with a wrong password; [`Error::Config`] for invalid settings.
+    ///
+    /// If the future is dropped, whatever it has acquired is released in the background.
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move { self.acquire().await })
+    }
+}
+
+/// Runs the body for as long as the guard is valid, and releases the lock.
+async fn run_under<F, R, T, E>(guard: Guard, body: F) -> Result<T, E>
+where
+    F: AsyncFnOnce(Lease) -> R,
+    R: RunOutput<T, E>,
+    E: From<Error>,
+{
+    let value = guard.while_held(body(guard.lease())).await?;
+    guard.release().await;
+    value.into_result()
+}
+
+/// What the body of [`Lock::run`] may return: `()`, or a `Result` whose error can be made from an
+/// [`Error`].
+#[diagnostic::on_unimplemented(
+    message = "the job must return `()` or a `Result`, not `{Self}`",
+    label = "this job returns `{Self}`",
+    note = "the error of the `Result` must implement `From<redlocks::Error>`, as `anyhow::Error` does",
+    note = "to return a value from a job that cannot fail: `Ok::<_, redlocks::Error>(value)`",
+    note = "`Guard::while_held` runs a job with any return type"
+)]
+pub trait RunOutput<T, E>: Sealed {
+    #[doc(hidden)]
+    fn into_result(self) -> Result<T, E>;
+}
+
+impl RunOutput<(), Error> for () {
+    fn into_result(self) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+impl<T, E: From<Error>> RunOutput<T, E> for Result<T, E> {
+    fn into_result(self) -> Self {
+        self
+    }
+}
+
+impl<G> Clone for Lock<G> {
+    fn clone(&self) -> Self {
+        Self {
+            inner: Arc::clone(&self.inner),
+            resources: self.resources.clone(),
+            owner: self.owner.clone(),
+            ..*self
+        }
+    }
+}
+
+/// The guard types that a [`Lock`](crate::Lock) can return: [`Guard`] and [`FencedGuard`].
+pub trait LockGuard: Sealed + Into<Guard> + Send + 'static {
+    #[doc(hidden)]
+    fn from_guard(guard: Guard) -> Self;
+}
+
+impl LockGuard for Guard {
+    fn from_guard(guard: Guard) -> Self {
+        guard
+    }
+}
+
+impl LockGuard for FencedGuard {
+    fn from_guard(guard: Guard) -> Self {
+        // An attempt with fencing succeeds only if a majority has confirmed the fence.
+        let fence = guard.state.state().held.fence().unwrap_or_default();
+        Self::new(guard, fence)
+    }
+}

@@ -1,0 +1,188 @@
+use std::{sync::Arc, time::Duration};
+
+use super::lock::Lock;
+use crate::{
+    fanout::{LockId, RedlockInner},
+    held::{Guard, LockSettings, ReleaseSpec, adopt, release},
+    outcome::{Error, Release},
+    rules::{Quorum, Renewal, Timing},
+    types::{ConfigError, IntoName, Lease, Resource, ResourceSet},
+};
+
+/// The entry point for creating locks: a set of nodes and default settings. Create one at the start
+/// of the program, and clone it.
+///
+/// It renews and releases locks on the async runtime on which it was first used. A program with
+/// several runtimes needs one for each.
+#[derive(Clone, derive_more::Debug)]
+#[debug("Redlock({:?})", inner.labels)]
+pub struct Redlock {
+    pub(crate) inner: Arc<RedlockInner>,
+}
+
+impl Redlock {
+    /// Creates a [`Lock`] for a resource. Nothing is locked until you await it.
+    ///
+    /// If the name is invalid, awaiting the lock returns [`Error::Config`].
+    pub fn lock(&self, resource: impl IntoName<Resource>) -> Lock {
+        let resource = resource.into_name().and_then(check_name);
+        Lock::new(&self.inner, resource.map(ResourceSet::from))
+    }
+
+    /// Creates a [`Lock`] for several resources, which are locked together or not at all.
+    ///
+    /// It excludes every other lock that contains one of the resources. No client holds some of
+    /// them while it waits for the others, so overlapping sets cannot cause a deadlock. The order
+    /// of the names does not matter, and duplicates count once.
+    ///
+    /// It cannot have a [fencing token](Lock::fenced), and all nodes must support it
+    /// ([`Capability::MultiLock`](crate::Capability::MultiLock)). Otherwise awaiting the lock
+    /// returns [`Error::Config`].
+    pub fn lock_all(&self, resources: impl IntoIterator<Item = impl IntoName<Resource>>) -> Lock {
+        let resources = resources
+            .into_iter()
+            .map(|name| name.into_name().and_then(check_name));
+        let resources = resources
+            .collect::<Result<Vec<_>, _>>()
+            .and_then(ResourceSet::new);
+        Lock::new(&self.inner, resources)
+    }
+
+    /// A lock on parts of the recipe `name`, such as the permits of a semaphore. No other lock has
+    /// their names.
+    pub(crate) fn lock_parts(&self, name: &str, parts: impl IntoIterator<Item = String>) -> Lock {
+        let resources = Resource::new(name).and_then(check_name).and_then(|name| {
+            let part = |part| Resource::new(format!("{name}{PART_SEPARATOR}{part}"));
+            ResourceSet::new(parts.into_iter().map(part).collect::<Result<Vec<_>, _>>()?)
+        });
+        Lock::new(&self.inner, resources)
+    }
+
+    /// Releases the lock of a lease, for example one that another process has acquired.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the release continues in the background.
+    pub async fn release(&self, lease: &Lease) -> Release {
+        let settings = &self.inner.settings;
+        let lock = LockId {
+            resources: lease.resources().clone(),
+            token: lease.token().clone(),
+        };
+        let timing = Timing::new(settings.drift).grace(settings.grace);
+        let started = self.inner.now();
+        let spec = ReleaseSpec {
+            nodes: self.inner.quorum.all(),
+            started,
+            expired_at: started.after(timing.longest_key_life(lease.ttl())),
+            node_timeout: self.inner.node_timeout(lease.ttl()),
+            permit: None,
+        };
+        release(&self.inner, Arc::new(lock), spec).await
+    }
+
+    /// Extends the lock of a lease to at least `ttl` from now, and returns the new lease. This
+    /// never shortens the lock.
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`adopt`](Self::adopt). Unless the lock is lost, the old lease is still
+    /// valid.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the lock is held at least until its previous expiry.
+    pub async fn extend(&self, lease: &Lease, ttl: Duration) -> Result<Lease, Error> {
+        let settings = LockSettings {
+            ttl,
+            renewal: Renewal::off(),
+            ..LockSettings::default()
+        };
+        let extended = adopt(&self.inner, lease, settings).await?.into_lease();
+        if let Some(reason) = extended.lost() {
+            return Err(Error::lost(lease.resources(), reason, None));
+        }
+        Ok(match lease.until() {
+            Some(until) if extended.until() <= Some(until) => {
+                lease.clone().with_validity(extended.validity(), until)
+            }
+            _ => extended,
+        })
+    }
+
+    /// Turns a lease into a guard, which renews the lock. This is how a process takes over the lock
+    /// of another one.
+    ///
+    /// A majority of nodes must confirm that the token still holds the lock, and extend it by the
+    /// TTL of the lease.
+    ///
+    /// Copies of a lease are the same lock. Adopt it only once: if one guard releases the lock, the
+    /// other one does not notice.
+    ///
+    /// Adopt leases only from programs that you trust: the nodes verify the token, but not the TTL
+    /// or the fencing token. A lease is rejected if its TTL exceeds both one day and the TTL of
+    /// this `Redlock`, or if its fencing token is implausibly large.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::Lost`] if the lock has expired or was released.
+    /// * [`Error::Unavailable`] or [`Error::TooSlow`] if too few nodes answered in time. The lease
+    ///   may still be valid.
+    /// * [`Error::Config`] if the TTL of the lease does not fit the settings of this `Redlock`.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the lock is held at least until its previous expiry.
+    pub async fn adopt(&self, lease: &Lease) -> Result<Guard, Error> {
+        let longest = self.inner.settings.lock.ttl.max(LONGEST_ADOPTED_TTL);
+        let ttl = lease.ttl().get();
+        if ttl > longest {
+            let error =
+                format!("the lease has a ttl of {ttl:?}, at most {longest:?} can be adopted");
+            return Err(ConfigError::new(error).into());
+        }
+        let settings = LockSettings {
+            ttl,
+            ..self.inner.settings.lock
+        };
+        adopt(&self.inner, lease, settings).await
+    }
+
+    /// The labels of the nodes, in the order in which they were given.
+    pub fn nodes(&self) -> impl Iterator<Item = &str> {
+        self.inner.labels.iter().map(|label| &**label)
+    }
+
+    /// The number of nodes, and how many of them are a majority.
+    pub fn quorum(&self) -> Quorum {
+        self.inner.quorum
+    }
+
+    /// Waits until the releases and clean-ups that are running in the background have ended.
+    ///
+    /// Use a timeout. If a node hangs, this waits until the keys there have expired. Locks with a
+    /// [minimum hold time](Lock::hold_at_least) are waited for as well.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future changes nothing.
+    pub async fn settled(&self) {
+        self.inner.background.settled().await;
+    }
+}
+
+/// The longest TTL of an adopted lease, unless the [`Redlock`] itself has a longer one.
+const LONGEST_ADOPTED_TTL: Duration = Duration::from_secs(24 * 3600);
+
+/// Rejects a name that could belong to a semaphore or a reader-writer lock.
+fn check_name(name: Resource) -> Result<Resource, ConfigError> {
+    if name.as_str().contains(PART_SEPARATOR) {
+        return Err(ConfigError::new(format!(
+            "the name {name:?} is reserved for the parts of semaphores and reader-writer locks: \
+             use one without {PART_SEPARATOR:?}"
+        )));
+    }
+    Ok(name)
+}
+
+const PART_SEPARATOR: &str = "#redlocks:";

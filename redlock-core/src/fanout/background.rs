@@ -1,0 +1,324 @@
+use std::{
+    collections::BTreeMap,
+    mem,
+    panic::AssertUnwindSafe,
+    pin::pin,
+    sync::{Arc, Mutex, mpsc},
+    time::Duration,
+};
+
+use futures::{
+    FutureExt, StreamExt,
+    channel::mpsc::{TrySendError, UnboundedReceiver, UnboundedSender, unbounded},
+    future::{BoxFuture, join_all, ready, select},
+    stream::FuturesUnordered,
+};
+
+use super::calls::LockId;
+use crate::{
+    held::RenewalQueue,
+    node::{LockNode, Operation},
+    runtime::{DropSignal, NoRuntime, Runtime, locked},
+    types::Moment,
+};
+
+/// The background task of a `Redlock`. It renews locks, and finishes calls and releases that no
+/// caller waits for.
+///
+/// Jobs can be added from anywhere without waiting: from a `Drop`, during a panic, from a thread
+/// without a runtime. If the runtime ends first, [`Runtime::finish`] releases the remaining locks,
+/// and the next [`start`](Self::start) spawns a new task on the caller's runtime.
+#[derive(Debug)]
+pub(crate) struct Background {
+    /// Sends jobs to the task. The task ends once the queue is dropped and all jobs are done.
+    queue: Mutex<Option<UnboundedSender<Job>>>,
+    jobs: Arc<Jobs>,
+}
+
+/// The state shared by `Background`, its task and its jobs.
+#[derive(Debug)]
+struct Jobs {
+    runtime: Arc<dyn Runtime>,
+    nodes: Arc<[Arc<dyn LockNode>]>,
+    renewals: Arc<RenewalQueue>,
+    state: Mutex<State>,
+    /// Sends locks to the thread that releases them after the end of their runtime.
+    exit_thread: Mutex<Option<UnboundedSender<LastRelease>>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The unfinished jobs by number, each with a signal that fires when the job ends.
+    unfinished: BTreeMap<u64, DropSignal>,
+    next_number: u64,
+    /// Locks whose release was dropped together with its runtime.
+    abandoned: Vec<Arc<LockId>>,
+    /// When the first abandoned lock was found. `MAX_EXIT_DELAY` counts from this time.
+    runtime_ended_at: Option<Moment>,
+}
+
+struct Job {
+    work: BoxFuture<'static, ()>,
+    guard: JobGuard,
+}
+
+/// Marks a job as ended when dropped, whether the job completed, panicked or lost its runtime.
+struct JobGuard {
+    number: u64,
+    /// The lock that the job still has to release, if any.
+    releases: Option<Arc<LockId>>,
+    jobs: Arc<Jobs>,
+}
+
+impl Background {
+    pub(crate) fn new(
+        runtime: Arc<dyn Runtime>,
+        nodes: &[Arc<dyn LockNode>],
+        renewals: Arc<RenewalQueue>,
+    ) -> Self {
+        let (state, exit_thread) = (Mutex::default(), Mutex::default());
+        let jobs = Jobs {
+            runtime,
+            nodes: nodes.into(),
+            renewals,
+            state,
+            exit_thread,
+        };
+        Self {
+            queue: Mutex::default(),
+            jobs: Arc::new(jobs),
+        }
+    }
+
+    /// Starts the task unless it is already running. Call this before sending a request that may
+    /// need a clean-up, because the clean-up may be triggered on a thread without a runtime.
+    pub(crate) fn start(&self) -> Result<(), NoRuntime> {
+        let is_open = |queue: &UnboundedSender<Job>| !queue.is_closed();
+        if locked(&self.queue).as_ref().is_some_and(is_open) {
+            return Ok(());
+        }
+        let (queue, receiver) = unbounded();
+        // Do not hold a mutex here: `spawn` may drop the task, whose destructor releases locks.
+        let jobs = Arc::clone(&self.jobs);
+        let on_exit: ReleaseOnExit = scopeguard::guard(jobs, |jobs| jobs.release_abandoned());
+        self.jobs
+            .runtime
+            .spawn(Box::pin(run_jobs(receiver, on_exit)))?;
+        // A runtime that is shutting down accepts the task and drops it at once.
+        if !is_open(&queue) {
+            return Err(NoRuntime);
+        }
+        let mut current = locked(&self.queue);
+        // If another thread has started a task meanwhile, drop the new sender to end our task.
+        let is_running = current.as_ref().is_some_and(is_open);
+        let unused = if is_running {
+            Some(queue)
+        } else {
+            current.replace(queue)
+        };
+        drop(current);
+        drop(unused);
+        locked(&self.jobs.state).runtime_ended_at = None;
+        Ok(())
+    }
+
+    /// Runs a job in the background. If the runtime shuts down first, the job is simply dropped.
+    pub(crate) fn run(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.add(Box::pin(work), None);
+    }
+
+    /// Runs a job that releases this lock. If the runtime ends first, the lock is released all the
+    /// same.
+    pub(crate) fn release(&self, lock: &Arc<LockId>, work: BoxFuture<'static, ()>) {
+        self.add(work, Some(Arc::clone(lock)));
+    }
+
+    /// How many jobs have not ended.
+    pub(crate) fn unfinished(&self) -> usize {
+        locked(&self.jobs.state).unfinished.len()
+    }
+
+    fn add(&self, work: BoxFuture<'static, ()>, releases: Option<Arc<LockId>>) {
+        let mut state = locked(&self.jobs.state);
+        let number = state.next_number;
+        state.next_number += 1;
+        state.unfinished.insert(number, DropSignal::default());
+        drop(state);
+        let job = Job {
+            work,
+            guard: JobGuard {
+                number,
+                releases,
+                jobs: Arc::clone(&self.jobs),
+            },
+        };
+        // The task may not have been started yet if the lock was acquired by another process.
+        let rejected = match self.start().ok().and_then(|()| locked(&self.queue).clone()) {
+            Some(queue) => queue
+                .unbounded_send(job)
+                .err()
+                .map(TrySendError::into_inner),
+            None => Some(job),
+        };
+        if let Some(rejected) = rejected {
+            drop(rejected);
+            self.jobs.release_abandoned();
+        }
+    }
+
+    /// Waits until all jobs that exist now have ended. Later ones are not waited for: a `Redlock`
+    /// that is in use always has some.
+    pub(crate) async fn settled(&self) {
+        let unfinished: Vec<_> = {
+            let mut state = locked(&self.jobs.state);
+            state
+                .unfinished
+                .values_mut()
+                .map(DropSignal::subscribe)
+                .collect()
+        };
+        join_all(unfinished).await;
+    }
+}
+
+impl Jobs {
+    /// Releases the locks whose release jobs were dropped when their runtime shut down. Blocks the
+    /// thread for at most [`MAX_EXIT_DELAY`] in total.
+    fn release_abandoned(self: &Arc<Self>) {
+        let now = self.runtime.now();
+        let (locks, time_left) = {
+            let mut state = locked(&self.state);
+            let locks = mem::take(&mut state.abandoned);
+            if locks.is_empty() {
+                return;
+            }
+            // All guards that are dropped at the end of a program share one time limit.
+            let ended_at = *state.runtime_ended_at.get_or_insert(now);
+            (locks, MAX_EXIT_DELAY.saturating_sub(now.since(ended_at)))
+        };
+        let (unreleased, released) = mpsc::channel();
+        for lock in locks {
+            self.release_on_exit_thread(LastRelease {
+                lock,
+                _unreleased: unreleased.clone(),
+            });
+        }
+        drop(unreleased);
+        // Nothing is ever sent. This returns on timeout, or once every release has dropped its
+        // sender.
+        let _ = released.recv_timeout(time_left);
+    }
+
+    /// Passes a lock to the exit thread, starting one if necessary. The thread is reused because
+    /// each new one has to connect to the nodes.
+    fn release_on_exit_thread(self: &Arc<Self>, mut release: LastRelease) {
+        // The running thread may be just about to stop. If so, the second iteration starts a new
+        // one.
+        for _ in 0..2 {
+            let running = locked(&self.exit_thread)
+                .clone()
+                .filter(|queue| !queue.is_closed());
+            let queue = running.unwrap_or_else(|| {
+                let (queue, receiver) = unbounded();
+                *locked(&self.exit_thread) = Some(queue.clone());
+                self.runtime
+                    .finish(Arc::clone(self).release_until_idle(receiver).boxed());
+                queue
+            });
+            match queue.unbounded_send(release) {
+                Ok(()) => return,
+                Err(rejected) => release = rejected.into_inner(),
+            }
+        }
+    }
+
+    async fn release_until_idle(self: Arc<Self>, mut queue: UnboundedReceiver<LastRelease>) {
+        let mut releases = FuturesUnordered::new();
+        loop {
+            let idle = self
+                .runtime
+                .sleep_until(self.runtime.now().after(EXIT_THREAD_IDLE));
+            futures::select_biased! {
+                release = queue.next() => match release {
+                    Some(release) => releases.push(self.release_everywhere(release)),
+                    None => break,
+                },
+                () = releases.select_next_some() => {}
+                () = idle.fuse() => if releases.is_empty() { queue.close() },
+            }
+        }
+        while releases.next().await.is_some() {}
+    }
+
+    /// Releases one lock on all nodes. After a majority, the others get a little more time.
+    async fn release_everywhere(&self, last: LastRelease) {
+        let release = async |index: usize| {
+            let node = &*self.nodes[index];
+            let request = last.lock.request(Operation::Release { notify: true });
+            // If it fails, the key stays until its TTL has passed.
+            drop(node.call(&request).await);
+        };
+        // A node that panics must not affect the others.
+        let release = |index| AssertUnwindSafe(release(index)).catch_unwind();
+        let mut releases: FuturesUnordered<_> = (0..self.nodes.len()).map(release).collect();
+        let time_limit = |time| self.runtime.sleep_until(self.runtime.now().after(time));
+        let majority = releases
+            .by_ref()
+            .take(self.nodes.len() / 2 + 1)
+            .for_each(|_| ready(()));
+        select(majority, time_limit(MAX_EXIT_DELAY)).await;
+        select(
+            releases.for_each(|_| ready(())),
+            time_limit(TIME_FOR_SLOW_NODES),
+        )
+        .await;
+    }
+}
+
+/// The release of a lock after the end of its runtime.
+struct LastRelease {
+    lock: Arc<LockId>,
+    /// Dropped when the lock has been released.
+    _unreleased: mpsc::Sender<()>,
+}
+
+impl Drop for JobGuard {
+    fn drop(&mut self) {
+        let mut state = locked(&self.jobs.state);
+        state.abandoned.extend(self.releases.take());
+        let ended = state.unfinished.remove(&self.number);
+        // Waking a task may drop a guard, which locks the mutex.
+        drop(state);
+        drop(ended);
+    }
+}
+
+/// Releases abandoned locks when the background task is dropped with its runtime.
+type ReleaseOnExit = scopeguard::ScopeGuard<Arc<Jobs>, fn(Arc<Jobs>)>;
+
+/// The task: runs all jobs concurrently, and renews locks, until the last handle is gone and all
+/// jobs have ended.
+async fn run_jobs(queue: UnboundedReceiver<Job>, on_exit: ReleaseOnExit) {
+    let Jobs {
+        renewals, runtime, ..
+    } = &**on_exit;
+    let jobs = queue.for_each_concurrent(None, |Job { work, mut guard }| async move {
+        // A panic in one job must not end the other jobs.
+        let _ = AssertUnwindSafe(work).catch_unwind().await;
+        guard.releases = None;
+        drop(guard);
+    });
+    select(pin!(jobs), pin!(renewals.run(&**runtime))).await;
+    // Dropped after the jobs, even if the runtime drops this future.
+    drop(on_exit);
+}
+
+/// The longest time by which releasing locks may delay the exit of a program.
+const MAX_EXIT_DELAY: Duration = Duration::from_secs(1);
+
+/// How long the thread that releases the last locks waits for more of them.
+const EXIT_THREAD_IDLE: Duration = Duration::from_millis(100);
+
+/// How long an exiting program waits for the remaining nodes once a majority has answered a
+/// release.
+const TIME_FOR_SLOW_NODES: Duration = Duration::from_millis(100);

@@ -1,0 +1,127 @@
+//! The place of this process in the queue on the nodes.
+
+use std::{
+    mem,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use super::nodes::RedlockInner;
+use crate::{
+    held::LockSpec,
+    node::{Capability, NodeError, Operation, Reply, Request},
+    rules::{NodeSet, ReleaseRetry, mutant::Mutant},
+    runtime::locked,
+    types::{NodeResponse, ResourceSet, Ticket, Vote},
+};
+
+/// A ticket, and the nodes from which it must be removed when the process stops waiting.
+///
+/// A removal must not overtake a request that stores the ticket. So a node counts only once such a
+/// request has ended, and a request that ends after [`leave`](Self::leave) is followed by a removal
+/// of its own.
+pub(crate) struct Place {
+    inner: Arc<RedlockInner>,
+    resources: ResourceSet,
+    pub(crate) ticket: Ticket,
+    /// For how long a failed removal is repeated.
+    retry_for: Duration,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The nodes that may store the ticket.
+    stored: NodeSet,
+    has_left: bool,
+}
+
+impl Place {
+    pub(crate) fn new(inner: &Arc<RedlockInner>, spec: &LockSpec, ticket: Ticket) -> Self {
+        Self {
+            inner: Arc::clone(inner),
+            resources: spec.resources.clone(),
+            ticket,
+            retry_for: spec.settings.ttl.get().min(LONGEST_REMOVAL),
+            state: Mutex::default(),
+        }
+    }
+
+    /// Sends a request of an attempt or of its clean-up to a node, and adds the ticket where it is
+    /// needed.
+    pub(crate) async fn call(
+        &self,
+        index: usize,
+        mut request: Request,
+    ) -> Result<Reply, NodeError> {
+        let node = &self.inner.nodes[index];
+        let is_acquire = matches!(request.operation, Operation::Acquire { .. });
+        // A grant removes the ticket, so the clean-up of a failed attempt puts it back.
+        let puts_back = request.operation == Operation::Release { notify: true }
+            && !locked(&self.state).has_left;
+        if !(is_acquire || puts_back) || !node.info().supports(Capability::Queue) {
+            return node.call(&request).await;
+        }
+        request.ticket = Some(self.ticket);
+        locked(&self.state).stored.remove(index);
+        let may_be_stored = scopeguard::guard((), |()| self.may_be_stored(index));
+        let reply = node.call(&request).await?;
+        if is_acquire && matches!(reply.vote, Vote::Granted { .. }) {
+            scopeguard::ScopeGuard::into_inner(may_be_stored);
+        }
+        Ok(reply)
+    }
+
+    /// Removes the ticket from all nodes, in the background. They pass on its reservations.
+    pub(crate) fn leave(&self) {
+        let mut state = locked(&self.state);
+        state.has_left = true;
+        let stored = mem::take(&mut state.stored);
+        drop(state);
+        self.remove_from(stored);
+    }
+
+    fn may_be_stored(&self, index: usize) {
+        let mut state = locked(&self.state);
+        if state.has_left {
+            drop(state);
+            self.remove_from([index].into_iter().collect());
+        } else {
+            state.stored.insert(index);
+        }
+    }
+
+    fn remove_from(&self, nodes: NodeSet) {
+        if Mutant::TicketLeftBehind.is_on() {
+            return;
+        }
+        for index in nodes.iter() {
+            let (inner, resources) = (Arc::clone(&self.inner), self.resources.clone());
+            self.inner
+                .background
+                .run(remove(inner, index, resources, self.ticket, self.retry_for));
+        }
+    }
+}
+
+/// Removes a ticket from one node. This is repeated for a while if it fails, because the node would
+/// reserve the lock for the ticket when it is back.
+async fn remove(
+    inner: Arc<RedlockInner>,
+    index: usize,
+    resources: ResourceSet,
+    ticket: Ticket,
+    retry_for: Duration,
+) {
+    let now = inner.now();
+    let mut retry = ReleaseRetry::between(now, inner.limit_clean_up(now.after(retry_for)));
+    let leave = || inner.nodes[index].leave_queue(&resources, ticket);
+    while let Err(error) = inner.ask(index, Some(&resources), leave()).await
+        && let Some(next) = retry.answered(NodeResponse::Failed(error.failure()), inner.now())
+    {
+        inner.runtime.sleep_until(next).await;
+    }
+}
+
+/// A ticket that stays for longer delays other waiters by one reservation at most.
+const LONGEST_REMOVAL: Duration = Duration::from_secs(2);

@@ -1,0 +1,230 @@
+use std::sync::Arc;
+
+use futures::StreamExt;
+use scopeguard::guard;
+
+use super::{guard::Guard, guard_state::GuardState, settings::LockSettings};
+use crate::{
+    events::ExtendSource,
+    fanout::{Fanout, LockId, RedlockInner, check_fence},
+    node::Operation,
+    outcome::{Action, Error, Report},
+    rules::{
+        Extension, ExtensionStep, HeldLock, KeyRestore, LateResponse, NodeSet, RoundOutcome,
+        mutant::Mutant,
+    },
+    types::{Lease, NodeResponse, Ttl, Vote},
+};
+
+/// Extends a held lock with one request to each node.
+///
+/// # Cancel safety
+///
+/// If the future is dropped, running calls continue in the background. The lock is held at least
+/// until its previous expiry.
+pub(crate) async fn extend(
+    lock: &Arc<GuardState>,
+    ttl: Ttl,
+    by: ExtendSource,
+) -> Result<(), Error> {
+    let GuardState {
+        inner,
+        id,
+        settings,
+        ..
+    } = &**lock;
+    let started = inner.now();
+    let extension = lock.state().held.extend(ttl, started);
+    let extension =
+        extension.map_err(|loss| Error::lost(&id.resources, lock.mark_lost(loss), None))?;
+    // Stop waiting in time to report the loss. An extension does not count once the lock has
+    // expired.
+    let timeout = inner.node_timeout(if Mutant::ExtensionTimesOutEarly.is_on() {
+        settings.ttl
+    } else {
+        ttl
+    });
+    let deadline = started
+        .after(timeout)
+        .min(lock.report_loss_at().max(started));
+    let operation = Operation::Extend {
+        ttl: settings.timing.key_ttl(ttl),
+    };
+    let calls = inner.send(extension.asked(), id, operation, deadline);
+    // The calls continue even if this future is dropped.
+    let mut running = guard((extension, calls), |(extension, calls)| {
+        finish(lock, extension, calls)
+    });
+    let (extension, calls) = &mut *running;
+    let mut errors = Vec::new();
+    let (step, old_end) = loop {
+        let answer = calls.next().await;
+        // Read the clock after the answer arrives: the majority must be complete before the lock
+        // expires.
+        let now = inner.now();
+        let state = &mut *lock.state();
+        // Another extension may have succeeded since this one started.
+        let (old_end, held) = (state.held.valid_until(), &mut state.held);
+        let step = match answer {
+            Some(answer) => {
+                let (node, response) = (answer.node, answer.response());
+                errors.extend(answer.result.err().map(|error| (node, error)));
+                held.extension_answered(extension, node, response, now)
+            }
+            None => held.extension_timed_out(extension, now),
+        };
+        if held.valid_until() > old_end {
+            state.ttl = ttl;
+        }
+        if step != ExtensionStep::Undecided {
+            break (step, old_end);
+        }
+    };
+    while !matches!(step, ExtensionStep::Lost(_))
+        && let Some(answer) = calls.ready()
+    {
+        answered_late(lock, extension, answer.node, answer.response());
+        errors.extend(answer.result.err().map(|error| (answer.node, error)));
+    }
+    let lost = match step {
+        ExtensionStep::Extended(until) => {
+            lock.report_extension(extension, by, old_end, Some(until));
+            restore_key(lock, extension, extension.responses().missing_key());
+            return Ok(());
+        }
+        ExtensionStep::Lost(loss) => Some(lock.mark_lost(loss)),
+        // The lock may still be held: another extension has succeeded, or it is being adopted with
+        // an unknown expiry.
+        ExtensionStep::Unchanged(RoundOutcome::TooLate) => None,
+        // If the response was ignored, the lock has ended.
+        _ => lock.check_loss(),
+    };
+    let (resources, responses) = (&id.resources, extension.responses().clone());
+    let timeout = deadline.since(started);
+    let report = Report::new(inner, Action::Extend, resources, responses, errors, timeout);
+    if let Some(reason) = lost {
+        return Err(Error::lost(resources, reason, Some(report)));
+    }
+    let report = Box::new(report);
+    match step {
+        ExtensionStep::Unchanged(RoundOutcome::TooLate) => return Err(Error::TooSlow(report)),
+        ExtensionStep::Unchanged(_) => lock.report_extension(extension, by, old_end, None),
+        _ => {}
+    }
+    Err(Error::Unavailable(report))
+}
+
+/// Takes over the lock of a lease by extending it.
+///
+/// # Cancel safety
+///
+/// If the future is dropped, the lock is unchanged, or extended on some nodes.
+pub(crate) async fn adopt(
+    inner: &Arc<RedlockInner>,
+    lease: &Lease,
+    settings: LockSettings,
+) -> Result<Guard, Error> {
+    lease.fence().map_or(Ok(()), check_fence)?;
+    let spec = &inner.spec(lease.resources().clone(), settings)?;
+    inner.check_support(lease.resources(), false)?;
+    inner.background.start()?;
+    if let Some(reason) = lease.lost() {
+        // The previous holder is already releasing the remaining keys.
+        return Err(Error::lost(lease.resources(), reason, None));
+    }
+    inner.connect().await;
+    let id = LockId {
+        resources: lease.resources().clone(),
+        token: lease.token().clone(),
+    };
+    let started = inner.now();
+    // Limit the validity to one TTL. A later expiry must have been measured with another clock.
+    let latest = started.after(spec.settings.timing.validity(lease.ttl()));
+    let until = lease.until().map(|until| until.min(latest));
+    let held = HeldLock::resume(
+        inner.quorum,
+        spec.settings.timing,
+        spec.settings.ttl,
+        started,
+        until,
+    );
+    let held = held.with_fence(lease.fence());
+    let state = GuardState::new(inner, &Arc::new(id), held, spec, started);
+    extend(&state, spec.settings.ttl, ExtendSource::Holder).await?;
+    // On an error, the previous owner may still hold the lock, so it is not released.
+    inner.check_servers()?;
+    state.start(&spec.trace);
+    Ok(Guard::new(state))
+}
+
+/// Continues the running calls in the background. A node whose request was never sent would forget
+/// the lock before the others.
+fn finish(lock: &Arc<GuardState>, mut extension: Extension, calls: Fanout) {
+    if calls.nodes().is_empty() {
+        return;
+    }
+    let late = Arc::clone(lock);
+    let expired_at = lock.state().held.expired_everywhere_at();
+    let release = Operation::Release { notify: false };
+    let finish = calls.finish(
+        NodeSet::EMPTY,
+        expired_at,
+        release,
+        move |node, response| {
+            answered_late(&late, &mut extension, node, response);
+            LateResponse::Keep
+        },
+    );
+    lock.inner.background.run(finish);
+}
+
+/// Handles an answer that arrives after the outcome of the extension was decided.
+fn answered_late(
+    lock: &Arc<GuardState>,
+    extension: &mut Extension,
+    node: usize,
+    response: NodeResponse,
+) {
+    let loss = lock
+        .state()
+        .held
+        .extension_returned(extension, node, response);
+    if let Some(loss) = loss {
+        lock.mark_lost(loss);
+    } else if extension.has_succeeded() && response == NodeResponse::Vote(Vote::not_held()) {
+        restore_key(lock, extension, [node].into_iter().collect());
+    }
+}
+
+/// Sets the key again, in the background, on nodes that have lost it. Otherwise a lock that is
+/// renewed for a long time would lose a node with each server that restarts.
+fn restore_key(lock: &Arc<GuardState>, extension: &Extension, missing: NodeSet) {
+    let inner = &lock.inner;
+    let now = inner.now();
+    let restore = lock.state().held.restore_key(extension, missing, now);
+    let Some(KeyRestore { nodes, ttl }) = restore else {
+        return;
+    };
+    let expired_at = lock.state().held.expired_everywhere_at();
+    // Restore the fencing counter too, so that these nodes give the next holder a larger token.
+    let fence = lock.state().held.fence().map(|fence| fence.before());
+    // No caller waits for these calls, so only the deadline of `finish` matters.
+    let calls = inner.send(nodes, &lock.id, Operation::Acquire { ttl, fence }, now);
+    let late = Arc::clone(lock);
+    let release = Operation::Release { notify: false };
+    let finish = calls.finish(
+        NodeSet::EMPTY,
+        expired_at,
+        release,
+        move |node, response| {
+            let action = late.late_response(node, response);
+            if let (NodeResponse::Vote(Vote::Granted { .. }), LateResponse::Keep) =
+                (response, action)
+            {
+                late.report_restored_key(node);
+            }
+            action
+        },
+    );
+    inner.background.run(finish);
+}

@@ -1,0 +1,225 @@
+use std::{
+    collections::BTreeMap,
+    mem,
+    panic::AssertUnwindSafe,
+    pin::pin,
+    sync::{Arc, Mutex, Weak},
+    time::Duration,
+};
+
+use futures::{
+    FutureExt, StreamExt,
+    channel::oneshot,
+    future::{pending, select},
+    select_biased,
+    stream::FuturesUnordered,
+};
+
+use super::{extend::extend, guard_state::GuardState};
+use crate::{
+    events::ExtendSource,
+    outcome::Error,
+    rules::mutant::Mutant,
+    runtime::{Runtime, locked},
+    types::Moment,
+};
+
+/// The held locks of a `Redlock`, ordered by the time of their next renewal or expiry check.
+///
+/// The [background task](super::background::Background) has one timer for all of them.
+#[derive(Debug, Default)]
+pub(crate) struct RenewalQueue {
+    state: Mutex<State>,
+}
+
+/// The due time of a lock, and a sequence number to break ties.
+pub(crate) type Key = (Moment, u64);
+
+#[derive(Debug, Default)]
+struct State {
+    locks: BTreeMap<Key, Weak<GuardState>>,
+    next_number: u64,
+    /// When the task wakes up by itself. Dropping the sender wakes it earlier.
+    sleep: Option<(Moment, oneshot::Sender<()>)>,
+    /// The due time of the lock that has woken the task. The task sleeps until then even if that
+    /// lock has ended. Otherwise, it would find the queue empty, and every short lock would wake it
+    /// again.
+    woken_for: Option<Moment>,
+}
+
+impl RenewalQueue {
+    /// Schedules or reschedules a lock for `due`, unless the lock has ended.
+    pub(crate) fn schedule(&self, lock: &Arc<GuardState>, due: Moment) {
+        // To avoid deadlocks, always take the guard's mutex before the queue's.
+        let mut held = lock.state();
+        if held.held.end().is_some() {
+            return;
+        }
+        let mut state = locked(&self.state);
+        if let Some(old) = held.scheduled {
+            state.locks.remove(&old);
+        }
+        let key = (due, state.next_number);
+        state.next_number += 1;
+        state.locks.insert(key, Arc::downgrade(lock));
+        held.scheduled = Some(key);
+        let woken = state.sleep.take_if(|(until, _)| due < *until);
+        if woken.is_some() {
+            state.woken_for = Some(due);
+        }
+        drop((state, held));
+        // A waker can run any code, so it is called while the mutexes are unlocked.
+        drop(woken);
+    }
+
+    /// Removes a lock that has ended.
+    pub(crate) fn remove(&self, key: Key) {
+        locked(&self.state).locks.remove(&key);
+    }
+
+    /// Removes and returns the locks that are due.
+    fn take_due(&self, now: Moment) -> Vec<(Key, Arc<GuardState>)> {
+        let due = {
+            let mut state = locked(&self.state);
+            let later = state.locks.split_off(&(now.after(NANOSECOND), 0));
+            mem::replace(&mut state.locks, later)
+        };
+        due.into_iter()
+            .filter_map(|(key, lock)| Some((key, lock.upgrade()?)))
+            .collect()
+    }
+
+    /// Renews the locks, and reports those that could not be renewed. Never returns.
+    pub(crate) async fn run(&self, runtime: &dyn Runtime) {
+        // Reschedule every lock, in case a previous runtime shut down in the middle of a renewal.
+        for (_, lock) in self.take_due(Moment::at(Duration::MAX)) {
+            self.schedule(&lock, lock.due());
+        }
+        let mut renewing = FuturesUnordered::new();
+        // Locks whose renewal is held back by `MAX_CONCURRENT`, ordered by their latest start.
+        let mut waiting = BTreeMap::new();
+        loop {
+            let now = runtime.now();
+            for ((_, number), lock) in self.take_due(now) {
+                if lock.check_end().is_some() {
+                    continue;
+                }
+                if lock.needs_renewal(now) {
+                    let latest = lock.latest_renewal();
+                    waiting.insert((latest, number), Arc::downgrade(&lock));
+                    // Wake up to start the renewal if it is still held back, and then to check for
+                    // expiry.
+                    self.schedule(
+                        &lock,
+                        if now < latest {
+                            latest
+                        } else {
+                            lock.report_loss_at()
+                        },
+                    );
+                } else {
+                    self.schedule(&lock, lock.due());
+                }
+            }
+            while let Some(first) = waiting.first_entry()
+                && (renewing.len() < MAX_CONCURRENT || first.key().0 <= now)
+            {
+                renewing.extend(first.remove().upgrade().map(|lock| self.renew(lock)));
+            }
+            let mut sleep = pin!(self.sleep(now, runtime).fuse());
+            select_biased! {
+                () = renewing.select_next_some() => {}
+                () = sleep => {}
+            }
+        }
+    }
+
+    async fn renew(&self, lock: Arc<GuardState>) {
+        // A runtime or random source that panics must not end the renewal of all locks.
+        let _ = AssertUnwindSafe(renew(&lock)).catch_unwind().await;
+        self.schedule(&lock, lock.due());
+    }
+
+    /// Sleeps until the next lock is due, or until an earlier one is added. While there
+    /// are locks, it wakes every `HEARTBEAT`, because timers stop while the machine is suspended.
+    async fn sleep(&self, now: Moment, runtime: &dyn Runtime) {
+        let (sender, woken) = oneshot::channel();
+        let until = {
+            let mut state = locked(&self.state);
+            let first = state.locks.first_key_value().map(|((due, _), _)| *due);
+            let due = first.into_iter().chain(state.woken_for.take()).min();
+            let until = if Mutant::SuspendedClockNotRechecked.is_on() {
+                due
+            } else {
+                due.map(|due| due.min(now.after(HEARTBEAT)))
+            };
+            state.sleep = Some((until.unwrap_or(Moment::at(Duration::MAX)), sender));
+            until
+        };
+        let timer = until.map_or_else(|| pending().boxed(), |until| runtime.sleep_until(until));
+        select(woken, timer).await;
+    }
+}
+
+impl GuardState {
+    /// When the lock has to be renewed, or its loss reported.
+    pub(crate) fn due(&self) -> Moment {
+        let report_loss_at = self.report_loss_at();
+        self.state()
+            .renew_at
+            .map_or(report_loss_at, |renew_at| renew_at.min(report_loss_at))
+    }
+
+    /// Until when a renewal can be held back: one node timeout for the renewal remains, and one in
+    /// reserve.
+    fn latest_renewal(&self) -> Moment {
+        self.report_loss_at()
+            .before(self.inner.node_timeout(self.settings.ttl) * 2)
+    }
+
+    fn needs_renewal(&self, now: Moment) -> bool {
+        self.state()
+            .renew_at
+            .is_some_and(|renew_at| renew_at <= now)
+    }
+}
+
+/// Renews a lock, and sets the time of the next renewal.
+///
+/// If too few nodes answer, the lock is neither extended nor lost. The renewal is repeated until
+/// the lock ends.
+async fn renew(lock: &Arc<GuardState>) {
+    let Some(schedule) = lock.settings.renewal else {
+        return;
+    };
+    let started = lock.inner.now();
+    if !lock.needs_renewal(started) {
+        return;
+    }
+    // Schedule a retry first, in case this renewal panics or its runtime shuts down. It is due only
+    // after the node timeout, so that it does not start while this renewal is running.
+    let timed_out = started.after(lock.inner.node_timeout(lock.settings.ttl));
+    let failed = if Mutant::RenewalsOverlap.is_on() {
+        started
+    } else {
+        timed_out
+    };
+    lock.state().renew_at = Some(schedule.retry_after_failure(failed, 0));
+    let result = extend(lock, lock.settings.ttl, ExtendSource::Renewal).await;
+    let jitter = lock.inner.random_u32();
+    let renew_at = match result {
+        Ok(()) if lock.state().held.is_at_max_hold() => None,
+        Ok(()) if Mutant::RenewedOnce.is_on() => None,
+        Ok(()) => Some(schedule.next(started, jitter)),
+        Err(Error::Lost { .. }) => None,
+        Err(_) => Some(schedule.retry_after_failure(lock.inner.now(), jitter)),
+    };
+    lock.state().renew_at = renew_at;
+}
+
+/// How many locks are renewed at the same time, unless more would expire otherwise. Thousands may
+/// be due at once.
+const MAX_CONCURRENT: usize = 128;
+
+const HEARTBEAT: Duration = Duration::from_secs(1);
+const NANOSECOND: Duration = Duration::from_nanos(1);

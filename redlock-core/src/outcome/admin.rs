@@ -1,0 +1,98 @@
+use std::{fmt, sync::Arc, time::Duration};
+
+use super::status::NodeAnswer;
+use crate::{
+    node::LockEntry,
+    types::{Resource, Token},
+};
+
+/// A lock that a node stores, or stored until it was reset.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ListedLock {
+    pub(crate) label: Arc<str>,
+    pub(crate) lock: LockEntry,
+}
+
+impl ListedLock {
+    /// The label of the node.
+    pub fn label(&self) -> &str {
+        &self.label
+    }
+
+    /// The locked resource.
+    pub const fn resource(&self) -> &Resource {
+        &self.lock.resource
+    }
+
+    /// The holder's token.
+    pub const fn token(&self) -> &Token {
+        &self.lock.token
+    }
+
+    /// The [label](Token::owner) of the holder, if it has one.
+    pub fn owner(&self) -> Option<&str> {
+        self.lock.token.owner()
+    }
+
+    /// How long this node still keeps the lock without a renewal; `None` if that is not known.
+    pub const fn remaining(&self) -> Option<Duration> {
+        self.lock.remaining
+    }
+
+    /// The number of processes in this node's queue for the lock.
+    pub const fn waiting(&self) -> usize {
+        self.lock.waiting
+    }
+}
+
+/// The result of a reset: the token deleted on each node. `Display` prints it as one sentence.
+#[derive(Clone, Debug)]
+#[must_use = "nodes that failed may still keep the lock"]
+pub struct Reset {
+    pub(crate) resource: Resource,
+    pub(crate) nodes: Vec<NodeAnswer<Option<Token>>>,
+}
+
+impl Reset {
+    /// The token that each node has deleted, in the order in which the nodes were given. `None` if
+    /// the resource was free there.
+    pub fn nodes(&self) -> &[NodeAnswer<Option<Token>>] {
+        &self.nodes
+    }
+
+    /// Whether the reset succeeded on every node.
+    pub fn is_complete(&self) -> bool {
+        self.nodes.iter().all(|node| node.answer.is_ok())
+    }
+
+    /// The number of nodes on which the lock was deleted.
+    pub fn removed(&self) -> usize {
+        self.nodes
+            .iter()
+            .filter(|node| matches!(node.answer, Ok(Some(_))))
+            .count()
+    }
+}
+
+impl fmt::Display for Reset {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (removed, nodes) = (self.removed(), self.nodes.len());
+        write!(
+            f,
+            "reset {:?}: removed on {removed} of {nodes} nodes",
+            self.resource
+        )?;
+        let mut separator = ": ";
+        for node in &self.nodes {
+            if let Ok(Some(token)) = &node.answer {
+                write!(f, "{separator}{}", node.label)?;
+                if let Some(owner) = token.owner() {
+                    write!(f, " (held by {owner})")?;
+                }
+                separator = ", ";
+            }
+        }
+        let mut errors = self.nodes.iter().filter_map(NodeAnswer::error);
+        errors.try_for_each(|error| write!(f, "; {error}"))
+    }
+}

@@ -1,0 +1,202 @@
+use std::{fmt, io, sync::Arc, time::Duration};
+
+use super::{report::Report, status::Status};
+use crate::{
+    events::AcquireFailure,
+    runtime::{NoRuntime, RandomError},
+    types::{ConfigError, Fence, LossReason, NodeResponse, Resource, ResourceSet},
+};
+
+/// Why a lock could not be acquired or kept.
+///
+/// [`report`](Self::report) has the answer of each node. `Debug` prints the same sentence as
+/// `Display`, because that is what users see when `main` returns the error.
+#[derive(Clone, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// Other clients compete for the lock, and none of them has a majority.
+    #[error("could not {request}: {0}", request = .0.request())]
+    Contended(Box<Report>),
+    /// Too few nodes answered.
+    #[error("could not {request}: {0}", request = .0.request())]
+    Unavailable(Box<Report>),
+    /// A majority granted the lock, but so late that no validity was left.
+    #[error("could not {request}: the majority answered too late; {0}", request = .0.request())]
+    TooSlow(Box<Report>),
+    /// The lock was held and has been lost.
+    #[error("lost {resources:?}: {reason}{}", optional("; ", report.as_deref()))]
+    #[non_exhaustive]
+    Lost {
+        /// What was locked.
+        resources: ResourceSet,
+        /// Why it is lost.
+        reason: LossReason,
+        /// What the nodes answered, if a request was sent.
+        report: Option<Box<Report>>,
+    },
+    /// The [timeout](crate::Lock::timeout) passed before the lock could be acquired.
+    /// [`is_contended`](Self::is_contended) returns whether another client held it.
+    #[error(
+        "could not acquire {resources:?}{}{}",
+        optional(" within ", (!timeout.is_zero()).then(|| format!("{timeout:?}"))),
+        optional(": ", last.report())
+    )]
+    #[non_exhaustive]
+    TimedOut {
+        /// The resources of the lock.
+        resources: ResourceSet,
+        /// How long the call was allowed to wait.
+        timeout: Duration,
+        /// Why the last attempt failed.
+        last: Box<Self>,
+    },
+    /// A setting is invalid, or not supported by a node.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// There is no async runtime with timers.
+    #[error(transparent)]
+    NoRuntime(#[from] NoRuntime),
+    /// A blocking call was made on a thread of an async runtime.
+    #[error("a blocking call was made on a thread of an async runtime: use the async API there")]
+    InsideRuntime,
+    /// The background thread of the blocking API could not be started.
+    #[error("the background thread could not be started: {0}")]
+    NoThread(Arc<io::Error>),
+    /// A blocking call was made in a forked process, which has no background thread.
+    #[error(
+        "a blocking call was made in a forked process, which has no background thread: create the \
+         redlock after the fork"
+    )]
+    Forked,
+    /// A blocking call was made by a destructor of a thread that is ending, and can no longer wait.
+    #[error(
+        "a blocking call was made by a destructor of a thread that is ending, and can no longer wait"
+    )]
+    ThreadEnding,
+    /// The fencing token is not larger than an earlier one, because nodes have lost their counters.
+    /// The storage would reject the holder, so the lock was released.
+    #[error(
+        "the fencing token {fence} of {resource:?} is not larger than the earlier {last_issued}: \
+         nodes have lost their counters"
+    )]
+    #[non_exhaustive]
+    FenceRegression {
+        /// What was locked.
+        resource: Resource,
+        /// The new fence.
+        fence: Fence,
+        /// The largest fencing token that this process has held for the resource.
+        last_issued: Fence,
+    },
+    /// Too few nodes answered whether the lock is held ([`is_locked`](crate::Redlock::is_locked)).
+    #[error("{0}")]
+    Undecided(Box<Status>),
+    /// A [scheduled job](crate::Once) was not run, because this host was frozen or cut off for
+    /// longer than the window. Another host may have run it.
+    #[error(
+        "the job was not run, because this host could not read {mark:?} for longer than the window, \
+         and another host may have run it: use a longer window"
+    )]
+    #[non_exhaustive]
+    WindowPassed {
+        /// The lock that marks the job as done.
+        mark: Resource,
+    },
+    /// The random source failed, so no token could be generated.
+    #[error(transparent)]
+    Random(#[from] RandomError),
+}
+
+impl Error {
+    /// The answer of each node, if requests were sent.
+    pub fn report(&self) -> Option<&Report> {
+        match self {
+            Self::Contended(report) | Self::Unavailable(report) | Self::TooSlow(report) => {
+                Some(report)
+            }
+            Self::Lost { report, .. } => report.as_deref(),
+            Self::TimedOut { last, .. } => last.report(),
+            _ => None,
+        }
+    }
+
+    /// Whether another client held the lock, or was acquiring it, when the last attempt was made.
+    /// Every other error is a failure.
+    pub fn is_contended(&self) -> bool {
+        self.acquire_failure() == AcquireFailure::Contended
+    }
+
+    /// Whether another attempt could succeed. False if so many nodes have permanent errors that the
+    /// rest cannot form a majority.
+    pub(crate) fn is_retryable(&self) -> bool {
+        match self {
+            Self::Contended(_) | Self::TooSlow(_) => true,
+            Self::Unavailable(report) => {
+                let is_permanent = |response: &NodeResponse| match response {
+                    NodeResponse::Failed(failure) => failure.kind.is_permanent(),
+                    _ => false,
+                };
+                let permanent = report.responses().iter().filter(is_permanent).count();
+                permanent < report.quorum().blocking_minority()
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether a majority of the nodes answered, which means that the error is not an outage.
+    pub(crate) fn is_answered(&self) -> bool {
+        match self {
+            Self::Contended(report) => report.responses().is_answered(),
+            // A majority that has granted the lock may have failed later, when it had to confirm
+            // the fencing token.
+            Self::Unavailable(report) => {
+                let responses = report.responses();
+                responses.is_answered() && report.granted() < responses.quorum().majority()
+            }
+            _ => false,
+        }
+    }
+
+    /// The category under which this error is reported to observers.
+    pub(crate) fn acquire_failure(&self) -> AcquireFailure {
+        match self {
+            Self::Contended(_) => AcquireFailure::Contended,
+            Self::Unavailable(_) | Self::Undecided(_) => AcquireFailure::Unavailable,
+            Self::TooSlow(_) | Self::WindowPassed { .. } => AcquireFailure::TooSlow,
+            Self::Lost { .. } => AcquireFailure::Lost,
+            Self::TimedOut { last, .. } => last.acquire_failure(),
+            Self::FenceRegression { .. } => AcquireFailure::FenceRegression,
+            Self::Config(_)
+            | Self::NoRuntime(_)
+            | Self::InsideRuntime
+            | Self::NoThread(_)
+            | Self::Forked
+            | Self::ThreadEnding
+            | Self::Random(_) => AcquireFailure::Unusable,
+        }
+    }
+
+    pub(crate) fn lost(
+        resources: &ResourceSet,
+        reason: LossReason,
+        report: Option<Report>,
+    ) -> Self {
+        Self::Lost {
+            resources: resources.clone(),
+            reason,
+            report: report.map(Box::new),
+        }
+    }
+}
+
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+/// Returns `separator` followed by `text`, or an empty string if `text` is `None`.
+fn optional(separator: &str, text: Option<impl fmt::Display>) -> String {
+    text.map(|text| format!("{separator}{text}"))
+        .unwrap_or_default()
+}

@@ -1,0 +1,71 @@
+use std::{fmt, time::Duration};
+
+use super::report::{Action, Report};
+use crate::{
+    fanout::{LockId, RedlockInner},
+    rules::{ReleaseOutcome, Responses},
+};
+
+/// The result of releasing a lock.
+///
+/// You can ignore it: nodes that did not answer are released in the background, and their keys
+/// expire with the TTL. But an outcome other than [`Released`](ReleaseOutcome::Released) may mean
+/// that the lock was lost before.
+#[derive(Clone, Debug)]
+pub struct Release {
+    pub(crate) outcome: ReleaseOutcome,
+    pub(crate) report: Report,
+}
+
+impl Release {
+    /// The result if no node has answered.
+    pub(crate) fn unanswered(inner: &RedlockInner, lock: &LockId, outcome: ReleaseOutcome) -> Self {
+        let responses = Responses::new(inner.quorum);
+        let (action, resources) = (Action::Release, &lock.resources);
+        let report = Report::new(
+            inner,
+            action,
+            resources,
+            responses,
+            Vec::new(),
+            Duration::ZERO,
+        );
+        Self { outcome, report }
+    }
+
+    /// What has happened to the lock.
+    pub const fn outcome(&self) -> ReleaseOutcome {
+        self.outcome
+    }
+
+    /// Whether the lock was held until now, and a majority of nodes has released it.
+    pub fn is_released(&self) -> bool {
+        self.outcome == ReleaseOutcome::Released
+    }
+
+    /// The answers that had arrived when the outcome was known.
+    pub const fn report(&self) -> &Report {
+        &self.report
+    }
+}
+
+impl fmt::Display for Release {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let resources = self.report.resources();
+        match self.outcome {
+            ReleaseOutcome::Released => write!(f, "released {resources:?}")?,
+            ReleaseOutcome::Expired => write!(f, "{resources:?} had expired")?,
+            ReleaseOutcome::TakenByAnother => {
+                write!(f, "{resources:?} had been taken by another client")?;
+            }
+            ReleaseOutcome::Kept => {
+                return write!(
+                    f,
+                    "{resources:?} is kept until its minimum hold time has passed"
+                );
+            }
+            ReleaseOutcome::Unknown => write!(f, "{resources:?} may not be released yet")?,
+        }
+        write!(f, ": {}", self.report)
+    }
+}

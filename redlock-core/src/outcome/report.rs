@@ -1,0 +1,176 @@
+use std::{
+    fmt,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use super::status::NodeAnswer;
+use crate::{
+    fanout::RedlockInner,
+    node::NodeError,
+    rules::{NodeSet, Quorum, Responses},
+    types::{Moment, NodeResponse, ResourceSet},
+};
+
+/// The answers of all nodes to one request. `Display` prints them as one sentence.
+#[derive(Clone)]
+pub struct Report {
+    action: Action,
+    resources: ResourceSet,
+    labels: Arc<[Arc<str>]>,
+    responses: Responses,
+    errors: Vec<(usize, NodeError)>,
+    /// How long the nodes had to answer.
+    timeout: Duration,
+    /// The node timeout of an attempt ended at this time.
+    pub(crate) deadline: Moment,
+    /// The highest number in the queues of the nodes that refused an attempt.
+    pub(crate) last_ticket: u64,
+    /// Created when it is first needed. The report of a successful release is rarely read.
+    nodes: OnceLock<Vec<NodeAnswer<NodeResponse>>>,
+}
+
+/// The kind of request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Action {
+    Acquire,
+    Extend,
+    Release,
+    /// Check that the nodes can be used.
+    Check,
+}
+
+impl Report {
+    pub(crate) fn new(
+        inner: &RedlockInner,
+        action: Action,
+        resources: &ResourceSet,
+        responses: Responses,
+        errors: Vec<(usize, NodeError)>,
+        timeout: Duration,
+    ) -> Self {
+        let report = Self {
+            action,
+            resources: resources.clone(),
+            labels: Arc::clone(&inner.labels),
+            responses,
+            errors,
+            timeout,
+            deadline: Moment::at(Duration::MAX),
+            last_ticket: 0,
+            nodes: OnceLock::new(),
+        };
+        search_for_secrets!("{0} {0:?}", report.clone());
+        report
+    }
+
+    /// The resources of the lock.
+    pub const fn resources(&self) -> &ResourceSet {
+        &self.resources
+    }
+
+    /// The number of nodes, and how many of them are a majority.
+    pub const fn quorum(&self) -> Quorum {
+        self.responses.quorum()
+    }
+
+    /// The answer of each node, in the order in which the nodes were given.
+    pub fn nodes(&self) -> &[NodeAnswer<NodeResponse>] {
+        self.nodes.get_or_init(|| {
+            let responses = self.labels.iter().zip(self.responses.iter()).enumerate();
+            let node = |(index, (label, response)): (usize, (&Arc<str>, NodeResponse))| {
+                let error = self.errors.iter().find(|(node, _)| *node == index);
+                // A call that did not return in time has no error of its own.
+                let timed_out = || {
+                    (response == NodeResponse::TIMED_OUT)
+                        .then(|| NodeError::timed_out(Arc::clone(label), self.timeout))
+                };
+                let error = error.map(|(_, error)| error.clone()).or_else(timed_out);
+                NodeAnswer {
+                    label: Arc::clone(label),
+                    answer: error.map_or(Ok(response), Err),
+                }
+            };
+            responses.map(node).collect()
+        })
+    }
+
+    /// How many nodes have carried out the request.
+    pub fn granted(&self) -> usize {
+        self.responses.granted().len()
+    }
+
+    /// What was requested, such as `acquire "r"`.
+    pub(crate) fn request(&self) -> String {
+        let action = match self.action {
+            Action::Acquire => "acquire",
+            Action::Extend => "extend",
+            Action::Release => "release",
+            Action::Check => return "use the nodes".to_owned(),
+        };
+        format!("{action} {:?}", self.resources)
+    }
+
+    pub(crate) const fn responses(&self) -> &Responses {
+        &self.responses
+    }
+}
+
+impl fmt::Debug for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Report")
+            .field("action", &self.action)
+            .field("resources", &self.resources)
+            .field("quorum", &self.quorum())
+            .field("nodes", &self.nodes())
+            .finish()
+    }
+}
+
+impl fmt::Display for Report {
+    /// How many nodes agreed, how many were needed, and what the others answered. With a single
+    /// node, only its answer.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let list = |text: &str, nodes: NodeSet| {
+            let labels: Vec<&str> = nodes.iter().map(|node| &*self.labels[node]).collect();
+            (!labels.is_empty()).then(|| format!("{text} {}", labels.join(", ")))
+        };
+        let not_held = self.responses.missing_key();
+        let mut parts = Vec::new();
+        parts.extend(list(
+            "held by another at",
+            self.responses.refused().difference(not_held),
+        ));
+        parts.extend(list("not held at", not_held));
+        parts.extend(
+            self.nodes()
+                .iter()
+                .filter_map(NodeAnswer::error)
+                .map(ToString::to_string),
+        );
+        parts.extend(list("no answer yet from", self.responses.pending()));
+        if self
+            .responses
+            .iter()
+            .all(|response| response == NodeResponse::NotAsked)
+        {
+            let none = "no request was sent, because other holders or waiters come first";
+            parts.push(none.to_owned());
+        }
+        let quorum = self.quorum();
+        if quorum.nodes() > 1 || parts.is_empty() {
+            let verb = match self.action {
+                Action::Acquire => "granted",
+                Action::Extend => "extended",
+                Action::Release => "released",
+                Action::Check => "can be used",
+            };
+            let (granted, nodes, needed) = (self.granted(), quorum.nodes(), quorum.majority());
+            parts.insert(
+                0,
+                format!("{granted} of {nodes} nodes {verb}, {needed} needed"),
+            );
+        }
+        f.write_str(&parts.join("; "))
+    }
+}

@@ -1,0 +1,170 @@
+//! A cache for computed values: [`Cache`].
+
+use std::{error::Error, fmt, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+
+use crate::types::{CacheAge, CacheLifetime};
+
+/// A store for computed values, such as a Redis server or a map. Used by
+/// [`get_or_compute`](crate::Redlock::get_or_compute).
+///
+/// # Contract
+///
+/// * After [`write`](Self::write) has returned, all clients read the new value.
+/// * The cache measures the lifetime of a value **with its own clock**, so all readers see the same
+///   [`CacheAge`]. A value whose lifetime is over does not exist.
+/// * It may lose any value at any time, but never returns a part of one, or the value of another
+///   key.
+/// * Keys are arbitrary text, and values are arbitrary bytes.
+/// * Dropping the future of a call leaves the cache usable.
+#[async_trait]
+pub trait Cache: fmt::Debug + Send + Sync + 'static {
+    /// Returns the value of this key, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// [`CacheError`] if the cache did not answer.
+    async fn read(&self, key: &str) -> Result<Option<CacheEntry>, CacheError>;
+
+    /// Stores a value, and replaces an older one.
+    ///
+    /// # Errors
+    ///
+    /// [`CacheError`] if the cache did not answer, or could not store the value.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the value may have been stored.
+    async fn write(
+        &self,
+        key: &str,
+        value: &[u8],
+        lifetime: CacheLifetime,
+    ) -> Result<(), CacheError>;
+}
+
+/// A value in a cache. `Debug` shows only its length.
+#[derive(Clone, PartialEq, Eq, Hash, derive_more::Debug)]
+#[debug("CacheEntry({} bytes, {age:?})", value.len())]
+pub struct CacheEntry {
+    /// The bytes that were stored.
+    pub value: Vec<u8>,
+    /// Whether it is still fresh.
+    pub age: CacheAge,
+}
+
+/// An error from reading or writing a cache. The message includes the cause, so `source` returns
+/// `None`.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("the cache failed: {cause}")]
+pub struct CacheError {
+    cause: Arc<dyn Error + Send + Sync>,
+}
+
+impl CacheError {
+    /// An error with this cause, which must not contain passwords.
+    #[must_use]
+    pub fn new(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        let cause = cause.into();
+        search_for_secrets!("{cause} {cause:?}");
+        Self {
+            cause: Arc::from(cause),
+        }
+    }
+
+    /// Creates the error for a cache that did not answer within this time.
+    #[must_use]
+    pub fn timed_out(timeout: Duration) -> Self {
+        Self::new(format!("no answer within {timeout:?}"))
+    }
+
+    /// The underlying error. It can be downcast: the Redis caches of this project return a
+    /// [`NodeError`](crate::NodeError).
+    pub fn cause(&self) -> &(dyn Error + Send + Sync + 'static) {
+        &*self.cause
+    }
+}
+
+/// A value that can be stored in a [`Cache`], as bytes.
+///
+/// ```
+/// use redlock_core::CacheValue;
+///
+/// struct Price(u64);
+///
+/// impl CacheValue for Price {
+///     type Error = std::num::ParseIntError;
+///
+///     fn to_bytes(&self) -> Result<Vec<u8>, Self::Error> {
+///         Ok(self.0.to_string().into_bytes())
+///     }
+///
+///     fn from_bytes(bytes: Vec<u8>) -> Result<Self, Self::Error> {
+///         String::from_utf8_lossy(&bytes).parse().map(Self)
+///     }
+/// }
+/// ```
+pub trait CacheValue: Sized {
+    /// Why a conversion failed.
+    type Error: Into<Box<dyn Error + Send + Sync>>;
+
+    /// Converts the value to bytes.
+    ///
+    /// # Errors
+    ///
+    /// If the conversion fails. The value is then not stored.
+    fn to_bytes(&self) -> Result<Vec<u8>, Self::Error>;
+
+    /// Converts bytes to a value.
+    ///
+    /// # Errors
+    ///
+    /// If the conversion fails, for example because another version of the program has stored the
+    /// bytes. The value is then computed again.
+    fn from_bytes(bytes: Vec<u8>) -> Result<Self, Self::Error>;
+}
+
+impl CacheValue for Vec<u8> {
+    type Error = std::convert::Infallible;
+
+    fn to_bytes(&self) -> Result<Self, Self::Error> {
+        Ok(self.clone())
+    }
+
+    fn from_bytes(bytes: Self) -> Result<Self, Self::Error> {
+        Ok(bytes)
+    }
+}
+
+impl CacheValue for String {
+    type Error = std::string::FromUtf8Error;
+
+    fn to_bytes(&self) -> Result<Vec<u8>, Self::Error> {
+        Ok(self.clone().into_bytes())
+    }
+
+    fn from_bytes(bytes: Vec<u8>) -> Result<Self, Self::Error> {
+        Self::from_utf8(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_shows_its_cause_and_a_value_only_its_length() {
+        let refused = std::io::Error::other("connection refused");
+        let error = CacheError::new(refused);
+        assert_eq!(error.to_string(), "the cache failed: connection refused");
+        assert!(error.cause().is::<std::io::Error>());
+        let late = CacheError::timed_out(Duration::from_millis(50));
+        assert_eq!(late.to_string(), "the cache failed: no answer within 50ms");
+        let cached = CacheEntry {
+            value: b"secret".to_vec(),
+            age: CacheAge::Fresh,
+        };
+        assert_eq!(format!("{cached:?}"), "CacheEntry(6 bytes, Fresh)");
+    }
+}

@@ -1,0 +1,456 @@
+use std::{
+    collections::HashMap,
+    pin::pin,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures::{
+    channel::oneshot,
+    future::{BoxFuture, Either, select},
+};
+
+use super::cache_store::{Cache, CacheEntry, CacheError, CacheValue};
+use crate::{
+    client::{Lock, Redlock},
+    events::AcquireFailure,
+    held::{Guard, LockSpec},
+    outcome::Error,
+    rules::Retry,
+    runtime::{DropSignal, LazyTimer, locked},
+    types::{CacheAge, CacheLifetime, Resource},
+};
+
+impl Redlock {
+    /// Returns a value from a cache, or computes it. However many clients ask at the same time,
+    /// only one computes.
+    ///
+    /// The value is fresh for `fresh_for`, which must be at least a millisecond. Then it is
+    /// computed again.
+    ///
+    /// The lock has the name `redlocks:compute:{key}`, so use different keys in different caches.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// use redlock_core::{Cache, ComputeError, Redlock};
+    ///
+    /// async fn rates(
+    ///     redlock: &Redlock,
+    ///     cache: &dyn Cache,
+    /// ) -> Result<String, ComputeError<std::io::Error>> {
+    ///     let result = redlock
+    ///         .get_or_compute(cache, "rates:eur", Duration::from_secs(60))
+    ///         .stale_for(Duration::from_secs(600))
+    ///         .run(async || ask_the_bank().await)
+    ///         .await?;
+    ///     Ok(result.into_value())
+    /// }
+    /// # async fn ask_the_bank() -> std::io::Result<String> { Ok(String::new()) }
+    /// # let _ = rates;
+    /// ```
+    pub fn get_or_compute<'a>(
+        &self,
+        cache: &'a dyn Cache,
+        key: impl Into<Arc<str>>,
+        fresh_for: Duration,
+    ) -> GetOrCompute<'a> {
+        let key = key.into();
+        GetOrCompute {
+            lock: self
+                .lock(format!("redlocks:compute:{key}"))
+                .timeout(Duration::from_secs(10)),
+            cache,
+            key,
+            fresh_for,
+            stale_for: Duration::ZERO,
+            cache_timeout: Duration::from_secs(1),
+            on_cache_outage: OnOutage::Fail,
+            on_lock_outage: OnOutage::Fail,
+        }
+    }
+}
+
+/// A request to read a value from a cache, or have one client compute it. Created by
+/// [`Redlock::get_or_compute`].
+///
+/// | setting | default |
+/// |---|---|
+/// | [`stale_for`](Self::stale_for) | none: without a fresh value, callers wait |
+/// | [`timeout`](Self::timeout) | 10 s |
+/// | [`cache_timeout`](Self::cache_timeout) | 1 s |
+/// | [`on_cache_outage`](Self::on_cache_outage), [`on_lock_outage`](Self::on_lock_outage) | [`OnOutage::Fail`] |
+/// | [`locked`](Self::locked) | the settings of the `Redlock` |
+#[derive(Clone, Debug)]
+#[must_use = "nothing is read before it runs"]
+pub struct GetOrCompute<'a> {
+    lock: Lock,
+    cache: &'a dyn Cache,
+    key: Arc<str>,
+    fresh_for: Duration,
+    stale_for: Duration,
+    cache_timeout: Duration,
+    on_cache_outage: OnOutage,
+    on_lock_outage: OnOutage,
+}
+
+/// What to do if the cache or the lock is unavailable.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum OnOutage {
+    /// Return an error. The value is never computed by two clients at the same time.
+    #[default]
+    Fail,
+    /// Compute the value without the lock. Other clients may compute it at the same time.
+    Compute,
+}
+
+/// A value, and where it comes from.
+#[derive(Clone, Debug)]
+pub struct CachedResult<T> {
+    value: T,
+    source: ValueSource,
+}
+
+/// Where a value comes from.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum ValueSource {
+    /// From the cache, and fresh.
+    Cached,
+    /// From the cache, but no longer fresh. Another client is computing the next value, or the lock
+    /// is unavailable.
+    Stale,
+    /// Computed by this call, under the lock.
+    Computed(StoreResult),
+    /// Computed by this call without the lock, because of an [outage](OnOutage::Compute).
+    Unlocked(StoreResult),
+}
+
+/// Whether a computed value is in the cache.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum StoreResult {
+    /// The value was stored.
+    Yes,
+    /// The lock was lost before the value was stored. Another client may have computed a newer one.
+    TooLate,
+    /// The cache failed.
+    Failed(CacheError),
+}
+
+/// The error returned when a value could be neither read from the cache nor computed.
+#[derive(Clone, Debug, derive_more::Display)]
+#[non_exhaustive]
+pub enum ComputeError<E> {
+    /// The computation failed.
+    Compute(E),
+    /// The lock could not be acquired. [`Error::TimedOut`] means that another client was still
+    /// computing.
+    Lock(Error),
+    /// The cache could not be read.
+    Cache(CacheError),
+}
+
+/// Has no `source`, because `Display` already prints the inner error.
+impl<E: std::fmt::Debug + std::fmt::Display> std::error::Error for ComputeError<E> {}
+
+impl GetOrCompute<'_> {
+    /// How long a value stays in the cache after it becomes stale. While another client computes
+    /// the next one, callers get the old value instead of waiting.
+    pub const fn stale_for(mut self, stale_for: Duration) -> Self {
+        self.stale_for = stale_for;
+        self
+    }
+
+    /// How long to wait for another client that computes the value. Does not limit the computation
+    /// of this call.
+    pub fn timeout(self, timeout: Duration) -> Self {
+        self.locked(|lock| lock.timeout(timeout))
+    }
+
+    /// How long to wait for each answer of the cache.
+    pub const fn cache_timeout(mut self, timeout: Duration) -> Self {
+        self.cache_timeout = timeout;
+        self
+    }
+
+    /// What to do if the cache cannot be read. A value that cannot be written is never an error:
+    /// see [`StoreResult`].
+    pub const fn on_cache_outage(mut self, outage: OnOutage) -> Self {
+        self.on_cache_outage = outage;
+        self
+    }
+
+    /// What to do if the lock is unavailable because too few nodes answer. A caller that waits
+    /// notices that within five seconds.
+    ///
+    /// With [`OnOutage::Compute`], there is only one attempt, unless you set a [retry
+    /// policy](Lock::retry) with [`locked`](Self::locked).
+    pub const fn on_lock_outage(mut self, outage: OnOutage) -> Self {
+        self.on_lock_outage = outage;
+        self
+    }
+
+    /// Changes the settings of the lock, such as its [`max_hold`](Lock::max_hold).
+    pub fn locked(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
+        self.lock = settings(self.lock);
+        self
+    }
+
+    /// Returns the value from the cache, or computes and stores it.
+    ///
+    /// If the lock is lost during the computation, the caller still gets the value, but it is not
+    /// [stored](StoreResult::TooLate).
+    ///
+    /// # Errors
+    ///
+    /// [`ComputeError`]. If the computation fails, the next caller tries again.
+    ///
+    /// # Panics
+    ///
+    /// If the computation panics.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the computation is dropped and the lock is released in the
+    /// background.
+    pub async fn run<T, E, F>(self, compute: F) -> Result<CachedResult<T>, ComputeError<E>>
+    where
+        T: CacheValue,
+        F: AsyncFnOnce() -> Result<T, E>,
+    {
+        let lifetime = CacheLifetime::new(self.fresh_for, self.stale_for)
+            .map_err(|error| ComputeError::Lock(error.into()))?;
+        // Invalid settings are reported even if the cache has a value.
+        let spec = self
+            .lock
+            .spec()
+            .map_err(|error| ComputeError::Lock(error.into()))?;
+        let inner = &self.lock.inner;
+        let found = |value, source| Ok(CachedResult { value, source });
+
+        // If the cache could not be read, it is not written either.
+        let mut read_error = None;
+        let acquired = match self.read().await {
+            Ok(Some((value, CacheAge::Fresh))) => return found(value, ValueSource::Cached),
+            Ok(Some((value, CacheAge::Stale))) if !self.stale_for.is_zero() => {
+                // If another task of this process is computing, no request is needed.
+                let Some(permit) = inner.try_enter_queue(&spec.resources) else {
+                    return found(value, ValueSource::Stale);
+                };
+                let waiter = self.lock.waiter(spec);
+                match waiter.finish(waiter.attempt(Some(permit)).await) {
+                    Err(error) if error.is_retryable() => return found(value, ValueSource::Stale),
+                    result => Some(result),
+                }
+            }
+            Ok(_) => match select(self.wait_for_lock(), pin!(self.watch(&spec))).await {
+                Either::Left((result, _)) => Some(result),
+                Either::Right((value, _)) => return found(value, ValueSource::Cached),
+            },
+            Err(error) if self.on_cache_outage == OnOutage::Compute => {
+                read_error = Some(error);
+                None
+            }
+            Err(error) => return Err(ComputeError::Cache(error)),
+        };
+        let guard = match acquired {
+            Some(Err(error)) if self.on_lock_outage == OnOutage::Fail || !is_outage(&error) => {
+                return Err(ComputeError::Lock(error));
+            }
+            acquired => acquired.and_then(Result::ok),
+        };
+        if let Some(guard) = &guard {
+            // Another client may have computed the value while this one waited.
+            match self.read().await {
+                Ok(Some((value, CacheAge::Fresh))) => {
+                    inner.value_watchers.notify(guard.resource());
+                    return found(value, ValueSource::Cached);
+                }
+                Ok(_) => {}
+                Err(error) if self.on_cache_outage == OnOutage::Compute => read_error = Some(error),
+                Err(error) => return Err(ComputeError::Cache(error)),
+            }
+        }
+
+        let computed = match (compute().await, read_error) {
+            (Err(error), _) => Err(ComputeError::Compute(error)),
+            (Ok(value), Some(error)) => Ok((value, StoreResult::Failed(error))),
+            (Ok(value), None) => {
+                let stored = self.store(&value, lifetime, guard.as_ref()).await;
+                Ok((value, stored))
+            }
+        };
+        let source = if guard.is_some() {
+            ValueSource::Computed
+        } else {
+            ValueSource::Unlocked
+        };
+        if let Some(guard) = guard {
+            if matches!(computed, Ok((_, StoreResult::Yes))) {
+                inner.value_watchers.notify(guard.resource());
+            }
+            guard.release().await;
+        }
+        computed.map(|(value, stored)| CachedResult {
+            value,
+            source: source(stored),
+        })
+    }
+
+    fn wait_for_lock(&self) -> BoxFuture<'static, Result<Guard, Error>> {
+        let mut lock = self.lock.clone();
+        if self.on_lock_outage == OnOutage::Compute {
+            lock.retry.get_or_insert(Retry::none());
+        }
+        lock.into_future()
+    }
+
+    /// Resolves when another client has stored a fresh value. Tasks of this process notify each
+    /// other, and the cache is read from time to time.
+    async fn watch<T: CacheValue>(&self, spec: &LockSpec) -> T {
+        let (inner, resource) = (&self.lock.inner, spec.resources.first());
+        let started = inner.now();
+        let mut notified = inner.value_watchers.watch(resource);
+        loop {
+            let now = inner.now();
+            let pause = (now.since(started) / 4).clamp(MIN_PAUSE, MAX_PAUSE);
+            select(&mut notified, LazyTimer::new(inner, now.after(pause))).await;
+            // Subscribe again before reading the cache, so that no notification is missed.
+            notified = inner.value_watchers.watch(resource);
+            if let Ok(Some((value, CacheAge::Fresh))) = self.read().await {
+                inner.value_watchers.notify(resource);
+                return value;
+            }
+        }
+    }
+
+    async fn read<T: CacheValue>(&self) -> Result<Option<(T, CacheAge)>, CacheError> {
+        let entry = self.with_timeout(self.cache.read(&self.key)).await?;
+        // A value that this version of the program cannot read is computed again.
+        Ok(entry.and_then(|CacheEntry { value, age }| Some((T::from_bytes(value).ok()?, age))))
+    }
+
+    /// Stores a value, if the lock is still held.
+    async fn store<T: CacheValue>(
+        &self,
+        value: &T,
+        lifetime: CacheLifetime,
+        guard: Option<&Guard>,
+    ) -> StoreResult {
+        let bytes = match value.to_bytes() {
+            Ok(bytes) => bytes,
+            Err(error) => return StoreResult::Failed(CacheError::new(error)),
+        };
+        let write = pin!(self.with_timeout(self.cache.write(&self.key, &bytes, lifetime)));
+        let result = match guard {
+            None => write.await,
+            Some(guard) => match select(pin!(guard.lost()), write).await {
+                Either::Left(_) => return StoreResult::TooLate,
+                Either::Right((result, _)) => result,
+            },
+        };
+        result.map_or_else(StoreResult::Failed, |()| StoreResult::Yes)
+    }
+
+    async fn with_timeout<T>(
+        &self,
+        answer: impl Future<Output = Result<T, CacheError>>,
+    ) -> Result<T, CacheError> {
+        let inner = &self.lock.inner;
+        let timer = LazyTimer::new(inner, inner.now().after(self.cache_timeout));
+        match select(pin!(answer), timer).await {
+            Either::Left((answer, _)) => answer,
+            Either::Right(_) => Err(CacheError::timed_out(self.cache_timeout)),
+        }
+    }
+}
+
+/// Whether the lock could not be acquired because too few nodes answered.
+fn is_outage(error: &Error) -> bool {
+    matches!(
+        error.acquire_failure(),
+        AcquireFailure::Unavailable | AcquireFailure::TooSlow
+    )
+}
+
+/// The tasks of this process that wait for a value which another task may be computing.
+///
+/// They are all notified when the value is stored, so they need not acquire the lock one by one.
+#[derive(Debug, Default)]
+pub(crate) struct ValueWatchers(Mutex<HashMap<Resource, DropSignal>>);
+
+impl ValueWatchers {
+    /// Resolves at the next notification.
+    fn watch(&self, resource: &Resource) -> oneshot::Receiver<()> {
+        let mut signals = locked(&self.0);
+        if signals.len() == signals.capacity() {
+            signals.retain(|_, signal| signal.is_awaited());
+        }
+        signals.entry(resource.clone()).or_default().subscribe()
+    }
+
+    /// Notifies the watchers of this resource that its value is now in the cache.
+    fn notify(&self, resource: &Resource) {
+        let signal = locked(&self.0).remove(resource);
+        // This runs the wakers of the waiting tasks, which must not happen while the mutex is
+        // locked.
+        drop(signal);
+    }
+}
+
+impl<T> CachedResult<T> {
+    /// The cached or computed value.
+    pub const fn value(&self) -> &T {
+        &self.value
+    }
+
+    /// The value, without its source.
+    pub fn into_value(self) -> T {
+        self.value
+    }
+
+    /// Where the value comes from.
+    pub const fn source(&self) -> &ValueSource {
+        &self.source
+    }
+
+    /// Whether this call has computed the value.
+    pub const fn is_computed(&self) -> bool {
+        matches!(
+            self.source,
+            ValueSource::Computed(_) | ValueSource::Unlocked(_)
+        )
+    }
+}
+
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_notification_reaches_only_the_current_watchers_of_its_resource() {
+        let watchers = ValueWatchers::default();
+        let [a, b] = ["a", "b"].map(|name| Resource::new(name).unwrap());
+        let [first, second, other] = [&a, &a, &b].map(|name| watchers.watch(name));
+        watchers.notify(&a);
+        let later = watchers.watch(&a);
+        // A notification drops the sender.
+        let notified = [first, second, other, later].map(|mut one| one.try_recv().is_err());
+        assert_eq!(notified, [true, true, false, false]);
+    }
+
+    #[test]
+    fn dropped_watchers_do_not_accumulate() {
+        let watchers = ValueWatchers::default();
+        let mut kept = watchers.watch(&Resource::new("kept").unwrap());
+        for number in 0..1_000 {
+            drop(watchers.watch(&Resource::new(number.to_string()).unwrap()));
+        }
+        assert!(locked(&watchers.0).len() < 100);
+        assert_eq!(kept.try_recv(), Ok(None));
+    }
+}

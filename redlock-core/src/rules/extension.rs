@@ -1,0 +1,235 @@
+use super::{
+    held_lock::{HeldLock, HolderNodes, Loss},
+    mutant::Mutant,
+    quorum::NodeSet,
+    responses::{Responses, Round, RoundOutcome},
+};
+use crate::types::{LossReason, Moment, NodeResponse, Refusal, Ttl, Vote};
+
+/// One attempt to extend a [`HeldLock`].
+///
+/// Extensions of one lock may overlap. Each needs its own majority before the validity that it
+/// started with has ended, and none shortens a key or the validity. So the order of their requests
+/// and responses does not matter.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Extension {
+    /// The new validity is counted from this moment.
+    started: Moment,
+    ttl: Ttl,
+    asked: NodeSet,
+    round: Round,
+}
+
+/// The state of an extension after a response or a timeout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum ExtensionStep {
+    /// More responses are needed.
+    Undecided,
+    /// The lock is valid until this moment.
+    Extended(Moment),
+    /// The extension failed, and the lock keeps its expiry. This also covers a majority that
+    /// answered too late, if another extension has succeeded meanwhile, or the lock is being
+    /// adopted with an unknown expiry.
+    Unchanged(RoundOutcome),
+    /// The lock is lost and no longer valid. Its nodes can now be released.
+    Lost(Loss),
+    /// The lock has ended. The response had no effect.
+    Ignored,
+}
+
+/// Nodes that have lost the key of a held lock and must store it again.
+///
+/// Without this, each node that restarts would cost a long-held lock one vote, until no majority is
+/// left.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct KeyRestore {
+    /// The nodes that must acquire the lock again.
+    pub nodes: NodeSet,
+    /// The TTL of the restored key. It expires together with the keys on the other nodes.
+    pub ttl: Ttl,
+}
+
+impl Extension {
+    /// The nodes that must receive a request to extend the key.
+    ///
+    /// Nodes that have not answered the request to acquire the lock are left out: the extension
+    /// could overtake that request.
+    pub const fn asked(&self) -> NodeSet {
+        self.asked
+    }
+
+    /// The responses so far.
+    pub const fn responses(&self) -> &Responses {
+        &self.round.responses
+    }
+
+    /// Whether a majority has extended the lock in time.
+    pub fn has_succeeded(&self) -> bool {
+        self.round.outcome() == RoundOutcome::Granted
+    }
+}
+
+impl HeldLock {
+    /// Starts to extend the lock by `ttl` from `now`, which must be read before the first request
+    /// is sent. The caller must then send a request to the nodes in [`Extension::asked`].
+    ///
+    /// # Errors
+    ///
+    /// A [`Loss`] if the lock has expired or ended. It must not be extended on any node then.
+    pub fn extend(&mut self, ttl: Ttl, now: Moment) -> Result<Extension, Loss> {
+        if !self.is_valid(now) && !Mutant::ExtendedAfterEnd.is_on() {
+            return Err(self.mark_lost(LossReason::Expired));
+        }
+        // Stop waiting for key restores, which may never be answered. From now on, those nodes
+        // receive extensions and releases like the others.
+        let HolderNodes {
+            possible,
+            pending,
+            restoring,
+            ..
+        } = self.nodes;
+        self.nodes.possible = possible.union(restoring);
+        self.nodes.pending = pending.difference(restoring);
+        self.nodes.restoring = NodeSet::EMPTY;
+        let expired_everywhere_at = self.timing.expired_everywhere_at(now, ttl);
+        self.expired_everywhere_at = self.expired_everywhere_at.max(expired_everywhere_at);
+        // A majority must answer while the lock is still valid. Otherwise, another client may have
+        // held the lock in between.
+        let deadline = (!Mutant::LateExtension.is_on()).then_some(self.valid_until);
+        Ok(Extension {
+            started: now,
+            ttl,
+            asked: self.quorum.all().difference(self.nodes.pending),
+            round: Round::new(self.quorum, deadline),
+        })
+    }
+
+    /// Processes the response of a node to an extension. `now` must be read after the response
+    /// arrived.
+    pub fn extension_answered(
+        &mut self,
+        extension: &mut Extension,
+        node: usize,
+        response: NodeResponse,
+        now: Moment,
+    ) -> ExtensionStep {
+        if self.end.is_some() {
+            return ExtensionStep::Ignored;
+        }
+        self.record_vote(node, response);
+        let counted = match response {
+            NodeResponse::Vote(Vote::Refused(Refusal::NotHeld))
+                if Mutant::MissingKeyCountsAsExtended.is_on() =>
+            {
+                NodeResponse::Vote(Vote::granted())
+            }
+            response => response,
+        };
+        extension.round.record(node, counted, now);
+        let pending = extension.responses().pending();
+        if extension.asked.intersection(pending).is_empty() {
+            // Every node that was asked has answered, so no more responses will come.
+            extension.round.close(now);
+        }
+        self.apply(extension, now)
+    }
+
+    /// Stops waiting for responses, and decides the extension with those received so far.
+    pub fn extension_timed_out(&mut self, extension: &mut Extension, now: Moment) -> ExtensionStep {
+        if self.end.is_some() {
+            return ExtensionStep::Ignored;
+        }
+        extension.round.close(now);
+        self.apply(extension, now)
+    }
+
+    /// Processes a response that arrives after the extension was decided. Returns a loss if too
+    /// many nodes no longer have the key.
+    ///
+    /// This matters when node errors decide an extension before the nodes without the key have
+    /// answered.
+    pub fn extension_returned(
+        &mut self,
+        extension: &mut Extension,
+        node: usize,
+        response: NodeResponse,
+    ) -> Option<Loss> {
+        extension.round.responses.record(node, response);
+        if self.end.is_some() {
+            return None;
+        }
+        self.record_vote(node, response);
+        if self.has_lost_majority(extension.responses()) {
+            return Some(self.mark_lost(LossReason::QuorumLost));
+        }
+        None
+    }
+
+    /// Plans how to restore the key on the `missing` nodes after a successful extension.
+    ///
+    /// A restored key counts as a vote only once the node confirms the next extension. The node is
+    /// [pending](Self::pending) during the restore, so pass its response to
+    /// [`late_response`](Self::late_response).
+    pub fn restore_key(
+        &mut self,
+        extension: &Extension,
+        missing: NodeSet,
+        now: Moment,
+    ) -> Option<KeyRestore> {
+        if !self.is_valid(now) {
+            return None;
+        }
+        let key_ttl = self.timing.key_ttl(extension.ttl).get();
+        let remaining = key_ttl.saturating_sub(now.since(extension.started));
+        // A key with less than the shortest TTL left is not worth restoring.
+        let ttl = Ttl::new(remaining).ok()?;
+        let nodes = missing.difference(self.nodes.pending);
+        if nodes.is_empty() {
+            return None;
+        }
+        if !Mutant::RestoredKeyForgotten.is_on() {
+            self.nodes.pending = self.nodes.pending.union(nodes);
+        }
+        self.nodes.restoring = self.nodes.restoring.union(nodes);
+        Some(KeyRestore { nodes, ttl })
+    }
+
+    /// Whether so many nodes have lost the key that the others cannot form a majority. Failed
+    /// requests do not count: they do not show whether the node has the key.
+    fn has_lost_majority(&self, responses: &Responses) -> bool {
+        responses.refused().len() >= self.quorum.blocking_minority()
+            && !Mutant::LostQuorumIgnored.is_on()
+    }
+
+    /// Applies the outcome of an extension to the lock.
+    fn apply(&mut self, extension: &Extension, now: Moment) -> ExtensionStep {
+        match extension.round.outcome() {
+            RoundOutcome::Undecided => ExtensionStep::Undecided,
+            RoundOutcome::Granted => {
+                let validity = self.timing.validity(extension.ttl);
+                let valid_until = extension.started.after(validity).min(self.max_hold_end);
+                self.valid_until = if Mutant::ExtensionShortens.is_on() {
+                    valid_until
+                } else {
+                    valid_until.max(self.valid_until)
+                };
+                self.is_end_known = true;
+                ExtensionStep::Extended(self.valid_until)
+            }
+            _ if self.has_lost_majority(extension.responses()) => {
+                ExtensionStep::Lost(self.mark_lost(LossReason::QuorumLost))
+            }
+            _ if now >= self.valid_until && self.is_end_known => {
+                ExtensionStep::Lost(self.mark_lost(LossReason::Expired))
+            }
+            _ if Mutant::FailedExtensionReleases.is_on() => {
+                let (reason, release) = (LossReason::Expired, self.nodes.confirmed);
+                ExtensionStep::Lost(Loss { reason, release })
+            }
+            outcome => ExtensionStep::Unchanged(outcome),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,296 @@
+use std::time::Duration;
+
+use super::{
+    mutant::Mutant,
+    quorum::{NodeSet, Quorum},
+    timing::Timing,
+};
+use crate::types::{Fence, LossReason, Moment, NodeResponse, Ttl, Vote};
+
+/// A lock that a majority of the nodes has granted: how long it is valid, which nodes have its key,
+/// and how it ended.
+///
+/// [`extend`](Self::extend) starts an [`Extension`](super::Extension).
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct HeldLock {
+    pub(super) quorum: Quorum,
+    pub(super) timing: Timing,
+    pub(super) valid_until: Moment,
+    /// False for an adopted lease with an unknown expiry. `valid_until` is then only an estimate,
+    /// so passing it does not prove that the lock is lost.
+    pub(super) is_end_known: bool,
+    /// The end of the maximum hold time. No extension goes beyond it.
+    pub(super) max_hold_end: Moment,
+    pub(super) expired_everywhere_at: Moment,
+    pub(super) nodes: HolderNodes,
+    /// `None` while the lock is held. An expired lock counts as held until its loss is reported.
+    pub(super) end: Option<LockEnd>,
+    fence: Option<Fence>,
+}
+
+/// What is known about the lock's key on each node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct HolderNodes {
+    /// Nodes that have the key, according to their latest vote.
+    pub(super) confirmed: NodeSet,
+    /// Nodes that may have the key. All others certainly do not: they refused, or no request
+    /// reached them.
+    pub(super) possible: NodeSet,
+    /// Nodes that have not answered a request to acquire the lock or to restore its key.
+    pub(super) pending: NodeSet,
+    /// The pending nodes with a request to restore the key. A restored key is not a vote.
+    pub(super) restoring: NodeSet,
+}
+
+/// How a lock ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum LockEnd {
+    /// The holder released it.
+    Released,
+    /// It was lost.
+    Lost(LossReason),
+    /// Another holder continues with the same token, so its keys must not be deleted.
+    Detached,
+}
+
+/// What to do after a late response to the request that acquired a lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum LateResponse {
+    /// Do nothing. If the node set the key, it is part of the lock.
+    Keep,
+    /// The lock has ended, so the caller must request the release of the node's key.
+    Release,
+}
+
+/// The loss of a lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Loss {
+    /// Why the lock was lost.
+    pub reason: LossReason,
+    /// The nodes that must now release the lock. Empty if the lock had ended before.
+    pub release: NodeSet,
+}
+
+impl HeldLock {
+    /// A lock that was requested at `started`. The caller records which nodes have it.
+    pub(super) fn new(quorum: Quorum, timing: Timing, ttl: Ttl, started: Moment) -> Self {
+        let max_hold_end = timing.max_hold_end(started);
+        Self {
+            quorum,
+            timing,
+            valid_until: timing.valid_until(started, ttl).min(max_hold_end),
+            is_end_known: true,
+            max_hold_end,
+            expired_everywhere_at: timing.expired_everywhere_at(started, ttl),
+            nodes: HolderNodes::default(),
+            end: None,
+            fence: None,
+        }
+    }
+
+    /// Rebuilds a lock from a lease, so that [`extend`](Self::extend) can take it over. Any node
+    /// may have its key.
+    ///
+    /// `until` is when the lease expires. `None` if this process does not know it: then only the
+    /// nodes show whether it is still held.
+    #[must_use]
+    pub fn resume(
+        quorum: Quorum,
+        timing: Timing,
+        ttl: Ttl,
+        now: Moment,
+        until: Option<Moment>,
+    ) -> Self {
+        let mut lock = Self::new(quorum, timing, ttl, now);
+        lock.nodes.possible = quorum.all();
+        lock.valid_until = until.unwrap_or(lock.valid_until).min(lock.max_hold_end);
+        lock.is_end_known = until.is_some();
+        lock
+    }
+
+    /// The same lock, with this fencing token.
+    pub(crate) const fn with_fence(mut self, fence: Option<Fence>) -> Self {
+        self.fence = fence;
+        self
+    }
+
+    /// The fencing token, if the lock has one. It never changes.
+    pub const fn fence(&self) -> Option<Fence> {
+        self.fence
+    }
+
+    /// When the lock expires unless it is extended.
+    pub const fn valid_until(&self) -> Moment {
+        self.valid_until
+    }
+
+    /// Whether the lock expires at the end of its maximum hold time, so that extending it has no
+    /// effect.
+    pub fn is_at_max_hold(&self) -> bool {
+        self.valid_until == self.max_hold_end
+    }
+
+    /// Whether the lock is held at `now`.
+    #[must_use]
+    pub fn is_valid(&self, now: Moment) -> bool {
+        self.end.is_none() && now < self.valid_until
+    }
+
+    /// How long the lock is still valid. Zero if it is not held.
+    #[must_use]
+    pub fn remaining(&self, now: Moment) -> Duration {
+        if self.end.is_none() {
+            self.valid_until.since(now)
+        } else {
+            Duration::ZERO
+        }
+    }
+
+    /// The nodes that have the key, according to their latest vote.
+    pub const fn confirmed(&self) -> NodeSet {
+        self.nodes.confirmed
+    }
+
+    /// The nodes that may have the key, and must release it when the lock ends.
+    pub const fn may_have_key(&self) -> NodeSet {
+        self.nodes.possible
+    }
+
+    /// The nodes that have not answered a request to acquire the lock or to restore its key.
+    pub const fn pending(&self) -> NodeSet {
+        self.nodes.pending
+    }
+
+    /// When the key has expired on every node, so that requests to release it are no longer needed.
+    pub const fn expired_everywhere_at(&self) -> Moment {
+        self.expired_everywhere_at
+    }
+
+    /// How the lock ended. `None` while it is held, and until the loss of an expired lock is
+    /// reported.
+    pub const fn end(&self) -> Option<LockEnd> {
+        self.end
+    }
+
+    /// Processes the response of a [pending](Self::pending) node.
+    ///
+    /// While the lock is held, a late grant counts as one more vote. It never revives a lock that
+    /// has ended.
+    pub fn late_response(&mut self, node: usize, response: NodeResponse) -> LateResponse {
+        self.nodes.pending.remove(node);
+        let was_restoring = self.nodes.restoring.remove(node);
+        let may_have_key = response.may_have_key() || self.nodes.possible.contains(node);
+        if Mutant::LateGrantNotReleased.is_on()
+            || (was_restoring && Mutant::RestoredKeyForgotten.is_on())
+        {
+            return LateResponse::Keep;
+        }
+        if Mutant::LateGrantRevivesLock.is_on() && may_have_key {
+            self.end = None;
+        }
+        if may_have_key {
+            self.nodes.possible.insert(node);
+        }
+        match self.end {
+            None => {
+                if !was_restoring {
+                    self.record_vote(node, response);
+                }
+                LateResponse::Keep
+            }
+            Some(LockEnd::Released | LockEnd::Lost(_)) if may_have_key => LateResponse::Release,
+            Some(_) => LateResponse::Keep,
+        }
+    }
+
+    /// Ends the lock, which is invalid from now on. *After that*, the caller must send a release to
+    /// the returned nodes. `None` if the lock has already ended.
+    ///
+    /// [Pending](Self::pending) nodes are left out: the release must not overtake the request that
+    /// sets the key. [`late_response`](Self::late_response) returns whether they have to release
+    /// it.
+    pub fn finish(&mut self) -> Option<NodeSet> {
+        if self.end.is_some() {
+            return None;
+        }
+        if !Mutant::ValidWhileReleasing.is_on() {
+            self.end = Some(LockEnd::Released);
+        }
+        Some(self.nodes.possible.difference(self.nodes.pending))
+    }
+
+    /// Marks the lock as lost if it expires within `lead`. `None` if it is valid for longer, or has
+    /// already ended.
+    ///
+    /// Timers are not exact, so a loss is reported a little early rather than late.
+    pub fn expire(&mut self, now: Moment, lead: Duration) -> Option<Loss> {
+        let has_expired = now.after(lead) >= self.valid_until;
+        if has_expired && self.end.is_none() && !Mutant::LossNeverReported.is_on() {
+            return Some(self.mark_lost(LossReason::Expired));
+        }
+        None
+    }
+
+    /// Records that a reset deleted the key on these nodes. The lock is lost if the remaining nodes
+    /// cannot form a majority.
+    pub fn tokens_removed(&mut self, nodes: NodeSet) -> Option<Loss> {
+        if self.end.is_some() {
+            return None;
+        }
+        let before = self.nodes.possible.union(self.nodes.pending);
+        let remaining = before.difference(nodes);
+        if remaining.len() < self.quorum.majority() {
+            return Some(self.mark_lost(LossReason::QuorumLost));
+        }
+        self.nodes.confirmed = self.nodes.confirmed.difference(nodes);
+        None
+    }
+
+    /// Gives up the lock without releasing it, so that another holder can continue with the same
+    /// token.
+    pub fn detach(&mut self) {
+        if self.end.is_none() {
+            self.end = Some(LockEnd::Detached);
+        }
+    }
+
+    /// Records whether a node has the key, if its response shows that.
+    pub(super) fn record_vote(&mut self, node: usize, response: NodeResponse) {
+        match response {
+            NodeResponse::Vote(Vote::Granted { .. }) => {
+                self.nodes.confirmed.insert(node);
+            }
+            NodeResponse::Vote(Vote::Refused(_)) => {
+                self.nodes.confirmed.remove(node);
+            }
+            NodeResponse::Pending | NodeResponse::NotAsked | NodeResponse::Failed(_) => {}
+        }
+    }
+
+    /// Marks the lock as lost, unless it has already ended. If it was lost before, the original
+    /// reason is kept.
+    pub(super) fn mark_lost(&mut self, reason: LossReason) -> Loss {
+        if let Some(LockEnd::Lost(reason)) = self.end {
+            return Loss {
+                reason,
+                release: NodeSet::EMPTY,
+            };
+        }
+        let reason = match reason {
+            LossReason::Expired if self.is_at_max_hold() => LossReason::HeldTooLong,
+            reason => reason,
+        };
+        let Some(release) = self.finish() else {
+            return Loss {
+                reason,
+                release: NodeSet::EMPTY,
+            };
+        };
+        self.end = Some(LockEnd::Lost(reason));
+        Loss { reason, release }
+    }
+}
+
+#[cfg(test)]
+mod tests;

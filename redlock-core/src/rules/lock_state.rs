@@ -1,0 +1,286 @@
+use std::{collections::BTreeMap, time::Duration};
+
+use super::{quorum::Quorum, timing::Drift};
+use crate::types::{KeyState, Token};
+
+/// The state of a resource, according to a majority of the nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum LockState {
+    /// The resource is free.
+    Free,
+    /// A client holds the lock: a majority of the nodes has a key with its token.
+    Held {
+        /// The holder's token.
+        token: Token,
+        /// The lock is held for at least this long, even if the holder does not extend it. Zero if
+        /// it is about to expire; `None` if too few nodes know the expiry of their key.
+        remaining: Option<Duration>,
+    },
+    /// The lock was released, and is kept for a moment for the next waiter.
+    Reserved,
+    /// No client holds the lock, but too many nodes have a key for it to be acquired now.
+    ///
+    /// Either several clients are trying at the same time, or the keys of an earlier attempt or
+    /// lock are about to be deleted.
+    Split,
+    /// Too few nodes answered to determine the state.
+    Unknown,
+}
+
+impl LockState {
+    /// Evaluates the answers of the nodes; `None` stands for a node that did not answer. `age` is
+    /// the time since the requests were sent.
+    ///
+    /// The result is certain, whatever the missing answers are, with two exceptions: a
+    /// resource that is [`Split`](Self::Split) or [`Reserved`](Self::Reserved) may be
+    /// [`Free`](Self::Free), and a lock may be held for longer than `remaining`.
+    #[must_use]
+    pub fn of(quorum: Quorum, answers: &[Option<KeyState>], age: Duration, drift: Drift) -> Self {
+        let majority = quorum.majority();
+        let mut free: usize = 0;
+        let mut reserved: usize = 0;
+        let mut times_by_token = BTreeMap::<&Token, Vec<Option<Duration>>>::new();
+        for key in answers.iter().flatten() {
+            match key {
+                KeyState::Free => free = free.saturating_add(1),
+                KeyState::Reserved(_) => reserved = reserved.saturating_add(1),
+                KeyState::Held { token, remaining } => {
+                    times_by_token.entry(token).or_default().push(*remaining);
+                }
+            }
+        }
+
+        for (&token, times) in &mut times_by_token {
+            // The key that completes a majority, if there is one, decides how long the lock is
+            // held. Unknown times are sorted last, so the result is never too long.
+            times.sort_unstable_by(|one, other| other.cmp(one));
+            if let Some(remaining) = times.get(majority.saturating_sub(1)) {
+                let remaining = remaining.map(|time| drift.within(time).saturating_sub(age));
+                return Self::Held {
+                    token: token.clone(),
+                    remaining,
+                };
+            }
+        }
+        let most_votes = times_by_token.values().map(Vec::len).max().unwrap_or(0);
+        let answered = answers.iter().flatten().count();
+        let missing = quorum.nodes().saturating_sub(answered);
+        if most_votes.saturating_add(missing) >= majority {
+            Self::Unknown
+        } else if free >= majority {
+            Self::Free
+        } else if free.saturating_add(reserved) >= majority {
+            Self::Reserved
+        } else {
+            Self::Split
+        }
+    }
+
+    /// Whether a client holds the lock. `None` if this is [unknown](Self::Unknown).
+    pub const fn is_held(&self) -> Option<bool> {
+        match self {
+            Self::Held { .. } => Some(true),
+            Self::Free | Self::Reserved | Self::Split => Some(false),
+            Self::Unknown => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rules::fixtures::{MS, quorum};
+    use crate::types::Ticket;
+
+    const FREE: Option<KeyState> = Some(KeyState::Free);
+
+    fn token(name: &str) -> Token {
+        Token::from_bytes(name.as_bytes()).unwrap()
+    }
+
+    /// The answer of a node that has a key.
+    fn held_by(name: &str, remaining: impl Into<Option<Duration>>) -> Option<KeyState> {
+        Some(KeyState::Held {
+            token: token(name),
+            remaining: remaining.into(),
+        })
+    }
+
+    fn lock_held_by(name: &str, remaining: impl Into<Option<Duration>>) -> LockState {
+        LockState::Held {
+            token: token(name),
+            remaining: remaining.into(),
+        }
+    }
+
+    /// The state according to answers that have just arrived, with exact clocks.
+    fn state(answers: &[Option<KeyState>]) -> LockState {
+        let drift = Drift::new(0.0, Duration::ZERO).unwrap();
+        LockState::of(quorum(answers.len()), answers, Duration::ZERO, drift)
+    }
+
+    #[test]
+    fn a_majority_determines_the_state() {
+        let a = |millis| held_by("a", millis * MS);
+        let b = || held_by("b", 5 * MS);
+        let c = || held_by("c", 9 * MS);
+        let endless = || held_by("a", None);
+        let reserved = || Some(KeyState::Reserved(Ticket::after(0, 0, MS)));
+        for (answers, expected) in [
+            (vec![FREE], LockState::Free),
+            (vec![None], LockState::Unknown),
+            (vec![reserved()], LockState::Reserved),
+            (vec![reserved(), FREE, a(3)], LockState::Reserved),
+            (vec![reserved(), FREE, FREE], LockState::Free),
+            (vec![reserved(), a(3), a(3)], lock_held_by("a", 3 * MS)),
+            (vec![a(3)], lock_held_by("a", 3 * MS)),
+            (vec![a(3), a(5), a(9)], lock_held_by("a", 5 * MS)),
+            (vec![a(3), a(5), FREE], lock_held_by("a", 3 * MS)),
+            (vec![a(3), a(5), None], lock_held_by("a", 3 * MS)),
+            (vec![a(3), b(), a(9)], lock_held_by("a", 3 * MS)),
+            (vec![a(3), b(), c()], LockState::Split),
+            (vec![a(3), b(), FREE], LockState::Split),
+            (vec![a(3), b(), None], LockState::Unknown),
+            (vec![a(3), FREE, FREE], LockState::Free),
+            (vec![a(3), FREE, None], LockState::Unknown),
+            (vec![FREE, FREE, None], LockState::Free),
+            (vec![FREE, None, None], LockState::Unknown),
+            (vec![a(3), a(3), FREE, FREE], LockState::Split),
+            (vec![endless(), endless(), a(1)], lock_held_by("a", None)),
+            (vec![endless(), a(7), a(1)], lock_held_by("a", MS)),
+        ] {
+            assert_eq!(state(&answers), expected, "{answers:?}");
+        }
+    }
+
+    #[test]
+    fn the_remaining_time_is_reduced_by_the_age_of_the_answers_and_the_drift() {
+        let answers = [held_by("a", 100_000 * MS), held_by("a", 200_000 * MS), None];
+        let state = |answers: &[_], drift| LockState::of(quorum(3), answers, 500 * MS, drift);
+        let exact = Drift::new(0.0, Duration::ZERO).unwrap();
+        assert_eq!(state(&answers, exact), lock_held_by("a", 99_500 * MS));
+        assert_eq!(
+            state(&answers, Drift::default()),
+            lock_held_by("a", 98_498 * MS)
+        );
+        let expiring = [
+            held_by("a", Duration::ZERO),
+            held_by("a", Duration::ZERO),
+            None,
+        ];
+        assert_eq!(
+            state(&expiring, Drift::default()),
+            lock_held_by("a", Duration::ZERO)
+        );
+    }
+
+    #[test]
+    fn a_lock_is_held_not_held_or_unknown() {
+        assert_eq!(lock_held_by("a", MS).is_held(), Some(true));
+        assert_eq!(LockState::Free.is_held(), Some(false));
+        assert_eq!(LockState::Split.is_held(), Some(false));
+        assert_eq!(LockState::Unknown.is_held(), None);
+    }
+
+    /// The holder, and whether the resource is free, if the state of each node is known.
+    fn truth(keys: &[KeyState]) -> (Option<Token>, bool) {
+        let is_majority = |count: usize| count * 2 > keys.len();
+        let tokens = keys.iter().filter_map(|key| match key {
+            KeyState::Held { token, .. } => Some(token),
+            KeyState::Free | KeyState::Reserved(_) => None,
+        });
+        let votes = |holder: &Token| tokens.clone().filter(|token| *token == holder).count();
+        let holder = tokens.clone().find(|token| is_majority(votes(token)));
+        let free = keys.iter().filter(|key| **key == KeyState::Free).count();
+        (holder.cloned(), is_majority(free))
+    }
+
+    /// All sequences of `length` elements drawn from `items`, with repetition.
+    fn lists<T: Clone>(items: &[T], length: usize) -> Vec<Vec<T>> {
+        (0..length).fold(vec![Vec::new()], |lists, _| {
+            let extended = lists.iter().flat_map(|list| {
+                items
+                    .iter()
+                    .map(|item| [list.as_slice(), std::slice::from_ref(item)].concat())
+            });
+            extended.collect()
+        })
+    }
+
+    /// Compares the result with the truth for every combination of answers of up to five nodes, and
+    /// every state that the other nodes could have.
+    #[test]
+    fn the_state_is_correct_whatever_the_missing_answers_are() {
+        let possible_answers = [
+            None,
+            FREE,
+            held_by("a", MS),
+            held_by("a", 2 * MS),
+            held_by("b", 3 * MS),
+        ];
+        let possible_keys = [
+            FREE,
+            held_by("a", 9 * MS),
+            held_by("b", 9 * MS),
+            held_by("c", 9 * MS),
+        ]
+        .map(Option::unwrap);
+        let mut checked = 0;
+        for answers in (1..=5).flat_map(|nodes| lists(&possible_answers, nodes)) {
+            let missing = answers.iter().filter(|answer| answer.is_none()).count();
+            let truths: Vec<_> = lists(&possible_keys, missing)
+                .into_iter()
+                .map(|keys| {
+                    let mut keys = keys.into_iter();
+                    let complete = answers
+                        .iter()
+                        .map(|answer| answer.clone().or_else(|| keys.next()).unwrap());
+                    truth(&complete.collect::<Vec<_>>())
+                })
+                .collect();
+            match state(&answers) {
+                LockState::Held { token, remaining } => {
+                    let is_holder =
+                        |(holder, _): &(Option<Token>, _)| *holder == Some(token.clone());
+                    assert!(truths.iter().all(is_holder), "{answers:?}");
+                    // A majority has the key until this time, and not any longer.
+                    let remaining = remaining.unwrap();
+                    let has_majority_at = |time: Duration| {
+                        let has_key = |answer: &&Option<KeyState>| {
+                            matches!(answer, Some(KeyState::Held { token: holder, remaining })
+                                if *holder == token && remaining.unwrap() >= time)
+                        };
+                        answers.iter().filter(has_key).count() * 2 > answers.len()
+                    };
+                    let later = remaining + Duration::from_nanos(1);
+                    assert!(
+                        has_majority_at(remaining) && !has_majority_at(later),
+                        "{answers:?}"
+                    );
+                }
+                LockState::Free => {
+                    assert!(
+                        truths.iter().all(|truth| *truth == (None, true)),
+                        "{answers:?}"
+                    );
+                }
+                LockState::Reserved | LockState::Split => {
+                    assert!(
+                        truths.iter().all(|(holder, _)| holder.is_none()),
+                        "{answers:?}"
+                    );
+                    assert!(truths.iter().any(|(_, is_free)| !is_free), "{answers:?}");
+                }
+                LockState::Unknown => {
+                    let holder = &truths[0].0;
+                    assert!(
+                        truths.iter().any(|(other, _)| other != holder),
+                        "{answers:?}"
+                    );
+                }
+            }
+            checked += 1;
+        }
+        assert_eq!(checked, 5 + 25 + 125 + 625 + 3125);
+    }
+}

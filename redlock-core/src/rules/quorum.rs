@@ -1,0 +1,239 @@
+use std::{fmt, iter};
+
+use super::mutant::Mutant;
+use crate::types::ConfigError;
+
+/// How many of the nodes must agree on a lock: always a strict majority.
+///
+/// Any two majorities have a node in common, so two clients cannot hold a lock at the same time.
+/// The number is not configurable, because a smaller one would break this.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Quorum {
+    nodes: u8,
+}
+
+impl Quorum {
+    /// The largest possible number of nodes.
+    pub const MAX_NODES: usize = 64;
+
+    /// The quorum of this many nodes.
+    ///
+    /// # Errors
+    ///
+    /// [`ConfigError`] for zero nodes, and for more than [`MAX_NODES`](Self::MAX_NODES).
+    pub fn of(nodes: usize) -> Result<Self, ConfigError> {
+        match u8::try_from(nodes) {
+            Ok(0) => Err(ConfigError::new(
+                "a redlock needs at least one node, none was given",
+            )),
+            Ok(count) if nodes <= Self::MAX_NODES => Ok(Self { nodes: count }),
+            _ => Err(ConfigError::new(format!(
+                "{nodes} nodes were given, the maximum is {}",
+                Self::MAX_NODES
+            ))),
+        }
+    }
+
+    /// The number of nodes.
+    pub fn nodes(self) -> usize {
+        usize::from(self.nodes)
+    }
+
+    /// The number of nodes that must agree.
+    pub fn majority(self) -> usize {
+        if Mutant::HalfIsQuorum.is_on() {
+            return self.nodes().div_ceil(2);
+        }
+        (self.nodes() / 2).saturating_add(1)
+    }
+
+    /// The number of nodes that make a majority impossible if they refuse or fail.
+    pub fn blocking_minority(self) -> usize {
+        self.nodes()
+            .saturating_sub(self.majority())
+            .saturating_add(1)
+    }
+
+    /// All nodes.
+    pub fn all(self) -> NodeSet {
+        // There are between 1 and 64 nodes.
+        NodeSet(u64::MAX >> 64_u8.saturating_sub(self.nodes))
+    }
+}
+
+/// A set of nodes, each identified by its index in the list that the [`Redlock`](crate::Redlock)
+/// was built with.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct NodeSet(u64);
+
+impl NodeSet {
+    /// The empty set.
+    pub const EMPTY: Self = Self(0);
+
+    /// Adds a node. Returns whether it is new. Indexes from [`Quorum::MAX_NODES`] on do not exist
+    /// and are ignored.
+    pub fn insert(&mut self, node: usize) -> bool {
+        let is_new = !self.contains(node);
+        self.0 |= bit(node);
+        is_new
+    }
+
+    /// Removes a node. Returns whether the set contained it.
+    pub fn remove(&mut self, node: usize) -> bool {
+        let was_there = self.contains(node);
+        self.0 &= !bit(node);
+        was_there
+    }
+
+    /// Whether the set contains the node.
+    #[must_use]
+    pub fn contains(self, node: usize) -> bool {
+        self.0 & bit(node) != 0
+    }
+
+    /// The number of nodes in the set.
+    pub fn len(self) -> usize {
+        self.0.count_ones() as usize
+    }
+
+    /// Whether the set contains no node.
+    pub const fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+
+    /// The nodes that are in this set but not in the other.
+    #[must_use]
+    pub const fn difference(self, other: Self) -> Self {
+        Self(self.0 & !other.0)
+    }
+
+    /// The nodes that are in both sets.
+    #[must_use]
+    pub const fn intersection(self, other: Self) -> Self {
+        Self(self.0 & other.0)
+    }
+
+    /// The nodes that are in at least one of the sets.
+    #[must_use]
+    pub const fn union(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+
+    /// The indexes of the nodes, in ascending order.
+    pub fn iter(self) -> impl Iterator<Item = usize> {
+        let mut rest = self.0;
+        // Jump from one set bit to the next instead of testing all 64, because this runs for every
+        // request.
+        iter::from_fn(move || {
+            if rest == 0 {
+                return None;
+            }
+            let node = rest.trailing_zeros();
+            // Clear the lowest bit.
+            rest &= rest.wrapping_sub(1);
+            Some(node as usize)
+        })
+    }
+}
+
+impl FromIterator<usize> for NodeSet {
+    fn from_iter<I: IntoIterator<Item = usize>>(nodes: I) -> Self {
+        Self(nodes.into_iter().fold(0, |bits, node| bits | bit(node)))
+    }
+}
+
+impl fmt::Debug for NodeSet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.iter()).finish()
+    }
+}
+
+/// The bit of a node in a [`NodeSet`], or no bit for an index that cannot exist.
+fn bit(node: usize) -> u64 {
+    if node < Quorum::MAX_NODES {
+        1 << node
+    } else {
+        0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rules::fixtures::{nodes, quorum};
+
+    #[test]
+    fn between_1_and_64_nodes_are_possible() {
+        assert!(Quorum::of(1).is_ok() && Quorum::of(64).is_ok());
+        for given in [0, 65, 255, 256, 1000] {
+            assert!(Quorum::of(given).is_err(), "{given}");
+        }
+    }
+
+    #[test]
+    fn the_set_of_all_nodes_has_each_index() {
+        for nodes in 1..=Quorum::MAX_NODES {
+            assert!(quorum(nodes).all().iter().eq(0..nodes), "{nodes} nodes");
+        }
+    }
+
+    /// Checks every pair of node sets of up to 9 nodes.
+    #[test]
+    fn any_two_majorities_share_a_node_and_a_blocking_minority_prevents_both() {
+        for nodes in 1..=9_usize {
+            let quorum = quorum(nodes);
+            let sets = || (0..1_u64 << nodes).map(NodeSet);
+            for set in sets() {
+                let is_majority = set.len() >= quorum.majority();
+                let blocks = set.len() >= quorum.blocking_minority();
+                let rest = quorum.all().difference(set);
+                assert_eq!(blocks, rest.len() < quorum.majority());
+                assert!(!(is_majority && rest.len() >= quorum.majority()));
+                if is_majority {
+                    for other in sets().filter(|other| other.len() >= quorum.majority()) {
+                        assert!(!set.intersection(other).is_empty(), "{set:?} and {other:?}");
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn majorities_have_the_sizes_that_redlock_specifies() {
+        for (nodes, majority, blocking_minority) in [
+            (1, 1, 1),
+            (2, 2, 1),
+            (3, 2, 2),
+            (4, 3, 2),
+            (5, 3, 3),
+            (64, 33, 32),
+        ] {
+            let quorum = quorum(nodes);
+            assert_eq!(quorum.nodes(), nodes);
+            assert_eq!(quorum.majority(), majority);
+            assert_eq!(quorum.blocking_minority(), blocking_minority);
+        }
+    }
+
+    #[test]
+    fn a_node_set_behaves_like_a_set() {
+        let mut set = nodes([0, 3, 63]);
+        assert_eq!(set.iter().collect::<Vec<_>>(), [0, 3, 63]);
+        assert_eq!(format!("{set:?}"), "{0, 3, 63}");
+        assert!(set.insert(5) && !set.insert(5) && set.remove(5) && !set.remove(5));
+        assert_eq!(nodes([1, 1]), nodes([1]));
+        set.insert(64);
+        set.insert(usize::MAX);
+        assert_eq!(set.len(), 3);
+        assert!(!set.contains(64) && !set.contains(1) && set.contains(3));
+        set.remove(3);
+        set.remove(3);
+        assert_eq!(set.len(), 2);
+        assert_eq!(set.union(nodes([1])).len(), 3);
+        assert_eq!(set.union(nodes([0, 1])).len(), 3);
+        assert_eq!(set.difference(nodes([0])), nodes([63]));
+        assert_eq!(set.intersection(nodes([0, 1])), nodes([0]));
+        assert!(NodeSet::EMPTY.is_empty() && !set.is_empty());
+        assert_eq!(quorum(3).all(), nodes([0, 1, 2]));
+    }
+}

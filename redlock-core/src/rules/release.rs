@@ -1,0 +1,132 @@
+use std::time::Duration;
+
+use super::{mutant::Mutant, responses::Responses};
+use crate::types::{Moment, NodeResponse};
+
+/// The result of a release, according to the responses of the nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ReleaseOutcome {
+    /// The lock was held until now, and a majority of the nodes has deleted its key.
+    Released,
+    /// The lock had already expired.
+    Expired,
+    /// The lock had already expired, and another client has acquired it on at least one node.
+    TakenByAnother,
+    /// The nodes keep the lock until its [minimum hold time](crate::Lock::hold_at_least) is over.
+    Kept,
+    /// Too few nodes answered. Requests that failed are repeated in the background; if a node stays
+    /// unreachable, its key expires after the TTL.
+    Unknown,
+}
+
+impl ReleaseOutcome {
+    /// Evaluates the responses to a release. `None` while further responses could change the
+    /// result.
+    #[must_use]
+    pub fn of(responses: &Responses) -> Option<Self> {
+        let quorum = responses.quorum();
+        if responses.granted().len() >= quorum.majority() {
+            Some(Self::Released)
+        } else if responses.refused().len() >= quorum.blocking_minority() {
+            if responses.refused() == responses.missing_key() {
+                Some(Self::Expired)
+            } else {
+                Some(Self::TakenByAnother)
+            }
+        } else if responses.pending().is_empty() {
+            Some(Self::Unknown)
+        } else {
+            None
+        }
+    }
+}
+
+/// Repeats the release on one node until the node answers, or its key has expired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct ReleaseRetry {
+    deadline: Moment,
+    pause: Duration,
+}
+
+impl ReleaseRetry {
+    /// Retries from `now` until `deadline`, when the key has expired.
+    ///
+    /// The first pause is 50 ms, or shorter for a short-lived key. Each following pause is twice as
+    /// long, up to a second.
+    #[must_use]
+    pub fn between(now: Moment, deadline: Moment) -> Self {
+        let sixteenth = deadline.since(now).checked_div(16).unwrap_or_default();
+        Self {
+            deadline,
+            pause: FIRST_PAUSE.min(sixteenth),
+        }
+    }
+
+    /// Processes the response to a request to release the key. Returns when to repeat the request;
+    /// `None` if the node has answered, or the key would expire first.
+    pub fn answered(&mut self, response: NodeResponse, now: Moment) -> Option<Moment> {
+        let next = now.after(self.pause);
+        self.pause = self.pause.saturating_mul(2).min(LONGEST_PAUSE);
+        let is_answered = matches!(response, NodeResponse::Vote(_));
+        let is_useful = next < self.deadline && !Mutant::FailedReleaseNotRetried.is_on();
+        (is_useful && !is_answered).then_some(next)
+    }
+}
+
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rules::fixtures::{
+        FAILED, GRANTED, HELD_BY_ANOTHER, NOT_HELD, NOT_SENT, at, responses,
+    };
+
+    #[test]
+    fn a_majority_or_a_blocking_minority_determines_the_outcome() {
+        use NodeResponse::Pending;
+        use ReleaseOutcome::{Expired, Released, TakenByAnother, Unknown};
+        for (of, outcome) in [
+            ([GRANTED, GRANTED, Pending], Some(Released)),
+            ([GRANTED, NOT_HELD, GRANTED], Some(Released)),
+            ([GRANTED, NOT_HELD, Pending], None),
+            ([GRANTED, NOT_HELD, NOT_HELD], Some(Expired)),
+            ([NOT_HELD, NOT_HELD, Pending], Some(Expired)),
+            ([HELD_BY_ANOTHER, NOT_HELD, Pending], Some(TakenByAnother)),
+            ([GRANTED, NOT_SENT, NOT_HELD], Some(Unknown)),
+            ([NOT_SENT, NOT_SENT, NOT_SENT], Some(Unknown)),
+            ([NOT_SENT, NOT_SENT, Pending], None),
+        ] {
+            assert_eq!(ReleaseOutcome::of(&responses(&of)), outcome, "{of:?}");
+        }
+    }
+
+    #[test]
+    fn any_vote_ends_the_retries() {
+        for response in [GRANTED, NOT_HELD, HELD_BY_ANOTHER] {
+            let mut retry = ReleaseRetry::between(at(0), at(1000));
+            assert_eq!(retry.answered(response, at(0)), None);
+        }
+    }
+
+    #[test]
+    fn failed_requests_are_repeated_with_growing_pauses_until_the_key_has_expired() {
+        let mut retry = ReleaseRetry::between(at(0), at(4_000));
+        let mut now = at(0);
+        let mut repeated = vec![];
+        while let Some(next) = retry.answered(FAILED, now) {
+            repeated.push(next);
+            assert!(next > now && repeated.len() < 10, "endless: {repeated:?}");
+            now = next;
+        }
+        assert_eq!(repeated, [50, 150, 350, 750, 1550, 2550, 3550].map(at));
+
+        let mut too_late = ReleaseRetry::between(at(0), at(1_600));
+        assert_eq!(too_late.answered(FAILED, at(1_550)), None);
+
+        let mut short_lived = ReleaseRetry::between(at(0), at(80));
+        assert_eq!(short_lived.answered(FAILED, at(0)), Some(at(5)));
+    }
+}

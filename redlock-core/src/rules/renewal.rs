@@ -1,0 +1,179 @@
+use std::time::Duration;
+
+use super::timing::{Timing, random_part};
+use crate::types::{ConfigError, Moment, Ttl};
+
+/// Whether a held lock is renewed automatically, and how often.
+///
+/// By default, it is renewed every third of its TTL, so that two renewals can fail before the lock
+/// is in danger.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Renewal(RenewalInterval);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+enum RenewalInterval {
+    #[default]
+    Default,
+    Every(Duration),
+    Never,
+}
+
+impl Renewal {
+    /// No automatic renewal: the lock expires after its TTL unless you extend it.
+    #[must_use]
+    pub const fn off() -> Self {
+        Self(RenewalInterval::Never)
+    }
+
+    /// Renews the lock at this interval, but not more than once in a millisecond.
+    ///
+    /// The interval plus the node timeout must be shorter than the validity of the lock. This is
+    /// checked when the lock is acquired. An interval close to that limit is shortened, so that
+    /// slow nodes can answer before the loss is reported.
+    #[must_use]
+    pub const fn every(interval: Duration) -> Self {
+        Self(RenewalInterval::Every(interval))
+    }
+
+    /// The schedule for locks with this TTL. `None` if they are not renewed.
+    ///
+    /// # Errors
+    ///
+    /// [`ConfigError`] if the lock could expire before its first renewal, or the interval is zero.
+    pub fn schedule(
+        self,
+        ttl: Ttl,
+        timing: Timing,
+        node_timeout: Duration,
+    ) -> Result<Option<RenewalSchedule>, ConfigError> {
+        let validity = timing.validity(ttl);
+        let latest = validity.saturating_sub(node_timeout);
+        let interval = match self.0 {
+            RenewalInterval::Never => return Ok(None),
+            // With a long node timeout, a third of the TTL could be too late.
+            RenewalInterval::Default => divide(ttl.get(), 3)
+                .min(divide(latest, 2))
+                .max(Duration::from_nanos(1)),
+            RenewalInterval::Every(interval) if interval.is_zero() => {
+                return Err(ConfigError::new(
+                    "the renewal interval is zero: use a longer one, or turn renewal off",
+                ));
+            }
+            RenewalInterval::Every(interval) if interval >= latest => {
+                return Err(ConfigError::new(format!(
+                    "the renewal interval {interval:?} plus the node timeout {node_timeout:?} is \
+                     not below the validity {validity:?}: renew more often, or use a longer ttl"
+                )));
+            }
+            RenewalInterval::Every(interval) => interval.max(SHORTEST_PAUSE),
+        };
+        Ok(Some(RenewalSchedule { interval }))
+    }
+}
+
+/// When to renew a lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct RenewalSchedule {
+    interval: Duration,
+}
+
+impl RenewalSchedule {
+    /// Shortens the interval to `longest`, but by no more than half.
+    pub(crate) fn at_most(self, longest: Duration) -> Self {
+        Self {
+            interval: longest.clamp(divide(self.interval, 2), self.interval),
+        }
+    }
+
+    /// When to renew a lock that was acquired or extended by a request at `sent`.
+    ///
+    /// A jitter derived from `random` makes this up to a tenth of the interval earlier, so that
+    /// locks that were acquired together are not renewed together.
+    #[must_use]
+    pub fn next(self, sent: Moment, random: u32) -> Moment {
+        let jitter = random_part(divide(self.interval, 10), random);
+        sent.after(self.interval).before(jitter)
+    }
+
+    /// When to try again after a renewal that failed at `now`.
+    ///
+    /// The pause is a tenth of the interval, but between a millisecond and a second. A jitter
+    /// derived from `random` shortens it by up to half. Without a pause, the holders of many locks
+    /// would flood nodes that reject requests immediately.
+    #[must_use]
+    pub fn retry_after_failure(self, now: Moment, random: u32) -> Moment {
+        let pause = divide(self.interval, 10).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
+        let jitter = random_part(divide(pause, 2), random);
+        now.after(pause).before(jitter)
+    }
+}
+
+const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+
+/// Replaces `/`, which the lints of the rules reject. `by` is always a positive literal.
+fn divide(whole: Duration, by: u32) -> Duration {
+    whole.checked_div(by).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rules::{
+        Drift,
+        fixtures::{MS, at, ttl},
+    };
+
+    /// The schedule of a lock with a TTL of 3 s, which is valid for 2968 ms.
+    fn schedule(
+        renewal: Renewal,
+        node_timeout: Duration,
+    ) -> Result<Option<RenewalSchedule>, ConfigError> {
+        renewal.schedule(ttl(3000), Timing::new(Drift::default()), node_timeout)
+    }
+
+    #[test]
+    fn the_default_interval_is_a_third_of_the_ttl_and_shorter_with_a_long_node_timeout() {
+        let interval = |node_timeout| {
+            schedule(Renewal::default(), node_timeout)
+                .unwrap()
+                .unwrap()
+                .interval
+        };
+        assert_eq!(interval(100 * MS), 1000 * MS);
+        assert_eq!(interval(2868 * MS), 50 * MS);
+        assert_eq!(schedule(Renewal::off(), 100 * MS), Ok(None));
+    }
+
+    #[test]
+    fn an_interval_that_could_be_too_late_is_rejected() {
+        assert!(schedule(Renewal::every(2867 * MS), 100 * MS).is_ok());
+        let error = schedule(Renewal::every(2868 * MS), 100 * MS).unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "the renewal interval 2.868s plus the node timeout 100ms is not below the validity \
+             2.968s: renew more often, or use a longer ttl"
+        );
+        assert!(schedule(Renewal::every(Duration::ZERO), 100 * MS).is_err());
+    }
+
+    #[test]
+    fn random_numbers_shorten_an_interval_by_a_tenth_and_a_retry_by_half() {
+        let schedule = RenewalSchedule {
+            interval: 1000 * MS,
+        };
+        assert_eq!(schedule.next(at(0), 0), at(1000));
+        let earliest = schedule.next(at(0), u32::MAX);
+        assert!(earliest >= at(900) && earliest < at(901));
+        assert_eq!(schedule.retry_after_failure(at(0), 0), at(100));
+        assert_eq!(schedule.retry_after_failure(at(0), 1 << 31), at(75));
+    }
+
+    #[test]
+    fn the_pause_after_a_failure_is_between_a_millisecond_and_a_second() {
+        for (interval, pause) in [(MS, 1), (3_600_000 * MS, 1000)] {
+            let schedule = RenewalSchedule { interval };
+            assert_eq!(schedule.retry_after_failure(at(0), 0), at(pause));
+        }
+    }
+}

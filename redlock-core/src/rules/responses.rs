@@ -1,0 +1,454 @@
+use std::time::Duration;
+
+use super::quorum::{NodeSet, Quorum};
+use crate::types::{FailureKind, Moment, NodeResponse, Refusal, Vote};
+
+/// The responses of all nodes to one request.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Responses {
+    quorum: Quorum,
+    pending: NodeSet,
+    /// The nodes that have answered with [`GRANTED`], as they usually do.
+    granted: NodeSet,
+    /// All other responses, in the order of their nodes.
+    others: Vec<(usize, NodeResponse)>,
+}
+
+impl Responses {
+    /// The responses before any node has answered.
+    #[must_use]
+    pub fn new(quorum: Quorum) -> Self {
+        Self {
+            quorum,
+            pending: quorum.all(),
+            granted: NodeSet::EMPTY,
+            others: Vec::new(),
+        }
+    }
+
+    /// The responses if no request is sent to any node.
+    #[must_use]
+    pub fn not_asked(quorum: Quorum) -> Self {
+        let others = quorum
+            .all()
+            .iter()
+            .map(|node| (node, NodeResponse::NotAsked))
+            .collect();
+        Self {
+            pending: NodeSet::EMPTY,
+            others,
+            ..Self::new(quorum)
+        }
+    }
+
+    /// Records the response of a node. Only the first one counts, even if it arrives after the
+    /// timeout. A node that does not exist is ignored.
+    pub fn record(&mut self, node: usize, response: NodeResponse) {
+        let was_pending = self.pending.remove(node);
+        if !was_pending {
+            // A late response replaces a timeout, and nothing else.
+            let timeout = (node, NodeResponse::TIMED_OUT);
+            let Some(index) = self.others.iter().position(|entry| *entry == timeout) else {
+                return;
+            };
+            self.others.remove(index);
+        }
+        match response {
+            GRANTED => {
+                self.granted.insert(node);
+            }
+            NodeResponse::Pending => {
+                self.pending.insert(node);
+            }
+            _ => {
+                let index = self.others.partition_point(|(other, _)| *other < node);
+                self.others.insert(index, (node, response));
+            }
+        }
+    }
+
+    /// Marks all nodes that have not answered as timed out.
+    pub(crate) fn time_out(&mut self) {
+        for node in self.pending().iter() {
+            self.record(node, NodeResponse::TIMED_OUT);
+        }
+    }
+
+    /// The quorum of the nodes.
+    pub const fn quorum(&self) -> Quorum {
+        self.quorum
+    }
+
+    /// The response of the node with this index, if there is such a node.
+    pub fn get(&self, node: usize) -> Option<NodeResponse> {
+        if self.granted.contains(node) {
+            return Some(GRANTED);
+        }
+        if self.pending.contains(node) {
+            return Some(NodeResponse::Pending);
+        }
+        let (_, response) = self.others.iter().find(|(other, _)| *other == node)?;
+        Some(*response)
+    }
+
+    /// The responses, in the order of the nodes.
+    pub fn iter(&self) -> impl Iterator<Item = NodeResponse> {
+        (0..self.quorum.nodes()).filter_map(|node| self.get(node))
+    }
+
+    /// The nodes that granted the request.
+    pub fn granted(&self) -> NodeSet {
+        self.nodes_with(|response| matches!(response, NodeResponse::Vote(Vote::Granted { .. })))
+    }
+
+    /// The nodes that refused the request.
+    pub fn refused(&self) -> NodeSet {
+        self.nodes_with(|response| matches!(response, NodeResponse::Vote(Vote::Refused(_))))
+    }
+
+    /// The nodes that refused the request because the key does not exist.
+    pub fn missing_key(&self) -> NodeSet {
+        self.nodes_with(|response| *response == NodeResponse::Vote(Vote::not_held()))
+    }
+
+    /// The nodes that may have stored the key.
+    pub fn may_have_key(&self) -> NodeSet {
+        self.nodes_with(|response| response.may_have_key())
+    }
+
+    /// The nodes with a failed request.
+    pub fn failed(&self) -> NodeSet {
+        self.nodes_with(|response| matches!(response, NodeResponse::Failed(_)))
+    }
+
+    /// The nodes that have not answered yet.
+    pub const fn pending(&self) -> NodeSet {
+        self.pending
+    }
+
+    /// The time until a majority of the nodes could be free, according to the expiry that they
+    /// reported.
+    ///
+    /// A node that granted the request counts as free. `None` if too few nodes reported an expiry.
+    pub fn majority_free_in(&self) -> Option<Duration> {
+        let mut times: Vec<Duration> = self.iter().filter_map(free_in).collect();
+        times.sort_unstable();
+        // The index of the last node that completes a majority.
+        times.get(self.quorum.nodes() / 2).copied()
+    }
+
+    /// Returns these responses with `age` subtracted from the remaining time of each key.
+    pub(crate) fn older_by(&self, age: Duration) -> Self {
+        let mut older = self.clone();
+        for (_, response) in &mut older.others {
+            if let NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother {
+                remaining: Some(time),
+                ..
+            })) = response
+            {
+                *time = time.saturating_sub(age);
+            }
+        }
+        older
+    }
+
+    /// Whether a majority of the nodes voted, or reported a condition that ends by itself.
+    pub(crate) fn is_answered(&self) -> bool {
+        let answered = self.nodes_with(|response| match response {
+            NodeResponse::Vote(_) => true,
+            NodeResponse::Failed(failure) => {
+                matches!(
+                    failure.kind,
+                    FailureKind::Quarantined | FailureKind::Resharding
+                )
+            }
+            _ => false,
+        });
+        answered.len() >= self.quorum.majority()
+    }
+
+    /// The nodes whose response satisfies `predicate`.
+    fn nodes_with(&self, predicate: impl Fn(&NodeResponse) -> bool) -> NodeSet {
+        let mut nodes = NodeSet::EMPTY;
+        if predicate(&GRANTED) {
+            nodes = nodes.union(self.granted);
+        }
+        if predicate(&NodeResponse::Pending) {
+            nodes = nodes.union(self.pending);
+        }
+        for (node, response) in &self.others {
+            if predicate(response) {
+                nodes.insert(*node);
+            }
+        }
+        nodes
+    }
+}
+
+const GRANTED: NodeResponse = NodeResponse::Vote(Vote::granted());
+
+/// The time until the resource is free on the node that sent this response, if it is known.
+fn free_in(response: NodeResponse) -> Option<Duration> {
+    match response {
+        NodeResponse::Vote(Vote::Granted { .. } | Vote::Refused(Refusal::NotHeld)) => {
+            Some(Duration::ZERO)
+        }
+        NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother { remaining, .. })) => remaining,
+        NodeResponse::Pending | NodeResponse::NotAsked | NodeResponse::Failed(_) => None,
+    }
+}
+
+/// One request to all nodes. Its outcome is certain as soon as a majority has granted the request,
+/// or a majority has become impossible.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Round {
+    pub(super) responses: Responses,
+    deadline: Option<Moment>,
+    outcome: RoundOutcome,
+}
+
+/// The outcome of one request to all nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum RoundOutcome {
+    /// The outcome depends on nodes that have not answered yet.
+    Undecided,
+    /// A majority granted the request in time.
+    Granted,
+    /// A majority granted the request, but too late.
+    TooLate,
+    /// A majority is impossible because nodes refused the request.
+    Refused,
+    /// A majority is impossible because too many nodes failed. What the others answer makes no
+    /// difference.
+    Unavailable,
+}
+
+impl Round {
+    /// A round in which a majority must grant the request before `deadline`, if there is one.
+    pub(super) fn new(quorum: Quorum, deadline: Option<Moment>) -> Self {
+        Self {
+            responses: Responses::new(quorum),
+            deadline,
+            outcome: RoundOutcome::Undecided,
+        }
+    }
+
+    /// Records a response. `now` must be read after the response arrived. If the round is decided,
+    /// its outcome does not change.
+    pub(super) fn record(&mut self, node: usize, response: NodeResponse, now: Moment) {
+        self.responses.record(node, response);
+        self.decide(now);
+    }
+
+    /// Decides the round: nodes that have not answered yet have timed out.
+    pub(super) fn close(&mut self, now: Moment) {
+        self.responses.time_out();
+        self.decide(now);
+    }
+
+    /// The outcome. Once it is not [`Undecided`](RoundOutcome::Undecided), it never changes.
+    pub(super) const fn outcome(&self) -> RoundOutcome {
+        self.outcome
+    }
+
+    fn decide(&mut self, now: Moment) {
+        if self.outcome != RoundOutcome::Undecided {
+            return;
+        }
+        let quorum = self.responses.quorum();
+        let failed = self.responses.failed().len();
+        let refused = self.responses.refused().len();
+        let granted = self.responses.granted().len();
+        self.outcome = if granted >= quorum.majority() {
+            match self.deadline {
+                Some(deadline) if now >= deadline => RoundOutcome::TooLate,
+                _ => RoundOutcome::Granted,
+            }
+        } else if failed >= quorum.blocking_minority() {
+            RoundOutcome::Unavailable
+        } else if failed.saturating_add(refused) >= quorum.blocking_minority() {
+            RoundOutcome::Refused
+        } else {
+            RoundOutcome::Undecided
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rules::fixtures::{
+        FAILED, GRANTED, HELD_BY_ANOTHER, MS, NOT_HELD, at, nodes, quorum, responses,
+    };
+    use crate::types::{Delivery, Failure};
+
+    fn held_for(millis: u32) -> NodeResponse {
+        NodeResponse::Vote(Vote::held_by_another(Some(millis * MS)))
+    }
+
+    #[test]
+    fn responses_are_grouped_by_kind() {
+        let responses = responses(&[GRANTED, held_for(1), FAILED, NodeResponse::Pending]);
+        assert_eq!(responses.granted(), nodes([0]));
+        assert_eq!(responses.refused(), nodes([1]));
+        assert_eq!(responses.failed(), nodes([2]));
+        assert_eq!(responses.pending(), nodes([3]));
+        assert_eq!(responses.quorum().nodes(), 4);
+        assert_eq!(responses.get(2), Some(FAILED));
+    }
+
+    #[test]
+    fn only_the_first_response_of_a_node_counts() {
+        let mut responses = responses(&[FAILED, NodeResponse::Pending, NodeResponse::Pending]);
+        responses.record(0, GRANTED);
+        responses.record(7, GRANTED);
+        assert!(responses.granted().is_empty());
+        responses.record(1, GRANTED);
+        assert_eq!(responses.granted().len(), 1);
+    }
+
+    #[test]
+    fn a_refusal_and_a_quarantine_are_answers_and_other_failures_are_not() {
+        let quarantined = NodeResponse::Failed(Failure {
+            kind: FailureKind::Quarantined,
+            delivery: Delivery::Refused,
+        });
+        assert!(responses(&[GRANTED, HELD_BY_ANOTHER, FAILED]).is_answered());
+        assert!(responses(&[quarantined, HELD_BY_ANOTHER, FAILED]).is_answered());
+        assert!(!responses(&[GRANTED, FAILED, NodeResponse::Pending]).is_answered());
+    }
+
+    #[test]
+    fn a_majority_is_free_when_its_last_node_is_free() {
+        for (of, free_in) in [
+            (
+                &[held_for(30), held_for(10), held_for(20)][..],
+                Some(20 * MS),
+            ),
+            (&[held_for(30), GRANTED, FAILED], Some(30 * MS)),
+            (&[held_for(30), FAILED, FAILED], None),
+            (&[NOT_HELD], Some(Duration::ZERO)),
+            (&[HELD_BY_ANOTHER], None),
+            (&[NodeResponse::Pending], None),
+        ] {
+            assert_eq!(responses(of).majority_free_in(), free_in, "{of:?}");
+        }
+    }
+
+    #[test]
+    fn keys_in_older_responses_expire_sooner() {
+        let older = responses(&[held_for(30), held_for(5), HELD_BY_ANOTHER]).older_by(10 * MS);
+        assert_eq!(
+            older,
+            responses(&[held_for(20), held_for(0), HELD_BY_ANOTHER])
+        );
+    }
+
+    #[test]
+    fn a_round_is_decided_by_the_first_response_that_makes_the_outcome_certain() {
+        use RoundOutcome::{Granted, Refused, Unavailable};
+        const REFUSED: NodeResponse = HELD_BY_ANOTHER;
+        for (responses, outcome, needed) in [
+            (
+                &[GRANTED, GRANTED, REFUSED, REFUSED, GRANTED][..],
+                Granted,
+                5,
+            ),
+            (&[GRANTED, GRANTED, GRANTED, REFUSED, REFUSED], Granted, 3),
+            (&[REFUSED, REFUSED, GRANTED, REFUSED, GRANTED], Refused, 4),
+            (&[FAILED, FAILED, FAILED, GRANTED, GRANTED], Unavailable, 3),
+            (&[FAILED, REFUSED, GRANTED, FAILED, GRANTED], Refused, 4),
+            (&[GRANTED, REFUSED], Refused, 2),
+            (&[FAILED], Unavailable, 1),
+        ] {
+            let mut round = Round::new(quorum(responses.len()), None);
+            for (node, response) in responses.iter().enumerate() {
+                round.record(node, *response, at(0));
+                let expected = if node + 1 < needed {
+                    RoundOutcome::Undecided
+                } else {
+                    outcome
+                };
+                assert_eq!(round.outcome(), expected, "{responses:?}, node {node}");
+            }
+        }
+    }
+
+    /// Tries every order of all possible responses of up to five nodes.
+    #[test]
+    fn a_round_is_decided_as_early_as_possible_and_never_changes_its_outcome() {
+        fn check(round: &Round, unanswered: usize) {
+            let responses = &round.responses;
+            let quorum = responses.quorum();
+            let granted = responses.granted().len();
+            let is_possible = granted + unanswered >= quorum.majority();
+            match round.outcome() {
+                RoundOutcome::Undecided => {
+                    assert!(
+                        granted < quorum.majority() && is_possible,
+                        "too late: {responses:?}"
+                    );
+                }
+                RoundOutcome::Granted => assert!(granted >= quorum.majority(), "{responses:?}"),
+                RoundOutcome::Refused => {
+                    assert!(
+                        !is_possible && !responses.refused().is_empty(),
+                        "{responses:?}"
+                    );
+                }
+                RoundOutcome::Unavailable => {
+                    let failed = responses.failed().len();
+                    assert!(
+                        !is_possible && failed >= quorum.blocking_minority(),
+                        "{responses:?}"
+                    );
+                }
+                RoundOutcome::TooLate => panic!("the round has no deadline"),
+            }
+            for node in responses.pending().iter() {
+                for response in [GRANTED, HELD_BY_ANOTHER, FAILED] {
+                    let mut next = round.clone();
+                    next.record(node, response, at(0));
+                    if round.outcome() == RoundOutcome::Undecided {
+                        check(&next, unanswered - 1);
+                    } else {
+                        assert_eq!(next.outcome(), round.outcome());
+                    }
+                }
+            }
+        }
+        for nodes in 1..=5 {
+            check(&Round::new(quorum(nodes), None), nodes);
+        }
+    }
+
+    #[test]
+    fn closing_a_round_counts_missing_responses_as_timeouts() {
+        let mut round = Round::new(quorum(5), None);
+        round.record(0, GRANTED, at(0));
+        round.record(1, HELD_BY_ANOTHER, at(0));
+        round.close(at(0));
+        assert_eq!(round.outcome(), RoundOutcome::Unavailable);
+        assert_eq!(round.responses.failed(), nodes([2, 3, 4]));
+        assert!(round.responses.pending().is_empty());
+
+        let mut decided = Round::new(quorum(1), None);
+        decided.record(0, GRANTED, at(0));
+        decided.close(at(0));
+        assert_eq!(decided.outcome(), RoundOutcome::Granted);
+    }
+
+    #[test]
+    fn a_majority_at_the_deadline_is_too_late() {
+        let deadline = at(10);
+        let outcome = |now| {
+            let mut round = Round::new(quorum(1), Some(deadline));
+            round.record(0, GRANTED, now);
+            round.outcome()
+        };
+        let nanosecond = Duration::from_nanos(1);
+        assert_eq!(outcome(deadline.before(nanosecond)), RoundOutcome::Granted);
+        assert_eq!(outcome(deadline), RoundOutcome::TooLate);
+        assert_eq!(outcome(deadline.after(nanosecond)), RoundOutcome::TooLate);
+    }
+}

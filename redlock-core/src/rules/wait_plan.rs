@@ -1,0 +1,239 @@
+use std::time::Duration;
+
+use super::{
+    mutant::Mutant,
+    quorum::{NodeSet, Quorum},
+    responses::Responses,
+    timing::random_part,
+};
+use crate::types::{Fingerprint, Moment, NodeResponse, Notification, Refusal, Ticket, Vote};
+
+/// Decides when a waiter tries again after a failed attempt.
+///
+/// A notification that is lost, late or duplicated changes only how soon that happens. The waiter
+/// tries at least every five seconds, unless its retry policy has longer pauses.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct WaitPlan {
+    context: WaitContext,
+    quorum: Quorum,
+    /// The nodes on which this waiter could get the lock, according to responses and notifications.
+    available: NodeSet,
+    /// When the key or reservation of another client expires, or the next poll is due.
+    retry_at: Moment,
+    /// The end of the pause after a split vote.
+    earliest: Moment,
+    /// The regular check, or the attempt that a notification has called for.
+    latest: Moment,
+}
+
+/// What a [`WaitPlan`] depends on besides the responses of the nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct WaitContext {
+    /// When the failed attempt was decided.
+    pub now: Moment,
+    /// When the retry policy makes the next attempt.
+    pub poll_at: Moment,
+    /// Whether the waiter is subscribed on enough nodes to be notified of every release: on a
+    /// [blocking minority](Quorum::blocking_minority).
+    pub subscribed: bool,
+    /// The waiter's ticket, if it is in the queue.
+    pub ticket: Option<Ticket>,
+    /// The number of consecutive attempts with a split vote, including the last one.
+    pub split_votes: u32,
+    /// How long the nodes take to answer a request.
+    pub round_trip: Duration,
+    /// A random number for jitter.
+    pub random: u32,
+}
+
+/// Why an attempt did not get the lock, according to the responses of the nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum BlockedBy {
+    /// A majority of the nodes reported this fingerprint as the holder.
+    Holder(Fingerprint),
+    /// Other clients have votes, but some nodes did not report which client holds their key.
+    UnknownHolder,
+    /// No client has a majority: several clients tried at the same time and split the votes.
+    SplitVote,
+    /// Too few nodes answered.
+    Outage,
+}
+
+impl WaitPlan {
+    /// Plans the wait after an attempt with these responses.
+    #[must_use]
+    pub fn after(responses: &Responses, context: WaitContext) -> Self {
+        let WaitContext {
+            now,
+            poll_at,
+            round_trip,
+            split_votes,
+            random,
+            ..
+        } = context;
+        let expiry = responses
+            .majority_free_in()
+            .map(|time| now.after(time).after(MILLISECOND));
+        let check_at = now.after(CHECK_INTERVAL);
+        let (earliest, retry_at) = match BlockedBy::of(responses) {
+            BlockedBy::Holder(holder) if context.subscribed && holder.notifies_waiters() => {
+                (now, expiry.unwrap_or(poll_at).min(check_at))
+            }
+            BlockedBy::Holder(_) | BlockedBy::UnknownHolder => {
+                (now, expiry.map_or(poll_at, |expiry| expiry.min(poll_at)))
+            }
+            BlockedBy::SplitVote => {
+                let backoff = split_backoff(round_trip, split_votes, random);
+                let end = now.after(backoff).min(poll_at);
+                let end = expiry.map_or(end, |expiry| expiry.min(end));
+                // If split votes repeat, notifications must not shorten the pause. The clean-up of
+                // each attempt sends some, so waiters would wake each other without end.
+                let earliest = if split_votes > 1 { end } else { now };
+                (earliest, end)
+            }
+            BlockedBy::Outage => (poll_at, poll_at),
+        };
+        let (retry_at, latest) = if Mutant::WaitsOnlyForNotifications.is_on() && context.subscribed
+        {
+            (Moment::at(Duration::MAX), Moment::at(Duration::MAX))
+        } else {
+            (retry_at, check_at.max(retry_at))
+        };
+        let available = responses.granted().union(responses.missing_key());
+        Self {
+            context,
+            quorum: responses.quorum(),
+            available,
+            retry_at,
+            earliest,
+            latest,
+        }
+    }
+
+    /// Processes the notification of a node.
+    ///
+    /// If it is the turn of an earlier ticket, the waiter sleeps until that reservation expires.
+    /// Otherwise it tries as soon as a majority of the nodes has called it. One node is enough
+    /// after a round trip, because the notifications of the others may be lost.
+    pub fn notified(&mut self, node: usize, notification: Notification, now: Moment) {
+        let WaitContext {
+            ticket,
+            round_trip,
+            random,
+            ..
+        } = self.context;
+        if let Some(next) = notification.next
+            && ticket.is_none_or(|own| next < own)
+        {
+            self.retry_at = now.after(next.reservation()).after(MILLISECOND);
+            return;
+        }
+        self.available.insert(node);
+        let is_majority = self.available.len() >= self.quorum.majority();
+        let called_at = if is_majority {
+            now
+        } else {
+            now.after(round_trip)
+        };
+        // Without a reservation, all waiters are called at once, and would split the votes.
+        let is_reserved = notification.next.is_some();
+        let jitter = if is_reserved {
+            Duration::ZERO
+        } else {
+            random_part(round_trip, random)
+        };
+        self.latest = self.latest.min(called_at.after(jitter));
+    }
+
+    /// The waiter has subscribed again and may have missed a notification, so the next attempt is
+    /// due now.
+    pub fn resubscribed(&mut self, now: Moment) {
+        if !Mutant::ResubscribeWithoutAttempt.is_on() {
+            self.latest = self.latest.min(now);
+        }
+    }
+
+    /// Whether the retry policy decides the next attempt, because no notification is expected.
+    pub fn is_polling(&self) -> bool {
+        self.retry_at == self.context.poll_at
+    }
+
+    /// When to make the next attempt.
+    pub fn due(&self) -> Moment {
+        self.retry_at.min(self.latest).max(self.earliest)
+    }
+}
+
+impl BlockedBy {
+    /// Evaluates the responses to an attempt.
+    #[must_use]
+    pub fn of(responses: &Responses) -> Self {
+        let quorum = responses.quorum();
+        let has_majority = |holder: &Fingerprint| votes(responses, *holder) >= quorum.majority();
+        match holders(responses).flatten().find(has_majority) {
+            Some(holder) => Self::Holder(holder),
+            None if holders(responses).any(|holder| holder.is_none()) => Self::UnknownHolder,
+            // Enough nodes are working, but no client has a majority of them.
+            None if responses.failed().len() < quorum.blocking_minority() => Self::SplitVote,
+            None => Self::Outage,
+        }
+    }
+
+    /// Whether the missing responses could turn a split vote into a [`Holder`](Self::Holder).
+    ///
+    /// This happens with an even number of nodes: half of them can refuse an attempt, but half is
+    /// not a majority.
+    #[must_use]
+    pub fn could_still_change(responses: &Responses) -> bool {
+        let pending = responses.pending().len();
+        let majority = responses.quorum().majority();
+        let could_win = |holder| votes(responses, holder).saturating_add(pending) >= majority;
+        Self::of(responses) == Self::SplitVote && holders(responses).flatten().any(could_win)
+    }
+
+    /// The client that has a majority, if it is known.
+    pub(crate) const fn holder(self) -> Option<Fingerprint> {
+        if let Self::Holder(holder) = self {
+            Some(holder)
+        } else {
+            None
+        }
+    }
+}
+
+/// The random pause after a split vote. Its maximum doubles with each consecutive split vote, so
+/// that one of the clients soon comes first.
+#[must_use]
+pub fn split_backoff(round_trip: Duration, split_votes_in_a_row: u32, random: u32) -> Duration {
+    let doublings = split_votes_in_a_row.saturating_sub(1).min(16);
+    let longest = round_trip.saturating_mul(4).saturating_mul(1 << doublings);
+    random_part(longest.clamp(SHORTEST_BACKOFF, LONGEST_BACKOFF), random)
+}
+
+/// The holder on each node that has another client's key. `None` if the node does not name it.
+fn holders(responses: &Responses) -> impl Iterator<Item = Option<Fingerprint>> {
+    responses.iter().filter_map(|response| match response {
+        NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother { holder, .. })) => Some(holder),
+        _ => None,
+    })
+}
+
+/// The number of nodes that name this holder.
+fn votes(responses: &Responses, holder: Fingerprint) -> usize {
+    holders(responses)
+        .filter(|other| *other == Some(holder))
+        .count()
+}
+
+/// The resolution of timers, and of the expiry times that nodes report.
+const MILLISECOND: Duration = Duration::from_millis(1);
+
+/// How often a subscribed waiter tries without a notification, which can be lost without any error.
+/// This also renews the queue, and restores a lost ticket.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+const SHORTEST_BACKOFF: Duration = Duration::from_micros(500);
+const LONGEST_BACKOFF: Duration = Duration::from_millis(500);
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,188 @@
+use super::*;
+use crate::rules::fixtures::{FAILED, GRANTED, HELD_BY_ANOTHER, MS, at, responses};
+
+/// Holders that notify waiters when they release the lock.
+const A: Fingerprint = Fingerprint::new(1);
+const B: Fingerprint = Fingerprint::new(3);
+/// A holder that does not notify waiters.
+const OTHER_LIBRARY: Fingerprint = Fingerprint::new(2);
+
+/// The answer of a node that has a key of this holder.
+fn held_by(holder: Fingerprint, remaining: u32) -> NodeResponse {
+    NodeResponse::Vote(Vote::held_by(holder, Some(MS * remaining)))
+}
+
+/// A subscribed waiter without random pauses.
+fn context() -> WaitContext {
+    WaitContext {
+        now: at(0),
+        poll_at: at(400),
+        subscribed: true,
+        ticket: Some(ticket(5)),
+        split_votes: 0,
+        round_trip: MS,
+        random: 0,
+    }
+}
+
+fn plan(of: &[NodeResponse], context: WaitContext) -> WaitPlan {
+    WaitPlan::after(&responses(of), context)
+}
+
+fn ticket(number: u64) -> Ticket {
+    Ticket::after(number - 1, 0, 100 * MS)
+}
+
+fn turn_of(number: u64) -> Notification {
+    Notification {
+        next: Some(ticket(number)),
+    }
+}
+
+#[test]
+fn the_responses_show_what_blocked_an_attempt() {
+    const PENDING: NodeResponse = NodeResponse::Pending;
+    let (a, b) = (held_by(A, 9), held_by(B, 9));
+    for (of, expected) in [
+        (&[a, a, GRANTED][..], BlockedBy::Holder(A)),
+        (&[a, a, PENDING], BlockedBy::Holder(A)),
+        (&[a, a, held_by(A, 1), GRANTED], BlockedBy::Holder(A)),
+        (&[a, b, GRANTED], BlockedBy::SplitVote),
+        (&[a, b, PENDING], BlockedBy::SplitVote),
+        (&[a, a, GRANTED, GRANTED], BlockedBy::SplitVote),
+        (&[a, FAILED, GRANTED], BlockedBy::SplitVote),
+        (&[a, HELD_BY_ANOTHER, GRANTED], BlockedBy::UnknownHolder),
+        (&[a, FAILED, FAILED], BlockedBy::Outage),
+        (&[FAILED], BlockedBy::Outage),
+    ] {
+        assert_eq!(BlockedBy::of(&responses(of)), expected, "{of:?}");
+    }
+}
+
+#[test]
+fn a_missing_response_can_reveal_the_holder() {
+    const PENDING: NodeResponse = NodeResponse::Pending;
+    let (a, b) = (held_by(A, 900), held_by(B, 900));
+    for (of, expected) in [
+        (&[a, PENDING][..], true),
+        (&[a, a, PENDING, GRANTED], true),
+        (&[a, b, PENDING], true),
+        (&[a, b, PENDING, GRANTED], false),
+        (&[a, a, PENDING], false),
+        (&[GRANTED, PENDING], false),
+        (&[a, a], false),
+        (&[a, b], false),
+        (&[a, GRANTED], false),
+    ] {
+        assert_eq!(
+            BlockedBy::could_still_change(&responses(of)),
+            expected,
+            "{of:?}"
+        );
+    }
+}
+
+#[test]
+fn a_subscribed_waiter_sleeps_until_a_majority_could_be_free() {
+    let held = [held_by(A, 3000), held_by(A, 1000), held_by(A, 2000)];
+    assert_eq!(plan(&held, context()).due(), at(2001));
+    assert_eq!(
+        plan(&[held_by(A, 60_000)], context()).due(),
+        at(5000),
+        "the regular check"
+    );
+}
+
+#[test]
+fn a_waiter_polls_if_it_would_not_be_notified() {
+    assert_eq!(
+        plan(&[held_by(OTHER_LIBRARY, 3000)], context()).due(),
+        at(400)
+    );
+    assert_eq!(plan(&[held_by(OTHER_LIBRARY, 30)], context()).due(), at(31));
+    let unsubscribed = WaitContext {
+        subscribed: false,
+        ticket: None,
+        ..context()
+    };
+    assert_eq!(plan(&[held_by(A, 3000)], unsubscribed).due(), at(400));
+}
+
+#[test]
+fn a_waiter_tries_when_its_own_ticket_a_later_one_or_none_is_called() {
+    for notification in [turn_of(5), turn_of(6), Notification::default()] {
+        let mut plan = plan(&[held_by(A, 3000); 3], context());
+        plan.notified(0, notification, at(10));
+        plan.notified(0, notification, at(10));
+        assert_eq!(plan.due(), at(11), "the other nodes get a round trip");
+        plan.notified(2, notification, at(10));
+        assert_eq!(plan.due(), at(10));
+        plan.notified(1, turn_of(4), at(10));
+        assert_eq!(
+            plan.due(),
+            at(10),
+            "a late notification does not cancel the attempt"
+        );
+    }
+}
+
+#[test]
+fn nodes_that_were_free_count_towards_the_majority() {
+    let mut plan = plan(&[held_by(A, 3000), held_by(A, 3000), GRANTED], context());
+    plan.notified(0, turn_of(5), at(10));
+    assert_eq!(plan.due(), at(10));
+}
+
+#[test]
+fn the_turn_of_an_earlier_ticket_postpones_the_attempt_but_not_the_regular_check() {
+    for ticket in [Some(ticket(5)), None] {
+        let mut plan = plan(
+            &[held_by(A, 30)],
+            WaitContext {
+                ticket,
+                ..context()
+            },
+        );
+        plan.notified(0, turn_of(3), at(10));
+        assert_eq!(plan.due(), at(111));
+        plan.notified(0, turn_of(4), at(4990));
+        assert_eq!(plan.due(), at(5000));
+    }
+}
+
+#[test]
+fn waiters_try_at_random_times_unless_the_lock_is_reserved() {
+    for (notification, due) in [(turn_of(5), at(10)), (Notification::default(), at(11))] {
+        let mut plan = plan(
+            &[held_by(A, 3000)],
+            WaitContext {
+                random: u32::MAX,
+                ..context()
+            },
+        );
+        plan.notified(0, notification, at(10));
+        assert_eq!(plan.due(), due);
+    }
+}
+
+#[test]
+fn a_waiter_tries_again_when_it_may_have_missed_a_notification() {
+    let mut plan = plan(&[held_by(A, 3000)], context());
+    plan.resubscribed(at(10));
+    assert_eq!(plan.due(), at(10));
+}
+
+#[test]
+fn the_pause_after_a_split_vote_doubles_and_only_the_first_ends_with_a_notification() {
+    for (split_votes, pause) in [(1, 4), (2, 8), (3, 16), (30, 400)] {
+        let context = WaitContext {
+            split_votes,
+            random: u32::MAX,
+            ..context()
+        };
+        let mut plan = plan(&[held_by(A, 3000), held_by(B, 3000), GRANTED], context);
+        assert_eq!(plan.due(), at(pause));
+        (0..3).for_each(|node| plan.notified(node, turn_of(5), at(1)));
+        assert_eq!(plan.due(), at(if split_votes == 1 { 1 } else { pause }));
+    }
+}

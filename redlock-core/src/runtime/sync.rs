@@ -1,0 +1,43 @@
+//! Helpers for state that tasks share.
+
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use futures::channel::oneshot;
+
+/// Locks a mutex, ignoring poisoning: a panic cannot leave this crate's state inconsistent.
+pub(crate) fn locked<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Wakes any number of tasks when it is dropped. Costs nothing until one subscribes.
+///
+/// A waker can run any code, or panic. So drop this while no mutex is locked.
+#[derive(Debug, Default)]
+pub(crate) struct DropSignal(Vec<oneshot::Sender<()>>);
+
+impl DropSignal {
+    pub(crate) fn subscribe(&mut self) -> oneshot::Receiver<()> {
+        if self.0.len() == self.0.capacity() {
+            self.0.retain(|waiting| !waiting.is_canceled());
+        }
+        let (sender, receiver) = oneshot::channel();
+        self.0.push(sender);
+        receiver
+    }
+
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.0.iter().any(|waiting| !waiting.is_canceled())
+    }
+}
+
+impl Drop for DropSignal {
+    fn drop(&mut self) {
+        for waiting in self.0.drain(..) {
+            // A waker that panics must not prevent the other tasks from being woken.
+            let _ = catch_unwind(AssertUnwindSafe(|| drop(waiting)));
+        }
+    }
+}

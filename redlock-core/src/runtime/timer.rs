@@ -1,0 +1,45 @@
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use futures::{FutureExt, future::BoxFuture};
+
+use super::Runtime;
+use crate::{fanout::RedlockInner, types::Moment};
+
+/// A timer that is started when it is first polled.
+pub(crate) struct LazyTimer {
+    runtime: Arc<dyn Runtime>,
+    deadline: Moment,
+    sleep: Option<BoxFuture<'static, ()>>,
+}
+
+impl LazyTimer {
+    pub(crate) fn new(inner: &RedlockInner, deadline: Moment) -> Self {
+        Self {
+            runtime: Arc::clone(&inner.runtime),
+            deadline,
+            sleep: None,
+        }
+    }
+}
+
+impl Future for LazyTimer {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        let mut sleep = self
+            .sleep
+            .take()
+            .unwrap_or_else(|| self.runtime.sleep_until(self.deadline));
+        let poll = sleep.poll_unpin(cx);
+        // A sleep that has ended or panicked must not be polled again, so only a pending one is put
+        // back.
+        if poll.is_pending() {
+            self.sleep = Some(sleep);
+        }
+        poll
+    }
+}

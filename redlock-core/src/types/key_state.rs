@@ -1,0 +1,27 @@
+use std::time::Duration;
+
+use super::{ticket::Ticket, token::Token};
+
+/// The state of a resource on one node.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum KeyState {
+    /// The node has no key.
+    Free,
+    /// The node has a key.
+    Held {
+        /// The holder's token.
+        token: Token,
+        /// The time until the key expires. `None` if it never expires, or if the node does not know
+        /// it.
+        remaining: Option<Duration>,
+    },
+    /// The node keeps the released lock for the waiter with this ticket.
+    Reserved(Ticket),
+}
+
+/// A message from a node: a resource was released there, or may be free.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Notification {
+    /// The ticket for which the node has reserved the resource. `None` calls all waiters.
+    pub next: Option<Ticket>,
+}

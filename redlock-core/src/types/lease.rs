@@ -1,0 +1,343 @@
+use std::time::Duration;
+
+use super::{
+    fence::Fence,
+    resource::{Resource, ResourceSet},
+    time::{Moment, Ttl},
+    token::Token,
+};
+
+/// A lock as plain data: everything that another process needs to take it over or to release it.
+///
+/// Take a lease out of a guard, send it to another process, and call `Redlock::adopt` there. With
+/// the feature `serde`, a lease can be serialized. It does not contain the time at which the lock
+/// expires, because clocks of different machines cannot be compared. `adopt` finds out from the
+/// nodes whether the lock is still held.
+///
+/// A lease of a [lost](Self::lost) lock cannot be adopted or extended.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(
+    feature = "serde",
+    serde(try_from = "serialized::LeaseData", into = "serialized::LeaseData")
+)]
+pub struct Lease {
+    resources: ResourceSet,
+    token: Token,
+    ttl: Ttl,
+    validity: Duration,
+    until: Option<Moment>,
+    fence: Option<Fence>,
+    lost: Option<LossReason>,
+}
+
+impl Lease {
+    /// A lease that was not taken from a guard: for example, for a lock that another client library
+    /// acquired.
+    #[must_use]
+    pub fn new(resources: impl Into<ResourceSet>, token: Token, ttl: Ttl) -> Self {
+        Self {
+            resources: resources.into(),
+            token,
+            ttl,
+            validity: Duration::ZERO,
+            until: None,
+            fence: None,
+            lost: None,
+        }
+    }
+
+    /// Sets the remaining validity, and the moment at which it ends.
+    #[must_use]
+    pub(crate) const fn with_validity(mut self, validity: Duration, until: Moment) -> Self {
+        self.validity = validity;
+        self.until = Some(until);
+        self
+    }
+
+    /// Marks the lease as lost.
+    #[must_use]
+    pub(crate) const fn into_lost(mut self, reason: LossReason) -> Self {
+        self.validity = Duration::ZERO;
+        self.lost = Some(reason);
+        self
+    }
+
+    /// Sets the fencing token of the lease.
+    #[must_use]
+    pub const fn fenced(mut self, fence: Fence) -> Self {
+        self.fence = Some(fence);
+        self
+    }
+
+    /// The fencing token, if the lock was acquired [with one](crate::Lock::fenced).
+    pub const fn fence(&self) -> Option<Fence> {
+        self.fence
+    }
+
+    /// The locked resource. If there are [several](Self::resources), the first one by name.
+    pub const fn resource(&self) -> &Resource {
+        self.resources.first()
+    }
+
+    /// All locked resources.
+    pub const fn resources(&self) -> &ResourceSet {
+        &self.resources
+    }
+
+    /// The proof of ownership. Every client that knows it can release the lock.
+    pub const fn token(&self) -> &Token {
+        &self.token
+    }
+
+    /// The TTL of the lock when it was last acquired or extended.
+    pub const fn ttl(&self) -> Ttl {
+        self.ttl
+    }
+
+    /// How long the lock was valid when the lease was taken from its guard. It does not count down.
+    /// Zero if the lease did not come from a guard.
+    pub const fn validity(&self) -> Duration {
+        self.validity
+    }
+
+    /// When the lock expires unless it is extended, by the clock of this process. `None` if the
+    /// lease came from another process.
+    pub const fn until(&self) -> Option<Moment> {
+        self.until
+    }
+
+    /// Why the lock was lost, if it was lost before the lease was taken from its guard.
+    ///
+    /// The keys of a lost lock are deleted, at the latest after the
+    /// [grace](crate::RedlockBuilder::grace). So no process may continue with it, even if the nodes
+    /// still have the keys.
+    pub const fn lost(&self) -> Option<LossReason> {
+        self.lost
+    }
+}
+
+/// The serialized form. Durations are in milliseconds.
+/// Why a lock is no longer held although the holder did not release it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, derive_more::Display)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
+#[non_exhaustive]
+pub enum LossReason {
+    /// The lock expired before it was extended: for example, the process was paused, or too few
+    /// nodes answered.
+    #[display("it expired before it was extended")]
+    Expired,
+    /// So many nodes have lost the key that the others cannot form a majority: for example, servers
+    /// restarted without persistence, or the lock was force-released.
+    #[display("too few nodes still have its key")]
+    QuorumLost,
+    /// The lock reached its [maximum hold time](crate::Lock::max_hold).
+    #[display("it reached its maximum hold time")]
+    HeldTooLong,
+}
+
+#[cfg(feature = "serde")]
+mod serialized {
+    use serde::{Deserialize, Serialize};
+
+    use super::{Duration, Fence, Lease, LossReason, Resource, ResourceSet, Token, Ttl};
+    use crate::types::ConfigError;
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(rename = "Lease")]
+    pub(super) struct LeaseData {
+        resource: Names,
+        token: TokenData,
+        ttl_ms: u64,
+        #[serde(default)]
+        validity_ms: u64,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        fence: Option<u64>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        lost: Option<LossReason>,
+    }
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Names {
+        One(String),
+        Many(Vec<String>),
+    }
+
+    /// Text if the token is valid UTF-8, otherwise a list of bytes.
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum TokenData {
+        Text(String),
+        Bytes(Vec<u8>),
+    }
+
+    impl From<Lease> for LeaseData {
+        fn from(lease: Lease) -> Self {
+            let resource = match lease.resources.only() {
+                Some(only) => Names::One(only.to_string()),
+                None => Names::Many(lease.resources.iter().map(Resource::to_string).collect()),
+            };
+            let token = match String::from_utf8(lease.token.as_bytes().to_vec()) {
+                Ok(text) => TokenData::Text(text),
+                Err(error) => TokenData::Bytes(error.into_bytes()),
+            };
+            Self {
+                resource,
+                token,
+                ttl_ms: lease.ttl.as_millis(),
+                validity_ms: u64::try_from(lease.validity.as_millis()).unwrap_or(u64::MAX),
+                fence: lease.fence.map(Fence::get),
+                lost: lease.lost,
+            }
+        }
+    }
+
+    impl TryFrom<LeaseData> for Lease {
+        type Error = ConfigError;
+
+        fn try_from(data: LeaseData) -> Result<Self, ConfigError> {
+            let names = match data.resource {
+                Names::One(name) => vec![name],
+                Names::Many(names) => names,
+            };
+            let resources = names
+                .into_iter()
+                .map(Resource::new)
+                .collect::<Result<Vec<_>, _>>()?;
+            let token = match data.token {
+                TokenData::Text(text) => text.into_bytes(),
+                TokenData::Bytes(bytes) => bytes,
+            };
+            let ttl = Ttl::new(Duration::from_millis(data.ttl_ms))?;
+            let resources = ResourceSet::new(resources)?;
+            let token = Token::from_bytes(token)?;
+            Ok(Self {
+                validity: Duration::from_millis(data.validity_ms),
+                fence: data.fence.map(Fence::new),
+                lost: data.lost,
+                ..Self::new(resources, token, ttl)
+            })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::fixtures::{MS, at, ttl};
+
+    fn lease(token: &[u8]) -> Lease {
+        Lease::new(
+            Resource::new("a").unwrap(),
+            Token::from_bytes(token).unwrap(),
+            ttl(1500),
+        )
+    }
+
+    #[test]
+    fn a_lease_contains_what_was_known_about_the_lock() {
+        let lease = lease(b"abc");
+        assert_eq!(lease.resource().as_str(), "a");
+        assert_eq!(lease.token().as_bytes(), b"abc");
+        assert_eq!(lease.ttl(), ttl(1500));
+        assert_eq!((lease.validity(), lease.until()), (Duration::ZERO, None));
+
+        let lease = lease.with_validity(900 * MS, at(7000));
+        assert_eq!(
+            (lease.validity(), lease.until()),
+            (900 * MS, Some(at(7000)))
+        );
+        assert_eq!(lease.lost(), None);
+
+        let lease = lease.into_lost(LossReason::QuorumLost);
+        assert_eq!(
+            (lease.validity(), lease.until()),
+            (Duration::ZERO, Some(at(7000)))
+        );
+        assert_eq!(lease.lost(), Some(LossReason::QuorumLost));
+    }
+
+    #[cfg(feature = "serde")]
+    mod serialized {
+        use super::*;
+
+        fn to_json(lease: &Lease) -> String {
+            serde_json::to_string(lease).unwrap()
+        }
+
+        fn from_json(json: &str) -> Lease {
+            serde_json::from_str(json).unwrap()
+        }
+
+        #[test]
+        fn a_lease_can_be_serialized_without_its_end() {
+            for token in [&b"abc"[..], &[0xff, 0x00]] {
+                let lease = lease(token)
+                    .with_validity(1400 * MS, at(0))
+                    .fenced(Fence::new(7));
+                let json = to_json(&lease);
+                assert!(!json.contains("lost"), "{json}");
+                let copy = from_json(&json);
+                assert_eq!((copy.until(), copy.fence()), (None, Some(Fence::new(7))));
+                assert_eq!(
+                    copy,
+                    Lease {
+                        until: None,
+                        ..lease
+                    }
+                );
+            }
+        }
+
+        #[test]
+        fn a_lost_lease_stays_lost() {
+            for (reason, text) in [
+                (LossReason::Expired, "expired"),
+                (LossReason::QuorumLost, "quorum_lost"),
+                (LossReason::HeldTooLong, "held_too_long"),
+            ] {
+                let json = to_json(&lease(b"t").into_lost(reason));
+                assert!(json.contains(&format!(r#""lost":"{text}""#)), "{json}");
+                assert_eq!(from_json(&json).lost(), Some(reason));
+            }
+        }
+
+        #[test]
+        fn optional_fields_can_be_missing() {
+            let lease = from_json(r#"{"resource":"a","token":"t","ttl_ms":10}"#);
+            assert_eq!((lease.lost(), lease.fence()), (None, None));
+        }
+
+        #[test]
+        fn several_resources_are_a_list() {
+            let resources = ["b,c", "a"].map(|name| Resource::new(name).unwrap());
+            let resources = ResourceSet::new(resources).unwrap();
+            let lease = Lease::new(
+                resources.clone(),
+                Token::from_bytes(*b"t").unwrap(),
+                ttl(10),
+            );
+            let json = to_json(&lease);
+            assert!(json.contains(r#""resource":["a","b,c"]"#), "{json}");
+            assert_eq!(from_json(&json).resources(), &resources);
+        }
+
+        #[test]
+        fn invalid_leases_are_rejected() {
+            for json in [
+                r#"{"resource":"","token":"t","ttl_ms":10}"#,
+                r#"{"resource":[],"token":"t","ttl_ms":10}"#,
+                r#"{"resource":["a",""],"token":"t","ttl_ms":10}"#,
+                r#"{"resource":"a","token":"","ttl_ms":10}"#,
+                r#"{"resource":"a","token":"t","ttl_ms":0}"#,
+                r#"{"resource":"a","token":"t","ttl_ms":18446744073709551615}"#,
+                r#"{"resource":"a","ttl_ms":10}"#,
+                r#"{"resource":"a","token":"t","ttl_ms":10,"lost":"other"}"#,
+            ] {
+                assert!(serde_json::from_str::<Lease>(json).is_err(), "{json}");
+            }
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! The values that users and nodes see: resources, tokens, time, fences, leases and votes.
+
+// No input may cause a panic or an overflow.
+#![cfg_attr(
+    not(test),
+    deny(
+        clippy::arithmetic_side_effects,
+        clippy::expect_used,
+        clippy::indexing_slicing,
+        clippy::panic,
+        clippy::unreachable,
+        clippy::unwrap_used
+    )
+)]
+
+mod cache_lifetime;
+mod config_error;
+mod fence;
+mod key_state;
+mod lease;
+mod resource;
+mod ticket;
+mod time;
+mod token;
+mod vote;
+
+pub use cache_lifetime::{CacheAge, CacheLifetime};
+pub use config_error::{ConfigError, IntoName};
+pub use fence::{Fence, FencedValue, StaleFence};
+pub use key_state::{KeyState, Notification};
+pub use lease::{Lease, LossReason};
+pub use resource::{Resource, ResourceSet};
+pub use ticket::Ticket;
+pub use time::{Moment, Ttl};
+pub use token::{Fingerprint, Owner, Token};
+pub use vote::{Delivery, Failure, FailureKind, NodeResponse, Refusal, Vote};
+
+pub(crate) use time::{BILLION, Nanos, nanos};
+
+#[cfg(test)]
+pub(crate) mod fixtures;

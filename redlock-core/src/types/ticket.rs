@@ -1,0 +1,150 @@
+use std::{fmt, str::FromStr, time::Duration};
+
+use super::{
+    config_error::ConfigError,
+    token::{Fingerprint, RESERVATION_PREFIX},
+};
+
+/// The position of a waiting process in the queue of a lock. The smallest ticket is served first.
+///
+/// A process takes the highest number that the nodes have reported, plus one, as in Lamport's
+/// bakery algorithm. It sends the same ticket to all nodes, so they agree on the order without a
+/// clock. A ticket decides only the order, never which client holds the lock.
+///
+/// `Display` and `FromStr` use the text `<number>:<id>:<reservation in milliseconds>`. Its fields
+/// are padded with zeros, so the texts have the same order as the tickets.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[debug("Ticket({number}:{id})")]
+pub struct Ticket {
+    number: u64,
+    id: u32,
+    reservation_millis: u32,
+}
+
+impl Ticket {
+    /// The largest number. It has 15 digits, so it is exact as a floating-point number.
+    const MAX_NUMBER: u64 = 999_999_999_999_999;
+
+    /// Creates the ticket that follows the number `last`, which is 0 for an empty queue.
+    ///
+    /// The random `id` orders tickets with the same number. `reservation` is limited to at least a
+    /// millisecond, and at most a minute.
+    #[must_use]
+    pub fn after(last: u64, id: u32, reservation: Duration) -> Self {
+        let millis = u32::try_from(reservation.as_millis()).unwrap_or(u32::MAX);
+        Self {
+            number: last.saturating_add(1).min(Self::MAX_NUMBER),
+            id,
+            reservation_millis: millis.clamp(1, 60_000),
+        }
+    }
+
+    /// The number, which is at least 1.
+    #[must_use]
+    pub const fn number(self) -> u64 {
+        self.number
+    }
+
+    /// How long a node keeps a released lock for this ticket.
+    #[must_use]
+    pub fn reservation(self) -> Duration {
+        Duration::from_millis(self.reservation_millis.into())
+    }
+
+    /// Stands for the holder in a [refusal](crate::Vote::held_by), while the lock is reserved for
+    /// this ticket.
+    #[must_use]
+    pub fn fingerprint(self) -> Fingerprint {
+        // The last bit shows that a notification will follow.
+        Fingerprint::new(Fingerprint::of(self.to_value().as_bytes()).bits() | 1)
+    }
+
+    /// The value of a reserved key, for stores that keep it in place of the token. It is never a
+    /// valid [`Token`](crate::Token).
+    #[must_use]
+    pub fn to_value(self) -> String {
+        format!("{RESERVATION_PREFIX}{self}")
+    }
+
+    /// Reads the [value](Self::to_value) of a key. `None` if it is not a reservation.
+    #[must_use]
+    pub fn from_value(value: &[u8]) -> Option<Self> {
+        let text = str::from_utf8(value).ok()?;
+        text.strip_prefix(RESERVATION_PREFIX)?.parse().ok()
+    }
+
+    /// Reads the three fields, whether or not they are padded and within their limits.
+    fn from_fields(text: &str) -> Option<Self> {
+        let (number, rest) = text.split_once(':')?;
+        let (id, millis) = rest.split_once(':')?;
+        let last = number.parse::<u64>().ok()?.checked_sub(1)?;
+        let id = id.parse().ok()?;
+        let reservation = Duration::from_millis(millis.parse().ok()?);
+        Some(Self::after(last, id, reservation))
+    }
+}
+
+impl fmt::Display for Ticket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{:015}:{:010}:{:05}",
+            self.number, self.id, self.reservation_millis
+        )
+    }
+}
+
+impl FromStr for Ticket {
+    type Err = ConfigError;
+
+    fn from_str(text: &str) -> Result<Self, ConfigError> {
+        match Self::from_fields(text) {
+            // Accept only the exact text that `Display` writes.
+            Some(ticket) if ticket.to_string() == text => Ok(ticket),
+            _ => Err(ConfigError::new("the text is not a ticket")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::types::{Token, fixtures::MS};
+
+    /// Clients of different versions must read each other's tickets.
+    #[test]
+    fn a_reservation_has_the_documented_value_and_is_not_a_token() {
+        let ticket = Ticket::after(41, 7, 100 * MS);
+        let value = ticket.to_value();
+        assert_eq!(value, "redlocks:reserved:000000000000042:0000000007:00100");
+        assert_eq!(Ticket::from_value(value.as_bytes()), Some(ticket));
+        assert!(Token::from_bytes(value).is_err());
+        assert!(ticket.fingerprint().notifies_waiters());
+    }
+
+    #[test]
+    fn other_texts_are_rejected() {
+        for text in [
+            "",
+            "-",
+            "42:7:100",
+            "000000000000000:0000000007:00100",
+            "a:b:c",
+        ] {
+            assert!(text.parse::<Ticket>().is_err(), "{text}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn texts_have_the_order_of_their_tickets(fields: [(u64, u8, u32, u16); 2]) {
+            let [one, other] = fields.map(|(last, shift, id, millis)| {
+                Ticket::after(last >> (shift % 64), id, MS * millis.into())
+            });
+            prop_assert_eq!(one.to_string().parse(), Ok(one));
+            prop_assert_eq!(one.to_string().cmp(&other.to_string()), one.cmp(&other));
+        }
+    }
+}

@@ -1,0 +1,163 @@
+use std::time::Duration;
+
+use super::config_error::ConfigError;
+
+/// A reading of the clock that all locks of a [`Runtime`](crate::Runtime) use: a number of
+/// nanoseconds since an arbitrary origin.
+///
+/// Only moments of the same clock can be compared. Arithmetic saturates: a moment never wraps
+/// around.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Moment(u64);
+
+impl Moment {
+    /// The origin of the clock.
+    pub const ORIGIN: Self = Self(0);
+
+    /// The moment at this offset from the clock's origin. Saturates at about 584 years.
+    #[must_use]
+    pub fn at(since_origin: Duration) -> Self {
+        Self(nanos(since_origin))
+    }
+
+    /// The time between the origin of the clock and this moment.
+    pub const fn since_origin(self) -> Duration {
+        Duration::from_nanos(self.0)
+    }
+
+    /// Adds a duration, saturating at the latest representable moment.
+    #[must_use]
+    pub fn after(self, by: Duration) -> Self {
+        self.plus(nanos(by))
+    }
+
+    /// Subtracts a duration, saturating at the origin.
+    #[must_use]
+    pub fn before(self, by: Duration) -> Self {
+        Self(self.0.saturating_sub(nanos(by)))
+    }
+
+    /// The time from `earlier` to this moment, or zero if `earlier` is the later one.
+    #[must_use]
+    pub const fn since(self, earlier: Self) -> Duration {
+        Duration::from_nanos(self.0.saturating_sub(earlier.0))
+    }
+
+    pub(crate) const fn plus(self, nanos: Nanos) -> Self {
+        Self(self.0.saturating_add(nanos))
+    }
+}
+
+/// How long a node keeps a key: from a millisecond to a hundred years.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[debug("Ttl({:?})", self.get())]
+pub struct Ttl(pub(crate) Nanos);
+
+/// A duration in nanoseconds. Arithmetic on integers compiles to far less code than on a
+/// [`Duration`].
+pub(crate) type Nanos = u64;
+
+impl Ttl {
+    /// The shortest TTL, a millisecond.
+    pub const MIN: Self = Self(1_000_000);
+
+    /// The longest TTL, a hundred years. Every store can add this to its clock without an overflow.
+    pub const MAX: Self = Self(100 * 365 * 24 * 60 * 60 * BILLION);
+
+    /// The TTL of this duration.
+    ///
+    /// # Errors
+    ///
+    /// [`ConfigError`] below [`MIN`](Self::MIN) and above [`MAX`](Self::MAX).
+    pub fn new(ttl: Duration) -> Result<Self, ConfigError> {
+        if ttl < Self::MIN.get() {
+            Err(ConfigError::new(format!(
+                "the ttl {ttl:?} is below a millisecond, the shortest that nodes support"
+            )))
+        } else if ttl > Self::MAX.get() {
+            let maximum = Self::MAX.get();
+            Err(ConfigError::new(format!(
+                "the ttl {ttl:?} is above the maximum of {maximum:?}"
+            )))
+        } else {
+            Ok(Self(nanos(ttl)))
+        }
+    }
+
+    /// The TTL as a duration.
+    pub const fn get(self) -> Duration {
+        Duration::from_nanos(self.0)
+    }
+
+    /// The TTL in milliseconds, rounded up, so that no node deletes the key too early.
+    pub fn as_millis(self) -> u64 {
+        self.0.div_ceil(1_000_000)
+    }
+}
+
+pub(crate) const BILLION: u64 = 1_000_000_000;
+
+/// The duration in nanoseconds, saturating at `u64::MAX` (about 584 years).
+pub(crate) fn nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::fixtures::MS;
+
+    const NANOSECOND: Duration = Duration::from_nanos(1);
+
+    #[test]
+    fn moments_saturate_at_both_ends() {
+        let last = Moment::at(Duration::MAX);
+        assert_eq!(last.after(MS), last);
+        assert_eq!(Moment::ORIGIN.before(MS), Moment::ORIGIN);
+        assert_eq!(Moment::ORIGIN.since(last), Duration::ZERO);
+    }
+
+    #[test]
+    fn adding_a_duration_to_a_moment_can_be_undone() {
+        let start = Moment::at(17 * NANOSECOND);
+        let end = start.after(5 * MS);
+        assert_eq!(end.since(start), 5 * MS);
+        assert_eq!(end.before(5 * MS), start);
+        assert_eq!(end.since_origin(), Duration::new(0, 5_000_017));
+    }
+
+    #[test]
+    fn a_ttl_is_between_a_millisecond_and_a_hundred_years() {
+        assert!(Ttl::new(Ttl::MIN.get()).is_ok() && Ttl::new(Ttl::MAX.get()).is_ok());
+        for given in [Duration::ZERO, MS - NANOSECOND] {
+            assert!(Ttl::new(given).is_err(), "{given:?}");
+        }
+        let message = "the ttl 999µs is below a millisecond, the shortest that nodes support";
+        assert_eq!(
+            Ttl::new(Duration::from_micros(999))
+                .unwrap_err()
+                .to_string(),
+            message
+        );
+        let most = Ttl::MAX.get();
+        for given in [most + NANOSECOND, Duration::MAX] {
+            assert!(Ttl::new(given).is_err(), "{given:?}");
+        }
+    }
+
+    #[test]
+    fn a_ttl_is_rounded_up_to_milliseconds() {
+        for (nanos, millis) in [
+            (1_000_000, 1),
+            (1_000_001, 2),
+            (1_999_999, 2),
+            (2_000_000, 2),
+        ] {
+            assert_eq!(
+                Ttl::new(Duration::from_nanos(nanos)).unwrap().as_millis(),
+                millis
+            );
+        }
+        assert_eq!(Ttl::MAX.as_millis(), 3_153_600_000_000);
+    }
+}

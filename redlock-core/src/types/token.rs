@@ -1,0 +1,361 @@
+use std::{fmt, sync::Arc};
+
+use sha1_smol::Sha1;
+use smallvec::SmallVec;
+
+use super::config_error::ConfigError;
+
+/// The proof that a client holds a lock. Nodes store it as the value of the key.
+///
+/// Each attempt needs a new random token. Otherwise, a late release of a failed attempt could
+/// delete the keys of the next one. Every client that knows the token can release the lock, so
+/// `Debug` shows only its beginning.
+///
+/// A token can contain the [`Owner`] of the lock: `<40 hexadecimal digits>@<owner>`.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Token(SmallVec<[u8; Self::INLINE_BYTES]>);
+
+impl Token {
+    /// The number of random bytes in a token: 20, as in the Redis documentation.
+    pub const RANDOM_BYTES: usize = 20;
+
+    /// Random tokens need no allocation, unless they have an owner label.
+    const INLINE_BYTES: usize = 2 * Self::RANDOM_BYTES;
+
+    /// The token with these random bytes, written as 40 lowercase hexadecimal digits.
+    ///
+    /// Unlike raw bytes, hexadecimal text works in shells, in log searches, and with clients that
+    /// decode every value as text.
+    #[must_use]
+    pub fn from_random(random: [u8; Self::RANDOM_BYTES]) -> Self {
+        let mut digits = [0; Self::INLINE_BYTES];
+        for (pair, byte) in digits.chunks_exact_mut(2).zip(random) {
+            pair.copy_from_slice(&[hex_digit(byte >> 4), hex_digit(byte & 0xf)]);
+        }
+        Self(SmallVec::from_buf(digits))
+    }
+
+    /// A token that was not made by this process: for example, the token of another client.
+    ///
+    /// # Errors
+    ///
+    /// [`ConfigError`] if there are no bytes, or if they are the value of a
+    /// [reservation](crate::Ticket::to_value).
+    pub fn from_bytes(bytes: impl AsRef<[u8]>) -> Result<Self, ConfigError> {
+        match bytes.as_ref() {
+            [] => Err(ConfigError::new("the token is empty")),
+            bytes if bytes.starts_with(RESERVATION_PREFIX.as_bytes()) => Err(ConfigError::new(
+                "the token is a reservation, which does not hold a lock",
+            )),
+            bytes => Ok(Self(SmallVec::from_slice(bytes))),
+        }
+    }
+
+    /// Returns this token with an owner label appended.
+    ///
+    /// Use this only for a token [from random bytes](Self::from_random), or [`owner`](Self::owner)
+    /// does not find the label.
+    #[must_use]
+    pub fn owned_by(&self, owner: &Owner) -> Self {
+        let mut bytes = self.0.clone();
+        bytes.push(b'@');
+        bytes.extend_from_slice(owner.as_str().as_bytes());
+        Self(bytes)
+    }
+
+    /// The owner label, if the token has one. Tokens of other client libraries usually have none.
+    pub fn owner(&self) -> Option<&str> {
+        match after_random_digits(&self.0)? {
+            [b'@', owner @ ..] if Owner::is_valid(owner) => std::str::from_utf8(owner).ok(),
+            _ => None,
+        }
+    }
+
+    /// The bytes that nodes store.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    /// A hash of the token, which identifies it without giving it away.
+    pub fn fingerprint(&self) -> Fingerprint {
+        Fingerprint::of(&self.0)
+    }
+
+    /// A cheap hash of the first and the last bytes, for the jitter of the first renewal.
+    pub(crate) fn hash_code(&self) -> u32 {
+        let first = self.0.first_chunk().copied().map_or(0, u64::from_le_bytes);
+        let last = self.0.last_chunk().copied().map_or(0, u64::from_be_bytes);
+        let bits = first ^ last;
+        // Fibonacci hashing: the upper half of the product depends on all bytes.
+        (bits.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u32
+    }
+}
+
+impl fmt::Debug for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Show at most a quarter of the token, so that even a short one stays secret.
+        let bytes = self.as_bytes();
+        let (shown, _secret) = bytes.split_at((bytes.len() / 4).min(6));
+        write!(f, "Token({}…", shown.escape_ascii())?;
+        match self.owner() {
+            Some(owner) => write!(f, " of {owner})"),
+            None => f.write_str(")"),
+        }
+    }
+}
+
+/// The beginning of the value of a reserved key.
+pub(super) const RESERVATION_PREFIX: &str = "redlocks:reserved:";
+
+/// The bytes after the digits of a [random token](Token::from_random), or `None` if the token has a
+/// different format.
+fn after_random_digits(token: &[u8]) -> Option<&[u8]> {
+    let (random, rest) = token.split_at_checked(2 * Token::RANDOM_BYTES)?;
+    let is_random = random
+        .iter()
+        .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    (is_random && matches!(rest, [] | [b'@', ..])).then_some(rest)
+}
+
+/// The hexadecimal digit for a number below 16.
+const fn hex_digit(number: u8) -> u8 {
+    match number {
+        0..10 => b'0'.wrapping_add(number),
+        _ => (b'a' - 10).wrapping_add(number),
+    }
+}
+
+/// A label that identifies the holder of a lock to people: for example, its host, process or
+/// purpose.
+///
+/// The label is stored in the [`Token`], so it needs no extra key or command. It is not secret:
+/// every client that can read the key can read it.
+///
+/// It has 1 to [`MAX_BYTES`](Self::MAX_BYTES) visible ASCII characters, so that it fits into
+/// shells, logs and tables.
+#[derive(Clone, PartialEq, Eq, Hash, derive_more::Debug, derive_more::Display)]
+#[debug("{_0:?}")]
+pub struct Owner(Arc<str>);
+
+impl Owner {
+    /// The maximum length in bytes.
+    pub const MAX_BYTES: usize = 128;
+
+    /// The owner label with this text.
+    ///
+    /// # Errors
+    ///
+    /// [`ConfigError`] if the text is empty or too long, or has other characters.
+    pub fn new(name: impl Into<Arc<str>>) -> Result<Self, ConfigError> {
+        let name = name.into();
+        if !Self::is_valid(name.as_bytes()) {
+            return Err(ConfigError::new(format!(
+                "the owner label {name:?} is invalid, it needs 1 to {} visible ASCII characters",
+                Self::MAX_BYTES
+            )));
+        }
+        Ok(Self(name))
+    }
+
+    /// The text of the label.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    fn is_valid(name: &[u8]) -> bool {
+        !name.is_empty() && name.len() <= Self::MAX_BYTES && name.iter().all(u8::is_ascii_graphic)
+    }
+}
+
+impl TryFrom<&str> for Owner {
+    type Error = ConfigError;
+
+    fn try_from(name: &str) -> Result<Self, ConfigError> {
+        Self::new(name)
+    }
+}
+
+impl TryFrom<&String> for Owner {
+    type Error = ConfigError;
+
+    fn try_from(name: &String) -> Result<Self, ConfigError> {
+        Self::new(name.as_str())
+    }
+}
+
+impl TryFrom<String> for Owner {
+    type Error = ConfigError;
+
+    fn try_from(name: String) -> Result<Self, ConfigError> {
+        Self::new(name)
+    }
+}
+
+/// A 64-bit hash that identifies a [`Token`]. It is the same in every process.
+///
+/// Its first 15 hexadecimal digits are those of the token's SHA-1, which scripts on a Redis server
+/// can compute too. The last digit is 1 if this library made the token, which means that the holder
+/// [notifies waiters](Self::notifies_waiters). Otherwise it is 0.
+///
+/// It does not allow a client to extend or release the lock, so responses and notifications can
+/// contain it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[debug("Fingerprint({_0:016x})")]
+pub struct Fingerprint(u64);
+
+impl Fingerprint {
+    /// The fingerprint of the token with these bytes.
+    #[must_use]
+    pub fn of(token: &[u8]) -> Self {
+        let [a, b, c, d, e, f, g, h, ..] = Sha1::from(token).digest().bytes();
+        let hash = u64::from_be_bytes([a, b, c, d, e, f, g, h]);
+        let notifies_waiters = after_random_digits(token).is_some();
+        Self((hash & !0xf) | u64::from(notifies_waiters))
+    }
+
+    /// The fingerprint with these bits.
+    #[must_use]
+    pub const fn new(bits: u64) -> Self {
+        Self(bits)
+    }
+
+    /// Whether the holder notifies waiters when it releases the lock. All clients of this library
+    /// do, as far as their permissions allow it, but other Redlock clients do not.
+    #[must_use]
+    pub const fn notifies_waiters(self) -> bool {
+        self.0 & 1 == 1
+    }
+
+    /// The fingerprint as a number.
+    pub const fn bits(self) -> u64 {
+        self.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RANDOM: [u8; Token::RANDOM_BYTES] = [0xab; Token::RANDOM_BYTES];
+
+    #[test]
+    fn a_random_token_needs_no_allocation_and_is_recognized_by_its_fingerprint() {
+        for byte in 0..=u8::MAX {
+            let mut random = [0; Token::RANDOM_BYTES];
+            random[0] = byte;
+            let token = Token::from_random(random);
+            assert!(!token.0.spilled() && token.fingerprint().notifies_waiters());
+        }
+    }
+
+    #[test]
+    fn a_random_token_has_forty_hexadecimal_digits() {
+        let mut random = [0; Token::RANDOM_BYTES];
+        random[0] = 0x0f;
+        random[19] = 0xa7;
+        let token = Token::from_random(random);
+        assert_eq!(
+            token.as_bytes(),
+            b"0f000000000000000000000000000000000000a7"
+        );
+    }
+
+    #[test]
+    fn an_empty_token_is_rejected() {
+        assert_eq!(
+            Token::from_bytes([]),
+            Err(ConfigError::new("the token is empty"))
+        );
+    }
+
+    #[test]
+    fn debug_output_does_not_reveal_a_token() {
+        let debug = |bytes: &[u8]| format!("{:?}", Token::from_bytes(bytes).unwrap());
+        assert_eq!(
+            format!("{:?}", Token::from_random(RANDOM)),
+            "Token(ababab…)"
+        );
+        assert_eq!(debug(b"abc"), "Token(…)");
+        assert_eq!(debug(b"\0\xffsecret"), "Token(\\x00\\xff…)");
+    }
+
+    #[test]
+    fn a_token_can_have_an_owner_label() {
+        let token = Token::from_random(RANDOM);
+        assert_eq!(token.owner(), None);
+        for name in ["h", "host/1/backup", "me@host"] {
+            let token = token.owned_by(&Owner::new(name).unwrap());
+            let expected = format!("{}@{name}", "ab".repeat(20));
+            assert_eq!(token.as_bytes(), expected.as_bytes());
+            assert_eq!(token.owner(), Some(name));
+            assert_eq!(format!("{token:?}"), format!("Token(ababab… of {name})"));
+        }
+    }
+
+    #[test]
+    fn tokens_in_other_formats_have_no_owner_label() {
+        let digits = "0".repeat(40);
+        for text in [
+            "x@host".to_owned(),
+            format!("{digits}@"),
+            format!("{digits}host"),
+            format!("{digits}@a b"),
+            format!("{digits}@{}", "x".repeat(129)),
+            format!("{}@host", "A".repeat(40)),
+            format!("0{digits}@host"),
+            format!("{}@host", "0".repeat(39)),
+        ] {
+            let token = Token::from_bytes(text.as_bytes()).unwrap();
+            assert_eq!(token.owner(), None, "{text}");
+        }
+        let token = Token::from_bytes([digits.as_bytes(), b"@\xff"].concat()).unwrap();
+        assert_eq!(token.owner(), None);
+    }
+
+    #[test]
+    fn an_owner_label_has_1_to_128_visible_ascii_characters() {
+        let longest = "x".repeat(128);
+        for name in ["h", "host-1/4711/nightly", "me@host", "{}~!", &longest] {
+            assert_eq!(Owner::new(name).unwrap().as_str(), name);
+            assert!(Owner::is_valid(name.as_bytes()));
+        }
+        for name in ["", &"x".repeat(129), "a b", "a\n", "\u{7f}", "é"] {
+            let error = Owner::new(name).unwrap_err().to_string();
+            let reason = "is invalid, it needs 1 to 128 visible ASCII characters";
+            assert_eq!(error, format!("the owner label {name:?} {reason}"));
+        }
+    }
+
+    /// The first 15 digits of each expected value are those that `sha1sum` prints.
+    #[test]
+    fn a_fingerprint_is_the_same_in_every_process() {
+        assert_eq!(Fingerprint::of(b"a").bits(), 0x86f7_e437_faa5_a7f0);
+        assert_eq!(Fingerprint::of(b"foobar").bits(), 0x8843_d7f9_2416_2110);
+        let token = Token::from_bytes(*b"foobar").unwrap();
+        assert_eq!(token.fingerprint(), Fingerprint::new(0x8843_d7f9_2416_2110));
+        assert_eq!(
+            format!("{:?}", Fingerprint::new(0xa)),
+            "Fingerprint(000000000000000a)"
+        );
+    }
+
+    #[test]
+    fn a_fingerprint_shows_whether_the_holder_notifies_waiters() {
+        for byte in 0..=255 {
+            let token = Token::from_random([byte; Token::RANDOM_BYTES]);
+            assert!(token.fingerprint().notifies_waiters());
+            assert!(
+                token
+                    .owned_by(&Owner::new("host").unwrap())
+                    .fingerprint()
+                    .notifies_waiters()
+            );
+            let digits = &token.as_bytes()[1..];
+            assert!(
+                !Fingerprint::of(digits).notifies_waiters(),
+                "other clients use fewer digits"
+            );
+            assert!(!Fingerprint::of(&[byte; 20]).notifies_waiters());
+        }
+    }
+}
