@@ -4,6 +4,7 @@
 
 mod blocking;
 mod documented_metrics;
+mod fenced_storage;
 mod in_memory;
 mod job_runner;
 mod lock;

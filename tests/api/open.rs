@@ -35,3 +35,15 @@ fn one_invalid_string_is_an_error_without_its_password() {
         assert!(!error.to_string().contains("secret"), "{error}");
     }
 }
+
+#[test]
+fn an_invalid_url_is_rejected_and_the_error_contains_no_password() {
+    let error = blocking::open(["redis://:secret@host:not-a-port"]).unwrap_err();
+    assert!(matches!(error, Error::Config(_)), "{error}");
+    assert!(!error.to_string().contains("secret"), "{error}");
+    let duplicate = blocking::open(["redis://127.0.0.1:1", "redis://127.0.0.1:1"]).unwrap_err();
+    assert!(matches!(duplicate, Error::Config(_)), "{duplicate}");
+    // An empty list must not mean a default server.
+    let none = blocking::open(Vec::<String>::new()).unwrap_err();
+    assert!(matches!(none, Error::Config(_)), "{none}");
+}

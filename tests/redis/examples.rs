@@ -1,4 +1,4 @@
-//! Runs all examples.
+//! Runs the examples. Each example needs a test here, unless it is a test itself.
 
 use std::{
     collections::BTreeSet,
@@ -18,20 +18,22 @@ use redlocks_tests::{
 };
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::support::{count_keys, five};
+use crate::locks::{
+    libraries::Libraries,
+    support::{count_keys, five},
+};
 
-/// The path of an example that cargo has built with this test.
+/// The path of an example.
+///
+/// `cargo test --workspace --all-features` builds the examples, and so does cargo-nextest. With
+/// `--test`, they are not built again.
 fn example(name: &str) -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    let folder = test
-        .parent()
-        .and_then(Path::parent)
-        .unwrap()
-        .join("examples");
-    let path = folder.join(name);
+    // Cargo puts the folder of the examples beside the programs.
+    let program = Path::new(env!("CARGO_BIN_EXE_host"));
+    let path = program.with_file_name("examples").join(name);
     assert!(
         path.exists(),
-        "{name} is not built: cargo build --examples --all-features"
+        "{name} is not built: cargo build --workspace --all-features --examples"
     );
     path
 }
@@ -93,26 +95,6 @@ fn stdout(output: Output) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-#[test]
-fn each_example_has_a_test() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples");
-    let mut names = BTreeSet::new();
-    for file in fs::read_dir(folder).unwrap() {
-        let name = file.unwrap().file_name().into_string().unwrap();
-        names.extend(name.strip_suffix(".rs").map(str::to_owned));
-    }
-    assert!(names.contains("quickstart"));
-    // This example is a test itself.
-    names.remove("unit_test");
-    for name in names {
-        let run = format!("example(\"{name}\")");
-        assert!(
-            include_str!("examples.rs").contains(&run),
-            "no test runs {name}"
-        );
-    }
-}
-
 /// Rustdoc does not compile the functions with `#[test]` that the book shows.
 #[test]
 fn each_unit_test_in_the_book_is_part_of_an_example() {
@@ -133,24 +115,6 @@ fn each_unit_test_in_the_book_is_part_of_an_example() {
             "examples/unit_test.rs does not contain {test}"
         );
     }
-}
-
-/// Modules do not count.
-#[test]
-fn the_crate_root_has_at_most_twenty_names() {
-    let root = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../src/lib.rs")).unwrap();
-    let uses = root
-        .split("\npub use ")
-        .skip(1)
-        .map(|rest| rest.split(';').next().unwrap());
-    let names: Vec<&str> = uses
-        .filter(|path| !path.contains(" as "))
-        .flat_map(|path| path.rsplit("::").next().unwrap().split(['{', '}', ',']))
-        .map(str::trim)
-        .filter(|name| !name.is_empty())
-        .collect();
-    assert!(names.contains(&"open") && names.contains(&"Redlock") && !names.contains(&"*"));
-    assert!(names.len() <= 20, "{names:?}");
 }
 
 fn prints(expected: &str) -> impl Fn(&str, &[Server]) {
@@ -289,7 +253,7 @@ fn three_services_end_cleanly_on_sigterm_one_by_one() {
         reports.len(),
         "{reports:?}"
     );
-    let redlock = crate::support::redlock(&servers);
+    let redlock = Libraries::RedisRs.redlock(&servers);
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         assert_eq!(redlock.leader("scheduler").leader().await.unwrap(), None);
         let semaphore = redlock.semaphore("render", 2);

@@ -11,7 +11,7 @@ use std::{
 use redlocks::{Fence, fencing::StaleFence};
 use redlocks_examples::fenced_file::Versions;
 
-use crate::late_write::{SEEDS, Store, late_write};
+use super::late_write::{SEEDS, Store, late_write};
 
 /// A temporary folder.
 struct Folder(PathBuf);

@@ -11,7 +11,7 @@ use redlock_testkit::{SimCluster, SimRuntime};
 use redlocks::{Fence, Redlock, fencing::StaleFence};
 
 /// The storage that the lock protects.
-pub(crate) trait Store: Send + 'static {
+pub(super) trait Store: Send + 'static {
     fn write(&mut self, text: &str, fence: Fence) -> Result<(), StaleFence>;
 
     fn read(&mut self) -> String;
@@ -19,18 +19,18 @@ pub(crate) trait Store: Send + 'static {
 
 /// The results of the two writes.
 #[derive(Debug)]
-pub(crate) struct Outcome {
-    pub(crate) value: String,
+pub(super) struct Outcome {
+    pub(super) value: String,
     /// The result of the first holder's late write.
-    pub(crate) late: Result<(), StaleFence>,
+    pub(super) late: Result<(), StaleFence>,
     /// The result of the next holder's write.
-    pub(crate) next: Result<(), StaleFence>,
-    pub(crate) fences: [Fence; 2],
+    pub(super) next: Result<(), StaleFence>,
+    pub(super) fences: [Fence; 2],
 }
 
 impl Outcome {
     /// The late write was rejected, and the value is that of the next holder.
-    pub(crate) fn assert_rejected(&self) {
+    pub(super) fn assert_rejected(&self) {
         let [first, second] = self.fences;
         assert!(first < second, "{self:?}");
         assert_eq!(self.next, Ok(()), "{self:?}");
@@ -39,13 +39,13 @@ impl Outcome {
     }
 
     /// Both writes were accepted, and the value of the next holder is lost.
-    pub(crate) fn assert_lost(&self) {
+    pub(super) fn assert_lost(&self) {
         assert_eq!((self.late, self.next), (Ok(()), Ok(())), "{self:?}");
         assert_eq!(self.value, "first", "{self:?}");
     }
 }
 
-pub(crate) fn late_write(seed: u64, store: impl Store) -> Outcome {
+pub(super) fn late_write(seed: u64, store: impl Store) -> Outcome {
     let sim = SimRuntime::new(seed);
     let cluster = SimCluster::new(&sim, 3);
     let store = Arc::new(Mutex::new(store));
@@ -84,6 +84,6 @@ pub(crate) fn late_write(seed: u64, store: impl Store) -> Outcome {
 }
 
 /// Enough seeds for different latencies and timeouts.
-pub(crate) const SEEDS: std::ops::Range<u64> = 0..20;
+pub(super) const SEEDS: std::ops::Range<u64> = 0..20;
 
 const LEASE: Duration = Duration::from_secs(10);

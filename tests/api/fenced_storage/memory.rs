@@ -5,7 +5,7 @@ use redlocks::{
     fencing::{FencedValue, StaleFence},
 };
 
-use crate::late_write::{SEEDS, Store, late_write};
+use super::late_write::{SEEDS, Store, late_write};
 
 impl Store for FencedValue<String> {
     fn write(&mut self, text: &str, fence: Fence) -> Result<(), StaleFence> {

@@ -6,7 +6,7 @@ use redlocks::{Fence, fencing::StaleFence};
 use redlocks_examples::fenced_sql::{TABLES, admit, transfer, write};
 use rusqlite::{Connection, ErrorCode, TransactionBehavior};
 
-use crate::late_write::{SEEDS, Store, late_write};
+use super::late_write::{SEEDS, Store, late_write};
 
 fn database() -> Connection {
     let database = Connection::open_in_memory().unwrap();

@@ -9,6 +9,8 @@ mod connecting;
 mod custom_node;
 mod event_accuracy;
 mod event_log;
+mod fence_counters;
+mod fence_holders;
 mod fencing;
 mod holding;
 mod multi_lock;

@@ -8,29 +8,29 @@ use redlocks::adapter::Node;
 use redlocks_examples::other_client::Managed;
 use tokio::runtime;
 
-use crate::{
-    kind::{Kind, RECONNECT_PAUSE, Timeouts, configure},
-    on_server::OnServer,
-};
+use super::on_server::OnServer;
+use crate::connections::kind::{Kind, RECONNECT_PAUSE, Timeouts, configure};
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "repeat"]
 fn redis_resp3() {
     assert_all(Rule::ALL, || with_resp3(Kind::RedisUrl), &[]);
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "repeat"]
 fn redis_client() {
     assert_all(Rule::ALL, || OnServer::of(Kind::RedisClient), &[]);
 }
 
 #[test]
+#[ignore = "repeat"]
 fn connection_manager() {
     assert_all(Rule::ALL, || OnServer::of(Kind::ConnectionManager), &[]);
 }
 
 #[test]
+#[ignore = "repeat"]
 fn multiplexed_connection() {
     let subject = || OnServer::of(Kind::MultiplexedConnection).without_reconnecting();
     assert_all(
@@ -41,7 +41,7 @@ fn multiplexed_connection() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "cluster"]
 fn cluster_connection() {
     // These rules lock resources of different slots together, which a cluster rejects.
     let has_several_slots = |rule: &Rule| {
@@ -68,35 +68,37 @@ fn cluster_connection() {
 }
 
 #[test]
+#[ignore = "repeat"]
 fn deadpool() {
     assert_all(Rule::ALL, || OnServer::of(Kind::Deadpool), &[]);
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "repeat"]
 fn fred_resp3() {
     assert_all(Rule::ALL, || with_resp3(Kind::FredUrl), &[]);
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "repeat"]
 fn fred_config() {
     assert_all(Rule::ALL, || OnServer::of(Kind::FredConfig), &[]);
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "repeat"]
 fn fred_client() {
     assert_all(Rule::ALL, || OnServer::of(Kind::FredClient), &[]);
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "repeat"]
 fn fred_pool() {
     assert_all(Rule::ALL, || OnServer::of(Kind::FredPool), &[]);
 }
 
 #[test]
+#[ignore = "repeat"]
 fn the_example_of_another_client() {
     let open = |url: String, policy| async move {
         let config =

@@ -15,10 +15,10 @@ use redlocks_tests::{
     server::{Cluster, Options, Server, ServerError},
 };
 
-use crate::kind::{Kind, Timeouts};
+use crate::connections::kind::{Kind, Timeouts};
 
 /// A server or cluster with a password, and the adapter that connects to it.
-pub(crate) struct OnServer {
+pub(super) struct OnServer {
     store: Mutex<Store>,
     other: OnceLock<Server>,
     open: Box<Open>,
@@ -39,7 +39,7 @@ type Open = dyn Fn(String, RestartPolicy) -> BoxFuture<'static, Opened> + Send +
 type Opened = Result<Arc<dyn LockNode>, Failed>;
 
 impl OnServer {
-    pub(crate) fn start<F: Future<Output = Opened> + Send + 'static>(
+    pub(super) fn start<F: Future<Output = Opened> + Send + 'static>(
         open: impl Fn(String, RestartPolicy) -> F + Send + Sync + 'static,
     ) -> Self {
         Self {
@@ -52,12 +52,12 @@ impl OnServer {
         }
     }
 
-    pub(crate) fn of(kind: Kind) -> Self {
+    pub(super) fn of(kind: Kind) -> Self {
         Self::start(move |url, policy| async move { kind.open(&url, Timeouts::Long, policy).await })
     }
 
     /// A cluster of three masters.
-    pub(crate) fn cluster(kind: Kind) -> Self {
+    pub(super) fn cluster(kind: Kind) -> Self {
         let cluster = Cluster::with(3, &Options::new().password(PASSWORD)).unwrap();
         let subject = Self {
             store: Mutex::new(Store::Cluster(cluster)),
@@ -67,25 +67,25 @@ impl OnServer {
     }
 
     /// For nodes without a restart policy.
-    pub(crate) fn without_quarantine(mut self, why: &'static str) -> Self {
+    pub(super) fn without_quarantine(mut self, why: &'static str) -> Self {
         self.no_quarantine = Some(why);
         self
     }
 
     /// For nodes that add a prefix to the keys.
-    pub(crate) fn with_prefix(mut self, prefix: &'static str) -> Self {
+    pub(super) fn with_prefix(mut self, prefix: &'static str) -> Self {
         self.prefix = prefix;
         self
     }
 
     /// For nodes whose connection is never replaced.
-    pub(crate) fn without_reconnecting(mut self) -> Self {
+    pub(super) fn without_reconnecting(mut self) -> Self {
         self.reconnects = false;
         self
     }
 
     /// Closes all connections and deletes all keys. Fails if a server has been stopped.
-    pub(crate) fn clear(&self) -> Result<(), ServerError> {
+    pub(super) fn clear(&self) -> Result<(), ServerError> {
         self.close_connections()?;
         self.on_all(&["FLUSHALL"])
     }

@@ -7,9 +7,9 @@ use redlocks::{
     redis_rs::{PythonLockNode, RedisNode},
 };
 
-use crate::on_server::OnServer;
+use super::on_server::OnServer;
 
-pub(crate) fn subject() -> OnServer {
+pub(super) fn subject() -> OnServer {
     let subject = OnServer::start(|url, _| async move {
         let timeout = Duration::from_secs(60);
         let node = RedisNode::open(&url)?

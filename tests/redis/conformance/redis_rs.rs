@@ -1,5 +1,6 @@
 //! `RedisNode` from a URL.
 
-use crate::{kind::Kind, on_server::OnServer};
+use super::on_server::OnServer;
+use crate::connections::kind::Kind;
 
 redlock_testkit::conformance_tests!(OnServer::of(Kind::RedisUrl));

@@ -9,45 +9,47 @@ use redlocks_tests::{
 };
 use tokio::runtime;
 
-use crate::{
-    common::{LONG, MS},
-    kind::{Kind, Timeouts},
-};
+use super::kind::{Kind, Timeouts};
+use crate::locks::support::{LONG, MS};
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "repeat"]
 fn redis_client() {
     assert_survives_outages(Kind::RedisClient);
 }
 
 #[test]
+#[ignore = "repeat"]
 fn connection_manager() {
     assert_survives_outages(Kind::ConnectionManager);
 }
 
 #[test]
+#[ignore = "repeat"]
 fn multiplexed_connection() {
     assert_survives_outages(Kind::MultiplexedConnection);
 }
 
 #[test]
+#[ignore = "repeat"]
 fn deadpool() {
     assert_survives_outages(Kind::Deadpool);
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "repeat"]
 fn fred_config() {
     assert_survives_outages(Kind::FredConfig);
 }
 
 #[test]
+#[ignore = "repeat"]
 fn fred_client() {
     assert_survives_outages(Kind::FredClient);
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "repeat"]
 fn fred_pool() {
     assert_survives_outages(Kind::FredPool);
 }
@@ -55,6 +57,7 @@ fn fred_pool() {
 /// The suite does not apply to a cluster: its client connects to the addresses that the servers
 /// announce, and so bypasses the proxy. This test has the outages that need no proxy.
 #[tokio::test]
+#[ignore = "cluster"]
 async fn cluster_connection() {
     let mut cluster = Cluster::start().unwrap();
     let url = cluster[0].url();

@@ -21,10 +21,8 @@ use redlocks::{
 };
 use redlocks_tests::server::Server;
 
-use crate::{
-    common::{LONG, NODE_TIMEOUT, wait_for_renewals},
-    kind::fred_builder,
-};
+use super::kind::fred_builder;
+use crate::locks::support::{LONG, NODE_TIMEOUT, wait_for_renewals};
 
 #[tokio::test]
 async fn locks_use_the_programs_connection_manager() {

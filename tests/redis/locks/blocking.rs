@@ -17,9 +17,9 @@ use redlocks_tests::{
     server::{Server, without_pauses},
 };
 
-use crate::{
-    common::{LONG, builder},
-    support::{self, MS, count_keys, five},
+use super::{
+    libraries::{Libraries, redis_node},
+    support::{LONG, MS, count_keys, five},
 };
 
 #[test]
@@ -47,18 +47,6 @@ fn a_lock_is_renewed_while_its_thread_sleeps_and_two_servers_hang() {
     servers[1].cont();
     assert!(redlock.settled(LONG).unwrap());
     assert_eq!(count_keys(&servers), 0);
-}
-
-#[test]
-fn an_invalid_url_is_rejected_and_the_error_contains_no_password() {
-    let error = blocking::open(["redis://:secret@host:not-a-port"]).unwrap_err();
-    assert!(matches!(error, Error::Config(_)), "{error}");
-    assert!(!error.to_string().contains("secret"), "{error}");
-    let duplicate = blocking::open(["redis://127.0.0.1:1", "redis://127.0.0.1:1"]).unwrap_err();
-    assert!(matches!(duplicate, Error::Config(_)), "{duplicate}");
-    // An empty list must not mean a default server.
-    let none = blocking::open(Vec::<String>::new()).unwrap_err();
-    assert!(matches!(none, Error::Config(_)), "{none}");
 }
 
 #[test]
@@ -104,7 +92,7 @@ fn connect(servers: &[Server]) -> blocking::Redlock {
     let nodes = servers
         .iter()
         .enumerate()
-        .map(|(index, server)| support::redis_node(&server.url()).labelled(index.to_string()));
+        .map(|(index, server)| redis_node(&server.url()).labelled(index.to_string()));
     let builder = Redlock::builder().nodes(nodes).node_timeout(1500 * MS);
     blocking::Redlock::new(builder).unwrap()
 }
@@ -150,8 +138,8 @@ fn reset_two_resources(redlock: &blocking::Redlock, servers: &[Server]) {
 #[test]
 fn one_of_several_threads_computes_a_value() {
     let servers = five();
-    let redlock = blocking::Redlock::new(builder(servers.urls(), support::node)).unwrap();
-    let cache = RedisCache::on(support::redis_node(&servers[0].url()));
+    let redlock = blocking::Redlock::new(Libraries::RedisRs.builder(servers.urls())).unwrap();
+    let cache = RedisCache::on(redis_node(&servers[0].url()));
     let computed = AtomicUsize::new(0);
     let get = || {
         let request = redlock.get_or_compute(&cache, "k", LONG).timeout(LONG);

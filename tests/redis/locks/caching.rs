@@ -12,9 +12,9 @@ use redlocks::{
 };
 use redlocks_tests::server::Server;
 
-use crate::{
-    common::LONG,
-    support::{MS, cache, count_keys, five, redlock},
+use super::{
+    libraries::{Libraries, also_with_mixed_libraries},
+    support::{LONG, MS, count_keys, five},
 };
 
 const CLIENTS: usize = 50;
@@ -50,20 +50,24 @@ impl Client {
     }
 }
 
-fn clients(servers: &[Server]) -> (Vec<Client>, Arc<AtomicUsize>) {
+fn clients(libraries: Libraries, servers: &[Server]) -> (Vec<Client>, Arc<AtomicUsize>) {
     let computed = Arc::<AtomicUsize>::default();
     let client = |index| Client {
-        redlock: redlock(servers),
-        cache: cache(index, &servers[0].url()),
+        redlock: libraries.redlock(servers),
+        cache: libraries.cache(index, &servers[0].url()),
         computed: Arc::clone(&computed),
     };
     ((0..CLIENTS).map(client).collect(), computed)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_of_fifty_clients_computes_a_missing_or_stale_value() {
+also_with_mixed_libraries!(
+    one_of_fifty_clients_computes_a_missing_or_stale_value,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn one_of_fifty_clients_computes_a_missing_or_stale_value(libraries: Libraries) {
     let servers = five();
-    let (clients, computed) = clients(&servers);
+    let (clients, computed) = clients(libraries, &servers);
     // Connect the clients one at a time. On a busy machine, connecting all at once takes longer
     // than the node timeout.
     for client in &clients {
@@ -110,10 +114,10 @@ async fn one_of_fifty_clients_computes_a_missing_or_stale_value() {
     assert_eq!(count_keys(&servers), 1);
 }
 
-#[tokio::test]
-async fn the_value_is_returned_if_a_majority_of_the_servers_dies_meanwhile() {
+also_with_mixed_libraries!(the_value_is_returned_if_a_majority_of_the_servers_dies_meanwhile);
+async fn the_value_is_returned_if_a_majority_of_the_servers_dies_meanwhile(libraries: Libraries) {
     let mut servers = five();
-    let (clients, _) = clients(&servers);
+    let (clients, _) = clients(libraries, &servers);
     let outage = async { servers[1..4].iter_mut().for_each(Server::kill) };
     let found = clients[0].get_while(outage).await;
     assert_eq!(found.value(), "1");
@@ -122,11 +126,11 @@ async fn the_value_is_returned_if_a_majority_of_the_servers_dies_meanwhile() {
     assert!(matches!(second.source(), ValueSource::Cached), "{second:?}");
 }
 
+also_with_mixed_libraries!(the_lock_of_a_computation_can_be_listed_and_reset);
 /// Cached values are neither listed nor reset.
-#[tokio::test]
-async fn the_lock_of_a_computation_can_be_listed_and_reset() {
+async fn the_lock_of_a_computation_can_be_listed_and_reset(libraries: Libraries) {
     let servers = five();
-    let (clients, _) = clients(&servers);
+    let (clients, _) = clients(libraries, &servers);
     let Client { redlock, cache, .. } = &clients[0];
     let other = redlock
         .get_or_compute(&**cache, "other", 600_000 * MS)

@@ -21,7 +21,7 @@ use redlocks::{
 };
 use redlocks_tests::server::{Direction, Flow, Proxy, Server, Servers};
 
-use crate::support::{MS, redis_node};
+use super::{libraries::redis_node, support::MS};
 
 /// A node that sends each `Acquire` and `RaiseFence` a second time, a few milliseconds later and
 /// through another connection.

@@ -12,9 +12,9 @@ use redlock_testkit::{History, Outcome, Update};
 use redlocks::{Redlock, node::Resource, runtime::TokioRuntime};
 use redlocks_tests::server::{Options, Servers};
 
-use crate::{
-    common::{LONG, with_short_timeout},
-    support::{MS, node},
+use super::{
+    libraries::{Libraries, also_with_mixed_libraries},
+    support::{LONG, MS},
 };
 
 /// Repeatedly acquires the lock and increments a counter.
@@ -48,8 +48,14 @@ async fn increment_repeatedly(
     redlock.settled().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locks_exclude_each_other_while_servers_are_stopped_killed_and_restarted() {
+also_with_mixed_libraries!(
+    locks_exclude_each_other_while_servers_are_stopped_killed_and_restarted,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn locks_exclude_each_other_while_servers_are_stopped_killed_and_restarted(
+    libraries: Libraries,
+) {
     // Without persistence, a restarted server would forget locks.
     let mut servers = Servers::with(5, &Options::new().persistent()).unwrap();
     let history = History::new(Arc::new(TokioRuntime::new()));
@@ -57,15 +63,10 @@ async fn locks_exclude_each_other_while_servers_are_stopped_killed_and_restarted
         Arc::new(AtomicU64::new(0)),
         Arc::new(AtomicBool::new(false)),
     );
-    let urls = servers.urls();
-    let nodes: Vec<_> = urls
-        .iter()
-        .enumerate()
-        .map(|(index, url)| node(index, url))
-        .collect();
+    let nodes = libraries.nodes(servers.urls());
     let clients: Vec<_> = (0..6)
         .map(|client| {
-            let redlock = with_short_timeout(&servers, node);
+            let redlock = libraries.with_short_timeout(&servers);
             let (counter, history, done) =
                 (Arc::clone(&counter), history.clone(), Arc::clone(&done));
             tokio::spawn(increment_repeatedly(

@@ -4,33 +4,31 @@ use std::{
     env, fs,
     io::{BufRead, BufReader},
     process::{Command, Stdio},
+    thread,
     time::{Duration, Instant},
 };
 
 use futures::future::join_all;
-use redlocks::{Error, Guard, LossReason, RedlockBuilder, Renewal};
+use redlocks::{Error, Guard, LossReason, Renewal};
 use redlocks_tests::{
     assert_in_time,
     server::{Server, Servers},
 };
 
-use crate::{
-    common::{LONG, builder, wait_for_renewals, wait_until, without_long_pauses},
-    support::{MS, count_keys, five, node},
+use super::{
+    libraries::{Libraries, also_with_mixed_libraries},
+    support::{LONG, MS, count_keys, five, wait_for_renewals, wait_until, without_long_pauses},
 };
 
-fn redlock(servers: &[Server]) -> RedlockBuilder {
-    builder(servers.iter().map(Server::url), node)
-}
-
+also_with_mixed_libraries!(sync when_all_servers_hang_each_loss_is_reported_before_the_keys_expire);
 /// The keys outlive the validity by a grace period that is longer than any machine pause this test
 /// tolerates. The virtual-time tests check exactly when the loss is reported.
-#[test]
-fn when_all_servers_hang_each_loss_is_reported_before_the_keys_expire() {
+fn when_all_servers_hang_each_loss_is_reported_before_the_keys_expire(libraries: Libraries) {
     without_long_pauses(300 * MS, async || {
         let servers = five();
         let (ttl, grace) = (2_000 * MS, 2_000 * MS);
-        let builder = redlock(&servers)
+        let builder = libraries
+            .builder(servers.urls())
             .ttl(ttl)
             .grace(grace)
             .node_timeout(1_000 * MS);
@@ -71,10 +69,15 @@ fn when_all_servers_hang_each_loss_is_reported_before_the_keys_expire() {
     });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_is_renewed_while_a_minority_hangs() {
+also_with_mixed_libraries!(
+    a_lock_is_renewed_while_a_minority_hangs,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn a_lock_is_renewed_while_a_minority_hangs(libraries: Libraries) {
     let servers = Servers::start(3).unwrap();
-    let redlock = redlock(&servers)
+    let redlock = libraries
+        .builder(servers.urls())
         .renewal(Renewal::every(200 * MS))
         .build()
         .unwrap();
@@ -87,14 +90,19 @@ async fn a_lock_is_renewed_while_a_minority_hangs() {
     assert_eq!(count_keys(&servers), 0);
 }
 
+also_with_mixed_libraries!(
+    #[ignore = "slow"]
+    one_process_renews_thousands_of_locks,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
 /// `HOLD_LOCKS` sets the number of locks, `HOLD_SECS` the minimum duration.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow"]
-async fn one_process_renews_thousands_of_locks() {
+async fn one_process_renews_thousands_of_locks(libraries: Libraries) {
     let servers = five();
     let locks = env::var("HOLD_LOCKS").map_or(1_000, |locks| locks.parse().unwrap());
     let seconds = env::var("HOLD_SECS").map_or(0, |seconds| seconds.parse().unwrap());
-    let redlock = redlock(&servers)
+    let redlock = libraries
+        .builder(servers.urls())
         .renewal(Renewal::every(3_000 * MS))
         .build()
         .unwrap();
@@ -135,13 +143,17 @@ async fn one_process_renews_thousands_of_locks() {
     assert_eq!(count_keys(&servers), 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_lock_of_a_killed_process_is_free_after_ttl_and_grace() {
+also_with_mixed_libraries!(
+    the_lock_of_a_killed_process_is_free_after_ttl_and_grace,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn the_lock_of_a_killed_process_is_free_after_ttl_and_grace(libraries: Libraries) {
     let (ttl, grace) = (1_000 * MS, 500 * MS);
     if let Ok(urls) = env::var(HOLDER) {
         // This is the holder, which the test will kill.
         let urls = urls.split(' ').map(ToOwned::to_owned);
-        let builder = builder(urls, node).ttl(ttl).grace(grace);
+        let builder = libraries.builder(urls).ttl(ttl).grace(grace);
         let redlock = builder.node_timeout(ttl / 2).build().unwrap();
         loop {
             let guard = redlock.lock("r").timeout(LONG).await.unwrap();
@@ -151,9 +163,11 @@ async fn the_lock_of_a_killed_process_is_free_after_ttl_and_grace() {
         }
     }
     let servers = Servers::start(3).unwrap();
-    let name = "holding::the_lock_of_a_killed_process_is_free_after_ttl_and_grace";
+    // The thread of a test has the name of the test.
+    let test = thread::current();
     let mut holder = Command::new(env::current_exe().unwrap())
-        .args(["--exact", name, "--nocapture"])
+        .args(["--include-ignored", "--nocapture", "--exact"])
+        .arg(test.name().unwrap())
         .env(HOLDER, servers.urls().join(" "))
         .stdout(Stdio::piped())
         .spawn()
@@ -178,7 +192,7 @@ async fn the_lock_of_a_killed_process_is_free_after_ttl_and_grace() {
     holder.wait().unwrap();
     let (killed, left) = (Instant::now(), kept());
     assert!(left <= ttl + grace, "{left:?}");
-    let redlock = redlock(&servers).build().unwrap();
+    let redlock = libraries.builder(servers.urls()).build().unwrap();
     loop {
         let is_free_on = |server: &&Server| server.cmd::<u64>(&["EXISTS", "r"]).unwrap() == 0;
         let is_free = servers.iter().filter(is_free_on).count() > 1;

@@ -1,39 +1,150 @@
-//! Redlocks with one `RedisNode` per server. The tests in `tests/mixed` replace this module.
+//! The client libraries behind the nodes of a test: [`Libraries`].
 
 use std::sync::Arc;
 
 use redlocks::{
-    Redlock,
+    Redlock, RedlockBuilder,
+    adapter::{Connection, Node},
     cache::Cache,
+    fred::{FredCache, FredNode},
     node::LockNode,
-    redis_rs::{RedisCache, RedisNode},
+    redis_rs::{
+        RedisCache, RedisNode,
+        deadpool_redis::{Manager, Pool},
+        redis::AsyncConnectionConfig,
+    },
 };
 use redlocks_tests::server::Server;
 
-use crate::common::NODE_TIMEOUT;
-pub(crate) use crate::common::{MS, count_keys, five};
+use super::support::{LONG, MS, NODE_TIMEOUT};
 
-/// A node with timeouts that are long enough for a busy machine.
-pub(crate) fn redis_node(url: &str) -> RedisNode {
-    RedisNode::open(url)
-        .unwrap()
-        .connect_timeout(NODE_TIMEOUT)
+/// The client libraries behind the nodes of a redlock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Libraries {
+    /// redis-rs for all nodes.
+    RedisRs,
+    /// A different client for each node: a pool, fred, redis-rs, and the last two with RESP3.
+    Mixed,
+}
+
+impl Libraries {
+    /// A redlock on these servers.
+    pub(crate) fn redlock(self, servers: &[Server]) -> Redlock {
+        self.open(servers.iter().map(Server::url))
+    }
+
+    /// A redlock on the servers at these URLs.
+    pub(super) fn open(self, urls: impl IntoIterator<Item = String>) -> Redlock {
+        self.builder(urls).build().unwrap()
+    }
+
+    /// A redlock whose node timeout is shorter than the servers' outages. On a busy machine,
+    /// individual attempts may fail.
+    pub(super) fn with_short_timeout(self, servers: &[Server]) -> Redlock {
+        self.builder(servers.iter().map(Server::url))
+            .node_timeout(500 * MS)
+            .build()
+            .unwrap()
+    }
+
+    /// A builder for a redlock on the servers at these URLs.
+    ///
+    /// The TTL is longer than any hang in these tests. Otherwise, a server could carry out requests
+    /// after the client has given up on them, and keep their keys.
+    pub(super) fn builder(self, urls: impl IntoIterator<Item = String>) -> RedlockBuilder {
+        Redlock::builder()
+            .nodes(self.nodes(urls))
+            .ttl(10 * LONG)
+            .node_timeout(NODE_TIMEOUT)
+    }
+
+    /// A node for each of these URLs.
+    pub(super) fn nodes(self, urls: impl IntoIterator<Item = String>) -> Vec<Arc<dyn LockNode>> {
+        let urls = urls.into_iter().enumerate();
+        urls.map(|(index, url)| self.node(index, &url)).collect()
+    }
+
+    /// A cache on this server. If the libraries are mixed, the index selects one.
+    pub(super) fn cache(self, index: usize, url: &str) -> Arc<dyn Cache> {
+        match (self, index % 2) {
+            (Self::Mixed, 0) => Arc::new(FredCache::on(fred_node(url))),
+            _ => Arc::new(RedisCache::on(redis_node(url))),
+        }
+    }
+
+    fn node(self, index: usize, url: &str) -> Arc<dyn LockNode> {
+        let resp3 = format!("{url}?protocol=resp3");
+        match (self, index % 5) {
+            (Self::Mixed, 0) => Arc::new(pool_node(url)),
+            (Self::Mixed, 1) => Arc::new(fred_node(url)),
+            (Self::Mixed, 3) => Arc::new(fred_node(&resp3)),
+            (Self::Mixed, 4) => Arc::new(redis_node(&resp3)),
+            _ => Arc::new(redis_node(url)),
+        }
+    }
+}
+
+/// Turns `async fn name(libraries: Libraries)` into the tests `name::redis_rs` and `name::mixed`.
+/// The second one is ignored by default.
+///
+/// Attributes apply to the first test. Further arguments are passed to `tokio::test`. With `sync`
+/// before the name, the function is not async.
+macro_rules! also_with_mixed_libraries {
+    (sync $name:ident) => {
+        mod $name {
+            use super::Libraries;
+
+            #[test]
+            fn redis_rs() {
+                super::$name(Libraries::RedisRs);
+            }
+
+            #[test]
+            #[ignore = "repeat"]
+            fn mixed() {
+                super::$name(Libraries::Mixed);
+            }
+        }
+    };
+    ($(#[$attribute:meta])* $name:ident $(, $($runtime:tt)+)?) => {
+        mod $name {
+            use super::Libraries;
+
+            #[tokio::test($($($runtime)+)?)]
+            $(#[$attribute])*
+            async fn redis_rs() {
+                super::$name(Libraries::RedisRs).await;
+            }
+
+            #[tokio::test($($($runtime)+)?)]
+            #[ignore = "repeat"]
+            async fn mixed() {
+                super::$name(Libraries::Mixed).await;
+            }
+        }
+    };
+}
+pub(super) use also_with_mixed_libraries;
+
+pub(super) fn redis_node(url: &str) -> RedisNode {
+    with_long_timeouts(RedisNode::open(url).unwrap())
+}
+
+pub(super) fn fred_node(url: &str) -> FredNode {
+    with_long_timeouts(FredNode::open(url).unwrap())
+}
+
+pub(super) fn pool_node(url: &str) -> RedisNode {
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None);
+    let manager = Manager::new_with_config(url, config).unwrap();
+    let pool = Pool::builder(manager).build().unwrap();
+    with_long_timeouts(RedisNode::new(pool).unwrap())
+}
+
+/// Sets timeouts that are long enough for a busy machine.
+fn with_long_timeouts<C: Connection>(node: Node<C>) -> Node<C> {
+    node.connect_timeout(NODE_TIMEOUT)
         .response_timeout(NODE_TIMEOUT)
-}
-
-/// A node for this server.
-pub(crate) fn node(_index: usize, url: &str) -> Arc<dyn LockNode> {
-    Arc::new(redis_node(url))
-}
-
-/// A cache on this server.
-pub(crate) fn cache(_index: usize, url: &str) -> Arc<dyn Cache> {
-    Arc::new(RedisCache::on(redis_node(url)))
-}
-
-/// The maximum number of connections from one node.
-pub(crate) const CONNECTIONS: usize = 1;
-
-pub(crate) fn redlock(servers: &[Server]) -> Redlock {
-    crate::common::over(servers.iter().map(Server::url), node)
 }

@@ -9,19 +9,13 @@ use std::{
 
 use redlocks::{
     Error, Redlock, Retry,
-    fred::FredNode,
     node::{FailureKind, LockNode},
-    redis_rs::{
-        RedisNode,
-        deadpool_redis::{Manager, Pool},
-        redis::AsyncConnectionConfig,
-    },
 };
 use redlocks_tests::server::{Options, Servers};
 
-use crate::{
-    common::{LONG, NODE_TIMEOUT, over},
-    support::{node, redis_node},
+use super::{
+    libraries::{Libraries, fred_node, pool_node, redis_node},
+    support::{LONG, NODE_TIMEOUT},
 };
 
 /// A redlock that effectively never retries, because its retry pause is endless.
@@ -37,31 +31,10 @@ fn lock_once(node: impl LockNode) -> Redlock {
 }
 
 async fn assert_fails_immediately(url: &str, message: &str) {
-    let config = AsyncConnectionConfig::new()
-        .set_connection_timeout(None)
-        .set_response_timeout(None);
-    let pool = Pool::builder(Manager::new_with_config(url, config).unwrap())
-        .build()
-        .unwrap();
     for redlock in [
-        lock_once(
-            RedisNode::open(url)
-                .unwrap()
-                .connect_timeout(LONG)
-                .response_timeout(LONG),
-        ),
-        lock_once(
-            RedisNode::new(pool)
-                .unwrap()
-                .connect_timeout(LONG)
-                .response_timeout(LONG),
-        ),
-        lock_once(
-            FredNode::open(url)
-                .unwrap()
-                .connect_timeout(LONG)
-                .response_timeout(LONG),
-        ),
+        lock_once(redis_node(url)),
+        lock_once(pool_node(url)),
+        lock_once(fred_node(url)),
     ] {
         let error = redlock.lock("job").await.unwrap_err();
         let node = error.report().unwrap().nodes()[0].error().unwrap().clone();
@@ -125,7 +98,7 @@ async fn one_misconfigured_server_of_three_ends_no_wait() {
     let wrong = Options::new().password("s3same").start().unwrap();
     let mut urls = right.urls();
     urls.push(format!("redis://127.0.0.1:{}", wrong.port()));
-    let redlock = over(urls, node);
+    let redlock = Libraries::RedisRs.open(urls);
     let health = redlock.check().await.unwrap();
     assert_eq!(
         health

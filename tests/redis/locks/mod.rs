@@ -1,14 +1,11 @@
-//! The lock on real servers, which the tests start and stop.
-
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+//! Locks and recipes on real servers, which the tests start and stop.
 
 mod blocking;
 mod caching;
-mod common;
-mod examples;
 mod fences;
 mod history;
 mod holding;
+pub(crate) mod libraries;
 mod misconfigured;
 mod multi_lock;
 mod other_clients;
@@ -19,4 +16,4 @@ mod recipes;
 mod restarts;
 mod single_faults;
 mod soak;
-mod support;
+pub(crate) mod support;

@@ -14,7 +14,7 @@ use redlocks::{Redlock, node::Ttl, redis_rs::RedisNode, settings::RestartPolicy}
 use redlocks_tests::server::Servers;
 use tokio::task::JoinSet;
 
-use crate::support::{count_keys, redlock};
+use super::{libraries::Libraries, support::count_keys};
 
 /// One counter for each resource. The tasks increment them without atomic operations.
 type Counters = [AtomicU64; NAMES.len()];
@@ -78,7 +78,10 @@ async fn overlapping_groups_of_resources_exclude_each_other_without_deadlocks() 
     let seconds = env::var("SETS_SECS").map_or(1, |seconds| seconds.parse().unwrap());
     let servers = Servers::start(3).unwrap();
     // Two clients. Tasks of the same client also share a queue.
-    let redlocks = [redlock(&servers), redlock(&servers)];
+    let redlocks = [
+        Libraries::RedisRs.redlock(&servers),
+        Libraries::RedisRs.redlock(&servers),
+    ];
     let (counters, done) = (Arc::<Counters>::default(), Arc::new(AtomicBool::new(false)));
     let mut tasks = JoinSet::new();
     for task in 0..TASKS {

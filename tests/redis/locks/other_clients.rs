@@ -6,7 +6,10 @@ use redlocks::{
 };
 use redlocks_tests::server::Server;
 
-use crate::support::{MS, count_keys, five, redlock};
+use super::{
+    libraries::{Libraries, also_with_mixed_libraries},
+    support::{MS, count_keys, five},
+};
 
 /// The release script of the Redis documentation.
 const DELETE_IF_EQUAL: &str = "if redis.call('get',KEYS[1]) == ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end";
@@ -15,11 +18,11 @@ fn text(token: &Token) -> &str {
     str::from_utf8(token.as_bytes()).unwrap()
 }
 
-#[tokio::test]
-async fn the_key_is_the_resource_and_the_value_is_the_token() {
+also_with_mixed_libraries!(the_key_is_the_resource_and_the_value_is_the_token);
+async fn the_key_is_the_resource_and_the_value_is_the_token(libraries: Libraries) {
     let servers = five();
     let resource = "orders:{42} *?[x] ключ";
-    let redlock = redlock(&servers);
+    let redlock = libraries.redlock(&servers);
     let guard = redlock.lock(resource).await.unwrap();
     // Waits for the remaining nodes.
     redlock.settled().await;
@@ -37,10 +40,10 @@ async fn the_key_is_the_resource_and_the_value_is_the_token() {
     }
 }
 
-#[tokio::test]
-async fn other_clients_respect_our_locks_and_can_release_them() {
+also_with_mixed_libraries!(other_clients_respect_our_locks_and_can_release_them);
+async fn other_clients_respect_our_locks_and_can_release_them(libraries: Libraries) {
     let servers = five();
-    let redlock = redlock(&servers);
+    let redlock = libraries.redlock(&servers);
     let guard = redlock.lock("r").await.unwrap();
     let acquire = |server: &Server| -> Option<String> {
         server
@@ -66,10 +69,10 @@ async fn other_clients_respect_our_locks_and_can_release_them() {
     );
 }
 
-#[tokio::test]
-async fn locks_of_other_clients_are_respected_and_can_be_released() {
+also_with_mixed_libraries!(locks_of_other_clients_are_respected_and_can_be_released);
+async fn locks_of_other_clients_are_respected_and_can_be_released(libraries: Libraries) {
     let servers = five();
-    let redlock = redlock(&servers);
+    let redlock = libraries.redlock(&servers);
     for server in &*servers {
         server
             .cmd::<String>(&["SET", "r", "other", "NX", "PX", "600000"])
@@ -90,10 +93,10 @@ async fn locks_of_other_clients_are_respected_and_can_be_released() {
     assert_eq!(count_keys(&servers), 0);
 }
 
-#[tokio::test]
-async fn a_key_of_another_type_is_not_changed_and_is_an_error() {
+also_with_mixed_libraries!(a_key_of_another_type_is_not_changed_and_is_an_error);
+async fn a_key_of_another_type_is_not_changed_and_is_an_error(libraries: Libraries) {
     let servers = five();
-    let redlock = redlock(&servers);
+    let redlock = libraries.redlock(&servers);
     for server in &*servers {
         server.cmd::<u64>(&["HSET", "r", "field", "value"]).unwrap();
     }

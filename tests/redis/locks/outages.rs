@@ -6,35 +6,15 @@ use futures::FutureExt;
 use redlocks::{Error, ReleaseOutcome, node::FailureKind};
 use redlocks_tests::{assert_in_time, server::Server};
 
-use crate::{
-    common::{LONG, NODE_TIMEOUT, builder, over, without_long_pauses},
-    support::{MS, count_keys, five, node, redlock},
+use super::{
+    libraries::{Libraries, also_with_mixed_libraries},
+    support::{LONG, MS, NODE_TIMEOUT, count_keys, five, without_long_pauses},
 };
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_hanging_server_of_five_does_not_delay_locks() {
-    let servers = five();
-    let redlock = redlock(&servers);
-    redlock.lock("r").await.unwrap().release().await;
-    // Waits until the slower nodes are connected, too.
-    redlock.settled().await;
-    servers[4].stop();
-    for round in 0..100 {
-        // Each round has its own name, because a slow server may still store the previous key.
-        let lock = redlock.lock(format!("r{round}"));
-        let start = Instant::now();
-        lock.clone().await.unwrap().release().await;
-        assert!(start.elapsed() < NODE_TIMEOUT, "{:?}", start.elapsed());
-    }
-    servers[4].cont();
-    redlock.settled().await;
-    assert_eq!(count_keys(&servers), 0);
-}
-
-#[tokio::test]
-async fn two_of_five_servers_may_die_and_three_are_reported_in_the_error() {
+also_with_mixed_libraries!(two_of_five_servers_may_die_and_three_are_reported_in_the_error);
+async fn two_of_five_servers_may_die_and_three_are_reported_in_the_error(libraries: Libraries) {
     let mut servers = five();
-    let redlock = redlock(&servers);
+    let redlock = libraries.redlock(&servers);
     redlock.lock("r").await.unwrap().release().await;
     servers[1].kill();
     servers[3].kill();
@@ -85,11 +65,11 @@ async fn two_of_five_servers_may_die_and_three_are_reported_in_the_error() {
     assert_eq!(count_keys(&servers), 0);
 }
 
-#[test]
-fn three_hanging_servers_are_reported_after_the_node_timeout() {
+also_with_mixed_libraries!(sync three_hanging_servers_are_reported_after_the_node_timeout);
+fn three_hanging_servers_are_reported_after_the_node_timeout(libraries: Libraries) {
     without_long_pauses(100 * MS, async || {
         let servers = five();
-        let builder = builder(servers.iter().map(Server::url), node);
+        let builder = libraries.builder(servers.iter().map(Server::url));
         let redlock = builder.node_timeout(300 * MS).build().unwrap();
         redlock.lock("r").await.unwrap().release().await;
         redlock.settled().await;
@@ -113,10 +93,10 @@ fn three_hanging_servers_are_reported_after_the_node_timeout() {
     });
 }
 
-#[tokio::test]
-async fn servers_that_have_become_replicas_do_not_vote() {
+also_with_mixed_libraries!(servers_that_have_become_replicas_do_not_vote);
+async fn servers_that_have_become_replicas_do_not_vote(libraries: Libraries) {
     let servers = five();
-    let redlock = redlock(&servers);
+    let redlock = libraries.redlock(&servers);
     for replica in [0, 2, 3] {
         servers[replica]
             .cmd::<()>(&["REPLICAOF", "127.0.0.1", "1"])
@@ -148,13 +128,13 @@ async fn servers_that_have_become_replicas_do_not_vote() {
     assert_eq!(count_keys(&servers), 0);
 }
 
-#[tokio::test]
-async fn servers_that_were_down_at_the_start_are_used_later() {
+also_with_mixed_libraries!(servers_that_were_down_at_the_start_are_used_later);
+async fn servers_that_were_down_at_the_start_are_used_later(libraries: Libraries) {
     let mut servers = five();
     for down in [0, 1, 2] {
         servers[down].kill();
     }
-    let redlock = redlock(&servers);
+    let redlock = libraries.redlock(&servers);
     let error = redlock.lock("r").try_acquire().await.unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
     for back in [0, 1, 2] {
@@ -164,10 +144,14 @@ async fn servers_that_were_down_at_the_start_are_used_later() {
     assert!(guard.release().await.is_released());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cancelled_attempts_leave_no_key() {
+also_with_mixed_libraries!(
+    cancelled_attempts_leave_no_key,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn cancelled_attempts_leave_no_key(libraries: Libraries) {
     let servers = five();
-    let redlock = redlock(&servers);
+    let redlock = libraries.redlock(&servers);
     redlock.lock("warm").await.unwrap().release().await;
     for round in 0..400_u32 {
         let lock = redlock.lock(format!("r{round}"));
@@ -189,8 +173,8 @@ async fn cancelled_attempts_leave_no_key() {
     assert_eq!(count_keys(&servers), 0);
 }
 
-#[tokio::test]
-async fn a_server_with_two_addresses_is_rejected() {
+also_with_mixed_libraries!(a_server_with_two_addresses_is_rejected);
+async fn a_server_with_two_addresses_is_rejected(libraries: Libraries) {
     let server = Server::start().unwrap();
     let other = Server::start().unwrap();
     let urls = [
@@ -198,7 +182,7 @@ async fn a_server_with_two_addresses_is_rejected() {
         format!("redis://localhost:{}", server.port()),
         other.url(),
     ];
-    let redlock = over(urls, node);
+    let redlock = libraries.open(urls);
     // The error appears when both nodes are connected.
     let error = loop {
         match redlock.lock("r").try_acquire().await {

@@ -7,7 +7,7 @@ use redlocks_tests::{
     server::{Servers, Stopwatch, without_pauses},
 };
 
-use crate::support::count_keys;
+use super::support::count_keys;
 
 /// Runs a program that exits while it holds a lock. At most `most` servers may have the key
 /// afterwards.

@@ -7,21 +7,21 @@ use redlocks_tests::{
     server::{Server, Servers},
 };
 
-use crate::{
-    common::{MS, wait_until, without_long_pauses},
-    support::{count_keys, redlock},
+use super::{
+    libraries::Libraries,
+    support::{MS, count_keys, wait_until, without_long_pauses},
 };
 
 #[test]
 fn processes_get_the_lock_in_the_order_in_which_they_joined() {
     without_long_pauses(200 * MS, async || {
         let servers = Servers::start(3).unwrap();
-        let holder = redlock(&servers);
+        let holder = Libraries::RedisRs.redlock(&servers);
         let guard = holder.lock("r").fenced().await.unwrap();
         wait_until("all servers have the lock", || count_keys(&servers) == 6).await;
         let mut waiters = Vec::new();
         for number in 1..=5 {
-            let process = redlock(&servers);
+            let process = Libraries::RedisRs.redlock(&servers);
             waiters.push(tokio::spawn(async move {
                 let guard = process.lock("r").fenced().await.unwrap();
                 let fence = guard.fence();

@@ -19,10 +19,10 @@ use futures::future::join_all;
 use redlocks::Redlock;
 use redlocks_tests::server::{Options, Servers};
 
-use crate::{
-    common::{LONG, builder},
+use super::{
+    libraries::Libraries,
     soak::disturb,
-    support::{MS, count_keys, five, node, redlock},
+    support::{LONG, MS, count_keys, five},
 };
 
 /// A time in which a host had a permit or was the leader, by its own records.
@@ -171,7 +171,10 @@ fn a_semaphore_has_no_surplus_holders_in_thirty_seconds_of_failing_servers() {
 #[ignore = "slow"]
 async fn latency_of_permits_is_measured() {
     let servers = five();
-    let (here, there) = (redlock(&servers), redlock(&servers));
+    let (here, there) = (
+        Libraries::RedisRs.redlock(&servers),
+        Libraries::RedisRs.redlock(&servers),
+    );
     let _held = there
         .semaphore("nearly-full", 5)
         .acquire_many(4)
@@ -205,7 +208,9 @@ async fn latency_of_permits_is_measured() {
 /// Three hosts start each job 0.3 s apart, and a run takes 50 ms.
 async fn run_jobs(series: usize, ticks: u32) {
     let servers = five();
-    let hosts: Vec<Redlock> = (0..3).map(|_| redlock(&servers)).collect();
+    let hosts: Vec<Redlock> = (0..3)
+        .map(|_| Libraries::RedisRs.redlock(&servers))
+        .collect();
     let runs = Arc::new(AtomicU32::new(0));
     let one_series = async |name: usize| {
         for tick in 0..ticks {
@@ -245,7 +250,8 @@ async fn two_hundred_ticks_are_two_hundred_runs() {
 #[test]
 fn blocking_code_has_permits_writers_and_jobs() {
     let servers = Servers::start(1).unwrap();
-    let redlock = redlocks::blocking::Redlock::new(builder(servers.urls(), node)).unwrap();
+    let redlock =
+        redlocks::blocking::Redlock::new(Libraries::RedisRs.builder(servers.urls())).unwrap();
     let semaphore = redlock.semaphore("s", 3);
     let _permits = (
         semaphore.acquire_many(2).unwrap(),

@@ -11,9 +11,9 @@ use redlocks::{
 };
 use redlocks_tests::server::{Server, Servers};
 
-use crate::{
-    common::LONG,
-    support::{MS, redis_node},
+use super::{
+    libraries::redis_node,
+    support::{LONG, MS},
 };
 
 fn node(url: &str, policy: RestartPolicy) -> RedisNode {

@@ -2,17 +2,22 @@
 
 use std::time::Instant;
 
-use crate::{
-    common::{NODE_TIMEOUT, over},
-    support::{count_keys, five, node},
-};
 use redlocks_tests::server::{Direction, Flow, Proxy, Server};
+
+use super::{
+    libraries::{Libraries, also_with_mixed_libraries},
+    support::{NODE_TIMEOUT, count_keys, five},
+};
 
 /// Breaks the first server or the connection to it.
 type Fault = fn(&Server, &Proxy);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fault_of_one_node_does_not_delay_locks() {
+also_with_mixed_libraries!(
+    a_fault_of_one_node_does_not_delay_locks,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn a_fault_of_one_node_does_not_delay_locks(libraries: Libraries) {
     let faults: [(&str, Fault); 8] = [
         ("hung", |server, _| server.stop()),
         ("replica", |server, _| server.make_read_only().unwrap()),
@@ -36,7 +41,7 @@ async fn a_fault_of_one_node_does_not_delay_locks() {
         let servers = five();
         let proxy = Proxy::start(&servers[0]).unwrap();
         let urls = servers[1..].iter().map(Server::url).chain([proxy.url()]);
-        let redlock = over(urls, node);
+        let redlock = libraries.open(urls);
         redlock.lock("r").await.unwrap().release().await;
         // Waits until the slower nodes are connected, too.
         redlock.settled().await;

@@ -13,9 +13,9 @@ use redlocks::Redlock;
 use redlocks_tests::server::{Options, Server, Servers, Stopwatch};
 use tokio::{runtime::Handle, task::JoinSet};
 
-use crate::{
-    common::{LONG, wait_until, with_short_timeout},
-    support::{CONNECTIONS, MS, count_keys, five, node, redlock},
+use super::{
+    libraries::{Libraries, also_with_mixed_libraries},
+    support::{LONG, MS, count_keys, five, wait_until},
 };
 
 /// The state that all tasks share.
@@ -78,7 +78,7 @@ async fn work(task: usize, redlock: Redlock, shared: Arc<Shared>) -> TaskResult 
 }
 
 /// Repeatedly stops one server and kills another one. Both work again before the next round.
-pub(crate) async fn disturb(servers: &mut Servers, continues: impl Fn() -> bool) -> u32 {
+pub(super) async fn disturb(servers: &mut Servers, continues: impl Fn() -> bool) -> u32 {
     let mut rounds = 0;
     while continues() {
         fail_two_servers(servers, rounds).await;
@@ -97,25 +97,34 @@ async fn fail_two_servers(servers: &mut Servers, round: u32) {
     tokio::time::sleep(200 * MS).await;
 }
 
+also_with_mixed_libraries!(
+    two_hundred_tasks_survive_failing_servers,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
 /// `SOAK_SECS` sets the duration.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_hundred_tasks_survive_failing_servers() {
-    soak(env::var("SOAK_SECS").map_or(1, |seconds| seconds.parse().unwrap())).await;
+async fn two_hundred_tasks_survive_failing_servers(libraries: Libraries) {
+    let seconds = env::var("SOAK_SECS").map_or(1, |seconds| seconds.parse().unwrap());
+    soak(libraries, seconds).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow"]
-async fn two_hundred_tasks_survive_twelve_seconds_of_failing_servers() {
-    soak(12).await;
+also_with_mixed_libraries!(
+    #[ignore = "slow"]
+    two_hundred_tasks_survive_twelve_seconds_of_failing_servers,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn two_hundred_tasks_survive_twelve_seconds_of_failing_servers(libraries: Libraries) {
+    soak(libraries, 12).await;
 }
 
-async fn soak(seconds: u64) {
+async fn soak(libraries: Libraries, seconds: u64) {
     // Without persistence, a restarted server would forget locks.
     let mut servers = Servers::with(5, &Options::new().persistent()).unwrap();
     let tasks = || Handle::current().metrics().num_alive_tasks();
     let before = tasks();
 
-    let redlock = with_short_timeout(&servers, node);
+    let redlock = libraries.with_short_timeout(&servers);
     let shared = Arc::new(Shared::default());
     let watch = Stopwatch::start();
     let mut workers = JoinSet::new();
@@ -179,10 +188,14 @@ async fn soak(seconds: u64) {
     assert!(all.late < 5_000 * MS + watch.paused(), "{:?}", all.late);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_hung_under_load_keeps_no_keys() {
+also_with_mixed_libraries!(
+    a_server_that_hung_under_load_keeps_no_keys,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn a_server_that_hung_under_load_keeps_no_keys(libraries: Libraries) {
     let servers = five();
-    let redlock = redlock(&servers);
+    let redlock = libraries.redlock(&servers);
     redlock.lock("warm").await.unwrap().release().await;
     // Waits until the slower nodes are connected, too.
     redlock.settled().await;
@@ -206,6 +219,8 @@ async fn a_server_that_hung_under_load_keeps_no_keys() {
     assert_eq!(count_keys(&servers), 0);
 }
 
+/// The maximum number of connections from one node.
+const CONNECTIONS: usize = 1;
 const TASKS: usize = 200;
 const RESOURCES: usize = 8;
 /// The test needs at least this number of locks.

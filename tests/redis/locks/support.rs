@@ -1,11 +1,8 @@
-//! Servers, and redlocks with any kind of node.
+//! Servers, time limits, and waiting for conditions.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-use redlocks::{Guard, Redlock, RedlockBuilder, node::LockNode};
+use redlocks::Guard;
 use redlocks_tests::server::{Server, Servers, without_pauses};
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
@@ -16,44 +13,6 @@ pub(crate) const LONG: Duration = Duration::from_secs(60);
 
 pub(crate) fn five() -> Servers {
     Servers::start(5).unwrap()
-}
-
-/// A builder for a redlock on these servers. `node` creates a node from an index and a URL.
-///
-/// The TTL is longer than any hang in these tests. Otherwise, a server could carry out requests
-/// after the client has given up on them, and keep their keys.
-pub(crate) fn builder(
-    urls: impl IntoIterator<Item = String>,
-    node: fn(usize, &str) -> Arc<dyn LockNode>,
-) -> RedlockBuilder {
-    let nodes = urls
-        .into_iter()
-        .enumerate()
-        .map(|(index, url)| node(index, &url));
-    Redlock::builder()
-        .nodes(nodes)
-        .ttl(10 * LONG)
-        .node_timeout(NODE_TIMEOUT)
-}
-
-/// A redlock on these servers.
-pub(crate) fn over(
-    urls: impl IntoIterator<Item = String>,
-    node: fn(usize, &str) -> Arc<dyn LockNode>,
-) -> Redlock {
-    builder(urls, node).build().unwrap()
-}
-
-/// A redlock whose node timeout is shorter than the servers' outages. On a busy machine, individual
-/// attempts may fail.
-pub(crate) fn with_short_timeout(
-    servers: &[Server],
-    node: fn(usize, &str) -> Arc<dyn LockNode>,
-) -> Redlock {
-    builder(servers.iter().map(Server::url), node)
-        .node_timeout(500 * MS)
-        .build()
-        .unwrap()
 }
 
 /// Runs a test that depends on real time, and repeats it if it misses a time limit during pauses of

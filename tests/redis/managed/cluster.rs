@@ -16,7 +16,7 @@ use redlocks::{
 use redlocks_tests::server::Cluster;
 use tokio::time::{sleep, timeout};
 
-use crate::support::{PATIENCE, cluster_url, has_subscriber, hour, open, patient, redlock, until};
+use super::support::{PATIENCE, cluster_url, has_subscriber, hour, open, patient, redlock, until};
 
 with_both_libraries!(
     a_lock_and_its_waiter_survive_a_slow_migration,

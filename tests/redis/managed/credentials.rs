@@ -18,7 +18,7 @@ use redlocks::{
 use redlocks_tests::server::{Cluster, Options, Sentinel, Server};
 use tokio::{sync::watch, time::timeout};
 
-use crate::support::{
+use super::support::{
     PATIENCE, cluster_url, has_subscriber, patient, redlock, sentinel_url, until,
 };
 

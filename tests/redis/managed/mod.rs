@@ -1,8 +1,6 @@
 //! Locks on servers as managed services run them: with eviction, clusters, sentinels, TLS and
 //! changing passwords.
 
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
-
 /// Runs an async function as one test for each client library. It gets the type of the connection.
 macro_rules! with_both_libraries {
     ($($test:ident),+ $(,)?) => {$(

@@ -14,7 +14,7 @@ use redlocks::{
 use redlocks_tests::server::{Options, Server};
 use tokio::time::timeout;
 
-use crate::support::{PATIENCE, open, redlock, until};
+use super::support::{PATIENCE, open, redlock, until};
 
 with_both_libraries!(
     a_strict_election_fails_with_the_reason,

@@ -14,7 +14,7 @@ use redlocks::{
 };
 use redlocks_tests::server::{Cluster, Options, Sentinel};
 
-use crate::support::{PATIENCE, cluster_url, open, patient, redlock, sentinel_url};
+use super::support::{PATIENCE, cluster_url, open, patient, redlock, sentinel_url};
 
 with_both_libraries!(
     the_url_of_a_cluster_reaches_all_masters,

@@ -10,4 +10,5 @@ mod node;
 mod notifications;
 mod queue;
 mod report;
+mod sqlite;
 mod store;

@@ -18,12 +18,12 @@ use redlocks::{
 use redlocks_examples::custom_node::SqliteNode;
 use rusqlite::Connection;
 
-pub(crate) struct Sqlite {
+struct Sqlite {
     folder: PathBuf,
 }
 
 impl Sqlite {
-    pub(crate) fn new() -> Self {
+    fn new() -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let folder =
