@@ -6,24 +6,21 @@ use futures::{TryFutureExt, future::join_all};
 use redlock_testkit::NodeExt;
 use redlocks::{
     Retry,
-    adapter::FromUrl,
     fred::{
         FredNode,
         fred::prelude::{Builder, ClientLike, Config, KeysInterface},
     },
     node::{LockNode, Resource, Token, Vote},
 };
-use redlocks_tests::server::Cluster;
+use redlocks_tests::{
+    Adapter,
+    adapter::{PATIENCE, patient},
+    each_adapter,
+    server::Cluster,
+};
 use tokio::time::{sleep, timeout};
 
-use super::support::{PATIENCE, cluster_url, has_subscriber, hour, open, patient, redlock, until};
-
-with_both_libraries!(
-    a_lock_and_its_waiter_survive_a_slow_migration,
-    a_free_resource_can_be_locked_while_its_slot_moves,
-    a_moved_lock_is_extended_while_its_new_master_is_busy,
-    a_redirection_does_not_change_the_reply_to_another_command,
-);
+use super::support::{cluster_url, has_subscriber, hour, redlock, until};
 
 /// The slot of a name, and the masters that it moves between.
 struct Move<'a> {
@@ -70,11 +67,17 @@ impl<'a> Move<'a> {
     }
 }
 
+each_adapter!(
+    #[ignore = "cluster"]
+    a_lock_and_its_waiter_survive_a_slow_migration,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
 /// The fenced waiter needs the lock and its counter on one master, so it gets `TRYAGAIN` all the
 /// time.
-async fn a_lock_and_its_waiter_survive_a_slow_migration<C: FromUrl>() {
+async fn a_lock_and_its_waiter_survive_a_slow_migration(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
-    let client = || redlock(open::<C>(&cluster_url(&cluster)));
+    let client = || redlock(adapter.open(&cluster_url(&cluster)));
     let guard = client().lock("r").fenced().await.unwrap();
     // This policy gives up on an outage within two seconds.
     let lock = || {
@@ -104,9 +107,15 @@ async fn a_lock_and_its_waiter_survive_a_slow_migration<C: FromUrl>() {
     }
 }
 
-async fn a_free_resource_can_be_locked_while_its_slot_moves<C: FromUrl>() {
+each_adapter!(
+    #[ignore = "cluster"]
+    a_free_resource_can_be_locked_while_its_slot_moves,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn a_free_resource_can_be_locked_while_its_slot_moves(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
-    let [first, second] = [(); 2].map(|()| redlock(open::<C>(&cluster_url(&cluster))));
+    let [first, second] = [(); 2].map(|()| redlock(adapter.open(&cluster_url(&cluster))));
     first.check().await.unwrap();
     let moving = Move::begin(&cluster, "r");
     let guard = first.lock("r").try_acquire().await.unwrap().unwrap();
@@ -117,9 +126,15 @@ async fn a_free_resource_can_be_locked_while_its_slot_moves<C: FromUrl>() {
     assert!(guard.release().await.is_released());
 }
 
-async fn a_moved_lock_is_extended_while_its_new_master_is_busy<C: FromUrl>() {
+each_adapter!(
+    #[ignore = "cluster"]
+    a_moved_lock_is_extended_while_its_new_master_is_busy,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn a_moved_lock_is_extended_while_its_new_master_is_busy(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
-    let node = open::<C>(&cluster_url(&cluster));
+    let node = adapter.open(&cluster_url(&cluster));
     let (name, token) = (
         Resource::new("r").unwrap(),
         Token::from_bytes(&b"holder"[..]).unwrap(),
@@ -150,9 +165,15 @@ async fn a_moved_lock_is_extended_while_its_new_master_is_busy<C: FromUrl>() {
     }
 }
 
-async fn a_redirection_does_not_change_the_reply_to_another_command<C: FromUrl>() {
+each_adapter!(
+    #[ignore = "cluster"]
+    a_redirection_does_not_change_the_reply_to_another_command,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn a_redirection_does_not_change_the_reply_to_another_command(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
-    let node = open::<C>(&cluster_url(&cluster));
+    let node = adapter.open(&cluster_url(&cluster));
     let redirected = async || {
         drop(
             node.inspect(&Resource::new("moving").unwrap())
@@ -164,6 +185,7 @@ async fn a_redirection_does_not_change_the_reply_to_another_command<C: FromUrl>(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "cluster"]
 async fn a_redirection_on_the_program_s_fred_client_does_not_change_the_reply_to_a_lock() {
     let cluster = Cluster::start().unwrap();
     let config = Config::from_url(&cluster_url(&cluster)).unwrap();

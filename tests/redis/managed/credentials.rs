@@ -10,26 +10,18 @@ use futures::{
 };
 use redis::{BasicAuth, RedisResult, StreamingCredentialsProvider};
 use redlocks::{
-    adapter::{Connection, Node},
-    fred::{FredConnection, FredNode},
     node::{FailureKind, LockNode, Resource},
-    redis_rs::{RedisConfig, RedisConnection, RedisNode},
+    redis_rs::RedisConfig,
 };
-use redlocks_tests::server::{Cluster, Options, Sentinel, Server};
+use redlocks_tests::{
+    Adapter,
+    adapter::{AnyNode, PATIENCE, any_node, patient},
+    each_adapter,
+    server::{Cluster, Options, Sentinel, Server},
+};
 use tokio::{sync::watch, time::timeout};
 
-use super::support::{
-    PATIENCE, cluster_url, has_subscriber, patient, redlock, sentinel_url, until,
-};
-
-with_both_libraries!(
-    a_lock_survives_rotations_on_a_server,
-    a_lock_survives_rotations_behind_sentinels,
-    a_lock_survives_rotations_in_a_cluster,
-    only_the_first_rejected_login_is_permanent,
-    an_open_connection_logs_in_again,
-    a_dropped_node_releases_its_provider,
-);
+use super::support::{cluster_url, has_subscriber, redlock, sentinel_url, until};
 
 /// Provides the current password of the user `app`, to both libraries.
 #[derive(Clone, Debug)]
@@ -78,29 +70,20 @@ impl CredentialProvider for Passwords {
     }
 }
 
-trait Library: Connection {
-    fn node(url: &str, passwords: &Passwords) -> Node<Self>;
-}
-
-impl Library for RedisConnection {
-    fn node(url: &str, passwords: &Passwords) -> RedisNode {
-        patient(
-            RedisNode::new(
-                RedisConfig::new(url)
-                    .unwrap()
-                    .credentials(passwords.clone()),
-            )
-            .unwrap(),
-        )
-    }
-}
-
-impl Library for FredConnection {
-    fn node(url: &str, passwords: &Passwords) -> FredNode {
-        let mut config = Config::from_url(url).unwrap();
-        config.credential_provider = Some(Arc::new(passwords.clone()));
-        patient(FredNode::new(config).unwrap())
-    }
+/// A node that gets its password from the provider.
+fn open(adapter: Adapter, url: &str, passwords: &Passwords) -> AnyNode {
+    patient(match adapter {
+        Adapter::RedisRs(_) => any_node(
+            RedisConfig::new(url)
+                .unwrap()
+                .credentials(passwords.clone()),
+        ),
+        Adapter::Fred(_) => {
+            let mut config = Config::from_url(url).unwrap();
+            config.credential_provider = Some(Arc::new(passwords.clone()));
+            any_node(config)
+        }
+    })
 }
 
 fn with_user() -> Options {
@@ -123,30 +106,53 @@ fn rotate(server: &Server, password: &str) {
         .unwrap();
 }
 
-async fn a_lock_survives_rotations_on_a_server<C: Library>() {
+each_adapter!(
+    #[ignore = "slow"]
+    a_lock_survives_rotations_on_a_server,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn a_lock_survives_rotations_on_a_server(adapter: Adapter) {
     let server = with_user().start().unwrap();
-    assert_lock_survives::<C>(&server.url(), &[&server], Passwords::new()).await;
+    assert_lock_survives(adapter, &server.url(), &[&server], Passwords::new()).await;
 }
 
-async fn a_lock_survives_rotations_behind_sentinels<C: Library>() {
+each_adapter!(
+    #[ignore = "slow"]
+    a_lock_survives_rotations_behind_sentinels,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn a_lock_survives_rotations_behind_sentinels(adapter: Adapter) {
     let mut deployment = Sentinel::with(0, 1, &with_user(), &Options::new()).unwrap();
     let passwords = Passwords {
         sentinel: Some(deployment.sentinels()[0].port()),
         ..Passwords::new()
     };
     let url = sentinel_url(&mut deployment, "");
-    assert_lock_survives::<C>(&url, &[deployment.master().unwrap()], passwords).await;
+    assert_lock_survives(adapter, &url, &[deployment.master().unwrap()], passwords).await;
 }
 
-async fn a_lock_survives_rotations_in_a_cluster<C: Library>() {
+each_adapter!(
+    #[ignore = "cluster"]
+    a_lock_survives_rotations_in_a_cluster,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn a_lock_survives_rotations_in_a_cluster(adapter: Adapter) {
     let cluster = Cluster::with(3, &with_user()).unwrap();
     let masters: Vec<_> = cluster.iter().collect();
-    assert_lock_survives::<C>(&cluster_url(&cluster), &masters, Passwords::new()).await;
+    assert_lock_survives(adapter, &cluster_url(&cluster), &masters, Passwords::new()).await;
 }
 
 /// After each of three rotations, the lock must be renewed, and its waiter must subscribe again.
-async fn assert_lock_survives<C: Library>(url: &str, servers: &[&Server], passwords: Passwords) {
-    let client = || redlock(C::node(url, &passwords));
+async fn assert_lock_survives(
+    adapter: Adapter,
+    url: &str,
+    servers: &[&Server],
+    passwords: Passwords,
+) {
+    let client = || redlock(open(adapter, url, &passwords));
     let guard = client().lock("r").await.unwrap();
     let waiter = tokio::spawn(client().lock("r").timeout(3 * PATIENCE).into_future());
     let is_waiting = async || servers.iter().any(|server| has_subscriber(server));
@@ -175,13 +181,18 @@ async fn assert_lock_survives<C: Library>(url: &str, servers: &[&Server], passwo
         .await;
 }
 
-async fn only_the_first_rejected_login_is_permanent<C: Library>() {
+each_adapter!(
+    only_the_first_rejected_login_is_permanent,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn only_the_first_rejected_login_is_permanent(adapter: Adapter) {
     let (server, passwords) = (with_user().start().unwrap(), Passwords::new());
-    let node = C::node(&server.url(), &passwords);
+    let node = open(adapter, &server.url(), &passwords);
     node.check().await.unwrap();
     rotate(&server, "secret-1");
 
-    let error = C::node(&server.url(), &passwords)
+    let error = open(adapter, &server.url(), &passwords)
         .check()
         .await
         .unwrap_err();
@@ -204,10 +215,15 @@ async fn only_the_first_rejected_login_is_permanent<C: Library>() {
     .await;
 }
 
+each_adapter!(
+    an_open_connection_logs_in_again,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
 /// Services close a connection whose token has expired, unless it has sent a new one.
-async fn an_open_connection_logs_in_again<C: Library>() {
+async fn an_open_connection_logs_in_again(adapter: Adapter) {
     let (server, passwords) = (with_user().start().unwrap(), Passwords::new());
-    let node = C::node(&server.url(), &passwords);
+    let node = open(adapter, &server.url(), &passwords);
     node.check().await.unwrap();
     let (connections, logins) = (server.connections().unwrap(), server.calls("auth").unwrap());
     server
@@ -221,9 +237,14 @@ async fn an_open_connection_logs_in_again<C: Library>() {
     assert_eq!(server.connections().unwrap(), connections);
 }
 
-async fn a_dropped_node_releases_its_provider<C: Library>() {
+each_adapter!(
+    a_dropped_node_releases_its_provider,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn a_dropped_node_releases_its_provider(adapter: Adapter) {
     let (server, passwords) = (with_user().start().unwrap(), Passwords::new());
-    let node = C::node(&server.url(), &passwords);
+    let node = open(adapter, &server.url(), &passwords);
     node.check().await.unwrap();
     assert!(passwords.current.sender_count() > 1);
     drop(node);

@@ -7,20 +7,18 @@ use std::{
 
 use redlocks::{
     Error, Redlock,
-    adapter::FromUrl,
     node::{FailureKind, NodeError},
     observe::{Observer, Warning},
 };
-use redlocks_tests::server::{Options, Server};
+use redlocks_tests::{
+    Adapter,
+    adapter::PATIENCE,
+    each_adapter,
+    server::{Options, Server},
+};
 use tokio::time::timeout;
 
-use super::support::{PATIENCE, open, redlock, until};
-
-with_both_libraries!(
-    a_strict_election_fails_with_the_reason,
-    without_time_in_scripts_only_plain_locks_work,
-    a_holder_is_warned_of_a_policy_that_changes,
-);
+use super::support::{redlock, until};
 
 fn evicting() -> Server {
     let settings = ["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"];
@@ -78,11 +76,16 @@ async fn the_default_settings_work_on_an_evicting_server_with_one_warning() {
     );
 }
 
-async fn a_holder_is_warned_of_a_policy_that_changes<C: FromUrl>() {
+each_adapter!(
+    a_holder_is_warned_of_a_policy_that_changes,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn a_holder_is_warned_of_a_policy_that_changes(adapter: Adapter) {
     let server = Options::new().persistent().start().unwrap();
     let warnings = Arc::<Warnings>::default();
     let builder = Redlock::builder()
-        .node(open::<C>(&server.url()))
+        .node(adapter.open(&server.url()))
         .observer(Arc::clone(&warnings));
     let mut guard = builder
         .build()
@@ -107,21 +110,31 @@ async fn a_holder_is_warned_of_a_policy_that_changes<C: FromUrl>() {
     assert_eq!(warnings.0.lock().unwrap().len(), 1);
 }
 
-async fn a_strict_election_fails_with_the_reason<C: FromUrl>() {
+each_adapter!(
+    a_strict_election_fails_with_the_reason,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn a_strict_election_fails_with_the_reason(adapter: Adapter) {
     let server = evicting();
-    let error = election_error(&redlock(open::<C>(&server.url()).strict())).await;
+    let error = election_error(&redlock(adapter.open(&server.url()).strict())).await;
     assert!(
         error.to_string().contains("volatile-lru: set noeviction"),
         "{error}"
     );
 }
 
-async fn without_time_in_scripts_only_plain_locks_work<C: FromUrl>() {
+each_adapter!(
+    without_time_in_scripts_only_plain_locks_work,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn without_time_in_scripts_only_plain_locks_work(adapter: Adapter) {
     let server = Options::new()
         .args(["--rename-command", "time", "other"])
         .start()
         .unwrap();
-    let redlock = redlock(open::<C>(&server.url()));
+    let redlock = redlock(adapter.open(&server.url()));
     for error in [
         redlock.lock("r").fenced().await.unwrap_err(),
         election_error(&redlock).await,

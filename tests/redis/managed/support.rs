@@ -1,31 +1,23 @@
+//! Nodes, URLs and waiting, for the tests of managed services.
+
 use std::time::Duration;
 
 use redlocks::{
     Redlock,
-    adapter::{Connection, FromUrl, Node},
-    node::Ttl,
+    node::{LockNode, Ttl},
 };
-use redlocks_tests::server::{Cluster, Sentinel, Server};
+use redlocks_tests::{
+    adapter::PATIENCE,
+    server::{Cluster, Sentinel, Server},
+};
 use tokio::time::{Instant, sleep};
-
-/// Longer than anything takes on a busy machine.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(super) fn hour() -> Ttl {
     Ttl::new(Duration::from_secs(3600)).unwrap()
 }
 
-/// A node with timeouts that are long enough for a busy machine.
-pub(super) fn open<C: FromUrl>(url: &str) -> Node<C> {
-    patient(Node::open(url).unwrap())
-}
-
-pub(super) fn patient<C: Connection>(node: Node<C>) -> Node<C> {
-    node.connect_timeout(PATIENCE).response_timeout(PATIENCE)
-}
-
 /// Locks that last for ten seconds, and whose node may take half of that to answer.
-pub(super) fn redlock<C: Connection>(node: Node<C>) -> Redlock {
+pub(super) fn redlock(node: impl LockNode) -> Redlock {
     Redlock::builder()
         .node(node)
         .node_timeout(Duration::from_secs(5))

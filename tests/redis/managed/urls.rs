@@ -5,23 +5,20 @@ use std::fs;
 use futures::TryStreamExt;
 use redlocks::{
     Redlock,
-    adapter::FromUrl,
     node::FailureKind,
     redis_rs::{
-        RedisConfig, RedisConnection, RedisNode,
+        RedisConfig, RedisNode,
         redis::{ClientTlsConfig, TlsCertificates},
     },
 };
-use redlocks_tests::server::{Cluster, Options, Sentinel};
+use redlocks_tests::{
+    Adapter,
+    adapter::{PATIENCE, install_crypto_provider, patient},
+    each_adapter,
+    server::{Cluster, Options, Sentinel},
+};
 
-use super::support::{PATIENCE, cluster_url, open, patient, redlock, sentinel_url};
-
-with_both_libraries!(
-    the_url_of_a_cluster_reaches_all_masters,
-    the_url_of_sentinels_reaches_their_master,
-    a_plain_url_of_a_cluster_fails_for_every_name,
-    a_wrong_password_for_a_cluster_is_a_permanent_error,
-);
+use super::support::{cluster_url, redlock, sentinel_url};
 
 /// The program of the README.
 async fn lock_and_release(redlock: &Redlock) {
@@ -33,9 +30,15 @@ async fn lock_and_release(redlock: &Redlock) {
     assert!(guard.release().await.is_released());
 }
 
-async fn the_url_of_a_cluster_reaches_all_masters<C: FromUrl>() {
+each_adapter!(
+    #[ignore = "cluster"]
+    the_url_of_a_cluster_reaches_all_masters,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn the_url_of_a_cluster_reaches_all_masters(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
-    let redlock = redlock(open::<C>(&cluster_url(&cluster)));
+    let redlock = redlock(adapter.open(&cluster_url(&cluster)));
     lock_and_release(&redlock).await;
     let mut leases = Vec::new();
     for number in 0..30 {
@@ -64,18 +67,23 @@ async fn the_url_of_a_cluster_reaches_all_masters<C: FromUrl>() {
     }
 }
 
-async fn the_url_of_sentinels_reaches_their_master<C: FromUrl>() {
+each_adapter!(
+    the_url_of_sentinels_reaches_their_master,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn the_url_of_sentinels_reaches_their_master(adapter: Adapter) {
     let (servers, sentinels) = (
         Options::new().password("master"),
         Options::new().password("sentinel"),
     );
     let mut deployment = Sentinel::with(0, 1, &servers, &sentinels).unwrap();
     let url = sentinel_url(&mut deployment, ":master@") + "&sentinelPassword=sentinel";
-    lock_and_release(&redlock(open::<C>(&url))).await;
+    lock_and_release(&redlock(adapter.open(&url))).await;
     assert!(deployment.master().unwrap().calls("set").unwrap() > 0);
 
     let sentinel = &deployment.sentinels()[0];
-    let error = open::<C>(&sentinel.url()).check().await.unwrap_err();
+    let error = adapter.open(&sentinel.url()).check().await.unwrap_err();
     let right_url = format!(
         "redis-sentinel://127.0.0.1:{}?sentinelServiceName=",
         sentinel.port()
@@ -83,12 +91,18 @@ async fn the_url_of_sentinels_reaches_their_master<C: FromUrl>() {
     assert!(error.to_string().contains(&right_url), "{error}");
 }
 
-async fn a_plain_url_of_a_cluster_fails_for_every_name<C: FromUrl>() {
+each_adapter!(
+    #[ignore = "cluster"]
+    a_plain_url_of_a_cluster_fails_for_every_name,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn a_plain_url_of_a_cluster_fails_for_every_name(adapter: Adapter) {
     let options = Options::new().user("blind", "secret", ["~*", "&*", "+@all", "-info"]);
     let options = options.user("restricted", "secret", ["~r", "+@all", "-info"]);
     let cluster = Cluster::with(3, &options).unwrap();
     let right_url = format!("redis-cluster://127.0.0.1:{},", cluster[0].port());
-    let member = redlock(open::<C>(&cluster[0].url()));
+    let member = redlock(adapter.open(&cluster[0].url()));
     for number in 0..10 {
         let error = member.lock(format!("r{number}")).await.unwrap_err();
         assert!(error.to_string().contains(&right_url), "{error}");
@@ -106,7 +120,7 @@ async fn a_plain_url_of_a_cluster_fails_for_every_name<C: FromUrl>() {
     // Without `INFO`, the keys of the check reveal the cluster. Without those, the first
     // redirection does.
     for (user, master) in [("blind", owner), ("restricted", (owner + 1) % 3)] {
-        let member = redlock(open::<C>(&cluster[master].url_of(user).unwrap()));
+        let member = redlock(adapter.open(&cluster[master].url_of(user).unwrap()));
         let error = member.lock("r").await.unwrap_err();
         assert!(
             error.to_string().contains("redis-cluster://127.0.0.1:"),
@@ -115,16 +129,22 @@ async fn a_plain_url_of_a_cluster_fails_for_every_name<C: FromUrl>() {
     }
 }
 
-async fn a_wrong_password_for_a_cluster_is_a_permanent_error<C: FromUrl>() {
+each_adapter!(
+    #[ignore = "cluster"]
+    a_wrong_password_for_a_cluster_is_a_permanent_error,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn a_wrong_password_for_a_cluster_is_a_permanent_error(adapter: Adapter) {
     let cluster = Cluster::with(1, &Options::new().password("right")).unwrap();
     let url = format!("redis-cluster://:wrong@127.0.0.1:{}", cluster[0].port());
-    let error = open::<C>(&url).check().await.unwrap_err();
+    let error = adapter.open(&url).check().await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
 }
 
 #[tokio::test]
 async fn a_private_authority_and_a_client_certificate_work() {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    install_crypto_provider();
     let server = Options::new()
         .tls()
         .args(["--tls-auth-clients", "yes"])
@@ -150,7 +170,8 @@ async fn a_private_authority_and_a_client_certificate_work() {
         .check()
         .await
         .unwrap_err();
-    let error = open::<RedisConnection>(&server.url())
+    let error = Adapter::REDIS_RS
+        .open(&server.url())
         .check()
         .await
         .unwrap_err();
