@@ -2,7 +2,7 @@
 
 use redlock_core::{FailureKind, LossReason, ReleaseOutcome};
 
-pub(crate) const fn failure(kind: FailureKind) -> &'static str {
+pub(super) const fn failure(kind: FailureKind) -> &'static str {
     match kind {
         FailureKind::Unreachable => "unreachable",
         FailureKind::TimedOut => "timed_out",
@@ -16,7 +16,7 @@ pub(crate) const fn failure(kind: FailureKind) -> &'static str {
     }
 }
 
-pub(crate) const fn loss(reason: LossReason) -> &'static str {
+pub(super) const fn loss(reason: LossReason) -> &'static str {
     match reason {
         LossReason::Expired => "expired",
         LossReason::QuorumLost => "quorum_lost",
@@ -25,7 +25,7 @@ pub(crate) const fn loss(reason: LossReason) -> &'static str {
     }
 }
 
-pub(crate) const fn release(outcome: ReleaseOutcome) -> &'static str {
+pub(super) const fn release(outcome: ReleaseOutcome) -> &'static str {
     match outcome {
         ReleaseOutcome::Released => "released",
         ReleaseOutcome::Expired => "expired",

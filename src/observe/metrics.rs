@@ -1,4 +1,6 @@
-use std::{sync::Arc, time::Duration};
+//! The observer that turns events into metrics.
+
+use std::{iter, sync::Arc, time::Duration};
 
 use metrics::{Gauge, Histogram, Label, Unit};
 use redlock_core::{
@@ -7,7 +9,14 @@ use redlock_core::{
     Resource, ResourceSet, WaitFinished, WaitStarted, Warning,
 };
 
-use super::label_values;
+use super::{
+    label_values,
+    metric_table::{
+        ATTEMPT_SECONDS, ATTEMPTS, EXTENSIONS, FAILURES, HEALS, HELD, HOLD_SECONDS, LOSSES,
+        MARGIN_SECONDS, METRICS, Metric, MetricKind, NODE_FAILURES, RELEASES, WAIT_SECONDS,
+        WAITERS, WARNINGS,
+    },
+};
 
 /// Records the [`METRICS`] with the crate `metrics`.
 ///
@@ -31,14 +40,10 @@ impl MetricsObserver {
     /// first.
     #[must_use]
     pub fn new() -> Self {
-        for Metric {
-            name,
-            kind,
-            meaning,
-            ..
-        } in METRICS.iter().copied()
-        {
-            match kind {
+        for metric in METRICS {
+            let name = metric.name;
+            let meaning = metric.meaning;
+            match metric.kind {
                 MetricKind::Counter => metrics::describe_counter!(name, Unit::Count, meaning),
                 MetricKind::Gauge => metrics::describe_gauge!(name, Unit::Count, meaning),
                 MetricKind::Histogram => metrics::describe_histogram!(name, Unit::Seconds, meaning),
@@ -78,14 +83,13 @@ impl MetricsObserver {
     }
 
     fn labels(&self, metric: Metric, resources: &ResourceSet, values: LabelValues) -> Vec<Label> {
-        let own = metric.labels.iter().zip(values);
-        let own = own.map(|(&name, &value)| Label::from_static_parts(name, value));
-        let label = self
-            .resource_label
-            .as_ref()
-            .map(|label| label(resources.first()));
-        own.chain(label.map(|label| Label::new("resource", label)))
-            .collect()
+        let mut labels: Vec<_> = iter::zip(metric.labels, values)
+            .map(|(&name, &value)| Label::from_static_parts(name, value))
+            .collect();
+        if let Some(resource_label) = &self.resource_label {
+            labels.push(Label::new("resource", resource_label(resources.first())));
+        }
+        labels
     }
 
     fn record_end(&self, resources: &ResourceSet, ending: &'static str, held: Duration) {
@@ -93,12 +97,6 @@ impl MetricsObserver {
         self.histogram(HOLD_SECONDS, resources, &[ending])
             .record(held);
     }
-}
-
-fn count_for_node(metric: Metric, values: &[&str]) {
-    let labels = metric.labels.iter().zip(values);
-    let labels = labels.map(|(&name, &value)| Label::new(name, value.to_owned()));
-    metrics::counter!(metric.name, labels.collect::<Vec<_>>()).increment(1);
 }
 
 impl Default for MetricsObserver {
@@ -173,11 +171,8 @@ impl Observer for MetricsObserver {
     }
 
     fn release_finished(&self, event: &ReleaseFinished<'_>) {
-        self.count(
-            RELEASES,
-            event.resources,
-            &[label_values::release(event.outcome)],
-        );
+        let outcome = label_values::release(event.outcome);
+        self.count(RELEASES, event.resources, &[outcome]);
     }
 
     fn node_failed(&self, event: &NodeFailed<'_>) {
@@ -186,75 +181,9 @@ impl Observer for MetricsObserver {
     }
 }
 
-/// A metric that a [`MetricsObserver`] records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Metric {
-    /// The name under which the metric is exported.
-    pub name: &'static str,
-    /// Whether the metric is a counter, a gauge or a histogram.
-    pub kind: MetricKind,
-    /// The names of the labels, without the optional label
-    /// [`resource`](MetricsObserver::resource_label).
-    pub labels: &'static [&'static str],
-    /// Whether the metric is about a resource, and can have the label `resource`.
-    pub of_resource: bool,
-    /// The description that is registered with the recorder.
-    pub meaning: &'static str,
-}
-
-/// The kind of a [`Metric`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum MetricKind {
-    /// A number that only grows.
-    Counter,
-    /// A number that can go up and down.
-    Gauge,
-    /// The distribution of durations.
-    Histogram,
-}
-
-/// Defines the metrics, and the list of all of them.
-macro_rules! metrics {
-    ($($constant:ident: $kind:ident, $name:literal, $labels:expr, $meaning:literal;)*) => {
-        $(const $constant: Metric = Metric {
-            name: $name,
-            kind: MetricKind::$kind,
-            labels: &$labels,
-            of_resource: !is_about_node(&$labels),
-            meaning: $meaning,
-        };)*
-
-        /// All metrics.
-        pub const METRICS: &[Metric] = &[$($constant),*];
-    };
-}
-
-metrics! {
-    ATTEMPTS: Counter, "redlock_attempts_total", ["outcome"], "attempts to acquire a lock";
-    ATTEMPT_SECONDS: Histogram, "redlock_attempt_seconds", [], "duration of an attempt";
-    WAIT_SECONDS: Histogram, "redlock_wait_seconds", [],
-        "time from the call until the lock was acquired";
-    FAILURES: Counter, "redlock_failures_total", ["reason"], "calls that ended without a lock";
-    WAITERS: Gauge, "redlock_waiters", [], "calls that wait for a lock";
-    HELD: Gauge, "redlock_held", [], "locks that are held";
-    HOLD_SECONDS: Histogram, "redlock_hold_seconds", ["ending"], "how long locks were held";
-    EXTENSIONS: Counter, "redlock_extensions_total", ["by", "outcome"],
-        "extensions, by the renewal or by the holder";
-    MARGIN_SECONDS: Histogram, "redlock_margin_seconds", [],
-        "validity that was left when a lock was extended";
-    LOSSES: Counter, "redlock_losses_total", ["reason"], "locks that were lost";
-    RELEASES: Counter, "redlock_releases_total", ["outcome"],
-        "results of releases, if the program waited for them";
-    HEALS: Counter, "redlock_heals_total", ["node"],
-        "keys of held locks that were restored on a node";
-    NODE_FAILURES: Counter, "redlock_node_failures_total", ["node", "kind"],
-        "requests that failed or timed out";
-    WARNINGS: Counter, "redlock_warnings_total", ["node", "kind"],
-        "problems of nodes that an operator should fix";
-}
-
-const fn is_about_node(labels: &[&str]) -> bool {
-    !labels.is_empty() && matches!(labels[0].as_bytes(), b"node")
+fn count_for_node(metric: Metric, values: &[&str]) {
+    let labels: Vec<_> = iter::zip(metric.labels, values)
+        .map(|(&name, &value)| Label::new(name, value.to_owned()))
+        .collect();
+    metrics::counter!(metric.name, labels).increment(1);
 }

@@ -6,6 +6,8 @@
 #[cfg(feature = "metrics")]
 mod label_values;
 #[cfg(feature = "metrics")]
+mod metric_table;
+#[cfg(feature = "metrics")]
 mod metrics;
 
 pub use redlock_core::{
@@ -15,4 +17,7 @@ pub use redlock_core::{
 };
 
 #[cfg(feature = "metrics")]
-pub use self::metrics::{METRICS, Metric, MetricKind, MetricsObserver};
+pub use self::{
+    metric_table::{METRICS, Metric, MetricKind},
+    metrics::MetricsObserver,
+};
