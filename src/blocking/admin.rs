@@ -1,3 +1,5 @@
+//! Inspecting, listing and resetting locks.
+
 use std::sync::Arc;
 
 use futures::{StreamExt, stream::BoxStream};
@@ -83,8 +85,8 @@ impl Redlock {
 #[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct Listing {
     /// `None` once the iterator has ended.
-    pub(crate) locks: Option<BoxStream<'static, Result<ListedLock, NodeError>>>,
-    pub(crate) thread: Arc<RuntimeThread>,
+    pub(super) locks: Option<BoxStream<'static, Result<ListedLock, NodeError>>>,
+    pub(super) thread: Arc<RuntimeThread>,
 }
 
 /// Why a lock could not be listed or reset.

@@ -1,3 +1,5 @@
+//! Values that are computed once, and kept in a cache.
+
 use std::{future::pending, mem, sync::Arc, time::Duration};
 
 use futures::future::{Either, LocalBoxFuture, select};
@@ -37,12 +39,47 @@ pub struct GetOrCompute<'a> {
     thread: Arc<RuntimeThread>,
 }
 
-settings! { [] GetOrCompute [<'_>] around inner:
-    stale_for: Duration, timeout: Duration, cache_timeout: Duration, on_cache_outage: OnOutage,
-    on_lock_outage: OnOutage
-}
-
 impl GetOrCompute<'_> {
+    /// Sets how long a value stays in the cache after it becomes stale:
+    /// [`GetOrCompute::stale_for`](crate::cache::GetOrCompute::stale_for).
+    #[must_use]
+    pub fn stale_for(mut self, stale_for: Duration) -> Self {
+        self.inner = self.inner.stale_for(stale_for);
+        self
+    }
+
+    /// Sets how long to wait for another client that computes the value:
+    /// [`GetOrCompute::timeout`](crate::cache::GetOrCompute::timeout).
+    #[must_use]
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.inner = self.inner.timeout(timeout);
+        self
+    }
+
+    /// Sets how long to wait for each answer of the cache:
+    /// [`GetOrCompute::cache_timeout`](crate::cache::GetOrCompute::cache_timeout).
+    #[must_use]
+    pub fn cache_timeout(mut self, timeout: Duration) -> Self {
+        self.inner = self.inner.cache_timeout(timeout);
+        self
+    }
+
+    /// Sets what to do if the cache cannot be read:
+    /// [`GetOrCompute::on_cache_outage`](crate::cache::GetOrCompute::on_cache_outage).
+    #[must_use]
+    pub fn on_cache_outage(mut self, outage: OnOutage) -> Self {
+        self.inner = self.inner.on_cache_outage(outage);
+        self
+    }
+
+    /// Sets what to do if too few nodes answer:
+    /// [`GetOrCompute::on_lock_outage`](crate::cache::GetOrCompute::on_lock_outage).
+    #[must_use]
+    pub fn on_lock_outage(mut self, outage: OnOutage) -> Self {
+        self.inner = self.inner.on_lock_outage(outage);
+        self
+    }
+
     /// Changes the settings of the lock:
     /// [`GetOrCompute::locked`](crate::cache::GetOrCompute::locked).
     #[must_use]
@@ -108,13 +145,13 @@ fn alternate<'a, R: 'a, T, E, F: Future<Output = Result<T, ComputeError<E>>>>(
             mem::forget(call);
         }
     });
-    match thread
-        .wait(select(call.as_mut(), requested))
-        .map_err(ComputeError::Lock)?
-    {
+    let first = thread.wait(select(call.as_mut(), requested));
+    match first.map_err(ComputeError::Lock)? {
         Either::Left((output, _)) => return output,
-        // Sending cannot fail, because `call` still owns the receiver.
-        Either::Right((Ok(()), _)) => drop(result_sender.send(compute())),
+        Either::Right((Ok(()), _)) => {
+            // Sending cannot fail, because `call` still owns the receiver.
+            let _ = result_sender.send(compute());
+        }
         // The call has dropped its request, so it will finish without the computation.
         Either::Right((Err(_), _)) => {}
     }

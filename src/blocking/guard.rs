@@ -1,152 +1,171 @@
+//! Held locks, with and without a fencing token.
+
 use std::{mem, sync::Arc, time::Duration};
 
 use redlock_core::{
     Error, Fence, Lease, LockGuard, LossReason, Release, Resource, ResourceSet, Token,
 };
 use scopeguard::ScopeGuard;
-use tokio::time::timeout;
 
-use super::runtime_thread::RuntimeThread;
+use super::{LossSignal, runtime_thread::RuntimeThread};
 
-/// Defines methods that do not block, with the same names as in the async API.
-macro_rules! getters {
-    ($type:ident like $original:ident, $this:ident => $inner:expr; $($name:ident -> $output:ty),*) => {
-        impl $type {
-            $(
-                #[doc = concat!("Like [`", stringify!($original), "::", stringify!($name), "`](redlock_core::", stringify!($original), "::", stringify!($name), ").")]
-                #[must_use = "the method has no other effect"]
-                pub fn $name(&self) -> $output {
-                    let $this = self;
-                    $inner.$name()
-                }
-            )*
-        }
-    };
-}
-
-/// Defines a guard that wraps one of the async API, with the methods that all guards have.
-macro_rules! guard {
-    ($(#[$doc:meta])* $guard:ident around $async_guard:ty, released as $release:ty) => {
-        $(#[$doc])*
-        #[derive(derive_more::Debug)]
-        #[debug("{:?}", self.inner.guard)]
-        #[must_use = "dropping the guard releases the lock at once"]
-        pub struct $guard {
-            /// Dropping it releases the lock. Methods that consume the guard take it out first.
-            inner: ScopeGuard<GuardInner<$async_guard>, fn(GuardInner<$async_guard>)>,
-        }
-
-        impl $guard {
-            pub(crate) fn new(guard: $async_guard, thread: &Arc<RuntimeThread>) -> Self {
-                let inner = GuardInner { guard, thread: Arc::clone(thread) };
-                Self { inner: scopeguard::guard(inner, Self::release_on_drop) }
-            }
-
-            /// Waits until the lock is lost, at most for `limit`. Returns the reason, or `None` if
-            /// the lock is still held: [`Guard::lost`](crate::Guard::lost).
-            ///
-            /// # Errors
-            ///
-            /// A [refusal to wait](super#refusals-to-wait).
-            pub fn lost(&self, limit: Duration) -> Result<Option<LossReason>, Error> {
-                self.loss().lost(limit)
-            }
-
-            /// Runs `body` if the lock is held, and returns its output:
-            /// [`Guard::while_held`](crate::Guard::while_held).
-            ///
-            /// Unlike a future, a closure cannot be stopped when the lock is lost:
-            /// [check](Self::check) the guard before each step that needs the lock.
-            ///
-            /// # Errors
-            ///
-            /// [`Error::Lost`] if the lock was lost before the body ended.
-            pub fn while_held<T>(&self, body: impl FnOnce() -> T) -> Result<T, Error> {
-                self.check()?;
-                let value = body();
-                self.check().map(|()| value)
-            }
-
-            /// Returns a handle with which other threads can detect the loss of the lock.
-            #[must_use]
-            pub fn loss(&self) -> LossSignal {
-                LossSignal { signal: self.inner.guard.loss(), thread: Arc::clone(&self.inner.thread) }
-            }
-
-            /// Extends the lock to at least `ttl` from now. This never shortens the lock.
-            ///
-            /// # Errors
-            ///
-            /// Any error from [`Guard::extend`](crate::Guard::extend), and a [refusal to
-            /// wait](super#refusals-to-wait).
-            pub fn extend(&mut self, ttl: Duration) -> Result<(), Error> {
-                let GuardInner { guard, thread } = &mut *self.inner;
-                thread.wait(guard.extend(ttl))?
-            }
-
-            #[doc = concat!("Like [`", stringify!($guard), "::release`](redlock_core::", stringify!($guard), "::release).")]
-            ///
-            /// # Errors
-            ///
-            /// A [refusal to wait](super#refusals-to-wait). The lock is then released as if the
-            /// guard had been dropped.
-            pub fn release(self) -> Result<$release, Error> {
-                let GuardInner { guard, thread } = ScopeGuard::into_inner(self.inner);
-                thread.wait(guard.release())
-            }
-
-            fn release_on_drop(GuardInner { guard, thread }: GuardInner<$async_guard>) {
-                if thread.is_forked() {
-                    return mem::forget(guard);
-                }
-                match guard.check() {
-                    // If this thread must not wait, the guard is dropped, which releases the lock
-                    // in the background.
-                    Ok(()) => thread.wait_at_most(async move { drop(guard.release().await) }),
-                    // A lost lock needs no release.
-                    Err(_) => drop(guard),
-                }
-            }
-        }
-
-        getters! { $guard like Guard, guard => guard.inner.guard;
-            resource -> &Resource, resources -> &ResourceSet, token -> &Token, owner -> Option<&str>, lease -> Lease,
-            is_valid -> bool, remaining -> Duration, margin -> usize, check -> Result<(), Error>
-        }
-    };
-}
-
-struct GuardInner<G> {
-    guard: G,
-    thread: Arc<RuntimeThread>,
-}
-
-guard! {
-    /// A held lock: [`Guard`](crate::Guard), for code that is not async.
-    ///
-    /// Dropping it releases the lock, and waits at most one second for the answer of a majority. On
-    /// a thread of an async runtime, it does not wait, and the lock is released in the background.
-    /// In a forked process, it releases nothing, because the lock belongs to the parent.
-    Guard around redlock_core::Guard, released as Release
-}
-
-guard! {
-    /// A lock that its owner can acquire again: [`ReentrantGuard`](crate::ReentrantGuard),
-    /// for code that is not async. Dropping the last guard of the owner releases the lock, and
-    /// waits like a [`Guard`]. For the other guards, `release` returns `None`.
-    ReentrantGuard around redlock_core::ReentrantGuard, released as Option<Release>
+/// A held lock: [`Guard`](crate::Guard), for code that is not async.
+///
+/// Dropping it releases the lock, and waits at most one second for the answer of a majority. On a
+/// thread of an async runtime, it does not wait, and the lock is released in the background. In a
+/// forked process, it releases nothing, because the lock belongs to the parent.
+#[derive(derive_more::Debug)]
+#[debug("{:?}", self.inner.guard)]
+#[must_use = "dropping the guard releases the lock at once"]
+pub struct Guard {
+    inner: ReleaseOnDrop<redlock_core::Guard>,
 }
 
 impl Guard {
+    pub(super) fn new(guard: redlock_core::Guard, thread: &Arc<RuntimeThread>) -> Self {
+        let thread = Arc::clone(thread);
+        Self {
+            inner: scopeguard::guard(GuardInner { guard, thread }, Self::release_on_drop),
+        }
+    }
+
+    /// The locked resource, or the first one if there are several:
+    /// [`Guard::resource`](crate::Guard::resource).
+    #[must_use]
+    pub fn resource(&self) -> &Resource {
+        self.inner.guard.resource()
+    }
+
+    /// All resources that this lock covers: [`Guard::resources`](crate::Guard::resources).
+    #[must_use]
+    pub fn resources(&self) -> &ResourceSet {
+        self.inner.guard.resources()
+    }
+
+    /// The secret token that proves ownership: [`Guard::token`](crate::Guard::token).
+    #[must_use]
+    pub fn token(&self) -> &Token {
+        self.inner.guard.token()
+    }
+
+    /// The owner label, if the lock has one: [`Guard::owner`](crate::Guard::owner).
+    #[must_use]
+    pub fn owner(&self) -> Option<&str> {
+        self.inner.guard.owner()
+    }
+
+    /// The lock as plain data: [`Guard::lease`](crate::Guard::lease).
+    #[must_use]
+    pub fn lease(&self) -> Lease {
+        self.inner.guard.lease()
+    }
+
+    /// Whether the lock is held now: [`Guard::is_valid`](crate::Guard::is_valid).
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        self.inner.guard.is_valid()
+    }
+
+    /// How much longer the lock is held without another renewal:
+    /// [`Guard::remaining`](crate::Guard::remaining).
+    #[must_use]
+    pub fn remaining(&self) -> Duration {
+        self.inner.guard.remaining()
+    }
+
+    /// How many of the nodes that store the lock can fail before it is lost:
+    /// [`Guard::margin`](crate::Guard::margin).
+    #[must_use]
+    pub fn margin(&self) -> usize {
+        self.inner.guard.margin()
+    }
+
+    /// Checks that the lock is held: [`Guard::check`](crate::Guard::check).
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Lost`] if the lock is lost.
+    pub fn check(&self) -> Result<(), Error> {
+        self.inner.guard.check()
+    }
+
+    /// Waits until the lock is lost, at most for `limit`. Returns the reason, or `None` if
+    /// the lock is still held: [`Guard::lost`](crate::Guard::lost).
+    ///
+    /// # Errors
+    ///
+    /// A [refusal to wait](super#refusals-to-wait).
+    pub fn lost(&self, limit: Duration) -> Result<Option<LossReason>, Error> {
+        self.loss().lost(limit)
+    }
+
+    /// Runs `body` if the lock is held, and returns its output:
+    /// [`Guard::while_held`](crate::Guard::while_held).
+    ///
+    /// Unlike a future, a closure cannot be stopped when the lock is lost:
+    /// [check](Self::check) the guard before each step that needs the lock.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Lost`] if the lock was lost before the body ended.
+    pub fn while_held<T>(&self, body: impl FnOnce() -> T) -> Result<T, Error> {
+        self.check()?;
+        let value = body();
+        self.check()?;
+        Ok(value)
+    }
+
+    /// Returns a handle with which other threads can detect the loss of the lock.
+    #[must_use]
+    pub fn loss(&self) -> LossSignal {
+        LossSignal::new(self.inner.guard.loss(), &self.inner.thread)
+    }
+
+    /// Extends the lock to at least `ttl` from now. This never shortens the lock.
+    ///
+    /// # Errors
+    ///
+    /// Any error from [`Guard::extend`](crate::Guard::extend), and a [refusal to
+    /// wait](super#refusals-to-wait).
+    pub fn extend(&mut self, ttl: Duration) -> Result<(), Error> {
+        let GuardInner { guard, thread } = &mut *self.inner;
+        thread.wait(guard.extend(ttl))?
+    }
+
+    /// Releases the lock, and reports the outcome: [`Guard::release`](crate::Guard::release).
+    ///
+    /// # Errors
+    ///
+    /// A [refusal to wait](super#refusals-to-wait). The lock is then released as if the guard had
+    /// been dropped.
+    pub fn release(self) -> Result<Release, Error> {
+        let GuardInner { guard, thread } = ScopeGuard::into_inner(self.inner);
+        thread.wait(guard.release())
+    }
+
     /// Turns the guard into a lease, which can be sent to another process:
     /// [`Guard::into_lease`](crate::Guard::into_lease).
     #[must_use = "without the lease, the lock is held until its TTL has passed"]
     pub fn into_lease(self) -> Lease {
         ScopeGuard::into_inner(self.inner).guard.into_lease()
     }
-}
 
-getters! { ReentrantGuard like ReentrantGuard, guard => guard.inner.guard; depth -> usize }
+    fn release_on_drop(GuardInner { guard, thread }: GuardInner<redlock_core::Guard>) {
+        if thread.is_forked() {
+            // The lock belongs to the parent process.
+            mem::forget(guard);
+        } else if guard.check().is_ok() {
+            // If this thread must not wait, the guard is dropped, which releases the lock in the
+            // background.
+            thread.wait_at_most(async move {
+                guard.release().await;
+            });
+        } else {
+            // A lost lock needs no release.
+            drop(guard);
+        }
+    }
+}
 
 /// A held lock with a fencing token. It has all methods of a [`Guard`].
 #[must_use = "dropping the guard releases the lock at once"]
@@ -182,34 +201,9 @@ impl FencedGuard {
     }
 }
 
-/// Reports the loss of a lock to other threads: [`LossSignal`](crate::LossSignal), for code
-/// that is not async. Created by [`Guard::loss`].
-#[derive(Clone, Debug)]
-pub struct LossSignal {
-    signal: redlock_core::LossSignal,
-    thread: Arc<RuntimeThread>,
-}
-
-impl LossSignal {
-    /// Waits until the lock has ended, at most for `limit`. Returns the reason if it was lost, and
-    /// `None` if it is still held, was released, or was turned into a lease.
-    ///
-    /// # Errors
-    ///
-    /// A [refusal to wait](super#refusals-to-wait).
-    pub fn lost(&self, limit: Duration) -> Result<Option<LossReason>, Error> {
-        self.thread
-            .wait(async { timeout(limit, self.signal.lost()).await.ok().flatten() })
-    }
-}
-
-getters! { LossSignal like LossSignal, loss => loss.signal;
-    reason -> Option<LossReason>, is_valid -> bool, remaining -> Duration
-}
-
 /// The guards that a [`Lock`](super::Lock) can return.
 #[expect(unnameable_types, reason = "other crates must not implement it")]
-pub trait Blocking: Sized {
+pub trait BlockingGuard: Sized {
     /// The guard of the async API.
     type Held: LockGuard;
 
@@ -219,7 +213,7 @@ pub trait Blocking: Sized {
     fn check_held(&self) -> Result<(), Error>;
 }
 
-impl Blocking for Guard {
+impl BlockingGuard for Guard {
     type Held = redlock_core::Guard;
 
     fn from_async(guard: Self::Held, thread: &Arc<RuntimeThread>) -> Self {
@@ -231,7 +225,7 @@ impl Blocking for Guard {
     }
 }
 
-impl Blocking for FencedGuard {
+impl BlockingGuard for FencedGuard {
     type Held = redlock_core::FencedGuard;
 
     fn from_async(guard: Self::Held, thread: &Arc<RuntimeThread>) -> Self {
@@ -245,4 +239,13 @@ impl Blocking for FencedGuard {
     fn check_held(&self) -> Result<(), Error> {
         self.check()
     }
+}
+
+/// An async guard, and the function that releases it when dropped. Unlike an implementation of
+/// `Drop`, this lets methods that consume the guard take it out.
+pub(super) type ReleaseOnDrop<G> = ScopeGuard<GuardInner<G>, fn(GuardInner<G>)>;
+
+pub(super) struct GuardInner<G> {
+    pub(super) guard: G,
+    pub(super) thread: Arc<RuntimeThread>,
 }

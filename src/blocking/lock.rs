@@ -1,8 +1,10 @@
+//! A lock with its own settings, and the calls that acquire it.
+
 use std::{sync::Arc, time::Duration};
 
 use redlock_core::{Error, IntoName, Owner, Renewal, Retry, RunOutput, Token};
 
-use super::{FencedGuard, Guard, ReentrantGuard, guard::Blocking, runtime_thread::RuntimeThread};
+use super::{FencedGuard, Guard, Reentrant, guard::BlockingGuard, runtime_thread::RuntimeThread};
 
 /// A lock with its own settings. Created by [`Redlock::options`](super::Redlock::options).
 ///
@@ -19,28 +21,13 @@ use super::{FencedGuard, Guard, ReentrantGuard, guard::Blocking, runtime_thread:
 #[derive(derive_more::Debug)]
 #[debug("{lock:?}")]
 #[must_use = "this only has settings: call `lock` or `try_lock`"]
-pub struct Lock<G: Blocking = Guard> {
-    pub(crate) lock: redlock_core::Lock<G::Held>,
-    pub(crate) thread: Arc<RuntimeThread>,
-}
-
-settings! { [<G: Blocking>] Lock [<G>] around lock:
-    timeout: Duration, ttl: Duration, renewal: Renewal, max_hold: Duration, hold_at_least: Duration,
-    retry: Retry, owner: impl IntoName<Owner>
-}
-
-impl<G: Blocking> Lock<G> {
-    /// Like [`Lock::without_queue`](crate::Lock::without_queue).
-    pub fn without_queue(self) -> Self {
-        Self {
-            lock: self.lock.without_queue(),
-            thread: self.thread,
-        }
-    }
+pub struct Lock<G: BlockingGuard = Guard> {
+    pub(super) lock: redlock_core::Lock<G::Held>,
+    pub(super) thread: Arc<RuntimeThread>,
 }
 
 impl Lock {
-    pub(crate) fn new(lock: redlock_core::Lock, thread: &Arc<RuntimeThread>) -> Self {
+    pub(super) fn new(lock: redlock_core::Lock, thread: &Arc<RuntimeThread>) -> Self {
         Self {
             lock,
             thread: Arc::clone(thread),
@@ -56,15 +43,65 @@ impl Lock {
     }
 }
 
-impl<G: Blocking> Lock<G> {
+impl<G: BlockingGuard> Lock<G> {
+    /// Sets how long to wait for the lock: [`Lock::timeout`](crate::Lock::timeout).
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.lock = self.lock.timeout(timeout);
+        self
+    }
+
+    /// Sets how long the nodes keep the lock if this process stops renewing it:
+    /// [`Lock::ttl`](crate::Lock::ttl).
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.lock = self.lock.ttl(ttl);
+        self
+    }
+
+    /// Sets whether and how often the lock is renewed: [`Lock::renewal`](crate::Lock::renewal).
+    pub fn renewal(mut self, renewal: Renewal) -> Self {
+        self.lock = self.lock.renewal(renewal);
+        self
+    }
+
+    /// Sets the longest time that the lock is held, including renewals:
+    /// [`Lock::max_hold`](crate::Lock::max_hold).
+    pub fn max_hold(mut self, max_hold: Duration) -> Self {
+        self.lock = self.lock.max_hold(max_hold);
+        self
+    }
+
+    /// Sets the shortest time that the lock stays taken:
+    /// [`Lock::hold_at_least`](crate::Lock::hold_at_least).
+    pub fn hold_at_least(mut self, hold_at_least: Duration) -> Self {
+        self.lock = self.lock.hold_at_least(hold_at_least);
+        self
+    }
+
+    /// Sets the pauses between attempts, and the number of attempts while too few nodes answer:
+    /// [`Lock::retry`](crate::Lock::retry).
+    pub fn retry(mut self, retry: Retry) -> Self {
+        self.lock = self.lock.retry(retry);
+        self
+    }
+
+    /// Sets a label for the holder of the lock: [`Lock::owner`](crate::Lock::owner).
+    pub fn owner(mut self, owner: impl IntoName<Owner>) -> Self {
+        self.lock = self.lock.owner(owner);
+        self
+    }
+
+    /// Waits without taking a place in the queue:
+    /// [`Lock::without_queue`](crate::Lock::without_queue).
+    pub fn without_queue(mut self) -> Self {
+        self.lock = self.lock.without_queue();
+        self
+    }
+
     /// Creates an owner that can acquire this lock again while it holds it:
     /// [`Lock::reentrant`](crate::Lock::reentrant).
     #[must_use]
     pub fn reentrant(&self) -> Reentrant {
-        Reentrant {
-            lock: self.lock.reentrant(),
-            thread: Arc::clone(&self.thread),
-        }
+        Reentrant::new(self.lock.reentrant(), &self.thread)
     }
 
     /// Acquires the lock, waiting no longer than the [timeout](Self::timeout).
@@ -137,20 +174,14 @@ impl<G: Blocking> Lock<G> {
         R: RunOutput<T, E>,
         E: From<Error>,
     {
-        self.try_lock()?
-            .map(|guard| run_under(guard, body)?.into_result())
-            .transpose()
+        let Some(guard) = self.try_lock()? else {
+            return Ok(None);
+        };
+        run_under(guard, body)?.into_result().map(Some)
     }
 }
 
-/// Runs `body`, and releases the lock. Fails if the lock was lost meanwhile.
-fn run_under<G: Blocking, R>(guard: G, body: impl FnOnce(&G) -> R) -> Result<R, Error> {
-    let value = body(&guard);
-    guard.check_held()?;
-    Ok(value)
-}
-
-impl<G: Blocking> Clone for Lock<G> {
+impl<G: BlockingGuard> Clone for Lock<G> {
     fn clone(&self) -> Self {
         Self {
             lock: self.lock.clone(),
@@ -159,36 +190,9 @@ impl<G: Blocking> Clone for Lock<G> {
     }
 }
 
-/// An owner that can acquire its lock again while it holds it:
-/// [`Reentrant`](crate::Reentrant).
-///
-/// Threads that share it, or use clones of it, are one owner.
-#[derive(Clone, Debug)]
-pub struct Reentrant {
-    lock: redlock_core::Reentrant,
-    thread: Arc<RuntimeThread>,
-}
-
-impl Reentrant {
-    /// Waits for the lock, unless this owner holds it already:
-    /// [`Reentrant::lock`](crate::Reentrant::lock).
-    ///
-    /// # Errors
-    ///
-    /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
-    pub fn lock(&self) -> Result<ReentrantGuard, Error> {
-        let guard = self.thread.wait(self.lock.lock())??;
-        Ok(ReentrantGuard::new(guard, &self.thread))
-    }
-
-    /// Acquires the lock if it is free or held by this owner:
-    /// [`Reentrant::try_lock`](crate::Reentrant::try_lock).
-    ///
-    /// # Errors
-    ///
-    /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
-    pub fn try_lock(&self) -> Result<Option<ReentrantGuard>, Error> {
-        let guard = self.thread.wait(self.lock.try_lock())??;
-        Ok(guard.map(|guard| ReentrantGuard::new(guard, &self.thread)))
-    }
+/// Runs `body`, and releases the lock. Fails if the lock was lost meanwhile.
+fn run_under<G: BlockingGuard, R>(guard: G, body: impl FnOnce(&G) -> R) -> Result<R, Error> {
+    let value = body(&guard);
+    guard.check_held()?;
+    Ok(value)
 }

@@ -41,7 +41,7 @@ impl Redlock {
         Once {
             once,
             job: self.options(name),
-            errors_count: false,
+            errors_count_as_done: false,
         }
     }
 }
@@ -54,9 +54,14 @@ pub struct Semaphore {
     thread: Arc<RuntimeThread>,
 }
 
-settings! { [] Semaphore [] around semaphore: timeout: Duration }
-
 impl Semaphore {
+    /// Sets how long to wait for permits:
+    /// [`Semaphore::timeout`](crate::recipes::Semaphore::timeout).
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.semaphore = self.semaphore.timeout(timeout);
+        self
+    }
+
     /// Acquires a permit, waiting until one is free:
     /// [`Semaphore::acquire`](crate::recipes::Semaphore::acquire).
     ///
@@ -103,9 +108,13 @@ pub struct RwLock {
     thread: Arc<RuntimeThread>,
 }
 
-settings! { [] RwLock [] around lock: timeout: Duration }
-
 impl RwLock {
+    /// Sets how long to wait for the lock: [`RwLock::timeout`](crate::recipes::RwLock::timeout).
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.lock = self.lock.timeout(timeout);
+        self
+    }
+
     /// Acquires the lock for reading, waiting if necessary:
     /// [`RwLock::read`](crate::recipes::RwLock::read).
     ///
@@ -113,10 +122,8 @@ impl RwLock {
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn read(&self) -> Result<Guard, Error> {
-        Ok(Guard::new(
-            self.thread.wait(self.lock.read())??,
-            &self.thread,
-        ))
+        let guard = self.thread.wait(self.lock.read())??;
+        Ok(Guard::new(guard, &self.thread))
     }
 
     /// Acquires the lock for reading, if there is no writer:
@@ -137,10 +144,8 @@ impl RwLock {
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn write(&self) -> Result<Guard, Error> {
-        Ok(Guard::new(
-            self.thread.wait(self.lock.write())??,
-            &self.thread,
-        ))
+        let guard = self.thread.wait(self.lock.write())??;
+        Ok(Guard::new(guard, &self.thread))
     }
 
     /// Acquires the lock for writing, if it is free:
@@ -161,14 +166,14 @@ impl RwLock {
 pub struct Once {
     once: redlock_core::Once,
     job: Lock,
-    errors_count: bool,
+    errors_count_as_done: bool,
 }
 
 impl Once {
     /// A job that returns an error counts as done. By default, the next host tries it again.
     pub fn errors_count_as_done(self) -> Self {
         Self {
-            errors_count: true,
+            errors_count_as_done: true,
             ..self
         }
     }
@@ -208,12 +213,13 @@ impl Once {
         let result = job(&guard).into_result();
         // If the lock is lost, another host may have repeated the job.
         guard.check()?;
-        let is_done = result.is_ok() || self.errors_count;
+        let is_done = result.is_ok() || self.errors_count_as_done;
         let marked = if is_done {
             thread.wait(once.mark_done())?
         } else {
             Ok(())
         };
+        // The error of the job takes precedence.
         let value = result?;
         marked?;
         Ok(Some(value))

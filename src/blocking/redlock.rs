@@ -1,3 +1,5 @@
+//! The entry point of the blocking API.
+
 use std::{sync::Arc, time::Duration};
 
 use redlock_core::{Error, IntoName, Lease, Quorum, RedlockBuilder, Release, Report, Resource};
@@ -11,7 +13,7 @@ use super::{Guard, Lock, runtime_thread::RuntimeThread};
 /// It is cheap to clone and to share between threads. All clones use one background thread.
 #[derive(Clone, Debug)]
 pub struct Redlock {
-    pub(crate) thread: Arc<RuntimeThread>,
+    pub(super) thread: Arc<RuntimeThread>,
 }
 
 impl Redlock {
@@ -24,7 +26,7 @@ impl Redlock {
         Self::start(builder.build()?)
     }
 
-    pub(crate) fn start(redlock: redlock_core::Redlock) -> Result<Self, Error> {
+    pub(super) fn start(redlock: redlock_core::Redlock) -> Result<Self, Error> {
         let thread =
             RuntimeThread::start(redlock).map_err(|error| Error::NoThread(Arc::new(error)))?;
         Ok(Self {

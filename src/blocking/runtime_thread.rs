@@ -1,3 +1,5 @@
+//! The background thread, and waiting for futures on the current thread.
+
 use std::{
     io, mem, process,
     sync::{
@@ -24,7 +26,7 @@ use tokio::{
     reason = "in the signatures of a trait that other crates cannot implement"
 )]
 pub struct RuntimeThread {
-    pub(crate) redlock: Redlock,
+    pub(super) redlock: Redlock,
     runtime: Handle,
     /// The ID of the process that started the thread, used to detect a fork. It is atomic so that
     /// tests can change it.
@@ -36,7 +38,7 @@ pub struct RuntimeThread {
 }
 
 impl RuntimeThread {
-    pub(crate) fn start(redlock: Redlock) -> io::Result<Self> {
+    pub(super) fn start(redlock: Redlock) -> io::Result<Self> {
         let (started, start) = mpsc::channel();
         let (alive, ended) = mpsc::channel::<()>();
         let (stop, stopped) = oneshot::channel::<()>();
@@ -46,9 +48,12 @@ impl RuntimeThread {
         let work = move || {
             let runtime = match Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => runtime,
-                Err(error) => return drop(started.send(Err(error))),
+                Err(error) => {
+                    let _ = started.send(Err(error));
+                    return;
+                }
             };
-            drop(started.send(Ok(runtime.handle().clone())));
+            let _ = started.send(Ok(runtime.handle().clone()));
             runtime.block_on(async {
                 // Wait until the `RuntimeThread` drops its sender.
                 let _ = stopped.await;
@@ -62,19 +67,18 @@ impl RuntimeThread {
             .name("redlocks".to_owned())
             .spawn(work)?;
         let runtime = start.recv().map_err(io::Error::other)??;
-        let (process, ended) = (process::id().into(), Mutex::new(ended));
         Ok(Self {
             redlock,
             runtime,
-            process,
+            process: AtomicU32::new(process::id()),
             stop: Some(stop),
-            ended,
+            ended: Mutex::new(ended),
         })
     }
 
     /// Polls `work` on the current thread until it is ready. The background thread drives its
     /// connections and timers.
-    pub(crate) fn wait<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
+    pub(super) fn wait<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
         if self.is_forked() {
             // Dropping `work` could release locks that belong to the parent process.
             mem::forget(work);
@@ -93,22 +97,22 @@ impl RuntimeThread {
     /// thread must not wait, `work` is dropped instead.
     ///
     /// This never panics, so it can be used while a panic unwinds.
-    pub(crate) fn wait_at_most(&self, work: impl Future<Output = ()> + Send + 'static) {
+    pub(super) fn wait_at_most(&self, work: impl Future<Output = ()> + Send + 'static) {
         if is_inside_runtime() {
             return;
         }
         let (alive, ended) = mpsc::channel::<()>();
-        drop(self.runtime.spawn(async move {
+        self.runtime.spawn(async move {
             work.await;
             drop(alive);
-        }));
+        });
         // Nothing is sent: this returns when the task drops `alive`, or on timeout.
         let _ = ended.recv_timeout(DROP_TIMEOUT);
     }
 
     /// Whether this process was forked after the thread started. A forked child has no background
     /// thread, may inherit locked mutexes, and must leave the parent's locks alone.
-    pub(crate) fn is_forked(&self) -> bool {
+    pub(super) fn is_forked(&self) -> bool {
         self.process.load(Ordering::Relaxed) != process::id()
     }
 }
@@ -117,7 +121,8 @@ impl Drop for RuntimeThread {
     fn drop(&mut self) {
         if self.is_forked() {
             // Dropping the sender would wake a thread that does not exist here.
-            return mem::forget(self.stop.take());
+            mem::forget(self.stop.take());
+            return;
         }
         drop(self.stop.take());
         if !is_inside_runtime() {
@@ -179,14 +184,16 @@ mod tests {
                 .unwrap()
                 .unwrap()
         };
-        let (one, other) = (acquired("one"), acquired("other"));
+        let one = acquired("one");
+        let other = acquired("other");
         let owner = parent.redlock.lock("nested").reentrant();
         let nested = parent.wait(owner.lock()).unwrap().unwrap();
         let listed = parent
             .wait(async { parent.redlock.list("") })
             .unwrap()
             .unwrap();
-        let (runtime, original) = (parent.runtime.clone(), parent.redlock.clone());
+        let runtime = parent.runtime.clone();
+        let original = parent.redlock.clone();
         fork(&parent);
         let child = Arc::new(parent);
 

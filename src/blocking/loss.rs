@@ -1,0 +1,56 @@
+//! Detecting the loss of a lock from other threads.
+
+use std::{sync::Arc, time::Duration};
+
+use redlock_core::{Error, LossReason};
+use tokio::time::timeout;
+
+use super::runtime_thread::RuntimeThread;
+
+/// Reports the loss of a lock to other threads: [`LossSignal`](crate::LossSignal), for code
+/// that is not async. Created by [`Guard::loss`](super::Guard::loss).
+#[derive(Clone, Debug)]
+pub struct LossSignal {
+    signal: redlock_core::LossSignal,
+    thread: Arc<RuntimeThread>,
+}
+
+impl LossSignal {
+    pub(super) fn new(signal: redlock_core::LossSignal, thread: &Arc<RuntimeThread>) -> Self {
+        Self {
+            signal,
+            thread: Arc::clone(thread),
+        }
+    }
+
+    /// Waits until the lock has ended, at most for `limit`. Returns the reason if it was lost, and
+    /// `None` if it is still held, was released, or was turned into a lease.
+    ///
+    /// # Errors
+    ///
+    /// A [refusal to wait](super#refusals-to-wait).
+    pub fn lost(&self, limit: Duration) -> Result<Option<LossReason>, Error> {
+        self.thread
+            .wait(async { timeout(limit, self.signal.lost()).await.ok().flatten() })
+    }
+
+    /// The reason for the loss, or `None` if the lock has not been lost:
+    /// [`LossSignal::reason`](crate::LossSignal::reason).
+    #[must_use]
+    pub fn reason(&self) -> Option<LossReason> {
+        self.signal.reason()
+    }
+
+    /// Whether the lock is held now: [`LossSignal::is_valid`](crate::LossSignal::is_valid).
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        self.signal.is_valid()
+    }
+
+    /// How much longer the lock is held without another renewal:
+    /// [`LossSignal::remaining`](crate::LossSignal::remaining).
+    #[must_use]
+    pub fn remaining(&self) -> Duration {
+        self.signal.remaining()
+    }
+}
