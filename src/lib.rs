@@ -74,9 +74,8 @@ pub use redlock_testkit as testkit;
 /// Support for other Redis clients: implement [`Connection`](adapter::Connection), and pass it to
 /// [`Node::new`](adapter::Node::new).
 #[cfg(feature = "adapter")]
-pub mod adapter {
-    pub use redlock_redis::*;
-}
+#[doc(inline)]
+pub use redlock_redis as adapter;
 
 /// Inspecting, listing and resetting locks.
 pub mod admin {
@@ -107,12 +106,16 @@ pub mod memory {
 
 /// A node is one server that stores locks. Implement [`LockNode`](node::LockNode) to use another
 /// store.
+///
+/// This module has all types that an implementation needs.
 pub mod node {
+    #[doc(no_inline)]
+    pub use futures::{future::BoxFuture, stream::BoxStream};
     pub use redlock_core::{
-        Capability, Cursor, Delivery, Failure, FailureKind, Fingerprint, IntoName, KeyState,
-        LockEntry, LockNode, LockPage, NodeError, NodeInfo, NodeResponse, Notification, Operation,
-        Refusal, Reply, Report, Request, Resource, ResourceSet, ServerId, Ticket, Token, Ttl, Vote,
-        async_trait,
+        Capability, ConfigError, Cursor, Delivery, Failure, FailureKind, Fence, Fingerprint,
+        IntoName, KeyState, LockEntry, LockNode, LockPage, NodeError, NodeInfo, NodeResponse,
+        Notification, Operation, Refusal, Reply, Report, Request, Resource, ResourceSet, ServerId,
+        Ticket, Token, Ttl, Vote, async_trait,
     };
 }
 
