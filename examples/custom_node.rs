@@ -12,7 +12,7 @@ use redlocks::{
     Redlock,
     node::{
         FailureKind, KeyState, LockNode, NodeError, NodeInfo, Operation, Reply, Request, Resource,
-        ServerId, Token, Vote, async_trait,
+        ServerId, Token, Ttl, Vote, async_trait,
     },
 };
 use rusqlite::{Connection, OptionalExtension, TransactionBehavior};
@@ -92,39 +92,32 @@ impl LockNode for SqliteNode {
 /// Carries out a request. Returns `None` if it is not supported.
 fn vote(db: &Connection, request: &Request) -> Result<Option<Vote>, BoxError> {
     let name = request.resource().as_str();
-    Ok(Some(
-        match (request.operation, read(db, request.resource())?) {
-            (_, KeyState::Held { token, remaining }) if token != request.token => {
-                Vote::held_by(token.fingerprint(), remaining)
-            }
-            (Operation::Acquire { ttl, fence: None }, KeyState::Free) => {
-                let row = (
-                    name,
-                    request.token.as_bytes(),
-                    now() + ttl.as_millis() as i64,
-                );
-                db.execute("INSERT OR REPLACE INTO locks VALUES (?1, ?2, ?3)", row)?;
-                Vote::granted()
-            }
-            (Operation::Acquire { fence: None, .. }, _) => Vote::granted(),
-            (Operation::Extend { .. } | Operation::Release { .. }, KeyState::Free) => {
-                Vote::not_held()
-            }
-            (Operation::Extend { ttl }, _) => {
-                let row = (name, now() + ttl.as_millis() as i64);
-                db.execute(
-                    "UPDATE locks SET expires = max(expires, ?2) WHERE name = ?1",
-                    row,
-                )?;
-                Vote::granted()
-            }
-            (Operation::Release { .. }, _) => {
-                db.execute("DELETE FROM locks WHERE name = ?1", [name])?;
-                Vote::granted()
-            }
-            _ => return Ok(None),
-        },
-    ))
+    let is_held = match read(db, request.resource())? {
+        KeyState::Held { token, remaining } if token != request.token => {
+            return Ok(Some(Vote::held_by(token.fingerprint(), remaining)));
+        }
+        state => state != KeyState::Free,
+    };
+    match request.operation {
+        // A repeated acquire keeps the expiry.
+        Operation::Acquire { fence: None, .. } if is_held => {}
+        Operation::Acquire { ttl, fence: None } => {
+            let insert = "INSERT OR REPLACE INTO locks VALUES (?1, ?2, ?3)";
+            db.execute(insert, (name, request.token.as_bytes(), expiry(ttl)))?;
+        }
+        Operation::Extend { .. } | Operation::Release { .. } if !is_held => {
+            return Ok(Some(Vote::not_held()));
+        }
+        Operation::Extend { ttl } => {
+            let update = "UPDATE locks SET expires = max(expires, ?2) WHERE name = ?1";
+            db.execute(update, (name, expiry(ttl)))?;
+        }
+        Operation::Release { .. } => {
+            db.execute("DELETE FROM locks WHERE name = ?1", [name])?;
+        }
+        _ => return Ok(None),
+    }
+    Ok(Some(Vote::granted()))
 }
 
 /// Reads the state of a lock. Fails if the token is not a BLOB, because then another program has
@@ -141,6 +134,10 @@ fn read(db: &Connection, resource: &Resource) -> Result<KeyState, BoxError> {
             remaining: millis.map(|millis| Duration::from_millis(millis as u64)),
         },
     })
+}
+
+fn expiry(ttl: Ttl) -> i64 {
+    now() + ttl.as_millis() as i64
 }
 
 /// Milliseconds since 1970, by the clock that all users of the file share.
