@@ -1,19 +1,10 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-/// Lets this project's tests search a text for passwords and tokens. Does nothing without the
-/// feature `mutants`.
-macro_rules! search_for_secrets {
-    ($($text:tt)*) => {
-        #[cfg(feature = "mutants")]
-        crate::secret_search::search(|| format!($($text)*));
-    };
-}
-
 // Each folder imports only from the folders above it in this list.
 mod types;
 
-// Public only for the model checker. It is not part of the API, and can change in any release.
+// Public only for the proofs. It is not part of the API, and can change in any release.
 #[doc(hidden)]
 pub mod rules;
 
@@ -34,9 +25,6 @@ mod acquire;
 mod client;
 
 mod recipes;
-
-#[cfg(feature = "mutants")]
-mod secret_search;
 
 pub use async_trait::async_trait;
 pub use client::{Lock, LockGuard, Redlock, RedlockBuilder, RunOutput};

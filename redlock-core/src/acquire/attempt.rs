@@ -1,35 +1,32 @@
 use std::{mem, sync::Arc, time::Duration};
 
-use futures::{
-    FutureExt, StreamExt,
-    future::{Either, select},
-};
+use futures::{FutureExt, StreamExt, select_biased};
 use scopeguard::{ScopeGuard, guard};
 
+use super::spec::LockSpec;
 use crate::{
     events::AcquireFailure,
-    fanout::{Fanout, LockId, NodeResult, Place, RedlockInner},
-    held::{Guard, GuardState, LockSpec},
+    fanout::{Fanout, LockId, NodeResult, Nodes, Place},
+    held::{Guard, GuardState, HeldLocks, KnownFence},
     node::{NodeError, Operation},
     outcome::{Action, Error, Report},
     rules::{
         Attempt, AttemptProgress, BlockedBy, CleanupPlan, HeldLock, LateResponse, NodeSet,
         RoundOutcome, mutant::Mutant,
     },
-    runtime::LazyTimer,
-    types::{Fence, Moment, NodeResponse},
+    types::{Moment, NodeResponse},
 };
 
 /// What distinguishes the attempts of a waiter from a single one.
 #[derive(Default)]
 pub(crate) struct AttemptOptions {
     /// The waiter's place in the queue.
-    pub(crate) place: Option<Arc<Place>>,
+    pub(super) place: Option<Arc<Place>>,
     /// The number of split votes in a row before this attempt. If it is set, a split vote ends
     /// early, because the other nodes may hang, and the keys of the attempt block all clients
     /// meanwhile. The time for those nodes doubles with each split vote, because they may be slow
     /// and needed.
-    pub(crate) split_votes: Option<u32>,
+    pub(super) split_votes: Option<u32>,
 }
 
 /// Makes one attempt to acquire a lock: sends a request to each node, and waits at most for the
@@ -41,8 +38,8 @@ pub(crate) struct AttemptOptions {
 /// # Cancel safety
 ///
 /// If the future is dropped, everything that may have been set is released in the background.
-pub(crate) async fn attempt(
-    inner: &Arc<RedlockInner>,
+pub(super) async fn attempt(
+    locks: &Arc<HeldLocks>,
     spec: &LockSpec,
     options: AttemptOptions,
 ) -> Result<Guard, Error> {
@@ -50,44 +47,41 @@ pub(crate) async fn attempt(
         place,
         mut split_votes,
     } = options;
-    inner.background.start()?;
-    inner.connect().await;
-    let token = spec
-        .token
-        .clone()
-        .map_or_else(|| inner.random_token(spec.owner.as_ref()), Ok)?;
+    let nodes = &locks.nodes;
+    nodes.background.start()?;
+    nodes.connect().await;
+    let token = match &spec.token {
+        Some(token) => token.clone(),
+        None => nodes.random_token(spec.owner.as_ref())?,
+    };
     let lock = Arc::new(LockId {
         resources: spec.resources.clone(),
         token,
     });
     // The validity of the lock is measured from here, before any request is sent.
-    let started = inner.now();
-    let known_fence = spec
-        .settings
-        .fencing
-        .then(|| inner.fences.get(lock.resources.first()));
-    let fence = known_fence.map(|known| known.highest_seen);
-    let rules = Attempt::start(
-        inner.quorum,
+    let started = nodes.now();
+    let mut rules = Attempt::start(
+        nodes.quorum,
         spec.settings.ttl,
         spec.settings.timing,
         started,
     );
-    let rules = if spec.settings.fencing {
-        rules.fenced()
-    } else {
-        rules
-    };
-    let time_limit = move |from: Moment| from.after(inner.node_timeout(spec.settings.ttl));
+    let mut known_fence = None;
+    if spec.settings.fencing {
+        rules = rules.fenced();
+        known_fence = Some(locks.fences.get(lock.resources.first()));
+    }
+    let time_limit = move |from: Moment| from.after(nodes.node_timeout(spec.settings.ttl));
     let mut stop_at = time_limit(started);
     let mut ends_early = false;
     let operation = Operation::Acquire {
         ttl: spec.settings.timing.key_ttl(spec.settings.ttl),
-        fence,
+        fence: known_fence.map(|known| known.highest_seen),
     };
-    let calls = inner.send_from(place.clone(), inner.quorum.all(), &lock, operation, stop_at);
+    let calls = nodes.send_from(place.clone(), nodes.quorum.all(), &lock, operation, stop_at);
     let running = RunningAttempt {
-        inner,
+        locks,
+        nodes,
         spec,
         lock,
         place,
@@ -102,7 +96,7 @@ pub(crate) async fn attempt(
     let failure = loop {
         let answer = running.calls.next().await;
         // Read the clock after the answer arrives, to detect a majority that came too late.
-        let now = inner.now();
+        let now = nodes.now();
         let progress = match answer {
             Some(answer) => running.record(answer, now),
             // The remaining nodes have not exceeded the node timeout, so they do not count as
@@ -116,21 +110,20 @@ pub(crate) async fn attempt(
         match progress {
             AttemptProgress::Undecided => {
                 if let Some(count) = split_votes.take_if(|_| running.is_split()) {
-                    let round_trip = inner.rtt.round_trip().max(Duration::from_millis(1));
+                    let round_trip = nodes.rtt.round_trip().max(Duration::from_millis(1));
                     let soon = now.after(round_trip * (2 << count.min(16)));
                     ends_early = soon < stop_at;
                     running.calls.stop_at(stop_at.min(soon));
                 }
             }
-            AttemptProgress::RaiseFence(nodes, fence) => {
+            AttemptProgress::RaiseFence(targets, fence) => {
                 ends_early = false;
                 stop_at = time_limit(now);
-                running.calls.add(nodes, Operation::RaiseFence(fence));
+                running.calls.add(targets, Operation::RaiseFence(fence));
                 running.calls.stop_at(stop_at);
             }
             AttemptProgress::Granted(held) => {
-                let last_issued = known_fence.unwrap_or_default().last_issued;
-                let checked = running.check_granted(&held, last_issued);
+                let checked = running.check_granted(&held, known_fence);
                 let state = ScopeGuard::into_inner(running).into_guard_state(held);
                 if let Err(error) = checked {
                     break Guard::new(state).release().map(|_| error).boxed();
@@ -154,7 +147,8 @@ pub(crate) async fn attempt(
 
 /// An attempt in progress: the calls to the nodes, and the rules that count their answers.
 struct RunningAttempt<'a> {
-    inner: &'a Arc<RedlockInner>,
+    locks: &'a Arc<HeldLocks>,
+    nodes: &'a Arc<Nodes>,
     spec: &'a LockSpec,
     lock: Arc<LockId>,
     place: Option<Arc<Place>>,
@@ -167,10 +161,11 @@ struct RunningAttempt<'a> {
 
 impl RunningAttempt<'_> {
     fn record(&mut self, answer: NodeResult, now: Moment) -> AttemptProgress {
-        let (node, response) = (answer.node, answer.response());
+        let node = answer.node;
+        let response = answer.response();
         if let Some(fence) = response.fence() {
             // The next attempt sends this counter as a hint, so all nodes choose the same token.
-            self.inner.fences.seen(self.lock.resources.first(), fence);
+            self.locks.fences.seen(self.lock.resources.first(), fence);
         }
         match answer.result {
             Ok(reply) => self.last_ticket = self.last_ticket.max(reply.last_ticket),
@@ -180,16 +175,16 @@ impl RunningAttempt<'_> {
             // This is the node's second answer, so it answers the request to raise the fence.
             return self.rules.fence_raised(node, response, now);
         }
-        self.inner
+        self.nodes
             .warn_if_volatile(node, response, self.spec.settings.ttl);
         let progress = self.rules.answered(node, response, now);
         let responses = self.rules.responses();
         if matches!(response, NodeResponse::Vote(_))
-            && responses.granted().len() + responses.refused().len() == self.inner.quorum.majority()
+            && responses.granted().len() + responses.refused().len() == self.nodes.quorum.majority()
         {
             // Measure only the time to a majority, so that hanging nodes do not inflate the
             // estimate.
-            self.inner.rtt.record(now.since(self.rules.started()));
+            self.nodes.rtt.record(now.since(self.rules.started()));
         }
         progress
     }
@@ -197,46 +192,46 @@ impl RunningAttempt<'_> {
     /// Whether a majority has voted, but too few nodes have granted the lock.
     fn is_split(&self) -> bool {
         let responses = self.rules.responses();
-        let (granted, majority) = (responses.granted().len(), self.inner.quorum.majority());
+        let granted = responses.granted().len();
+        let majority = self.nodes.quorum.majority();
         granted < majority && granted + responses.refused().len() >= majority
     }
 
     /// Adds a timeout error for each node that granted the lock, but did not confirm its fencing
     /// token in time.
     fn record_unconfirmed(&mut self, timeout: Duration) {
-        let labels = &self.inner.labels;
-        let error = |node| {
-            (
-                node,
-                NodeError::timed_out(Arc::clone(&labels[node]), timeout),
-            )
-        };
-        let unconfirmed = self.calls.nodes().difference(self.rules.pending());
-        self.errors.extend(unconfirmed.iter().map(error));
+        for node in self.calls.nodes().difference(self.rules.pending()).iter() {
+            let label = Arc::clone(&self.nodes.labels[node]);
+            self.errors
+                .push((node, NodeError::timed_out(label, timeout)));
+        }
     }
 
     /// After a refusal, waits a little for more answers if they may identify the holder. Then the
     /// caller can sleep until that client releases the lock.
     async fn wait_for_holder(&mut self, now: Moment) {
-        let soon = now.after(self.inner.rtt.round_trip().saturating_mul(4));
-        let mut timer = LazyTimer::new(self.inner, soon);
-        while BlockedBy::could_still_change(self.rules.responses())
-            && let Either::Left((Some(answer), _)) = select(self.calls.next(), &mut timer).await
-        {
-            self.record(answer, self.inner.now());
+        let soon = now.after(self.nodes.rtt.round_trip().saturating_mul(4));
+        let mut timer = self.nodes.timer(soon).fuse();
+        while BlockedBy::could_still_change(self.rules.responses()) {
+            let answer = select_biased! {
+                answer = self.calls.next().fuse() => answer,
+                () = timer => None,
+            };
+            let Some(answer) = answer else { return };
+            self.record(answer, self.nodes.now());
         }
     }
 
     /// Checks that a granted lock is safe to use. Fails if two nodes are the same server, or if the
     /// fencing token is not larger than the last one issued, which the storage would reject.
-    fn check_granted(&self, held: &HeldLock, last_issued: Fence) -> Result<(), Error> {
-        self.inner.check_servers()?;
-        let Some(fence) = held.fence() else {
+    fn check_granted(&self, held: &HeldLock, known: Option<KnownFence>) -> Result<(), Error> {
+        self.nodes.check_servers()?;
+        let (Some(fence), Some(KnownFence { last_issued, .. })) = (held.fence(), known) else {
             return Ok(());
         };
         let resource = self.lock.resources.first();
         if fence > last_issued {
-            self.inner.fences.issued(resource, fence);
+            self.locks.fences.issued(resource, fence);
             return Ok(());
         }
         Err(Error::FenceRegression {
@@ -249,10 +244,18 @@ impl RunningAttempt<'_> {
     /// Turns a successful attempt into the state of a guard. Unfinished calls continue in the
     /// background, and any keys that they set are released with the lock.
     fn into_guard_state(self, held: HeldLock) -> Arc<GuardState> {
-        let (inner, spec) = (self.inner, self.spec);
+        let nodes = self.nodes;
+        let spec = self.spec;
         spec.trace.attempted(&self.lock, &self.rules, None);
-        let (pending, expired_at) = (held.pending(), held.expired_everywhere_at());
-        let state = GuardState::new(inner, &self.lock, held, spec, self.rules.started());
+        let pending = held.pending();
+        let expired_at = held.expired_everywhere_at();
+        let state = GuardState::new(
+            self.locks,
+            &self.lock,
+            held,
+            spec.settings,
+            self.rules.started(),
+        );
         if pending.is_empty() {
             return state;
         }
@@ -266,23 +269,24 @@ impl RunningAttempt<'_> {
             let decide = move |node, response| late.late_response(node, response);
             let release = Operation::Release { notify: true };
             let finish = calls.finish(NodeSet::EMPTY, expired_at, release, decide);
-            inner.background.run(finish);
+            nodes.background.run(finish);
         }
         state
     }
 
     /// Reports a failed attempt, and returns its error with all answers that have arrived.
     fn error(&mut self, outcome: RoundOutcome, timeout: Duration) -> Error {
-        let inner = self.inner;
+        let nodes = self.nodes;
         while let Some(answer) = self.calls.ready() {
-            self.record(answer, inner.now());
+            self.record(answer, nodes.now());
         }
-        let (resources, responses) = (&self.lock.resources, self.rules.responses().clone());
+        let resources = &self.lock.resources;
+        let responses = self.rules.responses().clone();
         // More nodes may have failed since the attempt was decided.
-        let is_outage = responses.failed().len() >= inner.quorum.blocking_minority();
+        let is_outage = responses.failed().len() >= nodes.quorum.blocking_minority();
         let errors = mem::take(&mut self.errors);
         let mut report = Report::new(
-            inner,
+            &nodes.labels,
             Action::Acquire,
             resources,
             responses,
@@ -305,21 +309,24 @@ impl RunningAttempt<'_> {
     /// Releases what a failed attempt may have set. Waits a limited time for the nodes that granted
     /// the lock, so that the next attempt finds no old keys.
     async fn release(self, time_limit: impl FnOnce(Moment) -> Moment) {
-        let (inner, lock) = (self.inner, Arc::clone(&self.lock));
+        let nodes = self.nodes;
+        let lock = Arc::clone(&self.lock);
         let granted = self.rules.responses().granted();
-        let expired_at = self.rules.expired_everywhere_at(inner.now());
-        let (release, place) = (self.cleanup_release(), self.place.clone());
+        let expired_at = self.rules.expired_everywhere_at(nodes.now());
+        let release = self.cleanup_release();
+        let place = self.place.clone();
         self.release_in_background(granted);
         if granted.is_empty() {
             return;
         }
-        let deadline = time_limit(inner.now());
+        let deadline = time_limit(nodes.now());
         // `finish` sends the releases, because it repeats those that fail.
-        let calls = inner.send_from(place, NodeSet::EMPTY, &lock, release, deadline);
+        let calls = nodes.send_from(place, NodeSet::EMPTY, &lock, release, deadline);
         let work = calls.finish(granted, expired_at, release, |_, _| LateResponse::Keep);
-        let mut work = guard(work.boxed(), |work| inner.background.release(&lock, work));
-        if let Either::Left(_) = select(&mut *work, LazyTimer::new(inner, deadline)).await {
-            drop(ScopeGuard::into_inner(work));
+        let mut work = guard(work.boxed(), |work| nodes.background.release(&lock, work));
+        select_biased! {
+            () = work.as_mut().fuse() => drop(ScopeGuard::into_inner(work)),
+            () = nodes.timer(deadline).fuse() => {}
         }
     }
 
@@ -352,7 +359,7 @@ impl RunningAttempt<'_> {
         if release_now.is_empty() && self.calls.nodes().is_empty() {
             return;
         }
-        let expired_at = self.rules.expired_everywhere_at(self.inner.now());
+        let expired_at = self.rules.expired_everywhere_at(self.nodes.now());
         let release = self.cleanup_release();
         let finish = self
             .calls
@@ -364,7 +371,7 @@ impl RunningAttempt<'_> {
                     LateResponse::Keep
                 }
             });
-        self.inner.background.release(&self.lock, finish.boxed());
+        self.nodes.background.release(&self.lock, finish.boxed());
     }
 
     /// The release that cleans up after this attempt.

@@ -6,16 +6,17 @@ use futures::{FutureExt, select_biased};
 
 use super::{
     attempt::{AttemptOptions, attempt},
+    shared_wait::{Obstacle, SharedWait},
+    spec::LockSpec,
     subscriptions::{SubscriptionEvent, Subscriptions},
-    wait_queue::{Obstacle, SharedWait},
 };
 use crate::{
-    fanout::{Place, RedlockInner},
-    held::{Guard, LONGEST_NODE_TIMEOUT, LockSpec},
+    fanout::{LONGEST_NODE_TIMEOUT, Place},
+    held::{Guard, HeldLocks},
     node::Capability,
     outcome::{Error, Report},
     rules::{AttemptSchedule, BlockedBy, WaitContext, WaitPlan, mutant::Mutant},
-    runtime::{LazyTimer, locked},
+    runtime::locked,
     types::{Moment, Ticket},
 };
 
@@ -23,7 +24,7 @@ use crate::{
 ///
 /// It knows no timeout. The task that polls it stops doing so when its timeout has passed.
 pub(crate) struct Contest<'a> {
-    inner: &'a Arc<RedlockInner>,
+    locks: &'a Arc<HeldLocks>,
     spec: &'a LockSpec,
     shared: &'a SharedWait,
     schedule: AttemptSchedule,
@@ -37,18 +38,17 @@ pub(crate) struct Contest<'a> {
 
 impl<'a> Contest<'a> {
     pub(crate) const fn new(
-        inner: &'a Arc<RedlockInner>,
+        locks: &'a Arc<HeldLocks>,
         spec: &'a LockSpec,
         shared: &'a SharedWait,
         schedule: AttemptSchedule,
     ) -> Self {
-        let poll_at = Moment::ORIGIN;
         Self {
-            inner,
+            locks,
             spec,
             shared,
             schedule,
-            poll_at,
+            poll_at: Moment::ORIGIN,
             subscriptions: None,
             split_votes: 0,
         }
@@ -62,7 +62,7 @@ impl<'a> Contest<'a> {
                 place: self.place(),
                 split_votes: Some(self.split_votes),
             };
-            let error = match attempt(self.inner, self.spec, options).await {
+            let error = match attempt(self.locks, self.spec, options).await {
                 Ok(guard) => {
                     self.shared.set_obstacle(Obstacle::Others);
                     self.shared.leave();
@@ -98,15 +98,15 @@ impl<'a> Contest<'a> {
 
     /// Waits after an attempt that has failed with this error, and prepares the next one.
     async fn pause(&mut self, error: &Error) {
-        let inner = self.inner;
-        let now = inner.now();
+        let nodes = &self.locks.nodes;
+        let now = nodes.now();
         if self.poll_at <= now {
-            self.poll_at = self.schedule.next(now, inner.random_u32());
+            self.poll_at = self.schedule.next(now, nodes.random_u32());
         }
         let Error::Contended(report) = error else {
             // Nodes that do not answer send no notifications.
             self.shared.is_polling.store(true, Ordering::Relaxed);
-            inner.runtime.sleep_until(self.poll_at).await;
+            nodes.runtime.sleep_until(self.poll_at).await;
             return;
         };
         let is_split = BlockedBy::of(report.responses()) == BlockedBy::SplitVote;
@@ -118,9 +118,9 @@ impl<'a> Contest<'a> {
         if !self.subscribe().await {
             self.listen(report).await;
         }
-        self.subscriptions
-            .iter_mut()
-            .for_each(Subscriptions::discard);
+        if let Some(subscriptions) = &mut self.subscriptions {
+            subscriptions.discard();
+        }
         self.take_ticket(report.last_ticket);
     }
 
@@ -130,21 +130,21 @@ impl<'a> Contest<'a> {
         if self.subscriptions.is_some() {
             return false;
         }
-        let inner = self.inner;
-        let until = inner
+        let nodes = &self.locks.nodes;
+        let until = nodes
             .now()
-            .after(inner.node_timeout(self.spec.settings.ttl))
+            .after(nodes.node_timeout(self.spec.settings.ttl))
             .min(self.poll_at);
         let subscriptions = self
             .subscriptions
-            .insert(Subscriptions::new(inner, &self.spec.resources));
-        subscriptions.connect(inner, until).await;
+            .insert(Subscriptions::new(nodes, &self.spec.resources));
+        subscriptions.connect(nodes, until).await;
         !subscriptions.connected.is_empty() && !Mutant::SubscribesAfterLastAttempt.is_on()
     }
 
     /// Processes notifications until the next attempt is due.
     async fn listen(&mut self, refusal: &Report) {
-        let inner = self.inner;
+        let nodes = &self.locks.nodes;
         let ticket = self.place().map(|place| place.ticket);
         let Some(subscriptions) = &mut self.subscriptions else {
             return;
@@ -153,13 +153,13 @@ impl<'a> Contest<'a> {
             subscriptions.discard();
         }
         let context = WaitContext {
-            now: inner.now(),
+            now: nodes.now(),
             poll_at: self.poll_at,
             subscribed: subscriptions.are_sufficient(),
             ticket,
             split_votes: self.split_votes,
-            round_trip: inner.rtt.round_trip(),
-            random: inner.random_u32(),
+            round_trip: nodes.rtt.round_trip(),
+            random: nodes.random_u32(),
         };
         // If the process was paused during the attempt, the answers are old.
         let responses = refusal
@@ -169,16 +169,16 @@ impl<'a> Contest<'a> {
         self.shared
             .is_polling
             .store(plan.is_polling(), Ordering::Relaxed);
-        while plan.due() > inner.now() {
+        while plan.due() > nodes.now() {
             let was_subscribed = subscriptions.are_sufficient();
             let (node, event) = select_biased! {
                 event = subscriptions.next().fuse() => event,
-                () = LazyTimer::new(inner, plan.due()).fuse() => return,
+                () = nodes.timer(plan.due()).fuse() => return,
             };
             if let SubscriptionEvent::Notification(notification) = event {
-                plan.notified(node, notification, inner.now());
+                plan.notified(node, notification, nodes.now());
             } else if subscriptions.are_sufficient() && !was_subscribed {
-                plan.resubscribed(inner.now());
+                plan.resubscribed(nodes.now());
             }
         }
     }
@@ -186,18 +186,19 @@ impl<'a> Contest<'a> {
     /// Takes the ticket after the number `last`, unless the process has one or would not learn of
     /// its turn.
     fn take_ticket(&self, last: u64) {
-        let (inner, spec) = (self.inner, self.spec);
-        let with_queue = inner
-            .nodes
+        let nodes = &self.locks.nodes;
+        let spec = self.spec;
+        let with_queue = nodes
             .iter()
             .filter(|node| node.info().supports(Capability::Queue));
+        let is_subscribed = self
+            .subscriptions
+            .as_ref()
+            .is_some_and(Subscriptions::are_sufficient);
         if spec.settings.queues
             && self.place().is_none()
-            && self
-                .subscriptions
-                .as_ref()
-                .is_some_and(Subscriptions::are_sufficient)
-            && with_queue.count() >= inner.quorum.majority()
+            && is_subscribed
+            && with_queue.count() >= nodes.quorum.majority()
         {
             let last = if Mutant::TicketJumpsQueue.is_on() {
                 0
@@ -205,11 +206,16 @@ impl<'a> Contest<'a> {
                 last
             };
             // A crashed waiter blocks the lock for this long, however high the node timeout is set.
-            let reservation = inner
+            let reservation = nodes
                 .node_timeout(spec.settings.ttl)
                 .min(LONGEST_NODE_TIMEOUT);
-            let ticket = Ticket::after(last, inner.random_u32(), reservation);
-            let place = Arc::new(Place::new(inner, spec, ticket));
+            let ticket = Ticket::after(last, nodes.random_u32(), reservation);
+            let place = Arc::new(Place::new(
+                nodes,
+                &spec.resources,
+                spec.settings.ttl,
+                ticket,
+            ));
             locked(&self.shared.place).get_or_insert(place);
         }
     }

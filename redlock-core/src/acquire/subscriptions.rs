@@ -1,17 +1,16 @@
-use std::{panic::AssertUnwindSafe, pin::pin, sync::Arc, time::Duration};
+use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, StreamExt,
-    future::{Either, pending, ready, select, try_join_all},
+    future::{pending, ready, try_join_all},
+    select_biased,
     stream::{self, BoxStream, SelectAll, select_all, unfold},
 };
 
 use crate::{
-    events::{Observer, Warning},
-    fanout::{RedlockInner, catch_panic},
-    node::{Capability, NodeError},
+    fanout::{Nodes, catch_panic},
+    node::Capability,
     rules::NodeSet,
-    runtime::locked,
     types::{Moment, Notification, ResourceSet},
 };
 
@@ -23,7 +22,7 @@ pub(crate) struct Subscriptions {
     /// The events of all nodes, each with the index of its node.
     events: SelectAll<BoxStream<'static, (usize, SubscriptionEvent)>>,
     /// The nodes that have an active subscription for every resource of the lock.
-    pub(crate) connected: NodeSet,
+    pub(super) connected: NodeSet,
     /// The nodes that have not yet answered the first request to subscribe.
     pending: NodeSet,
     /// How many nodes are enough to be notified of every release.
@@ -38,69 +37,147 @@ pub(crate) enum SubscriptionEvent {
     Disconnected,
 }
 
-impl RedlockInner {
-    /// Waits until it is time to subscribe again after this many failures in a row.
-    async fn pause_subscription(&self, failures: u32) {
-        let longest = MIN_PAUSE
-            .saturating_mul(1 << failures.min(16))
-            .min(MAX_PAUSE);
-        let random = f64::from(self.random_u32()) / f64::from(u32::MAX);
-        let end = self.now().after(longest.mul_f64(1.0 - random / 2.0));
-        self.runtime.sleep_until(end).await;
-    }
-
-    /// Warns observers, once, that this node sends no notifications.
-    fn warn_if_silent(&self, index: usize, error: Option<NodeError>) {
-        if self.observers.want_warnings() && locked(&self.warned_silent).insert(index) {
-            let warning = Warning::NoNotifications {
-                label: Arc::clone(&self.labels[index]),
-                error,
-            };
-            self.observers.notify(Observer::warning, &warning);
+impl Subscriptions {
+    /// Subscribes when it is first polled.
+    pub(crate) fn new(nodes: &Arc<Nodes>, resources: &ResourceSet) -> Self {
+        let can_notify = |index: &usize| nodes[*index].info().supports(Capability::Notifications);
+        let pending: NodeSet = (0..nodes.count()).filter(can_notify).collect();
+        for index in nodes.quorum.all().difference(pending).iter() {
+            nodes.warn_if_silent(index, None);
+        }
+        let events = pending
+            .iter()
+            .map(|index| NodeSubscription::events(nodes, index, resources))
+            .collect();
+        Self {
+            events,
+            connected: NodeSet::EMPTY,
+            pending,
+            enough: nodes.quorum.blocking_minority(),
         }
     }
 
-    /// The events of one node. It is subscribed again whenever a connection has ended.
-    fn subscribe(
-        self: &Arc<Self>,
+    /// Whether every majority contains a node that is subscribed.
+    pub(super) fn are_sufficient(&self) -> bool {
+        self.connected.len() >= self.enough
+    }
+
+    /// Waits until enough nodes are subscribed, all nodes have answered, or `until` has passed.
+    pub(super) async fn connect(&mut self, nodes: &Nodes, until: Moment) {
+        let mut time_limit = nodes.runtime.sleep_until(until).fuse();
+        while !self.are_sufficient() && !self.pending.is_empty() {
+            select_biased! {
+                _ = self.next().fuse() => {}
+                () = time_limit => return,
+            }
+        }
+    }
+
+    /// Waits for the next event, and returns it with the index of its node.
+    ///
+    /// # Cancel safety
+    ///
+    /// No event is lost.
+    pub(crate) async fn next(&mut self) -> (usize, SubscriptionEvent) {
+        let Some((node, event)) = self.events.next().await else {
+            return pending().await;
+        };
+        self.pending.remove(node);
+        match event {
+            SubscriptionEvent::Connected => self.connected.insert(node),
+            SubscriptionEvent::Disconnected => self.connected.remove(node),
+            SubscriptionEvent::Notification(_) => false,
+        };
+        (node, event)
+    }
+
+    /// Discards the buffered notifications, which the next attempt makes obsolete.
+    pub(super) fn discard(&mut self) {
+        // Limited, because a faulty node may never stop sending.
+        for _ in 0..MAX_DISCARDED {
+            if self.next().now_or_never().is_none() {
+                return;
+            }
+        }
+    }
+}
+
+/// The subscription to one node. It is renewed whenever a connection has ended.
+struct NodeSubscription {
+    nodes: Arc<Nodes>,
+    index: usize,
+    resources: ResourceSet,
+    /// The number of connections in a row that have failed, or ended soon.
+    failures: u32,
+    /// When the last connection began. `None` if it failed.
+    connected_at: Option<Moment>,
+}
+
+impl NodeSubscription {
+    /// The events of one node, each with its index.
+    fn events(
+        nodes: &Arc<Nodes>,
         index: usize,
         resources: &ResourceSet,
     ) -> BoxStream<'static, (usize, SubscriptionEvent)> {
-        // The number of failures in a row, and when the last connection began.
-        let first = (Arc::clone(self), resources.clone(), 0, None);
-        let connections = unfold(
-            first,
-            move |(this, resources, mut failures, last)| async move {
-                let now = this.now();
-                if last.is_some_and(|last| now.since(last) >= STABLE_AFTER) {
-                    failures = 0;
-                }
-                if last.is_some() || failures > 0 {
-                    this.pause_subscription(failures).await;
-                }
-                let (node, label) = (&this.nodes[index], &this.labels[index]);
-                let subscribe = |resource| catch_panic(label, node.subscribe(resource));
-                let subscribed = try_join_all(resources.iter().map(subscribe)).await;
-                let since = subscribed.is_ok().then(|| this.now());
-                let events = match subscribed {
-                    Ok(notifications) => until_disconnected(notifications),
-                    Err(error) => {
-                        if error.kind().is_permanent() {
-                            // A permanent error needs an operator to fix it, so use the longest
-                            // retry pause.
-                            this.warn_if_silent(index, Some(error));
-                            failures = MANY_FAILURES;
-                        }
-                        stream::iter([SubscriptionEvent::Disconnected]).boxed()
-                    }
-                };
-                Some((events, (this, resources, failures.saturating_add(1), since)))
-            },
-        );
+        let subscription = Self {
+            nodes: Arc::clone(nodes),
+            index,
+            resources: resources.clone(),
+            failures: 0,
+            connected_at: None,
+        };
+        let connections = unfold(subscription, |mut subscription| async move {
+            let events = subscription.next_connection().await;
+            Some((events, subscription))
+        });
         connections
             .flatten()
             .map(move |event| (index, event))
             .boxed()
+    }
+
+    /// Subscribes, after a pause unless this is the first time. Returns the events until the
+    /// connection ends.
+    async fn next_connection(&mut self) -> BoxStream<'static, SubscriptionEvent> {
+        let is_first = self.failures == 0;
+        if let Some(connected_at) = self.connected_at.take()
+            && self.nodes.now().since(connected_at) >= STABLE_AFTER
+        {
+            self.failures = 0;
+        }
+        if !is_first {
+            self.pause().await;
+        }
+        let node = &self.nodes[self.index];
+        let label = &self.nodes.labels[self.index];
+        let subscribe = |resource| catch_panic(label, node.subscribe(resource));
+        let events = match try_join_all(self.resources.iter().map(subscribe)).await {
+            Ok(notifications) => {
+                self.connected_at = Some(self.nodes.now());
+                until_disconnected(notifications)
+            }
+            Err(error) => {
+                if error.kind().is_permanent() {
+                    // An operator has to fix this, so use the longest pause.
+                    self.nodes.warn_if_silent(self.index, Some(error));
+                    self.failures = MANY_FAILURES;
+                }
+                stream::iter([SubscriptionEvent::Disconnected]).boxed()
+            }
+        };
+        self.failures = self.failures.saturating_add(1);
+        events
+    }
+
+    /// Waits until it is time to subscribe again.
+    async fn pause(&self) {
+        let longest = MIN_PAUSE
+            .saturating_mul(1 << self.failures.min(16))
+            .min(MAX_PAUSE);
+        let random = f64::from(self.nodes.random_u32()) / f64::from(u32::MAX);
+        let end = self.nodes.now().after(longest.mul_f64(1.0 - random / 2.0));
+        self.nodes.runtime.sleep_until(end).await;
     }
 }
 
@@ -124,74 +201,6 @@ fn until_disconnected(
         )
         .chain(stream::iter([SubscriptionEvent::Disconnected]))
         .boxed()
-}
-
-impl Subscriptions {
-    /// Subscribes when it is first polled.
-    pub(crate) fn new(inner: &Arc<RedlockInner>, resources: &ResourceSet) -> Self {
-        let can_notify = |index: &usize| {
-            inner.nodes[*index]
-                .info()
-                .supports(Capability::Notifications)
-        };
-        let pending: NodeSet = (0..inner.nodes.len()).filter(can_notify).collect();
-        for index in inner.quorum.all().difference(pending).iter() {
-            inner.warn_if_silent(index, None);
-        }
-        let events = pending
-            .iter()
-            .map(|index| inner.subscribe(index, resources))
-            .collect();
-        Self {
-            events,
-            connected: NodeSet::EMPTY,
-            pending,
-            enough: inner.quorum.blocking_minority(),
-        }
-    }
-
-    /// Whether every majority contains a node that is subscribed.
-    pub(crate) fn are_sufficient(&self) -> bool {
-        self.connected.len() >= self.enough
-    }
-
-    /// Waits until enough nodes are subscribed, all nodes have answered, or `until` has passed.
-    pub(crate) async fn connect(&mut self, inner: &RedlockInner, until: Moment) {
-        let mut time = inner.runtime.sleep_until(until);
-        while !self.are_sufficient() && !self.pending.is_empty() {
-            let Either::Left(_) = select(pin!(self.next()), &mut time).await else {
-                return;
-            };
-        }
-    }
-
-    /// Waits for the next event, and returns it with the index of its node.
-    ///
-    /// # Cancel safety
-    ///
-    /// No event is lost.
-    pub(crate) async fn next(&mut self) -> (usize, SubscriptionEvent) {
-        let Some((node, event)) = self.events.next().await else {
-            return pending().await;
-        };
-        self.pending.remove(node);
-        match event {
-            SubscriptionEvent::Connected => self.connected.insert(node),
-            SubscriptionEvent::Disconnected => self.connected.remove(node),
-            SubscriptionEvent::Notification(_) => false,
-        };
-        (node, event)
-    }
-
-    /// Discards the buffered notifications, which the next attempt makes obsolete.
-    pub(crate) fn discard(&mut self) {
-        // Limited, because a faulty node may never stop sending.
-        for _ in 0..MAX_DISCARDED {
-            let Some(_) = self.next().now_or_never() else {
-                return;
-            };
-        }
-    }
 }
 
 /// A failure count that is high enough to select the longest retry pause.

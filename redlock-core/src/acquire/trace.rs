@@ -1,4 +1,4 @@
-//! Reports the progress of acquire calls and the life cycle of held locks to observers.
+//! Reports the progress of acquire calls to observers.
 
 use std::sync::{
     Arc, Mutex, OnceLock, Weak,
@@ -7,14 +7,13 @@ use std::sync::{
 
 use crate::{
     events::{
-        AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed,
-        ExtendSource, Extended, HandedOn, KeyRestored, Lost, Observer, Released, WaitFinished,
+        AcquireFailed, AcquireFailure, Acquired, AttemptFinished, Observer, WaitFinished,
         WaitStarted,
     },
-    fanout::{LockId, RedlockInner},
-    held::{GuardState, LockSpec},
+    fanout::{LockId, Nodes},
+    held::GuardState,
     outcome::Error,
-    rules::{Attempt, BlockedBy, Extension, LockEnd},
+    rules::{Attempt, BlockedBy},
     runtime::locked,
     types::{Moment, ResourceSet},
 };
@@ -33,7 +32,7 @@ pub(crate) enum AcquireTrace {
 }
 
 pub(crate) struct AcquireCall {
-    inner: Arc<RedlockInner>,
+    nodes: Arc<Nodes>,
     resources: ResourceSet,
     started: Moment,
     attempts: AtomicU32,
@@ -42,14 +41,14 @@ pub(crate) struct AcquireCall {
 }
 
 impl AcquireTrace {
-    pub(crate) fn start(inner: &Arc<RedlockInner>, spec: &LockSpec) -> Self {
-        if !inner.observers.is_enabled() {
+    pub(crate) fn start(nodes: &Arc<Nodes>, resources: &ResourceSet) -> Self {
+        if !nodes.observers.is_enabled() {
             return Self::Off;
         }
         Self::Call(Arc::new(AcquireCall {
-            inner: Arc::clone(inner),
-            resources: spec.resources.clone(),
-            started: inner.now(),
+            nodes: Arc::clone(nodes),
+            resources: resources.clone(),
+            started: nodes.now(),
             attempts: AtomicU32::new(0),
             waits_since: OnceLock::new(),
             is_finished: AtomicBool::new(false),
@@ -57,14 +56,15 @@ impl AcquireTrace {
     }
 
     /// Creates a relay that reports to this call.
-    pub(crate) fn relay(&self) -> Self {
-        self.call().map_or(Self::Off, |call| {
-            Self::Relay(Arc::new(Arc::downgrade(&call).into()))
-        })
+    pub(super) fn relay(&self) -> Self {
+        match self.call() {
+            Some(call) => Self::Relay(Arc::new(Mutex::new(Arc::downgrade(&call)))),
+            None => Self::Off,
+        }
     }
 
     /// Makes a relay report to another call.
-    pub(crate) fn redirect(&self, to: &Self) {
+    pub(super) fn redirect(&self, to: &Self) {
         if let (Self::Relay(target), Self::Call(call)) = (self, to) {
             *locked(target) = Arc::downgrade(call);
         }
@@ -86,17 +86,17 @@ impl AcquireTrace {
     /// Reports that the call has started to wait, unless that has already been reported.
     pub(crate) fn waits(&self) {
         if let Some(call) = self.call()
-            && call.waits_since.set(call.inner.now()).is_ok()
+            && call.waits_since.set(call.nodes.now()).is_ok()
         {
             let event = WaitStarted {
                 resources: &call.resources,
             };
-            call.inner.observers.notify(Observer::wait_started, &event);
+            call.nodes.observers.notify(Observer::wait_started, &event);
         }
     }
 
     /// Reports a finished attempt.
-    pub(crate) fn attempted(
+    pub(super) fn attempted(
         &self,
         lock: &LockId,
         attempt: &Attempt,
@@ -113,11 +113,31 @@ impl AcquireTrace {
             holder: BlockedBy::of(responses).holder(),
             remaining: responses.majority_free_in().filter(|_| is_contended),
             responses,
-            took: call.inner.now().since(attempt.started()),
+            took: call.nodes.now().since(attempt.started()),
         };
-        call.inner
+        call.nodes
             .observers
             .notify(Observer::attempt_finished, &event);
+    }
+
+    /// Reports that the call has acquired this lock.
+    pub(crate) fn acquired(&self, lock: &GuardState, now: Moment) {
+        let Some(call) = self.call() else {
+            // The log was enabled during the call. The end of the lock still needs a beginning.
+            lock.report_adoption(now);
+            return;
+        };
+        let held = lock.state().held.clone();
+        let event = Acquired {
+            resources: &lock.id.resources,
+            token: lock.id.token.fingerprint(),
+            attempts: call.attempts.load(Ordering::Relaxed),
+            waited: now.since(call.started),
+            validity: held.remaining(now),
+            fence: held.fence(),
+        };
+        call.wait_finished(now);
+        call.nodes.observers.notify(Observer::acquired, &event);
     }
 
     /// Marks the call as finished, and reports its error, if any.
@@ -132,7 +152,7 @@ impl AcquireTrace {
 
 impl AcquireCall {
     fn failed(&self, reason: AcquireFailure) {
-        let now = self.inner.now();
+        let now = self.nodes.now();
         self.wait_finished(now);
         let event = AcquireFailed {
             resources: &self.resources,
@@ -140,7 +160,7 @@ impl AcquireCall {
             attempts: self.attempts.load(Ordering::Relaxed),
             waited: now.since(self.started),
         };
-        self.inner
+        self.nodes
             .observers
             .notify(Observer::acquire_failed, &event);
     }
@@ -151,7 +171,7 @@ impl AcquireCall {
                 resources: &self.resources,
                 time: now.since(*since),
             };
-            self.inner.observers.notify(Observer::wait_finished, &event);
+            self.nodes.observers.notify(Observer::wait_finished, &event);
         }
     }
 }
@@ -160,140 +180,6 @@ impl Drop for AcquireCall {
     fn drop(&mut self) {
         if !*self.is_finished.get_mut() {
             self.failed(AcquireFailure::Cancelled);
-        }
-    }
-}
-
-impl GuardState {
-    /// Reports that the lock has been acquired by this call, or adopted.
-    pub(crate) fn report_start(&self, call: &AcquireTrace) {
-        let inner = &self.inner;
-        if !inner.observers.is_enabled() {
-            // A loss is logged even now. The time of the request saves a clock reading.
-            self.observed_since.get_or_init(|| self.requested_at());
-            return;
-        }
-        let started = inner.now();
-        let held = self.state().held.clone();
-        let resources = &self.id.resources;
-        let token = self.id.token.fingerprint();
-        let validity = held.remaining(started);
-        let fence = held.fence();
-        if let Some(call) = call.call() {
-            let attempts = call.attempts.load(Ordering::Relaxed);
-            let waited = started.since(call.started);
-            let event = Acquired {
-                resources,
-                token,
-                attempts,
-                waited,
-                validity,
-                fence,
-            };
-            call.wait_finished(started);
-            inner.observers.notify(Observer::acquired, &event);
-        } else {
-            let event = Adopted {
-                resources,
-                token,
-                validity,
-                fence,
-            };
-            inner.observers.notify(Observer::adopted, &event);
-        }
-        self.observed_since.get_or_init(|| started);
-    }
-
-    /// Reports an extension. `new_end` is `None` if it failed, which leaves the expiry unchanged.
-    pub(crate) fn report_extension(
-        &self,
-        extension: &Extension,
-        by: ExtendSource,
-        old_end: Moment,
-        new_end: Option<Moment>,
-    ) {
-        if self.observed_since.get().is_none() || !self.inner.observers.is_enabled() {
-            return;
-        }
-        let (resources, token) = (&self.id.resources, self.id.token.fingerprint());
-        let (now, responses) = (self.inner.now(), extension.responses());
-        let (observers, margin) = (&self.inner.observers, old_end.since(now));
-        if let Some(validity) = new_end.map(|end| end.since(now)) {
-            let event = Extended {
-                resources,
-                token,
-                by,
-                margin,
-                validity,
-                responses,
-            };
-            observers.notify(Observer::extended, &event);
-        } else {
-            let event = ExtendFailed {
-                resources,
-                token,
-                by,
-                margin,
-                responses,
-            };
-            observers.notify(Observer::extend_failed, &event);
-        }
-    }
-
-    /// Reports that a missing key was restored, if the lock is still held.
-    pub(crate) fn report_restored_key(&self, node: usize) {
-        if self.observed_since.get().is_some() && !self.is_end_reported.load(Ordering::Relaxed) {
-            let (resources, token) = (&self.id.resources, self.id.token.fingerprint());
-            let event = KeyRestored {
-                resources,
-                token,
-                label: &self.inner.labels[node],
-            };
-            self.inner.observers.notify(Observer::key_restored, &event);
-        }
-    }
-
-    /// Reports the end of the lock, at most once.
-    pub(crate) fn report_end(&self, end: Option<LockEnd>, valid_until: Moment) {
-        let (Some(started), Some(end)) = (self.observed_since.get(), end) else {
-            return;
-        };
-        let is_wanted = matches!(end, LockEnd::Lost(_)) || self.inner.observers.is_enabled();
-        if self.is_end_reported.swap(true, Ordering::Relaxed) || !is_wanted {
-            return;
-        }
-        let now = self.inner.now();
-        let (resources, token) = (&self.id.resources, self.id.token.fingerprint());
-        let (held, margin) = (now.since(*started), valid_until.since(now));
-        match end {
-            LockEnd::Lost(reason) => {
-                let lost = Lost {
-                    resources,
-                    token,
-                    reason,
-                    held,
-                    margin,
-                };
-                self.inner.observers.notify(Observer::lost, &lost);
-            }
-            LockEnd::Released => {
-                let event = Released {
-                    resources,
-                    token,
-                    held,
-                    margin,
-                };
-                self.inner.observers.notify(Observer::released, &event);
-            }
-            LockEnd::Detached => {
-                let event = HandedOn {
-                    resources,
-                    token,
-                    held,
-                    margin,
-                };
-                self.inner.observers.notify(Observer::handed_on, &event);
-            }
         }
     }
 }

@@ -8,17 +8,17 @@ use scopeguard::ScopeGuard;
 use super::{
     attempt::{AttemptOptions, attempt},
     contest::Contest,
+    shared_wait::{Guards, Obstacle, SharedWait, Work, WorkKey},
+    spec::LockSpec,
     trace::AcquireTrace,
-    wait_queue::{Obstacle, Position, QueueEntry, QueuePermit, SharedWait, Terms, Won, Work},
+    wait_queue::{Position, QueueEntry, Turn, WaitQueues},
 };
 use crate::{
-    client::{TIME_FOR_SLOW_NODES, glance, inspect},
     events::{LongWait, Observer},
-    fanout::RedlockInner,
-    held::{Guard, LockSpec},
+    fanout::{Nodes, TIME_FOR_SLOW_NODES, inspect, read_majority},
+    held::{Guard, HeldLocks},
     outcome::Error,
     rules::{AttemptSchedule, BlockedBy, Retry, split_backoff},
-    runtime::LazyTimer,
     types::{KeyState, Moment},
 };
 
@@ -28,7 +28,8 @@ use crate::{
 /// their renewal.
 #[derive(Clone)]
 pub(crate) struct Waiter {
-    inner: Arc<RedlockInner>,
+    locks: Arc<HeldLocks>,
+    queues: Arc<WaitQueues>,
     spec: LockSpec,
     retry: Retry,
     /// The timeout of the call, and when it ends.
@@ -37,15 +38,18 @@ pub(crate) struct Waiter {
 
 impl Waiter {
     pub(crate) fn new(
-        inner: &Arc<RedlockInner>,
+        locks: &Arc<HeldLocks>,
+        queues: &Arc<WaitQueues>,
         mut spec: LockSpec,
         retry: Retry,
         timeout: Option<Duration>,
     ) -> Self {
-        spec.trace = AcquireTrace::start(inner, &spec);
-        let timeout = timeout.map(|timeout| (timeout, inner.now().after(timeout)));
+        let nodes = &locks.nodes;
+        spec.trace = AcquireTrace::start(nodes, &spec.resources);
+        let timeout = timeout.map(|timeout| (timeout, nodes.now().after(timeout)));
         Self {
-            inner: Arc::clone(inner),
+            locks: Arc::clone(locks),
+            queues: Arc::clone(queues),
             spec,
             retry,
             timeout,
@@ -59,7 +63,8 @@ impl Waiter {
             ..spec
         };
         Self {
-            inner: Arc::clone(&self.inner),
+            locks: Arc::clone(&self.locks),
+            queues: Arc::clone(&self.queues),
             spec,
             ..*self
         }
@@ -68,31 +73,28 @@ impl Waiter {
     /// Waits for the lock, and acquires it.
     pub(crate) async fn acquire(&self) -> Result<Guard, Error> {
         if self.has_no_time() {
-            let permit = self.try_enter_queue();
-            return self
-                .attempt(permit)
-                .boxed()
-                .await
-                .map_err(|error| self.timed_out(error));
+            let turn = self.try_enter_queue();
+            let result = self.attempt(turn).boxed().await;
+            return result.map_err(|error| self.timed_out(error));
         }
         let work = |waiter: Self, shared: Arc<SharedWait>| {
             async move {
-                Ok(Won {
+                Ok(Guards {
                     lock: waiter.contest(&shared).await?,
                     more: Vec::new(),
                 })
             }
             .boxed()
         };
-        Ok(self
+        let guards = self
             .in_turn(self.enter_queue(), String::new(), work)
-            .await?
-            .lock)
+            .await?;
+        Ok(guards.lock)
     }
 
     /// Makes an attempt, and repeats it if competing clients have split the votes.
     pub(crate) async fn try_acquire(&self) -> Result<Guard, Error> {
-        let inner = &self.inner;
+        let nodes = self.nodes();
         // A token chosen by the caller must not be reused, so it gets no retries.
         let retries = if self.spec.token.is_none() {
             MAX_SPLIT_VOTES
@@ -101,11 +103,11 @@ impl Waiter {
         };
         let mut splits = 0;
         loop {
-            let mut permit = self.try_enter_queue();
-            if permit.is_none() && inner.is_releasing(&self.spec.resources) {
-                permit = self.wait_for_release().await;
+            let mut turn = self.try_enter_queue();
+            if turn.is_none() && self.is_releasing() {
+                turn = self.wait_for_release().await;
             }
-            match self.attempt(permit).await {
+            match self.attempt(turn).await {
                 Err(Error::Contended(report))
                     if BlockedBy::of(report.responses()) == BlockedBy::SplitVote
                         && splits < retries =>
@@ -114,37 +116,34 @@ impl Waiter {
                 }
                 result => return result,
             }
-            let pause = split_backoff(inner.rtt.round_trip(), splits, inner.random_u32());
+            let pause = split_backoff(nodes.rtt.round_trip(), splits, nodes.random_u32());
             self.sleep(pause).await;
         }
     }
 
-    /// Makes a single attempt. On success, the guard keeps the permit.
-    pub(crate) async fn attempt(&self, permit: Option<QueuePermit>) -> Result<Guard, Error> {
-        self.attempt_with(permit, AttemptOptions::default()).await
+    /// Makes a single attempt. On success, the guard keeps the turn.
+    pub(crate) async fn attempt(&self, turn: Option<Turn>) -> Result<Guard, Error> {
+        self.attempt_with(turn, AttemptOptions::default()).await
     }
 
     /// Like [`attempt`](Self::attempt), but a split vote ends early. For a caller that has other
     /// options.
-    pub(crate) async fn quick_attempt(&self, permit: Option<QueuePermit>) -> Result<Guard, Error> {
-        self.attempt_with(
-            permit,
-            AttemptOptions {
-                place: None,
-                split_votes: Some(0),
-            },
-        )
-        .await
+    pub(crate) async fn quick_attempt(&self, turn: Option<Turn>) -> Result<Guard, Error> {
+        let options = AttemptOptions {
+            place: None,
+            split_votes: Some(0),
+        };
+        self.attempt_with(turn, options).await
     }
 
     async fn attempt_with(
         &self,
-        permit: Option<QueuePermit>,
+        turn: Option<Turn>,
         options: AttemptOptions,
     ) -> Result<Guard, Error> {
-        let guard = attempt(&self.inner, &self.spec, options).await?;
-        if let Some(permit) = permit {
-            guard.state.keep(permit);
+        let guard = attempt(&self.locks, &self.spec, options).await?;
+        if let Some(turn) = turn {
+            turn.give_to(&guard);
         }
         Ok(guard)
     }
@@ -152,9 +151,9 @@ impl Waiter {
     /// Ends the call: starts the renewal of the lock, and reports the result to observers.
     pub(crate) fn finish(&self, result: Result<Guard, Error>) -> Result<Guard, Error> {
         if let Ok(guard) = &result {
-            guard.state.start(&self.spec.trace);
+            let lock = &guard.state;
+            lock.start(|now| self.spec.trace.acquired(lock, now));
         }
-        search_for_secrets!("{:?}", result.as_ref().map(|guard| (guard, guard.lease())));
         self.spec.trace.finish(result.as_ref().err());
         result
     }
@@ -168,57 +167,48 @@ impl Waiter {
         &self,
         position: Position,
         purpose: String,
-        start: impl FnOnce(Self, Arc<SharedWait>) -> BoxFuture<'static, Result<Won, Error>>,
-    ) -> Result<Won, Error> {
+        start: impl FnOnce(Self, Arc<SharedWait>) -> BoxFuture<'static, Result<Guards, Error>>,
+    ) -> Result<Guards, Error> {
         let shared = Arc::clone(position.shared());
         let wait = pin!(async {
-            let permit = self.permit(position).await?;
-            let won = permit
-                .watched(pin!(self.work(&permit, &shared, purpose, start)))
+            let turn = self.turn(position).await?;
+            let guards = turn
+                .watched(pin!(self.work(&turn, &shared, purpose, start)))
                 .await?;
-            won.lock.state.keep(permit);
-            Ok(won)
+            turn.give_to(&guards.lock);
+            Ok(guards)
         });
-        match self.until_timeout(wait).await {
-            Some(result) => result,
-            None => Err(self.timed_out(
-                shared
-                    .obstacle()
-                    .into_error(&self.inner, &self.spec.resources),
-            )),
+        if let Some(result) = self.until_timeout(wait).await {
+            return result;
         }
+        let last = shared
+            .obstacle()
+            .into_error(self.nodes(), &self.spec.resources);
+        Err(self.timed_out(last))
     }
 
     async fn work(
         &self,
-        permit: &QueuePermit,
+        turn: &Turn,
         shared: &Arc<SharedWait>,
         purpose: String,
-        start: impl FnOnce(Self, Arc<SharedWait>) -> BoxFuture<'static, Result<Won, Error>>,
-    ) -> Result<Won, Error> {
-        let (settings, owner) = (self.spec.settings, self.spec.owner.clone());
-        let terms = Terms {
-            settings,
-            owner,
+        start: impl FnOnce(Self, Arc<SharedWait>) -> BoxFuture<'static, Result<Guards, Error>>,
+    ) -> Result<Guards, Error> {
+        let key = WorkKey {
+            settings: self.spec.settings,
+            owner: self.spec.owner.clone(),
             retry: self.retry,
             purpose,
         };
-        if let Some(work) = permit.take_work().filter(|work| work.terms == terms) {
+        if let Some(work) = turn.take_work().filter(|work| work.key == key) {
             work.trace.redirect(&self.spec.trace);
-            return poll_work(permit, work).await;
+            return poll_work(turn, work).await;
         }
         let trace = self.spec.trace.relay();
         let mut worker = self.clone();
         worker.spec.trace = trace.clone();
-        poll_work(
-            permit,
-            Work {
-                terms,
-                trace,
-                future: start(worker, Arc::clone(shared)),
-            },
-        )
-        .await
+        let future = start(worker, Arc::clone(shared));
+        poll_work(turn, Work { key, trace, future }).await
     }
 
     /// Competes with other clients until this process has the lock. This ignores the timeout.
@@ -226,11 +216,11 @@ impl Waiter {
         let mut schedule = AttemptSchedule::new(self.retry);
         if let Some((timeout, deadline)) = self.timeout {
             // A waiter that polls makes a last attempt, early enough for healthy nodes to answer.
-            let round_trips = self.inner.rtt.round_trip().saturating_mul(4);
+            let round_trips = self.nodes().rtt.round_trip().saturating_mul(4);
             let reserve = round_trips.max(Duration::from_millis(2)).min(timeout / 2);
             schedule = schedule.with_attempt_at(deadline.before(reserve));
         }
-        Contest::new(&self.inner, &self.spec, shared, schedule)
+        Contest::new(&self.locks, &self.spec, shared, schedule)
             .run()
             .await
     }
@@ -238,47 +228,57 @@ impl Waiter {
     /// Like [`contest`](Self::contest), but first waits behind the other tasks of this process. A
     /// recipe calls it within the work of another lock, whose queue has `shared`.
     pub(crate) async fn queue_and_contest(&self, shared: &SharedWait) -> Result<Guard, Error> {
-        let permit = self.permit(self.enter_queue()).await?;
-        let guard = permit.watched(pin!(self.contest(shared))).await?;
-        guard.state.keep(permit);
+        let turn = self.turn(self.enter_queue()).await?;
+        let guard = turn.watched(pin!(self.contest(shared))).await?;
+        turn.give_to(&guard);
         Ok(guard)
     }
 
     pub(crate) fn enter_queue(&self) -> Position {
-        self.inner.enter_queue(&self.spec.resources)
+        self.queues.enter(&self.spec.resources)
     }
 
-    /// Returns the permit if no other task of this process holds or wants the lock.
-    pub(crate) fn try_enter_queue(&self) -> Option<QueuePermit> {
-        self.inner.try_enter_queue(&self.spec.resources)
+    /// Returns the turn if no other task of this process holds or wants the lock.
+    pub(crate) fn try_enter_queue(&self) -> Option<Turn> {
+        self.queues.try_enter(&self.spec.resources)
     }
 
-    async fn permit(&self, position: Position) -> Result<QueuePermit, Error> {
+    /// Whether a task of this process is releasing the lock.
+    fn is_releasing(&self) -> bool {
+        self.queues
+            .is_releasing(&self.spec.resources, self.nodes().now())
+    }
+
+    fn nodes(&self) -> &Nodes {
+        &self.locks.nodes
+    }
+
+    async fn turn(&self, position: Position) -> Result<Turn, Error> {
         match position {
-            Position::First(permit) => Ok(permit),
+            Position::First(turn) => Ok(turn),
             Position::Behind(entry) => self.wait_in_queue(entry).boxed().await,
         }
     }
 
     /// Waits behind other tasks of this process. During an outage, a queued task sends no requests,
     /// but still gives up when its own retry policy is exhausted.
-    async fn wait_in_queue(&self, mut entry: QueueEntry) -> Result<QueuePermit, Error> {
-        let inner = &self.inner;
+    async fn wait_in_queue(&self, mut entry: QueueEntry) -> Result<Turn, Error> {
+        let nodes = self.nodes();
         self.spec.trace.waits();
         // A stalled task is skipped at the second check, so within half of the TTL.
         let interval = (self.spec.settings.ttl.get() / 4).min(LONGEST_CHECK_INTERVAL);
-        let mut check_at = inner.now().after(interval);
+        let mut check_at = nodes.now().after(interval);
         let mut schedule = AttemptSchedule::new(self.retry);
         let mut pause_ends = None;
         loop {
-            let now = inner.now();
+            let now = nodes.now();
             match entry.shared.obstacle() {
                 Obstacle::Failed(error) if !error.is_answered() && !error.is_contended() => {
                     if pause_ends.is_none_or(|end| end <= now) {
                         if pause_ends.is_some() && !schedule.unanswered() {
                             return Err(*error);
                         }
-                        pause_ends = Some(schedule.next(now, inner.random_u32()));
+                        pause_ends = Some(schedule.next(now, nodes.random_u32()));
                     }
                 }
                 _ => {
@@ -292,41 +292,41 @@ impl Waiter {
             }
             let wakes_at = pause_ends.map_or(check_at, |end| end.min(check_at));
             select_biased! {
-                permit = &mut entry.permit => if let Ok(permit) = permit {
-                    return Ok(permit);
+                turn = &mut entry.turn => if let Ok(turn) = turn {
+                    return Ok(turn);
                 },
-                () = LazyTimer::new(inner, wakes_at).fuse() => {}
+                () = nodes.timer(wakes_at).fuse() => {}
             }
         }
     }
 
-    /// Waits until a task of this process has released the lock, and returns its permit. A dropped
+    /// Waits until a task of this process has released the lock, and returns its turn. A dropped
     /// guard releases its lock in the background, which takes only a moment.
-    async fn wait_for_release(&self) -> Option<QueuePermit> {
+    async fn wait_for_release(&self) -> Option<Turn> {
         let mut entry = match self.enter_queue() {
-            Position::First(permit) => return Some(permit),
+            Position::First(turn) => return Some(turn),
             Position::Behind(entry) => entry,
         };
         select_biased! {
-            permit = &mut entry.permit => permit.ok(),
-            () = self.sleep(self.inner.node_timeout(self.spec.settings.ttl)).fuse() => None,
+            turn = &mut entry.turn => turn.ok(),
+            () = self.sleep(self.nodes().node_timeout(self.spec.settings.ttl)).fuse() => None,
         }
     }
 
     /// Returns the keys of the lock on a majority of the nodes. `None` if too few answer, or if
     /// this process is just releasing the lock.
-    pub(crate) async fn glance(&self) -> Option<Vec<KeyState>> {
-        if self.inner.is_releasing(&self.spec.resources) {
+    pub(crate) async fn read_majority(&self) -> Option<Vec<KeyState>> {
+        if self.is_releasing() {
             return None;
         }
-        glance(&self.inner, self.spec.resources.first()).await
+        read_majority(self.nodes(), self.spec.resources.first()).await
     }
 
     /// Awaits `future`. `None` if the timeout passes first.
     pub(crate) async fn until_timeout<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         let timeout = async {
             match self.timeout {
-                Some((_, deadline)) => LazyTimer::new(&self.inner, deadline).await,
+                Some((_, deadline)) => self.nodes().timer(deadline).await,
                 None => pending().await,
             }
         };
@@ -346,22 +346,27 @@ impl Waiter {
 
     /// Regularly reports a long wait and the holder of the lock to observers.
     async fn report_long_wait(&self, mut since: Moment) -> Infallible {
-        let (inner, resources) = (&self.inner, &self.spec.resources);
+        let nodes = self.nodes();
+        let resources = &self.spec.resources;
         let mut time = Duration::ZERO;
         loop {
-            LazyTimer::new(inner, since.after(LONG_WAIT)).await;
+            nodes.timer(since.after(LONG_WAIT)).await;
             time = time.saturating_add(LONG_WAIT);
-            let status = inspect(inner, resources.first().clone(), TIME_FOR_SLOW_NODES)
-                .await
-                .ok();
+            let status = inspect(
+                nodes,
+                resources.first().clone(),
+                self.locks.settings.drift,
+                TIME_FOR_SLOW_NODES,
+            );
+            let status = status.await.ok();
             let holder = status.as_ref().and_then(|status| status.token());
             let event = LongWait {
                 resources,
                 time,
                 holder,
             };
-            inner.observers.notify(Observer::long_wait, &event);
-            since = inner.now();
+            nodes.observers.notify(Observer::long_wait, &event);
+            since = nodes.now();
         }
     }
 
@@ -387,7 +392,7 @@ impl Waiter {
 
     /// The error for a call that gives up without a request of its own, because others come first.
     pub(crate) fn others_come_first(&self) -> Error {
-        Obstacle::Others.into_error(&self.inner, &self.spec.resources)
+        Obstacle::Others.into_error(self.nodes(), &self.spec.resources)
     }
 
     pub(crate) const fn ttl(&self) -> Duration {
@@ -395,23 +400,23 @@ impl Waiter {
     }
 
     pub(crate) fn sleep(&self, time: Duration) -> impl Future<Output = ()> + use<> {
-        LazyTimer::new(&self.inner, self.inner.now().after(time))
+        self.nodes().timer(self.nodes().now().after(time))
     }
 
     /// Returns a random index below `count`, or 0 if `count` is 0.
     pub(crate) fn random_index(&self, count: usize) -> usize {
-        (self.inner.random_u32() as usize)
+        (self.nodes().random_u32() as usize)
             .checked_rem(count)
             .unwrap_or(0)
     }
 }
 
 /// Polls work until it ends. If this future is dropped first, the next task gets the work.
-async fn poll_work(permit: &QueuePermit, work: Work) -> Result<Won, Error> {
+async fn poll_work(turn: &Turn, work: Work) -> Result<Guards, Error> {
     let mut work = scopeguard::guard(work, |work| {
         // A future that has panicked must not be polled again.
         if !thread::panicking() {
-            permit.leave_work(work);
+            turn.leave_work(work);
         }
     });
     let result = (&mut work.future).await;

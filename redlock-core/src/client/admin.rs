@@ -1,3 +1,5 @@
+//! Lists and resets locks.
+
 use std::sync::{Arc, Mutex};
 
 use futures::{
@@ -6,9 +8,9 @@ use futures::{
     stream::{self, BoxStream},
 };
 
-use super::redlock::Redlock;
+use super::{redlock::Redlock, shared::Client};
 use crate::{
-    fanout::{LockId, RedlockInner},
+    fanout::LockId,
     node::{Cursor, LockEntry, LockNode, NodeError, Operation},
     outcome::{Error, ListedLock, NodeAnswer, Reset},
     rules::NodeSet,
@@ -35,12 +37,12 @@ impl Redlock {
     ///
     /// [`Error::NoRuntime`].
     pub fn list(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
-        let labels = Arc::clone(&self.inner.labels);
+        let labels = Arc::clone(&self.client.nodes.labels);
         let listed = move |node: usize, lock| ListedLock {
             label: Arc::clone(&labels[node]),
             lock,
         };
-        let locks = scan(&self.inner, &prefix.into())?;
+        let locks = scan(&self.client, &prefix.into())?;
         Ok(locks
             .map(move |(node, lock)| Ok(listed(node, lock?)))
             .boxed())
@@ -66,35 +68,39 @@ impl Redlock {
     /// If the future is dropped, some nodes may have deleted the lock.
     pub async fn reset(&self, resource: impl IntoName<Resource>) -> Result<Reset, Error> {
         let resource: Resource = resource.into_name()?;
-        let inner = &self.inner;
-        inner.background.start()?;
+        let client = &self.client;
+        client.nodes.background.start()?;
         let resources = ResourceSet::from(&resource);
         let reset = |(node, label): (usize, &Arc<str>)| {
-            let (label, removed) = (Arc::clone(label), inner.nodes[node].reset(&resource));
-            let removed = inner.ask(node, Some(&resources), removed);
+            let label = Arc::clone(label);
+            let removed = client.nodes[node].reset(&resource);
+            let removed = client.nodes.ask(node, Some(&resources), removed);
             removed.map(|answer| NodeAnswer { label, answer })
         };
-        let mut nodes = join_all(inner.labels.iter().enumerate().map(reset)).await;
+        let mut answers = join_all(client.nodes.labels.iter().enumerate().map(reset)).await;
 
         // The holder may have renewed the lock on some nodes meanwhile.
-        let removed = nodes.iter().filter_map(|node| node.answer.clone().ok()?);
+        let removed = answers.iter().filter_map(|node| node.answer.clone().ok()?);
         let mut tokens: Vec<Token> = removed.collect();
         tokens.sort_unstable();
         tokens.dedup();
-        let failed = nodes
+        let failed = answers
             .iter()
             .enumerate()
             .filter(|(_, node)| node.answer.is_err());
         let failed: NodeSet = failed.map(|(node, _)| node).collect();
-        let found = remove_until_gone(inner, &resource, &tokens, failed).await;
-        for (node, found) in nodes.iter_mut().zip(found) {
+        let found = remove_until_gone(client, &resource, &tokens, failed).await;
+        for (node, found) in answers.iter_mut().zip(found) {
             match (found, &mut node.answer) {
                 (Err(error), answer) => *answer = Err(error),
                 (Ok(found), Ok(removed @ None)) => *removed = found,
                 (Ok(_), _) => {}
             }
         }
-        Ok(Reset { resource, nodes })
+        Ok(Reset {
+            resource,
+            nodes: answers,
+        })
     }
 
     /// Resets all locks with names that begin with `prefix`. The stream returns each deleted key,
@@ -116,19 +122,22 @@ impl Redlock {
     ///
     /// If the stream is dropped, up to 16 locks may be deleted on some nodes only.
     pub fn reset_all(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
-        let (prefix, inner) = (prefix.into(), &self.inner);
-        if prefix.is_empty() && !inner.has_key_prefix {
+        let prefix = prefix.into();
+        let client = &self.client;
+        if prefix.is_empty() && !client.has_key_prefix {
             let problem = "cannot reset all locks without a prefix, it would delete other keys too";
             return Err(ConfigError::new(problem).into());
         }
         // The set contains the nodes whose last answer was an error. Until such a node recovers, it
         // is only asked to delete locks from its own listing.
-        let state = Arc::new((Arc::clone(inner), Mutex::new(NodeSet::EMPTY)));
+        let failed = Arc::new(Mutex::new(NodeSet::EMPTY));
+        let locks = scan(client, &prefix)?;
+        let client = Arc::clone(client);
         let remove = move |(node, lock): (usize, Result<LockEntry, NodeError>)| {
-            let state = Arc::clone(&state);
-            async move { stream::iter(remove_everywhere(&state.0, &state.1, node, lock).await) }
+            let client = Arc::clone(&client);
+            let failed = Arc::clone(&failed);
+            async move { stream::iter(remove_everywhere(&client, &failed, node, lock).await) }
         };
-        let locks = scan(inner, &prefix)?;
         Ok(locks
             .map(remove)
             .buffer_unordered(CONCURRENT_RESETS)
@@ -140,31 +149,31 @@ impl Redlock {
 /// Lists the locks of all nodes, each with the index of its node. The listing of a node ends with
 /// its first error.
 fn scan(
-    inner: &Arc<RedlockInner>,
+    client: &Arc<Client>,
     prefix: &Arc<str>,
 ) -> Result<impl Stream<Item = (usize, Result<LockEntry, NodeError>)> + Send + use<>, Error> {
     // The background task is not needed here, but starting it reports a missing runtime.
-    inner.background.start()?;
+    client.nodes.background.start()?;
     let scan_node = |node: usize| {
         // The state says where the next page begins, and is `None` after the last one.
-        let first = Some((Arc::clone(inner), Arc::clone(prefix), None::<Cursor>));
+        let first = Some((Arc::clone(client), Arc::clone(prefix), None::<Cursor>));
         let pages = stream::try_unfold(first, move |state| async move {
-            let Some((inner, prefix, from)) = state else {
+            let Some((client, prefix, from)) = state else {
                 return Ok(None);
             };
-            let page = inner.nodes[node].list(&prefix, from.as_ref());
-            let page = inner.ask(node, None, page).await?;
-            let next = page.next.map(|cursor| (inner, prefix, Some(cursor)));
+            let page = client.nodes[node].list(&prefix, from.as_ref());
+            let page = client.nodes.ask(node, None, page).await?;
+            let next = page.next.map(|cursor| (client, prefix, Some(cursor)));
             Ok(Some((stream::iter(page.locks.into_iter().map(Ok)), next)))
         });
         pages.try_flatten().map(move |lock| (node, lock)).boxed()
     };
-    Ok(stream::select_all((0..inner.nodes.len()).map(scan_node)))
+    Ok(stream::select_all((0..client.nodes.count()).map(scan_node)))
 }
 
 /// Deletes a lock that was found on one node from all nodes, except those that have failed before.
 async fn remove_everywhere(
-    inner: &Arc<RedlockInner>,
+    client: &Arc<Client>,
     failed: &Mutex<NodeSet>,
     found_on: usize,
     lock: Result<LockEntry, NodeError>,
@@ -173,13 +182,17 @@ async fn remove_everywhere(
         Ok(lock) => lock,
         Err(error) => {
             let is_first = locked(failed).insert(found_on);
-            return is_first.then_some(Err(error)).into_iter().collect();
+            return if is_first {
+                vec![Err(error)]
+            } else {
+                Vec::new()
+            };
         }
     };
     let mut skipped = *locked(failed);
     skipped.remove(found_on);
     let tokens = [lock.token.clone()];
-    let removed = remove_until_gone(inner, &lock.resource, &tokens, skipped).await;
+    let removed = remove_until_gone(client, &lock.resource, &tokens, skipped).await;
     let removed = removed.into_iter().enumerate();
     let listed = removed.filter_map(|(node, removed)| match removed {
         Ok(removed) => {
@@ -194,7 +207,7 @@ async fn remove_everywhere(
                 ..lock.clone()
             };
             Some(Ok(ListedLock {
-                label: Arc::clone(&inner.labels[node]),
+                label: Arc::clone(&client.nodes.labels[node]),
                 lock,
             }))
         }
@@ -216,12 +229,12 @@ async fn remove_everywhere(
 ///
 /// Returns, for each node, the token that it deleted last, or its error.
 async fn remove_until_gone(
-    inner: &Arc<RedlockInner>,
+    client: &Arc<Client>,
     resource: &Resource,
     tokens: &[Token],
     mut skipped: NodeSet,
 ) -> Vec<Result<Option<Token>, NodeError>> {
-    let mut removed = vec![Ok(None); inner.nodes.len()];
+    let mut removed = vec![Ok(None); client.nodes.count()];
     if tokens.is_empty() {
         return removed;
     }
@@ -233,18 +246,20 @@ async fn remove_until_gone(
     let locks: Vec<_> = tokens.iter().cloned().map(lock).collect();
     for round in 1..=MAX_ROUNDS {
         let remove = |node: usize| {
-            let found = remove_tokens(&*inner.nodes[node], &locks);
-            inner
+            let found = remove_tokens(&client.nodes[node], &locks);
+            client
+                .nodes
                 .ask(node, Some(&resources), found)
                 .map(move |found| (node, found))
         };
-        let nodes = inner.quorum.all().difference(skipped);
+        let targets = client.nodes.quorum.all().difference(skipped);
         let mut is_gone = true;
-        for (node, found) in join_all(nodes.iter().map(remove)).await {
+        for (node, found) in join_all(targets.iter().map(remove)).await {
             removed[node] = match found {
                 Ok(None) => continue,
                 Ok(Some(_)) if round == MAX_ROUNDS => {
-                    let error = NodeError::new(Arc::clone(&inner.labels[node]), FailureKind::Other);
+                    let error =
+                        NodeError::new(Arc::clone(&client.nodes.labels[node]), FailureKind::Other);
                     Err(error.with_source("the holder keeps renewing the lock"))
                 }
                 found => found,
@@ -259,7 +274,11 @@ async fn remove_until_gone(
             break;
         }
     }
-    inner.tokens_removed(resource, tokens, inner.quorum.all().difference(skipped));
+    client.queues.tokens_removed(
+        resource,
+        tokens,
+        client.nodes.quorum.all().difference(skipped),
+    );
     removed
 }
 

@@ -1,10 +1,12 @@
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
-use super::redlock::Redlock;
+use futures::FutureExt;
+
+use super::{redlock::Redlock, shared::Client, watchers::Watchers};
 use crate::{
     events::{Observer, Observers},
-    fanout::{Background, RedlockInner},
-    held::{RenewalQueue, Settings},
+    fanout::{Background, Nodes},
+    held::{FenceCache, HeldLocks, RenewalQueue, Settings},
     node::{LockNode, PrefixedNode, check_prefix},
     rules::{Drift, Quorum, Renewal, Retry},
     runtime::{OsRandom, Random, Runtime},
@@ -178,68 +180,87 @@ impl RedlockBuilder {
     /// [`ConfigError`] if there are no nodes or too many, if two have the same label, or if
     /// settings do not fit together or are not supported by a node.
     pub fn build(self) -> Result<Redlock, ConfigError> {
-        let Self {
-            nodes,
-            settings,
-            observers,
-            key_prefix,
-            ..
-        } = self;
-        search_for_secrets!("{nodes:?}");
-        let (quorum, owner) = (Quorum::of(nodes.len())?, self.owner.transpose()?);
-        check_prefix(&key_prefix)?;
-        let has_key_prefix = !key_prefix.is_empty();
-        let prefixed = |node| {
-            Arc::new(PrefixedNode {
-                prefix: Arc::clone(&key_prefix),
-                node,
-            }) as _
-        };
-        let nodes = if has_key_prefix {
-            nodes.into_iter().map(prefixed).collect()
-        } else {
-            nodes
-        };
-        let labels: Arc<[Arc<str>]> = nodes.iter().map(|node| Arc::from(node.label())).collect();
-        for (index, label) in labels.iter().enumerate() {
-            if labels[..index].contains(label) {
-                return Err(ConfigError::new(format!(
-                    "node {label} was given twice, each node must be independent of the others"
-                )));
-            }
-        }
+        let quorum = Quorum::of(self.nodes.len())?;
+        let owner = self.owner.transpose()?;
+        let nodes = with_prefix(self.nodes, &self.key_prefix)?;
+        check_labels(&nodes)?;
+        let settings = self.settings;
         let defaults = settings.check(settings.lock)?;
-        let runtime = self.runtime;
-        #[cfg(feature = "tokio")]
-        let runtime = runtime.or_else(|| Some(Arc::new(crate::TokioRuntime::new())));
-        let runtime = runtime.ok_or_else(|| {
+        let runtime = self.runtime.or_else(default_runtime).ok_or_else(|| {
             ConfigError::new("no runtime was given, and the default one needs the feature `tokio`")
         })?;
+        let random = self.random.unwrap_or_else(|| Arc::new(OsRandom));
+
         let renewals = Arc::<RenewalQueue>::default();
-        let inner = RedlockInner {
-            background: Background::new(Arc::clone(&runtime), &nodes, Arc::clone(&renewals)),
+        let renew = {
+            let renewals = Arc::clone(&renewals);
+            let runtime = Arc::clone(&runtime);
+            move || Arc::clone(&renewals).run(Arc::clone(&runtime)).boxed()
+        };
+        let background = Background::new(Arc::clone(&runtime), &nodes, renew);
+        let nodes = Arc::new(Nodes::new(
             nodes,
-            labels,
             quorum,
+            settings.node_timeout,
+            runtime,
+            random,
+            background,
+            self.observers,
+        ));
+        let locks = Arc::new(HeldLocks {
+            nodes: Arc::clone(&nodes),
             settings,
+            renewals,
+            fences: FenceCache::default(),
+        });
+        let client = Client {
+            nodes,
+            locks,
+            queues: Arc::default(),
+            watchers: Watchers::default(),
             defaults,
             owner,
-            has_key_prefix,
-            renewals,
-            runtime,
-            random: self.random.unwrap_or_else(|| Arc::new(OsRandom)),
-            queues: Default::default(),
-            rtt: Default::default(),
-            fences: Default::default(),
-            value_watchers: Default::default(),
-            observers,
-            warned_volatile: Default::default(),
-            warned_evicting: Default::default(),
-            warned_silent: Default::default(),
-            reused_token: Default::default(),
+            has_key_prefix: !self.key_prefix.is_empty(),
         };
         Ok(Redlock {
-            inner: Arc::new(inner),
+            client: Arc::new(client),
         })
     }
+}
+
+fn with_prefix(
+    nodes: Vec<Arc<dyn LockNode>>,
+    prefix: &Arc<str>,
+) -> Result<Vec<Arc<dyn LockNode>>, ConfigError> {
+    check_prefix(prefix)?;
+    if prefix.is_empty() {
+        return Ok(nodes);
+    }
+    let prefixed = |node| -> Arc<dyn LockNode> {
+        let prefix = Arc::clone(prefix);
+        Arc::new(PrefixedNode { prefix, node })
+    };
+    Ok(nodes.into_iter().map(prefixed).collect())
+}
+
+fn check_labels(nodes: &[Arc<dyn LockNode>]) -> Result<(), ConfigError> {
+    let mut labels = HashSet::new();
+    for label in nodes.iter().map(|node| node.label()) {
+        if !labels.insert(label) {
+            return Err(ConfigError::new(format!(
+                "node {label} was given twice, each node must be independent of the others"
+            )));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(feature = "tokio")]
+fn default_runtime() -> Option<Arc<dyn Runtime>> {
+    Some(Arc::new(crate::runtime::TokioRuntime::new()))
+}
+
+#[cfg(not(feature = "tokio"))]
+const fn default_runtime() -> Option<Arc<dyn Runtime>> {
+    None
 }

@@ -3,13 +3,14 @@ use std::{marker::PhantomData, sync::Arc, time::Duration};
 use futures::future::BoxFuture;
 
 use super::{
-    inspect::{TIME_FOR_SLOW_NODES, inspect},
+    run::{RunOutput, run_under},
     sealed::Sealed,
+    shared::Client,
 };
 use crate::{
-    acquire::Waiter,
-    fanout::RedlockInner,
-    held::{FencedGuard, Guard, LockSettings, LockSpec},
+    acquire::{AcquireTrace, LockSpec, Waiter},
+    fanout::TIME_FOR_SLOW_NODES,
+    held::{FencedGuard, Guard, LockSettings},
     outcome::{Error, Status},
     rules::{BlockedBy, Renewal, Retry},
     runtime::Runtime,
@@ -44,7 +45,7 @@ use crate::{
 #[debug("Lock {{ resources: {resources:?}, settings: {settings:?}, .. }}")]
 #[must_use = "a lock holds nothing until it is awaited"]
 pub struct Lock<G = Guard> {
-    pub(crate) inner: Arc<RedlockInner>,
+    pub(crate) client: Arc<Client>,
     resources: Result<ResourceSet, ConfigError>,
     settings: LockSettings,
     /// `None` means that the retry policy of the `Redlock` applies.
@@ -55,23 +56,20 @@ pub struct Lock<G = Guard> {
 }
 
 impl Lock {
-    pub(crate) fn new(
-        inner: &Arc<RedlockInner>,
-        resources: Result<ResourceSet, ConfigError>,
-    ) -> Self {
+    pub(crate) fn new(client: &Arc<Client>, resources: Result<ResourceSet, ConfigError>) -> Self {
         Self {
-            inner: Arc::clone(inner),
+            client: Arc::clone(client),
             resources,
-            settings: inner.settings.lock,
+            settings: client.settings().lock,
             retry: None,
-            timeout: inner.settings.timeout,
-            owner: Ok(inner.owner.clone()),
+            timeout: client.settings().timeout,
+            owner: Ok(client.owner.clone()),
             guard: PhantomData,
         }
     }
 
     pub(crate) fn runtime(&self) -> &dyn Runtime {
-        &*self.inner.runtime
+        &*self.client.nodes.runtime
     }
 
     pub(crate) const fn configured_ttl(&self) -> Duration {
@@ -80,12 +78,8 @@ impl Lock {
 
     /// Like [`Redlock::inspect`](crate::Redlock::inspect), for the first resource of this lock.
     pub(crate) async fn inspect(&self) -> Result<Status, Error> {
-        inspect(
-            &self.inner,
-            self.resources.clone()?.first().clone(),
-            TIME_FOR_SLOW_NODES,
-        )
-        .await
+        let resource = self.resources.clone()?.first().clone();
+        self.client.inspect(resource, TIME_FOR_SLOW_NODES).await
     }
 
     /// Adds a fencing token: a number that is larger than that of every earlier holder.
@@ -105,7 +99,7 @@ impl<G> Lock<G> {
     /// The same lock with another type of guard.
     pub(crate) fn with_guard<H>(self) -> Lock<H> {
         let Self {
-            inner,
+            client,
             resources,
             settings,
             retry,
@@ -114,7 +108,7 @@ impl<G> Lock<G> {
             ..
         } = self;
         Lock {
-            inner,
+            client,
             resources,
             settings,
             retry,
@@ -194,7 +188,7 @@ impl<G> Lock<G> {
 
     /// Subtracts the time that has passed since `started` from the timeout.
     pub(crate) fn timeout_since(self, started: Moment) -> Self {
-        let waited = self.inner.now().since(started);
+        let waited = self.client.nodes.now().since(started);
         let timeout = self.timeout.map(|timeout| timeout.saturating_sub(waited));
         Self { timeout, ..self }
     }
@@ -203,9 +197,11 @@ impl<G> Lock<G> {
     pub(crate) fn check(&self) -> Result<(), ConfigError> {
         let settings = self.spec()?.settings;
         let ttl = settings.timing.key_ttl(settings.ttl);
-        for node in &self.inner.nodes {
+        for node in self.client.nodes.iter() {
             if let Some(longest) = node.info().max_ttl().filter(|longest| ttl > *longest) {
-                let (label, ttl, longest) = (node.label(), ttl.get(), longest.get());
+                let label = node.label();
+                let ttl = ttl.get();
+                let longest = longest.get();
                 return Err(ConfigError::new(format!(
                     "{label} does not accept a TTL of {ttl:?}, but at most {longest:?}"
                 )));
@@ -216,11 +212,17 @@ impl<G> Lock<G> {
 
     /// Checks the settings, before anything is sent.
     pub(crate) fn spec(&self) -> Result<LockSpec, ConfigError> {
-        let mut spec = self.inner.spec(self.resources.clone()?, self.settings)?;
-        spec.owner = self.owner.clone()?;
-        self.inner
-            .check_support(&spec.resources, spec.settings.fencing)?;
-        Ok(spec)
+        let resources = self.resources.clone()?;
+        let settings = self.client.check_settings(self.settings)?;
+        let owner = self.owner.clone()?;
+        self.client.check_support(&resources, &settings)?;
+        Ok(LockSpec {
+            resources,
+            settings,
+            token: None,
+            owner,
+            trace: AcquireTrace::default(),
+        })
     }
 
     /// Checks the settings, and begins a call.
@@ -230,8 +232,14 @@ impl<G> Lock<G> {
 
     /// Begins a call: its timeout starts now, and observers see how it ends.
     pub(crate) fn waiter(&self, spec: LockSpec) -> Waiter {
-        let retry = self.retry.unwrap_or(self.inner.settings.retry);
-        Waiter::new(&self.inner, spec, retry, self.timeout)
+        let retry = self.retry.unwrap_or(self.client.settings().retry);
+        Waiter::new(
+            &self.client.locks,
+            &self.client.queues,
+            spec,
+            retry,
+            self.timeout,
+        )
     }
 
     /// Checks the settings, and returns a waiter for this lock that is a part of `call`.
@@ -277,11 +285,11 @@ impl<G: LockGuard> Lock<G> {
     ///
     /// If the future is dropped, whatever it has acquired is released in the background.
     pub async fn try_acquire_as(&self, token: Token) -> Result<Option<G>, Error> {
-        self.try_spec(LockSpec {
+        let spec = LockSpec {
             token: Some(token),
             ..self.spec()?
-        })
-        .await
+        };
+        self.try_spec(spec).await
     }
 
     /// Waits for the lock, runs `body`, and releases the lock, even if the body fails or panics.
@@ -397,48 +405,10 @@ impl<G: LockGuard> IntoFuture for Lock<G> {
     }
 }
 
-/// Runs the body for as long as the guard is valid, and releases the lock.
-async fn run_under<F, R, T, E>(guard: Guard, body: F) -> Result<T, E>
-where
-    F: AsyncFnOnce(Lease) -> R,
-    R: RunOutput<T, E>,
-    E: From<Error>,
-{
-    let value = guard.while_held(body(guard.lease())).await?;
-    guard.release().await;
-    value.into_result()
-}
-
-/// What the body of [`Lock::run`] may return: `()`, or a `Result` whose error can be made from an
-/// [`Error`].
-#[diagnostic::on_unimplemented(
-    message = "the job must return `()` or a `Result`, not `{Self}`",
-    label = "this job returns `{Self}`",
-    note = "the error of the `Result` must implement `From<redlocks::Error>`, as `anyhow::Error` does",
-    note = "to return a value from a job that cannot fail: `Ok::<_, redlocks::Error>(value)`",
-    note = "`Guard::while_held` runs a job with any return type"
-)]
-pub trait RunOutput<T, E>: Sealed {
-    #[doc(hidden)]
-    fn into_result(self) -> Result<T, E>;
-}
-
-impl RunOutput<(), Error> for () {
-    fn into_result(self) -> Result<(), Error> {
-        Ok(())
-    }
-}
-
-impl<T, E: From<Error>> RunOutput<T, E> for Result<T, E> {
-    fn into_result(self) -> Self {
-        self
-    }
-}
-
 impl<G> Clone for Lock<G> {
     fn clone(&self) -> Self {
         Self {
-            inner: Arc::clone(&self.inner),
+            client: Arc::clone(&self.client),
             resources: self.resources.clone(),
             owner: self.owner.clone(),
             ..*self
@@ -446,7 +416,7 @@ impl<G> Clone for Lock<G> {
     }
 }
 
-/// The guard types that a [`Lock`](crate::Lock) can return: [`Guard`] and [`FencedGuard`].
+/// The guard types that a [`Lock`] can return: [`Guard`] and [`FencedGuard`].
 pub trait LockGuard: Sealed + Into<Guard> + Send + 'static {
     #[doc(hidden)]
     fn from_guard(guard: Guard) -> Self;
@@ -460,8 +430,6 @@ impl LockGuard for Guard {
 
 impl LockGuard for FencedGuard {
     fn from_guard(guard: Guard) -> Self {
-        // An attempt with fencing succeeds only if a majority has confirmed the fence.
-        let fence = guard.state.state().held.fence().unwrap_or_default();
-        Self::new(guard, fence)
+        Self::new(guard)
     }
 }

@@ -5,10 +5,12 @@ mod builder;
 mod inspect;
 mod lock;
 mod redlock;
+mod run;
 mod sealed;
+mod shared;
+mod watchers;
 
 pub use builder::RedlockBuilder;
-pub use lock::{Lock, LockGuard, RunOutput};
+pub use lock::{Lock, LockGuard};
 pub use redlock::Redlock;
-
-pub(crate) use inspect::{TIME_FOR_SLOW_NODES, glance, inspect};
+pub use run::RunOutput;

@@ -1,8 +1,8 @@
 use std::{sync::Arc, time::Duration};
 
-use super::lock::Lock;
+use super::{lock::Lock, shared::Client};
 use crate::{
-    fanout::{LockId, RedlockInner},
+    fanout::{LockId, check_fence},
     held::{Guard, LockSettings, ReleaseSpec, adopt, release},
     outcome::{Error, Release},
     rules::{Quorum, Renewal, Timing},
@@ -15,9 +15,9 @@ use crate::{
 /// It renews and releases locks on the async runtime on which it was first used. A program with
 /// several runtimes needs one for each.
 #[derive(Clone, derive_more::Debug)]
-#[debug("Redlock({:?})", inner.labels)]
+#[debug("Redlock({:?})", client.nodes.labels)]
 pub struct Redlock {
-    pub(crate) inner: Arc<RedlockInner>,
+    pub(crate) client: Arc<Client>,
 }
 
 impl Redlock {
@@ -26,7 +26,7 @@ impl Redlock {
     /// If the name is invalid, awaiting the lock returns [`Error::Config`].
     pub fn lock(&self, resource: impl IntoName<Resource>) -> Lock {
         let resource = resource.into_name().and_then(check_name);
-        Lock::new(&self.inner, resource.map(ResourceSet::from))
+        Lock::new(&self.client, resource.map(ResourceSet::from))
     }
 
     /// Creates a [`Lock`] for several resources, which are locked together or not at all.
@@ -45,7 +45,7 @@ impl Redlock {
         let resources = resources
             .collect::<Result<Vec<_>, _>>()
             .and_then(ResourceSet::new);
-        Lock::new(&self.inner, resources)
+        Lock::new(&self.client, resources)
     }
 
     /// A lock on parts of the recipe `name`, such as the permits of a semaphore. No other lock has
@@ -55,7 +55,7 @@ impl Redlock {
             let part = |part| Resource::new(format!("{name}{PART_SEPARATOR}{part}"));
             ResourceSet::new(parts.into_iter().map(part).collect::<Result<Vec<_>, _>>()?)
         });
-        Lock::new(&self.inner, resources)
+        Lock::new(&self.client, resources)
     }
 
     /// Releases the lock of a lease, for example one that another process has acquired.
@@ -64,21 +64,21 @@ impl Redlock {
     ///
     /// If the future is dropped, the release continues in the background.
     pub async fn release(&self, lease: &Lease) -> Release {
-        let settings = &self.inner.settings;
+        let settings = self.client.settings();
         let lock = LockId {
             resources: lease.resources().clone(),
             token: lease.token().clone(),
         };
         let timing = Timing::new(settings.drift).grace(settings.grace);
-        let started = self.inner.now();
+        let started = self.client.nodes.now();
         let spec = ReleaseSpec {
-            nodes: self.inner.quorum.all(),
+            targets: self.client.nodes.quorum.all(),
             started,
             expired_at: started.after(timing.longest_key_life(lease.ttl())),
-            node_timeout: self.inner.node_timeout(lease.ttl()),
-            permit: None,
+            node_timeout: self.client.nodes.node_timeout(lease.ttl()),
+            attachment: None,
         };
-        release(&self.inner, Arc::new(lock), spec).await
+        release(&self.client.nodes, Arc::new(lock), spec).await
     }
 
     /// Extends the lock of a lease to at least `ttl` from now, and returns the new lease. This
@@ -98,7 +98,7 @@ impl Redlock {
             renewal: Renewal::off(),
             ..LockSettings::default()
         };
-        let extended = adopt(&self.inner, lease, settings).await?.into_lease();
+        let extended = self.adopt_with(lease, settings).await?.into_lease();
         if let Some(reason) = extended.lost() {
             return Err(Error::lost(lease.resources(), reason, None));
         }
@@ -134,7 +134,7 @@ impl Redlock {
     ///
     /// If the future is dropped, the lock is held at least until its previous expiry.
     pub async fn adopt(&self, lease: &Lease) -> Result<Guard, Error> {
-        let longest = self.inner.settings.lock.ttl.max(LONGEST_ADOPTED_TTL);
+        let longest = self.client.settings().lock.ttl.max(LONGEST_ADOPTED_TTL);
         let ttl = lease.ttl().get();
         if ttl > longest {
             let error =
@@ -143,19 +143,28 @@ impl Redlock {
         }
         let settings = LockSettings {
             ttl,
-            ..self.inner.settings.lock
+            ..self.client.settings().lock
         };
-        adopt(&self.inner, lease, settings).await
+        self.adopt_with(lease, settings).await
+    }
+
+    async fn adopt_with(&self, lease: &Lease, settings: LockSettings) -> Result<Guard, Error> {
+        if let Some(fence) = lease.fence() {
+            check_fence(fence)?;
+        }
+        let settings = self.client.check_settings(settings)?;
+        self.client.check_support(lease.resources(), &settings)?;
+        adopt(&self.client.locks, lease, settings).await
     }
 
     /// The labels of the nodes, in the order in which they were given.
     pub fn nodes(&self) -> impl Iterator<Item = &str> {
-        self.inner.labels.iter().map(|label| &**label)
+        self.client.nodes.labels.iter().map(|label| &**label)
     }
 
     /// The number of nodes, and how many of them are a majority.
     pub fn quorum(&self) -> Quorum {
-        self.inner.quorum
+        self.client.nodes.quorum
     }
 
     /// Waits until the releases and clean-ups that are running in the background have ended.
@@ -167,7 +176,7 @@ impl Redlock {
     ///
     /// Dropping the future changes nothing.
     pub async fn settled(&self) {
-        self.inner.background.settled().await;
+        self.client.nodes.background.settled().await;
     }
 }
 

@@ -69,7 +69,8 @@ impl Observer for Log {
     }
 
     fn long_wait(&self, event: &LongWait<'_>) {
-        let (resource, time) = (Names(event.resources), event.time);
+        let resource = Names(event.resources);
+        let time = event.time;
         let holder = event
             .holder
             .map(|token| field::display(Hex(token.fingerprint())));
@@ -104,12 +105,14 @@ impl Observer for Log {
         let AcquireFailed {
             attempts, waited, ..
         } = *event;
-        let (resource, reason) = (Names(event.resources), event.reason.name());
+        let resource = Names(event.resources);
+        let reason = event.reason.name();
         debug!(target: TARGET, %resource, reason, attempts, ?waited, "lock not acquired");
     }
 
     fn adopted(&self, event: &Adopted<'_>) {
-        let (validity, fence) = (event.validity, event.fence.map(Fence::get));
+        let validity = event.validity;
+        let fence = event.fence.map(Fence::get);
         log!(debug, event, "lock adopted", ?validity, fence);
     }
 
@@ -117,12 +120,14 @@ impl Observer for Log {
         let Extended {
             margin, validity, ..
         } = *event;
-        let (by, responses) = (event.by.name(), VoteCounts(event.responses));
+        let by = event.by.name();
+        let responses = VoteCounts(event.responses);
         log!(debug, event, "lock extended", by, ?margin, ?validity, %responses);
     }
 
     fn extend_failed(&self, event: &ExtendFailed<'_>) {
-        let (by, responses) = (event.by.name(), VoteCounts(event.responses));
+        let by = event.by.name();
+        let responses = VoteCounts(event.responses);
         log!(debug, event, "lock not extended", by, margin = ?event.margin, %responses);
     }
 
@@ -148,7 +153,8 @@ impl Observer for Log {
     }
 
     fn node_failed(&self, event: &NodeFailed<'_>) {
-        let (resource, error) = (event.resources.map(Names).map(field::display), event.error);
+        let resource = event.resources.map(Names).map(field::display);
+        let error = event.error;
         debug!(target: TARGET, resource, node = error.label(), %error, "node failed");
     }
 }
@@ -184,8 +190,10 @@ struct VoteCounts<'a>(&'a Responses);
 
 impl fmt::Display for VoteCounts<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (granted, nodes) = (self.0.granted().len(), self.0.quorum().nodes());
-        let (refused, failed) = (self.0.refused().len(), self.0.failed().len());
+        let granted = self.0.granted().len();
+        let nodes = self.0.quorum().nodes();
+        let refused = self.0.refused().len();
+        let failed = self.0.failed().len();
         write!(
             f,
             "{granted} of {nodes} granted, {refused} refused, {failed} failed"

@@ -122,8 +122,7 @@ impl Observers {
     /// method of a lock.
     ///
     /// Panics are caught, so that a faulty observer cannot interrupt a request or a clean-up.
-    pub(crate) fn notify<E: fmt::Debug>(&self, method: fn(&dyn Observer, &E), event: &E) {
-        search_for_secrets!("{event:?}");
+    pub(crate) fn notify<E>(&self, method: fn(&dyn Observer, &E), event: &E) {
         let added = self.0.iter().map(|observer| &**observer);
         for observer in iter::once::<&dyn Observer>(&Log).chain(added) {
             let _ = catch_unwind(AssertUnwindSafe(|| method(observer, event)));

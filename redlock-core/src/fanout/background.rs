@@ -14,21 +14,19 @@ use futures::{
     stream::FuturesUnordered,
 };
 
-use super::calls::LockId;
+use super::lock_id::LockId;
 use crate::{
-    held::RenewalQueue,
     node::{LockNode, Operation},
     runtime::{DropSignal, NoRuntime, Runtime, locked},
     types::Moment,
 };
 
-/// The background task of a `Redlock`. It renews locks, and finishes calls and releases that no
-/// caller waits for.
+/// The background task of a `Redlock`. It finishes calls and releases that no caller waits for, and
+/// runs one future that never ends.
 ///
 /// Jobs can be added from anywhere without waiting: from a `Drop`, during a panic, from a thread
 /// without a runtime. If the runtime ends first, [`Runtime::finish`] releases the remaining locks,
 /// and the next [`start`](Self::start) spawns a new task on the caller's runtime.
-#[derive(Debug)]
 pub(crate) struct Background {
     /// Sends jobs to the task. The task ends once the queue is dropped and all jobs are done.
     queue: Mutex<Option<UnboundedSender<Job>>>,
@@ -36,17 +34,17 @@ pub(crate) struct Background {
 }
 
 /// The state shared by `Background`, its task and its jobs.
-#[derive(Debug)]
 struct Jobs {
     runtime: Arc<dyn Runtime>,
     nodes: Arc<[Arc<dyn LockNode>]>,
-    renewals: Arc<RenewalQueue>,
+    /// Creates the future that runs beside the jobs. Each new task calls it once.
+    endless: Box<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>,
     state: Mutex<State>,
     /// Sends locks to the thread that releases them after the end of their runtime.
     exit_thread: Mutex<Option<UnboundedSender<LastRelease>>>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct State {
     /// The unfinished jobs by number, each with a signal that fires when the job ends.
     unfinished: BTreeMap<u64, DropSignal>,
@@ -74,15 +72,14 @@ impl Background {
     pub(crate) fn new(
         runtime: Arc<dyn Runtime>,
         nodes: &[Arc<dyn LockNode>],
-        renewals: Arc<RenewalQueue>,
+        endless: impl Fn() -> BoxFuture<'static, ()> + Send + Sync + 'static,
     ) -> Self {
-        let (state, exit_thread) = (Mutex::default(), Mutex::default());
         let jobs = Jobs {
             runtime,
             nodes: nodes.into(),
-            renewals,
-            state,
-            exit_thread,
+            endless: Box::new(endless),
+            state: Mutex::default(),
+            exit_thread: Mutex::default(),
         };
         Self {
             queue: Mutex::default(),
@@ -134,7 +131,7 @@ impl Background {
     }
 
     /// How many jobs have not ended.
-    pub(crate) fn unfinished(&self) -> usize {
+    pub(super) fn unfinished(&self) -> usize {
         locked(&self.jobs.state).unfinished.len()
     }
 
@@ -153,14 +150,12 @@ impl Background {
             },
         };
         // The task may not have been started yet if the lock was acquired by another process.
-        let rejected = match self.start().ok().and_then(|()| locked(&self.queue).clone()) {
-            Some(queue) => queue
-                .unbounded_send(job)
-                .err()
-                .map(TrySendError::into_inner),
-            None => Some(job),
+        let queue = self.start().ok().and_then(|()| locked(&self.queue).clone());
+        let sent = match queue {
+            Some(queue) => queue.unbounded_send(job).map_err(TrySendError::into_inner),
+            None => Err(job),
         };
-        if let Some(rejected) = rejected {
+        if let Err(rejected) = sent {
             drop(rejected);
             self.jobs.release_abandoned();
         }
@@ -296,19 +291,16 @@ impl Drop for JobGuard {
 /// Releases abandoned locks when the background task is dropped with its runtime.
 type ReleaseOnExit = scopeguard::ScopeGuard<Arc<Jobs>, fn(Arc<Jobs>)>;
 
-/// The task: runs all jobs concurrently, and renews locks, until the last handle is gone and all
-/// jobs have ended.
+/// The task: runs all jobs and the endless future concurrently, until the last handle is gone and
+/// all jobs have ended.
 async fn run_jobs(queue: UnboundedReceiver<Job>, on_exit: ReleaseOnExit) {
-    let Jobs {
-        renewals, runtime, ..
-    } = &**on_exit;
     let jobs = queue.for_each_concurrent(None, |Job { work, mut guard }| async move {
         // A panic in one job must not end the other jobs.
         let _ = AssertUnwindSafe(work).catch_unwind().await;
         guard.releases = None;
         drop(guard);
     });
-    select(pin!(jobs), pin!(renewals.run(&**runtime))).await;
+    select(pin!(jobs), (on_exit.endless)()).await;
     // Dropped after the jobs, even if the runtime drops this future.
     drop(on_exit);
 }

@@ -1,5 +1,4 @@
 use std::{
-    future::Future,
     panic::{AssertUnwindSafe, catch_unwind},
     pin::{Pin, pin},
     sync::Arc,
@@ -7,33 +6,21 @@ use std::{
     time::Duration,
 };
 
-use futures::{
-    FutureExt, Stream, StreamExt,
-    future::{BoxFuture, Either, select},
-    stream::FuturesUnordered,
-};
+use futures::{FutureExt, Stream, StreamExt, future::BoxFuture, select_biased};
 use smallvec::SmallVec;
 
-use super::{node_stats::check_fence, nodes::RedlockInner, place::Place};
+use super::{
+    fence_bounds::check_counter,
+    lock_id::LockId,
+    nodes::{Nodes, catch_panic, panicked},
+    place::Place,
+};
 use crate::{
     node::{NodeError, Operation, Reply, Request},
     rules::{Drift, LateResponse, NodeSet, ReleaseRetry, Timing},
     runtime::LazyTimer,
-    types::{FailureKind, Moment, NodeResponse, ResourceSet, Token, Vote},
+    types::{Moment, NodeResponse},
 };
-
-/// Identifies a lock in requests: its resources and its token.
-#[derive(Debug)]
-pub(crate) struct LockId {
-    pub(crate) resources: ResourceSet,
-    pub(crate) token: Token,
-}
-
-impl LockId {
-    pub(crate) fn request(&self, operation: Operation) -> Request {
-        Request::new(self.resources.clone(), self.token.clone(), operation)
-    }
-}
 
 /// Requests about one lock to several nodes at the same time, with one deadline.
 ///
@@ -58,7 +45,7 @@ self_cell::self_cell!(
 
 /// Sends requests about one lock.
 struct Sender {
-    inner: Arc<RedlockInner>,
+    nodes: Arc<Nodes>,
     request: Request,
     /// The place in the queue, if a waiter makes the request.
     place: Option<Arc<Place>>,
@@ -87,63 +74,39 @@ impl NodeResult {
     }
 }
 
-impl RedlockInner {
+impl Nodes {
     /// Sends a request about a lock to these nodes.
     pub(crate) fn send(
         self: &Arc<Self>,
-        nodes: NodeSet,
+        targets: NodeSet,
         lock: &LockId,
         operation: Operation,
         deadline: Moment,
     ) -> Fanout {
-        self.send_from(None, nodes, lock, operation, deadline)
+        self.send_from(None, targets, lock, operation, deadline)
     }
 
     /// Like [`send`](Self::send), with the ticket of this place in the queue.
     pub(crate) fn send_from(
         self: &Arc<Self>,
         place: Option<Arc<Place>>,
-        nodes: NodeSet,
+        targets: NodeSet,
         lock: &LockId,
         operation: Operation,
         deadline: Moment,
     ) -> Fanout {
         let sender = Sender {
-            inner: Arc::clone(self),
+            nodes: Arc::clone(self),
             request: lock.request(operation),
             place,
         };
-        let calls =
-            RequestAndCalls::new(sender, |_| nodes.iter().map(|node| (node, None)).collect());
+        let calls = RequestAndCalls::new(sender, |_| {
+            targets.iter().map(|node| (node, None)).collect()
+        });
         Fanout {
             calls,
-            deadline: LazyTimer::new(self, deadline),
+            deadline: self.timer(deadline),
             has_timed_out: false,
-        }
-    }
-
-    /// Waits until a majority of the nodes is connected, or too many have failed to connect.
-    ///
-    /// Connecting to a distant server takes several round trips. It must neither use up the node
-    /// timeout nor shorten the validity of the lock.
-    pub(crate) async fn connect(&self) {
-        let mut connecting = Vec::new();
-        for (node, label) in self.nodes.iter().zip(&*self.labels) {
-            if let Some(connected) = node.connect() {
-                connecting.push(catch_panic(label, connected));
-            }
-        }
-        if connecting.is_empty() {
-            return;
-        }
-        let majority = self.quorum.majority();
-        let mut connected = self.nodes.len() - connecting.len();
-        let mut connecting: FuturesUnordered<_> = connecting.into_iter().collect();
-        while connected < majority
-            && connected + connecting.len() >= majority
-            && let Some(result) = connecting.next().await
-        {
-            connected += usize::from(result.is_ok());
         }
     }
 }
@@ -161,25 +124,24 @@ impl Fanout {
     }
 
     /// Sends another request about the same lock to these nodes.
-    pub(crate) fn add(&mut self, nodes: NodeSet, operation: Operation) {
+    pub(crate) fn add(&mut self, targets: NodeSet, operation: Operation) {
         self.calls.with_dependent_mut(|sender, calls| {
-            calls.extend(
-                nodes
-                    .iter()
-                    .map(|node| (node, Some(sender.send(node, operation).boxed()))),
-            );
+            for node in targets.iter() {
+                let call = sender.send(node, operation).boxed();
+                calls.push((node, Some(call)));
+            }
         });
     }
 
     /// Changes the deadline.
     pub(crate) fn stop_at(&mut self, deadline: Moment) {
-        self.deadline = LazyTimer::new(&self.calls.borrow_owner().inner, deadline);
+        self.deadline = self.calls.borrow_owner().nodes.timer(deadline);
     }
 
     /// Keeps the calls to these nodes, and drops the others.
-    pub(crate) fn retain(&mut self, nodes: NodeSet) {
+    pub(crate) fn retain(&mut self, targets: NodeSet) {
         self.calls
-            .with_dependent_mut(|_, calls| calls.retain(|(node, _)| nodes.contains(*node)));
+            .with_dependent_mut(|_, calls| calls.retain(|(node, _)| targets.contains(*node)));
     }
 
     /// Cleans up after the result is known: releases the lock on the nodes in `released`, and waits
@@ -199,24 +161,25 @@ impl Fanout {
         release: Operation,
         mut decide: impl FnMut(usize, NodeResponse) -> LateResponse + Send,
     ) {
-        let inner = Arc::clone(&self.calls.borrow_owner().inner);
+        let nodes = Arc::clone(&self.calls.borrow_owner().nodes);
         let was_too_slow = self.has_timed_out;
-        released
-            .iter()
-            .for_each(|node| self.add_release(node, release, expired_at));
+        for node in released.iter() {
+            self.add_release(node, release, expired_at);
+        }
         // First wait until the current deadline, whose timer is already running. Few calls need the
         // second one.
         let mut waited_until = None;
         loop {
             while let Some(answer) = self.next().await {
-                let (node, is_release) = (answer.node, released.contains(answer.node));
+                let node = answer.node;
+                let is_release = released.contains(answer.node);
                 if !is_release && was_too_slow && answer.result.is_ok() {
                     // The node works, but has become slower than the node timeout allows.
-                    inner.rtt.reset();
+                    nodes.rtt.reset();
                 }
                 if !is_release && decide(node, answer.response()) == LateResponse::Release {
                     if answer.result.is_ok() {
-                        expired_at = expired_at.max(inner.now().after(self.longest_key_life()));
+                        expired_at = expired_at.max(nodes.now().after(self.longest_key_life()));
                     }
                     released.insert(node);
                     self.add_release(node, release, expired_at);
@@ -228,7 +191,7 @@ impl Fanout {
             if waited_until.replace(expired_at) == Some(expired_at) {
                 break;
             }
-            self.stop_at(inner.limit_clean_up(expired_at));
+            self.stop_at(nodes.limit_clean_up(expired_at));
         }
         let silent = self.nodes().difference(released);
         self.retain(released);
@@ -237,7 +200,7 @@ impl Fanout {
                 self.add_release(node, release, expired_at);
             }
         }
-        self.stop_at(inner.release_deadline(expired_at));
+        self.stop_at(nodes.release_deadline(expired_at));
         while self.next().await.is_some() {}
     }
 
@@ -251,10 +214,8 @@ impl Fanout {
 
     fn add_release(&mut self, node: usize, release: Operation, expired_at: Moment) {
         self.calls.with_dependent_mut(|sender, calls| {
-            calls.push((
-                node,
-                Some(sender.release(node, release, expired_at).boxed()),
-            ));
+            let call = sender.release(node, release, expired_at).boxed();
+            calls.push((node, Some(call)));
         });
     }
 }
@@ -265,7 +226,8 @@ impl Stream for Fanout {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<NodeResult>> {
         let answer = self.calls.with_dependent_mut(|sender, calls| {
             for (index, (node, call)) in calls.iter_mut().enumerate() {
-                let (node, label) = (*node, &sender.inner.labels[*node]);
+                let node = *node;
+                let label = &sender.nodes.labels[node];
                 let poll = || {
                     call.get_or_insert_with(|| sender.start(node))
                         .poll_unpin(cx)
@@ -278,7 +240,7 @@ impl Stream for Fanout {
                     Err(_) => Err(panicked(label)),
                 };
                 calls.remove(index);
-                sender.inner.warn_if_evicting(node);
+                sender.nodes.warn_if_evicting(node);
                 return Some(NodeResult { node, result });
             }
             None
@@ -296,18 +258,19 @@ impl Stream for Fanout {
 impl Sender {
     /// Starts the first call to a node.
     fn start(&self, index: usize) -> NodeCall<'_> {
-        if self.inner.observers.is_enabled() || self.place.is_some() {
+        if self.nodes.observers.is_enabled() || self.place.is_some() {
             return self.send(index, self.request.operation).boxed();
         }
-        self.inner.nodes[index].call(&self.request)
+        self.nodes[index].call(&self.request)
     }
 
     /// Calls a node. Notifies observers once if the call fails or exceeds the node timeout, even in
     /// the background.
     async fn send(&self, index: usize, operation: Operation) -> Result<Reply, NodeError> {
-        let inner = &self.inner;
-        let (node, label) = (&*inner.nodes[index], &inner.labels[index]);
-        let mut call = pin!(catch_panic(label, async {
+        let nodes = &self.nodes;
+        let node = &nodes[index];
+        let label = &nodes.labels[index];
+        let call = catch_panic(label, async {
             let request = Request {
                 operation,
                 ..self.request.clone()
@@ -317,22 +280,24 @@ impl Sender {
                 None => node.call(&request).await?,
             };
             check_counter(label, operation, reply)
-        }));
-        if !inner.observers.is_enabled() {
+        });
+        let mut call = pin!(call.fuse());
+        if !nodes.observers.is_enabled() {
             return call.await;
         }
-        let report = |error: &NodeError| inner.report_failure(Some(&self.request.resources), error);
-        let timeout = inner.longest_node_timeout();
+        let report = |error: &NodeError| nodes.report_failure(Some(&self.request.resources), error);
+        let timeout = nodes.longest_node_timeout();
         // If the runtime of the timer has ended, polling it panics. The call continues without it.
-        let timer = AssertUnwindSafe(LazyTimer::new(inner, inner.now().after(timeout)));
-        match select(&mut call, timer.catch_unwind()).await {
-            Either::Left((result, _)) => result.inspect_err(report),
-            Either::Right((Err(_), _)) => call.await.inspect_err(report),
-            Either::Right((Ok(()), _)) => {
-                report(&NodeError::timed_out(Arc::clone(label), timeout));
-                call.await
-            }
+        let timer = AssertUnwindSafe(nodes.timer(nodes.now().after(timeout)));
+        let timer = select_biased! {
+            result = call => return result.inspect_err(report),
+            timer = timer.catch_unwind().fuse() => timer,
+        };
+        if timer.is_err() {
+            return call.await.inspect_err(report);
         }
+        report(&NodeError::timed_out(Arc::clone(label), timeout));
+        call.await
     }
 
     /// Releases the lock on a node. If that fails, it is repeated until the key has expired.
@@ -342,45 +307,17 @@ impl Sender {
         release: Operation,
         expired_at: Moment,
     ) -> Result<Reply, NodeError> {
-        let (inner, mut retry) = (&self.inner, None);
+        let nodes = &self.nodes;
+        let mut retry = None;
         loop {
             let result = self.send(node, release).await;
             let Err(error) = &result else { return result };
-            let (failed, now) = (NodeResponse::Failed(error.failure()), inner.now());
-            let first = || ReleaseRetry::between(now, inner.release_deadline(expired_at));
+            let failed = NodeResponse::Failed(error.failure());
+            let now = nodes.now();
+            let first = || ReleaseRetry::between(now, nodes.release_deadline(expired_at));
             let next = retry.get_or_insert_with(first).answered(failed, now);
             let Some(next) = next else { return result };
-            inner.runtime.sleep_until(next).await;
+            nodes.runtime.sleep_until(next).await;
         }
     }
-}
-
-/// Rejects a fencing counter that is implausibly large, or that the node has declined to raise.
-fn check_counter(label: &str, operation: Operation, reply: Reply) -> Result<Reply, NodeError> {
-    let Some(counter) = NodeResponse::Vote(reply.vote).fence() else {
-        return Ok(reply);
-    };
-    let error = |reason| NodeError::new(label, FailureKind::Protocol).with_source(reason);
-    match (operation, reply.vote) {
-        (Operation::RaiseFence(fence), Vote::Granted { .. }) if counter < fence => Err(error(
-            format!("the fencing token {fence} is days ahead of the clock of this node"),
-        )),
-        _ => check_fence(counter)
-            .map(|()| reply)
-            .map_err(|reason| error(reason.to_string())),
-    }
-}
-
-/// Turns a panic in a call to a node into a `NodeError`.
-pub(crate) fn catch_panic<T>(
-    label: &str,
-    call: impl Future<Output = Result<T, NodeError>>,
-) -> impl Future<Output = Result<T, NodeError>> {
-    // Unwind safety: the call is not polled again after a panic.
-    let caught = AssertUnwindSafe(call).catch_unwind();
-    caught.map(move |result| result.unwrap_or_else(|_| Err(panicked(label))))
-}
-
-fn panicked(label: &str) -> NodeError {
-    NodeError::new(label, FailureKind::Other).with_source("the node panicked")
 }

@@ -1,57 +1,76 @@
 use std::{
-    sync::{Arc, Mutex, OnceLock},
+    ops::Index,
+    panic::AssertUnwindSafe,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
+use futures::{FutureExt, StreamExt, select_biased, stream::FuturesUnordered};
 use smallvec::SmallVec;
 
-use super::{
-    background::Background,
-    node_stats::{FenceCache, RttEstimate},
-};
+use super::{background::Background, round_trip::RttEstimate, warnings::Warned};
 use crate::{
-    acquire::WaitQueues,
-    events::{NodeFailed, Observer, Observers, Warning},
-    held::{RenewalQueue, Settings, ValidSettings},
-    node::{Capability, LockNode, NodeError, ServerId},
-    recipes::ValueWatchers,
-    rules::{NodeSet, Quorum, mutant::Mutant},
-    runtime::{Random, RandomError, Runtime, locked},
-    types::{ConfigError, Moment, NodeResponse, Owner, ResourceSet, Token, Ttl, Vote},
+    events::Observers,
+    node::{LockNode, NodeError, ServerId},
+    rules::{Quorum, mutant::Mutant},
+    runtime::{LazyTimer, Random, RandomError, Runtime},
+    types::{ConfigError, FailureKind, Moment, Owner, ResourceSet, Token, Ttl},
 };
 
-/// The state shared by all locks, guards and background jobs of one `Redlock`.
-pub(crate) struct RedlockInner {
-    pub(crate) nodes: Vec<Arc<dyn LockNode>>,
+/// The nodes of a `Redlock`, and what is needed to talk to them. A node is identified by its index.
+pub(crate) struct Nodes {
+    nodes: Vec<Arc<dyn LockNode>>,
     pub(crate) labels: Arc<[Arc<str>]>,
     pub(crate) quorum: Quorum,
-    pub(crate) settings: Settings,
-    /// The checked form of `settings.lock`, which most locks use unchanged.
-    pub(crate) defaults: ValidSettings,
-    /// The default owner label for tokens.
-    pub(crate) owner: Option<Owner>,
-    /// Whether the nodes add a prefix to all names.
-    pub(crate) has_key_prefix: bool,
-    pub(crate) runtime: Arc<dyn Runtime>,
-    pub(crate) random: Arc<dyn Random>,
-    pub(crate) background: Background,
-    pub(crate) renewals: Arc<RenewalQueue>,
-    pub(crate) queues: Mutex<WaitQueues>,
+    /// If this is `None`, the node timeout follows the round-trip time.
+    fixed_timeout: Option<Duration>,
     pub(crate) rtt: RttEstimate,
-    pub(crate) fences: FenceCache,
-    pub(crate) value_watchers: ValueWatchers,
+    pub(crate) runtime: Arc<dyn Runtime>,
+    random: Arc<dyn Random>,
+    pub(crate) background: Background,
     pub(crate) observers: Observers,
-    /// The nodes for which `Warning::VolatileServer` has already been reported.
-    pub(crate) warned_volatile: Mutex<NodeSet>,
-    /// The nodes for which `Warning::EvictingServer` has already been reported.
-    pub(crate) warned_evicting: Mutex<NodeSet>,
-    /// The nodes for which `Warning::NoNotifications` has already been reported.
-    pub(crate) warned_silent: Mutex<NodeSet>,
+    pub(super) warned: Warned,
     /// Only set by `Mutant::TokenReused`.
-    pub(crate) reused_token: OnceLock<Token>,
+    reused_token: OnceLock<Token>,
 }
 
-impl RedlockInner {
+impl Nodes {
+    pub(crate) fn new(
+        nodes: Vec<Arc<dyn LockNode>>,
+        quorum: Quorum,
+        fixed_timeout: Option<Duration>,
+        runtime: Arc<dyn Runtime>,
+        random: Arc<dyn Random>,
+        background: Background,
+        observers: Observers,
+    ) -> Self {
+        Self {
+            labels: nodes.iter().map(|node| Arc::from(node.label())).collect(),
+            nodes,
+            quorum,
+            fixed_timeout,
+            rtt: RttEstimate::default(),
+            runtime,
+            random,
+            background,
+            observers,
+            warned: Warned::default(),
+            reused_token: OnceLock::new(),
+        }
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.nodes.len()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &dyn LockNode> {
+        self.nodes.iter().map(|node| &**node)
+    }
+
+    pub(crate) fn timer(&self, deadline: Moment) -> LazyTimer {
+        LazyTimer::new(&self.runtime, deadline)
+    }
+
     pub(crate) fn now(&self) -> Moment {
         self.runtime.now()
     }
@@ -64,7 +83,10 @@ impl RedlockInner {
         if Mutant::TokenReused.is_on() {
             token = self.reused_token.get_or_init(|| token).clone();
         }
-        Ok(owner.map(|owner| token.owned_by(owner)).unwrap_or(token))
+        Ok(match owner {
+            Some(owner) => token.owned_by(owner),
+            None => token,
+        })
     }
 
     /// Random bits for jitter. If the source fails, this returns 0, and pauses are no longer
@@ -76,36 +98,54 @@ impl RedlockInner {
             .map_or(0, |()| u32::from_ne_bytes(bits))
     }
 
-    /// Checks that all nodes support what the lock needs.
-    pub(crate) fn check_support(
+    /// Waits until a majority of the nodes is connected, or too many have failed to connect.
+    ///
+    /// Connecting to a distant server takes several round trips. It must neither use up the node
+    /// timeout nor shorten the validity of the lock.
+    pub(crate) async fn connect(&self) {
+        let mut connecting = Vec::new();
+        for (node, label) in self.nodes.iter().zip(&*self.labels) {
+            if let Some(connected) = node.connect() {
+                connecting.push(catch_panic(label, connected));
+            }
+        }
+        if connecting.is_empty() {
+            return;
+        }
+        let majority = self.quorum.majority();
+        let mut connected = self.nodes.len() - connecting.len();
+        let mut connecting: FuturesUnordered<_> = connecting.into_iter().collect();
+        while connected < majority
+            && connected + connecting.len() >= majority
+            && let Some(result) = connecting.next().await
+        {
+            connected += usize::from(result.is_ok());
+        }
+    }
+
+    /// Awaits a request to one node that needs no clean-up, such as an inspection. Connects first,
+    /// then waits at most for the node timeout.
+    pub(crate) async fn ask<T>(
         &self,
-        resources: &ResourceSet,
-        fencing: bool,
-    ) -> Result<(), ConfigError> {
-        let without = |capability| {
-            self.nodes
-                .iter()
-                .find(|node| !node.info().supports(capability))
+        index: usize,
+        resources: Option<&ResourceSet>,
+        answer: impl Future<Output = Result<T, NodeError>>,
+    ) -> Result<T, NodeError> {
+        let label = &self.labels[index];
+        let timeout = self.longest_node_timeout();
+        if let Some(connected) = self.nodes[index].connect() {
+            // If connecting fails, the request below reports the error.
+            let _ = catch_panic(label, connected).await;
+        }
+        let time_limit = self.timer(self.now().after(timeout));
+        let answer = select_biased! {
+            answer = catch_panic(label, answer).fuse() => answer,
+            () = time_limit.fuse() => Err(NodeError::timed_out(Arc::clone(label), timeout)),
         };
-        let is_multi = resources.only().is_none();
-        let problem = if is_multi && let Some(node) = without(Capability::MultiLock) {
-            format!(
-                "{} cannot lock several resources together: the node does not support it, or it has \
-                 a restart quarantine",
-                node.label()
-            )
-        } else if is_multi && fencing {
-            format!(
-                "a lock on {} resources cannot have a fencing token: lock them one by one, or \
-                 without fencing",
-                resources.len()
-            )
-        } else if fencing && let Some(node) = without(Capability::Fencing) {
-            format!("{} does not support fencing tokens", node.label())
-        } else {
-            return Ok(());
-        };
-        Err(ConfigError::new(problem))
+        if let Err(error) = &answer {
+            self.report_failure(resources, error);
+        }
+        answer
     }
 
     /// How long nodes may take to answer a request for a lock with this TTL.
@@ -113,13 +153,12 @@ impl RedlockInner {
     /// Safety does not depend on this timeout: validity is computed from the time that actually
     /// passed.
     pub(crate) fn node_timeout(&self, ttl: Ttl) -> Duration {
-        self.settings
-            .node_timeout
+        self.fixed_timeout
             .unwrap_or_else(|| self.rtt.node_timeout().min(ttl.get() / 4))
     }
 
     /// The longest time that nodes may take to answer, whatever the TTL.
-    pub(crate) fn longest_node_timeout(&self) -> Duration {
+    pub(super) fn longest_node_timeout(&self) -> Duration {
         self.node_timeout(Ttl::MAX)
     }
 
@@ -129,7 +168,7 @@ impl RedlockInner {
     /// TTLs. At 10,000 attempts per second and a 10 s TTL, 200,000 clean-ups would pile up. Giving
     /// up early is safe: a leftover key blocks one node until it expires, but never lets two
     /// clients hold the lock.
-    pub(crate) fn limit_clean_up(&self, deadline: Moment) -> Moment {
+    pub(super) fn limit_clean_up(&self, deadline: Moment) -> Moment {
         if self.background.unfinished() <= MAX_CLEAN_UPS {
             return deadline;
         }
@@ -141,47 +180,8 @@ impl RedlockInner {
 
     /// When to give up a release that starts now. There is time for one try even if the key should
     /// have expired.
-    pub(crate) fn release_deadline(&self, expired_at: Moment) -> Moment {
+    pub(super) fn release_deadline(&self, expired_at: Moment) -> Moment {
         self.limit_clean_up(expired_at.max(self.now().after(self.longest_node_timeout())))
-    }
-
-    /// Notifies observers of a node that has failed.
-    pub(crate) fn report_failure(&self, resources: Option<&ResourceSet>, error: &NodeError) {
-        self.observers
-            .notify(Observer::node_failed, &NodeFailed { resources, error });
-    }
-
-    /// Warns observers, once, if this node has granted a lock but may have forgotten another one in
-    /// a restart.
-    pub(crate) fn warn_if_volatile(&self, index: usize, response: NodeResponse, ttl: Ttl) {
-        if !self.observers.want_warnings()
-            || !matches!(response, NodeResponse::Vote(Vote::Granted { .. }))
-        {
-            return;
-        }
-        let uptime = self.nodes[index]
-            .info()
-            .volatile_uptime()
-            .filter(|uptime| *uptime < ttl.get());
-        let Some(uptime) = uptime else { return };
-        if locked(&self.warned_volatile).insert(index) {
-            let (label, ttl) = (Arc::clone(&self.labels[index]), ttl.get());
-            let warning = Warning::VolatileServer { label, uptime, ttl };
-            self.observers.notify(Observer::warning, &warning);
-        }
-    }
-
-    /// Warns observers, once, if this node may evict locks.
-    pub(crate) fn warn_if_evicting(&self, index: usize) {
-        if self.observers.want_warnings()
-            && self.nodes[index].info().may_evict()
-            && locked(&self.warned_evicting).insert(index)
-        {
-            let warning = Warning::EvictingServer {
-                label: Arc::clone(&self.labels[index]),
-            };
-            self.observers.notify(Observer::warning, &warning);
-        }
     }
 
     /// Returns an error if two nodes are the same server, which would have two votes. Nodes
@@ -196,7 +196,8 @@ impl RedlockInner {
                 continue;
             };
             if let Some((first, _)) = known.iter().find(|(_, other)| *other == id) {
-                let [first, second] = [*first, index].map(|index| &self.labels[index]);
+                let first = &self.labels[*first];
+                let second = &self.labels[index];
                 return Err(ConfigError::new(format!(
                     "nodes {first} and {second} are the same server, each node must be independent"
                 )));
@@ -205,6 +206,28 @@ impl RedlockInner {
         }
         Ok(())
     }
+}
+
+impl Index<usize> for Nodes {
+    type Output = dyn LockNode;
+
+    fn index(&self, index: usize) -> &Self::Output {
+        &*self.nodes[index]
+    }
+}
+
+/// Turns a panic in a call to a node into a `NodeError`.
+pub(crate) fn catch_panic<T>(
+    label: &str,
+    call: impl Future<Output = Result<T, NodeError>>,
+) -> impl Future<Output = Result<T, NodeError>> {
+    // Unwind safety: the call is not polled again after a panic.
+    let caught = AssertUnwindSafe(call).catch_unwind();
+    caught.map(move |result| result.unwrap_or_else(|_| Err(panicked(label))))
+}
+
+pub(super) fn panicked(label: &str) -> NodeError {
+    NodeError::new(label, FailureKind::Other).with_source("the node panicked")
 }
 
 /// The number of background jobs above which clean-ups give up early. Each uses about 2 kB.

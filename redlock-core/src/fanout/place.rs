@@ -6,13 +6,12 @@ use std::{
     time::Duration,
 };
 
-use super::nodes::RedlockInner;
+use super::nodes::Nodes;
 use crate::{
-    held::LockSpec,
     node::{Capability, NodeError, Operation, Reply, Request},
     rules::{NodeSet, ReleaseRetry, mutant::Mutant},
     runtime::locked,
-    types::{NodeResponse, ResourceSet, Ticket, Vote},
+    types::{NodeResponse, ResourceSet, Ticket, Ttl, Vote},
 };
 
 /// A ticket, and the nodes from which it must be removed when the process stops waiting.
@@ -21,7 +20,7 @@ use crate::{
 /// request has ended, and a request that ends after [`leave`](Self::leave) is followed by a removal
 /// of its own.
 pub(crate) struct Place {
-    inner: Arc<RedlockInner>,
+    nodes: Arc<Nodes>,
     resources: ResourceSet,
     pub(crate) ticket: Ticket,
     /// For how long a failed removal is repeated.
@@ -37,12 +36,17 @@ struct State {
 }
 
 impl Place {
-    pub(crate) fn new(inner: &Arc<RedlockInner>, spec: &LockSpec, ticket: Ticket) -> Self {
+    pub(crate) fn new(
+        nodes: &Arc<Nodes>,
+        resources: &ResourceSet,
+        ttl: Ttl,
+        ticket: Ticket,
+    ) -> Self {
         Self {
-            inner: Arc::clone(inner),
-            resources: spec.resources.clone(),
+            nodes: Arc::clone(nodes),
+            resources: resources.clone(),
             ticket,
-            retry_for: spec.settings.ttl.get().min(LONGEST_REMOVAL),
+            retry_for: ttl.get().min(LONGEST_REMOVAL),
             state: Mutex::default(),
         }
     }
@@ -54,7 +58,7 @@ impl Place {
         index: usize,
         mut request: Request,
     ) -> Result<Reply, NodeError> {
-        let node = &self.inner.nodes[index];
+        let node = &self.nodes[index];
         let is_acquire = matches!(request.operation, Operation::Acquire { .. });
         // A grant removes the ticket, so the clean-up of a failed attempt puts it back.
         let puts_back = request.operation == Operation::Release { notify: true }
@@ -91,15 +95,20 @@ impl Place {
         }
     }
 
-    fn remove_from(&self, nodes: NodeSet) {
+    fn remove_from(&self, targets: NodeSet) {
         if Mutant::TicketLeftBehind.is_on() {
             return;
         }
-        for index in nodes.iter() {
-            let (inner, resources) = (Arc::clone(&self.inner), self.resources.clone());
-            self.inner
-                .background
-                .run(remove(inner, index, resources, self.ticket, self.retry_for));
+        for index in targets.iter() {
+            let nodes = Arc::clone(&self.nodes);
+            let removal = remove(
+                nodes,
+                index,
+                self.resources.clone(),
+                self.ticket,
+                self.retry_for,
+            );
+            self.nodes.background.run(removal);
         }
     }
 }
@@ -107,19 +116,19 @@ impl Place {
 /// Removes a ticket from one node. This is repeated for a while if it fails, because the node would
 /// reserve the lock for the ticket when it is back.
 async fn remove(
-    inner: Arc<RedlockInner>,
+    nodes: Arc<Nodes>,
     index: usize,
     resources: ResourceSet,
     ticket: Ticket,
     retry_for: Duration,
 ) {
-    let now = inner.now();
-    let mut retry = ReleaseRetry::between(now, inner.limit_clean_up(now.after(retry_for)));
-    let leave = || inner.nodes[index].leave_queue(&resources, ticket);
-    while let Err(error) = inner.ask(index, Some(&resources), leave()).await
-        && let Some(next) = retry.answered(NodeResponse::Failed(error.failure()), inner.now())
+    let now = nodes.now();
+    let mut retry = ReleaseRetry::between(now, nodes.limit_clean_up(now.after(retry_for)));
+    let leave = || nodes[index].leave_queue(&resources, ticket);
+    while let Err(error) = nodes.ask(index, Some(&resources), leave()).await
+        && let Some(next) = retry.answered(NodeResponse::Failed(error.failure()), nodes.now())
     {
-        inner.runtime.sleep_until(next).await;
+        nodes.runtime.sleep_until(next).await;
     }
 }
 

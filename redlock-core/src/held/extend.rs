@@ -3,17 +3,16 @@ use std::sync::Arc;
 use futures::StreamExt;
 use scopeguard::guard;
 
-use super::{guard::Guard, guard_state::GuardState, settings::LockSettings};
+use super::guard_state::GuardState;
 use crate::{
     events::ExtendSource,
-    fanout::{Fanout, LockId, RedlockInner, check_fence},
+    fanout::Fanout,
     node::Operation,
     outcome::{Action, Error, Report},
     rules::{
-        Extension, ExtensionStep, HeldLock, KeyRestore, LateResponse, NodeSet, RoundOutcome,
-        mutant::Mutant,
+        Extension, ExtensionStep, KeyRestore, LateResponse, NodeSet, RoundOutcome, mutant::Mutant,
     },
-    types::{Lease, NodeResponse, Ttl, Vote},
+    types::{NodeResponse, Ttl, Vote},
 };
 
 /// Extends a held lock with one request to each node.
@@ -22,24 +21,20 @@ use crate::{
 ///
 /// If the future is dropped, running calls continue in the background. The lock is held at least
 /// until its previous expiry.
-pub(crate) async fn extend(
+pub(super) async fn extend(
     lock: &Arc<GuardState>,
     ttl: Ttl,
     by: ExtendSource,
 ) -> Result<(), Error> {
-    let GuardState {
-        inner,
-        id,
-        settings,
-        ..
-    } = &**lock;
-    let started = inner.now();
+    let nodes = lock.nodes();
+    let GuardState { id, settings, .. } = &**lock;
+    let started = nodes.now();
     let extension = lock.state().held.extend(ttl, started);
     let extension =
         extension.map_err(|loss| Error::lost(&id.resources, lock.mark_lost(loss), None))?;
     // Stop waiting in time to report the loss. An extension does not count once the lock has
     // expired.
-    let timeout = inner.node_timeout(if Mutant::ExtensionTimesOutEarly.is_on() {
+    let timeout = nodes.node_timeout(if Mutant::ExtensionTimesOutEarly.is_on() {
         settings.ttl
     } else {
         ttl
@@ -50,7 +45,7 @@ pub(crate) async fn extend(
     let operation = Operation::Extend {
         ttl: settings.timing.key_ttl(ttl),
     };
-    let calls = inner.send(extension.asked(), id, operation, deadline);
+    let calls = nodes.send(extension.asked(), id, operation, deadline);
     // The calls continue even if this future is dropped.
     let mut running = guard((extension, calls), |(extension, calls)| {
         finish(lock, extension, calls)
@@ -61,14 +56,18 @@ pub(crate) async fn extend(
         let answer = calls.next().await;
         // Read the clock after the answer arrives: the majority must be complete before the lock
         // expires.
-        let now = inner.now();
+        let now = nodes.now();
         let state = &mut *lock.state();
         // Another extension may have succeeded since this one started.
-        let (old_end, held) = (state.held.valid_until(), &mut state.held);
+        let old_end = state.held.valid_until();
+        let held = &mut state.held;
         let step = match answer {
             Some(answer) => {
-                let (node, response) = (answer.node, answer.response());
-                errors.extend(answer.result.err().map(|error| (node, error)));
+                let node = answer.node;
+                let response = answer.response();
+                if let Err(error) = answer.result {
+                    errors.push((node, error));
+                }
                 held.extension_answered(extension, node, response, now)
             }
             None => held.extension_timed_out(extension, now),
@@ -84,7 +83,9 @@ pub(crate) async fn extend(
         && let Some(answer) = calls.ready()
     {
         answered_late(lock, extension, answer.node, answer.response());
-        errors.extend(answer.result.err().map(|error| (answer.node, error)));
+        if let Err(error) = answer.result {
+            errors.push((answer.node, error));
+        }
     }
     let lost = match step {
         ExtensionStep::Extended(until) => {
@@ -99,9 +100,17 @@ pub(crate) async fn extend(
         // If the response was ignored, the lock has ended.
         _ => lock.check_loss(),
     };
-    let (resources, responses) = (&id.resources, extension.responses().clone());
+    let resources = &id.resources;
+    let responses = extension.responses().clone();
     let timeout = deadline.since(started);
-    let report = Report::new(inner, Action::Extend, resources, responses, errors, timeout);
+    let report = Report::new(
+        &nodes.labels,
+        Action::Extend,
+        resources,
+        responses,
+        errors,
+        timeout,
+    );
     if let Some(reason) = lost {
         return Err(Error::lost(resources, reason, Some(report)));
     }
@@ -114,49 +123,6 @@ pub(crate) async fn extend(
     Err(Error::Unavailable(report))
 }
 
-/// Takes over the lock of a lease by extending it.
-///
-/// # Cancel safety
-///
-/// If the future is dropped, the lock is unchanged, or extended on some nodes.
-pub(crate) async fn adopt(
-    inner: &Arc<RedlockInner>,
-    lease: &Lease,
-    settings: LockSettings,
-) -> Result<Guard, Error> {
-    lease.fence().map_or(Ok(()), check_fence)?;
-    let spec = &inner.spec(lease.resources().clone(), settings)?;
-    inner.check_support(lease.resources(), false)?;
-    inner.background.start()?;
-    if let Some(reason) = lease.lost() {
-        // The previous holder is already releasing the remaining keys.
-        return Err(Error::lost(lease.resources(), reason, None));
-    }
-    inner.connect().await;
-    let id = LockId {
-        resources: lease.resources().clone(),
-        token: lease.token().clone(),
-    };
-    let started = inner.now();
-    // Limit the validity to one TTL. A later expiry must have been measured with another clock.
-    let latest = started.after(spec.settings.timing.validity(lease.ttl()));
-    let until = lease.until().map(|until| until.min(latest));
-    let held = HeldLock::resume(
-        inner.quorum,
-        spec.settings.timing,
-        spec.settings.ttl,
-        started,
-        until,
-    );
-    let held = held.with_fence(lease.fence());
-    let state = GuardState::new(inner, &Arc::new(id), held, spec, started);
-    extend(&state, spec.settings.ttl, ExtendSource::Holder).await?;
-    // On an error, the previous owner may still hold the lock, so it is not released.
-    inner.check_servers()?;
-    state.start(&spec.trace);
-    Ok(Guard::new(state))
-}
-
 /// Continues the running calls in the background. A node whose request was never sent would forget
 /// the lock before the others.
 fn finish(lock: &Arc<GuardState>, mut extension: Extension, calls: Fanout) {
@@ -166,16 +132,12 @@ fn finish(lock: &Arc<GuardState>, mut extension: Extension, calls: Fanout) {
     let late = Arc::clone(lock);
     let expired_at = lock.state().held.expired_everywhere_at();
     let release = Operation::Release { notify: false };
-    let finish = calls.finish(
-        NodeSet::EMPTY,
-        expired_at,
-        release,
-        move |node, response| {
-            answered_late(&late, &mut extension, node, response);
-            LateResponse::Keep
-        },
-    );
-    lock.inner.background.run(finish);
+    let decide = move |node, response| {
+        answered_late(&late, &mut extension, node, response);
+        LateResponse::Keep
+    };
+    let finish = calls.finish(NodeSet::EMPTY, expired_at, release, decide);
+    lock.nodes().background.run(finish);
 }
 
 /// Handles an answer that arrives after the outcome of the extension was decided.
@@ -199,32 +161,31 @@ fn answered_late(
 /// Sets the key again, in the background, on nodes that have lost it. Otherwise a lock that is
 /// renewed for a long time would lose a node with each server that restarts.
 fn restore_key(lock: &Arc<GuardState>, extension: &Extension, missing: NodeSet) {
-    let inner = &lock.inner;
-    let now = inner.now();
+    let nodes = lock.nodes();
+    let now = nodes.now();
     let restore = lock.state().held.restore_key(extension, missing, now);
-    let Some(KeyRestore { nodes, ttl }) = restore else {
+    let Some(KeyRestore {
+        nodes: targets,
+        ttl,
+    }) = restore
+    else {
         return;
     };
     let expired_at = lock.state().held.expired_everywhere_at();
     // Restore the fencing counter too, so that these nodes give the next holder a larger token.
     let fence = lock.state().held.fence().map(|fence| fence.before());
     // No caller waits for these calls, so only the deadline of `finish` matters.
-    let calls = inner.send(nodes, &lock.id, Operation::Acquire { ttl, fence }, now);
+    let calls = nodes.send(targets, &lock.id, Operation::Acquire { ttl, fence }, now);
     let late = Arc::clone(lock);
     let release = Operation::Release { notify: false };
-    let finish = calls.finish(
-        NodeSet::EMPTY,
-        expired_at,
-        release,
-        move |node, response| {
-            let action = late.late_response(node, response);
-            if let (NodeResponse::Vote(Vote::Granted { .. }), LateResponse::Keep) =
-                (response, action)
-            {
-                late.report_restored_key(node);
-            }
-            action
-        },
-    );
-    inner.background.run(finish);
+    let decide = move |node, response| {
+        let action = late.late_response(node, response);
+        let is_granted = matches!(response, NodeResponse::Vote(Vote::Granted { .. }));
+        if is_granted && action == LateResponse::Keep {
+            late.report_restored_key(node);
+        }
+        action
+    };
+    let finish = calls.finish(NodeSet::EMPTY, expired_at, release, decide);
+    nodes.background.run(finish);
 }

@@ -5,8 +5,8 @@ use futures::future::select;
 use super::{extend::extend, guard_state::GuardState, release::release, settings::LockSettings};
 use crate::{
     events::ExtendSource,
-    outcome::{Error, Release},
-    rules::{LockEnd, ReleaseOutcome, Renewal, mutant::Mutant},
+    outcome::{Action, Error, Release, Report},
+    rules::{LockEnd, ReleaseOutcome, Renewal, Responses, mutant::Mutant},
     types::{Fence, Lease, LossReason, Resource, ResourceSet, Token},
 };
 
@@ -58,7 +58,7 @@ impl Guard {
     /// To hand the lock to another process, use [`into_lease`](Self::into_lease). Do not release or
     /// adopt this lease while the guard exists: the guard would not notice.
     pub fn lease(&self) -> Lease {
-        let now = self.state.inner.now();
+        let now = self.state.nodes().now();
         let state = self.state.state();
         let mut lease = Lease::new(self.resources(), self.token().clone(), state.ttl)
             .with_validity(state.held.remaining(now), state.held.valid_until());
@@ -75,12 +75,12 @@ impl Guard {
     /// Whether the lock is held now. It becomes false shortly before the lock expires on any node.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        self.state.state().held.is_valid(self.state.inner.now())
+        self.state.state().held.is_valid(self.state.nodes().now())
     }
 
     /// How much longer the lock is held without another renewal; zero if it is lost.
     pub fn remaining(&self) -> Duration {
-        self.state.state().held.remaining(self.state.inner.now())
+        self.state.state().held.remaining(self.state.nodes().now())
     }
 
     /// Extends the lock to at least `ttl` from now, but not beyond
@@ -103,7 +103,7 @@ impl Guard {
 
     /// Like [`extend`](Self::extend), but takes `&self`.
     pub(crate) async fn extend_shared(&self, ttl: Duration) -> Result<(), Error> {
-        let settings = &self.state.inner.settings;
+        let settings = &self.state.locks.settings;
         let lock = LockSettings {
             ttl,
             renewal: Renewal::off(),
@@ -120,9 +120,10 @@ impl Guard {
     ///
     /// [`Error::Lost`].
     pub fn check(&self) -> Result<(), Error> {
-        self.state
-            .check_loss()
-            .map_or(Ok(()), |reason| Err(self.lost_error(reason)))
+        match self.state.check_loss() {
+            Some(reason) => Err(self.lost_error(reason)),
+            None => Ok(()),
+        }
     }
 
     /// Runs `body` only while the lock is held, and returns its output. If the lock is lost, the
@@ -150,7 +151,8 @@ impl Guard {
     ///
     /// If the future is dropped, the body is dropped. The lock stays held.
     pub async fn while_held<T>(&self, body: impl Future<Output = T>) -> Result<T, Error> {
-        let (mut lost, mut body) = (pin!(self.lost()), pin!(body));
+        let mut lost = pin!(self.lost());
+        let mut body = pin!(body);
         poll_fn(|cx| {
             // Check before polling the body: the lock may have expired while the process was
             // paused.
@@ -180,8 +182,8 @@ impl Guard {
     ///
     /// Dropping the future changes nothing.
     pub async fn lost(&self) -> LossReason {
-        // While the guard is borrowed, it can neither be released nor detached.
-        self.loss().lost().await.unwrap_or(LossReason::Expired)
+        let reason = self.loss().lost().await;
+        reason.expect("a borrowed guard can neither be released nor turned into a lease")
     }
 
     /// Returns a handle with which other tasks can detect the loss of the lock. It can be cloned,
@@ -197,13 +199,9 @@ impl Guard {
     /// A slow node counts once its answer has been processed, which can be 5 ms after it has
     /// arrived.
     pub fn margin(&self) -> usize {
-        let needed = self.state.inner.quorum.majority();
-        self.state
-            .state()
-            .held
-            .confirmed()
-            .len()
-            .saturating_sub(needed)
+        let needed = self.state.nodes().quorum.majority();
+        let confirmed = self.state.state().held.confirmed();
+        confirmed.len().saturating_sub(needed)
     }
 
     /// Releases the lock and reports the outcome.
@@ -218,25 +216,33 @@ impl Guard {
     ///
     /// If the future is dropped, the release continues in the background.
     pub async fn release(self) -> Release {
-        let now = self.state.inner.now();
-        let nodes = self.state.finish(now);
-        let GuardState { inner, id, .. } = &*self.state;
+        let now = self.state.nodes().now();
+        let targets = self.state.finish(now);
+        let nodes = self.state.nodes();
+        let id = &self.state.id;
         if self.state.is_kept(now) {
-            // `nodes` is `None` if the lock was already lost, in which case a release is scheduled.
-            if let Some(nodes) = nodes {
-                self.state.release_in_background(nodes, now);
+            // `targets` is `None` if the lock was already lost, in which case a release is
+            // scheduled.
+            if let Some(targets) = targets {
+                self.state.release_in_background(targets, now);
             }
-            return Release::unanswered(inner, id, ReleaseOutcome::Kept);
+            let responses = Responses::new(nodes.quorum);
+            let report =
+                Report::without_errors(&nodes.labels, Action::Release, &id.resources, responses);
+            return Release {
+                outcome: ReleaseOutcome::Kept,
+                report,
+            };
         }
-        let nodes = nodes.unwrap_or_else(|| {
+        let targets = targets.unwrap_or_else(|| {
             // The lock was already lost. Send a release anyway, to get an outcome for the caller.
             let held = &self.state.state().held;
             held.may_have_key().difference(held.pending())
         });
         let spec = self
             .state
-            .release_spec(nodes, now, self.state.take_permit());
-        release(inner, Arc::clone(id), spec).await
+            .release_spec(targets, now, self.state.take_attachment());
+        release(nodes, Arc::clone(id), spec).await
     }
 
     /// Takes the lock out of its guard, to hand it to another process. Nothing renews or releases
@@ -269,7 +275,10 @@ pub struct FencedGuard {
 }
 
 impl FencedGuard {
-    pub(crate) const fn new(guard: Guard, fence: Fence) -> Self {
+    /// Wraps the guard of a lock that was acquired with fencing.
+    pub(crate) fn new(guard: Guard) -> Self {
+        let fence = guard.state.state().held.fence();
+        let fence = fence.expect("an attempt with fencing succeeds only with a confirmed fence");
         Self { guard, fence }
     }
 
@@ -302,11 +311,11 @@ impl Drop for Guard {
         if self.state.end().is_some() {
             return;
         }
-        let now = self.state.inner.now();
-        if let Some(nodes) = self.state.finish(now)
+        let now = self.state.nodes().now();
+        if let Some(targets) = self.state.finish(now)
             && !Mutant::DroppedGuardNotReleased.is_on()
         {
-            self.state.release_in_background(nodes, now);
+            self.state.release_in_background(targets, now);
         }
     }
 }
@@ -340,11 +349,8 @@ impl LossSignal {
                 continue;
             };
             // This needs its own timer, because the runtime of the background task may have ended.
-            select(
-                signal,
-                state.inner.runtime.sleep_until(state.report_loss_at()),
-            )
-            .await;
+            let expiry = state.nodes().runtime.sleep_until(state.report_loss_at());
+            select(signal, expiry).await;
             if Mutant::LossReportedEarly.is_on() {
                 return Some(LossReason::Expired);
             }
@@ -365,6 +371,6 @@ impl LossSignal {
 
     /// How much longer the lock is held without another renewal; zero if it has ended.
     pub fn remaining(&self) -> Duration {
-        self.state.state().held.remaining(self.state.inner.now())
+        self.state.state().held.remaining(self.state.nodes().now())
     }
 }

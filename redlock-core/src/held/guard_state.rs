@@ -6,13 +6,13 @@ use std::{
 use futures::{FutureExt, channel::oneshot};
 
 use super::{
+    locks::{Attachment, HeldLocks},
     release::{ReleaseSpec, RunningRelease},
-    renewal::Key,
-    settings::{LockSpec, ValidSettings},
+    renewal::RenewalKey,
+    settings::ValidSettings,
 };
 use crate::{
-    acquire::{AcquireTrace, QueuePermit},
-    fanout::{LockId, RedlockInner},
+    fanout::{LockId, Nodes},
     rules::{HeldLock, LateResponse, LockEnd, Loss, NodeSet, mutant::Mutant},
     runtime::{DropSignal, locked},
     types::{LossReason, Moment, NodeResponse, Token, Ttl},
@@ -20,15 +20,15 @@ use crate::{
 
 /// The state of a held lock, shared by its guard, its loss signals and its background jobs.
 pub(crate) struct GuardState {
-    pub(crate) inner: Arc<RedlockInner>,
+    pub(crate) locks: Arc<HeldLocks>,
     pub(crate) id: Arc<LockId>,
     /// Each renewal uses the TTL of these settings.
     pub(crate) settings: ValidSettings,
     /// The end of the minimum hold time. An earlier release is delayed until then.
-    keep_until: Moment,
+    pub(crate) keep_until: Moment,
     /// When the lock got its guard. From then on, its end is reported.
-    pub(crate) observed_since: OnceLock<Moment>,
-    pub(crate) is_end_reported: AtomicBool,
+    pub(super) observed_since: OnceLock<Moment>,
+    pub(super) is_end_reported: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -36,22 +36,23 @@ pub(crate) struct State {
     pub(crate) held: HeldLock,
     /// The TTL of the last extension that made the lock longer.
     pub(crate) ttl: Ttl,
-    pub(crate) renew_at: Option<Moment>,
+    pub(super) renew_at: Option<Moment>,
     /// Where the lock is in the [`RenewalQueue`](super::renewal::RenewalQueue).
-    pub(crate) scheduled: Option<Key>,
+    pub(super) scheduled: Option<RenewalKey>,
     /// Wakes the tasks that wait for the end of the lock.
     end_signal: DropSignal,
-    /// The wait queue's permit, which passes to the next task of this process when the lock ends.
-    permit: Option<QueuePermit>,
+    /// Whether to notice the expiry in time even if the lock is not renewed.
+    is_watched: bool,
+    attachment: Option<Attachment>,
 }
 
 impl GuardState {
     /// A lock that was requested at `started` and has been granted.
     pub(crate) fn new(
-        inner: &Arc<RedlockInner>,
+        locks: &Arc<HeldLocks>,
         id: &Arc<LockId>,
         held: HeldLock,
-        spec: &LockSpec,
+        settings: ValidSettings,
         started: Moment,
     ) -> Arc<Self> {
         let ValidSettings {
@@ -59,14 +60,14 @@ impl GuardState {
             renewal,
             mut hold_at_least,
             ..
-        } = spec.settings;
+        } = settings;
         if Mutant::MinHoldIgnored.is_on() {
             hold_at_least = Duration::ZERO;
         }
         Arc::new(Self {
-            inner: Arc::clone(inner),
+            locks: Arc::clone(locks),
             id: Arc::clone(id),
-            settings: spec.settings,
+            settings,
             keep_until: started.after(hold_at_least),
             observed_since: OnceLock::new(),
             is_end_reported: AtomicBool::new(false),
@@ -76,33 +77,53 @@ impl GuardState {
                 renew_at: renewal.map(|renewal| renewal.next(started, id.token.hash_code())),
                 scheduled: None,
                 end_signal: DropSignal::default(),
-                permit: None,
+                is_watched: false,
+                attachment: None,
             }),
         })
     }
 
-    /// Activates the lock for its new guard: reports it to observers and schedules its renewal.
-    pub(crate) fn start(self: &Arc<Self>, trace: &AcquireTrace) {
-        self.report_start(trace);
-        let permit = self.state().permit.clone();
-        let is_awaited = permit.is_some_and(|permit| permit.had_waiters());
-        if self.settings.renewal.is_some() || self.inner.observers.is_enabled() || is_awaited {
+    pub(crate) fn nodes(&self) -> &Arc<Nodes> {
+        &self.locks.nodes
+    }
+
+    /// Activates the lock for its new guard, and schedules its renewal. If there are observers,
+    /// `report` is first called with the current time.
+    pub(crate) fn start(self: &Arc<Self>, report: impl FnOnce(Moment)) {
+        let is_observed = self.nodes().observers.is_enabled();
+        let started = if is_observed {
+            let now = self.nodes().now();
+            report(now);
+            now
+        } else {
+            // A loss is logged even now. The time of the request saves a clock reading.
+            self.keep_until.before(self.settings.hold_at_least)
+        };
+        self.observed_since.get_or_init(|| started);
+        let is_watched = self.state().is_watched;
+        if self.settings.renewal.is_some() || is_observed || is_watched {
             self.schedule();
         }
     }
 
-    /// Keeps the permit until the lock ends.
-    pub(crate) fn keep(self: &Arc<Self>, permit: QueuePermit) {
-        self.state().permit = Some(permit.clone());
-        permit.acquired(self);
+    /// Keeps `attachment` until the lock ends.
+    pub(crate) fn attach(&self, attachment: Attachment) {
+        self.state().attachment = Some(attachment);
+    }
+
+    /// Makes the background task notice the expiry of the lock, even if its guard was leaked and
+    /// nothing renews it.
+    pub(crate) fn watch_expiry(self: &Arc<Self>) {
+        self.state().is_watched = true;
+        self.schedule();
     }
 
     /// Schedules the next renewal, if there is one, and the check whether the lock has ended. Does
     /// nothing before the lock is [started](Self::start).
     pub(crate) fn schedule(self: &Arc<Self>) {
         // Without a runtime, the end of the lock is noticed when the guard is used.
-        if self.observed_since.get().is_some() && self.inner.background.start().is_ok() {
-            self.inner.renewals.schedule(self, self.due());
+        if self.observed_since.get().is_some() && self.nodes().background.start().is_ok() {
+            self.locks.renewals.schedule(self, self.due());
         }
     }
 
@@ -116,15 +137,15 @@ impl GuardState {
         if let Some(fence) = response.fence() {
             // This counter may be larger than the fence of this lock, and is the better hint for
             // the next one.
-            self.inner.fences.seen(self.id.resources.first(), fence);
+            self.locks.fences.seen(self.id.resources.first(), fence);
         }
-        self.inner
+        self.nodes()
             .warn_if_volatile(node, response, self.settings.ttl);
         self.state().held.late_response(node, response)
     }
 
     /// When the loss is reported if the lock is not extended.
-    pub(crate) fn report_loss_at(&self) -> Moment {
+    pub(super) fn report_loss_at(&self) -> Moment {
         let valid_until = self.state().held.valid_until();
         if Mutant::LossNeverReported.is_on() {
             return Moment::at(Duration::MAX);
@@ -137,7 +158,7 @@ impl GuardState {
 
     /// How the lock has ended, if it has. Reads the clock, and marks an expired lock as lost.
     pub(crate) fn check_end(self: &Arc<Self>) -> Option<LockEnd> {
-        let now = self.inner.now();
+        let now = self.nodes().now();
         let loss = self.state().held.expire(now, self.settings.report_early);
         if let Some(loss) = loss {
             self.mark_lost(loss);
@@ -159,29 +180,30 @@ impl GuardState {
     }
 
     /// Why the lock was lost, if it was. Reads the clock, and marks an expired lock as lost.
-    pub(crate) fn check_loss(self: &Arc<Self>) -> Option<LossReason> {
-        self.check_end().and_then(|_| self.loss())
+    pub(super) fn check_loss(self: &Arc<Self>) -> Option<LossReason> {
+        self.check_end()?;
+        self.loss()
     }
 
     /// Reports the loss, and releases the remaining keys when the grace has passed.
-    pub(crate) fn mark_lost(self: &Arc<Self>, loss: Loss) -> LossReason {
-        let permit = self.take_permit();
+    pub(super) fn mark_lost(self: &Arc<Self>, loss: Loss) -> LossReason {
+        let attachment = self.take_attachment();
         if !loss.release.is_empty() {
             let grace = if Mutant::GraceCutShort.is_on() {
                 Duration::ZERO
             } else {
-                self.inner.settings.grace
+                self.locks.settings.grace
             };
             // An expiry is reported a little early. The grace still counts from the end of the
             // validity.
-            let (now, valid_until) = (self.inner.now(), self.state().held.valid_until());
+            let now = self.nodes().now();
+            let valid_until = self.state().held.valid_until();
             let is_early = !grace.is_zero() && valid_until <= now.after(self.settings.report_early);
             let ended = if is_early { now.max(valid_until) } else { now };
             let start = self.keep_until.max(ended.after(grace));
             // The release starts before the notification, because notified tasks may wait for it.
-            self.inner
-                .background
-                .run(self.release_after(start, loss.release, permit));
+            let release = self.release_after(start, loss.release, attachment);
+            self.nodes().background.run(release);
         }
         if !Mutant::LossSignalWithheld.is_on() {
             self.notify_end(self.state());
@@ -194,128 +216,120 @@ impl GuardState {
     pub(crate) fn finish(&self, now: Moment) -> Option<NodeSet> {
         let mut state = self.state();
         // Observers see a release that comes too late as a loss.
-        let nodes = match state.held.expire(now, Duration::ZERO) {
+        let targets = match state.held.expire(now, Duration::ZERO) {
             Some(loss) => Some(loss.release),
             None => state.held.finish(),
         };
         self.notify_end(state);
-        nodes
+        targets
     }
 
     /// Detaches the lock, which stays held without this guard.
-    pub(crate) fn detach(&self) {
+    pub(super) fn detach(&self) {
         let mut state = self.state();
         if Mutant::DetachReportedAsLoss.is_on() {
             state.held.expire(Moment::at(Duration::MAX), Duration::ZERO);
         }
         state.held.detach();
         self.notify_end(state);
-        drop(self.take_permit());
+        drop(self.take_attachment());
     }
 
     /// Records that a reset deleted `tokens` on `nodes`. Marks the lock as lost if that cost it its
     /// majority.
-    pub(crate) fn tokens_removed(self: &Arc<Self>, tokens: &[Token], nodes: NodeSet) {
+    pub(crate) fn tokens_removed(self: &Arc<Self>, tokens: &[Token], targets: NodeSet) {
         if !tokens.contains(&self.id.token) {
             return;
         }
-        let loss = self.state().held.tokens_removed(nodes);
+        let loss = self.state().held.tokens_removed(targets);
         if let Some(loss) = loss {
             // The next task need not wait for the release of the remaining keys.
-            drop(self.take_permit());
+            drop(self.take_attachment());
             self.mark_lost(loss);
         }
     }
 
-    pub(crate) fn take_permit(&self) -> Option<QueuePermit> {
-        self.state().permit.take()
-    }
-
-    /// When the request for the lock was sent.
-    pub(crate) fn requested_at(&self) -> Moment {
-        self.keep_until.before(self.settings.hold_at_least)
+    pub(super) fn take_attachment(&self) -> Option<Attachment> {
+        self.state().attachment.take()
     }
 
     /// Whether the minimum hold time has yet to pass.
-    pub(crate) fn is_kept(&self, now: Moment) -> bool {
+    pub(super) fn is_kept(&self, now: Moment) -> bool {
         now < self.keep_until
     }
 
     /// Releases these nodes in the background, when the minimum hold time has passed.
-    pub(crate) fn release_in_background(self: &Arc<Self>, nodes: NodeSet, now: Moment) {
-        let permit = self.take_permit();
+    pub(crate) fn release_in_background(self: &Arc<Self>, targets: NodeSet, now: Moment) {
+        let attachment = self.take_attachment();
+        let release = self.release_after(self.keep_until, targets, attachment);
+        let background = &self.nodes().background;
         if self.is_kept(now) {
-            permit.iter().for_each(QueuePermit::kept);
             // If the program exits before the minimum hold time is over, the keys are left to
             // expire.
-            self.inner
-                .background
-                .run(self.release_after(self.keep_until, nodes, permit));
+            background.run(release);
         } else {
-            let release = self.release_after(self.keep_until, nodes, permit);
-            self.inner.background.release(&self.id, release.boxed());
+            background.release(&self.id, release.boxed());
         }
     }
 
     fn release_after(
         self: &Arc<Self>,
         start: Moment,
-        nodes: NodeSet,
-        permit: Option<QueuePermit>,
+        targets: NodeSet,
+        attachment: Option<Attachment>,
     ) -> impl Future<Output = ()> + Send + 'static + use<> {
-        let mut spec = self.release_spec(nodes, start, permit);
-        let (inner, id) = (Arc::clone(&self.inner), Arc::clone(&self.id));
+        let mut spec = self.release_spec(targets, start, attachment);
+        let nodes = Arc::clone(self.nodes());
+        let id = Arc::clone(&self.id);
         async move {
-            spec.started = inner.now();
+            spec.started = nodes.now();
             if start > spec.started {
-                inner.runtime.sleep_until(start).await;
-                spec.started = inner.now();
+                nodes.runtime.sleep_until(start).await;
+                spec.started = nodes.now();
             }
-            RunningRelease::start(&inner, &id, spec)
-                .complete(inner, id)
+            RunningRelease::start(&nodes, &id, spec)
+                .complete(nodes, id)
                 .await;
         }
     }
 
     /// Builds the parameters for a release on these nodes that starts at `now`.
-    pub(crate) fn release_spec(
+    pub(super) fn release_spec(
         &self,
-        nodes: NodeSet,
+        targets: NodeSet,
         now: Moment,
-        permit: Option<QueuePermit>,
+        attachment: Option<Attachment>,
     ) -> ReleaseSpec {
         let expired_at = self.state().held.expired_everywhere_at();
-        let node_timeout = self.inner.node_timeout(self.settings.ttl);
+        let node_timeout = self.nodes().node_timeout(self.settings.ttl);
         ReleaseSpec {
-            nodes,
+            targets,
             started: now,
             expired_at,
             node_timeout,
-            permit,
+            attachment,
         }
     }
 
     /// Returns a future that resolves when the lock ends, or `None` if it has already ended.
-    pub(crate) fn subscribe_end(&self) -> Option<oneshot::Receiver<()>> {
+    pub(super) fn subscribe_end(&self) -> Option<oneshot::Receiver<()>> {
         let mut state = self.state();
-        state
-            .held
-            .end()
-            .is_none()
-            .then(|| state.end_signal.subscribe())
+        if state.held.end().is_some() {
+            return None;
+        }
+        Some(state.end_signal.subscribe())
     }
 
     /// Notifies waiting tasks and observers that the lock has ended. Unlocks the mutex first,
     /// because wakers can run arbitrary code.
     fn notify_end(&self, mut state: MutexGuard<'_, State>) {
-        let (signal, scheduled) = (
-            std::mem::take(&mut state.end_signal),
-            state.scheduled.take(),
-        );
-        let (end, valid_until) = (state.held.end(), state.held.valid_until());
+        let signal = std::mem::take(&mut state.end_signal);
+        let scheduled = state.scheduled.take();
+        let end = state.held.end();
+        let valid_until = state.held.valid_until();
         drop(state);
         if let Some(key) = scheduled {
-            self.inner.renewals.remove(key);
+            self.locks.renewals.remove(key);
         }
         drop(signal);
         self.report_end(end, valid_until);

@@ -2,19 +2,23 @@
 //!
 //! Nothing here knows about waiters.
 
+mod adopt;
+mod events;
 mod extend;
+mod fences;
 mod guard;
 mod guard_state;
+mod locks;
 mod release;
 mod renewal;
 mod settings;
 
 pub use guard::{FencedGuard, Guard, LossSignal};
 
-pub(crate) use extend::adopt;
+pub(crate) use adopt::adopt;
+pub(crate) use fences::{FenceCache, KnownFence};
 pub(crate) use guard_state::GuardState;
+pub(crate) use locks::HeldLocks;
 pub(crate) use release::{ReleaseSpec, release};
 pub(crate) use renewal::RenewalQueue;
-pub(crate) use settings::{
-    LONGEST_NODE_TIMEOUT, LockSettings, LockSpec, SHORTEST_NODE_TIMEOUT, Settings, ValidSettings,
-};
+pub(crate) use settings::{LockSettings, Settings, ValidSettings};

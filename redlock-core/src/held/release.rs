@@ -3,10 +3,10 @@ use std::{sync::Arc, time::Duration};
 use futures::{FutureExt, StreamExt, future::BoxFuture};
 use scopeguard::{ScopeGuard, guard};
 
+use super::locks::Attachment;
 use crate::{
-    acquire::QueuePermit,
     events::{Observer, ReleaseFinished},
-    fanout::{Fanout, LockId, RedlockInner},
+    fanout::{Fanout, LockId, Nodes},
     node::{NodeError, Operation},
     outcome::{Action, Release, Report},
     rules::{LateResponse, NodeSet, ReleaseOutcome, Responses},
@@ -16,14 +16,14 @@ use crate::{
 /// The parameters of a release.
 pub(crate) struct ReleaseSpec {
     /// The nodes that may have the lock. The others count as nodes without the key.
-    pub(crate) nodes: NodeSet,
+    pub(crate) targets: NodeSet,
     /// When the node timeout starts.
     pub(crate) started: Moment,
     /// When the keys have expired on all nodes.
     pub(crate) expired_at: Moment,
     pub(crate) node_timeout: Duration,
-    /// The wait queue's permit, which passes to the next task once the outcome is known.
-    pub(crate) permit: Option<QueuePermit>,
+    /// Dropped as soon as the outcome is known.
+    pub(crate) attachment: Option<Attachment>,
 }
 
 /// Releases a lock, and returns when the outcome is known or the node timeout has passed.
@@ -32,18 +32,14 @@ pub(crate) struct ReleaseSpec {
 ///
 /// Nodes that have failed or not answered are released in the background, even if the future is
 /// dropped.
-pub(crate) async fn release(
-    inner: &Arc<RedlockInner>,
-    lock: Arc<LockId>,
-    spec: ReleaseSpec,
-) -> Release {
-    let running = RunningRelease::start(inner, &lock, spec);
+pub(crate) async fn release(nodes: &Arc<Nodes>, lock: Arc<LockId>, spec: ReleaseSpec) -> Release {
+    let running = RunningRelease::start(nodes, &lock, spec);
     let mut running = guard(running, |running| {
-        let complete = running.complete(Arc::clone(inner), Arc::clone(&lock));
-        inner.background.release(&lock, complete.boxed());
+        let complete = running.complete(Arc::clone(nodes), Arc::clone(&lock));
+        nodes.background.release(&lock, complete.boxed());
     });
     running.is_awaited = true;
-    let outcome = running.outcome(inner, &lock).await;
+    let outcome = running.outcome(nodes, &lock).await;
     let RunningRelease {
         spec,
         calls,
@@ -52,14 +48,15 @@ pub(crate) async fn release(
         repeat,
         ..
     } = ScopeGuard::into_inner(running);
-    let (resources, timeout) = (&lock.resources, spec.node_timeout);
+    let resources = &lock.resources;
+    let timeout = spec.node_timeout;
     if !repeat.union(calls.nodes()).is_empty() {
-        inner
+        nodes
             .background
             .release(&lock, release_rest(calls, repeat, spec.expired_at));
     }
     let report = Report::new(
-        inner,
+        &nodes.labels,
         Action::Release,
         resources,
         responses,
@@ -82,33 +79,32 @@ pub(crate) struct RunningRelease {
 }
 
 impl RunningRelease {
-    pub(crate) fn start(inner: &Arc<RedlockInner>, lock: &LockId, spec: ReleaseSpec) -> Self {
+    pub(crate) fn start(nodes: &Arc<Nodes>, lock: &LockId, spec: ReleaseSpec) -> Self {
         let deadline = spec.started.after(spec.node_timeout);
-        let calls = inner.send(
-            spec.nodes,
+        let calls = nodes.send(
+            spec.targets,
             lock,
             Operation::Release { notify: true },
             deadline,
         );
-        let mut responses = Responses::new(inner.quorum);
-        for node in inner.quorum.all().difference(spec.nodes).iter() {
+        let mut responses = Responses::new(nodes.quorum);
+        for node in nodes.quorum.all().difference(spec.targets).iter() {
             responses.record(node, NOT_HELD);
         }
-        let is_awaited = spec.permit.is_some();
-        let (errors, repeat) = (Vec::new(), NodeSet::EMPTY);
+        let is_awaited = spec.attachment.is_some();
         Self {
             spec,
             calls,
             responses,
-            errors,
-            repeat,
+            errors: Vec::new(),
+            repeat: NodeSet::EMPTY,
             is_awaited,
         }
     }
 
     /// Returns when all nodes have released the lock, or their keys have expired.
-    pub(crate) async fn complete(mut self, inner: Arc<RedlockInner>, lock: Arc<LockId>) {
-        self.outcome(&inner, &lock).await;
+    pub(super) async fn complete(mut self, nodes: Arc<Nodes>, lock: Arc<LockId>) {
+        self.outcome(&nodes, &lock).await;
         if !self.repeat.union(self.calls.nodes()).is_empty() {
             release_rest(self.calls, self.repeat, self.spec.expired_at).await;
         }
@@ -116,7 +112,7 @@ impl RunningRelease {
 
     /// Waits until the outcome is known or the node timeout has passed. If the future is dropped,
     /// the next call continues.
-    async fn outcome(&mut self, inner: &RedlockInner, lock: &LockId) -> ReleaseOutcome {
+    async fn outcome(&mut self, nodes: &Nodes, lock: &LockId) -> ReleaseOutcome {
         let Self {
             spec,
             calls,
@@ -124,39 +120,43 @@ impl RunningRelease {
             ..
         } = self;
         let mut known = None;
-        // Once the outcome is known, collect the answers that have arrived, but wait for no more.
-        while let Some(answer) = if known.is_none() {
-            calls.next().await
-        } else {
-            calls.ready()
-        } {
+        loop {
+            // Once the outcome is known, collect the answers that have arrived, but wait for no
+            // more.
+            let answer = match known {
+                None => calls.next().await,
+                Some(_) => calls.ready(),
+            };
+            let Some(answer) = answer else { break };
             responses.record(answer.node, answer.response());
             if repeat_if_failed(answer.response()) == LateResponse::Release {
                 self.repeat.insert(answer.node);
             }
-            self.errors
-                .extend(answer.result.err().map(|error| (answer.node, error)));
+            if let Err(error) = answer.result {
+                self.errors.push((answer.node, error));
+            }
             known = known.or_else(|| ReleaseOutcome::of(responses));
             // If the key is gone from a majority, the next task need not wait for a node that
             // hangs.
             if known.is_none() && responses.is_answered() {
-                spec.permit = None;
+                spec.attachment = None;
             }
         }
-        let outcome = known.unwrap_or_else(|| {
+        if known.is_none() {
             responses.time_out();
-            ReleaseOutcome::Unknown
-        });
-        spec.permit = None;
-        if self.is_awaited && inner.observers.is_enabled() {
-            let (resources, token) = (&lock.resources, lock.token.fingerprint());
+        }
+        let outcome = known.unwrap_or(ReleaseOutcome::Unknown);
+        spec.attachment = None;
+        if self.is_awaited && nodes.observers.is_enabled() {
+            let resources = &lock.resources;
+            let token = lock.token.fingerprint();
             let event = ReleaseFinished {
                 resources,
                 token,
                 outcome,
                 responses,
             };
-            inner.observers.notify(Observer::release_finished, &event);
+            nodes.observers.notify(Observer::release_finished, &event);
         }
         outcome
     }

@@ -1,3 +1,7 @@
+//! Renews held locks from the background task, and notices their expiry.
+//!
+//! The rules for the time of a renewal are in [`RenewalSchedule`](crate::rules::RenewalSchedule).
+
 use std::{
     collections::BTreeMap,
     mem,
@@ -26,18 +30,18 @@ use crate::{
 
 /// The held locks of a `Redlock`, ordered by the time of their next renewal or expiry check.
 ///
-/// The [background task](super::background::Background) has one timer for all of them.
+/// The [background task](crate::fanout::Background) has one timer for all of them.
 #[derive(Debug, Default)]
 pub(crate) struct RenewalQueue {
     state: Mutex<State>,
 }
 
 /// The due time of a lock, and a sequence number to break ties.
-pub(crate) type Key = (Moment, u64);
+pub(crate) type RenewalKey = (Moment, u64);
 
 #[derive(Debug, Default)]
 struct State {
-    locks: BTreeMap<Key, Weak<GuardState>>,
+    locks: BTreeMap<RenewalKey, Weak<GuardState>>,
     next_number: u64,
     /// When the task wakes up by itself. Dropping the sender wakes it earlier.
     sleep: Option<(Moment, oneshot::Sender<()>)>,
@@ -73,12 +77,12 @@ impl RenewalQueue {
     }
 
     /// Removes a lock that has ended.
-    pub(crate) fn remove(&self, key: Key) {
+    pub(crate) fn remove(&self, key: RenewalKey) {
         locked(&self.state).locks.remove(&key);
     }
 
     /// Removes and returns the locks that are due.
-    fn take_due(&self, now: Moment) -> Vec<(Key, Arc<GuardState>)> {
+    fn take_due(&self, now: Moment) -> Vec<(RenewalKey, Arc<GuardState>)> {
         let due = {
             let mut state = locked(&self.state);
             let later = state.locks.split_off(&(now.after(NANOSECOND), 0));
@@ -90,7 +94,7 @@ impl RenewalQueue {
     }
 
     /// Renews the locks, and reports those that could not be renewed. Never returns.
-    pub(crate) async fn run(&self, runtime: &dyn Runtime) {
+    pub(crate) async fn run(self: Arc<Self>, runtime: Arc<dyn Runtime>) {
         // Reschedule every lock, in case a previous runtime shut down in the middle of a renewal.
         for (_, lock) in self.take_due(Moment::at(Duration::MAX)) {
             self.schedule(&lock, lock.due());
@@ -109,14 +113,12 @@ impl RenewalQueue {
                     waiting.insert((latest, number), Arc::downgrade(&lock));
                     // Wake up to start the renewal if it is still held back, and then to check for
                     // expiry.
-                    self.schedule(
-                        &lock,
-                        if now < latest {
-                            latest
-                        } else {
-                            lock.report_loss_at()
-                        },
-                    );
+                    let due = if now < latest {
+                        latest
+                    } else {
+                        lock.report_loss_at()
+                    };
+                    self.schedule(&lock, due);
                 } else {
                     self.schedule(&lock, lock.due());
                 }
@@ -124,9 +126,11 @@ impl RenewalQueue {
             while let Some(first) = waiting.first_entry()
                 && (renewing.len() < MAX_CONCURRENT || first.key().0 <= now)
             {
-                renewing.extend(first.remove().upgrade().map(|lock| self.renew(lock)));
+                if let Some(lock) = first.remove().upgrade() {
+                    renewing.push(self.renew(lock));
+                }
             }
-            let mut sleep = pin!(self.sleep(now, runtime).fuse());
+            let mut sleep = pin!(self.sleep(now, &*runtime).fuse());
             select_biased! {
                 () = renewing.select_next_some() => {}
                 () = sleep => {}
@@ -156,7 +160,10 @@ impl RenewalQueue {
             state.sleep = Some((until.unwrap_or(Moment::at(Duration::MAX)), sender));
             until
         };
-        let timer = until.map_or_else(|| pending().boxed(), |until| runtime.sleep_until(until));
+        let timer = match until {
+            Some(until) => runtime.sleep_until(until),
+            None => pending().boxed(),
+        };
         select(woken, timer).await;
     }
 }
@@ -174,7 +181,7 @@ impl GuardState {
     /// reserve.
     fn latest_renewal(&self) -> Moment {
         self.report_loss_at()
-            .before(self.inner.node_timeout(self.settings.ttl) * 2)
+            .before(self.nodes().node_timeout(self.settings.ttl) * 2)
     }
 
     fn needs_renewal(&self, now: Moment) -> bool {
@@ -192,13 +199,13 @@ async fn renew(lock: &Arc<GuardState>) {
     let Some(schedule) = lock.settings.renewal else {
         return;
     };
-    let started = lock.inner.now();
+    let started = lock.nodes().now();
     if !lock.needs_renewal(started) {
         return;
     }
     // Schedule a retry first, in case this renewal panics or its runtime shuts down. It is due only
     // after the node timeout, so that it does not start while this renewal is running.
-    let timed_out = started.after(lock.inner.node_timeout(lock.settings.ttl));
+    let timed_out = started.after(lock.nodes().node_timeout(lock.settings.ttl));
     let failed = if Mutant::RenewalsOverlap.is_on() {
         started
     } else {
@@ -206,13 +213,13 @@ async fn renew(lock: &Arc<GuardState>) {
     };
     lock.state().renew_at = Some(schedule.retry_after_failure(failed, 0));
     let result = extend(lock, lock.settings.ttl, ExtendSource::Renewal).await;
-    let jitter = lock.inner.random_u32();
+    let jitter = lock.nodes().random_u32();
     let renew_at = match result {
         Ok(()) if lock.state().held.is_at_max_hold() => None,
         Ok(()) if Mutant::RenewedOnce.is_on() => None,
         Ok(()) => Some(schedule.next(started, jitter)),
         Err(Error::Lost { .. }) => None,
-        Err(_) => Some(schedule.retry_after_failure(lock.inner.now(), jitter)),
+        Err(_) => Some(schedule.retry_after_failure(lock.nodes().now(), jitter)),
     };
     lock.state().renew_at = renew_at;
 }

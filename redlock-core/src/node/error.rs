@@ -67,7 +67,6 @@ impl NodeError {
     #[must_use]
     pub fn with_source(mut self, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         self.source = Some(Arc::from(source.into()));
-        search_for_secrets!("{self} {self:?}");
         self
     }
 

@@ -82,7 +82,7 @@ use crate::types::{
 ///   acquire may leave a key behind for one TTL. A repeated [`reset`](Self::reset) must not delete
 ///   the next holder's lock.
 /// * [`Operation`] defines what a node does and answers. Any answer about the lock is a
-///   [`Vote`](crate::Vote). A [`NodeError`] means that there is no answer to count.
+///   [`Vote`]. A [`NodeError`] means that there is no answer to count.
 /// * A node never overwrites or deletes a key that was not set by a lock, even if it has the name
 ///   of a resource.
 /// * The TTL is exact to the millisecond: the key exists for at least that long.

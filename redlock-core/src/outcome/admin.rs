@@ -76,7 +76,8 @@ impl Reset {
 
 impl fmt::Display for Reset {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (removed, nodes) = (self.removed(), self.nodes.len());
+        let removed = self.removed();
+        let nodes = self.nodes.len();
         write!(
             f,
             "reset {:?}: removed on {removed} of {nodes} nodes",
@@ -92,7 +93,9 @@ impl fmt::Display for Reset {
                 separator = ", ";
             }
         }
-        let mut errors = self.nodes.iter().filter_map(NodeAnswer::error);
-        errors.try_for_each(|error| write!(f, "; {error}"))
+        for error in self.nodes.iter().filter_map(NodeAnswer::error) {
+            write!(f, "; {error}")?;
+        }
+        Ok(())
     }
 }

@@ -1,10 +1,7 @@
-use std::{fmt, time::Duration};
+use std::fmt;
 
-use super::report::{Action, Report};
-use crate::{
-    fanout::{LockId, RedlockInner},
-    rules::{ReleaseOutcome, Responses},
-};
+use super::report::Report;
+use crate::rules::ReleaseOutcome;
 
 /// The result of releasing a lock.
 ///
@@ -18,21 +15,6 @@ pub struct Release {
 }
 
 impl Release {
-    /// The result if no node has answered.
-    pub(crate) fn unanswered(inner: &RedlockInner, lock: &LockId, outcome: ReleaseOutcome) -> Self {
-        let responses = Responses::new(inner.quorum);
-        let (action, resources) = (Action::Release, &lock.resources);
-        let report = Report::new(
-            inner,
-            action,
-            resources,
-            responses,
-            Vec::new(),
-            Duration::ZERO,
-        );
-        Self { outcome, report }
-    }
-
     /// What has happened to the lock.
     pub const fn outcome(&self) -> ReleaseOutcome {
         self.outcome

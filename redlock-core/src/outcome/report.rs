@@ -6,7 +6,6 @@ use std::{
 
 use super::status::NodeAnswer;
 use crate::{
-    fanout::RedlockInner,
     node::NodeError,
     rules::{NodeSet, Quorum, Responses},
     types::{Moment, NodeResponse, ResourceSet},
@@ -42,26 +41,41 @@ pub(crate) enum Action {
 
 impl Report {
     pub(crate) fn new(
-        inner: &RedlockInner,
+        labels: &Arc<[Arc<str>]>,
         action: Action,
         resources: &ResourceSet,
         responses: Responses,
         errors: Vec<(usize, NodeError)>,
         timeout: Duration,
     ) -> Self {
-        let report = Self {
+        Self {
             action,
             resources: resources.clone(),
-            labels: Arc::clone(&inner.labels),
+            labels: Arc::clone(labels),
             responses,
             errors,
             timeout,
             deadline: Moment::at(Duration::MAX),
             last_ticket: 0,
             nodes: OnceLock::new(),
-        };
-        search_for_secrets!("{0} {0:?}", report.clone());
-        report
+        }
+    }
+
+    /// A report in which no node has an error.
+    pub(crate) fn without_errors(
+        labels: &Arc<[Arc<str>]>,
+        action: Action,
+        resources: &ResourceSet,
+        responses: Responses,
+    ) -> Self {
+        Self::new(
+            labels,
+            action,
+            resources,
+            responses,
+            Vec::new(),
+            Duration::ZERO,
+        )
     }
 
     /// The resources of the lock.
@@ -77,22 +91,24 @@ impl Report {
     /// The answer of each node, in the order in which the nodes were given.
     pub fn nodes(&self) -> &[NodeAnswer<NodeResponse>] {
         self.nodes.get_or_init(|| {
-            let responses = self.labels.iter().zip(self.responses.iter()).enumerate();
-            let node = |(index, (label, response)): (usize, (&Arc<str>, NodeResponse))| {
-                let error = self.errors.iter().find(|(node, _)| *node == index);
-                // A call that did not return in time has no error of its own.
-                let timed_out = || {
-                    (response == NodeResponse::TIMED_OUT)
-                        .then(|| NodeError::timed_out(Arc::clone(label), self.timeout))
-                };
-                let error = error.map(|(_, error)| error.clone()).or_else(timed_out);
-                NodeAnswer {
-                    label: Arc::clone(label),
-                    answer: error.map_or(Ok(response), Err),
-                }
-            };
-            responses.map(node).collect()
+            let responses = self.responses.iter().enumerate();
+            responses
+                .map(|(node, response)| self.answer(node, response))
+                .collect()
         })
+    }
+
+    fn answer(&self, node: usize, response: NodeResponse) -> NodeAnswer<NodeResponse> {
+        let label = Arc::clone(&self.labels[node]);
+        let answer = match self.errors.iter().find(|(failed, _)| *failed == node) {
+            Some((_, error)) => Err(error.clone()),
+            // A call that did not return in time has no error of its own.
+            None if response == NodeResponse::TIMED_OUT => {
+                Err(NodeError::timed_out(Arc::clone(&label), self.timeout))
+            }
+            None => Ok(response),
+        };
+        NodeAnswer { label, answer }
     }
 
     /// How many nodes have carried out the request.
@@ -165,7 +181,9 @@ impl fmt::Display for Report {
                 Action::Release => "released",
                 Action::Check => "can be used",
             };
-            let (granted, nodes, needed) = (self.granted(), quorum.nodes(), quorum.majority());
+            let granted = self.granted();
+            let nodes = quorum.nodes();
+            let needed = quorum.majority();
             parts.insert(
                 0,
                 format!("{granted} of {nodes} nodes {verb}, {needed} needed"),

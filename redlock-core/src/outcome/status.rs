@@ -101,7 +101,8 @@ impl<T> NodeAnswer<T> {
 
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (resource, nodes) = (&self.resource, self.nodes.len());
+        let resource = &self.resource;
+        let nodes = self.nodes.len();
         let free = self.count(|state| *state == KeyState::Free);
         let held = self.count(|state| matches!(state, KeyState::Held { .. }));
         match &self.state {
@@ -114,7 +115,10 @@ impl fmt::Display for Status {
                 if let Some(remaining) = remaining {
                     write!(f, " for another {:?}", whole_millis(*remaining))?;
                 }
-                let by_holder = |state: &KeyState| matches!(state, KeyState::Held { token: other, .. } if other == token);
+                let by_holder = |state: &KeyState| match state {
+                    KeyState::Held { token: other, .. } => other == token,
+                    _ => false,
+                };
                 write!(f, " on {} of {nodes} nodes", self.count(by_holder))?;
             }
             LockState::Reserved => write!(f, "{resource:?} is reserved for the next waiter")?,
@@ -136,8 +140,10 @@ impl fmt::Display for Status {
         if self.waiting > 0 {
             write!(f, "; {} waiting", self.waiting)?;
         }
-        let mut errors = self.nodes.iter().filter_map(NodeAnswer::error);
-        errors.try_for_each(|error| write!(f, "; {error}"))
+        for error in self.nodes.iter().filter_map(NodeAnswer::error) {
+            write!(f, "; {error}")?;
+        }
+        Ok(())
     }
 }
 

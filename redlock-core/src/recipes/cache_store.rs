@@ -66,10 +66,8 @@ impl CacheError {
     /// An error with this cause, which must not contain passwords.
     #[must_use]
     pub fn new(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        let cause = cause.into();
-        search_for_secrets!("{cause} {cause:?}");
         Self {
-            cause: Arc::from(cause),
+            cause: Arc::from(cause.into()),
         }
     }
 

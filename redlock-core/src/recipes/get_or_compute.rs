@@ -1,24 +1,20 @@
-use std::{
-    collections::HashMap,
-    pin::pin,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::{
-    channel::oneshot,
-    future::{BoxFuture, Either, select},
+    FutureExt,
+    future::{BoxFuture, select},
+    select_biased,
 };
 
 use super::cache_store::{Cache, CacheEntry, CacheError, CacheValue};
 use crate::{
+    acquire::LockSpec,
     client::{Lock, Redlock},
     events::AcquireFailure,
-    held::{Guard, LockSpec},
+    held::Guard,
     outcome::Error,
     rules::Retry,
-    runtime::{DropSignal, LazyTimer, locked},
-    types::{CacheAge, CacheLifetime, Resource},
+    types::{CacheAge, CacheLifetime},
 };
 
 impl Redlock {
@@ -226,7 +222,7 @@ impl GetOrCompute<'_> {
             .lock
             .spec()
             .map_err(|error| ComputeError::Lock(error.into()))?;
-        let inner = &self.lock.inner;
+        let client = &self.lock.client;
         let found = |value, source| Ok(CachedResult { value, source });
 
         // If the cache could not be read, it is not written either.
@@ -235,18 +231,18 @@ impl GetOrCompute<'_> {
             Ok(Some((value, CacheAge::Fresh))) => return found(value, ValueSource::Cached),
             Ok(Some((value, CacheAge::Stale))) if !self.stale_for.is_zero() => {
                 // If another task of this process is computing, no request is needed.
-                let Some(permit) = inner.try_enter_queue(&spec.resources) else {
+                let Some(turn) = client.queues.try_enter(&spec.resources) else {
                     return found(value, ValueSource::Stale);
                 };
                 let waiter = self.lock.waiter(spec);
-                match waiter.finish(waiter.attempt(Some(permit)).await) {
+                match waiter.finish(waiter.attempt(Some(turn)).await) {
                     Err(error) if error.is_retryable() => return found(value, ValueSource::Stale),
                     result => Some(result),
                 }
             }
-            Ok(_) => match select(self.wait_for_lock(), pin!(self.watch(&spec))).await {
-                Either::Left((result, _)) => Some(result),
-                Either::Right((value, _)) => return found(value, ValueSource::Cached),
+            Ok(_) => select_biased! {
+                result = self.wait_for_lock().fuse() => Some(result),
+                value = self.watch(&spec).fuse() => return found(value, ValueSource::Cached),
             },
             Err(error) if self.on_cache_outage == OnOutage::Compute => {
                 read_error = Some(error);
@@ -264,7 +260,7 @@ impl GetOrCompute<'_> {
             // Another client may have computed the value while this one waited.
             match self.read().await {
                 Ok(Some((value, CacheAge::Fresh))) => {
-                    inner.value_watchers.notify(guard.resource());
+                    client.watchers.notify(guard.resource());
                     return found(value, ValueSource::Cached);
                 }
                 Ok(_) => {}
@@ -288,7 +284,7 @@ impl GetOrCompute<'_> {
         };
         if let Some(guard) = guard {
             if matches!(computed, Ok((_, StoreResult::Yes))) {
-                inner.value_watchers.notify(guard.resource());
+                client.watchers.notify(guard.resource());
             }
             guard.release().await;
         }
@@ -309,17 +305,18 @@ impl GetOrCompute<'_> {
     /// Resolves when another client has stored a fresh value. Tasks of this process notify each
     /// other, and the cache is read from time to time.
     async fn watch<T: CacheValue>(&self, spec: &LockSpec) -> T {
-        let (inner, resource) = (&self.lock.inner, spec.resources.first());
-        let started = inner.now();
-        let mut notified = inner.value_watchers.watch(resource);
+        let client = &self.lock.client;
+        let resource = spec.resources.first();
+        let started = client.nodes.now();
+        let mut notified = client.watchers.watch(resource);
         loop {
-            let now = inner.now();
+            let now = client.nodes.now();
             let pause = (now.since(started) / 4).clamp(MIN_PAUSE, MAX_PAUSE);
-            select(&mut notified, LazyTimer::new(inner, now.after(pause))).await;
+            select(&mut notified, client.nodes.timer(now.after(pause))).await;
             // Subscribe again before reading the cache, so that no notification is missed.
-            notified = inner.value_watchers.watch(resource);
+            notified = client.watchers.watch(resource);
             if let Ok(Some((value, CacheAge::Fresh))) = self.read().await {
-                inner.value_watchers.notify(resource);
+                client.watchers.notify(resource);
                 return value;
             }
         }
@@ -342,26 +339,31 @@ impl GetOrCompute<'_> {
             Ok(bytes) => bytes,
             Err(error) => return StoreResult::Failed(CacheError::new(error)),
         };
-        let write = pin!(self.with_timeout(self.cache.write(&self.key, &bytes, lifetime)));
+        let write = self.with_timeout(self.cache.write(&self.key, &bytes, lifetime));
         let result = match guard {
             None => write.await,
-            Some(guard) => match select(pin!(guard.lost()), write).await {
-                Either::Left(_) => return StoreResult::TooLate,
-                Either::Right((result, _)) => result,
+            Some(guard) => select_biased! {
+                _ = guard.lost().fuse() => return StoreResult::TooLate,
+                result = write.fuse() => result,
             },
         };
-        result.map_or_else(StoreResult::Failed, |()| StoreResult::Yes)
+        match result {
+            Ok(()) => StoreResult::Yes,
+            Err(error) => StoreResult::Failed(error),
+        }
     }
 
     async fn with_timeout<T>(
         &self,
         answer: impl Future<Output = Result<T, CacheError>>,
     ) -> Result<T, CacheError> {
-        let inner = &self.lock.inner;
-        let timer = LazyTimer::new(inner, inner.now().after(self.cache_timeout));
-        match select(pin!(answer), timer).await {
-            Either::Left((answer, _)) => answer,
-            Either::Right(_) => Err(CacheError::timed_out(self.cache_timeout)),
+        let client = &self.lock.client;
+        let timer = client
+            .nodes
+            .timer(client.nodes.now().after(self.cache_timeout));
+        select_biased! {
+            answer = answer.fuse() => answer,
+            () = timer.fuse() => Err(CacheError::timed_out(self.cache_timeout)),
         }
     }
 }
@@ -372,31 +374,6 @@ fn is_outage(error: &Error) -> bool {
         error.acquire_failure(),
         AcquireFailure::Unavailable | AcquireFailure::TooSlow
     )
-}
-
-/// The tasks of this process that wait for a value which another task may be computing.
-///
-/// They are all notified when the value is stored, so they need not acquire the lock one by one.
-#[derive(Debug, Default)]
-pub(crate) struct ValueWatchers(Mutex<HashMap<Resource, DropSignal>>);
-
-impl ValueWatchers {
-    /// Resolves at the next notification.
-    fn watch(&self, resource: &Resource) -> oneshot::Receiver<()> {
-        let mut signals = locked(&self.0);
-        if signals.len() == signals.capacity() {
-            signals.retain(|_, signal| signal.is_awaited());
-        }
-        signals.entry(resource.clone()).or_default().subscribe()
-    }
-
-    /// Notifies the watchers of this resource that its value is now in the cache.
-    fn notify(&self, resource: &Resource) {
-        let signal = locked(&self.0).remove(resource);
-        // This runs the wakers of the waiting tasks, which must not happen while the mutex is
-        // locked.
-        drop(signal);
-    }
 }
 
 impl<T> CachedResult<T> {
@@ -426,31 +403,3 @@ impl<T> CachedResult<T> {
 
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_notification_reaches_only_the_current_watchers_of_its_resource() {
-        let watchers = ValueWatchers::default();
-        let [a, b] = ["a", "b"].map(|name| Resource::new(name).unwrap());
-        let [first, second, other] = [&a, &a, &b].map(|name| watchers.watch(name));
-        watchers.notify(&a);
-        let later = watchers.watch(&a);
-        // A notification drops the sender.
-        let notified = [first, second, other, later].map(|mut one| one.try_recv().is_err());
-        assert_eq!(notified, [true, true, false, false]);
-    }
-
-    #[test]
-    fn dropped_watchers_do_not_accumulate() {
-        let watchers = ValueWatchers::default();
-        let mut kept = watchers.watch(&Resource::new("kept").unwrap());
-        for number in 0..1_000 {
-            drop(watchers.watch(&Resource::new(number.to_string()).unwrap()));
-        }
-        assert!(locked(&watchers.0).len() < 100);
-        assert_eq!(kept.try_recv(), Ok(None));
-    }
-}

@@ -1,11 +1,6 @@
-use std::{future::pending, pin::pin, time::Duration};
+use std::{future::pending, time::Duration};
 
-use futures::{
-    FutureExt, Stream,
-    channel::oneshot,
-    future::{Either, Shared, select},
-    stream::unfold,
-};
+use futures::{FutureExt, Stream, channel::oneshot, future::Shared, select_biased, stream::unfold};
 
 use crate::{
     client::{Lock, Redlock, RunOutput},
@@ -143,10 +138,10 @@ impl Election {
         };
         // The signal is polled first, so that no term starts after it.
         let terms = self.run_terms(shutdown.shared(), body);
-        select(pin!(forward_signal), pin!(terms))
-            .await
-            .factor_first()
-            .0
+        select_biased! {
+            result = forward_signal.fuse() => result,
+            result = terms.fuse() => result,
+        }
     }
 
     /// The owner label of the current leader, or a hash of its token if it has none. `None` if
@@ -202,9 +197,9 @@ impl Election {
     {
         let mut was_leader = false;
         loop {
-            let guard = match select(shutdown.clone(), pin!(self.win(was_leader))).await {
-                Either::Left(_) => return Ok(()),
-                Either::Right((guard, _)) => guard?,
+            let guard = select_biased! {
+                _ = shutdown.clone().fuse() => return Ok(()),
+                guard = self.win(was_leader).fuse() => guard?,
             };
             was_leader = true;
             let term = Term {

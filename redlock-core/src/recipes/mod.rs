@@ -21,5 +21,3 @@ pub use once::Once;
 pub use reentrant::{Reentrant, ReentrantGuard};
 pub use rw_lock::RwLock;
 pub use semaphore::Semaphore;
-
-pub(crate) use get_or_compute::ValueWatchers;

@@ -1,6 +1,6 @@
-use std::{fmt, pin::pin, time::Duration};
+use std::{fmt, time::Duration};
 
-use futures::future::{Either, select};
+use futures::{FutureExt, select_biased};
 
 use crate::{
     client::{Lock, Redlock, RunOutput},
@@ -162,9 +162,9 @@ impl Once {
         // Other ticks may hold the lock until the mark has expired, so watch the mark during the
         // wait.
         let lock = self.job.clone().timeout_since(called).into_future();
-        let guard = match select(pin!(watch.done()), lock).await {
-            Either::Left((done, _)) => return done.map(|()| None),
-            Either::Right((guard, _)) => guard?,
+        let guard = select_biased! {
+            done = watch.done().fuse() => return done.map(|()| None),
+            guard = lock.fuse() => guard?,
         };
         match watch.read().await {
             Ok(false) => Ok(Some(guard)),

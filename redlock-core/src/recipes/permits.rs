@@ -15,7 +15,7 @@ use futures::{
 };
 
 use crate::{
-    acquire::{Position, QueuePermit, SharedWait, Waiter, Won},
+    acquire::{Guards, Position, SharedWait, Turn, Waiter},
     client::{Lock, Redlock},
     held::Guard,
     outcome::Error,
@@ -41,7 +41,7 @@ impl Permits {
         )
     }
 
-    pub(super) fn locked(&self, settings: impl Fn(Lock) -> Lock) -> Self {
+    pub(super) fn with_settings(&self, settings: impl Fn(Lock) -> Lock) -> Self {
         Self(
             self.0
                 .iter()
@@ -68,7 +68,7 @@ impl Permits {
         }
         // Try the free permits first, and then those about which the nodes disagree or have not
         // answered.
-        let mut candidates = glance(self.shuffled(call)).await;
+        let mut candidates = read_all(self.shuffled(call)).await;
         candidates.retain(|(_, keys)| {
             keys.as_ref()
                 .is_none_or(|keys| keys.contains(&KeyState::Free))
@@ -96,7 +96,7 @@ impl Permits {
         waits
             .next()
             .await
-            .unwrap_or_else(|| Err(call.others_come_first()))
+            .expect("`begin` has checked that there is a valid permit")
     }
 
     /// All permits as parts of `call`, starting at a random one.
@@ -111,11 +111,11 @@ impl Permits {
 
 impl Gate {
     pub(super) fn new(redlock: &Redlock, name: &str, part: &str) -> Self {
-        Self(redlock.lock_parts(name, [part.to_owned()])).locked(|lock| lock)
+        Self(redlock.lock_parts(name, [part.to_owned()])).with_settings(|lock| lock)
     }
 
     /// Applies the settings of the permits, except those about the time for which a lock is held.
-    pub(super) fn locked(self, settings: impl Fn(Lock) -> Lock) -> Self {
+    pub(super) fn with_settings(self, settings: impl Fn(Lock) -> Lock) -> Self {
         let lock = settings(self.0).renewal(Renewal::off());
         Self(lock.max_hold(Duration::MAX).hold_at_least(Duration::ZERO))
     }
@@ -133,11 +133,14 @@ impl Gate {
 
     /// Whether a caller that needs all permits holds the gate.
     pub(super) async fn is_closed(&self, call: &Waiter) -> bool {
-        self.glance(call).await.as_deref().is_some_and(is_closed)
+        self.read_majority(call)
+            .await
+            .as_deref()
+            .is_some_and(is_closed)
     }
 
-    async fn glance(&self, call: &Waiter) -> Option<Vec<KeyState>> {
-        self.0.part_of(call).ok()?.glance().await
+    async fn read_majority(&self, call: &Waiter) -> Option<Vec<KeyState>> {
+        self.0.part_of(call).ok()?.read_majority().await
     }
 
     /// Acquires one permit, and waits at the gate only if necessary.
@@ -155,12 +158,13 @@ impl Gate {
             position.leave();
             return Ok(guard);
         }
-        let (permits, purpose) = (permits.clone(), format!("one of {}", permits.0.len()));
+        let purpose = format!("one of {}", permits.0.len());
+        let permits = permits.clone();
         let guards = self.pass(call, position, purpose, move |call, shared| {
             let permits = permits.clone();
             async move { Ok(vec![permits.acquire(call, shared).await?]) }.boxed()
         });
-        only(call, guards.await?)
+        guards.await.map(only)
     }
 
     /// Acquires a permit without the gate, if no other caller waits or if permits are plentiful.
@@ -174,7 +178,7 @@ impl Gate {
             position.set_blocked();
             return None;
         };
-        let gate = self.glance(call).await;
+        let gate = self.read_majority(call).await;
         let needed = if is_first && gate.as_deref().is_some_and(is_free) {
             match guess.quick_attempt(Some(turn)).await {
                 Err(Error::Contended(_)) => 1,
@@ -230,7 +234,7 @@ impl Gate {
                         more = acquire(&call, &shared).fuse() => more?,
                         () = extend_until_lost(&gate, &mut lock).fuse() => continue,
                     };
-                    return Ok(Won { lock, more });
+                    return Ok(Guards { lock, more });
                 }
             }
             .boxed()
@@ -254,24 +258,26 @@ pub(super) async fn extend_until_lost(call: &Waiter, guard: &mut Guard) {
 }
 
 /// Takes the turn of this process for a permit, unless another of its tasks holds or wants it.
-fn unused(permit: Waiter) -> Option<(QueuePermit, Waiter)> {
+fn unused(permit: Waiter) -> Option<(Turn, Waiter)> {
     Some((permit.try_enter_queue()?, permit))
 }
 
 /// Returns those of these permits that are free on the nodes.
 async fn free(permits: impl Iterator<Item = Waiter>) -> Vec<Waiter> {
-    let glances = glance(permits).await.into_iter();
-    glances
+    let permits = read_all(permits).await;
+    permits
+        .into_iter()
         .filter_map(|(permit, keys)| is_free(&keys?).then_some(permit))
         .collect()
 }
 
-async fn glance(permits: impl Iterator<Item = Waiter>) -> Vec<(Waiter, Option<Vec<KeyState>>)> {
-    let glance = |permit: Waiter| async move {
-        let keys = permit.glance().await;
+/// Reads the keys of each permit from a majority of the nodes.
+async fn read_all(permits: impl Iterator<Item = Waiter>) -> Vec<(Waiter, Option<Vec<KeyState>>)> {
+    let read = |permit: Waiter| async move {
+        let keys = permit.read_majority().await;
         (permit, keys)
     };
-    join_all(permits.map(glance)).await
+    join_all(permits.map(read)).await
 }
 
 /// Whether none of these nodes has a holder or a reservation.
@@ -285,8 +291,10 @@ fn is_closed(gate: &[KeyState]) -> bool {
 }
 
 /// The only guard of a call that wanted one.
-pub(super) fn only(call: &Waiter, mut guards: Vec<Guard>) -> Result<Guard, Error> {
-    guards.pop().ok_or_else(|| call.others_come_first())
+pub(super) fn only(mut guards: Vec<Guard>) -> Guard {
+    guards
+        .pop()
+        .expect("a successful call has a guard for each permit that it wanted")
 }
 
 /// Turns the refusal of a call that only tries into `None`.

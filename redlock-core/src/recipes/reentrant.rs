@@ -7,7 +7,8 @@ use std::{
 
 use futures::{
     FutureExt,
-    future::{BoxFuture, Either, Shared, WeakShared, select},
+    future::{BoxFuture, Shared, WeakShared, pending},
+    select_biased,
 };
 
 use crate::{
@@ -15,7 +16,7 @@ use crate::{
     client::Lock,
     held::Guard,
     outcome::{Error, Release},
-    runtime::{DropSignal, LazyTimer, locked},
+    runtime::{DropSignal, locked},
     types::Moment,
 };
 
@@ -85,8 +86,12 @@ impl Reentrant {
     /// If all calls that wait are dropped, whatever they have acquired is released in the
     /// background.
     pub async fn lock(&self) -> Result<ReentrantGuard, Error> {
-        let (inner, timeout) = (&self.lock.inner, self.lock.timeout);
-        let deadline = timeout.map(|timeout| inner.now().after(timeout));
+        let nodes = &self.lock.client.nodes;
+        let timeout = self
+            .lock
+            .timeout
+            .map(|timeout| (timeout, nodes.now().after(timeout)));
+        let deadline = timeout.map(|(_, deadline)| deadline);
         loop {
             let (acquiring, acquired) = {
                 let mut state = locked(&self.state);
@@ -96,30 +101,34 @@ impl Reentrant {
                     return Ok(ReentrantGuard { shared });
                 }
                 let acquired = state.acquired.subscribe();
-                let acquiring = join(&mut state.acquiring, || {
-                    let (mut lock, owner) = (self.lock.clone(), Arc::clone(&self.state));
-                    if let Some(deadline) = deadline {
-                        lock = lock.timeout(deadline.since(inner.now()));
-                    }
-                    async move { Ok(store(lock.await?, &owner)) }.boxed()
-                });
+                let acquiring = join(&mut state.acquiring, || self.acquire(deadline));
                 (acquiring, acquired)
             };
-            // With a zero timeout, set no timer, so that one attempt can complete.
-            let timer_at = deadline.filter(|_| timeout != Some(Duration::ZERO));
-            let timer = LazyTimer::new(inner, timer_at.unwrap_or(Moment::at(Duration::MAX)));
-            match select(acquiring, select(acquired, timer)).await {
-                // The shared wait belonged to a call with an earlier deadline. Start a new one.
-                Either::Left((Err(Error::TimedOut { .. }), _))
-                    if deadline.is_some_and(|deadline| inner.now() < deadline) => {}
-                Either::Left((result, _)) => return Ok(ReentrantGuard { shared: result? }),
+            let timed_out = async {
+                match timeout {
+                    // With a zero timeout, set no timer, so that one attempt can complete.
+                    Some((timeout, deadline)) if !timeout.is_zero() => {
+                        nodes.timer(deadline).await;
+                        timeout
+                    }
+                    _ => pending().await,
+                }
+            };
+            select_biased! {
+                result = acquiring.fuse() => {
+                    // If the shared wait belonged to a call with an earlier deadline, start anew.
+                    let ended_early = matches!(result, Err(Error::TimedOut { .. }))
+                        && deadline.is_some_and(|deadline| nodes.now() < deadline);
+                    if !ended_early {
+                        return Ok(ReentrantGuard { shared: result? });
+                    }
+                }
                 // Another call, such as `try_lock`, has acquired the lock for this owner.
-                Either::Right((Either::Left(_), _)) => {}
-                // This call's deadline has passed, although the shared wait may continue.
-                Either::Right((Either::Right(_), _)) => {
+                _ = acquired.fuse() => {}
+                // The shared wait may continue for other calls.
+                timeout = timed_out.fuse() => {
                     let resources = self.lock.spec()?.resources;
-                    let last = Box::new(Obstacle::Others.into_error(inner, &resources));
-                    let timeout = timeout.unwrap_or_default();
+                    let last = Box::new(Obstacle::Others.into_error(nodes, &resources));
                     return Err(Error::TimedOut {
                         resources,
                         timeout,
@@ -128,6 +137,16 @@ impl Reentrant {
                 }
             }
         }
+    }
+
+    /// Starts the wait that all calls of this owner share.
+    fn acquire(&self, deadline: Option<Moment>) -> Call<Arc<Guard>> {
+        let mut lock = self.lock.clone();
+        if let Some(deadline) = deadline {
+            lock = lock.timeout(deadline.since(self.lock.runtime().now()));
+        }
+        let owner = Arc::clone(&self.state);
+        async move { Ok(store(lock.await?, &owner)) }.boxed()
     }
 
     /// Acquires the lock if it is free, or held by this owner. `None` means that another client
@@ -150,7 +169,8 @@ impl Reentrant {
                 return Ok(Some(ReentrantGuard { shared }));
             }
             join(&mut state.trying, || {
-                let (lock, owner) = (self.lock.clone(), Arc::clone(&self.state));
+                let lock = self.lock.clone();
+                let owner = Arc::clone(&self.state);
                 async move { Ok(lock.try_acquire().await?.map(|guard| store(guard, &owner))) }
                     .boxed()
             })
@@ -167,13 +187,14 @@ impl Reentrant {
 fn join<T: Clone>(running: &mut Joinable<T>, start: impl FnOnce() -> Call<T>) -> Shared<Call<T>> {
     // A future that has completed may still exist, because a call has not read its result.
     let joint = running.as_ref().and_then(WeakShared::upgrade);
+    if let Some(joint) = joint
+        && joint.peek().is_none()
+    {
+        return joint;
+    }
+    let joint = start().shared();
+    *running = joint.downgrade();
     joint
-        .filter(|joint| joint.peek().is_none())
-        .unwrap_or_else(|| {
-            let joint = start().shared();
-            *running = joint.downgrade();
-            joint
-        })
 }
 
 /// Makes `guard` the guard of this owner.

@@ -82,9 +82,9 @@ impl RwLock {
     /// [`owner`](Lock::owner).
     pub fn locked(self, settings: impl Fn(Lock) -> Lock) -> Self {
         Self {
-            readers: self.readers.locked(&settings),
+            readers: self.readers.with_settings(&settings),
             writer: settings(self.writer).without_queue(),
-            gate: self.gate.locked(&settings),
+            gate: self.gate.with_settings(&settings),
         }
     }
 
@@ -176,7 +176,7 @@ impl RwLock {
         let guards = gate.pass(call, position, "write".into(), |call, shared| {
             async move { Ok(vec![call.queue_and_contest(shared).await?]) }.boxed()
         });
-        only(call, guards.await?)
+        guards.await.map(only)
     }
 }
 

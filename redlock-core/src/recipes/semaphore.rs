@@ -67,8 +67,8 @@ impl Semaphore {
     /// [`owner`](Lock::owner).
     pub fn locked(self, settings: impl Fn(Lock) -> Lock) -> Self {
         Self {
-            permits: self.permits.locked(&settings),
-            gate: self.gate.locked(&settings),
+            permits: self.permits.with_settings(&settings),
+            gate: self.gate.with_settings(&settings),
             ..self
         }
     }
@@ -88,7 +88,7 @@ impl Semaphore {
     pub async fn acquire(&self) -> Result<Guard, Error> {
         let call = self.begin()?;
         let guards = self.acquire_all(&call, 1).await;
-        call.finish(guards.and_then(|guards| only(&call, guards)))
+        call.finish(guards.map(only))
     }
 
     /// Acquires a permit if one is free. `None` means that others hold all of them.
@@ -131,10 +131,11 @@ impl Semaphore {
         // Observers see one call for each permit.
         let mut first = Some(call);
         let finish = |guard| {
-            first
-                .take()
-                .map_or_else(|| self.begin(), Ok)?
-                .finish(Ok(guard))
+            let call = match first.take() {
+                Some(call) => call,
+                None => self.begin()?,
+            };
+            call.finish(Ok(guard))
         };
         guards.into_iter().map(finish).collect()
     }
@@ -156,7 +157,8 @@ impl Semaphore {
         if wanted == 1 {
             return Ok(vec![self.gate.acquire_one(call, &self.permits).await?]);
         }
-        let (permits, purpose) = (self.permits.clone(), format!("{wanted} of {}", self.count));
+        let permits = self.permits.clone();
+        let purpose = format!("{wanted} of {}", self.count);
         let position = self.gate.enter_queue(call)?;
         let guards = self
             .gate
@@ -200,8 +202,9 @@ fn check(given: usize, most: usize) -> Result<(), ConfigError> {
     if (1..=most).contains(&given) {
         return Ok(());
     }
-    let message = "permits are not possible, the number must be between 1 and";
-    Err(ConfigError::new(format!("{given} {message} {most}")))
+    Err(ConfigError::new(format!(
+        "{given} permits are not possible, the number must be between 1 and {most}"
+    )))
 }
 
 /// The maximum number of permits. It is small because finding a free one may mean inspecting them

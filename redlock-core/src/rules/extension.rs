@@ -223,7 +223,8 @@ impl HeldLock {
                 ExtensionStep::Lost(self.mark_lost(LossReason::Expired))
             }
             _ if Mutant::FailedExtensionReleases.is_on() => {
-                let (reason, release) = (LossReason::Expired, self.nodes.confirmed);
+                let reason = LossReason::Expired;
+                let release = self.nodes.confirmed;
                 ExtensionStep::Lost(Loss { reason, release })
             }
             outcome => ExtensionStep::Unchanged(outcome),

@@ -7,7 +7,7 @@
 //! A lock goes through these steps:
 //!
 //! 1. [`Attempt::start`] notes the time. The caller sends a request to every node, and reports each
-//!    [`NodeResponse`].
+//!    [`NodeResponse`](crate::NodeResponse).
 //! 2. As soon as a majority has granted the lock, the attempt returns a [`HeldLock`]. As soon as a
 //!    majority is impossible, it fails, and its [`CleanupPlan`] lists the nodes to release. Slow
 //!    nodes delay neither.

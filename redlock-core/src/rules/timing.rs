@@ -227,8 +227,6 @@ mod tests {
     use super::*;
     use crate::rules::fixtures::{MS, at, ttl};
 
-    const NANOSECOND: Duration = Duration::from_nanos(1);
-
     #[test]
     fn the_default_drift_is_one_percent_plus_two_milliseconds() {
         assert_eq!(Drift::default(), Drift::new(0.01, 2 * MS).unwrap());
@@ -269,7 +267,9 @@ mod tests {
         ) {
             let ttl = Ttl::new(Duration::from_nanos(nanos)).unwrap();
             let validity = Drift { ppb, constant: 2_000_000 }.validity(ttl).as_nanos();
-            let (ttl, ppb, billion) = (u128::from(nanos), u128::from(ppb), 1_000_000_000_u128);
+            let ttl = u128::from(nanos);
+            let ppb = u128::from(ppb);
+            let billion = 1_000_000_000_u128;
             prop_assert!(validity * (billion + ppb) <= ttl * billion);
             let exact = (ttl * (billion - ppb) / billion).saturating_sub(2_000_000);
             prop_assert_eq!(validity, exact);

@@ -7,7 +7,7 @@ use std::{
 use futures::{FutureExt, future::BoxFuture};
 
 use super::Runtime;
-use crate::{fanout::RedlockInner, types::Moment};
+use crate::types::Moment;
 
 /// A timer that is started when it is first polled.
 pub(crate) struct LazyTimer {
@@ -17,9 +17,9 @@ pub(crate) struct LazyTimer {
 }
 
 impl LazyTimer {
-    pub(crate) fn new(inner: &RedlockInner, deadline: Moment) -> Self {
+    pub(crate) fn new(runtime: &Arc<dyn Runtime>, deadline: Moment) -> Self {
         Self {
-            runtime: Arc::clone(&inner.runtime),
+            runtime: Arc::clone(runtime),
             deadline,
             sleep: None,
         }

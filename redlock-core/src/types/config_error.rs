@@ -12,9 +12,7 @@ impl ConfigError {
     /// The error with this message: one sentence without a full stop.
     #[must_use]
     pub fn new(message: impl Into<Arc<str>>) -> Self {
-        let message = message.into();
-        search_for_secrets!("{message}");
-        Self(message)
+        Self(message.into())
     }
 }
 

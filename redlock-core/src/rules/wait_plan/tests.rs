@@ -42,7 +42,8 @@ fn turn_of(number: u64) -> Notification {
 #[test]
 fn the_responses_show_what_blocked_an_attempt() {
     const PENDING: NodeResponse = NodeResponse::Pending;
-    let (a, b) = (held_by(A, 9), held_by(B, 9));
+    let a = held_by(A, 9);
+    let b = held_by(B, 9);
     for (of, expected) in [
         (&[a, a, GRANTED][..], BlockedBy::Holder(A)),
         (&[a, a, PENDING], BlockedBy::Holder(A)),
@@ -62,7 +63,8 @@ fn the_responses_show_what_blocked_an_attempt() {
 #[test]
 fn a_missing_response_can_reveal_the_holder() {
     const PENDING: NodeResponse = NodeResponse::Pending;
-    let (a, b) = (held_by(A, 900), held_by(B, 900));
+    let a = held_by(A, 900);
+    let b = held_by(B, 900);
     for (of, expected) in [
         (&[a, PENDING][..], true),
         (&[a, a, PENDING, GRANTED], true),

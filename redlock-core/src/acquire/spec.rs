@@ -1,0 +1,17 @@
+use super::trace::AcquireTrace;
+use crate::{
+    held::ValidSettings,
+    types::{Owner, ResourceSet, Token},
+};
+
+/// The validated parameters for acquiring a lock.
+#[derive(Clone)]
+pub(crate) struct LockSpec {
+    pub(crate) resources: ResourceSet,
+    pub(crate) settings: ValidSettings,
+    /// The caller's token, for a single attempt. If `None`, each attempt gets a random one.
+    pub(crate) token: Option<Token>,
+    /// The label of random tokens.
+    pub(crate) owner: Option<Owner>,
+    pub(crate) trace: AcquireTrace,
+}

@@ -1,0 +1,42 @@
+//! Runs a closure under a lock.
+
+use super::sealed::Sealed;
+use crate::{held::Guard, outcome::Error, types::Lease};
+
+/// Runs the body for as long as the guard is valid, and releases the lock.
+pub(super) async fn run_under<F, R, T, E>(guard: Guard, body: F) -> Result<T, E>
+where
+    F: AsyncFnOnce(Lease) -> R,
+    R: RunOutput<T, E>,
+    E: From<Error>,
+{
+    let value = guard.while_held(body(guard.lease())).await?;
+    guard.release().await;
+    value.into_result()
+}
+
+/// What the body of [`Lock::run`](crate::Lock::run) may return: `()`, or a `Result` whose error can
+/// be made from an [`Error`].
+#[diagnostic::on_unimplemented(
+    message = "the job must return `()` or a `Result`, not `{Self}`",
+    label = "this job returns `{Self}`",
+    note = "the error of the `Result` must implement `From<redlocks::Error>`, as `anyhow::Error` does",
+    note = "to return a value from a job that cannot fail: `Ok::<_, redlocks::Error>(value)`",
+    note = "`Guard::while_held` runs a job with any return type"
+)]
+pub trait RunOutput<T, E>: Sealed {
+    #[doc(hidden)]
+    fn into_result(self) -> Result<T, E>;
+}
+
+impl RunOutput<(), Error> for () {
+    fn into_result(self) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+impl<T, E: From<Error>> RunOutput<T, E> for Result<T, E> {
+    fn into_result(self) -> Self {
+        self
+    }
+}

@@ -1,0 +1,90 @@
+use std::{sync::Arc, time::Duration};
+
+use super::watchers::Watchers;
+use crate::{
+    acquire::WaitQueues,
+    fanout::{Nodes, inspect},
+    held::{HeldLocks, LockSettings, Settings, ValidSettings},
+    node::Capability,
+    outcome::{Error, Status},
+    types::{ConfigError, Owner, Resource, ResourceSet},
+};
+
+/// The state that a `Redlock` shares with its clones and its locks.
+pub(crate) struct Client {
+    pub(crate) nodes: Arc<Nodes>,
+    pub(super) locks: Arc<HeldLocks>,
+    pub(crate) queues: Arc<WaitQueues>,
+    /// The tasks that wait for a cached value.
+    pub(crate) watchers: Watchers,
+    /// The checked form of the default settings, which most locks use unchanged.
+    pub(super) defaults: ValidSettings,
+    /// The default owner label for tokens.
+    pub(crate) owner: Option<Owner>,
+    /// Whether the nodes add a prefix to all names.
+    pub(super) has_key_prefix: bool,
+}
+
+impl Client {
+    pub(crate) fn settings(&self) -> &Settings {
+        &self.locks.settings
+    }
+
+    /// Requests the state of a lock from all nodes. Once the state is known, waits at most
+    /// `time_for_others` for the remaining nodes.
+    pub(crate) async fn inspect(
+        &self,
+        resource: Resource,
+        time_for_others: Duration,
+    ) -> Result<Status, Error> {
+        inspect(
+            &self.nodes,
+            resource,
+            self.settings().drift,
+            time_for_others,
+        )
+        .await
+    }
+
+    /// Checks the settings of one lock, before anything is sent.
+    pub(super) fn check_settings(&self, lock: LockSettings) -> Result<ValidSettings, ConfigError> {
+        if lock == self.settings().lock {
+            return Ok(self.defaults);
+        }
+        self.settings().check(lock)
+    }
+
+    /// Checks that all nodes support what the lock needs.
+    pub(super) fn check_support(
+        &self,
+        resources: &ResourceSet,
+        settings: &ValidSettings,
+    ) -> Result<(), ConfigError> {
+        let without = |capability| {
+            self.nodes
+                .iter()
+                .find(|node| !node.info().supports(capability))
+        };
+        let is_multi = resources.only().is_none();
+        let problem = if is_multi && let Some(node) = without(Capability::MultiLock) {
+            format!(
+                "{} cannot lock several resources together: the node does not support it, or it has \
+                 a restart quarantine",
+                node.label()
+            )
+        } else if is_multi && settings.fencing {
+            format!(
+                "a lock on {} resources cannot have a fencing token: lock them one by one, or \
+                 without fencing",
+                resources.len()
+            )
+        } else if settings.fencing
+            && let Some(node) = without(Capability::Fencing)
+        {
+            format!("{} does not support fencing tokens", node.label())
+        } else {
+            return Ok(());
+        };
+        Err(ConfigError::new(problem))
+    }
+}

@@ -1,0 +1,73 @@
+//! Reports problems of single nodes to observers.
+
+use std::sync::{Arc, Mutex};
+
+use super::nodes::Nodes;
+use crate::{
+    events::{NodeFailed, Observer, Warning},
+    node::NodeError,
+    rules::NodeSet,
+    runtime::locked,
+    types::{NodeResponse, ResourceSet, Ttl, Vote},
+};
+
+/// The nodes for which each kind of warning has already been reported.
+#[derive(Default)]
+pub(crate) struct Warned {
+    volatile: Mutex<NodeSet>,
+    evicting: Mutex<NodeSet>,
+    silent: Mutex<NodeSet>,
+}
+
+impl Nodes {
+    /// Notifies observers of a node that has failed.
+    pub(super) fn report_failure(&self, resources: Option<&ResourceSet>, error: &NodeError) {
+        self.observers
+            .notify(Observer::node_failed, &NodeFailed { resources, error });
+    }
+
+    /// Warns observers, once, if this node has granted a lock but may have forgotten another one in
+    /// a restart.
+    pub(crate) fn warn_if_volatile(&self, index: usize, response: NodeResponse, ttl: Ttl) {
+        if !self.observers.want_warnings()
+            || !matches!(response, NodeResponse::Vote(Vote::Granted { .. }))
+        {
+            return;
+        }
+        let uptime = self[index]
+            .info()
+            .volatile_uptime()
+            .filter(|uptime| *uptime < ttl.get());
+        let Some(uptime) = uptime else { return };
+        if locked(&self.warned.volatile).insert(index) {
+            let label = Arc::clone(&self.labels[index]);
+            let ttl = ttl.get();
+            let warning = Warning::VolatileServer { label, uptime, ttl };
+            self.observers.notify(Observer::warning, &warning);
+        }
+    }
+
+    /// Warns observers, once, if this node may evict locks.
+    pub(crate) fn warn_if_evicting(&self, index: usize) {
+        if self.observers.want_warnings()
+            && self[index].info().may_evict()
+            && locked(&self.warned.evicting).insert(index)
+        {
+            let warning = Warning::EvictingServer {
+                label: Arc::clone(&self.labels[index]),
+            };
+            self.observers.notify(Observer::warning, &warning);
+        }
+    }
+
+    /// Warns observers, once, that this node sends no notifications.
+    pub(crate) fn warn_if_silent(&self, index: usize, error: Option<NodeError>) {
+        if self.observers.want_warnings() && locked(&self.warned.silent).insert(index) {
+            let warning = Warning::NoNotifications {
+                label: Arc::clone(&self.labels[index]),
+                error,
+            };
+            self.observers.notify(Observer::warning, &warning);
+        }
+    }
+}

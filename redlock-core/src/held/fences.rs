@@ -1,0 +1,80 @@
+use std::{collections::HashMap, sync::Mutex};
+
+use crate::{
+    runtime::locked,
+    types::{Fence, Resource},
+};
+
+/// The latest known fencing tokens of recently used resources.
+///
+/// The highest counter seen is sent as a hint, so that all nodes choose the same next token. The
+/// last token issued is used to detect that the nodes have lost their counters.
+#[derive(Debug, Default)]
+pub(crate) struct FenceCache(Mutex<HashMap<Resource, KnownFence>>);
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct KnownFence {
+    /// The largest counter that a node has reported.
+    pub(crate) highest_seen: Fence,
+    /// The largest fence of a lock that this process has held.
+    pub(crate) last_issued: Fence,
+}
+
+impl FenceCache {
+    /// Limits the cache to a few hundred kilobytes.
+    const MAX_RESOURCES: usize = 4096;
+
+    pub(crate) fn get(&self, resource: &Resource) -> KnownFence {
+        locked(&self.0).get(resource).copied().unwrap_or_default()
+    }
+
+    /// Records a counter that a node has reported.
+    pub(crate) fn seen(&self, resource: &Resource, fence: Fence) {
+        self.change(resource, |known| {
+            known.highest_seen = known.highest_seen.max(fence)
+        });
+    }
+
+    /// Records the fencing token of a lock that this process has acquired.
+    pub(crate) fn issued(&self, resource: &Resource, fence: Fence) {
+        self.change(resource, |known| {
+            known.last_issued = known.last_issued.max(fence)
+        });
+    }
+
+    fn change(&self, resource: &Resource, change: impl FnOnce(&mut KnownFence)) {
+        let mut fences = locked(&self.0);
+        if fences.len() >= Self::MAX_RESOURCES && !fences.contains_key(resource) {
+            // The cache is full. The next attempt on each evicted resource has no hint, and cannot
+            // detect lost counters.
+            fences.clear();
+        }
+        change(fences.entry(resource.clone()).or_default());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_largest_fences_are_kept_for_a_limited_number_of_resources() {
+        let resource = |number: usize| Resource::new(number.to_string()).unwrap();
+        let fences = FenceCache::default();
+        fences.issued(&resource(0), Fence::new(7));
+        fences.issued(&resource(0), Fence::new(5));
+        fences.seen(&resource(0), Fence::new(9));
+        let known = fences.get(&resource(0));
+        assert_eq!(
+            (known.highest_seen, known.last_issued),
+            (Fence::new(9), Fence::new(7))
+        );
+        for number in 1..FenceCache::MAX_RESOURCES {
+            fences.seen(&resource(number), Fence::new(1));
+        }
+        assert_eq!(fences.get(&resource(0)).last_issued, Fence::new(7));
+        fences.seen(&resource(FenceCache::MAX_RESOURCES), Fence::new(1));
+        assert_eq!(fences.get(&resource(0)).last_issued, Fence::default());
+        assert_eq!(locked(&fences.0).len(), 1);
+    }
+}
