@@ -144,7 +144,7 @@ impl NodeSubscription {
         if let Some(connected_at) = self.connected_at.take()
             && self.nodes.now().since(connected_at) >= STABLE_AFTER
         {
-            self.failures = 0;
+            self.failures = 1;
         }
         if !is_first {
             self.pause().await;
@@ -172,9 +172,8 @@ impl NodeSubscription {
 
     /// Waits until it is time to subscribe again.
     async fn pause(&self) {
-        let longest = MIN_PAUSE
-            .saturating_mul(1 << self.failures.min(16))
-            .min(MAX_PAUSE);
+        let doublings = self.failures.saturating_sub(1).min(16);
+        let longest = MIN_PAUSE.saturating_mul(1 << doublings).min(MAX_PAUSE);
         let random = f64::from(self.nodes.random_u32()) / f64::from(u32::MAX);
         let end = self.nodes.now().after(longest.mul_f64(1.0 - random / 2.0));
         self.nodes.runtime.sleep_until(end).await;

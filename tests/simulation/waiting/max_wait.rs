@@ -138,10 +138,9 @@ impl SubscriptionCuts {
     }
 
     fn pause(&self) -> Duration {
-        if self.count == 0 {
-            Duration::ZERO
-        } else {
-            RECONNECT * (1 << self.count.min(16))
+        match self.count.checked_sub(1) {
+            Some(doublings) => RECONNECT * (1 << doublings.min(16)),
+            None => Duration::ZERO,
         }
     }
 }
