@@ -7,7 +7,7 @@
 //! ```
 //! use std::sync::Arc;
 //!
-//! use redlock_core::{LockNode, Runtime, TokioRuntime, async_trait};
+//! use redlock_core::{LockNode, async_trait};
 //! use redlock_testkit::{MemoryNode, conformance::{Report, Subject}};
 //!
 //! struct Memory(MemoryNode);
@@ -16,10 +16,6 @@
 //! impl Subject for Memory {
 //!     async fn open(&self) -> Arc<dyn LockNode> {
 //!         Arc::new(self.0.clone())
-//!     }
-//!
-//!     fn runtime(&self) -> Arc<dyn Runtime> {
-//!         Arc::new(TokioRuntime::new())
 //!     }
 //! }
 //!
@@ -31,7 +27,7 @@
 //! ```
 //!
 //! Rules about features that a node does not [support](redlock_core::NodeInfo::supports) are not
-//! applicable.
+//! applicable, and are skipped. A node that reports a feature and then answers "unsupported" fails.
 //!
 //! One rule needs a test of your own: a repeated reset does not delete the next holder's lock. That
 //! is only visible if replies are lost on the way, for example with the
@@ -55,18 +51,18 @@ mod suite;
 
 use std::{borrow::Cow, fmt, sync::Arc};
 
-use redlock_core::{LockNode, Resource, Runtime, Token, Ttl, async_trait};
+use redlock_core::{LockNode, Resource, Runtime, Token, TokioRuntime, Ttl, async_trait};
 
 pub use self::{
     report::Report,
     rules::{Finding, Rule, check},
-    suite::assert_conforms,
+    suite::{assert_conforms, assert_not_broken},
 };
 
 /// A store and its nodes.
 ///
-/// Only two methods are required. The others set up special situations. If you omit one, the rules
-/// that depend on it are reported as not applicable.
+/// Only [`open`](Self::open) is required. Most others set up special situations. If you omit one,
+/// the rules that depend on it are reported as not applicable.
 ///
 /// Each rule gets its own subject, with an empty store.
 #[async_trait]
@@ -74,8 +70,10 @@ pub trait Subject: Send + Sync {
     /// Opens another node of this store, with its own connection, as another process would.
     async fn open(&self) -> Arc<dyn LockNode>;
 
-    /// The clock that the store uses, and a runtime for tasks.
-    fn runtime(&self) -> Arc<dyn Runtime>;
+    /// The clock that the store uses, and a runtime for tasks. Default: tokio.
+    fn runtime(&self) -> Arc<dyn Runtime> {
+        Arc::new(TokioRuntime::new())
+    }
 
     /// Confirms that the node sends notifications only when a request asks for them.
     ///

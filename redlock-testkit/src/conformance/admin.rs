@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use redlock_core::{Cursor, FailureKind, Fence, LockEntry, LockPage, Resource, Vote};
+use redlock_core::{Fence, LockEntry, LockPage, Resource, Vote};
 
 use super::{
     context::{
@@ -142,14 +142,14 @@ pub(super) async fn a_page_searches_a_part_of_the_store(context: &Context<'_>) -
             .acquire_for(&resource(format!("{number}")), &token("mine"), *HOUR)
             .await?;
     }
-    let first = page(context, "", None).await?;
+    let first = context.node.list("", None).await?;
     let count = first.locks.len();
     ensure!(count <= MANY / 2, "one page has {count} of {MANY} locks.");
     ensure!(
         first.next.is_some(),
         "the only page has {count} of {MANY} locks."
     );
-    let first = page(context, "nothing", None).await?;
+    let first = context.node.list("nothing", None).await?;
     ensure!(first.next.is_some(), "one page has searched {MANY} locks.");
     let found = list(context, "").await?.len();
     ensure!(found == MANY, "{found} of {MANY} locks were listed.");
@@ -169,7 +169,7 @@ pub(super) async fn a_list_is_complete_while_other_locks_change(
     }
     let (mut from, mut stayed, mut added) = (None, BTreeMap::new(), 0);
     for _ in 0..MOST_PAGES {
-        let LockPage { locks, next } = page(context, "", from.as_ref()).await?;
+        let LockPage { locks, next } = context.node.list("", from.as_ref()).await?;
         for lock in locks {
             if lock.resource.as_str().ends_with("is reset") {
                 context.node.reset(&lock.resource).await?;
@@ -265,16 +265,6 @@ pub(super) async fn listing_an_unreachable_store_is_an_error(context: &Context<'
     failed(node, "reset", node.reset(&resource("r")).await)
 }
 
-/// Fetches one page. Some nodes can reset locks but cannot list them.
-async fn page(context: &Context<'_>, prefix: &str, from: Option<&Cursor>) -> RuleResult<LockPage> {
-    match context.node.list(prefix, from).await {
-        Err(error) if error.kind() == FailureKind::Unsupported => Err(RuleFailure::NotApplicable(
-            "the node cannot list its locks".into(),
-        )),
-        page => Ok(page?),
-    }
-}
-
 /// The locks on all pages.
 pub(super) async fn list(
     context: &Context<'_>,
@@ -282,7 +272,7 @@ pub(super) async fn list(
 ) -> RuleResult<BTreeMap<Resource, LockEntry>> {
     let (mut found, mut from) = (BTreeMap::new(), None);
     for _ in 0..MOST_PAGES {
-        let LockPage { locks, next } = page(context, prefix, from.as_ref()).await?;
+        let LockPage { locks, next } = context.node.list(prefix, from.as_ref()).await?;
         found.extend(locks.into_iter().map(|lock| (lock.resource.clone(), lock)));
         from = next;
         if from.is_none() {

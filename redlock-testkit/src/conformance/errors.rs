@@ -25,6 +25,18 @@ pub(super) async fn unsupported_requests_are_rejected(context: &Context<'_>) -> 
         unsupported("list", node.list("", None).await)?;
         unsupported("reset", node.reset(&name).await)?;
     }
+    // The rules of the queue need notifications, so they are skipped for some nodes with a queue.
+    if node.info().supports(Capability::Queue) {
+        let kind = node
+            .queue_length(&name)
+            .await
+            .err()
+            .map(|error| error.kind());
+        ensure!(
+            kind != Some(FailureKind::Unsupported),
+            "the node reports a queue, and does not support `queue_length`."
+        );
+    }
     context.expect_held(&name, &mine).await?;
     // Any node gets such releases, whether or not it can notify.
     let vote = node.release_and_notify(&name, &mine).await?;

@@ -202,7 +202,7 @@ macro_rules! conformance_rules {
             nodes_of_different_stores_have_different_ids in identity:
                 "Nodes of different stores have different server ids.";
             unsupported_requests_are_rejected in errors:
-                "Requests of unsupported features fail with the kind `Unsupported`, and change nothing.";
+                "Only requests of unsupported features fail with the kind `Unsupported`, and they change nothing.";
             a_key_of_other_data_is_never_changed in errors:
                 "A key that was not set by a lock is never changed or deleted.";
             a_key_of_other_data_is_an_error in errors:

@@ -1,6 +1,22 @@
 use super::{Finding, Rule, Subject, check};
 
-/// Checks the rule with this name. [`conformance_tests!`](crate::conformance_tests) calls this.
+/// Checks the rule with this name, and skips it if it is not applicable.
+/// [`conformance_tests!`](crate::conformance_tests) calls this.
+///
+/// # Panics
+///
+/// If the node breaks the rule, or if there is no rule with this name.
+pub async fn assert_not_broken(name: &str, subject: &dyn Subject) {
+    let rule = rule_named(name);
+    match check(rule, subject).await {
+        Finding::Holds => {}
+        Finding::NotApplicable(why) => println!("{name} is not applicable: {why}"),
+        Finding::Broken(how) => panic!("{} But {how}", rule.demand()),
+    }
+}
+
+/// Checks the rule with this name, and skips it only if it is listed as `lacking`.
+/// [`conformance_tests!`](crate::conformance_tests) calls this if it has such a list.
 ///
 /// # Panics
 ///
@@ -13,7 +29,7 @@ pub async fn assert_conforms(name: &str, subject: &dyn Subject, lacking: &[&str]
         let is_known = Rule::ALL.iter().any(|rule| rule.is_meant_by(word));
         assert!(is_known, "there is no rule {word}");
     }
-    let rule = Rule::named(name).unwrap_or_else(|| panic!("there is no rule {name}"));
+    let rule = rule_named(name);
     let finding = check(rule, subject).await;
     let is_listed = lacking.iter().any(|word| rule.is_meant_by(word));
     match (finding, is_listed) {
@@ -30,47 +46,75 @@ pub async fn assert_conforms(name: &str, subject: &dyn Subject, lacking: &[&str]
 /// Creates a test for each [`Rule`](crate::conformance::Rule), from an expression that returns a
 /// new [`Subject`](crate::conformance::Subject) and may await.
 ///
-/// List the rules that cannot be checked under `lacking`. A test fails if its rule is not
-/// applicable and not listed, or if it is listed and holds. These words stand for all rules of an
-/// optional feature: `multi_lock`, `fencing`, `notifications`, `admin` and `quarantine`.
+/// A test fails if the node breaks its rule. If the rule is not applicable, the test passes and
+/// prints the reason: run `cargo test -- --show-output` to see it.
 ///
 /// The tests have the attribute `#[tokio::test]`, unless another one is given.
 ///
 /// ```
-/// # struct Mine;
-/// # impl Mine { async fn start() -> Self { Self } }
-/// # #[redlock_core::async_trait]
-/// # impl redlock_testkit::conformance::Subject for Mine {
-/// #     async fn open(&self) -> std::sync::Arc<dyn redlock_core::LockNode> { unimplemented!() }
-/// #     fn runtime(&self) -> std::sync::Arc<dyn redlock_core::Runtime> { unimplemented!() }
-/// # }
-/// mod mine {
-///     # use super::Mine;
-///     redlock_testkit::conformance_tests! {
-///         #[tokio::test(start_paused = true)]
-///         Mine::start().await,
-///         lacking: notifications, a_closed_connection_is_replaced
+/// use std::sync::Arc;
+///
+/// use redlock_core::{LockNode, async_trait};
+/// use redlock_testkit::{MemoryNode, conformance::Subject, conformance_tests};
+///
+/// struct MyStore(MemoryNode);
+///
+/// #[async_trait]
+/// impl Subject for MyStore {
+///     async fn open(&self) -> Arc<dyn LockNode> {
+///         Arc::new(self.0.clone())
 ///     }
+/// }
+///
+/// conformance_tests! {
+///     #[tokio::test(start_paused = true)]
+///     MyStore(MemoryNode::named("mine"))
 /// }
 /// # fn main() {}
 /// ```
+///
+/// # Making sure that no rule is skipped by accident
+///
+/// Add the rules that may be skipped after the subject: `lacking: notifications,
+/// a_closed_connection_is_replaced`, or `lacking: nothing`. A test then also fails if its rule is
+/// not applicable and not listed, or if it is listed and holds. These words stand for all rules of
+/// an optional feature: `multi_lock`, `fencing`, `notifications`, `queue`, `admin` and
+/// `quarantine`.
 #[macro_export]
 macro_rules! conformance_tests {
-    (#[$($test:tt)*] $subject:expr $(, lacking: $($lacking:ident),* $(,)?)?) => {
+    (#[$($test:tt)*] $subject:expr $(,)?) => {
         $crate::conformance_rules! {
-            { $crate::__conformance_test } { [$($test)*] [$subject] [$($($lacking)*)?] }
+            { $crate::__conformance_test } { [$($test)*] [$subject] any }
         }
     };
-    ($subject:expr $(, lacking: $($lacking:ident),* $(,)?)?) => {
-        $crate::conformance_tests! { #[tokio::test] $subject $(, lacking: $($lacking),*)? }
+    (#[$($test:tt)*] $subject:expr, lacking: nothing $(,)?) => {
+        $crate::conformance_rules! {
+            { $crate::__conformance_test } { [$($test)*] [$subject] [] }
+        }
+    };
+    (#[$($test:tt)*] $subject:expr, lacking: $($lacking:ident),+ $(,)?) => {
+        $crate::conformance_rules! {
+            { $crate::__conformance_test } { [$($test)*] [$subject] [$($lacking)+] }
+        }
+    };
+    ($subject:expr $(, lacking: $($lacking:ident),+)? $(,)?) => {
+        $crate::conformance_tests! { #[tokio::test] $subject $(, lacking: $($lacking),+)? }
     };
 }
 
+/// Defines the tests. The rules that may be skipped are `any`, or a list in brackets.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __conformance_test {
     ({ $test:tt $subject:tt $lacking:tt } $($name:ident in $module:ident: $demand:literal;)*) => {
         $($crate::__conformance_test! { @one $name $test $subject $lacking })*
+    };
+    (@one $name:ident [$($test:tt)*] [$subject:expr] any) => {
+        #[$($test)*]
+        async fn $name() {
+            let subject = $subject;
+            $crate::conformance::assert_not_broken(stringify!($name), &subject).await;
+        }
     };
     (@one $name:ident [$($test:tt)*] [$subject:expr] [$($lacking:ident)*]) => {
         #[$($test)*]
@@ -80,4 +124,8 @@ macro_rules! __conformance_test {
             $crate::conformance::assert_conforms(stringify!($name), &subject, lacking).await;
         }
     };
+}
+
+fn rule_named(name: &str) -> Rule {
+    Rule::named(name).unwrap_or_else(|| panic!("there is no rule {name}"))
 }

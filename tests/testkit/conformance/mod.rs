@@ -5,6 +5,7 @@ mod broken;
 mod defect;
 mod fencing;
 mod memory;
+mod minimal;
 mod multi_lock;
 mod node;
 mod notifications;

@@ -1,0 +1,144 @@
+//! A node and a subject that have only the required methods.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex},
+};
+
+use redlock_testkit::conformance::{Finding, Report, Rule, Subject, assert_not_broken, check};
+use redlocks::node::{
+    Capability, KeyState, LockNode, NodeError, NodeInfo, Operation, Reply, Request, Resource,
+    Token, Vote, async_trait,
+};
+use tokio::time::Instant;
+
+/// The holder and the expiry of each lock.
+#[derive(Clone, Debug, Default)]
+struct MinimalNode(Arc<Mutex<HashMap<Resource, (Token, Instant)>>>);
+
+#[async_trait]
+impl LockNode for MinimalNode {
+    fn label(&self) -> &str {
+        "minimal"
+    }
+
+    async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
+        if request.resources.len() > 1 {
+            return Err(NodeError::unsupported(self.label()));
+        }
+        let resource = request.resource();
+        let mut locks = self.0.lock().unwrap();
+        let now = Instant::now();
+        locks.retain(|_, (_, expiry)| *expiry >= now);
+        let vote = match (request.operation, locks.get_mut(resource)) {
+            (_, Some((holder, expiry))) if *holder != request.token => {
+                Vote::held_by(holder.fingerprint(), Some(*expiry - now))
+            }
+            (Operation::Acquire { fence: None, .. }, Some(_)) => Vote::granted(),
+            (Operation::Acquire { ttl, fence: None }, None) => {
+                locks.insert(resource.clone(), (request.token.clone(), now + ttl.get()));
+                Vote::granted()
+            }
+            (Operation::Extend { .. } | Operation::Release { .. }, None) => Vote::not_held(),
+            (Operation::Extend { ttl }, Some((_, expiry))) => {
+                *expiry = Instant::max(*expiry, now + ttl.get());
+                Vote::granted()
+            }
+            (Operation::Release { .. }, Some(_)) => {
+                locks.remove(resource);
+                Vote::granted()
+            }
+            _ => return Err(NodeError::unsupported(self.label())),
+        };
+        Ok(vote.into())
+    }
+
+    async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
+        let now = Instant::now();
+        match self.0.lock().unwrap().get(resource) {
+            Some((token, expiry)) if *expiry >= now => Ok(KeyState::Held {
+                token: token.clone(),
+                remaining: Some(*expiry - now),
+            }),
+            _ => Ok(KeyState::Free),
+        }
+    }
+}
+
+/// Reports a feature that it does not implement.
+#[derive(Clone, Debug)]
+struct WronglyReporting(MinimalNode, Capability);
+
+#[async_trait]
+impl LockNode for WronglyReporting {
+    fn label(&self) -> &str {
+        self.0.label()
+    }
+
+    async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
+        self.0.call(request).await
+    }
+
+    async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
+        self.0.inspect(resource).await
+    }
+
+    fn info(&self) -> NodeInfo {
+        NodeInfo::new().with(self.1)
+    }
+}
+
+struct Store<N>(N);
+
+#[async_trait]
+impl<N: LockNode + Clone> Subject for Store<N> {
+    async fn open(&self) -> Arc<dyn LockNode> {
+        Arc::new(self.0.clone())
+    }
+}
+
+mod passes_without_exceptions {
+    use super::{MinimalNode, Store};
+
+    redlock_testkit::conformance_tests! {
+        #[tokio::test(start_paused = true)]
+        Store(MinimalNode::default())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_rules_of_the_required_methods_are_checked() {
+    let report = Report::of("minimal", async || Store(MinimalNode::default())).await;
+    let held = report
+        .findings()
+        .filter(|(_, _, finding)| **finding == Finding::Holds);
+    assert_eq!(held.count(), 33, "{report}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_reports_a_feature_must_support_it() {
+    for (capability, name) in [
+        (
+            Capability::MultiLock,
+            "several_resources_are_acquired_together",
+        ),
+        (Capability::Fencing, "each_new_holder_increases_the_counter"),
+        (Capability::Notifications, "a_release_notifies_subscribers"),
+        (Capability::Queue, "unsupported_requests_are_rejected"),
+        (Capability::Admin, "a_list_contains_all_locks"),
+    ] {
+        let subject = Store(WronglyReporting(MinimalNode::default(), capability));
+        let finding = check(Rule::named(name).unwrap(), &subject).await;
+        assert!(
+            matches!(finding, Finding::Broken(_)),
+            "{capability:?}: {finding:?}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+#[should_panic(expected = "But a call failed")]
+async fn a_broken_rule_fails_without_a_list_of_exceptions() {
+    let subject = Store(WronglyReporting(MinimalNode::default(), Capability::Admin));
+    assert_not_broken("a_list_contains_all_locks", &subject).await;
+}
