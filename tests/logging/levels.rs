@@ -1,9 +1,4 @@
-//! What a `Redlock` without observers logs through `tracing`.
-//!
-//! These tests are a program of their own, because a subscriber on one thread raises the log level
-//! of the whole process. The library would then take other paths in unrelated tests.
-
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+//! What a `Redlock` without observers logs at each level.
 
 use std::{
     fmt::{self, Write},
