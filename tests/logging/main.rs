@@ -6,3 +6,5 @@
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
 
 mod levels;
+mod secrets_in_memory;
+mod secrets_on_servers;

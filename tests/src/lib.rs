@@ -6,6 +6,8 @@
 pub mod adapter;
 #[cfg(feature = "harness")]
 pub mod outages;
+#[cfg(feature = "full")]
+pub mod secrets;
 #[cfg(feature = "harness")]
 pub mod server;
 

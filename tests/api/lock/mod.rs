@@ -24,7 +24,6 @@ mod renewal;
 mod resets;
 mod run;
 mod runtimes;
-mod secrets;
 mod subscriptions;
 mod waiting;
 mod warnings;

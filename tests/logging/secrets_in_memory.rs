@@ -1,0 +1,264 @@
+//! No event, error or value of the API shows a token.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use futures::{FutureExt, StreamExt};
+use redlock_testkit::{CacheFault, Fault, FaultyNode, MemoryCache, MemoryNode, RequestKind};
+use redlocks::{
+    Error, Redlock, Renewal, Retry,
+    node::{Capability, Resource},
+    runtime::TokioRuntime,
+};
+use redlocks_tests::secrets::Transcript;
+use tokio::time::{advance, sleep, timeout};
+use tracing::subscriber::DefaultGuard;
+
+#[tokio::test(start_paused = true)]
+async fn events_show_no_token() {
+    let setup = Setup::new();
+    setup.memory(0).report_uptime();
+    setup.memory(1).disable(Capability::Notifications);
+    setup.memory(2).forbid_notifications();
+    let redlock = setup.redlock();
+
+    let guard = redlock.lock("r").await.unwrap();
+    setup.memory(1).evict(guard.resource());
+    let waiter = setup.redlock().lock("r").timeout(40 * SECOND);
+    setup.transcript.result(&waiter.await);
+
+    let mut guard = redlock.adopt(&guard.into_lease()).await.unwrap();
+    setup.memory(0).crash();
+    setup.memory(1).crash();
+    setup.transcript.result(&guard.extend(TTL).await);
+    setup.memory(0).restart();
+    setup.memory(1).restart();
+    guard.release().await;
+
+    let expiring = redlock.lock("r").renewal(Renewal::off()).await.unwrap();
+    expiring.lost().await;
+
+    setup.transcript.check(&[
+        "AcquireFailed {",
+        "Acquired {",
+        "Adopted {",
+        "AttemptFinished {",
+        "ExtendFailed {",
+        "Extended {",
+        "HandedOn {",
+        "KeyRestored {",
+        "LongWait {",
+        "Lost {",
+        "NoNotifications {",
+        "NodeFailed {",
+        "ReleaseFinished {",
+        "Released {",
+        "VolatileServer {",
+        "WaitFinished {",
+        "WaitStarted {",
+        "lock acquired",
+    ]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn held_locks_and_their_state_show_no_token() {
+    let setup = Setup::new();
+    let transcript = &setup.transcript;
+    let redlock = setup.redlock();
+    let operator = setup.redlock();
+
+    let lock = redlock.lock("r").fenced();
+    transcript.debug(&lock);
+    let mut guard = lock.await.unwrap();
+    let lease = guard.lease();
+    transcript.debug(&(&guard, &lease, guard.token(), guard.loss()));
+    transcript.debug(&(&redlock, &setup.nodes));
+    transcript.display(&operator.inspect("r").await.unwrap());
+    transcript.debug(&operator.list("").unwrap().collect::<Vec<_>>().await);
+    transcript.result(&operator.extend(&lease, TTL).await);
+
+    transcript.result(&operator.reset("r").await);
+    transcript.result(&guard.extend(TTL).await);
+    transcript.result(&operator.adopt(&lease).await);
+    transcript.debug(&guard);
+    transcript.debug(&guard.release().await);
+
+    let both = redlock.lock_all(["job:a", "job:b"]).await.unwrap();
+    transcript.debug(&(&both, both.lease()));
+    let removed = operator.reset_all("job:").unwrap();
+    transcript.debug(&removed.collect::<Vec<_>>().await);
+
+    transcript.check(&["Guard", "Lease", "ListedLock", "Reset", "lost \"r\""]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn recipes_show_no_token() {
+    let setup = Setup::new();
+    let transcript = &setup.transcript;
+    let redlock = setup.redlock();
+
+    let owner = redlock.lock("reentrant").reentrant();
+    transcript.debug(&(owner.lock().await.unwrap(), &owner));
+
+    let semaphore = redlock.semaphore("semaphore", 1).timeout(SECOND);
+    let permit = semaphore.acquire().await.unwrap();
+    transcript.debug(&(&semaphore, &permit));
+    transcript.result(&semaphore.acquire().await);
+
+    let rw_lock = redlock.rw_lock("rw_lock").timeout(SECOND);
+    let reader = rw_lock.read().await.unwrap();
+    transcript.debug(&(&rw_lock, &reader));
+    transcript.result(&rw_lock.write().await);
+
+    let election = redlock.leader("leader");
+    let lead = election.run(async |term| {
+        transcript.debug(&(&election, term));
+        Ok::<_, Error>(())
+    });
+    timeout(SECOND / 2, lead).await.unwrap_err();
+
+    let cache = MemoryCache::on_tokio();
+    let get = |key| {
+        let request = redlock.get_or_compute(&cache, key, SECOND);
+        request.run(async || Ok::<_, Error>("value".to_owned()))
+    };
+    transcript.debug(&get("stored").await.unwrap());
+    cache.fault_writes(CacheFault::Fail);
+    transcript.debug(&get("not stored").await.unwrap());
+    cache.fault_reads(CacheFault::Fail);
+    transcript.error(&get("not read").await.unwrap_err());
+
+    transcript.check(&["Reentrant", "could not acquire", "Term", "Failed"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn errors_of_failing_nodes_show_no_token() {
+    for fault in [Fault::LoseRequest, Fault::LoseReply, Fault::HangAfter] {
+        let setup = Setup::new();
+        let transcript = &setup.transcript;
+        let redlock = setup.redlock();
+        let mut guard = redlock.lock("held").await.unwrap();
+        for node in &setup.nodes[..2] {
+            node.rule(move |_, _| fault);
+        }
+
+        let unavailable = redlock.lock("r").try_acquire().await;
+        assert!(matches!(unavailable, Err(Error::Unavailable(_))));
+        transcript.result(&unavailable);
+        let undecided = redlock.is_locked("held").await;
+        assert!(matches!(undecided, Err(Error::Undecided(_))));
+        transcript.result(&undecided);
+        transcript.result(&guard.extend(TTL).await);
+        transcript.result(&redlock.adopt(&guard.lease()).await);
+        transcript.result(&redlock.reset("held").await);
+        transcript.debug(&guard.release().await);
+
+        transcript.check(&["NodeFailed {"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn errors_of_contention_show_no_token() {
+    let setup = Setup::new();
+    let _guard = setup.redlock().lock("r").await.unwrap();
+    let result = setup.redlock().lock("r").timeout(SECOND).await;
+    setup.transcript.result(&result);
+    let Err(Error::TimedOut { last, .. }) = result else {
+        panic!("{result:?}");
+    };
+    assert!(matches!(*last, Error::Contended(_)), "{last}");
+    setup.transcript.error(&last);
+    setup.transcript.check(&["could not acquire"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn errors_of_a_paused_process_show_no_token() {
+    let setup = Setup::new();
+    let redlock = setup.redlock();
+    for node in &setup.nodes {
+        node.script(RequestKind::Acquire, [Fault::DelayReply(SECOND / 100)]);
+    }
+    let lock = redlock.lock("r");
+    let mut attempt = pin!(lock.try_acquire());
+    assert!((&mut attempt).now_or_never().is_none());
+    advance(TTL).await;
+    setup.transcript.result(&attempt.await);
+
+    let running = setup.redlock().lock("job").await.unwrap();
+    let once = redlock.once("job", 1, 60 * SECOND);
+    let mut frozen = pin!(once.run(async |_| Ok::<_, Error>(())));
+    timeout(SECOND, &mut frozen).await.unwrap_err();
+    running.release().await;
+    sleep(600 * SECOND).await;
+    setup.transcript.result(&frozen.await);
+
+    let expected = ["the majority answered too late", "use a longer window"];
+    setup.transcript.check(&expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn errors_of_fencing_and_settings_show_no_token() {
+    let setup = Setup::new();
+    let redlock = setup.redlock();
+    let lock = redlock.lock("r").retry(Retry::none()).fenced();
+    let guard = lock.clone().await.unwrap();
+    let invalid = redlock.extend(&guard.lease(), Duration::ZERO).await;
+    assert!(matches!(invalid, Err(Error::Config(_))));
+    setup.transcript.result(&invalid);
+    guard.release().await;
+    redlock.settled().await;
+
+    for node in &setup.nodes {
+        node.inner().forget_counter(&Resource::new("r").unwrap());
+        node.inner().step_clock_back(40 * 24 * 3600 * SECOND);
+    }
+    setup.transcript.result(&lock.await);
+    setup.transcript.check(&["nodes have lost their counters"]);
+}
+
+#[test]
+fn the_blocking_api_shows_no_token() {
+    let transcript = Transcript::default();
+    let builder = redlocks::memory::builder().ttl(600 * SECOND);
+    let builder = builder.observer(transcript.clone());
+    let _log = transcript.record_log();
+    let redlock = redlocks::blocking::Redlock::new(builder).unwrap();
+    let guard = redlock.lock("r").unwrap();
+    transcript.debug(&(&redlock, &guard, guard.lease()));
+    transcript.debug(&guard.release());
+    transcript.check(&["Guard", "Released {"]);
+}
+
+/// Three nodes that fail on demand, and a transcript with the log and all events.
+struct Setup {
+    nodes: Vec<Arc<FaultyNode<MemoryNode>>>,
+    transcript: Transcript,
+    _log: DefaultGuard,
+}
+
+impl Setup {
+    fn new() -> Self {
+        let faulty = |node| Arc::new(FaultyNode::new(node, Arc::new(TokioRuntime::new())));
+        let transcript = Transcript::default();
+        Self {
+            nodes: MemoryNode::cluster(3).into_iter().map(faulty).collect(),
+            _log: transcript.record_log(),
+            transcript,
+        }
+    }
+
+    fn redlock(&self) -> Redlock {
+        Redlock::builder()
+            .nodes(self.nodes.clone())
+            .ttl(TTL)
+            .observer(self.transcript.clone())
+            .build()
+            .unwrap()
+    }
+
+    fn memory(&self, node: usize) -> &MemoryNode {
+        self.nodes[node].inner()
+    }
+}
+
+const SECOND: Duration = Duration::from_secs(1);
+const TTL: Duration = Duration::from_secs(10);
