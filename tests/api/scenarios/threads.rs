@@ -1,12 +1,10 @@
 //! The blocking API on several threads, inside async runtimes, and in threads that panic or end.
 
 use std::{
-    cell::RefCell,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
         Arc, Barrier,
         atomic::{AtomicU32, Ordering::SeqCst},
-        mpsc,
     },
     thread,
     time::{Duration, Instant},
@@ -192,63 +190,6 @@ fn a_redlock_can_be_created_and_dropped_inside_an_async_runtime() {
         thread::sleep(MS);
     }
     assert!(second.lock().unwrap().release().unwrap().is_released());
-}
-
-/// Calls a function when dropped. Used here to run code in a thread-local destructor.
-struct OnDrop(Option<Box<dyn FnOnce()>>);
-
-impl Drop for OnDrop {
-    fn drop(&mut self) {
-        self.0.take().unwrap()();
-    }
-}
-
-thread_local! {
-    static FIRST_VALUE: RefCell<Option<OnDrop>> = const { RefCell::new(None) };
-    static SECOND_VALUE: RefCell<Option<OnDrop>> = const { RefCell::new(None) };
-}
-
-/// One thread-local is created before tokio's and one after. Whatever the order of destruction, one
-/// of them is dropped after tokio's.
-#[test]
-fn blocking_calls_in_a_destructor_of_an_ending_thread_work_or_return_an_error() {
-    let nodes = Nodes::new();
-    let redlock = blocking(&nodes);
-    let (sender, receiver) = mpsc::channel();
-    let destructor = |name: &'static str| {
-        let (redlock, sender) = (redlock.clone(), sender.clone());
-        let guard = redlock.lock(name).unwrap();
-        let other = redlock.lock([name, "_other"].concat()).unwrap();
-        move || {
-            let acquired = redlock.lock("r").map(drop);
-            let listed = redlock.list("").map(drop);
-            let released = other.release().map(drop);
-            drop(guard);
-            sender.send([acquired, listed, released]).unwrap();
-        }
-    };
-    let (first, second) = (destructor("first"), destructor("second"));
-    let lock = redlock.options("r");
-    let ending = thread::spawn(move || {
-        FIRST_VALUE.set(Some(OnDrop(Some(Box::new(first)))));
-        drop(lock.lock().unwrap());
-        SECOND_VALUE.set(Some(OnDrop(Some(Box::new(second)))));
-    });
-    ending.join().unwrap();
-    let both: Vec<_> = receiver.try_iter().collect();
-    let refused = both.iter().filter(|results| {
-        results
-            .iter()
-            .all(|results| matches!(results, Err(Error::ThreadEnding)))
-    });
-    assert_eq!(refused.count(), 1, "{both:?}");
-    assert!(
-        both.iter().any(|results| results.iter().all(Result::is_ok)),
-        "{both:?}"
-    );
-    assert!(redlock.settled(LONG).unwrap());
-    let names = ["r", "first", "first_other", "second", "second_other"];
-    assert_eq!(names.map(|name| nodes.count_keys(name)), [0; 5]);
 }
 
 /// This blocks the executor, but does not deadlock.

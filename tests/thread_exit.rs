@@ -1,0 +1,70 @@
+//! The blocking API in the destructors of a thread that is ending.
+//!
+//! This test is a program of its own. Once any test of a process has paused tokio's clock, reading
+//! the clock needs a thread-local of tokio, and panics after that has been destroyed.
+
+#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+
+use std::{cell::RefCell, sync::mpsc, thread, time::Duration};
+
+use redlock_testkit::MemoryNode;
+use redlocks::{Error, blocking::Redlock};
+
+/// One thread-local is created before tokio's and one after. Whatever the order of destruction, one
+/// of them is dropped after tokio's.
+#[test]
+fn blocking_calls_in_a_destructor_of_an_ending_thread_work_or_return_an_error() {
+    let nodes = ["a", "b", "c"].map(MemoryNode::named);
+    let builder = redlocks::Redlock::builder().nodes(nodes.clone());
+    let redlock = Redlock::new(builder.ttl(LONG)).unwrap();
+    let (sender, receiver) = mpsc::channel();
+    let destructor = |name: &'static str| {
+        let (redlock, sender) = (redlock.clone(), sender.clone());
+        let guard = redlock.lock(name).unwrap();
+        let other = redlock.lock([name, "_other"].concat()).unwrap();
+        move || {
+            let acquired = redlock.lock("r").map(drop);
+            let listed = redlock.list("").map(drop);
+            let released = other.release().map(drop);
+            drop(guard);
+            sender.send([acquired, listed, released]).unwrap();
+        }
+    };
+    let (first, second) = (destructor("first"), destructor("second"));
+    let lock = redlock.options("r");
+    let ending = thread::spawn(move || {
+        FIRST_VALUE.set(Some(OnDrop(Some(Box::new(first)))));
+        drop(lock.lock().unwrap());
+        SECOND_VALUE.set(Some(OnDrop(Some(Box::new(second)))));
+    });
+    ending.join().unwrap();
+    let both: Vec<_> = receiver.try_iter().collect();
+    let refused = both.iter().filter(|results| {
+        results
+            .iter()
+            .all(|results| matches!(results, Err(Error::ThreadEnding)))
+    });
+    assert_eq!(refused.count(), 1, "{both:?}");
+    assert!(
+        both.iter().any(|results| results.iter().all(Result::is_ok)),
+        "{both:?}"
+    );
+    assert!(redlock.settled(LONG).unwrap());
+    assert_eq!(nodes.map(|node| node.keys().len()), [0; 3]);
+}
+
+/// Calls a function when dropped. Used here to run code in a thread-local destructor.
+struct OnDrop(Option<Box<dyn FnOnce()>>);
+
+impl Drop for OnDrop {
+    fn drop(&mut self) {
+        self.0.take().unwrap()();
+    }
+}
+
+thread_local! {
+    static FIRST_VALUE: RefCell<Option<OnDrop>> = const { RefCell::new(None) };
+    static SECOND_VALUE: RefCell<Option<OnDrop>> = const { RefCell::new(None) };
+}
+
+const LONG: Duration = Duration::from_secs(60);
