@@ -17,6 +17,8 @@ mod fleet;
 mod holder;
 #[path = "../simulation/holding/mod.rs"]
 mod holding;
+#[path = "../simulation/intercepted.rs"]
+mod intercepted;
 #[path = "../simulation/invariants.rs"]
 mod invariants;
 #[path = "../simulation/overload.rs"]

@@ -19,6 +19,7 @@ mod fleet;
 mod history;
 mod holder;
 mod holding;
+mod intercepted;
 mod invariants;
 mod latency;
 mod overload;

@@ -9,20 +9,19 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use futures::{
     channel::oneshot,
     future::{Either, join_all, select},
-    stream::BoxStream,
 };
 use redlock_core::{
-    Error, Guard, KeyState, Lock, LockNode, LossSignal, Moment, NodeError, NodeInfo, Notification,
-    Operation, Redlock, Renewal, Reply, Request, Resource, ResourceSet, Retry, Ticket, Token, Vote,
+    Error, Guard, Lock, LockNode, LossSignal, Moment, NodeError, Operation, Redlock, Renewal,
+    Reply, Request, Resource, Retry, Token, Vote,
 };
 use redlock_testkit::{Network, SimClient, SimCluster, SimLink, SimRandom, SimRuntime};
 
 use crate::{
     faults::schedule,
+    intercepted::{Intercepted, Interceptor},
     run::{RunOutcome, ShutDownOnDrop, clock_rate},
     scenario::{Scenario, index},
     tracked_hold::LossTimings,
@@ -108,11 +107,13 @@ pub(crate) fn run(seed: u64, shared: Shared, votes: Votes, verbose: bool) -> Run
         .iter()
         .map(|(client, links)| {
             client.clock_rate(clock_rate(random, scenario.clock_error));
-            let given = |link: SimLink| PermitNode {
+            let given = |link: SimLink| Intercepted {
                 link,
-                votes,
-                permits,
-                given: Mutex::default(),
+                interceptor: PermitVoting {
+                    votes,
+                    permits,
+                    given: Mutex::default(),
+                },
             };
             scenario
                 .redlock(client)
@@ -458,38 +459,31 @@ impl Task {
     }
 }
 
-/// The link of a client to a node.
-#[derive(Debug)]
-struct PermitNode {
-    link: SimLink,
+/// Makes a node vote as [`Votes`] describes.
+struct PermitVoting {
     votes: Votes,
     permits: usize,
     /// The permits that a node gave instead of the requested ones.
     given: Mutex<BTreeMap<Token, Resource>>,
 }
 
-#[async_trait]
-impl LockNode for PermitNode {
-    fn label(&self) -> &str {
-        self.link.label()
-    }
-
-    async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
+impl Interceptor for PermitVoting {
+    async fn call(&self, link: &SimLink, request: &Request) -> Result<Reply, NodeError> {
         let request_for = |permit: Resource| Request {
             resources: permit.into(),
             ..request.clone()
         };
         if self.votes == Votes::ForOnePermit || !request.resource().as_str().contains(":permit:") {
-            return self.link.call(request).await;
+            return link.call(request).await;
         }
         if let Operation::Acquire { .. } = request.operation {
-            let mut reply = self.link.call(request).await?;
+            let mut reply = link.call(request).await?;
             for permit in 0..self.permits {
                 if matches!(reply.vote, Vote::Granted { .. }) {
                     break;
                 }
                 let permit = Resource::new(format!("s#redlocks:permit:{permit}")).expect("a name");
-                reply = self.link.call(&request_for(permit.clone())).await?;
+                reply = link.call(&request_for(permit.clone())).await?;
                 self.given
                     .lock()
                     .expect("nobody panics")
@@ -504,28 +498,9 @@ impl LockNode for PermitNode {
             .get(&request.token)
             .cloned();
         match given {
-            Some(permit) => self.link.call(&request_for(permit)).await,
-            None => self.link.call(request).await,
+            Some(permit) => link.call(&request_for(permit)).await,
+            None => link.call(request).await,
         }
-    }
-
-    async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
-        self.link.inspect(resource).await
-    }
-
-    fn info(&self) -> NodeInfo {
-        self.link.info()
-    }
-
-    async fn subscribe(
-        &self,
-        resource: &Resource,
-    ) -> Result<BoxStream<'static, Notification>, NodeError> {
-        self.link.subscribe(resource).await
-    }
-
-    async fn leave_queue(&self, resources: &ResourceSet, ticket: Ticket) -> Result<(), NodeError> {
-        self.link.leave_queue(resources, ticket).await
     }
 }
 

@@ -4,25 +4,20 @@
 mod invariants;
 
 use std::{
-    fmt,
     pin::pin,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
-use async_trait::async_trait;
-use futures::{
-    future::{Either, select},
-    stream::BoxStream,
-};
+use futures::future::{Either, select};
 use redlock_core::{
-    AttemptFinished, KeyState, LockNode, NodeError, NodeInfo, Notification, Observer, Operation,
-    Redlock, Reply, Request, Resource, ResourceSet, Ticket,
+    AttemptFinished, LockNode, NodeError, Observer, Operation, Redlock, Reply, Request,
 };
 use redlock_testkit::{Network, SimClient, SimCluster, SimLink, SimRandom, SimRuntime};
 
 use self::invariants::Turns;
 use crate::{
+    intercepted::{Intercepted, Interceptor},
     run::{RunOutcome, ShutDownOnDrop},
     scenario::{index, up_to},
     tracked_hold::LossTimings,
@@ -159,11 +154,13 @@ impl Process {
         let client = sim.client();
         let node = |(index, link): (usize, SimLink)| {
             link.distance(scenario.distances[number]);
-            ReportingNode {
+            Intercepted {
                 link,
-                process: number,
-                is_first: index == 0,
-                turns: Arc::clone(turns),
+                interceptor: ReportAttempts {
+                    process: number,
+                    is_first: index == 0,
+                    turns: Arc::clone(turns),
+                },
             }
         };
         let redlock = Redlock::builder()
@@ -241,53 +238,22 @@ impl Process {
     }
 }
 
-/// The link of a process to a node. Reports its attempts to the invariants.
-struct ReportingNode {
-    link: SimLink,
+/// Reports the attempts of a process to the invariants.
+struct ReportAttempts {
     process: usize,
     /// Each attempt goes to all nodes, so only the first reports it.
     is_first: bool,
     turns: Arc<Mutex<Turns>>,
 }
 
-#[async_trait]
-impl LockNode for ReportingNode {
-    fn label(&self) -> &str {
-        self.link.label()
-    }
-
-    async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
+impl Interceptor for ReportAttempts {
+    async fn call(&self, link: &SimLink, request: &Request) -> Result<Reply, NodeError> {
         if self.is_first
             && let (Operation::Acquire { .. }, Some(ticket)) = (request.operation, request.ticket)
         {
             self.turns.lock().unwrap().attempted(self.process, ticket);
         }
-        self.link.call(request).await
-    }
-
-    async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
-        self.link.inspect(resource).await
-    }
-
-    fn info(&self) -> NodeInfo {
-        self.link.info()
-    }
-
-    async fn subscribe(
-        &self,
-        resource: &Resource,
-    ) -> Result<BoxStream<'static, Notification>, NodeError> {
-        self.link.subscribe(resource).await
-    }
-
-    async fn leave_queue(&self, resources: &ResourceSet, ticket: Ticket) -> Result<(), NodeError> {
-        self.link.leave_queue(resources, ticket).await
-    }
-}
-
-impl fmt::Debug for ReportingNode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.link.fmt(f)
+        link.call(request).await
     }
 }
 

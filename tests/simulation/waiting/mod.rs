@@ -3,7 +3,7 @@
 
 mod invariants;
 mod max_wait;
-mod recording_node;
+mod recording;
 mod scenario;
 mod waiter;
 
@@ -23,11 +23,12 @@ use redlock_testkit::{SimCluster, SimLink, SimRandom, SimRuntime};
 use self::{
     invariants::WaitInvariants,
     max_wait::MaxWait,
-    recording_node::{RecordingNode, RecordingObserver},
+    recording::{RecordAttempts, RecordingObserver},
     scenario::{Notifications, WaitScenario},
     waiter::Waiter,
 };
 use crate::{
+    intercepted::Intercepted,
     run::{RunOutcome, ShutDownOnDrop, clock_rate},
     scenario::index,
     tracked_hold::LossTimings,
@@ -99,11 +100,13 @@ impl WaitRun {
             let (client, links) = (sim.client(), cluster.links());
             client.clock_rate(clock_rate(random, scenario.clock_error));
             all_links.push(links.clone());
-            let recording = |(index, link)| RecordingNode {
+            let recording = |(index, link)| Intercepted {
                 link,
-                client: number,
-                is_first: index == 0,
-                invariants: Arc::clone(&invariants),
+                interceptor: RecordAttempts {
+                    client: number,
+                    is_first: index == 0,
+                    invariants: Arc::clone(&invariants),
+                },
             };
             let observer = RecordingObserver {
                 client: number,

@@ -1,37 +1,39 @@
-use std::{fmt, sync::Arc};
+//! A link whose requests pass through the code of a test.
+
+use std::fmt;
 
 use async_trait::async_trait;
 use futures::{future::BoxFuture, stream::BoxStream};
 use redlock_core::{
-    AttemptFinished, Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification,
-    Observer, Operation, Reply, Request, Resource, ResourceSet, Ticket, Token,
+    Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification, Reply, Request,
+    Resource, ResourceSet, Ticket, Token,
 };
 use redlock_testkit::SimLink;
 
-use super::invariants::WaitInvariants;
+/// Records or changes the requests of a client before it sends them over the link.
+pub(crate) trait Interceptor: Send + Sync + 'static {
+    fn call(
+        &self,
+        link: &SimLink,
+        request: &Request,
+    ) -> impl Future<Output = Result<Reply, NodeError>> + Send;
+}
 
-/// The link of a client to a node. Reports acquires to the invariants.
-pub(super) struct RecordingNode {
-    pub(super) link: SimLink,
-    pub(super) client: usize,
-    /// Whether this is the first node. Each attempt goes to all nodes, so only the first reports
-    /// it.
-    pub(super) is_first: bool,
-    pub(super) invariants: Arc<WaitInvariants>,
+/// The link of a client to a node. Requests go to the interceptor, all other calls to the link.
+pub(crate) struct Intercepted<I> {
+    pub(crate) link: SimLink,
+    pub(crate) interceptor: I,
 }
 
 #[deny(clippy::missing_trait_methods)]
 #[async_trait]
-impl LockNode for RecordingNode {
+impl<I: Interceptor> LockNode for Intercepted<I> {
     fn label(&self) -> &str {
         self.link.label()
     }
 
     async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
-        if self.is_first && matches!(request.operation, Operation::Acquire { .. }) {
-            self.invariants.attempted(self.client, request.resource());
-        }
-        self.link.call(request).await
+        self.interceptor.call(&self.link, request).await
     }
 
     async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
@@ -70,26 +72,8 @@ impl LockNode for RecordingNode {
     }
 }
 
-impl fmt::Debug for RecordingNode {
+impl<I> fmt::Debug for Intercepted<I> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.link.fmt(f)
-    }
-}
-
-/// Reports the results of a client's attempts to the invariants.
-pub(super) struct RecordingObserver {
-    pub(super) client: usize,
-    pub(super) invariants: Arc<WaitInvariants>,
-}
-
-impl Observer for RecordingObserver {
-    fn attempt_finished(&self, event: &AttemptFinished<'_>) {
-        self.invariants.attempt_finished(self.client, event);
-    }
-}
-
-impl fmt::Debug for RecordingObserver {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("RecordingObserver")
     }
 }
