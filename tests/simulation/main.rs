@@ -136,6 +136,21 @@ fn every_loss_is_reported_in_time() {
     );
 }
 
+/// If nodes lose their data, two clients can hold a lock. But a client that learns that a majority
+/// has lost its key must report the loss at once.
+#[test]
+fn a_lost_majority_is_reported() {
+    let run = |seed, verbose| {
+        let mut outcome = run(seed, Scenario::with_data_loss, verbose);
+        outcome.violation = outcome.violation.filter(|violation| {
+            violation.contains("but the error was another one")
+                || violation.contains("was not reported in time")
+        });
+        outcome
+    };
+    run_seeds(seed_count(1_000), ("a_lost_majority", run));
+}
+
 #[test]
 fn a_lock_that_renews_itself_is_not_lost() {
     let seeds = seed_count(2_000);
@@ -338,12 +353,24 @@ fn run_seeds(seeds: u64, test: SeedTest) -> Option<Totals> {
 
 #[test]
 fn held_locks_have_the_expected_properties() {
+    let mut failures = Vec::new();
     for (name, check) in PROPERTIES {
-        for seed in 0..seed_count(200) {
-            if let Err(violation) = check(seed) {
-                panic!("{name}, seed {seed}: {violation}");
-            }
-        }
+        let failure = (0..seed_count(200)).find_map(|seed| {
+            let result = catch_unwind(|| check(seed));
+            let result = result.unwrap_or_else(|_| Err("a panic, see above".to_owned()));
+            let violation = result.err()?;
+            Some(format!("{name}: {violation} (seed {seed})"))
+        });
+        failures.extend(failure);
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+#[ignore = "prints the properties that deliberate bugs must violate"]
+fn print_properties() {
+    for (name, _) in PROPERTIES {
+        println!("property: {name}");
     }
 }
 
@@ -403,9 +430,7 @@ fn a_large_clock_jump_causes_two_holders() {
 
 #[test]
 fn lost_data_causes_two_holders() {
-    let scenario =
-        |random: &_| Scenario::broken(random, BrokenAssumption::NoDataLoss).without_node_checks();
-    assert!(is_detected(scenario, TWO_HOLDERS));
+    assert!(is_detected(Scenario::with_data_loss, TWO_HOLDERS));
 }
 
 #[test]

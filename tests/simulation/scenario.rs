@@ -139,6 +139,11 @@ impl Scenario {
         }
     }
 
+    /// Like `valid`, but nodes lose their data, so a lock can lose its majority.
+    pub(crate) fn with_data_loss(random: &SimRandom) -> Self {
+        Self::broken(random, BrokenAssumption::NoDataLoss).without_node_checks()
+    }
+
     pub(crate) fn broken(random: &SimRandom, broken: BrokenAssumption) -> Self {
         Self {
             broken: Some(broken),
