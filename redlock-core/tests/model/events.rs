@@ -1,10 +1,10 @@
 //! The events that are possible in each state, and their effects.
 
-use redlock_core::rules::Mutant;
 use redlock_core::{Delivery, Failure, FailureKind, NodeResponse};
 use stateright::{Model, Property};
 
 use crate::{
+    defects::Defect,
     properties,
     state::{Answer, Call, Cleanup, Client, Node, Operation, Phase, Stage, State, token},
     world::{Data, Order, World},
@@ -306,16 +306,16 @@ impl World {
                 Answer::Quarantined
             }
             Operation::Acquire if handover == Handover::Claim => {
-                node.claim(token, self.expiry(state.now, self.validity), self.mutant)
+                node.claim(token, self.expiry(state.now, self.validity), self.defect)
             }
             Operation::Acquire => node.acquire(token, self.expiry(state.now, self.validity)),
             Operation::RestoreKey(ttl) => node.acquire(token, state.now + ttl),
             Operation::Extend => {
                 let expires_at = self.expiry(state.now, self.extended_validity);
-                node.extend(token, expires_at, self.mutant)
+                node.extend(token, expires_at, self.defect)
             }
             Operation::Release if handover == Handover::Reserve => node.reserve(),
-            Operation::Release => node.release(token, self.mutant),
+            Operation::Release => node.release(token, self.defect),
         };
         if call.stage == Stage::Awaited {
             state.calls.push(Call {
@@ -407,8 +407,8 @@ impl World {
     /// has no such key, and no request that could set it is under way.
     fn has_no_effect(&self, state: &State, call: &Call) -> bool {
         let deletes_other_keys = matches!(
-            self.mutant,
-            Some(Mutant::TokenReused | Mutant::UnconditionalDelete)
+            self.defect,
+            Some(Defect::TokenReused | Defect::UnconditionalDelete)
         );
         let key = state.nodes[usize::from(call.node)].key;
         let sets_the_key = |other: &Call| {

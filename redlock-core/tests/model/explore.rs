@@ -32,12 +32,17 @@ pub(crate) fn explore<W: Explored>(title: &str, worlds: &[(W, &'static [&'static
     for (world, expected) in worlds {
         let exploration = Exploration::run(world, None);
         exploration.print_row(world.name(), W::REQUIRED);
-        exploration.assert_found(expected);
+        let mut violations = Vec::new();
         for name in W::REQUIRED.iter().filter(|name| !expected.contains(name)) {
             if let Some(events) = exploration.found.get(name) {
-                panic!("violated in {}: `{name}` by {events:#?}", world.name());
+                violations.push(format!(
+                    "violated in {}: `{name}` by {events:#?}",
+                    world.name()
+                ));
             }
         }
+        assert!(violations.is_empty(), "{}", violations.join("\n"));
+        exploration.assert_found(expected);
     }
 }
 

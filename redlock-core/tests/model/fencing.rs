@@ -7,11 +7,9 @@ mod events;
 mod state;
 mod world;
 
-use redlock_core::rules::Mutant;
-
 use self::world::{
-    AFTER_RAISE, CLAIMED, CONCURRENT, COUNTERS_GROW, HELD, HELD_IN_TURN, INCREASING, REQUIRED,
-    THREE_NODES, UNIQUE, World,
+    AFTER_RAISE, CLAIMED, CONCURRENT, COUNTERS_GROW, Defect, HELD, HELD_IN_TURN, INCREASING,
+    REQUIRED, THREE_NODES, UNIQUE, World,
 };
 use crate::{
     alone,
@@ -23,27 +21,16 @@ const POSSIBLE: &[&str] = &[HELD, HELD_IN_TURN, AFTER_RAISE, CONCURRENT];
 /// Situations that must be reachable in every world with reservations.
 const RESERVED: &[&str] = &[HELD, HELD_IN_TURN, AFTER_RAISE, CONCURRENT, CLAIMED];
 
-/// Deliberate bugs, each with a world in which it causes damage, and the properties that it
-/// violates.
-pub(crate) const MUTANTS: &[(Mutant, World, &[&str])] = &[
+/// Each defect with a world in which it causes damage, and the properties that it violates.
+const DEFECTS: &[(Defect, World, &[&str])] = &[
+    (Defect::FenceRaisedForNonHolder, THREE_NODES, &[UNIQUE]),
     (
-        Mutant::FenceNotConfirmed,
-        ALL_DIFFERENT,
-        &[UNIQUE, INCREASING],
-    ),
-    (
-        Mutant::FenceConfirmedByHigherCounter,
-        ONE_AHEAD.with_repeated_requests(3),
-        &[UNIQUE],
-    ),
-    (Mutant::FenceRaisedForNonHolder, THREE_NODES, &[UNIQUE]),
-    (
-        Mutant::FenceCounterLost,
+        Defect::FenceCounterLost,
         THREE_NODES,
         &[INCREASING, COUNTERS_GROW],
     ),
     (
-        Mutant::ClaimKeepsFenceCounter,
+        Defect::ClaimKeepsFenceCounter,
         TWO_RESERVING,
         &[UNIQUE, INCREASING],
     ),
@@ -71,23 +58,34 @@ fn fences_are_unique_and_increasing_in_a_small_world() {
 fn fences_are_unique_and_increasing_in_every_world() {
     let _alone = alone();
     let two = THREE_NODES.counters(&[1, 0]);
-    let repeated = ONE_AHEAD.with_repeated_requests(3);
     explore(
         "world with fences",
         &[
             (THREE_NODES, POSSIBLE),
             (ONE_AHEAD, POSSIBLE),
-            (ALL_DIFFERENT, POSSIBLE),
             (
                 two.named("counters 1, 0, second attempt").attempts([2, 1]),
                 POSSIBLE,
             ),
-            (
-                repeated.named("counters 1, 0, 0, repeated requests, counters up to 3"),
-                POSSIBLE,
-            ),
         ],
     );
+}
+
+#[test]
+#[ignore = "slow"]
+fn fences_are_unique_and_increasing_if_all_counters_differ() {
+    let _alone = alone();
+    explore("world with fences", &[(ALL_DIFFERENT, POSSIBLE)]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn fences_are_unique_and_increasing_if_requests_are_repeated() {
+    let _alone = alone();
+    let world = ONE_AHEAD
+        .with_repeated_requests(3)
+        .named("counters 1, 0, 0, repeated requests, counters up to 3");
+    explore("world with fences", &[(world, POSSIBLE)]);
 }
 
 /// A release may leave a reservation for a waiter instead of deleting the key.
@@ -124,23 +122,21 @@ fn fences_are_unique_and_increasing_in_larger_worlds() {
 
 #[test]
 #[ignore = "slow"]
-fn each_mutant_of_fencing_is_detected() {
+fn each_defect_of_fencing_is_detected() {
     let _alone = alone();
-    print_header("mutant");
-    for (mutant, world, violated) in MUTANTS {
-        Mutant::switch_on(Some(*mutant));
+    print_header("defect");
+    for (defect, world, violated) in DEFECTS {
         find_violations(
-            &format!("{mutant:?}"),
-            &world.with_mutant(*mutant),
+            &format!("{defect:?}"),
+            &world.with_defect(*defect),
             violated,
         );
-        Mutant::switch_on(None);
     }
     for property in REQUIRED {
-        let is_violated = MUTANTS
+        let is_violated = DEFECTS
             .iter()
             .any(|(.., violated)| violated.contains(property));
-        assert!(is_violated, "no mutant violates `{property}`");
+        assert!(is_violated, "no defect violates `{property}`");
     }
 }
 

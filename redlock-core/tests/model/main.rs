@@ -10,25 +10,22 @@
 //! [`Extension`]: redlock_core::rules::Extension
 
 mod client;
+mod defects;
 mod events;
 mod explore;
 mod fencing;
 mod properties;
+mod small_worlds;
 mod state;
 mod world;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use redlock_core::rules::Mutant;
-
 use crate::{
-    explore::{check_symmetry, explore, find_violations, print_header},
+    explore::{check_symmetry, explore},
     properties::{
         ACQUIRE_REFUSED, CLAIMED, EXCLUSION, EXTENDED, EXTENSION_REFUSED, HELD, HELD_IN_TURN,
-        INVALID_AFTER_END, KEY_RESTORED, LATE_VOTE, LOSS_REPORTED, LOST_WITH_MAJORITY,
-        MAJORITY_HAS_KEY, MAX_HOLD, NEVER_REVIVED, NEVER_SHORTENED, NO_KEY_LEFT,
-        NOT_EXTENDED_AFTER_END, ONLY_KEYS_COUNT, REQUIRED, RESTORE_REFUSED, RETRIED,
-        VALID_WHEN_GRANTED,
+        KEY_RESTORED, LATE_VOTE, MAJORITY_HAS_KEY, NO_KEY_LEFT, REQUIRED, RESTORE_REFUSED, RETRIED,
     },
     world::{Data, THREE_NODES, TWO_NODES, World},
 };
@@ -367,116 +364,10 @@ fn broken_assumptions_cause_the_expected_damage() {
 }
 
 #[test]
-#[ignore = "slow"]
-fn each_mutant_is_detected() {
-    let _alone = alone();
-    let (two, three) = (TWO_NODES, THREE_NODES.with_one_client());
-    let extended = two.extensions(1, 3);
-    let shortened = World {
-        extended_validity: 1,
-        ..extended
-    };
-    let without_data = two
-        .with_one_client()
-        .extensions(1, 2)
-        .restarts(1, Data::Lost);
-    let restored = three
-        .extensions(1, 2)
-        .restarts(1, Data::Lost)
-        .restoring_keys();
-    let two_attempts = |end| World { end, ..two }.attempts(2);
-    let mutants: &[(Mutant, World, &'static [&'static str])] = &[
-        (
-            Mutant::ValidityFromFirstReply,
-            two,
-            &[EXCLUSION, MAJORITY_HAS_KEY],
-        ),
-        (Mutant::LateGrant, two, &[VALID_WHEN_GRANTED]),
-        (Mutant::DriftIgnored, two, &[EXCLUSION, MAJORITY_HAS_KEY]),
-        (Mutant::HalfIsQuorum, two, &[EXCLUSION, MAJORITY_HAS_KEY]),
-        (Mutant::OnlyGrantedNodesReleased, two, &[NO_KEY_LEFT]),
-        (
-            Mutant::FailedReleaseNotRetried,
-            two.losses(1),
-            &[NO_KEY_LEFT],
-        ),
-        (
-            Mutant::FailedExtensionReleases,
-            extended,
-            &[INVALID_AFTER_END],
-        ),
-        (Mutant::LateExtension, extended, &[NEVER_REVIVED]),
-        (Mutant::ExtensionShortens, shortened, &[NEVER_SHORTENED]),
-        (
-            Mutant::LostQuorumIgnored,
-            without_data,
-            &[LOST_WITH_MAJORITY],
-        ),
-        (Mutant::ValidWhileReleasing, two, &[INVALID_AFTER_END]),
-        (Mutant::LateGrantNotReleased, three, &[NO_KEY_LEFT]),
-        (Mutant::LateGrantRevivesLock, three, &[INVALID_AFTER_END]),
-        (Mutant::GraceTrusted, extended.grace(1), &[MAJORITY_HAS_KEY]),
-        (Mutant::MaxHoldIgnored, extended.max_hold(2), &[MAX_HOLD]),
-        (
-            Mutant::MissingKeyCountsAsExtended,
-            restored,
-            &[ONLY_KEYS_COUNT],
-        ),
-        (
-            Mutant::RestoredKeyForgotten,
-            restored.in_any_order(),
-            &[NO_KEY_LEFT],
-        ),
-        (Mutant::LossNeverReported, two, &[LOSS_REPORTED]),
-        (
-            Mutant::ExtendedAfterEnd,
-            extended,
-            &[NOT_EXTENDED_AFTER_END],
-        ),
-        (
-            Mutant::TokenReused,
-            two_attempts(0),
-            &[EXCLUSION, MAJORITY_HAS_KEY],
-        ),
-        (
-            Mutant::UnconditionalDelete,
-            two_attempts(1),
-            &[EXCLUSION, MAJORITY_HAS_KEY],
-        ),
-        (
-            Mutant::KeyShortened,
-            shortened,
-            &[EXCLUSION, MAJORITY_HAS_KEY],
-        ),
-        (
-            Mutant::ClaimKeepsExpiry,
-            two_attempts(0).with_reservations(),
-            &[EXCLUSION, MAJORITY_HAS_KEY],
-        ),
-    ];
-    print_header("mutant");
-    for (mutant, world, violated) in mutants {
-        Mutant::switch_on(Some(*mutant));
-        find_violations(
-            &format!("{mutant:?}"),
-            &world.with_mutant(*mutant),
-            violated,
-        );
-        Mutant::switch_on(None);
-    }
-    for mutant in Mutant::ALL
-        .iter()
-        .filter(|mutant| !Mutant::DRIVER.contains(mutant))
-    {
-        let is_tested = mutants.iter().any(|(tested, ..)| tested == mutant)
-            || fencing::MUTANTS.iter().any(|(tested, ..)| tested == mutant);
-        assert!(is_tested, "{mutant:?} is not tested");
-    }
-    for property in REQUIRED {
-        let is_violated = mutants
-            .iter()
-            .any(|(.., violated)| violated.contains(property));
-        assert!(is_violated, "no mutant violates `{property}`");
+#[ignore = "prints the properties that deliberate bugs must violate"]
+fn print_properties() {
+    for name in REQUIRED {
+        println!("property: {name}");
     }
 }
 
@@ -513,7 +404,7 @@ fn states_with_the_same_hash_are_equivalent() {
     ]);
 }
 
-/// A mutant is switched on for the whole process, so only one test can run at a time.
+/// An exploration uses all processors and much memory, so only one test runs at a time.
 fn alone() -> MutexGuard<'static, ()> {
     static RUNNING: Mutex<()> = Mutex::new(());
     RUNNING.lock().unwrap_or_else(PoisonError::into_inner)

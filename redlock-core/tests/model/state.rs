@@ -5,8 +5,10 @@ use std::{
     time::Duration,
 };
 
-use redlock_core::rules::{Attempt, Extension, HeldLock, Mutant, NodeSet};
+use redlock_core::rules::{Attempt, Extension, HeldLock, NodeSet};
 use redlock_core::{Delivery, Failure, FailureKind, Moment, NodeResponse, Vote};
+
+use crate::defects::Defect;
 
 /// The time unit. It is much longer than the pauses of
 /// [`ReleaseRetry`](redlock_core::rules::ReleaseRetry), so that all retries fit into one unit.
@@ -140,9 +142,9 @@ impl Node {
     }
 
     /// Replaces the reservation with a key, as if the node were free.
-    pub(crate) fn claim(&mut self, token: Token, expires_at: u8, mutant: Option<Mutant>) -> Answer {
+    pub(crate) fn claim(&mut self, token: Token, expires_at: u8, defect: Option<Defect>) -> Answer {
         // A reservation is shorter than one time unit, so it can expire at any step.
-        let expires_at = if mutant == Some(Mutant::ClaimKeepsExpiry) {
+        let expires_at = if defect == Some(Defect::ClaimKeepsExpiry) {
             0
         } else {
             expires_at
@@ -161,13 +163,13 @@ impl Node {
         &mut self,
         token: Token,
         expires_at: u8,
-        mutant: Option<Mutant>,
+        defect: Option<Defect>,
     ) -> Answer {
         match &mut self.key {
             None if self.is_reserved => Answer::Reserved,
             None => Answer::NotHeld,
             Some(key) if key.token == token => {
-                if expires_at > key.expires_at || mutant == Some(Mutant::KeyShortened) {
+                if expires_at > key.expires_at || defect == Some(Defect::KeyShortened) {
                     key.expires_at = expires_at;
                 }
                 Answer::Granted
@@ -177,9 +179,9 @@ impl Node {
     }
 
     /// Deletes the key, if it has this token.
-    pub(crate) fn release(&mut self, token: Token, mutant: Option<Mutant>) -> Answer {
+    pub(crate) fn release(&mut self, token: Token, defect: Option<Defect>) -> Answer {
         let is_holder = self.key.is_some_and(|key| key.token == token);
-        if is_holder || mutant == Some(Mutant::UnconditionalDelete) {
+        if is_holder || defect == Some(Defect::UnconditionalDelete) {
             self.clear();
         }
         match (is_holder, self.is_reserved) {
@@ -395,7 +397,7 @@ impl Hash for State {
                 cleanup.token.hash(hasher);
                 match &cleanup.after {
                     Ended::Attempt(_) => 0_u8.hash(hasher),
-                    // The validity of an ended lock matters only if a mutant revives it.
+                    // The validity of an ended lock matters only if a bug revives it.
                     Ended::Lock(lock) => {
                         let is_revived = lock.is_valid(Moment::ORIGIN);
                         is_revived.then(|| lock.valid_until()).hash(hasher);

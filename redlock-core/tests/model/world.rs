@@ -2,9 +2,10 @@
 //! happen.
 
 use redlock_core::Ttl;
-use redlock_core::rules::{Drift, Mutant, Timing};
+use redlock_core::rules::{Drift, Timing};
 
 use crate::{
+    defects::Defect,
     explore::Explored,
     properties,
     state::{Faults, Token, UNIT},
@@ -42,7 +43,7 @@ pub(crate) struct World {
     pub(crate) quarantine: u8,
     /// Whether keys may stay until they expire after a crash of a client or a duplicated request.
     pub(crate) may_leave_keys: bool,
-    pub(crate) mutant: Option<Mutant>,
+    pub(crate) defect: Option<Defect>,
 }
 
 /// The order in which a node receives the requests with one token.
@@ -79,7 +80,7 @@ pub(crate) const TWO_NODES: World = World {
     data: Data::Kept,
     quarantine: 0,
     may_leave_keys: true,
-    mutant: None,
+    defect: None,
 };
 
 /// Two nodes form a majority, so the third may answer after the lock has been released.
@@ -119,6 +120,14 @@ impl World {
             extensions,
             end,
             ..self
+        }
+    }
+
+    /// Allows one extension, whose TTL is shorter than that of the lock.
+    pub(crate) fn with_a_short_extension(self) -> Self {
+        Self {
+            extended_validity: 1,
+            ..self.extensions(1, 3)
         }
     }
 
@@ -211,9 +220,9 @@ impl World {
         }
     }
 
-    pub(crate) fn with_mutant(self, mutant: Mutant) -> Self {
+    pub(crate) fn with_defect(self, defect: Defect) -> Self {
         Self {
-            mutant: Some(mutant),
+            defect: Some(defect),
             ..self
         }
     }
@@ -245,7 +254,7 @@ impl World {
 
     /// The token that nodes store.
     pub(crate) fn stored_token(&self, token: Token) -> Token {
-        let attempt = if self.mutant == Some(Mutant::TokenReused) {
+        let attempt = if self.defect == Some(Defect::TokenReused) {
             1
         } else {
             token.attempt

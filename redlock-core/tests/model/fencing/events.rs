@@ -2,7 +2,7 @@
 
 use std::{mem, time::Duration};
 
-use redlock_core::rules::{Attempt, AttemptProgress, Drift, Mutant, NodeSet, Quorum, Timing};
+use redlock_core::rules::{Attempt, AttemptProgress, Drift, NodeSet, Quorum, Timing};
 use redlock_core::{Fence, Moment, NodeResponse, Ttl};
 use stateright::{Model, Property};
 
@@ -165,7 +165,7 @@ impl World {
         let node = &mut state.nodes[usize::from(request.node)];
         let answer = match request.operation {
             Operation::Acquire(hint) => node.acquire(request.token, hint),
-            Operation::Raise(fence) => node.raise(request.token, fence, self.mutant),
+            Operation::Raise(fence) => node.raise(request.token, fence, self.defect),
         };
         self.reply(state, Reply { request, answer });
     }
@@ -179,7 +179,7 @@ impl World {
         else {
             return;
         };
-        let answer = state.nodes[usize::from(node)].claim(token, hint, self.mutant);
+        let answer = state.nodes[usize::from(node)].claim(token, hint, self.defect);
         if state.awaits(&request)
             && let Some(running) = &mut state.clients[usize::from(token.client)].running
         {
@@ -204,9 +204,7 @@ impl World {
     fn can_help(&self, reply: Reply) -> bool {
         match (reply.request.operation, reply.answer) {
             (Operation::Acquire(_), Answer::Granted(_)) => true,
-            (Operation::Raise(fence), Answer::Granted(counter)) => {
-                counter == fence || self.mutant == Some(Mutant::FenceConfirmedByHigherCounter)
-            }
+            (Operation::Raise(fence), Answer::Granted(counter)) => counter == fence,
             _ => false,
         }
     }

@@ -2,10 +2,10 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use redlock_core::rules::{Attempt, Mutant, NodeSet};
+use redlock_core::rules::{Attempt, NodeSet};
 use redlock_core::{Fence, NodeResponse, Vote};
 
-use crate::state::Token;
+use crate::{fencing::world::Defect, state::Token};
 
 /// The nodes, the network and the clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,8 +53,8 @@ impl Node {
     }
 
     /// Acquires a reserved key as if it were free.
-    pub(crate) fn claim(&mut self, token: Token, hint: u8, mutant: Option<Mutant>) -> Answer {
-        let keeps_counter = mutant == Some(Mutant::ClaimKeepsFenceCounter);
+    pub(crate) fn claim(&mut self, token: Token, hint: u8, defect: Option<Defect>) -> Answer {
+        let keeps_counter = defect == Some(Defect::ClaimKeepsFenceCounter);
         self.key = if keeps_counter {
             Key::Held(token)
         } else {
@@ -64,10 +64,10 @@ impl Node {
     }
 
     /// Raises the counter, if the key has this token.
-    pub(crate) fn raise(&mut self, token: Token, fence: u8, mutant: Option<Mutant>) -> Answer {
+    pub(crate) fn raise(&mut self, token: Token, fence: u8, defect: Option<Defect>) -> Answer {
         match self.key {
             Key::Held(holder) if holder == token => {}
-            _ if mutant == Some(Mutant::FenceRaisedForNonHolder) => {}
+            _ if defect == Some(Defect::FenceRaisedForNonHolder) => {}
             Key::Held(_) | Key::Reserved => return Answer::HeldByAnother(self.counter),
             Key::Free => return Answer::NotHeld,
         }

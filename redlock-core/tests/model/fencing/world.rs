@@ -1,6 +1,5 @@
 //! The settings of a world with fencing tokens, and its properties.
 
-use redlock_core::rules::Mutant;
 use stateright::Property;
 
 use crate::{
@@ -22,7 +21,19 @@ pub(crate) struct World {
     pub(crate) reserves_keys: bool,
     /// How often a node can lose its counter.
     pub(crate) lost_counters: u8,
-    pub(crate) mutant: Option<Mutant>,
+    pub(crate) defect: Option<Defect>,
+}
+
+/// A deliberate bug of the nodes. The model checker must find its damage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Defect {
+    /// A node raises its fence counter for a client that does not hold the lock.
+    FenceRaisedForNonHolder,
+    /// A node loses its fence counter, once.
+    FenceCounterLost,
+    /// A claim of a reservation does not raise the fence counter, as if the token had the lock
+    /// already.
+    ClaimKeepsFenceCounter,
 }
 
 /// How often a node carries out a request.
@@ -42,7 +53,7 @@ pub(crate) const THREE_NODES: World = World {
     requests: Requests::Once,
     reserves_keys: false,
     lost_counters: 0,
-    mutant: None,
+    defect: None,
 };
 
 impl World {
@@ -73,11 +84,11 @@ impl World {
         }
     }
 
-    pub(crate) fn with_mutant(self, mutant: Mutant) -> Self {
-        let lost_counters = u8::from(mutant == Mutant::FenceCounterLost);
+    pub(crate) fn with_defect(self, defect: Defect) -> Self {
+        let lost_counters = u8::from(defect == Defect::FenceCounterLost);
         Self {
             lost_counters,
-            mutant: Some(mutant),
+            defect: Some(defect),
             ..self
         }
     }
