@@ -12,7 +12,7 @@ use crate::{
     outcome::{Action, Error, Report},
     rules::{
         Attempt, AttemptProgress, BlockedBy, CleanupPlan, HeldLock, LateResponse, NodeSet,
-        RoundOutcome, mutant::Mutant,
+        RoundOutcome,
     },
     types::{Moment, NodeResponse},
 };
@@ -335,9 +335,7 @@ impl RunningAttempt<'_> {
         self.spec
             .trace
             .attempted(&self.lock, &self.rules, Some(AcquireFailure::Cancelled));
-        if !Mutant::CancelledAttemptNotReleased.is_on() {
-            self.release_in_background(NodeSet::EMPTY);
-        }
+        self.release_in_background(NodeSet::EMPTY);
     }
 
     /// Ends the attempt, and releases what it may have set, except on nodes that the caller
@@ -347,13 +345,9 @@ impl RunningAttempt<'_> {
     /// polling a timer panics.
     fn release_in_background(mut self, except: NodeSet) {
         let CleanupPlan {
-            mut release_now,
+            release_now,
             release_when_answered,
         } = self.rules.abort();
-        let overtakes = Mutant::ReleaseOvertakes.is_on();
-        if overtakes {
-            release_now = release_now.union(release_when_answered);
-        }
         let release_now = release_now.difference(except);
         self.calls.retain(release_when_answered);
         if release_now.is_empty() && self.calls.nodes().is_empty() {
@@ -363,9 +357,8 @@ impl RunningAttempt<'_> {
         let release = self.cleanup_release();
         let finish = self
             .calls
-            .finish(release_now, expired_at, release, move |_, response| {
-                let may_have_key = !overtakes && response.may_have_key();
-                if may_have_key {
+            .finish(release_now, expired_at, release, |_, response| {
+                if response.may_have_key() {
                     LateResponse::Release
                 } else {
                     LateResponse::Keep
@@ -381,10 +374,8 @@ impl RunningAttempt<'_> {
     /// taken this attempt for the holder.
     fn cleanup_release(&self) -> Operation {
         let notify = match BlockedBy::of(self.rules.responses()) {
-            BlockedBy::Holder(_) | BlockedBy::UnknownHolder => {
-                Mutant::CleanupNotifiesWaiters.is_on()
-            }
-            BlockedBy::SplitVote | BlockedBy::Outage => !Mutant::CleanupNeverNotifies.is_on(),
+            BlockedBy::Holder(_) | BlockedBy::UnknownHolder => false,
+            BlockedBy::SplitVote | BlockedBy::Outage => true,
         };
         Operation::Release { notify }
     }

@@ -15,7 +15,7 @@ use crate::{
     held::{Guard, HeldLocks},
     node::Capability,
     outcome::{Error, Report},
-    rules::{AttemptSchedule, BlockedBy, WaitContext, WaitPlan, mutant::Mutant},
+    rules::{AttemptSchedule, BlockedBy, WaitContext, WaitPlan},
     runtime::locked,
     types::{Moment, Ticket},
 };
@@ -139,7 +139,7 @@ impl<'a> Contest<'a> {
             .subscriptions
             .insert(Subscriptions::new(nodes, &self.spec.resources));
         subscriptions.connect(nodes, until).await;
-        !subscriptions.connected.is_empty() && !Mutant::SubscribesAfterLastAttempt.is_on()
+        !subscriptions.connected.is_empty()
     }
 
     /// Processes notifications until the next attempt is due.
@@ -149,9 +149,6 @@ impl<'a> Contest<'a> {
         let Some(subscriptions) = &mut self.subscriptions else {
             return;
         };
-        if Mutant::NotificationDuringAttemptDropped.is_on() {
-            subscriptions.discard();
-        }
         let context = WaitContext {
             now: nodes.now(),
             poll_at: self.poll_at,
@@ -200,11 +197,6 @@ impl<'a> Contest<'a> {
             && is_subscribed
             && with_queue.count() >= nodes.quorum.majority()
         {
-            let last = if Mutant::TicketJumpsQueue.is_on() {
-                0
-            } else {
-                last
-            };
             // A crashed waiter blocks the lock for this long, however high the node timeout is set.
             let reservation = nodes
                 .node_timeout(spec.settings.ttl)

@@ -9,7 +9,7 @@ use crate::{
     fanout::{Nodes, Place},
     held::{Guard, ValidSettings},
     outcome::{Action, Error, Report},
-    rules::{Responses, Retry, mutant::Mutant},
+    rules::{Responses, Retry},
     runtime::locked,
     types::{Owner, ResourceSet},
 };
@@ -76,13 +76,7 @@ impl Obstacle {
             ))
         };
         match self {
-            Self::Unknown => {
-                let mut responses = Responses::new(nodes.quorum);
-                if Mutant::TimeoutBlamesNodes.is_on() {
-                    responses.time_out();
-                }
-                Error::Unavailable(report(responses))
-            }
+            Self::Unknown => Error::Unavailable(report(Responses::new(nodes.quorum))),
             Self::Others => Error::Contended(report(Responses::not_asked(nodes.quorum))),
             Self::Failed(error) => *error,
         }

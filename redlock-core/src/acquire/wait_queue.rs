@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, HashMap, hash_map::Entry},
     future::poll_fn,
-    mem,
     sync::{Arc, Mutex, MutexGuard, Weak, atomic::Ordering},
     task::Waker,
 };
@@ -13,7 +12,7 @@ use futures::{FutureExt, channel::oneshot};
 use super::shared_wait::{Obstacle, SharedWait, Work};
 use crate::{
     held::{Guard, GuardState},
-    rules::{NodeSet, mutant::Mutant},
+    rules::NodeSet,
     runtime::locked,
     types::{Moment, Resource, ResourceSet, Token},
 };
@@ -249,7 +248,7 @@ impl Turn {
     /// dropped.
     pub(super) fn leave_work(&self, work: Work) {
         let is_polling = self.0.shared.is_polling.load(Ordering::Relaxed);
-        if !is_polling && !Mutant::AttemptNotInherited.is_on() {
+        if !is_polling {
             self.state().work = Some(work);
         }
     }
@@ -366,11 +365,6 @@ impl QueueEntry {
 
 impl Drop for QueueEntry {
     fn drop(&mut self) {
-        if Mutant::QueuePermitLeaked.is_on()
-            && let Ok(Some(turn)) = self.turn.try_recv()
-        {
-            mem::forget(turn);
-        }
         let mut all = locked(&self.queues.0);
         let queue = all.queues.get_mut(&self.resources);
         let sender = queue.and_then(|queue| queue.waiters.remove(&self.number));

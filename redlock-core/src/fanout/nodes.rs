@@ -1,9 +1,4 @@
-use std::{
-    ops::Index,
-    panic::AssertUnwindSafe,
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{ops::Index, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use futures::{FutureExt, StreamExt, select_biased, stream::FuturesUnordered};
 use smallvec::SmallVec;
@@ -12,7 +7,7 @@ use super::{background::Background, round_trip::RttEstimate, warnings::Warned};
 use crate::{
     events::Observers,
     node::{LockNode, NodeError, ServerId},
-    rules::{Quorum, mutant::Mutant},
+    rules::Quorum,
     runtime::{LazyTimer, Random, RandomError, Runtime},
     types::{ConfigError, FailureKind, Moment, Owner, ResourceSet, Token, Ttl},
 };
@@ -30,8 +25,6 @@ pub(crate) struct Nodes {
     pub(crate) background: Background,
     pub(crate) observers: Observers,
     pub(super) warned: Warned,
-    /// Only set by `Mutant::TokenReused`.
-    reused_token: OnceLock<Token>,
 }
 
 impl Nodes {
@@ -55,7 +48,6 @@ impl Nodes {
             background,
             observers,
             warned: Warned::default(),
-            reused_token: OnceLock::new(),
         }
     }
 
@@ -79,10 +71,7 @@ impl Nodes {
     pub(crate) fn random_token(&self, owner: Option<&Owner>) -> Result<Token, RandomError> {
         let mut bits = [0; Token::RANDOM_BYTES];
         self.random.fill(&mut bits)?;
-        let mut token = Token::from_random(bits);
-        if Mutant::TokenReused.is_on() {
-            token = self.reused_token.get_or_init(|| token).clone();
-        }
+        let token = Token::from_random(bits);
         Ok(match owner {
             Some(owner) => token.owned_by(owner),
             None => token,

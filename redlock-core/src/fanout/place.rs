@@ -9,7 +9,7 @@ use std::{
 use super::nodes::Nodes;
 use crate::{
     node::{Capability, NodeError, Operation, Reply, Request},
-    rules::{NodeSet, ReleaseRetry, mutant::Mutant},
+    rules::{NodeSet, ReleaseRetry},
     runtime::locked,
     types::{NodeResponse, ResourceSet, Ticket, Ttl, Vote},
 };
@@ -96,9 +96,6 @@ impl Place {
     }
 
     fn remove_from(&self, targets: NodeSet) {
-        if Mutant::TicketLeftBehind.is_on() {
-            return;
-        }
         for index in targets.iter() {
             let nodes = Arc::clone(&self.nodes);
             let removal = remove(

@@ -9,9 +9,7 @@ use crate::{
     fanout::Fanout,
     node::Operation,
     outcome::{Action, Error, Report},
-    rules::{
-        Extension, ExtensionStep, KeyRestore, LateResponse, NodeSet, RoundOutcome, mutant::Mutant,
-    },
+    rules::{Extension, ExtensionStep, KeyRestore, LateResponse, NodeSet, RoundOutcome},
     types::{NodeResponse, Ttl, Vote},
 };
 
@@ -34,11 +32,7 @@ pub(super) async fn extend(
         extension.map_err(|loss| Error::lost(&id.resources, lock.mark_lost(loss), None))?;
     // Stop waiting in time to report the loss. An extension does not count once the lock has
     // expired.
-    let timeout = nodes.node_timeout(if Mutant::ExtensionTimesOutEarly.is_on() {
-        settings.ttl
-    } else {
-        ttl
-    });
+    let timeout = nodes.node_timeout(ttl);
     let deadline = started
         .after(timeout)
         .min(lock.report_loss_at().max(started));

@@ -6,7 +6,7 @@ use super::{extend::extend, guard_state::GuardState, release::release, settings:
 use crate::{
     events::ExtendSource,
     outcome::{Action, Error, Release, Report},
-    rules::{LockEnd, ReleaseOutcome, Renewal, Responses, mutant::Mutant},
+    rules::{LockEnd, ReleaseOutcome, Renewal, Responses},
     types::{Fence, Lease, LossReason, Resource, ResourceSet, Token},
 };
 
@@ -305,16 +305,11 @@ impl FencedGuard {
 impl Drop for Guard {
     /// Does not block, and needs no runtime on this thread.
     fn drop(&mut self) {
-        if Mutant::RenewedAfterGuardDropped.is_on() {
-            return std::mem::forget(Arc::clone(&self.state));
-        }
         if self.state.end().is_some() {
             return;
         }
         let now = self.state.nodes().now();
-        if let Some(targets) = self.state.finish(now)
-            && !Mutant::DroppedGuardNotReleased.is_on()
-        {
+        if let Some(targets) = self.state.finish(now) {
             self.state.release_in_background(targets, now);
         }
     }
@@ -351,9 +346,6 @@ impl LossSignal {
             // This needs its own timer, because the runtime of the background task may have ended.
             let expiry = state.nodes().runtime.sleep_until(state.report_loss_at());
             select(signal, expiry).await;
-            if Mutant::LossReportedEarly.is_on() {
-                return Some(LossReason::Expired);
-            }
         }
         state.loss()
     }

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     fanout::{LockId, Nodes},
-    rules::{HeldLock, LateResponse, LockEnd, Loss, NodeSet, mutant::Mutant},
+    rules::{HeldLock, LateResponse, LockEnd, Loss, NodeSet},
     runtime::{DropSignal, locked},
     types::{LossReason, Moment, NodeResponse, Token, Ttl},
 };
@@ -58,12 +58,9 @@ impl GuardState {
         let ValidSettings {
             ttl,
             renewal,
-            mut hold_at_least,
+            hold_at_least,
             ..
         } = settings;
-        if Mutant::MinHoldIgnored.is_on() {
-            hold_at_least = Duration::ZERO;
-        }
         Arc::new(Self {
             locks: Arc::clone(locks),
             id: Arc::clone(id),
@@ -147,12 +144,6 @@ impl GuardState {
     /// When the loss is reported if the lock is not extended.
     pub(super) fn report_loss_at(&self) -> Moment {
         let valid_until = self.state().held.valid_until();
-        if Mutant::LossNeverReported.is_on() {
-            return Moment::at(Duration::MAX);
-        }
-        if Mutant::LossReportedLate.is_on() {
-            return valid_until.after(self.settings.report_early * 4);
-        }
         valid_until.before(self.settings.report_early)
     }
 
@@ -189,11 +180,7 @@ impl GuardState {
     pub(super) fn mark_lost(self: &Arc<Self>, loss: Loss) -> LossReason {
         let attachment = self.take_attachment();
         if !loss.release.is_empty() {
-            let grace = if Mutant::GraceCutShort.is_on() {
-                Duration::ZERO
-            } else {
-                self.locks.settings.grace
-            };
+            let grace = self.locks.settings.grace;
             // An expiry is reported a little early. The grace still counts from the end of the
             // validity.
             let now = self.nodes().now();
@@ -205,9 +192,7 @@ impl GuardState {
             let release = self.release_after(start, loss.release, attachment);
             self.nodes().background.run(release);
         }
-        if !Mutant::LossSignalWithheld.is_on() {
-            self.notify_end(self.state());
-        }
+        self.notify_end(self.state());
         loss.reason
     }
 
@@ -227,9 +212,6 @@ impl GuardState {
     /// Detaches the lock, which stays held without this guard.
     pub(super) fn detach(&self) {
         let mut state = self.state();
-        if Mutant::DetachReportedAsLoss.is_on() {
-            state.held.expire(Moment::at(Duration::MAX), Duration::ZERO);
-        }
         state.held.detach();
         self.notify_end(state);
         drop(self.take_attachment());

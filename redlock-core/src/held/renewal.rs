@@ -23,7 +23,6 @@ use super::{extend::extend, guard_state::GuardState};
 use crate::{
     events::ExtendSource,
     outcome::Error,
-    rules::mutant::Mutant,
     runtime::{Runtime, locked},
     types::Moment,
 };
@@ -152,11 +151,7 @@ impl RenewalQueue {
             let mut state = locked(&self.state);
             let first = state.locks.first_key_value().map(|((due, _), _)| *due);
             let due = first.into_iter().chain(state.woken_for.take()).min();
-            let until = if Mutant::SuspendedClockNotRechecked.is_on() {
-                due
-            } else {
-                due.map(|due| due.min(now.after(HEARTBEAT)))
-            };
+            let until = due.map(|due| due.min(now.after(HEARTBEAT)));
             state.sleep = Some((until.unwrap_or(Moment::at(Duration::MAX)), sender));
             until
         };
@@ -206,17 +201,11 @@ async fn renew(lock: &Arc<GuardState>) {
     // Schedule a retry first, in case this renewal panics or its runtime shuts down. It is due only
     // after the node timeout, so that it does not start while this renewal is running.
     let timed_out = started.after(lock.nodes().node_timeout(lock.settings.ttl));
-    let failed = if Mutant::RenewalsOverlap.is_on() {
-        started
-    } else {
-        timed_out
-    };
-    lock.state().renew_at = Some(schedule.retry_after_failure(failed, 0));
+    lock.state().renew_at = Some(schedule.retry_after_failure(timed_out, 0));
     let result = extend(lock, lock.settings.ttl, ExtendSource::Renewal).await;
     let jitter = lock.nodes().random_u32();
     let renew_at = match result {
         Ok(()) if lock.state().held.is_at_max_hold() => None,
-        Ok(()) if Mutant::RenewedOnce.is_on() => None,
         Ok(()) => Some(schedule.next(started, jitter)),
         Err(Error::Lost { .. }) => None,
         Err(_) => Some(schedule.retry_after_failure(lock.nodes().now(), jitter)),

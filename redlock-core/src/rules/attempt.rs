@@ -1,7 +1,6 @@
 use super::{
     fence_confirmation::FenceConfirmation,
     held_lock::HeldLock,
-    mutant::Mutant,
     quorum::{NodeSet, Quorum},
     responses::{Responses, Round, RoundOutcome},
     timing::Timing,
@@ -70,7 +69,7 @@ impl Attempt {
             started: now,
             ttl,
             timing,
-            round: Round::new(quorum, (!Mutant::LateGrant.is_on()).then_some(deadline)),
+            round: Round::new(quorum, deadline),
             pending: quorum.all(),
             fencing: Fencing::Off,
         }
@@ -90,9 +89,6 @@ impl Attempt {
         response: NodeResponse,
         now: Moment,
     ) -> AttemptProgress {
-        if Mutant::ValidityFromFirstReply.is_on() && self.pending == self.quorum().all() {
-            *self = Self::start(self.quorum(), self.ttl, self.timing, now);
-        }
         let is_first_answer = match response {
             NodeResponse::Pending => false,
             _ => self.pending.remove(node),
@@ -134,13 +130,6 @@ impl Attempt {
     /// Ends the attempt without a lock. This is possible at any time.
     #[must_use]
     pub fn abort(&self) -> CleanupPlan {
-        if Mutant::OnlyGrantedNodesReleased.is_on() {
-            let release_now = self.responses().granted();
-            return CleanupPlan {
-                release_now,
-                release_when_answered: NodeSet::EMPTY,
-            };
-        }
         CleanupPlan {
             release_now: self.may_have_key(),
             release_when_answered: self.pending,
@@ -207,7 +196,7 @@ impl Attempt {
         if confirmation.is_confirmed() {
             // Check the validity again, because it may have run out during the confirmation.
             let valid_until = self.timing.valid_until(self.started, self.ttl);
-            if now < valid_until || Mutant::LateGrant.is_on() {
+            if now < valid_until {
                 return AttemptProgress::Granted(self.held_lock(Some(fence)));
             }
             return self.fail_fencing(RoundOutcome::TooLate);

@@ -1,10 +1,9 @@
 use super::{
     held_lock::{HeldLock, HolderNodes, Loss},
-    mutant::Mutant,
     quorum::NodeSet,
     responses::{Responses, Round, RoundOutcome},
 };
-use crate::types::{LossReason, Moment, NodeResponse, Refusal, Ttl, Vote};
+use crate::types::{LossReason, Moment, NodeResponse, Ttl};
 
 /// One attempt to extend a [`HeldLock`].
 ///
@@ -77,7 +76,7 @@ impl HeldLock {
     ///
     /// A [`Loss`] if the lock has expired or ended. It must not be extended on any node then.
     pub fn extend(&mut self, ttl: Ttl, now: Moment) -> Result<Extension, Loss> {
-        if !self.is_valid(now) && !Mutant::ExtendedAfterEnd.is_on() {
+        if !self.is_valid(now) {
             return Err(self.mark_lost(LossReason::Expired));
         }
         // Stop waiting for key restores, which may never be answered. From now on, those nodes
@@ -95,7 +94,7 @@ impl HeldLock {
         self.expired_everywhere_at = self.expired_everywhere_at.max(expired_everywhere_at);
         // A majority must answer while the lock is still valid. Otherwise, another client may have
         // held the lock in between.
-        let deadline = (!Mutant::LateExtension.is_on()).then_some(self.valid_until);
+        let deadline = self.valid_until;
         Ok(Extension {
             started: now,
             ttl,
@@ -117,15 +116,7 @@ impl HeldLock {
             return ExtensionStep::Ignored;
         }
         self.record_vote(node, response);
-        let counted = match response {
-            NodeResponse::Vote(Vote::Refused(Refusal::NotHeld))
-                if Mutant::MissingKeyCountsAsExtended.is_on() =>
-            {
-                NodeResponse::Vote(Vote::granted())
-            }
-            response => response,
-        };
-        extension.round.record(node, counted, now);
+        extension.round.record(node, response, now);
         let pending = extension.responses().pending();
         if extension.asked.intersection(pending).is_empty() {
             // Every node that was asked has answered, so no more responses will come.
@@ -187,9 +178,7 @@ impl HeldLock {
         if nodes.is_empty() {
             return None;
         }
-        if !Mutant::RestoredKeyForgotten.is_on() {
-            self.nodes.pending = self.nodes.pending.union(nodes);
-        }
+        self.nodes.pending = self.nodes.pending.union(nodes);
         self.nodes.restoring = self.nodes.restoring.union(nodes);
         Some(KeyRestore { nodes, ttl })
     }
@@ -198,7 +187,6 @@ impl HeldLock {
     /// requests do not count: they do not show whether the node has the key.
     fn has_lost_majority(&self, responses: &Responses) -> bool {
         responses.refused().len() >= self.quorum.blocking_minority()
-            && !Mutant::LostQuorumIgnored.is_on()
     }
 
     /// Applies the outcome of an extension to the lock.
@@ -208,11 +196,7 @@ impl HeldLock {
             RoundOutcome::Granted => {
                 let validity = self.timing.validity(extension.ttl);
                 let valid_until = extension.started.after(validity).min(self.max_hold_end);
-                self.valid_until = if Mutant::ExtensionShortens.is_on() {
-                    valid_until
-                } else {
-                    valid_until.max(self.valid_until)
-                };
+                self.valid_until = valid_until.max(self.valid_until);
                 self.is_end_known = true;
                 ExtensionStep::Extended(self.valid_until)
             }
@@ -221,11 +205,6 @@ impl HeldLock {
             }
             _ if now >= self.valid_until && self.is_end_known => {
                 ExtensionStep::Lost(self.mark_lost(LossReason::Expired))
-            }
-            _ if Mutant::FailedExtensionReleases.is_on() => {
-                let reason = LossReason::Expired;
-                let release = self.nodes.confirmed;
-                ExtensionStep::Lost(Loss { reason, release })
             }
             outcome => ExtensionStep::Unchanged(outcome),
         }

@@ -1,7 +1,6 @@
 use std::{cmp::Ordering, mem};
 
 use super::{
-    mutant::Mutant,
     quorum::{NodeSet, Quorum},
     responses::Responses,
 };
@@ -59,8 +58,8 @@ impl FenceConfirmation {
     /// Records that a node granted the lock. `counter` is `None` if it does not support fencing.
     pub(super) fn granted(&mut self, node: usize, counter: Option<Fence>) {
         let nodes = match counter.map(|counter| counter.cmp(&self.fence)) {
-            Some(Ordering::Less) if !Mutant::FenceNotConfirmed.is_on() => &mut self.below,
-            Some(Ordering::Less | Ordering::Equal) => &mut self.confirmed,
+            Some(Ordering::Less) => &mut self.below,
+            Some(Ordering::Equal) => &mut self.confirmed,
             Some(Ordering::Greater) => return,
             None => &mut self.failed,
         };
@@ -83,7 +82,7 @@ impl FenceConfirmation {
             NodeResponse::Vote(Vote::Granted {
                 counter: Some(counter),
             }) => {
-                if counter == self.fence || Mutant::FenceConfirmedByHigherCounter.is_on() {
+                if counter == self.fence {
                     self.confirmed.insert(node);
                 }
             }

@@ -1,7 +1,6 @@
 use std::time::Duration;
 
 use super::{
-    mutant::Mutant,
     quorum::{NodeSet, Quorum},
     timing::Timing,
 };
@@ -181,14 +180,6 @@ impl HeldLock {
         self.nodes.pending.remove(node);
         let was_restoring = self.nodes.restoring.remove(node);
         let may_have_key = response.may_have_key() || self.nodes.possible.contains(node);
-        if Mutant::LateGrantNotReleased.is_on()
-            || (was_restoring && Mutant::RestoredKeyForgotten.is_on())
-        {
-            return LateResponse::Keep;
-        }
-        if Mutant::LateGrantRevivesLock.is_on() && may_have_key {
-            self.end = None;
-        }
         if may_have_key {
             self.nodes.possible.insert(node);
         }
@@ -214,9 +205,7 @@ impl HeldLock {
         if self.end.is_some() {
             return None;
         }
-        if !Mutant::ValidWhileReleasing.is_on() {
-            self.end = Some(LockEnd::Released);
-        }
+        self.end = Some(LockEnd::Released);
         Some(self.nodes.possible.difference(self.nodes.pending))
     }
 
@@ -226,7 +215,7 @@ impl HeldLock {
     /// Timers are not exact, so a loss is reported a little early rather than late.
     pub fn expire(&mut self, now: Moment, lead: Duration) -> Option<Loss> {
         let has_expired = now.after(lead) >= self.valid_until;
-        if has_expired && self.end.is_none() && !Mutant::LossNeverReported.is_on() {
+        if has_expired && self.end.is_none() {
             return Some(self.mark_lost(LossReason::Expired));
         }
         None

@@ -34,7 +34,6 @@ mod extension;
 mod fence_confirmation;
 mod held_lock;
 mod lock_state;
-pub(crate) mod mutant;
 mod quorum;
 mod release;
 mod renewal;
@@ -47,8 +46,6 @@ pub use attempt::{Attempt, AttemptProgress, CleanupPlan};
 pub use extension::{Extension, ExtensionStep, KeyRestore};
 pub use held_lock::{HeldLock, LateResponse, LockEnd, Loss};
 pub use lock_state::LockState;
-#[cfg(feature = "mutants")]
-pub use mutant::Mutant;
 pub use quorum::{NodeSet, Quorum};
 pub use release::{ReleaseOutcome, ReleaseRetry};
 pub use renewal::{Renewal, RenewalSchedule};

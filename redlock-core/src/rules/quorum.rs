@@ -1,6 +1,5 @@
 use std::{fmt, iter};
 
-use super::mutant::Mutant;
 use crate::types::ConfigError;
 
 /// How many of the nodes must agree on a lock: always a strict majority.
@@ -41,9 +40,6 @@ impl Quorum {
 
     /// The number of nodes that must agree.
     pub fn majority(self) -> usize {
-        if Mutant::HalfIsQuorum.is_on() {
-            return self.nodes().div_ceil(2);
-        }
         (self.nodes() / 2).saturating_add(1)
     }
 

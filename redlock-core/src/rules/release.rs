@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use super::{mutant::Mutant, responses::Responses};
+use super::responses::Responses;
 use crate::types::{Moment, NodeResponse};
 
 /// The result of a release, according to the responses of the nodes.
@@ -69,7 +69,7 @@ impl ReleaseRetry {
         let next = now.after(self.pause);
         self.pause = self.pause.saturating_mul(2).min(LONGEST_PAUSE);
         let is_answered = matches!(response, NodeResponse::Vote(_));
-        let is_useful = next < self.deadline && !Mutant::FailedReleaseNotRetried.is_on();
+        let is_useful = next < self.deadline;
         (is_useful && !is_answered).then_some(next)
     }
 }

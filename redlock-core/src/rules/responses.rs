@@ -203,7 +203,7 @@ fn free_in(response: NodeResponse) -> Option<Duration> {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Round {
     pub(super) responses: Responses,
-    deadline: Option<Moment>,
+    deadline: Moment,
     outcome: RoundOutcome,
 }
 
@@ -224,8 +224,8 @@ pub enum RoundOutcome {
 }
 
 impl Round {
-    /// A round in which a majority must grant the request before `deadline`, if there is one.
-    pub(super) fn new(quorum: Quorum, deadline: Option<Moment>) -> Self {
+    /// A round in which a majority must grant the request before `deadline`.
+    pub(super) fn new(quorum: Quorum, deadline: Moment) -> Self {
         Self {
             responses: Responses::new(quorum),
             deadline,
@@ -260,9 +260,10 @@ impl Round {
         let refused = self.responses.refused().len();
         let granted = self.responses.granted().len();
         self.outcome = if granted >= quorum.majority() {
-            match self.deadline {
-                Some(deadline) if now >= deadline => RoundOutcome::TooLate,
-                _ => RoundOutcome::Granted,
+            if now < self.deadline {
+                RoundOutcome::Granted
+            } else {
+                RoundOutcome::TooLate
             }
         } else if failed >= quorum.blocking_minority() {
             RoundOutcome::Unavailable
@@ -281,6 +282,8 @@ mod tests {
         FAILED, GRANTED, HELD_BY_ANOTHER, MS, NOT_HELD, at, nodes, quorum, responses,
     };
     use crate::types::{Delivery, Failure};
+
+    const NEVER: Moment = Moment::at(std::time::Duration::MAX);
 
     fn held_for(millis: u32) -> NodeResponse {
         NodeResponse::Vote(Vote::held_by_another(Some(millis * MS)))
@@ -361,7 +364,7 @@ mod tests {
             (&[GRANTED, REFUSED], Refused, 2),
             (&[FAILED], Unavailable, 1),
         ] {
-            let mut round = Round::new(quorum(responses.len()), None);
+            let mut round = Round::new(quorum(responses.len()), NEVER);
             for (node, response) in responses.iter().enumerate() {
                 round.record(node, *response, at(0));
                 let expected = if node + 1 < needed {
@@ -418,13 +421,13 @@ mod tests {
             }
         }
         for nodes in 1..=5 {
-            check(&Round::new(quorum(nodes), None), nodes);
+            check(&Round::new(quorum(nodes), NEVER), nodes);
         }
     }
 
     #[test]
     fn closing_a_round_counts_missing_responses_as_timeouts() {
-        let mut round = Round::new(quorum(5), None);
+        let mut round = Round::new(quorum(5), NEVER);
         round.record(0, GRANTED, at(0));
         round.record(1, HELD_BY_ANOTHER, at(0));
         round.close(at(0));
@@ -432,7 +435,7 @@ mod tests {
         assert_eq!(round.responses.failed(), nodes([2, 3, 4]));
         assert!(round.responses.pending().is_empty());
 
-        let mut decided = Round::new(quorum(1), None);
+        let mut decided = Round::new(quorum(1), NEVER);
         decided.record(0, GRANTED, at(0));
         decided.close(at(0));
         assert_eq!(decided.outcome(), RoundOutcome::Granted);
@@ -442,7 +445,7 @@ mod tests {
     fn a_majority_at_the_deadline_is_too_late() {
         let deadline = at(10);
         let outcome = |now| {
-            let mut round = Round::new(quorum(1), Some(deadline));
+            let mut round = Round::new(quorum(1), deadline);
             round.record(0, GRANTED, now);
             round.outcome()
         };

@@ -1,6 +1,5 @@
 use std::time::Duration;
 
-use super::mutant::Mutant;
 use crate::types::{BILLION, ConfigError, Moment, Nanos, Ttl, nanos};
 
 /// The safety margin for clocks that run at different speeds.
@@ -128,17 +127,8 @@ impl Timing {
 
     /// When the [validity](Self::validity) of a lock that was requested at `started` ends.
     pub(super) fn valid_until(self, started: Moment, ttl: Ttl) -> Moment {
-        let margin = if Mutant::DriftIgnored.is_on() {
-            0
-        } else {
-            self.drift.margin(ttl.0)
-        };
-        let grace = if Mutant::GraceTrusted.is_on() {
-            self.grace
-        } else {
-            0
-        };
-        started.plus(ttl.0.saturating_sub(margin)).plus(grace)
+        let margin = self.drift.margin(ttl.0);
+        started.plus(ttl.0.saturating_sub(margin))
     }
 
     /// The TTL of the key on the nodes: the TTL of the lock plus the grace, at most [`Ttl::MAX`].
@@ -149,9 +139,6 @@ impl Timing {
 
     /// When a lock that was requested at `started` reaches its maximum hold time.
     pub(super) fn max_hold_end(self, started: Moment) -> Moment {
-        if Mutant::MaxHoldIgnored.is_on() {
-            return Moment::at(Duration::MAX);
-        }
         started.plus(self.max_hold)
     }
 

@@ -1,7 +1,6 @@
 use std::time::Duration;
 
 use super::{
-    mutant::Mutant,
     quorum::{NodeSet, Quorum},
     responses::Responses,
     timing::random_part,
@@ -93,12 +92,7 @@ impl WaitPlan {
             }
             BlockedBy::Outage => (poll_at, poll_at),
         };
-        let (retry_at, latest) = if Mutant::WaitsOnlyForNotifications.is_on() && context.subscribed
-        {
-            (Moment::at(Duration::MAX), Moment::at(Duration::MAX))
-        } else {
-            (retry_at, check_at.max(retry_at))
-        };
+        let latest = check_at.max(retry_at);
         let available = responses.granted().union(responses.missing_key());
         Self {
             context,
@@ -148,9 +142,7 @@ impl WaitPlan {
     /// The waiter has subscribed again and may have missed a notification, so the next attempt is
     /// due now.
     pub fn resubscribed(&mut self, now: Moment) {
-        if !Mutant::ResubscribeWithoutAttempt.is_on() {
-            self.latest = self.latest.min(now);
-        }
+        self.latest = self.latest.min(now);
     }
 
     /// Whether the retry policy decides the next attempt, because no notification is expected.
