@@ -8,12 +8,15 @@ use redlock_core::{
 };
 
 use crate::{
-    ClientError, Command, Connection, Value,
-    cluster::{self, Address},
+    call::Call,
+    client::Connection,
+    cluster,
+    command::{Command, Value},
+    error::ClientError,
     locks::{LONGEST_TOKEN, is_reserved, lock_script},
-    node::Call,
     queue::{self, QueueChange, passing_on},
     script::Script,
+    url::Address,
 };
 
 impl<C: Connection> Call<'_, C> {
@@ -24,58 +27,41 @@ impl<C: Connection> Call<'_, C> {
         from: Option<&Cursor>,
     ) -> Result<LockPage, NodeError> {
         let masters = self.masters().await?;
-        let names = masters
-            .iter()
-            .map(|master| format!("{}:{}", master.host, master.port));
-        let names = names.collect::<Vec<_>>().join(" ");
-        let rejected = |reason| Err(self.not_sent(FailureKind::Rejected, reason));
-        let Position {
-            scan,
-            pages,
-            master,
-        } = match from.map(Position::parse) {
+
+        let position = match from {
+            Some(cursor) => self.resume(cursor, &masters)?,
             None => Position::default(),
-            Some(Some((_, known))) if known != names => return rejected(CHANGED_MASTERS),
-            // A single server has no list of masters, and the index 0.
-            Some(Some((position, _))) if position.master < masters.len().max(1) => position,
-            Some(_) => return rejected("the cursor does not belong to a listing of this node"),
         };
+        let (locks, scan) = self
+            .scan(masters.get(position.master), prefix, position.scan)
+            .await?;
 
-        let pattern = pattern(prefix);
-        let script = |script| match masters.get(master) {
-            Some(Address { host, port }) => Command::script(script, []).for_server(host, *port),
-            None => Command::script(script, []),
-        };
-        let command = script(Script::LIST)
-            .arg(&*pattern)
-            .args([scan, KEYS_PER_PAGE, LONGEST_TOKEN as u64])
-            .arg(u64::from(self.config().has_lasting_locks));
-        let page = read_page(self.eval(command).await?, prefix);
-        let (mut locks, next) = page.ok_or_else(|| self.unexpected_answer())?;
-        if !locks.is_empty() {
-            let queues = locks.iter().map(|lock| queue::key(&lock.resource));
-            let lengths = self
-                .queue_lengths(script(Script::QUEUE_LENGTHS).args(queues))
-                .await?;
-            for (lock, length) in locks.iter_mut().zip(lengths) {
-                lock.waiting = length;
-            }
-        }
-
-        if next > 0 && next == scan || pages >= MOST_PAGES {
+        let is_stuck = scan > 0 && scan == position.scan;
+        if is_stuck || position.pages >= MOST_PAGES {
             let reason = "the server never reports the end of its keys";
             return Err(self.error(ClientError::new(FailureKind::Protocol, reason)));
         }
-        let (scan, master) = match next {
-            0 if master + 1 < masters.len() => (0, master + 1),
-            0 if masters != self.masters().await? => return rejected(CHANGED_MASTERS),
-            0 => return Ok(LockPage { locks, next: None }),
-            _ => (next, master),
+
+        // The cursor 0 means that a master has no further keys.
+        let master = if scan == 0 {
+            position.master + 1
+        } else {
+            position.master
         };
-        let next = format!("{scan} {} {master} {names}", pages + 1);
+        if scan == 0 && master >= masters.len() {
+            if masters != self.masters().await? {
+                return Err(self.not_sent(FailureKind::Rejected, CHANGED_MASTERS));
+            }
+            return Ok(LockPage { locks, next: None });
+        }
+        let next = Position {
+            scan,
+            pages: position.pages + 1,
+            master,
+        };
         Ok(LockPage {
             locks,
-            next: Some(Cursor::new(next.into_bytes())),
+            next: Some(next.to_cursor(&masters)),
         })
     }
 
@@ -95,14 +81,56 @@ impl<C: Connection> Call<'_, C> {
             // No lock has an empty token, so this only clears the queue.
             KeyState::Free => Command::script(Script::RELEASE, [resource.as_str()]).arg(""),
         };
-        let vote = self.vote(
-            self.run(passing_on(release, &resources, QueueChange::Clear))
-                .await,
-        )?;
+        let command = passing_on(release, &resources, QueueChange::Clear);
+        let vote = self.vote(self.eval(command).await?)?;
         Ok(match (key, vote) {
             (KeyState::Held { token, .. }, Vote::Granted { .. }) => Some(token),
             _ => None,
         })
+    }
+
+    /// Reads the position in a cursor, and checks that it is valid for these masters.
+    fn resume(&self, cursor: &Cursor, masters: &[Address]) -> Result<Position, NodeError> {
+        let reason = match Position::parse(cursor) {
+            Some((_, addresses)) if addresses != join_addresses(masters) => CHANGED_MASTERS,
+            // A single server has no list of masters, and the index 0.
+            Some((position, _)) if position.master < masters.len().max(1) => return Ok(position),
+            _ => "the cursor does not belong to a listing of this node",
+        };
+        Err(self.not_sent(FailureKind::Rejected, reason))
+    }
+
+    /// Reads one page from a master, or from the standalone server. Returns its locks, and the next
+    /// cursor of `SCAN`.
+    async fn scan(
+        &self,
+        master: Option<&Address>,
+        prefix: &str,
+        cursor: u64,
+    ) -> Result<(Vec<LockEntry>, u64), NodeError> {
+        let on_master = |script| match master {
+            Some(Address { host, port }) => Command::script(script, []).for_server(host, *port),
+            None => Command::script(script, []),
+        };
+        let command = on_master(Script::LIST)
+            .arg(pattern(prefix))
+            .arg(cursor)
+            .arg(KEYS_PER_PAGE)
+            .arg(LONGEST_TOKEN as u64)
+            .arg(u64::from(self.config.has_lasting_locks));
+        let answer = self.eval(command).await?;
+        let (mut locks, next) =
+            read_page(answer, prefix).ok_or_else(|| self.unexpected_answer())?;
+
+        if !locks.is_empty() {
+            let queues = locks.iter().map(|lock| queue::key(&lock.resource));
+            let command = on_master(Script::QUEUE_LENGTHS).args(queues);
+            let lengths = self.queue_lengths(command).await?;
+            for (lock, length) in locks.iter_mut().zip(lengths) {
+                lock.waiting = length;
+            }
+        }
+        Ok((locks, next))
     }
 
     /// The masters of the cluster, or an empty list for a standalone server.
@@ -134,17 +162,29 @@ impl Position {
     /// changed since, the listing could miss keys that have moved.
     fn parse(cursor: &Cursor) -> Option<(Self, &str)> {
         let mut parts = std::str::from_utf8(cursor.as_bytes()).ok()?.splitn(4, ' ');
-        let mut number = || parts.next()?.parse().ok();
-        let (scan, pages, master) = (number()?, number()?, usize::try_from(number()?).ok()?);
-        Some((
-            Self {
-                scan,
-                pages,
-                master,
-            },
-            parts.next()?,
-        ))
+        let position = Self {
+            scan: parts.next()?.parse().ok()?,
+            pages: parts.next()?.parse().ok()?,
+            master: parts.next()?.parse().ok()?,
+        };
+        let addresses = parts.next()?;
+        Some((position, addresses))
     }
+
+    fn to_cursor(&self, masters: &[Address]) -> Cursor {
+        let addresses = join_addresses(masters);
+        let text = format!("{} {} {} {addresses}", self.scan, self.pages, self.master);
+        Cursor::new(text.into_bytes())
+    }
+}
+
+/// The addresses of the masters, as a cursor stores them.
+fn join_addresses(masters: &[Address]) -> String {
+    let addresses: Vec<_> = masters
+        .iter()
+        .map(|master| format!("{}:{}", master.host, master.port))
+        .collect();
+    addresses.join(" ")
 }
 
 /// Returns a `SCAN` pattern that matches all keys with this prefix.
@@ -170,9 +210,12 @@ fn read_page(answer: Value, prefix: &str) -> Option<(Vec<LockEntry>, u64)> {
         else {
             return None;
         };
-        locks.extend(entry(name, token, remaining));
+        if let Some(lock) = entry(name, token, remaining)
+            && lock.resource.as_str().starts_with(prefix)
+        {
+            locks.push(lock);
+        }
     }
-    locks.retain(|lock| lock.resource.as_str().starts_with(prefix));
     Some((locks, next))
 }
 
@@ -180,10 +223,13 @@ fn read_page(answer: Value, prefix: &str) -> Option<(Vec<LockEntry>, u64)> {
 /// that are not valid UTF-8.
 fn entry(name: Vec<u8>, token: Vec<u8>, remaining: i64) -> Option<LockEntry> {
     let name = String::from_utf8(name).ok()?;
-    (!is_reserved(&name)).then_some(LockEntry {
+    if is_reserved(&name) {
+        return None;
+    }
+    Some(LockEntry {
         resource: Resource::new(name).ok()?,
         token: Token::from_bytes(token).ok()?,
-        remaining: (remaining >= 0).then(|| Duration::from_millis(remaining.unsigned_abs())),
+        remaining: u64::try_from(remaining).ok().map(Duration::from_millis),
         waiting: 0,
     })
 }

@@ -5,7 +5,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 use redlock_core::{Cache, CacheAge, CacheEntry, CacheError, CacheLifetime};
 
-use crate::{Command, Connection, FromUrl, Node, UrlError, config::Requirements, script::Script};
+use crate::{
+    client::{Connection, FromUrl},
+    command::Command,
+    config::Requirements,
+    node::Node,
+    script::Script,
+    url::UrlError,
+};
 
 /// A Redis or Valkey server as a cache, for
 /// [`get_or_compute`](redlock_core::Redlock::get_or_compute).
@@ -45,7 +52,7 @@ impl<C: Connection> Cache for ServerCache<C> {
     async fn read(&self, key: &str) -> Result<Option<CacheEntry>, CacheError> {
         let call = self.node.begin().await.map_err(CacheError::new)?;
         let stored = call.read(Script::READ, &cache_key(key)).await;
-        let stored = stored.map_err(|error| CacheError::new(call.error(error)))?;
+        let stored = stored.map_err(CacheError::new)?;
         Ok(stored.and_then(|(stored, remaining)| decode(stored, remaining)))
     }
 
@@ -85,9 +92,10 @@ fn encode(value: &[u8], stale: u64) -> Vec<u8> {
 
 fn decode(mut stored: Vec<u8>, remaining: i64) -> Option<CacheEntry> {
     let end = stored.iter().position(|byte| *byte == b'\n')?;
-    let digits = stored
-        .get(..end)
-        .filter(|digits| digits.iter().all(u8::is_ascii_digit))?;
+    let digits = &stored[..end];
+    if !digits.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
     let stale: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
     let value = stored.split_off(end + 1);
     // A key without an expiry was not written by a cache. Treat it as stale, so that it is

@@ -13,7 +13,12 @@ use async_trait::async_trait;
 use futures::future::BoxFuture;
 use redlock_core::{ConfigError, FailureKind};
 
-use crate::{ClientError, Command, NodeUrl, ServerAddress, UrlError, Value};
+use crate::{
+    command::{Command, Value},
+    error::ClientError,
+    node_url::NodeUrl,
+    url::{ServerAddress, UrlError},
+};
 
 /// A connection to a server, which many tasks use at the same time.
 ///
@@ -153,24 +158,6 @@ impl<C: Connection> IntoConnector<C> for C {
     }
 }
 
-/// A connection that the program has opened.
-struct Borrowed<C>(C);
-
-#[async_trait]
-impl<C: Connection> Connector<C> for Borrowed<C> {
-    fn label(&self) -> String {
-        numbered_label("connection")
-    }
-
-    async fn connect(&self, _timeout: Duration) -> Result<Opened<C>, ClientError> {
-        Ok(Opened::new(self.0.clone()))
-    }
-
-    fn is_borrowed(&self) -> bool {
-        true
-    }
-}
-
 /// Returns a new label such as `pool 2`, for a client that does not reveal the address of its
 /// server.
 #[must_use]
@@ -234,4 +221,22 @@ pub enum SubscriberEvent {
     Missed,
     /// The connection has ended.
     Closed,
+}
+
+/// A connection that the program has opened.
+struct Borrowed<C>(C);
+
+#[async_trait]
+impl<C: Connection> Connector<C> for Borrowed<C> {
+    fn label(&self) -> String {
+        numbered_label("connection")
+    }
+
+    async fn connect(&self, _timeout: Duration) -> Result<Opened<C>, ClientError> {
+        Ok(Opened::new(self.0.clone()))
+    }
+
+    fn is_borrowed(&self) -> bool {
+        true
+    }
 }

@@ -2,16 +2,12 @@
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
-use crate::{ClientError, Command, Connection, Value};
-
-/// The address of a server, as a cluster or a sentinel reports it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Address {
-    /// The name or IP address.
-    pub host: String,
-    /// The port.
-    pub port: u16,
-}
+use crate::{
+    client::Connection,
+    command::{Command, Value},
+    error::ClientError,
+    url::Address,
+};
 
 /// Asks a cluster for the masters that have slots.
 ///
@@ -19,9 +15,8 @@ pub struct Address {
 ///
 /// [`ClientError`] if the cluster does not answer, or the connection does not lead to one.
 pub async fn cluster_masters(connection: &impl Connection) -> Result<Vec<Address>, ClientError> {
-    Ok(masters(connection.send(&slots_command()).await?)?
-        .into_keys()
-        .collect())
+    let answer = connection.send(&slots_command()).await?;
+    Ok(masters(answer)?.into_keys().collect())
 }
 
 /// Requests the servers of a cluster and their slots.
@@ -38,34 +33,10 @@ pub(crate) fn masters(answer: Value) -> Result<BTreeMap<Address, u16>, ClientErr
     masters.ok_or_else(ClientError::unexpected_answer)
 }
 
-/// Extracts the master and the first slot from a `CLUSTER SLOTS` entry:
-/// `[first slot, last slot, master, replicas...]`.
-fn master(range: Value) -> Option<(Address, u16)> {
-    let mut range = range.into_array()?.into_iter();
-    let Value::Int(slot) = range.next()? else {
-        return None;
-    };
-    let slot = u16::try_from(slot).ok().filter(|slot| *slot < SLOTS)?;
-    let mut master = range.nth(1)?.into_array()?.into_iter();
-    let host = master.next()?.into_text().filter(|host| !host.is_empty())?;
-    let Value::Int(port) = master.next()? else {
-        return None;
-    };
-    Some((
-        Address {
-            host,
-            port: u16::try_from(port).ok()?,
-        },
-        slot,
-    ))
-}
-
 /// Appends a hash tag to a name without braces, so that it belongs to this slot.
 pub(crate) fn in_slot(name: &str, slot: u16) -> String {
-    format!(
-        "{name}{{{}}}",
-        String::from_iter(tag_of_slot(slot).map(char::from))
-    )
+    let tag = String::from_iter(tag_of_slot(slot).map(char::from));
+    format!("{name}{{{tag}}}")
 }
 
 /// Returns the name of a key or channel that belongs to a resource and has the same slot in a
@@ -84,8 +55,8 @@ pub(crate) fn companion(kind: &str, resource: &str) -> String {
     if hash_tag(resource).is_some() {
         return [kind, "=", resource].concat();
     }
-    let tag = tag_of_slot(slot(resource)).map(char::from);
-    [kind, "#{", &String::from_iter(tag), "}", resource].concat()
+    let tag = String::from_iter(tag_of_slot(slot(resource)).map(char::from));
+    [kind, "#{", &tag, "}", resource].concat()
 }
 
 /// The slot of a key.
@@ -93,10 +64,28 @@ pub(crate) fn slot(key: &str) -> u16 {
     crc16(hash_tag(key).unwrap_or(key).as_bytes()) % SLOTS
 }
 
+/// Extracts the master and the first slot from a `CLUSTER SLOTS` entry:
+/// `[first slot, last slot, master, replicas...]`.
+fn master(range: Value) -> Option<(Address, u16)> {
+    let mut range = range.into_array()?.into_iter();
+    let Value::Int(slot) = range.next()? else {
+        return None;
+    };
+    let slot = u16::try_from(slot).ok().filter(|slot| *slot < SLOTS)?;
+    let mut master = range.nth(1)?.into_array()?.into_iter();
+    let host = master.next()?.into_text().filter(|host| !host.is_empty())?;
+    let Value::Int(port) = master.next()? else {
+        return None;
+    };
+    let port = u16::try_from(port).ok()?;
+    Some((Address { host, port }, slot))
+}
+
 /// The part of a key between the first `{` and the next `}`, unless it is empty. It alone decides
 /// the slot.
 fn hash_tag(key: &str) -> Option<&str> {
-    let (tag, _) = key.split_once('{')?.1.split_once('}')?;
+    let (_, after_brace) = key.split_once('{')?;
+    let (tag, _) = after_brace.split_once('}')?;
     (!tag.is_empty()).then_some(tag)
 }
 
@@ -118,11 +107,18 @@ fn tag_of_slot(slot: u16) -> [u8; 4] {
 
 /// CRC-16 with the polynomial 0x1021, as the specification of Redis Cluster defines it.
 fn crc16(bytes: &[u8]) -> u16 {
-    bytes.iter().fold(0, |crc, byte| {
-        (0..8).fold(crc ^ (u16::from(*byte) << 8), |crc, _| {
-            (crc << 1) ^ if crc & 0x8000 == 0 { 0 } else { 0x1021 }
-        })
-    })
+    let mut crc: u16 = 0;
+    for byte in bytes {
+        crc ^= u16::from(*byte) << 8;
+        for _ in 0..8 {
+            let overflows = crc & 0x8000 != 0;
+            crc <<= 1;
+            if overflows {
+                crc ^= 0x1021;
+            }
+        }
+    }
+    crc
 }
 
 const SLOTS: u16 = 16_384;

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use redlock_core::Token;
 
-use crate::{ClientError, script::Script};
+use crate::{error::ClientError, script::Script};
 
 /// A command for a server: its name and its arguments. `Debug` omits the arguments, because one may
 /// be a token.
@@ -76,6 +76,15 @@ impl<'a> Command<'a> {
         self
     }
 
+    /// In a cluster, sends the command to this server.
+    #[must_use]
+    pub fn for_server(self, host: &'a str, port: u16) -> Self {
+        Self {
+            server: Some((host, port)),
+            ..self
+        }
+    }
+
     /// Runs a script by its digest (`EVALSHA`), which works if the server already knows the script.
     pub(crate) fn script(script: Script, keys: impl IntoIterator<Item = &'a str>) -> Self {
         let keys: Vec<_> = keys.into_iter().collect();
@@ -92,15 +101,6 @@ impl<'a> Command<'a> {
     /// key.
     pub(crate) fn key(self, key: &'a str) -> Self {
         self.to_server_of(key).arg(key)
-    }
-
-    /// In a cluster, sends the command to this server.
-    #[must_use]
-    pub fn for_server(self, host: &'a str, port: u16) -> Self {
-        Self {
-            server: Some((host, port)),
-            ..self
-        }
     }
 
     /// Adds the token of a lock. It is removed from errors.

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use redlock_core::{NodeError, RestartPolicy};
 
-use crate::{ClientError, Durability, SharedConnector};
+use crate::{client::SharedConnector, durability::Durability, error::ClientError};
 
 /// The settings of a [`Node`](crate::Node). Its methods document them.
 #[derive(Clone)]

@@ -1,8 +1,13 @@
+//! Waiting until a lock has reached replicas or disks: [`Durability`].
+
 use std::time::Duration;
 
-use redlock_core::{Delivery, FailureKind, NodeError};
+use redlock_core::FailureKind;
 
-use crate::{ClientError, Command, Connection, Value, node::Call};
+use crate::{
+    command::{Command, Value},
+    error::ClientError,
+};
 
 /// A requirement that a lock reaches replicas or disks before it counts as granted.
 ///
@@ -15,8 +20,15 @@ use crate::{ClientError, Command, Connection, Value, node::Call};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Durability {
     replicas: u32,
-    is_written: bool,
+    medium: Medium,
     within: Duration,
+}
+
+/// Where a grant must be stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Medium {
+    Memory,
+    Disk,
 }
 
 impl Durability {
@@ -26,7 +38,7 @@ impl Durability {
     pub const fn replicated(replicas: u32, within: Duration) -> Self {
         Self {
             replicas,
-            is_written: false,
+            medium: Medium::Memory,
             within,
         }
     }
@@ -37,52 +49,43 @@ impl Durability {
     pub const fn written(replicas: u32, within: Duration) -> Self {
         Self {
             replicas,
-            is_written: true,
+            medium: Medium::Disk,
             within,
         }
     }
-}
 
-impl<C: Connection> Call<'_, C> {
-    /// Waits until the last change is as durable as the settings require.
-    pub(crate) async fn wait_until_durable(&self) -> Result<(), NodeError> {
-        let Some(Durability {
-            replicas,
-            is_written,
-            within,
-        }) = self.config().durability
-        else {
-            return Ok(());
-        };
+    /// The command that waits until the last change is this durable.
+    pub(crate) fn command(self) -> Command<'static> {
         // Send at least 1 ms, because Redis treats a timeout of zero as unlimited.
-        let millis = u64::try_from(within.as_millis())
+        let millis = u64::try_from(self.within.as_millis())
             .unwrap_or(u64::MAX)
-            .clamp(1, AN_HOUR);
-        let command = if is_written {
-            Command::new("WAITAOF").arg(1)
-        } else {
-            Command::new("WAIT")
+            .clamp(1, LONGEST_WAIT_MILLIS);
+        let command = match self.medium {
+            Medium::Memory => Command::new("WAIT"),
+            Medium::Disk => Command::new("WAITAOF").arg(1),
         };
-        let answer = self
-            .send(&command.arg(u64::from(replicas)).arg(millis))
-            .await;
-        // The key was set, so use `Delivery::Unknown` to make the driver release it.
-        let failed = |error| self.error(error).with_delivery(Delivery::Unknown);
-        let required = i64::from(replicas);
-        let is_durable = match answer.map_err(failed)? {
+        command.arg(u64::from(self.replicas)).arg(millis)
+    }
+
+    /// Checks that the answer to [`command`](Self::command) meets the requirement.
+    pub(crate) fn check(self, answer: Value) -> Result<(), ClientError> {
+        let required = i64::from(self.replicas);
+        let is_durable = match answer {
             Value::Int(count) => count >= required,
             // `WAITAOF` counts the server itself, and then its replicas.
             Value::Array(counts) => {
                 matches!(counts[..], [Value::Int(1..), Value::Int(count)] if count >= required)
             }
-            _ => return Err(failed(ClientError::unexpected_answer())),
+            _ => return Err(ClientError::unexpected_answer()),
         };
         if is_durable {
             return Ok(());
         }
+        let within = self.within;
         let reason = format!("the lock has not reached enough replicas or disks within {within:?}");
-        Err(failed(ClientError::new(FailureKind::Other, reason)))
+        Err(ClientError::new(FailureKind::Other, reason))
     }
 }
 
-const AN_HOUR: u64 = 3_600_000;
+/// An hour.
+const LONGEST_WAIT_MILLIS: u64 = 3_600_000;

@@ -4,7 +4,7 @@ use std::{error::Error, sync::Arc, time::Duration};
 
 use redlock_core::{Delivery, FailureKind, NodeError};
 
-use crate::Address;
+use crate::url::Address;
 
 type Cause = Box<dyn Error + Send + Sync>;
 
@@ -41,19 +41,15 @@ pub struct ServerError {
     pub(crate) details: String,
 }
 
-/// A text of this crate. It is not searched for the password, which may be an ordinary word such as
-/// `redis`.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct Advice(String);
-
 impl ServerError {
     /// Reads the text of an error: usually a code in capitals, a space, and an explanation.
     #[must_use]
     pub fn new(text: &str) -> Self {
         let (first, rest) = text.split_once(' ').unwrap_or((text, ""));
-        let is_code = |byte: u8| byte.is_ascii_uppercase() || byte.is_ascii_digit();
-        let is_code = first.bytes().all(is_code) || first == "@user_script:";
+        let is_uppercase = first
+            .bytes()
+            .all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit());
+        let is_code = is_uppercase || first == "@user_script:";
         let (code, details) = if is_code { (first, rest) } else { ("", text) };
         let (kind, delivery) = classify(code, details);
         let code = code.chars().take(LONGEST_CODE).collect();
@@ -63,12 +59,6 @@ impl ServerError {
             delivery,
             details: readable(details),
         }
-    }
-
-    /// Whether the server has refused the command because of its current state, such as full
-    /// memory.
-    pub(crate) fn is_about_state(&self) -> bool {
-        WITHOUT_EFFECT.contains(&self.code()) || self.kind == FailureKind::Resharding
     }
 
     /// The code, such as `NOSCRIPT`. Empty if there is none.
@@ -81,68 +71,22 @@ impl ServerError {
     /// answered.
     #[must_use]
     pub fn redirection(&self) -> Option<Address> {
-        let details = matches!(self.code(), "ASK" | "MOVED").then_some(&self.details)?;
-        let (host, port) = details.split_once(' ')?.1.rsplit_once(':')?;
+        if !matches!(self.code(), "ASK" | "MOVED") {
+            return None;
+        }
+        let (_slot, address) = self.details.split_once(' ')?;
+        let (host, port) = address.rsplit_once(':')?;
         Some(Address {
             host: host.to_owned(),
             port: port.parse().ok()?,
         })
     }
-}
 
-/// Returns the beginning of a text from a server: up to the arguments of a command, if it repeats
-/// them, and at most 200 characters. Control characters are escaped.
-fn readable(text: &str) -> String {
-    let text = text
-        .split(", with args beginning with")
-        .next()
-        .unwrap_or_default();
-    // A password follows `AUTH`. Cut the text there, because the node does not know the password of
-    // an existing pool.
-    let text = text.split(" AUTH ").next().unwrap_or_default();
-    let is_quote = |character| matches!(character, '\'' | '`' | '"');
-    // An apostrophe inside a word does not start a quotation.
-    let begins =
-        |(index, _): &(usize, &str)| index == &0 || text[..*index].ends_with([' ', '(', ':']);
-    // The first quoted word is the name of the command. Its arguments follow.
-    let end = text
-        .match_indices(is_quote)
-        .filter(begins)
-        .nth(1)
-        .map_or(text.len(), |(end, _)| end);
-    printable(text[..end].trim_end())
-        .chars()
-        .take(LONGEST_TEXT)
-        .collect()
-}
-
-/// Escapes control characters, which could change what a terminal or a log shows.
-fn printable(text: &str) -> String {
-    let mut printable = String::with_capacity(text.len().min(LONGEST_TEXT));
-    for character in text.chars() {
-        match character.is_control() {
-            true => printable.extend(character.escape_default()),
-            false => printable.push(character),
-        }
+    /// Whether the server has refused the command because of its current state, such as full
+    /// memory.
+    pub(crate) fn is_about_state(&self) -> bool {
+        WITHOUT_EFFECT.contains(&self.code()) || self.kind == FailureKind::Resharding
     }
-    printable
-}
-
-/// Finds an argument of a command. Searches only for the first eight bytes, because servers may
-/// shorten long arguments.
-///
-/// A shorter argument must be a whole word, because it could be part of any other word.
-fn find_word(text: &str, word: &[u8]) -> Option<usize> {
-    let beginning = String::from_utf8_lossy(word.get(..8).unwrap_or(word));
-    let beginning = printable(beginning.trim_end_matches(char::REPLACEMENT_CHARACTER));
-    let is_word = |(start, found): &(usize, &str)| {
-        let ends = !text[start + found.len()..].starts_with(char::is_alphanumeric);
-        word.len() >= 8 || ends && !text[..*start].ends_with(char::is_alphanumeric)
-    };
-    let mut found = text
-        .match_indices(&beginning)
-        .filter(|(_, found)| !found.is_empty());
-    found.find(is_word).map(|(start, _)| start)
 }
 
 impl ClientError {
@@ -156,36 +100,31 @@ impl ClientError {
         Self::failed(kind, Delivery::NotSent, source.into())
     }
 
-    fn failed(kind: FailureKind, delivery: Delivery, source: Cause) -> Self {
-        // A client library may quote the server's reply in its error, so sanitize that text too.
-        let shown = readable(&source.to_string());
-        // Client libraries report these as I/O errors, but another attempt would not help.
-        if kind == FailureKind::Closed && CERTIFICATE_ERRORS.iter().any(|text| shown.contains(text))
-        {
-            let source =
-                format!("{shown}: check the certificate authority and the client certificate")
-                    .into();
-            return Self::Failed {
-                kind: FailureKind::Misconfigured,
-                delivery,
-                source,
-            };
-        }
-        let source = if source.to_string() == shown {
-            source
-        } else {
-            shown.into()
-        };
-        Self::Failed {
-            kind,
-            delivery,
-            source,
-        }
-    }
-
     /// An error for a connection that has closed.
     pub fn closed(source: impl Into<Cause>) -> Self {
         Self::new(FailureKind::Closed, source)
+    }
+
+    /// Converts an error that occurred while connecting, before any lock command was sent. Removes
+    /// the password from it.
+    #[must_use]
+    pub fn of_connecting(self, label: &Arc<str>, password: Option<&str>) -> NodeError {
+        let error = match self.without(password) {
+            Self::Failed {
+                kind: FailureKind::Closed,
+                source,
+                ..
+            } => Self::new(FailureKind::Unreachable, source),
+            Self::Failed {
+                kind: FailureKind::Protocol,
+                ..
+            } => Self::new(
+                FailureKind::Protocol,
+                "this is not the port of a Redis or Valkey server",
+            ),
+            other => other,
+        };
+        error.of_command(label).with_delivery(Delivery::NotSent)
     }
 
     /// An error for a server that cannot be used until a setting changes. The advice must not quote
@@ -219,8 +158,12 @@ impl ClientError {
         let find = |text: &str| find_word(text, secret.as_ref());
         match &mut self {
             Self::Server(ServerError { code, details, .. }) => {
-                code.truncate(find(code).unwrap_or(code.len()));
-                details.truncate(find(details).unwrap_or(details.len()));
+                if let Some(end) = find(code) {
+                    code.truncate(end);
+                }
+                if let Some(end) = find(details) {
+                    details.truncate(end);
+                }
             }
             Self::Failed { source, .. } if source.is::<Advice>() => {}
             Self::Failed { source, .. } => {
@@ -254,28 +197,24 @@ impl ClientError {
 
     /// Whether the node or the client library has stopped waiting for the reply.
     pub(crate) const fn is_timeout(&self) -> bool {
-        matches!(
-            self,
-            Self::TimedOut(_)
-                | Self::Failed {
-                    kind: FailureKind::TimedOut,
-                    ..
-                }
-        )
+        match self {
+            Self::TimedOut(_) => true,
+            Self::Failed { kind, .. } => matches!(kind, FailureKind::TimedOut),
+            Self::Server(_) => false,
+        }
     }
 
     /// Whether a new connection is needed. A server that has become a replica answers `READONLY` or
     /// `MASTERDOWN`, and its address may lead to the master by now. `NOAUTH` means that the login
     /// has expired.
     pub(crate) fn ends_connection(&self) -> bool {
-        matches!(self.code(), Some("READONLY" | "MASTERDOWN" | "NOAUTH"))
-            || matches!(
-                self,
-                Self::Failed {
-                    kind: FailureKind::Closed | FailureKind::Protocol,
-                    ..
-                }
-            )
+        match self {
+            Self::Server(error) => matches!(error.code(), "READONLY" | "MASTERDOWN" | "NOAUTH"),
+            Self::Failed { kind, .. } => {
+                matches!(kind, FailureKind::Closed | FailureKind::Protocol)
+            }
+            Self::TimedOut(_) => false,
+        }
     }
 
     /// Converts the error of a command.
@@ -296,26 +235,31 @@ impl ClientError {
         }
     }
 
-    /// Converts an error that occurred while connecting, before any lock command was sent. Removes
-    /// the password from it.
-    #[must_use]
-    pub fn of_connecting(self, label: &Arc<str>, password: Option<&str>) -> NodeError {
-        let error = match self.without(password) {
-            Self::Failed {
-                kind: FailureKind::Closed,
+    fn failed(kind: FailureKind, delivery: Delivery, source: Cause) -> Self {
+        // A client library may quote the server's reply in its error, so sanitize that text too.
+        let shown = readable(&source.to_string());
+        // Client libraries report these as I/O errors, but another attempt would not help.
+        let is_about_certificate = CERTIFICATE_ERRORS.iter().any(|text| shown.contains(text));
+        if kind == FailureKind::Closed && is_about_certificate {
+            let source =
+                format!("{shown}: check the certificate authority and the client certificate")
+                    .into();
+            return Self::Failed {
+                kind: FailureKind::Misconfigured,
+                delivery,
                 source,
-                ..
-            } => Self::new(FailureKind::Unreachable, source),
-            Self::Failed {
-                kind: FailureKind::Protocol,
-                ..
-            } => Self::new(
-                FailureKind::Protocol,
-                "this is not the port of a Redis or Valkey server",
-            ),
-            other => other,
+            };
+        }
+        let source = if source.to_string() == shown {
+            source
+        } else {
+            shown.into()
         };
-        error.of_command(label).with_delivery(Delivery::NotSent)
+        Self::Failed {
+            kind,
+            delivery,
+            source,
+        }
     }
 }
 
@@ -343,6 +287,68 @@ pub(crate) fn not_sent(label: &Arc<str>, kind: FailureKind, reason: impl Into<Ca
     NodeError::new(Arc::clone(label), kind)
         .with_delivery(Delivery::NotSent)
         .with_source(reason)
+}
+
+/// A text of this crate. It is not searched for the password, which may be an ordinary word such as
+/// `redis`.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Advice(String);
+
+/// Returns the beginning of a text from a server: up to the arguments of a command, if it repeats
+/// them, and at most 200 characters. Control characters are escaped.
+fn readable(text: &str) -> String {
+    let text = before(text, ", with args beginning with");
+    // A password follows `AUTH`. Cut the text there, because the node does not know the password of
+    // an existing pool.
+    let text = before(text, " AUTH ");
+    // An apostrophe inside a word does not start a quotation.
+    let mut quotations = text
+        .match_indices(['\'', '`', '"'])
+        .map(|(start, _)| start)
+        .filter(|&start| start == 0 || text[..start].ends_with([' ', '(', ':']));
+    // The first quoted word is the name of the command. Its arguments follow.
+    let end = quotations.nth(1).unwrap_or(text.len());
+    let text = printable(text[..end].trim_end());
+    text.chars().take(LONGEST_TEXT).collect()
+}
+
+/// The text before the first `separator`, or all of it if there is none.
+fn before<'a>(text: &'a str, separator: &str) -> &'a str {
+    text.split_once(separator).map_or(text, |(start, _)| start)
+}
+
+/// Escapes control characters, which could change what a terminal or a log shows.
+fn printable(text: &str) -> String {
+    let mut printable = String::with_capacity(text.len().min(LONGEST_TEXT));
+    for character in text.chars() {
+        if character.is_control() {
+            printable.extend(character.escape_default());
+        } else {
+            printable.push(character);
+        }
+    }
+    printable
+}
+
+/// Finds an argument of a command. Searches only for the first eight bytes, because servers may
+/// shorten long arguments.
+///
+/// A shorter argument must be a whole word, because it could be part of any other word.
+fn find_word(text: &str, word: &[u8]) -> Option<usize> {
+    let beginning = String::from_utf8_lossy(word.get(..8).unwrap_or(word));
+    let beginning = printable(beginning.trim_end_matches(char::REPLACEMENT_CHARACTER));
+    if beginning.is_empty() {
+        return None;
+    }
+    let is_whole_word = |start: usize| {
+        let end = start + beginning.len();
+        !text[..start].ends_with(char::is_alphanumeric)
+            && !text[end..].starts_with(char::is_alphanumeric)
+    };
+    text.match_indices(&beginning)
+        .map(|(start, _)| start)
+        .find(|&start| word.len() >= 8 || is_whole_word(start))
 }
 
 /// Classifies an error reply: the kind of failure, and whether the command may have taken effect.
@@ -380,14 +386,16 @@ fn classify(code: &str, details: &str) -> (FailureKind, Delivery) {
 /// The text of an error, with an explanation of its code.
 fn describe(code: &str, details: &str) -> String {
     if code == NOT_A_LOCK {
-        return "the resource is the name of a key that is not a lock: it has no expiry, or its value is not a token"
+        return "the resource is the name of a key that is not a lock: it has no expiry, or its \
+                value is not a token"
             .to_owned();
     }
     let hint = match code {
         "WRONGTYPE" => "the resource is the name of a key of another type: ",
         "NOINFO" => "it cannot be kept in quarantine, which needs INFO to know when it restarts: ",
         "NOTIME" => {
-            "fencing tokens, elections and quarantines need TIME in scripts; use plain locks or another server: "
+            "fencing tokens, elections and quarantines need TIME in scripts; use plain locks or \
+             another server: "
         }
         _ => "",
     };

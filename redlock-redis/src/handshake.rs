@@ -2,14 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use futures::future::{join_all, try_join, try_join_all};
+use futures::future::{join_all, try_join_all, try_join3};
 use redlock_core::{FailureKind, ServerId};
-use tokio::time::timeout;
 
 use crate::{
-    Address, ClientError, Command, Connection, ServerAddress, Value, cluster,
+    client::Connection,
+    cluster,
+    command::{Command, Value},
     config::{Config, Requirements},
+    error::{ClientError, within},
     script::Script,
+    url::{Address, ServerAddress},
 };
 
 /// What is known about a server.
@@ -20,6 +23,26 @@ pub(crate) struct ServerInfo {
     /// The time of the handshake and the server's uptime at that time. Only set for a server that
     /// loses its locks in a restart.
     volatile_uptime: Option<(Instant, Duration)>,
+}
+
+impl ServerInfo {
+    /// Chooses between this answer and that of an earlier connection. Servers report their uptime
+    /// in whole seconds, so the earlier answer may be more precise.
+    pub(crate) fn after(self, earlier: Self) -> Self {
+        match (self.volatile_uptime(), earlier.volatile_uptime()) {
+            (Some(uptime), Some(known)) if self.id == earlier.id && known > uptime => Self {
+                volatile_uptime: earlier.volatile_uptime,
+                ..self
+            },
+            _ => self,
+        }
+    }
+
+    /// How long the server has been running, if it forgets locks when it restarts.
+    pub(crate) fn volatile_uptime(&self) -> Option<Duration> {
+        let (answered, uptime) = self.volatile_uptime?;
+        Some(uptime.saturating_add(answered.elapsed()))
+    }
 }
 
 /// Reads the identity of a server, checks that it can hold locks, and loads the scripts.
@@ -55,6 +78,16 @@ pub(crate) async fn handshake<C: Connection>(
     })
 }
 
+/// The error for a server of a cluster that is used as a single server. It would grant only the
+/// locks of its own slots.
+pub(crate) fn in_cluster<C: 'static>(config: &Config<C>) -> ClientError {
+    let url = url_for("cluster", config);
+    ClientError::unusable(format!(
+        "it is part of a cluster: connect with {url}, which in a program needs the feature \
+         `cluster`"
+    ))
+}
+
 /// Checks the masters of a cluster, and loads the scripts.
 ///
 /// Unless the node is strict, masters that do not answer in time are skipped.
@@ -62,36 +95,40 @@ async fn cluster_handshake<C: Connection>(
     connection: &C,
     config: &Config<C>,
 ) -> Result<ServerInfo, ClientError> {
-    let masters = cluster::masters(connection.send(&cluster::slots_command()).await?)?;
-    let may_evict = async |(address, slot)| {
+    let slots = connection.send(&cluster::slots_command()).await?;
+    let checks = cluster::masters(slots)?
+        .into_iter()
+        .map(|(address, slot)| check_master(connection, config, address, slot));
+    let masters = try_join_all(checks).await?;
+    Ok(ServerInfo {
+        may_evict: masters.iter().any(|master| master.may_evict),
+        ..ServerInfo::default()
+    })
+}
+
+/// Checks the master of a cluster that has this slot.
+async fn check_master<C: Connection>(
+    connection: &C,
+    config: &Config<C>,
+    address: Address,
+    slot: u16,
+) -> Result<ServerInfo, ClientError> {
+    let master = Server {
+        connection,
+        address: Some(address),
         // Each master gets a key that it owns. A redirection would make the client library read all
         // slots again.
-        let key = cluster::in_slot(CHECK_KEY, slot);
-        let master = Server {
-            connection,
-            address: Some(address),
-            key,
-        };
-        // Use only part of the connect timeout, so that one hanging master cannot fail the
-        // handshake.
-        let limit = config.connect_timeout / 4;
-        match timeout(limit, master.greet())
-            .await
-            .unwrap_or(Err(ClientError::TimedOut(limit)))
-        {
-            Ok((info, obstacle)) => {
-                master.check(&info, obstacle, config).await?;
-                Ok(eviction_policy(&info).is_some())
-            }
-            Err(error) if config.requirements == Requirements::Strict => Err(error),
-            Err(_) => Ok(false),
-        }
+        key: cluster::in_slot(CHECK_KEY, slot),
     };
-    let may_evict = try_join_all(masters.into_iter().map(may_evict))
-        .await?
-        .contains(&true);
+    // Use only part of the connect timeout, so that one hanging master cannot fail the handshake.
+    let (info, obstacle) = match within(config.connect_timeout / 4, master.greet()).await {
+        Ok(greeting) => greeting,
+        Err(error) if config.requirements == Requirements::Strict => return Err(error),
+        Err(_) => return Ok(ServerInfo::default()),
+    };
+    master.check(&info, obstacle, config).await?;
     Ok(ServerInfo {
-        may_evict,
+        may_evict: eviction_policy(&info).is_some(),
         ..ServerInfo::default()
     })
 }
@@ -113,14 +150,12 @@ impl<C: Connection> Server<'_, C> {
         let sections =
             try_join_all(["server", "memory", "replication", "persistence"].map(section));
         let load = async |script: Script| {
-            optional(
-                self.send(Command::new("SCRIPT").arg("LOAD").arg(script.source))
-                    .await,
-            )
+            let command = Command::new("SCRIPT").arg("LOAD").arg(script.source);
+            optional(self.send(command).await)
         };
         let loaded = try_join_all(Script::PRELOADED.map(load));
-        let ((sections, _), obstacle) =
-            try_join(try_join(sections, loaded), self.try_commands()).await?;
+        let (sections, _digests, obstacle) =
+            try_join3(sections, loaded, self.try_commands()).await?;
         Ok((sections.join("\n"), obstacle))
     }
 
@@ -171,26 +206,32 @@ impl<C: Connection> Server<'_, C> {
                 if config.requirements != Requirements::Cache && self.allows_set().await =>
             {
                 return Err(ClientError::unusable(format!(
-                    "it does not allow {name}, so locks could not be renewed and released: the user needs +get +del \
-                     +pttl +pexpire"
+                    "it does not allow {name}, so locks could not be renewed and released: the \
+                     user needs +get +del +pttl +pexpire"
                 )));
             }
             _ => {}
         }
         if config.requirements == Requirements::Strict {
-            check_eviction(info).map_err(|reason| self.not_strict(&reason))?;
-            if !config.has_quarantine() {
-                // A cluster does not support a quarantine.
-                let other = if self.address.is_none() {
-                    ", use a restart quarantine"
-                } else {
-                    ""
-                };
-                check_persistence(info, &self.fsync_settings().await?)
-                    .map_err(|reason| self.not_strict(&format!("{reason}{other}")))?;
-            }
+            self.check_strict(info, config).await?;
         }
         Ok(())
+    }
+
+    /// Rejects a server that can lose held locks.
+    async fn check_strict(&self, info: &str, config: &Config<C>) -> Result<(), ClientError> {
+        check_eviction(info).map_err(|reason| self.not_strict(&reason))?;
+        if config.has_quarantine() {
+            return Ok(());
+        }
+        // A cluster does not support a quarantine.
+        let alternative = match self.address {
+            Some(_) => "",
+            None => ", use a restart quarantine",
+        };
+        let settings = self.fsync_settings().await?;
+        check_persistence(info, &settings)
+            .map_err(|reason| self.not_strict(&format!("{reason}{alternative}")))
     }
 
     fn not_strict(&self, reason: &str) -> ClientError {
@@ -207,34 +248,29 @@ impl<C: Connection> Server<'_, C> {
     /// use `INFO`.
     async fn redirects(&self) -> bool {
         let keys = [0, 8192, 16_383].map(|slot| cluster::in_slot(CHECK_KEY, slot));
-        let answers = join_all(
-            keys.iter()
-                .map(|key| self.send(Command::new("PTTL").key(key))),
-        )
-        .await;
-        answers.iter().any(|answer| {
-            answer
-                .as_ref()
-                .is_err_and(|error| error.code() == Some("MOVED"))
-        })
+        let questions = keys
+            .iter()
+            .map(|key| self.send(Command::new("PTTL").key(key)));
+        let answers = join_all(questions).await;
+        answers
+            .iter()
+            .any(|answer| matches!(answer, Err(error) if error.code() == Some("MOVED")))
     }
 
     async fn allows_set(&self) -> bool {
         // With `XX`, a key that does not exist is not created.
         let set = Command::new("SET").key(&self.key).args(["", "XX"]);
-        !self
-            .send(set.clone())
-            .await
-            .is_err_and(|error| forbids(&set, &error))
+        match self.send(set.clone()).await {
+            Ok(_) => true,
+            Err(error) => !forbids(&set, &error),
+        }
     }
 
     /// Returns the settings about `fsync` as lines like those of `INFO`. Empty if the server does
     /// not show them.
     async fn fsync_settings(&self) -> Result<String, ClientError> {
-        match self
-            .send(Command::new("CONFIG").args(["GET", "*appendfsync*"]))
-            .await
-        {
+        let command = Command::new("CONFIG").args(["GET", "*appendfsync*"]);
+        match self.send(command).await {
             Ok(Value::Array(words)) => {
                 let words: Vec<_> = words.into_iter().filter_map(Value::into_text).collect();
                 Ok(words.chunks(2).map(|pair| pair.join(":") + "\n").collect())
@@ -274,22 +310,17 @@ fn forbids(command: &Command<'_>, error: &ClientError) -> bool {
 
 /// Whether a script has failed for another reason than its key or the server's current state.
 fn breaks_scripts(error: &ClientError) -> bool {
-    matches!(error, ClientError::Server(error) if error.code() != "NOPERM" && !error.is_about_state())
-}
-
-/// The error for a server of a cluster that is used as a single server. It would grant only the
-/// locks of its own slots.
-pub(crate) fn in_cluster<C: 'static>(config: &Config<C>) -> ClientError {
-    let url = url_for("cluster", config);
-    ClientError::unusable(format!(
-        "it is part of a cluster: connect with {url}, which in a program needs the feature `cluster`"
-    ))
+    let ClientError::Server(error) = error else {
+        return false;
+    };
+    error.code() != "NOPERM" && !error.is_about_state()
 }
 
 fn is_sentinel<C: 'static>(config: &Config<C>) -> ClientError {
     let url = url_for("sentinel", config);
     ClientError::unusable(format!(
-        "it is a sentinel: connect with {url}?sentinelServiceName=NAME, which in a program needs the feature `sentinel`"
+        "it is a sentinel: connect with {url}?sentinelServiceName=NAME, which in a program needs \
+         the feature `sentinel`"
     ))
 }
 
@@ -301,26 +332,6 @@ fn url_for<C: 'static>(topology: &str, config: &Config<C>) -> String {
         }
         Some(address @ ServerAddress::Host { .. }) => format!("redis-{topology}://{address}"),
         _ => format!("redis-{topology}://HOST:PORT"),
-    }
-}
-
-impl ServerInfo {
-    /// Chooses between this answer and that of an earlier connection. Servers report their uptime
-    /// in whole seconds, so the earlier answer may be more precise.
-    pub(crate) fn after(self, earlier: Self) -> Self {
-        match (self.volatile_uptime(), earlier.volatile_uptime()) {
-            (Some(uptime), Some(known)) if self.id == earlier.id && known > uptime => Self {
-                volatile_uptime: earlier.volatile_uptime,
-                ..self
-            },
-            _ => self,
-        }
-    }
-
-    /// How long the server has been running, if it forgets locks when it restarts.
-    pub(crate) fn volatile_uptime(&self) -> Option<Duration> {
-        let (answered, uptime) = self.volatile_uptime?;
-        Some(uptime.saturating_add(answered.elapsed()))
     }
 }
 
@@ -383,8 +394,10 @@ fn check_persistence(info: &str, settings: &str) -> Result<(), &'static str> {
 fn server_id(info: &str) -> Option<ServerId> {
     let digits = field(info, "run_id")?.get(..32)?;
     // Check the digits first, because `from_str_radix` would accept a leading `+`.
-    let is_valid = digits.bytes().all(|digit| digit.is_ascii_hexdigit());
-    is_valid.then(|| u128::from_str_radix(digits, 16).ok().map(ServerId::new))?
+    if !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return None;
+    }
+    u128::from_str_radix(digits, 16).ok().map(ServerId::new)
 }
 
 /// Returns the server's uptime if its append-only file is disabled or cannot be written.
@@ -398,9 +411,12 @@ fn volatile_uptime(info: &str) -> Option<Duration> {
     }
     let is_written =
         field(info, "aof_enabled")? != "0" && field(info, "aof_last_write_status") != Some("err");
-    let seconds = field(info, "uptime_in_seconds")?.parse().ok()?;
+    if is_written {
+        return None;
+    }
+    let seconds: u64 = field(info, "uptime_in_seconds")?.parse().ok()?;
     // The server reports whole seconds, so the uptime may be up to a second too long.
-    (!is_written).then(|| Duration::from_secs(seconds).saturating_sub(Duration::from_secs(1)))
+    Some(Duration::from_secs(seconds.saturating_sub(1)))
 }
 
 /// The value of a line `name:value`.

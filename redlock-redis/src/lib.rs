@@ -3,6 +3,7 @@
 
 mod admin;
 mod cache;
+mod call;
 mod client;
 mod cluster;
 mod command;
@@ -32,7 +33,7 @@ pub use self::{
         Connection, Connector, FromUrl, IntoConnector, Opened, SharedConnector, Subscriber,
         SubscriberEvent, numbered_label,
     },
-    cluster::{Address, cluster_masters},
+    cluster::cluster_masters,
     command::{Arg, Command, Value},
     durability::Durability,
     error::{ClientError, ServerError, within},
@@ -40,5 +41,5 @@ pub use self::{
     node::Node,
     node_url::{NodeUrl, SentinelUrl},
     python_lock::PythonLockNode,
-    url::{ServerAddress, ServerUrl, UrlError, UrlProblem},
+    url::{Address, ServerAddress, ServerUrl, UrlError, UrlProblem},
 };

@@ -1,9 +1,6 @@
 //! Translates lock requests into commands: acquire, extend, release and inspect.
 
-use std::{
-    sync::{Arc, PoisonError},
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use redlock_core::{
     Delivery, Drift, FailureKind, Fence, Fingerprint, KeyState, NodeError, Operation, Reply,
@@ -11,9 +8,11 @@ use redlock_core::{
 };
 
 use crate::{
-    ClientError, Command, Connection, Value,
+    call::{Call, lifetime},
+    client::Connection,
     cluster::{companion, slot},
-    node::Call,
+    command::{Command, Value},
+    error::ClientError,
     queue::{self, QueueChange, passing_on},
     script::Script,
 };
@@ -22,7 +21,7 @@ impl<C: Connection> Call<'_, C> {
     /// Implements [`LockNode::call`](redlock_core::LockNode::call).
     pub(crate) async fn carry_out(&self, request: &Request) -> Result<Reply, NodeError> {
         self.check_request(request)?;
-        let is_plain = !self.config().has_quarantine();
+        let is_plain = !self.config.has_quarantine();
         let reply = match (request.operation, request.resources.only()) {
             (Operation::Acquire { ttl, fence: None }, Some(resource))
                 if is_plain && request.ticket.is_none() =>
@@ -37,14 +36,13 @@ impl<C: Connection> Call<'_, C> {
             }
             (Operation::Extend { ttl }, _) => self.extend(request, ttl).await?.into(),
             (Operation::Release { notify }, _) => {
-                let change = request.ticket.map_or(QueueChange::Keep, QueueChange::Join);
-                let command = lock_script(Script::RELEASE, &request.resources, &request.token);
-                let command = if notify {
-                    passing_on(command, &request.resources, change)
-                } else {
-                    command
-                };
-                return self.vote(self.run(command).await).map(Reply::from);
+                let mut command = lock_script(Script::RELEASE, &request.resources, &request.token);
+                if notify {
+                    let change = request.ticket.map_or(QueueChange::Keep, QueueChange::Join);
+                    command = passing_on(command, &request.resources, change);
+                }
+                // A release need not be durable.
+                return self.vote(self.eval(command).await?).map(Reply::from);
             }
             (Operation::RaiseFence(fence), Some(_)) => self.raise_fence(request, fence).await?,
             _ => return Err(NodeError::unsupported(Arc::clone(self.label()))),
@@ -57,8 +55,7 @@ impl<C: Connection> Call<'_, C> {
 
     /// Implements [`LockNode::inspect`](redlock_core::LockNode::inspect).
     pub(crate) async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
-        let stored = self.read(Script::INSPECT, resource.as_str()).await;
-        let stored = stored.map_err(|error| self.error(error))?;
+        let stored = self.read(Script::INSPECT, resource.as_str()).await?;
         let Some((value, remaining)) = stored else {
             return Ok(KeyState::Free);
         };
@@ -75,14 +72,24 @@ impl<C: Connection> Call<'_, C> {
 
     /// Checks that the server is not in quarantine.
     pub(crate) async fn check(&self) -> Result<(), NodeError> {
-        if !self.config().has_quarantine() {
+        if !self.config.has_quarantine() {
             return Ok(());
         }
         self.check_quarantine()?;
-        let command = Command::script(Script::CHECK, [&*self.config().epoch_key]);
-        self.reply_of_script(command.arg(self.quarantine_micros()))
-            .await
-            .map(drop)
+        let command = Command::script(Script::CHECK, [self.config.epoch_key.as_str()])
+            .arg(self.quarantine_micros());
+        self.reply_of_script(command).await?;
+        Ok(())
+    }
+
+    pub(crate) fn check_name(&self, resource: &Resource) -> Result<(), NodeError> {
+        let name = resource.as_str();
+        if !is_reserved(name) {
+            return Ok(());
+        }
+        let reason =
+            format!("the name {name:?} is reserved, because redlocks uses such keys itself");
+        Err(self.not_sent(FailureKind::Misconfigured, reason))
     }
 
     /// Acquires with `SET NX`. If the key exists, reads it to identify the holder. The key can
@@ -101,23 +108,14 @@ impl<C: Connection> Call<'_, C> {
             Ok(_) => return Err(self.unexpected_answer()),
             Err(error) => return Err(self.error(error)),
         }
-        match self
-            .run(Command::script(Script::INSPECT, [key]).arg(queue::key(resource)))
-            .await
-        {
+        let inspect = Command::script(Script::INSPECT, [key]).arg(queue::key(resource));
+        match self.run(inspect).await {
             // The key expired or was released between the `SET` and the read.
             Ok(Value::Nil) => Ok(Vote::held_by_another(Some(Duration::ZERO)).into()),
             Ok(answer) => self.reply_of_key(answer, token),
-            Err(error) => {
-                let is_other_type = error.code() == Some("WRONGTYPE");
-                let error = self.error(error);
-                // Unless the key is not a string, it may contain our token and need a release.
-                Err(if is_other_type {
-                    error
-                } else {
-                    error.with_delivery(Delivery::Unknown)
-                })
-            }
+            Err(error) if error.code() == Some("WRONGTYPE") => Err(self.error(error)),
+            // Unless the key is not a string, it may contain our token and need a release.
+            Err(error) => Err(self.error(error).with_delivery(Delivery::Unknown)),
         }
     }
 
@@ -166,13 +164,13 @@ impl<C: Connection> Call<'_, C> {
         self.check_quarantine()?;
         let resource = request.resource();
         let counter = fence.map(|_| fence_key(resource));
-        let epoch = self
-            .config()
-            .has_quarantine()
-            .then_some(&*self.config().epoch_key);
-        let keys = [Some(resource.as_str()), counter.as_deref(), epoch]
-            .into_iter()
-            .flatten();
+        let mut keys = vec![resource.as_str()];
+        if let Some(counter) = &counter {
+            keys.push(counter);
+        }
+        if self.config.has_quarantine() {
+            keys.push(&self.config.epoch_key);
+        }
         let command = Command::script(Script::ACQUIRE, keys)
             .token(&request.token)
             .arg(ttl.as_millis())
@@ -196,15 +194,18 @@ impl<C: Connection> Call<'_, C> {
     async fn extend(&self, request: &Request, ttl: Ttl) -> Result<Vote, NodeError> {
         self.check_ttl(ttl)?;
         let command = lock_script(Script::EXTEND, &request.resources, &request.token);
-        self.vote(self.run(command.arg(ttl.as_millis())).await)
+        let answer = self.eval(command.arg(ttl.as_millis())).await?;
+        self.vote(answer)
     }
 
     /// The reply if another client has the key or its reservation. An error if the key is not a
     /// lock.
     fn held_by(&self, value: &[u8], remaining: i64, last_ticket: i64) -> Result<Reply, NodeError> {
         self.check_lock(value, remaining)?;
-        let holder =
-            Ticket::from_value(value).map_or_else(|| Fingerprint::of(value), Ticket::fingerprint);
+        let holder = match Ticket::from_value(value) {
+            Some(ticket) => ticket.fingerprint(),
+            None => Fingerprint::of(value),
+        };
         let vote = Vote::held_by(holder, lifetime(remaining));
         Ok(Reply {
             vote,
@@ -213,7 +214,7 @@ impl<C: Connection> Call<'_, C> {
     }
 
     fn check_lock(&self, value: &[u8], remaining: i64) -> Result<(), NodeError> {
-        let is_lasting = remaining == -1 && !self.config().has_lasting_locks;
+        let is_lasting = remaining == -1 && !self.config.has_lasting_locks;
         let is_lock = (1..=LONGEST_TOKEN).contains(&value.len()) && !is_lasting;
         if is_lock {
             Ok(())
@@ -222,43 +223,10 @@ impl<C: Connection> Call<'_, C> {
         }
     }
 
-    /// Converts the reply of a script that returns `OK` if it succeeds.
-    pub(crate) fn vote(&self, answer: Result<Value, ClientError>) -> Result<Vote, NodeError> {
-        if answer.as_ref().is_ok_and(Value::is_ok) {
-            Ok(Vote::granted())
-        } else {
-            self.refusal(answer)
-        }
-    }
-
-    /// Converts the reply of a script that did not succeed into a refusal or an error.
-    fn refusal(&self, answer: Result<Value, ClientError>) -> Result<Vote, NodeError> {
-        match answer {
-            Ok(Value::Nil) => Ok(Vote::not_held()),
-            Ok(Value::Int(remaining)) => Ok(Vote::held_by_another(lifetime(remaining))),
-            Ok(_) => Err(self.unexpected_answer()),
-            Err(error) => Err(self.error(error)),
-        }
-    }
-
-    /// The value of a key, and its remaining milliseconds.
-    pub(crate) async fn read(
-        &self,
-        script: Script,
-        key: &str,
-    ) -> Result<Option<(Vec<u8>, i64)>, ClientError> {
-        match self.run(Command::script(script, [key])).await? {
-            Value::Nil => Ok(None),
-            answer => value_and_ttl(answer)
-                .map(Some)
-                .ok_or_else(ClientError::unexpected_answer),
-        }
-    }
-
     /// Runs a script that answers `GRANTED`, `HELD` or `QUARANTINED`.
     async fn reply_of_script(&self, command: Command<'_>) -> Result<Reply, NodeError> {
-        let values = match self.run(command).await {
-            Ok(Value::Array(values)) => values,
+        let values = match self.eval(command).await? {
+            Value::Array(values) => values,
             answer => return self.refusal(answer).map(Reply::from),
         };
         match values.as_slice() {
@@ -272,7 +240,8 @@ impl<C: Connection> Call<'_, C> {
                 Value::Bytes(holder),
                 Value::Int(last),
             ] if word == b"HELD" => {
-                Ok(with_fence(self.held_by(holder, *remaining, *last)?, *count))
+                let reply = self.held_by(holder, *remaining, *last)?;
+                Ok(with_fence(reply, *count))
             }
             [
                 Value::Bytes(word),
@@ -280,12 +249,7 @@ impl<C: Connection> Call<'_, C> {
                 Value::Int(remaining),
             ] if word == b"QUARANTINED" => {
                 let remaining = Duration::from_millis(u64::try_from(*remaining).unwrap_or(0));
-                *self
-                    .node
-                    .quarantined_until
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner) =
-                    Instant::now().checked_add(remaining);
+                self.quarantine.record(remaining);
                 let error = NodeError::quarantined(Arc::clone(self.label()), remaining);
                 // A key with this token may still exist, and must be released.
                 Err(if *has_key == 1 {
@@ -300,18 +264,14 @@ impl<C: Connection> Call<'_, C> {
 
     /// How long a server does not vote after a restart; 0 without a quarantine.
     fn quarantine_micros(&self) -> u64 {
-        let micros = self
-            .config()
-            .restart_policy
-            .quarantine(Drift::default())
-            .as_micros();
-        u64::try_from(micros)
+        let quarantine = self.config.restart_policy.quarantine(Drift::default());
+        u64::try_from(quarantine.as_micros())
             .unwrap_or(u64::MAX)
             .min(LONGEST_MICROS)
     }
 
     fn retention_millis(&self) -> u64 {
-        let millis = self.config().counter_retention.as_millis();
+        let millis = self.config.counter_retention.as_millis();
         u64::try_from(millis)
             .unwrap_or(u64::MAX)
             .clamp(1, LONGEST_RETENTION)
@@ -326,72 +286,64 @@ impl<C: Connection> Call<'_, C> {
         if request.resources.only().is_none() {
             self.check_resources(&request.resources)?;
         }
-        request
-            .resources
-            .iter()
-            .try_for_each(|resource| self.check_name(resource))
-    }
-
-    pub(crate) fn check_name(&self, resource: &Resource) -> Result<(), NodeError> {
-        let name = resource.as_str();
-        if !is_reserved(name) {
-            return Ok(());
+        for resource in &request.resources {
+            self.check_name(resource)?;
         }
-        let reason =
-            format!("the name {name:?} is reserved, because redlocks uses such keys itself");
-        Err(self.not_sent(FailureKind::Misconfigured, reason))
+        Ok(())
     }
 
     /// Fails without contacting the server if it is known to be in quarantine.
     fn check_quarantine(&self) -> Result<(), NodeError> {
-        let until = *self
-            .node
-            .quarantined_until
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let remaining = until.map(|until| until.saturating_duration_since(Instant::now()));
-        match remaining.filter(|remaining| !remaining.is_zero()) {
-            Some(remaining) => Err(NodeError::quarantined(Arc::clone(self.label()), remaining)
-                .with_delivery(Delivery::NotSent)),
-            None => Ok(()),
-        }
+        let Some(remaining) = self.quarantine.remaining() else {
+            return Ok(());
+        };
+        let error = NodeError::quarantined(Arc::clone(self.label()), remaining);
+        Err(error.with_delivery(Delivery::NotSent))
     }
 
     /// Rejects a TTL that is longer than the quarantine allows.
     fn check_ttl(&self, ttl: Ttl) -> Result<(), NodeError> {
-        let exceeded = self
-            .config()
-            .restart_policy
-            .max_ttl()
-            .filter(|longest| ttl > *longest);
-        let Some(longest) = exceeded else {
-            return Ok(());
-        };
-        let (ttl, longest) = (ttl.get(), longest.get());
-        let reason = format!("a TTL of {ttl:?} is longer than the quarantine allows, {longest:?}");
-        Err(self.not_sent(FailureKind::Rejected, reason))
+        if let Some(longest) = self.config.restart_policy.max_ttl()
+            && ttl > longest
+        {
+            let reason = format!(
+                "a TTL of {:?} is longer than the quarantine allows, {:?}",
+                ttl.get(),
+                longest.get()
+            );
+            return Err(self.not_sent(FailureKind::Rejected, reason));
+        }
+        Ok(())
     }
 
     /// Several resources can be locked together only on one server, and not under a quarantine.
     fn check_resources(&self, resources: &ResourceSet) -> Result<(), NodeError> {
-        if self.config().has_quarantine() {
+        if self.config.has_quarantine() {
             let reason = "under a quarantine, several resources cannot be locked together";
             return Err(self.not_sent(FailureKind::Unsupported, reason));
         }
+        if !self.is_cluster() {
+            return Ok(());
+        }
         let first = resources.first();
-        let is_elsewhere = |other: &&Resource| slot(other.as_str()) != slot(first.as_str());
-        let other = resources
+        let first_slot = slot(first.as_str());
+        let Some(other) = resources
             .iter()
-            .find(is_elsewhere)
-            .filter(|_| self.is_cluster());
-        let Some(other) = other else { return Ok(()) };
+            .find(|other| slot(other.as_str()) != first_slot)
+        else {
+            return Ok(());
+        };
         let reason = format!(
-            "{first:?} and {other:?} lie in different slots of the cluster, so they cannot be locked together: \
-             names with the same part in braces, as in \"{{shop}}:a\" and \"{{shop}}:b\", share a slot"
+            "{first:?} and {other:?} lie in different slots of the cluster, so they cannot be \
+             locked together: names with the same part in braces, as in \"{{shop}}:a\" and \
+             \"{{shop}}:b\", share a slot"
         );
         Err(self.not_sent(FailureKind::Rejected, reason))
     }
 }
+
+/// The maximum length of a token in bytes. A key with a longer value is not a lock.
+pub(crate) const LONGEST_TOKEN: usize = 1024;
 
 /// Whether redlocks uses a key of this name for something other than a lock.
 pub(crate) fn is_reserved(name: &str) -> bool {
@@ -409,14 +361,6 @@ pub(crate) fn lock_script<'a>(
     Command::script(script, resources.iter().map(Resource::as_str)).token(token)
 }
 
-/// Reads the value of a key and its remaining milliseconds from the reply of a script.
-fn value_and_ttl(answer: Value) -> Option<(Vec<u8>, i64)> {
-    match <[Value; 2]>::try_from(answer.into_array()?) {
-        Ok([Value::Bytes(value), Value::Int(remaining)]) => Some((value, remaining)),
-        _ => None,
-    }
-}
-
 /// Adds the fencing counter to a reply, unless it is -1, which means that there is no counter.
 fn with_fence(mut reply: Reply, count: i64) -> Reply {
     if let Ok(count) = u64::try_from(count) {
@@ -427,22 +371,14 @@ fn with_fence(mut reply: Reply, count: i64) -> Reply {
 
 /// The ticket as an argument of a script, which is empty if there is none.
 fn ticket_text(request: &Request) -> String {
-    request
-        .ticket
-        .map(|ticket| ticket.to_string())
-        .unwrap_or_default()
+    match request.ticket {
+        Some(ticket) => ticket.to_string(),
+        None => String::new(),
+    }
 }
 
 fn fence_key(resource: &Resource) -> String {
     companion("redlocks:fence", resource.as_str())
-}
-
-/// The maximum length of a token in bytes. A key with a longer value is not a lock.
-pub(crate) const LONGEST_TOKEN: usize = 1024;
-
-/// Converts a `PTTL` reply: -1 (no expiry) becomes `None`, and -2 (no such key) becomes zero.
-fn lifetime(millis: i64) -> Option<Duration> {
-    (millis != -1).then(|| Duration::from_millis(u64::try_from(millis).unwrap_or(0)))
 }
 
 /// Lua calculates with floating-point numbers. Sums of values up to this limit are exact.

@@ -7,7 +7,11 @@ use std::{
 
 use async_trait::async_trait;
 
-use crate::{ClientError, Connector, Opened, ServerAddress, SharedConnector, Subscriber};
+use crate::{
+    client::{Connector, Opened, SharedConnector, Subscriber},
+    error::ClientError,
+    url::ServerAddress,
+};
 
 /// Wraps a connector that gets its credentials from a provider.
 ///
@@ -33,13 +37,11 @@ impl<C> ChangingLogin<C> {
 
     fn record<T>(&self, login: Result<T, ClientError>) -> Result<T, ClientError> {
         let has_worked = self.has_worked.fetch_or(login.is_ok(), Ordering::Relaxed);
-        login.map_err(|error| {
-            if has_worked {
-                error.into_temporary()
-            } else {
-                error
-            }
-        })
+        if has_worked {
+            login.map_err(ClientError::into_temporary)
+        } else {
+            login
+        }
     }
 }
 

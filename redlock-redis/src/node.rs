@@ -2,7 +2,7 @@
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use async_trait::async_trait;
@@ -18,14 +18,16 @@ use redlock_core::{
 };
 
 use crate::{
-    ClientError, Command, Connection, Durability, FromUrl, IntoConnector, NodeUrl, ServerUrl,
-    SharedConnector, UrlError, Value,
+    call::{Call, KnownQuarantine},
+    client::{Connection, FromUrl, IntoConnector, SharedConnector},
     config::{Config, Requirements},
-    error::not_sent,
-    handshake::{ServerInfo, in_cluster},
-    session::{self, Session},
+    durability::Durability,
+    handshake::ServerInfo,
+    node_url::NodeUrl,
+    session::{self, Session, SessionSlot},
     slot::{Slot, SlotState},
     subscriptions::{self, Subscriptions},
+    url::{ServerUrl, UrlError},
 };
 
 /// A Redis or Valkey server as a node. `C` is the connection type of a client library.
@@ -41,11 +43,10 @@ use crate::{
 #[debug("Node({})", config.label)]
 pub struct Node<C> {
     pub(crate) config: Arc<Config<C>>,
-    session: Arc<Slot<Arc<Session<C>>>>,
+    session: Arc<SessionSlot<C>>,
     subscriptions: Arc<Slot<Subscriptions>>,
     server: Arc<Mutex<ServerInfo>>,
-    /// The end of the server's restart quarantine, as last reported by the server.
-    pub(crate) quarantined_until: Arc<Mutex<Option<Instant>>>,
+    quarantine: Arc<KnownQuarantine>,
 }
 
 impl<C: FromUrl> Node<C> {
@@ -61,7 +62,8 @@ impl<C: FromUrl> Node<C> {
     ///
     /// [`UrlError`] if the URL is invalid. The message does not contain the URL.
     pub fn open(url: &str) -> Result<Self, UrlError> {
-        C::connector(&NodeUrl::parse(url)?).map(Self::with_connector)
+        let url = NodeUrl::parse(url)?;
+        C::connector(&url).map(Self::with_connector)
     }
 
     /// Creates one node for each URL.
@@ -72,8 +74,10 @@ impl<C: FromUrl> Node<C> {
     pub fn open_all<U: AsRef<str>>(
         urls: impl IntoIterator<Item = U>,
     ) -> Result<Vec<Self>, UrlError> {
-        let open = |(index, url): (usize, U)| Self::open(url.as_ref()).map_err(|e| e.at(index));
-        urls.into_iter().enumerate().map(open).collect()
+        urls.into_iter()
+            .enumerate()
+            .map(|(index, url)| Self::open(url.as_ref()).map_err(|error| error.at(index)))
+            .collect()
     }
 
     /// Creates **one** node, with one vote, for the cluster that these servers belong to. This
@@ -97,7 +101,8 @@ impl<C: FromUrl> Node<C> {
     /// [`UrlError`] for the first invalid URL, with its position; if there is none; or if their
     /// settings differ.
     pub fn cluster<U: AsRef<str>>(urls: impl IntoIterator<Item = U>) -> Result<Self, UrlError> {
-        C::connector(&NodeUrl::Cluster(ServerUrl::parse_cluster(urls)?)).map(Self::with_connector)
+        let url = NodeUrl::Cluster(ServerUrl::parse_cluster(urls)?);
+        C::connector(&url).map(Self::with_connector)
     }
 }
 
@@ -270,16 +275,6 @@ impl<C: Connection> Node<C> {
         Self::with_config(config)
     }
 
-    fn with_config(config: Config<C>) -> Self {
-        Self {
-            config: Arc::new(config),
-            session: Arc::default(),
-            subscriptions: Arc::default(),
-            server: Arc::default(),
-            quarantined_until: Arc::default(),
-        }
-    }
-
     /// Begins a request, connecting first if necessary.
     pub(crate) async fn begin(&self) -> Result<Call<'_, C>, NodeError> {
         let session = match self.session.state() {
@@ -287,48 +282,11 @@ impl<C: Connection> Node<C> {
             _ => self.open_session().await?,
         };
         Ok(Call {
-            node: self,
+            config: &self.config,
+            quarantine: &self.quarantine,
+            slot: &self.session,
             session,
         })
-    }
-
-    /// Connects, or checks an idle connection and replaces it if it has closed meanwhile.
-    async fn open_session(&self) -> Result<Arc<Session<C>>, NodeError> {
-        let Config {
-            label,
-            connect_timeout,
-            ..
-        } = &*self.config;
-        let start = |slot| session::run(Arc::clone(&self.config), slot, self.on_check());
-        let session = self.session.get(label, *connect_timeout, start).await?;
-        if !session.try_use() && !session.wake().await {
-            self.leave(&session);
-        }
-        // The session may also have ended by itself in the meantime.
-        self.session.get(label, *connect_timeout, start).await
-    }
-
-    /// Returns a function that records what a check of the server has found.
-    fn on_check(&self) -> impl Fn(ServerInfo) + Send + Sync + use<C> {
-        let server = Arc::clone(&self.server);
-        let subscriptions = Arc::clone(&self.subscriptions);
-        move |info| {
-            let mut server = server.lock().unwrap_or_else(PoisonError::into_inner);
-            let before = *server;
-            *server = info.after(before);
-            // If the server has changed, waiters must subscribe again on the new one.
-            let has_changed = before.id.is_some() && before.id != info.id;
-            if let Some(old) = subscriptions.take_if(|_| has_changed) {
-                old.close();
-            }
-        }
-    }
-
-    /// Makes the next request connect again, or check the server again if the connection is
-    /// borrowed.
-    fn leave(&self, session: &Arc<Session<C>>) {
-        self.session
-            .take_if(|current| Arc::ptr_eq(current, session));
     }
 
     /// What the node knows about its server, without any capability.
@@ -346,6 +304,52 @@ impl<C: Connection> Node<C> {
             info.with_eviction()
         } else {
             info
+        }
+    }
+
+    /// Connects, or checks an idle connection and replaces it if it has closed meanwhile.
+    async fn open_session(&self) -> Result<Arc<Session<C>>, NodeError> {
+        let Config {
+            label,
+            connect_timeout,
+            ..
+        } = &*self.config;
+        let start = |slot| session::run(Arc::clone(&self.config), slot, self.on_check());
+        let session = self.session.get(label, *connect_timeout, start).await?;
+        let is_active = session.try_use();
+        if !is_active {
+            let is_open = session.wake().await;
+            if !is_open {
+                session::leave(&self.session, &session);
+            }
+        }
+        // The session may also have ended by itself in the meantime.
+        self.session.get(label, *connect_timeout, start).await
+    }
+
+    fn with_config(config: Config<C>) -> Self {
+        Self {
+            config: Arc::new(config),
+            session: Arc::default(),
+            subscriptions: Arc::default(),
+            server: Arc::default(),
+            quarantine: Arc::default(),
+        }
+    }
+
+    /// Returns a function that records what a check of the server has found.
+    fn on_check(&self) -> impl Fn(ServerInfo) + Send + Sync + use<C> {
+        let server = Arc::clone(&self.server);
+        let subscriptions = Arc::clone(&self.subscriptions);
+        move |info| {
+            let mut server = server.lock().unwrap_or_else(PoisonError::into_inner);
+            let before = *server;
+            *server = info.after(before);
+            // If the server has changed, waiters must subscribe again on the new one.
+            let has_changed = before.id.is_some() && before.id != info.id;
+            if has_changed && let Some(old) = subscriptions.take_if(|_| true) {
+                old.close();
+            }
         }
     }
 }
@@ -426,79 +430,5 @@ impl<C: Connection> LockNode for Node<C> {
 
     async fn reset(&self, resource: &Resource) -> Result<Option<Token>, NodeError> {
         self.begin().await?.reset(resource).await
-    }
-}
-
-/// The commands of one request, which go over the same connection.
-pub(crate) struct Call<'a, C> {
-    pub(crate) node: &'a Node<C>,
-    session: Arc<Session<C>>,
-}
-
-impl<C: Connection> Call<'_, C> {
-    pub(crate) fn config(&self) -> &Config<C> {
-        &self.node.config
-    }
-
-    pub(crate) fn label(&self) -> &Arc<str> {
-        &self.config().label
-    }
-
-    pub(crate) fn is_cluster(&self) -> bool {
-        self.config().connector.is_cluster()
-    }
-
-    /// Sends a command. Leaves the connection after an error that makes it unusable.
-    pub(crate) async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {
-        let reply = self
-            .session
-            .send(command, self.config().response_timeout)
-            .await;
-        // The client of a cluster replaces its connections itself.
-        if reply.as_ref().is_err_and(ClientError::ends_connection) && !self.is_cluster() {
-            self.node.leave(&self.session);
-        }
-        reply.map_err(|error| match error.code() {
-            Some("ASK" | "MOVED") if self.is_cluster() => ClientError::not_sent(
-                FailureKind::Resharding,
-                "its servers redirect to each other",
-            ),
-            // The handshake misses a cluster if the user may use neither `INFO` nor the keys of the
-            // check.
-            Some("ASK" | "MOVED") => in_cluster(self.config()),
-            _ => command.redact(error),
-        })
-    }
-
-    /// Runs a script. If the server does not know the script, sends it again with its source. A
-    /// separate `SCRIPT LOAD` would give later commands more time to overtake this one.
-    pub(crate) async fn run(&self, script: Command<'_>) -> Result<Value, ClientError> {
-        match self.send(&script).await {
-            Err(error) if error.code() == Some("NOSCRIPT") => {
-                self.send(&script.with_source()).await
-            }
-            reply => reply,
-        }
-    }
-
-    /// Runs a script whose errors need no special handling.
-    pub(crate) async fn eval(&self, script: Command<'_>) -> Result<Value, NodeError> {
-        self.run(script).await.map_err(|error| self.error(error))
-    }
-
-    pub(crate) fn error(&self, error: ClientError) -> NodeError {
-        error.of_command(self.label())
-    }
-
-    pub(crate) fn unexpected_answer(&self) -> NodeError {
-        self.error(ClientError::unexpected_answer())
-    }
-
-    pub(crate) fn not_sent(
-        &self,
-        kind: FailureKind,
-        reason: impl Into<Box<dyn std::error::Error + Send + Sync>>,
-    ) -> NodeError {
-        not_sent(self.label(), kind, reason)
     }
 }

@@ -1,10 +1,10 @@
 //! The URL of a node, which may name several servers: [`NodeUrl`].
 
-use std::collections::HashMap;
+use std::collections::{HashMap, hash_map::Entry};
 
 use url::Url;
 
-use crate::{ServerUrl, UrlError, UrlProblem};
+use crate::url::{ServerUrl, UrlError, UrlProblem};
 
 /// The URL of a node: one server, a cluster, or the master that sentinels name. Each is **one**
 /// node with one vote.
@@ -81,11 +81,14 @@ impl Members {
         if url.query().is_some_and(|query| query.contains('@')) {
             return Err(UrlProblem::Unescaped.into());
         }
-        let (mut nodes, mut parameters) = (Vec::new(), HashMap::new());
+        let mut nodes = Vec::new();
+        let mut parameters = HashMap::new();
         for (name, value) in url.query_pairs().into_owned() {
             if name == "node" {
                 nodes.push(value);
-            } else if parameters.insert(name, value).is_some() {
+            } else if let Entry::Vacant(entry) = parameters.entry(name) {
+                entry.insert(value);
+            } else {
                 return Err(UrlProblem::TopologyQuery.into());
             }
         }
@@ -93,18 +96,17 @@ impl Members {
         url.query_pairs_mut()
             .extend_pairs(parameters.remove_entry("protocol"));
         let first = ServerUrl::parse_with_port(url.as_str(), default_port)?;
-        let other = |node: &String| {
+        let mut others = Vec::new();
+        for node in nodes {
             if node.contains(['@', '/', '?', '#']) {
                 return Err(UrlProblem::TopologyQuery.into());
             }
-            let address =
-                ServerUrl::parse_with_port(&format!("{scheme}://{node}"), default_port)?.address;
-            Ok(ServerUrl {
-                address,
+            let other = ServerUrl::parse_with_port(&format!("{scheme}://{node}"), default_port)?;
+            others.push(ServerUrl {
+                address: other.address,
                 ..first.clone()
-            })
-        };
-        let others = nodes.iter().map(other).collect::<Result<_, UrlError>>()?;
+            });
+        }
         Ok(Self {
             first,
             others,
@@ -119,9 +121,9 @@ impl Members {
         if self.first.database != 0 {
             return Err(UrlProblem::ClusterDatabase.into());
         }
-        Ok(NodeUrl::Cluster(
-            [self.first].into_iter().chain(self.others).collect(),
-        ))
+        let mut servers = vec![self.first];
+        servers.extend(self.others);
+        Ok(NodeUrl::Cluster(servers))
     }
 
     fn into_sentinels(mut self) -> Result<NodeUrl, UrlError> {

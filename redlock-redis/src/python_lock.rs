@@ -9,7 +9,13 @@ use redlock_core::{
     Reply, Request, Resource, Token, Ttl, Vote,
 };
 
-use crate::{Command, Connection, FromUrl, Node, UrlError, script::Script};
+use crate::{
+    client::{Connection, FromUrl},
+    command::Command,
+    node::Node,
+    script::Script,
+    url::UrlError,
+};
 
 /// A server whose locks are shared with programs that use the Python package [python-redis-lock].
 /// Rust and Python programs exclude each other. A release wakes a waiter in Python, and waiters in
@@ -86,11 +92,15 @@ impl<C: Connection> PythonLockNode<C> {
     ///
     /// If the future is dropped, some locks may have been released.
     pub async fn reset_all(&self) -> Result<u64, NodeError> {
-        let (mut count, mut from) = (0, None);
+        let mut count = 0;
+        let mut from = None;
         loop {
             let LockPage { locks, next } = self.list("", from.as_ref()).await?;
             for lock in locks {
-                count += u64::from(self.reset(&lock.resource).await?.is_some());
+                let holder = self.reset(&lock.resource).await?;
+                if holder.is_some() {
+                    count += 1;
+                }
             }
             let Some(next) = next else { return Ok(count) };
             from = Some(next);
@@ -106,14 +116,16 @@ impl<C: Connection> PythonLockNode<C> {
             .arg(self.signal_lifetime.as_millis())
             .arg(cause);
         let call = self.node.begin().await?;
-        match call.run(command).await {
+        let answer = match call.run(command).await {
+            Ok(answer) => answer,
             Err(error) if error.code() == Some("NOPERM") => {
                 let release =
                     Command::script(Script::RELEASE, [lock.as_str()]).token(&request.token);
-                call.vote(call.run(release).await).map(Reply::from)
+                call.eval(release).await?
             }
-            answer => call.vote(answer).map(Reply::from),
-        }
+            Err(error) => return Err(call.error(error)),
+        };
+        call.vote(answer).map(Reply::from)
     }
 }
 

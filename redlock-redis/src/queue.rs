@@ -3,7 +3,12 @@
 use redlock_core::{NodeError, Resource, ResourceSet, Ticket};
 
 use crate::{
-    Command, Connection, Value, cluster::companion, node::Call, script::Script, subscriptions,
+    call::Call,
+    client::Connection,
+    cluster::companion,
+    command::{Command, Value},
+    script::Script,
+    subscriptions,
 };
 
 /// What a release does with the queues before it passes the lock on.
@@ -24,11 +29,9 @@ impl<C: Connection> Call<'_, C> {
         ticket: Ticket,
     ) -> Result<(), NodeError> {
         let keys = resources.iter().map(Resource::as_str);
-        let command = Command::script(Script::RELEASE, keys).arg(ticket.to_value());
-        self.vote(
-            self.run(passing_on(command, resources, QueueChange::Leave(ticket)))
-                .await,
-        )?;
+        let release = Command::script(Script::RELEASE, keys).arg(ticket.to_value());
+        let command = passing_on(release, resources, QueueChange::Leave(ticket));
+        self.vote(self.eval(command).await?)?;
         Ok(())
     }
 
@@ -45,13 +48,14 @@ impl<C: Connection> Call<'_, C> {
 
     /// Runs [`Script::QUEUE_LENGTHS`].
     pub(crate) async fn queue_lengths(&self, script: Command<'_>) -> Result<Vec<usize>, NodeError> {
-        let length = |value| match value {
-            Value::Int(length) => usize::try_from(length).ok(),
-            _ => None,
+        let Value::Array(values) = self.eval(script).await? else {
+            return Err(self.unexpected_answer());
         };
-        let values = self.eval(script).await?.into_array();
-        let lengths = values.and_then(|values| values.into_iter().map(length).collect());
-        lengths.ok_or_else(|| self.unexpected_answer())
+        let length = |value| match value {
+            Value::Int(length) => usize::try_from(length).map_err(|_| self.unexpected_answer()),
+            _ => Err(self.unexpected_answer()),
+        };
+        values.into_iter().map(length).collect()
     }
 }
 
@@ -67,11 +71,13 @@ pub(crate) fn passing_on<'a>(
         QueueChange::Leave(ticket) => ("leave", ticket.to_string()),
         QueueChange::Clear => ("clear", String::new()),
     };
-    let names = |resource: &Resource| [subscriptions::channel(resource.as_str()), key(resource)];
-    release
-        .arg(change)
-        .arg(ticket)
-        .args(resources.iter().flat_map(names))
+    let mut command = release.arg(change).arg(ticket);
+    for resource in resources {
+        command = command
+            .arg(subscriptions::channel(resource.as_str()))
+            .arg(key(resource));
+    }
+    command
 }
 
 /// The key of the queue of a resource.

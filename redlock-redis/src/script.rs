@@ -1,3 +1,5 @@
+//! The Lua scripts in `scripts/`, with their arguments and replies: [`Script`].
+
 /// A Lua script that a server runs atomically.
 ///
 /// Lock scripts take the resources as keys and the token as their first argument. They return:
@@ -19,33 +21,36 @@ pub(crate) struct Script {
     pub(crate) sha1: &'static str,
 }
 
-/// Defines a constant of [`Script`] for each line: `NAME = [its Lua files], their digest;`.
-macro_rules! scripts {
-    ($($(#[$doc:meta])* $name:ident = [$($file:literal),+], $sha1:literal;)*) => {
-        impl Script {$(
-            $(#[$doc])*
-            pub(crate) const $name: Self = Self { source: concat!($(include_str!($file)),+), sha1: $sha1 };
-        )*}
-    };
-}
-
-scripts! {
+impl Script {
     /// Returns the value of a key and its remaining milliseconds.
-    READ = ["scripts/read.lua"], "a8b2e620764e6577139d15687b49f01019106fdd";
+    pub(crate) const READ: Self = Self {
+        source: include_str!("scripts/read.lua"),
+        sha1: "a8b2e620764e6577139d15687b49f01019106fdd",
+    };
 
     /// Like `READ`, but returns at most 1,025 bytes, enough to detect a value too long to be a
     /// token.
     ///
     /// The scripts that return another client's token truncate it in the same way. If `ARGV[1]`
     /// names the queue, its highest number comes first.
-    INSPECT = ["scripts/get.lua", "scripts/queue.lua", "scripts/inspect.lua"], "8dfa94cc8b8a76c000fbb0ec94a5195fba85aec3";
+    pub(crate) const INSPECT: Self = Self {
+        source: concat!(
+            include_str!("scripts/get.lua"),
+            include_str!("scripts/queue.lua"),
+            include_str!("scripts/inspect.lua")
+        ),
+        sha1: "8dfa94cc8b8a76c000fbb0ec94a5195fba85aec3",
+    };
 
     /// Makes each key exist for at least `ARGV[2]` more milliseconds, if all have this token. Keys
     /// without an expiry stay as they are.
     ///
     /// Like the scripts that acquire, this one always writes, so that a replica answers with an
     /// error instead of a vote.
-    EXTEND = ["scripts/extend.lua"], "4f159a5741c50524c095e1544ef18577cd4d96ff";
+    pub(crate) const EXTEND: Self = Self {
+        source: include_str!("scripts/extend.lua"),
+        sha1: "4f159a5741c50524c095e1544ef18577cd4d96ff",
+    };
 
     /// Deletes the keys that contain this token, and returns `OK` if all keys did.
     ///
@@ -55,14 +60,27 @@ scripts! {
     /// * `ARGV[2]`: what to do with the queues first: `join` or `leave` with the ticket in
     ///   `ARGV[3]`, `clear` or `keep`
     /// * From `ARGV[4]` on: the channel and the queue of each key
-    RELEASE = ["scripts/queue.lua", "scripts/release.lua"], "177afdc4a0e3052ae75c3bd5d5fe7173421d099e";
+    pub(crate) const RELEASE: Self = Self {
+        source: concat!(
+            include_str!("scripts/queue.lua"),
+            include_str!("scripts/release.lua")
+        ),
+        sha1: "177afdc4a0e3052ae75c3bd5d5fe7173421d099e",
+    };
 
     /// Sets all keys to this token for `ARGV[2]` milliseconds, or none of them. If a key contains
     /// another token, returns the highest number in the queues, that token and its remaining
     /// milliseconds.
     ///
     /// `ARGV[3]` is the ticket or empty. The queues of the keys follow.
-    ACQUIRE_ALL = ["scripts/get.lua", "scripts/queue.lua", "scripts/acquire_all.lua"], "e121b01f424d013414fa735244ce919afb98a753";
+    pub(crate) const ACQUIRE_ALL: Self = Self {
+        source: concat!(
+            include_str!("scripts/get.lua"),
+            include_str!("scripts/queue.lua"),
+            include_str!("scripts/acquire_all.lua")
+        ),
+        sha1: "e121b01f424d013414fa735244ce919afb98a753",
+    };
 
     /// Sets the key to this token for `ARGV[2]` milliseconds, unless it exists.
     ///
@@ -78,25 +96,48 @@ scripts! {
     /// * `GRANTED`, counter
     /// * `HELD`, counter, remaining milliseconds, token of the holder, highest number in the queue
     /// * `QUARANTINED`, 1 if the key already has this token, milliseconds until the quarantine ends
-    ACQUIRE = ["scripts/epoch.lua", "scripts/get.lua", "scripts/queue.lua", "scripts/acquire.lua"], "e5a7c2f7e73aa6b3e639136079e2330a5c118bd4";
+    pub(crate) const ACQUIRE: Self = Self {
+        source: concat!(
+            include_str!("scripts/epoch.lua"),
+            include_str!("scripts/get.lua"),
+            include_str!("scripts/queue.lua"),
+            include_str!("scripts/acquire.lua")
+        ),
+        sha1: "e5a7c2f7e73aa6b3e639136079e2330a5c118bd4",
+    };
 
     /// Checks the restart quarantine. Returns `GRANTED` or `QUARANTINED`, as
     /// [`ACQUIRE`](Self::ACQUIRE) does. `KEYS[1]` stores the `run_id`.
-    CHECK = ["scripts/epoch.lua", "scripts/check.lua"], "c3f04a29e84675af4d9120740af15e9d92ac9f88";
+    pub(crate) const CHECK: Self = Self {
+        source: concat!(
+            include_str!("scripts/epoch.lua"),
+            include_str!("scripts/check.lua")
+        ),
+        sha1: "c3f04a29e84675af4d9120740af15e9d92ac9f88",
+    };
 
     /// Raises the counter `KEYS[2]` to at least `ARGV[2]` if the key has this token. Returns
     /// `GRANTED` and the counter. A value more than three days ahead of the clock is ignored.
-    RAISE_FENCE = ["scripts/raise_fence.lua"], "daa76440b6a1dc84a1f26903c81199d521f2d932";
+    pub(crate) const RAISE_FENCE: Self = Self {
+        source: include_str!("scripts/raise_fence.lua"),
+        sha1: "daa76440b6a1dc84a1f26903c81199d521f2d932",
+    };
 
     /// Runs `SCAN` from the cursor `ARGV[2]` with the pattern `ARGV[1]` and the count `ARGV[3]`.
     ///
     /// Returns the next cursor, and the name, value and remaining milliseconds of each string of at
     /// most `ARGV[4]` bytes. Strings without an expiry are included only if `ARGV[5]` is 1. A
     /// server of a cluster answers an error if it does not have all of the keys.
-    LIST = ["scripts/list.lua"], "92ae3519e5ed1636df5507b864ff20c00f6967fe";
+    pub(crate) const LIST: Self = Self {
+        source: include_str!("scripts/list.lua"),
+        sha1: "92ae3519e5ed1636df5507b864ff20c00f6967fe",
+    };
 
     /// Returns the length of each queue that an argument names.
-    QUEUE_LENGTHS = ["scripts/queue_lengths.lua"], "003911f5bfb6a427f1ba93513bddd506d8fd05aa";
+    pub(crate) const QUEUE_LENGTHS: Self = Self {
+        source: include_str!("scripts/queue_lengths.lua"),
+        sha1: "003911f5bfb6a427f1ba93513bddd506d8fd05aa",
+    };
 
     /// Deletes a lock of python-redis-lock if it has this token, and leaves a signal in `KEYS[2]`
     /// for `ARGV[2]` milliseconds. If `ARGV[3]` is `reset`, a lock that is already free gets a
@@ -104,10 +145,11 @@ scripts! {
     ///
     /// The lock is deleted first, and errors after that are ignored: a server over its memory limit
     /// must still release.
-    PYTHON_RELEASE = ["scripts/python_release.lua"], "8b727a4c084a59c8d1ba723e85eb71d27e83504f";
-}
+    pub(crate) const PYTHON_RELEASE: Self = Self {
+        source: include_str!("scripts/python_release.lua"),
+        sha1: "8b727a4c084a59c8d1ba723e85eb71d27e83504f",
+    };
 
-impl Script {
     /// The scripts of plain locks, which are loaded when a connection is made. Others are sent when
     /// first needed.
     pub(crate) const PRELOADED: [Self; 3] = [Self::INSPECT, Self::EXTEND, Self::RELEASE];

@@ -12,9 +12,14 @@ use redlock_core::FailureKind;
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    ClientError, Command, Connection, Connector, FromUrl, Node, NodeUrl, Opened, SentinelUrl,
-    ServerAddress, ServerUrl, SharedConnector, Subscriber, SubscriberEvent, UrlError, UrlProblem,
-    Value, cluster::Address,
+    client::{
+        Connection, Connector, FromUrl, Opened, SharedConnector, Subscriber, SubscriberEvent,
+    },
+    command::{Command, Value},
+    error::ClientError,
+    node::Node,
+    node_url::{NodeUrl, SentinelUrl},
+    url::{Address, ServerAddress, ServerUrl, UrlError, UrlProblem},
 };
 
 impl<C: FromUrl> Node<C> {
@@ -84,13 +89,6 @@ impl<C: FromUrl> Node<C> {
     }
 }
 
-fn require_host(url: &ServerUrl) -> Result<(), UrlError> {
-    match url.address {
-        ServerAddress::Socket(_) => Err(UrlProblem::Socket.into()),
-        ServerAddress::Host { .. } => Ok(()),
-    }
-}
-
 /// Connects to the master that a majority of the sentinels names. Its connections end when that
 /// master is replaced.
 ///
@@ -105,47 +103,6 @@ pub struct Sentinels<C> {
 }
 
 type MasterAt<C> = dyn Fn(&str, u16) -> Result<SharedConnector<C>, UrlError> + Send + Sync;
-
-#[async_trait]
-impl<C: Connection> Connector<C> for Sentinels<C> {
-    fn label(&self) -> String {
-        format!("sentinel:{}", self.name)
-    }
-
-    async fn connect(&self, timeout: Duration) -> Result<Opened<C>, ClientError> {
-        let (master, replaced) = self.locate(timeout).await?;
-        let opened = master.connect(timeout).await;
-        Ok(ending_with(
-            opened.map_err(|error| error.without(master.password()))?,
-            replaced,
-        ))
-    }
-
-    async fn subscriber(
-        &self,
-        timeout: Duration,
-    ) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
-        let (master, replaced) = self.locate(timeout).await?;
-        let opened = master.subscriber(timeout).await;
-        Ok(ending_with(
-            opened.map_err(|error| error.without(master.password()))?,
-            replaced,
-        ))
-    }
-
-    fn can_subscribe(&self) -> bool {
-        self.sentinels
-            .iter()
-            .all(|sentinel| sentinel.can_subscribe())
-    }
-}
-
-fn ending_with<T>(opened: Opened<T>, replaced: BoxFuture<'static, ()>) -> Opened<T> {
-    Opened {
-        ended: future::select(opened.ended, replaced).map(drop).boxed(),
-        ..opened
-    }
-}
 
 impl<C: Connection> Sentinels<C> {
     /// Follows the master with this name. `master_at` returns the connector for the host and port
@@ -177,10 +134,11 @@ impl<C: Connection> Sentinels<C> {
         for (index, url) in url.sentinels.iter().enumerate() {
             require_host(url).map_err(|error| error.at(index))?;
             // Sentinels have no databases.
-            sentinels.push(sentinel(&ServerUrl {
+            let url = ServerUrl {
                 database: 0,
                 ..url.clone()
-            })?);
+            };
+            sentinels.push(sentinel(&url)?);
         }
         // Reject invalid settings now, and not when the master has been found.
         require_host(&url.master)?;
@@ -221,7 +179,8 @@ impl<C: Connection> Sentinels<C> {
         let ask = |sentinel| timeout(limit, self.ask(sentinel, limit));
         let mut asked: FuturesUnordered<_> = self.sentinels.iter().map(ask).collect();
         let mut votes: HashMap<Option<Address>, usize> = HashMap::new();
-        let (mut answers, mut failure) = (0, None);
+        let mut answers = 0;
+        let mut first_failure = None;
         while let Some(answer) = asked.next().await {
             match answer {
                 Ok(Ok(master)) => {
@@ -232,12 +191,14 @@ impl<C: Connection> Sentinels<C> {
                         break;
                     }
                 }
-                Ok(Err(error)) => failure = failure.or(Some(error)),
-                Err(_) => {}
+                Ok(Err(error)) => first_failure = first_failure.or(Some(error)),
+                Err(_timed_out) => {}
             }
         }
 
-        if let Some(error) = failure.filter(|_| answers == 0) {
+        if answers == 0
+            && let Some(error) = first_failure
+        {
             let error = error.of_connecting(&"a sentinel".into(), None);
             let reason = format!("none of its sentinels has answered: {error}");
             return Err(ClientError::new(FailureKind::Unreachable, reason));
@@ -274,9 +235,10 @@ impl<C: Connection> Sentinels<C> {
             return Ok(None);
         };
         let mut parts = address.into_iter().map(Value::into_text);
-        let (host, port) = (parts.next().flatten(), parts.next().flatten());
-        let address = host.zip(port.and_then(|port| port.parse().ok()));
-        let (host, port) = address.ok_or_else(ClientError::unexpected_answer)?;
+        let (Some(Some(host)), Some(Some(port))) = (parts.next(), parts.next()) else {
+            return Err(ClientError::unexpected_answer());
+        };
+        let port = port.parse().map_err(|_| ClientError::unexpected_answer())?;
         Ok(Some(Address { host, port }))
     }
 
@@ -296,11 +258,11 @@ impl<C: Connection> Sentinels<C> {
         let channel = ["+switch-master".to_owned()];
         loop {
             let subscribed = timeout(limit, async {
-                let mut news = sentinel.subscriber(limit).await?.connection;
-                news.subscribe(&channel).await?;
-                Ok::<_, ClientError>(news)
+                let mut subscriber = sentinel.subscriber(limit).await?.connection;
+                subscriber.subscribe(&channel).await?;
+                Ok::<_, ClientError>(subscriber)
             });
-            if let Ok(Ok(mut news)) = subscribed.await {
+            if let Ok(Ok(mut subscriber)) = subscribed.await {
                 loop {
                     // Check before the first message too, in case a failover preceded the
                     // subscription.
@@ -308,7 +270,7 @@ impl<C: Connection> Sentinels<C> {
                         return;
                     }
                     // Check again periodically even without a message, in case this sentinel hangs.
-                    let event = timeout(WATCH_INTERVAL, news.next());
+                    let event = timeout(WATCH_INTERVAL, subscriber.next());
                     let (event, ()) = future::join(event, sleep(SHORTEST_INTERVAL)).await;
                     if let Ok(SubscriberEvent::Closed) = event {
                         break;
@@ -317,6 +279,51 @@ impl<C: Connection> Sentinels<C> {
             }
             sleep(PAUSE).await;
         }
+    }
+}
+
+#[async_trait]
+impl<C: Connection> Connector<C> for Sentinels<C> {
+    fn label(&self) -> String {
+        format!("sentinel:{}", self.name)
+    }
+
+    async fn connect(&self, timeout: Duration) -> Result<Opened<C>, ClientError> {
+        let (master, replaced) = self.locate(timeout).await?;
+        let opened = master.connect(timeout).await;
+        let opened = opened.map_err(|error| error.without(master.password()))?;
+        Ok(ending_with(opened, replaced))
+    }
+
+    async fn subscriber(
+        &self,
+        timeout: Duration,
+    ) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
+        let (master, replaced) = self.locate(timeout).await?;
+        let opened = master.subscriber(timeout).await;
+        let opened = opened.map_err(|error| error.without(master.password()))?;
+        Ok(ending_with(opened, replaced))
+    }
+
+    fn can_subscribe(&self) -> bool {
+        self.sentinels
+            .iter()
+            .all(|sentinel| sentinel.can_subscribe())
+    }
+}
+
+fn require_host(url: &ServerUrl) -> Result<(), UrlError> {
+    match url.address {
+        ServerAddress::Socket(_) => Err(UrlProblem::Socket.into()),
+        ServerAddress::Host { .. } => Ok(()),
+    }
+}
+
+/// Makes a connection end when its master is `replaced`, if it has not ended before.
+fn ending_with<T>(opened: Opened<T>, replaced: BoxFuture<'static, ()>) -> Opened<T> {
+    Opened {
+        ended: future::select(opened.ended, replaced).map(drop).boxed(),
+        ..opened
     }
 }
 

@@ -19,11 +19,12 @@ use tokio::{
 };
 
 use crate::{
-    ClientError, Command, Connection, Opened, Value,
+    client::{Connection, Opened},
+    command::{Command, Value},
     config::Config,
+    error::{ClientError, within},
     handshake::{ServerInfo, handshake},
-    slot::Provider,
-    within,
+    slot::{Provider, Slot},
 };
 
 /// A connection whose server has been checked.
@@ -38,6 +39,15 @@ pub(crate) struct Session<C> {
     unanswered: Notify,
     /// Whether the server has stopped answering. Commands then fail at once.
     is_silent: AtomicBool,
+}
+
+/// The place of a node's current session.
+pub(crate) type SessionSlot<C> = Slot<Arc<Session<C>>>;
+
+/// Takes this session out of the slot, unless it was already replaced. The next request connects
+/// again, or checks the server again if the connection is borrowed.
+pub(crate) fn leave<C>(slot: &SessionSlot<C>, session: &Arc<Session<C>>) {
+    slot.take_if(|current| Arc::ptr_eq(current, session));
 }
 
 /// Connects, provides the session to callers, and keeps it until it ends or is no longer needed.
@@ -179,12 +189,12 @@ impl<C: Connection> Session<C> {
 
 /// Connects and checks the server.
 async fn open<C: Connection>(config: &Config<C>) -> Result<(Opened<C>, ServerInfo), ClientError> {
-    within(config.connect_timeout, async {
+    let opening = async {
         let opened = config.connector.connect(config.connect_timeout).await?;
         let info = handshake(&opened.connection, config).await?;
         Ok((opened, info))
-    })
-    .await
+    };
+    within(config.connect_timeout, opening).await
 }
 
 /// After this time without a call, a connection may have ended unnoticed.

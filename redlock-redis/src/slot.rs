@@ -65,21 +65,15 @@ impl<T: Clone> Slot<T> {
             if let Some(provider) = provider {
                 runtime.spawn(start(provider));
             }
-            let result = progress.wait_for(|now| !matches!(now, Progress::Connecting));
-            match timeout(limit.saturating_mul(2), result)
-                .await
-                .as_ref()
-                .map(|now| now.as_deref())
-            {
-                Ok(Ok(Progress::Ready(connection))) => return Ok(connection.clone()),
-                Ok(Ok(Progress::Failed { error, .. })) => return Err(error.clone()),
-                Ok(_) => {}
-                Err(_) => {
-                    return Err(no_runtime(
-                        label,
-                        "the runtime that connects is not running",
-                    ));
-                }
+            let connected = progress.wait_for(|progress| !matches!(progress, Progress::Connecting));
+            let Ok(result) = timeout(limit.saturating_mul(2), connected).await else {
+                let reason = "the runtime that connects is not running";
+                return Err(no_runtime(label, reason));
+            };
+            match result.as_deref() {
+                Ok(Progress::Ready(connection)) => return Ok(connection.clone()),
+                Ok(Progress::Failed { error, .. }) => return Err(error.clone()),
+                Ok(Progress::Connecting | Progress::Ended) | Err(_) => {}
             }
         }
         Err(no_runtime(
@@ -158,11 +152,11 @@ impl<T> Entry<T> {
     /// dropping its tasks. The connection then exists, but nothing drives it. A runtime in that
     /// state cancels each new task at once.
     fn is_abandoned(&self, caller: &Handle) -> bool {
-        self.runtime.id() != caller.id()
-            && matches!(
-                unconstrained(self.runtime.spawn(async {})).now_or_never(),
-                Some(Err(_))
-            )
+        if self.runtime.id() == caller.id() {
+            return false;
+        }
+        let probe = self.runtime.spawn(async {});
+        matches!(unconstrained(probe).now_or_never(), Some(Err(_)))
     }
 }
 

@@ -15,10 +15,10 @@ use tokio::{
 };
 
 use crate::{
-    ClientError, Connection, Subscriber, SubscriberEvent,
+    client::{Connection, Subscriber, SubscriberEvent},
     cluster::companion,
     config::Config,
-    error::{no_runtime, within},
+    error::{ClientError, no_runtime, within},
     slot::{Provider, Slot},
 };
 
@@ -47,6 +47,11 @@ pub(crate) async fn subscribe<C: Connection>(
     subscribed
         .await
         .unwrap_or_else(|_| Err(NodeError::timed_out(Arc::clone(label), limit)))
+}
+
+/// The channel for the releases of a resource.
+pub(crate) fn channel(resource: &str) -> String {
+    companion("redlocks:released", resource)
 }
 
 /// A handle to the task that owns the connection.
@@ -103,7 +108,8 @@ impl Subscriptions {
                 }
             }
         });
-        Some(confirmation.await.ok()?.map(|()| stream.fuse().boxed()))
+        let answer = confirmation.await.ok()?;
+        Some(answer.map(|()| stream.fuse().boxed()))
     }
 }
 
@@ -169,8 +175,9 @@ impl Hub {
                             }
                         }
                         SubscriberEvent::Missed => {
-                            let all = Notification::default();
-                            self.channels.values().for_each(|waiters| notify(waiters, all));
+                            for waiters in self.channels.values() {
+                                notify(waiters, Notification::default());
+                            }
                         }
                         SubscriberEvent::Closed => return Ok(()),
                     }
@@ -206,30 +213,46 @@ impl Hub {
                 },
             }
         }
-        if !new.is_empty() {
-            let names: Vec<_> = new.keys().cloned().collect();
-            let answers = within(self.response_timeout, self.subscriber.subscribe(&names)).await?;
-            self.heard = Instant::now();
-            for ((channel, waiters), answer) in new.into_iter().zip(answers) {
-                let answer = answer.map_err(|error| error.of_command(&self.label));
-                for waiter in waiters {
-                    if answer.is_ok() {
-                        let confirmed = self.channels.entry(channel.clone()).or_default();
-                        confirmed.push(waiter.notifications);
-                    }
-                    let _ = waiter.subscribed.send(answer.clone());
+        self.subscribe(new).await?;
+        self.unsubscribe_unused(left).await
+    }
+
+    /// Subscribes to new channels, and passes the server's answer on to their waiters.
+    async fn subscribe(&mut self, new: HashMap<String, Vec<NewWaiter>>) -> Result<(), ClientError> {
+        if new.is_empty() {
+            return Ok(());
+        }
+        let names: Vec<_> = new.keys().cloned().collect();
+        let answers = within(self.response_timeout, self.subscriber.subscribe(&names)).await?;
+        self.heard = Instant::now();
+        for ((channel, waiters), answer) in new.into_iter().zip(answers) {
+            let answer = answer.map_err(|error| error.of_command(&self.label));
+            for waiter in waiters {
+                if answer.is_ok() {
+                    let confirmed = self.channels.entry(channel.clone()).or_default();
+                    confirmed.push(waiter.notifications);
                 }
+                let _ = waiter.subscribed.send(answer.clone());
             }
         }
-        left.retain(|channel| {
-            let Some(waiters) = self.channels.get_mut(channel) else {
-                return false;
+        Ok(())
+    }
+
+    /// Unsubscribes from those of these channels that have no waiter left.
+    async fn unsubscribe_unused(&mut self, channels: Vec<String>) -> Result<(), ClientError> {
+        let mut unused = Vec::new();
+        for channel in channels {
+            let Some(waiters) = self.channels.get_mut(&channel) else {
+                continue;
             };
             waiters.retain(|waiter| waiter.receiver_count() > 0);
-            waiters.is_empty() && self.channels.remove(channel).is_some()
-        });
-        if !left.is_empty() {
-            within(self.response_timeout, self.subscriber.unsubscribe(&left)).await?;
+            if waiters.is_empty() {
+                self.channels.remove(&channel);
+                unused.push(channel);
+            }
+        }
+        if !unused.is_empty() {
+            within(self.response_timeout, self.subscriber.unsubscribe(&unused)).await?;
             self.heard = Instant::now();
         }
         Ok(())
@@ -242,11 +265,6 @@ fn notify(waiters: &[broadcast::Sender<Notification>], notification: Notificatio
     for waiter in waiters {
         let _ = waiter.send(notification);
     }
-}
-
-/// The channel for the releases of a resource.
-pub(crate) fn channel(resource: &str) -> String {
-    companion("redlocks:released", resource)
 }
 
 /// Reads the message of a release: the ticket that has the reservation. Any other message calls all

@@ -1,3 +1,5 @@
+//! The addresses of servers, and the parser of their URLs: [`ServerUrl`].
+
 use std::{collections::HashSet, fmt};
 
 use percent_encoding::percent_decode_str;
@@ -46,6 +48,15 @@ pub enum ServerAddress {
     Socket(String),
 }
 
+/// The address of a server, as a cluster or a sentinel reports it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Address {
+    /// The name or IP address.
+    pub host: String,
+    /// The port.
+    pub port: u16,
+}
+
 impl ServerUrl {
     /// Parses a URL. The default port is 6379.
     ///
@@ -54,6 +65,28 @@ impl ServerUrl {
     /// [`UrlError`] if it is invalid.
     pub fn parse(text: &str) -> Result<Self, UrlError> {
         Self::parse_with_port(text, 6379)
+    }
+
+    /// Parses the URLs of the servers of one cluster, which differ only in host and port.
+    ///
+    /// # Errors
+    ///
+    /// [`UrlError`] for the first invalid one, with its position.
+    pub fn parse_cluster<U: AsRef<str>>(
+        urls: impl IntoIterator<Item = U>,
+    ) -> Result<Vec<Self>, UrlError> {
+        let urls = Self::parse_all(urls, 6379)?;
+        for (index, url) in urls.iter().enumerate() {
+            url.check_cluster_member(&urls[0])
+                .map_err(|problem| UrlError::from(problem).at(index))?;
+        }
+        Ok(urls)
+    }
+
+    /// Whether the connection uses TLS.
+    #[must_use]
+    pub const fn has_tls(&self) -> bool {
+        matches!(self.address, ServerAddress::Host { tls: true, .. })
     }
 
     /// Parses a URL, with another default port.
@@ -66,28 +99,32 @@ impl ServerUrl {
             .split_once("://")
             .map_or("", |(scheme, _)| scheme)
             .to_ascii_lowercase();
-        let tls = match &*scheme {
-            "redis" | "valkey" => Some(false),
-            "rediss" | "valkeys" => Some(true),
-            "unix" | "redis+unix" | "valkey+unix" if cfg!(unix) => None,
+        let transport = match scheme.as_str() {
+            "redis" | "valkey" => Transport::Tcp,
+            "rediss" | "valkeys" => Transport::Tls,
+            "unix" | "redis+unix" | "valkey+unix" if cfg!(unix) => Transport::Socket,
             _ => return Err(UrlProblem::Scheme.into()),
         };
         let url = Url::parse(text).map_err(|_| UrlProblem::Syntax)?;
-        let mut server = match tls {
-            Some(tls) => Self::of_host(&url, tls, default_port)?,
-            None => Self::of_socket(&url)?,
+        let mut server = match transport {
+            Transport::Tcp | Transport::Tls => Self::of_host(&url, transport, default_port)?,
+            Transport::Socket => Self::of_socket(&url)?,
         };
         // The address is the label of the node, and appears in logs.
         if server.address.to_string().contains(char::is_control) {
             return Err(UrlProblem::Settings.into());
         }
-        let (username, password) = (server.username.take(), server.password.take());
+        let username = server.username.take();
+        let password = server.password.take();
         Ok(server.with_login(username, password))
     }
 
     /// Replaces the login. A user without a password gets a placeholder.
     pub(crate) fn with_login(self, username: Option<String>, password: Option<String>) -> Self {
-        let password = password.or(username.as_ref().map(|_| "any".to_owned()));
+        let password = match password {
+            None if username.is_some() => Some("any".to_owned()),
+            password => password,
+        };
         Self {
             username,
             password,
@@ -104,56 +141,40 @@ impl ServerUrl {
         urls: impl IntoIterator<Item = U>,
         default_port: u16,
     ) -> Result<Vec<Self>, UrlError> {
-        let parse = |(index, url): (usize, U)| {
-            Self::parse_with_port(url.as_ref(), default_port).map_err(|error| error.at(index))
+        let mut parsed = Vec::new();
+        for (index, url) in urls.into_iter().enumerate() {
+            let url = Self::parse_with_port(url.as_ref(), default_port);
+            parsed.push(url.map_err(|error| error.at(index))?);
+        }
+        if parsed.is_empty() {
+            return Err(UrlProblem::Missing.into());
+        }
+        Ok(parsed)
+    }
+
+    /// Checks that this server can belong to the same cluster as `first`.
+    fn check_cluster_member(&self, first: &Self) -> Result<(), UrlProblem> {
+        if let ServerAddress::Socket(_) = self.address {
+            return Err(UrlProblem::Socket);
+        }
+        if self.has_tls() != first.has_tls() {
+            return Err(UrlProblem::Mixed);
+        }
+        if self.database != 0 {
+            return Err(UrlProblem::ClusterDatabase);
+        }
+        let at_first_address = Self {
+            address: first.address.clone(),
+            ..self.clone()
         };
-        let urls = urls
-            .into_iter()
-            .enumerate()
-            .map(parse)
-            .collect::<Result<Vec<_>, _>>()?;
-        if urls.is_empty() {
-            Err(UrlProblem::Missing.into())
-        } else {
-            Ok(urls)
+        if at_first_address != *first {
+            return Err(UrlProblem::Mixed);
         }
+        Ok(())
     }
 
-    /// Parses the URLs of the servers of one cluster, which differ only in host and port.
-    ///
-    /// # Errors
-    ///
-    /// [`UrlError`] for the first invalid one, with its position.
-    pub fn parse_cluster<U: AsRef<str>>(
-        urls: impl IntoIterator<Item = U>,
-    ) -> Result<Vec<Self>, UrlError> {
-        let urls = Self::parse_all(urls, 6379)?;
-        for (index, url) in urls.iter().enumerate() {
-            let problem = match url.address {
-                ServerAddress::Socket(_) => UrlProblem::Socket,
-                _ if url.has_tls() != urls[0].has_tls() => UrlProblem::Mixed,
-                _ if url.database != 0 => UrlProblem::ClusterDatabase,
-                _ if (Self {
-                    address: urls[0].address.clone(),
-                    ..url.clone()
-                }) != urls[0] =>
-                {
-                    UrlProblem::Mixed
-                }
-                _ => continue,
-            };
-            return Err(UrlError::from(problem).at(index));
-        }
-        Ok(urls)
-    }
-
-    /// Whether the connection uses TLS.
-    #[must_use]
-    pub const fn has_tls(&self) -> bool {
-        matches!(self.address, ServerAddress::Host { tls: true, .. })
-    }
-
-    fn of_host(url: &Url, tls: bool, default_port: u16) -> Result<Self, UrlProblem> {
+    fn of_host(url: &Url, transport: Transport, default_port: u16) -> Result<Self, UrlProblem> {
+        let tls = transport == Transport::Tls;
         // If a password contains an unescaped `/`, `?` or `#`, its beginning would be taken for the
         // host.
         let rest = [Some(url.path()), url.query(), url.fragment()];
@@ -174,8 +195,10 @@ impl ServerUrl {
             "" => 0,
             number => number.parse().map_err(|_| UrlProblem::Database)?,
         };
-        let username = Some(url.username()).filter(|username| !username.is_empty());
-        let username = username.map(decode).transpose()?;
+        let username = match url.username() {
+            "" => None,
+            username => Some(decode(username)?),
+        };
         let password = url.password().map(decode).transpose()?;
         let address = ServerAddress::Host {
             host,
@@ -197,14 +220,14 @@ impl ServerUrl {
             return Err(UrlProblem::SocketPath);
         }
         check_extras(url, &["db", "user", "pass", "protocol"])?;
-        let database = query(url, "db").map_or(Ok(0), |number| number.parse());
-        let database = database.map_err(|_| UrlProblem::SocketPath)?;
-        let address = ServerAddress::Socket(decode(url.path())?);
-        let (username, password) = (query(url, "user"), query(url, "pass"));
+        let database = match query(url, "db") {
+            Some(number) => number.parse().map_err(|_| UrlProblem::SocketPath)?,
+            None => 0,
+        };
         Ok(Self {
-            address,
-            username,
-            password,
+            address: ServerAddress::Socket(decode(url.path())?),
+            username: query(url, "user"),
+            password: query(url, "pass"),
             database,
             resp3: uses_resp3(url)?,
         })
@@ -219,41 +242,6 @@ impl fmt::Display for ServerAddress {
             Self::Socket(path) => write!(f, "unix:{path}"),
         }
     }
-}
-
-fn uses_resp3(url: &Url) -> Result<bool, UrlProblem> {
-    match query(url, "protocol").as_deref() {
-        None | Some("2" | "resp2") => Ok(false),
-        Some("3" | "resp3") => Ok(true),
-        Some(_) => Err(UrlProblem::Settings),
-    }
-}
-
-/// Rejects a fragment, and parameters that are unknown or repeated.
-fn check_extras(url: &Url, known: &[&str]) -> Result<(), UrlProblem> {
-    if url.fragment().is_some_and(|fragment| !fragment.is_empty()) {
-        return Err(UrlProblem::Fragment);
-    }
-    let mut unused: HashSet<_> = known.iter().copied().collect();
-    let is_valid = url.query_pairs().all(|(name, _)| unused.remove(&*name));
-    if is_valid {
-        Ok(())
-    } else {
-        Err(UrlProblem::Query)
-    }
-}
-
-fn query(url: &Url, name: &str) -> Option<String> {
-    url.query_pairs()
-        .find(|(known, _)| known == name)
-        .map(|(_, value)| value.into_owned())
-}
-
-fn decode(text: &str) -> Result<String, UrlProblem> {
-    let text = percent_decode_str(text)
-        .decode_utf8()
-        .map_err(|_| UrlProblem::Settings)?;
-    Ok(text.into_owned())
 }
 
 /// The error for a URL that cannot be used for a node.
@@ -319,13 +307,15 @@ pub enum UrlProblem {
     NoTls,
     /// The URL requires TLS, but rustls has no crypto provider, or could choose between two.
     #[error(
-        "asks for TLS, but rustls has no crypto provider: enable exactly one of the features `tls-ring` and \
-         `tls-aws-lc`, or call rustls::crypto::CryptoProvider::install_default first"
+        "asks for TLS, but rustls has no crypto provider: enable exactly one of the features \
+         `tls-ring` and `tls-aws-lc`, or call rustls::crypto::CryptoProvider::install_default \
+         first"
     )]
     NoCryptoProvider,
     /// There are certificates, but the URL does not ask for TLS.
     #[error(
-        "does not ask for TLS, although there are certificates: begin it with rediss instead of redis"
+        "does not ask for TLS, although there are certificates: begin it with rediss instead of \
+         redis"
     )]
     PlainWithCertificates,
     /// A certificate or a private key cannot be read.
@@ -353,14 +343,14 @@ pub enum UrlProblem {
     Unescaped,
     /// A parameter is unknown, or occurs twice.
     #[error(
-        "has an unsupported parameter: a host supports `protocol`, and its database is the path; a socket supports \
-         `db`, `user`, `pass` and `protocol`"
+        "has an unsupported parameter: a host supports `protocol`, and its database is the path; \
+         a socket supports `db`, `user`, `pass` and `protocol`"
     )]
     Query,
     /// A parameter of a cluster or of sentinels is unknown, occurs twice, or is not an address.
     #[error(
-        "has an unsupported parameter: a cluster supports `protocol` and `node=host:port`; sentinels also support \
-         `sentinelServiceName`, `sentinelUsername` and `sentinelPassword`"
+        "has an unsupported parameter: a cluster supports `protocol` and `node=host:port`; \
+         sentinels also support `sentinelServiceName`, `sentinelUsername` and `sentinelPassword`"
     )]
     TopologyQuery,
     /// There is text after `#`.
@@ -399,6 +389,49 @@ pub enum UrlProblem {
     /// The name of the master is empty.
     #[error("is for a master without a name: add ?sentinelServiceName=NAME")]
     NamelessMaster,
+}
+
+/// The kind of connection that the scheme of a URL selects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Transport {
+    Tcp,
+    Tls,
+    Socket,
+}
+
+fn uses_resp3(url: &Url) -> Result<bool, UrlProblem> {
+    match query(url, "protocol").as_deref() {
+        None | Some("2" | "resp2") => Ok(false),
+        Some("3" | "resp3") => Ok(true),
+        Some(_) => Err(UrlProblem::Settings),
+    }
+}
+
+/// Rejects a fragment, and parameters that are unknown or repeated.
+fn check_extras(url: &Url, known: &[&str]) -> Result<(), UrlProblem> {
+    if url.fragment().is_some_and(|fragment| !fragment.is_empty()) {
+        return Err(UrlProblem::Fragment);
+    }
+    let mut unused: HashSet<_> = known.iter().copied().collect();
+    for (name, _) in url.query_pairs() {
+        if !unused.remove(&*name) {
+            return Err(UrlProblem::Query);
+        }
+    }
+    Ok(())
+}
+
+fn query(url: &Url, name: &str) -> Option<String> {
+    url.query_pairs()
+        .find(|(known, _)| known == name)
+        .map(|(_, value)| value.into_owned())
+}
+
+fn decode(text: &str) -> Result<String, UrlProblem> {
+    let text = percent_decode_str(text)
+        .decode_utf8()
+        .map_err(|_| UrlProblem::Settings)?;
+    Ok(text.into_owned())
 }
 
 #[cfg(test)]

@@ -1,0 +1,170 @@
+//! The commands of one request, and the conversion of their replies and errors: [`Call`].
+//!
+//! The modules `locks`, `queue` and `admin` add a method to it for each kind of request.
+
+use std::{
+    error::Error,
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+use redlock_core::{Delivery, FailureKind, NodeError, Vote};
+
+use crate::{
+    client::Connection,
+    command::{Command, Value},
+    config::Config,
+    error::{ClientError, not_sent},
+    handshake::in_cluster,
+    script::Script,
+    session::{self, Session, SessionSlot},
+};
+
+/// The commands of one request, which go over the same connection.
+pub(crate) struct Call<'a, C> {
+    pub(crate) config: &'a Config<C>,
+    pub(crate) quarantine: &'a KnownQuarantine,
+    /// The slot from which `session` was taken.
+    pub(crate) slot: &'a SessionSlot<C>,
+    pub(crate) session: Arc<Session<C>>,
+}
+
+impl<C: Connection> Call<'_, C> {
+    pub(crate) fn label(&self) -> &Arc<str> {
+        &self.config.label
+    }
+
+    pub(crate) fn is_cluster(&self) -> bool {
+        self.config.connector.is_cluster()
+    }
+
+    /// Sends a command. Leaves the connection after an error that makes it unusable.
+    pub(crate) async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {
+        let limit = self.config.response_timeout;
+        let error = match self.session.send(command, limit).await {
+            Ok(value) => return Ok(value),
+            Err(error) => error,
+        };
+        // The client of a cluster replaces its connections itself.
+        if error.ends_connection() && !self.is_cluster() {
+            session::leave(self.slot, &self.session);
+        }
+        Err(match error.code() {
+            Some("ASK" | "MOVED") if self.is_cluster() => ClientError::not_sent(
+                FailureKind::Resharding,
+                "its servers redirect to each other",
+            ),
+            // The handshake misses a cluster if the user may use neither `INFO` nor the keys of the
+            // check.
+            Some("ASK" | "MOVED") => in_cluster(self.config),
+            _ => command.redact(error),
+        })
+    }
+
+    /// Runs a script. If the server does not know the script, sends it again with its source. A
+    /// separate `SCRIPT LOAD` would give later commands more time to overtake this one.
+    pub(crate) async fn run(&self, script: Command<'_>) -> Result<Value, ClientError> {
+        match self.send(&script).await {
+            Err(error) if error.code() == Some("NOSCRIPT") => {
+                self.send(&script.with_source()).await
+            }
+            reply => reply,
+        }
+    }
+
+    /// Runs a script whose errors need no special handling.
+    pub(crate) async fn eval(&self, script: Command<'_>) -> Result<Value, NodeError> {
+        self.run(script).await.map_err(|error| self.error(error))
+    }
+
+    /// The value of a key, and its remaining milliseconds.
+    pub(crate) async fn read(
+        &self,
+        script: Script,
+        key: &str,
+    ) -> Result<Option<(Vec<u8>, i64)>, NodeError> {
+        let values = match self.eval(Command::script(script, [key])).await? {
+            Value::Nil => return Ok(None),
+            Value::Array(values) => values,
+            _ => return Err(self.unexpected_answer()),
+        };
+        match <[Value; 2]>::try_from(values) {
+            Ok([Value::Bytes(value), Value::Int(remaining)]) => Ok(Some((value, remaining))),
+            _ => Err(self.unexpected_answer()),
+        }
+    }
+
+    /// Converts the reply of a script that returns `OK` if it succeeds.
+    pub(crate) fn vote(&self, answer: Value) -> Result<Vote, NodeError> {
+        if answer.is_ok() {
+            Ok(Vote::granted())
+        } else {
+            self.refusal(answer)
+        }
+    }
+
+    /// Converts the reply of a script that did not succeed.
+    pub(crate) fn refusal(&self, answer: Value) -> Result<Vote, NodeError> {
+        match answer {
+            Value::Nil => Ok(Vote::not_held()),
+            Value::Int(remaining) => Ok(Vote::held_by_another(lifetime(remaining))),
+            _ => Err(self.unexpected_answer()),
+        }
+    }
+
+    /// Waits until the last change is as durable as the settings require.
+    pub(crate) async fn wait_until_durable(&self) -> Result<(), NodeError> {
+        let Some(durability) = self.config.durability else {
+            return Ok(());
+        };
+        let answer = self.send(&durability.command()).await;
+        answer
+            .and_then(|answer| durability.check(answer))
+            // The key was set, so use `Delivery::Unknown` to make the driver release it.
+            .map_err(|error| self.error(error).with_delivery(Delivery::Unknown))
+    }
+
+    pub(crate) fn error(&self, error: ClientError) -> NodeError {
+        error.of_command(self.label())
+    }
+
+    pub(crate) fn unexpected_answer(&self) -> NodeError {
+        self.error(ClientError::unexpected_answer())
+    }
+
+    pub(crate) fn not_sent(
+        &self,
+        kind: FailureKind,
+        reason: impl Into<Box<dyn Error + Send + Sync>>,
+    ) -> NodeError {
+        not_sent(self.label(), kind, reason)
+    }
+}
+
+/// The end of a server's restart quarantine, as the server last reported it.
+#[derive(Default)]
+pub(crate) struct KnownQuarantine(Mutex<Option<Instant>>);
+
+impl KnownQuarantine {
+    /// Records that the quarantine ends after this time.
+    pub(crate) fn record(&self, remaining: Duration) {
+        let end = Instant::now().checked_add(remaining);
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = end;
+    }
+
+    /// The time until the quarantine ends. `None` if it has ended, or none was reported.
+    pub(crate) fn remaining(&self) -> Option<Duration> {
+        let end = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let remaining = end?.saturating_duration_since(Instant::now());
+        (!remaining.is_zero()).then_some(remaining)
+    }
+}
+
+/// Converts a `PTTL` reply: -1 (no expiry) becomes `None`, and -2 (no such key) becomes zero.
+pub(crate) fn lifetime(millis: i64) -> Option<Duration> {
+    match millis {
+        -1 => None,
+        ..0 => Some(Duration::ZERO),
+        0.. => Some(Duration::from_millis(millis.unsigned_abs())),
+    }
+}
