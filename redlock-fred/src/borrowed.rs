@@ -11,7 +11,7 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use redlock_core::{ConfigError, FailureKind, async_trait};
 use redlock_redis::{ClientError, Connector, IntoConnector, Opened, SharedConnector, Subscriber};
 
-use crate::{FredConnection, connector::label, subscriber::FredSubscriber};
+use crate::{connection::FredConnection, connector::label, link::Link, subscriber::FredSubscriber};
 
 impl IntoConnector<FredConnection> for Client {
     fn into_connector(self) -> Result<SharedConnector<FredConnection>, ConfigError> {
@@ -56,20 +56,15 @@ impl Connector<FredConnection> for Borrowed {
     async fn connect(&self, _timeout: Duration) -> Result<Opened<FredConnection>, ClientError> {
         let mut answers = FuturesUnordered::new();
         for client in self.clients.iter().filter(|client| client.is_connected()) {
-            let connection = FredConnection::borrowed(client);
-            answers.push(async move { connection.ping("").await.map(|()| connection) });
+            let link = Link::borrowed(client);
+            answers.push(async move { link.ping("").await.map(|()| link) });
         }
         let reason =
             "the fred client is not connected: it needs a call of `init`, and a reconnect policy";
         let mut failure = ClientError::not_sent(FailureKind::Unreachable, reason);
         while let Some(answer) = answers.next().await {
             match answer {
-                Ok(connection) => {
-                    return Ok(Opened {
-                        ended: connection.ended(),
-                        connection,
-                    });
-                }
+                Ok(link) => return Ok(FredConnection::opened(link)),
                 Err(error) => failure = error,
             }
         }

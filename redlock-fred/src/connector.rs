@@ -14,7 +14,7 @@ use redlock_redis::{
 
 #[cfg(feature = "sentinel")]
 use crate::credentials::without_refresh;
-use crate::{FredConnection, subscriber::FredSubscriber};
+use crate::{connection::FredConnection, link::Link, subscriber::FredSubscriber};
 
 impl FromUrl for FredConnection {
     fn connector(url: &NodeUrl) -> Result<SharedConnector<Self>, UrlError> {
@@ -23,9 +23,10 @@ impl FromUrl for FredConnection {
             NodeUrl::Cluster(urls) if cfg!(feature = "cluster") => cluster(urls),
             NodeUrl::Cluster(_) => Err(UrlProblem::NoCluster.into()),
             #[cfg(feature = "sentinel")]
-            NodeUrl::Sentinel(url) => Ok(Arc::new(redlock_redis::Sentinels::open(
-                url, server, server,
-            )?)),
+            NodeUrl::Sentinel(url) => {
+                let sentinels = redlock_redis::Sentinels::open(url, server, server)?;
+                Ok(Arc::new(sentinels))
+            }
             #[cfg(not(feature = "sentinel"))]
             NodeUrl::Sentinel(_) => Err(UrlProblem::NoSentinel.into()),
         }
@@ -37,11 +38,31 @@ impl IntoConnector<FredConnection> for Config {
         check(&self)?;
         let has_provider = self.credential_provider.is_some();
         let connector = of_config(self);
-        Ok(if has_provider {
-            Arc::new(ChangingLogin::new(connector))
-        } else {
-            connector
-        })
+        if has_provider {
+            return Ok(Arc::new(ChangingLogin::new(connector)));
+        }
+        Ok(connector)
+    }
+}
+
+/// The address and the database in a configuration.
+pub(crate) fn label(config: &Config) -> String {
+    let database = match config.database {
+        None | Some(0) => String::new(),
+        Some(number) => format!("/{number}"),
+    };
+    let first = config
+        .server
+        .hosts()
+        .first()
+        .map(address)
+        .unwrap_or_default();
+    match &config.server {
+        ServerConfig::Clustered { .. } => format!("cluster:{first}"),
+        ServerConfig::Sentinel { service_name, .. } => format!("sentinel:{service_name}"),
+        #[cfg(unix)]
+        ServerConfig::Unix { path } => format!("unix:{}{database}", path.display()),
+        ServerConfig::Centralized { .. } => format!("{first}{database}"),
     }
 }
 
@@ -77,11 +98,8 @@ impl Connector<FredConnection> for ConfigConnector {
     }
 
     async fn connect(&self, timeout: Duration) -> Result<Opened<FredConnection>, ClientError> {
-        let connection = FredConnection::open(self.0.clone(), timeout).await?;
-        Ok(Opened {
-            ended: connection.ended(),
-            connection,
-        })
+        let link = Link::open(self.0.clone(), timeout).await?;
+        Ok(FredConnection::opened(link))
     }
 
     async fn subscriber(
@@ -112,27 +130,6 @@ impl Connector<FredConnection> for ConfigConnector {
 
     fn password(&self) -> Option<&str> {
         self.0.password.as_deref()
-    }
-}
-
-/// The address and the database in a configuration.
-pub(crate) fn label(config: &Config) -> String {
-    let database = match config.database {
-        None | Some(0) => String::new(),
-        Some(number) => format!("/{number}"),
-    };
-    let first = config
-        .server
-        .hosts()
-        .first()
-        .map(address)
-        .unwrap_or_default();
-    match &config.server {
-        ServerConfig::Clustered { .. } => format!("cluster:{first}"),
-        ServerConfig::Sentinel { service_name, .. } => format!("sentinel:{service_name}"),
-        #[cfg(unix)]
-        ServerConfig::Unix { path } => format!("unix:{}{database}", path.display()),
-        ServerConfig::Centralized { .. } => format!("{first}{database}"),
     }
 }
 

@@ -5,7 +5,9 @@ mod borrowed;
 mod connection;
 mod connector;
 mod credentials;
+mod link;
 mod redirection;
+mod reply;
 mod subscriber;
 
 pub use fred;

@@ -12,26 +12,25 @@ use std::{
 };
 
 use fred::{
-    error::{Error, ErrorKind},
+    clients::Client,
     interfaces::{ClientLike, ClusterInterface},
     types::config::{Config, Server, ServerConfig},
     util::redis_keyslot,
 };
 use redlock_core::FailureKind;
-use redlock_redis::{ClientError, Command, Connection, ServerError, Value};
+use redlock_redis::{ClientError, Command, Value};
 use tokio::sync::oneshot;
 
-use crate::{FredConnection, credentials::without_refresh};
+use crate::{credentials::without_refresh, link::Link};
 
-/// Converts the error that `fred` returns instead of following a redirection. It does not name the
-/// new server.
-pub(crate) fn redirected(error: &Error) -> Option<ClientError> {
-    let is_redirected =
-        *error.kind() == ErrorKind::Routing && error.details() == "Too many redirections.";
-    is_redirected.then(|| ClientError::Server(ServerError::new("MOVED to another server")))
-}
+/// Idle connections to single servers of a cluster, at most one for each.
+///
+/// A command takes a connection out while it uses it, because `ASKING` applies to whichever command
+/// comes next.
+#[derive(Clone, Default)]
+pub(crate) struct DirectConnections(Arc<Mutex<HashMap<Server, Link>>>);
 
-impl FredConnection {
+impl DirectConnections {
     /// Sends a command that the cluster has redirected. The server that redirected it has not run
     /// it.
     ///
@@ -39,34 +38,29 @@ impl FredConnection {
     /// itself. This only happens while the command's slot is moving, and once afterwards.
     pub(crate) async fn follow_redirections(
         &self,
+        cluster: &Client,
         command: &Command<'_>,
     ) -> Result<Value, ClientError> {
         let slot = redis_keyslot(command.routing_key().as_bytes());
-        let owner = self
-            .client()
+        let owner = cluster
             .cached_cluster_state()
             .and_then(|state| state.get_server(slot).cloned());
         let mut server = owner.ok_or_else(still_moving)?;
         let mut is_asking = false;
         for _ in 0..MOST_STEPS {
-            let connection = self
-                .direct
-                .take(&server, self.client().client_config())
-                .await?;
+            let connection = self.take(&server, cluster.client_config()).await?;
             if is_asking {
-                connection
-                    .while_open(connection.send_custom(&Command::new("ASKING")))
-                    .await?;
+                connection.send(&Command::new("ASKING")).await?;
             }
             let reply = connection.while_open(connection.send_custom(command)).await;
             let Err(ClientError::Server(error)) = &reply else {
-                self.direct.put(server, connection);
+                self.put(server, connection);
                 return reply;
             };
             let Some(target) = error.redirection() else {
                 return reply;
             };
-            self.direct.put(server.clone(), connection);
+            self.put(server.clone(), connection);
             is_asking = error.code() == "ASK";
             server.port = target.port;
             if !target.host.is_empty() {
@@ -75,22 +69,14 @@ impl FredConnection {
         }
         Err(still_moving())
     }
-}
 
-/// Idle connections to single servers of a cluster, at most one for each.
-///
-/// A command takes a connection out while it uses it, because `ASKING` applies to whichever command
-/// comes next.
-#[derive(Clone, Default)]
-pub(crate) struct DirectConnections(Arc<Mutex<HashMap<Server, FredConnection>>>);
-
-impl DirectConnections {
-    async fn take(&self, server: &Server, cluster: Config) -> Result<FredConnection, ClientError> {
+    async fn take(&self, server: &Server, cluster: Config) -> Result<Link, ClientError> {
         let idle = self.lock().remove(server);
         if let Some(connection) = idle.filter(|connection| !connection.is_closed()) {
             return Ok(connection);
         }
-        let (connections, server) = (self.clone(), server.clone());
+        let connections = self.clone();
+        let server = server.clone();
         let config = Config {
             server: ServerConfig::Centralized {
                 server: server.clone(),
@@ -101,9 +87,9 @@ impl DirectConnections {
         // Connecting to a distant server can take longer than the caller waits. The next one then
         // gets the connection.
         tokio::spawn(async move {
-            if let Err(Ok(connection)) =
-                caller.send(FredConnection::open(config, CONNECT_TIMEOUT).await)
-            {
+            let result = Link::open(config, CONNECT_TIMEOUT).await;
+            let unclaimed = caller.send(result).err();
+            if let Some(Ok(connection)) = unclaimed {
                 connections.put(server, connection);
             }
         });
@@ -112,11 +98,11 @@ impl DirectConnections {
             .unwrap_or_else(|_| Err(ClientError::closed("the runtime has ended")))
     }
 
-    fn put(&self, server: Server, connection: FredConnection) {
+    fn put(&self, server: Server, connection: Link) {
         self.lock().insert(server, connection);
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<Server, FredConnection>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<Server, Link>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

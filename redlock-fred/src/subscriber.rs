@@ -6,17 +6,16 @@ use fred::{
     interfaces::{ClientLike, EventInterface, PubsubInterface},
     types::{Message, config::Config},
 };
-use futures::{
-    FutureExt, TryFutureExt,
-    future::{self, BoxFuture, Either},
-};
+use futures::{FutureExt, TryFutureExt, future::BoxFuture};
 use redlock_core::async_trait;
 use redlock_redis::{
     ClientError, Command, Connection, Opened, ServerError, Subscriber, SubscriberEvent, Value,
 };
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 
-use crate::{FredConnection, connection::client_error, credentials::without_refresh};
+use crate::{
+    connection::FredConnection, credentials::without_refresh, link::Link, reply::client_error,
+};
 
 /// A connection that receives published messages.
 ///
@@ -35,15 +34,22 @@ pub(crate) struct FredSubscriber {
 
 type Answer = BoxFuture<'static, Result<Value, ClientError>>;
 
+/// A change to the subscriptions of a connection.
+#[derive(Clone, Copy)]
+enum Change {
+    Subscribe,
+    Unsubscribe,
+}
+
 impl FredSubscriber {
     pub(crate) async fn open(
         config: Config,
         timeout: Duration,
     ) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
-        let connection = FredConnection::open(without_refresh(config), timeout).await?;
-        let messages = connection.client().message_rx();
+        let link = Link::open(without_refresh(config), timeout).await?;
+        let messages = link.client().message_rx();
         let subscriber = Self {
-            connection,
+            connection: FredConnection::new(link),
             messages,
             unanswered: None,
             is_out_of_step: false,
@@ -54,7 +60,7 @@ impl FredSubscriber {
     /// Sends SUBSCRIBE or UNSUBSCRIBE. Returns the error of the server if it refuses.
     async fn change(
         &mut self,
-        name: &'static str,
+        change: Change,
         channels: &[String],
     ) -> Result<Result<(), ServerError>, ClientError> {
         if self.is_out_of_step {
@@ -63,15 +69,18 @@ impl FredSubscriber {
             ));
         }
         if self.unanswered.is_some() {
-            let (client, channels) = (self.connection.client(), channels.to_vec());
-            let sent = match name {
-                "SUBSCRIBE" => client.subscribe(channels).boxed(),
-                _ => client.unsubscribe(channels).boxed(),
+            let link = &self.connection.link;
+            let sent = match change {
+                Change::Subscribe => link.client().subscribe(channels.to_vec()).boxed(),
+                Change::Unsubscribe => link.client().unsubscribe(channels.to_vec()).boxed(),
             };
-            self.connection
-                .while_open(sent.map_err(|error| client_error(&error)))
+            link.while_open(sent.map_err(|error| client_error(&error)))
                 .await?;
         } else {
+            let name = match change {
+                Change::Subscribe => "SUBSCRIBE",
+                Change::Unsubscribe => "UNSUBSCRIBE",
+            };
             self.unanswered = Some(self.send(name, channels.to_vec()));
         }
         let Err(refusal) = self.next_answer().await? else {
@@ -99,17 +108,18 @@ impl FredSubscriber {
 
     /// Sends a `PING`, and returns the next answer of the server, which can be an error.
     async fn next_answer(&mut self) -> Result<Result<Value, ServerError>, ClientError> {
-        let ping = self.send("PING", Vec::new());
+        let mut ping = self.send("PING", Vec::new());
         let answer = match self.unanswered.take() {
             None => ping.await,
-            Some(first) => match future::select(first, ping).await {
-                Either::Left((answer, ping)) => {
+            Some(earlier) => tokio::select! {
+                biased;
+                answer = earlier => {
                     self.unanswered = Some(ping);
                     answer
                 }
                 // Replies arrive in order, so the `PING` only finishes first if the connection
                 // closed.
-                Either::Right((answer, _)) => answer,
+                answer = &mut ping => answer,
             },
         };
         match answer {
@@ -123,10 +133,11 @@ impl FredSubscriber {
     fn send(&self, name: &'static str, arguments: Vec<String>) -> Answer {
         let connection = self.connection.clone();
         Box::pin(async move {
-            let command = Command::new(name).to_server_of(connection.client().id());
-            connection
-                .send(&arguments.into_iter().fold(command, Command::arg))
-                .await
+            let mut command = Command::new(name).to_server_of(connection.link.client().id());
+            for argument in arguments {
+                command = command.arg(argument);
+            }
+            connection.send(&command).await
         })
     }
 }
@@ -137,7 +148,7 @@ impl Subscriber for FredSubscriber {
         &mut self,
         channels: &[String],
     ) -> Result<Vec<Result<(), ClientError>>, ClientError> {
-        let answer = self.change("SUBSCRIBE", channels).await?;
+        let answer = self.change(Change::Subscribe, channels).await?;
         if answer.is_ok() || channels.len() == 1 || self.is_out_of_step {
             return Ok(channels
                 .iter()
@@ -147,7 +158,7 @@ impl Subscriber for FredSubscriber {
         // One forbidden channel makes the whole command fail, so retry each channel separately.
         let mut answers = Vec::with_capacity(channels.len());
         for channel in channels.chunks(1) {
-            let answer = self.change("SUBSCRIBE", channel).await?;
+            let answer = self.change(Change::Subscribe, channel).await?;
             answers.push(answer.map_err(ClientError::Server));
         }
         Ok(answers)
@@ -155,7 +166,7 @@ impl Subscriber for FredSubscriber {
 
     async fn unsubscribe(&mut self, channels: &[String]) -> Result<(), ClientError> {
         // A rejected `UNSUBSCRIBE` is harmless: messages on channels without waiters are ignored.
-        self.change("UNSUBSCRIBE", channels).await.map(drop)
+        self.change(Change::Unsubscribe, channels).await.map(drop)
     }
 
     async fn ping(&mut self) -> Result<(), ClientError> {
@@ -169,7 +180,7 @@ impl Subscriber for FredSubscriber {
         let message = tokio::select! {
             biased;
             message = self.messages.recv() => message,
-            () = self.connection.ended() => Err(RecvError::Closed),
+            () = self.connection.link.ended() => Err(RecvError::Closed),
         };
         match message {
             Ok(message) => SubscriberEvent::Message {

@@ -88,8 +88,11 @@ async fn send_batches<C: ConnectionLike + Clone>(
                 let Some(first) = first else { return };
                 // Let other tasks add their commands.
                 yield_now().await;
-                let queued = iter::once(first).chain(iter::from_fn(|| queue.try_recv().ok()));
-                running.push(send_batch(connection.clone(), queued.take(LARGEST_BATCH).collect()));
+                let mut batch = vec![first];
+                while batch.len() < LARGEST_BATCH && let Ok(next) = queue.try_recv() {
+                    batch.push(next);
+                }
+                running.push(send_batch(connection.clone(), batch));
             }
         }
     }

@@ -8,7 +8,7 @@ use redlock_redis::{
     ClientError, Connector, IntoConnector, Opened, SharedConnector, numbered_label,
 };
 
-use crate::RedisConnection;
+use crate::connection::RedisConnection;
 
 enum Borrowed {
     Multiplexed(MultiplexedConnection),
@@ -24,12 +24,13 @@ impl Connector<RedisConnection> for Borrowed {
     }
 
     async fn connect(&self, _timeout: Duration) -> Result<Opened<RedisConnection>, ClientError> {
-        Ok(Opened::new(match self {
+        let connection = match self {
             Self::Multiplexed(connection) => RedisConnection::multiplexed(connection.clone()),
             Self::Managed(connection) => RedisConnection::managed(connection.clone()),
             #[cfg(feature = "cluster")]
             Self::Cluster(connection) => RedisConnection::of_cluster(connection.clone()),
-        }))
+        };
+        Ok(Opened::new(connection))
     }
 
     fn is_borrowed(&self) -> bool {

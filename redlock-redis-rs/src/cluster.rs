@@ -5,35 +5,22 @@ use std::time::Duration;
 use futures::{FutureExt, future::select_ok};
 use redis::{Client, cluster::ClusterClient};
 use redlock_core::{FailureKind, async_trait};
-use redlock_redis::{
-    ClientError, Connector, Opened, ServerUrl, Subscriber, UrlError, UrlProblem, within,
-};
+use redlock_redis::{ClientError, Connector, Opened, Subscriber, within};
 
 use crate::{
-    RedisConfig, RedisConnection, connection::client_error, connector::label,
+    connection::{RedisConnection, client_error},
+    connector::label,
+    credentials::Provider,
     subscriber::RedisSubscriber,
 };
 
+/// Connects to a cluster.
 pub(crate) struct ClusterConnector {
     /// Some servers of the cluster. There is at least one.
-    servers: Vec<Client>,
-    config: RedisConfig,
-}
-
-impl ClusterConnector {
-    pub(crate) fn new(urls: &[ServerUrl], config: &RedisConfig) -> Result<Self, UrlError> {
-        if urls.is_empty() {
-            return Err(UrlProblem::Missing.into());
-        }
-        let servers = urls
-            .iter()
-            .map(|url| config.client(url))
-            .collect::<Result<_, _>>()?;
-        Ok(Self {
-            servers,
-            config: config.clone(),
-        })
-    }
+    pub(crate) servers: Vec<Client>,
+    pub(crate) provider: Option<Provider>,
+    #[cfg(feature = "tls")]
+    pub(crate) certificates: Option<redis::TlsCertificates>,
 }
 
 #[async_trait]
@@ -60,11 +47,11 @@ impl Connector<RedisConnection> for ClusterConnector {
             // discovery.
             .response_timeout(timeout)
             .tcp_settings(self.servers[0].get_connection_info().tcp_settings().clone());
-        if let Some(provider) = &self.config.provider {
+        if let Some(provider) = &self.provider {
             builder = builder.set_credentials_provider(provider.clone());
         }
         #[cfg(feature = "tls")]
-        if let Some(certificates) = &self.config.certificates {
+        if let Some(certificates) = &self.certificates {
             builder = builder.certs(certificates.clone());
         }
         let client = builder.build().map_err(client_error)?;
@@ -91,12 +78,13 @@ impl Connector<RedisConnection> for ClusterConnector {
         &self,
         _timeout: Duration,
     ) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
-        let provider = self.config.provider.as_ref();
+        let provider = self.provider.as_ref();
         let subscribers = self
             .servers
             .iter()
             .map(|server| RedisSubscriber::open(server, provider).boxed());
-        Ok(select_ok(subscribers).await?.0)
+        let (first, _others) = select_ok(subscribers).await?;
+        Ok(first)
     }
 
     fn can_subscribe(&self) -> bool {

@@ -13,7 +13,7 @@ use redlock_redis::{
 };
 
 use crate::{
-    RedisConnection,
+    connection::RedisConnection,
     connector::{ServerConnector, tuned},
     credentials::Provider,
 };
@@ -37,9 +37,9 @@ use crate::{
 #[must_use]
 pub struct RedisConfig {
     url: NodeUrl,
-    pub(crate) provider: Option<Provider>,
+    provider: Option<Provider>,
     #[cfg(feature = "tls")]
-    pub(crate) certificates: Option<redis::TlsCertificates>,
+    certificates: Option<redis::TlsCertificates>,
 }
 
 impl RedisConfig {
@@ -81,7 +81,7 @@ impl RedisConfig {
         let connector = match &self.url {
             NodeUrl::Server(url) => self.server(url)?,
             #[cfg(feature = "cluster")]
-            NodeUrl::Cluster(urls) => Arc::new(crate::cluster::ClusterConnector::new(urls, &self)?),
+            NodeUrl::Cluster(urls) => self.cluster(urls)?,
             #[cfg(not(feature = "cluster"))]
             NodeUrl::Cluster(_) => return Err(UrlProblem::NoCluster.into()),
             #[cfg(feature = "sentinel")]
@@ -100,11 +100,10 @@ impl RedisConfig {
             #[cfg(not(feature = "sentinel"))]
             NodeUrl::Sentinel(_) => return Err(UrlProblem::NoSentinel.into()),
         };
-        Ok(if self.provider.is_some() {
-            Arc::new(ChangingLogin::new(connector))
-        } else {
-            connector
-        })
+        if self.provider.is_some() {
+            return Ok(Arc::new(ChangingLogin::new(connector)));
+        }
+        Ok(connector)
     }
 
     fn server(&self, url: &ServerUrl) -> Result<SharedConnector<RedisConnection>, UrlError> {
@@ -114,8 +113,25 @@ impl RedisConfig {
         }))
     }
 
+    #[cfg(feature = "cluster")]
+    fn cluster(&self, urls: &[ServerUrl]) -> Result<SharedConnector<RedisConnection>, UrlError> {
+        if urls.is_empty() {
+            return Err(UrlProblem::Missing.into());
+        }
+        let servers = urls
+            .iter()
+            .map(|url| self.client(url))
+            .collect::<Result<_, _>>()?;
+        Ok(Arc::new(crate::cluster::ClusterConnector {
+            servers,
+            provider: self.provider.clone(),
+            #[cfg(feature = "tls")]
+            certificates: self.certificates.clone(),
+        }))
+    }
+
     /// Creates the client for one of the node's servers.
-    pub(crate) fn client(&self, url: &ServerUrl) -> Result<Client, UrlError> {
+    fn client(&self, url: &ServerUrl) -> Result<Client, UrlError> {
         if url.has_tls() {
             check_tls()?;
         }

@@ -45,8 +45,8 @@ impl RedisConnection {
 impl Connection for RedisConnection {
     async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {
         let reply = match &self.0 {
-            Kind::Multiplexed(batcher) => batcher.send(cmd(command)).await,
-            Kind::Managed(batcher) => batcher.send(cmd(command)).await,
+            Kind::Multiplexed(batcher) => batcher.send(to_cmd(command)).await,
+            Kind::Managed(batcher) => batcher.send(to_cmd(command)).await,
             #[cfg(feature = "cluster")]
             Kind::Cluster(cluster) => send_to_cluster(cluster.clone(), command).boxed().await,
         };
@@ -73,6 +73,22 @@ impl fmt::Debug for RedisConnection {
     }
 }
 
+pub(crate) fn client_error(error: RedisError) -> ClientError {
+    if let Some(code) = error.code() {
+        let details = error.detail().unwrap_or_default();
+        return ClientError::Server(ServerError::new(&format!("{code} {details}")));
+    }
+    let kind = match error.kind() {
+        _ if error.is_timeout() => FailureKind::TimedOut,
+        ErrorKind::Io | ErrorKind::ClusterConnectionNotFound => FailureKind::Closed,
+        ErrorKind::Parse | ErrorKind::UnexpectedReturnType => FailureKind::Protocol,
+        ErrorKind::AuthenticationFailed => FailureKind::Misconfigured,
+        ErrorKind::RESP3NotSupported => FailureKind::Unsupported,
+        _ => FailureKind::Other,
+    };
+    ClientError::new(kind, error)
+}
+
 /// Whether a `PING` fails without waiting. The `redis` crate has no other way to report a closed
 /// connection.
 ///
@@ -96,21 +112,19 @@ async fn send_to_cluster(
             port,
         };
         return cluster
-            .route_command(cmd(command), RoutingInfo::SingleNode(server))
+            .route_command(to_cmd(command), RoutingInfo::SingleNode(server))
             .await;
     }
-    let reply = cluster.req_packed_command(&cmd(command)).await;
-    if !reply
-        .as_ref()
-        .is_err_and(|error| error.code() == Some("ASK"))
-    {
+    let reply = cluster.req_packed_command(&to_cmd(command)).await;
+    let is_asked = matches!(&reply, Err(error) if error.code() == Some("ASK"));
+    if !is_asked {
         return reply;
     }
     // The library waits for the reply to its `ASKING` before it sends the command, so on a busy
     // connection another command uses up the permission. It redirects a pipeline as a whole. This
-    // is only safe after an `ASK`, which says that the key has left its old master.
+    // is only safe after an `ASK`, which means that the key has left its old master.
     let mut pipeline = redis::pipe();
-    pipeline.cmd("ASKING").add_command(cmd(command));
+    pipeline.cmd("ASKING").add_command(to_cmd(command));
     let owner = SingleNodeRoutingInfo::SpecificNode(Route::with_key(
         command.routing_key(),
         SlotAddr::Master,
@@ -121,7 +135,7 @@ async fn send_to_cluster(
         .ok_or_else(|| (ErrorKind::Parse, "the pipeline has no reply").into())
 }
 
-fn cmd(command: &Command<'_>) -> Cmd {
+fn to_cmd(command: &Command<'_>) -> Cmd {
     let size = command.name().len() + command.arguments().map(<[u8]>::len).sum::<usize>();
     let mut cmd = Cmd::with_capacity(1 + command.arguments().len(), size);
     cmd.arg(command.name());
@@ -141,13 +155,10 @@ fn value(reply: redis::Value) -> Value {
             Value::Bytes(text.into_bytes())
         }
         redis::Value::Array(values) => Value::Array(values.into_iter().map(value).collect()),
-        redis::Value::Map(pairs) => Value::Array(
-            pairs
-                .into_iter()
-                .flat_map(<[_; 2]>::from)
-                .map(value)
-                .collect(),
-        ),
+        redis::Value::Map(pairs) => {
+            let items = pairs.into_iter().flat_map(|(key, item)| [key, item]);
+            Value::Array(items.map(value).collect())
+        }
         _ => Value::Other,
     }
 }
@@ -163,22 +174,6 @@ fn command_error(error: RedisError) -> ClientError {
         } => ClientError::closed(source),
         error => error,
     }
-}
-
-pub(crate) fn client_error(error: RedisError) -> ClientError {
-    if let Some(code) = error.code() {
-        let details = error.detail().unwrap_or_default();
-        return ClientError::Server(ServerError::new(&format!("{code} {details}")));
-    }
-    let kind = match error.kind() {
-        _ if error.is_timeout() => FailureKind::TimedOut,
-        ErrorKind::Io | ErrorKind::ClusterConnectionNotFound => FailureKind::Closed,
-        ErrorKind::Parse | ErrorKind::UnexpectedReturnType => FailureKind::Protocol,
-        ErrorKind::AuthenticationFailed => FailureKind::Misconfigured,
-        ErrorKind::RESP3NotSupported => FailureKind::Unsupported,
-        _ => FailureKind::Other,
-    };
-    ClientError::new(kind, error)
 }
 
 #[cfg(test)]

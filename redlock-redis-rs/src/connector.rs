@@ -12,7 +12,9 @@ use redlock_redis::{
 };
 
 use crate::{
-    RedisConnection, connection::client_error, credentials::Provider, subscriber::RedisSubscriber,
+    connection::{RedisConnection, client_error},
+    credentials::Provider,
+    subscriber::RedisSubscriber,
 };
 
 impl IntoConnector<RedisConnection> for Client {
@@ -48,10 +50,9 @@ impl Connector<RedisConnection> for ServerConnector {
         let connection = self
             .client
             .get_multiplexed_async_connection_with_config(&config)
-            .await;
-        Ok(Opened::new(RedisConnection::multiplexed(
-            connection.map_err(client_error)?,
-        )))
+            .await
+            .map_err(client_error)?;
+        Ok(Opened::new(RedisConnection::multiplexed(connection)))
     }
 
     async fn subscriber(
@@ -89,23 +90,6 @@ pub(crate) fn label(client: &Client) -> String {
     }
 }
 
-fn address(client: &Client) -> Option<ServerAddress> {
-    Some(match client.get_connection_info().addr().clone() {
-        ConnectionAddr::Unix(path) => ServerAddress::Socket(path.display().to_string()),
-        ConnectionAddr::Tcp(host, port) => ServerAddress::Host {
-            host,
-            port,
-            tls: false,
-        },
-        ConnectionAddr::TcpTls { host, port, .. } => ServerAddress::Host {
-            host,
-            port,
-            tls: true,
-        },
-        _ => return None,
-    })
-}
-
 /// Creates a client with `TCP_NODELAY`. Unless they are set, it adds keepalive probes and a user
 /// timeout to detect dead connections.
 ///
@@ -129,6 +113,23 @@ pub(crate) fn tuned(server: ConnectionInfo) -> Result<Client, UrlError> {
         settings = settings.set_user_timeout(USER_TIMEOUT);
     }
     Client::open(server.set_tcp_settings(settings)).map_err(|_| UrlProblem::Settings.into())
+}
+
+fn address(client: &Client) -> Option<ServerAddress> {
+    Some(match client.get_connection_info().addr().clone() {
+        ConnectionAddr::Unix(path) => ServerAddress::Socket(path.display().to_string()),
+        ConnectionAddr::Tcp(host, port) => ServerAddress::Host {
+            host,
+            port,
+            tls: false,
+        },
+        ConnectionAddr::TcpTls { host, port, .. } => ServerAddress::Host {
+            host,
+            port,
+            tls: true,
+        },
+        _ => return None,
+    })
 }
 
 /// The password that is sent for a user without one.

@@ -161,9 +161,8 @@ pub type PythonLockNode = redlock_redis::PythonLockNode<RedisConnection>;
 /// [`Error::Config`] if a URL is invalid, if there is none, or if two name the same server.
 /// Messages do not show passwords.
 pub fn open<Kind>(urls: impl IntoUrls<Kind>) -> Result<Redlock, Error> {
-    Ok(Redlock::builder()
-        .nodes(RedisNode::open_all(urls.into_urls())?)
-        .build()?)
+    let nodes = RedisNode::open_all(urls.into_urls())?;
+    Ok(Redlock::builder().nodes(nodes).build()?)
 }
 
 /// The argument of [`open`]: one URL as a string, or several in an array, a slice, a `Vec` or an

@@ -9,7 +9,7 @@ use redlock_redis::{
     ClientError, Connector, IntoConnector, Opened, SharedConnector, numbered_label,
 };
 
-use crate::{RedisConnection, connection::client_error};
+use crate::connection::{RedisConnection, client_error};
 
 /// Lets the pool's manager open one connection for the node, outside the pool's limit.
 ///

@@ -1,0 +1,324 @@
+//! One client of `fred`, which sends each command once and follows no redirection: [`Link`].
+
+use std::{future::Future, pin::pin, sync::Arc, time::Duration};
+
+use fred::{
+    clients::{Client, WithOptions},
+    error::ErrorKind,
+    interfaces::{ClientLike, ClusterInterface, EventInterface, KeysInterface},
+    types::{
+        self, ClusterHash, CustomCommand, Expiration, SetOptions,
+        config::{Config, ConnectionConfig, Options, PerformanceConfig, Server, TcpConfig},
+    },
+    util::redis_keyslot,
+};
+use futures::{
+    FutureExt,
+    future::{BoxFuture, Shared},
+};
+use redlock_core::FailureKind;
+use redlock_redis::{ClientError, Command, ServerError, Value};
+use socket2::TcpKeepalive;
+use tokio::{runtime::Handle, task::AbortHandle};
+
+use crate::reply::{client_error, redirected, server_error, value};
+
+/// A client of `fred` that the node has opened or borrowed.
+#[derive(Clone)]
+pub(crate) struct Link {
+    client: WithOptions<Client>,
+    /// `None` if the client is borrowed.
+    task: Option<Arc<Task>>,
+}
+
+impl Link {
+    /// Connects and logs in.
+    ///
+    /// Automatic reconnection is off, so `fred` cannot send a command again on a new connection.
+    pub(crate) async fn open(config: Config, timeout: Duration) -> Result<Self, ClientError> {
+        // Without `fail_fast`, `fred` would try again instead of returning an error.
+        let config = Config {
+            fail_fast: true,
+            ..config
+        };
+        let settings = connection_config(timeout, config.server.hosts().len());
+        let step = settings.connection_timeout;
+        let performance = PerformanceConfig {
+            broadcast_channel_capacity: UNREAD_MESSAGES,
+            ..Default::default()
+        };
+        let refresh = config
+            .credential_provider
+            .as_ref()
+            .and_then(|provider| provider.refresh_interval());
+        let client = Client::new(config, Some(performance), Some(settings), None);
+        let mut connected = pin!(client.wait_for_connect());
+        // This future reports only what happens after its first poll, so poll it before connecting.
+        let _ = futures::poll!(&mut connected);
+        let task = client.connect();
+        let task = Task {
+            handle: task.abort_handle(),
+            ended: task.map(drop).boxed().shared(),
+            refreshing: refresh.map(|_| (client.clone(), Handle::current())),
+        };
+        connected.await.map_err(|error| match error.kind() {
+            ErrorKind::Timeout => ClientError::TimedOut(step),
+            _ => server_error(&error).unwrap_or_else(|| client_error(&error)),
+        })?;
+        Ok(Self {
+            task: Some(Arc::new(task)),
+            ..Self::borrowed(&client)
+        })
+    }
+
+    /// Uses a connected client, without retries.
+    pub(crate) fn borrowed(client: &Client) -> Self {
+        let options = Options {
+            max_attempts: Some(1),
+            fail_fast: true,
+            ..Options::default()
+        };
+        Self {
+            client: client.with_options(&options),
+            task: None,
+        }
+    }
+
+    pub(crate) fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// Sends a command, and returns the reply, which may be a redirection.
+    pub(crate) async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {
+        // Boxed, because the futures of `fred` take kilobytes.
+        let reply = match Acquire::parse(command) {
+            Some(acquire) => self.acquire(command, acquire).boxed(),
+            None => self.send_custom(command).boxed(),
+        };
+        self.while_open(reply).await
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        // `fred` still reports a connection after its task has ended.
+        let has_ended = self
+            .task
+            .as_ref()
+            .is_some_and(|task| task.handle.is_finished());
+        has_ended || !self.client.is_connected()
+    }
+
+    /// Completes when the connection has ended. A borrowed client may then reconnect, possibly to
+    /// another server.
+    pub(crate) fn ended(&self) -> BoxFuture<'static, ()> {
+        match &self.task {
+            Some(task) => task.ended.clone().boxed(),
+            None => {
+                let mut disconnects = self.client.error_rx();
+                async move { drop(disconnects.recv().await) }.boxed()
+            }
+        }
+    }
+
+    /// Waits for an answer, as long as there is a connection. `fred` would wait forever if the
+    /// command was sent after the end of its task.
+    pub(crate) async fn while_open<T>(
+        &self,
+        answer: impl Future<Output = Result<T, ClientError>>,
+    ) -> Result<T, ClientError> {
+        let Some(task) = &self.task else {
+            return answer.await;
+        };
+        tokio::select! {
+            biased;
+            answer = answer => answer,
+            () = task.ended.clone() => Err(ClientError::closed("the connection has been closed")),
+        }
+    }
+
+    /// Waits for any reply from the server that has this key.
+    pub(crate) async fn ping(&self, key: &str) -> Result<(), ClientError> {
+        let ping = Command::new("PING").to_server_of(key);
+        match self.send_custom(&ping).await {
+            Ok(_) | Err(ClientError::Server(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(crate) async fn send_custom(&self, command: &Command<'_>) -> Result<Value, ClientError> {
+        let slot = ClusterHash::Custom(redis_keyslot(command.routing_key().as_bytes()));
+        let custom = CustomCommand::new_static(command.name(), slot, false);
+        let arguments: Vec<types::Value> = command.arguments().map(Into::into).collect();
+        let mut client = self.client.clone();
+        if let Some((host, port)) = command.server() {
+            let server = Server::new(host, port);
+            self.find(&server).boxed().await?;
+            let options = Options {
+                cluster_node: Some(server),
+                ..client.options().clone()
+            };
+            client = self.client().with_options(&options);
+        }
+        match client.custom_raw(custom, arguments).await {
+            Ok(frame) => value(frame),
+            Err(error) => Err(redirected(&error).unwrap_or_else(|| client_error(&error))),
+        }
+    }
+
+    /// Uses `fred`'s own `SET`, which it can pipeline. It writes each custom command separately.
+    async fn acquire(
+        &self,
+        command: &Command<'_>,
+        Acquire { key, token, millis }: Acquire<'_>,
+    ) -> Result<Value, ClientError> {
+        let mut disconnects = self.client.error_rx();
+        let expiry = Some(Expiration::PX(millis));
+        let set = self
+            .client
+            .set(key, token, expiry, Some(SetOptions::NX), false);
+        let error = match set.await {
+            Ok(types::Value::Null) => return Ok(Value::Nil),
+            Ok(types::Value::String(status)) => {
+                return Ok(Value::Bytes(status.as_bytes().to_vec()));
+            }
+            Ok(_) => return Ok(Value::Other),
+            Err(error) if *error.kind() == ErrorKind::Timeout => return Err(client_error(&error)),
+            Err(error) => error,
+        };
+        if let Some(redirected) = redirected(&error) {
+            return Err(redirected);
+        }
+        // The error may be the reply to another command: depending on its settings, `fred`
+        // disconnects after some replies, and passes them to every pending command. It reports that
+        // before it handles the next command.
+        let is_own_reply = tokio::select! {
+            biased;
+            _ = disconnects.recv() => false,
+            pong = self.ping(command.routing_key()) => pong.is_ok() && disconnects.is_empty(),
+        };
+        if is_own_reply {
+            Err(ClientError::Server(ServerError::new(error.details())))
+        } else {
+            Err(client_error(&error))
+        }
+    }
+
+    /// Makes sure that `fred` knows this cluster server, refreshing the topology if necessary. A
+    /// command for an unknown server would close all connections.
+    async fn find(&self, server: &Server) -> Result<(), ClientError> {
+        let is_known = || {
+            let state = self.client().cached_cluster_state();
+            state.is_some_and(|state| state.unique_primary_nodes().contains(server))
+        };
+        if !is_known() {
+            self.client()
+                .sync_cluster()
+                .await
+                .map_err(|error| client_error(&error))?;
+        }
+        if is_known() {
+            return Ok(());
+        }
+        let reason = format!("{server} is not a master of the cluster");
+        Err(ClientError::not_sent(FailureKind::Rejected, reason))
+    }
+}
+
+/// The task in which `fred` drives a client that the node has opened. Dropping this closes the
+/// connection.
+struct Task {
+    handle: AbortHandle,
+    ended: Shared<BoxFuture<'static, ()>>,
+    /// The client and its runtime, if `fred` has a second task that refreshes the credentials.
+    refreshing: Option<(Client, Handle)>,
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        let Some((client, runtime)) = self.refreshing.take() else {
+            return self.handle.abort();
+        };
+        // Only `quit` ends the task that refreshes the credentials.
+        let handle = self.handle.clone();
+        runtime.spawn(async move {
+            let _ = tokio::time::timeout(TIME_TO_QUIT, client.quit()).await;
+            handle.abort();
+        });
+    }
+}
+
+/// The arguments of `SET key token NX PX millis`.
+struct Acquire<'a> {
+    key: &'a [u8],
+    token: &'a [u8],
+    millis: i64,
+}
+
+impl<'a> Acquire<'a> {
+    fn parse(command: &'a Command<'_>) -> Option<Self> {
+        let arguments: Vec<_> = command.arguments().collect();
+        let ("SET", &[key, token, b"NX", b"PX", millis]) = (command.name(), &arguments[..]) else {
+            return None;
+        };
+        let millis = str::from_utf8(millis).ok()?.parse().ok()?;
+        Some(Self { key, token, millis })
+    }
+}
+
+fn connection_config(timeout: Duration, hosts: usize) -> ConnectionConfig {
+    // Split the timeout among the hosts, so that one that hangs leaves time to try the others.
+    let steps = if hosts > 1 { hosts + 1 } else { 1 };
+    // Use at least 1 ms, because `fred` treats a timeout of zero as unlimited.
+    let step = (timeout / u32::try_from(steps).unwrap_or(u32::MAX)).max(Duration::from_millis(1));
+    ConnectionConfig {
+        connection_timeout: step,
+        internal_command_timeout: step,
+        // If the cluster is down, the first command gives a clearer error than the health check.
+        disable_cluster_health_check: true,
+        // The module `redirection` explains why `fred` must not follow them.
+        max_redirections: 0,
+        tcp: tcp_config(),
+        ..ConnectionConfig::default()
+    }
+}
+
+fn tcp_config() -> TcpConfig {
+    TcpConfig {
+        nodelay: Some(true),
+        // Keepalive probes detect an idle connection that a firewall has dropped.
+        keepalive: Some(
+            TcpKeepalive::new()
+                .with_time(Duration::from_secs(15))
+                .with_interval(Duration::from_secs(5)),
+        ),
+        // After a partition, reconnect instead of waiting minutes for a TCP retransmission.
+        #[cfg(any(target_os = "android", target_os = "fuchsia", target_os = "linux"))]
+        user_timeout: Some(Duration::from_secs(1)),
+        ..TcpConfig::default()
+    }
+}
+
+/// How many published messages `fred` keeps while they are not read.
+const UNREAD_MESSAGES: usize = 256;
+
+/// How long a connection that is no longer needed waits for the reply to `QUIT`.
+const TIME_TO_QUIT: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn servers_of_a_cluster_share_the_time_to_connect() {
+        let timeout = |hosts| connection_config(Duration::from_secs(4), hosts).connection_timeout;
+        assert_eq!([1, 3].map(timeout), [4, 1].map(Duration::from_secs));
+        assert!(connection_config(Duration::ZERO, 1).connection_timeout > Duration::ZERO);
+    }
+
+    #[test]
+    fn commands_are_sent_at_once_and_dead_connections_are_noticed() {
+        let tcp = connection_config(Duration::from_secs(1), 1).tcp;
+        assert!(tcp.nodelay == Some(true) && tcp.keepalive.is_some());
+        #[cfg(target_os = "linux")]
+        assert!(tcp.user_timeout.is_some());
+    }
+}
