@@ -50,65 +50,39 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
 pub(crate) async fn list(common: &Common, args: &List) -> Result<Outcome, Outcome> {
     let redlock = redlock(common)?;
     let quorum = redlock.quorum();
-    let mut listed = redlock.list(&*args.prefix)?;
-    let (mut locks, mut errors) = (BTreeMap::<_, NodeHolders>::new(), Vec::new());
-    let mut sizes = BTreeMap::<_, usize>::new();
-    let mut queues = BTreeMap::<_, usize>::new();
-    while let Some(lock) = listed.next().await {
-        match lock {
-            Ok(lock) => {
-                let size = sizes.entry(lock.label().to_owned()).or_default();
-                *size +=
-                    lock.resource().as_str().len() + lock.token().as_bytes().len() + ENTRY_SIZE;
-                if *size > LARGEST_LISTING {
-                    let label = lock.label();
-                    return Err(Outcome::failed(format!(
-                        "{label} has too many locks to list: use a longer prefix"
-                    )));
-                }
-                if lock.waiting() > 0 {
-                    let longest = queues.entry(lock.resource().clone()).or_default();
-                    *longest = lock.waiting().max(*longest);
-                }
-                // A node may list the same lock twice.
-                let nodes = locks.entry((lock.resource().clone(), lock.token().clone()));
-                nodes
-                    .or_default()
-                    .insert(lock.label().to_owned(), lock.remaining());
-            }
-            Err(error) => errors.push(error.to_string()),
-        }
-    }
+    let Listing {
+        mut locks,
+        queues,
+        errors,
+    } = Listing::read(&redlock, &args.prefix).await?;
     let min_nodes = if args.all { 1 } else { quorum.majority() };
     locks.retain(|_, nodes| nodes.len() >= min_nodes);
-    let waiting = |resource| queues.get(resource).copied().unwrap_or(0);
-    let details = locks.iter().map(|((resource, token), nodes)| {
-        json!({
+
+    let mut lines = Vec::new();
+    let mut details = Vec::new();
+    for ((resource, token), nodes) in &locks {
+        let waiting = queues.get(resource).copied().unwrap_or(0);
+        lines.push(line(resource, token, nodes, quorum, waiting));
+        details.push(json!({
             "resource": resource.as_str(),
             "owner": token.owner(),
             "remaining_ms": remaining(nodes, quorum).map(as_millis),
-            "waiting": waiting(resource),
+            "waiting": waiting,
             "nodes": nodes.keys().collect::<Vec<_>>(),
-        })
-    });
-    let details: Value = details.collect();
-    let lines = locks
-        .iter()
-        .map(|((resource, token), nodes)| line(resource, token, nodes, quorum, waiting(resource)));
-    let lines: Vec<_> = lines.collect();
-    let (exit_code, name) = if quorum.nodes().saturating_sub(errors.len()) >= quorum.majority() {
-        (ExitCode::DONE, "listed")
+        }));
+    }
+
+    let answered = quorum.nodes().saturating_sub(errors.len());
+    let mut outcome = if answered >= quorum.majority() {
+        Outcome::new(ExitCode::DONE, "listed")
     } else {
-        (ExitCode::NO_QUORUM, "no_quorum")
+        Outcome::new(ExitCode::NO_QUORUM, "no_quorum")
     };
-    let outcome = Outcome::new(exit_code, name)
-        .output(lines.join("\n"))
-        .detail("locks", details);
-    Ok(if errors.is_empty() {
-        outcome
-    } else {
-        outcome.message(errors.join("; "))
-    })
+    outcome = outcome.output(lines.join("\n")).detail("locks", details);
+    if !errors.is_empty() {
+        outcome = outcome.message(errors.join("; "));
+    }
+    Ok(outcome)
 }
 
 pub(crate) async fn reset(common: &Common, args: &Reset) -> Result<Outcome, Outcome> {
@@ -145,6 +119,50 @@ fn redlock(common: &Common) -> Result<Redlock, Outcome> {
         .map_err(Outcome::usage)
 }
 
+/// The locks that the nodes have listed.
+#[derive(Default)]
+struct Listing {
+    locks: BTreeMap<(Resource, Token), NodeHolders>,
+    /// The longest queue of each resource that has waiters.
+    queues: BTreeMap<Resource, usize>,
+    /// The errors of the nodes that could not list all their locks.
+    errors: Vec<String>,
+}
+
+impl Listing {
+    async fn read(redlock: &Redlock, prefix: &str) -> Result<Self, Outcome> {
+        let mut listing = Self::default();
+        let mut bytes_by_node = BTreeMap::<String, usize>::new();
+        let mut listed = redlock.list(prefix)?;
+        while let Some(lock) = listed.next().await {
+            let lock = match lock {
+                Ok(lock) => lock,
+                Err(error) => {
+                    listing.errors.push(error.to_string());
+                    continue;
+                }
+            };
+            let label = lock.label();
+            let bytes = bytes_by_node.entry(label.to_owned()).or_default();
+            *bytes += lock.resource().as_str().len() + lock.token().as_bytes().len() + ENTRY_SIZE;
+            if *bytes > LARGEST_LISTING {
+                return Err(Outcome::failed(format!(
+                    "{label} has too many locks to list: use a longer prefix"
+                )));
+            }
+            if lock.waiting() > 0 {
+                let longest = listing.queues.entry(lock.resource().clone()).or_default();
+                *longest = lock.waiting().max(*longest);
+            }
+            // A node may list the same lock twice.
+            let key = (lock.resource().clone(), lock.token().clone());
+            let nodes = listing.locks.entry(key).or_default();
+            nodes.insert(label.to_owned(), lock.remaining());
+        }
+        Ok(listing)
+    }
+}
+
 /// The labels of the nodes that store a lock, with its remaining time there.
 type NodeHolders = BTreeMap<String, Option<Duration>>;
 
@@ -166,7 +184,8 @@ fn line(
     waiting: usize,
 ) -> String {
     let remaining = remaining(nodes, quorum).map_or_else(|| "-".to_owned(), display);
-    let (owner, count) = (token.owner().unwrap_or("-"), nodes.len());
+    let owner = token.owner().unwrap_or("-");
+    let count = nodes.len();
     // A name may contain line breaks and escape sequences.
     let name = resource.as_str().escape_debug();
     format!(

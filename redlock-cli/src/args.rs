@@ -5,7 +5,7 @@ use std::{ffi::OsString, path::PathBuf, time::Duration};
 use clap::{Args, Parser, Subcommand, builder::FalseyValueParser};
 use clap_complete::Shell;
 
-use crate::{doctor::Kind, duration};
+use crate::{duration, finding::Kind, outcome::Format};
 
 /// Acquire, release and inspect distributed locks on independent Redis or Valkey servers.
 ///
@@ -61,7 +61,17 @@ pub(crate) struct Common {
     /// Print the result as one JSON object, on standard output (`run`: as the last line on standard
     /// error)
     #[arg(long, global = true)]
-    pub(crate) json: bool,
+    json: bool,
+}
+
+impl Common {
+    pub(crate) const fn format(&self) -> Format {
+        if self.json {
+            Format::Json
+        } else {
+            Format::Text
+        }
+    }
 }
 
 /// The command to carry out.

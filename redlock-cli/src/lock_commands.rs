@@ -10,8 +10,8 @@ use redlocks::{
 use crate::{
     args::{Common, Extend, Lock, Unlock},
     duration::as_millis,
-    nodes::{TIME_FOR_SLOW_NODES, builder, default_ttl, responses_to_json, wait_for_slow_nodes},
-    outcome::{ExitCode, Outcome},
+    nodes::{TIME_FOR_SLOW_NODES, builder, default_ttl, wait_for_slow_nodes},
+    outcome::{ExitCode, Outcome, responses_to_json},
     signals::Signals,
 };
 
@@ -23,8 +23,13 @@ pub(crate) async fn lock(common: &Common, args: &Lock) -> Result<Outcome, Outcom
     }
     let redlock = builder.build().map_err(Outcome::usage)?;
     let mut signals = Signals::terminating().map_err(Outcome::failed)?;
+    let request = LockRequest {
+        name: &args.name,
+        fencing: args.fencing,
+        wait: args.wait,
+    };
     let acquiring = async {
-        let result = acquire(&redlock, &args.name, args.fencing, args.wait).await;
+        let result = acquire(&redlock, request).await;
         // Gives slow nodes time to store the lock or, after a failure, to release it.
         wait_for_slow_nodes(&redlock).await;
         result
@@ -50,13 +55,13 @@ pub(crate) async fn lock(common: &Common, args: &Lock) -> Result<Outcome, Outcom
     if let Some(fence) = lease.fence() {
         outcome = outcome.detail("fencing_token", fence.get());
     }
-    if let Err(error) = outcome.print(common) {
+    if let Err(error) = outcome.print(common.format()) {
         // The user could not release the lock without its token, so release it here.
         guard.release().await;
         wait_for_slow_nodes(&redlock).await;
         let message = format!("could not print the token, so the lock was released: {error}");
         outcome = Outcome::failed(message);
-        outcome.print_to_stderr(common);
+        outcome.print_to_stderr(common.format());
         return Ok(outcome);
     }
     // Detach the lock from its guard, so that it stays held after this process exits.
@@ -64,15 +69,21 @@ pub(crate) async fn lock(common: &Common, args: &Lock) -> Result<Outcome, Outcom
     Ok(outcome)
 }
 
-/// Acquires a lock. Waits for up to `wait`, or not at all if that is `None`.
-pub(crate) async fn acquire(
-    redlock: &Redlock,
-    name: &str,
-    fencing: bool,
-    wait: Option<Duration>,
-) -> Result<Guard, Outcome> {
+/// The options with which `lock` and `run` acquire a lock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LockRequest<'a> {
+    pub(crate) name: &'a str,
+    /// Whether the lock needs a fencing token.
+    pub(crate) fencing: bool,
+    /// How long to wait for another holder. `None` for a single attempt.
+    pub(crate) wait: Option<Duration>,
+}
+
+/// Acquires a lock. If another client holds it, the error names its owner.
+pub(crate) async fn acquire(redlock: &Redlock, request: LockRequest<'_>) -> Result<Guard, Outcome> {
+    let name = request.name;
     let lock = redlock.lock(name);
-    let guard = match (wait, fencing) {
+    let guard = match (request.wait, request.fencing) {
         (Some(wait), false) => Some(lock.timeout(wait).await?),
         (Some(wait), true) => Some(lock.fenced().timeout(wait).await?.into()),
         (None, false) => lock.try_acquire().await?,
@@ -84,14 +95,10 @@ pub(crate) async fn acquire(
     // Look up the holder for the error message. The timeout is long enough for `inspect` to finish
     // even if a minority of the nodes hangs.
     let status = tokio::time::timeout(2 * TIME_FOR_SLOW_NODES, redlock.inspect(name)).await;
-    // The holder may have released the lock in the meantime.
-    let status = status
-        .ok()
-        .and_then(Result::ok)
-        .filter(|status| status.token().is_some());
     let (message, owner) = match &status {
-        Some(status) => (status.to_string(), status.owner()),
-        None => (format!("{name:?} is held by another client"), None),
+        // The holder may have released the lock in the meantime.
+        Ok(Ok(status)) if status.token().is_some() => (status.to_string(), status.owner()),
+        _ => (format!("{name:?} is held by another client"), None),
     };
     Err(Outcome::new(ExitCode::NOT_HELD, "not_acquired")
         .message(message)
@@ -104,7 +111,8 @@ pub(crate) async fn unlock(common: &Common, args: &Unlock) -> Result<Outcome, Ou
     let redlock = builder(common, ttl)?.build().map_err(Outcome::usage)?;
     let release = redlock.release(&lease).await;
     wait_for_slow_nodes(&redlock).await;
-    let (name, report) = (lease.resource(), release.report());
+    let name = lease.resource();
+    let report = release.report();
     let outcome = match release.outcome() {
         ReleaseOutcome::Released => Outcome::new(ExitCode::DONE, "released"),
         ReleaseOutcome::Expired => Outcome::new(ExitCode::NOT_HELD, "not_held")
@@ -130,9 +138,10 @@ pub(crate) async fn extend(common: &Common, args: &Extend) -> Result<Outcome, Ou
             .detail("ttl_ms", as_millis(lease.ttl().get()))
             .detail("validity_ms", as_millis(lease.validity())),
         Err(error @ Error::Lost { .. }) => {
-            let nodes = error
-                .report()
-                .map_or_else(String::new, |report| format!(": {report}"));
+            let nodes = match error.report() {
+                Some(report) => format!(": {report}"),
+                None => String::new(),
+            };
             let message = format!("{:?} is not held by this token{nodes}", lease.resource());
             Outcome::from(error).message(message)
         }
@@ -144,11 +153,8 @@ pub(crate) async fn extend(common: &Common, args: &Extend) -> Result<Outcome, Ou
 fn lease(name: &str, token: &OsStr, ttl: Duration) -> Result<Lease, Outcome> {
     let resource = Resource::new(name).map_err(Outcome::usage)?;
     let token = read_token(token, io::stdin()).map_err(Outcome::usage)?;
-    Ok(Lease::new(
-        resource,
-        token,
-        Ttl::new(ttl).map_err(Outcome::usage)?,
-    ))
+    let ttl = Ttl::new(ttl).map_err(Outcome::usage)?;
+    Ok(Lease::new(resource, token, ttl))
 }
 
 /// Parses a token argument. `-` reads standard input without its final line break, and

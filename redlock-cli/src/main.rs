@@ -4,6 +4,7 @@ mod admin;
 mod args;
 mod doctor;
 mod duration;
+mod finding;
 mod generate;
 mod lock_commands;
 mod nodes;
@@ -53,7 +54,7 @@ async fn execute(common: &Common, command: &Command) -> Outcome {
         #[cfg(unix)]
         Command::Run(args) => {
             let (Ok(outcome) | Err(outcome)) = run::run(common, args).await;
-            outcome.print_to_stderr(common);
+            outcome.print_to_stderr(common.format());
             return outcome;
         }
         Command::Unlock(args) => lock_commands::unlock(common, args).await,
@@ -70,7 +71,7 @@ async fn execute(common: &Common, command: &Command) -> Outcome {
 }
 
 fn print(common: &Common, mut outcome: Outcome) -> Outcome {
-    if let Err(error) = outcome.print(common) {
+    if let Err(error) = outcome.print(common.format()) {
         print_message(format_args!("could not print the result: {error}"));
         // If the command failed, its own exit code is more useful.
         if outcome.exit_code == ExitCode::DONE {

@@ -4,47 +4,28 @@ use std::{env, fs, path::Path, time::Duration};
 
 use redlocks::{
     Redlock, RedlockBuilder,
-    node::{NodeResponse, Refusal, Report, Ttl, Vote},
+    node::Ttl,
     redis_rs::{
         RedisConfig, RedisNode,
         redis::{ClientTlsConfig, TlsCertificates},
     },
     settings::RestartPolicy,
 };
-use serde_json::{Value, json};
 
 use crate::{args::Common, outcome::Outcome};
-
-/// Returns the URLs from `--node`, or from `REDLOCK_NODES` if the option is missing.
-fn urls(common: &Common) -> Result<Vec<String>, Outcome> {
-    if !common.nodes.is_empty() {
-        return Ok(common.nodes.clone());
-    }
-    let value = env::var_os("REDLOCK_NODES").unwrap_or_default();
-    let Some(value) = value.to_str() else {
-        let message = "REDLOCK_NODES is not UTF-8: write other bytes of a URL as %XX";
-        return Err(Outcome::usage(message));
-    };
-    let urls = split(value);
-    if urls.is_empty() {
-        return Err(Outcome::usage(
-            "no nodes were given: use --node URL, or set REDLOCK_NODES",
-        ));
-    }
-    Ok(urls)
-}
 
 /// Returns the URL of each node, with the certificates for TLS.
 pub(crate) fn configs(common: &Common) -> Result<Vec<RedisConfig>, Outcome> {
     let certificates = certificates(common)?;
-    let config = |(index, url): (usize, &String)| {
-        let config = RedisConfig::new(url).map_err(|error| Outcome::usage(error.at(index)))?;
-        Ok(match certificates.clone() {
-            Some(certificates) => config.certificates(certificates),
-            None => config,
-        })
-    };
-    urls(common)?.iter().enumerate().map(config).collect()
+    let mut configs = Vec::new();
+    for (index, url) in urls(common)?.iter().enumerate() {
+        let mut config = RedisConfig::new(url).map_err(|error| Outcome::usage(error.at(index)))?;
+        if let Some(certificates) = &certificates {
+            config = config.certificates(certificates.clone());
+        }
+        configs.push(config);
+    }
+    Ok(configs)
 }
 
 /// Returns a node without a quarantine and without the strict setting.
@@ -72,7 +53,8 @@ pub(crate) fn builder(common: &Common, ttl: Duration) -> Result<RedlockBuilder, 
     let timeout = timeout(common, ttl);
     let mut builder = Redlock::builder().ttl(ttl).node_timeout(timeout);
     for config in configs(common)? {
-        builder = builder.node(with_safety_settings(common, node(config, timeout)?)?);
+        let node = node(config, timeout)?;
+        builder = builder.node(with_safety_settings(common, node)?);
     }
     Ok(builder.key_prefix(common.key_prefix.as_deref().unwrap_or_default()))
 }
@@ -97,23 +79,23 @@ pub(crate) async fn wait_for_slow_nodes(redlock: &Redlock) {
     let _ = tokio::time::timeout(TIME_FOR_SLOW_NODES, redlock.settled()).await;
 }
 
-/// Converts each node's answer to JSON.
-pub(crate) fn responses_to_json(report: &Report) -> Value {
-    let nodes = report.nodes().iter().map(|node| {
-        let answer = match node.answer() {
-            Ok(NodeResponse::Vote(Vote::Granted { .. })) => "granted",
-            Ok(NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother { .. }))) => {
-                "held_by_another"
-            }
-            Ok(NodeResponse::Vote(_)) => "not_held",
-            Ok(NodeResponse::Failed(_)) | Err(_) => "failed",
-            Ok(NodeResponse::Pending) => "no_answer_yet",
-            Ok(NodeResponse::NotAsked) => "not_asked",
-        };
-        let error = node.error().map(ToString::to_string);
-        json!({"node": node.label(), "answer": answer, "error": error})
-    });
-    nodes.collect()
+/// Returns the URLs from `--node`, or from `REDLOCK_NODES` if the option is missing.
+fn urls(common: &Common) -> Result<Vec<String>, Outcome> {
+    if !common.nodes.is_empty() {
+        return Ok(common.nodes.clone());
+    }
+    let value = env::var_os("REDLOCK_NODES").unwrap_or_default();
+    let Some(value) = value.to_str() else {
+        let message = "REDLOCK_NODES is not UTF-8: write other bytes of a URL as %XX";
+        return Err(Outcome::usage(message));
+    };
+    let urls = split(value);
+    if urls.is_empty() {
+        return Err(Outcome::usage(
+            "no nodes were given: use --node URL, or set REDLOCK_NODES",
+        ));
+    }
+    Ok(urls)
 }
 
 fn certificates(common: &Common) -> Result<Option<TlsCertificates>, Outcome> {
@@ -130,12 +112,13 @@ fn certificates(common: &Common) -> Result<Option<TlsCertificates>, Outcome> {
             ));
         }
     };
-    Ok(
-        (root_cert.is_some() || client_tls.is_some()).then_some(TlsCertificates {
-            client_tls,
-            root_cert,
-        }),
-    )
+    if root_cert.is_none() && client_tls.is_none() {
+        return Ok(None);
+    }
+    Ok(Some(TlsCertificates {
+        client_tls,
+        root_cert,
+    }))
 }
 
 fn read_pem(path: &Path) -> Result<Vec<u8>, Outcome> {

@@ -2,11 +2,20 @@
 
 use std::io::{self, Write};
 
-use redlocks::Error;
-use serde_json::{Map, Value};
+use redlocks::{
+    Error,
+    node::{NodeResponse, Refusal, Report, Vote},
+};
+use serde_json::{Map, Value, json};
 
-use crate::{args::Common, nodes::responses_to_json};
+/// How a result is printed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Format {
+    Text,
+    Json,
+}
 
+/// The exit code of this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ExitCode(pub(crate) u8);
 
@@ -102,6 +111,30 @@ impl Outcome {
         }
     }
 
+    /// Prints the output on standard output, and the message on standard error.
+    pub(crate) fn print(&self, format: Format) -> io::Result<()> {
+        let mut stdout = anstream::stdout().lock();
+        if format == Format::Json {
+            writeln!(stdout, "{}", self.to_json_line())?;
+        } else {
+            self.print_to_stderr(format);
+            if !self.output.is_empty() {
+                writeln!(stdout, "{}", self.output)?;
+            }
+        }
+        stdout.flush()
+    }
+
+    /// Prints the result on standard error, for when standard output is unusable or belongs to a
+    /// child process.
+    pub(crate) fn print_to_stderr(&self, format: Format) {
+        if format == Format::Json {
+            let _ = writeln!(anstream::stderr(), "{}", self.to_json_line());
+        } else if let Some(message) = self.fields.get("message").and_then(Value::as_str) {
+            print_message(message);
+        }
+    }
+
     /// Returns the JSON object in one line. In addition to the rules of JSON, it escapes all
     /// characters that a terminal may interpret.
     fn to_json_line(&self) -> String {
@@ -114,35 +147,12 @@ impl Outcome {
                 line.push(c);
             } else {
                 let mut units = [0; 2];
-                let units = c.encode_utf16(&mut units).iter();
-                line.extend(units.map(|unit| format!("\\u{unit:04x}")));
+                for unit in c.encode_utf16(&mut units) {
+                    line.push_str(&format!("\\u{unit:04x}"));
+                }
             }
         }
         line
-    }
-
-    /// Prints the output on standard output, and the message on standard error.
-    pub(crate) fn print(&self, common: &Common) -> io::Result<()> {
-        let mut stdout = anstream::stdout().lock();
-        if common.json {
-            writeln!(stdout, "{}", self.to_json_line())?;
-        } else {
-            self.print_to_stderr(common);
-            if !self.output.is_empty() {
-                writeln!(stdout, "{}", self.output)?;
-            }
-        }
-        stdout.flush()
-    }
-
-    /// Prints the result on standard error, for when standard output is unusable or belongs to a
-    /// child process.
-    pub(crate) fn print_to_stderr(&self, common: &Common) {
-        if common.json {
-            let _ = writeln!(anstream::stderr(), "{}", self.to_json_line());
-        } else if let Some(message) = self.fields.get("message").and_then(Value::as_str) {
-            print_message(message);
-        }
     }
 }
 
@@ -167,6 +177,25 @@ impl From<Error> for Outcome {
             None => outcome,
         }
     }
+}
+
+/// Converts each node's answer to JSON.
+pub(crate) fn responses_to_json(report: &Report) -> Value {
+    let nodes = report.nodes().iter().map(|node| {
+        let answer = match node.answer() {
+            Ok(NodeResponse::Vote(Vote::Granted { .. })) => "granted",
+            Ok(NodeResponse::Vote(Vote::Refused(Refusal::HeldByAnother { .. }))) => {
+                "held_by_another"
+            }
+            Ok(NodeResponse::Vote(_)) => "not_held",
+            Ok(NodeResponse::Failed(_)) | Err(_) => "failed",
+            Ok(NodeResponse::Pending) => "no_answer_yet",
+            Ok(NodeResponse::NotAsked) => "not_asked",
+        };
+        let error = node.error().map(ToString::to_string);
+        json!({"node": node.label(), "answer": answer, "error": error})
+    });
+    nodes.collect()
 }
 
 /// Prints a message on standard error. Errors are ignored, because there is nowhere to report them.

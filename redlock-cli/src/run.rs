@@ -18,11 +18,14 @@ use redlocks::{
 use rustix::process::Signal;
 use tokio::task::yield_now;
 
-use self::{once_per::ScheduledStart, process_group::ProcessGroup};
+use self::{
+    once_per::ScheduledStart,
+    process_group::{Exit, ProcessGroup},
+};
 use crate::{
     args::{Common, Run},
     duration::display,
-    lock_commands::acquire,
+    lock_commands::{LockRequest, acquire},
     nodes::{builder, wait_for_slow_nodes},
     outcome::{ExitCode, Outcome, print_message},
     signals::Signals,
@@ -53,24 +56,7 @@ pub(crate) async fn run(common: &Common, args: &Run) -> Result<Outcome, Outcome>
     Ok(outcome.detail("resource", &*args.name))
 }
 
-/// Returns host/pid, if the host name is valid in an owner label.
-fn default_owner() -> Option<String> {
-    let host = rustix::system::uname();
-    let owner = format!("{}/{}", host.nodename().to_str().ok()?, process::id());
-    Owner::new(&*owner).is_ok().then_some(owner)
-}
-
-/// The part of the TTL during which the command may run.
-fn ttl_without_grace(ttl: Duration, grace: Duration) -> Result<Duration, Outcome> {
-    if (MIN_GRACE..ttl).contains(&grace) {
-        return Ok(ttl - grace);
-    }
-    let [grace, min, ttl] = [grace, MIN_GRACE, ttl].map(display);
-    Err(Outcome::usage(format!(
-        "the grace of {grace} must be at least {min}, and shorter than the TTL of {ttl}"
-    )))
-}
-
+/// The state of `run` from the wait for the lock to its release.
 struct RunCommand<'a> {
     args: &'a Run,
     runtime: TokioRuntime,
@@ -83,25 +69,43 @@ impl RunCommand<'_> {
     async fn run(&mut self, redlock: &Redlock) -> Result<Outcome, Outcome> {
         // Read the clock before waiting for the lock, because the wait may last until the next
         // scheduled run.
-        let once = self
-            .args
-            .once_per
-            .map(|period| ScheduledStart::now(self.args, period))
-            .transpose()?;
+        let once = match self.args.once_per {
+            Some(period) => Some(ScheduledStart::now(self.args, period)?),
+            None => None,
+        };
         let guard = self.acquire(redlock).await?;
-        let release_at = self
-            .runtime
-            .now()
-            .after(self.args.hold_at_least.unwrap_or_default());
+        let min_hold = self.args.hold_at_least.unwrap_or_default();
+        let release_at = self.runtime.now().after(min_hold);
+
         if let Some(once) = &once {
-            let is_done = once.is_done(redlock).await;
-            if !matches!(is_done, Ok(false)) {
-                guard.release().await;
-                is_done.map_err(|error| Outcome::from(error).for_run())?;
-                let message = format!("another host has run {:?}", self.args.name);
-                return Ok(Outcome::new(ExitCode::DONE, "done_before").message(message));
+            match once.is_done(redlock).await {
+                Ok(false) => {}
+                Ok(true) => {
+                    guard.release().await;
+                    let message = format!("another host has run {:?}", self.args.name);
+                    return Ok(Outcome::new(ExitCode::DONE, "done_before").message(message));
+                }
+                Err(error) => {
+                    guard.release().await;
+                    return Err(Outcome::from(error).for_run());
+                }
             }
         }
+
+        let (guard, mut ended) = self.execute(guard).await?;
+
+        if let Some(once) = &once
+            && ended.exit_code == ExitCode::DONE
+            && let Err(error) = once.mark_done(redlock).await
+        {
+            ended = ended.message(format!("another host may run the command again: {error}"));
+        }
+        self.release(guard, release_at, ended).await
+    }
+
+    /// Runs the command until all its processes have ended. Returns the lock, which is still held,
+    /// and the outcome of the command.
+    async fn execute(&mut self, guard: Guard) -> Result<(Guard, Outcome), Outcome> {
         // Signals that have already arrived end this process. Later ones are forwarded to the
         // command.
         yield_now().await;
@@ -140,14 +144,19 @@ impl RunCommand<'_> {
             return Err(lost(self.lost_text(reason, "the command was stopped")));
         }
         group.pass_on_interrupt();
-        let mut ended = ended(&group);
+        let ended = ended(&group);
         // Moves this process back to the foreground of the terminal.
         drop(group);
-        if let Some(once) = once.filter(|_| ended.exit_code == ExitCode::DONE)
-            && let Err(error) = once.mark_done(redlock).await
-        {
-            ended = ended.message(format!("another host may run the command again: {error}"));
-        }
+        Ok((guard, ended))
+    }
+
+    /// Releases the lock of a command that has `ended`, but not before `release_at`.
+    async fn release(
+        &mut self,
+        guard: Guard,
+        release_at: Moment,
+        ended: Outcome,
+    ) -> Result<Outcome, Outcome> {
         if self.runtime.now() < release_at {
             tokio::select! {
                 () = self.runtime.sleep_until(release_at) => {}
@@ -158,14 +167,16 @@ impl RunCommand<'_> {
                     return Ok(ended);
                 }
                 reason = guard.lost() => {
-                    return Ok(ended.message(self.lost_text(reason, "the command had ended before")));
+                    let message = self.lost_text(reason, "the command had ended before");
+                    return Ok(ended.message(message));
                 }
             }
         }
         let release = guard.release().await;
         match release.outcome() {
             ReleaseOutcome::Expired | ReleaseOutcome::TakenByAnother => Err(lost(format!(
-                "the command has ended, but another client may have held the lock meanwhile: {release}"
+                "the command has ended, but another client may have held the lock meanwhile: \
+                 {release}"
             ))),
             ReleaseOutcome::Unknown => Ok(ended.message(release)),
             _ => Ok(ended),
@@ -173,20 +184,17 @@ impl RunCommand<'_> {
     }
 
     async fn acquire(&mut self, redlock: &Redlock) -> Result<Guard, Outcome> {
-        let Run {
-            name,
-            fencing,
-            wait,
-            once_per,
-            ..
-        } = self.args;
-        // With `--once-per`, wait up to one period by default, as another host may be running the
-        // command.
-        let wait = wait.or(*once_per);
+        let request = LockRequest {
+            name: &self.args.name,
+            fencing: self.args.fencing,
+            // With `--once-per`, wait up to one period by default, as another host may be running
+            // the command.
+            wait: self.args.wait.or(self.args.once_per),
+        };
         tokio::select! {
             biased;
             signal = next_termination(&mut self.signals) => Err(Outcome::interrupted(signal)),
-            result = acquire(redlock, name, *fencing, wait) => result.map_err(Outcome::for_run),
+            result = acquire(redlock, request) => result.map_err(Outcome::for_run),
         }
     }
 
@@ -216,10 +224,11 @@ impl RunCommand<'_> {
     }
 
     fn not_stopped(&self) -> Outcome {
-        let (name, ttl) = (&self.args.name, display(self.args.ttl));
+        let name = &self.args.name;
+        let ttl = display(self.args.ttl);
         Outcome::new(LOST, "not_stopped").message(format!(
-            "processes of the command could not be killed, so {name:?} is not released: the nodes keep \
-             it for at most {ttl}"
+            "processes of the command could not be killed, so {name:?} is not released: the nodes \
+             keep it for at most {ttl}"
         ))
     }
 
@@ -233,6 +242,26 @@ impl RunCommand<'_> {
     }
 }
 
+/// Returns host/pid, if the host name is valid in an owner label.
+fn default_owner() -> Option<String> {
+    let host = rustix::system::uname();
+    let owner = format!("{}/{}", host.nodename().to_str().ok()?, process::id());
+    Owner::new(&*owner).is_ok().then_some(owner)
+}
+
+/// The part of the TTL during which the command may run.
+fn ttl_without_grace(ttl: Duration, grace: Duration) -> Result<Duration, Outcome> {
+    if (MIN_GRACE..ttl).contains(&grace) {
+        return Ok(ttl - grace);
+    }
+    Err(Outcome::usage(format!(
+        "the grace of {} must be at least {}, and shorter than the TTL of {}",
+        display(grace),
+        display(MIN_GRACE),
+        display(ttl)
+    )))
+}
+
 fn lost(message: String) -> Outcome {
     Outcome::new(LOST, "lost").message(message)
 }
@@ -240,8 +269,8 @@ fn lost(message: String) -> Outcome {
 /// The outcome of a command that has ended while the lock was held.
 fn ended(group: &ProcessGroup) -> Outcome {
     match group.status {
-        Some(Ok(code)) => Outcome::new(ExitCode(code), "ended"),
-        Some(Err(signal)) => {
+        Some(Exit::Code(code)) => Outcome::new(ExitCode(code), "ended"),
+        Some(Exit::Signal(signal)) => {
             Outcome::new(ExitCode::by_signal(signal), "ended_by_signal").detail("signal", signal)
         }
         None => Outcome::failed("the exit status of the command is unknown"),

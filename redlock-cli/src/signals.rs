@@ -25,11 +25,15 @@ impl Signals {
     pub(crate) fn and(mut self, signals: &[Signal]) -> io::Result<Self> {
         // Read `/proc` because `sigaction` needs `unsafe`. Without `/proc`, no signal counts as
         // ignored.
-        let ignored = ignored_signals(&fs::read_to_string("/proc/self/status").unwrap_or_default());
-        let numbers = signals.iter().map(|signal| signal.as_raw());
-        for number in numbers.filter(|number| ignored & (1 << (number - 1)) == 0) {
-            self.0
-                .push((number, unix::signal(SignalKind::from_raw(number))?));
+        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let ignored = ignored_signals(&status);
+        for signal in signals {
+            let number = signal.as_raw();
+            let is_ignored = ignored & (1 << (number - 1)) != 0;
+            if !is_ignored {
+                let receiver = unix::signal(SignalKind::from_raw(number))?;
+                self.0.push((number, receiver));
+            }
         }
         Ok(self)
     }
@@ -41,11 +45,12 @@ impl Signals {
     /// No signal is lost, but several signals of the same kind may be returned as one.
     pub(crate) async fn next(&mut self) -> i32 {
         poll_fn(|cx| {
-            let received = self
-                .0
-                .iter_mut()
-                .find_map(|(number, signal)| signal.poll_recv(cx).is_ready().then_some(*number));
-            received.map_or(Poll::Pending, Poll::Ready)
+            for (number, receiver) in &mut self.0 {
+                if receiver.poll_recv(cx).is_ready() {
+                    return Poll::Ready(*number);
+                }
+            }
+            Poll::Pending
         })
         .await
     }

@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
-use super::{Finding, Kind, node_info::NodeInfo};
-use crate::duration::display;
+use super::node_info::NodeInfo;
+use crate::{
+    duration::display,
+    finding::{Finding, Kind},
+};
 
 /// Checks all nodes, for locks with this TTL.
 pub(super) fn run_checks(nodes: &[NodeInfo], ttl: Duration, timeout: Duration) -> Vec<Finding> {
@@ -11,13 +14,7 @@ pub(super) fn run_checks(nodes: &[NodeInfo], ttl: Duration, timeout: Duration) -
     let median = median_clock(nodes);
     for (index, node) in nodes.iter().enumerate() {
         let mut report = |kind, text| {
-            let node = Some(node.label.clone());
-            findings.push(Finding {
-                kind,
-                node,
-                text,
-                is_accepted: false,
-            });
+            findings.push(Finding::new(kind, Some(node.label.clone()), text));
         };
         if let Some(error) = &node.unreachable {
             report(Kind::Unreachable, error.clone());
@@ -31,18 +28,12 @@ pub(super) fn run_checks(nodes: &[NodeInfo], ttl: Duration, timeout: Duration) -
             let mut report = |kind, text| report(kind, format!("{}: {text}", master.label));
             check_server(master, ttl, timeout, median, &mut report);
         }
-        node.lock_test
-            .iter()
-            .cloned()
-            .for_each(|(kind, text)| report(kind, text));
+        for (kind, text) in &node.lock_test {
+            report(*kind, text.clone());
+        }
     }
     if let Some((kind, text)) = check_count(nodes.len()) {
-        findings.push(Finding {
-            kind,
-            node: None,
-            text,
-            is_accepted: false,
-        });
+        findings.push(Finding::new(kind, None, text));
     }
     findings
 }
@@ -93,13 +84,12 @@ fn check_role(node: &NodeInfo, report: Report<'_>) {
         let text = "it is a replica, which accepts no writes: only masters can vote";
         report(Kind::Replica, text.to_owned());
     }
-    if let Some(replicas) = node
-        .number("connected_slaves")
-        .filter(|replicas| *replicas > 0)
+    if let Some(replicas) = node.number("connected_slaves")
+        && replicas > 0
     {
         let text = format!(
-            "it has {replicas} replicas: after a failover, the newest locks may be missing on the new \
-             master"
+            "it has {replicas} replicas: after a failover, the newest locks may be missing on the \
+             new master"
         );
         report(Kind::Replicas, text);
     }
@@ -112,17 +102,19 @@ fn check_memory(node: &NodeInfo, report: Report<'_>) {
     let policy = node.field("maxmemory_policy").unwrap_or("noeviction");
     if policy != "noeviction" {
         let text = format!(
-            "its maxmemory-policy is {policy}, with a maxmemory of {limit} bytes: when the memory is full, \
-             it deletes held locks; use noeviction, or make sure that the memory never fills up"
+            "its maxmemory-policy is {policy}, with a maxmemory of {limit} bytes: when the memory \
+             is full, it deletes held locks; use noeviction, or make sure that the memory never \
+             fills up"
         );
         return report(Kind::Eviction, text);
     }
-    if node
-        .number("used_memory")
-        .is_some_and(|used| used / 9 >= limit / 10)
+    // At least 90 % of the limit, calculated so that it cannot overflow.
+    if let Some(used) = node.number("used_memory")
+        && used / 9 >= limit / 10
     {
         let text = format!(
-            "its maxmemory of {limit} bytes is nearly used up: when the memory is full, it grants no locks"
+            "its maxmemory of {limit} bytes is nearly used up: when the memory is full, it grants \
+             no locks"
         );
         report(Kind::Memory, text);
     }
@@ -134,24 +126,27 @@ fn check_persistence(node: &NodeInfo, ttl: Duration, report: Report<'_>) {
         (None, _) | (Some("1"), None | Some("always")) => return,
         (Some("1"), Some(fsync)) => {
             let text = format!(
-                "its appendfsync is {fsync}: after a power failure it has lost the newest locks, and \
-                 grants them again; use always, or let clients quarantine it after a restart"
+                "its appendfsync is {fsync}: after a power failure it has lost the newest locks, \
+                 and grants them again; use always, or let clients quarantine it after a restart"
             );
             report(Kind::Appendfsync, text);
         }
         _ => {
-            let text = "it does not write each lock to disk: after a restart it has lost the held locks, \
-                        and grants them again; use appendonly yes and appendfsync always, or let clients \
-                        quarantine it after a restart";
+            let text = "it does not write each lock to disk: after a restart it has lost the held \
+                        locks, and grants them again; use appendonly yes and appendfsync always, \
+                        or let clients quarantine it after a restart";
             report(Kind::NoPersistence, text.to_owned());
         }
     }
     let uptime = node.number("uptime_in_seconds").map(Duration::from_secs);
-    if let Some(uptime) = uptime.filter(|uptime| *uptime < ttl) {
-        let (uptime, ttl) = (display(uptime), display(ttl));
+    if let Some(uptime) = uptime
+        && uptime < ttl
+    {
+        let uptime = display(uptime);
+        let ttl = display(ttl);
         let text = format!(
-            "it started {uptime} ago, which is less than the TTL of {ttl}: it may have lost locks that \
-             are still held"
+            "it started {uptime} ago, which is less than the TTL of {ttl}: it may have lost locks \
+             that are still held"
         );
         report(Kind::Restarted, text);
     }
@@ -174,7 +169,8 @@ fn check_latency(node: &NodeInfo, ttl: Duration, timeout: Duration, report: Repo
     if latency > timeout / 2 {
         let timeout = display(timeout);
         let text = format!(
-            "it takes {time} to answer, and the timeout is {timeout}: under more load, its votes are lost"
+            "it takes {time} to answer, and the timeout is {timeout}: under more load, its votes \
+             are lost"
         );
         report(Kind::Slow, text);
     } else if latency > ttl / 20 {
@@ -196,9 +192,9 @@ fn check_clock(node: &NodeInfo, median: i64, report: Report<'_>) {
             "behind"
         };
         let text = format!(
-            "compared with this machine and the other nodes, its clock is {} {direction}: if a clock is \
-             corrected or drifts further, locks expire too early or too late, and new fencing tokens may be \
-             too small",
+            "compared with this machine and the other nodes, its clock is {} {direction}: if a \
+             clock is corrected or drifts further, locks expire too early or too late, and new \
+             fencing tokens may be too small",
             display(difference)
         );
         report(Kind::Clock, text);
@@ -210,15 +206,16 @@ fn check_count(nodes: usize) -> Option<(Kind, String)> {
         let text = "no lock can be acquired while the only node is down";
         return Some((Kind::SingleNode, text.to_owned()));
     }
-    nodes.is_multiple_of(2).then(|| {
-        let text = format!(
-            "{nodes} nodes tolerate the loss of {}, the same as {} nodes, and split votes are more \
+    if !nodes.is_multiple_of(2) {
+        return None;
+    }
+    let text = format!(
+        "{nodes} nodes tolerate the loss of {}, the same as {} nodes, and split votes are more \
              frequent: use an odd number",
-            nodes / 2 - 1,
-            nodes - 1
-        );
-        (Kind::EvenNumber, text)
-    })
+        nodes / 2 - 1,
+        nodes - 1
+    );
+    Some((Kind::EvenNumber, text))
 }
 
 /// The median offset of all clocks, including the local one.

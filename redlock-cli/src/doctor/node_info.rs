@@ -2,6 +2,7 @@
 
 use std::{
     collections::HashMap,
+    error::Error,
     time::{Duration, Instant, SystemTime},
 };
 
@@ -19,9 +20,9 @@ use redlocks::{
 };
 use serde_json::{Value, json};
 
-use super::Kind;
-use crate::duration::display;
+use crate::{duration::display, finding::Kind};
 
+/// What `doctor` has found out about a node, or about one master of a cluster.
 #[derive(Clone, Debug, Default)]
 pub(super) struct NodeInfo {
     pub(super) label: String,
@@ -63,7 +64,10 @@ impl NodeInfo {
         this.unreachable = this.ask(&node, config, timeout).await.err();
         // Skip the test lock on a replica, which rejects writes.
         if this.unreachable.is_none() && this.field("role") != Some("slave") {
-            this.lock_test = test_lock(node, prefix, timeout).await;
+            this.lock_test = match test_lock(node, prefix, timeout).await {
+                Ok(missing_features) => missing_features,
+                Err(error) => vec![(Kind::LockFailed, format!("a test lock failed: {error}"))],
+            };
         }
         this
     }
@@ -83,6 +87,43 @@ impl NodeInfo {
             self.lock_test.push((Kind::Rejected, error.to_string()));
         }
         self
+    }
+
+    /// A field of [`info`](Self::info).
+    pub(super) fn field(&self, name: &str) -> Option<&str> {
+        self.info.get(name).map(String::as_str)
+    }
+
+    /// A field of [`info`](Self::info), if it is a number.
+    pub(super) fn number(&self, name: &str) -> Option<u64> {
+        self.field(name)?.parse().ok()
+    }
+
+    /// Formats the label, version, latency and uptime for a terminal.
+    pub(super) fn line(&self) -> String {
+        let mut parts = vec![self.label.clone()];
+        if !self.masters.is_empty() {
+            parts.push(format!("{} masters", self.masters.len()));
+        }
+        if let Some(version) = self.version() {
+            parts.push(version);
+        }
+        if let Some(latency) = self.latency {
+            parts.push(format!("answers in {:.1} ms", latency.as_secs_f64() * 1e3));
+        }
+        if let Some(seconds) = self.number("uptime_in_seconds") {
+            parts.push(format!("up for {}", display(Duration::from_secs(seconds))));
+        }
+        parts.join(", ")
+    }
+
+    pub(super) fn to_json(&self) -> Value {
+        json!({
+            "node": self.label,
+            "version": self.version(),
+            "latency_ms": self.latency.map(|latency| latency.as_secs_f64() * 1e3),
+            "clock_ahead_ms": self.clock.map(|clock| clock.ahead / 1000),
+        })
     }
 
     /// Reads the state of the server, or returns why it is unusable. Stops at the first
@@ -164,10 +205,8 @@ impl NodeInfo {
         } else {
             self.denied.push("its role, memory and persistence (INFO)");
         }
-        match query(Command::new("CONFIG").arg("GET").arg("appendfsync"))
-            .await?
-            .as_deref()
-        {
+        let config_get = Command::new("CONFIG").arg("GET").arg("appendfsync");
+        match query(config_get).await?.as_deref() {
             Some([name, value]) if name == "appendfsync" => {
                 self.info.insert(name.clone(), sanitize(value));
             }
@@ -184,7 +223,8 @@ impl NodeInfo {
         }
         times.sort_unstable();
         self.latency = times.get(times.len() / 2).copied();
-        let (sent, local) = (Instant::now(), SystemTime::now());
+        let sent = Instant::now();
+        let local = SystemTime::now();
         if let Some([seconds, micros]) = query(Command::new("TIME")).await?.as_deref()
             && let (Ok(seconds), Ok(micros)) = (seconds.parse(), micros.parse())
         {
@@ -195,45 +235,12 @@ impl NodeInfo {
         Ok(())
     }
 
-    /// A field of [`info`](Self::info).
-    pub(super) fn field(&self, name: &str) -> Option<&str> {
-        self.info.get(name).map(String::as_str)
-    }
-
-    /// A field of [`info`](Self::info), if it is a number.
-    pub(super) fn number(&self, name: &str) -> Option<u64> {
-        self.field(name)?.parse().ok()
-    }
-
     fn version(&self) -> Option<String> {
-        let valkey = self
-            .field("valkey_version")
-            .map(|version| format!("Valkey {version}"));
-        valkey.or_else(|| {
-            self.field("redis_version")
-                .map(|version| format!("Redis {version}"))
-        })
-    }
-
-    /// Formats the label, version, latency and uptime for a terminal.
-    pub(super) fn line(&self) -> String {
-        let mut parts = vec![self.label.clone()];
-        parts.extend((!self.masters.is_empty()).then(|| format!("{} masters", self.masters.len())));
-        parts.extend(self.version());
-        let millis = self.latency.map(|latency| latency.as_secs_f64() * 1e3);
-        parts.extend(millis.map(|millis| format!("answers in {millis:.1} ms")));
-        let uptime = self.number("uptime_in_seconds").map(Duration::from_secs);
-        parts.extend(uptime.map(|uptime| format!("up for {}", display(uptime))));
-        parts.join(", ")
-    }
-
-    pub(super) fn to_json(&self) -> Value {
-        json!({
-            "node": self.label,
-            "version": self.version(),
-            "latency_ms": self.latency.map(|latency| latency.as_secs_f64() * 1e3),
-            "clock_ahead_ms": self.clock.map(|clock| clock.ahead / 1000),
-        })
+        if let Some(version) = self.field("valkey_version") {
+            return Some(format!("Valkey {version}"));
+        }
+        let version = self.field("redis_version")?;
+        Some(format!("Redis {version}"))
     }
 }
 
@@ -263,12 +270,8 @@ async fn query(
         Err(ClientError::Server(_)) => return Ok(None),
         Err(error) => return Err(error),
     };
-    Ok(Some(
-        values
-            .into_iter()
-            .filter_map(adapter::Value::into_text)
-            .collect(),
-    ))
+    let texts = values.into_iter().filter_map(adapter::Value::into_text);
+    Ok(Some(texts.collect()))
 }
 
 /// Removes control characters and cuts off long values.
@@ -280,19 +283,20 @@ fn sanitize(value: &str) -> String {
         .collect()
 }
 
-/// Sends each kind of request to a node, for a lock with a random name. Returns what has failed.
-async fn test_lock(node: RedisNode, prefix: &str, timeout: Duration) -> Vec<(Kind, String)> {
+/// Sends each kind of request to a node, for a lock with a random name. Returns the optional
+/// features that do not work, or an error if a plain lock does not.
+async fn test_lock(
+    node: RedisNode,
+    prefix: &str,
+    timeout: Duration,
+) -> Result<Vec<(Kind, String)>, Box<dyn Error>> {
     let node = node.counter_retention(RETENTION);
+    let ttl = Ttl::new(timeout.saturating_mul(8).clamp(RETENTION, Ttl::MAX.get()))?;
     let mut random = [0; Token::RANDOM_BYTES];
-    let ttl = Ttl::new(timeout.saturating_mul(8).clamp(RETENTION, Ttl::MAX.get()));
-    let (Ok(()), Ok(ttl)) = (OsRandom.fill(&mut random), ttl) else {
-        return Vec::new();
-    };
+    OsRandom.fill(&mut random)?;
     let token = Token::from_random(random);
     let name = format!("{prefix}{}", String::from_utf8_lossy(token.as_bytes()));
-    let Ok(resource) = Resource::new(name) else {
-        return Vec::new();
-    };
+    let resource = Resource::new(name)?;
     let send = async |operation| {
         let request = Request::new(&resource, token.clone(), operation);
         node.call(&request).await
@@ -305,9 +309,8 @@ async fn test_lock(node: RedisNode, prefix: &str, timeout: Duration) -> Vec<(Kin
     let locked = locked.await;
     // Release the lock even after an error, because the node may have set the key.
     let released = send(RELEASE).await;
-    if let Some(error) = locked.err().or(released.err()) {
-        return vec![(Kind::LockFailed, format!("a test lock failed: {error}"))];
-    }
+    locked?;
+    released?;
     let notified = node.subscribe(&resource).await;
     let fenced = send(Operation::Acquire {
         ttl,
@@ -317,27 +320,24 @@ async fn test_lock(node: RedisNode, prefix: &str, timeout: Duration) -> Vec<(Kin
     let released = send(RELEASE).await;
     let queued = test_queue(&node, &resource, &token, ttl).await;
     let listed = node.list(resource.as_str(), None).await;
-    let results = [
-        (
-            Kind::NoNotifications,
-            notified.err(),
-            "notify waiters, so waiting takes longer",
-        ),
-        (
-            Kind::NoFencing,
-            fenced.err().or(released.err()),
-            "issue fencing tokens",
-        ),
-        (Kind::NoListing, listed.err(), "list locks"),
-    ];
-    let failed = |(kind, error, text)| Some((kind, format!("it cannot {text}: {}", error?)));
-    let mut findings: Vec<_> = results.into_iter().filter_map(failed).collect();
+    let mut findings = Vec::new();
+    if let Err(error) = notified {
+        let text = format!("it cannot notify waiters, so waiting takes longer: {error}");
+        findings.push((Kind::NoNotifications, text));
+    }
+    if let Err(error) = fenced.and(released) {
+        let text = format!("it cannot issue fencing tokens: {error}");
+        findings.push((Kind::NoFencing, text));
+    }
+    if let Err(error) = listed {
+        findings.push((Kind::NoListing, format!("it cannot list locks: {error}")));
+    }
     if !queued.unwrap_or(false) {
         let text = "it cannot store a queue, so waiters are not served in order: \
                     allow +exists +zadd +zrem +zrange +zcard ~redlocks:queue*";
         findings.push((Kind::NoQueue, text.to_owned()));
     }
-    findings
+    Ok(findings)
 }
 
 /// Returns whether a release reserves the lock for a ticket. A node does not report errors about
@@ -353,12 +353,9 @@ async fn test_queue(
         Operation::Acquire { ttl, fence: None },
         Operation::Release { notify: true },
     ] {
-        let request = Request::new(resource, token.clone(), operation);
-        node.call(&Request {
-            ticket: Some(ticket),
-            ..request
-        })
-        .await?;
+        let mut request = Request::new(resource, token.clone(), operation);
+        request.ticket = Some(ticket);
+        node.call(&request).await?;
     }
     let key = node.inspect(resource).await;
     node.leave_queue(&resource.into(), ticket).await?;

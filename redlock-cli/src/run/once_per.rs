@@ -35,7 +35,7 @@ impl<'a> ScheduledStart<'a> {
         }
         let started = SystemTime::now()
             .duration_since(UNIX_EPOCH)
-            .unwrap_or_default()
+            .map_err(|_| Outcome::failed("the clock of this machine shows a time before 1970"))?
             .as_millis();
         // Another host reads the mark only after its wait for the lock.
         let needed = period.saturating_add(args.wait.unwrap_or(period));
@@ -54,17 +54,14 @@ impl<'a> ScheduledStart<'a> {
         let marks = self.slots().map(|slot| redlock.inspect(self.mark(slot)));
         let marks = try_join_all(marks).await?;
         // One node is enough: nothing sets a mark before the command has succeeded.
-        let mut starts = marks
-            .iter()
-            .flat_map(|mark| mark.nodes())
-            .filter_map(|node| {
-                let Ok(KeyState::Held { token, .. }) = node.answer() else {
-                    return None;
-                };
-                token.owner()?.parse().ok()
-            });
-        if starts.any(|started| self.is_same_run(started)) {
-            return Ok(true);
+        for node in marks.iter().flat_map(|mark| mark.nodes()) {
+            if let Ok(KeyState::Held { token, .. }) = node.answer()
+                && let Some(owner) = token.owner()
+                && let Ok(started) = owner.parse()
+                && self.is_same_run(started)
+            {
+                return Ok(true);
+            }
         }
         match marks
             .iter()
@@ -76,11 +73,11 @@ impl<'a> ScheduledStart<'a> {
     }
 
     pub(super) async fn mark_done(&self, redlock: &Redlock) -> Result<(), Error> {
-        let mark = redlock
+        let guard = redlock
             .lock(self.mark(self.slot()))
-            .owner(self.started.to_string());
-        let mark = mark.ttl(self.mark_ttl).renewal(Renewal::off());
-        let guard = mark
+            .owner(self.started.to_string())
+            .ttl(self.mark_ttl)
+            .renewal(Renewal::off())
             .timeout(TIME_TO_MARK)
             .retry(Retry::default().unlimited())
             .await?;

@@ -42,8 +42,8 @@ pub(super) struct ProcessGroup {
     /// which keeps the ID from being reused while signals may still be sent to it.
     id: Pid,
     child_changed: unix::Signal,
-    /// The exit code of the command, or the signal that has ended it.
-    pub(super) status: Option<Result<u8, i32>>,
+    /// `None` while the command runs, or if waiting for it has failed.
+    pub(super) status: Option<Exit>,
     /// Whether all processes have ended. Then the id may belong to another group, which must not
     /// get signals.
     has_ended: bool,
@@ -53,6 +53,13 @@ pub(super) struct ProcessGroup {
     watchdog: Option<Watchdog>,
     #[cfg(target_os = "linux")]
     members: GroupMembers,
+}
+
+/// How a command has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Exit {
+    Code(u8),
+    Signal(i32),
 }
 
 impl ProcessGroup {
@@ -69,7 +76,7 @@ impl ProcessGroup {
         let deadline = SystemTime::now() + guard.remaining();
         let deadline = deadline
             .duration_since(SystemTime::UNIX_EPOCH)
-            .unwrap_or_default();
+            .map_err(io::Error::other)?;
         let mut command = Command::new(program);
         command
             .args(rest)
@@ -85,37 +92,6 @@ impl ProcessGroup {
             command.env_remove("REDLOCK_NODES");
         }
         Self::spawn(&mut command)
-    }
-
-    fn spawn(command: &mut Command) -> io::Result<Self> {
-        // This process may have been started with SIGCHLD ignored. Then children would leave no
-        // exit status, and would inherit the setting. So the handler must be installed before the
-        // first child is started.
-        let child_changed = unix::signal(SignalKind::child())?;
-        let mut watchdog = match Watchdog::start() {
-            Ok(watchdog) => Some(watchdog),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                print_message("without /bin/sh, the command keeps running if redlock is killed");
-                None
-            }
-            Err(error) => return Err(error),
-        };
-        // Unblock the signals while spawning, because the child inherits the signal mask.
-        let leader = unblock_signals(|| command.process_group(0).spawn())?;
-        let id = Pid::from_child(&leader);
-        if let Some(watchdog) = &mut watchdog {
-            watchdog.watch(id);
-        }
-        Ok(Self {
-            id,
-            child_changed,
-            status: None,
-            has_ended: false,
-            terminal: Terminal::open(id).inspect(Terminal::offer),
-            watchdog,
-            #[cfg(target_os = "linux")]
-            members: GroupMembers::new(id),
-        })
     }
 
     /// Waits until the command has ended. Meanwhile, handles its suspensions and reaps other
@@ -140,92 +116,20 @@ impl ProcessGroup {
         }
     }
 
-    /// Records the status if the command has ended. If it was suspended, returns the signal.
-    fn update_status(&mut self) -> io::Result<Option<i32>> {
-        #[cfg(target_os = "linux")]
-        self.reap_orphans();
-        if self.status.is_some() {
-            return Ok(None);
-        }
-        let Some(status) = command_status(self.id)? else {
-            return Ok(None);
-        };
-        let code = status
-            .exit_status()
-            .map(|code| Ok(u8::try_from(code).unwrap_or(u8::MAX)));
-        self.status = code.or(status.terminating_signal().map(Err));
-        Ok(status.stopping_signal())
-    }
-
-    /// Returns whether there may be children left besides the command and the watchdog.
-    #[cfg(target_os = "linux")]
-    fn reap_orphans(&self) -> bool {
-        let watchdog = self.watchdog.as_ref().map(Watchdog::id);
-        reap_orphans(|child| child != self.id && Some(child) != watchdog)
-    }
-
     /// Whether any process of the group is running.
     pub(super) fn is_alive(&mut self) -> bool {
         // Errors are ignored here because `Self::wait` reports them.
         let _ = self.update_status();
-        self.has_ended = self.has_ended || self.check_ended();
+        if !self.has_ended {
+            self.has_ended = self.check_ended();
+        }
         !self.has_ended
-    }
-
-    fn check_ended(&mut self) -> bool {
-        #[cfg(target_os = "linux")]
-        {
-            // This process adopts all orphans, so if it has no other children, nothing is left
-            // running.
-            if self.status.is_some() && !self.reap_orphans() {
-                return true;
-            }
-            if let Some(mut have_ended) = self.members.have_ended() {
-                if have_ended {
-                    // The check may have missed a process that started during it. After SIGKILL, no
-                    // new one can start.
-                    self.signal(Signal::KILL);
-                    have_ended = self.members.have_ended() == Some(true);
-                }
-                return have_ended;
-            }
-        }
-        // Without procfs, zombies count as running. So all children that have ended are reaped,
-        // even the command.
-        while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
-        // Any other error, such as a missing permission, means that there is a process.
-        test_kill_process_group(self.id) == Err(Errno::SRCH)
-    }
-
-    /// Handles a suspended command. If it needs the terminal, moves it to the foreground. After
-    /// Ctrl-Z, suspends this process's own shell job too, until `fg` sends SIGCONT.
-    fn suspended(&self, signal: i32) {
-        // Without a terminal, the command was suspended on purpose. It keeps the lock.
-        let Some(terminal) = &self.terminal else {
-            return;
-        };
-        if [Signal::TTIN, Signal::TTOU]
-            .map(Signal::as_raw)
-            .contains(&signal)
-        {
-            if terminal.give() {
-                self.signal(Signal::CONT);
-            } else {
-                let _ = unblock_signals(|| kill_current_process_group(Signal::TTIN));
-            }
-        } else if getsid(None) == Ok(getpgrp()) {
-            // There is no shell that could continue the job, so Ctrl-Z has no effect.
-            self.signal(Signal::CONT);
-        } else {
-            terminal.take_back();
-            let _ = kill_current_process_group(Signal::STOP);
-        }
     }
 
     /// After Ctrl-C, interrupts the script or pipeline to which this process belongs: if the
     /// command was in the foreground, nothing else got the signal.
     pub(super) fn pass_on_interrupt(&self) {
-        let is_interrupted = self.status == Some(Err(Signal::INT.as_raw()));
+        let is_interrupted = self.status == Some(Exit::Signal(Signal::INT.as_raw()));
         if is_interrupted && self.terminal.as_ref().is_some_and(Terminal::is_given) {
             let _ = kill_current_process_group(Signal::INT);
         }
@@ -258,6 +162,115 @@ impl ProcessGroup {
         self.signal(Signal::KILL);
         self.ends_before(runtime, runtime.now().after(KILL_TIMEOUT))
             .await
+    }
+
+    fn spawn(command: &mut Command) -> io::Result<Self> {
+        // This process may have been started with SIGCHLD ignored. Then children would leave no
+        // exit status, and would inherit the setting. So the handler must be installed before the
+        // first child is started.
+        let child_changed = unix::signal(SignalKind::child())?;
+        let mut watchdog = match Watchdog::start() {
+            Ok(watchdog) => Some(watchdog),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                print_message("without /bin/sh, the command keeps running if redlock is killed");
+                None
+            }
+            Err(error) => return Err(error),
+        };
+        // Unblock the signals while spawning, because the child inherits the signal mask.
+        let leader = unblock_signals(|| command.process_group(0).spawn())?;
+        let id = Pid::from_child(&leader);
+        if let Some(watchdog) = &mut watchdog {
+            watchdog.watch(id);
+        }
+        let terminal = Terminal::open(id);
+        if let Some(terminal) = &terminal {
+            terminal.offer();
+        }
+        Ok(Self {
+            id,
+            child_changed,
+            status: None,
+            has_ended: false,
+            terminal,
+            watchdog,
+            #[cfg(target_os = "linux")]
+            members: GroupMembers::new(id),
+        })
+    }
+
+    /// Records the status if the command has ended. If it was suspended, returns the signal.
+    fn update_status(&mut self) -> io::Result<Option<i32>> {
+        #[cfg(target_os = "linux")]
+        self.reap_orphans();
+        if self.status.is_some() {
+            return Ok(None);
+        }
+        let Some(status) = command_status(self.id)? else {
+            return Ok(None);
+        };
+        if let Some(code) = status.exit_status() {
+            self.status = Some(Exit::Code(u8::try_from(code).unwrap_or(u8::MAX)));
+        } else if let Some(signal) = status.terminating_signal() {
+            self.status = Some(Exit::Signal(signal));
+        }
+        Ok(status.stopping_signal())
+    }
+
+    /// Returns whether there may be children left besides the command and the watchdog.
+    #[cfg(target_os = "linux")]
+    fn reap_orphans(&self) -> bool {
+        let watchdog = self.watchdog.as_ref().map(Watchdog::id);
+        reap_orphans(|child| child != self.id && Some(child) != watchdog)
+    }
+
+    fn check_ended(&mut self) -> bool {
+        #[cfg(target_os = "linux")]
+        {
+            // This process adopts all orphans, so if it has no other children, nothing is left
+            // running.
+            if self.status.is_some() && !self.reap_orphans() {
+                return true;
+            }
+            match self.members.have_ended() {
+                Some(true) => {
+                    // The check may have missed a process that started during it. After SIGKILL, no
+                    // new one can start.
+                    self.signal(Signal::KILL);
+                    return self.members.have_ended() == Some(true);
+                }
+                Some(false) => return false,
+                None => {}
+            }
+        }
+        // Without procfs, zombies count as running. So all children that have ended are reaped,
+        // even the command.
+        while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
+        // Any other error, such as a missing permission, means that there is a process.
+        test_kill_process_group(self.id) == Err(Errno::SRCH)
+    }
+
+    /// Handles a suspended command. If it needs the terminal, moves it to the foreground. After
+    /// Ctrl-Z, suspends this process's own shell job too, until `fg` sends SIGCONT.
+    fn suspended(&self, signal: i32) {
+        // Without a terminal, the command was suspended on purpose. It keeps the lock.
+        let Some(terminal) = &self.terminal else {
+            return;
+        };
+        let needs_terminal = signal == Signal::TTIN.as_raw() || signal == Signal::TTOU.as_raw();
+        if needs_terminal {
+            if terminal.give() {
+                self.signal(Signal::CONT);
+            } else {
+                let _ = unblock_signals(|| kill_current_process_group(Signal::TTIN));
+            }
+        } else if getsid(None) == Ok(getpgrp()) {
+            // There is no shell that could continue the job, so Ctrl-Z has no effect.
+            self.signal(Signal::CONT);
+        } else {
+            terminal.take_back();
+            let _ = kill_current_process_group(Signal::STOP);
+        }
     }
 
     async fn ends_before(&mut self, runtime: &dyn Runtime, deadline: Moment) -> bool {

@@ -19,8 +19,13 @@ pub(super) fn reap_orphans(is_adopted: impl Fn(Pid) -> bool) -> bool {
             .split_whitespace()
             .filter_map(|id| Pid::from_raw(id.parse().ok()?));
         let others: Vec<_> = ids.filter(|id| is_adopted(*id)).collect();
-        let is_reaped = |id: &Pid| matches!(waitpid(Some(*id), WaitOptions::NOHANG), Ok(Some(_)));
-        if others.iter().filter(|id| is_reaped(id)).count() == 0 {
+        let mut has_reaped = false;
+        for id in &others {
+            if let Ok(Some(_)) = waitpid(Some(*id), WaitOptions::NOHANG) {
+                has_reaped = true;
+            }
+        }
+        if !has_reaped {
             return !others.is_empty();
         }
         // Check again: this process has adopted the children of those that were just reaped.

@@ -41,7 +41,10 @@ impl Terminal {
     /// Hands the foreground from this process to the command. Returns whether the command is now in
     /// the foreground.
     pub(super) fn give(&self) -> bool {
-        self.is_given() || self.move_foreground(getpgrp(), self.command)
+        if self.is_given() {
+            return true;
+        }
+        self.move_foreground(getpgrp(), self.command)
     }
 
     /// Takes the foreground back from the command, if the command has it.
@@ -55,7 +58,10 @@ impl Terminal {
     }
 
     fn move_foreground(&self, from: Pid, to: Pid) -> bool {
-        tcgetpgrp(&self.device) == Ok(from) && tcsetpgrp(&self.device, to).is_ok()
+        if tcgetpgrp(&self.device) != Ok(from) {
+            return false;
+        }
+        tcsetpgrp(&self.device, to).is_ok()
     }
 }
 

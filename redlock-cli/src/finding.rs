@@ -1,0 +1,183 @@
+//! What `doctor` finds, and the names by which `--accept` refers to it: [`Finding`] and [`Kind`].
+
+use anstyle::{AnsiColor, Style};
+use clap::ValueEnum;
+use serde_json::{Value, json};
+
+use crate::outcome::{MAX_FINDING, single_line};
+
+/// A problem, risk or note about one node, or about all of them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Finding {
+    pub(crate) kind: Kind,
+    /// The label of the node; `None` if the finding is about all nodes.
+    pub(crate) node: Option<String>,
+    pub(crate) text: String,
+    /// Whether the user has accepted this finding, so that it does not affect the exit code.
+    pub(crate) is_accepted: bool,
+}
+
+impl Finding {
+    /// A finding that the user has not accepted.
+    pub(crate) const fn new(kind: Kind, node: Option<String>, text: String) -> Self {
+        Self {
+            kind,
+            node,
+            text,
+            is_accepted: false,
+        }
+    }
+
+    /// The severity, or [`Severity::Note`] if the finding is accepted.
+    pub(crate) fn open_severity(&self) -> Severity {
+        if self.is_accepted {
+            Severity::Note
+        } else {
+            self.kind.severity()
+        }
+    }
+
+    /// Formats the finding with colours. They are removed if the output is not a terminal.
+    pub(crate) fn line(&self) -> String {
+        let style = match self.open_severity() {
+            Severity::Problem => AnsiColor::Red.on_default().bold(),
+            Severity::Risk => AnsiColor::Yellow.on_default(),
+            Severity::Note => Style::new().dimmed(),
+        };
+        let severity = name_of(self.kind.severity());
+        let name = name_of(self.kind);
+        let accepted = if self.is_accepted { ", accepted" } else { "" };
+        let text = single_line(&self.text, MAX_FINDING);
+        format!("  {style}{severity} [{name}]{accepted}{style:#}: {text}")
+    }
+
+    pub(crate) fn to_json(&self) -> Value {
+        json!({
+            "severity": name_of(self.kind.severity()),
+            "name": name_of(self.kind),
+            "node": self.node,
+            "text": self.text,
+            "accepted": self.is_accepted,
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Severity {
+    /// The node cannot vote, or its votes are worthless.
+    Problem,
+    /// Two clients may hold the same lock, or locks are slower than necessary.
+    Risk,
+    /// For information only.
+    Note,
+}
+
+/// What a finding is about. The name in the output and for `--accept` is that of the variant, as in
+/// `no-persistence`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Kind {
+    // Problems:
+    Unreachable,
+    LockFailed,
+    Rejected,
+    SameServer,
+    Replica,
+    OldVersion,
+    // Risks:
+    Eviction,
+    NoPersistence,
+    Appendfsync,
+    Restarted,
+    Memory,
+    Slow,
+    Clock,
+    EvenNumber,
+    SingleNode,
+    NoNotifications,
+    // Notes:
+    NoFencing,
+    NoQueue,
+    NoListing,
+    Replicas,
+    InfoDenied,
+}
+
+impl Kind {
+    /// Whether a quarantine removes this risk.
+    pub(crate) const fn is_about_restarts(self) -> bool {
+        matches!(
+            self,
+            Self::NoPersistence | Self::Appendfsync | Self::Restarted
+        )
+    }
+
+    /// Parses the name of a risk, for `--accept`.
+    pub(crate) fn parse_risk(name: &str) -> Result<Self, String> {
+        let mut risks = Vec::new();
+        for &kind in Self::value_variants() {
+            if kind.severity() != Severity::Risk {
+                continue;
+            }
+            if name_of(kind) == name {
+                return Ok(kind);
+            }
+            risks.push(name_of(kind));
+        }
+        Err(format!("the risks are {}", risks.join(", ")))
+    }
+
+    fn severity(self) -> Severity {
+        match self {
+            Self::Unreachable
+            | Self::LockFailed
+            | Self::Rejected
+            | Self::SameServer
+            | Self::Replica
+            | Self::OldVersion => Severity::Problem,
+            Self::Eviction
+            | Self::NoPersistence
+            | Self::Appendfsync
+            | Self::Restarted
+            | Self::Memory
+            | Self::Slow
+            | Self::Clock
+            | Self::EvenNumber
+            | Self::SingleNode
+            | Self::NoNotifications => Severity::Risk,
+            Self::NoFencing
+            | Self::NoQueue
+            | Self::NoListing
+            | Self::Replicas
+            | Self::InfoDenied => Severity::Note,
+        }
+    }
+}
+
+/// The name of a variant in kebab case.
+fn name_of(variant: impl ValueEnum) -> String {
+    let value = variant
+        .to_possible_value()
+        .expect("no variant has #[value(skip)]");
+    value.get_name().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_risks_can_be_accepted() {
+        assert_eq!(Kind::parse_risk("no-persistence"), Ok(Kind::NoPersistence));
+        assert_eq!(
+            Kind::parse_risk("no-notifications"),
+            Ok(Kind::NoNotifications)
+        );
+        for other in ["old-version", "no-fencing", "odd", ""] {
+            let error = Kind::parse_risk(other).unwrap_err();
+            assert!(
+                error.contains("no-persistence, appendfsync"),
+                "{other}: {error}"
+            );
+        }
+    }
+}
