@@ -26,8 +26,8 @@ use redlock_core::{
 /// let sim = SimRuntime::new(1);
 /// let cache = MemoryCache::new(sim.shared());
 /// let second = Duration::from_secs(1);
-/// let freshness = CacheLifetime::new(second, 2 * second)?;
-/// sim.block_on(cache.write("rates", b"1.08", freshness)).unwrap();
+/// let lifetime = CacheLifetime::new(second, 2 * second)?;
+/// sim.block_on(cache.write("rates", b"1.08", lifetime)).unwrap();
 ///
 /// let age = || sim.block_on(cache.read("rates")).unwrap().map(|cached| cached.age);
 /// assert_eq!(age(), Some(CacheAge::Fresh));
@@ -39,24 +39,6 @@ use redlock_core::{
 /// ```
 #[derive(Clone)]
 pub struct MemoryCache(Arc<Inner>);
-
-struct Inner {
-    runtime: Arc<dyn Runtime>,
-    state: Mutex<State>,
-}
-
-#[derive(Default)]
-struct State {
-    entries: HashMap<String, CachedValue>,
-    faults: [CacheFault; 2],
-    calls: [usize; 2],
-}
-
-struct CachedValue {
-    value: Vec<u8>,
-    end: Moment,
-    stale_for: Duration,
-}
 
 /// A fault that affects all reads or all writes of a [`MemoryCache`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -92,24 +74,24 @@ impl MemoryCache {
 
     /// From now on, this fault affects all reads.
     pub fn fault_reads(&self, fault: CacheFault) {
-        self.state().faults[READ] = fault;
+        self.state().reads.fault = fault;
     }
 
     /// From now on, this fault affects all writes.
     pub fn fault_writes(&self, fault: CacheFault) {
-        self.state().faults[WRITE] = fault;
+        self.state().writes.fault = fault;
     }
 
     /// The number of reads so far, including failed ones.
     #[must_use]
     pub fn reads(&self) -> usize {
-        self.state().calls[READ]
+        self.state().reads.count
     }
 
     /// The number of writes so far, including failed ones.
     #[must_use]
     pub fn writes(&self) -> usize {
-        self.state().calls[WRITE]
+        self.state().writes.count
     }
 
     /// Deletes the value of this key, as an eviction does.
@@ -117,13 +99,8 @@ impl MemoryCache {
         self.state().entries.remove(key);
     }
 
-    /// Counts a call, and applies its fault.
-    async fn begin(&self, kind: usize) -> Result<(), CacheError> {
-        let fault = {
-            let mut state = self.state();
-            state.calls[kind] += 1;
-            state.faults[kind]
-        };
+    /// Delays or fails a call.
+    async fn inject(&self, fault: CacheFault) -> Result<(), CacheError> {
         match fault {
             CacheFault::None => Ok(()),
             CacheFault::Fail => Err(CacheError::new("the test made this call fail")),
@@ -146,34 +123,30 @@ impl MemoryCache {
 #[async_trait]
 impl Cache for MemoryCache {
     async fn read(&self, key: &str) -> Result<Option<CacheEntry>, CacheError> {
-        self.begin(READ).await?;
+        let fault = self.state().reads.begin();
+        self.inject(fault).await?;
         let now = self.0.runtime.now();
         let state = self.state();
         let entry = state.entries.get(key).filter(|entry| entry.end > now);
-        Ok(entry.map(
-            |CachedValue {
-                 value,
-                 end,
-                 stale_for,
-             }| CacheEntry {
-                value: value.clone(),
-                age: CacheAge::of(end.since(now), *stale_for),
-            },
-        ))
+        Ok(entry.map(|entry| CacheEntry {
+            value: entry.value.clone(),
+            age: CacheAge::of(entry.end.since(now), entry.stale_for),
+        }))
     }
 
     async fn write(
         &self,
         key: &str,
         value: &[u8],
-        freshness: CacheLifetime,
+        lifetime: CacheLifetime,
     ) -> Result<(), CacheError> {
-        self.begin(WRITE).await?;
-        let end = self.0.runtime.now().after(freshness.kept_for());
+        let fault = self.state().writes.begin();
+        self.inject(fault).await?;
+        let end = self.0.runtime.now().after(lifetime.kept_for());
         let entry = CachedValue {
             value: value.to_vec(),
             end,
-            stale_for: freshness.stale_for(),
+            stale_for: lifetime.stale_for(),
         };
         self.state().entries.insert(key.to_owned(), entry);
         Ok(())
@@ -186,6 +159,35 @@ impl fmt::Debug for MemoryCache {
     }
 }
 
-// Indices of `State::faults` and `State::calls`.
-const READ: usize = 0;
-const WRITE: usize = 1;
+struct Inner {
+    runtime: Arc<dyn Runtime>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    entries: HashMap<String, CachedValue>,
+    reads: Calls,
+    writes: Calls,
+}
+
+/// How the calls of one kind behave, and how many there were.
+#[derive(Default)]
+struct Calls {
+    fault: CacheFault,
+    count: usize,
+}
+
+impl Calls {
+    /// Counts a call, and returns its fault.
+    const fn begin(&mut self) -> CacheFault {
+        self.count += 1;
+        self.fault
+    }
+}
+
+struct CachedValue {
+    value: Vec<u8>,
+    end: Moment,
+    stale_for: Duration,
+}

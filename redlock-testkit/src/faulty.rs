@@ -41,7 +41,8 @@ pub use self::fault::{Chances, Fault, RequestKind};
 /// let node = FaultyNode::new(memory.clone(), sim.shared());
 /// node.script(RequestKind::Acquire, [Fault::LoseReply]);
 ///
-/// let (orders, token) = (Resource::new("orders")?, Token::from_bytes(*b"t")?);
+/// let orders = Resource::new("orders")?;
+/// let token = Token::from_bytes(*b"t")?;
 /// let ttl = Ttl::new(Duration::from_secs(10))?;
 /// assert!(sim.block_on(node.acquire(&orders, &token, ttl)).is_err());
 /// assert_eq!(memory.keys().len(), 1, "but the node has granted it");

@@ -193,9 +193,8 @@ impl HoldRecord {
     }
 
     fn change(&self, change: impl FnOnce(&mut Hold)) {
-        if let Some(hold) = self.history.events().holds.get_mut(self.index) {
-            change(hold);
-        }
+        // Holds are never removed, so the index stays valid.
+        change(&mut self.history.events().holds[self.index]);
     }
 }
 

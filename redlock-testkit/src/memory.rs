@@ -20,10 +20,7 @@ use redlock_core::{
 };
 
 pub use self::controls::{CallCounts, Key};
-use self::{
-    state::{Health, State},
-    subscribers::Message,
-};
+use self::state::{Health, State};
 use crate::{
     clock::ServerTime,
     notifications::{NotificationBuffer, NotificationStream, SinkHandle},
@@ -53,7 +50,8 @@ use crate::{
 ///
 /// let sim = SimRuntime::new(1);
 /// let node = MemoryNode::new("a", sim.shared());
-/// let (orders, token) = (Resource::new("orders")?, Token::from_bytes(*b"t")?);
+/// let orders = Resource::new("orders")?;
+/// let token = Token::from_bytes(*b"t")?;
 /// let ttl = Ttl::new(std::time::Duration::from_secs(10))?;
 ///
 /// let vote = sim.block_on(node.acquire(&orders, &token, ttl)).unwrap();
@@ -66,14 +64,6 @@ use crate::{
 /// ```
 #[derive(Clone)]
 pub struct MemoryNode(Arc<Inner>);
-
-struct Inner {
-    label: Arc<str>,
-    /// Different for each node of this process.
-    number: u64,
-    runtime: Arc<dyn Runtime>,
-    state: Mutex<State>,
-}
 
 /// Creates a [`Redlock`](redlock_core::Redlock) with this many nodes in memory, for tests without a
 /// server.
@@ -121,6 +111,14 @@ pub fn in_memory() -> redlock_core::RedlockBuilder {
     redlock_core::Redlock::builder().node(node)
 }
 
+struct Inner {
+    label: Arc<str>,
+    /// Different for each node of this process.
+    number: u64,
+    runtime: Arc<dyn Runtime>,
+    state: Mutex<State>,
+}
+
 impl MemoryNode {
     /// An empty node on the clock of `runtime`.
     #[must_use]
@@ -156,6 +154,30 @@ impl MemoryNode {
         (1..=nodes)
             .map(|number| Self::named(format!("node-{number}")))
             .collect()
+    }
+
+    /// Adds a subscription. Ends it with [`unsubscribe`](Self::unsubscribe).
+    pub(crate) async fn add_subscriber(
+        &self,
+        resource: &Resource,
+        subscriber: SinkHandle,
+    ) -> Result<(), NodeError> {
+        let resource = resource.clone();
+        self.send(move |state, _| state.subscribe(&resource, subscriber))
+            .await
+    }
+
+    pub(crate) fn unsubscribe(&self, resource: &Resource, subscriber: &SinkHandle) {
+        self.state().subscribers.remove(resource, subscriber);
+    }
+
+    /// Whether the server receives requests: it has not crashed.
+    pub(crate) fn is_reachable(&self) -> bool {
+        self.state().health != Health::Down
+    }
+
+    pub(crate) fn error(&self, kind: FailureKind) -> NodeError {
+        NodeError::new(Arc::clone(&self.0.label), kind)
     }
 
     /// Sends a request to the server.
@@ -207,32 +229,10 @@ impl MemoryNode {
             let result = update(&mut state);
             (result, state.subscribers.take_outgoing())
         };
-        messages.into_iter().for_each(Message::send);
+        for message in messages {
+            message.send();
+        }
         result
-    }
-
-    /// Adds a subscription. Ends it with [`unsubscribe`](Self::unsubscribe).
-    pub(crate) async fn add_subscriber(
-        &self,
-        resource: &Resource,
-        subscriber: SinkHandle,
-    ) -> Result<(), NodeError> {
-        let resource = resource.clone();
-        self.send(move |state, _| state.subscribe(&resource, subscriber))
-            .await
-    }
-
-    pub(crate) fn unsubscribe(&self, resource: &Resource, subscriber: &SinkHandle) {
-        self.state().subscribers.remove(resource, subscriber);
-    }
-
-    /// Whether the server receives requests: it has not crashed.
-    pub(crate) fn is_reachable(&self) -> bool {
-        self.state().health != Health::Down
-    }
-
-    pub(crate) fn error(&self, kind: FailureKind) -> NodeError {
-        NodeError::new(Arc::clone(&self.0.label), kind)
     }
 
     fn now(&self) -> Moment {
@@ -276,12 +276,11 @@ impl LockNode for MemoryNode {
         let server_id = ServerId::new(u128::from(self.0.number) << 64 | u128::from(state.starts));
         let max_ttl = state.restart_policy.max_ttl();
         let reports_uptime = state.reports_uptime && max_ttl.is_none();
-        state
-            .capabilities
-            .iter()
-            .copied()
-            .fold(NodeInfo::new(), NodeInfo::with)
-            .with_server_id(Some(server_id))
+        let mut info = NodeInfo::new();
+        for &capability in &state.capabilities {
+            info = info.with(capability);
+        }
+        info.with_server_id(Some(server_id))
             .with_max_ttl(max_ttl)
             .with_volatile_uptime(reports_uptime.then(|| now.since(state.started)))
     }
@@ -291,7 +290,8 @@ impl LockNode for MemoryNode {
         resource: &Resource,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
         let buffer = Arc::new(NotificationBuffer::default());
-        let (node, subscribed) = (self.clone(), resource.clone());
+        let node = self.clone();
+        let subscribed = resource.clone();
         let sink = Arc::<NotificationBuffer>::clone(&buffer);
         let stream = NotificationStream::new(buffer, sink, move |subscriber| {
             node.unsubscribe(&subscribed, subscriber);
@@ -314,7 +314,8 @@ impl LockNode for MemoryNode {
     }
 
     async fn list(&self, prefix: &str, from: Option<&Cursor>) -> Result<LockPage, NodeError> {
-        let (prefix, from) = (prefix.to_owned(), from.cloned());
+        let prefix = prefix.to_owned();
+        let from = from.cloned();
         self.send(move |state, now| state.list(&prefix, from.as_ref(), now))
             .await
     }

@@ -1,4 +1,4 @@
-//! A mock of the node port: [`MockLockNode`].
+//! A node whose calls a test expects and answers one by one: [`MockLockNode`].
 
 // The generated code is not linted.
 #![allow(missing_docs, clippy::all, unnameable_types, unreachable_pub)]
@@ -53,7 +53,7 @@ mockall::mock! {
     }
 }
 
-// Written by hand, because `mockall` cannot mock the `from` parameter of `list`.
+// Not generated, because `mockall` cannot mock the `from` parameter of `list`.
 #[deny(clippy::missing_trait_methods)]
 #[async_trait]
 impl LockNode for MockLockNode {

@@ -1,3 +1,5 @@
+//! One method for each kind of request to a node: [`NodeExt`].
+
 use std::time::Duration;
 
 use redlock_core::{
@@ -13,12 +15,8 @@ pub trait NodeExt: LockNode {
         token: &Token,
         ttl: Ttl,
     ) -> impl Future<Output = Result<Vote, NodeError>> + Send {
-        vote(
-            self,
-            resources,
-            token,
-            Operation::Acquire { ttl, fence: None },
-        )
+        let operation = Operation::Acquire { ttl, fence: None };
+        vote(self, resources, token, operation)
     }
 
     /// Sends [`Operation::Acquire`] with a fence.
@@ -29,15 +27,11 @@ pub trait NodeExt: LockNode {
         ttl: Ttl,
         fence: Fence,
     ) -> impl Future<Output = Result<Vote, NodeError>> + Send {
-        vote(
-            self,
-            resources,
-            token,
-            Operation::Acquire {
-                ttl,
-                fence: Some(fence),
-            },
-        )
+        let operation = Operation::Acquire {
+            ttl,
+            fence: Some(fence),
+        };
+        vote(self, resources, token, operation)
     }
 
     /// Sends [`Operation::RaiseFence`].

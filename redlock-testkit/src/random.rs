@@ -16,7 +16,8 @@ use redlock_core::{Random, RandomError};
 /// use redlock_core::Random;
 /// use redlock_testkit::SimRandom;
 ///
-/// let (mut a, mut b) = ([0; 20], [0; 20]);
+/// let mut a = [0; 20];
+/// let mut b = [0; 20];
 /// SimRandom::new(7).fill(&mut a)?;
 /// SimRandom::new(7).fill(&mut b)?;
 /// assert_eq!(a, b);

@@ -1,14 +1,17 @@
 //! Simulation in virtual time: [`SimRuntime`], its clients, and a simulated network.
 
 mod client;
+mod cluster;
 mod event_log;
 mod executor;
 mod link;
+mod mutex;
 mod network;
 mod ready_queue;
 mod sleep;
 mod state;
 mod subscription;
+mod transport;
 
 use std::{
     fmt,
@@ -22,17 +25,13 @@ use std::{
 use futures::future::BoxFuture;
 use redlock_core::{Moment, NoRuntime, Runtime};
 
-pub use self::{
-    client::SimClient,
-    link::SimLink,
-    network::{Network, SimCluster},
-};
+pub use self::{client::SimClient, cluster::SimCluster, link::SimLink, network::Network};
 use self::{
     executor::{Executor, Step},
     sleep::SimSleep,
     state::MAIN_CLIENT,
 };
-use crate::SimRandom;
+use crate::random::SimRandom;
 
 /// An async runtime in virtual time. A run depends only on its seed.
 ///

@@ -62,8 +62,10 @@ impl Store {
 
     /// The fence counter of a resource. It does not expire while its key exists.
     pub(crate) fn counter(&self, resource: &Resource, now: ServerTime) -> Option<Fence> {
-        self.fences
-            .read(resource, self.entry(resource, now).is_some(), now)
+        match self.entry(resource, now) {
+            Some(_) => self.fences.stored(resource),
+            None => self.fences.retained(resource, now),
+        }
     }
 
     /// Sets the keys of all resources, unless another client has one of them. Existing keys stay as
@@ -78,11 +80,14 @@ impl Store {
     ) -> Vote {
         if let Some(refusal) = self.refusal(resources, token, ticket, now) {
             if let Some(ticket) = ticket {
-                let refuses = |name: &&Resource| {
-                    self.refusal(&(*name).into(), token, Some(ticket), now)
+                let refuses = |resource| {
+                    self.refusal_of(resource, token, Some(ticket), now)
                         .is_some()
                 };
-                let refusing: Vec<_> = resources.iter().filter(refuses).collect();
+                let refusing: Vec<_> = resources
+                    .iter()
+                    .filter(|&resource| refuses(resource))
+                    .collect();
                 self.queues.refused(&refusing, ticket, now);
             }
             return refusal;
@@ -90,13 +95,11 @@ impl Store {
         for resource in resources {
             if self.entry(resource, now).is_none() {
                 let expires = now.millis().saturating_add(ttl.as_millis());
-                self.keys.insert(
-                    resource.clone(),
-                    StoredKey {
-                        token: token.clone(),
-                        expires,
-                    },
-                );
+                let key = StoredKey {
+                    token: token.clone(),
+                    expires,
+                };
+                self.keys.insert(resource.clone(), key);
                 if let Some(ticket) = ticket {
                     self.queues.served(resource, ticket, now);
                 }
@@ -191,12 +194,10 @@ impl Store {
                 }
                 // Of several refusals, one that names another holder is the most informative.
                 Some(entry) => refusal = Some(entry.refusal(now)),
-                None => {
-                    refusal = self
-                        .reserved(resource, None, now)
-                        .or(refusal)
-                        .or(Some(Vote::not_held()))
-                }
+                None => match self.reserved(resource, None, now) {
+                    Some(reserved) => refusal = Some(reserved),
+                    None => refusal = refusal.or(Some(Vote::not_held())),
+                },
             }
         }
         refusal.unwrap_or(Vote::granted())
@@ -275,10 +276,22 @@ impl Store {
     ) -> Option<Vote> {
         resources
             .iter()
-            .find_map(|resource| match self.entry(resource, now) {
-                Some(entry) => (entry.token != *token).then(|| entry.refusal(now)),
-                None => self.reserved(resource, ticket, now),
-            })
+            .find_map(|resource| self.refusal_of(resource, token, ticket, now))
+    }
+
+    /// Returns a refusal if another client holds or has reserved this resource.
+    fn refusal_of(
+        &self,
+        resource: &Resource,
+        token: &Token,
+        ticket: Option<Ticket>,
+        now: ServerTime,
+    ) -> Option<Vote> {
+        match self.entry(resource, now) {
+            Some(entry) if entry.token == *token => None,
+            Some(entry) => Some(entry.refusal(now)),
+            None => self.reserved(resource, ticket, now),
+        }
     }
 
     /// Returns a refusal if the resource has a reservation that this ticket cannot claim.

@@ -1,3 +1,5 @@
+//! The kinds of [`Fault`], and the plan that chooses one for each call.
+
 use std::{
     collections::{BTreeMap, VecDeque},
     time::Duration,
@@ -5,7 +7,7 @@ use std::{
 
 use redlock_core::{Delivery, FailureKind, Operation, Resource};
 
-use crate::SimRandom;
+use crate::random::SimRandom;
 
 /// A kind of request: an [`Operation`] without its values, or another method of
 /// [`LockNode`](redlock_core::LockNode).
@@ -156,12 +158,12 @@ impl FaultPlan {
     }
 
     pub(super) fn draw(&mut self, kind: RequestKind, resource: &Resource) -> Fault {
-        let scripted = self.scripts.get_mut(&kind);
-        scripted
-            .and_then(VecDeque::pop_front)
-            .unwrap_or_else(|| match &mut self.rule {
-                Some(rule) => rule(kind, resource),
-                None => Fault::None,
-            })
+        if let Some(fault) = self.scripts.get_mut(&kind).and_then(VecDeque::pop_front) {
+            return fault;
+        }
+        match &mut self.rule {
+            Some(rule) => rule(kind, resource),
+            None => Fault::None,
+        }
     }
 }

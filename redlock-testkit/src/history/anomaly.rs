@@ -1,3 +1,5 @@
+//! The violations that a history can show: [`Anomaly`].
+
 use std::{fmt, sync::Arc};
 
 use redlock_core::{Moment, Resource};

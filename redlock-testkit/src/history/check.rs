@@ -1,3 +1,5 @@
+//! Searches the recorded events for anomalies.
+
 use std::{collections::BTreeMap, sync::Arc};
 
 use redlock_core::Resource;
@@ -22,15 +24,12 @@ pub(super) fn check(events: &Events) -> Vec<Anomaly> {
     for writes in by_resource(&events.writes, |write| &write.resource).values() {
         check_writes(writes, &mut anomalies);
     }
-    anomalies.extend(
-        events
-            .orphans
-            .iter()
-            .map(|(node, resource)| Anomaly::Orphan {
-                node: Arc::clone(node),
-                resource: resource.clone(),
-            }),
-    );
+    for (node, resource) in &events.orphans {
+        anomalies.push(Anomaly::Orphan {
+            node: Arc::clone(node),
+            resource: resource.clone(),
+        });
+    }
     anomalies
 }
 
@@ -49,14 +48,15 @@ fn check_overlaps(holds: &[&Hold], anomalies: &mut Vec<Anomaly>) {
     holds.sort_by_key(|hold| hold.from);
     let mut last: Option<&Hold> = None;
     for hold in holds {
-        match last {
-            Some(earlier) if hold.from <= earlier.to => anomalies.push(Anomaly::Overlap {
+        if let Some(earlier) = last
+            && hold.from <= earlier.to
+        {
+            anomalies.push(Anomaly::Overlap {
                 resource: hold.resource.clone(),
                 first: Arc::clone(&earlier.client),
                 second: Arc::clone(&hold.client),
                 at: hold.from,
-            }),
-            _ => {}
+            });
         }
         if last.is_none_or(|earlier| hold.to > earlier.to) {
             last = Some(hold);
@@ -80,10 +80,11 @@ fn check_hold_fences(holds: &[&Hold], anomalies: &mut Vec<Anomaly>) {
         while let Some((_, fence)) = ended.next_if(|(earlier, _)| earlier.to < hold.from) {
             largest = largest.max(Some(fence));
         }
-        if let Some(earlier) = largest.filter(|&earlier| later <= earlier) {
-            let resource = hold.resource.clone();
+        if let Some(earlier) = largest
+            && later <= earlier
+        {
             anomalies.push(Anomaly::FenceOrder {
-                resource,
+                resource: hold.resource.clone(),
                 earlier,
                 later,
             });
@@ -115,12 +116,13 @@ fn check_grants(grants: &[&Grant], anomalies: &mut Vec<Anomaly>) {
             largest = largest.max(Some(earlier.fence));
         }
         // Equal fences are reported above.
-        if let Some(earlier) = largest.filter(|&earlier| grant.fence < earlier) {
-            let (resource, later) = (grant.resource.clone(), grant.fence);
+        if let Some(earlier) = largest
+            && grant.fence < earlier
+        {
             anomalies.push(Anomaly::FenceOrder {
-                resource,
+                resource: grant.resource.clone(),
                 earlier,
-                later,
+                later: grant.fence,
             });
         }
     }
@@ -146,18 +148,19 @@ fn check_updates(updates: &[&Update], anomalies: &mut Vec<Anomaly>) {
 /// The fences of successful writes must never decrease. A write may only be rejected after a write
 /// with a larger fence that succeeded or may have succeeded.
 fn check_writes(writes: &[&Write], anomalies: &mut Vec<Anomaly>) {
-    let (mut certain, mut possible) = (None::<u64>, None::<u64>);
+    // The largest fence that the resource has certainly seen, and the largest that it may have
+    // seen.
+    let mut certain: Option<u64> = None;
+    let mut possible: Option<u64> = None;
     for write in writes {
-        let Write {
-            client,
-            resource,
-            fence,
-            outcome,
-        } = *write;
-        let (client, resource, fence) = (Arc::clone(client), resource.clone(), *fence);
-        match outcome {
+        let client = Arc::clone(&write.client);
+        let resource = write.resource.clone();
+        let fence = write.fence;
+        match write.outcome {
             Outcome::Done => {
-                if let Some(seen) = certain.filter(|&seen| seen > fence) {
+                if let Some(seen) = certain
+                    && seen > fence
+                {
                     anomalies.push(Anomaly::StaleWrite {
                         client,
                         resource,

@@ -1,3 +1,5 @@
+//! The events that a history records: holds, grants, updates and writes.
+
 use std::sync::Arc;
 
 use redlock_core::{Moment, Resource};
@@ -98,13 +100,12 @@ impl Grant {
         requested: Moment,
         granted: Moment,
     ) -> Self {
-        let (client, granted) = (client.into(), granted.max(requested));
         Self {
-            client,
+            client: client.into(),
             resource,
             fence,
             requested,
-            granted,
+            granted: granted.max(requested),
         }
     }
 }

@@ -46,6 +46,14 @@ pub struct CallCounts {
 }
 
 impl CallCounts {
+    /// The total number of calls.
+    #[must_use]
+    pub const fn total(self) -> u64 {
+        let requests = self.acquire + self.raise_fence + self.extend + self.release;
+        let waiting = self.subscribe + self.leave_queue + self.queue_length;
+        requests + self.inspect + waiting + self.list + self.reset
+    }
+
     pub(super) const fn count(&mut self, operation: Operation) {
         match operation {
             Operation::Acquire { .. } => self.acquire += 1,
@@ -54,14 +62,6 @@ impl CallCounts {
             Operation::Release { .. } => self.release += 1,
             _ => {}
         }
-    }
-
-    /// The total number of calls.
-    #[must_use]
-    pub const fn total(self) -> u64 {
-        let requests = self.acquire + self.raise_fence + self.extend + self.release;
-        let waiting = self.subscribe + self.leave_queue + self.queue_length;
-        requests + self.inspect + waiting + self.list + self.reset
     }
 }
 
@@ -118,7 +118,9 @@ impl MemoryNode {
     /// Resumes a hung server, which first carries out the queued requests.
     pub fn resume(&self) {
         let delayed = self.state().resume();
-        delayed.into_iter().for_each(|request| request(self));
+        for request in delayed {
+            request(self);
+        }
     }
 
     /// Whether the server answers: it has not crashed, and does not hang.
@@ -155,9 +157,12 @@ impl MemoryNode {
     /// Carries out the last [`Request`](redlock_core::Request) again, as if a client library had
     /// resent it. Returns `false` if there has been no request.
     pub fn replay_last(&self) -> bool {
-        let last = self.state().last_request.take();
-        last.map(|request| self.execute(|state, now| state.call(&request, now)))
-            .is_some()
+        let Some(request) = self.state().last_request.take() else {
+            return false;
+        };
+        // No caller waits for the reply.
+        let _ = self.execute(|state, now| state.call(&request, now));
+        true
     }
 }
 
@@ -198,11 +203,8 @@ impl MemoryNode {
     pub fn queue(&self, resource: &Resource) -> Vec<Ticket> {
         let now = self.now();
         let state = self.state();
-        state
-            .store
-            .queues
-            .tickets(resource, state.clock.read(now))
-            .collect()
+        let now = state.clock.read(now);
+        state.store.queues.tickets(resource, now).collect()
     }
 
     /// The ticket for which a resource is reserved, if any.
@@ -210,13 +212,9 @@ impl MemoryNode {
     pub fn reservation(&self, resource: &Resource) -> Option<Ticket> {
         let now = self.now();
         let state = self.state();
-        Some(
-            state
-                .store
-                .queues
-                .reservation(resource, state.clock.read(now))?
-                .ticket,
-        )
+        let now = state.clock.read(now);
+        let reservation = state.store.queues.reservation(resource, now)?;
+        Some(reservation.ticket)
     }
 
     /// Deletes the queue and the reservation of a resource, without a notification.

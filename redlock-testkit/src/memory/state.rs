@@ -1,3 +1,5 @@
+//! Carries out the requests of a node in memory, and tracks its health: [`State`].
+
 use std::{mem, sync::Arc, time::Duration};
 
 use redlock_core::{
@@ -145,13 +147,13 @@ impl State {
                 let mut released = Vec::new();
                 let vote = store.release(resources, token, now, |name| released.push(name.clone()));
                 if let Some(ticket) = ticket {
-                    resources
-                        .iter()
-                        .for_each(|name| store.queues.join(name, ticket, now));
+                    for resource in resources {
+                        store.queues.join(resource, ticket, now);
+                    }
                 }
-                released
-                    .iter()
-                    .for_each(|resource| self.pass_on(resource, now));
+                for resource in &released {
+                    self.pass_on(resource, now);
+                }
                 vote
             }
             _ => return Err(self.unsupported()),
@@ -164,11 +166,6 @@ impl State {
             reply.last_ticket = numbers.max().unwrap_or(0);
         }
         Ok(reply)
-    }
-
-    fn pass_on(&mut self, resource: &Resource, now: ServerTime) {
-        let next = self.store.queues.pass_on(resource, now);
-        self.subscribers.notify(resource, Notification { next });
     }
 
     pub(super) fn inspect(&mut self, resource: &Resource, now: ServerTime) -> KeyState {
@@ -239,6 +236,11 @@ impl State {
         Ok(token)
     }
 
+    fn pass_on(&mut self, resource: &Resource, now: ServerTime) {
+        let next = self.store.queues.pass_on(resource, now);
+        self.subscribers.notify(resource, Notification { next });
+    }
+
     fn check_support(&self, capability: Capability) -> Result<(), NodeError> {
         if self.capabilities.contains(&capability) {
             Ok(())
@@ -265,10 +267,8 @@ impl State {
         let (Operation::Acquire { ttl, .. } | Operation::Extend { ttl }) = operation else {
             return Ok(());
         };
-        if let Some(max_ttl) = self
-            .restart_policy
-            .max_ttl()
-            .filter(|max_ttl| ttl > *max_ttl)
+        if let Some(max_ttl) = self.restart_policy.max_ttl()
+            && ttl > max_ttl
         {
             return Err(self.rejected(format!(
                 "the TTL of {:?} is longer than {:?}, the limit of the quarantine",

@@ -1,3 +1,5 @@
+//! The subscriptions of a node in memory, and the faults of its notifications: [`Subscribers`].
+
 use std::{collections::BTreeMap, mem};
 
 use redlock_core::{Notification, Resource};
@@ -62,15 +64,17 @@ impl Subscribers {
             1
         };
         let messages = vec![Message::Notification(notification, subscribers); copies];
-        self.held_back
-            .as_mut()
-            .unwrap_or(&mut self.outgoing)
-            .extend(messages);
+        match &mut self.held_back {
+            Some(held_back) => held_back.extend(messages),
+            None => self.outgoing.extend(messages),
+        }
     }
 
     /// Ends all subscriptions. Notifications that are held back are lost.
     pub(super) fn end_all(&mut self) {
-        self.held_back = self.held_back.take().map(|_| Vec::new());
+        if let Some(held_back) = &mut self.held_back {
+            held_back.clear();
+        }
         let ended = mem::take(&mut self.subscriptions)
             .into_values()
             .flatten()
@@ -84,8 +88,9 @@ impl Subscribers {
 
     /// Delivers the held notifications, and stops holding back new ones.
     pub(super) fn deliver(&mut self) {
-        self.outgoing
-            .extend(self.held_back.take().unwrap_or_default());
+        if let Some(held_back) = self.held_back.take() {
+            self.outgoing.extend(held_back);
+        }
     }
 
     pub(super) fn count(&self, resource: &Resource) -> usize {
@@ -101,14 +106,14 @@ impl Message {
     pub(super) fn send(self) {
         match self {
             Self::Notification(notification, subscribers) => {
-                let sinks = subscribers.iter().filter_map(SinkHandle::sink);
-                sinks.for_each(|sink| sink.notify(notification));
+                for sink in subscribers.iter().filter_map(SinkHandle::sink) {
+                    sink.notify(notification);
+                }
             }
             Self::End(subscribers) => {
-                subscribers
-                    .iter()
-                    .filter_map(SinkHandle::sink)
-                    .for_each(|sink| sink.end());
+                for sink in subscribers.iter().filter_map(SinkHandle::sink) {
+                    sink.end();
+                }
             }
         }
     }

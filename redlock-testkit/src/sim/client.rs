@@ -1,3 +1,5 @@
+//! A simulated process with its own clock, which can drift and freeze: [`SimClient`].
+
 use std::{fmt, future::Future, sync::Arc, time::Duration};
 
 use futures::{channel::oneshot, future::BoxFuture};

@@ -1,3 +1,5 @@
+//! The record of a run, as a hash and optionally as text: [`EventLog`].
+
 use std::fmt::{self, Write};
 
 /// A hash of everything that has happened, and the messages if they are kept.

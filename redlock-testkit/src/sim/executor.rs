@@ -1,7 +1,9 @@
+//! Runs tasks and timers one step at a time, in an order that the seed decides: [`Executor`].
+
 use std::{
     fmt,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll, Waker},
@@ -11,10 +13,11 @@ use futures::future::BoxFuture;
 use redlock_core::{Moment, NoRuntime};
 
 use super::{
-    ready_queue::ReadyQueue,
-    state::{ClientId, Event, EventKey, MAIN_CLIENT, SimState, Task, TaskId},
+    mutex::lock,
+    ready_queue::{ReadyQueue, TaskId},
+    state::{ClientId, Event, EventKey, MAIN_CLIENT, SimState, StepKind, Task},
 };
-use crate::SimRandom;
+use crate::random::SimRandom;
 
 /// Runs the tasks and events of a simulation in a random order.
 ///
@@ -57,8 +60,7 @@ impl Executor {
 
     /// Adds a task that the caller polls.
     pub(super) fn register_main(&self) -> (TaskId, Waker) {
-        let task = self.add_task(MAIN_CLIENT, None);
-        (task, self.waker(task))
+        self.add_task(MAIN_CLIENT, None)
     }
 
     pub(super) fn spawn(
@@ -114,7 +116,11 @@ impl Executor {
     /// Calls the hooks.
     pub(super) fn after_step(&self) {
         let mut hooks = std::mem::take(&mut *lock(&self.hooks));
-        self.without_stalls(|| hooks.iter_mut().for_each(|hook| hook()));
+        self.without_stalls(|| {
+            for hook in &mut hooks {
+                hook();
+            }
+        });
         let mut added = lock(&self.hooks);
         hooks.append(&mut added);
         *added = hooks;
@@ -209,7 +215,10 @@ impl Executor {
     fn event_is_next(&self) -> bool {
         let state = self.state();
         let due = state.next_event().is_some_and(|at| at <= state.now());
-        due && self.random.below(2) == 0
+        if !due {
+            return false;
+        }
+        self.random.below(2) == 0
     }
 
     fn run_event(&self) -> Step {
@@ -218,7 +227,7 @@ impl Executor {
             let Some((key, event)) = state.pop_event() else {
                 return Step::Idle;
             };
-            state.begin_step(&self.random, 1, key.2);
+            state.begin_step(&self.random, StepKind::Event, key.number);
             event
         };
         match event {
@@ -245,14 +254,14 @@ impl Executor {
             }
             let task = state.tasks.get_mut(id)?.as_mut()?;
             task.waker.begin_poll();
-            let (future, waker) = (task.future.take(), Arc::clone(&task.waker));
+            let future = task.future.take();
+            let waker = Arc::clone(&task.waker);
             if future.is_none() && main != Some(id) {
                 // The main task of an earlier `block_on`.
                 state.tasks[id] = None;
                 return None;
             }
-            let number = u64::try_from(id).unwrap_or(u64::MAX);
-            state.begin_step(&self.random, 0, number);
+            state.begin_step(&self.random, StepKind::Task, id as u64);
             match future {
                 Some(future) => (future, Waker::from(waker)),
                 None => return Some(Step::PollMain),
@@ -277,28 +286,19 @@ impl Executor {
         Some(Step::Done)
     }
 
-    fn add_task(&self, client: ClientId, future: Option<BoxFuture<'static, ()>>) -> TaskId {
+    fn add_task(
+        &self,
+        client: ClientId,
+        future: Option<BoxFuture<'static, ()>>,
+    ) -> (TaskId, Waker) {
         let mut state = self.state();
-        let task = state.tasks.len();
-        let waker = self.ready.add(task);
+        let id = state.tasks.len();
+        let waker = self.ready.add(id);
         state.tasks.push(Some(Task {
             client,
             future,
-            waker,
+            waker: Arc::clone(&waker),
         }));
-        task
+        (id, Waker::from(waker))
     }
-
-    fn waker(&self, task: TaskId) -> Waker {
-        match self.state().tasks.get(task) {
-            Some(Some(task)) => Waker::from(Arc::clone(&task.waker)),
-            _ => Waker::noop().clone(),
-        }
-    }
-}
-
-/// Locks a mutex, even after a task has panicked: a panic cannot leave the data in an invalid
-/// state.
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

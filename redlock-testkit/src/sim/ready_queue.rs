@@ -1,3 +1,5 @@
+//! The tasks that can be polled, and the wakers that add them: [`ReadyQueue`].
+
 use std::{
     sync::{
         Arc, Mutex,
@@ -6,8 +8,11 @@ use std::{
     task::Wake,
 };
 
-use super::{executor::lock, state::TaskId};
-use crate::SimRandom;
+use super::mutex::lock;
+use crate::random::SimRandom;
+
+/// Never reused, so an old waker cannot wake a newer task.
+pub(super) type TaskId = usize;
 
 /// The tasks that are ready to be polled.
 #[derive(Debug, Default)]
@@ -43,8 +48,8 @@ impl ReadyQueue {
             0 => None,
             1 => ready.pop(),
             several => {
-                let index = random.below(u64::try_from(several).unwrap_or(u64::MAX));
-                Some(ready.swap_remove(usize::try_from(index).unwrap_or(0)))
+                let index = random.below(several as u64) as usize;
+                Some(ready.swap_remove(index))
             }
         }
     }

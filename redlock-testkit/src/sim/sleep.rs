@@ -1,3 +1,5 @@
+//! A timer in virtual time: [`SimSleep`].
+
 use std::{
     future::Future,
     pin::Pin,

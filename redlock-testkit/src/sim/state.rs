@@ -1,12 +1,17 @@
+//! The time, tasks, events and clients of a simulation: [`SimState`].
+
 use std::{collections::BTreeMap, sync::Arc, task::Waker, time::Duration};
 
 use futures::future::BoxFuture;
 use redlock_core::Moment;
 
-use super::{event_log::EventLog, ready_queue::TaskWaker};
+use super::{
+    event_log::EventLog,
+    ready_queue::{TaskId, TaskWaker},
+};
 use crate::{
-    SimRandom,
     clock::{ClockRate, ServerTime, SteppableClock},
+    random::SimRandom,
 };
 
 /// The mutable state of a simulation.
@@ -28,13 +33,25 @@ pub(super) struct SimState {
     pub(super) closed: bool,
 }
 
-/// Never reused, so an old waker cannot wake a newer task.
-pub(super) type TaskId = usize;
-
+/// An index into the clients, which are never removed.
 pub(super) type ClientId = usize;
 
-/// The time of an event, a random number, and a unique number.
-pub(super) type EventKey = (Moment, u64, u64);
+/// Identifies an event, and orders it among the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct EventKey {
+    at: Moment,
+    /// A random number, which orders events at the same time.
+    rank: u64,
+    /// Different for each event.
+    pub(super) number: u64,
+}
+
+/// What a step runs. The number is part of the hash of the log.
+#[derive(Clone, Copy)]
+pub(super) enum StepKind {
+    Task = 0,
+    Event = 1,
+}
 
 pub(super) struct Task {
     pub(super) client: ClientId,
@@ -82,14 +99,14 @@ impl SimState {
     }
 
     /// Counts and logs a step, and advances the clock by the time that it takes.
-    pub(super) fn begin_step(&mut self, random: &SimRandom, kind: u64, id: u64) {
+    pub(super) fn begin_step(&mut self, random: &SimRandom, kind: StepKind, id: u64) {
         self.steps += 1;
         if !self.step_time.is_zero() {
             let took = random.between(Duration::ZERO, self.step_time);
             self.now = self.now.after(took);
         }
         let now = u64::try_from(self.now.since_origin().as_nanos()).unwrap_or(u64::MAX);
-        self.log.numbers([kind, id, now]);
+        self.log.numbers([kind as u64, id, now]);
     }
 
     /// Schedules an event. An event that would never fire is returned, so that the caller can drop
@@ -104,7 +121,11 @@ impl SimState {
             return Err(event);
         }
         self.event_count += 1;
-        let key = (at, random.number(), self.event_count);
+        let key = EventKey {
+            at,
+            rank: random.number(),
+            number: self.event_count,
+        };
         self.events.insert(key, event);
         Ok(key)
     }
@@ -122,12 +143,12 @@ impl SimState {
     }
 
     pub(super) fn next_event(&self) -> Option<Moment> {
-        self.events.keys().next().map(|key| key.0)
+        self.events.keys().next().map(|key| key.at)
     }
 
     pub(super) fn pop_event(&mut self) -> Option<(EventKey, Event)> {
         let (key, event) = self.events.pop_first()?;
-        self.move_to(key.0);
+        self.move_to(key.at);
         Some((key, event))
     }
 
@@ -151,63 +172,52 @@ impl SimState {
     }
 
     pub(super) fn set_rate(&mut self, client: ClientId, rate: ClockRate) {
-        let now = self.now;
-        if let Some(client) = self.clients.get_mut(client) {
-            client.clock.set_rate(now, rate);
-        }
+        self.clients[client].clock.set_rate(self.now, rate);
     }
 
     pub(super) fn step_clock_forward(&mut self, client: ClientId, by: Duration) {
-        let now = self.now;
-        if let Some(client) = self.clients.get_mut(client) {
-            client.clock.step_forward(now, by);
-        }
+        self.clients[client].clock.step_forward(self.now, by);
     }
 
     /// The reading of a client's clock.
     pub(super) fn client_now(&self, client: ClientId) -> Moment {
-        self.clients.get(client).map_or(self.now, |client| {
-            Moment::at(Duration::from_nanos(client.clock.read(self.now).nanos()))
-        })
+        let reading = self.clients[client].clock.read(self.now);
+        Moment::at(Duration::from_nanos(reading.nanos()))
     }
 
     /// The true time at which a client's clock reaches `moment`.
     pub(super) fn true_time(&self, client: ClientId, moment: Moment) -> Moment {
         let reading = u64::try_from(moment.since_origin().as_nanos()).unwrap_or(u64::MAX);
-        self.clients.get(client).map_or(moment, |client| {
-            client.clock.when(ServerTime::from_nanos(reading))
-        })
+        self.clients[client]
+            .clock
+            .when(ServerTime::from_nanos(reading))
     }
 
     pub(super) fn freeze(&mut self, client: ClientId, random: &SimRandom, until: Moment) {
-        if let Some(state) = self.clients.get_mut(client) {
-            state.frozen_until = state.frozen_until.max(Some(until));
-            // This fails if the freeze never ends.
-            drop(self.add_event(until, random, Event::Unfreeze(client)));
-        }
+        let state = &mut self.clients[client];
+        state.frozen_until = state.frozen_until.max(Some(until));
+        // This fails if the freeze never ends.
+        drop(self.add_event(until, random, Event::Unfreeze(client)));
     }
 
     /// Ends a freeze, unless it was prolonged. Returns the tasks that are ready.
     pub(super) fn unfreeze(&mut self, client: ClientId) -> Vec<TaskId> {
-        let now = self.now;
-        match self.clients.get_mut(client) {
-            Some(client) if client.frozen_until.is_some_and(|until| until <= now) => {
-                client.frozen_until = None;
-                std::mem::take(&mut client.deferred)
-            }
-            _ => Vec::new(),
+        let client = &mut self.clients[client];
+        if client.frozen_until.is_none_or(|until| self.now < until) {
+            return Vec::new();
         }
+        client.frozen_until = None;
+        std::mem::take(&mut client.deferred)
     }
 
     /// Defers a task if its client is frozen. Returns whether the task was deferred.
     pub(super) fn defer_if_frozen(&mut self, task: TaskId, client: ClientId) -> bool {
-        match self.clients.get_mut(client) {
-            Some(client) if client.frozen_until.is_some() => {
-                client.deferred.push(task);
-                true
-            }
-            _ => false,
+        let client = &mut self.clients[client];
+        let is_frozen = client.frozen_until.is_some();
+        if is_frozen {
+            client.deferred.push(task);
         }
+        is_frozen
     }
 
     pub(super) const fn now(&self) -> Moment {

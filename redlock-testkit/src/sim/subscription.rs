@@ -1,13 +1,20 @@
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+//! Notifications that travel over the simulated network: [`SimSubscription`].
+
+use std::sync::{Arc, Mutex, Weak};
 
 use redlock_core::{Notification, Resource};
 
-use super::link::{LinkState, MessageKind};
+use super::{
+    mutex::lock,
+    transport::{MessageKind, Transport},
+};
 use crate::notifications::{NotificationBuffer, NotificationSink, NotificationStream, SinkHandle};
 
 /// A subscription with notifications that travel over the simulated network.
 pub(super) struct SimSubscription {
-    link: Arc<LinkState>,
+    link: Arc<Transport>,
+    /// All subscriptions of the link, which end together when its connection closes.
+    siblings: Arc<SimSubscriptions>,
     resource: Resource,
     buffer: Arc<NotificationBuffer>,
 }
@@ -18,15 +25,21 @@ pub(super) struct SimSubscriptions(Mutex<Vec<Weak<SimSubscription>>>);
 
 impl SimSubscription {
     /// A stream for a subscription that the node does not have yet. Dropping it unsubscribes.
-    pub(super) fn open(link: &Arc<LinkState>, resource: &Resource) -> NotificationStream {
+    pub(super) fn open(
+        link: &Arc<Transport>,
+        siblings: &Arc<SimSubscriptions>,
+        resource: &Resource,
+    ) -> NotificationStream {
         let buffer = Arc::new(NotificationBuffer::default());
         let subscription = Arc::new(Self {
             link: Arc::clone(link),
+            siblings: Arc::clone(siblings),
             resource: resource.clone(),
             buffer: Arc::clone(&buffer),
         });
-        link.subscriptions.add(&subscription);
-        let (link, resource) = (Arc::clone(link), resource.clone());
+        siblings.add(&subscription);
+        let link = Arc::clone(link);
+        let resource = resource.clone();
         NotificationStream::new(buffer, subscription, move |subscriber| {
             link.unsubscribe(resource, subscriber.clone());
         })
@@ -35,7 +48,8 @@ impl SimSubscription {
     /// Ends the stream at once. The node notices it when the message arrives.
     fn close(self: Arc<Self>) {
         self.buffer.end();
-        let (link, resource) = (Arc::clone(&self.link), self.resource.clone());
+        let link = Arc::clone(&self.link);
+        let resource = self.resource.clone();
         let sink: Arc<dyn NotificationSink> = self;
         link.unsubscribe(resource, SinkHandle::new(&sink));
     }
@@ -43,12 +57,13 @@ impl SimSubscription {
 
 impl NotificationSink for SimSubscription {
     fn notify(&self, notification: Notification) {
-        let (network, random) = (self.link.network(), self.link.sim.random());
+        let network = self.link.network();
+        let random = self.link.sim.random();
         if self.link.is_cut() || random.chance(network.lose_notification) {
             return;
         }
         if random.chance(network.end_streams) {
-            return self.link.subscriptions.close_all();
+            return self.siblings.close_all();
         }
         let copies = if random.chance(network.duplicate_notification) {
             2
@@ -56,9 +71,8 @@ impl NotificationSink for SimSubscription {
             1
         };
         for _ in 0..copies {
-            let arrival = self
-                .link
-                .arrival(self.link.connection(), MessageKind::Notification);
+            let connection = self.link.connection();
+            let arrival = self.link.arrival(connection, MessageKind::Notification);
             let buffer = Arc::clone(&self.buffer);
             self.link
                 .sim
@@ -69,9 +83,8 @@ impl NotificationSink for SimSubscription {
     /// Ends the stream, even if the link is cut: a client notices by itself that a connection is
     /// dead.
     fn end(&self) {
-        let arrival = self
-            .link
-            .arrival(self.link.connection(), MessageKind::Notification);
+        let connection = self.link.connection();
+        let arrival = self.link.arrival(connection, MessageKind::Notification);
         let buffer = Arc::clone(&self.buffer);
         self.link.sim.at(arrival, move || buffer.end());
     }
@@ -79,16 +92,16 @@ impl NotificationSink for SimSubscription {
 
 impl SimSubscriptions {
     fn add(&self, subscription: &Arc<SimSubscription>) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.0);
         all.retain(|subscription| subscription.strong_count() > 0);
         all.push(Arc::downgrade(subscription));
     }
 
     pub(super) fn close_all(&self) {
-        let all = std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
-        all.iter()
-            .filter_map(Weak::upgrade)
-            .for_each(SimSubscription::close);
+        let all = std::mem::take(&mut *lock(&self.0));
+        for subscription in all.iter().filter_map(Weak::upgrade) {
+            subscription.close();
+        }
     }
 }
 

@@ -49,22 +49,22 @@ impl FenceCounters {
         });
     }
 
-    /// The value of a counter. It does not expire while its key exists.
-    pub(super) fn read(
-        &self,
-        resource: &Resource,
-        key_exists: bool,
-        now: ServerTime,
-    ) -> Option<Fence> {
+    /// The counter of a resource whose key exists. Such a counter does not expire.
+    pub(super) fn stored(&self, resource: &Resource) -> Option<Fence> {
+        self.counters.get(resource).map(|counter| counter.value)
+    }
+
+    /// The counter of a free resource, unless its retention period has passed.
+    pub(super) fn retained(&self, resource: &Resource, now: ServerTime) -> Option<Fence> {
         let counter = self.counters.get(resource)?;
         let unused = Duration::from_millis(now.millis().saturating_sub(counter.used));
-        let kept = key_exists || self.retention.is_none_or(|retention| unused <= retention);
-        kept.then_some(counter.value)
+        let is_kept = self.retention.is_none_or(|retention| unused <= retention);
+        is_kept.then_some(counter.value)
     }
 
     /// Reads the counter of an existing key, and restarts its retention period.
     pub(super) fn touch(&mut self, resource: &Resource, now: ServerTime) -> Option<Fence> {
-        let value = self.read(resource, true, now)?;
+        let value = self.stored(resource)?;
         Some(self.set(resource, value, now))
     }
 
@@ -76,19 +76,22 @@ impl FenceCounters {
         fence: Fence,
         now: ServerTime,
     ) -> Option<Fence> {
-        let last = self.read_or_start(resource, false, now);
+        let last = self.retained(resource, now).unwrap_or(self.start(now));
         let last = if is_within(DAY, fence, now) {
             last.max(fence)
         } else {
             last
         };
         let next = Fence::new(last.get() + 1);
-        (next > last).then(|| self.set(resource, next, now))
+        if next == last {
+            return None;
+        }
+        Some(self.set(resource, next, now))
     }
 
     /// Raises the counter of an existing key to at least `fence`.
     pub(super) fn raise(&mut self, resource: &Resource, fence: Fence, now: ServerTime) -> Fence {
-        let last = self.read_or_start(resource, true, now);
+        let last = self.stored(resource).unwrap_or(self.start(now));
         let value = if is_within(3 * DAY, fence, now) {
             last.max(fence)
         } else {
@@ -97,21 +100,15 @@ impl FenceCounters {
         self.set(resource, value, now)
     }
 
-    /// The value of the counter. A new one starts from the clock, or from the floor if that is
-    /// larger.
-    fn read_or_start(&self, resource: &Resource, key_exists: bool, now: ServerTime) -> Fence {
-        let start = Fence::new(now.micros()).max(self.floor);
-        self.read(resource, key_exists, now).unwrap_or(start)
+    /// Where a new counter starts: from the clock, or from the floor if that is larger.
+    fn start(&self, now: ServerTime) -> Fence {
+        Fence::new(now.micros()).max(self.floor)
     }
 
     fn set(&mut self, resource: &Resource, value: Fence, now: ServerTime) -> Fence {
-        self.counters.insert(
-            resource.clone(),
-            Counter {
-                value,
-                used: now.millis(),
-            },
-        );
+        let used = now.millis();
+        self.counters
+            .insert(resource.clone(), Counter { value, used });
         value
     }
 }

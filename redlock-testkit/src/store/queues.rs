@@ -61,10 +61,7 @@ impl Queues {
 
     /// Stores a ticket, unless it has the reservation.
     pub(crate) fn join(&mut self, resource: &Resource, ticket: Ticket, now: ServerTime) {
-        if self
-            .reservation(resource, now)
-            .is_some_and(|found| found.ticket == ticket)
-        {
+        if self.is_reserved_for(resource, ticket, now) {
             return;
         }
         let queue = self.queues.entry(resource.clone()).or_default();
@@ -81,9 +78,13 @@ impl Queues {
     /// Stores the ticket of an acquire that these resources have refused. If it already waits for
     /// one of them, it joins no other queue.
     pub(crate) fn refused(&mut self, resources: &[&Resource], ticket: Ticket, now: ServerTime) {
-        let waits_for = |name: &&&Resource| self.tickets(name, now).any(|other| other == ticket);
-        let queued = resources.iter().find(waits_for).map(std::slice::from_ref);
-        for resource in queued.unwrap_or(resources) {
+        for resource in resources {
+            if self.tickets(resource, now).any(|other| other == ticket) {
+                self.join(resource, ticket, now);
+                return;
+            }
+        }
+        for resource in resources {
             self.join(resource, ticket, now);
         }
     }
@@ -96,9 +97,11 @@ impl Queues {
                 self.queues.remove(resource);
             }
         }
-        self.reservation(resource, now)
-            .is_some_and(|found| found.ticket == ticket)
-            && self.reservations.remove(resource).is_some()
+        let had_reservation = self.is_reserved_for(resource, ticket, now);
+        if had_reservation {
+            self.reservations.remove(resource);
+        }
+        had_reservation
     }
 
     /// Records that the key of a resource was set for an acquire with this ticket.
@@ -138,6 +141,11 @@ impl Queues {
     /// The number of stored queues and reservations, including expired ones.
     pub(crate) fn len(&self) -> usize {
         self.queues.len() + self.reservations.len()
+    }
+
+    fn is_reserved_for(&self, resource: &Resource, ticket: Ticket, now: ServerTime) -> bool {
+        self.reservation(resource, now)
+            .is_some_and(|reservation| reservation.ticket == ticket)
     }
 }
 

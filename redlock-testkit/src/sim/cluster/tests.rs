@@ -1,3 +1,5 @@
+use std::time::Duration;
+
 use redlock_core::{Delivery, FailureKind, LockNode, NodeError, Resource, Token, Ttl, Vote};
 
 use super::*;

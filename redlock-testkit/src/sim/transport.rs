@@ -1,0 +1,211 @@
+//! Delays, loses and duplicates the messages of one link: [`Transport`].
+
+use std::{
+    fmt,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use futures::{FutureExt, channel::oneshot, future::BoxFuture};
+use redlock_core::{Delivery, FailureKind, LockNode, Moment, NodeError, Resource};
+
+use super::{SimRuntime, mutex::lock, network::Network};
+use crate::{memory::MemoryNode, notifications::SinkHandle};
+
+/// Carries the messages between one client and one node.
+pub(super) struct Transport {
+    pub(super) sim: SimRuntime,
+    pub(super) node: MemoryNode,
+    network: Arc<Mutex<Network>>,
+    /// When the last message of each kind arrives, for each connection.
+    connections: Mutex<Vec<[Moment; 3]>>,
+    pub(super) cut: AtomicBool,
+    /// Added to the latency of each message.
+    pub(super) distance: Mutex<Duration>,
+}
+
+/// Messages of one kind keep their order on a connection.
+#[derive(Clone, Copy)]
+pub(super) enum MessageKind {
+    Request = 0,
+    Reply = 1,
+    Notification = 2,
+}
+
+/// The function that calls the node when a request arrives.
+pub(super) type Call<A, T> = fn(MemoryNode, A) -> BoxFuture<'static, Result<T, NodeError>>;
+
+type ReplySender<T> = oneshot::Sender<Result<T, NodeError>>;
+
+impl Transport {
+    pub(super) fn new(sim: &SimRuntime, node: &MemoryNode, network: &Arc<Mutex<Network>>) -> Self {
+        Self {
+            sim: sim.clone(),
+            node: node.clone(),
+            network: Arc::clone(network),
+            connections: Mutex::default(),
+            cut: AtomicBool::new(false),
+            distance: Mutex::default(),
+        }
+    }
+
+    /// Sends a request to the node, and its answer to `reply`, unless the network loses one of them.
+    pub(super) fn send<A, T>(
+        self: &Arc<Self>,
+        name: &'static str,
+        arguments: A,
+        call: Call<A, T>,
+        reply: ReplySender<T>,
+    ) where
+        A: Clone + fmt::Debug + Send + 'static,
+        T: fmt::Debug + Send + 'static,
+    {
+        let network = self.network();
+        let random = self.sim.random();
+        self.sim.remark(format_args!(
+            "  to {}: {name} {arguments:?}",
+            self.node.label()
+        ));
+        if self.is_cut() {
+            return drop(reply);
+        }
+        if !self.node.is_reachable() && random.chance(0.5) {
+            let error = self.node.error(FailureKind::Unreachable);
+            return self.fail(reply, error.with_delivery(Delivery::NotSent));
+        }
+        let connection = self.connection();
+        if random.chance(network.lose_request) {
+            return self.lose(reply);
+        }
+        if random.chance(network.duplicate) {
+            let another = usize::from(network.connections > 1 && random.chance(0.5));
+            let arrival = self.arrival(connection + another, MessageKind::Request);
+            let node = self.node.clone();
+            let arguments = arguments.clone();
+            // The node carries out the duplicate even if it hangs at first. The reply is not
+            // needed.
+            self.sim
+                .at(arrival, move || drop(call(node, arguments).now_or_never()));
+        }
+        let reply = if random.chance(network.close_early) {
+            self.fail(reply, self.node.error(FailureKind::Closed));
+            None
+        } else {
+            Some(reply)
+        };
+        let arrival = self.arrival(connection, MessageKind::Request);
+        let link = Arc::clone(self);
+        self.sim.at(arrival, move || {
+            link.sim.remark(format_args!(
+                "  {} received {name} {arguments:?}",
+                link.node.label()
+            ));
+            let mut answer = call(link.node.clone(), arguments);
+            match (&mut answer).now_or_never() {
+                Some(result) => link.answer(connection, result, reply),
+                None => {
+                    // The node hangs.
+                    let waiting = Arc::clone(&link);
+                    let task = async move { waiting.answer(connection, answer.await, reply) };
+                    // Spawning only fails after the simulation has ended, when the answer no longer
+                    // matters.
+                    let _ = link.sim.spawn(task);
+                }
+            }
+        });
+    }
+
+    /// Sends the node's answer back to the caller.
+    fn answer<T: fmt::Debug + Send + 'static>(
+        &self,
+        connection: usize,
+        result: Result<T, NodeError>,
+        reply: Option<ReplySender<T>>,
+    ) {
+        self.sim
+            .remark(format_args!("  {} answered {result:?}", self.node.label()));
+        let Some(reply) = reply else { return };
+        if self.is_cut() {
+            drop(reply);
+        } else if self.sim.random().chance(self.network().lose_reply) {
+            self.lose(reply);
+        } else {
+            // The request has already been sent, so the caller sees every error except a refusal as
+            // a closed connection.
+            let result = result.map_err(|error| match error.delivery() {
+                Delivery::Refused => error,
+                Delivery::NotSent | Delivery::Unknown => self.node.error(FailureKind::Closed),
+            });
+            let arrival = self.arrival(connection, MessageKind::Reply);
+            // The caller may have given up.
+            self.sim.at(arrival, move || drop(reply.send(result)));
+        }
+    }
+
+    /// A message is lost. Either the connection closes, or the caller never gets an answer.
+    fn lose<T: Send + 'static>(&self, reply: ReplySender<T>) {
+        if self.sim.random().chance(self.network().silence) {
+            drop(reply);
+        } else {
+            self.fail(reply, self.node.error(FailureKind::Closed));
+        }
+    }
+
+    /// The caller gets an error, possibly before its request arrives.
+    fn fail<T: Send + 'static>(&self, reply: ReplySender<T>, error: NodeError) {
+        let longest = self.network().longest_latency / 4;
+        let after = self.sim.random().between(Duration::ZERO, longest);
+        self.sim.at(self.sim.now().after(after), move || {
+            drop(reply.send(Err(error)))
+        });
+    }
+
+    /// Informs the node that a subscription has ended. This message is never lost, because a closed
+    /// connection ends its subscriptions too.
+    pub(super) fn unsubscribe(&self, resource: Resource, subscriber: SinkHandle) {
+        let arrival = self.arrival(self.connection(), MessageKind::Request);
+        let node = self.node.clone();
+        self.sim
+            .at(arrival, move || node.unsubscribe(&resource, &subscriber));
+    }
+
+    /// The index of a random connection.
+    pub(super) fn connection(&self) -> usize {
+        let connections = self.network().connections as u64;
+        self.sim.random().below(connections) as usize
+    }
+
+    /// The arrival time of a message that is sent now. Messages of one kind arrive in order on each
+    /// connection.
+    pub(super) fn arrival(&self, connection: usize, kind: MessageKind) -> Moment {
+        let network = self.network();
+        let random = self.sim.random();
+        let latency = if random.chance(network.spikes) {
+            random.between(network.longest_latency, network.longest_spike)
+        } else {
+            random.between(network.shortest_latency, network.longest_latency)
+        };
+        let latency = latency + *lock(&self.distance);
+        let mut connections = lock(&self.connections);
+        if connections.len() <= connection {
+            connections.resize(connection + 1, [Moment::ORIGIN; 3]);
+        }
+        let last = &mut connections[connection][kind as usize];
+        let arrival = self.sim.now().after(latency).max(last.after(NANOSECOND));
+        *last = arrival;
+        arrival
+    }
+
+    pub(super) fn network(&self) -> Network {
+        *lock(&self.network)
+    }
+
+    pub(super) fn is_cut(&self) -> bool {
+        self.cut.load(Ordering::Relaxed)
+    }
+}
+
+const NANOSECOND: Duration = Duration::from_nanos(1);
