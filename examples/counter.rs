@@ -11,13 +11,15 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let [file, tasks, times, urls @ ..] = &arguments[..] else {
         return Err("usage: counter FILE TASKS TIMES URL…".into());
     };
-    let (tasks, times): (usize, usize) = (tasks.parse()?, times.parse()?);
+    let tasks: usize = tasks.parse()?;
+    let times: usize = times.parse()?;
     let redlock = redlocks::open(urls)?;
 
-    let workers = (0..tasks).map(|_| {
+    let mut workers = Vec::new();
+    for _ in 0..tasks {
         let lock = redlock.lock("counter").ttl(Duration::from_secs(10));
         let file = file.clone();
-        tokio::spawn(async move {
+        workers.push(tokio::spawn(async move {
             for _ in 0..times {
                 let guard = lock.clone().timeout(Duration::from_secs(60)).await?;
                 let counted: u64 = tokio::fs::read_to_string(&file).await?.trim().parse()?;
@@ -26,9 +28,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                 guard.release().await;
             }
             Ok::<(), Box<dyn std::error::Error + Send + Sync>>(())
-        })
-    });
-    for worker in workers.collect::<Vec<_>>() {
+        }));
+    }
+    for worker in workers {
         worker.await?.map_err(|error| error.to_string())?;
     }
     println!("{tasks} tasks have incremented the counter {times} times each");

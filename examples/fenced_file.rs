@@ -97,20 +97,18 @@ impl Versions {
 
     /// Returns an error if a later holder has registered.
     pub fn check(&self, fence: Fence) -> io::Result<Result<(), StaleFence>> {
-        let seen = self.largest(&[HOLDER, VALUE])?.unwrap_or_default();
-        Ok(if seen > fence {
-            Err(StaleFence::new(fence, seen))
-        } else {
-            Ok(())
-        })
+        match self.largest(&[HOLDER, VALUE])? {
+            Some(seen) if seen > fence => Ok(Err(StaleFence::new(fence, seen))),
+            _ => Ok(Ok(())),
+        }
     }
 
     /// Removes the files of earlier holders.
     fn remove_older(&self, fence: Fence) -> io::Result<()> {
-        for name in self.names()? {
-            if name.1 < fence {
+        for (name, writer) in self.names()? {
+            if writer < fence {
                 // Another process may have removed it.
-                let _ = fs::remove_file(self.folder.join(name.0));
+                let _ = fs::remove_file(self.folder.join(name));
             }
         }
         Ok(())
@@ -171,7 +169,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
 async fn run(report: &Versions) -> Result<(), Box<dyn Error>> {
     let nodes = MemoryNode::cluster(3);
     let client = || Redlock::builder().nodes(nodes.clone()).build();
-    let (first_client, second_client) = (client()?, client()?);
+    let first_client = client()?;
+    let second_client = client()?;
 
     // Turn renewal off to simulate a paused process.
     let lock = first_client
@@ -198,10 +197,8 @@ async fn run(report: &Versions) -> Result<(), Box<dyn Error>> {
 
     println!("the first client continues, and writes");
     let late = report.write(first_fence, b"changed first page")?;
-    println!(
-        "    rejected: {}",
-        late.err().ok_or("the late write was accepted")?
-    );
+    let stale = late.err().ok_or("the late write was accepted")?;
+    println!("    rejected: {stale}");
     println!(
         "result: {}",
         String::from_utf8(report.read()?.unwrap_or_default())?

@@ -80,7 +80,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let key = format!("redlocks:example:{}", std::process::id());
     let nodes = MemoryNode::cluster(3);
     let client = || Redlock::builder().nodes(nodes.clone()).build();
-    let (first_client, second_client) = (client()?, client()?);
+    let first_client = client()?;
+    let second_client = client()?;
 
     // Turn renewal off to simulate a paused process.
     let lock = first_client
@@ -108,10 +109,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     println!("the first client continues, and writes");
     let late = write(&mut server, &key, first_fence, b"no apples").await?;
-    println!(
-        "    rejected: {}",
-        late.err().ok_or("the late write was accepted")?
-    );
+    let stale = late.err().ok_or("the late write was accepted")?;
+    println!("    rejected: {stale}");
     let result = enter(&mut server, &key, second_fence)
         .await??
         .unwrap_or_default();

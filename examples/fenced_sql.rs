@@ -79,7 +79,10 @@ pub fn admit(
 
 fn fence_of(row: &Row<'_>) -> rusqlite::Result<Fence> {
     let number: i64 = row.get(0)?;
-    Ok(Fence::new(number.try_into().unwrap_or_default()))
+    match u64::try_from(number) {
+        Ok(number) => Ok(Fence::new(number)),
+        Err(_) => Err(rusqlite::Error::IntegralValueOutOfRange(0, number)),
+    }
 }
 
 /// The time is virtual, so the pause of ten seconds takes no time.
@@ -89,7 +92,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     database.execute_batch(TABLES)?;
     let nodes = MemoryNode::cluster(3);
     let client = || Redlock::builder().nodes(nodes.clone()).build();
-    let (first_client, second_client) = (client()?, client()?);
+    let first_client = client()?;
+    let second_client = client()?;
 
     // Turn renewal off to simulate a paused process.
     let lock = first_client
@@ -116,10 +120,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         write(&database, 1, "first client", first_fence)?,
         transfer(&mut database, 100, first_fence)?,
     ] {
-        println!(
-            "    rejected: {}",
-            result.err().ok_or("the late write was accepted")?
-        );
+        let stale = result.err().ok_or("the late write was accepted")?;
+        println!("    rejected: {stale}");
     }
     let text: String = database.query_row("SELECT text FROM documents", [], |row| row.get(0))?;
     let find = "SELECT balance FROM accounts ORDER BY name DESC LIMIT 1";

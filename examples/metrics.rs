@@ -22,12 +22,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     // The label is the part of the name before the colon. The whole name would create too many time
     // series.
-    let kind = |resource: &Resource| {
-        resource
-            .as_str()
-            .split_once(':')
-            .map_or("other", |(kind, _)| kind)
-            .to_owned()
+    let kind = |resource: &Resource| match resource.as_str().split_once(':') {
+        Some((kind, _)) => kind.to_owned(),
+        None => "other".to_owned(),
     };
     let observer = MetricsObserver::new().resource_label(kind);
 
@@ -39,18 +36,18 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .observer(observer)
         .build()?;
 
-    let workers = (0..8).map(|number| {
+    let mut workers = Vec::new();
+    for number in 0..8 {
         let lock = redlock.lock(format!("order:{}", number % 2));
-        tokio::spawn(async move {
+        workers.push(tokio::spawn(async move {
             for _ in 0..5 {
                 let guard = lock.clone().timeout(Duration::from_secs(10)).await?;
                 tokio::time::sleep(Duration::from_millis(5)).await;
                 guard.release().await;
             }
             Ok::<(), redlocks::Error>(())
-        })
-    });
-    let workers: Vec<_> = workers.collect();
+        }));
+    }
     // This lock is renewed, and one failing node does not end it.
     let report = redlock.lock("report:daily").await?;
     nodes[4].crash_and_forget();

@@ -95,8 +95,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         println!("{}", guard.release().await);
 
         let guard = redlock.lock("orders:43").await?;
-        nodes[..2].iter().for_each(MemoryNode::crash_and_forget);
-        nodes[..2].iter().for_each(MemoryNode::restart);
+        for node in &nodes[..2] {
+            node.crash_and_forget();
+            node.restart();
+        }
         println!("lost: {}", guard.lost().await);
         Ok(())
     })

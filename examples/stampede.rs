@@ -115,7 +115,8 @@ const FRESH: Duration = Duration::from_secs(60);
 const STALE: Duration = Duration::from_secs(600);
 
 fn in_memory() -> Result<Vec<Client>, Box<dyn Error>> {
-    let (nodes, cache) = (MemoryNode::cluster(3), Arc::new(MemoryCache::on_tokio()));
+    let nodes = MemoryNode::cluster(3);
+    let cache = Arc::new(MemoryCache::on_tokio());
     let client = |_| {
         let redlock = Redlock::builder().nodes(nodes.clone()).build()?;
         Ok(Client {
