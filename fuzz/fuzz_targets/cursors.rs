@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| redlocks_fuzz::cursors(input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| redlocks_tests::fuzz::cursors(input));

@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| redlocks_fuzz::replies(input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| redlocks_tests::fuzz::replies(input));

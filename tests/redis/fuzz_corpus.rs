@@ -1,10 +1,6 @@
 //! Runs each fuzz target with the inputs that `scripts/fuzz --keep` has kept.
 
-#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
-
-#[path = "../../fuzz/src/lib.rs"]
-#[allow(unreachable_pub, reason = "this is the library of another package")]
-mod targets;
+use redlocks_tests::fuzz;
 
 fn replay(target: fn(&[u8]), inputs: &str) {
     assert!(!inputs.is_empty());
@@ -36,37 +32,28 @@ fn escapes_are_undone() {
 
 #[test]
 fn cursors() {
-    replay(
-        targets::cursors,
-        include_str!("../../fuzz/inputs/cursors.txt"),
-    );
+    replay(fuzz::cursors, include_str!("../../fuzz/inputs/cursors.txt"));
 }
 
 #[test]
 fn leases() {
-    replay(
-        targets::leases,
-        include_str!("../../fuzz/inputs/leases.txt"),
-    );
+    replay(fuzz::leases, include_str!("../../fuzz/inputs/leases.txt"));
 }
 
 #[test]
 fn notifications() {
     replay(
-        targets::notifications,
+        fuzz::notifications,
         include_str!("../../fuzz/inputs/notifications.txt"),
     );
 }
 
 #[test]
 fn replies() {
-    replay(
-        targets::replies,
-        include_str!("../../fuzz/inputs/replies.txt"),
-    );
+    replay(fuzz::replies, include_str!("../../fuzz/inputs/replies.txt"));
 }
 
 #[test]
 fn urls() {
-    replay(targets::urls, include_str!("../../fuzz/inputs/urls.txt"));
+    replay(fuzz::urls, include_str!("../../fuzz/inputs/urls.txt"));
 }

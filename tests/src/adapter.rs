@@ -19,13 +19,13 @@ pub mod clients;
 use std::time::Duration;
 
 use redlocks::{
-    adapter::{Connection, FromUrl, Node, NodeUrl, ServerUrl, UrlError},
+    adapter::{Connection, FromUrl, Node, NodeUrl, SentinelUrl, ServerUrl, UrlError},
     fred::FredConnection,
     redis_rs::RedisConnection,
 };
 
 pub use self::any_connection::{AnyConnection, AnyNode, any_node};
-use crate::server::Server;
+use crate::server::{Sentinel, Server};
 
 /// Long enough for a busy machine. If a test reaches this timeout, something is wrong.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -54,6 +54,14 @@ impl Adapter {
     /// The `fred` crate with its default protocol.
     pub const FRED: Self = Self::Fred(Protocol::Resp2);
 
+    /// The protocol that [`node`](Self::node) uses without TLS.
+    #[must_use]
+    pub const fn protocol(self) -> Protocol {
+        match self {
+            Self::RedisRs(protocol) | Self::Fred(protocol) => protocol,
+        }
+    }
+
     /// A [patient] node for this server. It trusts the server's certificate.
     #[must_use]
     pub fn node(self, server: &Server) -> AnyNode {
@@ -61,7 +69,7 @@ impl Adapter {
         match (self, server.certificate()) {
             (Self::RedisRs(_), Some(_)) => patient(any_node(clients::redis_client(server))),
             (Self::Fred(_), Some(_)) => patient(any_node(clients::fred_config(server))),
-            (Self::RedisRs(protocol) | Self::Fred(protocol), None) => match protocol {
+            (_, None) => match self.protocol() {
                 Protocol::Resp2 => self.open(&format!("{url}?protocol=resp2")),
                 Protocol::Resp3 => self.open(&format!("{url}?protocol=resp3")),
             },
@@ -82,6 +90,18 @@ impl Adapter {
     /// A [patient] node for the cluster that these servers belong to, as from [`Node::cluster`].
     pub fn cluster(self, urls: impl IntoIterator<Item = impl AsRef<str>>) -> AnyNode {
         let url = NodeUrl::Cluster(ServerUrl::parse_cluster(urls).unwrap());
+        patient(self.connect_to(&url).unwrap())
+    }
+
+    /// A [patient] node for the master that these sentinels name, as from [`Node::sentinel`].
+    #[must_use]
+    pub fn sentinel(self, deployment: &Sentinel) -> AnyNode {
+        let parse = |url: &str| ServerUrl::parse(url).unwrap();
+        let url = NodeUrl::Sentinel(SentinelUrl {
+            name: Sentinel::NAME.to_owned(),
+            sentinels: deployment.urls().iter().map(|url| parse(url)).collect(),
+            master: parse("redis://master"),
+        });
         patient(self.connect_to(&url).unwrap())
     }
 
@@ -115,48 +135,41 @@ pub fn install_crypto_provider() {
 /// | `each_adapter!(sync name)` | calls a function that is not async |
 /// | `each_adapter!(resp3 name)` | adds `name::redis_rs_resp3` and `name::fred_resp3` |
 ///
-/// The repeats with RESP3 are ignored by default.
+/// The repeats with RESP3 are ignored by default. The forms can be combined: `sync resp3 name`.
 #[macro_export]
 macro_rules! each_adapter {
-    ($(#[$attribute:meta])* sync $name:ident) => {
+    ($(#[$attribute:meta])* sync $($words:ident)+) => {
+        $crate::each_adapter!(@module sync [$(#[$attribute])*] $($words)+);
+    };
+    ($(#[$attribute:meta])* $($words:ident)+ $(, $($runtime:tt)+)?) => {
+        $crate::each_adapter!(@module ($($($runtime)+)?) [$(#[$attribute])*] $($words)+);
+    };
+    (@module $runtime:tt $attributes:tt $name:ident) => {
         mod $name {
-            #[test]
-            $(#[$attribute])*
-            fn redis_rs() {
-                super::$name($crate::Adapter::REDIS_RS);
-            }
-
-            #[test]
-            $(#[$attribute])*
-            fn fred() {
-                super::$name($crate::Adapter::FRED);
-            }
+            $crate::each_adapter!(@test $runtime $attributes $name redis_rs RedisRs Resp2);
+            $crate::each_adapter!(@test $runtime $attributes $name fred Fred Resp2);
         }
     };
-    ($(#[$attribute:meta])* resp3 $name:ident $(, $($runtime:tt)+)?) => {
-        $crate::each_adapter!(@tests $name ($($($runtime)+)?)
-            $(#[$attribute])* redis_rs = RedisRs(Resp2),
-            $(#[$attribute])* fred = Fred(Resp2),
-            #[ignore = "repeat"] redis_rs_resp3 = RedisRs(Resp3),
-            #[ignore = "repeat"] fred_resp3 = Fred(Resp3)
-        );
+    (@module $runtime:tt $attributes:tt resp3 $name:ident) => {
+        mod $name {
+            $crate::each_adapter!(@test $runtime $attributes $name redis_rs RedisRs Resp2);
+            $crate::each_adapter!(@test $runtime $attributes $name fred Fred Resp2);
+            $crate::each_adapter!(@test $runtime [#[ignore = "repeat"]] $name redis_rs_resp3 RedisRs Resp3);
+            $crate::each_adapter!(@test $runtime [#[ignore = "repeat"]] $name fred_resp3 Fred Resp3);
+        }
     };
-    ($(#[$attribute:meta])* $name:ident $(, $($runtime:tt)+)?) => {
-        $crate::each_adapter!(@tests $name ($($($runtime)+)?)
-            $(#[$attribute])* redis_rs = RedisRs(Resp2),
-            $(#[$attribute])* fred = Fred(Resp2)
-        );
+    (@test sync [$($attributes:tt)*] $name:ident $test:ident $library:ident $protocol:ident) => {
+        #[test]
+        $($attributes)*
+        fn $test() {
+            super::$name($crate::Adapter::$library($crate::adapter::Protocol::$protocol));
+        }
     };
-    (@tests $name:ident $runtime:tt
-        $($(#[$attribute:meta])* $test:ident = $library:ident($protocol:ident)),+
-    ) => {
-        mod $name {$(
-            #[tokio::test $runtime]
-            $(#[$attribute])*
-            async fn $test() {
-                let protocol = $crate::adapter::Protocol::$protocol;
-                super::$name($crate::Adapter::$library(protocol)).await;
-            }
-        )+}
+    (@test $runtime:tt [$($attributes:tt)*] $name:ident $test:ident $library:ident $protocol:ident) => {
+        #[tokio::test $runtime]
+        $($attributes)*
+        async fn $test() {
+            super::$name($crate::Adapter::$library($crate::adapter::Protocol::$protocol)).await;
+        }
     };
 }

@@ -1,4 +1,8 @@
 //! One function for each fuzz target. A panic is a finding.
+//!
+//! `scripts/fuzz` calls them with random inputs, and the tests with those in `fuzz/inputs`.
+
+#![expect(clippy::unwrap_used, reason = "a panic is a finding")]
 
 mod server;
 

@@ -4,6 +4,8 @@
 
 #[cfg(feature = "full")]
 pub mod adapter;
+#[cfg(feature = "fuzz")]
+pub mod fuzz;
 #[cfg(feature = "harness")]
 pub mod outages;
 #[cfg(feature = "full")]

@@ -1,13 +1,22 @@
-//! The outage suite of the testkit.
+//! The outages of `redlocks_tests::outages`, for a node with its own connection.
 
 use std::sync::Arc;
 
 use redlock_core::LockNode;
-use redlock_fred::FredNode;
-use redlocks_tests::outages::Failed;
+use redlocks_tests::{Adapter, outages::Failed};
 
-async fn connect(url: String) -> Result<Arc<dyn LockNode>, Failed> {
-    Ok(Arc::new(FredNode::open(&url)?))
+fn open(adapter: Adapter, url: &str) -> Result<Arc<dyn LockNode>, Failed> {
+    Ok(Arc::new(adapter.try_open(url)?))
 }
 
-redlocks_tests::outage_tests!(connect, connections: 1);
+mod redis_rs {
+    use redlocks_tests::{Adapter, outage_tests};
+
+    outage_tests!(async |url: String| super::open(Adapter::REDIS_RS, &url), connections: 1);
+}
+
+mod fred {
+    use redlocks_tests::{Adapter, outage_tests};
+
+    outage_tests!(async |url: String| super::open(Adapter::FRED, &url), connections: 1);
+}

@@ -1,4 +1,4 @@
-//! Errors of servers. Every adapter runs these tests with its own `common` module.
+//! Servers that reject a request or a login, and addresses without a Redis server.
 
 use std::{
     fs,
@@ -8,74 +8,82 @@ use std::{
     time::Duration,
 };
 
-use crate::common::{
-    HOUR, Node, PATIENCE, RETURN, exists, has_ttl, load_quickly, node, open, resource,
-    start_loading, token, ttl, until, votes,
-};
 use redlock_core::{Delivery, FailureKind, LockNode, NodeError, Vote};
 use redlock_testkit::NodeExt;
-use redlocks_tests::server::{Options, Server};
+use redlocks_tests::{
+    Adapter,
+    adapter::{AnyNode, PATIENCE},
+    each_adapter,
+    server::{Options, Server},
+};
 
-async fn acquire(node: &Node) -> Result<Vote, NodeError> {
+use crate::helpers::{
+    HOUR, RETURN, exists, has_ttl, load_quickly, resource, start_loading, token, ttl, until, votes,
+};
+
+async fn acquire(node: &AnyNode) -> Result<Vote, NodeError> {
     node.acquire(&resource("r"), &token("mine"), ttl(HOUR))
         .await
 }
 
 /// Checks that an acquire fails with a temporary error that contains `words`.
-async fn is_rejected(node: &Node, words: &str) {
+async fn is_rejected(node: &AnyNode, words: &str) {
     fails_with(node, words, (FailureKind::Rejected, Delivery::Refused)).await;
 }
 
 /// Checks that an acquire fails with a configuration error that contains `words`.
-async fn is_misconfigured(node: &Node, words: &str) {
+async fn is_misconfigured(node: &AnyNode, words: &str) {
     fails_with(node, words, (FailureKind::Misconfigured, Delivery::Refused)).await;
 }
 
-async fn fails_with(node: &Node, words: &str, (kind, delivery): (FailureKind, Delivery)) {
+async fn fails_with(node: &AnyNode, words: &str, (kind, delivery): (FailureKind, Delivery)) {
     let error = acquire(node).await.unwrap_err();
     assert_eq!(error.kind(), kind, "{error}");
     assert_eq!(error.delivery(), delivery, "{error}");
     assert!(error.to_string().contains(words), "{error}");
 }
 
-#[tokio::test]
-async fn a_wrong_password_is_a_configuration_error() {
+each_adapter!(a_wrong_password_is_a_configuration_error);
+async fn a_wrong_password_is_a_configuration_error(adapter: Adapter) {
     let server = Options::new().password("s3same").start().unwrap();
     let url = format!("redis://:w0rd@127.0.0.1:{}", server.port());
-    let error = acquire(&open(&url)).await.unwrap_err();
+    let error = acquire(&adapter.open(&url)).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured);
     assert_eq!(error.delivery(), Delivery::NotSent);
     assert!(!exists(&server, "r"));
 }
 
-#[tokio::test]
-async fn a_missing_password_is_a_configuration_error() {
+each_adapter!(a_missing_password_is_a_configuration_error);
+async fn a_missing_password_is_a_configuration_error(adapter: Adapter) {
     let server = Options::new().password("s3same").start().unwrap();
     let url = format!("redis://127.0.0.1:{}", server.port());
     fails_with(
-        &open(&url),
+        &adapter.open(&url),
         "NOAUTH",
         (FailureKind::Misconfigured, Delivery::NotSent),
     )
     .await;
     assert!(!exists(&server, "r"));
-    assert_eq!(acquire(&node(&server)).await.unwrap(), Vote::granted());
+    assert_eq!(
+        acquire(&adapter.node(&server)).await.unwrap(),
+        Vote::granted()
+    );
 }
 
-#[tokio::test]
-async fn a_missing_permission_is_a_configuration_error() {
+each_adapter!(a_missing_permission_is_a_configuration_error);
+async fn a_missing_permission_is_a_configuration_error(adapter: Adapter) {
     let server = Server::start().unwrap();
     let user = [
         "ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all", "-set",
     ];
     server.cmd::<()>(&user).unwrap();
     let url = format!("redis://u:secret@127.0.0.1:{}", server.port());
-    is_misconfigured(&open(&url), "permissions").await;
+    is_misconfigured(&adapter.open(&url), "permissions").await;
     assert!(!exists(&server, "r"));
 }
 
-#[tokio::test]
-async fn the_documented_permissions_are_sufficient() {
+each_adapter!(the_documented_permissions_are_sufficient);
+async fn the_documented_permissions_are_sufficient(adapter: Adapter) {
     let server = Server::start().unwrap();
     let mut user = vec!["ACL", "SETUSER", "u", "on", ">secret", "~lock:*"];
     user.extend([
@@ -83,7 +91,7 @@ async fn the_documented_permissions_are_sufficient() {
     ]);
     server.cmd::<()>(&user).unwrap();
     let url = format!("redis://u:secret@127.0.0.1:{}", server.port());
-    let node = open(&url);
+    let node = adapter.open(&url);
     let (name, mine, theirs) = (resource("lock:r"), token("mine"), token("theirs"));
     assert_eq!(
         node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
@@ -105,13 +113,13 @@ async fn the_documented_permissions_are_sufficient() {
     is_misconfigured(&node, "permissions").await;
 }
 
-#[tokio::test]
-async fn without_permission_to_delete_a_release_fails() {
+each_adapter!(without_permission_to_delete_a_release_fails);
+async fn without_permission_to_delete_a_release_fails(adapter: Adapter) {
     let server = Server::start().unwrap();
     let user = ["ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all"];
     server.cmd::<()>(&user).unwrap();
     let url = format!("redis://u:secret@127.0.0.1:{}", server.port());
-    let node = open(&url);
+    let node = adapter.open(&url);
     acquire(&node).await.unwrap();
     server.cmd::<()>(&["ACL", "SETUSER", "u", "-del"]).unwrap();
     let error = node
@@ -123,10 +131,10 @@ async fn without_permission_to_delete_a_release_fails() {
     assert!(exists(&server, "r"));
 }
 
-#[tokio::test]
-async fn a_server_that_becomes_a_replica_is_rejected() {
+each_adapter!(a_server_that_becomes_a_replica_is_rejected);
+async fn a_server_that_becomes_a_replica_is_rejected(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     assert_eq!(acquire(&node).await.unwrap(), Vote::granted());
     server.make_read_only().unwrap();
     is_rejected(&node, "READONLY You can't write").await;
@@ -140,15 +148,15 @@ async fn a_server_that_becomes_a_replica_is_rejected() {
     until(RETURN, || async { acquire(&node).await.is_ok() }).await;
 }
 
-#[tokio::test]
-async fn requests_to_a_replica_fail_without_permission_for_info() {
+each_adapter!(requests_to_a_replica_fail_without_permission_for_info);
+async fn requests_to_a_replica_fail_without_permission_for_info(adapter: Adapter) {
     let server = Server::start().unwrap();
     let user = [
         "ACL", "SETUSER", "u", "on", ">secret", "~*", "+@all", "-info",
     ];
     server.cmd::<()>(&user).unwrap();
     // Without `INFO`, the node does not know that the server is a replica.
-    let node = open(&format!("redis://u:secret@127.0.0.1:{}", server.port()));
+    let node = adapter.open(&format!("redis://u:secret@127.0.0.1:{}", server.port()));
     assert_eq!(acquire(&node).await.unwrap(), Vote::granted());
     server.make_read_only().unwrap();
     is_rejected(&node, "READONLY You can't write").await;
@@ -165,10 +173,10 @@ async fn requests_to_a_replica_fail_without_permission_for_info() {
     assert!(error.to_string().contains("MASTERDOWN"), "{error}");
 }
 
-#[tokio::test]
-async fn a_server_without_free_memory_extends_and_releases() {
+each_adapter!(a_server_without_free_memory_extends_and_releases);
+async fn a_server_without_free_memory_extends_and_releases(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let (held, mine) = (resource("held"), token("mine"));
     node.acquire(&held, &mine, ttl(HOUR)).await.unwrap();
     server.fill_memory().unwrap();
@@ -184,10 +192,10 @@ async fn a_server_without_free_memory_extends_and_releases() {
     assert!(!exists(&server, "held") && !exists(&server, "r"));
 }
 
-#[tokio::test]
-async fn a_server_without_enough_replicas_rejects_requests() {
+each_adapter!(a_server_without_enough_replicas_rejects_requests);
+async fn a_server_without_enough_replicas_rejects_requests(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     server
         .cmd::<()>(&["CONFIG", "SET", "min-replicas-to-write", "1"])
         .unwrap();
@@ -195,10 +203,10 @@ async fn a_server_without_enough_replicas_rejects_requests() {
     assert!(!exists(&server, "r"));
 }
 
-#[tokio::test]
-async fn a_server_that_cannot_save_rejects_requests() {
+each_adapter!(a_server_that_cannot_save_rejects_requests);
+async fn a_server_that_cannot_save_rejects_requests(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     // Connect now: once saving has failed, the server would reject the handshake.
     node.inspect(&resource("r")).await.unwrap();
     server
@@ -215,10 +223,14 @@ async fn a_server_that_cannot_save_rejects_requests() {
     assert!(!exists(&server, "r"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_busy_server_rejects_requests() {
+each_adapter!(
+    a_busy_server_rejects_requests,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn a_busy_server_rejects_requests(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     assert!(votes(&node).await);
     server
         .cmd::<()>(&["CONFIG", "SET", "lua-time-limit", "10"])
@@ -246,15 +258,19 @@ async fn a_busy_server_rejects_requests() {
     assert!(!exists(&server, "r"));
 }
 
+each_adapter!(
+    a_server_that_was_busy_is_checked_before_it_votes,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
 /// A server is checked only once a minute, so the check must not be skipped while it is busy.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_was_busy_is_checked_before_it_votes() {
+async fn a_server_that_was_busy_is_checked_before_it_votes(adapter: Adapter) {
     let evicting = ["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"];
     let server = Options::new().args(evicting).start().unwrap();
     server
         .cmd::<()>(&["CONFIG", "SET", "lua-time-limit", "10"])
         .unwrap();
-    let node = node(&server).strict();
+    let node = adapter.node(&server).strict();
     thread::scope(|scope| {
         scope.spawn(|| {
             server
@@ -290,10 +306,10 @@ async fn a_server_that_was_busy_is_checked_before_it_votes() {
     assert!(!exists(&server, "r"));
 }
 
-#[tokio::test]
-async fn a_server_that_is_loading_its_data_rejects_requests() {
+each_adapter!(a_server_that_is_loading_its_data_rejects_requests);
+async fn a_server_that_is_loading_its_data_rejects_requests(adapter: Adapter) {
     let server = start_loading();
-    let node = node(&server);
+    let node = adapter.node(&server);
     fails_with(&node, "LOADING", (FailureKind::Rejected, Delivery::NotSent)).await;
     assert!(node.info().server_id().is_none());
     load_quickly(&server);
@@ -313,12 +329,14 @@ fn listener(serve: impl Fn(TcpStream) + Send + 'static) -> SocketAddr {
     address
 }
 
-async fn fails(address: SocketAddr, kind: FailureKind) {
-    fails_within(PATIENCE, address, kind).await;
+async fn fails(adapter: Adapter, address: SocketAddr, kind: FailureKind) {
+    fails_within(adapter, PATIENCE, address, kind).await;
 }
 
-async fn fails_within(limit: Duration, address: SocketAddr, kind: FailureKind) {
-    let node = open(&format!("redis://{address}")).connect_timeout(limit);
+async fn fails_within(adapter: Adapter, limit: Duration, address: SocketAddr, kind: FailureKind) {
+    let node = adapter
+        .open(&format!("redis://{address}"))
+        .connect_timeout(limit);
     let error = acquire(&node).await.unwrap_err();
     assert_eq!(error.kind(), kind, "{error}");
     assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
@@ -326,8 +344,8 @@ async fn fails_within(limit: Duration, address: SocketAddr, kind: FailureKind) {
     assert_eq!(acquire(&node).await.unwrap_err().kind(), kind);
 }
 
-#[tokio::test]
-async fn an_http_server_is_a_protocol_error() {
+each_adapter!(an_http_server_is_a_protocol_error);
+async fn an_http_server_is_a_protocol_error(adapter: Adapter) {
     let address = listener(|mut stream| {
         let _ = stream.read(&mut [0; 1024]);
         let _ = stream.write_all(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n");
@@ -336,38 +354,75 @@ async fn an_http_server_is_a_protocol_error() {
         let _ = stream.shutdown(Shutdown::Write);
         thread::spawn(move || stream.read_to_end(&mut Vec::new()));
     });
-    fails(address, FailureKind::Protocol).await;
+    fails(adapter, address, FailureKind::Protocol).await;
 }
 
-#[tokio::test]
-async fn a_server_that_closes_the_connection_is_unreachable() {
-    fails(listener(drop), FailureKind::Unreachable).await;
+each_adapter!(a_server_that_closes_the_connection_is_unreachable);
+async fn a_server_that_closes_the_connection_is_unreachable(adapter: Adapter) {
+    fails(adapter, listener(drop), FailureKind::Unreachable).await;
 }
 
-#[tokio::test]
-async fn a_server_that_never_answers_times_out() {
+each_adapter!(a_server_that_never_answers_times_out);
+async fn a_server_that_never_answers_times_out(adapter: Adapter) {
     let address = listener(|stream| {
         let _ = (&stream).read_to_end(&mut Vec::new());
     });
-    fails_within(Duration::from_millis(200), address, FailureKind::TimedOut).await;
+    fails_within(
+        adapter,
+        Duration::from_millis(200),
+        address,
+        FailureKind::TimedOut,
+    )
+    .await;
 }
 
-#[tokio::test]
-async fn closed_ports_and_unknown_hosts_are_unreachable() {
+each_adapter!(closed_ports_and_unknown_hosts_are_unreachable);
+async fn closed_ports_and_unknown_hosts_are_unreachable(adapter: Adapter) {
     let mut server = Server::start().unwrap();
     server.kill();
     fails(
+        adapter,
         SocketAddr::from(([127, 0, 0, 1], server.port())),
         FailureKind::Unreachable,
     )
     .await;
 
-    let node = open("redis://no-such-host.invalid");
+    let node = adapter.open("redis://no-such-host.invalid");
     let error = acquire(&node).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
     assert_eq!(error.delivery(), Delivery::NotSent);
 
-    let socket = open("unix:///no/such/socket");
+    let socket = adapter.open("unix:///no/such/socket");
     let error = acquire(&socket).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
+}
+
+each_adapter!(a_missing_password_is_an_error_with_resp3_too);
+async fn a_missing_password_is_an_error_with_resp3_too(adapter: Adapter) {
+    let server = Options::new().password("s3same").start().unwrap();
+    let url = format!("redis://127.0.0.1:{}?protocol=resp3", server.port());
+    let node = adapter.open(&url);
+    let error = node
+        .acquire(&resource("r"), &token("mine"), ttl(HOUR))
+        .await
+        .unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+    assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
+    assert!(error.to_string().contains("NOAUTH"), "{error}");
+    assert!(!exists(&server, "r"));
+}
+
+each_adapter!(a_missing_database_is_a_configuration_error);
+async fn a_missing_database_is_a_configuration_error(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let url = server.url().replace("/0", "/16");
+    let error = adapter
+        .open(&url)
+        .inspect(&resource("r"))
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (error.kind(), error.delivery()),
+        (FailureKind::Misconfigured, Delivery::NotSent)
+    );
 }

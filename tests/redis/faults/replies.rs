@@ -1,36 +1,38 @@
-//! How a node interprets replies that are hard to provoke from a real server. Every adapter runs
-//! these tests with its own `common` module.
+//! How a node interprets replies that are hard to provoke from a real server.
 
 use std::time::Duration;
 
 use redlock_core::{Delivery, FailureKind, Fence, NodeError, Vote};
 use redlock_testkit::NodeExt;
-use redlocks_tests::server::{Answer, FakeServer, Server};
-
-use crate::{
-    Durability,
-    common::{HOUR, Node, open, resource, token, ttl, votes},
+use redlocks::adapter::Durability;
+use redlocks_tests::{
+    Adapter,
+    adapter::AnyNode,
+    each_adapter,
+    server::{Answer, FakeServer, Server},
 };
+
+use crate::helpers::{HOUR, resource, token, ttl, votes};
 
 const NIL: Answer = Answer::Bytes(b"$-1\r\n");
 
 /// A fake server, and a node that has finished its handshake with it.
-async fn connect(server: &Server) -> (FakeServer, Node) {
+async fn connect(adapter: Adapter, server: &Server) -> (FakeServer, AnyNode) {
     let fake = FakeServer::start(server).unwrap();
-    let node = open(&fake.url());
+    let node = adapter.open(&fake.url());
     assert!(votes(&node).await);
     (fake, node)
 }
 
-async fn acquire(node: &Node) -> Result<Vote, NodeError> {
+async fn acquire(node: &AnyNode) -> Result<Vote, NodeError> {
     node.acquire(&resource("r"), &token("mine"), ttl(HOUR))
         .await
 }
 
-#[tokio::test]
-async fn a_key_that_expires_right_after_a_refusal_has_no_time_left() {
+each_adapter!(a_key_that_expires_right_after_a_refusal_has_no_time_left);
+async fn a_key_that_expires_right_after_a_refusal_has_no_time_left(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let (fake, node) = connect(&server).await;
+    let (fake, node) = connect(adapter, &server).await;
     fake.answer("SET", NIL);
     assert_eq!(
         acquire(&node).await.unwrap(),
@@ -38,11 +40,11 @@ async fn a_key_that_expires_right_after_a_refusal_has_no_time_left() {
     );
 }
 
+each_adapter!(an_acquire_has_an_unknown_outcome_if_the_holder_cannot_be_read);
 /// The key may contain this client's token, so the clean-up must not skip the node.
-#[tokio::test]
-async fn an_acquire_has_an_unknown_outcome_if_the_holder_cannot_be_read() {
+async fn an_acquire_has_an_unknown_outcome_if_the_holder_cannot_be_read(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let (fake, node) = connect(&server).await;
+    let (fake, node) = connect(adapter, &server).await;
     fake.answer("SET", NIL);
     fake.answer("EVALSHA", Answer::Bytes(b"-WRONGTYPE not a string\r\n"));
     assert_eq!(
@@ -56,10 +58,10 @@ async fn an_acquire_has_an_unknown_outcome_if_the_holder_cannot_be_read() {
     );
 }
 
-#[tokio::test]
-async fn a_script_that_is_still_missing_after_it_was_sent_is_an_error() {
+each_adapter!(a_script_that_is_still_missing_after_it_was_sent_is_an_error);
+async fn a_script_that_is_still_missing_after_it_was_sent_is_an_error(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let (fake, node) = connect(&server).await;
+    let (fake, node) = connect(adapter, &server).await;
     server.flush_scripts().unwrap();
     let before = server.calls("evalsha").unwrap();
     fake.answer("EVAL", Answer::Bytes(b"-NOSCRIPT no matching script\r\n"));
@@ -71,11 +73,11 @@ async fn a_script_that_is_still_missing_after_it_was_sent_is_an_error() {
     assert_eq!(server.calls("evalsha").unwrap(), before + 1);
 }
 
-#[tokio::test]
-async fn a_reply_of_the_wrong_type_is_a_protocol_error() {
+each_adapter!(a_reply_of_the_wrong_type_is_a_protocol_error);
+async fn a_reply_of_the_wrong_type_is_a_protocol_error(adapter: Adapter) {
     let server = Server::start().unwrap();
     for reply in [":1\r\n", "$3\r\nyes\r\n", "*1\r\n:1\r\n"] {
-        let (fake, node) = connect(&server).await;
+        let (fake, node) = connect(adapter, &server).await;
         fake.answer("SET", Answer::Bytes(reply.as_bytes()));
         let error = acquire(&node).await.unwrap_err();
         assert_eq!(
@@ -85,8 +87,8 @@ async fn a_reply_of_the_wrong_type_is_a_protocol_error() {
     }
 }
 
-#[tokio::test]
-async fn an_incomplete_reply_to_a_fenced_acquire_is_a_protocol_error() {
+each_adapter!(an_incomplete_reply_to_a_fenced_acquire_is_a_protocol_error);
+async fn an_incomplete_reply_to_a_fenced_acquire_is_a_protocol_error(adapter: Adapter) {
     let server = Server::start().unwrap();
     let (name, mine) = (resource("r"), token("mine"));
     for reply in [
@@ -94,7 +96,7 @@ async fn an_incomplete_reply_to_a_fenced_acquire_is_a_protocol_error() {
         "*2\r\n$4\r\nHELD\r\n:9\r\n",
         "*2\r\n$11\r\nQUARANTINED\r\n:0\r\n",
     ] {
-        let (fake, node) = connect(&server).await;
+        let (fake, node) = connect(adapter, &server).await;
         fake.answer("EVALSHA", Answer::Bytes(reply.as_bytes()));
         let vote = node
             .acquire_fenced(&name, &mine, ttl(HOUR), Fence::default())
@@ -103,11 +105,12 @@ async fn an_incomplete_reply_to_a_fenced_acquire_is_a_protocol_error() {
     }
 }
 
-#[tokio::test]
-async fn a_written_grant_needs_the_disks_of_the_master_and_of_enough_replicas() {
+each_adapter!(a_written_grant_needs_the_disks_of_the_master_and_of_enough_replicas);
+async fn a_written_grant_needs_the_disks_of_the_master_and_of_enough_replicas(adapter: Adapter) {
     let server = Server::start().unwrap();
     let fake = FakeServer::start(&server).unwrap();
-    let node = open(&fake.url())
+    let node = adapter
+        .open(&fake.url())
         .durable(Durability::written(2, Duration::from_secs(1)))
         .unwrap();
     for (reply, expected) in [

@@ -1,22 +1,28 @@
-//! Restarts of servers, and several runtimes. Every adapter runs these tests with its own `common`
-//! module.
+//! Servers that die, restart or close their connections.
 
-use std::thread;
-
-use redlock_core::{Delivery, FailureKind, LockNode, Vote};
-use redlock_testkit::NodeExt;
-use redlocks_tests::server::Server;
-use tokio::runtime::{Builder, Runtime};
-
-use crate::common::{
-    HOUR, RETURN, close_connections_repeatedly, node, resource, token, ttl, until, votes,
+use std::{
+    net::TcpListener,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    thread,
+    time::Duration,
 };
 
-#[tokio::test]
-async fn a_server_that_starts_late_votes() {
+use futures::future::join_all;
+use redlock_core::{Delivery, FailureKind, LockNode};
+use redlock_testkit::NodeExt;
+use redlocks_tests::{Adapter, adapter::PATIENCE, each_adapter, server::Server};
+
+use crate::helpers::{HOUR, RETURN, resource, restart_costs_no_vote, token, ttl, until, votes};
+
+each_adapter!(a_server_that_starts_late_votes);
+async fn a_server_that_starts_late_votes(adapter: Adapter) {
     let mut server = Server::start().unwrap();
     server.kill();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let error = node
         .acquire(&resource("r"), &token("t"), ttl(HOUR))
         .await
@@ -28,10 +34,10 @@ async fn a_server_that_starts_late_votes() {
     until(RETURN, || votes(&node)).await;
 }
 
-#[tokio::test]
-async fn a_restarted_server_votes_with_a_new_identity() {
+each_adapter!(a_restarted_server_votes_with_a_new_identity);
+async fn a_restarted_server_votes_with_a_new_identity(adapter: Adapter) {
     let mut server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     assert!(votes(&node).await);
     let before = node.info().server_id();
     server.kill();
@@ -42,66 +48,83 @@ async fn a_restarted_server_votes_with_a_new_identity() {
     assert_ne!(node.info().server_id(), before);
 }
 
-#[tokio::test]
-async fn after_a_closed_connection_the_node_votes_again() {
+each_adapter!(after_a_closed_connection_the_node_votes_again);
+async fn after_a_closed_connection_the_node_votes_again(adapter: Adapter) {
     let server = Server::start().unwrap();
-    close_connections_repeatedly(&node(&server), &server).await;
+    close_connections_repeatedly(&adapter.node(&server), &server).await;
 }
 
-fn runtime() -> Runtime {
-    Builder::new_current_thread().enable_all().build().unwrap()
-}
-
-#[test]
-fn a_node_reconnects_after_its_runtime_has_ended() {
-    let server = Server::start().unwrap();
-    let node = node(&server);
-    for _ in 0..3 {
-        assert!(
-            runtime().block_on(votes(&node)),
-            "the node does not vote in a new runtime"
-        );
+/// Closes the connections of a node repeatedly. The node votes again within a second each time.
+async fn close_connections_repeatedly(node: &dyn LockNode, server: &Server) {
+    for _ in 0..20 {
+        assert!(votes(node).await);
+        server
+            .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
+            .unwrap();
+        until(RETURN, || votes(node)).await;
     }
 }
 
-#[test]
-fn running_runtimes_share_one_connection() {
+each_adapter!(a_restart_between_two_requests_costs_no_vote);
+async fn a_restart_between_two_requests_costs_no_vote(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
-    let build = |_| {
-        Builder::new_multi_thread()
-            .worker_threads(1)
-            .enable_all()
-            .build()
-            .unwrap()
-    };
-    let runtimes = [0; 4].map(build);
-    thread::scope(|scope| {
-        for (number, runtime) in runtimes.iter().enumerate() {
-            let (node, name, mine) = (&node, resource(&format!("r{number}")), token("mine"));
-            scope.spawn(move || {
-                runtime.block_on(async {
-                    for _ in 0..50 {
-                        let vote = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
-                        assert_eq!(vote, Vote::granted());
-                        assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
-                    }
-                });
-            });
+    let node = adapter.node(&server);
+    assert!(votes(&node).await);
+    restart_costs_no_vote(&node, server).await;
+}
+
+each_adapter!(
+    unanswered_requests_fail_at_once_when_the_server_dies,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn unanswered_requests_fail_at_once_when_the_server_dies(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = adapter.node(&server);
+    assert!(votes(&node).await);
+    server.stop();
+    death_ends_a_request(&node, server).await;
+}
+
+each_adapter!(connection_attempts_to_a_dead_server_are_limited);
+async fn connection_attempts_to_a_dead_server_are_limited(adapter: Adapter) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let node = adapter.open(&format!("redis://{}", listener.local_addr().unwrap()));
+    let attempts = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&attempts);
+    thread::spawn(move || {
+        for stream in listener.incoming() {
+            counted.fetch_add(1, Ordering::Relaxed);
+            drop(stream);
         }
     });
-    assert_eq!(server.connections().unwrap().len(), 1);
+    let start = std::time::Instant::now();
+    while start.elapsed() < Duration::from_millis(350) {
+        let asked = (0..100).map(|_| votes(&node));
+        assert!(join_all(asked).await.into_iter().all(|granted| !granted));
+        tokio::task::yield_now().await;
+    }
+    until(PATIENCE, async || attempts.load(Ordering::Relaxed) > 0).await;
+    // One attempt at the start, and one after each pause of 100 ms.
+    let pauses = start.elapsed().as_millis() / 100;
+    let attempts = attempts.load(Ordering::Relaxed) as u128;
+    assert!(
+        (1..=pauses + 1).contains(&attempts),
+        "{attempts} in {pauses} pauses"
+    );
 }
 
-#[test]
-fn without_a_runtime_requests_fail() {
-    let server = Server::start().unwrap();
-    let (new, used) = (node(&server), node(&server));
-    assert!(runtime().block_on(votes(&used)));
-    for node in [new, used] {
-        let error = futures::executor::block_on(node.inspect(&resource("r"))).unwrap_err();
-        assert_eq!(error.kind(), FailureKind::Other);
-        assert_eq!(error.delivery(), Delivery::NotSent);
-        assert!(error.to_string().contains("runtime"), "{error}");
+/// Kills a suspended server that has not answered a request. The request must fail at once.
+async fn death_ends_a_request(node: &dyn LockNode, mut server: Server) {
+    let (name, mine) = (resource("r"), token("t"));
+    let mut acquire = pin!(node.acquire(&name, &mine, ttl(HOUR)));
+    for _ in 0..20 {
+        assert!(futures::poll!(&mut acquire).is_pending());
+        tokio::task::yield_now().await;
     }
+    server.kill();
+    // The node must report the closed connection instead of waiting for its timeout.
+    let error = acquire.await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Closed, "{error}");
+    assert_eq!(error.delivery(), Delivery::Unknown);
 }

@@ -1,35 +1,36 @@
-//! Connections that have ended, no longer answer, or lead to the wrong server. Every adapter runs
-//! these tests with its own `common` module.
+//! Connections that have ended, or no longer answer.
 
 use std::{
     thread,
     time::{Duration, Instant},
 };
 
-use redlock_core::{Delivery, FailureKind};
+use redlock_core::{Delivery, FailureKind, LockNode};
 use redlock_testkit::NodeExt;
-use redlocks_tests::server::{Options, Proxy, Server};
+use redlocks_tests::{
+    Adapter,
+    adapter::PATIENCE,
+    each_adapter,
+    server::{Options, Proxy, Server},
+};
 use tokio::runtime::Builder;
 
-use crate::common::{HOUR, PATIENCE, RETURN, node, open, resource, token, ttl, until, votes};
+use crate::helpers::{HOUR, RETURN, exists, resource, token, ttl, until, votes};
 
 const SHORT: Duration = Duration::from_millis(100);
 
-/// A server without TLS, and one with TLS if the adapter supports it.
-fn servers(options: &Options) -> Vec<Server> {
-    let mut servers = vec![options.clone().start().unwrap()];
-    if cfg!(feature = "tls-ring") {
-        crate::common::install_crypto_provider();
-        servers.push(options.clone().tls().start().unwrap());
-    }
-    servers
+/// A server without TLS, and one with TLS.
+fn servers(options: &Options) -> [Server; 2] {
+    [options.clone(), options.clone().tls()].map(|options| options.start().unwrap())
 }
 
-#[tokio::test]
-#[ignore = "slow"]
-async fn a_connection_that_the_server_closes_while_idle_costs_no_request() {
+each_adapter!(
+    #[ignore = "slow"]
+    a_connection_that_the_server_closes_while_idle_costs_no_request
+);
+async fn a_connection_that_the_server_closes_while_idle_costs_no_request(adapter: Adapter) {
     for server in servers(&Options::new().args(["--timeout", "1"])) {
-        let node = node(&server);
+        let node = adapter.node(&server);
         for _ in 0..3 {
             assert!(votes(&node).await, "{}", server.url());
             until(PATIENCE, async || server.connections().unwrap().is_empty()).await;
@@ -37,11 +38,11 @@ async fn a_connection_that_the_server_closes_while_idle_costs_no_request() {
     }
 }
 
+each_adapter!(sync a_connection_that_ends_while_the_runtime_is_not_running_costs_no_request);
 /// A synchronous program may run its runtime only while it uses a lock.
-#[test]
-fn a_connection_that_ends_while_the_runtime_is_not_running_costs_no_request() {
+fn a_connection_that_ends_while_the_runtime_is_not_running_costs_no_request(adapter: Adapter) {
     for server in servers(&Options::new()) {
-        let node = node(&server);
+        let node = adapter.node(&server);
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         assert!(runtime.block_on(votes(&node)));
         // Connections are checked after a tenth of a second without requests.
@@ -53,11 +54,11 @@ fn a_connection_that_ends_while_the_runtime_is_not_running_costs_no_request() {
     }
 }
 
-#[tokio::test]
-async fn a_dead_connection_is_replaced_if_new_ones_work() {
+each_adapter!(a_dead_connection_is_replaced_if_new_ones_work);
+async fn a_dead_connection_is_replaced_if_new_ones_work(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
-    let node = open(&proxy.url()).response_timeout(SHORT);
+    let node = adapter.open(&proxy.url()).response_timeout(SHORT);
     until(PATIENCE, || votes(&node)).await;
     proxy.freeze();
     let start = Instant::now();
@@ -73,10 +74,13 @@ async fn a_dead_connection_is_replaced_if_new_ones_work() {
     until(PATIENCE, async || server.connections().unwrap().len() == 1).await;
 }
 
-#[tokio::test]
-async fn requests_to_a_silent_server_fail_at_once() {
+each_adapter!(requests_to_a_silent_server_fail_at_once);
+async fn requests_to_a_silent_server_fail_at_once(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server).response_timeout(SHORT).connect_timeout(SHORT);
+    let node = adapter
+        .node(&server)
+        .response_timeout(SHORT)
+        .connect_timeout(SHORT);
     until(PATIENCE, || votes(&node)).await;
     server.stop();
     let (name, mine) = (resource("r"), token("mine"));
@@ -87,4 +91,69 @@ async fn requests_to_a_silent_server_fail_at_once() {
     .await;
     server.cont();
     until(RETURN, || votes(&node)).await;
+}
+
+each_adapter!(after_a_hang_requests_are_carried_out_once_and_in_order);
+async fn after_a_hang_requests_are_carried_out_once_and_in_order(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = adapter
+        .node(&server)
+        .response_timeout(Duration::from_millis(100));
+    until(PATIENCE, || votes(&node)).await;
+    let connection = server.connections().unwrap();
+    let scripts = server.calls("evalsha").unwrap();
+    let (name, mine) = (resource("r"), token("t"));
+
+    server.stop();
+    let late = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+    assert_eq!(late.kind(), FailureKind::TimedOut);
+    assert_eq!(late.delivery(), Delivery::Unknown);
+    assert!(
+        late.to_string().ends_with("timed out after 100 ms"),
+        "{late}"
+    );
+    // The release times out too, but is carried out after the acquire.
+    let late = node.release(&name, &mine).await.unwrap_err();
+    assert_eq!(late.kind(), FailureKind::TimedOut);
+    server.cont();
+
+    until(RETURN, || votes(&node)).await;
+    assert!(
+        !exists(&server, "r"),
+        "the release was carried out before its acquire"
+    );
+    assert_eq!(server.calls("evalsha").unwrap(), scripts + 1);
+    // One `SET` for each key, and one for the released lock.
+    let keys: u64 = server.cmd(&["DBSIZE"]).unwrap();
+    assert_eq!(
+        server.calls("set").unwrap(),
+        keys + 1,
+        "a command was sent twice"
+    );
+    assert_eq!(
+        server.connections().unwrap(),
+        connection,
+        "the node has reconnected"
+    );
+}
+
+each_adapter!(a_connection_survives_when_the_server_hangs_for_seconds);
+/// The node must not reconnect: commands on a new connection could overtake those on the old one.
+async fn a_connection_survives_when_the_server_hangs_for_seconds(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = adapter
+        .node(&server)
+        .response_timeout(Duration::from_millis(100));
+    until(PATIENCE, || votes(&node)).await;
+    let connections = server.connections().unwrap();
+    server.stop();
+    let is_silent =
+        async || node.inspect(&resource("r")).await.unwrap_err().kind() == FailureKind::Unreachable;
+    until(PATIENCE, is_silent).await;
+    server.cont();
+    until(RETURN, || votes(&node)).await;
+    until(PATIENCE, async || {
+        server.connections().unwrap() == connections
+    })
+    .await;
 }

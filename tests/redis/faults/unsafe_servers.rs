@@ -1,18 +1,21 @@
-//! Servers that answer, but must not vote. Every adapter runs these tests with its own `common`
-//! module.
+//! Servers that answer, but must not vote.
 
 use std::time::Duration;
 
-use crate::common::{
-    HOUR, Node, PATIENCE, RETURN, exists, node, open, resource, token, ttl, until, votes,
-};
 use redlock_core::{
     Delivery, FailureKind, Fence, KeyState, LockNode, NodeError, ResourceSet, RestartPolicy, Vote,
 };
 use redlock_testkit::NodeExt;
-use redlocks_tests::server::{Answer, FakeServer, Options, Server};
+use redlocks_tests::{
+    Adapter,
+    adapter::{AnyNode, PATIENCE},
+    each_adapter,
+    server::{Options, Server},
+};
 
-async fn refusal(node: &Node) -> NodeError {
+use crate::helpers::{HOUR, RETURN, exists, resource, token, ttl, until, votes};
+
+async fn refusal(node: &AnyNode) -> NodeError {
     let error = node
         .acquire(&resource("r"), &token("mine"), ttl(HOUR))
         .await
@@ -23,7 +26,7 @@ async fn refusal(node: &Node) -> NodeError {
 }
 
 /// Returns why a node cannot be used until a setting changes.
-async fn obstacle(node: &Node) -> String {
+async fn obstacle(node: &AnyNode) -> String {
     let error = node
         .acquire(&resource("r"), &token("mine"), ttl(HOUR))
         .await
@@ -33,47 +36,51 @@ async fn obstacle(node: &Node) -> String {
     error.to_string()
 }
 
-#[tokio::test]
-async fn only_a_strict_node_rejects_a_server_that_may_evict_locks() {
+each_adapter!(only_a_strict_node_rejects_a_server_that_may_evict_locks);
+async fn only_a_strict_node_rejects_a_server_that_may_evict_locks(adapter: Adapter) {
     for policy in ["allkeys-lru", "volatile-ttl"] {
         let words = ["--maxmemory", "100mb", "--maxmemory-policy", policy];
         let server = Options::new().persistent().args(words).start().unwrap();
-        let error = obstacle(&node(&server).strict()).await;
+        let error = obstacle(&adapter.node(&server).strict()).await;
         assert!(
             error.contains(&format!("maxmemory-policy is {policy}: set noeviction")),
             "{error}"
         );
         assert!(!exists(&server, "r"));
-        let node = node(&server);
+        let node = adapter.node(&server);
         assert!(votes(&node).await && node.info().may_evict());
     }
 }
 
-#[tokio::test]
-async fn an_eviction_policy_without_a_memory_limit_is_accepted() {
+each_adapter!(an_eviction_policy_without_a_memory_limit_is_accepted);
+async fn an_eviction_policy_without_a_memory_limit_is_accepted(adapter: Adapter) {
     let options = Options::new()
         .persistent()
         .args(["--maxmemory-policy", "allkeys-lru"]);
     let server = options.start().unwrap();
-    let node = node(&server).strict();
+    let node = adapter.node(&server).strict();
     assert!(votes(&node).await && !node.info().may_evict());
 }
 
-#[tokio::test]
-async fn a_strict_node_needs_persistence_or_a_quarantine() {
+each_adapter!(a_strict_node_needs_persistence_or_a_quarantine);
+async fn a_strict_node_needs_persistence_or_a_quarantine(adapter: Adapter) {
     let volatile = Options::new();
     let lazy = Options::new()
         .persistent()
         .args(["--appendfsync", "everysec"]);
     for options in [volatile, lazy] {
         let server = options.start().unwrap();
-        let error = obstacle(&node(&server).strict()).await;
+        let error = obstacle(&adapter.node(&server).strict()).await;
         assert!(
             error.contains("set appendonly yes and appendfsync always, use a restart quarantine"),
             "{error}"
         );
         let quarantine = RestartPolicy::Quarantine { max_ttl: ttl(HOUR) };
-        let node = node(&server).strict().restart_policy(quarantine).unwrap();
+        let node = adapter
+            .node(&server)
+            .strict()
+            .restart_policy(quarantine)
+            .unwrap();
         assert_eq!(
             node.check().await.unwrap_err().kind(),
             FailureKind::Quarantined
@@ -81,29 +88,29 @@ async fn a_strict_node_needs_persistence_or_a_quarantine() {
     }
 }
 
-#[tokio::test]
-async fn a_strict_node_rejects_a_server_that_skips_fsync_during_a_rewrite() {
+each_adapter!(a_strict_node_rejects_a_server_that_skips_fsync_during_a_rewrite);
+async fn a_strict_node_rejects_a_server_that_skips_fsync_during_a_rewrite(adapter: Adapter) {
     let server = Options::new()
         .persistent()
         .args(["--no-appendfsync-on-rewrite", "yes"])
         .start()
         .unwrap();
-    let error = obstacle(&node(&server).strict()).await;
+    let error = obstacle(&adapter.node(&server).strict()).await;
     assert!(
         error.contains("set no-appendfsync-on-rewrite no"),
         "{error}"
     );
 }
 
-#[tokio::test]
-async fn a_strict_node_rejects_a_server_that_hides_its_settings() {
+each_adapter!(a_strict_node_rejects_a_server_that_hides_its_settings);
+async fn a_strict_node_rejects_a_server_that_hides_its_settings(adapter: Adapter) {
     let user = |server: Options, rule| server.user(rule, "secret", ["~*", "+@all", rule]);
     let options = ["-info", "-config"]
         .into_iter()
         .fold(Options::new().persistent(), user);
     let server = options.start().unwrap();
     for (rule, way_out) in [("-info", "allow +info"), ("-config", "allow +config|get")] {
-        let error = obstacle(&open(&server.url_of(rule).unwrap()).strict()).await;
+        let error = obstacle(&adapter.open(&server.url_of(rule).unwrap()).strict()).await;
         assert!(
             error.contains(way_out) && error.ends_with("without the strict setting"),
             "{error}"
@@ -111,10 +118,10 @@ async fn a_strict_node_rejects_a_server_that_hides_its_settings() {
     }
 }
 
-#[tokio::test]
-async fn each_new_connection_checks_the_eviction_policy() {
+each_adapter!(each_new_connection_checks_the_eviction_policy);
+async fn each_new_connection_checks_the_eviction_policy(adapter: Adapter) {
     let server = Options::new().persistent().start().unwrap();
-    let node = node(&server).strict();
+    let node = adapter.node(&server).strict();
     assert!(votes(&node).await);
     let set = |name, value| server.cmd::<()>(&["CONFIG", "SET", name, value]).unwrap();
     set("maxmemory", "100mb");
@@ -129,10 +136,10 @@ async fn each_new_connection_checks_the_eviction_policy() {
     until(RETURN, || votes(&node)).await;
 }
 
-#[tokio::test]
-async fn an_open_connection_checks_the_eviction_policy_once_a_minute() {
+each_adapter!(an_open_connection_checks_the_eviction_policy_once_a_minute);
+async fn an_open_connection_checks_the_eviction_policy_once_a_minute(adapter: Adapter) {
     let server = Options::new().persistent().start().unwrap();
-    let node = node(&server).strict();
+    let node = adapter.node(&server).strict();
     assert!(votes(&node).await);
     let connection = server.connections().unwrap();
 
@@ -158,10 +165,12 @@ async fn an_open_connection_checks_the_eviction_policy_once_a_minute() {
     assert!(error.contains("volatile-lru"), "{error}");
 }
 
-#[tokio::test]
-async fn a_node_that_is_not_strict_notices_a_new_eviction_policy_and_keeps_voting() {
+each_adapter!(a_node_that_is_not_strict_notices_a_new_eviction_policy_and_keeps_voting);
+async fn a_node_that_is_not_strict_notices_a_new_eviction_policy_and_keeps_voting(
+    adapter: Adapter,
+) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     assert!(votes(&node).await && !node.info().may_evict());
     for (name, value) in [("maxmemory", "100mb"), ("maxmemory-policy", "volatile-lru")] {
         server.cmd::<()>(&["CONFIG", "SET", name, value]).unwrap();
@@ -179,8 +188,8 @@ async fn skip_a_minute() {
     tokio::time::resume();
 }
 
-#[tokio::test]
-async fn an_unknown_eviction_policy_is_accepted() {
+each_adapter!(an_unknown_eviction_policy_is_accepted);
+async fn an_unknown_eviction_policy_is_accepted(adapter: Adapter) {
     let words = ["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"];
     let server = Options::new().args(words).start().unwrap();
     server
@@ -189,18 +198,18 @@ async fn an_unknown_eviction_policy_is_accepted() {
         ])
         .unwrap();
     let url = format!("redis://u:secret@127.0.0.1:{}", server.port());
-    assert!(votes(&open(&url)).await);
+    assert!(votes(&adapter.open(&url)).await);
 }
 
-#[tokio::test]
-async fn a_replica_is_rejected_until_it_is_promoted() {
+each_adapter!(a_replica_is_rejected_until_it_is_promoted);
+async fn a_replica_is_rejected_until_it_is_promoted(adapter: Adapter) {
     let master = Server::start().unwrap();
     let replica = Server::start().unwrap();
     let port = master.port().to_string();
     replica
         .cmd::<()>(&["REPLICAOF", "127.0.0.1", &port])
         .unwrap();
-    let node = node(&replica);
+    let node = adapter.node(&replica);
     let error = refusal(&node).await.to_string();
     assert!(
         error.ends_with("it is a replica, and only masters have locks"),
@@ -210,10 +219,10 @@ async fn a_replica_is_rejected_until_it_is_promoted() {
     until(RETURN, || votes(&node)).await;
 }
 
-#[tokio::test]
-async fn a_full_server_extends_and_releases_but_grants_no_new_lock() {
+each_adapter!(a_full_server_extends_and_releases_but_grants_no_new_lock);
+async fn a_full_server_extends_and_releases_but_grants_no_new_lock(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let (kept, freed, mine) = (resource("kept"), resource("freed"), token("mine"));
     for name in [&kept, &freed] {
         assert_eq!(
@@ -250,8 +259,8 @@ async fn a_full_server_extends_and_releases_but_grants_no_new_lock() {
     assert!(exists(&server, "kept") && !exists(&server, "freed"));
 }
 
-#[tokio::test]
-async fn a_server_that_forbids_scripts_grants_no_lock() {
+each_adapter!(a_server_that_forbids_scripts_grants_no_lock);
+async fn a_server_that_forbids_scripts_grants_no_lock(adapter: Adapter) {
     let user = |server: Options, rule| server.user(rule, "secret", ["~*", "&*", "+@all", rule]);
     let rules = ["-eval", "-evalsha", "-@scripting"];
     let server = rules
@@ -260,7 +269,7 @@ async fn a_server_that_forbids_scripts_grants_no_lock() {
         .start()
         .unwrap();
     for rule in rules {
-        let node = open(&server.url_of(rule).unwrap());
+        let node = adapter.open(&server.url_of(rule).unwrap());
         let error = node
             .acquire(&resource("r"), &token("mine"), ttl(HOUR))
             .await
@@ -272,8 +281,8 @@ async fn a_server_that_forbids_scripts_grants_no_lock() {
     }
 }
 
-#[tokio::test]
-async fn a_server_that_could_not_renew_or_release_a_lock_grants_none() {
+each_adapter!(a_server_that_could_not_renew_or_release_a_lock_grants_none);
+async fn a_server_that_could_not_renew_or_release_a_lock_grants_none(adapter: Adapter) {
     let user = |server: Options, rule| server.user(rule, "secret", ["~app:*", "+@all", rule]);
     let rules = ["-get", "-pttl", "-pexpire", "-del"];
     let server = rules
@@ -282,7 +291,7 @@ async fn a_server_that_could_not_renew_or_release_a_lock_grants_none() {
         .start()
         .unwrap();
     for rule in rules {
-        let error = obstacle(&open(&server.url_of(rule).unwrap())).await;
+        let error = obstacle(&adapter.open(&server.url_of(rule).unwrap())).await;
         assert!(
             error.contains(&format!("does not allow {},", rule[1..].to_uppercase())),
             "{error}"
@@ -293,7 +302,7 @@ async fn a_server_that_could_not_renew_or_release_a_lock_grants_none() {
         .start()
         .unwrap();
     assert!(
-        obstacle(&node(&renamed))
+        obstacle(&adapter.node(&renamed))
             .await
             .contains("does not allow PEXPIRE")
     );
@@ -303,57 +312,27 @@ async fn a_server_that_could_not_renew_or_release_a_lock_grants_none() {
     );
 }
 
-#[tokio::test]
-async fn a_user_that_can_only_read_can_inspect_locks() {
+each_adapter!(a_user_that_can_only_read_can_inspect_locks);
+async fn a_user_that_can_only_read_can_inspect_locks(adapter: Adapter) {
     let rules = ["~*", "+get", "+pttl", "+eval", "+evalsha"];
     let server = Options::new()
         .user("reader", "secret", rules)
         .start()
         .unwrap();
-    let state = open(&server.url_of("reader").unwrap())
+    let state = adapter
+        .open(&server.url_of("reader").unwrap())
         .inspect(&resource("r"))
         .await;
     assert_eq!(state.unwrap(), KeyState::Free);
 }
 
-#[tokio::test]
-async fn errors_never_show_a_token() {
-    let server = Server::start().unwrap();
-    let fake = FakeServer::start(&server).unwrap();
-    let node = open(&fake.url());
-    let (name, secret) = (resource("r"), token("secret-token"));
-    assert_eq!(
-        node.acquire(&name, &secret, ttl(HOUR)).await.unwrap(),
-        Vote::granted()
-    );
-    for (answer, beginning) in [
-        (Answer::QuotedArguments, "unknown command"),
-        (Answer::PlainArguments, "cannot run"),
-    ] {
-        for command in ["SET", "EVAL", "EVALSHA"] {
-            fake.answer(command, answer);
-        }
-        for error in [
-            node.acquire(&name, &secret, ttl(HOUR)).await.unwrap_err(),
-            node.acquire_fenced(&name, &secret, ttl(HOUR), Fence::default())
-                .await
-                .unwrap_err(),
-            node.extend(&name, &secret, ttl(HOUR)).await.unwrap_err(),
-            node.release(&name, &secret).await.unwrap_err(),
-        ] {
-            assert!(error.to_string().contains(beginning), "{error}");
-            assert!(!format!("{error} {error:?}").contains("secret"), "{error}");
-        }
-    }
-}
-
+each_adapter!(a_server_that_has_become_a_replica_grants_nothing);
 /// Requests that change nothing must fail too.
-#[tokio::test]
-async fn a_server_that_has_become_a_replica_grants_nothing() {
+async fn a_server_that_has_become_a_replica_grants_nothing(adapter: Adapter) {
     let rules = ["~*", "&*", "+@all", "-info"];
     let server = Options::new().user("u", "secret", rules).start().unwrap();
     // Without `INFO`, the node does not know that the server is a replica.
-    let node = open(&server.url_of("u").unwrap());
+    let node = adapter.open(&server.url_of("u").unwrap());
     let names = ["a", "b"].map(resource);
     let (set, mine) = (ResourceSet::new(names.clone()).unwrap(), token("mine"));
     node.acquire(&set, &mine, ttl(HOUR)).await.unwrap();
@@ -375,10 +354,10 @@ async fn a_server_that_has_become_a_replica_grants_nothing() {
     }
 }
 
-#[tokio::test]
-async fn a_large_value_with_the_name_of_a_lock_is_not_read() {
+each_adapter!(a_large_value_with_the_name_of_a_lock_is_not_read);
+async fn a_large_value_with_the_name_of_a_lock_is_not_read(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let script = "redis.call('SET', 'r', string.rep('x', 3000000), 'PX', 600000)";
     server.cmd::<()>(&["EVAL", script, "0"]).unwrap();
     node.check().await.unwrap();

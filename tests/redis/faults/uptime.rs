@@ -1,5 +1,4 @@
-//! The uptime of servers that forget locks when they restart. Every adapter runs these tests with
-//! its own `common` module.
+//! The uptime of servers that forget locks when they restart.
 
 use std::{
     sync::{Arc, Mutex},
@@ -7,11 +6,14 @@ use std::{
 };
 
 use redlock_core::{LockNode, Observer, Redlock, RestartPolicy, Ttl, Warning};
-use redlocks_tests::server::{Options, Server};
-
-use crate::common::{
-    HOUR, Node, PATIENCE, load_quickly, node, open, start_loading, ttl, until, votes,
+use redlocks_tests::{
+    Adapter,
+    adapter::{AnyNode, PATIENCE},
+    each_adapter,
+    server::{Options, Server},
 };
+
+use crate::helpers::{HOUR, load_quickly, start_loading, ttl, until, votes};
 
 /// Records the warnings about servers that forget locks.
 #[derive(Debug, Default)]
@@ -31,7 +33,7 @@ impl WarningLog {
     }
 }
 
-fn redlock(node: &Node, ttl: Ttl) -> (Redlock, Arc<WarningLog>) {
+fn redlock(node: &AnyNode, ttl: Ttl) -> (Redlock, Arc<WarningLog>) {
     let log = Arc::new(WarningLog::default());
     let observer: Arc<dyn Observer> = Arc::<WarningLog>::clone(&log);
     let builder = Redlock::builder()
@@ -54,10 +56,10 @@ async fn lock_with_retries(redlock: &Redlock) {
     .await;
 }
 
-#[tokio::test]
-async fn each_observer_is_warned_once_of_a_new_volatile_server() {
+each_adapter!(each_observer_is_warned_once_of_a_new_volatile_server);
+async fn each_observer_is_warned_once_of_a_new_volatile_server(adapter: Adapter) {
     let mut server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     assert_eq!(
         node.info().volatile_uptime(),
         None,
@@ -82,10 +84,10 @@ async fn each_observer_is_warned_once_of_a_new_volatile_server() {
     assert_eq!(first_log.warnings().len(), 1);
 }
 
-#[tokio::test]
-async fn a_volatile_server_causes_a_warning_after_its_restart() {
+each_adapter!(a_volatile_server_causes_a_warning_after_its_restart);
+async fn a_volatile_server_causes_a_warning_after_its_restart(adapter: Adapter) {
     let mut server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let (redlock, log) = redlock(&node, ttl(2_000));
     assert!(votes(&node).await);
     until(PATIENCE, || async {
@@ -103,8 +105,8 @@ async fn a_volatile_server_causes_a_warning_after_its_restart() {
     }
 }
 
-#[tokio::test]
-async fn persistent_and_quarantined_servers_cause_no_warning() {
+each_adapter!(persistent_and_quarantined_servers_cause_no_warning);
+async fn persistent_and_quarantined_servers_cause_no_warning(adapter: Adapter) {
     let mut persistent = Options::new().persistent().start().unwrap();
     let rules = ["~*", "&*", "+@all", "-info"];
     let silent = Options::new()
@@ -112,14 +114,18 @@ async fn persistent_and_quarantined_servers_cause_no_warning() {
         .start()
         .unwrap();
     let plain = Server::start().unwrap();
-    let cautious = node(&plain)
+    let cautious = adapter
+        .node(&plain)
         .restart_policy(RestartPolicy::Quarantine {
             max_ttl: ttl(60_000),
         })
         .unwrap();
     cautious.check().await.unwrap_err();
     assert_eq!(cautious.info().volatile_uptime(), None);
-    for node in [node(&persistent), open(&silent.url_of("poor").unwrap())] {
+    for node in [
+        adapter.node(&persistent),
+        adapter.open(&silent.url_of("poor").unwrap()),
+    ] {
         let (redlock, log) = redlock(&node, ttl(60_000));
         lock(&redlock).await;
         assert_eq!(
@@ -127,7 +133,7 @@ async fn persistent_and_quarantined_servers_cause_no_warning() {
             (None, vec![])
         );
     }
-    let node = node(&persistent);
+    let node = adapter.node(&persistent);
     let (redlock, log) = redlock(&node, ttl(60_000));
     lock(&redlock).await;
     persistent.restart().unwrap();
@@ -136,11 +142,11 @@ async fn persistent_and_quarantined_servers_cause_no_warning() {
     assert_eq!(log.warnings(), Vec::<String>::new());
 }
 
+each_adapter!(a_server_that_is_loading_its_file_causes_no_warning);
 /// While Redis loads its append-only file, it reports that the file is disabled.
-#[tokio::test]
-async fn a_server_that_is_loading_its_file_causes_no_warning() {
+async fn a_server_that_is_loading_its_file_causes_no_warning(adapter: Adapter) {
     let server = start_loading();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let (redlock, log) = redlock(&node, ttl(HOUR));
     for _ in 0..3 {
         drop(redlock.lock("r").try_acquire().await);
@@ -155,10 +161,10 @@ async fn a_server_that_is_loading_its_file_causes_no_warning() {
     );
 }
 
-#[tokio::test]
-async fn the_uptime_is_not_read_for_each_lock() {
+each_adapter!(the_uptime_is_not_read_for_each_lock);
+async fn the_uptime_is_not_read_for_each_lock(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let (redlock, _) = redlock(&node, ttl(60_000));
     lock(&redlock).await;
     let asked = server.calls("info").unwrap();

@@ -1,23 +1,26 @@
 //! Nodes on a client or pool of the program.
 
-use futures::{StreamExt, future::join};
-use redlock_core::{Delivery, FailureKind, LockNode, Vote};
-use redlock_fred::{
-    FredNode,
-    fred::{
-        clients::{Client, Pool},
-        cmd,
-        interfaces::ClientLike,
-        types::Builder,
+use fred::{
+    clients::{Client, Pool},
+    cmd,
+    interfaces::ClientLike,
+    types::{
+        Builder,
+        config::{Config, ServerConfig},
     },
 };
+use futures::{StreamExt, future::join};
+use redlock_core::{Delivery, FailureKind, LockNode, Vote};
 use redlock_testkit::NodeExt;
-use redlocks_tests::server::{Options, Server};
+use redlocks::fred::FredNode;
+use redlocks_tests::{
+    adapter::{PATIENCE, clients::fred_config, patient},
+    server::{Cluster, Options, Server},
+};
 use tokio::time::timeout;
 
-use crate::common::{
-    HOUR, PATIENCE, exists, patient, reconnecting, resource, settings, token, ttl, until, votes,
-};
+use super::reconnecting;
+use crate::helpers::{HOUR, exists, resource, token, ttl, until, votes};
 
 async fn connect(builder: &Builder) -> Client {
     let client = builder.build().unwrap();
@@ -35,7 +38,7 @@ async fn id(client: &Client) -> u64 {
 
 /// A pool of three clients that do not reconnect, and a node that has used it.
 async fn pool(server: &Server) -> (Pool, FredNode) {
-    let pool = Builder::from_config(settings(server))
+    let pool = Builder::from_config(fred_config(server))
         .build_pool(3)
         .unwrap();
     pool.init().await.unwrap();
@@ -61,7 +64,7 @@ fn used_connection(server: &Server) -> u64 {
 #[tokio::test]
 async fn a_client_without_init_is_an_error_until_it_is_connected() {
     let server = Server::start().unwrap();
-    let client = Builder::from_config(settings(&server)).build().unwrap();
+    let client = Builder::from_config(fred_config(&server)).build().unwrap();
     let node = borrow(&client);
     let error = node
         .acquire(&resource("r"), &token("mine"), ttl(HOUR))
@@ -112,7 +115,7 @@ async fn a_node_leaves_a_client_of_the_pool_that_has_quit() {
 #[tokio::test]
 async fn a_client_that_reconnects_works_after_a_restart_and_its_server_is_checked_again() {
     let mut server = Server::start().unwrap();
-    let client = connect(&reconnecting(settings(&server))).await;
+    let client = connect(&reconnecting(fred_config(&server))).await;
     let node = borrow(&client);
     assert!(votes(&node).await);
     let before = node.info().server_id();
@@ -127,7 +130,7 @@ async fn a_client_that_reconnects_works_after_a_restart_and_its_server_is_checke
 #[tokio::test]
 async fn the_error_of_another_command_is_not_taken_for_a_refusal() {
     let server = Options::new().password("secret").start().unwrap();
-    let mut builder = Builder::from_config(settings(&server));
+    let mut builder = Builder::from_config(fred_config(&server));
     builder.with_config(|config| config.password = Some("secret".into()));
     // With this, `fred` passes `WRONGPASS` to every pending command.
     builder.with_connection_config(|settings| settings.reconnect_on_auth_error = true);
@@ -151,7 +154,7 @@ async fn the_error_of_another_command_is_not_taken_for_a_refusal() {
 #[tokio::test]
 async fn the_error_of_an_acquire_is_a_refusal() {
     let server = Server::start().unwrap();
-    let node = borrow(&connect(&reconnecting(settings(&server))).await);
+    let node = borrow(&connect(&reconnecting(fred_config(&server))).await);
     node.check().await.unwrap();
     server
         .cmd::<()>(&["CONFIG", "SET", "maxmemory", "1"])
@@ -169,7 +172,7 @@ async fn the_error_of_an_acquire_is_a_refusal() {
 #[tokio::test]
 async fn dropping_the_node_leaves_the_client_connected() {
     let server = Server::start().unwrap();
-    let client = connect(&Builder::from_config(settings(&server))).await;
+    let client = connect(&Builder::from_config(fred_config(&server))).await;
     let own = id(&client).await;
     let node = borrow(&client);
     let name = resource("r");
@@ -192,10 +195,9 @@ async fn dropping_the_node_leaves_the_client_connected() {
 }
 
 #[tokio::test]
+#[ignore = "cluster"]
 async fn a_clustered_client_locks_and_lists_on_all_masters() {
-    use redlock_fred::fred::types::config::{Config, ServerConfig};
-
-    let servers = redlocks_tests::server::Cluster::start().unwrap();
+    let servers = Cluster::start().unwrap();
     let server = ServerConfig::new_clustered(vec![("127.0.0.1", servers[0].port())]);
     let node = borrow(
         &connect(&reconnecting(Config {

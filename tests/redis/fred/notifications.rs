@@ -2,32 +2,25 @@
 
 use std::time::Duration;
 
-use futures::{StreamExt, future::join_all, stream::BoxStream};
-use redlock_core::{Delivery, FailureKind, LockNode, NodeError, Notification, Vote};
+use futures::{StreamExt, future::join_all};
+use redlock_core::{FailureKind, Vote};
 use redlock_testkit::NodeExt;
-use redlocks_tests::server::{Proxy, Server};
-use tokio::{runtime::Handle, time::timeout};
+use redlocks::fred::FredNode;
+use redlocks_tests::{
+    adapter::PATIENCE,
+    server::{Proxy, Server},
+};
+use tokio::runtime::Handle;
 
-use crate::{
-    common::{
-        HOUR, Node, PATIENCE, node, open, poll_and_drop, resource, subscribe_with_retries, token,
-        ttl, until, votes,
-    },
-    simulated_server,
+use super::{node, open, simulated_server};
+use crate::helpers::{
+    HOUR,
+    notifications::{Notifications, next, subscribe},
+    poll_and_drop, resource, subscribe_with_retries, token, ttl, until, votes,
 };
 
-type Notifications = BoxStream<'static, Notification>;
-
-async fn subscribe(node: &Node, name: &str) -> Result<Notifications, NodeError> {
-    node.subscribe(&resource(name)).await
-}
-
-async fn next(notifications: &mut Notifications) -> Option<Notification> {
-    timeout(PATIENCE, notifications.next()).await.unwrap()
-}
-
 /// Acquires and releases a lock, and waits for the notification.
-async fn expect_notification(node: &Node, name: &str, notifications: &mut Notifications) {
+async fn expect_notification(node: &FredNode, name: &str, notifications: &mut Notifications) {
     let (name, mine) = (resource(name), token("mine"));
     assert_eq!(
         node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
@@ -39,7 +32,7 @@ async fn expect_notification(node: &Node, name: &str, notifications: &mut Notifi
 }
 
 /// A node for each version of the protocol, with a user that can subscribe to some channels only.
-fn restricted_users(server: &Server) -> [Node; 2] {
+fn restricted_users(server: &Server) -> [FredNode; 2] {
     let user = [
         "ACL",
         "SETUSER",
@@ -189,7 +182,7 @@ async fn late_answers_are_assigned_to_the_right_commands() {
 #[tokio::test]
 async fn a_missing_answer_ends_the_connection() {
     let address = simulated_server::refusing("forbidden", 2 * PATIENCE);
-    let node = Node::open(&format!("redis://{address}")).unwrap();
+    let node = FredNode::open(&format!("redis://{address}")).unwrap();
     let mut notifications = subscribe_with_retries(&node, "allowed").await;
     let error = subscribe(&node, "forbidden").await.err().unwrap();
     assert!(
@@ -236,16 +229,6 @@ async fn subscriptions_without_messages_stay_open() {
 }
 
 #[tokio::test]
-async fn subscribing_to_a_stopped_server_is_an_error() {
-    let mut server = Server::start().unwrap();
-    let node = node(&server);
-    server.kill();
-    let error = subscribe(&node, "r").await.err().unwrap();
-    assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
-    assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
-}
-
-#[tokio::test]
 async fn subscriptions_end_when_the_node_connects_to_another_server() {
     let servers = [Server::start().unwrap(), Server::start().unwrap()];
     let proxy = Proxy::start(&servers[0]).unwrap();
@@ -286,22 +269,11 @@ async fn without_subscriptions_no_task_and_no_connection_is_left() {
     // A subscription keeps working after its node is dropped.
     let mut notifications = subscribe(&node, "r").await.unwrap();
     drop(node);
-    expect_notification(&crate::common::node(&server), "r", &mut notifications).await;
+    expect_notification(&super::node(&server), "r", &mut notifications).await;
     drop(notifications);
     until(PATIENCE, || async { tasks() == 0 }).await;
     until(PATIENCE, || async {
         server.connections().unwrap().is_empty()
     })
     .await;
-}
-
-#[tokio::test]
-async fn subscriptions_end_when_the_server_hangs() {
-    let server = Server::start().unwrap();
-    let short = Duration::from_millis(250);
-    let node = node(&server).connect_timeout(short).response_timeout(short);
-    let mut notifications = subscribe_with_retries(&node, "r").await;
-    server.stop();
-    assert_eq!(next(&mut notifications).await, None);
-    server.cont();
 }

@@ -11,20 +11,20 @@ use std::{
     thread,
 };
 
+use fred::{
+    interfaces::ClientLike,
+    types::config::{Config, ServerConfig},
+};
 use redlock_core::{Delivery, FailureKind, KeyState, LockNode};
-use redlock_fred::{
-    FredNode,
-    fred::{
-        interfaces::ClientLike,
-        types::config::{Config, ServerConfig},
-    },
-};
 use redlock_testkit::NodeExt;
-use redlocks_tests::server::Server;
-
-use crate::common::{
-    HOUR, PATIENCE, exists, patient, reconnecting, resource, settings, token, ttl, until, votes,
+use redlocks::fred::FredNode;
+use redlocks_tests::{
+    adapter::{PATIENCE, clients::fred_config, patient},
+    server::Server,
 };
+
+use super::reconnecting;
+use crate::helpers::{HOUR, exists, resource, token, ttl, until, votes};
 
 /// Sends an acquire, and drops it.
 async fn send_and_drop(node: &FredNode, name: &str) {
@@ -46,7 +46,7 @@ async fn nodes(config: Config) -> [FredNode; 2] {
 #[tokio::test]
 async fn a_dropped_command_is_not_sent_again_after_a_restart() {
     let mut server = Server::start().unwrap();
-    let nodes = nodes(settings(&server)).await;
+    let nodes = nodes(fred_config(&server)).await;
     for node in &nodes {
         assert!(votes(node).await);
     }
@@ -144,14 +144,4 @@ async fn lose_answers(node: &FredNode, server: &Server, proxy: &Proxy) {
     // The check of each new connection sends one `DEL` and one `PEXPIRE`.
     let checks = server.calls("pexpire").unwrap();
     assert_eq!(server.calls("del").unwrap(), checks + 1);
-}
-
-#[test]
-fn without_a_runtime_requests_fail() {
-    let node = FredNode::default();
-    let name = resource("r");
-    let error = futures::executor::block_on(node.inspect(&name)).unwrap_err();
-    assert_eq!(error.kind(), FailureKind::Other);
-    assert_eq!(error.delivery(), Delivery::NotSent);
-    assert!(error.to_string().contains("runtime"), "{error}");
 }

@@ -1,8 +1,8 @@
 //! URLs that the other adapters support, but `fred` does not.
 
-use redlock_fred::{FredNode, UrlProblem};
+use redlocks::{adapter::UrlProblem, fred::FredNode};
 
-use crate::common::expect_problem;
+use crate::helpers::expect_problem;
 
 #[test]
 fn urls_that_fred_cannot_use_are_invalid() {

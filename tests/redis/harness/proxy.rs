@@ -1,5 +1,4 @@
 //! The proxy of the module `server`, with real clients and servers.
-#![allow(clippy::unwrap_used, reason = "a panic in a test is the failure")]
 
 use std::{
     fs,

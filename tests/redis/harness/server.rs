@@ -1,5 +1,4 @@
 //! The servers of the module `server`.
-#![allow(clippy::unwrap_used, reason = "a panic in a test is the failure")]
 
 use std::{
     fs,
@@ -174,8 +173,8 @@ fn the_state_of_a_running_server_can_be_changed() {
     server.replicate(&master).unwrap();
     assert_eq!(server.keys().unwrap(), ["of the master"]);
     rejects(&server, "READONLY");
-    assert_eq!(server.connections().unwrap(), []);
-    assert_eq!(master.connections().unwrap(), []);
+    assert_eq!(server.connections().unwrap(), [0_u64; 0]);
+    assert_eq!(master.connections().unwrap(), [0_u64; 0]);
     server.promote().unwrap();
     set(&server).unwrap();
     assert_eq!(server.keys().unwrap(), ["key", "of the master"]);

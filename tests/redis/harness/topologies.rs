@@ -1,5 +1,4 @@
 //! The sentinels and clusters of the module `server`.
-#![allow(clippy::unwrap_used, reason = "a panic in a test is the failure")]
 
 use redlocks_tests::server::{Cluster, Options, Sentinel};
 
@@ -34,6 +33,7 @@ fn sentinels_promote_a_replica_of_a_hung_master() {
 }
 
 #[test]
+#[ignore = "cluster"]
 fn a_slot_can_be_moved_with_its_keys() {
     let cluster = Cluster::start().unwrap();
     let slot = cluster.slot("key").unwrap();
@@ -50,7 +50,7 @@ fn a_slot_can_be_moved_with_its_keys() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "cluster"]
 fn a_new_server_can_replace_a_master() {
     let cluster = Cluster::start().unwrap();
     let owner = cluster.owner(cluster.slot("key").unwrap()).unwrap();

@@ -1,6 +1,10 @@
-//! Helpers for the tests of all Redis adapters.
+//! Helpers for the tests that send requests to a single node.
+
+pub(crate) mod cluster;
+pub(crate) mod notifications;
 
 use std::{
+    collections::BTreeMap,
     future::{Future, poll_fn},
     pin::pin,
     task::Poll,
@@ -8,19 +12,15 @@ use std::{
 };
 
 use futures::stream::BoxStream;
-use redlock_core::{
-    Delivery, FailureKind, KeyState, LockNode, Notification, Resource, Token, Ttl, Vote,
-};
-use redlock_redis::{UrlError, UrlProblem};
+use redlock_core::{FailureKind, LockNode, Notification, Resource, Token, Ttl, Vote};
 use redlock_testkit::NodeExt;
-use redlocks_tests::server::{Options, Server, Stopwatch, without_pauses};
-
-/// rustls cannot choose a provider by itself in a build with all features.
-pub(crate) fn install_crypto_provider() {
-    // This fails if another test has installed it.
-    #[cfg(feature = "tls-ring")]
-    let _ = rustls::crypto::ring::default_provider().install_default();
-}
+use redlocks::adapter::{UrlError, UrlProblem};
+use redlocks_tests::{
+    Adapter,
+    adapter::{AnyNode, PATIENCE},
+    assert_in_time,
+    server::{Options, Server, Stopwatch, without_pauses},
+};
 
 pub(crate) fn resource(name: &str) -> Resource {
     Resource::new(name).unwrap()
@@ -114,30 +114,6 @@ pub(crate) async fn poll_and_drop<T>(call: impl Future<Output = T>, polls: usize
         .await
 }
 
-/// Cancels a lock's requests after every possible number of polls, and calls `check` each time.
-/// Releasing the lock must always work afterwards.
-pub(crate) async fn drop_requests_at_any_poll(node: &dyn LockNode, check: impl Fn()) {
-    let (name, mine, theirs) = (resource("r"), token("mine"), token("theirs"));
-    for polls in 0..10_000 {
-        let all_finished = [
-            poll_and_drop(node.acquire(&name, &mine, ttl(60_000)), polls).await,
-            poll_and_drop(node.acquire(&name, &theirs, ttl(60_000)), polls).await,
-            poll_and_drop(node.extend(&name, &mine, ttl(90_000)), polls).await,
-            poll_and_drop(node.inspect(&name), polls).await,
-            poll_and_drop(node.release(&name, &mine), polls).await,
-        ] == [true; 5];
-        // Earlier requests are carried out before these.
-        node.release(&name, &mine).await.unwrap();
-        node.release(&name, &theirs).await.unwrap();
-        assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
-        check();
-        if all_finished {
-            return;
-        }
-    }
-    panic!("the requests never finish");
-}
-
 /// Restarts the server. The first request after that must succeed.
 pub(crate) async fn restart_costs_no_vote(node: &dyn LockNode, mut server: Server) {
     let restarted = tokio::task::spawn_blocking(move || {
@@ -155,32 +131,6 @@ pub(crate) async fn restart_costs_no_vote(node: &dyn LockNode, mut server: Serve
     }
     let vote = node.acquire(&resource("r"), &token("t"), ttl(HOUR)).await;
     assert_eq!(vote.unwrap(), Vote::granted());
-}
-
-/// Kills a suspended server that has not answered a request. The request must fail at once.
-pub(crate) async fn death_ends_a_request(node: &dyn LockNode, mut server: Server) {
-    let (name, mine) = (resource("r"), token("t"));
-    let mut acquire = pin!(node.acquire(&name, &mine, ttl(HOUR)));
-    for _ in 0..20 {
-        assert!(futures::poll!(&mut acquire).is_pending());
-        tokio::task::yield_now().await;
-    }
-    server.kill();
-    // The node must report the closed connection instead of waiting for its timeout.
-    let error = acquire.await.unwrap_err();
-    assert_eq!(error.kind(), FailureKind::Closed, "{error}");
-    assert_eq!(error.delivery(), Delivery::Unknown);
-}
-
-/// Closes the connections of a node repeatedly. The node votes again within a second each time.
-pub(crate) async fn close_connections_repeatedly(node: &dyn LockNode, server: &Server) {
-    for _ in 0..20 {
-        assert!(votes(node).await);
-        server
-            .cmd::<()>(&["CLIENT", "KILL", "TYPE", "normal"])
-            .unwrap();
-        until(RETURN, || votes(node)).await;
-    }
 }
 
 /// A server that is loading its append-only file, for about 20 seconds or until [`load_quickly`].
@@ -219,6 +169,25 @@ pub(crate) fn create_locks(server: &Server, prefix: &str, locks: usize) {
     }
 }
 
+/// The resources and tokens of all locks with this prefix.
+pub(crate) async fn list_locks(node: &dyn LockNode, prefix: &str) -> BTreeMap<String, Vec<u8>> {
+    let (mut found, mut from) = (BTreeMap::new(), None);
+    loop {
+        let page = node.list(prefix, from.as_ref()).await.unwrap();
+        for held in page.locks {
+            assert!(
+                held.remaining.unwrap() <= Duration::from_millis(HOUR),
+                "{held:?}"
+            );
+            found.insert(held.resource.to_string(), held.token.as_bytes().to_vec());
+        }
+        from = page.next;
+        if from.is_none() {
+            return found;
+        }
+    }
+}
+
 /// Calls `probe` until it returns `true`. Panics after `limit`, with extra time allowed on a busy
 /// machine.
 pub(crate) async fn until<F, P>(limit: Duration, mut probe: P) -> Duration
@@ -254,12 +223,38 @@ pub(crate) fn without_long_pauses(test: impl AsyncFn()) {
     });
 }
 
-/// Long enough for a busy machine. If a test reaches this timeout, something is wrong.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-
 /// The longest time until a node votes again after an outage.
 pub(crate) const RETURN: Duration = Duration::from_secs(1);
 
 /// A TTL in milliseconds that does not end during a test.
 pub(crate) const HOUR: u64 = 3_600_000;
-const MINUTE: i64 = 60_000;
+
+pub(crate) const MINUTE: i64 = 60_000;
+
+/// A node for the user `u`, which may use all keys and has these further rules.
+pub(crate) fn user(adapter: Adapter, server: &Server, rules: &[&str]) -> AnyNode {
+    server
+        .cmd::<()>(
+            &[
+                &["ACL", "SETUSER", "u", "reset", "on", ">secret", "~*"],
+                rules,
+            ]
+            .concat(),
+        )
+        .unwrap();
+    adapter.open(&format!("redis://u:secret@127.0.0.1:{}", server.port()))
+}
+
+/// Sends a first request, for which a sentinel must answer within 500 ms.
+pub(crate) async fn assert_sentinel_answers_in_time(node: &impl LockNode) {
+    let failure = node
+        .inspect(&resource("r"))
+        .await
+        .err()
+        .map(|error| error.kind());
+    let is_late = matches!(
+        failure,
+        Some(FailureKind::Unreachable | FailureKind::TimedOut)
+    );
+    assert_in_time!(!is_late, "{failure:?}");
+}

@@ -1,123 +1,21 @@
-//! Listing and resetting locks. Every adapter runs these tests with its own `common` module.
+//! Listing and resetting locks.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use futures::StreamExt;
 use redlock_core::{Delivery, FailureKind, Fence, LockNode, ResourceSet};
 use redlock_testkit::NodeExt;
-use redlocks_tests::server::{Answer, FakeServer, Server};
+use redlocks_tests::{
+    Adapter, each_adapter,
+    server::{Answer, FakeServer, Server},
+};
 
-use crate::common::{HOUR, Node, create_locks, exists, node, open, pttl, resource, token, ttl};
+use crate::helpers::{HOUR, exists, list_locks, pttl, resource, token, ttl, user};
 
-/// The resources and tokens of all locks with this prefix.
-async fn list(node: &Node, prefix: &str) -> BTreeMap<String, Vec<u8>> {
-    let (mut found, mut from) = (BTreeMap::new(), None);
-    loop {
-        let page = node.list(prefix, from.as_ref()).await.unwrap();
-        for held in page.locks {
-            assert!(
-                held.remaining.unwrap() <= Duration::from_millis(HOUR),
-                "{held:?}"
-            );
-            found.insert(held.resource.to_string(), held.token.as_bytes().to_vec());
-        }
-        from = page.next;
-        if from.is_none() {
-            return found;
-        }
-    }
-}
-
-/// Returns how often the server has run each command since the last call, including commands within
-/// scripts.
-///
-/// Unlike times, these numbers do not depend on the load of the machine.
-fn take_command_counts(server: &Server) -> BTreeMap<String, u64> {
-    let info: String = server.cmd(&["INFO", "commandstats"]).unwrap();
-    server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
-    let count = |line: &str| {
-        let (command, rest) = line.strip_prefix("cmdstat_")?.split_once(":calls=")?;
-        Some((command.to_owned(), rest.split(',').next()?.parse().ok()?))
-    };
-    info.lines().filter_map(count).collect()
-}
-
-/// Whether these commands are little work, however many keys the server has.
-fn is_bounded(commands: &BTreeMap<String, u64>, limit: u64) -> bool {
-    !commands.contains_key("keys") && commands.values().sum::<u64>() <= limit
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
-async fn listing_thousands_of_locks_does_not_block_the_server() {
-    list_without_blocking(20_000).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
-async fn listing_a_hundred_thousand_locks_does_not_block_the_server() {
-    list_without_blocking(100_000).await;
-}
-
-async fn list_without_blocking(locks: usize) {
+each_adapter!(only_locks_are_listed);
+async fn only_locks_are_listed(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
-    create_locks(&server, "job:", locks);
-    create_locks(&server, "other:", 20_000);
-    assert!(
-        !is_bounded(&take_command_counts(&server), 1000),
-        "commands in scripts must count"
-    );
-    server.cmd::<()>(&["KEYS", "none"]).unwrap();
-    assert!(
-        !is_bounded(&take_command_counts(&server), 1000),
-        "`KEYS` reads all keys"
-    );
-
-    let (mut found, mut from, mut pages) = (BTreeMap::new(), None, 0);
-    loop {
-        let page = node.list("job:", from.as_ref()).await.unwrap();
-        let commands = take_command_counts(&server);
-        assert!(is_bounded(&commands, 1000), "page {pages}: {commands:?}");
-        assert_eq!(commands.get("scan"), Some(&1), "page {pages}");
-        pages += 1;
-        assert!(
-            page.locks.len() < 500,
-            "{} locks in one page",
-            page.locks.len()
-        );
-        found.extend(
-            page.locks
-                .into_iter()
-                .map(|held| (held.resource, held.token)),
-        );
-        from = page.next;
-        if from.is_none() {
-            break;
-        }
-    }
-    assert_eq!(found.len(), locks);
-    assert_eq!(found[&resource("job:77")], token("t77"));
-    assert!(
-        pages >= (locks + 20_000) / 500,
-        "each of the {pages} pages reads too many keys"
-    );
-
-    for (name, token) in found.iter().take(200) {
-        assert_eq!(node.reset(name).await.unwrap().as_ref(), Some(token));
-        let commands = take_command_counts(&server);
-        assert!(
-            is_bounded(&commands, 30) && !commands.contains_key("scan"),
-            "{commands:?}"
-        );
-    }
-    assert_eq!(list(&node, "job:").await.len(), locks - 200);
-}
-
-#[tokio::test]
-async fn only_locks_are_listed() {
-    let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     node.acquire(&resource("lock"), &token(b"\xff\0"), ttl(HOUR))
         .await
         .unwrap();
@@ -137,7 +35,7 @@ async fn only_locks_are_listed() {
     server
         .cmd::<()>(&["EVAL", r"redis.call('SET', 'l\255', 'v', 'PX', 60000)", "0"])
         .unwrap();
-    let found = list(&node, "").await;
+    let found = list_locks(&node, "").await;
     assert_eq!(
         found,
         BTreeMap::from([("lock".to_owned(), b"\xff\0".to_vec())])
@@ -146,7 +44,7 @@ async fn only_locks_are_listed() {
     server
         .cmd::<()>(&["SET", "longest", &"x".repeat(1024), "PX", "60000"])
         .unwrap();
-    let found = list(&node, "longest").await;
+    let found = list_locks(&node, "longest").await;
     assert_eq!(found.len(), 1);
 
     for name in ["endless", "empty", "list", "hash"] {
@@ -157,10 +55,10 @@ async fn only_locks_are_listed() {
     assert!(pttl(&server, "lock") > 0);
 }
 
-#[tokio::test]
-async fn data_without_an_expiry_is_not_a_lock_and_stays() {
+each_adapter!(data_without_an_expiry_is_not_a_lock_and_stays);
+async fn data_without_an_expiry_is_not_a_lock_and_stays(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let (name, mine) = (resource("settings"), token("mine"));
     let data = r#"{"theme":"dark"}"#;
     server.cmd::<()>(&["SET", "settings", data]).unwrap();
@@ -185,11 +83,11 @@ async fn data_without_an_expiry_is_not_a_lock_and_stays() {
     assert_eq!(server.cmd::<String>(&["GET", "settings"]).unwrap(), data);
 }
 
+each_adapter!(a_repeated_reset_does_not_delete_the_lock_of_the_next_holder);
 /// Some client libraries send a command again after they have reconnected.
-#[tokio::test]
-async fn a_repeated_reset_does_not_delete_the_lock_of_the_next_holder() {
+async fn a_repeated_reset_does_not_delete_the_lock_of_the_next_holder(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let (node, name) = (node(&server), resource("r"));
+    let (node, name) = (adapter.node(&server), resource("r"));
     node.acquire(&name, &token("first"), ttl(HOUR))
         .await
         .unwrap();
@@ -216,30 +114,17 @@ async fn a_repeated_reset_does_not_delete_the_lock_of_the_next_holder() {
     }
 }
 
-fn user(server: &Server, rules: &[&str]) -> Node {
-    server
-        .cmd::<()>(
-            &[
-                &["ACL", "SETUSER", "u", "reset", "on", ">secret", "~*"],
-                rules,
-            ]
-            .concat(),
-        )
-        .unwrap();
-    open(&format!("redis://u:secret@127.0.0.1:{}", server.port()))
-}
-
-#[tokio::test]
-async fn locks_can_be_reset_without_permission_to_publish() {
+each_adapter!(locks_can_be_reset_without_permission_to_publish);
+async fn locks_can_be_reset_without_permission_to_publish(adapter: Adapter) {
     let server = Server::start().unwrap();
     let (name, mine) = (resource("r"), token("mine"));
-    let mut notifications = node(&server).subscribe(&name).await.unwrap();
+    let mut notifications = adapter.node(&server).subscribe(&name).await.unwrap();
     for rules in [
         &["+@all", "allchannels", "-publish"][..],
         &["+@all", "resetchannels"],
         &["+@all", "allchannels", "-pubsub"],
     ] {
-        let node = user(&server, rules);
+        let node = user(adapter, &server, rules);
         node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
         assert_eq!(
             node.reset(&name).await.unwrap(),
@@ -253,31 +138,38 @@ async fn locks_can_be_reset_without_permission_to_publish() {
     assert!(notifications.next().await.is_some());
 }
 
-#[tokio::test]
-async fn the_documented_permissions_are_sufficient() {
+each_adapter!(the_documented_permissions_are_sufficient);
+async fn the_documented_permissions_are_sufficient(adapter: Adapter) {
     let server = Server::start().unwrap();
     let lock = [
         "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha",
     ];
-    let operator = user(&server, &[&lock[..], &["+scan", "+getrange"]].concat());
+    let operator = user(
+        adapter,
+        &server,
+        &[&lock[..], &["+scan", "+getrange"]].concat(),
+    );
     operator
         .acquire(&resource("r"), &token("mine"), ttl(HOUR))
         .await
         .unwrap();
-    assert_eq!(list(&operator, "").await.len(), 1);
+    assert_eq!(list_locks(&operator, "").await.len(), 1);
     assert_eq!(
         operator.reset(&resource("r")).await.unwrap(),
         Some(token("mine"))
     );
 
-    let error = user(&server, &lock).list("", None).await.unwrap_err();
+    let error = user(adapter, &server, &lock)
+        .list("", None)
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
 }
 
-#[tokio::test]
-async fn an_invalid_cursor_is_rejected() {
+each_adapter!(an_invalid_cursor_is_rejected);
+async fn an_invalid_cursor_is_rejected(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let cursor = redlock_core::Cursor::new(*b"x 1");
     let error = node.list("", Some(&cursor)).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
@@ -290,11 +182,11 @@ async fn an_invalid_cursor_is_rejected() {
     );
 }
 
-#[tokio::test]
-async fn a_listing_ends_even_if_the_server_never_reports_the_end() {
+each_adapter!(a_listing_ends_even_if_the_server_never_reports_the_end);
+async fn a_listing_ends_even_if_the_server_never_reports_the_end(adapter: Adapter) {
     let server = Server::start().unwrap();
     let fake = FakeServer::start(&server).unwrap();
-    let node = open(&fake.url());
+    let node = adapter.open(&fake.url());
     node.inspect(&resource("r")).await.unwrap();
     fake.answer("EVALSHA", Answer::Bytes(b"*1\r\n$1\r\n5\r\n"));
     let page = node.list("", None).await.unwrap();

@@ -1,27 +1,29 @@
-//! A server as a cache. Each adapter includes these tests, next to `common` and its cache as
-//! `Store`.
+//! A server as a cache.
 
 use std::time::Duration;
 
 use redlock_core::{
     Cache, CacheAge, CacheEntry, CacheError, CacheLifetime, FailureKind, NodeError,
 };
-use redlocks_tests::server::{Options, Server};
-
-use crate::{
-    Store,
-    common::{HOUR, PATIENCE, has_ttl, node, open, pttl, until},
+use redlocks::{adapter::ServerCache, redis_rs::RedisCache};
+use redlocks_tests::{
+    Adapter,
+    adapter::{AnyConnection, PATIENCE},
+    each_adapter,
+    server::{Options, Server},
 };
 
-fn cache(server: &Server) -> Store {
-    Store::on(node(server))
+use crate::helpers::{HOUR, has_ttl, pttl, until};
+
+fn cache(adapter: Adapter, server: &Server) -> ServerCache<AnyConnection> {
+    ServerCache::on(adapter.node(server))
 }
 
 fn for_millis(fresh: u64, stale: u64) -> CacheLifetime {
     CacheLifetime::new(Duration::from_millis(fresh), Duration::from_millis(stale)).unwrap()
 }
 
-async fn age(cache: &Store, key: &str) -> Option<CacheAge> {
+async fn age(cache: &ServerCache<AnyConnection>, key: &str) -> Option<CacheAge> {
     cache.read(key).await.unwrap().map(|cached| cached.age)
 }
 
@@ -29,10 +31,10 @@ fn kind(error: &CacheError) -> FailureKind {
     error.cause().downcast_ref::<NodeError>().unwrap().kind()
 }
 
-#[tokio::test]
-async fn any_value_is_read_as_it_was_written() {
+each_adapter!(any_value_is_read_as_it_was_written);
+async fn any_value_is_read_as_it_was_written(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let cache = cache(&server);
+    let cache = cache(adapter, &server);
     let large = vec![0xab; 3_000_000];
     let values: [&[u8]; 5] = [b"", b"value", b"\n1\n", b"\0\xff\r\n", &large];
     for key in ["k", "", "{tag}*?[x]", "\0\n", "ключ"] {
@@ -54,10 +56,10 @@ async fn any_value_is_read_as_it_was_written() {
     }
 }
 
-#[tokio::test]
-async fn a_value_becomes_stale_and_then_expires() {
+each_adapter!(a_value_becomes_stale_and_then_expires);
+async fn a_value_becomes_stale_and_then_expires(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let cache = cache(&server);
+    let cache = cache(adapter, &server);
     cache
         .write("k", b"v", for_millis(HOUR, 2 * HOUR))
         .await
@@ -85,10 +87,10 @@ async fn a_value_becomes_stale_and_then_expires() {
     assert_eq!(age(&cache, "k").await, Some(CacheAge::Stale));
 }
 
-#[tokio::test]
-async fn foreign_data_is_missing_or_an_error() {
+each_adapter!(foreign_data_is_missing_or_an_error);
+async fn foreign_data_is_missing_or_an_error(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let cache = cache(&server);
+    let cache = cache(adapter, &server);
     server
         .cmd::<()>(&["SET", "redlocks:cache:k", "theirs"])
         .unwrap();
@@ -105,21 +107,21 @@ async fn foreign_data_is_missing_or_an_error() {
     assert_eq!(age(&cache, "list").await, Some(CacheAge::Fresh));
 }
 
-#[tokio::test]
-async fn a_server_that_evicts_keys_can_be_a_cache() {
+each_adapter!(a_server_that_evicts_keys_can_be_a_cache);
+async fn a_server_that_evicts_keys_can_be_a_cache(adapter: Adapter) {
     let args = ["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"];
     let server = Options::new().args(args).start().unwrap();
-    let node = node(&server).strict();
+    let node = adapter.node(&server).strict();
     assert!(node.check().await.is_err());
-    let cache = Store::on(node);
+    let cache = ServerCache::on(node);
     cache.write("k", b"v", for_millis(HOUR, 0)).await.unwrap();
     assert_eq!(age(&cache, "k").await, Some(CacheAge::Fresh));
 }
 
-#[tokio::test]
-async fn a_stopped_server_is_an_error() {
+each_adapter!(a_stopped_server_is_an_error);
+async fn a_stopped_server_is_an_error(adapter: Adapter) {
     let mut server = Server::start().unwrap();
-    let cache = cache(&server);
+    let cache = cache(adapter, &server);
     cache.write("k", b"v", for_millis(HOUR, 0)).await.unwrap();
     server.kill();
     for error in [
@@ -143,8 +145,8 @@ async fn a_stopped_server_is_an_error() {
     .await;
 }
 
-#[tokio::test]
-async fn the_documented_permissions_are_sufficient() {
+each_adapter!(the_documented_permissions_are_sufficient);
+async fn the_documented_permissions_are_sufficient(adapter: Adapter) {
     let may = [
         "+get",
         "+pttl",
@@ -154,9 +156,9 @@ async fn the_documented_permissions_are_sufficient() {
         "~redlocks:cache:*",
     ];
     let server = Options::new().user("u", "secret", may).start().unwrap();
-    let cache = Store::on(open(&server.url_of("u").unwrap()));
+    let cache = ServerCache::on(adapter.open(&server.url_of("u").unwrap()));
     cache.write("k", b"v", for_millis(HOUR, 0)).await.unwrap();
     assert_eq!(age(&cache, "k").await, Some(CacheAge::Fresh));
-    let cache = Store::open(&server.url_of("u").unwrap()).unwrap();
+    let cache = RedisCache::open(&server.url_of("u").unwrap()).unwrap();
     assert!(!format!("{cache:?}").contains("secret"), "{cache:?}");
 }

@@ -3,13 +3,28 @@
 use std::time::{Duration, Instant};
 
 use redlock_core::{Delivery, FailureKind, KeyState, LockNode, Refusal, Ttl, Vote};
-use redlock_redis_rs::{RedisNode, redis};
 use redlock_testkit::NodeExt;
-use redlocks_tests::server::{Options, Server};
-
-use crate::common::{
-    HOUR, PATIENCE, exists, has_ttl, node, open, patient, pttl, resource, token, ttl,
+use redlocks_tests::{
+    Adapter,
+    adapter::{PATIENCE, Protocol},
+    each_adapter,
+    server::Server,
 };
+
+use crate::helpers::{HOUR, exists, has_ttl, pttl, resource, token, ttl, until, votes};
+
+/// Checks that the latest `SET` in the server's slow log is an acquire with this TTL.
+fn assert_last_set(adapter: Adapter, server: &Server, millis: &str) {
+    let log: Vec<(u64, u64, u64, Vec<String>, String, String)> =
+        server.cmd(&["SLOWLOG", "GET", "100"]).unwrap();
+    // The latest command comes first.
+    let mut commands = log.into_iter().map(|entry| entry.3);
+    let sent = commands.find(|words| words[0] == "SET").unwrap();
+    match adapter {
+        Adapter::RedisRs(_) => assert_eq!(sent, ["SET", "r", "mine", "NX", "PX", millis]),
+        Adapter::Fred(_) => assert_eq!(sent, ["SET", "r", "mine", "PX", millis, "NX"]),
+    }
+}
 
 fn left(vote: Vote) -> Option<Duration> {
     match vote {
@@ -18,10 +33,10 @@ fn left(vote: Vote) -> Option<Duration> {
     }
 }
 
-#[tokio::test]
-async fn an_acquire_is_one_set_command() {
+each_adapter!(resp3 an_acquire_is_one_set_command);
+async fn an_acquire_is_one_set_command(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     node.check().await.unwrap();
     server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
     let vote = node
@@ -37,10 +52,10 @@ async fn an_acquire_is_one_set_command() {
     );
 }
 
-#[tokio::test]
-async fn acquiring_again_keeps_the_first_expiry() {
+each_adapter!(resp3 acquiring_again_keeps_the_first_expiry);
+async fn acquiring_again_keeps_the_first_expiry(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let (name, mine) = (resource("r"), token("mine"));
     for asked in [HOUR, 2 * HOUR, 1] {
         let vote = node.acquire(&name, &mine, ttl(asked)).await.unwrap();
@@ -49,10 +64,10 @@ async fn acquiring_again_keeps_the_first_expiry() {
     }
 }
 
-#[tokio::test]
-async fn a_refusal_contains_the_remaining_time() {
+each_adapter!(resp3 a_refusal_contains_the_remaining_time);
+async fn a_refusal_contains_the_remaining_time(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let name = resource("r");
     node.acquire(&name, &token("theirs"), ttl(HOUR))
         .await
@@ -73,10 +88,10 @@ async fn a_refusal_contains_the_remaining_time() {
     assert!(has_ttl(&server, "r", HOUR));
 }
 
-#[tokio::test]
-async fn an_extension_never_shortens_or_creates_a_lock() {
+each_adapter!(resp3 an_extension_never_shortens_or_creates_a_lock);
+async fn an_extension_never_shortens_or_creates_a_lock(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let (name, mine) = (resource("r"), token("mine"));
     let none = node.extend(&name, &mine, ttl(HOUR)).await.unwrap();
     assert_eq!(none, Vote::not_held());
@@ -95,10 +110,10 @@ async fn an_extension_never_shortens_or_creates_a_lock() {
     assert!(has_ttl(&server, "r", 2 * HOUR));
 }
 
-#[tokio::test]
-async fn a_second_release_is_refused() {
+each_adapter!(resp3 a_second_release_is_refused);
+async fn a_second_release_is_refused(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let (name, mine) = (resource("r"), token("mine"));
     node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
     assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
@@ -107,10 +122,10 @@ async fn a_second_release_is_refused() {
     assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
 }
 
-#[tokio::test]
-async fn a_lock_exists_for_its_ttl_in_whole_milliseconds() {
+each_adapter!(resp3 a_lock_exists_for_its_ttl_in_whole_milliseconds);
+async fn a_lock_exists_for_its_ttl_in_whole_milliseconds(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let (name, mine) = (resource("r"), token("mine"));
     // The server records all commands in its log.
     server
@@ -121,23 +136,16 @@ async fn a_lock_exists_for_its_ttl_in_whole_milliseconds() {
         let start = Instant::now();
         let vote = node.acquire(&name, &mine, Ttl::new(asked).unwrap()).await;
         assert_eq!(vote.unwrap(), Vote::granted());
-        let log: Vec<(u64, u64, u64, Vec<String>, String, String)> =
-            server.cmd(&["SLOWLOG", "GET", "100"]).unwrap();
-        // The latest command comes first.
-        let sent = log
-            .into_iter()
-            .map(|entry| entry.3)
-            .find(|words| words[0] == "SET");
-        assert_eq!(sent.unwrap(), ["SET", "r", "mine", "NX", "PX", millis]);
+        assert_last_set(adapter, &server, millis);
         while node.inspect(&name).await.unwrap() != KeyState::Free {}
         assert!(start.elapsed() >= asked, "gone after {:?}", start.elapsed());
     }
 }
 
-#[tokio::test]
-async fn the_longest_ttl_is_supported() {
+each_adapter!(resp3 the_longest_ttl_is_supported);
+async fn the_longest_ttl_is_supported(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let (name, mine) = (resource("r"), token("mine"));
     let longest = Ttl::MAX;
     node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
@@ -148,11 +156,13 @@ async fn the_longest_ttl_is_supported() {
     assert!(has_ttl(&server, "r", longest.as_millis()));
 }
 
-#[tokio::test]
-async fn tokens_can_be_any_bytes_and_resources_any_text() {
+each_adapter!(resp3 tokens_can_be_any_bytes_and_resources_any_text);
+async fn tokens_can_be_any_bytes_and_resources_any_text(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
-    let tokens: [&[u8]; 5] = [
+    let node = adapter.node(&server);
+    let tokens: [&[u8]; 7] = [
+        b"OK",
+        b"subscribe",
         b"\0",
         b"\xff\xfe\r\n\0x",
         b"'] .. redis",
@@ -193,10 +203,10 @@ async fn tokens_can_be_any_bytes_and_resources_any_text() {
     assert_eq!(server.cmd::<u64>(&["DBSIZE"]).unwrap(), 0);
 }
 
-#[tokio::test]
-async fn a_key_of_another_type_is_an_error_and_stays() {
+each_adapter!(resp3 a_key_of_another_type_is_an_error_and_stays);
+async fn a_key_of_another_type_is_an_error_and_stays(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let mine = token("mine");
     server.cmd::<()>(&["RPUSH", "list", "mine"]).unwrap();
     server.cmd::<()>(&["HSET", "hash", "mine", "1"]).unwrap();
@@ -206,13 +216,16 @@ async fn a_key_of_another_type_is_an_error_and_stays() {
             node.acquire(&name, &mine, ttl(1_000)).await.unwrap_err(),
             node.extend(&name, &mine, ttl(1_000)).await.unwrap_err(),
             node.release(&name, &mine).await.unwrap_err(),
+            node.release_and_notify(&name, &mine).await.unwrap_err(),
             node.inspect(&name).await.unwrap_err(),
         ];
         for error in errors {
             assert_eq!(error.kind(), FailureKind::Misconfigured);
             assert_eq!(error.delivery(), Delivery::Refused);
             assert!(
-                error.to_string().contains("a key of another type"),
+                error
+                    .to_string()
+                    .contains("a key of another type: WRONGTYPE"),
                 "{error}"
             );
         }
@@ -224,10 +237,10 @@ async fn a_key_of_another_type_is_an_error_and_stays() {
     }
 }
 
-#[tokio::test]
-async fn one_of_many_concurrent_acquires_is_granted() {
+each_adapter!(resp3 one_of_many_concurrent_acquires_is_granted);
+async fn one_of_many_concurrent_acquires_is_granted(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let name = resource("r");
     let asked = (0..200).map(|number| {
         let (node, name) = (node.clone(), name.clone());
@@ -249,10 +262,10 @@ async fn one_of_many_concurrent_acquires_is_granted() {
     assert_eq!(clients.lines().count(), 2, "{clients}");
 }
 
-#[tokio::test]
-async fn a_lost_script_is_sent_again_once() {
+each_adapter!(resp3 a_lost_script_is_sent_again_once);
+async fn a_lost_script_is_sent_again_once(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let (name, mine) = (resource("r"), token("mine"));
     node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
     server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
@@ -270,10 +283,10 @@ async fn a_lost_script_is_sent_again_once() {
     assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scripts_can_be_lost_under_load() {
+each_adapter!(resp3 scripts_can_be_lost_under_load, flavor = "multi_thread", worker_threads = 2);
+async fn scripts_can_be_lost_under_load(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let workers = (0..16).map(|number| {
         let node = node.clone();
         tokio::spawn(async move {
@@ -313,70 +326,84 @@ async fn scripts_can_be_lost_under_load() {
     assert_eq!(server.cmd::<u64>(&["DBSIZE"]).unwrap(), 0, "a key is left");
 }
 
-#[tokio::test]
-async fn a_server_has_the_same_identity_under_each_of_its_names() {
+each_adapter!(resp3 a_server_has_the_same_identity_under_each_of_its_names);
+async fn a_server_has_the_same_identity_under_each_of_its_names(adapter: Adapter) {
     let servers = [Server::start().unwrap(), Server::start().unwrap()];
-    let by_address = node(&servers[0]);
+    let by_address = adapter.node(&servers[0]);
     assert_eq!(
         by_address.info().server_id(),
         None,
         "nothing is known before the first call"
     );
     let url = format!("redis://localhost:{}", servers[0].port());
-    let by_name = open(&url);
-    let other = node(&servers[1]);
+    let by_name = adapter.open(&url);
+    let other = adapter.node(&servers[1]);
     for node in [&by_address, &by_name, &other] {
-        assert!(crate::common::votes(node).await);
+        assert!(votes(node).await);
     }
     assert!(by_address.info().server_id().is_some());
     assert_eq!(by_address.info().server_id(), by_name.info().server_id());
     assert_ne!(by_address.info().server_id(), other.info().server_id());
 }
 
-#[tokio::test]
-async fn a_url_can_name_a_socket_and_a_database() {
-    let server = Options::new().unix_socket().start().unwrap();
-    let socket = server.unix_socket().unwrap();
-    let url = format!("unix://{}?db=2", socket.display());
-    let node = open(&url);
-    assert_eq!(node.label(), format!("unix:{}/2", socket.display()));
-    assert!(crate::common::votes(&node).await);
-    assert_eq!(server.cmd::<u64>(&["DBSIZE"]).unwrap(), 0);
-    let keyspace: String = server.cmd(&["INFO", "keyspace"]).unwrap();
-    assert!(keyspace.contains("db2:keys=1"), "{keyspace}");
+each_adapter!(resp3 an_acquire_is_one_set_command_in_whole_milliseconds);
+async fn an_acquire_is_one_set_command_in_whole_milliseconds(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = adapter.node(&server);
+    node.check().await.unwrap();
+    server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
+    // The server records all commands in its log.
+    server
+        .cmd::<()>(&["CONFIG", "SET", "slowlog-log-slower-than", "0"])
+        .unwrap();
+    let longest = Ttl::MAX.as_millis().to_string();
+    for (asked, millis) in [
+        (Duration::from_millis(1), "1"),
+        (Duration::from_nanos(1_000_001), "2"),
+        (
+            Duration::from_millis(Ttl::MAX.as_millis()),
+            longest.as_str(),
+        ),
+    ] {
+        server.cmd::<()>(&["DEL", "r"]).unwrap();
+        let vote = node
+            .acquire(&resource("r"), &token("mine"), Ttl::new(asked).unwrap())
+            .await;
+        assert_eq!(vote.unwrap(), Vote::granted());
+        assert_last_set(adapter, &server, millis);
+    }
+    assert_eq!(server.calls("set").unwrap(), 3);
+    assert_eq!(
+        server.calls("evalsha").unwrap() + server.calls("eval").unwrap(),
+        0
+    );
 }
 
-#[tokio::test]
-async fn nodes_from_clients_and_from_urls_behave_alike() {
+each_adapter!(resp3 a_url_selects_the_protocol);
+async fn a_url_selects_the_protocol(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let nodes = [
-        RedisNode::new(redis::Client::open(server.url()).unwrap()).unwrap(),
-        RedisNode::open(&format!("{}?protocol=resp3", server.url())).unwrap(),
-    ]
-    .map(patient);
-    for node in &nodes {
-        let (name, mine) = (resource(node.label()), token("mine"));
-        let theirs = token("theirs");
-        assert_eq!(
-            node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
-            Vote::granted()
-        );
-        assert_eq!(
-            node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
-            Vote::granted()
-        );
-        assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
-        assert_eq!(node.info().server_id(), nodes[0].info().server_id());
-        assert_eq!(
-            node.extend(&name, &mine, ttl(1_000)).await.unwrap(),
-            Vote::not_held()
-        );
-        server
-            .cmd::<()>(&["SET", name.as_str(), "mine", "PX", "600000"])
-            .unwrap();
-        let refused = node.acquire(&name, &theirs, ttl(1_000)).await.unwrap();
-        assert!(left(refused).is_some());
-        assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
-        assert!(node.info().server_id().is_some());
-    }
+    let node = adapter.node(&server);
+    assert!(votes(&node).await);
+    let clients: String = server.cmd(&["CLIENT", "LIST"]).unwrap();
+    let own = clients
+        .lines()
+        .find(|line| !line.contains("cmd=client"))
+        .unwrap();
+    let expected = match adapter.protocol() {
+        Protocol::Resp2 => "resp=2",
+        Protocol::Resp3 => "resp=3",
+    };
+    assert!(own.contains(expected), "{own}");
+    drop(node);
+    until(PATIENCE, async || server.connections().unwrap().is_empty()).await;
+}
+
+each_adapter!(timeouts_can_have_any_duration);
+async fn timeouts_can_have_any_duration(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = adapter.try_open(&server.url()).unwrap();
+    let node = node
+        .connect_timeout(Duration::MAX)
+        .response_timeout(Duration::MAX);
+    assert!(votes(&node).await);
 }

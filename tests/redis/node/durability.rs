@@ -1,27 +1,32 @@
-//! Grants that must reach replicas. Every adapter runs these tests with its own `common` module.
+//! Grants that must reach replicas.
 
 use std::time::Duration;
 
 use redlock_core::{Delivery, FailureKind, Fence, Vote};
 use redlock_testkit::NodeExt;
-use redlocks_tests::server::Server;
-
-use crate::{
-    Durability,
-    common::{HOUR, Node, PATIENCE, exists, node, resource, token, ttl},
+use redlocks::adapter::Durability;
+use redlocks_tests::{
+    Adapter,
+    adapter::{AnyNode, PATIENCE},
+    each_adapter,
+    server::Server,
 };
 
-fn durable(server: &Server, replicas: u32) -> Node {
-    node(server)
+use crate::helpers::{HOUR, exists, resource, token, ttl};
+
+fn durable(adapter: Adapter, server: &Server, replicas: u32) -> AnyNode {
+    adapter
+        .node(server)
         .durable(Durability::replicated(replicas, Duration::from_millis(50)))
         .unwrap()
 }
 
-#[tokio::test]
-async fn a_grant_counts_when_a_replica_has_it() {
+each_adapter!(a_grant_counts_when_a_replica_has_it);
+async fn a_grant_counts_when_a_replica_has_it(adapter: Adapter) {
     let (master, replica) = (Server::start().unwrap(), Server::start().unwrap());
     replica.replicate(&master).unwrap();
-    let node = node(&master)
+    let node = adapter
+        .node(&master)
         .response_timeout(2 * PATIENCE)
         .durable(Durability::replicated(1, PATIENCE))
         .unwrap();
@@ -60,13 +65,13 @@ async fn a_grant_counts_when_a_replica_has_it() {
     assert_eq!(master.calls("wait").unwrap(), 4);
 }
 
-#[tokio::test]
-async fn a_grant_that_is_not_replicated_in_time_is_an_error() {
+each_adapter!(a_grant_that_is_not_replicated_in_time_is_an_error);
+async fn a_grant_that_is_not_replicated_in_time_is_an_error(adapter: Adapter) {
     let (master, replica) = (Server::start().unwrap(), Server::start().unwrap());
     replica.replicate(&master).unwrap();
     let (name, mine) = (resource("r"), token("mine"));
     replica.stop();
-    for node in [durable(&master, 1), durable(&master, 2)] {
+    for node in [durable(adapter, &master, 1), durable(adapter, &master, 2)] {
         for error in [
             node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err(),
             node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap_err(),
@@ -88,26 +93,28 @@ async fn a_grant_that_is_not_replicated_in_time_is_an_error() {
     replica.cont();
 }
 
-#[tokio::test]
-async fn a_refusal_needs_no_replicas() {
+each_adapter!(a_refusal_needs_no_replicas);
+async fn a_refusal_needs_no_replicas(adapter: Adapter) {
     let server = Server::start().unwrap();
     let name = resource("r");
-    node(&server)
+    adapter
+        .node(&server)
         .acquire(&name, &token("theirs"), ttl(HOUR))
         .await
         .unwrap();
-    let vote = durable(&server, 1)
+    let vote = durable(adapter, &server, 1)
         .acquire(&name, &token("mine"), ttl(HOUR))
         .await
         .unwrap();
     assert!(matches!(vote, Vote::Refused(_)));
 }
 
-#[tokio::test]
-async fn without_an_append_only_file_no_grant_is_written() {
+each_adapter!(without_an_append_only_file_no_grant_is_written);
+async fn without_an_append_only_file_no_grant_is_written(adapter: Adapter) {
     let server = Server::start().unwrap();
     let within = Duration::from_millis(200);
-    let node = node(&server)
+    let node = adapter
+        .node(&server)
         .durable(Durability::written(0, within))
         .unwrap();
     let (name, mine) = (resource("r"), token("mine"));

@@ -1,22 +1,27 @@
-//! Counters for fencing tokens. Every adapter runs these tests with its own `common` module.
+//! Counters for fencing tokens.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use redlock_core::{Delivery, FailureKind, Fence, Refusal, Vote};
 use redlock_testkit::NodeExt;
-use redlocks_tests::server::{Options, Server};
+use redlocks_tests::{
+    Adapter,
+    adapter::{AnyNode, PATIENCE},
+    each_adapter,
+    server::{Options, Server},
+};
 
-use crate::common::{HOUR, Node, PATIENCE, exists, has_ttl, node, open, resource, token, ttl};
+use crate::helpers::{HOUR, exists, has_ttl, resource, token, ttl};
 
 const COUNTER: &str = "redlocks:fence:{r}";
 
-async fn acquire_fenced(node: &Node, holder: &str, hint: Fence) -> Vote {
+async fn acquire_fenced(node: &AnyNode, holder: &str, hint: Fence) -> Vote {
     node.acquire_fenced(&resource("r"), &token(holder), ttl(HOUR), hint)
         .await
         .unwrap()
 }
 
-async fn release(node: &Node, holder: &str) {
+async fn release(node: &AnyNode, holder: &str) {
     assert_eq!(
         node.release(&resource("r"), &token(holder)).await.unwrap(),
         Vote::granted()
@@ -35,10 +40,10 @@ fn micros() -> u64 {
     u64::try_from(now.as_micros()).unwrap()
 }
 
-#[tokio::test]
-async fn a_counter_starts_from_the_clock_and_grows_by_one() {
+each_adapter!(a_counter_starts_from_the_clock_and_grows_by_one);
+async fn a_counter_starts_from_the_clock_and_grows_by_one(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let before = micros();
     let first = count(acquire_fenced(&node, "a", Fence::default()).await);
     assert!((before..=micros() + 1).contains(&first.get()), "{first}");
@@ -59,10 +64,10 @@ async fn a_counter_starts_from_the_clock_and_grows_by_one() {
     );
 }
 
-#[tokio::test]
-async fn a_fenced_acquire_is_one_command() {
+each_adapter!(a_fenced_acquire_is_one_command);
+async fn a_fenced_acquire_is_one_command(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let theirs = count(acquire_fenced(&node, "theirs", Fence::default()).await);
     let loaded = server.calls("eval").unwrap();
     let scripts = || server.calls("evalsha").unwrap();
@@ -97,10 +102,10 @@ async fn a_fenced_acquire_is_one_command() {
     );
 }
 
-#[tokio::test]
-async fn a_counter_continues_from_a_hint_of_at_most_one_day() {
+each_adapter!(a_counter_continues_from_a_hint_of_at_most_one_day);
+async fn a_counter_continues_from_a_hint_of_at_most_one_day(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let hint = Fence::new(micros() + 3_600_000_000);
     assert_eq!(
         count(acquire_fenced(&node, "a", hint).await).get(),
@@ -119,10 +124,10 @@ async fn a_counter_continues_from_a_hint_of_at_most_one_day() {
     );
 }
 
-#[tokio::test]
-async fn after_the_last_count_no_lock_is_granted() {
+each_adapter!(after_the_last_count_no_lock_is_granted);
+async fn after_the_last_count_no_lock_is_granted(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let last = Fence::MAX.get();
     server
         .cmd::<()>(&["SET", COUNTER, &(last - 3).to_string()])
@@ -157,10 +162,10 @@ async fn after_the_last_count_no_lock_is_granted() {
     assert_eq!(server.cmd::<u64>(&["GET", COUNTER]).unwrap(), last);
 }
 
-#[tokio::test]
-async fn only_the_holder_can_raise_the_counter() {
+each_adapter!(only_the_holder_can_raise_the_counter);
+async fn only_the_holder_can_raise_the_counter(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let name = resource("r");
     let raise = async |holder, to: u64| {
         node.raise_fence(&name, &token(holder), Fence::new(to))
@@ -188,15 +193,17 @@ async fn only_the_holder_can_raise_the_counter() {
     );
 }
 
-#[tokio::test]
-async fn a_counter_is_kept_for_its_retention() {
+each_adapter!(a_counter_is_kept_for_its_retention);
+async fn a_counter_is_kept_for_its_retention(adapter: Adapter) {
     let server = Server::start().unwrap();
     let week = 7 * 24 * 3600 * 1000;
-    let by_default = node(&server);
+    let by_default = adapter.node(&server);
     acquire_fenced(&by_default, "a", Fence::default()).await;
     assert!(has_ttl(&server, COUNTER, week + HOUR));
     release(&by_default, "a").await;
-    let node = node(&server).counter_retention(Duration::from_secs(1));
+    let node = adapter
+        .node(&server)
+        .counter_retention(Duration::from_secs(1));
     acquire_fenced(&node, "b", Fence::default()).await;
     assert!(has_ttl(&server, COUNTER, HOUR + 1_000));
     // Even a refused request can extend how long the counter is kept.
@@ -204,10 +211,10 @@ async fn a_counter_is_kept_for_its_retention() {
     assert!(has_ttl(&server, COUNTER, week));
 }
 
-#[tokio::test]
-async fn plain_and_fenced_locks_exclude_each_other() {
+each_adapter!(plain_and_fenced_locks_exclude_each_other);
+async fn plain_and_fenced_locks_exclude_each_other(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let name = resource("r");
     assert_eq!(
         node.acquire(&name, &token("plain"), ttl(HOUR))
@@ -239,10 +246,10 @@ async fn plain_and_fenced_locks_exclude_each_other() {
     assert_eq!(extended, Vote::granted());
 }
 
-#[tokio::test]
-async fn invalid_counters_and_locks_are_errors_and_stay() {
+each_adapter!(invalid_counters_and_locks_are_errors_and_stay);
+async fn invalid_counters_and_locks_are_errors_and_stay(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     let name = resource("r");
     let ask = async || {
         let hint = Fence::default();
@@ -269,10 +276,10 @@ async fn invalid_counters_and_locks_are_errors_and_stay() {
     assert!(!exists(&server, COUNTER));
 }
 
-#[tokio::test]
-async fn a_full_server_grants_no_fenced_lock() {
+each_adapter!(a_full_server_grants_no_fenced_lock);
+async fn a_full_server_grants_no_fenced_lock(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     acquire_fenced(&node, "a", Fence::default()).await;
     server.fill_memory().unwrap();
     let name = resource("other");
@@ -288,8 +295,8 @@ async fn a_full_server_grants_no_fenced_lock() {
     release(&node, "a").await;
 }
 
-#[tokio::test]
-async fn fenced_locks_need_time_and_the_keys_of_counters() {
+each_adapter!(fenced_locks_need_time_and_the_keys_of_counters);
+async fn fenced_locks_need_time_and_the_keys_of_counters(adapter: Adapter) {
     let keys = ["~r", "~redlocks:fence*"];
     let allowed = [
         "+set", "+get", "+del", "+pttl", "+pexpire", "+eval", "+evalsha", "+time",
@@ -309,11 +316,11 @@ async fn fenced_locks_need_time_and_the_keys_of_counters() {
         .start()
         .unwrap();
     let url = |name| server.url_of(name).unwrap();
-    let node = open(&url("full"));
+    let node = adapter.open(&url("full"));
     acquire_fenced(&node, "a", Fence::default()).await;
     release(&node, "a").await;
     for name in ["timeless", "keyless"] {
-        let node = open(&url(name));
+        let node = adapter.open(&url(name));
         let error = node
             .acquire_fenced(&resource("r"), &token("a"), ttl(HOUR), Fence::default())
             .await

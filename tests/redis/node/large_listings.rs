@@ -1,6 +1,7 @@
-//! Listing and resetting many locks through a `Redlock`.
+//! Listing and resetting thousands of locks.
 
 use std::{
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::SeqCst},
@@ -13,15 +14,111 @@ use redlock_core::{
     Capability, Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Redlock, Reply, Request,
     Resource, Token, async_trait,
 };
-use redlock_redis_rs::RedisNode;
-use redlocks_tests::server::Servers;
+use redlocks_tests::{
+    Adapter,
+    adapter::{AnyNode, PATIENCE},
+    each_adapter,
+    server::{Server, Servers},
+};
 
-use crate::common::{HOUR, PATIENCE, create_locks, open};
+use crate::helpers::{HOUR, create_locks, list_locks, resource, token};
+
+/// Returns how often the server has run each command since the last call, including commands within
+/// scripts.
+///
+/// Unlike times, these numbers do not depend on the load of the machine.
+fn take_command_counts(server: &Server) -> BTreeMap<String, u64> {
+    let info: String = server.cmd(&["INFO", "commandstats"]).unwrap();
+    server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
+    let count = |line: &str| {
+        let (command, rest) = line.strip_prefix("cmdstat_")?.split_once(":calls=")?;
+        Some((command.to_owned(), rest.split(',').next()?.parse().ok()?))
+    };
+    info.lines().filter_map(count).collect()
+}
+
+/// Whether these commands are little work, however many keys the server has.
+fn is_bounded(commands: &BTreeMap<String, u64>, limit: u64) -> bool {
+    !commands.contains_key("keys") && commands.values().sum::<u64>() <= limit
+}
+
+each_adapter!(
+    #[ignore = "slow"]
+    listing_thousands_of_locks_does_not_block_the_server,
+    flavor = "multi_thread"
+);
+async fn listing_thousands_of_locks_does_not_block_the_server(adapter: Adapter) {
+    list_without_blocking(adapter, 20_000).await;
+}
+
+each_adapter!(
+    #[ignore = "slow"]
+    listing_a_hundred_thousand_locks_does_not_block_the_server,
+    flavor = "multi_thread"
+);
+async fn listing_a_hundred_thousand_locks_does_not_block_the_server(adapter: Adapter) {
+    list_without_blocking(adapter, 100_000).await;
+}
+
+async fn list_without_blocking(adapter: Adapter, locks: usize) {
+    let server = Server::start().unwrap();
+    let node = adapter.node(&server);
+    create_locks(&server, "job:", locks);
+    create_locks(&server, "other:", 20_000);
+    assert!(
+        !is_bounded(&take_command_counts(&server), 1000),
+        "commands in scripts must count"
+    );
+    server.cmd::<()>(&["KEYS", "none"]).unwrap();
+    assert!(
+        !is_bounded(&take_command_counts(&server), 1000),
+        "`KEYS` reads all keys"
+    );
+
+    let (mut found, mut from, mut pages) = (BTreeMap::new(), None, 0);
+    loop {
+        let page = node.list("job:", from.as_ref()).await.unwrap();
+        let commands = take_command_counts(&server);
+        assert!(is_bounded(&commands, 1000), "page {pages}: {commands:?}");
+        assert_eq!(commands.get("scan"), Some(&1), "page {pages}");
+        pages += 1;
+        assert!(
+            page.locks.len() < 500,
+            "{} locks in one page",
+            page.locks.len()
+        );
+        found.extend(
+            page.locks
+                .into_iter()
+                .map(|held| (held.resource, held.token)),
+        );
+        from = page.next;
+        if from.is_none() {
+            break;
+        }
+    }
+    assert_eq!(found.len(), locks);
+    assert_eq!(found[&resource("job:77")], token("t77"));
+    assert!(
+        pages >= (locks + 20_000) / 500,
+        "each of the {pages} pages reads too many keys"
+    );
+
+    for (name, token) in found.iter().take(200) {
+        assert_eq!(node.reset(name).await.unwrap().as_ref(), Some(token));
+        let commands = take_command_counts(&server);
+        assert!(
+            is_bounded(&commands, 30) && !commands.contains_key("scan"),
+            "{commands:?}"
+        );
+    }
+    assert_eq!(list_locks(&node, "job:").await.len(), locks - 200);
+}
 
 /// Counts pages and concurrent requests.
 #[derive(Clone, Debug)]
 struct Counted {
-    node: RedisNode,
+    node: AnyNode,
     pages: Arc<AtomicUsize>,
     longest: Arc<AtomicUsize>,
     calls: Arc<AtomicUsize>,
@@ -83,7 +180,7 @@ async fn list_with_bounded_memory(locks: usize) {
             .cmd::<()>(&["SET", "other", "t", "PX", "3600000"])
             .unwrap();
         nodes.push(Counted {
-            node: open(&server.url()),
+            node: Adapter::REDIS_RS.open(&server.url()),
             pages: Arc::default(),
             longest: Arc::default(),
             calls: Arc::default(),

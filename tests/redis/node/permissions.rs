@@ -1,11 +1,10 @@
-//! The documented user that can change only the locks of its application. Every adapter runs these
-//! tests with its own `common` module.
+//! The documented user that can change only the locks of its application.
 
 use redlock_core::{FailureKind, LockNode, Redlock, RestartPolicy};
 use redlock_testkit::NodeExt;
-use redlocks_tests::server::Server;
+use redlocks_tests::{Adapter, adapter::PATIENCE, each_adapter, server::Server};
 
-use crate::common::{HOUR, PATIENCE, node, open, resource, token, ttl, until};
+use crate::helpers::{HOUR, resource, token, ttl, until};
 
 /// Creates this user from the documentation, and returns its URL.
 fn documented_user(server: &Server, user: &str) -> String {
@@ -41,20 +40,23 @@ fn the_security_page_has_the_tested_rules() {
     assert_eq!(rules(include_str!("../../../docs/security.md")), tested);
 }
 
-#[tokio::test]
-async fn the_documented_users_can_use_all_of_their_locks() {
+each_adapter!(the_documented_users_can_use_all_of_their_locks);
+async fn the_documented_users_can_use_all_of_their_locks(adapter: Adapter) {
     for (user, prefix) in [("locks", "any:"), ("app", "app:"), ("tagged", "{app}:")] {
         // Braces change the names of counters and channels.
         for name in ["r", "{shop}:r", "r}"] {
-            use_locks(user, prefix, name).await;
+            use_locks(adapter, user, prefix, name).await;
         }
     }
 }
 
-async fn use_locks(user: &str, prefix: &str, name: &str) {
+async fn use_locks(adapter: Adapter, user: &str, prefix: &str, name: &str) {
     let server = Server::start().unwrap();
     let url = documented_user(&server, user);
-    let clients = [redlock(open(&url), prefix), redlock(open(&url), prefix)];
+    let clients = [
+        redlock(adapter.open(&url), prefix),
+        redlock(adapter.open(&url), prefix),
+    ];
     clients[0].check().await.unwrap();
     let holder = clients[0].lock(name).fenced().await.unwrap();
     let other = clients[1].lock(name).timeout(PATIENCE);
@@ -74,17 +76,17 @@ async fn use_locks(user: &str, prefix: &str, name: &str) {
         .await;
 }
 
-#[tokio::test]
-async fn the_documented_user_cannot_change_the_locks_of_others() {
+each_adapter!(the_documented_user_cannot_change_the_locks_of_others);
+async fn the_documented_user_cannot_change_the_locks_of_others(adapter: Adapter) {
     let server = Server::start().unwrap();
     let url = documented_user(&server, "app");
-    let theirs = redlock(node(&server), "other:");
+    let theirs = redlock(adapter.node(&server), "other:");
     // Names can contain the prefix of the documented user.
     let mut held = Vec::new();
     for name in ["r", "{app:}", "}app:"] {
         held.push(theirs.lock(name).fenced().await.unwrap());
     }
-    let error = redlock(open(&url), "other:")
+    let error = redlock(adapter.open(&url), "other:")
         .lock("r")
         .try_acquire()
         .await
@@ -127,11 +129,12 @@ async fn the_documented_user_cannot_change_the_locks_of_others() {
     }
 }
 
-#[tokio::test]
-async fn the_documented_user_can_use_only_its_own_quarantine() {
+each_adapter!(the_documented_user_can_use_only_its_own_quarantine);
+async fn the_documented_user_can_use_only_its_own_quarantine(adapter: Adapter) {
     let server = Server::start().unwrap();
     let url = documented_user(&server, "app");
-    let node = open(&url)
+    let node = adapter
+        .open(&url)
         .restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(HOUR) })
         .unwrap();
     let acquire = async |name| {
@@ -146,10 +149,10 @@ async fn the_documented_user_can_use_only_its_own_quarantine() {
     assert_eq!(server.keys().unwrap(), ["redlocks:epoch:app"]);
 }
 
-#[tokio::test]
-async fn names_of_internal_keys_are_rejected() {
+each_adapter!(names_of_internal_keys_are_rejected);
+async fn names_of_internal_keys_are_rejected(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = node(&server);
+    let node = adapter.node(&server);
     for name in ["redlocks:fence:{pay}", "redlocks:epoch"] {
         let error = node
             .acquire(&resource(name), &token("mine"), ttl(HOUR))

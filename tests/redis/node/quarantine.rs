@@ -1,4 +1,4 @@
-//! Servers that may have lost locks. Every adapter runs these tests with its own `common` module.
+//! Servers that may have lost locks.
 
 use std::time::{Duration, Instant};
 
@@ -7,32 +7,37 @@ use redlock_core::{
     Ticket, Vote,
 };
 use redlock_testkit::NodeExt;
-use redlocks_tests::server::{Options, Server};
-
-use crate::common::{
-    HOUR, Node, PATIENCE, exists, has_ttl, node, open, resource, token, ttl, until,
+use redlocks_tests::{
+    Adapter,
+    adapter::{AnyNode, PATIENCE},
+    each_adapter,
+    server::{Options, Server},
 };
+
+use crate::helpers::{HOUR, exists, has_ttl, resource, token, ttl, until};
 
 const EPOCH: &str = "redlocks:epoch";
 
 /// A node with a quarantine that does not end during a test.
-fn with_quarantine(server: &Server) -> Node {
-    node(server)
+fn with_quarantine(adapter: Adapter, server: &Server) -> AnyNode {
+    adapter
+        .node(server)
         .restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(HOUR) })
         .unwrap()
 }
 
 /// A node with a quarantine of about two seconds.
-fn with_short_quarantine(server: &Server) -> Node {
-    node(server)
+fn with_short_quarantine(adapter: Adapter, server: &Server) -> AnyNode {
+    adapter
+        .node(server)
         .restart_policy(RestartPolicy::Quarantine { max_ttl: ttl(900) })
         .unwrap()
 }
 
 /// A node with a quarantine that has ended.
-fn after_quarantine(server: &Server) -> Node {
+fn after_quarantine(adapter: Adapter, server: &Server) -> AnyNode {
     end_quarantine(server);
-    with_quarantine(server)
+    with_quarantine(adapter, server)
 }
 
 /// Ends the quarantine by recording that the server has been running for a day.
@@ -47,7 +52,7 @@ fn end_quarantine(server: &Server) {
     server.cmd::<()>(&["SET", EPOCH, &epoch]).unwrap();
 }
 
-async fn takes(node: &Node, name: &str) -> Result<Vote, NodeError> {
+async fn takes(node: &AnyNode, name: &str) -> Result<Vote, NodeError> {
     node.acquire(&resource(name), &token("mine"), ttl(HOUR))
         .await
 }
@@ -62,8 +67,8 @@ fn has_just_begun(error: &NodeError) -> bool {
     error.quarantine().unwrap() > Duration::from_millis(HOUR) - PATIENCE
 }
 
-#[tokio::test]
-async fn a_reservation_cannot_be_claimed_in_quarantine() {
+each_adapter!(a_reservation_cannot_be_claimed_in_quarantine);
+async fn a_reservation_cannot_be_claimed_in_quarantine(adapter: Adapter) {
     let server = Server::start().unwrap();
     let ticket = Ticket::after(0, 0, Duration::from_secs(60));
     server
@@ -77,18 +82,25 @@ async fn a_reservation_cannot_be_claimed_in_quarantine() {
         ticket: Some(ticket),
         ..Request::new(resource("r"), token("t"), acquire)
     };
-    let error = with_quarantine(&server).call(&claim).await.unwrap_err();
+    let error = with_quarantine(adapter, &server)
+        .call(&claim)
+        .await
+        .unwrap_err();
     assert!(is_quarantined(&error), "{error}");
     assert_eq!(
-        after_quarantine(&server).call(&claim).await.unwrap().vote,
+        after_quarantine(adapter, &server)
+            .call(&claim)
+            .await
+            .unwrap()
+            .vote,
         Vote::granted()
     );
 }
 
-#[tokio::test]
-async fn a_new_server_is_in_quarantine() {
+each_adapter!(a_new_server_is_in_quarantine);
+async fn a_new_server_is_in_quarantine(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = with_quarantine(&server);
+    let node = with_quarantine(adapter, &server);
     let error = takes(&node, "r").await.unwrap_err();
     assert!(is_quarantined(&error) && has_just_begun(&error), "{error}");
     assert_eq!(error.delivery(), Delivery::Refused);
@@ -99,7 +111,7 @@ async fn a_new_server_is_in_quarantine() {
     assert!(is_quarantined(&counted.unwrap_err()));
     assert!(!exists(&server, "r"));
     // The quarantine is the same for all nodes.
-    let left = with_quarantine(&server)
+    let left = with_quarantine(adapter, &server)
         .check()
         .await
         .unwrap_err()
@@ -108,12 +120,12 @@ async fn a_new_server_is_in_quarantine() {
     assert!(left <= error.quarantine().unwrap());
 }
 
-#[tokio::test]
-async fn a_server_votes_after_its_quarantine() {
+each_adapter!(a_server_votes_after_its_quarantine);
+async fn a_server_votes_after_its_quarantine(adapter: Adapter) {
     let server = Server::start().unwrap();
     let (node, other) = (
-        with_short_quarantine(&server),
-        with_short_quarantine(&server),
+        with_short_quarantine(adapter, &server),
+        with_short_quarantine(adapter, &server),
     );
     let (name, mine, start) = (resource("r"), token("mine"), Instant::now());
     let error = node.acquire(&name, &mine, ttl(900)).await.unwrap_err();
@@ -132,10 +144,14 @@ async fn a_server_votes_after_its_quarantine() {
     until(PATIENCE, async || other.check().await.is_ok()).await;
 }
 
-#[tokio::test]
-async fn a_restart_an_emptied_and_a_replaced_server_start_a_quarantine() {
+each_adapter!(a_restart_an_emptied_and_a_replaced_server_start_a_quarantine);
+async fn a_restart_an_emptied_and_a_replaced_server_start_a_quarantine(adapter: Adapter) {
     let mut server = Server::start().unwrap();
-    assert!(takes(&after_quarantine(&server), "ended").await.is_ok());
+    assert!(
+        takes(&after_quarantine(adapter, &server), "ended")
+            .await
+            .is_ok()
+    );
     assert!(has_ttl(&server, "ended", HOUR));
     assert_eq!(
         server.cmd::<String>(&["GET", "ended"]).unwrap(),
@@ -143,11 +159,11 @@ async fn a_restart_an_emptied_and_a_replaced_server_start_a_quarantine() {
         "the plain wire format"
     );
 
-    let node = after_quarantine(&server);
+    let node = after_quarantine(adapter, &server);
     server.cmd::<()>(&["FLUSHALL"]).unwrap();
     assert!(is_quarantined(&takes(&node, "emptied").await.unwrap_err()));
 
-    let node = after_quarantine(&server);
+    let node = after_quarantine(adapter, &server);
     let epoch: String = server.cmd(&["GET", EPOCH]).unwrap();
     let another = format!(
         "{}{}",
@@ -158,7 +174,7 @@ async fn a_restart_an_emptied_and_a_replaced_server_start_a_quarantine() {
     let error = takes(&node, "promoted").await.unwrap_err();
     assert!(has_just_begun(&error), "{error}");
 
-    let node = after_quarantine(&server);
+    let node = after_quarantine(adapter, &server);
     assert!(takes(&node, "before").await.is_ok());
     server.restart().unwrap();
     // The restart starts a quarantine for existing nodes and for new ones.
@@ -169,15 +185,17 @@ async fn a_restart_an_emptied_and_a_replaced_server_start_a_quarantine() {
     })
     .await;
     assert!(is_quarantined(
-        &takes(&with_quarantine(&server), "r").await.unwrap_err()
+        &takes(&with_quarantine(adapter, &server), "r")
+            .await
+            .unwrap_err()
     ));
     assert!(server.keys().unwrap().iter().all(|key| key == EPOCH));
 }
 
-#[tokio::test]
-async fn a_clock_that_was_set_back_starts_a_new_quarantine() {
+each_adapter!(a_clock_that_was_set_back_starts_a_new_quarantine);
+async fn a_clock_that_was_set_back_starts_a_new_quarantine(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = after_quarantine(&server);
+    let node = after_quarantine(adapter, &server);
     let epoch: String = server.cmd(&["GET", EPOCH]).unwrap();
     let (id, since) = epoch.split_once(' ').unwrap();
     let later = since.parse::<u64>().unwrap() + 48 * 3_600_000_000;
@@ -187,10 +205,10 @@ async fn a_clock_that_was_set_back_starts_a_new_quarantine() {
     assert!(is_quarantined(&takes(&node, "r").await.unwrap_err()));
 }
 
-#[tokio::test]
-async fn during_a_quarantine_locks_can_be_extended_and_released() {
+each_adapter!(during_a_quarantine_locks_can_be_extended_and_released);
+async fn during_a_quarantine_locks_can_be_extended_and_released(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = with_quarantine(&server);
+    let node = with_quarantine(adapter, &server);
     let name = resource("r");
     server
         .cmd::<()>(&["SET", "r", "theirs", "PX", "600000"])
@@ -222,11 +240,11 @@ async fn during_a_quarantine_locks_can_be_extended_and_released() {
     );
 }
 
-#[tokio::test]
-async fn a_ttl_longer_than_the_quarantine_is_rejected() {
+each_adapter!(a_ttl_longer_than_the_quarantine_is_rejected);
+async fn a_ttl_longer_than_the_quarantine_is_rejected(adapter: Adapter) {
     let server = Server::start().unwrap();
     end_quarantine(&server);
-    let node = with_short_quarantine(&server);
+    let node = with_short_quarantine(adapter, &server);
     let (name, mine, long) = (resource("r"), token("mine"), ttl(901));
     node.check().await.unwrap();
     let scripts = server.calls("evalsha").unwrap() + server.calls("eval").unwrap();
@@ -255,10 +273,10 @@ async fn a_ttl_longer_than_the_quarantine_is_rejected() {
     assert!(node.acquire(&name, &mine, ttl(900)).await.is_ok());
 }
 
-#[tokio::test]
-async fn fenced_locks_work_with_a_quarantine() {
+each_adapter!(fenced_locks_work_with_a_quarantine);
+async fn fenced_locks_work_with_a_quarantine(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let node = after_quarantine(&server);
+    let node = after_quarantine(adapter, &server);
     let name = resource("r");
     let count = async |holder| match node
         .acquire_fenced(&name, &token(holder), ttl(HOUR), Fence::default())
@@ -273,8 +291,8 @@ async fn fenced_locks_work_with_a_quarantine() {
     assert_eq!(count("b").await, first + 1);
 }
 
-#[tokio::test]
-async fn a_quarantine_needs_permission_for_info() {
+each_adapter!(a_quarantine_needs_permission_for_info);
+async fn a_quarantine_needs_permission_for_info(adapter: Adapter) {
     let rules = ["~*", "&*", "+@all", "-@dangerous"];
     let server = Options::new()
         .user("poor", "secret", rules)
@@ -282,7 +300,7 @@ async fn a_quarantine_needs_permission_for_info() {
         .unwrap();
     end_quarantine(&server);
     let url = server.url_of("poor").unwrap();
-    let node = open(&url);
+    let node = adapter.open(&url);
     node.check().await.unwrap();
     assert!(takes(&node, "trusted").await.is_ok());
     let node = node

@@ -1,12 +1,23 @@
-//! Passwords are not shown. Every adapter runs these tests with its own `common` module.
+//! Passwords and tokens are not shown.
 
 use std::error::Error;
 
-use crate::common::{Node, configured, open, resource, votes};
-use redlock_core::LockNode;
-use redlocks_tests::server::{Answer, FakeServer, Options};
+use fred::types::config::Config;
+use redis::{Client, IntoConnectionInfo};
+use redlock_core::{Fence, LockNode, Vote};
+use redlock_testkit::NodeExt;
+use redlocks::redis_rs::RedisNode;
+use redlocks_tests::{
+    Adapter,
+    adapter::{AnyNode, any_node, clients::fred_config, patient},
+    each_adapter,
+    server::{Answer, FakeServer, Options, Server},
+};
+
+use crate::helpers::{HOUR, resource, token, ttl, votes};
 
 const SECRET: &str = "pa%2Fs3%40w0rd%3A%23";
+
 const DECODED: &str = "pa/s3@w0rd:#";
 
 fn hidden(text: &str) {
@@ -26,13 +37,33 @@ fn shown(error: &dyn Error) -> String {
     text
 }
 
-#[tokio::test]
-async fn errors_and_debug_output_do_not_show_the_password() {
+/// A node from settings of the client library, with this password.
+fn configured(adapter: Adapter, server: &Server, password: &str) -> AnyNode {
+    patient(match adapter {
+        Adapter::RedisRs(_) => {
+            let url = format!("redis://127.0.0.1:{}", server.port());
+            let info = url.into_connection_info().unwrap();
+            let settings = info.redis_settings().clone().set_password(password);
+            any_node(Client::open(info.set_redis_settings(settings)).unwrap())
+        }
+        Adapter::Fred(_) => any_node(Config {
+            password: Some(password.into()),
+            ..fred_config(server)
+        }),
+    })
+}
+
+each_adapter!(errors_and_debug_output_do_not_show_the_password);
+async fn errors_and_debug_output_do_not_show_the_password(adapter: Adapter) {
     let mut server = Options::new().password(DECODED).start().unwrap();
     let (port, other) = (server.port(), "wrongw0rd");
     let right = format!("redis://:{SECRET}@127.0.0.1:{port}");
     let wrong = format!("redis://{other}:{other}@127.0.0.1:{port}");
-    let nodes = [open(&right), open(&wrong), configured(&server, DECODED)];
+    let nodes = [
+        adapter.open(&right),
+        adapter.open(&wrong),
+        configured(adapter, &server, DECODED),
+    ];
     assert!(votes(&nodes[0]).await && votes(&nodes[2]).await);
     hidden(&shown(&nodes[1].inspect(&resource("r")).await.unwrap_err()));
     server.kill();
@@ -44,8 +75,8 @@ async fn errors_and_debug_output_do_not_show_the_password() {
     }
 }
 
-#[tokio::test]
-async fn a_server_that_repeats_the_login_does_not_reveal_it() {
+each_adapter!(a_server_that_repeats_the_login_does_not_reveal_it);
+async fn a_server_that_repeats_the_login_does_not_reveal_it(adapter: Adapter) {
     let server = Options::new().password("w0rd").start().unwrap();
     let fake = FakeServer::start(&server).unwrap();
     for answer in [Answer::QuotedArguments, Answer::PlainArguments] {
@@ -53,7 +84,7 @@ async fn a_server_that_repeats_the_login_does_not_reveal_it() {
             fake.answer(command, answer);
         }
         for protocol in ["resp2", "resp3"] {
-            let node = open(&format!("{}?protocol={protocol}", fake.url()));
+            let node = adapter.open(&format!("{}?protocol={protocol}", fake.url()));
             hidden(&shown(&node.inspect(&resource("r")).await.unwrap_err()));
             hidden(&shown(&node.subscribe(&resource("r")).await.err().unwrap()));
         }
@@ -63,18 +94,45 @@ async fn a_server_that_repeats_the_login_does_not_reveal_it() {
 #[test]
 fn an_invalid_url_is_not_shown() {
     let urls = ["redis://a".to_owned(), format!("redis://:{DECODED}@h")];
-    let error = Node::open_all(&urls).unwrap_err();
+    let error = RedisNode::open_all(&urls).unwrap_err();
     hidden(&shown(&error));
     assert!(
         error.to_string().starts_with("url 2 is not a valid URL"),
         "{error}"
     );
-    assert_eq!(Node::open_all(&urls[..1]).unwrap()[0].label(), "a:6379");
+    assert_eq!(
+        RedisNode::open_all(&urls[..1]).unwrap()[0].label(),
+        "a:6379"
+    );
 }
 
-#[test]
-fn the_default_node_is_the_server_on_this_machine() {
-    assert_eq!(Node::default().label(), "127.0.0.1:6379");
-    assert_eq!(Node::default().labelled("east").label(), "east");
-    assert!(format!("{:?}", Node::default()).contains("127.0.0.1:6379"));
+each_adapter!(errors_never_show_a_token);
+async fn errors_never_show_a_token(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let fake = FakeServer::start(&server).unwrap();
+    let node = adapter.open(&fake.url());
+    let (name, secret) = (resource("r"), token("secret-token"));
+    assert_eq!(
+        node.acquire(&name, &secret, ttl(HOUR)).await.unwrap(),
+        Vote::granted()
+    );
+    for (answer, beginning) in [
+        (Answer::QuotedArguments, "unknown command"),
+        (Answer::PlainArguments, "cannot run"),
+    ] {
+        for command in ["SET", "EVAL", "EVALSHA"] {
+            fake.answer(command, answer);
+        }
+        for error in [
+            node.acquire(&name, &secret, ttl(HOUR)).await.unwrap_err(),
+            node.acquire_fenced(&name, &secret, ttl(HOUR), Fence::default())
+                .await
+                .unwrap_err(),
+            node.extend(&name, &secret, ttl(HOUR)).await.unwrap_err(),
+            node.release(&name, &secret).await.unwrap_err(),
+        ] {
+            assert!(error.to_string().contains(beginning), "{error}");
+            assert!(!format!("{error} {error:?}").contains("secret"), "{error}");
+        }
+    }
 }

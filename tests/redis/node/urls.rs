@@ -1,17 +1,22 @@
-//! URLs and labels. Every adapter runs these tests with its own `common` module.
+//! URLs and labels.
 
 use redlock_core::LockNode;
-use redlock_redis::UrlProblem;
-use redlocks_tests::server::Server;
+use redlocks::{adapter::UrlProblem, redis_rs::RedisNode};
+use redlocks_tests::{
+    Adapter,
+    adapter::PATIENCE,
+    each_adapter,
+    server::{Options, Server},
+};
 
-use crate::common::{Node, expect_problem, open, votes};
+use crate::helpers::{expect_problem, until, votes};
 
-fn label(url: &str) -> String {
-    Node::open(url).unwrap().label().to_owned()
+fn label(adapter: Adapter, url: &str) -> String {
+    adapter.try_open(url).unwrap().label().to_owned()
 }
 
-#[test]
-fn a_label_contains_the_address_but_no_login() {
+each_adapter!(sync a_label_contains_the_address_but_no_login);
+fn a_label_contains_the_address_but_no_login(adapter: Adapter) {
     for (url, expected) in [
         ("redis://127.0.0.1:7001", "127.0.0.1:7001"),
         ("redis://127.0.0.1:7001/0", "127.0.0.1:7001"),
@@ -29,12 +34,12 @@ fn a_label_contains_the_address_but_no_login() {
             "unix:/run/r.sock/1",
         ),
     ] {
-        assert_eq!(label(url), expected);
+        assert_eq!(label(adapter, url), expected);
     }
 }
 
-#[test]
-fn errors_name_the_problem_but_do_not_show_the_url() {
+each_adapter!(sync errors_name_the_problem_but_do_not_show_the_url);
+fn errors_name_the_problem_but_do_not_show_the_url(adapter: Adapter) {
     for (url, problem) in [
         (":secret@h:6379", UrlProblem::Scheme),
         ("redis://:sec/ret@h", UrlProblem::Syntax),
@@ -46,29 +51,112 @@ fn errors_name_the_problem_but_do_not_show_the_url() {
         #[cfg(unix)]
         ("unix:///path?db=secret", UrlProblem::SocketPath),
     ] {
-        expect_problem(url, Node::open(url).unwrap_err(), problem);
+        expect_problem(url, adapter.try_open(url).unwrap_err(), problem);
     }
 }
 
-#[tokio::test]
-async fn a_url_with_a_user_but_no_password_selects_this_user() {
+each_adapter!(a_url_with_a_user_but_no_password_selects_this_user);
+async fn a_url_with_a_user_but_no_password_selects_this_user(adapter: Adapter) {
     let server = Server::start().unwrap();
     server
         .cmd::<()>(&[
             "ACL", "SETUSER", "free", "on", "nopass", "~*", "&*", "+@all",
         ])
         .unwrap();
-    let node = open(&format!("redis://free@127.0.0.1:{}", server.port()));
+    let node = adapter.open(&format!("redis://free@127.0.0.1:{}", server.port()));
     assert!(votes(&node).await);
     let clients: String = server.cmd(&["CLIENT", "LIST"]).unwrap();
     assert!(clients.contains(" user=free "), "{clients}");
 }
 
-#[cfg(feature = "tls-ring")]
-#[test]
-fn urls_with_tls_have_the_same_labels() {
-    crate::common::install_crypto_provider();
-    assert_eq!(label("rediss://u:secret@h/1"), "h:6379/1");
+each_adapter!(sync urls_with_tls_have_the_same_labels);
+fn urls_with_tls_have_the_same_labels(adapter: Adapter) {
+    assert_eq!(label(adapter, "rediss://u:secret@h/1"), "h:6379/1");
     let url = "rediss://h/#secret";
-    expect_problem(url, Node::open(url).unwrap_err(), UrlProblem::Fragment);
+    expect_problem(
+        url,
+        adapter.try_open(url).unwrap_err(),
+        UrlProblem::Fragment,
+    );
+}
+
+#[test]
+fn the_default_node_is_the_server_on_this_machine() {
+    assert_eq!(RedisNode::default().label(), "127.0.0.1:6379");
+    assert_eq!(RedisNode::default().labelled("east").label(), "east");
+    assert!(format!("{:?}", RedisNode::default()).contains("127.0.0.1:6379"));
+}
+
+each_adapter!(a_url_can_name_a_socket_a_user_a_database_and_the_protocol);
+async fn a_url_can_name_a_socket_a_user_a_database_and_the_protocol(adapter: Adapter) {
+    let server = Options::new().unix_socket().start().unwrap();
+    server
+        .cmd::<()>(&["ACL", "SETUSER", "u", "on", ">p@ssw0rd", "~*", "+@all"])
+        .unwrap();
+    server
+        .cmd::<()>(&["ACL", "SETUSER", "free", "on", "nopass", "~*", "+@all"])
+        .unwrap();
+    let socket = server.unix_socket().unwrap();
+    let port = server.port();
+    let path = socket.display();
+    for (url, label, user) in [
+        (
+            format!("unix://{path}?db=2&user=u&pass=p%40ssw0rd"),
+            format!("unix:{path}/2"),
+            "u",
+        ),
+        (
+            format!("unix://{path}?db=3&protocol=resp3"),
+            format!("unix:{path}/3"),
+            "default",
+        ),
+        (
+            format!("redis://u:p%40ssw0rd@127.0.0.1:{port}/4"),
+            format!("127.0.0.1:{port}/4"),
+            "u",
+        ),
+        (
+            format!("redis://u:p%40ssw0rd@127.0.0.1:{port}/5?protocol=resp3"),
+            format!("127.0.0.1:{port}/5"),
+            "u",
+        ),
+        (
+            format!("valkey://free@127.0.0.1:{port}/6?protocol=3"),
+            format!("127.0.0.1:{port}/6"),
+            "free",
+        ),
+    ] {
+        let node = adapter.open(&url);
+        assert_eq!(node.label(), label);
+        assert!(votes(&node).await, "{url}");
+        let clients: String = server.cmd(&["CLIENT", "LIST"]).unwrap();
+        let ours = clients
+            .lines()
+            .find(|line| !line.contains("cmd=client"))
+            .unwrap();
+        assert!(ours.contains(&format!(" user={user} ")), "{url}: {ours}");
+        let version = if url.contains("protocol") {
+            " resp=3"
+        } else {
+            " resp=2"
+        };
+        // Redis 6 does not report the version.
+        assert!(
+            ours.contains(version) || !ours.contains(" resp="),
+            "{url}: {ours}"
+        );
+        drop(node);
+        until(PATIENCE, || async {
+            server.connections().unwrap().is_empty()
+        })
+        .await;
+    }
+    assert_eq!(server.cmd::<u64>(&["DBSIZE"]).unwrap(), 0);
+    let keyspace: String = server.cmd(&["INFO", "keyspace"]).unwrap();
+    for database in 2..=6 {
+        assert!(
+            keyspace.contains(&format!("db{database}:keys=1")),
+            "{keyspace}"
+        );
+    }
 }

@@ -5,7 +5,8 @@ use redlock_core::{FailureKind, KeyState, LockNode, Refusal, Token, Vote};
 use redlock_testkit::NodeExt;
 use redlocks_tests::server::Server;
 
-use crate::common::{HOUR, exists, node, poll_and_drop, resource, token, ttl};
+use super::node;
+use crate::helpers::{HOUR, exists, poll_and_drop, resource, token, ttl};
 
 #[tokio::test]
 async fn concurrent_requests_receive_their_own_answers() {

@@ -1,18 +1,27 @@
-//! Nodes on a connection that the program has opened.
+//! Nodes on a client or connection of the program.
 
-use redlock_redis_rs::{
-    Durability, RedisNode,
-    redis::aio::{ConnectionManager, ConnectionManagerConfig},
+use std::time::Duration;
+
+use redis::{
+    self,
+    aio::{ConnectionManager, ConnectionManagerConfig},
 };
-use redlocks_tests::server::Server;
+use redlock_core::{LockNode, Refusal, Vote};
+use redlock_testkit::NodeExt;
+use redlocks::{adapter::Durability, redis_rs::RedisNode};
+use redlocks_tests::{
+    adapter::{PATIENCE, clients::redis_client, patient},
+    server::Server,
+};
 
-use crate::common::{PATIENCE, client, multiplexed, patient, restart_costs_no_vote, votes};
+use super::multiplexed;
+use crate::helpers::{HOUR, resource, restart_costs_no_vote, token, ttl, votes};
 
 async fn manager(server: &Server) -> ConnectionManager {
     let config = ConnectionManagerConfig::new()
         .set_connection_timeout(None)
         .set_response_timeout(None);
-    client(server)
+    redis_client(server)
         .get_connection_manager_with_config(config)
         .await
         .unwrap()
@@ -32,7 +41,7 @@ async fn durability_is_an_error_that_names_an_alternative() {
             "{error}"
         );
     }
-    RedisNode::new(client(&server))
+    RedisNode::new(redis_client(&server))
         .unwrap()
         .durable(durability)
         .unwrap();
@@ -58,4 +67,46 @@ async fn with_a_connection_manager_a_restart_between_two_requests_costs_no_vote(
     let node = patient(RedisNode::new(manager(&server).await).unwrap());
     assert!(votes(&node).await);
     restart_costs_no_vote(&node, server).await;
+}
+
+fn left(vote: Vote) -> Option<Duration> {
+    match vote {
+        Vote::Refused(Refusal::HeldByAnother { remaining, .. }) => remaining,
+        other => panic!("{other:?} is not a refusal for another holder"),
+    }
+}
+
+#[tokio::test]
+async fn nodes_from_clients_and_from_urls_behave_alike() {
+    let server = Server::start().unwrap();
+    let nodes = [
+        RedisNode::new(redis::Client::open(server.url()).unwrap()).unwrap(),
+        RedisNode::open(&format!("{}?protocol=resp3", server.url())).unwrap(),
+    ]
+    .map(patient);
+    for node in &nodes {
+        let (name, mine) = (resource(node.label()), token("mine"));
+        let theirs = token("theirs");
+        assert_eq!(
+            node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+            Vote::granted()
+        );
+        assert_eq!(
+            node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+            Vote::granted()
+        );
+        assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
+        assert_eq!(node.info().server_id(), nodes[0].info().server_id());
+        assert_eq!(
+            node.extend(&name, &mine, ttl(1_000)).await.unwrap(),
+            Vote::not_held()
+        );
+        server
+            .cmd::<()>(&["SET", name.as_str(), "mine", "PX", "600000"])
+            .unwrap();
+        let refused = node.acquire(&name, &theirs, ttl(1_000)).await.unwrap();
+        assert!(left(refused).is_some());
+        assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
+        assert!(node.info().server_id().is_some());
+    }
 }

@@ -1,83 +1,33 @@
-//! A cluster of three masters as one node.
+//! Clusters, where the `redis` crate routes the commands and survives the loss of a master.
 
 use std::{
     collections::HashSet,
     time::{Duration, Instant},
 };
 
-use futures::{StreamExt, future::join_all};
-use redlock_core::{
-    Cache, CacheAge, CacheEntry, CacheLifetime, Delivery, FailureKind, Fence, KeyState, LockNode,
-    Redlock, RestartPolicy, Vote,
-};
-use redlock_redis_rs::{Durability, RedisCache, RedisNode, redis::cluster::ClusterClient};
+use futures::StreamExt;
+use redis::cluster::ClusterClient;
+use redlock_core::{Delivery, FailureKind, KeyState, LockNode, RestartPolicy, Vote};
 use redlock_testkit::NodeExt;
-use redlocks_tests::server::{Cluster, Options, Server};
+use redlocks::{adapter::Durability, redis_rs::RedisNode};
+use redlocks_tests::{
+    adapter::{PATIENCE, patient},
+    server::{Cluster, Server},
+};
 use tokio::time::timeout;
 
-use crate::common::{HOUR, PATIENCE, RETURN, exists, patient, resource, token, ttl, until};
+use crate::helpers::{
+    HOUR, RETURN,
+    cluster::{name_on, partial, votes_on},
+    exists, resource, token, ttl, until,
+};
 
 fn node(cluster: &Cluster) -> RedisNode {
     patient(RedisNode::cluster(cluster.urls()).unwrap())
 }
 
-/// A cluster whose masters keep serving when another master is down.
-fn partial() -> Cluster {
-    let options = Options::new().args(["--cluster-require-full-coverage", "no"]);
-    Cluster::with(3, &options).unwrap()
-}
-
-/// The name of a resource that is stored on the master with this index.
-fn name_on(cluster: &Cluster, place: usize) -> String {
-    let names = (0..).map(|n| format!("name-{n}"));
-    let mut there =
-        names.filter(|name| cluster.owner(cluster.slot(name).unwrap()).unwrap() == place);
-    there.next().unwrap()
-}
-
-async fn votes_on(node: &RedisNode, name: &str) -> bool {
-    let (name, mine) = (resource(name), token("probe"));
-    let granted = matches!(
-        node.acquire(&name, &mine, ttl(HOUR)).await,
-        Ok(Vote::Granted { .. })
-    );
-    granted && node.release(&name, &mine).await.is_ok()
-}
-
 #[tokio::test]
-async fn each_master_counts_for_fencing_tokens() {
-    let cluster = Cluster::start().unwrap();
-    let node = node(&cluster);
-    let mine = token("mine");
-    for name in (0..3).map(|place| name_on(&cluster, place)) {
-        for name in [
-            name.clone(),
-            format!("{{{name}}}:more"),
-            format!("{name}}}"),
-        ] {
-            let name = resource(&name);
-            let mut counts = Vec::new();
-            for _ in 0..2 {
-                let vote = node
-                    .acquire_fenced(&name, &mine, ttl(HOUR), Fence::default())
-                    .await;
-                let Vote::Granted { counter, .. } = vote.unwrap() else {
-                    panic!("{name}")
-                };
-                counts.push(counter.unwrap().get());
-                let raised = node
-                    .raise_fence(&name, &mine, counter.unwrap())
-                    .await
-                    .unwrap();
-                assert_eq!(raised, Vote::granted().with_fence(counter.unwrap()));
-                assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
-            }
-            assert_eq!(counts[1], counts[0] + 1);
-        }
-    }
-}
-
-#[tokio::test]
+#[ignore = "cluster"]
 async fn a_borrowed_cluster_connection_supports_neither_a_quarantine_nor_durability() {
     let cluster = Cluster::start().unwrap();
     let client = ClusterClient::builder(cluster.urls()).connection_timeout(PATIENCE);
@@ -103,35 +53,7 @@ async fn a_borrowed_cluster_connection_supports_neither_a_quarantine_nor_durabil
 }
 
 #[tokio::test]
-async fn locks_on_each_master_can_be_reset() {
-    let cluster = Cluster::start().unwrap();
-    let node = node(&cluster);
-    let mine = token("mine");
-    for name in (0..3).map(|place| resource(&name_on(&cluster, place))) {
-        node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
-        assert_eq!(node.reset(&name).await.unwrap().as_ref(), Some(&mine));
-        assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
-    }
-}
-
-#[tokio::test]
-async fn all_keys_of_a_resource_share_a_slot_with_any_key_prefix() {
-    let cluster = Cluster::start().unwrap();
-    for prefix in ["app:", "{app}:", "a}"] {
-        let builder = Redlock::builder().node(node(&cluster)).key_prefix(prefix);
-        let redlock = builder
-            .node_timeout(PATIENCE)
-            .ttl(Duration::from_millis(HOUR));
-        let redlock = redlock.build().unwrap();
-        for name in ["r", "{r}", "a{r}b", "a}b", "{", "{}", "}{"] {
-            let guard = redlock.lock(name).fenced().await.unwrap();
-            assert!(redlock.is_locked(name).await.unwrap());
-            assert!(guard.release().await.is_released());
-        }
-    }
-}
-
-#[tokio::test]
+#[ignore = "cluster"]
 async fn resources_on_all_masters_can_be_locked() {
     let cluster = Cluster::start().unwrap();
     let node = node(&cluster);
@@ -187,7 +109,7 @@ async fn resources_on_all_masters_can_be_locked() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
+#[ignore = "cluster"]
 async fn a_dead_master_affects_only_its_own_resources() {
     let mut cluster = partial();
     let node = node(&cluster);
@@ -208,6 +130,7 @@ async fn a_dead_master_affects_only_its_own_resources() {
 }
 
 #[tokio::test]
+#[ignore = "cluster"]
 async fn a_master_that_hangs_affects_only_its_own_resources() {
     let cluster = partial();
     let node = node(&cluster).response_timeout(Duration::from_millis(100));
@@ -238,6 +161,7 @@ async fn a_master_that_hangs_affects_only_its_own_resources() {
 }
 
 #[tokio::test]
+#[ignore = "cluster"]
 async fn one_reachable_server_is_enough_to_find_the_cluster() {
     let mut cluster = partial();
     let kept = name_on(&cluster, 1);
@@ -254,59 +178,7 @@ async fn one_reachable_server_is_enough_to_find_the_cluster() {
 }
 
 #[tokio::test]
-async fn each_master_of_a_cluster_is_checked_for_eviction() {
-    let cluster = Cluster::with(3, &Options::new().persistent()).unwrap();
-    assert!(votes_on(&node(&cluster).strict(), "r").await);
-    for setting in [["maxmemory", "100mb"], ["maxmemory-policy", "allkeys-lru"]] {
-        cluster[2]
-            .cmd::<()>(&["CONFIG", "SET", setting[0], setting[1]])
-            .unwrap();
-    }
-    let (name, mine) = (resource("r"), token("mine"));
-    let error = node(&cluster)
-        .strict()
-        .acquire(&name, &mine, ttl(HOUR))
-        .await
-        .unwrap_err();
-    assert_eq!(error.delivery(), Delivery::NotSent);
-    assert!(
-        error
-            .to_string()
-            .contains("maxmemory-policy is allkeys-lru"),
-        "{error}"
-    );
-    let node = node(&cluster);
-    assert!(votes_on(&node, "r").await && node.info().may_evict());
-}
-
-#[tokio::test]
-async fn a_release_on_one_master_notifies_subscribers_on_all() {
-    let cluster = Cluster::start().unwrap();
-    // Each node subscribes on the first server that answers.
-    let (holder, waiters) = (node(&cluster), [0, 1, 2].map(|_| node(&cluster)));
-    let mut names: Vec<_> = (0..3).map(|place| name_on(&cluster, place)).collect();
-    names.extend(["{a}b", "a}b{", "{}"].map(String::from));
-    for name in names {
-        let (name, mine) = (resource(&name), token("mine"));
-        let subscribe = |node: &'_ RedisNode| {
-            let (node, name) = (node.clone(), name.clone());
-            async move { node.subscribe(&name).await.unwrap() }
-        };
-        let mut all = join_all(waiters.iter().map(subscribe)).await;
-        holder.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
-        let reply = holder.release_and_notify(&name, &mine).await.unwrap();
-        assert_eq!(reply, Vote::granted());
-        for notifications in &mut all {
-            let notification = timeout(PATIENCE, notifications.next())
-                .await
-                .unwrap()
-                .unwrap();
-            assert_eq!(notification.next, None, "{name}");
-        }
-    }
-}
-
-#[tokio::test]
+#[ignore = "cluster"]
 async fn subscriptions_continue_on_another_server() {
     let mut cluster = partial();
     let node = node(&cluster);
@@ -353,31 +225,4 @@ async fn a_server_without_cluster_support_is_rejected() {
             .to_string()
             .contains("at least one")
     );
-}
-
-#[tokio::test]
-async fn values_are_cached_on_all_masters() {
-    let cluster = Cluster::start().unwrap();
-    let cache = RedisCache::on(node(&cluster));
-    let freshness = CacheLifetime::new(PATIENCE, PATIENCE).unwrap();
-    let mut owners = HashSet::new();
-    for key in (0..30).flat_map(|n| [format!("k{n}"), format!("{{k{n}}}:more"), format!("}}k{n}")])
-    {
-        cache.write(&key, key.as_bytes(), freshness).await.unwrap();
-        let cached = cache.read(&key).await.unwrap();
-        let value = key.clone().into_bytes();
-        assert_eq!(
-            cached,
-            Some(CacheEntry {
-                value,
-                age: CacheAge::Fresh
-            })
-        );
-        owners.insert(
-            cluster
-                .owner(cluster.slot(&format!("redlocks:cache:{key}")).unwrap())
-                .unwrap(),
-        );
-    }
-    assert_eq!(owners.len(), 3);
 }

@@ -1,17 +1,18 @@
 //! Nodes on a pool of `deadpool-redis`.
 
+use deadpool_redis::{Manager, Pool};
 use futures::{StreamExt, future::join_all};
+use redis::AsyncConnectionConfig;
 use redlock_core::{Capability, Delivery, FailureKind, LockNode};
-use redlock_redis_rs::{
-    RedisNode,
-    deadpool_redis::{Manager, Pool},
-    redis::AsyncConnectionConfig,
-};
 use redlock_testkit::NodeExt;
-use redlocks_tests::server::{Answer, FakeServer, Options, Proxy, Server};
+use redlocks::redis_rs::RedisNode;
+use redlocks_tests::{
+    adapter::{PATIENCE, clients::redis_client, patient},
+    server::{Answer, FakeServer, Options, Proxy, Server},
+};
 use tokio::time::timeout;
 
-use crate::common::{PATIENCE, client, patient, resource, restart_costs_no_vote, votes};
+use crate::helpers::{resource, restart_costs_no_vote, votes};
 
 /// A pool without timeouts.
 fn pool(url: &str) -> Pool {
@@ -52,7 +53,7 @@ async fn a_pool_needs_a_client_for_notifications() {
         node.subscribe(&name).await.err().unwrap().kind(),
         FailureKind::Unsupported
     );
-    let node = node.subscribe_with(client(&server)).unwrap();
+    let node = node.subscribe_with(redis_client(&server)).unwrap();
     assert!(node.info().supports(Capability::Notifications));
     let mut notifications = node.subscribe(&name).await.unwrap();
     node.notify(&name).await.unwrap();
@@ -67,7 +68,7 @@ async fn a_pool_needs_a_client_for_notifications() {
 #[tokio::test]
 async fn a_node_that_cannot_subscribe_notifies_the_waiters_of_other_processes() {
     let server = Server::start().unwrap();
-    let other = crate::common::node(&server);
+    let other = super::node(&server);
     let mut notifications = other.subscribe(&resource("r")).await.unwrap();
     let builder = redlock_core::Redlock::builder().node(node(pool(&server.url())));
     let redlock = builder

@@ -9,14 +9,16 @@ use std::{
 };
 
 use redlock_core::{Capability, FailureKind, KeyState, LockNode, Redlock, Refusal, Vote};
-use redlock_redis_rs::{PythonLockNode, redis};
 use redlock_testkit::NodeExt;
-use redlocks_tests::server::{Options, Server};
+use redlocks::redis_rs::PythonLockNode;
+use redlocks_tests::{
+    adapter::PATIENCE,
+    server::{Options, Server},
+};
 use tokio::time::timeout;
 
-use crate::common::{
-    HOUR, PATIENCE, exists, has_ttl, multiplexed, pttl, resource, token, ttl, until,
-};
+use super::multiplexed;
+use crate::helpers::{HOUR, exists, has_ttl, pttl, resource, token, ttl, until};
 
 /// A node with signals that do not expire during a test.
 fn node(server: &Server) -> PythonLockNode {
@@ -25,7 +27,7 @@ fn node(server: &Server) -> PythonLockNode {
 
 /// A node with timeouts that are long enough for a busy machine.
 fn open(url: &str) -> PythonLockNode {
-    crate::common::open(url).into()
+    super::open(url).into()
 }
 
 /// The length of the signal list of `r`. A release leaves one element.

@@ -1,55 +1,16 @@
-//! `rediss://`, with certificates that are created for the test.
+//! The checks of certificates by the `redis` crate.
 
 use std::{env, process::Command};
 
 use futures::StreamExt;
-use redlock_core::{Delivery, FailureKind, KeyState, LockNode};
-use redlock_redis_rs::{RedisNode, UrlProblem};
+use redlock_core::LockNode;
 use redlock_testkit::NodeExt;
-use redlocks_tests::server::Options;
+use redlocks::{adapter::UrlProblem, redis_rs::RedisNode};
+use redlocks_tests::{adapter::PATIENCE, server::Options};
 use tokio::time::timeout;
 
-use crate::common::{PATIENCE, RETURN, expect_problem, node, open, resource, until, votes};
-
-#[tokio::test]
-async fn an_untrusted_certificate_is_an_error() {
-    let server = Options::new().tls().start().unwrap();
-    let error = open(&server.url())
-        .inspect(&resource("r"))
-        .await
-        .unwrap_err();
-    assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
-    assert_eq!(error.delivery(), Delivery::NotSent);
-    assert!(error.to_string().contains("certificate"), "{error}");
-}
-
-#[tokio::test]
-async fn a_node_with_tls_votes_and_receives_notifications_also_after_a_restart() {
-    let mut server = Options::new().tls().start().unwrap();
-    let node = node(&server);
-    assert_eq!(node.label(), format!("127.0.0.1:{}", server.port()));
-    assert_eq!(node.inspect(&resource("r")).await.unwrap(), KeyState::Free);
-    assert!(votes(&node).await);
-    assert!(node.info().server_id().is_some());
-    let name = resource("r");
-    let mut notifications = node.subscribe(&name).await.unwrap();
-    node.notify(&name).await.unwrap();
-    assert!(
-        timeout(PATIENCE, notifications.next())
-            .await
-            .unwrap()
-            .is_some()
-    );
-    server.restart().unwrap();
-    assert!(
-        timeout(PATIENCE, notifications.next())
-            .await
-            .unwrap()
-            .is_none()
-    );
-    until(RETURN, || votes(&node)).await;
-    until(RETURN, || async { node.subscribe(&name).await.is_ok() }).await;
-}
+use super::open;
+use crate::helpers::{expect_problem, resource, votes};
 
 #[test]
 fn a_url_without_verification_of_the_certificate_is_invalid() {
@@ -69,7 +30,7 @@ async fn a_url_uses_the_certificates_of_the_system() {
         let server = Options::new().tls().start().unwrap();
         let mut child = Command::new(env::current_exe().unwrap());
         child
-            .arg("tls::a_url_uses_the_certificates")
+            .arg("redis_rs::tls::a_url_uses_the_certificates")
             .env(URL, server.url());
         let output = child
             .env("SSL_CERT_FILE", server.certificate().unwrap())

@@ -1,31 +1,22 @@
-//! A cluster of three masters as one node.
+//! Listing the locks of a cluster, also while its masters change.
 
 use std::{collections::HashSet, net::TcpListener, sync::Arc, time::Duration};
 
-use futures::StreamExt;
 use redlock_core::{
-    Cursor, Delivery, FailureKind, LockNode, NodeError, ResourceSet, RestartPolicy, Runtime, Token,
-    TokioRuntime, Vote, async_trait,
+    Cursor, Delivery, FailureKind, LockNode, NodeError, Runtime, Token, TokioRuntime, async_trait,
 };
-use redlock_redis::Durability;
 use redlock_testkit::{
     NodeExt,
     conformance::{Subject, assert_conforms},
 };
-use redlocks_tests::server::{Cluster, Options, Server};
-use tokio::time::timeout;
+use redlocks_tests::{
+    Adapter,
+    adapter::{AnyNode, PATIENCE},
+    each_adapter,
+    server::{Cluster, Options, Server},
+};
 
-use crate::common::{HOUR, Node, PATIENCE, patient, resource, token, ttl, until, votes};
-
-fn node(cluster: &Cluster) -> Node {
-    patient(Node::cluster(cluster.urls()).unwrap())
-}
-
-/// A cluster whose masters keep serving when another master is down.
-fn partial() -> Cluster {
-    let options = Options::new().args(["--cluster-require-full-coverage", "no"]);
-    Cluster::with(3, &options).unwrap()
-}
+use crate::helpers::{HOUR, cluster::partial, resource, token, ttl, until, votes};
 
 /// The indices of the masters, sorted by address. Listing visits them in this order.
 fn masters_in_order(cluster: &Cluster) -> Vec<usize> {
@@ -39,7 +30,7 @@ fn address(server: &Server) -> String {
 }
 
 /// Acquires locks with the prefix `order:`, each with its own token.
-async fn hold(node: &Node, locks: usize) -> HashSet<(String, Token)> {
+async fn hold(node: &AnyNode, locks: usize) -> HashSet<(String, Token)> {
     let mut held = HashSet::new();
     for name in (0..locks).map(|number| format!("order:{number}")) {
         let mine = token(&name);
@@ -53,7 +44,7 @@ async fn hold(node: &Node, locks: usize) -> HashSet<(String, Token)> {
 
 /// Lists these locks from a cursor on, and counts the pages.
 async fn list(
-    node: &Node,
+    node: &AnyNode,
     mut from: Option<Cursor>,
 ) -> Result<(HashSet<(String, Token)>, usize), NodeError> {
     let (mut found, mut pages) = (HashSet::new(), 0);
@@ -73,7 +64,7 @@ async fn list(
 }
 
 /// Listing may fail until the client knows all masters, but is never incomplete.
-async fn expect_complete_list(node: &Node, held: &HashSet<(String, Token)>) {
+async fn expect_complete_list(node: &AnyNode, held: &HashSet<(String, Token)>) {
     until(PATIENCE, async || match list(node, None).await {
         Ok((found, _)) => {
             assert_eq!(found, *held);
@@ -85,15 +76,17 @@ async fn expect_complete_list(node: &Node, held: &HashSet<(String, Token)>) {
 }
 
 /// The cursor after the first page.
-async fn second_page(node: &Node) -> Cursor {
+async fn second_page(node: &AnyNode) -> Cursor {
     node.list("order:", None).await.unwrap().next.unwrap()
 }
 
-#[tokio::test]
-#[ignore = "slow"]
-async fn the_locks_of_all_masters_are_listed_in_pages() {
+each_adapter!(
+    #[ignore = "cluster"]
+    the_locks_of_all_masters_are_listed_in_pages
+);
+async fn the_locks_of_all_masters_are_listed_in_pages(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
-    let node = node(&cluster);
+    let node = adapter.cluster(cluster.urls());
     let held = hold(&node, 2_000).await;
     node.acquire(&resource("other"), &token("mine"), ttl(HOUR))
         .await
@@ -103,10 +96,13 @@ async fn the_locks_of_all_masters_are_listed_in_pages() {
     assert!(pages >= 6, "{pages} pages");
 }
 
-#[tokio::test]
-async fn listing_fails_if_a_master_does_not_answer() {
+each_adapter!(
+    #[ignore = "cluster"]
+    listing_fails_if_a_master_does_not_answer
+);
+async fn listing_fails_if_a_master_does_not_answer(adapter: Adapter) {
     let mut cluster = partial();
-    let node = node(&cluster);
+    let node = adapter.cluster(cluster.urls());
     hold(&node, 1_000).await;
     let from = second_page(&node).await;
     let first = masters_in_order(&cluster)[0];
@@ -114,14 +110,16 @@ async fn listing_fails_if_a_master_does_not_answer() {
     node.list("order:", Some(&from)).await.unwrap_err();
 }
 
-#[tokio::test]
-#[ignore = "slow"]
-async fn listing_fails_without_a_connection_to_a_master() {
+each_adapter!(
+    #[ignore = "cluster"]
+    listing_fails_without_a_connection_to_a_master
+);
+async fn listing_fails_without_a_connection_to_a_master(adapter: Adapter) {
     let mut cluster = partial();
-    hold(&node(&cluster), 100).await;
+    hold(&adapter.cluster(cluster.urls()), 100).await;
     cluster[1].kill();
     // The node connects while a master is down.
-    let node = node(&cluster);
+    let node = adapter.cluster(cluster.urls());
     for _ in 0..3 {
         list(&node, None).await.unwrap_err();
     }
@@ -166,11 +164,14 @@ async fn move_all_slots(cluster: &Cluster, place: usize, other: usize) {
     .await;
 }
 
-#[tokio::test]
-async fn an_unknown_master_is_found() {
+each_adapter!(
+    #[ignore = "cluster"]
+    an_unknown_master_is_found
+);
+async fn an_unknown_master_is_found(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     move_all_slots(&cluster, 2, 1).await;
-    let node = node(&cluster);
+    let node = adapter.cluster(cluster.urls());
     let held = hold(&node, 30).await;
     assert_eq!(list(&node, None).await.unwrap().0, held);
     cluster
@@ -179,21 +180,26 @@ async fn an_unknown_master_is_found() {
     expect_complete_list(&node, &held).await;
 }
 
+each_adapter!(
+    #[ignore = "cluster"]
+    a_master_that_has_taken_over_all_slots_is_found
+);
 /// The number of masters stays the same, and the former one still answers.
-#[tokio::test]
-#[ignore = "slow"]
-async fn a_master_that_has_taken_over_all_slots_is_found() {
+async fn a_master_that_has_taken_over_all_slots_is_found(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     move_all_slots(&cluster, 2, 1).await;
-    let lister = node(&cluster);
+    let lister = adapter.cluster(cluster.urls());
     assert_eq!(list(&lister, None).await.unwrap().0, HashSet::new());
     move_all_slots(&cluster, 1, 2).await;
-    let held = hold(&node(&cluster), 30).await;
+    let held = hold(&adapter.cluster(cluster.urls()), 30).await;
     expect_complete_list(&lister, &held).await;
 }
 
-#[tokio::test]
-async fn a_user_with_restricted_keys_finds_a_new_master() {
+each_adapter!(
+    #[ignore = "cluster"]
+    a_user_with_restricted_keys_finds_a_new_master
+);
+async fn a_user_with_restricted_keys_finds_a_new_master(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     move_all_slots(&cluster, 2, 1).await;
     for server in cluster.iter() {
@@ -201,32 +207,38 @@ async fn a_user_with_restricted_keys_finds_a_new_master() {
             .cmd::<()>(&["ACL", "SETUSER", "default", "resetkeys", "~order:*"])
             .unwrap();
     }
-    let lister = node(&cluster);
+    let lister = adapter.cluster(cluster.urls());
     assert_eq!(list(&lister, None).await.unwrap().0, HashSet::new());
     cluster
         .move_slot(cluster.slot("order:7").unwrap(), 2)
         .unwrap();
-    let held = hold(&node(&cluster), 30).await;
+    let held = hold(&adapter.cluster(cluster.urls()), 30).await;
     expect_complete_list(&lister, &held).await;
 }
 
-#[tokio::test]
-async fn a_second_master_is_found() {
+each_adapter!(
+    #[ignore = "cluster"]
+    a_second_master_is_found
+);
+async fn a_second_master_is_found(adapter: Adapter) {
     let cluster = Cluster::with(2, &Options::new()).unwrap();
     move_all_slots(&cluster, 1, 0).await;
-    let lister = node(&cluster);
+    let lister = adapter.cluster(cluster.urls());
     assert_eq!(list(&lister, None).await.unwrap().0, HashSet::new());
     cluster
         .move_slot(cluster.slot("order:7").unwrap(), 1)
         .unwrap();
-    let held = hold(&node(&cluster), 30).await;
+    let held = hold(&adapter.cluster(cluster.urls()), 30).await;
     expect_complete_list(&lister, &held).await;
 }
 
-#[tokio::test]
-async fn a_cursor_for_other_masters_is_rejected() {
+each_adapter!(
+    #[ignore = "cluster"]
+    a_cursor_for_other_masters_is_rejected
+);
+async fn a_cursor_for_other_masters_is_rejected(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
-    let node = node(&cluster);
+    let node = adapter.cluster(cluster.urls());
     let held = hold(&node, 600).await;
     let from = String::from_utf8(second_page(&node).await.as_bytes().to_vec()).unwrap();
 
@@ -266,12 +278,14 @@ async fn a_cursor_for_other_masters_is_rejected() {
     }
 }
 
-#[tokio::test]
-#[ignore = "slow"]
-async fn listing_fails_if_a_master_is_replaced_meanwhile() {
+each_adapter!(
+    #[ignore = "cluster"]
+    listing_fails_if_a_master_is_replaced_meanwhile
+);
+async fn listing_fails_if_a_master_is_replaced_meanwhile(adapter: Adapter) {
     for turn in [0, 2] {
         let cluster = Cluster::start().unwrap();
-        let node = node(&cluster);
+        let node = adapter.cluster(cluster.urls());
         let held = hold(&node, 1_200).await;
         let from = second_page(&node).await;
         let place = masters_in_order(&cluster)[turn];
@@ -296,10 +310,13 @@ async fn listing_fails_if_a_master_is_replaced_meanwhile() {
     }
 }
 
-#[tokio::test]
-async fn listing_fails_while_keys_are_moving() {
+each_adapter!(
+    #[ignore = "cluster"]
+    listing_fails_while_keys_are_moving
+);
+async fn listing_fails_while_keys_are_moving(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
-    let node = node(&cluster);
+    let node = adapter.cluster(cluster.urls());
     let held = hold(&node, 30).await;
     let slot = cluster.slot("order:7").unwrap();
     let source = cluster.owner(slot).unwrap();
@@ -318,10 +335,13 @@ async fn listing_fails_while_keys_are_moving() {
     .await;
 }
 
-#[tokio::test]
-async fn a_failed_listing_keeps_the_connections() {
+each_adapter!(
+    #[ignore = "cluster"]
+    a_failed_listing_keeps_the_connections
+);
+async fn a_failed_listing_keeps_the_connections(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
-    let node = node(&cluster);
+    let node = adapter.cluster(cluster.urls());
     hold(&node, 30).await;
     let [target, source, third] = masters_in_order(&cluster)[..] else {
         panic!("there are not three masters")
@@ -349,14 +369,17 @@ async fn a_failed_listing_keeps_the_connections() {
     );
 }
 
-#[tokio::test]
-async fn listing_fails_if_the_cluster_is_down() {
+each_adapter!(
+    #[ignore = "cluster"]
+    listing_fails_if_the_cluster_is_down
+);
+async fn listing_fails_if_the_cluster_is_down(adapter: Adapter) {
     let mut cluster = Cluster::start().unwrap();
-    hold(&node(&cluster), 30).await;
+    hold(&adapter.cluster(cluster.urls()), 30).await;
     let page = |server: &Server| {
         let words = [
             "EVAL",
-            include_str!("../../src/scripts/list.lua"),
+            include_str!("../../../redlock-redis/src/scripts/list.lua"),
             "0",
             "order:*",
             "0",
@@ -381,12 +404,15 @@ async fn listing_fails_if_the_cluster_is_down() {
 }
 
 /// The masters of a cluster, as a subject of the conformance suite.
-struct Masters<'a>(&'a Cluster);
+struct Masters<'a> {
+    adapter: Adapter,
+    cluster: &'a Cluster,
+}
 
 #[async_trait]
 impl Subject for Masters<'_> {
     async fn open(&self) -> Arc<dyn LockNode> {
-        Arc::new(node(self.0))
+        Arc::new(self.adapter.cluster(self.cluster.urls()))
     }
 
     fn runtime(&self) -> Arc<dyn Runtime> {
@@ -394,88 +420,26 @@ impl Subject for Masters<'_> {
     }
 }
 
-#[tokio::test]
-#[ignore = "slow"]
-async fn a_cluster_conforms_to_the_rules_for_lists() {
+each_adapter!(
+    #[ignore = "cluster"]
+    a_cluster_conforms_to_the_rules_for_lists
+);
+async fn a_cluster_conforms_to_the_rules_for_lists(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     for rule in RULES {
         for master in cluster.iter() {
             master.cmd::<()>(&["FLUSHALL"]).unwrap();
         }
-        assert_conforms(rule, &Masters(&cluster), &[]).await;
+        assert_conforms(
+            rule,
+            &Masters {
+                adapter,
+                cluster: &cluster,
+            },
+            &[],
+        )
+        .await;
     }
-}
-
-#[tokio::test]
-async fn only_resources_of_one_slot_can_be_locked_together() {
-    let cluster = Cluster::start().unwrap();
-    let node = node(&cluster);
-    let (mine, theirs) = (token("mine"), token("theirs"));
-    let set = |names: &[&str]| ResourceSet::new(names.iter().map(|name| resource(name))).unwrap();
-    for tag in ["x", "y", "z", "shop"] {
-        let names = ["a", "b", "c"].map(|name| format!("{{{tag}}}:{name}"));
-        let names = names.each_ref().map(String::as_str);
-        let (all, some) = (set(&names), set(&names[..2]));
-        let mut notifications = node.subscribe(&resource(names[1])).await.unwrap();
-        assert_eq!(
-            node.acquire(&some, &mine, ttl(HOUR)).await.unwrap(),
-            Vote::granted()
-        );
-        let refused = node.acquire(&all, &theirs, ttl(HOUR)).await.unwrap();
-        assert!(matches!(refused, Vote::Refused(_)), "{refused:?}");
-        assert_eq!(
-            node.acquire(&all, &mine, ttl(HOUR)).await.unwrap(),
-            Vote::granted()
-        );
-        assert_eq!(
-            node.extend(&all, &mine, ttl(2 * HOUR)).await.unwrap(),
-            Vote::granted()
-        );
-        let reply = node.release_and_notify(&all, &mine).await.unwrap();
-        assert_eq!(reply, Vote::granted());
-        let notification = timeout(PATIENCE, notifications.next())
-            .await
-            .unwrap()
-            .unwrap();
-        assert_eq!(notification.next, None);
-    }
-
-    let apart = set(&["{x}:a", "{y}:a"]);
-    let errors = [
-        node.acquire(&apart, &mine, ttl(HOUR)).await.unwrap_err(),
-        node.extend(&apart, &mine, ttl(HOUR)).await.unwrap_err(),
-        node.release(&apart, &mine).await.unwrap_err(),
-        node.release_and_notify(&apart, &mine).await.unwrap_err(),
-    ];
-    for error in errors {
-        assert_eq!(
-            (error.kind(), error.delivery()),
-            (FailureKind::Rejected, Delivery::NotSent)
-        );
-        let said = error.to_string();
-        assert!(
-            said.contains(r#""{x}:a" and "{y}:a" lie in different slots"#),
-            "{said}"
-        );
-    }
-}
-
-#[test]
-fn durability_and_a_quarantine_are_errors_that_name_an_alternative() {
-    let node = Node::cluster(["redis://h"]).unwrap();
-    let quarantine = RestartPolicy::Quarantine { max_ttl: ttl(HOUR) };
-    for error in [
-        node.clone()
-            .durable(Durability::replicated(1, PATIENCE))
-            .unwrap_err(),
-        node.clone().restart_policy(quarantine).unwrap_err(),
-    ] {
-        assert!(
-            error.to_string().contains("use independent servers"),
-            "{error}"
-        );
-    }
-    node.restart_policy(RestartPolicy::Trust).unwrap();
 }
 
 const RULES: [&str; 8] = [

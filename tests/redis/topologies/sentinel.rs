@@ -1,60 +1,33 @@
 //! A node that finds its server through Sentinel, and follows the master after a failover.
 
-#[path = "../../../redlock-redis/tests/adapters/promotion.rs"]
-mod promotion;
-
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use futures::StreamExt;
-use redlock_core::{Delivery, FailureKind, KeyState, LockNode, Vote};
-use redlock_redis_rs::RedisNode;
+use redlock_core::{FailureKind, LockNode, RestartPolicy, Vote};
 use redlock_testkit::NodeExt;
 use redlocks_tests::{
-    assert_in_time,
-    server::{Options, Sentinel, Server},
+    Adapter,
+    adapter::{AnyNode, PATIENCE},
+    each_adapter,
+    server::{Sentinel, Server},
 };
-use tokio::time::timeout;
+use tokio::{task::spawn_blocking, time::timeout};
 
-use crate::common::{
-    HOUR, PATIENCE, RETURN, exists, patient, resource, subscribe_with_retries, token, ttl, until,
-    votes, without_long_pauses,
+use crate::helpers::{
+    HOUR, RETURN, exists, resource, subscribe_with_retries, token, ttl, until, votes,
 };
 
-fn node(deployment: &Sentinel) -> RedisNode {
-    patient(RedisNode::sentinel(Sentinel::NAME, deployment.urls()).unwrap())
-}
-
-#[test]
-fn the_node_is_the_master_that_the_sentinels_name() {
-    without_long_pauses(async || {
-        let deployment = Sentinel::start(1, 3).unwrap();
-        let node = node(&deployment);
-        assert_eq!(node.label(), "sentinel:main");
-        assert_sentinel_answers_in_time(&node).await;
-        let (name, mine) = (resource("r"), token("mine"));
-        assert_eq!(
-            node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
-            Vote::granted()
-        );
-        assert!(exists(deployment.master().unwrap(), "r"));
-        assert_eq!(
-            node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(),
-            Vote::granted()
-        );
-        assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
-        assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
-        assert!(node.info().server_id().is_some());
-    });
-}
-
-#[tokio::test]
-async fn after_a_failover_the_promoted_replica_votes() {
+each_adapter!(after_a_failover_the_promoted_replica_votes);
+async fn after_a_failover_the_promoted_replica_votes(adapter: Adapter) {
     let mut deployment = Sentinel::start(1, 3).unwrap();
-    let node = node(&deployment);
+    let node = adapter.sentinel(&deployment);
     until(PATIENCE, || votes(&node)).await;
     let before = node.info().server_id();
     // The node sends no requests during the failover.
-    let deployment = tokio::task::spawn_blocking(move || {
+    let deployment = spawn_blocking(move || {
         deployment.fail_over().unwrap();
         deployment
     });
@@ -69,8 +42,8 @@ async fn after_a_failover_the_promoted_replica_votes() {
 }
 
 /// Sends requests during an event, and checks that the node votes within two seconds after it.
-async fn votes_after(node: &RedisNode, event: impl FnOnce() + Send + 'static) {
-    let happens = tokio::task::spawn_blocking(event);
+async fn votes_after(node: &AnyNode, event: impl FnOnce() + Send + 'static) {
+    let happens = spawn_blocking(event);
     while !happens.is_finished() {
         votes(node).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -79,11 +52,11 @@ async fn votes_after(node: &RedisNode, event: impl FnOnce() + Send + 'static) {
     until(2 * RETURN, || votes(node)).await;
 }
 
-#[tokio::test]
-async fn after_a_promotion_the_node_leaves_a_master_that_hangs() {
+each_adapter!(after_a_promotion_the_node_leaves_a_master_that_hangs);
+async fn after_a_promotion_the_node_leaves_a_master_that_hangs(adapter: Adapter) {
     let deployment = Arc::new(Sentinel::start(1, 3).unwrap());
     // A request that was sent to the hanging master ends only with its timeout.
-    let node = node(&deployment).response_timeout(RETURN / 2);
+    let node = adapter.sentinel(&deployment).response_timeout(RETURN / 2);
     until(PATIENCE, || votes(&node)).await;
     let before = node.info().server_id();
     let hangs = Arc::clone(&deployment);
@@ -96,14 +69,14 @@ async fn after_a_promotion_the_node_leaves_a_master_that_hangs() {
     assert_ne!(node.info().server_id(), before);
 }
 
-#[tokio::test]
-async fn the_node_leaves_a_former_master_that_still_grants_locks() {
+each_adapter!(the_node_leaves_a_former_master_that_still_grants_locks);
+async fn the_node_leaves_a_former_master_that_still_grants_locks(adapter: Adapter) {
     let deployment = Arc::new(
-        tokio::task::spawn_blocking(|| Sentinel::start(1, 3).unwrap())
+        spawn_blocking(|| Sentinel::start(1, 3).unwrap())
             .await
             .unwrap(),
     );
-    let node = node(&deployment);
+    let node = adapter.sentinel(&deployment);
     until(PATIENCE, || votes(&node)).await;
     let before = node.info().server_id();
     let demotes = Arc::clone(&deployment);
@@ -120,10 +93,12 @@ async fn the_node_leaves_a_former_master_that_still_grants_locks() {
     .await;
 }
 
-#[tokio::test]
-async fn after_a_short_hang_the_connection_and_the_order_are_kept() {
+each_adapter!(after_a_short_hang_the_connection_and_the_order_are_kept);
+async fn after_a_short_hang_the_connection_and_the_order_are_kept(adapter: Adapter) {
     let deployment = Sentinel::start(0, 1).unwrap();
-    let node = node(&deployment).response_timeout(Duration::from_millis(50));
+    let node = adapter
+        .sentinel(&deployment)
+        .response_timeout(Duration::from_millis(50));
     until(PATIENCE, || votes(&node)).await;
     let master = deployment.master().unwrap();
     let connections = || -> Vec<u64> {
@@ -152,93 +127,25 @@ async fn after_a_short_hang_the_connection_and_the_order_are_kept() {
     assert!(connections().contains(&own), "the node has reconnected");
 }
 
-#[tokio::test]
-async fn hung_and_dead_sentinels_cause_no_delay() {
+each_adapter!(hung_and_dead_sentinels_cause_no_delay);
+async fn hung_and_dead_sentinels_cause_no_delay(adapter: Adapter) {
     let mut deployment = Sentinel::start(0, 5).unwrap();
     deployment.sentinels()[0].stop();
     deployment.sentinels()[1].kill();
     for _ in 0..3 {
-        let node = node(&deployment);
+        let node = adapter.sentinel(&deployment);
         until(RETURN, || votes(&node)).await;
     }
     // Now fewer than half of the sentinels answer.
     deployment.sentinels()[2].stop();
-    let node = node(&deployment);
+    let node = adapter.sentinel(&deployment);
     until(RETURN, || votes(&node)).await;
 }
 
-#[test]
-fn without_sentinels_the_node_is_unreachable() {
-    without_long_pauses(async || {
-        let mut deployment = Sentinel::start(0, 1).unwrap();
-        let node = node(&deployment);
-        let (name, mine) = (resource("r"), token("mine"));
-        deployment.sentinels()[0].kill();
-        let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
-        assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
-        assert_eq!(error.delivery(), Delivery::NotSent);
-        assert!(
-            error
-                .to_string()
-                .contains("none of its sentinels has answered"),
-            "{error}"
-        );
-        deployment.sentinels()[0].restart().unwrap();
-        until(RETURN, || votes(&node)).await;
-
-        let unknown = RedisNode::sentinel("unknown", deployment.urls()).unwrap();
-        let error = unknown.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
-        assert_in_time!(error.kind() != FailureKind::Unreachable, "{error}");
-        assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
-        let words =
-            "sentinel:unknown rejected the request: its sentinels know no master of this name";
-        assert_eq!(error.to_string(), words);
-    });
-}
-
-#[test]
-fn sentinels_and_master_have_separate_passwords() {
-    without_long_pauses(async || {
-        let (of_servers, of_sentinels) = (
-            Options::new().password("secret"),
-            Options::new().password("w0rd"),
-        );
-        let deployment = Sentinel::with(0, 1, &of_servers, &of_sentinels).unwrap();
-        let urls = deployment.urls();
-        let open =
-            |master| patient(RedisNode::sentinel_with(Sentinel::NAME, &urls, master).unwrap());
-        let node = open("redis://:secret@master/3");
-        assert_sentinel_answers_in_time(&node).await;
-        assert!(votes(&node).await);
-        let (name, mine) = (resource("r"), token("mine"));
-        let error = open("redis://:w0rd@master")
-            .acquire(&name, &mine, ttl(HOUR))
-            .await
-            .unwrap_err();
-        assert_in_time!(error.kind() != FailureKind::Unreachable, "{error}");
-        assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
-
-        let keyless = [format!(
-            "redis://127.0.0.1:{}",
-            deployment.urls()[0].rsplit(':').next().unwrap()
-        )];
-        let node =
-            RedisNode::sentinel_with(Sentinel::NAME, keyless, "redis://:secret@master").unwrap();
-        let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
-        assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
-        assert!(
-            error
-                .to_string()
-                .contains("none of its sentinels has answered"),
-            "{error}"
-        );
-    });
-}
-
-#[tokio::test]
-async fn dropping_the_node_closes_its_connections_to_sentinels() {
+each_adapter!(dropping_the_node_closes_its_connections_to_sentinels);
+async fn dropping_the_node_closes_its_connections_to_sentinels(adapter: Adapter) {
     let mut deployment = Sentinel::start(0, 1).unwrap();
-    let node = node(&deployment);
+    let node = adapter.sentinel(&deployment);
     let sentinel = &deployment.sentinels()[0];
     let listeners = || -> usize {
         let clients: String = sentinel.cmd(&["CLIENT", "LIST"]).unwrap();
@@ -253,16 +160,18 @@ async fn dropping_the_node_closes_its_connections_to_sentinels() {
     until(PATIENCE, async || listeners() == 0).await;
 }
 
-#[tokio::test]
-#[ignore = "slow"]
-async fn after_a_switch_subscriptions_move_to_the_new_master() {
+each_adapter!(
+    #[ignore = "slow"]
+    after_a_switch_subscriptions_move_to_the_new_master
+);
+async fn after_a_switch_subscriptions_move_to_the_new_master(adapter: Adapter) {
     let deployment = Arc::new(
-        tokio::task::spawn_blocking(|| Sentinel::start(1, 3).unwrap())
+        spawn_blocking(|| Sentinel::start(1, 3).unwrap())
             .await
             .unwrap(),
     );
     // Both nodes subscribe, but only `active` also sends requests.
-    let (active, passive) = (node(&deployment), node(&deployment));
+    let (active, passive) = (adapter.sentinel(&deployment), adapter.sentinel(&deployment));
     until(PATIENCE, || votes(&active)).await;
     let name = resource("r");
     let mut all = [
@@ -270,7 +179,7 @@ async fn after_a_switch_subscriptions_move_to_the_new_master() {
         subscribe_with_retries(&passive, "r").await,
     ];
     let switching = Arc::clone(&deployment);
-    let switched = tokio::task::spawn_blocking(move || {
+    let switched = spawn_blocking(move || {
         let former = switching.master().unwrap().port();
         switching.switch().unwrap();
         switching.wait_for_promotion(former).unwrap();
@@ -296,11 +205,11 @@ async fn after_a_switch_subscriptions_move_to_the_new_master() {
     }
 }
 
-#[tokio::test]
-async fn subscriptions_to_a_healthy_former_master_end() {
+each_adapter!(subscriptions_to_a_healthy_former_master_end);
+async fn subscriptions_to_a_healthy_former_master_end(adapter: Adapter) {
     let mut deployment = Sentinel::start(0, 1).unwrap();
     let other = Server::start().unwrap();
-    let node = node(&deployment);
+    let node = adapter.sentinel(&deployment);
     let port = other.port().to_string();
     let mut notifications = subscribe_with_retries(&node, "r").await;
     let sentinel = &deployment.sentinels()[0];
@@ -334,76 +243,125 @@ async fn subscriptions_to_a_healthy_former_master_end() {
     );
 }
 
-#[test]
-fn invalid_urls_are_reported_when_the_node_is_created() {
-    let none: [&str; 0] = [];
-    let error = RedisNode::sentinel("m", none).unwrap_err().to_string();
-    assert_eq!(
-        error,
-        "the url of the node is missing: there must be at least one"
-    );
-    let error = RedisNode::sentinel("m", ["redis://h", "http://:secret@h"])
-        .unwrap_err()
-        .to_string();
-    assert!(error.starts_with("url 2 does not start with"), "{error}");
-    let error = RedisNode::sentinel_with("m", ["redis://h"], "h")
-        .unwrap_err()
-        .to_string();
-    assert!(
-        error.starts_with("the url of the node does not start with"),
-        "{error}"
-    );
-    let error = RedisNode::sentinel_with("m", ["redis://h"], "unix:///s")
-        .unwrap_err()
-        .to_string();
-    assert!(
-        error.starts_with("the url of the node is that of a socket"),
-        "{error}"
-    );
-    let error = RedisNode::sentinel("", ["redis://h"])
-        .unwrap_err()
-        .to_string();
-    assert!(
-        error.starts_with("the url of the node is for a master without a name"),
-        "{error}"
-    );
-}
-
-#[tokio::test]
-async fn more_than_half_of_the_sentinels_must_name_the_same_master() {
-    let (one, other) = (
-        Sentinel::start(0, 2).unwrap(),
-        Sentinel::start(0, 1).unwrap(),
-    );
-    let urls = [other.urls(), one.urls()].concat();
-    let acquire = async |urls: &[String], name: &str| {
-        let node = patient(RedisNode::sentinel(Sentinel::NAME, urls).unwrap());
-        node.acquire(&resource(name), &token("mine"), ttl(HOUR))
-            .await
-    };
-    // Both checks retry, because a sentinel that answers late on a busy machine is not counted.
-    until(PATIENCE, || async {
-        acquire(&urls[..2], "tie")
-            .await
-            .is_err_and(|error| error.to_string().contains("disagree"))
-    })
-    .await;
-    until(PATIENCE, || async {
-        acquire(&urls, "r").await.is_ok() && one.master().is_ok_and(|master| exists(master, "r"))
-    })
-    .await;
-}
-
-/// Sends a first request, for which a sentinel must answer within 500 ms.
-async fn assert_sentinel_answers_in_time(node: &impl LockNode) {
-    let failure = node
-        .inspect(&resource("r"))
+async fn start(adapter: Adapter) -> (Arc<Sentinel>, AnyNode) {
+    let deployment = spawn_blocking(|| Sentinel::start(1, 3).unwrap())
         .await
-        .err()
-        .map(|error| error.kind());
-    let is_late = matches!(
-        failure,
-        Some(FailureKind::Unreachable | FailureKind::TimedOut)
+        .unwrap();
+    let node = adapter.sentinel(&deployment);
+    until(PATIENCE, || votes(&node)).await;
+    (Arc::new(deployment), node)
+}
+
+each_adapter!(
+    #[ignore = "slow"]
+    subscriptions_end_with_the_master_and_continue_with_the_next
+);
+async fn subscriptions_end_with_the_master_and_continue_with_the_next(adapter: Adapter) {
+    let (deployment, node) = start(adapter).await;
+    let (name, mine) = (resource("r"), token("mine"));
+    let mut notifications = subscribe_with_retries(&node, "r").await;
+    let hangs = Arc::clone(&deployment);
+    let happens = spawn_blocking(move || {
+        let master = hangs.master().unwrap();
+        master.stop();
+        hangs.wait_for_promotion(master.port()).unwrap();
+    });
+    assert_eq!(timeout(PATIENCE, notifications.next()).await.unwrap(), None);
+    happens.await.unwrap();
+    until(PATIENCE, || async {
+        let Ok(mut notifications) = node.subscribe(&name).await else {
+            return false;
+        };
+        let Ok(Vote::Granted { .. }) = node.acquire(&name, &mine, ttl(HOUR)).await else {
+            return false;
+        };
+        node.release_and_notify(&name, &mine).await.is_ok()
+            && timeout(PATIENCE, notifications.next())
+                .await
+                .unwrap()
+                .is_some()
+    })
+    .await;
+}
+
+each_adapter!(
+    #[ignore = "slow"]
+    with_a_quarantine_a_promoted_replica_waits_for_lost_locks
+);
+/// The promoted replica is missing two locks. Without a quarantine, another client acquires the
+/// first lock immediately. With a quarantine, the second lock is only granted after its TTL.
+async fn with_a_quarantine_a_promoted_replica_waits_for_lost_locks(adapter: Adapter) {
+    let deployment = spawn_blocking(|| Sentinel::start(1, 3).unwrap())
+        .await
+        .unwrap();
+    let max_ttl = ttl(5_000);
+    let policy = RestartPolicy::Quarantine { max_ttl };
+    let (trusting, cautious) = (
+        adapter.sentinel(&deployment),
+        adapter
+            .sentinel(&deployment)
+            .restart_policy(policy)
+            .unwrap(),
     );
-    assert_in_time!(!is_late, "{failure:?}");
+    until(PATIENCE, async || cautious.check().await.is_ok()).await;
+
+    let [given, kept] = ["given", "kept"].map(resource);
+    let (mine, theirs) = (token("mine"), token("theirs"));
+    let taken = Instant::now();
+    for (node, name) in [(&trusting, &given), (&cautious, &kept)] {
+        until(PATIENCE, async || {
+            node.acquire(name, &mine, max_ttl).await.is_ok()
+        })
+        .await;
+    }
+    let deployment = spawn_blocking(move || {
+        let mut deployment = deployment;
+        delete_on_replica(&deployment.servers()[1], &["given", "kept"]);
+        deployment.fail_over().unwrap();
+        deployment
+    });
+    let mut deployment = deployment.await.unwrap();
+    assert!(deployment.servers()[1].port() == deployment.master().unwrap().port());
+
+    let granted = async || {
+        matches!(
+            trusting.acquire(&given, &theirs, max_ttl).await,
+            Ok(Vote::Granted { .. })
+        )
+    };
+    until(PATIENCE, granted).await;
+    let mut quarantined = 0;
+    loop {
+        match cautious.acquire(&kept, &theirs, max_ttl).await {
+            Ok(vote) => {
+                assert_eq!(vote, Vote::granted());
+                break;
+            }
+            Err(error) if error.kind() == FailureKind::Quarantined => {
+                quarantined += 1;
+            }
+            // The node has not found the new master yet.
+            Err(_) => {}
+        }
+        assert!(taken.elapsed() < 2 * PATIENCE, "the node does not vote");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let took = taken.elapsed();
+    assert!(took >= max_ttl.get(), "granted again after {took:?}");
+    assert!(quarantined > 0, "the server was not in quarantine");
+}
+
+/// Deletes keys on a replica, as if its connection to the master had ended earlier.
+fn delete_on_replica(replica: &Server, keys: &[&str]) {
+    replica
+        .cmd::<()>(&["CONFIG", "SET", "replica-read-only", "no"])
+        .unwrap();
+    for key in keys {
+        let since = Instant::now();
+        while !exists(replica, key) {
+            assert!(since.elapsed() < PATIENCE, "{key} was not replicated");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        replica.cmd::<u64>(&["DEL", key]).unwrap();
+    }
 }

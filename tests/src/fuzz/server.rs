@@ -13,12 +13,12 @@ use redlock_redis::{
     SubscriberEvent, Value,
 };
 
-pub type FakeNode = Node<FakeClient>;
-pub type Answer = Result<Value, ClientError>;
+pub(super) type FakeNode = Node<FakeClient>;
+pub(super) type Answer = Result<Value, ClientError>;
 type AnswerFn = dyn FnMut(&Command<'_>) -> Answer + Send;
 
 /// Subscribers receive one of the messages each millisecond.
-pub fn fake_node(
+pub(super) fn fake_node(
     messages: Vec<Vec<u8>>,
     answer: impl FnMut(&Command<'_>) -> Answer + Send + 'static,
 ) -> FakeNode {
@@ -31,7 +31,7 @@ pub fn fake_node(
 }
 
 #[derive(Clone)]
-pub struct FakeClient {
+pub(super) struct FakeClient {
     answer: Arc<Mutex<AnswerFn>>,
     messages: Vec<Vec<u8>>,
 }

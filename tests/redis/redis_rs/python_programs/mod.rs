@@ -1,21 +1,18 @@
 //! `PythonLockNode` and Python programs with python-redis-lock share a lock.
 //!
 //! `scripts/python-redis-lock` installs the package, and prints its folder for `REDLOCKS_PYTHON`.
-#![allow(clippy::unwrap_used, reason = "a panic in a test is the failure")]
 
-#[path = "../../../redlock-redis/tests/adapters/helpers.rs"]
-#[allow(dead_code, reason = "other tests use the rest")]
-mod helpers;
 mod program;
 
 use std::time::{Duration, Instant};
 
-use helpers::{PATIENCE, pttl, resource, token, ttl, until, without_long_pauses};
-use program::Program;
 use redlock_core::{KeyState, LockNode, Redlock, Refusal, Vote};
-use redlock_redis_rs::{PythonLockNode, RedisNode, redis};
 use redlock_testkit::NodeExt;
-use redlocks_tests::{assert_in_time, server::Server};
+use redlocks::redis_rs::{PythonLockNode, RedisNode};
+use redlocks_tests::{adapter::PATIENCE, assert_in_time, server::Server};
+
+use self::program::Program;
+use crate::helpers::{pttl, resource, token, ttl, until, without_long_pauses};
 
 fn node(server: &Server) -> PythonLockNode {
     let node = RedisNode::open(&server.url()).unwrap();
@@ -85,7 +82,7 @@ fn one_signal(server: &Server) {
 }
 
 #[test]
-#[ignore = "run by scripts/python-redis-lock"]
+#[ignore = "needs python-redis-lock"]
 fn both_sides_exclude_each_other() {
     without_long_pauses(async || {
         let server = Server::start().unwrap();
@@ -124,7 +121,7 @@ fn both_sides_exclude_each_other() {
 }
 
 #[tokio::test]
-#[ignore = "run by scripts/python-redis-lock"]
+#[ignore = "needs python-redis-lock"]
 async fn a_release_in_rust_wakes_python() {
     let server = Server::start().unwrap();
     // The lock has no expiry, so only a signal can wake the Python program.
@@ -152,7 +149,7 @@ async fn a_release_in_rust_wakes_python() {
 }
 
 #[test]
-#[ignore = "run by scripts/python-redis-lock"]
+#[ignore = "needs python-redis-lock"]
 fn after_a_crash_in_python_the_lock_expires() {
     without_long_pauses(async || {
         let server = Server::start().unwrap();
@@ -176,7 +173,7 @@ fn after_a_crash_in_python_the_lock_expires() {
 }
 
 #[test]
-#[ignore = "run by scripts/python-redis-lock"]
+#[ignore = "needs python-redis-lock"]
 fn a_lock_that_python_renews_is_kept() {
     without_long_pauses(async || {
         let server = Server::start().unwrap();
@@ -198,7 +195,7 @@ fn a_lock_that_python_renews_is_kept() {
 }
 
 #[test]
-#[ignore = "run by scripts/python-redis-lock"]
+#[ignore = "needs python-redis-lock"]
 fn the_id_is_enough_to_extend_and_release_on_either_side() {
     without_long_pauses(async || {
         let server = Server::start().unwrap();
@@ -234,7 +231,7 @@ fn the_id_is_enough_to_extend_and_release_on_either_side() {
 }
 
 #[tokio::test]
-#[ignore = "run by scripts/python-redis-lock"]
+#[ignore = "needs python-redis-lock"]
 async fn extensions_behave_as_in_python_but_never_shorten() {
     let server = Server::start().unwrap();
     let (node, name, mine) = (node(&server), resource("r"), token("mine"));
@@ -292,7 +289,7 @@ async fn extensions_behave_as_in_python_but_never_shorten() {
 }
 
 #[test]
-#[ignore = "run by scripts/python-redis-lock"]
+#[ignore = "needs python-redis-lock"]
 fn either_side_can_reset_the_locks_of_the_other() {
     without_long_pauses(async || {
         let server = Server::start().unwrap();
@@ -332,7 +329,7 @@ const COUNT: &str = "[(lock.acquire(), client.set('count', int(client.get('count
                      lock.release()) for _ in range(100)] and 'done'";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "run by scripts/python-redis-lock"]
+#[ignore = "needs python-redis-lock"]
 async fn concurrent_increments_in_rust_and_python_are_not_lost() {
     let server = Server::start().unwrap();
     // Python does not poll, so it depends on the signals of the other programs.
@@ -376,7 +373,7 @@ async fn concurrent_increments_in_rust_and_python_are_not_lost() {
 }
 
 #[tokio::test]
-#[ignore = "run by scripts/python-redis-lock"]
+#[ignore = "needs python-redis-lock"]
 async fn rust_and_python_can_take_turns() {
     let server = Server::start().unwrap();
     let redlock = redlock(&server);

@@ -27,7 +27,7 @@ impl Program {
         command
             .arg(concat!(
                 env!("CARGO_MANIFEST_DIR"),
-                "/tests/python_programs/program.py"
+                "/redis/redis_rs/python_programs/program.py"
             ))
             .args([&server.port().to_string(), arguments])
             .env("PYTHONPATH", packages)

@@ -1,0 +1,18 @@
+//! How a node handles a server or a network that fails.
+//!
+//! To test a new fault, add a function to the file for its kind, and provoke the fault with:
+//!
+//! * `Server`, to stop, kill, restart or reconfigure a real server;
+//! * `Proxy`, to lose or delay requests and replies;
+//! * `FakeServer`, to replace the reply to a command.
+//!
+//! If every kind of connection must recover from the fault, add it to `redlocks_tests::outages`.
+
+mod outages;
+mod rejections;
+mod replies;
+mod restarts;
+mod silence;
+mod subscriptions;
+mod unsafe_servers;
+mod uptime;

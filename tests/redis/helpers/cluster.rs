@@ -1,0 +1,30 @@
+//! Helpers for the tests on a cluster.
+
+use redlock_core::{LockNode, Vote};
+use redlock_testkit::NodeExt;
+use redlocks_tests::server::{Cluster, Options};
+
+use crate::helpers::{HOUR, resource, token, ttl};
+
+/// A cluster whose masters keep serving when another master is down.
+pub(crate) fn partial() -> Cluster {
+    let options = Options::new().args(["--cluster-require-full-coverage", "no"]);
+    Cluster::with(3, &options).unwrap()
+}
+
+/// The name of a resource that is stored on the master with this index.
+pub(crate) fn name_on(cluster: &Cluster, place: usize) -> String {
+    let names = (0..).map(|n| format!("name-{n}"));
+    let mut there =
+        names.filter(|name| cluster.owner(cluster.slot(name).unwrap()).unwrap() == place);
+    there.next().unwrap()
+}
+
+pub(crate) async fn votes_on(node: &dyn LockNode, name: &str) -> bool {
+    let (name, mine) = (resource(name), token("probe"));
+    let granted = matches!(
+        node.acquire(&name, &mine, ttl(HOUR)).await,
+        Ok(Vote::Granted { .. })
+    );
+    granted && node.release(&name, &mine).await.is_ok()
+}

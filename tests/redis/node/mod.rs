@@ -1,0 +1,16 @@
+//! What a node does on a healthy server, with each client library.
+
+mod admin;
+mod cache;
+mod cancellation;
+mod contract;
+mod durability;
+mod fencing;
+mod large_listings;
+mod notifications;
+mod permissions;
+mod quarantine;
+mod runtimes;
+mod secrets;
+mod tls;
+mod urls;

@@ -1,0 +1,106 @@
+//! A node that is used from several tokio runtimes, or from none.
+
+use std::{thread, time::Duration};
+
+use redlock_core::{Delivery, FailureKind, LockNode, Vote};
+use redlock_testkit::NodeExt;
+use redlocks_tests::{Adapter, each_adapter, server::Server};
+use tokio::runtime::{Builder, Runtime};
+
+use crate::helpers::{HOUR, poll_and_drop, resource, token, ttl, votes};
+
+fn runtime() -> Runtime {
+    Builder::new_current_thread().enable_all().build().unwrap()
+}
+
+each_adapter!(sync a_node_reconnects_after_its_runtime_has_ended);
+fn a_node_reconnects_after_its_runtime_has_ended(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = adapter.node(&server);
+    for _ in 0..3 {
+        assert!(
+            runtime().block_on(votes(&node)),
+            "the node does not vote in a new runtime"
+        );
+    }
+}
+
+each_adapter!(sync running_runtimes_share_one_connection);
+fn running_runtimes_share_one_connection(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = adapter.node(&server);
+    let build = |_| {
+        Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap()
+    };
+    let runtimes = [0; 4].map(build);
+    thread::scope(|scope| {
+        for (number, runtime) in runtimes.iter().enumerate() {
+            let (node, name, mine) = (&node, resource(&format!("r{number}")), token("mine"));
+            scope.spawn(move || {
+                runtime.block_on(async {
+                    for _ in 0..50 {
+                        let vote = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
+                        assert_eq!(vote, Vote::granted());
+                        assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
+                    }
+                });
+            });
+        }
+    });
+    assert_eq!(server.connections().unwrap().len(), 1);
+}
+
+each_adapter!(sync without_a_runtime_requests_fail);
+fn without_a_runtime_requests_fail(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let (new, used) = (adapter.node(&server), adapter.node(&server));
+    assert!(runtime().block_on(votes(&used)));
+    for node in [new, used] {
+        let error = futures::executor::block_on(node.inspect(&resource("r"))).unwrap_err();
+        assert_eq!(error.kind(), FailureKind::Other);
+        assert_eq!(error.delivery(), Delivery::NotSent);
+        assert!(error.to_string().contains("runtime"), "{error}");
+    }
+}
+
+each_adapter!(sync a_runtime_that_ends_while_connecting_delays_no_other);
+fn a_runtime_that_ends_while_connecting_delays_no_other(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = adapter.node(&server);
+    let first = runtime();
+    let abandoned = node.clone();
+    first.block_on(async move {
+        assert!(!poll_and_drop(abandoned.inspect(&resource("r")), 1).await);
+    });
+    drop(first);
+    assert!(runtime().block_on(votes(&node)));
+}
+
+each_adapter!(sync a_request_fails_while_the_runtime_that_connects_is_not_running);
+fn a_request_fails_while_the_runtime_that_connects_is_not_running(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = adapter
+        .node(&server)
+        .connect_timeout(Duration::from_millis(100));
+    let name = resource("r");
+    let idle = runtime();
+    {
+        let _inside = idle.enter();
+        assert!(futures::FutureExt::now_or_never(node.inspect(&name)).is_none());
+    }
+    let error = runtime().block_on(node.inspect(&name)).unwrap_err();
+    assert!(error.to_string().ends_with("is not running"), "{error}");
+}
+
+each_adapter!(sync without_a_runtime_subscribing_fails);
+fn without_a_runtime_subscribing_fails(adapter: Adapter) {
+    let node = adapter.try_open("redis://127.0.0.1:1").unwrap();
+    let name = resource("r");
+    let subscribed = node.subscribe(&name);
+    let error = futures::executor::block_on(subscribed).err().unwrap();
+    assert_eq!(error.kind(), FailureKind::Other, "{error}");
+}

@@ -1,0 +1,53 @@
+//! `rediss://`, with certificates that are created for the test.
+
+use futures::StreamExt;
+use redlock_core::{Delivery, FailureKind, KeyState, LockNode};
+use redlock_testkit::NodeExt;
+use redlocks_tests::{Adapter, adapter::PATIENCE, each_adapter, server::Options};
+use tokio::time::timeout;
+
+use crate::helpers::{RETURN, resource, until, votes};
+
+each_adapter!(an_untrusted_certificate_is_an_error);
+async fn an_untrusted_certificate_is_an_error(adapter: Adapter) {
+    let server = Options::new().tls().start().unwrap();
+    let error = adapter
+        .open(&server.url())
+        .inspect(&resource("r"))
+        .await
+        .unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+    assert_eq!(error.delivery(), Delivery::NotSent);
+    assert!(
+        error.to_string().contains("invalid peer certificate"),
+        "{error}"
+    );
+}
+
+each_adapter!(a_node_with_tls_votes_and_receives_notifications_also_after_a_restart);
+async fn a_node_with_tls_votes_and_receives_notifications_also_after_a_restart(adapter: Adapter) {
+    let mut server = Options::new().tls().start().unwrap();
+    let node = adapter.node(&server);
+    assert_eq!(node.label(), format!("127.0.0.1:{}", server.port()));
+    assert_eq!(node.inspect(&resource("r")).await.unwrap(), KeyState::Free);
+    assert!(votes(&node).await);
+    assert!(node.info().server_id().is_some());
+    let name = resource("r");
+    let mut notifications = node.subscribe(&name).await.unwrap();
+    node.notify(&name).await.unwrap();
+    assert!(
+        timeout(PATIENCE, notifications.next())
+            .await
+            .unwrap()
+            .is_some()
+    );
+    server.restart().unwrap();
+    assert!(
+        timeout(PATIENCE, notifications.next())
+            .await
+            .unwrap()
+            .is_none()
+    );
+    until(RETURN, || votes(&node)).await;
+    until(RETURN, || async { node.subscribe(&name).await.is_ok() }).await;
+}

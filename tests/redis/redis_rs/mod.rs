@@ -1,0 +1,38 @@
+//! What concerns only the `redis` crate.
+
+mod batches;
+mod borrowed;
+mod cluster;
+mod pool;
+mod python_lock;
+mod python_programs;
+mod sentinel;
+mod tls;
+
+use redis::{AsyncConnectionConfig, aio::MultiplexedConnection};
+use redlocks::redis_rs::RedisNode;
+use redlocks_tests::{
+    adapter::{clients::redis_client, install_crypto_provider, patient},
+    server::Server,
+};
+
+fn node(server: &Server) -> RedisNode {
+    open(&server.url())
+}
+
+/// A node with timeouts that are long enough for a busy machine.
+fn open(url: &str) -> RedisNode {
+    install_crypto_provider();
+    patient(RedisNode::open(url).unwrap())
+}
+
+/// A connection without timeouts.
+async fn multiplexed(server: &Server) -> MultiplexedConnection {
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None);
+    redis_client(server)
+        .get_multiplexed_async_connection_with_config(&config)
+        .await
+        .unwrap()
+}

@@ -1,0 +1,5 @@
+//! Several servers as one node: a cluster, or the master that sentinels name.
+
+mod cluster;
+mod cluster_listing;
+mod sentinel;
