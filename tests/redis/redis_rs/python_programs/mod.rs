@@ -1,6 +1,6 @@
 //! `PythonLockNode` and Python programs with python-redis-lock share a lock.
 //!
-//! `scripts/python-redis-lock` installs the package, and prints its folder for `REDLOCKS_PYTHON`.
+//! `scripts/test --full` installs the package, and names its folder in `REDLOCKS_PYTHON`.
 
 mod program;
 

@@ -82,4 +82,4 @@ impl Program {
 /// Longer than any expression takes.
 const PATIENCE: Duration = Duration::from_secs(30);
 const ADVICE: &str = "these tests need python3 with the packages redis and python-redis-lock in \
-                      the folder that REDLOCKS_PYTHON names: run scripts/python-redis-lock";
+                      the folder that REDLOCKS_PYTHON names: run scripts/test --full";
