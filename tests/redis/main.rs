@@ -10,6 +10,7 @@
 //! | `connections` | nodes on the client, pool or connection of a program |
 //! | `locks` | whole locks on several servers |
 //! | `managed` | locks on servers as managed services run them |
+//! | `examples`, `fenced_value` | the example programs, and the script of `fenced_redis` |
 //! | `harness` | the test servers, the proxy and the outage suite themselves |
 //!
 //! A test that takes a `redlocks_tests::Adapter` runs once for each client library.
