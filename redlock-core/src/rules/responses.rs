@@ -283,7 +283,9 @@ mod tests {
     };
     use crate::types::{Delivery, Failure};
 
-    const NEVER: Moment = Moment::at(std::time::Duration::MAX);
+    fn no_deadline() -> Moment {
+        Moment::at(Duration::MAX)
+    }
 
     fn held_for(millis: u32) -> NodeResponse {
         NodeResponse::Vote(Vote::held_by_another(Some(millis * MS)))
@@ -364,7 +366,7 @@ mod tests {
             (&[GRANTED, REFUSED], Refused, 2),
             (&[FAILED], Unavailable, 1),
         ] {
-            let mut round = Round::new(quorum(responses.len()), NEVER);
+            let mut round = Round::new(quorum(responses.len()), no_deadline());
             for (node, response) in responses.iter().enumerate() {
                 round.record(node, *response, at(0));
                 let expected = if node + 1 < needed {
@@ -421,13 +423,13 @@ mod tests {
             }
         }
         for nodes in 1..=5 {
-            check(&Round::new(quorum(nodes), NEVER), nodes);
+            check(&Round::new(quorum(nodes), no_deadline()), nodes);
         }
     }
 
     #[test]
     fn closing_a_round_counts_missing_responses_as_timeouts() {
-        let mut round = Round::new(quorum(5), NEVER);
+        let mut round = Round::new(quorum(5), no_deadline());
         round.record(0, GRANTED, at(0));
         round.record(1, HELD_BY_ANOTHER, at(0));
         round.close(at(0));
@@ -435,7 +437,7 @@ mod tests {
         assert_eq!(round.responses.failed(), nodes([2, 3, 4]));
         assert!(round.responses.pending().is_empty());
 
-        let mut decided = Round::new(quorum(1), NEVER);
+        let mut decided = Round::new(quorum(1), no_deadline());
         decided.record(0, GRANTED, at(0));
         decided.close(at(0));
         assert_eq!(decided.outcome(), RoundOutcome::Granted);
