@@ -151,7 +151,7 @@ async fn dropping_the_node_closes_its_connections_to_sentinels(adapter: Adapter)
         let clients: String = sentinel.cmd(&["CLIENT", "LIST"]).unwrap();
         clients
             .lines()
-            .filter(|line| line.contains("cmd=subscribe"))
+            .filter(|line| !line.contains(" sub=0 "))
             .count()
     };
     until(PATIENCE, || votes(&node)).await;
