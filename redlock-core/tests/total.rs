@@ -68,7 +68,7 @@ proptest! {
         // Skip this check near the clock's maximum, where time cannot advance any further.
         if now.since_origin() < Moment::at(Duration::MAX).since_origin() / 2 {
             prop_assert!(next >= now && retry >= now);
-            // The driver rejects a node timeout that is not below the validity.
+            // The builder rejects a node timeout that is not below the validity.
             if node_timeout < validity {
                 prop_assert!(next.after(node_timeout) <= now.after(validity));
             }
@@ -177,7 +177,7 @@ impl Client {
                 prop_assert!(self.fenced && !nodes.is_empty());
             }
             AttemptProgress::Granted(held) => {
-                // Unlike the driver, this test allows a maximum hold time below the TTL, so that
+                // Unlike the builder, this test allows a maximum hold time below the TTL, so that
                 // time may already have passed.
                 let is_at_max_hold = held.valid_until() >= self.max_hold_end;
                 prop_assert!(

@@ -120,7 +120,7 @@ impl<C: Connection> Call<'_, C> {
         let answer = self.send(&durability.command()).await;
         answer
             .and_then(|answer| durability.check(answer))
-            // The key was set, so use `Delivery::Unknown` to make the driver release it.
+            // The key was set, so use `Delivery::Unknown` to make the client release it.
             .map_err(|error| self.error(error).with_delivery(Delivery::Unknown))
     }
 

@@ -12,8 +12,8 @@ mod metrics;
 
 pub use redlock_core::{
     AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, ExtendSource,
-    Extended, HandedOn, KeyRestored, LongWait, Lost, NodeFailed, Observer, ReleaseFinished,
-    Released, WaitFinished, WaitStarted, Warning,
+    Extended, HandedOn, KeyRestored, LongWait, Lost, NodeFailed, NodeSet, Observer,
+    ReleaseFinished, Released, Responses, WaitFinished, WaitStarted, Warning,
 };
 
 #[cfg(feature = "metrics")]

@@ -16,10 +16,9 @@ mod warnings;
 
 pub(crate) use background::Background;
 pub(crate) use calls::{Fanout, NodeResult};
+pub(crate) use fence_bounds::check_fence;
 pub(crate) use inspect::{TIME_FOR_SLOW_NODES, count_waiting, inspect, read_majority};
 pub(crate) use lock_id::LockId;
 pub(crate) use nodes::{Nodes, catch_panic};
 pub(crate) use place::Place;
 pub(crate) use round_trip::{LONGEST_NODE_TIMEOUT, SHORTEST_NODE_TIMEOUT};
-
-pub(crate) use fence_bounds::check_fence;

@@ -1,4 +1,4 @@
-//! The model's client, which acts on the decisions of the protocol rules as the real driver does.
+//! The model's client, which acts on the decisions of the protocol rules as `Redlock` does.
 
 use std::{mem, time::Duration};
 

@@ -259,7 +259,7 @@ impl From<Answer> for NodeResponse {
     }
 }
 
-/// A client that makes attempts and cleans up after them, as the real driver does.
+/// A client that makes attempts and cleans up after them, as `Redlock` does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Client {
     /// The number of attempts so far.

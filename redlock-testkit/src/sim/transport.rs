@@ -52,7 +52,8 @@ impl Transport {
         }
     }
 
-    /// Sends a request to the node, and its answer to `reply`, unless the network loses one of them.
+    /// Sends a request to the node, and its answer to `reply`, unless the network loses one of
+    /// them.
     pub(super) fn send<A, T>(
         self: &Arc<Self>,
         name: &'static str,

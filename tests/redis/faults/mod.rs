@@ -1,6 +1,7 @@
 //! How a node handles a server or a network that fails.
 //!
-//! To test a new fault, add a function to the file for its kind, and provoke the fault with:
+//! To test a new fault, add a function to the file for its kind. `each_adapter!(name);` runs it
+//! with both client libraries. Provoke the fault with:
 //!
 //! * `Server`, to stop, kill, restart or reconfigure a real server;
 //! * `Proxy`, to lose or delay requests and replies;

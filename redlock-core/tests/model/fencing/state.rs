@@ -119,7 +119,7 @@ impl From<Answer> for NodeResponse {
     }
 }
 
-/// A client that applies the protocol rules as the real driver does.
+/// A client that applies the protocol rules as `Redlock` does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Client {
     /// The number of attempts so far.
