@@ -592,3 +592,18 @@ async fn one_lock_can_have_only_one_guard() {
     first.release().await;
     nodes.assert_clean(&redlock).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn try_acquire_waits_for_the_release_after_the_minimum_hold_time() {
+    let nodes = Nodes::new(1);
+    let redlock = nodes.redlock();
+    drop(redlock.lock("r").hold_at_least(100 * MS).await.unwrap());
+    nodes.script(0, RequestKind::Release, Fault::DelayRequest(20 * MS));
+    let start = Instant::now();
+    assert!(redlock.lock("r").try_acquire().await.unwrap().is_none());
+    assert_eq!(start.elapsed(), Duration::ZERO);
+
+    sleep(110 * MS).await;
+    assert_eq!(nodes.count_keys(), 1, "the release is on its way");
+    assert!(redlock.lock("r").try_acquire().await.unwrap().is_some());
+}
