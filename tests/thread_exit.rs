@@ -19,7 +19,8 @@ fn blocking_calls_in_a_destructor_of_an_ending_thread_work_or_return_an_error() 
     let redlock = Redlock::new(builder.ttl(LONG)).unwrap();
     let (sender, receiver) = mpsc::channel();
     let destructor = |name: &'static str| {
-        let (redlock, sender) = (redlock.clone(), sender.clone());
+        let redlock = redlock.clone();
+        let sender = sender.clone();
         let guard = redlock.lock(name).unwrap();
         let other = redlock.lock([name, "_other"].concat()).unwrap();
         move || {
@@ -30,7 +31,8 @@ fn blocking_calls_in_a_destructor_of_an_ending_thread_work_or_return_an_error() 
             sender.send([acquired, listed, released]).unwrap();
         }
     };
-    let (first, second) = (destructor("first"), destructor("second"));
+    let first = destructor("first");
+    let second = destructor("second");
     let lock = redlock.options("r");
     let ending = thread::spawn(move || {
         FIRST_VALUE.set(Some(OnDrop(Some(Box::new(first)))));

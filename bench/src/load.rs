@@ -43,7 +43,8 @@ impl Load {
         let from = Instant::now() + self.ramp;
         let window = (from, from + self.window);
         let tasks = (0..self.tasks).map(|task| {
-            let (client, resource) = (Arc::clone(client), self.resource(task));
+            let client = Arc::clone(client);
+            let resource = self.resource(task);
             tokio::spawn(async move {
                 let mut result = LoadResult::default();
                 let pairs = run_task(client.as_ref(), &resource, window, &mut result);

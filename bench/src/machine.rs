@@ -32,7 +32,8 @@ pub(crate) fn describe(server: &Server) -> Result<String, Failure> {
     } else {
         ""
     };
-    let (load, versions) = (load(), versions.join(", "));
+    let load = load();
+    let versions = versions.join(", ");
     Ok(format!(
         "{cores} cores of {model}; {server}; {versions}; load before: {load}.{warning}"
     ))

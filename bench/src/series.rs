@@ -57,7 +57,8 @@ mod tests {
 
     #[test]
     fn a_disturbed_round_does_not_change_the_ratio() {
-        let (ours, raw) = (Series(vec![2.0, 20.0, 2.2]), Series(vec![1.0, 10.0, 1.0]));
+        let ours = Series(vec![2.0, 20.0, 2.2]);
+        let raw = Series(vec![1.0, 10.0, 1.0]);
         assert_eq!(ours.over(&raw).median(), 2.0);
         assert_eq!(ours.over(&raw).quantile(1.0), 2.2);
     }

@@ -345,7 +345,8 @@ mod tests {
                 .unwrap()
         };
         // Both streams receive each signal. `arrived` shows when a signal has been delivered.
-        let (mut arrived, mut signals) = (all(), all());
+        let mut arrived = all();
+        let mut signals = all();
         for (signal, expected) in [
             (Signal::WINCH, None),
             (Signal::CONT, None),

@@ -207,7 +207,8 @@ mod tests {
         let batcher = Batcher::start(connection.clone());
         let send = |name| batcher.send(redis::cmd(name)).boxed();
         let mut direct = join_all((0..MOST_DIRECT).map(|_| send("PING")));
-        let (mut first, mut second) = (send("FIRST"), send("SECOND"));
+        let mut first = send("FIRST");
+        let mut second = send("SECOND");
         assert!(poll!(&mut direct).is_pending() && poll!(&mut first).is_pending());
         drop((direct, first));
         assert!(poll!(&mut second).is_pending());

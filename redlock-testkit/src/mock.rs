@@ -151,7 +151,8 @@ mod tests {
             locks: Vec::new(),
             next: Some(Cursor::new(*b"8")),
         };
-        let (expected, reply) = (from.clone(), page.clone());
+        let expected = from.clone();
+        let reply = page.clone();
         mock.expect_list()
             .withf(move |prefix, from| prefix == "a" && *from == Some(expected.clone()))
             .times(1)

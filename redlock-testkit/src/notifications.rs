@@ -224,7 +224,8 @@ mod tests {
 
     #[test]
     fn a_handle_identifies_its_stream_and_does_not_keep_it_alive() {
-        let (one, other) = (stream(&Arc::default()), stream(&Arc::default()));
+        let one = stream(&Arc::default());
+        let other = stream(&Arc::default());
         let handle = one.handle();
         assert_eq!(handle, one.handle());
         assert_ne!(handle, other.handle());

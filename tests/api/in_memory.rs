@@ -75,10 +75,8 @@ async fn another_task_unlocks_by_name_and_token() {
     let redlock = redlocks::memory::builder().build().unwrap();
     let lease = redlock.lock("job").await.unwrap().into_lease();
     let unlock = |token: &[u8]| {
-        let (name, ttl) = (
-            Resource::new("job").unwrap(),
-            Ttl::new(10_000 * MS).unwrap(),
-        );
+        let name = Resource::new("job").unwrap();
+        let ttl = Ttl::new(10_000 * MS).unwrap();
         let lease = Lease::new(name, Token::from_bytes(token).unwrap(), ttl);
         let redlock = redlock.clone();
         tokio::spawn(async move { redlock.release(&lease).await.is_released() })

@@ -117,7 +117,8 @@ fn runner(sim: &SimRuntime, cluster: &SimCluster, journal: &Journal) -> (Runner,
 #[test]
 fn two_runners_do_a_job_once() {
     for seed in 0..20 {
-        let (sim, journal) = (SimRuntime::new(seed), Journal::default());
+        let sim = SimRuntime::new(seed);
+        let journal = Journal::default();
         let cluster = SimCluster::new(&sim, 3);
         let (one, process) = runner(&sim, &cluster, &journal);
         let (two, _) = runner(&sim, &cluster, &journal);
@@ -138,7 +139,8 @@ fn two_runners_do_a_job_once() {
 #[test]
 fn the_same_seed_repeats_a_run() {
     let run = |seed| {
-        let (sim, journal) = (SimRuntime::new(seed), Journal::default());
+        let sim = SimRuntime::new(seed);
+        let journal = Journal::default();
         let cluster = SimCluster::new(&sim, 3);
         let (one, process) = runner(&sim, &cluster, &journal);
         let (two, _) = runner(&sim, &cluster, &journal);
@@ -159,7 +161,8 @@ fn the_same_seed_repeats_a_run() {
 
 #[test]
 fn a_runner_works_without_one_node_but_not_without_a_majority() {
-    let (sim, journal) = (SimRuntime::new(1), Journal::default());
+    let sim = SimRuntime::new(1);
+    let journal = Journal::default();
     let cluster = SimCluster::new(&sim, 3);
     let (runner, process) = runner(&sim, &cluster, &journal);
     let step = || process.sleep(SECOND);
@@ -178,7 +181,8 @@ fn a_runner_works_without_one_node_but_not_without_a_majority() {
 
 #[test]
 fn a_runner_that_was_paused_for_too_long_stops() {
-    let (sim, journal) = (SimRuntime::new(1), Journal::default());
+    let sim = SimRuntime::new(1);
+    let journal = Journal::default();
     let cluster = SimCluster::new(&sim, 3);
     let (paused, process) = runner(&sim, &cluster, &journal);
     let (other, _) = runner(&sim, &cluster, &journal);

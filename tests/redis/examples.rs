@@ -67,7 +67,8 @@ impl Running {
             .args(servers.urls())
             .stdout(Stdio::piped())
             .spawn();
-        let (mut running, mut line) = (Self(child.unwrap()), String::new());
+        let mut running = Self(child.unwrap());
+        let mut line = String::new();
         // The pipe stays open, because the example would panic when it prints to a closed one.
         BufReader::new(running.0.stdout.as_mut().unwrap())
             .read_line(&mut line)

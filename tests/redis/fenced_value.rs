@@ -127,7 +127,8 @@ async fn the_largest_fences_are_compared_exactly() {
 async fn registering_a_fence_is_enough_to_reject_earlier_holders() {
     let server = Server::start().unwrap();
     let mut connection = connect(&server).await;
-    let (first, second) = (Fence::new(33), Fence::new(34));
+    let first = Fence::new(33);
+    let second = Fence::new(34);
     write(&mut connection, "key", first, b"first")
         .await
         .unwrap()

@@ -22,12 +22,14 @@ fn permits_are_in_use_while_nodes_hang_and_crash() {
         for round in 0..60 {
             let start = sim.now().after(500 * MS * round);
             let node = |offset: usize| cluster.nodes()[(round as usize + offset) % 5].clone();
-            let (hanging, crashed) = (node(0), node(2));
+            let hanging = node(0);
+            let crashed = node(2);
             sim.at(start, move || {
                 hanging.hang();
                 crashed.crash();
             });
-            let (hanging, crashed) = (node(0), node(2));
+            let hanging = node(0);
+            let crashed = node(2);
             sim.at(start.after(300 * MS), move || {
                 hanging.resume();
                 crashed.restart();
@@ -55,7 +57,8 @@ fn run(seed: u64, hold: Duration, faults: fn(&SimRuntime, &SimCluster)) -> Usage
     let sim = SimRuntime::new(seed);
     let _shut_down = ShutDownOnDrop(sim.clone());
     let cluster = SimCluster::new(&sim, 5);
-    let (shortest_latency, longest_latency) = (MS / 10, MS * 3 / 10);
+    let shortest_latency = MS / 10;
+    let longest_latency = MS * 3 / 10;
     cluster.network(Network {
         shortest_latency,
         longest_latency,
@@ -73,7 +76,9 @@ fn run(seed: u64, hold: Duration, faults: fn(&SimRuntime, &SimCluster)) -> Usage
             .runtime(sim.shared());
         let semaphore = redlock.random(random).build().unwrap().semaphore("s", 5);
         for _ in 0..8 {
-            let (clock, semaphore, usage) = (sim.clone(), semaphore.clone(), Arc::clone(&usage));
+            let clock = sim.clone();
+            let semaphore = semaphore.clone();
+            let usage = Arc::clone(&usage);
             let task = async move {
                 loop {
                     let permit = semaphore.acquire().await.unwrap();

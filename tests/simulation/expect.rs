@@ -115,7 +115,9 @@ impl ClientWorkload {
         limit: Duration,
         call: impl Future<Output = T>,
     ) -> Option<T> {
-        let (start, steps, stalled) = (self.sim.now(), self.sim.steps(), self.sim.stalled());
+        let start = self.sim.now();
+        let steps = self.sim.steps();
+        let stalled = self.sim.stalled();
         self.sim.note(format_args!(
             "client {} begins {name}, cancel: {cancel:?}",
             self.number
@@ -123,7 +125,8 @@ impl ClientWorkload {
         let result = self.until_cancelled(cancel, call).await;
         self.sim
             .note(format_args!("client {} ends {name}", self.number));
-        let (now, took) = (self.sim.now(), self.sim.now().since(start));
+        let now = self.sim.now();
+        let took = self.sim.now().since(start);
         let steps = u32::try_from(self.sim.steps() - steps).unwrap_or(u32::MAX);
         let paused = self.sim.stalled() - stalled
             + self.freezes.frozen(self.number, start, now)

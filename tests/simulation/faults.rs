@@ -86,7 +86,8 @@ pub(crate) fn schedule(
                 sim.at(end, move || broken.mend());
             }
             _ => {
-                let (freezes, sim) = (freezes.clone(), sim.clone());
+                let freezes = freezes.clone();
+                let sim = sim.clone();
                 let freeze = move || {
                     // This may be later than `start`, because another client has stalled.
                     freezes.add(number, sim.now(), sim.now().after(duration));
@@ -113,7 +114,8 @@ fn break_assumption(
         let at = sim
             .now()
             .after(random.between(Duration::ZERO, scenario.horizon));
-        let (nodes, ttl) = (cluster.nodes().to_vec(), scenario.ttl);
+        let nodes = cluster.nodes().to_vec();
+        let ttl = scenario.ttl;
         sim.at(at, move || {
             for node in nodes {
                 match broken {

@@ -45,7 +45,8 @@ fn fences_grow_and_prevent_lost_updates_without_timing_assumptions() {
         return;
     }
     let seeds = seed_count(5_000);
-    let (start, sums) = (Instant::now(), Mutex::new((FencingOutcome::default(), 0)));
+    let start = Instant::now();
+    let sums = Mutex::new((FencingOutcome::default(), 0));
     for_each_seed(seeds, |seed| {
         let outcome = run(seed, FenceCounters::Kept, false);
         let regression = (outcome.regressions > 0).then(|| "a fence regression".to_owned());

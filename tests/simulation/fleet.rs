@@ -74,7 +74,9 @@ impl Fleet {
     pub(crate) fn keep_busy(&self, processes: usize, lock: fn(&Redlock) -> Lock) -> Log<Moment> {
         let turns = Log::default();
         for _ in 0..processes {
-            let (lock, sim, turns) = (lock(&self.process()), self.sim.clone(), turns.clone());
+            let lock = lock(&self.process());
+            let sim = self.sim.clone();
+            let turns = turns.clone();
             self.spawn(async move {
                 loop {
                     let _guard = lock.clone().await.unwrap();

@@ -81,7 +81,8 @@ fn run(seed: u64, fault: fn(&MemoryNode)) -> (Vec<Anomaly>, usize) {
         });
     }
     let clients = redlocks.iter().enumerate().map(|(index, redlock)| {
-        let (counter, history) = (Arc::clone(&counter), history.clone());
+        let counter = Arc::clone(&counter);
+        let history = history.clone();
         let client = sim.client();
         count(
             format!("client {index}"),

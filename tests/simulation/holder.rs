@@ -31,7 +31,8 @@ impl ClientWorkload {
         };
         let duration = self.random().between(Duration::ZERO, ttl / 2) + too_long;
         let duration = if renewed { duration * 2 } else { duration };
-        let (before, margin) = (self.until(&guard), guard.margin());
+        let before = self.until(&guard);
+        let margin = guard.margin();
         self.client.sleep(duration).await;
         if renewed && self.until(&guard) > before {
             self.saw("renewed");
@@ -71,7 +72,8 @@ impl ClientWorkload {
             .between(self.scenario.ttl / 2, self.scenario.ttl * 2);
         // A shorter TTL might be rejected as too short for the node timeout.
         let ttl = ttl.max(self.scenario.ttl);
-        let (before, timeout) = (self.until(guard), self.scenario.node_timeout);
+        let before = self.until(guard);
+        let timeout = self.scenario.node_timeout;
         let cancel = self.cancel_point();
         let held = self.sim.at_once(|| guard.is_valid());
         let result = self
@@ -99,7 +101,8 @@ impl ClientWorkload {
 
     /// Releases, drops or detaches the lock.
     async fn end(&self, hold: u64, guard: Guard) {
-        let (timeout, cancel) = (self.scenario.node_timeout, self.cancel_point());
+        let timeout = self.scenario.node_timeout;
+        let cancel = self.cancel_point();
         let choice = self.random().below(8);
         let detaches = self.scenario.leases && matches!(choice, 1..=4);
         self.invariants.ending(

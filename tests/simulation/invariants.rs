@@ -40,7 +40,9 @@ impl Invariants {
         nodes: &[MemoryNode],
         scenario: &Arc<Scenario>,
     ) -> Arc<Self> {
-        let (sim, nodes, scenario) = (sim.clone(), nodes.to_vec(), Arc::clone(scenario));
+        let sim = sim.clone();
+        let nodes = nodes.to_vec();
+        let scenario = Arc::clone(scenario);
         Arc::new(Self {
             sim,
             nodes,
@@ -106,7 +108,8 @@ impl Invariants {
             let State { holds, timings, .. } = &mut *state;
             let hold = holds.get_mut(&number)?;
             hold.listener = LossListener::Notified;
-            let (client, resource) = (hold.client_number, &hold.resource);
+            let client = hold.client_number;
+            let resource = &hold.resource;
             match (reason, hold.end) {
                 (Some(_), Some(HoldEnd::Detached)) => {
                     return Some(format!(
@@ -275,7 +278,8 @@ impl Invariants {
         }
         let mut valid: Vec<&TrackedHold> = Vec::new();
         for (&number, hold) in holds {
-            let (client, resource) = (hold.client_number, &hold.resource);
+            let client = hold.client_number;
+            let resource = &hold.resource;
             let remaining = hold.signal.remaining();
             if remaining.is_zero() {
                 if hold.invalid_since.is_none() {
@@ -308,7 +312,8 @@ impl Invariants {
                 ));
             }
             if let Some(reservation) = reservations.iter().find(|other| other.forbids(hold)) {
-                let (other, reason) = (reservation.client_number, reservation.reason);
+                let other = reservation.client_number;
+                let reason = reservation.reason;
                 return Some(format!(
                     "client {client} holds {resource} {reason} of client {other}"
                 ));

@@ -309,7 +309,8 @@ fn run_seeds(seeds: u64, test: SeedTest) -> Option<Totals> {
         return None;
     }
     let start = Instant::now();
-    let (next, stop) = (AtomicU64::new(0), AtomicBool::new(false));
+    let next = AtomicU64::new(0);
+    let stop = AtomicBool::new(false);
     let failures = Mutex::new(Vec::new());
     let sums = Mutex::new((0, BTreeMap::new(), LossTimings::default()));
     std::thread::scope(|scope| {
@@ -380,7 +381,8 @@ fn a_seed_always_gives_the_same_run() {
     let seeds = seed_count(100);
     for run in [run_valid, waiting::run, sets::run] {
         for seed in 0..seeds {
-            let (first, second) = (run(seed, false), run(seed, true));
+            let first = run(seed, false);
+            let second = run(seed, true);
             assert_eq!(first.hash, second.hash, "seed {seed}");
             assert_eq!(first.steps, second.steps, "seed {seed}");
         }

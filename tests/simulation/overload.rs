@@ -53,7 +53,9 @@ fn successes(call: Call, nodes: usize, processes: usize, calls: u32) -> u32 {
     let redlocks: Vec<_> = (0..processes).map(build).collect();
     let log = Log::default();
     for (_, redlock) in (0..calls).zip(redlocks.iter().cycle()) {
-        let (acquire, sim, log) = (call(redlock), fleet.sim.clone(), log.clone());
+        let acquire = call(redlock);
+        let sim = fleet.sim.clone();
+        let log = log.clone();
         fleet.spawn(async move {
             if let Ok(_guard) = acquire.await {
                 log.add(());

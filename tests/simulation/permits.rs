@@ -182,7 +182,9 @@ pub(crate) fn run(seed: u64, shared: Shared, votes: Votes, verbose: bool) -> Run
         coverage,
         ..
     } = std::mem::take(&mut *holders.state());
-    let (hash, steps, log) = (sim.log_hash(), sim.steps(), sim.log_lines());
+    let hash = sim.log_hash();
+    let steps = sim.steps();
+    let log = sim.log_lines();
     RunOutcome {
         violation,
         hash,

@@ -17,9 +17,11 @@ fn an_overloaded_lock_keeps_its_rate() {
 fn timeouts_behind_another_holder_do_not_blame_the_nodes() {
     let fleet = Fleet::new(3, MS);
     let _guard = fleet.acquire(fleet.process().lock("r"));
-    let (redlock, log) = (fleet.process(), Log::default());
+    let redlock = fleet.process();
+    let log = Log::default();
     for _ in 0..100 {
-        let (lock, log) = (redlock.lock("r").timeout(500 * MS), log.clone());
+        let lock = redlock.lock("r").timeout(500 * MS);
+        let log = log.clone();
         fleet.spawn(async move { log.add(lock.await.unwrap_err().is_contended()) });
         fleet.sim.advance(MS);
     }
@@ -53,10 +55,8 @@ fn a_queued_process_makes_at_most_one_attempt_for_each_hand_over() {
         let fleet = Fleet::new(nodes, MS / 10);
         let guard = fleet.acquire(fleet.process().lock("r"));
         for number in 0..8 {
-            let (lock, sim) = (
-                fleet.builder(MS * (number % 3)).build().unwrap().lock("r"),
-                fleet.sim.clone(),
-            );
+            let lock = fleet.builder(MS * (number % 3)).build().unwrap().lock("r");
+            let sim = fleet.sim.clone();
             fleet.spawn(async move { lock.run(async |_| sim.sleep(hold).await).await.unwrap() });
         }
         fleet.sim.advance(SECOND);
@@ -80,13 +80,16 @@ fn a_queued_process_makes_at_most_one_attempt_for_each_hand_over() {
 
 #[test]
 fn a_leader_that_steps_down_is_followed_by_a_distant_candidate() {
-    let (fleet, terms) = (Fleet::new(3, MS / 10), Log::default());
+    let fleet = Fleet::new(3, MS / 10);
+    let terms = Log::default();
     for distance in [Duration::ZERO, 5 * MS] {
         let election = fleet.builder(distance).build().unwrap().leader("l");
-        let (sim, terms) = (fleet.sim.clone(), terms.clone());
+        let sim = fleet.sim.clone();
+        let terms = terms.clone();
         fleet.spawn(async move {
             loop {
-                let (sim, terms) = (sim.clone(), terms.clone());
+                let sim = sim.clone();
+                let terms = terms.clone();
                 let lead = async move |_| {
                     terms.add(distance);
                     // Longer than the pause after which the other candidate takes part again.
@@ -129,7 +132,8 @@ fn tasks_get_permits_in_the_order_of_their_calls() {
         let guards: Vec<_> = (0..held)
             .map(|_| fleet.sim.block_on(other.acquire()))
             .collect();
-        let (semaphore, order) = (fleet.process().semaphore("s", permits), Log::default());
+        let semaphore = fleet.process().semaphore("s", permits);
+        let order = Log::default();
         let tasks = join_all((0..5).map(async |task| {
             let _permit = semaphore.acquire().await.unwrap();
             order.add(task);
@@ -297,10 +301,13 @@ fn a_waiter_that_is_blocked_by_one_resource_does_not_slow_down_the_other() {
 /// The gate alone would serve about 130 calls a second.
 #[test]
 fn a_semaphore_recovers_from_a_burst_while_calls_keep_coming() {
-    let (fleet, served) = (Fleet::new(3, MS), Log::default());
+    let fleet = Fleet::new(3, MS);
+    let served = Log::default();
     let semaphores = [(); 2].map(|()| fleet.process().semaphore("s", 32));
     for (number, semaphore) in (0..1100).zip(semaphores.iter().cycle()) {
-        let (semaphore, sim, served) = (semaphore.clone(), fleet.sim.clone(), served.clone());
+        let semaphore = semaphore.clone();
+        let sim = fleet.sim.clone();
+        let served = served.clone();
         fleet.spawn(async move {
             let _permit = semaphore.acquire().await.unwrap();
             served.add(());
@@ -318,10 +325,8 @@ fn a_writer_gets_its_turn_among_more_readers_than_there_are_permits() {
     let fleet = Fleet::new(1, MS / 10);
     for number in 0..40 {
         let distance = if number == 39 { 5 * MS } else { Duration::ZERO };
-        let (lock, sim) = (
-            fleet.builder(distance).build().unwrap().rw_lock("r"),
-            fleet.sim.clone(),
-        );
+        let lock = fleet.builder(distance).build().unwrap().rw_lock("r");
+        let sim = fleet.sim.clone();
         fleet.spawn(async move {
             loop {
                 let _guard = lock.read().await.unwrap();
@@ -340,10 +345,8 @@ fn a_writer_gets_its_turn_among_more_readers_than_there_are_permits() {
 #[test]
 fn collected_permits_expire_if_their_future_is_no_longer_polled() {
     let fleet = Fleet::new(3, MS);
-    let (here, there) = (
-        fleet.process().semaphore("s", 2),
-        fleet.process().semaphore("s", 2),
-    );
+    let here = fleet.process().semaphore("s", 2);
+    let there = fleet.process().semaphore("s", 2);
     let _held = fleet.sim.block_on(there.acquire()).unwrap();
     let mut idle = here.acquire_many(2).boxed();
     fleet.poll_for(30 * SECOND, &mut idle);
@@ -420,10 +423,8 @@ fn an_inspection_counts_waiting_processes_and_a_reservation_has_no_holder() {
 #[test]
 fn a_future_that_is_no_longer_polled_at_a_gate_delays_others_by_one_ttl_at_most() {
     let fleet = Fleet::new(3, MS);
-    let (here, there) = (
-        fleet.process().semaphore("s", 2),
-        fleet.process().semaphore("s", 2),
-    );
+    let here = fleet.process().semaphore("s", 2);
+    let there = fleet.process().semaphore("s", 2);
     for next in [&here, &there] {
         let guards = fleet.sim.block_on(there.acquire_many(2)).unwrap();
         let mut idle = here.acquire().boxed();

@@ -192,7 +192,8 @@ fn run_program(sim: &SimRuntime, conditions: &Conditions, usages: &[Usage]) -> R
         minority_hangs,
         ..
     } = *conditions;
-    let (cluster, client) = (SimCluster::new(sim, nodes), sim.client());
+    let cluster = SimCluster::new(sim, nodes);
+    let client = sim.client();
     let redlock = conditions.redlock(&cluster, &client, sim.random().number());
     if variant != Variant::SlowsDown {
         cluster.network(conditions.network());
@@ -296,7 +297,8 @@ impl Holder {
             }
             Usage::Reentrant => {
                 let owner = lock.reentrant();
-                let (_outer, inner) = (owner.lock().await?, owner.lock().await?);
+                let _outer = owner.lock().await?;
+                let inner = owner.lock().await?;
                 self.work(Some(inner.loss())).await;
                 return Ok(());
             }

@@ -172,7 +172,8 @@ impl SimRun {
             .flat_map(|client| vec![client; self.scenario.tasks]);
         for workload in tasks {
             let (end, ended) = oneshot::channel::<()>();
-            let (client, work) = (workload.client.clone(), work(workload.clone()));
+            let client = workload.client.clone();
+            let work = work(workload.clone());
             let task = async move {
                 work.await;
                 drop(end);
@@ -192,7 +193,8 @@ impl SimRun {
 
     /// Waits for the cleanup of all clients, and checks that no key is left.
     async fn settle(&self, when: &str) {
-        let (start, steps) = (self.sim.now(), self.sim.steps());
+        let start = self.sim.now();
+        let steps = self.sim.steps();
         for client in &self.clients {
             client.redlock.settled().await;
         }

@@ -71,7 +71,9 @@ pub(crate) fn run_with(seed: u64, persistence: Persistence, verbose: bool) -> Ru
         state.by_resource.clear();
         (state.violation.take(), std::mem::take(&mut state.coverage))
     };
-    let (hash, steps, log) = (sim.log_hash(), sim.steps(), sim.log_lines());
+    let hash = sim.log_hash();
+    let steps = sim.steps();
+    let log = sim.log_lines();
     sim.shut_down();
     RunOutcome {
         violation,

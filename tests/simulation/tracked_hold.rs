@@ -84,7 +84,8 @@ impl TrackedHold {
         until: Moment,
         reason: &'static str,
     ) -> Reservation {
-        let (token, resource) = (self.token.clone(), self.resource.clone());
+        let token = self.token.clone();
+        let resource = self.resource.clone();
         Reservation {
             number,
             client_number: self.client_number,

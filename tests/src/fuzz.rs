@@ -38,7 +38,8 @@ pub fn replies(input: &[u8]) {
     if contains_secret(input) {
         return;
     }
-    let (mut parser, mut rest) = (redis::Parser::new(), bytes);
+    let mut parser = redis::Parser::new();
+    let mut rest = bytes;
     let replies: Vec<_> = iter::from_fn(|| parser.parse_value(&mut rest).ok()).collect();
     let mut replies = replies.into_iter();
     let info = replies.next();
@@ -54,7 +55,8 @@ pub fn replies(input: &[u8]) {
         let reply = reply.ok_or_else(|| ClientError::closed("no more replies"))?;
         answer(reply, if has_token { SECRET } else { "" })
     });
-    let (name, ttl) = (Resource::new("r").unwrap(), Ttl::new(SECOND).unwrap());
+    let name = Resource::new("r").unwrap();
+    let ttl = Ttl::new(SECOND).unwrap();
     let token = Token::from_bytes(SECRET).unwrap();
     let request = |operation| Request::new(&name, token, operation);
     let acquire = Operation::Acquire { ttl, fence: None };

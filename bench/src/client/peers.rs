@@ -119,7 +119,8 @@ impl LockClient for Blocking {
     }
 
     async fn pair(&self, resource: &str) -> Result<bool, Failure> {
-        let (client, resource) = (Arc::clone(&self.0), resource.as_bytes().to_vec());
+        let client = Arc::clone(&self.0);
+        let resource = resource.as_bytes().to_vec();
         let pair = move || {
             let acquired = client.acquire(&resource, TTL.as_millis() as usize);
             acquired.map(drop).map_err(|error| error.to_string())

@@ -206,7 +206,8 @@ fn list_ends_if_a_server_sends_locks_forever() {
         if command.contains("REDLOCKS:QUEUE") {
             return Some("*1\r\n:0\r\n".to_owned());
         }
-        let (cursor, name) = (CURSOR.fetch_add(1, Ordering::Relaxed), "r".repeat(900_000));
+        let cursor = CURSOR.fetch_add(1, Ordering::Relaxed);
+        let name = "r".repeat(900_000);
         Some(format!(
             "*4\r\n$7\r\n{cursor}\r\n$900000\r\n{name}\r\n$1\r\nt\r\n:5\r\n"
         ))

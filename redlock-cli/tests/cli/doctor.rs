@@ -41,7 +41,8 @@ fn names(cli: &TestCli, args: &[&str]) -> (Option<i32>, Vec<(String, Option<usiz
     let all = ["doctor", "--json", "--accept", "restarted", "--ttl", "1m"];
     let args: Vec<_> = all.iter().chain(args).copied().collect();
     let output = cli.run(&args);
-    let (code, mut found) = (output.code, found(cli, &output));
+    let code = output.code;
+    let mut found = found(cli, &output);
     found.retain(|(name, _)| name != "restarted");
     (code, found)
 }

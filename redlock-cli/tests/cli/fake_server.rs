@@ -49,7 +49,8 @@ impl FakeServer {
 
 /// Answers the commands of one connection until it is closed.
 fn serve(mut connection: TcpStream, answer: AnswerFn, received: &Mutex<Vec<String>>) {
-    let (mut text, mut buffer) = (String::new(), [0; 4096]);
+    let mut text = String::new();
+    let mut buffer = [0; 4096];
     while let Ok(length @ 1..) = connection.read(&mut buffer) {
         text += &String::from_utf8_lossy(&buffer[..length]);
         while let Some((command, rest)) = parse_command(&text) {

@@ -98,12 +98,14 @@ struct Trial {
 
 impl Trial {
     fn start(cli: &TestCli, trial: usize) -> Self {
-        let (name, millis) = (format!("a{trial}"), 2000 + 50 * trial as u64);
+        let name = format!("a{trial}");
+        let millis = 2000 + 50 * trial as u64;
         let ttl = format!("{millis}ms");
         let mut command = cli.with_default_timeout(&["run", &name, "--ttl", &ttl, "--grace", "1s"]);
         command.args(["--wait", "30s", "--", "sh", "-c", STUBBORN]);
         let mut running = RunningCommand::start(&mut command);
-        let (group, ttl) = (running.next_line(), Duration::from_millis(millis));
+        let group = running.next_line();
+        let ttl = Duration::from_millis(millis);
         Self {
             name,
             ttl,

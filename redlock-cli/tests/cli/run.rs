@@ -172,7 +172,8 @@ fn the_command_gets_the_lock_in_variables() {
             let left = running.next_line().parse::<f64>().unwrap() - now.as_secs_f64();
             assert!((400.0..599.0).contains(&left), "{left}");
             assert_eq!(running.next_line().parse::<u64>().is_ok(), fencing);
-            let (group, id) = (running.next_line(), running.next_line());
+            let group = running.next_line();
+            let id = running.next_line();
             assert_eq!(group.trim(), id, "the command leads its process group");
             drop(command);
             drop(writer);
@@ -504,7 +505,8 @@ fn a_zombie_does_not_keep_the_lock() {
         let (reader, writer) = std::io::pipe().unwrap();
         let mut command = cli.command(&args);
         let mut running = RunningCommand::start(command.stdin(reader));
-        let (parent, child) = (running.next_line(), running.next_line());
+        let parent = running.next_line();
+        let child = running.next_line();
         let stat = |id: &str| fs::read_to_string(Path::new("/proc").join(id).join("stat")).unwrap();
         wait_until("the child has ended", || stat(&child).contains(") Z "));
         wait_until("the parent has left the group", || {

@@ -73,11 +73,10 @@ fn a_private_authority_and_a_client_certificate_work() {
         .args(["--tls-auth-clients", "yes"])
         .start()
         .unwrap();
-    let (certificate, key) = (
-        server.certificate().unwrap(),
-        server.folder().join("key.pem"),
-    );
-    let (certificate, key) = (certificate.to_str().unwrap(), key.to_str().unwrap());
+    let certificate = server.certificate().unwrap();
+    let key = server.folder().join("key.pem");
+    let certificate = certificate.to_str().unwrap();
+    let key = key.to_str().unwrap();
     assert_commands_work(
         &server.url(),
         &["--cacert", certificate, "--cert", certificate, "--key", key],

@@ -188,7 +188,8 @@ impl World {
         };
         let Some(running) = extension else { return };
         let majority = self.nodes / 2 + 1;
-        let (old_end, was_valid) = (lock.valid_until(), lock.is_valid(at(now)));
+        let old_end = lock.valid_until();
+        let was_valid = lock.is_valid(at(now));
         let step = step(lock, running, now);
         let refused = running.extension.responses().refused().len();
         if old_end > lock.valid_until() {
@@ -265,7 +266,8 @@ impl State {
     }
 
     fn send_releases(&mut self, token: Token, nodes: NodeSet) {
-        let (operation, stage) = (Operation::Release, Stage::Unawaited);
+        let operation = Operation::Release;
+        let stage = Stage::Unawaited;
         let call = |node| Call {
             node: node as u8,
             token,

@@ -71,7 +71,8 @@ fn the_rules_hold_in_a_small_world() {
 #[ignore = "slow"]
 fn the_rules_hold_in_every_world() {
     let _alone = alone();
-    let (two, three) = (TWO_NODES, THREE_NODES);
+    let two = TWO_NODES;
+    let three = THREE_NODES;
     explore(
         "world",
         &[
@@ -121,7 +122,8 @@ fn the_rules_hold_in_every_world() {
 #[ignore = "takes minutes and gigabytes"]
 fn the_rules_hold_in_larger_worlds() {
     let _alone = alone();
-    let (two, three) = (TWO_NODES, THREE_NODES);
+    let two = TWO_NODES;
+    let three = THREE_NODES;
     let extended = three.extensions(1, 2);
     let quarantine = three.restarts(2, Data::Lost).quarantine(1);
     explore(
@@ -240,10 +242,8 @@ fn the_rules_hold_if_requests_arrive_in_any_order() {
 #[ignore = "slow"]
 fn the_rules_hold_with_reservations() {
     let _alone = alone();
-    let (two, three) = (
-        TWO_NODES.with_reservations(),
-        THREE_NODES.with_reservations(),
-    );
+    let two = TWO_NODES.with_reservations();
+    let three = THREE_NODES.with_reservations();
     // The clock stands still in this world, which keeps it small.
     let restored = three.extensions(1, 0).losses(1).restoring_keys();
     explore(
@@ -375,7 +375,8 @@ fn print_properties() {
 #[ignore = "slow"]
 fn states_with_the_same_hash_are_equivalent() {
     let _alone = alone();
-    let (two, three) = (TWO_NODES.with_one_client(), THREE_NODES.with_one_client());
+    let two = TWO_NODES.with_one_client();
+    let three = THREE_NODES.with_one_client();
     check_symmetry(&[
         TWO_NODES.named("2 nodes, duplicate").duplicates(1),
         TWO_NODES.named("2 nodes, loss or delay").losses(1).delays(),

@@ -16,10 +16,8 @@ pub(super) async fn a_list_contains_all_locks(context: &Context<'_>) -> RuleResu
     let start = context.now();
     let mut locks = BTreeMap::new();
     for number in 0..30 {
-        let (name, mine) = (
-            resource(format!("lock {number}")),
-            token(format!("mine {number}")),
-        );
+        let name = resource(format!("lock {number}"));
+        let mine = token(format!("mine {number}"));
         context.acquire(&name, &mine).await?;
         if number % 3 == 0 {
             context.node.release(&name, &mine).await?;
@@ -95,7 +93,8 @@ pub(super) async fn a_list_contains_the_locks_with_the_prefix(context: &Context<
 }
 
 pub(super) async fn a_list_contains_no_counters(context: &Context<'_>) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     for _ in 0..2 {
         let vote = context
             .node
@@ -124,7 +123,8 @@ pub(super) async fn a_list_contains_no_counters(context: &Context<'_>) -> RuleRe
 }
 
 pub(super) async fn a_list_contains_no_other_data(context: &Context<'_>) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     context.acquire(&name, &mine).await?;
     context.subject.put_foreign(&resource("r foreign")).await?;
     let found = list(context, "r").await?;
@@ -167,7 +167,9 @@ pub(super) async fn a_list_is_complete_while_other_locks_change(
             .acquire_for(&resource(format!("{number} {kind}")), &mine, *HOUR)
             .await?;
     }
-    let (mut from, mut stayed, mut added) = (None, BTreeMap::new(), 0);
+    let mut from = None;
+    let mut stayed = BTreeMap::new();
+    let mut added = 0;
     for _ in 0..MOST_PAGES {
         let LockPage { locks, next } = context.node.list("", from.as_ref()).await?;
         for lock in locks {
@@ -189,7 +191,8 @@ pub(super) async fn a_list_is_complete_while_other_locks_change(
         }
     }
     ensure!(from.is_none(), "there are more than {MOST_PAGES} pages.");
-    let (listed, all) = (stayed.len(), MANY / 4);
+    let listed = stayed.len();
+    let all = MANY / 4;
     ensure!(
         listed == all,
         "{listed} of {all} locks were listed that existed all the time."
@@ -200,7 +203,8 @@ pub(super) async fn a_list_is_complete_while_other_locks_change(
 pub(super) async fn a_reset_deletes_the_lock_and_returns_the_token(
     context: &Context<'_>,
 ) -> RuleResult {
-    let (node, name) = (&context.node, resource("r"));
+    let node = &context.node;
+    let name = resource("r");
     let holder = node.reset(&name).await?;
     ensure!(
         holder.is_none(),
@@ -221,7 +225,10 @@ pub(super) async fn a_reset_deletes_the_lock_and_returns_the_token(
 }
 
 pub(super) async fn after_a_reset_the_old_token_is_refused(context: &Context<'_>) -> RuleResult {
-    let (node, name, other, mine) = (&context.node, resource("r"), resource("R"), token("mine"));
+    let node = &context.node;
+    let name = resource("r");
+    let other = resource("R");
+    let mine = token("mine");
     context.acquire(&name, &mine).await?;
     context.acquire(&other, &mine).await?;
     node.reset(&name).await?;
@@ -270,7 +277,8 @@ pub(super) async fn list(
     context: &Context<'_>,
     prefix: &str,
 ) -> RuleResult<BTreeMap<Resource, LockEntry>> {
-    let (mut found, mut from) = (BTreeMap::new(), None);
+    let mut found = BTreeMap::new();
+    let mut from = None;
     for _ in 0..MOST_PAGES {
         let LockPage { locks, next } = context.node.list(prefix, from.as_ref()).await?;
         found.extend(locks.into_iter().map(|lock| (lock.resource.clone(), lock)));

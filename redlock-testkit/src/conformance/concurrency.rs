@@ -23,7 +23,8 @@ pub(super) async fn one_of_many_concurrent_acquires_is_granted(
     let nodes = [Arc::clone(&context.node), context.subject.open().await];
     for round in 0..5 {
         let calls = (0..64).map(|number| {
-            let (node, name) = (Arc::clone(&nodes[number % 2]), resource(format!("{round}")));
+            let node = Arc::clone(&nodes[number % 2]);
+            let name = resource(format!("{round}"));
             async move {
                 node.acquire(&name, &token(format!("{number}")), *MINUTE)
                     .await
@@ -45,9 +46,11 @@ pub(super) async fn a_lock_has_one_holder_at_a_time(context: &Context<'_>) -> Ru
     let nodes = [Arc::clone(&context.node), context.subject.open().await];
     let holders = Arc::new(AtomicUsize::new(0));
     let workers = (0..8).map(|number| {
-        let (node, holders) = (Arc::clone(&nodes[number % 2]), Arc::clone(&holders));
+        let node = Arc::clone(&nodes[number % 2]);
+        let holders = Arc::clone(&holders);
         async move {
-            let (name, mut most) = (resource("r"), 0);
+            let name = resource("r");
+            let mut most = 0;
             for attempt in 0..25 {
                 let mine = token(format!("{number}/{attempt}"));
                 if node.acquire(&name, &mine, *MINUTE).await? == Vote::granted() {
@@ -73,7 +76,8 @@ pub(super) async fn a_lock_has_one_holder_at_a_time(context: &Context<'_>) -> Ru
 }
 
 pub(super) async fn one_of_two_concurrent_releases_is_granted(context: &Context<'_>) -> RuleResult {
-    let (first, next) = (token("first"), token("next"));
+    let first = token("first");
+    let next = token("next");
     for [one, other] in DELAYS {
         let name = resource(format!("{one} {other}"));
         context.acquire(&name, &first).await?;
@@ -82,7 +86,8 @@ pub(super) async fn one_of_two_concurrent_releases_is_granted(context: &Context<
             (other, context.subject.open().await),
         ];
         let [one, other] = nodes.map(|(delay, node)| {
-            let (name, first) = (name.clone(), first.clone());
+            let name = name.clone();
+            let first = first.clone();
             async move {
                 yield_times(delay).await;
                 node.release(&name, &first).await
@@ -106,13 +111,16 @@ pub(super) async fn one_of_two_concurrent_releases_is_granted(context: &Context<
 pub(super) async fn an_extension_during_a_release_changes_nothing(
     context: &Context<'_>,
 ) -> RuleResult {
-    let (first, next) = (token("first"), token("next"));
+    let first = token("first");
+    let next = token("next");
     for [extend_delay, release_delay] in DELAYS {
         let name = resource(format!("{extend_delay} {release_delay}"));
         context.acquire(&name, &first).await?;
         let other = context.subject.open().await;
         let extend = {
-            let (node, name, first) = (Arc::clone(&context.node), name.clone(), first.clone());
+            let node = Arc::clone(&context.node);
+            let name = name.clone();
+            let first = first.clone();
             async move {
                 yield_times(extend_delay).await;
                 node.extend(&name, &first, *HOUR).await
@@ -120,7 +128,8 @@ pub(super) async fn an_extension_during_a_release_changes_nothing(
             .boxed()
         };
         let release = {
-            let (name, first) = (name.clone(), first.clone());
+            let name = name.clone();
+            let first = first.clone();
             async move {
                 yield_times(release_delay).await;
                 other.release(&name, &first).await
@@ -147,7 +156,9 @@ fn acquire_when_free(
     name: &Resource,
     token: &Token,
 ) -> BoxFuture<'static, Result<Vote, NodeError>> {
-    let (node, name, token) = (Arc::clone(&context.node), name.clone(), token.clone());
+    let node = Arc::clone(&context.node);
+    let name = name.clone();
+    let token = token.clone();
     async move {
         // Limit the attempts instead of the time, because a paused clock would never reach a
         // timeout.
@@ -182,7 +193,9 @@ const DELAYS: [[u32; 2]; 8] = [
 
 /// Drops each call before its first poll, after it, and so on until the call returns.
 pub(super) async fn a_call_may_be_dropped_at_any_poll(context: &Context<'_>) -> RuleResult {
-    let (node, mine, theirs) = (&context.node, token("mine"), token("theirs"));
+    let node = &context.node;
+    let mine = token("mine");
+    let theirs = token("theirs");
     let mut kinds = vec![
         RequestKind::Acquire,
         RequestKind::Extend,

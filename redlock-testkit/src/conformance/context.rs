@@ -188,7 +188,8 @@ pub(super) fn failed<T>(
     let Err(error) = result else {
         return Err(RuleFailure::Violated(format!("{request} was answered.")));
     };
-    let (label, found) = (node.label(), error.label());
+    let label = node.label();
+    let found = error.label();
     ensure!(
         found == label,
         "the error of {request} names {found:?} instead of {label:?}."
@@ -199,7 +200,8 @@ pub(super) fn failed<T>(
 /// Checks the remaining time of a key. Its TTL was set at most `elapsed` ago.
 pub(super) fn plausible(remaining: Duration, ttl: Ttl, elapsed: Duration) -> RuleResult {
     let ttl = ttl.get();
-    let (least, most) = (ttl.saturating_sub(elapsed + PRECISION), ttl + PRECISION);
+    let least = ttl.saturating_sub(elapsed + PRECISION);
+    let most = ttl + PRECISION;
     ensure!(
         (least..=most).contains(&remaining),
         "at most {elapsed:?} after the TTL was set to {ttl:?}, {remaining:?} remained."

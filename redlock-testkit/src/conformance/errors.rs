@@ -10,7 +10,9 @@ use super::context::{
 use crate::NodeExt;
 
 pub(super) async fn unsupported_requests_are_rejected(context: &Context<'_>) -> RuleResult {
-    let (node, name, mine) = (&context.node, resource("r"), token("mine"));
+    let node = &context.node;
+    let name = resource("r");
+    let mine = token("mine");
     context.acquire(&name, &mine).await?;
     if !node.info().supports(Capability::Fencing) {
         unsupported(
@@ -75,7 +77,8 @@ pub(super) async fn a_key_of_other_data_is_an_error(context: &Context<'_>) -> Ru
 }
 
 pub(super) async fn an_unreachable_store_is_an_error(context: &Context<'_>) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     context.acquire(&name, &mine).await?;
     let new = context.subject.open().await;
     context.subject.take_away().await?;
@@ -103,8 +106,11 @@ pub(super) async fn errors_contain_the_label(context: &Context<'_>) -> RuleResul
 }
 
 pub(super) async fn lost_scripts_are_loaded_again(context: &Context<'_>) -> RuleResult {
-    let (node, subject) = (&context.node, context.subject);
-    let (name, mine, theirs) = (resource("r"), token("mine"), token("theirs"));
+    let node = &context.node;
+    let subject = context.subject;
+    let name = resource("r");
+    let mine = token("mine");
+    let theirs = token("theirs");
     context.acquire(&name, &mine).await?;
     node.release(&name, &mine).await?;
     subject.forget_prepared().await?;
@@ -120,7 +126,8 @@ pub(super) async fn lost_scripts_are_loaded_again(context: &Context<'_>) -> Rule
 }
 
 pub(super) async fn a_closed_connection_is_replaced(context: &Context<'_>) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     context.acquire(&name, &mine).await?;
     context.subject.cut_connections().await?;
     // Requests on the old connection may fail.
@@ -138,7 +145,8 @@ pub(super) async fn a_closed_connection_is_replaced(context: &Context<'_>) -> Ru
 
 /// Errors of the node, in all situations that the subject can cause.
 pub(super) async fn some_errors(context: &Context<'_>) -> RuleResult<Vec<NodeError>> {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     let foreign = context.subject.put_foreign(&name).await;
     let mut found = Vec::new();
     if foreign.is_ok() {

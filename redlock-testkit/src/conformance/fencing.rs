@@ -26,7 +26,8 @@ pub(super) async fn each_new_holder_increases_the_counter(context: &Context<'_>)
 }
 
 pub(super) async fn a_repeated_acquire_keeps_the_counter(context: &Context<'_>) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     let first = acquire(context, &name, &mine, Fence::default()).await?;
     for fence in [Fence::default(), first, after(first, 7)] {
         let again = acquire(context, &name, &mine, fence).await?;
@@ -45,7 +46,8 @@ pub(super) async fn a_repeated_acquire_keeps_the_counter(context: &Context<'_>) 
 }
 
 pub(super) async fn a_refusal_contains_the_counter(context: &Context<'_>) -> RuleResult {
-    let (name, theirs) = (resource("r"), token("theirs"));
+    let name = resource("r");
+    let theirs = token("theirs");
     for _ in 0..2 {
         let counter = acquire(context, &name, &theirs, Fence::default()).await?;
         expect_counter(context, &name, counter).await?;
@@ -56,7 +58,8 @@ pub(super) async fn a_refusal_contains_the_counter(context: &Context<'_>) -> Rul
 }
 
 pub(super) async fn the_counter_outlives_the_lock(context: &Context<'_>) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     let first = acquire_for(context, &name, &mine, Fence::default(), millis(30)).await?;
     context.wait_until_free(&name).await?;
     let second = acquire(context, &name, &mine, Fence::default()).await?;
@@ -76,7 +79,8 @@ pub(super) async fn the_counter_outlives_the_lock(context: &Context<'_>) -> Rule
 
 /// The store's clock cannot be read directly, so the check assumes that it is roughly correct.
 pub(super) async fn a_new_counter_starts_from_the_clock(context: &Context<'_>) -> RuleResult {
-    let (mine, start) = (token("mine"), context.now());
+    let mine = token("mine");
+    let start = context.now();
     let first = acquire(context, &resource("first"), &mine, Fence::default()).await?;
     ensure!(
         (YEAR_2001..YEAR_2200).contains(&first.get()),
@@ -98,7 +102,8 @@ pub(super) async fn a_new_counter_starts_from_the_clock(context: &Context<'_>) -
 }
 
 pub(super) async fn the_counter_exceeds_the_requested_fence(context: &Context<'_>) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     let first = acquire(context, &name, &mine, Fence::default()).await?;
     release(context, &name, &mine).await?;
     let larger = after(first, 1_000_000_000);
@@ -113,7 +118,8 @@ pub(super) async fn the_counter_exceeds_the_requested_fence(context: &Context<'_
         third == after(second, 1),
         "a smaller fence changed {second} to {third}."
     );
-    let (new, larger) = (resource("new"), after(first, 2_000_000_000));
+    let new = resource("new");
+    let larger = after(first, 2_000_000_000);
     let fourth = acquire(context, &new, &mine, larger).await?;
     ensure!(
         fourth == after(larger, 1),
@@ -123,7 +129,8 @@ pub(super) async fn the_counter_exceeds_the_requested_fence(context: &Context<'_
 }
 
 pub(super) async fn a_fence_in_the_far_future_is_ignored(context: &Context<'_>) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     let first = acquire(context, &name, &mine, Fence::default()).await?;
     let mut last = first;
     for fence in [Fence::MAX, Fence::MAX.before(), after(first, 2 * DAY)] {
@@ -139,7 +146,8 @@ pub(super) async fn a_fence_in_the_far_future_is_ignored(context: &Context<'_>) 
 }
 
 pub(super) async fn raise_fence_returns_the_counter(context: &Context<'_>) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     let first = acquire(context, &name, &mine, Fence::default()).await?;
     let high = after(first, 1000);
     for (fence, expected) in [
@@ -161,7 +169,9 @@ pub(super) async fn raise_fence_returns_the_counter(context: &Context<'_>) -> Ru
 }
 
 pub(super) async fn raise_fence_needs_the_holders_token(context: &Context<'_>) -> RuleResult {
-    let (name, mine, theirs) = (resource("r"), token("mine"), token("theirs"));
+    let name = resource("r");
+    let mine = token("mine");
+    let theirs = token("theirs");
     let first = acquire(context, &name, &theirs, Fence::default()).await?;
     let high = after(first, 1000);
     refused(context.node.raise_fence(&name, &mine, high).await?)?;
@@ -184,7 +194,8 @@ pub(super) async fn raise_fence_needs_the_holders_token(context: &Context<'_>) -
 pub(super) async fn counters_are_raised_exactly_and_within_a_limit(
     context: &Context<'_>,
 ) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     let first = acquire(context, &name, &mine, Fence::default()).await?;
     let high = after(first, 2 * DAY + 3);
     for fence in [high.before().before(), high] {
@@ -203,7 +214,9 @@ pub(super) async fn counters_are_raised_exactly_and_within_a_limit(
 }
 
 pub(super) async fn fenced_and_plain_locks_exclude_each_other(context: &Context<'_>) -> RuleResult {
-    let (node, mine, theirs) = (&context.node, token("mine"), token("theirs"));
+    let node = &context.node;
+    let mine = token("mine");
+    let theirs = token("theirs");
     let plain = resource("plain");
     context.acquire(&plain, &theirs).await?;
     refused(
@@ -234,7 +247,8 @@ pub(super) async fn fenced_and_plain_locks_exclude_each_other(context: &Context<
 
 /// Uses resource names that could collide with the key of another resource's counter.
 pub(super) async fn each_resource_has_its_own_counter(context: &Context<'_>) -> RuleResult {
-    let (mine, first) = (token("mine"), resource("r"));
+    let mine = token("mine");
+    let first = resource("r");
     let counter = acquire(context, &first, &mine, Fence::default()).await?;
     let high = after(counter, DAY / 2);
     context.node.raise_fence(&first, &mine, high).await?;
@@ -264,7 +278,8 @@ pub(super) async fn no_two_holders_have_the_same_fence(context: &Context<'_>) ->
         async move {
             let mut fences = Vec::new();
             for round in 0..20 {
-                let (name, mine) = (resource("r"), token(format!("{worker} {round}")));
+                let name = resource("r");
+                let mine = token(format!("{worker} {round}"));
                 let vote = node
                     .acquire_fenced(&name, &mine, *MINUTE, Fence::default())
                     .await?;
@@ -277,7 +292,8 @@ pub(super) async fn no_two_holders_have_the_same_fence(context: &Context<'_>) ->
         }
         .boxed()
     });
-    let (mut all, mut count) = (BTreeSet::new(), 0);
+    let mut all = BTreeSet::new();
+    let mut count = 0;
     for fences in context.join_all(workers).await? {
         for fence in fences? {
             count += 1;
@@ -297,7 +313,9 @@ pub(super) async fn no_two_holders_have_the_same_fence(context: &Context<'_>) ->
 pub(super) async fn a_fenced_acquire_of_other_data_is_an_error(
     context: &Context<'_>,
 ) -> RuleResult {
-    let (node, name, mine) = (&context.node, resource("foreign"), token("mine"));
+    let node = &context.node;
+    let name = resource("foreign");
+    let mine = token("mine");
     context.subject.put_foreign(&name).await?;
     let before = context.subject.read_foreign(&name).await?;
     let acquired = node
@@ -320,7 +338,9 @@ pub(super) async fn a_fenced_acquire_of_other_data_is_an_error(
 pub(super) async fn fencing_on_an_unreachable_store_is_an_error(
     context: &Context<'_>,
 ) -> RuleResult {
-    let (node, name, mine) = (&context.node, resource("r"), token("mine"));
+    let node = &context.node;
+    let name = resource("r");
+    let mine = token("mine");
     let first = acquire(context, &name, &mine, Fence::default()).await?;
     context.subject.take_away().await?;
     failed(
@@ -387,7 +407,8 @@ async fn raise(
 
 /// Checks the counter in a refusal.
 async fn expect_counter(context: &Context<'_>, name: &Resource, expected: Fence) -> RuleResult {
-    let (node, other) = (&context.node, token("another"));
+    let node = &context.node;
+    let other = token("another");
     match node
         .acquire_fenced(name, &other, *MINUTE, Fence::default())
         .await?

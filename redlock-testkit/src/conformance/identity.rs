@@ -118,7 +118,8 @@ pub(super) async fn no_credentials_are_shown(context: &Context<'_>) -> RuleResul
 }
 
 pub(super) async fn the_label_is_stable(context: &Context<'_>) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     let label = context.node.label().to_owned();
     ensure!(!label.is_empty(), "the label is empty.");
     context.acquire(&name, &mine).await?;
@@ -137,7 +138,9 @@ pub(super) async fn the_label_is_stable(context: &Context<'_>) -> RuleResult {
 }
 
 pub(super) async fn all_nodes_of_a_store_have_the_same_locks(context: &Context<'_>) -> RuleResult {
-    let (name, mine, theirs) = (resource("r"), token("mine"), token("theirs"));
+    let name = resource("r");
+    let mine = token("mine");
+    let theirs = token("theirs");
     let other = context.subject.open().await;
     context.acquire(&name, &mine).await?;
     refused(other.acquire(&name, &theirs, *MINUTE).await?)?;
@@ -152,7 +155,8 @@ pub(super) async fn all_nodes_of_a_store_have_the_same_locks(context: &Context<'
 
 pub(super) async fn nodes_of_one_store_have_the_same_id(context: &Context<'_>) -> RuleResult {
     let other = context.subject.open().await;
-    let (id, same) = (identify(&context.node).await?, identify(&other).await?);
+    let id = identify(&context.node).await?;
+    let same = identify(&other).await?;
     ensure!(
         id == same,
         "two nodes of one store have the server ids {id:?} and {same:?}."
@@ -175,7 +179,8 @@ pub(super) async fn nodes_of_different_stores_have_different_ids(
 
 /// The server id of a node, which the node may only know after its first request.
 async fn identify(node: &Arc<dyn LockNode>) -> RuleResult<Option<ServerId>> {
-    let (name, mine) = (resource("identify"), token("mine"));
+    let name = resource("identify");
+    let mine = token("mine");
     node.acquire(&name, &mine, *MINUTE).await?;
     node.release(&name, &mine).await?;
     Ok(node.info().server_id())

@@ -11,14 +11,16 @@ use super::context::{
 use crate::NodeExt;
 
 pub(super) async fn a_free_resource_is_granted(context: &Context<'_>) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     context.acquire(&name, &mine).await?;
     context.expect_held(&name, &mine).await?;
     Ok(())
 }
 
 pub(super) async fn a_repeated_acquire_is_granted(context: &Context<'_>) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     context.acquire(&name, &mine).await?;
     for _ in 0..2 {
         let vote = context.node.acquire(&name, &mine, *MINUTE).await?;
@@ -29,12 +31,15 @@ pub(super) async fn a_repeated_acquire_is_granted(context: &Context<'_>) -> Rule
 }
 
 pub(super) async fn a_repeated_acquire_keeps_the_expiry(context: &Context<'_>) -> RuleResult {
-    let (name, mine, start) = (resource("shorter"), token("mine"), context.now());
+    let name = resource("shorter");
+    let mine = token("mine");
+    let start = context.now();
     context.acquire(&name, &mine).await?;
     context.node.acquire(&name, &mine, millis(1)).await?;
     context.sleep(Duration::from_millis(20)).await;
     if let Some(remaining) = context.expect_held(&name, &mine).await? {
-        let (enough, passed) = (MINUTE.get() / 2, context.now().since(start));
+        let enough = MINUTE.get() / 2;
+        let passed = context.now().since(start);
         ensure!(
             remaining > enough || passed > enough,
             "{remaining:?} remained."
@@ -43,7 +48,8 @@ pub(super) async fn a_repeated_acquire_keeps_the_expiry(context: &Context<'_>) -
 
     let first = millis(300);
     for attempt in 0..ATTEMPTS {
-        let (name, start) = (resource(format!("longer {attempt}")), context.now());
+        let name = resource(format!("longer {attempt}"));
+        let start = context.now();
         context.acquire_for(&name, &mine, first).await?;
         context.node.acquire(&name, &mine, *HOUR).await?;
         // On a slow machine, the lock may have expired between the two acquires. The second one
@@ -59,7 +65,8 @@ pub(super) async fn a_repeated_acquire_keeps_the_expiry(context: &Context<'_>) -
 }
 
 pub(super) async fn an_acquire_of_a_held_lock_is_refused(context: &Context<'_>) -> RuleResult {
-    let (name, theirs) = (resource("r"), token("theirs"));
+    let name = resource("r");
+    let theirs = token("theirs");
     context.acquire(&name, &theirs).await?;
     for other in SIMILAR_TO_THEIRS {
         refused(context.node.acquire(&name, &token(other), *MINUTE).await?)?;
@@ -69,7 +76,8 @@ pub(super) async fn an_acquire_of_a_held_lock_is_refused(context: &Context<'_>) 
 }
 
 pub(super) async fn a_refusal_contains_the_remaining_time(context: &Context<'_>) -> RuleResult {
-    let (name, start) = (resource("r"), context.now());
+    let name = resource("r");
+    let start = context.now();
     context.acquire(&name, &token("theirs")).await?;
     for pause in [0, 10].map(Duration::from_millis) {
         context.sleep(pause).await;
@@ -89,7 +97,8 @@ pub(super) async fn a_refusal_contains_the_remaining_time(context: &Context<'_>)
 }
 
 pub(super) async fn an_expired_lock_can_be_acquired(context: &Context<'_>) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     context
         .acquire_for(&name, &token("theirs"), millis(30))
         .await?;
@@ -102,10 +111,8 @@ pub(super) async fn an_expired_lock_can_be_acquired(context: &Context<'_>) -> Ru
 pub(super) async fn a_lock_exists_for_its_whole_ttl(context: &Context<'_>) -> RuleResult {
     let mine = token("mine");
     for nanos in [1_000_000, 1_000_001, 20_000_000, 60_500_001] {
-        let (name, ttl) = (
-            resource(format!("{nanos}")),
-            ttl(Duration::from_nanos(nanos)),
-        );
+        let name = resource(format!("{nanos}"));
+        let ttl = ttl(Duration::from_nanos(nanos));
         // Read the clock before sending the request, so that the TTL cannot start before `start`.
         let start = context.now();
         context.acquire_for(&name, &mine, ttl).await?;
@@ -118,7 +125,8 @@ pub(super) async fn a_lock_exists_for_its_whole_ttl(context: &Context<'_>) -> Ru
     }
     // An error proportional to the TTL is too small to see with a short TTL. Check the remaining
     // time of a long one instead.
-    let (name, start) = (resource("long"), context.now());
+    let name = resource("long");
+    let start = context.now();
     context.acquire_for(&name, &mine, *HOUR).await?;
     match context.expect_held(&name, &mine).await? {
         Some(remaining) => plausible(remaining, *HOUR, context.now().since(start)),
@@ -140,7 +148,8 @@ pub(super) async fn a_lock_expires_after_its_ttl(context: &Context<'_>) -> RuleR
 pub(super) async fn the_longest_ttl_is_supported(context: &Context<'_>) -> RuleResult {
     let mine = token("mine");
     for extends in [false, true] {
-        let (name, start) = (resource(format!("{extends}")), context.now());
+        let name = resource(format!("{extends}"));
+        let start = context.now();
         if extends {
             context.acquire(&name, &mine).await?;
             granted(
@@ -159,9 +168,12 @@ pub(super) async fn the_longest_ttl_is_supported(context: &Context<'_>) -> RuleR
 }
 
 pub(super) async fn an_extension_lengthens_the_lock(context: &Context<'_>) -> RuleResult {
-    let (mine, first, longer) = (token("mine"), millis(500), millis(800));
+    let mine = token("mine");
+    let first = millis(500);
+    let longer = millis(800);
     for attempt in 0..ATTEMPTS {
-        let (name, start) = (resource(format!("{attempt}")), context.now());
+        let name = resource(format!("{attempt}"));
+        let start = context.now();
         context.acquire_for(&name, &mine, first).await?;
         let extended = context.now();
         let vote = context.node.extend(&name, &mine, longer).await?;
@@ -182,14 +194,17 @@ pub(super) async fn an_extension_lengthens_the_lock(context: &Context<'_>) -> Ru
 }
 
 pub(super) async fn an_extension_never_shortens_the_lock(context: &Context<'_>) -> RuleResult {
-    let (name, mine, start) = (resource("r"), token("mine"), context.now());
+    let name = resource("r");
+    let mine = token("mine");
+    let start = context.now();
     context.acquire(&name, &mine).await?;
     for less in [1_000, 1] {
         let vote = context.node.extend(&name, &mine, millis(less)).await?;
         granted("a shorter extension", vote)?;
         context.sleep(Duration::from_millis(20)).await;
         if let Some(remaining) = context.expect_held(&name, &mine).await? {
-            let (enough, passed) = (MINUTE.get() / 2, context.now().since(start));
+            let enough = MINUTE.get() / 2;
+            let passed = context.now().since(start);
             ensure!(
                 remaining > enough || passed > enough,
                 "{remaining:?} remained."
@@ -197,7 +212,8 @@ pub(super) async fn an_extension_never_shortens_the_lock(context: &Context<'_>) 
         }
     }
     // In any order of TTLs, the expiry never moves to an earlier time.
-    let (mut latest, mut random) = (start, 0x9e37_79b9_7f4a_7c15_u64);
+    let mut latest = start;
+    let mut random = 0x9e37_79b9_7f4a_7c15_u64;
     for _ in 0..50 {
         // A fixed xorshift sequence of TTLs between one millisecond and ten minutes.
         random ^= random << 13;
@@ -218,7 +234,8 @@ pub(super) async fn an_extension_never_shortens_the_lock(context: &Context<'_>) 
 }
 
 pub(super) async fn an_extension_never_creates_a_lock(context: &Context<'_>) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     let vote = context.node.extend(&name, &mine, *MINUTE).await?;
     ensure!(
         vote == Vote::not_held(),
@@ -228,7 +245,8 @@ pub(super) async fn an_extension_never_creates_a_lock(context: &Context<'_>) -> 
 }
 
 pub(super) async fn an_extension_needs_the_holders_token(context: &Context<'_>) -> RuleResult {
-    let (mine, theirs) = (token("mine"), token("theirs"));
+    let mine = token("mine");
+    let theirs = token("theirs");
     let name = resource("a minute");
     context.acquire(&name, &theirs).await?;
     refused(context.node.extend(&name, &mine, *HOUR).await?)?;
@@ -242,7 +260,8 @@ pub(super) async fn an_extension_needs_the_holders_token(context: &Context<'_>) 
 }
 
 pub(super) async fn an_expired_lock_cannot_be_extended(context: &Context<'_>) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     context.acquire_for(&name, &mine, millis(5)).await?;
     context.wait_until_free(&name).await?;
     let vote = context.node.extend(&name, &mine, *MINUTE).await?;
@@ -254,7 +273,8 @@ pub(super) async fn an_expired_lock_cannot_be_extended(context: &Context<'_>) ->
 }
 
 pub(super) async fn an_extension_adds_no_expiry(context: &Context<'_>) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     context.subject.put_endless(&name, &mine).await?;
     granted(
         "an extension",
@@ -270,7 +290,8 @@ pub(super) async fn an_extension_adds_no_expiry(context: &Context<'_>) -> RuleRe
 }
 
 pub(super) async fn a_released_lock_is_free(context: &Context<'_>) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     context.acquire(&name, &mine).await?;
     granted("a release", context.node.release(&name, &mine).await?)?;
     context.expect_free(&name).await?;
@@ -278,7 +299,8 @@ pub(super) async fn a_released_lock_is_free(context: &Context<'_>) -> RuleResult
 }
 
 pub(super) async fn a_release_needs_the_holders_token(context: &Context<'_>) -> RuleResult {
-    let (name, theirs) = (resource("r"), token("theirs"));
+    let name = resource("r");
+    let theirs = token("theirs");
     context.acquire(&name, &theirs).await?;
     for other in SIMILAR_TO_THEIRS {
         refused(context.node.release(&name, &token(other)).await?)?;
@@ -288,7 +310,9 @@ pub(super) async fn a_release_needs_the_holders_token(context: &Context<'_>) -> 
 }
 
 pub(super) async fn a_release_of_a_free_lock_is_refused(context: &Context<'_>) -> RuleResult {
-    let (free, expired, mine) = (resource("free"), resource("expired"), token("mine"));
+    let free = resource("free");
+    let expired = resource("expired");
+    let mine = token("mine");
     context.acquire_for(&expired, &mine, millis(5)).await?;
     context.wait_until_free(&expired).await?;
     for name in [free, expired] {
@@ -302,7 +326,8 @@ pub(super) async fn a_release_of_a_free_lock_is_refused(context: &Context<'_>) -
 }
 
 pub(super) async fn a_second_release_is_refused(context: &Context<'_>) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     context.acquire(&name, &mine).await?;
     context.node.release(&name, &mine).await?;
     let vote = context.node.release(&name, &mine).await?;
@@ -314,7 +339,8 @@ pub(super) async fn a_second_release_is_refused(context: &Context<'_>) -> RuleRe
 }
 
 pub(super) async fn an_inspection_returns_the_token(context: &Context<'_>) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     context.expect_free(&name).await?;
     context.acquire(&name, &mine).await?;
     context.expect_held(&name, &mine).await?;
@@ -323,7 +349,9 @@ pub(super) async fn an_inspection_returns_the_token(context: &Context<'_>) -> Ru
 }
 
 pub(super) async fn an_inspection_returns_the_remaining_time(context: &Context<'_>) -> RuleResult {
-    let (name, mine, start) = (resource("r"), token("mine"), context.now());
+    let name = resource("r");
+    let mine = token("mine");
+    let start = context.now();
     context.acquire(&name, &mine).await?;
     let first = context
         .expect_held(&name, &mine)
@@ -344,7 +372,9 @@ pub(super) async fn an_inspection_returns_the_remaining_time(context: &Context<'
 }
 
 pub(super) async fn an_inspection_changes_nothing(context: &Context<'_>) -> RuleResult {
-    let (free, name, mine) = (resource("free"), resource("r"), token("mine"));
+    let free = resource("free");
+    let name = resource("r");
+    let mine = token("mine");
     context.acquire(&name, &mine).await?;
     for _ in 0..3 {
         context.expect_free(&free).await?;

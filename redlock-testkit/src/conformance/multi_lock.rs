@@ -18,7 +18,10 @@ use super::context::{
 use crate::NodeExt;
 
 pub(super) async fn several_resources_are_acquired_together(context: &Context<'_>) -> RuleResult {
-    let (node, mine, theirs, all) = (&context.node, token("mine"), token("theirs"), set("abc"));
+    let node = &context.node;
+    let mine = token("mine");
+    let theirs = token("theirs");
+    let all = set("abc");
     granted("an acquire", node.acquire(&all, &mine, *MINUTE).await?)?;
     for name in &all {
         context.expect_held(name, &mine).await?;
@@ -39,7 +42,10 @@ pub(super) async fn several_resources_are_acquired_together(context: &Context<'_
 pub(super) async fn several_resources_are_acquired_all_or_none(
     context: &Context<'_>,
 ) -> RuleResult {
-    let (node, mine, theirs, all) = (&context.node, token("mine"), token("theirs"), set("abc"));
+    let node = &context.node;
+    let mine = token("mine");
+    let theirs = token("theirs");
+    let all = set("abc");
     for taken in &all {
         let before = context.now();
         context.acquire(taken, &theirs).await?;
@@ -58,7 +64,10 @@ pub(super) async fn several_resources_are_acquired_all_or_none(
 pub(super) async fn a_repeated_acquire_of_several_keeps_their_expiry(
     context: &Context<'_>,
 ) -> RuleResult {
-    let (node, mine, some, all) = (&context.node, token("mine"), set("ab"), set("abc"));
+    let node = &context.node;
+    let mine = token("mine");
+    let some = set("ab");
+    let all = set("abc");
     granted("an acquire", node.acquire(&some, &mine, *MINUTE).await?)?;
     granted(
         "a repeated acquire",
@@ -83,7 +92,9 @@ pub(super) async fn a_repeated_acquire_of_several_keeps_their_expiry(
 }
 
 pub(super) async fn an_extension_lengthens_all_resources(context: &Context<'_>) -> RuleResult {
-    let (node, mine, all) = (&context.node, token("mine"), set("abc"));
+    let node = &context.node;
+    let mine = token("mine");
+    let all = set("abc");
     granted("an acquire", node.acquire(&all, &mine, *MINUTE).await?)?;
     for (ttl, request) in [(*HOUR, "an extension"), (*MINUTE, "a shorter extension")] {
         granted(request, node.extend(&all, &mine, ttl).await?)?;
@@ -103,7 +114,10 @@ pub(super) async fn an_extension_lengthens_all_resources(context: &Context<'_>) 
 pub(super) async fn several_resources_are_extended_all_or_none(
     context: &Context<'_>,
 ) -> RuleResult {
-    let (node, mine, theirs, all) = (&context.node, token("mine"), token("theirs"), set("abc"));
+    let node = &context.node;
+    let mine = token("mine");
+    let theirs = token("theirs");
+    let all = set("abc");
     for gap in &all {
         node.acquire(&all, &mine, *MINUTE).await?;
         granted(
@@ -137,7 +151,10 @@ pub(super) async fn several_resources_are_extended_all_or_none(
 pub(super) async fn a_release_of_several_frees_those_that_are_held(
     context: &Context<'_>,
 ) -> RuleResult {
-    let (node, mine, theirs, all) = (&context.node, token("mine"), token("theirs"), set("abc"));
+    let node = &context.node;
+    let mine = token("mine");
+    let theirs = token("theirs");
+    let all = set("abc");
     granted("an acquire", node.acquire(&all, &mine, *MINUTE).await?)?;
     granted("a release", node.release(&all, &mine).await?)?;
     let vote = node.release(&all, &mine).await?;
@@ -166,10 +183,13 @@ pub(super) async fn locks_with_a_common_resource_exclude_each_other(
     // The current number of holders of the resources a, b and c.
     let holders: Arc<[AtomicUsize; 3]> = Arc::default();
     let workers = (0..10).map(|number| {
-        let (node, holders) = (Arc::clone(&nodes[number % 2]), Arc::clone(&holders));
+        let node = Arc::clone(&nodes[number % 2]);
+        let holders = Arc::clone(&holders);
         let letters = ["ab", "bc", "ca", "abc", "b"][number % 5];
         async move {
-            let (wanted, mut most, mut grants) = (set(letters), 0, 0);
+            let wanted = set(letters);
+            let mut most = 0;
+            let mut grants = 0;
             let counts = || {
                 letters
                     .bytes()
@@ -207,8 +227,11 @@ pub(super) async fn locks_with_a_common_resource_exclude_each_other(
 }
 
 pub(super) async fn names_of_several_resources_are_kept_apart(context: &Context<'_>) -> RuleResult {
-    let (node, mine, theirs) = (&context.node, token("mine"), token("theirs"));
-    let (first, second) = (named(["{s}a", "{s}bc"]), named(["{s}ab", "{s}c"]));
+    let node = &context.node;
+    let mine = token("mine");
+    let theirs = token("theirs");
+    let first = named(["{s}a", "{s}bc"]);
+    let second = named(["{s}ab", "{s}c"]);
     granted("an acquire", node.acquire(&first, &mine, *MINUTE).await?)?;
     granted(
         "an acquire of other resources",
@@ -225,7 +248,9 @@ pub(super) async fn names_of_several_resources_are_kept_apart(context: &Context<
 pub(super) async fn other_data_among_several_resources_is_an_error(
     context: &Context<'_>,
 ) -> RuleResult {
-    let (node, mine, all) = (&context.node, token("mine"), set("abc"));
+    let node = &context.node;
+    let mine = token("mine");
+    let all = set("abc");
     let [first, foreign, last] = all.as_slice() else {
         return Ok(());
     };
@@ -261,7 +286,8 @@ pub(super) async fn other_data_among_several_resources_is_an_error(
 pub(super) async fn a_dropped_acquire_of_several_does_not_overtake_its_release(
     context: &Context<'_>,
 ) -> RuleResult {
-    let (node, all) = (&context.node, set("abc"));
+    let node = &context.node;
+    let all = set("abc");
     for polls in 0..MOST_POLLS {
         let mine = token(format!("{polls}"));
         let acquire = node.acquire(&all, &mine, *MINUTE);
@@ -282,7 +308,9 @@ pub(super) async fn a_dropped_acquire_of_several_does_not_overtake_its_release(
 pub(super) async fn several_resources_on_an_unreachable_store_are_an_error(
     context: &Context<'_>,
 ) -> RuleResult {
-    let (node, mine, all) = (&context.node, token("mine"), set("abc"));
+    let node = &context.node;
+    let mine = token("mine");
+    let all = set("abc");
     granted("an acquire", node.acquire(&all, &mine, *MINUTE).await?)?;
     context.subject.take_away().await?;
     failed(node, "an acquire", node.acquire(&all, &mine, *MINUTE).await)?;

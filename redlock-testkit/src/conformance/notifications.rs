@@ -10,7 +10,9 @@ use super::{
 use crate::NodeExt;
 
 pub(super) async fn a_release_with_notification_releases(context: &Context<'_>) -> RuleResult {
-    let (node, name, mine) = (&context.node, resource("r"), token("mine"));
+    let node = &context.node;
+    let name = resource("r");
+    let mine = token("mine");
     context.acquire(&name, &mine).await?;
     refused(node.release_and_notify(&name, &token("theirs")).await?)?;
     context.expect_held(&name, &mine).await?;
@@ -45,7 +47,9 @@ pub(super) async fn a_release_notifies_subscribers(context: &Context<'_>) -> Rul
 
 pub(super) async fn a_refused_release_notifies_nobody(context: &Context<'_>) -> RuleResult {
     context.subject.notifies_only_on_request()?;
-    let (node, name, mine) = (&context.node, resource("r"), token("mine"));
+    let node = &context.node;
+    let name = resource("r");
+    let mine = token("mine");
     let mut subscriber = TestSubscriber::new(node, &name).await?;
     let mut barrier = DeliveryBarrier::new(context).await?;
     node.release_and_notify(&name, &mine).await?;
@@ -65,7 +69,8 @@ pub(super) async fn a_refused_release_notifies_nobody(context: &Context<'_>) -> 
 
 pub(super) async fn a_silent_release_notifies_nobody(context: &Context<'_>) -> RuleResult {
     context.subject.notifies_only_on_request()?;
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     let mut subscriber = TestSubscriber::new(&context.node, &name).await?;
     let mut barrier = DeliveryBarrier::new(context).await?;
     context.acquire(&name, &mine).await?;
@@ -110,7 +115,8 @@ pub(super) async fn notifications_are_separate_for_each_resource(
 }
 
 pub(super) async fn all_subscribers_are_notified(context: &Context<'_>) -> RuleResult {
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     let other = context.subject.open().await;
     let mut subscribers = Vec::new();
     for node in [&context.node, &context.node, &other, &other] {
@@ -126,7 +132,9 @@ pub(super) async fn all_subscribers_are_notified(context: &Context<'_>) -> RuleR
 pub(super) async fn a_release_of_several_resources_notifies_for_each(
     context: &Context<'_>,
 ) -> RuleResult {
-    let (node, mine, all) = (&context.node, token("mine"), set("abc"));
+    let node = &context.node;
+    let mine = token("mine");
+    let all = set("abc");
     let mut subscribers = Vec::new();
     for name in &all {
         subscribers.push(TestSubscriber::new(node, name).await?);

@@ -12,7 +12,9 @@ use super::context::{
 use crate::NodeExt;
 
 pub(super) async fn nothing_is_granted_in_quarantine(context: &Context<'_>) -> RuleResult {
-    let (name, mine, max_ttl) = (resource("r"), token("mine"), millis(MAX_TTL));
+    let name = resource("r");
+    let mine = token("mine");
+    let max_ttl = millis(MAX_TTL);
     let mut attempts = 0;
     let (node, before, opened, remaining) = loop {
         let before = context.now();
@@ -72,7 +74,9 @@ pub(super) async fn nothing_is_granted_in_quarantine(context: &Context<'_>) -> R
 pub(super) async fn a_ttl_longer_than_the_quarantine_is_rejected(
     context: &Context<'_>,
 ) -> RuleResult {
-    let (name, mine, longer) = (resource("r"), token("mine"), millis(MAX_TTL + 1));
+    let name = resource("r");
+    let mine = token("mine");
+    let longer = millis(MAX_TTL + 1);
     let node = context.subject.open_in_quarantine(millis(MAX_TTL)).await?;
     rejected("an acquire", node.acquire(&name, &mine, longer).await)?;
     rejected("an extension", node.extend(&name, &mine, longer).await)?;

@@ -43,7 +43,8 @@ pub(super) async fn a_release_reserves_the_lock_for_the_smallest_ticket(
 }
 
 pub(super) async fn a_reservation_is_not_a_lock(context: &Context<'_>) -> RuleResult {
-    let (node, name) = (&context.node, reserve(context, &[1]).await?);
+    let node = &context.node;
+    let name = reserve(context, &[1]).await?;
     let without_ticket = node.acquire(&name, &token("theirs"), *MINUTE).await?;
     for vote in [
         without_ticket,
@@ -104,7 +105,8 @@ pub(super) async fn a_claim_gets_the_whole_ttl(context: &Context<'_>) -> RuleRes
 }
 
 pub(super) async fn a_claim_increments_the_counter(context: &Context<'_>) -> RuleResult {
-    let (node, name) = (&context.node, resource("r"));
+    let node = &context.node;
+    let name = resource("r");
     let first = node
         .acquire_fenced(&name, &token("holder"), *MINUTE, Fence::default())
         .await?;
@@ -167,7 +169,8 @@ pub(super) async fn an_expired_reservation_clears_the_queue(context: &Context<'_
 
 pub(super) async fn leaving_passes_the_reservation_on(context: &Context<'_>) -> RuleResult {
     let name = reserve(context, &[1, 2, 3]).await?;
-    let (node, names) = (&context.node, ResourceSet::from(&name));
+    let node = &context.node;
+    let names = ResourceSet::from(&name);
     let mut subscriber = TestSubscriber::new(node, &name).await?;
     node.leave_queue(&names, ticket(2)).await?;
     expect_reserved(context, &name, 1).await?;
@@ -223,7 +226,8 @@ pub(super) async fn a_full_queue_keeps_the_smallest_tickets(context: &Context<'_
 pub(super) async fn a_ticket_waits_for_each_of_several_resources(
     context: &Context<'_>,
 ) -> RuleResult {
-    let (all, holder) = (set("ab"), token("holder"));
+    let all = set("ab");
+    let holder = token("holder");
     for name in &all {
         context.acquire(name, &holder).await?;
     }
@@ -246,7 +250,8 @@ pub(super) async fn a_ticket_waits_for_each_of_several_resources(
 }
 
 pub(super) async fn a_reset_clears_the_queue(context: &Context<'_>) -> RuleResult {
-    let (node, name) = (&context.node, line_up(context, &[1, 2]).await?);
+    let node = &context.node;
+    let name = line_up(context, &[1, 2]).await?;
     let waiting = list_waiting(context).await?;
     ensure!(
         waiting == [2],

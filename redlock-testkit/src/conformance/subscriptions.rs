@@ -111,7 +111,9 @@ pub(super) async fn dropping_a_stream_ends_its_subscription(context: &Context<'_
 pub(super) async fn dropping_a_stream_ends_no_other_subscription(
     context: &Context<'_>,
 ) -> RuleResult {
-    let (node, name, other_name) = (&context.node, resource("r"), resource("other"));
+    let node = &context.node;
+    let name = resource("r");
+    let other_name = resource("other");
     let dropped = TestSubscriber::new(node, &name).await?;
     let mut same = TestSubscriber::new(node, &name).await?;
     let mut other = TestSubscriber::new(node, &other_name).await?;
@@ -144,7 +146,9 @@ pub(super) async fn a_dropped_subscribe_leaves_no_subscription(
 pub(super) async fn a_slow_subscriber_gets_at_least_one_notification(
     context: &Context<'_>,
 ) -> RuleResult {
-    let (node, name, mine) = (&context.node, resource("r"), token("mine"));
+    let node = &context.node;
+    let name = resource("r");
+    let mine = token("mine");
     let mut slow = TestSubscriber::new(node, &name).await?;
     let mut barrier = DeliveryBarrier::new(context).await?;
     for _ in 0..MANY {
@@ -162,7 +166,8 @@ pub(super) async fn a_slow_subscriber_gets_at_least_one_notification(
 }
 
 pub(super) async fn a_stream_ends_with_its_connection(context: &Context<'_>) -> RuleResult {
-    let (node, name) = (&context.node, resource("r"));
+    let node = &context.node;
+    let name = resource("r");
     let mut subscriber = TestSubscriber::new(node, &name).await?;
     if context.subject.cut_connections().await.is_err() {
         context.subject.take_away().await?;
@@ -196,7 +201,9 @@ pub(super) async fn a_stream_ends_with_its_connection(context: &Context<'_>) -> 
 pub(super) async fn subscribing_to_an_unreachable_store_is_an_error(
     context: &Context<'_>,
 ) -> RuleResult {
-    let (node, name, mine) = (&context.node, resource("r"), token("mine"));
+    let node = &context.node;
+    let name = resource("r");
+    let mine = token("mine");
     context.acquire(&name, &mine).await?;
     context.subject.take_away().await?;
     failed(node, "subscribe", node.subscribe(&name).await)?;

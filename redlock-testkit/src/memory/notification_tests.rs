@@ -77,7 +77,8 @@ const FREE: Notification = Notification { next: None };
 #[test]
 fn a_release_notifies_the_subscribers_of_its_resource() {
     let fixture = fixture();
-    let (mut one, mut other) = (fixture.subscribe(), fixture.subscribe());
+    let mut one = fixture.subscribe();
+    let mut other = fixture.subscribe();
     let another_resource = Resource::new("order?").unwrap();
     let unrelated = fixture
         .node
@@ -126,7 +127,8 @@ fn silent_and_refused_releases_notify_nobody() {
 #[test]
 fn dropping_a_stream_ends_only_its_subscription() {
     let fixture = fixture();
-    let (one, mut other) = (fixture.subscribe(), fixture.subscribe());
+    let one = fixture.subscribe();
+    let mut other = fixture.subscribe();
     assert_eq!(fixture.node.subscriptions(&fixture.orders), 2);
     drop(one);
     assert_eq!(fixture.node.subscriptions(&fixture.orders), 1);

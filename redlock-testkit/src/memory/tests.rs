@@ -183,7 +183,8 @@ fn an_evicted_key_is_gone() {
 #[test]
 fn a_fence_counter_outlives_its_key_and_crashes_but_not_the_loss_of_all_data() {
     let fixture = fixture();
-    let (node, resource) = (&fixture.node, &fixture.resource);
+    let node = &fixture.node;
+    let resource = &fixture.resource;
     let fence = || match fixture.acquire_fenced("t").unwrap() {
         Vote::Granted { counter, .. } => counter.unwrap(),
         other => panic!("{other:?}"),
@@ -224,7 +225,9 @@ fn a_fence_counter_outlives_its_key_and_crashes_but_not_the_loss_of_all_data() {
 #[test]
 fn requests_of_a_disabled_feature_are_rejected() {
     let MemoryNodeTest { node, resource, .. } = fixture();
-    let (token, ttl, fence) = (token("t"), ttl(100), Fence::default());
+    let token = token("t");
+    let ttl = ttl(100);
+    let fence = Fence::default();
     let both = ResourceSet::new([resource.clone(), Resource::new("s").unwrap()]).unwrap();
     let is_unsupported = |capability| {
         let errors = match capability {
@@ -313,7 +316,8 @@ fn locks_can_be_extended_and_released_in_quarantine() {
     fixture.assert_granted("t");
     fixture.node.crash();
     fixture.node.restart();
-    let (node, token) = (&fixture.node, token("t"));
+    let node = &fixture.node;
+    let token = token("t");
     assert_eq!(
         now(node.extend(&fixture.resource, &token, max_ttl)).unwrap(),
         Vote::granted()
@@ -336,7 +340,8 @@ fn a_ttl_longer_than_the_quarantine_is_rejected_also_before_a_restart() {
         fixture.acquire("u").unwrap_err().to_string(),
         "a rejected the request: the TTL of 100ms is longer than 50ms, the limit of the quarantine"
     );
-    let (node, token) = (&fixture.node, token("t"));
+    let node = &fixture.node;
+    let token = token("t");
     let error = now(node.extend(&fixture.resource, &token, ttl(51))).unwrap_err();
     assert_eq!(error.kind(), FailureKind::Rejected);
     assert_eq!(
@@ -347,7 +352,8 @@ fn a_ttl_longer_than_the_quarantine_is_rejected_also_before_a_restart() {
 
 #[test]
 fn every_node_has_its_own_id_and_clones_share_it() {
-    let (a, b) = (fixture().node, fixture().node);
+    let a = fixture().node;
+    let b = fixture().node;
     assert_ne!(a.info().server_id(), b.info().server_id());
     assert_eq!(a.info().server_id(), a.clone().info().server_id());
 }

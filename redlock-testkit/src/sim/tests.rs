@@ -19,7 +19,8 @@ fn order_of_tasks(seed: u64) -> (Vec<u32>, u64) {
     let sim = SimRuntime::new(seed);
     let finished: SharedList<u32> = Arc::default();
     for task in 0..8 {
-        let (finished, timer) = (Arc::clone(&finished), sim.sleep(MS));
+        let finished = Arc::clone(&finished);
+        let timer = sim.sleep(MS);
         sim.spawn(async move {
             timer.await;
             finished.lock().unwrap().push(task);
@@ -42,7 +43,8 @@ fn the_seed_determines_the_order_of_tasks() {
 fn the_clock_jumps_to_the_next_timer() {
     let sim = SimRuntime::new(0);
     let start = sim.now();
-    let (long, short) = (sim.sleep(3600 * 1000 * MS), sim.sleep(5 * MS));
+    let long = sim.sleep(3600 * 1000 * MS);
+    let short = sim.sleep(5 * MS);
     sim.block_on(async {
         futures::future::select(pin!(long), pin!(short)).await;
     });
@@ -74,11 +76,14 @@ fn advance_runs_exactly_the_events_until_its_end() {
 #[test]
 fn a_frozen_client_pauses_while_others_continue() {
     let sim = SimRuntime::new(0);
-    let (frozen, other) = (sim.client(), sim.client());
+    let frozen = sim.client();
+    let other = sim.client();
     let woken: SharedList<(&str, Duration)> = Arc::default();
     let start = sim.now();
     for (name, client) in [("frozen", &frozen), ("other", &other)] {
-        let (woken, sim, timer) = (Arc::clone(&woken), sim.clone(), client.sleep(5 * MS));
+        let woken = Arc::clone(&woken);
+        let sim = sim.clone();
+        let timer = client.sleep(5 * MS);
         client
             .spawn(async move {
                 timer.await;
@@ -99,10 +104,12 @@ fn a_frozen_client_pauses_while_others_continue() {
 #[test]
 fn each_client_has_its_own_clock() {
     let sim = SimRuntime::new(0);
-    let (fast, slow) = (sim.client(), sim.client());
+    let fast = sim.client();
+    let slow = sim.client();
     fast.clock_rate(2.0);
     slow.clock_rate(0.5);
-    let (start, true_start) = ([fast.now(), slow.now()], sim.now());
+    let start = [fast.now(), slow.now()];
+    let true_start = sim.now();
     assert_ne!(start[0], start[1]);
     sim.block_on(fast.sleep(10 * MS));
     assert_eq!(sim.now().since(true_start), 5 * MS);
@@ -121,7 +128,8 @@ fn no_timer_fires_on_a_stopped_clock() {
     let client = sim.client();
     client.clock_rate(0.0);
     let woken: Arc<AtomicU32> = Arc::default();
-    let (count, timer) = (Arc::clone(&woken), client.sleep(10 * MS));
+    let count = Arc::clone(&woken);
+    let timer = client.sleep(10 * MS);
     client
         .spawn(async move {
             timer.await;
@@ -138,7 +146,8 @@ fn no_timer_fires_on_a_stopped_clock() {
 #[test]
 fn invalid_clock_rates_panic() {
     let sim = SimRuntime::new(0);
-    let (client, node) = (sim.client(), MemoryNode::new("n", sim.shared()));
+    let client = sim.client();
+    let node = MemoryNode::new("n", sim.shared());
     for rate in [-1.0, f64::NEG_INFINITY, f64::INFINITY, f64::NAN] {
         let set: [Box<dyn Fn()>; 2] = [
             Box::new(|| client.clock_rate(rate)),
@@ -150,7 +159,8 @@ fn invalid_clock_rates_panic() {
             assert_eq!(*message, format!("{rate} is not a valid clock rate"));
         }
     }
-    let (reading, start) = (client.now(), sim.now());
+    let reading = client.now();
+    let start = sim.now();
     sim.advance(10 * MS);
     assert_eq!(
         (client.now().since(reading), sim.now().since(start)),
@@ -162,7 +172,8 @@ fn invalid_clock_rates_panic() {
 fn a_jump_of_the_clock_does_not_change_timers() {
     let sim = SimRuntime::new(0);
     let client = sim.client();
-    let (start, reading) = (sim.now(), client.now());
+    let start = sim.now();
+    let reading = client.now();
     let mut timer = pin!(client.sleep(20 * MS));
     assert!(
         sim.block_on(futures::future::poll_immediate(&mut timer))
@@ -181,7 +192,8 @@ fn hooks_run_after_each_step_and_cause_no_stalls() {
     let client = sim.client();
     sim.stalls(1.0, 10 * MS);
     let calls: Arc<AtomicU32> = Arc::default();
-    let (count, clocks) = (Arc::clone(&calls), (sim.clone(), client.clone()));
+    let count = Arc::clone(&calls);
+    let clocks = (sim.clone(), client.clone());
     sim.after_each_step(move || {
         count.fetch_add(1, Ordering::Relaxed);
         let before = clocks.0.now();

@@ -39,7 +39,8 @@ fn count_keys(nodes: &[MemoryNode]) -> usize {
 #[test]
 fn only_one_of_several_threads_computes() {
     let (nodes, redlock, cache) = setup();
-    let (computed, barrier) = (AtomicUsize::new(0), Barrier::new(8));
+    let computed = AtomicUsize::new(0);
+    let barrier = Barrier::new(8);
     let get = || {
         barrier.wait();
         let request = redlock.get_or_compute(&cache, "k", LONG).timeout(LONG);
@@ -161,7 +162,8 @@ fn nothing_is_computed_if_the_lock_or_the_cache_fails() {
     );
     cache.fault_reads(CacheFault::None);
 
-    let (before, reads) = (count_keys(&nodes), cache.reads());
+    let before = count_keys(&nodes);
+    let reads = cache.reads();
     let refused = tokio::runtime::Builder::new_current_thread()
         .build()
         .unwrap()

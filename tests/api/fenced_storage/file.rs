@@ -110,10 +110,14 @@ fn run_steps(
     next_registers: bool,
 ) -> (Result<(), StaleFence>, Option<Vec<u8>>) {
     let folder = Folder::new();
-    let (late_fence, next_fence) = (Fence::new(33), Fence::new(34));
-    let (late, next) = (folder.versions(), folder.versions());
-    let (mut written, mut read) = (None, None);
-    let (mut late_steps, mut next_steps) = (0, 0);
+    let late_fence = Fence::new(33);
+    let next_fence = Fence::new(34);
+    let late = folder.versions();
+    let next = folder.versions();
+    let mut written = None;
+    let mut read = None;
+    let mut late_steps = 0;
+    let mut next_steps = 0;
     for holder in order {
         match holder {
             Holder::Late if late_steps == 0 => late.put(late_fence, b"late").unwrap(),
@@ -155,7 +159,8 @@ fn no_accepted_write_is_lost_with_many_concurrent_holders() {
     let last = AtomicU32::new(0);
     let append = || -> Option<u32> {
         let number = last.fetch_add(1, Ordering::Relaxed) + 1;
-        let (versions, fence) = (folder.versions(), Fence::new(number.into()));
+        let versions = folder.versions();
+        let fence = Fence::new(number.into());
         let found = versions.enter(fence).unwrap().ok()?.unwrap_or_default();
         let more = [&*found, format!("{number} ").as_bytes()].concat();
         versions.write(fence, &more).unwrap().ok()?;

@@ -55,7 +55,8 @@ pub(super) fn late_write(seed: u64, store: impl Store) -> Outcome {
             .nodes(cluster.links())
             .runtime(process.shared());
         let redlock = redlock.build().unwrap();
-        let (clock, store) = (process.clone(), Arc::clone(&store));
+        let clock = process.clone();
+        let store = Arc::clone(&store);
         process.run(async move {
             clock.sleep(start_after).await;
             let lock = redlock.lock("r").fenced().ttl(LEASE);

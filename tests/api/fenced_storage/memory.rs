@@ -48,7 +48,8 @@ fn without_the_check_a_late_write_is_accepted() {
 /// Two holders increment a value. The late one writes between the read and the write of the next
 /// one. Returns the result of the late write, and the final value.
 fn increment_twice(registers_before_reading: bool) -> (Result<(), StaleFence>, u32) {
-    let (late_fence, next_fence) = (Fence::new(33), Fence::new(34));
+    let late_fence = Fence::new(33);
+    let next_fence = Fence::new(34);
     let mut value = FencedValue::new(0);
     let read = if registers_before_reading {
         *value.admit(next_fence).unwrap()

@@ -163,13 +163,12 @@ fn a_rejected_transfer_changes_nothing() {
 fn a_transaction_blocks_others_until_it_ends() {
     let file = redlocks_tests::temp_dir().join(format!("redlocks-fenced-sql-{}.db", process::id()));
     let _ = fs::remove_file(&file);
-    let (mut first_connection, mut second_connection) = (
-        Connection::open(&file).unwrap(),
-        Connection::open(&file).unwrap(),
-    );
+    let mut first_connection = Connection::open(&file).unwrap();
+    let mut second_connection = Connection::open(&file).unwrap();
     first_connection.execute_batch(TABLES).unwrap();
     second_connection.busy_timeout(Duration::ZERO).unwrap();
-    let (first, second) = (Fence::new(33), Fence::new(34));
+    let first = Fence::new(33);
+    let second = Fence::new(34);
 
     let paused = first_connection
         .transaction_with_behavior(TransactionBehavior::Immediate)

@@ -116,10 +116,8 @@ async fn split_votes_are_not_a_holder() {
     let redlock = nodes.redlock();
     for (node, token) in [(0, "x"), (1, "y"), (2, "z")] {
         let token = redlocks::node::Token::from_bytes(token.as_bytes()).unwrap();
-        let (ttl, name) = (
-            redlocks::node::Ttl::new(SECOND).unwrap(),
-            Resource::new("r").unwrap(),
-        );
+        let ttl = redlocks::node::Ttl::new(SECOND).unwrap();
+        let name = Resource::new("r").unwrap();
         nodes
             .memory(node)
             .acquire(&name, &token, ttl)
@@ -212,7 +210,8 @@ async fn collect(redlock: &Redlock, prefix: &str) -> (BTreeSet<(String, String)>
 fn split(
     found: Vec<Result<ListedLock, NodeError>>,
 ) -> (BTreeSet<(String, String)>, Vec<NodeError>) {
-    let (mut listed, mut errors) = (BTreeSet::new(), Vec::new());
+    let mut listed = BTreeSet::new();
+    let mut errors = Vec::new();
     for found in found {
         match found {
             Ok(found) => {

@@ -379,7 +379,8 @@ fn dropping_a_call_after_its_runtime_has_ended_polls_no_node() {
     for hung in [0, 1] {
         nodes.memory(hung).hang();
     }
-    let (lock, lease) = (redlock.lock("r"), guard.lease());
+    let lock = redlock.lock("r");
+    let lease = guard.lease();
     let mut acquire = Box::pin(lock.clone().into_future());
     let mut extend = Box::pin(guard.extend(60 * SECOND));
     let mut release = Box::pin(redlock.release(&lease));

@@ -131,7 +131,8 @@ impl LockNode for Alias {
 
 #[tokio::test(start_paused = true)]
 async fn a_server_with_two_names_is_rejected_and_keeps_no_key() {
-    let (a, b) = (MemoryNode::named("a"), MemoryNode::named("b"));
+    let a = MemoryNode::named("a");
+    let b = MemoryNode::named("b");
     let redlock = aliased(&a, &b).build().unwrap();
     let error = redlock.lock("r").await.unwrap_err();
     let message = "nodes a and alias are the same server, each node must be independent";
@@ -177,7 +178,8 @@ async fn debug_output_does_not_contain_tokens() {
 /// The error is about this client's nodes, not about the lease.
 #[tokio::test(start_paused = true)]
 async fn a_duplicate_server_does_not_release_a_lease() {
-    let (a, b) = (MemoryNode::named("a"), MemoryNode::named("b"));
+    let a = MemoryNode::named("a");
+    let b = MemoryNode::named("b");
     let correct = Redlock::builder()
         .nodes([a.clone(), b.clone()])
         .build()

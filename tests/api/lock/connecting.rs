@@ -89,10 +89,8 @@ async fn connecting_takes_neither_from_the_node_timeout_nor_from_the_validity() 
 #[tokio::test(start_paused = true)]
 async fn a_minority_that_does_not_connect_delays_nothing() {
     for other in [None, Some(Duration::ZERO)] {
-        let (redlock, start) = (
-            redlock([other, Some(200 * MS), Some(300 * MS)]),
-            Instant::now(),
-        );
+        let redlock = redlock([other, Some(200 * MS), Some(300 * MS)]);
+        let start = Instant::now();
         assert!(redlock.lock("r").try_acquire().await.unwrap().is_some());
         assert_eq!(start.elapsed(), 300 * MS);
     }
@@ -101,7 +99,8 @@ async fn a_minority_that_does_not_connect_delays_nothing() {
 #[tokio::test(start_paused = true)]
 async fn an_attempt_fails_as_soon_as_too_few_nodes_can_connect() {
     let refused = Some(Duration::ZERO);
-    let (redlock, start) = (redlock([refused, refused, Some(SECOND)]), Instant::now());
+    let redlock = redlock([refused, refused, Some(SECOND)]);
+    let start = Instant::now();
     let error = redlock.lock("r").try_acquire().await.unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
     assert_eq!(start.elapsed(), Duration::ZERO);
@@ -109,7 +108,8 @@ async fn an_attempt_fails_as_soon_as_too_few_nodes_can_connect() {
 
 #[tokio::test(start_paused = true)]
 async fn the_timeout_of_the_lock_includes_connecting() {
-    let (redlock, start) = (redlock([None; 3]), Instant::now());
+    let redlock = redlock([None; 3]);
+    let start = Instant::now();
     let error = redlock.lock("r").timeout(400 * MS).await.unwrap_err();
     assert!(matches!(error, Error::TimedOut { .. }), "{error}");
     assert_eq!(start.elapsed(), 400 * MS);

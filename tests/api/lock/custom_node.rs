@@ -44,7 +44,8 @@ impl<F: Fn(RequestKind, Answer) -> Answer + Send + Sync + 'static> LockNode for 
             Operation::Extend { .. } => RequestKind::Extend,
             _ => RequestKind::Release,
         };
-        let (node, request) = (self.inner.clone(), request.clone());
+        let node = self.inner.clone();
+        let request = request.clone();
         let answer = async move { Ok(node.call(&request).await?.vote) };
         (self.answer)(kind, answer.boxed()).await.map(Into::into)
     }

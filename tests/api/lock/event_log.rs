@@ -122,7 +122,9 @@ impl Observer for EventLog {
     }
 
     fn acquire_failed(&self, event: &AcquireFailed<'_>) {
-        let (reason, attempts, waited) = (event.reason.name(), event.attempts, event.waited);
+        let reason = event.reason.name();
+        let attempts = event.attempts;
+        let waited = event.waited;
         self.note(
             format!("gave up {reason} after {attempts} in {waited:?}"),
             event,
@@ -135,7 +137,9 @@ impl Observer for EventLog {
     }
 
     fn extended(&self, event: &Extended<'_>) {
-        let (by, margin, validity) = (event.by.name(), event.margin, event.validity);
+        let by = event.by.name();
+        let margin = event.margin;
+        let validity = event.validity;
         self.note(
             format!("extended by {by} with {margin:?} left for {validity:?}"),
             event,

@@ -92,8 +92,10 @@ async fn a_majority_does_not_follow_a_counter_that_is_far_ahead() {
 /// counters.
 #[tokio::test(start_paused = true)]
 async fn the_counters_of_healthy_nodes_can_be_months_apart() {
-    let (nodes, resource) = (MemoryNode::cluster(3), Resource::new("r").unwrap());
-    let (redlock, month) = (client(&nodes), 30 * 24 * HOUR);
+    let nodes = MemoryNode::cluster(3);
+    let resource = Resource::new("r").unwrap();
+    let redlock = client(&nodes);
+    let month = 30 * 24 * HOUR;
     let before = next_fence(&redlock).await.unwrap();
     tokio::time::sleep(2 * month).await;
     nodes[0].forget_counter(&resource);

@@ -49,7 +49,8 @@ fn blocking_guards_have_fences() {
     first.release().unwrap();
 
     let owner = lock.reentrant();
-    let (outer, inner) = (owner.lock().unwrap(), owner.lock().unwrap());
+    let outer = owner.lock().unwrap();
+    let inner = owner.lock().unwrap();
     assert!(outer.lease().fence() > Some(fence));
     assert_eq!(
         outer.lease().fence(),

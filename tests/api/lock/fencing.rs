@@ -31,7 +31,8 @@ fn resource() -> Resource {
 #[tokio::test(start_paused = true)]
 async fn each_holder_gets_a_larger_fence_in_one_round() {
     let nodes = Nodes::new(3);
-    let (here, there) = (fenced(&nodes), fenced(&nodes));
+    let here = fenced(&nodes);
+    let there = fenced(&nodes);
     let mut last = Fence::default();
     for round in 0..20_u32 {
         let redlock = if round.is_multiple_of(2) {
@@ -63,7 +64,8 @@ async fn different_counters_are_raised_in_a_second_round() {
     let fence = first.fence();
     first.release().await;
     // Two attempts that reached only the first node.
-    let (ttl, name) = (redlocks::node::Ttl::new(10 * MS).unwrap(), resource());
+    let ttl = redlocks::node::Ttl::new(10 * MS).unwrap();
+    let name = resource();
     for attempt in 0..2 {
         let token =
             redlocks::node::Token::from_bytes(format!("failed {attempt}").into_bytes()).unwrap();
@@ -208,7 +210,8 @@ async fn a_fenced_lock_needs_fencing_on_all_nodes() {
 #[tokio::test(start_paused = true)]
 async fn plain_and_fenced_locks_exclude_each_other() {
     let nodes = Nodes::new(3);
-    let (plain, fenced) = (nodes.redlock(), fenced(&nodes));
+    let plain = nodes.redlock();
+    let fenced = fenced(&nodes);
     let guard = plain.lock("r").await.unwrap();
     assert!(
         fenced
@@ -250,7 +253,9 @@ async fn a_lease_with_an_impossible_ttl_or_fence_is_not_adopted() {
     let nodes = Nodes::new(3);
     let redlock = fenced(&nodes);
     let lease = redlock.lock("r").fenced().await.unwrap().into_lease();
-    let (resource, token, hour) = (resource(), lease.token().clone(), 3600 * SECOND);
+    let resource = resource();
+    let token = lease.token().clone();
+    let hour = 3600 * SECOND;
     for (ttl, fence, message) in [
         (25 * hour, Fence::new(1), "at most 86400s can be adopted"),
         (hour, Fence::MAX, "days ahead of the clock of this machine"),
@@ -424,7 +429,8 @@ async fn fences_grow_while_two_of_five_nodes_are_down() {
     let mut last = Fence::default();
     // In each round, different nodes are down, so the majorities differ.
     for round in 0..10 {
-        let (a, b) = (round % 5, (round + 2) % 5);
+        let a = round % 5;
+        let b = (round + 2) % 5;
         nodes[a].crash();
         nodes[b].crash();
         let guard = redlock.lock("r").fenced().await.unwrap();

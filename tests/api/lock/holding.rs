@@ -249,10 +249,8 @@ async fn a_lost_lease_is_lost_in_other_processes_too() {
     for extended in [false, true] {
         let nodes = Nodes::new(3);
         let builder = || nodes.builder().ttl(SECOND).grace(5 * SECOND);
-        let (first, second) = (
-            builder().renewal(redlocks::Renewal::off()).build().unwrap(),
-            builder().build(),
-        );
+        let first = builder().renewal(redlocks::Renewal::off()).build().unwrap();
+        let second = builder().build();
         let second = second.unwrap();
         let guard = first.lock("r").await.unwrap();
         guard.lost().await;

@@ -108,7 +108,8 @@ async fn waiting_for_one_resource_leaves_the_others_free() {
 #[tokio::test(start_paused = true)]
 async fn a_waiter_is_notified_of_each_of_its_resources() {
     let nodes = Nodes::new(3);
-    let (redlock, other) = (nodes.redlock(), nodes.redlock());
+    let redlock = nodes.redlock();
+    let other = nodes.redlock();
     let mut held = Vec::new();
     for name in ["c", "a"] {
         held.push(other.lock(name).ttl(60 * SECOND).await.unwrap());
@@ -138,7 +139,8 @@ async fn a_waiter_is_notified_of_each_of_its_resources() {
 #[tokio::test(start_paused = true)]
 async fn a_release_notifies_waiters_of_single_resources() {
     let nodes = Nodes::new(3);
-    let (first, second) = (nodes.redlock(), nodes.redlock());
+    let first = nodes.redlock();
+    let second = nodes.redlock();
     let guard = first.lock_all(["a", "b"]).ttl(60 * SECOND).await.unwrap();
     let start = Instant::now();
     let waiting = ["a", "b"].map(|name| {
@@ -263,7 +265,8 @@ async fn a_release_reports_a_resource_taken_by_another_client() {
 #[tokio::test(start_paused = true)]
 async fn a_lease_of_several_resources_can_be_adopted() {
     let nodes = Nodes::new(3);
-    let (redlock, other) = (nodes.redlock(), nodes.redlock());
+    let redlock = nodes.redlock();
+    let other = nodes.redlock();
     let lease = redlock.lock_all(["b", "a"]).await.unwrap().into_lease();
     let arrived = Lease::new(lease.resources(), lease.token().clone(), lease.ttl());
     let guard = other.adopt(&arrived).await.unwrap();

@@ -21,7 +21,8 @@ fn resource(name: &str) -> Resource {
 #[tokio::test(start_paused = true)]
 async fn a_release_wakes_a_waiter_of_another_client() {
     let nodes = Nodes::new(3);
-    let (here, there) = (nodes.redlock(), nodes.redlock());
+    let here = nodes.redlock();
+    let there = nodes.redlock();
     let guard = here.lock("r").await.unwrap();
     let start = Instant::now();
     let waiting = tokio::spawn(async move { there.lock("r").timeout(SECOND).await });
@@ -42,7 +43,8 @@ async fn a_release_wakes_a_waiter_of_another_client() {
 #[tokio::test(start_paused = true)]
 async fn a_dropped_guard_and_a_lost_lock_wake_waiters() {
     let nodes = Nodes::new(3);
-    let (here, there) = (nodes.redlock(), nodes.redlock());
+    let here = nodes.redlock();
+    let there = nodes.redlock();
     let guard = here.lock("r").await.unwrap();
     let waiting = tokio::spawn({
         let there = there.clone();
@@ -73,7 +75,8 @@ async fn a_dropped_guard_and_a_lost_lock_wake_waiters() {
 #[tokio::test(start_paused = true)]
 async fn without_notifications_a_waiter_tries_when_the_lock_expires() {
     let nodes = Nodes::new(3);
-    let (here, there) = (nodes.redlock(), nodes.redlock());
+    let here = nodes.redlock();
+    let there = nodes.redlock();
     for node in 0..3 {
         nodes.memory(node).lose_notifications(u64::MAX);
     }
@@ -98,7 +101,8 @@ async fn without_notifications_a_waiter_tries_when_the_lock_expires() {
 #[tokio::test(start_paused = true)]
 async fn late_and_repeated_notifications_only_cause_attempts() {
     let nodes = Nodes::new(3);
-    let (here, there) = (nodes.redlock(), nodes.redlock());
+    let here = nodes.redlock();
+    let there = nodes.redlock();
     for node in 0..3 {
         nodes.memory(node).repeat_notifications(u64::MAX);
     }
@@ -126,7 +130,8 @@ async fn late_and_repeated_notifications_only_cause_attempts() {
 #[tokio::test(start_paused = true)]
 async fn a_waiter_tries_again_after_it_has_resubscribed() {
     let nodes = Nodes::new(3);
-    let (here, there) = (nodes.redlock(), nodes.redlock());
+    let here = nodes.redlock();
+    let there = nodes.redlock();
     let guard = here.lock("r").ttl(30 * SECOND).await.unwrap();
     let waiting = tokio::spawn(async move {
         there
@@ -200,7 +205,8 @@ async fn without_notifications_the_retry_policy_applies_and_there_is_one_warning
 #[tokio::test(start_paused = true)]
 async fn a_hanging_node_does_not_delay_waiters() {
     let nodes = Nodes::new(5);
-    let (here, there) = (nodes.redlock(), nodes.redlock());
+    let here = nodes.redlock();
+    let there = nodes.redlock();
     nodes.memory(3).hang();
     let guard = here.lock("r").await.unwrap();
     let waiting = tokio::spawn(async move { there.lock("r").timeout(SECOND).await });
@@ -214,7 +220,8 @@ async fn a_hanging_node_does_not_delay_waiters() {
 #[tokio::test(start_paused = true)]
 async fn names_with_pattern_characters_wake_only_their_own_waiters() {
     let nodes = Nodes::new(3);
-    let (here, there) = (nodes.redlock(), nodes.redlock());
+    let here = nodes.redlock();
+    let there = nodes.redlock();
     let names = ["a*", "a?", "[ab]", "{a}b", "a{", "a", "ab", "}{", "ü\0\n"];
     let mut guards = Vec::new();
     let mut waiting = Vec::new();

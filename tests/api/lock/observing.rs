@@ -458,17 +458,16 @@ async fn cause_all_events(nodes: &Nodes, redlock: &Redlock) {
 #[tokio::test(start_paused = true)]
 async fn a_panicking_observer_affects_neither_locks_nor_other_observers() {
     let nodes = Nodes::new(3);
-    let (panicking, log) = (
-        Arc::<PanickingObserver>::default(),
-        Arc::<EventLog>::default(),
-    );
+    let panicking = Arc::<PanickingObserver>::default();
+    let log = Arc::<EventLog>::default();
     let second: Arc<dyn Observer> = Arc::<EventLog>::clone(&log);
     let observed = builder(&nodes)
         .observer(Arc::<PanickingObserver>::clone(&panicking))
         .observer(second);
     let redlock = observed.build().unwrap();
     cause_all_events(&nodes, &redlock).await;
-    let (events, received_by_second) = (panicking.0.read_all(), log.read_all());
+    let events = panicking.0.read_all();
+    let received_by_second = log.read_all();
     assert_eq!(events, received_by_second);
     for kind in [
         "warned",

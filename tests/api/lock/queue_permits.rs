@@ -71,10 +71,8 @@ async fn a_task_that_is_not_polled_is_skipped() {
 #[tokio::test(start_paused = true)]
 async fn a_task_that_ignores_the_release_of_another_client_is_skipped() {
     let nodes = Nodes::new(3);
-    let (here, there) = (
-        nodes.builder().node_timeout(100 * MS).build().unwrap(),
-        nodes.redlock(),
-    );
+    let here = nodes.builder().node_timeout(100 * MS).build().unwrap();
+    let there = nodes.redlock();
     let guard = there.lock("r").ttl(60 * SECOND).await.unwrap();
     let mut idle = here.lock("r").into_future();
     tokio::time::timeout(SECOND, &mut idle).await.unwrap_err();
@@ -120,7 +118,8 @@ fn a_waiter_on_a_runtime_that_ends_or_stands_still_does_not_block_another_runtim
 /// The background task belongs to a runtime that is not running.
 #[test]
 fn a_release_that_is_not_carried_out_blocks_the_queue_only_for_a_while() {
-    let (first, second) = (paused_runtime(), paused_runtime());
+    let first = paused_runtime();
+    let second = paused_runtime();
     let redlock = {
         let _inside = first.enter();
         let builder = Redlock::builder()
@@ -173,7 +172,8 @@ async fn the_next_waiter_gets_the_permit_at_whichever_await_its_owner_is_dropped
     for count in [1, 2, 3, 4, 5] {
         for polls in 0..12 {
             let nodes = Nodes::new(count);
-            let (redlock, there) = (nodes.redlock(), nodes.redlock());
+            let redlock = nodes.redlock();
+            let there = nodes.redlock();
             let guard = there.lock("r").await.unwrap();
             for node in 0..usize::from(count) {
                 for _ in 0..30 {

@@ -22,7 +22,8 @@ async fn the_queue_of_one_process_is_fair_and_sends_no_additional_requests() {
     let redlock = nodes.redlock();
     let order = Arc::new(Mutex::new(Vec::new()));
     let tasks = (0..TASKS).map(|task| {
-        let (redlock, order) = (redlock.clone(), Arc::clone(&order));
+        let redlock = redlock.clone();
+        let order = Arc::clone(&order);
         async move {
             let guard = redlock.lock("r").timeout(60 * SECOND).await.unwrap();
             order.lock().unwrap().push(task);
@@ -55,7 +56,8 @@ async fn a_cancelled_waiter_leaves_the_queue() {
     let guard = redlock.lock("r").await.unwrap();
     let order = Arc::new(Mutex::new(Vec::new()));
     let wait = |name: usize| {
-        let (redlock, order) = (redlock.clone(), Arc::clone(&order));
+        let redlock = redlock.clone();
+        let order = Arc::clone(&order);
         async move {
             let guard = redlock.lock("r").timeout(10 * SECOND).await.unwrap();
             order.lock().unwrap().push(name);
@@ -79,7 +81,8 @@ async fn a_cancelled_waiter_leaves_the_queue() {
 #[tokio::test(start_paused = true)]
 async fn a_cancelled_task_of_the_holder_does_not_delay_other_clients() {
     let nodes = Nodes::new(3);
-    let (here, there) = (nodes.redlock(), nodes.redlock());
+    let here = nodes.redlock();
+    let there = nodes.redlock();
     let guard = here.lock("r").await.unwrap();
     let lock = here.lock("r");
     let mut next = lock.clone().timeout(10 * SECOND).into_future().boxed();
@@ -97,11 +100,13 @@ async fn a_cancelled_task_of_the_holder_does_not_delay_other_clients() {
 #[tokio::test(start_paused = true)]
 async fn a_waiting_process_goes_before_the_next_task_of_the_holder() {
     let nodes = Nodes::new(3);
-    let (here, there) = (nodes.redlock(), nodes.redlock());
+    let here = nodes.redlock();
+    let there = nodes.redlock();
     let holders = Arc::new(Mutex::new(Vec::new()));
     let guard = here.lock("r").await.unwrap();
     let acquire = |redlock: &Redlock, name: &'static str| {
-        let (redlock, holders) = (redlock.clone(), Arc::clone(&holders));
+        let redlock = redlock.clone();
+        let holders = Arc::clone(&holders);
         tokio::spawn(async move {
             let guard = redlock.lock("r").timeout(60 * SECOND).await.unwrap();
             holders.lock().unwrap().push(name);
@@ -123,7 +128,8 @@ async fn a_waiting_process_goes_before_the_next_task_of_the_holder() {
 #[tokio::test(start_paused = true)]
 async fn a_client_that_acquires_in_a_loop_lets_other_clients_go_first() {
     let nodes = Nodes::new(3);
-    let (here, there) = (nodes.redlock(), nodes.redlock());
+    let here = nodes.redlock();
+    let there = nodes.redlock();
     let count = Arc::new(AtomicUsize::new(0));
     let guard = here.lock("r").await.unwrap();
     let waiting = tokio::spawn(async move {
@@ -159,7 +165,8 @@ async fn with_two_nodes_an_attempt_waits_for_both_to_find_the_holder() {
     for (node, delay) in nodes.0.iter().zip([4 * MS, 5 * MS]) {
         node.rule(move |_, _| Fault::DelayReply(delay));
     }
-    let (here, there) = (nodes.redlock(), nodes.redlock());
+    let here = nodes.redlock();
+    let there = nodes.redlock();
     let guard = here.lock("r").ttl(20 * SECOND).await.unwrap();
     let waiting = tokio::spawn(async move { there.lock("r").timeout(10 * SECOND).await });
     sleep(4 * SECOND).await;

@@ -309,7 +309,8 @@ async fn concurrent_renewals_lose_no_lock_and_leave_no_key() {
 /// The first runtime ends during a renewal.
 #[test]
 fn a_lock_is_renewed_on_the_next_runtime() {
-    let (first, second) = (paused_runtime(), paused_runtime());
+    let first = paused_runtime();
+    let second = paused_runtime();
     let (nodes, redlock, guard) = first.block_on(async {
         let nodes = Nodes::new(3);
         let builder = nodes.builder().ttl(3 * SECOND).node_timeout(SECOND);

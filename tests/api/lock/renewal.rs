@@ -77,7 +77,8 @@ async fn locks_that_are_acquired_while_the_renewal_task_sleeps_are_renewed() {
 
 #[test]
 fn a_lock_is_renewed_if_the_runtime_of_the_renewal_task_ends_during_its_attempt() {
-    let (first, second) = (paused_runtime(), paused_runtime());
+    let first = paused_runtime();
+    let second = paused_runtime();
     let nodes = first.block_on(async { Nodes::new(1) });
     let redlock = nodes
         .builder()
@@ -304,7 +305,8 @@ async fn a_lock_is_kept_for_its_minimum_hold_time() {
 #[tokio::test(start_paused = true)]
 async fn a_detached_lock_is_neither_released_nor_reported_as_lost() {
     let nodes = Nodes::new(3);
-    let (first, second) = (renewed(&nodes), renewed(&nodes));
+    let first = renewed(&nodes);
+    let second = renewed(&nodes);
     let guard = first.lock("r").await.unwrap();
     let loss = guard.loss();
     let lease = guard.into_lease();
@@ -554,7 +556,8 @@ async fn a_panic_during_renewal_does_not_end_any_lock() {
         .node_timeout(50 * MS)
         .random(random);
     let redlock = builder.build().unwrap();
-    let (one, two) = (redlock.lock("1"), redlock.lock("2"));
+    let one = redlock.lock("1");
+    let two = redlock.lock("2");
     let guards = [one.clone().await.unwrap(), two.clone().await.unwrap()];
     random_source.0.store(true, Ordering::SeqCst);
     sleep(SECOND / 2).await;

@@ -41,7 +41,8 @@ type Gate = (RequestKind, Shared<oneshot::Receiver<()>>);
 
 impl TwoRuntimes {
     fn new() -> Self {
-        let (first, second) = (paused_runtime(), paused_runtime());
+        let first = paused_runtime();
+        let second = paused_runtime();
         let gate = Arc::<Mutex<Option<Gate>>>::default();
         let (nodes, redlock) = first.block_on(async {
             let nodes = ["a", "b", "c"].map(MemoryNode::named);
@@ -132,7 +133,8 @@ fn a_release_is_finished_in_the_background_when_its_runtime_ends() {
 fn a_refused_attempt_is_released_in_the_background_when_its_runtime_ends() {
     let setup = TwoRuntimes::new();
     setup.first.block_on(async {
-        let (resource, ttl) = (Resource::new("r").unwrap(), Ttl::new(60 * SECOND).unwrap());
+        let resource = Resource::new("r").unwrap();
+        let ttl = Ttl::new(60 * SECOND).unwrap();
         for node in &setup.nodes[1..] {
             node.acquire(&resource, &other_client(), ttl).await.unwrap();
         }
@@ -149,7 +151,8 @@ fn a_refused_attempt_is_released_in_the_background_when_its_runtime_ends() {
 fn a_joined_attempt_continues_when_its_first_runtime_ends() {
     let setup = TwoRuntimes::new();
     let owner = setup.redlock.lock("r").reentrant();
-    let (mut first_call, mut second_call) = (Box::pin(owner.lock()), Box::pin(owner.lock()));
+    let mut first_call = Box::pin(owner.lock());
+    let mut second_call = Box::pin(owner.lock());
     let unblock = setup.block(RequestKind::Acquire);
     begin(&setup.second, &mut first_call);
     begin(&setup.first, &mut second_call);
@@ -164,7 +167,8 @@ fn a_joined_attempt_continues_when_its_first_runtime_ends() {
 
 #[test]
 fn a_timer_of_an_idle_runtime_wakes_a_task_on_another_runtime() {
-    let (first, second) = (paused_runtime(), paused_runtime());
+    let first = paused_runtime();
+    let second = paused_runtime();
     let clock = TokioRuntime::new();
     let mut timer = {
         let _inside = second.enter();
@@ -233,7 +237,8 @@ impl Runtime for VirtualExit {
 #[test]
 fn the_last_release_does_not_wait_forever_for_a_majority() {
     let (has_ended, ended) = mpsc::channel();
-    let (nodes, tokio) = (MemoryNode::cluster(3), paused_runtime());
+    let nodes = MemoryNode::cluster(3);
+    let tokio = paused_runtime();
     let exit = VirtualExit {
         runtime: TokioRuntime::new(),
         has_ended,

@@ -31,7 +31,8 @@ fn subscriptions_of_an_ended_runtime_can_be_dropped_on_another() {
             .build()
             .unwrap()
     };
-    let (first, second) = (runtime(), runtime());
+    let first = runtime();
+    let second = runtime();
     let nodes = MemoryNode::cluster(3);
     let redlock = {
         let _inside = second.enter();
@@ -119,10 +120,8 @@ async fn subscriptions_that_end_immediately_are_retried_with_backoff() {
         subscribed: Arc::clone(&subscribed),
     };
     let redlock = Redlock::builder().node(ending).ttl(SECOND).build().unwrap();
-    let (resource, token) = (
-        Resource::new("r").unwrap(),
-        Token::from_bytes(*b"other").unwrap(),
-    );
+    let resource = Resource::new("r").unwrap();
+    let token = Token::from_bytes(*b"other").unwrap();
     node.acquire(&resource, &token, Ttl::new(600 * SECOND).unwrap())
         .await
         .unwrap();

@@ -231,7 +231,8 @@ async fn a_waiter_gets_its_turn_among_clients_of_other_libraries() {
         let nodes = nodes.0.clone();
         // This task runs until the runtime shuts down.
         tokio::spawn(async move {
-            let (resource, ttl) = (Resource::new("r").unwrap(), Ttl::new(10 * SECOND).unwrap());
+            let resource = Resource::new("r").unwrap();
+            let ttl = Ttl::new(10 * SECOND).unwrap();
             for attempt in 0_u32.. {
                 let token =
                     Token::from_bytes(format!("client {client}, attempt {attempt}")).unwrap();

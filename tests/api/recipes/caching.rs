@@ -41,7 +41,8 @@ impl Setup {
         for node in &nodes.0 {
             node.rule(|_, _| Fault::DelayRequest(MS));
         }
-        let (redlock, cache) = (nodes.redlock(), MemoryCache::on_tokio());
+        let redlock = nodes.redlock();
+        let cache = MemoryCache::on_tokio();
         Self {
             nodes,
             redlock,
@@ -499,7 +500,8 @@ async fn a_value_that_cannot_be_decoded_is_computed_again() {
 #[tokio::test(start_paused = true)]
 async fn the_future_can_be_spawned() {
     let setup = Setup::new();
-    let (redlock, cache) = (setup.redlock.clone(), setup.cache.clone());
+    let redlock = setup.redlock.clone();
+    let cache = setup.cache.clone();
     let text = String::from("borrowed");
     let task = async move {
         let found = redlock.get_or_compute(&cache, "k", SECOND).run(async || {

@@ -51,7 +51,8 @@ impl<F: FnMut()> Drop for OnDrop<F> {
 #[tokio::test(start_paused = true)]
 async fn the_next_leader_follows_a_crash_a_shutdown_and_a_resignation() {
     let nodes = Nodes::new(3);
-    let (one, two) = (process(&nodes, "one"), process(&nodes, "two"));
+    let one = process(&nodes, "one");
+    let two = process(&nodes, "two");
     let terms = Arc::new(Terms::default());
     let first = candidate(one.clone(), &terms, 1_000_000);
     sleep(10 * MS).await;
@@ -190,7 +191,8 @@ async fn a_process_that_does_not_lead_shuts_down_at_once() {
     let nodes = Nodes::new(3);
     let election = process(&nodes, "one").leader("l");
     let shuts_down = async |expected_terms: u32| {
-        let (start, terms) = (Instant::now(), AtomicU32::new(0));
+        let start = Instant::now();
+        let terms = AtomicU32::new(0);
         let body = async |_| _ = terms.fetch_add(1, Ordering::SeqCst);
         election
             .run_with_shutdown(sleep(500 * MS), body)
@@ -261,7 +263,8 @@ async fn a_spawned_body_can_own_and_borrow_its_captures() {
     let (stop, stopped) = oneshot::channel::<()>();
     let task = tokio::spawn(async move {
         let names = Mutex::new(Vec::new());
-        let (borrowed, owned) = (&names, "term".to_owned());
+        let borrowed = &names;
+        let owned = "term".to_owned();
         let pause: Arc<dyn Fn() -> u32 + Send + Sync> = Arc::new(|| 1);
         let body = async move |_| {
             sleep(pause() * MS).await;

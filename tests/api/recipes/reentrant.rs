@@ -49,7 +49,8 @@ async fn owners_and_plain_locks_exclude_each_other() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let lock = redlock.lock("r");
-    let (first, second) = (lock.reentrant(), lock.reentrant());
+    let first = lock.reentrant();
+    let second = lock.reentrant();
     let guard = first.lock().await.unwrap();
     assert!(second.try_lock().await.unwrap().is_none());
     assert!(lock.try_acquire().await.unwrap().is_none());
@@ -213,7 +214,8 @@ async fn an_attempt_is_released_when_all_its_calls_are_dropped() {
         nodes.script(node, RequestKind::Acquire, Fault::DelayReply(20 * MS));
     }
     {
-        let (one, two) = (owner.lock(), owner.lock());
+        let one = owner.lock();
+        let two = owner.lock();
         let mut both = Box::pin(async { join!(one, two) });
         assert!((&mut both).now_or_never().is_none());
         sleep(5 * MS).await;
@@ -259,14 +261,16 @@ async fn extension_and_renewal_apply_to_all_guards() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let owner = redlock.lock("r").reentrant();
-    let (outer, mut inner) = (owner.lock().await.unwrap(), owner.lock().await.unwrap());
+    let outer = owner.lock().await.unwrap();
+    let mut inner = owner.lock().await.unwrap();
     inner.extend(3 * SECOND).await.unwrap();
     drop(inner);
     assert!(outer.remaining() > 2 * SECOND);
     outer.release().await;
 
     let owner = redlock.lock("kept").renewal(Renewal::default()).reentrant();
-    let (outer, inner) = (owner.lock().await.unwrap(), owner.lock().await.unwrap());
+    let outer = owner.lock().await.unwrap();
+    let inner = owner.lock().await.unwrap();
     drop(outer);
     sleep(10 * SECOND).await;
     assert!(inner.is_valid());
@@ -279,7 +283,8 @@ async fn concurrent_extensions_both_succeed() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let owner = redlock.lock("r").reentrant();
-    let (mut one, mut two) = (owner.lock().await.unwrap(), owner.lock().await.unwrap());
+    let mut one = owner.lock().await.unwrap();
+    let mut two = owner.lock().await.unwrap();
     for node in 0..3 {
         nodes.script(node, RequestKind::Extend, Fault::DelayReply(10 * MS));
     }
@@ -300,7 +305,8 @@ async fn of_two_concurrent_releases_only_one_sends_requests() {
         let nodes = Nodes::new(3);
         let redlock = nodes.redlock();
         let owner = redlock.lock("r").reentrant();
-        let (one, two) = (owner.lock().await.unwrap(), owner.lock().await.unwrap());
+        let one = owner.lock().await.unwrap();
+        let two = owner.lock().await.unwrap();
         let released = tokio::join!(tokio::spawn(one.release()), tokio::spawn(two.release()));
         let last = [released.0.unwrap(), released.1.unwrap()]
             .into_iter()

@@ -15,10 +15,8 @@ async fn readers(lock: &RwLock, count: usize) -> Vec<Guard> {
 #[tokio::test(start_paused = true)]
 async fn there_are_many_readers_or_one_writer() {
     let nodes = Nodes::new(3);
-    let (here, there) = (
-        process(&nodes, "a").rw_lock("r"),
-        process(&nodes, "b").rw_lock("r"),
-    );
+    let here = process(&nodes, "a").rw_lock("r");
+    let there = process(&nodes, "b").rw_lock("r");
     let reading = readers(&here, 16).await;
     let others = readers(&there, 16).await;
     assert!(
@@ -83,11 +81,10 @@ async fn a_writer_does_not_wait_for_readers_that_came_later() {
 #[tokio::test(start_paused = true)]
 async fn a_writer_follows_a_waiting_reader_of_its_process_at_once() {
     let nodes = Nodes::new(3);
-    let (here, there) = (
-        process(&nodes, "a").rw_lock("r"),
-        process(&nodes, "b").rw_lock("r"),
-    );
-    let (mut others, start) = (readers(&there, 32).await, Instant::now());
+    let here = process(&nodes, "a").rw_lock("r");
+    let there = process(&nodes, "b").rw_lock("r");
+    let mut others = readers(&there, 32).await;
+    let start = Instant::now();
     let release = async {
         sleep(100 * MS).await;
         others.pop();
@@ -136,10 +133,8 @@ async fn a_reader_does_not_wait_for_all_later_writers() {
 #[tokio::test(start_paused = true)]
 async fn a_reader_gets_its_turn_between_the_writers_of_one_process() {
     let nodes = Nodes::new(3);
-    let (here, there) = (
-        process(&nodes, "a").rw_lock("r"),
-        process(&nodes, "b").rw_lock("r"),
-    );
+    let here = process(&nodes, "a").rw_lock("r");
+    let there = process(&nodes, "b").rw_lock("r");
     for lock in [there.clone(), there.clone(), there] {
         tokio::spawn(async move {
             loop {

@@ -55,7 +55,8 @@ async fn a_permit_is_a_lock_of_its_own() {
 #[tokio::test(start_paused = true)]
 async fn a_free_permit_is_found_in_one_attempt_or_after_one_question() {
     let nodes = Nodes::new(1);
-    let (here, there) = (process(&nodes, "a"), process(&nodes, "b"));
+    let here = process(&nodes, "a");
+    let there = process(&nodes, "b");
     let first = here.semaphore("s", 20).acquire().await.unwrap();
     let calls = nodes.memory(0).calls();
     assert_eq!(
@@ -84,7 +85,8 @@ async fn a_free_permit_is_found_in_one_attempt_or_after_one_question() {
 #[tokio::test(start_paused = true)]
 async fn the_release_of_any_permit_wakes_a_waiter_of_another_process() {
     let nodes = Nodes::new(3);
-    let (here, there) = (process(&nodes, "a"), process(&nodes, "b"));
+    let here = process(&nodes, "a");
+    let there = process(&nodes, "b");
     let semaphore = here.semaphore("s", 3).locked(|lock| lock.ttl(60 * SECOND));
     for released in 0..3 {
         let mut guards: Vec<Guard> = Vec::new();
@@ -142,7 +144,8 @@ async fn permits_that_are_released_together_reach_as_many_waiters() {
 #[tokio::test(start_paused = true)]
 async fn a_slow_node_decides_a_split_vote() {
     for permits in [1, 2] {
-        let (nodes, start) = (Nodes::new(3), Instant::now());
+        let nodes = Nodes::new(3);
+        let start = Instant::now();
         nodes.occupy(0..3, "s#redlocks:permit:1", 60 * SECOND).await;
         nodes.occupy(0..1, "s#redlocks:permit:0", 60 * SECOND).await;
         nodes.occupy(1..3, "s#redlocks:permit:0", SECOND).await;
@@ -167,7 +170,8 @@ async fn a_slow_node_decides_a_split_vote() {
 #[tokio::test(start_paused = true)]
 async fn the_permit_of_a_crashed_holder_is_free_after_its_ttl() {
     let nodes = Nodes::new(3);
-    let (here, there) = (nodes.redlock(), process(&nodes, "b"));
+    let here = nodes.redlock();
+    let there = process(&nodes, "b");
     let start = Instant::now();
     for _ in 0..2 {
         // As after a crash, the permit is neither renewed nor released.
@@ -198,7 +202,8 @@ async fn a_caller_that_wants_all_permits_is_not_starved() {
         })
         .collect();
     sleep(SECOND).await;
-    let (one, two) = (process(&nodes, "one"), process(&nodes, "two"));
+    let one = process(&nodes, "one");
+    let two = process(&nodes, "two");
     let all = async |redlock: redlocks::Redlock| {
         let semaphore = redlock.semaphore("s", 3).timeout(30 * SECOND);
         let guards = semaphore.acquire_many(3).await.unwrap();
@@ -220,12 +225,14 @@ async fn a_caller_that_wants_all_permits_is_not_starved() {
 #[tokio::test(start_paused = true)]
 async fn tasks_of_a_process_are_served_in_order_and_one_of_them_waits_at_the_nodes() {
     let nodes = Nodes::new(3);
-    let (here, there) = (process(&nodes, "a"), process(&nodes, "b"));
+    let here = process(&nodes, "a");
+    let there = process(&nodes, "b");
     let guards = there.semaphore("s", 2).acquire_many(2).await.unwrap();
     let order = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
     let mut tasks = Vec::new();
     for number in 0..20 {
-        let (here, order) = (here.clone(), std::sync::Arc::clone(&order));
+        let here = here.clone();
+        let order = std::sync::Arc::clone(&order);
         tasks.push(tokio::spawn(async move {
             let guard = here.semaphore("s", 2).acquire().await.unwrap();
             order.lock().unwrap().push(number);

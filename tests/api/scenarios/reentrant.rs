@@ -24,7 +24,8 @@ pub(crate) async fn the_last_guard_releases_the_lock<C: Client>(nodes: &Nodes, c
     assert!(inner.release().await.unwrap().is_released());
     assert_eq!(nodes.count_keys("r"), 0);
 
-    let (outer, inner) = (owner.lock().await.unwrap(), owner.lock().await.unwrap());
+    let outer = owner.lock().await.unwrap();
+    let inner = owner.lock().await.unwrap();
     drop((outer, inner));
     client.settled().await;
     assert_eq!(nodes.count_keys("r"), 0);
@@ -58,7 +59,8 @@ pub(crate) async fn a_lost_lock_cannot_be_entered_again<C: Client>(_: &Nodes, cl
 
 pub(crate) async fn two_owners_exclude_each_other<C: Client>(_: &Nodes, client: &C) {
     let lock = client.lock("r").ttl(LONG);
-    let (first, second) = (lock.reentrant(), lock.reentrant());
+    let first = lock.reentrant();
+    let second = lock.reentrant();
     let guard = first.lock().await.unwrap();
     assert!(second.try_lock().await.unwrap().is_none());
     assert!(lock.try_lock().await.unwrap().is_none());

@@ -14,7 +14,8 @@ pub(crate) async fn dropping_the_guard_releases_the_lock<C: Client>(nodes: &Node
 
 pub(crate) async fn run_releases_the_lock<C: Client>(nodes: &Nodes, client: &C) {
     let lock = client.lock("r").ttl(LONG);
-    let (first, second) = (lock.run(MS).await.unwrap(), lock.run(MS).await.unwrap());
+    let first = lock.run(MS).await.unwrap();
+    let second = lock.run(MS).await.unwrap();
     assert_ne!(first, second, "each lock must have a new token");
     assert!(nodes.all().all(|node| node.calls().acquire == 2));
     client.settled().await;

@@ -94,7 +94,8 @@ fn a_panic_releases_the_lock() {
     assert_eq!(nodes.count_keys("r"), 0);
     let owner = lock.reentrant();
     let nested = AssertUnwindSafe(|| {
-        let (_outer, _inner) = (owner.lock().unwrap(), owner.lock().unwrap());
+        let _outer = owner.lock().unwrap();
+        let _inner = owner.lock().unwrap();
         panic!("in a nested lock")
     });
     catch_unwind(nested).unwrap_err();
@@ -235,7 +236,8 @@ fn a_thread_can_wait_for_the_loss_while_another_one_works() {
 fn threads_exclude_each_other() {
     let nodes = Nodes::new();
     let redlock = blocking(&nodes);
-    let (inside, done) = (AtomicU32::new(0), AtomicU32::new(0));
+    let inside = AtomicU32::new(0);
+    let done = AtomicU32::new(0);
     thread::scope(|scope| {
         for _ in 0..8 {
             scope.spawn(|| {

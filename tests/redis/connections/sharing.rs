@@ -49,7 +49,8 @@ async fn locks_use_the_programs_connection_manager() {
 async fn locks_use_the_programs_multiplexed_connection() {
     let server = Server::start().unwrap();
     let monitor = Monitor::start(&server);
-    let (client, config) = (Client::open(server.url()).unwrap(), without_timeouts());
+    let client = Client::open(server.url()).unwrap();
+    let config = without_timeouts();
     let mut connection = client
         .get_multiplexed_async_connection_with_config(&config)
         .await

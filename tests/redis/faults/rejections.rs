@@ -92,7 +92,9 @@ async fn the_documented_permissions_are_sufficient(adapter: Adapter) {
     server.cmd::<()>(&user).unwrap();
     let url = format!("redis://u:secret@127.0.0.1:{}", server.port());
     let node = adapter.open(&url);
-    let (name, mine, theirs) = (resource("lock:r"), token("mine"), token("theirs"));
+    let name = resource("lock:r");
+    let mine = token("mine");
+    let theirs = token("theirs");
     assert_eq!(
         node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
         Vote::granted()
@@ -177,7 +179,8 @@ each_adapter!(a_server_without_free_memory_extends_and_releases);
 async fn a_server_without_free_memory_extends_and_releases(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    let (held, mine) = (resource("held"), token("mine"));
+    let held = resource("held");
+    let mine = token("mine");
     node.acquire(&held, &mine, ttl(HOUR)).await.unwrap();
     server.fill_memory().unwrap();
     // The scripts must be sent again.

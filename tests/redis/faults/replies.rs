@@ -90,7 +90,8 @@ async fn a_reply_of_the_wrong_type_is_a_protocol_error(adapter: Adapter) {
 each_adapter!(an_incomplete_reply_to_a_fenced_acquire_is_a_protocol_error);
 async fn an_incomplete_reply_to_a_fenced_acquire_is_a_protocol_error(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     for reply in [
         "*1\r\n$7\r\nGRANTED\r\n",
         "*2\r\n$4\r\nHELD\r\n:9\r\n",

@@ -116,7 +116,8 @@ async fn connection_attempts_to_a_dead_server_are_limited(adapter: Adapter) {
 
 /// Kills a suspended server that has not answered a request. The request must fail at once.
 async fn death_ends_a_request(node: &dyn LockNode, mut server: Server) {
-    let (name, mine) = (resource("r"), token("t"));
+    let name = resource("r");
+    let mine = token("t");
     let mut acquire = pin!(node.acquire(&name, &mine, ttl(HOUR)));
     for _ in 0..20 {
         assert!(futures::poll!(&mut acquire).is_pending());

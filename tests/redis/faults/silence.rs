@@ -83,7 +83,8 @@ async fn requests_to_a_silent_server_fail_at_once(adapter: Adapter) {
         .connect_timeout(SHORT);
     until(PATIENCE, || votes(&node)).await;
     server.stop();
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     until(PATIENCE, async || {
         let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
         (error.kind(), error.delivery()) == (FailureKind::Unreachable, Delivery::NotSent)
@@ -102,7 +103,8 @@ async fn after_a_hang_requests_are_carried_out_once_and_in_order(adapter: Adapte
     until(PATIENCE, || votes(&node)).await;
     let connection = server.connections().unwrap();
     let scripts = server.calls("evalsha").unwrap();
-    let (name, mine) = (resource("r"), token("t"));
+    let name = resource("r");
+    let mine = token("t");
 
     server.stop();
     let late = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();

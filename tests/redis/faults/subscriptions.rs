@@ -79,7 +79,8 @@ async fn a_release_notifies_also_without_memory_or_scripts(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let mut notifications = subscribe(&node, "r").await.unwrap();
-    let (name, mine) = (resource("r"), token("r"));
+    let name = resource("r");
+    let mine = token("r");
     for trouble in [Server::fill_memory, Server::flush_scripts] {
         node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
         trouble(&server).unwrap();

@@ -223,7 +223,9 @@ each_adapter!(a_full_server_extends_and_releases_but_grants_no_new_lock);
 async fn a_full_server_extends_and_releases_but_grants_no_new_lock(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    let (kept, freed, mine) = (resource("kept"), resource("freed"), token("mine"));
+    let kept = resource("kept");
+    let freed = resource("freed");
+    let mine = token("mine");
     for name in [&kept, &freed] {
         assert_eq!(
             node.acquire(name, &mine, ttl(HOUR)).await.unwrap(),
@@ -334,7 +336,8 @@ async fn a_server_that_has_become_a_replica_grants_nothing(adapter: Adapter) {
     // Without `INFO`, the node does not know that the server is a replica.
     let node = adapter.open(&server.url_of("u").unwrap());
     let names = ["a", "b"].map(resource);
-    let (set, mine) = (ResourceSet::new(names.clone()).unwrap(), token("mine"));
+    let set = ResourceSet::new(names.clone()).unwrap();
+    let mine = token("mine");
     node.acquire(&set, &mine, ttl(HOUR)).await.unwrap();
     server.cmd::<()>(&["SET", "lasting", "mine"]).unwrap();
     server.make_read_only().unwrap();
@@ -369,7 +372,9 @@ async fn a_large_value_with_the_name_of_a_lock_is_not_read(adapter: Adapter) {
             .find_map(|line| line.strip_prefix("total_net_output_bytes:"));
         line.unwrap().parse::<u64>().unwrap()
     };
-    let (name, mine, before) = (resource("r"), token("mine"), sent());
+    let name = resource("r");
+    let mine = token("mine");
+    let before = sent();
     let set = ResourceSet::new([name.clone(), resource("s")]).unwrap();
     for error in [
         node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err(),

@@ -137,7 +137,8 @@ async fn the_error_of_another_command_is_not_taken_for_a_refusal() {
     let client = connect(&builder).await;
     let node = borrow(&client);
     node.check().await.unwrap();
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     server.stop();
     let login = client.custom::<(), _>(cmd!("AUTH"), vec!["wrong"]);
     let mut both = Box::pin(join(login, node.acquire(&name, &mine, ttl(HOUR))));

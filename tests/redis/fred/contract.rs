@@ -42,7 +42,9 @@ async fn every_kind_of_node_acquires_extends_and_releases() {
     let server = Server::start().unwrap();
     let nodes = nodes(&server);
     for node in &nodes {
-        let (name, mine, theirs) = (resource(node.label()), token("mine"), token("theirs"));
+        let name = resource(node.label());
+        let mine = token("mine");
+        let theirs = token("theirs");
         let key = name.as_str();
         assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
         assert_eq!(
@@ -70,7 +72,8 @@ async fn every_kind_of_node_acquires_extends_and_releases() {
             node.extend(&name, &theirs, ttl(2 * HOUR)).await.unwrap(),
             node.release(&name, &theirs).await.unwrap(),
         ] {
-            let (left, all) = (left(refused).unwrap(), Duration::from_millis(2 * HOUR));
+            let left = left(refused).unwrap();
+            let all = Duration::from_millis(2 * HOUR);
             assert!(left > all - PATIENCE && left <= all, "{left:?}");
         }
         match node.inspect(&name).await.unwrap() {
@@ -101,7 +104,8 @@ async fn every_kind_of_node_acquires_extends_and_releases() {
 async fn every_kind_of_node_receives_the_notifications_of_the_others() {
     let server = Server::start().unwrap();
     let nodes = nodes(&server);
-    let (mine, theirs) = (token("mine"), token("theirs"));
+    let mine = token("mine");
+    let theirs = token("theirs");
     for (number, sender) in nodes.iter().enumerate() {
         let name = resource(&format!("r{number}"));
         let mut all = Vec::new();

@@ -21,7 +21,8 @@ use crate::helpers::{
 
 /// Acquires and releases a lock, and waits for the notification.
 async fn expect_notification(node: &FredNode, name: &str, notifications: &mut Notifications) {
-    let (name, mine) = (resource(name), token("mine"));
+    let name = resource(name);
+    let mine = token("mine");
     assert_eq!(
         node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
         Vote::granted()

@@ -28,7 +28,8 @@ use crate::helpers::{HOUR, exists, resource, token, ttl, until, votes};
 
 /// Sends an acquire, and drops it.
 async fn send_and_drop(node: &FredNode, name: &str) {
-    let (name, mine) = (resource(name), token("mine"));
+    let name = resource(name);
+    let mine = token("mine");
     let mut acquire = pin!(node.acquire(&name, &mine, ttl(HOUR)));
     for _ in 0..20 {
         assert!(futures::poll!(&mut acquire).is_pending());
@@ -83,11 +84,13 @@ impl Proxy {
         let cut = Arc::clone(&cuts);
         thread::spawn(move || {
             for client in listener.incoming() {
-                let (client, cut) = (client.unwrap(), Arc::clone(&cut));
+                let client = client.unwrap();
+                let cut = Arc::clone(&cut);
                 let Ok(server) = TcpStream::connect(("127.0.0.1", port)) else {
                     return;
                 };
-                let (to, from) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+                let to = server.try_clone().unwrap();
+                let from = client.try_clone().unwrap();
                 thread::spawn(move || pass(from, to, || true));
                 thread::spawn(move || pass(server, client, || !cut.swap(false, Ordering::SeqCst)));
             }
@@ -128,7 +131,8 @@ async fn a_command_without_an_answer_is_carried_out_once() {
 async fn lose_answers(node: &FredNode, server: &Server, proxy: &Proxy) {
     assert!(votes(node).await);
     server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     proxy.lose_the_next_answer();
     let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Closed, "{error}");

@@ -70,7 +70,8 @@ fn after_a_failover_the_new_master_votes() {
         let replica = deployment.master().unwrap();
         until(2 * RETURN, || votes(&node)).await;
         assert_ne!(node.info().server_id(), before);
-        let (name, mine) = (resource("r"), token("mine"));
+        let name = resource("r");
+        let mine = token("mine");
         assert_eq!(
             node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
             Vote::granted()

@@ -24,7 +24,8 @@ pub(crate) fn refusing(forbidden: &'static str, late: Duration) -> SocketAddr {
 /// Answers until the client closes the connection.
 fn serve(mut stream: TcpStream, forbidden: &str, late: Duration) {
     let mut lines = BufReader::new(stream.try_clone().unwrap());
-    let (mut channels, mut refused) = (HashSet::new(), false);
+    let mut channels = HashSet::new();
+    let mut refused = false;
     while let Some(words) = command(&mut lines) {
         let words: Vec<_> = words.iter().map(String::as_str).collect();
         let answer = match words[..] {

@@ -12,10 +12,8 @@ use crate::helpers::resource;
 
 #[tokio::test]
 async fn a_server_without_tls_is_unreachable_through_tls() {
-    let (secure, plain) = (
-        Options::new().tls().start().unwrap(),
-        Server::start().unwrap(),
-    );
+    let secure = Options::new().tls().start().unwrap();
+    let plain = Server::start().unwrap();
     let config = Config {
         server: fred_config(&plain).server,
         ..fred_config(&secure)

@@ -26,7 +26,8 @@ fn servers_are_independent() {
 fn a_killed_server_restarts_empty_on_the_same_port() {
     let mut server = Server::start().unwrap();
     server.cmd::<()>(&["SET", "key", "value"]).unwrap();
-    let (port, pid) = (server.port(), server.pid());
+    let port = server.port();
+    let pid = server.pid();
     server.kill();
     assert!(matches!(
         server.cmd::<()>(&["PING"]),

@@ -22,7 +22,8 @@ fn a_planned_failover_promotes_the_replica() {
 
 #[test]
 fn sentinels_promote_a_replica_of_a_hung_master() {
-    let (secret, other) = (Options::new().password("p"), Options::new().password("q"));
+    let secret = Options::new().password("p");
+    let other = Options::new().password("q");
     let deployment = Sentinel::with(1, 3, &secret, &other).unwrap();
     let before = deployment.master().unwrap();
     before.stop();

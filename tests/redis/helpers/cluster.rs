@@ -21,7 +21,8 @@ pub(crate) fn name_on(cluster: &Cluster, place: usize) -> String {
 }
 
 pub(crate) async fn votes_on(node: &dyn LockNode, name: &str) -> bool {
-    let (name, mine) = (resource(name), token("probe"));
+    let name = resource(name);
+    let mine = token("probe");
     let granted = matches!(
         node.acquire(&name, &mine, ttl(HOUR)).await,
         Ok(Vote::Granted { .. })

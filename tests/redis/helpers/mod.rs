@@ -77,7 +77,8 @@ pub(crate) async fn subscribe_with_retries(
     node: &dyn LockNode,
     name: &str,
 ) -> BoxStream<'static, Notification> {
-    let (name, start) = (resource(name), Instant::now());
+    let name = resource(name);
+    let start = Instant::now();
     loop {
         match node.subscribe(&name).await {
             Ok(notifications) => return notifications,
@@ -162,7 +163,8 @@ pub(crate) fn create_locks(server: &Server, prefix: &str, locks: usize) {
                   redis.call('SET', ARGV[1] .. i, 't' .. i, 'PX', 600000) end";
     for first in (1..=locks).step_by(PIECE) {
         let last = locks.min(first + PIECE - 1);
-        let (first, last) = (first.to_string(), last.to_string());
+        let first = first.to_string();
+        let last = last.to_string();
         server
             .cmd::<()>(&["EVAL", script, "0", prefix, &first, &last])
             .unwrap();
@@ -171,7 +173,8 @@ pub(crate) fn create_locks(server: &Server, prefix: &str, locks: usize) {
 
 /// The resources and tokens of all locks with this prefix.
 pub(crate) async fn list_locks(node: &dyn LockNode, prefix: &str) -> BTreeMap<String, Vec<u8>> {
-    let (mut found, mut from) = (BTreeMap::new(), None);
+    let mut found = BTreeMap::new();
+    let mut from = None;
     loop {
         let page = node.list(prefix, from.as_ref()).await.unwrap();
         for held in page.locks {

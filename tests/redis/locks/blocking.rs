@@ -113,7 +113,8 @@ fn reset_two_resources(redlock: &blocking::Redlock, servers: &[Server]) {
     servers[4].stop();
     let results: Vec<_> = redlock.reset_all("a:").unwrap().collect();
     servers[4].cont();
-    let (mut removed, mut failed) = (BTreeSet::new(), Vec::new());
+    let mut removed = BTreeSet::new();
+    let mut failed = Vec::new();
     for result in results {
         match result {
             Ok(lock) => assert!(removed.insert(format!("{} on {}", lock.resource(), lock.label()))),

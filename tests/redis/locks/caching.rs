@@ -85,7 +85,8 @@ async fn one_of_fifty_clients_computes_a_missing_or_stale_value(libraries: Libra
         .cmd::<u64>(&["PEXPIRE", "redlocks:cache:rates", "600000"])
         .unwrap();
     let all = get_all().await;
-    let (mut stale, mut fresh) = (0, 0);
+    let mut stale = 0;
+    let mut fresh = 0;
     for found in &all {
         match found.source() {
             ValueSource::Stale => {
@@ -140,7 +141,8 @@ async fn the_lock_of_a_computation_can_be_listed_and_reset(libraries: Libraries)
         .await
         .unwrap();
     redlock.settled().await;
-    let (mut listed, mut removed) = (Vec::new(), Vec::new());
+    let mut listed = Vec::new();
+    let mut removed = Vec::new();
     let reset = async {
         listed = redlock.list("").unwrap().collect().await;
         removed = redlock.reset_all("redlocks:").unwrap().collect().await;

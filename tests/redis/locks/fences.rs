@@ -57,11 +57,9 @@ impl LockNode for DuplicatingNode {
     }
 
     async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
-        let (late, counters, again) = (
-            self.late.clone(),
-            Arc::clone(&self.counters),
-            request.clone(),
-        );
+        let late = self.late.clone();
+        let counters = Arc::clone(&self.counters);
+        let again = request.clone();
         match request.operation {
             Operation::Acquire { .. } => {
                 let first = self.node.call(request).await;

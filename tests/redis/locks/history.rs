@@ -25,7 +25,8 @@ async fn increment_repeatedly(
     history: History,
     done: Arc<AtomicBool>,
 ) {
-    let (lock, mut timeout) = (redlock.lock("counter"), Duration::from_secs(1));
+    let lock = redlock.lock("counter");
+    let mut timeout = Duration::from_secs(1);
     while !done.load(Ordering::Relaxed) {
         let Ok(guard) = lock.clone().timeout(timeout).await else {
             // The machine may be too slow for this timeout.
@@ -59,16 +60,15 @@ async fn locks_exclude_each_other_while_servers_are_stopped_killed_and_restarted
     // Without persistence, a restarted server would forget locks.
     let mut servers = Servers::with(5, &Options::new().persistent()).unwrap();
     let history = History::new(Arc::new(TokioRuntime::new()));
-    let (counter, done) = (
-        Arc::new(AtomicU64::new(0)),
-        Arc::new(AtomicBool::new(false)),
-    );
+    let counter = Arc::new(AtomicU64::new(0));
+    let done = Arc::new(AtomicBool::new(false));
     let nodes = libraries.nodes(servers.urls());
     let clients: Vec<_> = (0..6)
         .map(|client| {
             let redlock = libraries.with_short_timeout(&servers);
-            let (counter, history, done) =
-                (Arc::clone(&counter), history.clone(), Arc::clone(&done));
+            let counter = Arc::clone(&counter);
+            let history = history.clone();
+            let done = Arc::clone(&done);
             tokio::spawn(increment_repeatedly(
                 format!("client {client}"),
                 redlock,
@@ -84,7 +84,8 @@ async fn locks_exclude_each_other_while_servers_are_stopped_killed_and_restarted
     let start = Instant::now();
     let continues = |round| round < 5 || (history.holds() <= 50 && start.elapsed() < 5 * LONG);
     for round in (0..).take_while(|round| continues(*round)) {
-        let (stopped, killed) = (round % 5, (round + 2) % 5);
+        let stopped = round % 5;
+        let killed = (round + 2) % 5;
         servers[stopped].stop();
         servers[killed].kill();
         tokio::time::sleep(150 * MS).await;

@@ -26,7 +26,8 @@ also_with_mixed_libraries!(sync when_all_servers_hang_each_loss_is_reported_befo
 fn when_all_servers_hang_each_loss_is_reported_before_the_keys_expire(libraries: Libraries) {
     without_long_pauses(300 * MS, async || {
         let servers = five();
-        let (ttl, grace) = (2_000 * MS, 2_000 * MS);
+        let ttl = 2_000 * MS;
+        let grace = 2_000 * MS;
         let builder = libraries
             .builder(servers.urls())
             .ttl(ttl)
@@ -114,7 +115,8 @@ async fn one_process_renews_thousands_of_locks(libraries: Libraries) {
     }
     // The memory of the whole process, which may have decreased because of other tests.
     let memory = status("VmRSS").saturating_sub(memory);
-    let (start, before) = (Instant::now(), processor_time());
+    let start = Instant::now();
+    let before = processor_time();
     let renewed = || servers[0].calls("evalsha").unwrap();
     let earlier = renewed();
     for _ in (0..).take_while(|round| *round < 2 || start.elapsed().as_secs() < seconds) {
@@ -123,7 +125,8 @@ async fn one_process_renews_thousands_of_locks(libraries: Libraries) {
             wait_until("each lock is renewed", || guard.lease().until() > end).await;
         }
     }
-    let (held, used) = (start.elapsed(), processor_time() - before);
+    let held = start.elapsed();
+    let used = processor_time() - before;
     wait_until("the first server has the renewals", || {
         renewed() - earlier >= locks as u64
     })
@@ -149,7 +152,8 @@ also_with_mixed_libraries!(
     worker_threads = 2
 );
 async fn the_lock_of_a_killed_process_is_free_after_ttl_and_grace(libraries: Libraries) {
-    let (ttl, grace) = (1_000 * MS, 500 * MS);
+    let ttl = 1_000 * MS;
+    let grace = 500 * MS;
     if let Ok(urls) = env::var(HOLDER) {
         // This is the holder, which the test will kill.
         let urls = urls.split(' ').map(ToOwned::to_owned);
@@ -190,7 +194,8 @@ async fn the_lock_of_a_killed_process_is_free_after_ttl_and_grace(libraries: Lib
     }
     holder.kill().unwrap();
     holder.wait().unwrap();
-    let (killed, left) = (Instant::now(), kept());
+    let killed = Instant::now();
+    let left = kept();
     assert!(left <= ttl + grace, "{left:?}");
     let redlock = libraries.builder(servers.urls()).build().unwrap();
     loop {

@@ -82,7 +82,8 @@ async fn overlapping_groups_of_resources_exclude_each_other_without_deadlocks() 
         Libraries::RedisRs.redlock(&servers),
         Libraries::RedisRs.redlock(&servers),
     ];
-    let (counters, done) = (Arc::<Counters>::default(), Arc::new(AtomicBool::new(false)));
+    let counters = Arc::<Counters>::default();
+    let done = Arc::new(AtomicBool::new(false));
     let mut tasks = JoinSet::new();
     for task in 0..TASKS {
         let redlock = redlocks[task / GROUPS.len() % 2].clone();

@@ -79,7 +79,8 @@ async fn locks_of_other_clients_are_respected_and_can_be_released(libraries: Lib
             .unwrap();
     }
     assert!(redlock.lock("r").try_acquire().await.unwrap().is_none());
-    let (resource, ttl) = (Resource::new("r").unwrap(), Ttl::new(600_000 * MS).unwrap());
+    let resource = Resource::new("r").unwrap();
+    let ttl = Ttl::new(600_000 * MS).unwrap();
     let wrong = Lease::new(resource.clone(), Token::from_bytes(*b"ours").unwrap(), ttl);
     assert_eq!(
         redlock.release(&wrong).await.outcome(),

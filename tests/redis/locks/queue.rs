@@ -42,7 +42,8 @@ fn processes_get_the_lock_in_the_order_in_which_they_joined() {
         }
         assert_eq!(holder.inspect("r").await.unwrap().waiting(), 5);
 
-        let (start, mut fences) = (Instant::now(), vec![guard.fence()]);
+        let start = Instant::now();
+        let mut fences = vec![guard.fence()];
         guard.release().await;
         for waiter in waiters {
             fences.push(waiter.await.unwrap());

@@ -68,7 +68,9 @@ fn periods<'a>(
     let mut changes: Vec<_> = changes.chain([(end, 0)]).collect();
     // If one hold ends at the moment when another begins, the end is counted first.
     changes.sort_unstable();
-    let (mut periods, mut holders, mut since) = (Vec::new(), 0, start);
+    let mut periods = Vec::new();
+    let mut holders = 0;
+    let mut since = start;
     for (time, change) in changes {
         let time = time.clamp(start, end);
         periods.push((holders, time - since));
@@ -102,7 +104,8 @@ fn share_a_semaphore(seconds: u64) {
     let mut hosts: Vec<Host> = (0..8).map(host).collect();
     drop(lines);
     let next = || Hold::parse(printed.recv_timeout(LONG).expect("no task gets a permit"));
-    let (mut holds, start) = (vec![next()], now());
+    let mut holds = vec![next()];
+    let start = now();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -171,16 +174,15 @@ fn a_semaphore_has_no_surplus_holders_in_thirty_seconds_of_failing_servers() {
 #[ignore = "slow"]
 async fn latency_of_permits_is_measured() {
     let servers = five();
-    let (here, there) = (
-        Libraries::RedisRs.redlock(&servers),
-        Libraries::RedisRs.redlock(&servers),
-    );
+    let here = Libraries::RedisRs.redlock(&servers);
+    let there = Libraries::RedisRs.redlock(&servers);
     let _held = there
         .semaphore("nearly-full", 5)
         .acquire_many(4)
         .await
         .unwrap();
-    let (free, nearly_full) = (here.semaphore("free", 5), here.semaphore("nearly-full", 5));
+    let free = here.semaphore("free", 5);
+    let nearly_full = here.semaphore("nearly-full", 5);
     let mut times = [const { Vec::new() }; 3];
     // In turns, so that other load affects the lock and the permit equally.
     for kind in [0, 1].repeat(500).into_iter().chain([2; 500]) {
@@ -231,7 +233,8 @@ async fn run_jobs(series: usize, ticks: u32) {
         }
     };
     join_all((0..series).map(one_series)).await;
-    let (ticks, runs) = (series as u32 * ticks, runs.load(Ordering::Relaxed));
+    let ticks = series as u32 * ticks;
+    let runs = runs.load(Ordering::Relaxed);
     println!("{ticks} ticks on three hosts: {runs} runs");
     assert_eq!(runs, ticks);
 }
@@ -290,7 +293,8 @@ impl Host {
             .args(servers.urls())
             .stdout(Stdio::piped());
         let mut child = program.stdin(Stdio::piped()).spawn().unwrap();
-        let (output, lines) = (BufReader::new(child.stdout.take().unwrap()), lines.clone());
+        let output = BufReader::new(child.stdout.take().unwrap());
+        let lines = lines.clone();
         // This thread ends when the program exits.
         thread::spawn(move || {
             for line in output.lines().map_while(Result::ok) {
@@ -353,7 +357,8 @@ fn replace_leaders(times: usize, end: End) {
     };
     let start = |number| Host::start(number, [task, "l"], &servers, &lines);
     let mut hosts: BTreeMap<usize, Host> = (0..3).map(|number| (number, start(number))).collect();
-    let (mut terms, mut kills) = (BTreeMap::new(), 0);
+    let mut terms = BTreeMap::new();
+    let mut kills = 0;
     while terms.len() <= times || (end == End::Kill && kills < times) {
         let term = Hold::parse(printed.recv_timeout(LONG).expect("there is no leader"));
         // Records of killed hosts may still arrive.

@@ -51,7 +51,8 @@ impl TaskResult {
 
 async fn work(task: usize, redlock: Redlock, shared: Arc<Shared>) -> TaskResult {
     let mut result = TaskResult::default();
-    let (mut round, mut timeout) = (task, TIMEOUT);
+    let mut round = task;
+    let mut timeout = TIMEOUT;
     while !shared.done.load(Ordering::Relaxed) {
         round += 1;
         let lock = redlock.lock(format!("soak:{}", round % RESOURCES));
@@ -88,7 +89,8 @@ pub(super) async fn disturb(servers: &mut Servers, continues: impl Fn() -> bool)
 }
 
 async fn fail_two_servers(servers: &mut Servers, round: u32) {
-    let (stopped, killed) = (round as usize % 5, (round as usize + 2) % 5);
+    let stopped = round as usize % 5;
+    let killed = (round as usize + 2) % 5;
     servers[stopped].stop();
     servers[killed].kill();
     tokio::time::sleep(300 * MS).await;

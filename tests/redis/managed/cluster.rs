@@ -135,10 +135,8 @@ each_adapter!(
 async fn a_moved_lock_is_extended_while_its_new_master_is_busy(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let node = adapter.open(&cluster_url(&cluster));
-    let (name, token) = (
-        Resource::new("r").unwrap(),
-        Token::from_bytes(&b"holder"[..]).unwrap(),
-    );
+    let name = Resource::new("r").unwrap();
+    let token = Token::from_bytes(&b"holder"[..]).unwrap();
     assert_eq!(
         node.acquire(&name, &token, hour()).await.unwrap(),
         Vote::granted()

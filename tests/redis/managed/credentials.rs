@@ -187,7 +187,8 @@ each_adapter!(
     worker_threads = 2
 );
 async fn only_the_first_rejected_login_is_permanent(adapter: Adapter) {
-    let (server, passwords) = (with_user().start().unwrap(), Passwords::new());
+    let server = with_user().start().unwrap();
+    let passwords = Passwords::new();
     let node = open(adapter, &server.url(), &passwords);
     node.check().await.unwrap();
     rotate(&server, "secret-1");
@@ -222,10 +223,12 @@ each_adapter!(
 );
 /// Services close a connection whose token has expired, unless it has sent a new one.
 async fn an_open_connection_logs_in_again(adapter: Adapter) {
-    let (server, passwords) = (with_user().start().unwrap(), Passwords::new());
+    let server = with_user().start().unwrap();
+    let passwords = Passwords::new();
     let node = open(adapter, &server.url(), &passwords);
     node.check().await.unwrap();
-    let (connections, logins) = (server.connections().unwrap(), server.calls("auth").unwrap());
+    let connections = server.connections().unwrap();
+    let logins = server.calls("auth").unwrap();
     server
         .cmd::<()>(&["ACL", "SETUSER", "app", ">secret-1"])
         .unwrap();
@@ -243,7 +246,8 @@ each_adapter!(
     worker_threads = 2
 );
 async fn a_dropped_node_releases_its_provider(adapter: Adapter) {
-    let (server, passwords) = (with_user().start().unwrap(), Passwords::new());
+    let server = with_user().start().unwrap();
+    let passwords = Passwords::new();
     let node = open(adapter, &server.url(), &passwords);
     node.check().await.unwrap();
     assert!(passwords.current.sender_count() > 1);

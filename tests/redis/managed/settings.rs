@@ -50,7 +50,8 @@ impl std::io::Write for Log {
 
 #[tokio::test]
 async fn the_default_settings_work_on_an_evicting_server_with_one_warning() {
-    let (server, log) = (evicting(), Log::default());
+    let server = evicting();
+    let log = Log::default();
     let writer = log.clone();
     // Global, because threads without a subscriber would disable the warning for all.
     tracing_subscriber::fmt()

@@ -73,10 +73,8 @@ each_adapter!(
     worker_threads = 2
 );
 async fn the_url_of_sentinels_reaches_their_master(adapter: Adapter) {
-    let (servers, sentinels) = (
-        Options::new().password("master"),
-        Options::new().password("sentinel"),
-    );
+    let servers = Options::new().password("master");
+    let sentinels = Options::new().password("sentinel");
     let mut deployment = Sentinel::with(0, 1, &servers, &sentinels).unwrap();
     let url = sentinel_url(&mut deployment, ":master@") + "&sentinelPassword=sentinel";
     lock_and_release(&redlock(adapter.open(&url))).await;

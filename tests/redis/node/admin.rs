@@ -59,7 +59,8 @@ each_adapter!(data_without_an_expiry_is_not_a_lock_and_stays);
 async fn data_without_an_expiry_is_not_a_lock_and_stays(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    let (name, mine) = (resource("settings"), token("mine"));
+    let name = resource("settings");
+    let mine = token("mine");
     let data = r#"{"theme":"dark"}"#;
     server.cmd::<()>(&["SET", "settings", data]).unwrap();
     let both = ResourceSet::new([resource("other"), name.clone()]).unwrap();
@@ -87,7 +88,8 @@ each_adapter!(a_repeated_reset_does_not_delete_the_lock_of_the_next_holder);
 /// Some client libraries send a command again after they have reconnected.
 async fn a_repeated_reset_does_not_delete_the_lock_of_the_next_holder(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let (node, name) = (adapter.node(&server), resource("r"));
+    let node = adapter.node(&server);
+    let name = resource("r");
     node.acquire(&name, &token("first"), ttl(HOUR))
         .await
         .unwrap();
@@ -117,7 +119,8 @@ async fn a_repeated_reset_does_not_delete_the_lock_of_the_next_holder(adapter: A
 each_adapter!(locks_can_be_reset_without_permission_to_publish);
 async fn locks_can_be_reset_without_permission_to_publish(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     let mut notifications = adapter.node(&server).subscribe(&name).await.unwrap();
     for rules in [
         &["+@all", "allchannels", "-publish"][..],

@@ -22,7 +22,8 @@ async fn a_dropped_request_does_not_delay_others_that_connect(adapter: Adapter) 
     let server = Server::start().unwrap();
     for polls in 0..5 {
         let node = adapter.node(&server);
-        let (name, mine) = (resource("r"), token("mine"));
+        let name = resource("r");
+        let mine = token("mine");
         let mut waiting = pin!(node.inspect(&name));
         assert!(futures::poll!(&mut waiting).is_pending());
         poll_and_drop(node.inspect(&name), polls).await;
@@ -54,7 +55,9 @@ async fn dropping_the_node_closes_the_connection_to_a_server_that_hangs(adapter:
 /// Cancels a lock's requests after every possible number of polls, and calls `check` each time.
 /// Releasing the lock must always work afterwards.
 async fn drop_requests_at_any_poll(node: &dyn LockNode, check: impl Fn()) {
-    let (name, mine, theirs) = (resource("r"), token("mine"), token("theirs"));
+    let name = resource("r");
+    let mine = token("mine");
+    let theirs = token("theirs");
     for polls in 0..10_000 {
         let all_finished = [
             poll_and_drop(node.acquire(&name, &mine, ttl(60_000)), polls).await,

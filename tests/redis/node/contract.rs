@@ -56,7 +56,8 @@ each_adapter!(resp3 acquiring_again_keeps_the_first_expiry);
 async fn acquiring_again_keeps_the_first_expiry(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     for asked in [HOUR, 2 * HOUR, 1] {
         let vote = node.acquire(&name, &mine, ttl(asked)).await.unwrap();
         assert_eq!(vote, Vote::granted());
@@ -92,7 +93,8 @@ each_adapter!(resp3 an_extension_never_shortens_or_creates_a_lock);
 async fn an_extension_never_shortens_or_creates_a_lock(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     let none = node.extend(&name, &mine, ttl(HOUR)).await.unwrap();
     assert_eq!(none, Vote::not_held());
     assert!(!exists(&server, "r"));
@@ -114,7 +116,8 @@ each_adapter!(resp3 a_second_release_is_refused);
 async fn a_second_release_is_refused(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
     assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
     assert!(!exists(&server, "r"));
@@ -126,7 +129,8 @@ each_adapter!(resp3 a_lock_exists_for_its_ttl_in_whole_milliseconds);
 async fn a_lock_exists_for_its_ttl_in_whole_milliseconds(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     // The server records all commands in its log.
     server
         .cmd::<()>(&["CONFIG", "SET", "slowlog-log-slower-than", "0"])
@@ -146,7 +150,8 @@ each_adapter!(resp3 the_longest_ttl_is_supported);
 async fn the_longest_ttl_is_supported(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     let longest = Ttl::MAX;
     node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
     assert_eq!(
@@ -243,7 +248,8 @@ async fn one_of_many_concurrent_acquires_is_granted(adapter: Adapter) {
     let node = adapter.node(&server);
     let name = resource("r");
     let asked = (0..200).map(|number| {
-        let (node, name) = (node.clone(), name.clone());
+        let node = node.clone();
+        let name = name.clone();
         tokio::spawn(async move {
             let mine = token(format!("{number}"));
             node.acquire(&name, &mine, ttl(HOUR)).await.unwrap() == Vote::granted()
@@ -266,7 +272,8 @@ each_adapter!(resp3 a_lost_script_is_sent_again_once);
 async fn a_lost_script_is_sent_again_once(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
     server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
     server.flush_scripts().unwrap();

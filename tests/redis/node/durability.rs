@@ -23,14 +23,16 @@ fn durable(adapter: Adapter, server: &Server, replicas: u32) -> AnyNode {
 
 each_adapter!(a_grant_counts_when_a_replica_has_it);
 async fn a_grant_counts_when_a_replica_has_it(adapter: Adapter) {
-    let (master, replica) = (Server::start().unwrap(), Server::start().unwrap());
+    let master = Server::start().unwrap();
+    let replica = Server::start().unwrap();
     replica.replicate(&master).unwrap();
     let node = adapter
         .node(&master)
         .response_timeout(2 * PATIENCE)
         .durable(Durability::replicated(1, PATIENCE))
         .unwrap();
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     assert_eq!(
         node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
         Vote::granted()
@@ -67,9 +69,11 @@ async fn a_grant_counts_when_a_replica_has_it(adapter: Adapter) {
 
 each_adapter!(a_grant_that_is_not_replicated_in_time_is_an_error);
 async fn a_grant_that_is_not_replicated_in_time_is_an_error(adapter: Adapter) {
-    let (master, replica) = (Server::start().unwrap(), Server::start().unwrap());
+    let master = Server::start().unwrap();
+    let replica = Server::start().unwrap();
     replica.replicate(&master).unwrap();
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     replica.stop();
     for node in [durable(adapter, &master, 1), durable(adapter, &master, 2)] {
         for error in [
@@ -117,7 +121,8 @@ async fn without_an_append_only_file_no_grant_is_written(adapter: Adapter) {
         .node(&server)
         .durable(Durability::written(0, within))
         .unwrap();
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     // The server does not support `WAITAOF`, or has no append-only file.
     let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
     assert_eq!(error.delivery(), Delivery::Unknown);

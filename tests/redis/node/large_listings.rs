@@ -75,7 +75,9 @@ async fn list_without_blocking(adapter: Adapter, locks: usize) {
         "`KEYS` reads all keys"
     );
 
-    let (mut found, mut from, mut pages) = (BTreeMap::new(), None, 0);
+    let mut found = BTreeMap::new();
+    let mut from = None;
+    let mut pages = 0;
     loop {
         let page = node.list("job:", from.as_ref()).await.unwrap();
         let commands = take_command_counts(&server);
@@ -223,7 +225,8 @@ async fn list_with_bounded_memory(locks: usize) {
     assert_eq!(count, 2 * locks);
     for (node, server) in nodes.iter().zip(servers.iter()) {
         assert_eq!(server.keys().unwrap(), ["other"]);
-        let (longest, most) = (node.longest.load(SeqCst), node.most_calls.load(SeqCst));
+        let longest = node.longest.load(SeqCst);
+        let most = node.most_calls.load(SeqCst);
         assert!(
             longest < 500 && most <= 16,
             "{longest} in a page, {most} calls at once"

@@ -24,7 +24,8 @@ use crate::helpers::{
 each_adapter!(resp3 a_release_notifies_all_subscribers);
 async fn a_release_notifies_all_subscribers(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let (holder, waiter) = (adapter.node(&server), adapter.node(&server));
+    let holder = adapter.node(&server);
+    let waiter = adapter.node(&server);
     acquire_and_release(&holder, "r").await;
     let mut first = subscribe(&waiter, "r").await.unwrap();
     let mut second = subscribe(&holder, "r").await.unwrap();
@@ -47,7 +48,9 @@ async fn a_refused_release_notifies_nobody(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let mut notifications = subscribe(&node, "r").await.unwrap();
-    let (name, mine, theirs) = (resource("r"), token("mine"), token("theirs"));
+    let name = resource("r");
+    let mine = token("mine");
+    let theirs = token("theirs");
     let reply = node.release_and_notify(&name, &mine).await.unwrap();
     assert_eq!(reply, Vote::not_held());
     node.acquire(&name, &theirs, ttl(HOUR)).await.unwrap();
@@ -68,16 +71,15 @@ each_adapter!(resp3 a_failed_release_sends_no_notification);
 /// The user can read and publish, but not delete.
 async fn a_failed_release_sends_no_notification(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let (holder, waiter) = (
-        user(adapter, &server, &["+@all", "allchannels"]),
-        adapter.node(&server),
-    );
+    let holder = user(adapter, &server, &["+@all", "allchannels"]);
+    let waiter = adapter.node(&server);
     let names = ["a", "b"].map(resource);
     let mut notifications = Vec::new();
     for name in &names {
         notifications.push(subscribe(&waiter, name.as_str()).await.unwrap());
     }
-    let (mine, set) = (token("mine"), ResourceSet::new(names.clone()).unwrap());
+    let mine = token("mine");
+    let set = ResourceSet::new(names.clone()).unwrap();
     assert_eq!(
         holder.acquire(&set, &mine, ttl(HOUR)).await.unwrap(),
         Vote::granted()
@@ -258,7 +260,8 @@ fn subscriptions_end_with_their_runtime_and_can_be_renewed_on_another(adapter: A
             .build()
             .unwrap()
     };
-    let (first, second) = (build(), build());
+    let first = build();
+    let second = build();
     let _opened = first.block_on(subscribe(&node, "r")).unwrap();
     let mut shared = second.block_on(subscribe(&node, "r")).unwrap();
     assert_eq!(subscribed_connections(&server), 1);

@@ -104,7 +104,8 @@ async fn a_new_server_is_in_quarantine(adapter: Adapter) {
     let error = takes(&node, "r").await.unwrap_err();
     assert!(is_quarantined(&error) && has_just_begun(&error), "{error}");
     assert_eq!(error.delivery(), Delivery::Refused);
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     let counted = node
         .acquire_fenced(&name, &mine, ttl(HOUR), Fence::default())
         .await;
@@ -123,11 +124,11 @@ async fn a_new_server_is_in_quarantine(adapter: Adapter) {
 each_adapter!(a_server_votes_after_its_quarantine);
 async fn a_server_votes_after_its_quarantine(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let (node, other) = (
-        with_short_quarantine(adapter, &server),
-        with_short_quarantine(adapter, &server),
-    );
-    let (name, mine, start) = (resource("r"), token("mine"), Instant::now());
+    let node = with_short_quarantine(adapter, &server);
+    let other = with_short_quarantine(adapter, &server);
+    let name = resource("r");
+    let mine = token("mine");
+    let start = Instant::now();
     let error = node.acquire(&name, &mine, ttl(900)).await.unwrap_err();
     assert!(is_quarantined(&error), "{error}");
     let left = error.quarantine().unwrap();
@@ -136,7 +137,8 @@ async fn a_server_votes_after_its_quarantine(adapter: Adapter) {
     })
     .await;
     // The clocks of the server and the client count whole milliseconds.
-    let (waited, reading) = (start.elapsed(), Duration::from_millis(5));
+    let waited = start.elapsed();
+    let reading = Duration::from_millis(5);
     assert!(
         waited + reading >= left && waited >= Duration::from_millis(900),
         "{waited:?} {left:?}"
@@ -245,7 +247,9 @@ async fn a_ttl_longer_than_the_quarantine_is_rejected(adapter: Adapter) {
     let server = Server::start().unwrap();
     end_quarantine(&server);
     let node = with_short_quarantine(adapter, &server);
-    let (name, mine, long) = (resource("r"), token("mine"), ttl(901));
+    let name = resource("r");
+    let mine = token("mine");
+    let long = ttl(901);
     node.check().await.unwrap();
     let scripts = server.calls("evalsha").unwrap() + server.calls("eval").unwrap();
     for error in [

@@ -39,7 +39,9 @@ fn running_runtimes_share_one_connection(adapter: Adapter) {
     let runtimes = [0; 4].map(build);
     thread::scope(|scope| {
         for (number, runtime) in runtimes.iter().enumerate() {
-            let (node, name, mine) = (&node, resource(&format!("r{number}")), token("mine"));
+            let node = &node;
+            let name = resource(&format!("r{number}"));
+            let mine = token("mine");
             scope.spawn(move || {
                 runtime.block_on(async {
                     for _ in 0..50 {
@@ -57,7 +59,8 @@ fn running_runtimes_share_one_connection(adapter: Adapter) {
 each_adapter!(sync without_a_runtime_requests_fail);
 fn without_a_runtime_requests_fail(adapter: Adapter) {
     let server = Server::start().unwrap();
-    let (new, used) = (adapter.node(&server), adapter.node(&server));
+    let new = adapter.node(&server);
+    let used = adapter.node(&server);
     assert!(runtime().block_on(votes(&used)));
     for node in [new, used] {
         let error = futures::executor::block_on(node.inspect(&resource("r"))).unwrap_err();

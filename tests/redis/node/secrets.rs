@@ -56,7 +56,8 @@ fn configured(adapter: Adapter, server: &Server, password: &str) -> AnyNode {
 each_adapter!(errors_and_debug_output_do_not_show_the_password);
 async fn errors_and_debug_output_do_not_show_the_password(adapter: Adapter) {
     let mut server = Options::new().password(DECODED).start().unwrap();
-    let (port, other) = (server.port(), "wrongw0rd");
+    let port = server.port();
+    let other = "wrongw0rd";
     let right = format!("redis://:{SECRET}@127.0.0.1:{port}");
     let wrong = format!("redis://{other}:{other}@127.0.0.1:{port}");
     let nodes = [
@@ -111,7 +112,8 @@ async fn errors_never_show_a_token(adapter: Adapter) {
     let server = Server::start().unwrap();
     let fake = FakeServer::start(&server).unwrap();
     let node = adapter.open(&fake.url());
-    let (name, secret) = (resource("r"), token("secret-token"));
+    let name = resource("r");
+    let secret = token("secret-token");
     assert_eq!(
         node.acquire(&name, &secret, ttl(HOUR)).await.unwrap(),
         Vote::granted()

@@ -15,7 +15,8 @@ async fn concurrent_requests_receive_their_own_answers() {
     let names: Vec<_> = (0..300)
         .map(|number| resource(&format!("r{number}")))
         .collect();
-    let (mine, theirs) = (token("mine"), token("theirs"));
+    let mine = token("mine");
+    let theirs = token("theirs");
     for number in (0..300).filter(|number| number % 3 == 1) {
         let name = format!("r{number}");
         server
@@ -113,7 +114,8 @@ async fn under_load_each_task_receives_its_own_answers_in_order() {
     let server = Server::start().unwrap();
     let node = node(&server);
     let tasks = (0..64).map(|number| {
-        let (node, name) = (node.clone(), resource(&format!("r{number}")));
+        let node = node.clone();
+        let name = resource(&format!("r{number}"));
         tokio::spawn(async move {
             // Tasks end at different times, so the node changes between batches and single
             // commands.

@@ -85,7 +85,8 @@ async fn nodes_from_clients_and_from_urls_behave_alike() {
     ]
     .map(patient);
     for node in &nodes {
-        let (name, mine) = (resource(node.label()), token("mine"));
+        let name = resource(node.label());
+        let mine = token("mine");
         let theirs = token("theirs");
         assert_eq!(
             node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),

@@ -61,7 +61,8 @@ async fn resources_on_all_masters_can_be_locked() {
         node.label(),
         format!("cluster:127.0.0.1:{}", cluster[0].port())
     );
-    let (mine, theirs) = (token("mine"), token("theirs"));
+    let mine = token("mine");
+    let theirs = token("theirs");
     let mut masters = HashSet::new();
     let start = Instant::now();
     for n in 0..200 {
@@ -113,10 +114,12 @@ async fn resources_on_all_masters_can_be_locked() {
 async fn a_dead_master_affects_only_its_own_resources() {
     let mut cluster = partial();
     let node = node(&cluster);
-    let (lost, kept) = (name_on(&cluster, 0), name_on(&cluster, 1));
+    let lost = name_on(&cluster, 0);
+    let kept = name_on(&cluster, 1);
     assert!(votes_on(&node, &lost).await && votes_on(&node, &kept).await);
     cluster[0].kill();
-    let (name, mine) = (resource(&lost), token("mine"));
+    let name = resource(&lost);
+    let mine = token("mine");
     let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Closed, "{error}");
     for _ in 0..50 {
@@ -134,13 +137,15 @@ async fn a_dead_master_affects_only_its_own_resources() {
 async fn a_master_that_hangs_affects_only_its_own_resources() {
     let cluster = partial();
     let node = node(&cluster).response_timeout(Duration::from_millis(100));
-    let (lost, kept) = (name_on(&cluster, 0), name_on(&cluster, 1));
+    let lost = name_on(&cluster, 0);
+    let kept = name_on(&cluster, 1);
     for name in [&lost, &kept] {
         until(PATIENCE, || votes_on(&node, name)).await;
     }
     let before = cluster[0].calls("set").unwrap();
     cluster[0].stop();
-    let (name, mine) = (resource(&lost), token("mine"));
+    let name = resource(&lost);
+    let mine = token("mine");
     let late = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
     assert_eq!(late.kind(), FailureKind::TimedOut, "{late}");
     assert_eq!(late.delivery(), Delivery::Unknown);

@@ -47,7 +47,8 @@ async fn concurrent_requests_share_one_connection_outside_the_pool() {
 #[tokio::test]
 async fn a_pool_needs_a_client_for_notifications() {
     let server = Server::start().unwrap();
-    let (node, name) = (node(pool(&server.url())), resource("r"));
+    let node = node(pool(&server.url()));
+    let name = resource("r");
     assert!(!node.info().supports(Capability::Notifications));
     assert_eq!(
         node.subscribe(&name).await.err().unwrap().kind(),

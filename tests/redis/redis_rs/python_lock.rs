@@ -106,7 +106,8 @@ async fn each_release_leaves_one_signal_for_its_lifetime() {
             take(node, "mine").await;
             let start = Instant::now();
             release(node, "mine").await;
-            let (keys, count) = (server.keys().unwrap(), signals(&server));
+            let keys = server.keys().unwrap();
+            let count = signals(&server);
             let left = u128::try_from(pttl(&server, "lock-signal:r")).unwrap_or(0);
             // On a busy machine, the signal may have expired.
             if start.elapsed() < *lifetime {
@@ -123,7 +124,9 @@ async fn each_release_leaves_one_signal_for_its_lifetime() {
 async fn a_refused_release_leaves_no_signal() {
     let server = Server::start().unwrap();
     let node = node(&server);
-    let (name, mine, theirs) = (resource("r"), token("mine"), token("theirs"));
+    let name = resource("r");
+    let mine = token("mine");
+    let theirs = token("theirs");
     assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::not_held());
     take(&node, "theirs").await;
     let reply = node.release_and_notify(&name, &mine).await.unwrap();
@@ -201,7 +204,8 @@ async fn keys_that_are_not_locks_stay() {
         "{error}"
     );
     server.cmd::<()>(&["RPUSH", "lock:r", "mine"]).unwrap();
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     for error in [
         node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err(),
         node.release(&name, &mine).await.unwrap_err(),
@@ -314,7 +318,8 @@ async fn many_waiters_acquire_the_lock_one_after_the_other() {
     let inside = Arc::new(AtomicU32::new(0));
     let redlocks = [redlock(&server), redlock(&server), redlock(&server)];
     let work = redlocks.iter().cycle().take(24).map(|redlock| {
-        let (lock, inside) = (redlock.lock("r"), Arc::clone(&inside));
+        let lock = redlock.lock("r");
+        let inside = Arc::clone(&inside);
         tokio::spawn(async move {
             for _ in 0..10 {
                 let guard = lock.clone().timeout(Duration::from_secs(60)).await.unwrap();

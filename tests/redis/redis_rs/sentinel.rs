@@ -25,7 +25,8 @@ fn the_node_is_the_master_that_the_sentinels_name() {
         let node = node(&deployment);
         assert_eq!(node.label(), "sentinel:main");
         assert_sentinel_answers_in_time(&node).await;
-        let (name, mine) = (resource("r"), token("mine"));
+        let name = resource("r");
+        let mine = token("mine");
         assert_eq!(
             node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
             Vote::granted()
@@ -46,7 +47,8 @@ fn without_sentinels_the_node_is_unreachable() {
     without_long_pauses(async || {
         let mut deployment = Sentinel::start(0, 1).unwrap();
         let node = node(&deployment);
-        let (name, mine) = (resource("r"), token("mine"));
+        let name = resource("r");
+        let mine = token("mine");
         deployment.sentinels()[0].kill();
         let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
         assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
@@ -73,10 +75,8 @@ fn without_sentinels_the_node_is_unreachable() {
 #[test]
 fn sentinels_and_master_have_separate_passwords() {
     without_long_pauses(async || {
-        let (of_servers, of_sentinels) = (
-            Options::new().password("secret"),
-            Options::new().password("w0rd"),
-        );
+        let of_servers = Options::new().password("secret");
+        let of_sentinels = Options::new().password("w0rd");
         let deployment = Sentinel::with(0, 1, &of_servers, &of_sentinels).unwrap();
         let urls = deployment.urls();
         let open =
@@ -84,7 +84,8 @@ fn sentinels_and_master_have_separate_passwords() {
         let node = open("redis://:secret@master/3");
         assert_sentinel_answers_in_time(&node).await;
         assert!(votes(&node).await);
-        let (name, mine) = (resource("r"), token("mine"));
+        let name = resource("r");
+        let mine = token("mine");
         let error = open("redis://:w0rd@master")
             .acquire(&name, &mine, ttl(HOUR))
             .await
@@ -146,10 +147,8 @@ fn invalid_urls_are_reported_when_the_node_is_created() {
 
 #[tokio::test]
 async fn more_than_half_of_the_sentinels_must_name_the_same_master() {
-    let (one, other) = (
-        Sentinel::start(0, 2).unwrap(),
-        Sentinel::start(0, 1).unwrap(),
-    );
+    let one = Sentinel::start(0, 2).unwrap();
+    let other = Sentinel::start(0, 1).unwrap();
     let urls = [other.urls(), one.urls()].concat();
     let acquire = async |urls: &[String], name: &str| {
         let node = patient(RedisNode::sentinel(Sentinel::NAME, urls).unwrap());

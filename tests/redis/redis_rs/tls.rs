@@ -42,7 +42,8 @@ async fn a_url_uses_the_certificates_of_the_system() {
             "{text}"
         );
     };
-    let (node, name) = (open(&url), resource("r"));
+    let node = open(&url);
+    let name = resource("r");
     assert!(votes(&node).await);
     let mut notifications = node.subscribe(&name).await.unwrap();
     node.notify(&name).await.unwrap();

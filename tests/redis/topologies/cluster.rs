@@ -30,12 +30,14 @@ each_adapter!(
 async fn only_resources_of_one_slot_can_be_locked_together(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let node = adapter.cluster(cluster.urls());
-    let (mine, theirs) = (token("mine"), token("theirs"));
+    let mine = token("mine");
+    let theirs = token("theirs");
     let set = |names: &[&str]| ResourceSet::new(names.iter().map(|name| resource(name))).unwrap();
     for tag in ["x", "y", "z", "shop"] {
         let names = ["a", "b", "c"].map(|name| format!("{{{tag}}}:{name}"));
         let names = names.each_ref().map(String::as_str);
-        let (all, some) = (set(&names), set(&names[..2]));
+        let all = set(&names);
+        let some = set(&names[..2]);
         let mut notifications = node.subscribe(&resource(names[1])).await.unwrap();
         assert_eq!(
             node.acquire(&some, &mine, ttl(HOUR)).await.unwrap(),
@@ -183,7 +185,8 @@ async fn each_master_of_a_cluster_is_checked_for_eviction(adapter: Adapter) {
             .cmd::<()>(&["CONFIG", "SET", setting[0], setting[1]])
             .unwrap();
     }
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     let error = adapter
         .cluster(cluster.urls())
         .strict()
@@ -208,16 +211,16 @@ each_adapter!(
 async fn a_release_on_one_master_notifies_subscribers_on_all(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     // Each node subscribes on the first server that answers.
-    let (holder, waiters) = (
-        adapter.cluster(cluster.urls()),
-        [0, 1, 2].map(|_| adapter.cluster(cluster.urls())),
-    );
+    let holder = adapter.cluster(cluster.urls());
+    let waiters = [0, 1, 2].map(|_| adapter.cluster(cluster.urls()));
     let mut names: Vec<_> = (0..3).map(|place| name_on(&cluster, place)).collect();
     names.extend(["{a}b", "a}b{", "{}"].map(String::from));
     for name in names {
-        let (name, mine) = (resource(&name), token("mine"));
+        let name = resource(&name);
+        let mine = token("mine");
         let subscribe = |node: &'_ AnyNode| {
-            let (node, name) = (node.clone(), name.clone());
+            let node = node.clone();
+            let name = name.clone();
             async move { node.subscribe(&name).await.unwrap() }
         };
         let mut all = join_all(waiters.iter().map(subscribe)).await;

@@ -47,7 +47,8 @@ async fn list(
     node: &AnyNode,
     mut from: Option<Cursor>,
 ) -> Result<(HashSet<(String, Token)>, usize), NodeError> {
-    let (mut found, mut pages) = (HashSet::new(), 0);
+    let mut found = HashSet::new();
+    let mut pages = 0;
     loop {
         let page = node.list("order:", from.as_ref()).await?;
         pages += 1;

@@ -110,7 +110,8 @@ async fn after_a_short_hang_the_connection_and_the_order_are_kept(adapter: Adapt
     };
     // The node's connection is the newest one, because the sentinels connected earlier.
     let own = connections().into_iter().max().unwrap();
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     master.stop();
     let late = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
     assert_eq!(late.kind(), FailureKind::TimedOut, "{late}");
@@ -171,7 +172,8 @@ async fn after_a_switch_subscriptions_move_to_the_new_master(adapter: Adapter) {
             .unwrap(),
     );
     // Both nodes subscribe, but only `active` also sends requests.
-    let (active, passive) = (adapter.sentinel(&deployment), adapter.sentinel(&deployment));
+    let active = adapter.sentinel(&deployment);
+    let passive = adapter.sentinel(&deployment);
     until(PATIENCE, || votes(&active)).await;
     let name = resource("r");
     let mut all = [
@@ -258,7 +260,8 @@ each_adapter!(
 );
 async fn subscriptions_end_with_the_master_and_continue_with_the_next(adapter: Adapter) {
     let (deployment, node) = start(adapter).await;
-    let (name, mine) = (resource("r"), token("mine"));
+    let name = resource("r");
+    let mine = token("mine");
     let mut notifications = subscribe_with_retries(&node, "r").await;
     let hangs = Arc::clone(&deployment);
     let happens = spawn_blocking(move || {
@@ -296,17 +299,16 @@ async fn with_a_quarantine_a_promoted_replica_waits_for_lost_locks(adapter: Adap
         .unwrap();
     let max_ttl = ttl(5_000);
     let policy = RestartPolicy::Quarantine { max_ttl };
-    let (trusting, cautious) = (
-        adapter.sentinel(&deployment),
-        adapter
-            .sentinel(&deployment)
-            .restart_policy(policy)
-            .unwrap(),
-    );
+    let trusting = adapter.sentinel(&deployment);
+    let cautious = adapter
+        .sentinel(&deployment)
+        .restart_policy(policy)
+        .unwrap();
     until(PATIENCE, async || cautious.check().await.is_ok()).await;
 
     let [given, kept] = ["given", "kept"].map(resource);
-    let (mine, theirs) = (token("mine"), token("theirs"));
+    let mine = token("mine");
+    let theirs = token("theirs");
     let taken = Instant::now();
     for (node, name) in [(&trusting, &given), (&cautious, &kept)] {
         until(PATIENCE, async || {

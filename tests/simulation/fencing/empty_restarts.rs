@@ -50,7 +50,8 @@ pub(crate) fn run(seed: u64, policy: fn(Ttl) -> RestartPolicy) -> RestartOutcome
     let end = sim.now().after(horizon);
     let mut ends = Vec::new();
     for number in 0..3 {
-        let (client, history) = (sim.client(), history.clone());
+        let client = sim.client();
+        let history = history.clone();
         let redlock = Redlock::builder()
             .nodes(cluster.links())
             .ttl(ttl)
@@ -61,7 +62,8 @@ pub(crate) fn run(seed: u64, policy: fn(Ttl) -> RestartPolicy) -> RestartOutcome
             .build()
             .expect("the settings are valid");
         let (done, ended) = oneshot::channel::<()>();
-        let (sim, worker) = (sim.clone(), client.clone());
+        let sim = sim.clone();
+        let worker = client.clone();
         let work = async move {
             while sim.now() < end {
                 let lock = redlock.lock("r");

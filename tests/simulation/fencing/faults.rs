@@ -19,7 +19,8 @@ pub(super) fn schedule(
         let duration = random.between(Duration::ZERO, ttl * 2);
         let node = cluster.nodes()[index(random, cluster.nodes().len() as u64)].clone();
         let client = clients[index(random, clients.len() as u64)].clone();
-        let (jump, rate) = (clock_jump(random, ttl), clock_rate(random));
+        let jump = clock_jump(random, ttl);
+        let rate = clock_rate(random);
         let end = start.after(duration);
         match random.below(9) {
             0 => sim.at(start, move || node.step_clock_forward(jump)),

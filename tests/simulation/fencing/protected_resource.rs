@@ -37,7 +37,8 @@ pub(super) struct Counters {
 
 impl ProtectedResource {
     pub(super) fn new(sim: &SimRuntime, history: &History, longest_latency: Duration) -> Self {
-        let (sim, history) = (sim.clone(), history.clone());
+        let sim = sim.clone();
+        let history = history.clone();
         Self {
             sim,
             history,

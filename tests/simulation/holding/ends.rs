@@ -51,7 +51,8 @@ pub(crate) fn expires_after_a_crash(seed: u64) -> CheckResult {
     check(next >= earliest, || {
         format!("free {:?} too early", earliest.since(next))
     })?;
-    let (after, lifetime) = (next.since(crashed), TTL + grace);
+    let after = next.since(crashed);
+    let lifetime = TTL + grace;
     check(after <= lifetime * 21 / 20, || {
         format!("free after {after:?}, not {lifetime:?}")
     })?;

@@ -118,13 +118,13 @@ pub(crate) fn counts_only_kept_keys(seed: u64) -> CheckResult {
     let (client, redlock) = fixture.client();
     let redlock = redlock.build().expect("valid");
     let guard = fixture.acquire(&redlock);
-    let (resource, token) = (guard.resource().clone(), guard.token().clone());
-    let (loss, all_nodes) = (guard.loss(), fixture.cluster.nodes().to_vec());
+    let resource = guard.resource().clone();
+    let token = guard.token().clone();
+    let loss = guard.loss();
+    let all_nodes = fixture.cluster.nodes().to_vec();
     let result: Arc<Mutex<CheckResult>> = Arc::new(Mutex::new(Ok(())));
-    let (found, mut before) = (
-        Arc::clone(&result),
-        fixture.sim.now().after(loss.remaining()),
-    );
+    let found = Arc::clone(&result);
+    let mut before = fixture.sim.now().after(loss.remaining());
     fixture.sim.after_each_step(move || {
         let until = client.true_time(client.now().after(loss.remaining()));
         let ends = all_nodes
@@ -190,7 +190,8 @@ pub(crate) fn can_be_extended_while_renewed(seed: u64) -> CheckResult {
     let redlock = redlock.ttl(SHORT_TTL).build().expect("valid");
     let mut guard = fixture.acquire(&redlock);
     // Too slow for renewals, which time out after a quarter of the short TTL.
-    let (fastest, slowest) = (SHORT_TTL * 13 / 100, SHORT_TTL * 16 / 100);
+    let fastest = SHORT_TTL * 13 / 100;
+    let slowest = SHORT_TTL * 16 / 100;
     let slow = Network {
         shortest_latency: fastest,
         longest_latency: slowest,
@@ -209,10 +210,8 @@ pub(crate) fn can_be_extended_while_renewed(seed: u64) -> CheckResult {
 pub(crate) fn can_be_handed_to_another_client(seed: u64) -> CheckResult {
     let fixture = HoldingTest::new(seed, 3);
     let ((_, first), (_, second)) = (fixture.client(), fixture.client());
-    let (first, second) = (
-        first.build().expect("valid"),
-        second.build().expect("valid"),
-    );
+    let first = first.build().expect("valid");
+    let second = second.build().expect("valid");
     let guard = fixture.acquire(&first);
     let loss = guard.loss();
     fixture

@@ -72,7 +72,8 @@ impl Turns {
     }
 
     pub(super) fn attempted(&mut self, number: usize, ticket: Ticket) {
-        let (now, process) = (self.sim.now(), &mut self.processes[number]);
+        let now = self.sim.now();
+        let process = &mut self.processes[number];
         if process.ticket.replace(ticket) != Some(ticket) {
             process.queued = None;
         }
@@ -238,7 +239,8 @@ impl Turns {
         if !is_wanted || running.any(|process| process.holds.is_some()) {
             self.due_since = now;
         }
-        let (idle, limit) = (now.since(self.due_since), self.longest_idle_time());
+        let idle = now.since(self.due_since);
+        let limit = self.longest_idle_time();
         // The keys of a process that has stopped stay until they expire.
         if self.was_disturbed && self.has_key_of_stopped_process() {
             self.due_since = self.key_expiry();

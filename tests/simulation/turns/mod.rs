@@ -122,7 +122,9 @@ pub(crate) fn run(seed: u64, verbose: bool) -> RunOutcome {
     }
     sim.advance(2 * NODE_TIMEOUT);
     let (violation, coverage) = turns.lock().unwrap().finish();
-    let (hash, steps, log) = (sim.log_hash(), sim.steps(), sim.log_lines());
+    let hash = sim.log_hash();
+    let steps = sim.steps();
+    let log = sim.log_lines();
     RunOutcome {
         violation,
         hash,
@@ -172,7 +174,9 @@ impl Process {
             .random(Arc::new(SimRandom::new(sim.random().number())))
             .build()
             .expect("the scenario is valid");
-        let (sim, scenario, turns) = (sim.clone(), Arc::clone(scenario), Arc::clone(turns));
+        let sim = sim.clone();
+        let scenario = Arc::clone(scenario);
+        let turns = Arc::clone(turns);
         let process = Self {
             sim,
             client,

@@ -81,7 +81,8 @@ impl WaitInvariants {
             violation: None,
             alarm: None,
         };
-        let (quorum, nodes) = (scenario.quorum(), OnceLock::new());
+        let quorum = scenario.quorum();
+        let nodes = OnceLock::new();
         Arc::new(Self {
             sim: sim.clone(),
             quorum,
@@ -377,7 +378,8 @@ impl ResourceState {
         }
         if notifications == Notifications::Unreliable {
             return idle.iter().find_map(|(client, (since, attempts))| {
-                let (idle, longest) = (now.since(*since), longest(*attempts));
+                let idle = now.since(*since);
+                let longest = longest(*attempts);
                 (idle > longest).then(|| {
                     format!("client {client} waits for {name} without an attempt for {idle:?}, not {longest:?}")
                 })

@@ -97,7 +97,8 @@ impl WaitRun {
         let mut waiters = Vec::new();
         let mut all_links = Vec::new();
         for number in 0..scenario.clients {
-            let (client, links) = (sim.client(), cluster.links());
+            let client = sim.client();
+            let links = cluster.links();
             client.clock_rate(clock_rate(random, scenario.clock_error));
             all_links.push(links.clone());
             let recording = |(index, link)| Intercepted {
@@ -205,7 +206,8 @@ impl WaitRun {
                     self.sim.at(end, move || broken.mend());
                 }
                 _ => {
-                    let (sim, client) = (self.sim.clone(), self.waiters[number].client.clone());
+                    let sim = self.sim.clone();
+                    let client = self.waiters[number].client.clone();
                     let freeze = move || {
                         invariants.frozen(number, sim.now().after(duration));
                         client.freeze(duration);

@@ -199,7 +199,8 @@ impl Waiter {
     }
 
     async fn hold(&self, task: u64, guard: Guard, renewal: Renewal) {
-        let (resource, token) = (guard.resource().clone(), guard.token().clone());
+        let resource = guard.resource().clone();
+        let token = guard.token().clone();
         self.sleep(self.pause()).await;
         let hold_ended = || self.invariants.hold_ended(task, &resource, &token);
         match self.random().below(12) {

@@ -316,7 +316,8 @@ async fn dead_connection_while_reading(
 async fn rejected_subscriptions(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
     harness.warm_up(node).await?;
     if node.info().supports(Capability::Notifications) {
-        let (name, connections) = (Resource::new("r")?, harness.server.connections()?.len());
+        let name = Resource::new("r")?;
+        let connections = harness.server.connections()?.len();
         let loading = Answer::Bytes(b"-LOADING Redis is loading the dataset in memory\r\n");
         harness.fake.answer("SUBSCRIBE", loading);
         let rejected = in_time(node.subscribe(&name)).await?.is_err();

@@ -58,7 +58,8 @@ impl Cluster {
         }
         if let Some((first, others)) = cluster.split_first() {
             for (other, bus) in others.iter().zip(&buses[1..]) {
-                let (port, bus) = (other.port().to_string(), bus.to_string());
+                let port = other.port().to_string();
+                let bus = bus.to_string();
                 first.cmd::<()>(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus])?;
             }
         }
@@ -137,8 +138,11 @@ impl Cluster {
     ///
     /// [`ServerError::Command`] if a server does not answer.
     pub fn begin_move(&self, slot: u16, to: usize) -> Result<(), ServerError> {
-        let (source, target) = (&self[self.owner(slot)?], &self[to]);
-        let (from, into, slot) = (id(source)?, id(target)?, slot.to_string());
+        let source = &self[self.owner(slot)?];
+        let target = &self[to];
+        let from = id(source)?;
+        let into = id(target)?;
+        let slot = slot.to_string();
         target.cmd::<()>(&["CLUSTER", "SETSLOT", &slot, "IMPORTING", &from])?;
         source.cmd::<()>(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &into])
     }
@@ -150,8 +154,10 @@ impl Cluster {
     ///
     /// [`ServerError::Command`] if a server does not answer.
     pub fn finish_move(&self, slot: u16, to: usize) -> Result<(), ServerError> {
-        let (source, target) = (&self[self.owner(slot)?], &self[to]);
-        let (slot, port) = (slot.to_string(), target.port().to_string());
+        let source = &self[self.owner(slot)?];
+        let target = &self[to];
+        let slot = slot.to_string();
+        let port = target.port().to_string();
         let keys: Vec<String> = source.cmd(&["CLUSTER", "GETKEYSINSLOT", &slot, "10000"])?;
         for key in &keys {
             source.cmd::<()>(&["MIGRATE", "127.0.0.1", &port, key, "0", "5000"])?;
@@ -179,7 +185,9 @@ impl Cluster {
             // By default, a master waits five seconds for other replicas.
             server.cmd::<()>(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"])?;
         }
-        let (id, port, bus) = (id(master)?, new.port().to_string(), bus.to_string());
+        let id = id(master)?;
+        let port = new.port().to_string();
+        let bus = bus.to_string();
         let all = || self.iter().chain([&new]);
         let reports = |server: &Server, command: &[&str], expected: &str| {
             server
@@ -265,7 +273,8 @@ fn member(options: &Options) -> Result<(u16, Server), ServerError> {
     let mut member = options.clone();
     // Later arguments override earlier ones.
     member.args.splice(..0, defaults.map(String::from));
-    let (number, mut server) = (bus.number, member.start()?);
+    let number = bus.number;
+    let mut server = member.start()?;
     server.reserved.push(bus);
     Ok((number, server))
 }

@@ -84,7 +84,8 @@ impl FakeServer {
         let listener = TcpListener::bind(("127.0.0.1", 0)).map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
         let target = SocketAddr::from(([127, 0, 0, 1], server.port()));
-        let (answers, is_closed) = (Mutex::default(), AtomicBool::new(false));
+        let answers = Mutex::default();
+        let is_closed = AtomicBool::new(false);
         let shared = Arc::new(Shared {
             target,
             answers,
@@ -164,7 +165,8 @@ impl Shared {
     fn forward(&self, mut client: &TcpStream, mut server: &TcpStream) -> io::Result<()> {
         client.set_nodelay(true)?;
         server.set_nodelay(true)?;
-        let (mut requests, mut replies) = (BufReader::new(client), BufReader::new(server));
+        let mut requests = BufReader::new(client);
+        let mut replies = BufReader::new(server);
         loop {
             let request = read_message(&mut requests)?;
             let text = String::from_utf8_lossy(&request);

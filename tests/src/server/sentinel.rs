@@ -154,7 +154,8 @@ impl Sentinel {
     ///
     /// [`ServerError::NotAgreed`] if no replica is promoted.
     pub fn switch(&self) -> Result<(), ServerError> {
-        let (sentinel, former) = (&self.sentinels[0], self.master()?.port());
+        let sentinel = &self.sentinels[0];
+        let former = self.master()?.port();
         wait::until([sentinel], "a planned failover", || {
             if master_port(sentinel).ok()? != former {
                 return Some(());

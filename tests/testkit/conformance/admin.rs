@@ -49,7 +49,8 @@ impl Node {
         let Some(resource) = &self.reach(resource).await? else {
             return Ok(None);
         };
-        let (locks, holder) = (&self.store.locks, self.holder(resource).await?);
+        let locks = &self.store.locks;
+        let holder = self.holder(resource).await?;
         match self.defect {
             Some(ResetDoesNothing) => return Ok(holder),
             Some(ResetReturnsAnotherToken) => {

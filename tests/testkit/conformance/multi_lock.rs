@@ -142,7 +142,8 @@ impl Node {
     ) -> Result<(Vote, Vec<Resource>), NodeError> {
         let locks = &self.store.locks;
         // A key that is not a lock causes an error, but the other keys are still released.
-        let (mut reached, mut failed) = (Vec::new(), None);
+        let mut reached = Vec::new();
+        let mut failed = None;
         for resource in resources {
             match self.reach_all(&resource.clone().into()).await {
                 Ok(Some(found)) => reached.extend(found.iter().cloned()),

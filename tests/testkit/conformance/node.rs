@@ -322,7 +322,9 @@ impl Node {
         let Some(resource) = reached? else {
             return Ok(Vote::held_by_another(None));
         };
-        let (resource, token, set) = (&resource, &self.stored(token), self.set_ttl(ttl));
+        let resource = &resource;
+        let token = &self.stored(token);
+        let set = self.set_ttl(ttl);
         if let Some(holder) = self.endless(resource) {
             let own = holder == *token;
             return Ok(if own {
@@ -393,7 +395,9 @@ impl Node {
         let Some(resource) = self.reach(resource).await? else {
             return Ok(Vote::not_held());
         };
-        let (resource, token, set) = (&resource, &self.stored(token), self.set_ttl(ttl));
+        let resource = &resource;
+        let token = &self.stored(token);
+        let set = self.set_ttl(ttl);
         if let Some(holder) = self.endless(resource) {
             if holder != *token {
                 return Ok(Vote::held_by_another(None));
@@ -447,7 +451,8 @@ impl Node {
         let Some(resource) = self.reach(resource).await? else {
             return Ok(Vote::not_held());
         };
-        let (resource, token) = (&resource, &self.stored(token));
+        let resource = &resource;
+        let token = &self.stored(token);
         let holder = self.holder(resource).await?;
         match self.defect {
             Some(ReleaseDoesNothing) if holder.as_ref() == Some(token) => {

@@ -43,7 +43,8 @@ impl Node {
         &self,
         resource: &Resource,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
-        let (locks, channel) = (self.store.locks.clone(), self.channel(resource));
+        let locks = self.store.locks.clone();
+        let channel = self.channel(resource);
         let leak = LeaksSubscription::new(self, DroppedSubscribesLeak, &channel);
         let reached = self.reach(resource).await;
         leak.cancel();

@@ -6,9 +6,11 @@ use crate::conformance::{defect::Defect::*, node::Node};
 
 impl Node {
     pub(crate) async fn call_with_ticket(&self, request: &Request) -> Result<Reply, NodeError> {
-        let (locks, resource) = (&self.store.locks, request.resource());
+        let locks = &self.store.locks;
+        let resource = request.resource();
         self.reach(resource).await?;
-        let (reserved, queue) = (locks.reservation(resource), locks.queue(resource));
+        let reserved = locks.reservation(resource);
+        let queue = locks.queue(resource);
         let mut changed = request.clone();
         match (self.defect, &mut changed.operation, reserved) {
             (Some(ClaimsKeepTheCounter), Operation::Acquire { fence, .. }, Some(_)) => {
@@ -45,7 +47,8 @@ impl Node {
 
     /// The reply to a request without a ticket.
     pub(crate) fn with_last_ticket(&self, request: &Request, vote: Vote) -> Reply {
-        let (locks, resource) = (&self.store.locks, request.resource());
+        let locks = &self.store.locks;
+        let resource = request.resource();
         let reserved = locks
             .reservation(resource)
             .filter(|_| !self.has(RefusalsOmitTheReservation));

@@ -59,7 +59,8 @@ impl Library for Fred {
             token,
             is_release,
         } = command;
-        let (resource, token) = (resource.as_str(), &token[..]);
+        let resource = resource.as_str();
+        let token = &token[..];
         if *is_release {
             return server
                 .evalsha(SCRIPT.get_hash(), resource, token)

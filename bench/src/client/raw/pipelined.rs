@@ -47,7 +47,8 @@ impl Library for Pipelined {
 
 /// Sends all commands that have arrived, after other tasks had the chance to add theirs.
 async fn run(server: MultiplexedConnection, mut queue: UnboundedReceiver<Queued>) {
-    let (mut unanswered, mut batch) = (FuturesUnordered::new(), Vec::new());
+    let mut unanswered = FuturesUnordered::new();
+    let mut batch = Vec::new();
     loop {
         tokio::select! {
             biased;

@@ -212,7 +212,8 @@ impl World {
 
 impl State {
     fn answered(&mut self, Reply { request, answer }: Reply) {
-        let (i, node) = (usize::from(request.token.client), usize::from(request.node));
+        let i = usize::from(request.token.client);
+        let node = usize::from(request.node);
         let Some(running) = &mut self.clients[i].running else {
             return;
         };

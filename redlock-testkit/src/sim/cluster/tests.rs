@@ -35,7 +35,8 @@ fn token(name: &str) -> Token {
 impl LinkTest {
     /// `None` if there is no answer within a second.
     fn acquire(&self, name: &str) -> Option<Result<Vote, NodeError>> {
-        let (token, ttl) = (token(name), Ttl::new(10_000 * MS).unwrap());
+        let token = token(name);
+        let ttl = Ttl::new(10_000 * MS).unwrap();
         let call = std::pin::pin!(self.link.acquire(&self.resource, &token, ttl));
         let timeout = std::pin::pin!(self.sim.sleep(1000 * MS));
         match self.sim.block_on(futures::future::select(call, timeout)) {
@@ -100,7 +101,8 @@ fn a_lost_request_is_not_carried_out_and_a_lost_reply_leaves_a_key() {
 #[test]
 fn a_request_arrives_although_its_call_was_dropped() {
     let fixture = fixture(Network::default());
-    let (a, ttl) = (token("a"), Ttl::new(10_000 * MS).unwrap());
+    let a = token("a");
+    let ttl = Ttl::new(10_000 * MS).unwrap();
     let call = fixture.link.acquire(&fixture.resource, &a, ttl);
     assert!(futures::FutureExt::now_or_never(call).is_none());
     assert!(fixture.tokens().is_empty());
@@ -129,7 +131,8 @@ fn overtakes(connections: usize) -> bool {
             connections,
             ..Network::default()
         });
-        let (a, ttl) = (token("a"), Ttl::new(10_000 * MS).unwrap());
+        let a = token("a");
+        let ttl = Ttl::new(10_000 * MS).unwrap();
         for _ in 0..20 {
             let acquire = fixture.link.acquire(&fixture.resource, &a, ttl);
             let release = fixture.link.release(&fixture.resource, &a);

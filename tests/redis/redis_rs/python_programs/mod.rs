@@ -86,7 +86,8 @@ fn one_signal(server: &Server) {
 fn both_sides_exclude_each_other() {
     without_long_pauses(async || {
         let server = Server::start().unwrap();
-        let (node, mut python) = (node(&server), Program::start(&server, "expire=60").await);
+        let node = node(&server);
+        let mut python = Program::start(&server, "expire=60").await;
         take(&node).await;
         assert_eq!(
             python.evaluate("lock.acquire(blocking=False)").await,
@@ -125,7 +126,8 @@ fn both_sides_exclude_each_other() {
 async fn a_release_in_rust_wakes_python() {
     let server = Server::start().unwrap();
     // The lock has no expiry, so only a signal can wake the Python program.
-    let (node, mut python) = (node(&server), Program::start(&server, "").await);
+    let node = node(&server);
+    let mut python = Program::start(&server, "").await;
     // With and without a notification.
     for held in [true, false] {
         take(&node).await;
@@ -153,7 +155,8 @@ async fn a_release_in_rust_wakes_python() {
 fn after_a_crash_in_python_the_lock_expires() {
     without_long_pauses(async || {
         let server = Server::start().unwrap();
-        let (node, mut python) = (node(&server), Program::start(&server, "expire=2").await);
+        let node = node(&server);
+        let mut python = Program::start(&server, "expire=2").await;
         let start = Instant::now();
         assert_eq!(python.evaluate("lock.acquire()").await, "True");
         assert_in_time!(
@@ -199,7 +202,8 @@ fn a_lock_that_python_renews_is_kept() {
 fn the_id_is_enough_to_extend_and_release_on_either_side() {
     without_long_pauses(async || {
         let server = Server::start().unwrap();
-        let (node, name) = (node(&server), resource("r"));
+        let node = node(&server);
+        let name = resource("r");
         take(&node).await;
         let mut python = Program::start(&server, "expire=90, id='mine'").await;
         assert_eq!(python.evaluate("lock.extend()").await, "None");
@@ -234,7 +238,9 @@ fn the_id_is_enough_to_extend_and_release_on_either_side() {
 #[ignore = "needs python-redis-lock"]
 async fn extensions_behave_as_in_python_but_never_shorten() {
     let server = Server::start().unwrap();
-    let (node, name, mine) = (node(&server), resource("r"), token("mine"));
+    let node = node(&server);
+    let name = resource("r");
+    let mine = token("mine");
     let mut python = Program::start(&server, "expire=60, id='mine'").await;
 
     // The program does not hold the lock.
@@ -293,7 +299,8 @@ async fn extensions_behave_as_in_python_but_never_shorten() {
 fn either_side_can_reset_the_locks_of_the_other() {
     without_long_pauses(async || {
         let server = Server::start().unwrap();
-        let (node, mut python) = (node(&server), Program::start(&server, "").await);
+        let node = node(&server);
+        let mut python = Program::start(&server, "").await;
         take(&node).await;
         assert_eq!(python.evaluate("lock.reset()").await, "None");
         one_signal(&server);
@@ -385,7 +392,8 @@ async fn rust_and_python_can_take_turns() {
         wait_until_blocked(&server, 1).await;
         guard.release().await;
         assert_eq!(python.result().await, "True");
-        let (waits, attempts) = (redlock.lock("r"), server.calls("set").unwrap());
+        let waits = redlock.lock("r");
+        let attempts = server.calls("set").unwrap();
         let waiting = tokio::spawn(async move { waits.clone().timeout(PATIENCE).await });
         until(PATIENCE, async || server.calls("set").unwrap() > attempts).await;
         assert_eq!(python.evaluate("lock.release()").await, "None");
