@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::{Either, select};
 use redlock_core::{Error, LossReason, Renewal};
 
 use super::{CheckResult, HoldingTest, LONG_TTL, NODE_TIMEOUT, PAUSE, TTL, check};
@@ -194,7 +195,12 @@ pub(crate) fn reports_a_lost_quorum(seed: u64) -> CheckResult {
             .for_each(|node| node.evict(guard.resource()));
         fixture.sim.advance(PAUSE);
     }
-    let reason = fixture.sim.block_on(lost).expect("the simulation runs");
+    // A lock that misses its loss is renewed forever, so the wait needs a limit.
+    let limit = fixture.sim.sleep(TTL * 2);
+    let Either::Left((reason, _)) = fixture.sim.block_on(select(Box::pin(lost), limit)) else {
+        return Err("the loss was not reported".to_owned());
+    };
+    let reason = reason.expect("the simulation runs");
     let after = fixture.sim.now().since(evicted);
     check(reason == Some(LossReason::QuorumLost), || {
         format!("the loss was {reason:?}")
