@@ -42,7 +42,7 @@ impl Redlock {
                     Err(error) => NodeResponse::Failed(error.failure()),
                 };
                 responses.record(node, response);
-                nodes.warn_if_evicting(node);
+                nodes.warn_of_settings(node);
                 if let Err(error) = answer {
                     errors.push((node, error));
                 }

@@ -328,6 +328,17 @@ pub enum Warning {
         /// The label of the node.
         label: Arc<str>,
     },
+    /// This node confirms a lock before it is on the disk. After a crash of the server, another
+    /// client can get it.
+    #[display(
+        "{label} can lose held locks in a crash, so a lock may have two holders: turn on \
+         synchronous_commit and fsync"
+    )]
+    #[non_exhaustive]
+    DelayedWrites {
+        /// The label of the node.
+        label: Arc<str>,
+    },
 }
 
 impl Warning {
@@ -336,7 +347,8 @@ impl Warning {
         match self {
             Self::NoNotifications { label, .. }
             | Self::VolatileServer { label, .. }
-            | Self::EvictingServer { label } => label,
+            | Self::EvictingServer { label }
+            | Self::DelayedWrites { label } => label,
         }
     }
 
@@ -346,6 +358,7 @@ impl Warning {
             Self::NoNotifications { .. } => "no_notifications",
             Self::VolatileServer { .. } => "volatile_server",
             Self::EvictingServer { .. } => "evicting_server",
+            Self::DelayedWrites { .. } => "delayed_writes",
         }
     }
 }

@@ -240,7 +240,7 @@ impl Stream for Fanout {
                     Err(_) => Err(panicked(label)),
                 };
                 calls.remove(index);
-                sender.nodes.warn_if_evicting(node);
+                sender.nodes.warn_of_settings(node);
                 return Some(NodeResult { node, result });
             }
             None

@@ -16,6 +16,7 @@ use crate::{
 pub(crate) struct Warned {
     volatile: Mutex<NodeSet>,
     evicting: Mutex<NodeSet>,
+    delaying: Mutex<NodeSet>,
     silent: Mutex<NodeSet>,
 }
 
@@ -47,15 +48,19 @@ impl Nodes {
         }
     }
 
-    /// Warns observers, once, if this node may evict locks.
-    pub(crate) fn warn_if_evicting(&self, index: usize) {
-        if self.observers.want_warnings()
-            && self[index].info().may_evict()
-            && locked(&self.warned.evicting).insert(index)
-        {
-            let warning = Warning::EvictingServer {
-                label: Arc::clone(&self.labels[index]),
-            };
+    /// Warns observers, once, of each setting with which this node may lose locks.
+    pub(crate) fn warn_of_settings(&self, index: usize) {
+        if !self.observers.want_warnings() {
+            return;
+        }
+        let info = self[index].info();
+        let label = || Arc::clone(&self.labels[index]);
+        if info.may_evict() && locked(&self.warned.evicting).insert(index) {
+            let warning = Warning::EvictingServer { label: label() };
+            self.observers.notify(Observer::warning, &warning);
+        }
+        if info.delays_writes() && locked(&self.warned.delaying).insert(index) {
+            let warning = Warning::DelayedWrites { label: label() };
             self.observers.notify(Observer::warning, &warning);
         }
     }

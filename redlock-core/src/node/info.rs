@@ -20,6 +20,7 @@ pub struct NodeInfo {
     max_ttl: Option<Ttl>,
     volatile_uptime: Option<Duration>,
     may_evict: bool,
+    delays_writes: bool,
 }
 
 impl NodeInfo {
@@ -32,6 +33,7 @@ impl NodeInfo {
             max_ttl: None,
             volatile_uptime: None,
             may_evict: false,
+            delays_writes: false,
         }
     }
 
@@ -62,6 +64,12 @@ impl NodeInfo {
     /// Records that the store [may evict](Self::may_evict) locks.
     pub const fn with_eviction(mut self) -> Self {
         self.may_evict = true;
+        self
+    }
+
+    /// Records that the store [delays writes](Self::delays_writes).
+    pub const fn with_delayed_writes(mut self) -> Self {
+        self.delays_writes = true;
         self
     }
 
@@ -97,6 +105,14 @@ impl NodeInfo {
     #[must_use]
     pub const fn may_evict(&self) -> bool {
         self.may_evict
+    }
+
+    /// Whether the store is known to confirm a lock before it is on the disk.
+    ///
+    /// Only used for a [warning](crate::Warning::DelayedWrites).
+    #[must_use]
+    pub const fn delays_writes(&self) -> bool {
+        self.delays_writes
     }
 }
 
