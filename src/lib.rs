@@ -1,5 +1,5 @@
-//! Distributed locks on Redis or Valkey: one server, or several independent ones with the Redlock
-//! algorithm.
+//! Distributed locks on Redis, Valkey or PostgreSQL: one server, or several independent ones with
+//! the Redlock algorithm.
 //!
 //! ```no_run
 //! #[tokio::main]
@@ -35,12 +35,14 @@
 //! | feature | what it adds |
 //! |---|---|
 //! | `redis-rs` (default) | [`open`], and nodes that use the `redis` crate: `redis_rs::RedisNode` |
+//! | `postgres` | `postgres://` URLs for [`open`], and `postgres::PostgresNode` |
 //! | `tokio` (default) | timers and background tasks on tokio |
 //! | `blocking` | [`blocking`]: locks for code that is not async |
 //! | `memory` | `memory::builder`: locks within one process, for programs without a server |
-//! | `tls-ring`, `tls-aws-lc` | `rediss://` URLs, with rustls and this crypto provider. Choose the one that your program already uses |
+//! | `tls-ring`, `tls-aws-lc` | `rediss://` and `sslmode=require`, with rustls and this crypto provider. Choose the one that your program already uses |
 //! | `tls` | the same without a provider, for programs that install their own. Not enough for `fred` |
 //! | `deadpool` | `RedisNode::new` accepts a `deadpool-redis` pool |
+//! | `deadpool-postgres` | `PostgresNode::new` accepts a `deadpool-postgres` pool |
 //! | `fred` | nodes that use the `fred` client: `fred::FredNode` |
 //! | `adapter` | `adapter`: a node for any other Redis client. `redis-rs` and `fred` include it |
 //! | `sentinel`, `cluster` | `redis-sentinel://` and `redis-cluster://` URLs |
@@ -56,7 +58,11 @@
 #[cfg(feature = "blocking")]
 pub mod blocking;
 pub mod observe;
+#[cfg(any(feature = "postgres", feature = "redis-rs"))]
+mod open;
 
+#[cfg(any(feature = "postgres", feature = "redis-rs"))]
+pub use open::{IntoUrls, open};
 pub use redlock_core::{
     ConfigError, Error, Fence, FencedGuard, Guard, Lease, Lock, LockGuard, LossReason, LossSignal,
     Redlock, RedlockBuilder, Reentrant, ReentrantGuard, Release, ReleaseOutcome, Renewal, Retry,
@@ -64,10 +70,10 @@ pub use redlock_core::{
 };
 #[cfg(feature = "fred")]
 pub use redlock_fred as fred;
+#[cfg(feature = "postgres")]
+pub use redlock_postgres as postgres;
 #[cfg(feature = "redis-rs")]
 pub use redlock_redis_rs as redis_rs;
-#[cfg(feature = "redis-rs")]
-pub use redlock_redis_rs::open;
 #[cfg(feature = "testkit")]
 pub use redlock_testkit as testkit;
 

@@ -1,7 +1,8 @@
 //! Redis and Valkey servers as nodes of `redlocks`, through the [`redis`] crate.
 //!
-//! Use it as `redlocks::redis_rs`. Most programs need only [`open`]. To change the settings of a
-//! node, or to use the connection that your program already has, build a [`RedisNode`] yourself:
+//! Use it as `redlocks::redis_rs`. Most programs need only `redlocks::open`. To change the settings
+//! of a node, or to use the connection that your program already has, build a [`RedisNode`]
+//! yourself:
 //!
 //! ```
 //! use std::time::Duration;
@@ -86,7 +87,6 @@ mod subscriber;
 #[cfg(feature = "deadpool")]
 pub use deadpool_redis;
 pub use redis;
-use redlock_core::{Error, Redlock};
 pub use redlock_redis::{Durability, UrlError, UrlProblem};
 
 pub use self::{config::RedisConfig, connection::RedisConnection};
@@ -141,54 +141,3 @@ pub type RedisCache = redlock_redis::ServerCache<RedisConnection>;
 /// To change the connection settings, configure a [`RedisNode`] and convert it with `From`.
 #[cfg(feature = "python-redis-lock")]
 pub type PythonLockNode = redlock_redis::PythonLockNode<RedisConnection>;
-
-/// Creates a [`Redlock`] for one or several independent servers, with the default settings.
-///
-/// ```
-/// # fn main() -> Result<(), redlock_core::Error> {
-/// let one = redlock_redis_rs::open("redis://127.0.0.1:6379")?;
-/// let three = redlock_redis_rs::open(["redis://a", "redis://b", "redis://c"])?;
-/// # Ok(())
-/// # }
-/// ```
-///
-/// It connects when the first lock needs it, and again after a connection was lost. To find a wrong
-/// address or password earlier, call [`Redlock::check`]. For other settings, pass the nodes from
-/// [`RedisNode::open_all`] to [`Redlock::builder`].
-///
-/// # Errors
-///
-/// [`Error::Config`] if a URL is invalid, if there is none, or if two name the same server.
-/// Messages do not show passwords.
-pub fn open<Kind>(urls: impl IntoUrls<Kind>) -> Result<Redlock, Error> {
-    let nodes = RedisNode::open_all(urls.into_urls())?;
-    Ok(Redlock::builder().nodes(nodes).build()?)
-}
-
-/// The argument of [`open`]: one URL as a string, or several in an array, a slice, a `Vec` or an
-/// iterator.
-///
-/// The compiler infers `Kind`. It only keeps the implementations for strings and for iterators from
-/// overlapping.
-#[diagnostic::on_unimplemented(
-    message = "`{Self}` is neither a URL nor a list of URLs",
-    note = "pass a string, or an array, a `Vec` or an iterator of strings"
-)]
-pub trait IntoUrls<Kind> {
-    /// Returns the URLs, one for each server.
-    fn into_urls(self) -> Vec<String>;
-}
-
-impl<T: AsRef<str>> IntoUrls<String> for T {
-    fn into_urls(self) -> Vec<String> {
-        vec![self.as_ref().to_owned()]
-    }
-}
-
-impl<T: IntoIterator<Item: AsRef<str>>> IntoUrls<Vec<String>> for T {
-    fn into_urls(self) -> Vec<String> {
-        self.into_iter()
-            .map(|url| url.as_ref().to_owned())
-            .collect()
-    }
-}

@@ -168,7 +168,7 @@ impl Redlock {
 /// # Errors
 ///
 /// Any error from the async function, and [`Error::NoThread`].
-#[cfg(feature = "redis-rs")]
-pub fn open<Kind>(urls: impl redlock_redis_rs::IntoUrls<Kind>) -> Result<Redlock, Error> {
-    Redlock::start(redlock_redis_rs::open(urls)?)
+#[cfg(any(feature = "postgres", feature = "redis-rs"))]
+pub fn open<Kind>(urls: impl crate::IntoUrls<Kind>) -> Result<Redlock, Error> {
+    Redlock::start(crate::open(urls)?)
 }

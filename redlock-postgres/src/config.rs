@@ -1,0 +1,173 @@
+//! The settings of a node.
+
+use std::time::Duration;
+
+use redlock_core::ConfigError;
+use tokio_postgres::Config;
+
+use crate::url::Url;
+
+/// The settings of a [`PostgresNode`](crate::PostgresNode).
+///
+/// Create it from a [URL](Self::new), or with `From` from a [`tokio_postgres::Config`] or a
+/// `deadpool_postgres::Pool`.
+///
+/// | setting | default |
+/// |---|---|
+/// | [`schema`](Self::schema), [`table`](Self::table) | `public`, `redlocks` |
+/// | [`connect_timeout`](Self::connect_timeout) | 3 s |
+/// | [`response_timeout`](Self::response_timeout) | 1 s |
+/// | [`strict`](Self::strict) | off |
+#[derive(Clone, derive_more::Debug)]
+#[debug("PostgresConfig {{ schema: {schema:?}, table: {table:?}, .. }}")]
+#[must_use]
+pub struct PostgresConfig {
+    pub(crate) source: Source,
+    /// Opens the connection for notifications. Without it, waiters poll.
+    pub(crate) listener: Option<Config>,
+    pub(crate) schema: String,
+    pub(crate) table: String,
+    pub(crate) connect_timeout: Duration,
+    pub(crate) response_timeout: Duration,
+    pub(crate) is_strict: bool,
+    pub(crate) certificates: Certificates,
+}
+
+/// Where the connection for requests comes from.
+#[derive(Clone)]
+pub(crate) enum Source {
+    Config(Box<Config>),
+    #[cfg(feature = "deadpool")]
+    Pool(deadpool_postgres::Pool),
+}
+
+/// Certificates and keys in the PEM format.
+#[derive(Clone, Default)]
+#[cfg_attr(
+    not(feature = "tls"),
+    expect(dead_code, reason = "only TLS reads them")
+)]
+pub(crate) struct Certificates {
+    pub(crate) roots: Option<Vec<u8>>,
+    /// The certificate chain of the client, and its private key.
+    pub(crate) client: Option<(Vec<u8>, Vec<u8>)>,
+}
+
+impl PostgresConfig {
+    /// Reads a URL such as `postgres://user:password@host:5432/database`.
+    ///
+    /// It can have the [parameters of `tokio-postgres`](Config), and these:
+    ///
+    /// * `schema=NAME` and `table=NAME`.
+    /// * `pgbouncer=true` is the same as [`without_notifications`](Self::without_notifications).
+    /// * `sslmode=require`, `verify-ca` or `verify-full` select TLS. All three verify the
+    ///   certificate and the name of the server. Without them, the node does not use TLS.
+    ///
+    /// # Errors
+    ///
+    /// [`ConfigError`] if the URL is invalid. The message does not show the password.
+    pub fn new(url: &str) -> Result<Self, ConfigError> {
+        let url = Url::parse(url)?;
+        let mut config = Self::from(url.config);
+        if let Some(schema) = url.schema {
+            config = config.schema(schema);
+        }
+        if let Some(table) = url.table {
+            config = config.table(table);
+        }
+        if url.is_pooled {
+            config = config.without_notifications();
+        }
+        Ok(config)
+    }
+
+    /// The schema of the table. It must exist.
+    pub fn schema(mut self, schema: impl Into<String>) -> Self {
+        self.schema = schema.into();
+        self
+    }
+
+    /// The name of the table. The names of its procedures begin with it.
+    pub fn table(mut self, table: impl Into<String>) -> Self {
+        self.table = table.into();
+        self
+    }
+
+    /// Makes waiters poll, in no particular order. Use this behind a pooler in transaction mode,
+    /// such as PgBouncer, where `LISTEN` does not work.
+    pub fn without_notifications(mut self) -> Self {
+        self.listener = None;
+        self
+    }
+
+    /// Receives notifications on a connection with these settings, which must lead to the same
+    /// database without a pooler. A node on a pool needs this, or its waiters poll.
+    pub fn subscribe_with(mut self, config: Config) -> Self {
+        self.listener = Some(config);
+        self
+    }
+
+    /// How long connecting may take, including the creation of the table.
+    pub const fn connect_timeout(mut self, timeout: Duration) -> Self {
+        self.connect_timeout = timeout;
+        self
+    }
+
+    /// How long the server may take to answer a request.
+    pub const fn response_timeout(mut self, timeout: Duration) -> Self {
+        self.response_timeout = timeout;
+        self
+    }
+
+    /// Rejects a server that can lose locks in a crash, because `synchronous_commit` or `fsync` is
+    /// off. By default, it only causes a [warning](redlock_core::Warning::DelayedWrites).
+    pub const fn strict(mut self) -> Self {
+        self.is_strict = true;
+        self
+    }
+
+    /// Verifies the server with these certificates in the PEM format, instead of those of the
+    /// system.
+    pub fn root_certificates(mut self, pem: impl Into<Vec<u8>>) -> Self {
+        self.certificates.roots = Some(pem.into());
+        self
+    }
+
+    /// Shows this certificate to the server. It and its private key are in the PEM format.
+    pub fn client_certificate(
+        mut self,
+        chain: impl Into<Vec<u8>>,
+        key: impl Into<Vec<u8>>,
+    ) -> Self {
+        self.certificates.client = Some((chain.into(), key.into()));
+        self
+    }
+
+    fn with_source(source: Source) -> Self {
+        Self {
+            source,
+            listener: None,
+            schema: "public".to_owned(),
+            table: "redlocks".to_owned(),
+            connect_timeout: Duration::from_secs(3),
+            response_timeout: Duration::from_secs(1),
+            is_strict: false,
+            certificates: Certificates::default(),
+        }
+    }
+}
+
+impl From<Config> for PostgresConfig {
+    fn from(config: Config) -> Self {
+        Self::with_source(Source::Config(Box::new(config.clone()))).subscribe_with(config)
+    }
+}
+
+/// The node takes one connection out of the pool for good, and the pool replaces it. So renewals do
+/// not wait while the program uses all other connections.
+#[cfg(feature = "deadpool")]
+impl From<deadpool_postgres::Pool> for PostgresConfig {
+    fn from(pool: deadpool_postgres::Pool) -> Self {
+        Self::with_source(Source::Pool(pool))
+    }
+}
