@@ -51,6 +51,7 @@ mod docs {
         managed "docs/managed.md"
         observing "docs/observing.md"
         operating "docs/operating.md"
+        postgres "docs/postgres.md"
         recipes "docs/recipes.md"
         recursive_code "docs/recursive-code.md"
         security "docs/security.md"
