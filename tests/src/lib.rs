@@ -8,6 +8,8 @@ pub mod adapter;
 pub mod fuzz;
 #[cfg(feature = "harness")]
 pub mod outages;
+#[cfg(feature = "harness")]
+pub mod postgres;
 #[cfg(feature = "full")]
 pub mod secrets;
 #[cfg(feature = "harness")]

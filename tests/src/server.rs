@@ -16,19 +16,19 @@
 //!
 //! A [`Proxy`] simulates failures of the network, and a [`FakeServer`] gives wrong answers.
 
-mod certificate;
+pub(crate) mod certificate;
 mod cluster;
 mod controls;
 mod error;
 mod fake;
 mod options;
 mod pauses;
-mod port;
+pub(crate) mod port;
 mod process;
 mod proxy;
 mod sentinel;
 mod servers;
-mod temp_dir;
+pub(crate) mod temp_dir;
 mod wait;
 
 pub use self::{

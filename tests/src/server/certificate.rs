@@ -9,15 +9,15 @@ use super::ServerError;
 
 /// The self-signed certificate of a server with TLS, and its key, both in PEM.
 #[derive(Clone, Debug)]
-pub(super) struct Certificate {
-    pub(super) certificate: PathBuf,
-    pub(super) key: PathBuf,
+pub(crate) struct Certificate {
+    pub(crate) certificate: PathBuf,
+    pub(crate) key: PathBuf,
 }
 
 impl Certificate {
     /// Runs the `openssl` program, so that users of this crate need not compile a certificate
     /// library.
-    pub(super) fn create(dir: &Path) -> Result<Self, ServerError> {
+    pub(crate) fn create(dir: &Path) -> Result<Self, ServerError> {
         let created = Self {
             certificate: dir.join("cert.pem"),
             key: dir.join("key.pem"),

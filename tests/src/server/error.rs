@@ -13,6 +13,15 @@ pub enum ServerError {
         /// The name of the program.
         binary: String,
     },
+    /// PostgreSQL or PgBouncer is not installed.
+    #[error(
+        "the program `{0}` is not installed: install it (Debian: apt-get install postgresql \
+         pgbouncer)"
+    )]
+    NoPostgres(&'static str),
+    /// `psql` has reported this error.
+    #[error("a statement failed: {0}")]
+    Sql(String),
     /// The program could not be run, or its directory could not be created.
     #[error("the server could not be started: {0}")]
     NotStarted(#[source] Arc<io::Error>),
@@ -54,6 +63,12 @@ pub enum ServerError {
         /// The error.
         source: redis::RedisError,
     },
+}
+
+impl From<io::Error> for ServerError {
+    fn from(error: io::Error) -> Self {
+        Self::NotStarted(Arc::new(error))
+    }
 }
 
 impl ServerError {

@@ -13,8 +13,8 @@ use super::ServerError;
 
 /// A TCP port that no other test gets until this is dropped, not even while its server is down.
 #[derive(Debug)]
-pub(super) struct Port {
-    pub(super) number: u16,
+pub(crate) struct Port {
+    pub(crate) number: u16,
     /// The UDP port with the same number. Only one process can bind it, and it is free again if
     /// that process dies.
     _reservation: UdpSocket,
@@ -25,7 +25,7 @@ pub(super) struct Port {
 ///
 /// The port is below the ephemeral range. Otherwise, a client that reconnects while the server is
 /// down could be assigned the same port and connect to itself.
-pub(super) fn free() -> Option<Port> {
+pub(crate) fn free() -> Option<Port> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     // A multiplicative hash, so that parallel processes begin at different ports.
     let start = process::id().wrapping_mul(2_654_435_761);
@@ -49,7 +49,7 @@ fn reserve(number: u16) -> Option<Port> {
 }
 
 /// The error if there is no free port.
-pub(super) fn none_free() -> ServerError {
+pub(crate) fn none_free() -> ServerError {
     ServerError::NotStarted(Arc::new(io::Error::other("no port is free")))
 }
 

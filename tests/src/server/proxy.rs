@@ -52,14 +52,22 @@ impl Proxy {
     ///
     /// [`ServerError::NotStarted`] if no port is free.
     pub fn start(server: &Server) -> Result<Self, ServerError> {
+        Self::in_front_of(server.port(), |port| server.url_at(port))
+    }
+
+    /// Starts a proxy for the server on the port `target`. `url_at` builds its URL from its port.
+    pub(crate) fn in_front_of(
+        target: u16,
+        url_at: impl Fn(u16) -> String,
+    ) -> Result<Self, ServerError> {
         let failed = |error| ServerError::NotStarted(Arc::new(error));
         for _ in 0..PORTS_TO_TRY {
             let Some(port) = port::free() else { break };
             let listener = Mutex::new(None);
-            let target = SocketAddr::from(([127, 0, 0, 1], server.port()));
+            let target = SocketAddr::from(([127, 0, 0, 1], target));
             let state = Arc::new(ProxyState::new(target));
             let proxy = Self {
-                url: server.url_at(port.number),
+                url: url_at(port.number),
                 port,
                 state,
                 listener,
@@ -115,8 +123,11 @@ impl Proxy {
 
     /// Forwards new connections to another server, as after a failover.
     pub fn lead_to(&self, server: &Server) {
-        self.state
-            .lead_to(SocketAddr::from(([127, 0, 0, 1], server.port())));
+        self.lead_to_port(server.port());
+    }
+
+    pub(crate) fn lead_to_port(&self, port: u16) {
+        self.state.lead_to(SocketAddr::from(([127, 0, 0, 1], port)));
     }
 
     /// Closes all connections to clients, but not those to the server. Requests that were not

@@ -7,14 +7,18 @@ use std::{
 
 /// A new directory for one server. It is deleted when this is dropped.
 #[derive(Debug)]
-pub(super) struct TempDir(PathBuf);
+pub(crate) struct TempDir(PathBuf);
 
 impl TempDir {
-    pub(super) fn new() -> io::Result<Self> {
+    pub(crate) fn new() -> io::Result<Self> {
+        Self::inside(&parent())
+    }
+
+    pub(crate) fn inside(parent: &Path) -> io::Result<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         loop {
             let number = NEXT.fetch_add(1, Ordering::Relaxed);
-            let path = parent().join(format!("redlocks-{}-{number}", process::id()));
+            let path = parent.join(format!("redlocks-{}-{number}", process::id()));
             match fs::create_dir(&path) {
                 Ok(()) => return Ok(Self(path)),
                 // Left over from an earlier process with the same id.
@@ -24,7 +28,7 @@ impl TempDir {
         }
     }
 
-    pub(super) fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.0
     }
 }

@@ -1,0 +1,99 @@
+//! A connection pooler in front of a server.
+
+use std::{fs, process::Child};
+
+use super::{ADMIN, Postgres, programs, url};
+use crate::server::{
+    Proxy, ServerError,
+    port::{self, Port},
+    temp_dir::TempDir,
+};
+
+/// PgBouncer in transaction mode. It ends when this is dropped, even by a panic.
+///
+/// It accepts any role and password, and logs in as the administrator.
+#[derive(Debug)]
+pub struct PgBouncer {
+    process: Child,
+    port: Port,
+    dir: TempDir,
+}
+
+impl PgBouncer {
+    /// Starts the pooler, and waits until it accepts connections.
+    ///
+    /// # Errors
+    ///
+    /// The same errors as [`Postgres::start`].
+    pub fn start(server: &Postgres) -> Result<Self, ServerError> {
+        let dir = TempDir::new()?;
+        programs::hand_over(dir.path())?;
+        let port = port::free().ok_or_else(port::none_free)?;
+        let settings = format!(
+            "[databases]\npostgres = host=127.0.0.1 port={} user={ADMIN}\n\
+             [pgbouncer]\nlisten_port = {}\n{SETTINGS}",
+            server.port(),
+            port.number
+        );
+        let file = dir.path().join("pgbouncer.ini");
+        fs::write(&file, settings)?;
+        programs::hand_over(&file)?;
+        let mut command = programs::command(&programs::pgbouncer()?, dir.path())?;
+        let process = command.arg(file).spawn()?;
+        let mut pooler = Self { process, port, dir };
+        let (port, folder) = (pooler.port.number, pooler.dir.path());
+        let is_ready = || programs::log(folder).contains("process up");
+        programs::wait_until_ready(&mut pooler.process, port, folder, is_ready)?;
+        Ok(pooler)
+    }
+
+    /// The URL for clients. It has no parameters.
+    #[must_use]
+    pub fn url(&self) -> String {
+        url(ADMIN, self.port())
+    }
+
+    /// The port on 127.0.0.1.
+    #[must_use]
+    pub const fn port(&self) -> u16 {
+        self.port.number
+    }
+
+    /// Starts a proxy in front of this pooler.
+    ///
+    /// # Errors
+    ///
+    /// The same errors as [`Proxy::start`].
+    pub fn proxy(&self) -> Result<Proxy, ServerError> {
+        Proxy::in_front_of(self.port(), |port| url(ADMIN, port))
+    }
+
+    /// The number of client connections.
+    ///
+    /// # Errors
+    ///
+    /// [`ServerError::Sql`] if the pooler does not answer.
+    pub fn connections(&self) -> Result<usize, ServerError> {
+        let rows = programs::psql("127.0.0.1", self.port(), "pgbouncer", "SHOW CLIENTS")?;
+        let of_clients = rows.lines().filter(|row| !row.contains("|pgbouncer|"));
+        Ok(of_clients.count())
+    }
+}
+
+impl Drop for PgBouncer {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+/// With `server_round_robin`, a client often gets another server connection for its next
+/// transaction. By default, PgBouncer would wait for 15 seconds after a failed attempt to connect.
+const SETTINGS: &str = "\
+listen_addr = 127.0.0.1
+unix_socket_dir =
+auth_type = any
+pool_mode = transaction
+server_round_robin = 1
+server_login_retry = 0
+";
