@@ -14,8 +14,8 @@ use redlock_core::{ConfigError, Error, Redlock, RedlockBuilder};
 /// ```
 ///
 /// It connects when the first lock needs it, and again after a connection was lost. To find a wrong
-/// address or password earlier, call [`Redlock::check`]. For other settings, pass a `RedisNode` or a
-/// `PostgresNode` for each server to [`Redlock::builder`].
+/// address or password earlier, call [`Redlock::check`]. For other settings, pass a `RedisNode` or
+/// a `PostgresNode` for each server to [`Redlock::builder`].
 ///
 /// # Errors
 ///

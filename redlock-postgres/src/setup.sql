@@ -22,7 +22,7 @@ CREATE INDEX IF NOT EXISTS {unqualified}_sweep_at ON {table} (sweep_at);
 CREATE OR REPLACE FUNCTION {table}_read(
     resource bytea, moment timestamptz,
     OUT holder bytea, OUT reserved text, OUT remaining bigint, OUT waiting text[], OUT fence bigint
-) LANGUAGE plpgsql AS $$
+) LANGUAGE plpgsql SET enable_seqscan = off SET lock_timeout = '2s' AS $$
 DECLARE
     stored {table};
 BEGIN
@@ -53,6 +53,10 @@ BEGIN
         COMMIT;
         SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
     END IF;
+    -- A plan that was cached while the table was small would scan it later.
+    SET LOCAL enable_seqscan = off;
+    -- A process that waits for a lock does not notice that its client has connected anew.
+    SET LOCAL lock_timeout = '2s';
     -- The order prevents deadlocks.
     PERFORM pg_advisory_xact_lock({requests}, stripe) FROM (
         SELECT DISTINCT get_byte(sha256(resource), 0) AS stripe
@@ -159,8 +163,9 @@ BEGIN
     RETURN fence;
 END $$;
 
--- The procedures below carry out requests. Each commits by itself, so that other requests never
--- wait for its client. Only grants must survive a crash, so the others do not wait for the disk.
+-- The procedures below carry out requests. Only grants must survive a crash, so other changes do
+-- not wait for the disk. None ends with COMMIT: `statement_timeout` could then cancel the wait for
+-- a synchronous standby, and the client would not notice.
 
 CREATE OR REPLACE PROCEDURE {table}_acquire(
     resources bytea[], caller bytea, millis bigint, hint bigint, ticket text,
@@ -219,7 +224,6 @@ BEGIN
             PERFORM {table}_enqueue(resource, ticket, moment);
         END LOOP;
     END IF;
-    COMMIT;
 END $$;
 
 -- Whether the token has all of these locks. If another client has one, `remaining` is its time.
@@ -248,7 +252,6 @@ BEGIN
             WHERE id = sha256(resource);
         END LOOP;
     END IF;
-    COMMIT;
 END $$;
 
 CREATE OR REPLACE PROCEDURE {table}_raise_fence(
@@ -268,7 +271,6 @@ BEGIN
             coalesce(counter, clock), CASE WHEN wanted <= clock + 3 * 86400000000 THEN wanted END)
         WHERE id = sha256(resources[1]) RETURNING counter INTO fence;
     END IF;
-    COMMIT;
 END $$;
 
 CREATE OR REPLACE PROCEDURE {table}_release(
@@ -293,7 +295,6 @@ BEGIN
             PERFORM {table}_pass_on(resource, moment);
         END IF;
     END LOOP;
-    COMMIT;
 END $$;
 
 CREATE OR REPLACE PROCEDURE {table}_leave_queue(resources bytea[], ticket text)
@@ -312,7 +313,6 @@ BEGIN
             PERFORM {table}_pass_on(resource, moment);
         END IF;
     END LOOP;
-    COMMIT;
 END $$;
 
 CREATE OR REPLACE PROCEDURE {table}_reset(resource bytea, INOUT holder bytea = NULL)
@@ -326,5 +326,4 @@ BEGIN
         reserved_for = NULL, queue = '{}'
     WHERE id = sha256(resource);
     PERFORM {table}_pass_on(resource, moment);
-    COMMIT;
 END $$;
