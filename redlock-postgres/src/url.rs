@@ -17,22 +17,17 @@ impl Url {
         if !url.starts_with("postgres://") && !url.starts_with("postgresql://") {
             return Err(invalid("it must begin with postgres:// or postgresql://"));
         }
-        // The rest of such a password would be taken for the host, and appear in errors.
-        if url.matches('@').count() > 1 {
+        if has_stray_at_sign(url) {
             return Err(invalid(
-                "it contains `@` twice: write it as %40 in a user or password",
+                "it is ambiguous: in a user or a password, write `@` as %40, `/` as %2F and `?` as %3F",
             ));
         }
-        let host_begins = url.find('@').unwrap_or(0);
-        let (address, query) = match url[host_begins..].find('?') {
-            Some(offset) => url.split_at(host_begins + offset),
-            None => (url, ""),
-        };
+        let (address, query) = url.split_once('?').unwrap_or((url, ""));
         let mut schema = None;
         let mut table = None;
         let mut is_pooled = false;
         let mut others = Vec::new();
-        for parameter in query.split(['?', '&']).filter(|text| !text.is_empty()) {
+        for parameter in query.split('&').filter(|text| !text.is_empty()) {
             match parameter.split_once('=') {
                 Some(("schema", name)) => schema = Some(name.to_owned()),
                 Some(("table", name)) => table = Some(name.to_owned()),
@@ -56,6 +51,15 @@ impl Url {
     }
 }
 
+/// Whether an `@` may not be the end of the user and password. `tokio-postgres` would take the text
+/// after it for the host, and that appears in errors.
+fn has_stray_at_sign(url: &str) -> bool {
+    let Some((before, after)) = url.split_once('@') else {
+        return false;
+    };
+    after.contains('@') || before.contains('?') || before.matches('/').count() > 2
+}
+
 fn invalid(reason: &str) -> ConfigError {
     ConfigError::new(format!("the PostgreSQL URL is invalid: {reason}"))
 }
@@ -68,7 +72,8 @@ mod tests {
 
     #[test]
     fn own_parameters_are_separated_from_those_of_the_client() {
-        let text = "postgresql://u:a?b@h:7/db?table=t&sslmode=verify-full&pgbouncer=true&schema=s";
+        let text =
+            "postgresql://u:a%3Fb@h:7/db?table=t&sslmode=verify-full&pgbouncer=true&schema=s";
         let url = Url::parse(text).unwrap();
         assert_eq!(url.schema.as_deref(), Some("s"));
         assert_eq!(url.table.as_deref(), Some("t"));
@@ -84,6 +89,8 @@ mod tests {
         for text in [
             "redis://u:secret@h",
             "postgres://u:a@secret@h",
+            "postgres://h/db?user=me@server&password=secret",
+            "postgres://h?password=a@secret",
             "postgres://u:secret",
             "postgres://u:secret@h:port",
             "postgres://u:secret@h?pgbouncer=yes",
