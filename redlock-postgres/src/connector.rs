@@ -190,14 +190,20 @@ mod pool {
     }
 
     pub(super) async fn take_connection(pool: &Pool, label: &str) -> Result<Connection, NodeError> {
-        match pool.get().await {
-            Ok(connection) => Ok(Box::new(Object::take(connection))),
-            Err(PoolError::Backend(error)) => Err(error::of_connecting(label, &error)),
-            Err(error) => Err(error::not_sent(
-                label,
-                FailureKind::Unreachable,
-                error.to_string(),
-            )),
-        }
+        let connection = match pool.get().await {
+            Ok(connection) => Object::take(connection),
+            Err(PoolError::Backend(error)) => return Err(error::of_connecting(label, &error)),
+            Err(error) => {
+                return Err(error::not_sent(
+                    label,
+                    FailureKind::Unreachable,
+                    error.to_string(),
+                ));
+            }
+        };
+        // In a transaction that the last user has left open, no grant would ever be committed.
+        let ended = connection.batch_execute("ROLLBACK").await;
+        ended.map_err(|error| error::of_connecting(label, &error))?;
+        Ok(Box::new(connection))
     }
 }

@@ -27,7 +27,8 @@ pub(crate) async fn handshake(
         (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint,
         'off' IN (current_setting('synchronous_commit'), current_setting('fsync')),
         to_regclass($1) IS NOT NULL AND to_regproc($1 || '_reset') IS NOT NULL,
-        quote_ident(current_user)";
+        quote_ident(current_user),
+        current_setting('transaction_read_only')::boolean";
     let name = table.to_string();
     let row = client
         .query_typed_one(sql, &[(&name, Type::TEXT)])
@@ -38,12 +39,17 @@ pub(crate) async fn handshake(
     let delays_writes: bool = row.try_get(2).map_err(failed)?;
     let has_table: bool = row.try_get(3).map_err(failed)?;
     let role: &str = row.try_get(4).map_err(failed)?;
+    let is_read_only: bool = row.try_get(5).map_err(failed)?;
     if is_standby {
         return Err(error::not_sent(
             label,
             FailureKind::Rejected,
             "the server is a standby: connect to the primary",
         ));
+    }
+    if is_read_only {
+        let reason = "the database is read-only: turn off default_transaction_read_only";
+        return Err(error::not_sent(label, FailureKind::Rejected, reason));
     }
     if !has_table {
         create_table(client, label, table, role).await?;

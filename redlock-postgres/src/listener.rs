@@ -11,10 +11,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use redlock_core::{FailureKind, NodeError, Notification, Resource};
-use tokio::{
-    runtime::Handle,
-    sync::broadcast::{self, error::RecvError},
-};
+use tokio::sync::broadcast::{self, error::RecvError};
 use tokio_postgres::types::Type;
 
 use crate::{
@@ -26,9 +23,8 @@ use crate::{
 };
 
 pub(crate) struct Listener {
-    session: Session,
+    session: Arc<Session>,
     subscribers: Arc<Mutex<Subscribers>>,
-    runtime: Handle,
 }
 
 /// The senders for each lock, by the hexadecimal id of its row. `None` when the connection has
@@ -58,7 +54,6 @@ impl Listener {
         Ok(Self {
             session,
             subscribers,
-            runtime: Handle::current(),
         })
     }
 
@@ -100,10 +95,11 @@ impl Listener {
             "SELECT encode(id, 'hex') FROM sha256($1) AS id, {function}({SUBSCRIBERS}, get_byte(id, 0) % 64)"
         );
         let name = resource.as_str().as_bytes();
-        let row = self.session.query_one(&sql, &[(&name, Type::BYTEA)]).await;
+        let rows = self.session.query(&sql, &[(&name, Type::BYTEA)]).await;
         // After an error, the number of shares is unknown.
-        let row = row.inspect_err(|_| self.close())?;
-        row.try_get(0).map_err(|_| self.session.invalid_answer())
+        let rows = rows.inspect_err(|_| self.close())?;
+        let id = rows.first().and_then(|row| row.try_get(0).ok());
+        id.ok_or_else(|| self.session.invalid_answer())
     }
 
     /// Ends all streams. Their waiters subscribe again on a new connection.
@@ -175,7 +171,7 @@ impl Drop for Subscription {
         }
         let listener = Arc::clone(&self.listener);
         let resource = self.resource.clone();
-        self.listener.runtime.spawn(async move {
+        self.listener.session.runtime.spawn(async move {
             // An error closes the connection, which returns the share too.
             let _ = listener.mark("pg_advisory_unlock_shared", &resource).await;
         });

@@ -37,7 +37,7 @@ pub struct PostgresNode {
 
 /// A connection to a server that may vote.
 struct Checked {
-    session: Session,
+    session: Arc<Session>,
     facts: ServerFacts,
 }
 

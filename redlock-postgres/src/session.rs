@@ -2,21 +2,22 @@
 
 use std::{
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use redlock_core::{FailureKind, NodeError};
-use tokio::time::{Instant, timeout};
+use scopeguard::ScopeGuard;
+use tokio::{runtime::Handle, time::timeout};
 use tokio_postgres::{
     Row,
     error::SqlState,
     types::{ToSql, Type},
 };
 
-use crate::{connector::Connection, error, locked};
+use crate::{connector::Connection, error};
 
 /// The values of a statement, each with its type.
 pub(crate) type Parameters<'a> = &'a [(&'a (dyn ToSql + Sync), Type)];
@@ -24,30 +25,32 @@ pub(crate) type Parameters<'a> = &'a [(&'a (dyn ToSql + Sync), Type)];
 /// A connection that many tasks share. The server carries out their statements in order.
 pub(crate) struct Session {
     pub(crate) label: Arc<str>,
+    /// The runtime that drives the connection.
+    pub(crate) runtime: Handle,
     connection: Connection,
     response_timeout: Duration,
-    /// When the first statement after the last answer was sent.
-    silent_since: Mutex<Option<Instant>>,
+    is_probing: AtomicBool,
     is_retired: AtomicBool,
 }
 
 impl Session {
-    pub(crate) fn new(label: Arc<str>, connection: Connection, response_timeout: Duration) -> Self {
-        Self {
+    pub(crate) fn new(
+        label: Arc<str>,
+        connection: Connection,
+        response_timeout: Duration,
+    ) -> Arc<Self> {
+        Arc::new(Self {
             label,
+            runtime: Handle::current(),
             connection,
             response_timeout,
-            silent_since: Mutex::default(),
+            is_probing: AtomicBool::default(),
             is_retired: AtomicBool::default(),
-        }
+        })
     }
 
-    /// One timeout does not make a connection useless: on a new one, a release could overtake its
-    /// acquire.
     pub(crate) fn is_usable(&self) -> bool {
-        let longest = LONGEST_SILENCE.max(self.response_timeout);
-        let is_silent = locked(&self.silent_since).is_some_and(|since| since.elapsed() > longest);
-        !is_silent && !self.connection.is_closed() && !self.is_retired.load(Ordering::Relaxed)
+        !self.connection.is_closed() && !self.is_retired.load(Ordering::Relaxed)
     }
 
     /// Makes later requests use a new connection.
@@ -61,11 +64,11 @@ impl Session {
     ///
     /// The first poll sends the statement. If the future is dropped later, only the answer is lost.
     pub(crate) async fn query(
-        &self,
+        self: &Arc<Self>,
         sql: &str,
         parameters: Parameters<'_>,
     ) -> Result<Vec<Row>, NodeError> {
-        locked(&self.silent_since).get_or_insert_with(Instant::now);
+        let unanswered = scopeguard::guard(self, Self::probe);
         let query = self.connection.query_typed(sql, parameters);
         let Ok(answer) = timeout(self.response_timeout, query).await else {
             return Err(NodeError::timed_out(
@@ -73,7 +76,7 @@ impl Session {
                 self.response_timeout,
             ));
         };
-        *locked(&self.silent_since) = None;
+        ScopeGuard::into_inner(unanswered);
         answer.map_err(|error| {
             if error.code().is_some_and(needs_new_connection) {
                 self.retire();
@@ -82,26 +85,35 @@ impl Session {
         })
     }
 
-    /// Like [`query`](Self::query), for a statement that returns one row.
-    pub(crate) async fn query_one(
-        &self,
-        sql: &str,
-        parameters: Parameters<'_>,
-    ) -> Result<Row, NodeError> {
-        let row = self.query(sql, parameters).await?.pop();
-        row.ok_or_else(|| self.invalid_answer())
-    }
-
     pub(crate) fn invalid_answer(&self) -> NodeError {
         NodeError::new(Arc::clone(&self.label), FailureKind::Protocol)
     }
+
+    /// Finds out in the background whether the server still answers, after a caller has given up.
+    ///
+    /// One timeout is no reason for a new connection, on which a release could overtake its
+    /// acquire.
+    fn probe(self: &Arc<Self>) {
+        if self.is_probing.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let session = Arc::clone(self);
+        self.runtime.spawn(async move {
+            let longest = LONGEST_SILENCE.max(session.response_timeout);
+            let answer = session.connection.simple_query("SELECT 1");
+            if timeout(longest, answer).await.is_err() {
+                session.retire();
+            }
+            session.is_probing.store(false, Ordering::Relaxed);
+        });
+    }
 }
 
-/// After a failover, the address may lead to the new primary. A new connection also creates a table
-/// that was dropped.
 fn needs_new_connection(code: &SqlState) -> bool {
     [
+        // After a failover, the address may lead to the new primary.
         SqlState::READ_ONLY_SQL_TRANSACTION,
+        // A new connection creates a table that was dropped.
         SqlState::UNDEFINED_TABLE,
         SqlState::UNDEFINED_FUNCTION,
         SqlState::UNDEFINED_OBJECT,

@@ -12,6 +12,7 @@ use futures::{
 use redlock_core::{Delivery, FailureKind, NodeError};
 use tokio::{
     runtime::Handle,
+    task::unconstrained,
     time::{Instant, timeout},
 };
 
@@ -27,7 +28,8 @@ pub(crate) struct Slot<T> {
     label: Arc<str>,
     connect_timeout: Duration,
     connect: Box<dyn Fn() -> BoxFuture<'static, Result<T, NodeError>> + Send + Sync>,
-    last: Mutex<Option<Attempt<T>>>,
+    /// The last attempt, and the runtime that runs it and its connection.
+    last: Mutex<Option<(Attempt<T>, Handle)>>,
 }
 
 /// An attempt to connect, which all callers share.
@@ -56,7 +58,9 @@ impl<T: Usable> Slot<T> {
 
     /// The connection that was opened last, even if it has become useless.
     pub(crate) fn current(&self) -> Option<Arc<T>> {
-        locked(&self.last).as_ref()?.peek()?.as_ref().ok().cloned()
+        let last = locked(&self.last);
+        let (attempt, _) = last.as_ref()?;
+        attempt.peek()?.as_ref().ok().cloned()
     }
 
     /// Returns a usable connection.
@@ -67,36 +71,38 @@ impl<T: Usable> Slot<T> {
     pub(crate) async fn get(&self) -> Result<Arc<T>, NodeError> {
         // An attempt may have ended long ago, without a caller that waited for it.
         let last = locked(&self.last).clone();
-        if let Some(last) = last {
-            last.now_or_never();
+        if let Some((attempt, _)) = last {
+            attempt.now_or_never();
         }
         self.attempt()?.await.map_err(|failed| failed.error)
     }
 
     fn attempt(&self) -> Result<Attempt<T>, NodeError> {
+        let caller = Handle::try_current().map_err(|_| {
+            error::not_sent(
+                &self.label,
+                FailureKind::Misconfigured,
+                "the node needs a tokio runtime",
+            )
+        })?;
         let mut last = locked(&self.last);
-        if let Some(attempt) = &*last {
+        if let Some((attempt, runtime)) = &*last {
             let is_current = match attempt.peek() {
                 None => true,
                 Some(Ok(connection)) => connection.is_usable(),
                 Some(Err(failed)) => failed.retry_at.is_some_and(|at| Instant::now() < at),
             };
-            if is_current {
+            if is_current && (runtime.id() == caller.id() || !is_shutting_down(runtime)) {
                 return Ok(attempt.clone());
             }
         }
-        Ok(last.insert(self.start()?).clone())
+        let attempt = self.start(&caller);
+        *last = Some((attempt.clone(), caller));
+        Ok(attempt)
     }
 
-    fn start(&self) -> Result<Attempt<T>, NodeError> {
+    fn start(&self, runtime: &Handle) -> Attempt<T> {
         let label = Arc::clone(&self.label);
-        let runtime = Handle::try_current().map_err(|_| {
-            error::not_sent(
-                &label,
-                FailureKind::Misconfigured,
-                "the node needs a tokio runtime",
-            )
-        })?;
         let timed_out = NodeError::timed_out(Arc::clone(&label), self.connect_timeout);
         let connect = timeout(self.connect_timeout, (self.connect)());
         let task = runtime.spawn(async move {
@@ -115,8 +121,15 @@ impl<T: Usable> Slot<T> {
                 })
             })
         };
-        Ok(attempt.boxed().shared())
+        attempt.boxed().shared()
     }
+}
+
+/// Whether a runtime cancels new tasks at once. Its connections may still look open, but nothing
+/// drives them. The last locks of a program are released in this situation.
+fn is_shutting_down(runtime: &Handle) -> bool {
+    let task = unconstrained(runtime.spawn(async {}));
+    matches!(task.now_or_never(), Some(Err(_)))
 }
 
 const PAUSE: Duration = Duration::from_millis(100);
