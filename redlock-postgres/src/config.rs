@@ -120,7 +120,8 @@ impl PostgresConfig {
     }
 
     /// Rejects a server that can lose locks in a crash, because `synchronous_commit` or `fsync` is
-    /// off. By default, it only causes a [warning](redlock_core::Warning::DelayedWrites).
+    /// off. By default, it only causes a [warning](redlock_core::Warning::DelayedWrites). The
+    /// node reads these settings when it connects.
     pub const fn strict(mut self) -> Self {
         self.is_strict = true;
         self

@@ -97,6 +97,8 @@ impl PostgresNode {
     /// Both parameters are of the type `bytea`: the name of the resource including the [key
     /// prefix](redlock_core::RedlockBuilder::key_prefix), and the [token](Token::as_bytes).
     ///
+    /// For a lock on several resources, run it for each of them.
+    ///
     /// This works only if the data is in the same database, and this is the only node.
     #[must_use]
     pub fn fence_sql(&self) -> String {
