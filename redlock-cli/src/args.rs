@@ -7,7 +7,7 @@ use clap_complete::Shell;
 
 use crate::{duration, finding::Kind, outcome::Format};
 
-/// Acquire, release and inspect distributed locks on independent Redis or Valkey servers.
+/// Acquire, release and inspect distributed locks on Redis, Valkey or PostgreSQL.
 ///
 /// A lock is held while a majority of the nodes stores it, and ends when its TTL has passed.
 /// Durations need a unit: 500ms, 10s, "1m 30s".
@@ -23,12 +23,15 @@ pub(crate) struct Cli {
 /// The options of every command.
 #[derive(Args, Debug)]
 pub(crate) struct Common {
-    /// A node: `redis://[[user]:password@]host[:port][/database]`, rediss://… for TLS, or
-    /// unix:///path. Repeat the option for each node, or list all nodes in REDLOCK_NODES, separated
-    /// by spaces or commas
+    /// A node: `redis://[[user]:password@]host[:port][/database]`, rediss://… for TLS,
+    /// unix:///path, or `postgres://user[:password]@host[:port]/database`. Repeat the option for
+    /// each node, or list all nodes in REDLOCK_NODES, separated by spaces or commas
     ///
     /// A cluster is one node: `redis-cluster://host:port?node=other:port`. So is the master that
     /// sentinels name: `redis-sentinel://host:port?sentinelServiceName=main&node=other:port`.
+    ///
+    /// A PostgreSQL URL can have the parameters `sslmode=require` for TLS, `schema=NAME`,
+    /// `table=NAME`, and `pgbouncer=true` behind a pooler.
     ///
     /// Other users of this machine can see the command line. A URL with a password belongs in
     /// REDLOCK_NODES. There, write a space or comma in a password as %20 or %2C.
@@ -45,8 +48,8 @@ pub(crate) struct Common {
     /// restart. For `doctor`, exit with 1 if there is any risk
     #[arg(long, env = "REDLOCK_STRICT", value_parser = FalseyValueParser::new(), global = true)]
     pub(crate) strict: bool,
-    /// After a node has restarted, do not use it until all locks that it may have forgotten have
-    /// expired. Give the longest TTL of any client. All clients must use the same value
+    /// After a Redis node has restarted, do not use it until all locks that it may have forgotten
+    /// have expired. Give the longest TTL of any client. All clients must use the same value
     #[arg(long, value_name = "MAX_TTL", env = "REDLOCK_QUARANTINE", value_parser = duration::parse, global = true)]
     pub(crate) quarantine: Option<Duration>,
     /// For TLS, trust the certificate authorities in this PEM file instead of those of the system
@@ -246,7 +249,7 @@ pub(crate) struct Status {
 
 /// List the held locks: name, owner, remaining time and number of nodes
 ///
-/// Nodes do not know which keys are locks, so this shows every string with a TTL. If they store
+/// Redis does not know which keys are locks, so this shows every string with a TTL. If it stores
 /// other data too, give your locks a common prefix. Locks that are acquired or released during the
 /// listing may be missing.
 #[derive(Args, Debug)]
@@ -285,9 +288,9 @@ pub(crate) struct Reset {
 
 /// Check each node, and report problems and risks
 ///
-/// Reads the INFO, the configuration and the clock of each node, and acquires and releases a lock
-/// with a random name. With a problem, a node cannot vote, or its votes are worthless. With a risk,
-/// two clients may hold the same lock, or locks are slower than necessary. A note is for your
+/// Reads the settings of each node and the clock of each Redis server, and acquires and releases a
+/// lock with a random name. With a problem, a node cannot vote, or its votes are worthless. With a
+/// risk, two clients may hold the same lock, or locks are slower than necessary. A note is for your
 /// information.
 #[derive(Args, Debug)]
 #[command(after_long_help = "\

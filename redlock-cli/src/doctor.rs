@@ -2,17 +2,21 @@
 
 mod checks;
 mod node_info;
+mod postgres;
 
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::try_join_all;
 use serde_json::Value;
 
 use self::{checks::run_checks, node_info::NodeInfo};
 use crate::{
     args::{Common, Doctor},
     finding::{Finding, Severity},
-    nodes::{builder, configs, node, timeout, with_safety_settings},
+    nodes::{
+        NodeConfig, builder, configs, postgres_node, redis_node, timeout, with_safety_settings,
+        with_strict,
+    },
     outcome::{ExitCode, Outcome},
 };
 
@@ -78,14 +82,32 @@ async fn read_nodes(
 ) -> Result<Vec<NodeInfo>, Outcome> {
     let key_prefix = common.key_prefix.as_deref().unwrap_or_default();
     let prefix = format!("{key_prefix}{}", args.prefix);
-    let mut reads = Vec::new();
-    for config in configs(common)? {
-        let plain = node(config.clone(), timeout)?;
-        let configured = with_safety_settings(common, plain.clone())?;
-        let read = NodeInfo::read(plain, config, &prefix, timeout);
-        reads.push(async move { read.await.check_settings(&configured).await });
-    }
-    Ok(join_all(reads).await)
+    let reads = configs(common)?
+        .into_iter()
+        .map(|config| read_node(common, config, &prefix, timeout));
+    try_join_all(reads).await
+}
+
+async fn read_node(
+    common: &Common,
+    config: NodeConfig,
+    prefix: &str,
+    timeout: Duration,
+) -> Result<NodeInfo, Outcome> {
+    Ok(match config {
+        NodeConfig::Redis(config) => {
+            let plain = redis_node((*config).clone(), timeout)?;
+            let configured = with_safety_settings(common, plain.clone())?;
+            let info = NodeInfo::read(plain, *config, prefix, timeout).await;
+            info.check_settings(configured.check()).await
+        }
+        NodeConfig::Postgres(config) => {
+            let plain = postgres_node((*config).clone(), timeout)?;
+            let configured = postgres_node(with_strict(common, *config), timeout)?;
+            let info = postgres::read(&plain, prefix, timeout).await;
+            info.check_settings(postgres::connect(&configured)).await
+        }
+    })
 }
 
 fn is_usable(node: &NodeInfo, findings: &[Finding]) -> bool {

@@ -88,6 +88,7 @@ pub(crate) enum Kind {
     NoPersistence,
     Appendfsync,
     Restarted,
+    DelayedWrites,
     Memory,
     Slow,
     Clock,
@@ -138,6 +139,7 @@ impl Kind {
             | Self::NoPersistence
             | Self::Appendfsync
             | Self::Restarted
+            | Self::DelayedWrites
             | Self::Memory
             | Self::Slow
             | Self::Clock

@@ -5,6 +5,7 @@ use std::{env, fs, path::Path, time::Duration};
 use redlocks::{
     Redlock, RedlockBuilder,
     node::Ttl,
+    postgres::{PostgresConfig, PostgresNode},
     redis_rs::{
         RedisConfig, RedisNode,
         redis::{ClientTlsConfig, TlsCertificates},
@@ -14,27 +15,34 @@ use redlocks::{
 
 use crate::{args::Common, outcome::Outcome};
 
-/// Returns the URL of each node, with the certificates for TLS.
-pub(crate) fn configs(common: &Common) -> Result<Vec<RedisConfig>, Outcome> {
+/// The URL of a node, with the certificates for TLS.
+pub(crate) enum NodeConfig {
+    Redis(Box<RedisConfig>),
+    Postgres(Box<PostgresConfig>),
+}
+
+/// Reads the URL of each node. Its scheme selects the kind of server.
+pub(crate) fn configs(common: &Common) -> Result<Vec<NodeConfig>, Outcome> {
     let certificates = certificates(common)?;
     let mut configs = Vec::new();
     for (index, url) in urls(common)?.iter().enumerate() {
-        let mut config = RedisConfig::new(url).map_err(|error| Outcome::usage(error.at(index)))?;
-        if let Some(certificates) = &certificates {
-            config = config.certificates(certificates.clone());
-        }
+        let config = if url.starts_with("postgres://") || url.starts_with("postgresql://") {
+            postgres_config(url, index, certificates.clone())?
+        } else {
+            redis_config(url, index, certificates.clone())?
+        };
         configs.push(config);
     }
     Ok(configs)
 }
 
 /// Returns a node without a quarantine and without the strict setting.
-pub(crate) fn node(config: RedisConfig, timeout: Duration) -> Result<RedisNode, Outcome> {
+pub(crate) fn redis_node(config: RedisConfig, timeout: Duration) -> Result<RedisNode, Outcome> {
     let node = RedisNode::new(config).map_err(Outcome::usage)?;
     Ok(node.connect_timeout(timeout).response_timeout(timeout))
 }
 
-/// Applies `--quarantine` and `--strict` to a node.
+/// Applies `--quarantine` and `--strict` to a Redis node.
 pub(crate) fn with_safety_settings(
     common: &Common,
     mut node: RedisNode,
@@ -48,13 +56,37 @@ pub(crate) fn with_safety_settings(
     Ok(if common.strict { node.strict() } else { node })
 }
 
+pub(crate) fn postgres_node(
+    config: PostgresConfig,
+    timeout: Duration,
+) -> Result<PostgresNode, Outcome> {
+    let config = config.connect_timeout(timeout).response_timeout(timeout);
+    PostgresNode::new(config).map_err(Outcome::usage)
+}
+
+/// Applies `--strict` to a PostgreSQL node. It has no quarantine, because its locks are on disk.
+pub(crate) fn with_strict(common: &Common, config: PostgresConfig) -> PostgresConfig {
+    if common.strict {
+        config.strict()
+    } else {
+        config
+    }
+}
+
 /// Returns a builder with the nodes, for locks with this TTL.
 pub(crate) fn builder(common: &Common, ttl: Duration) -> Result<RedlockBuilder, Outcome> {
     let timeout = timeout(common, ttl);
     let mut builder = Redlock::builder().ttl(ttl).node_timeout(timeout);
     for config in configs(common)? {
-        let node = node(config, timeout)?;
-        builder = builder.node(with_safety_settings(common, node)?);
+        builder = match config {
+            NodeConfig::Redis(config) => {
+                let node = redis_node(*config, timeout)?;
+                builder.node(with_safety_settings(common, node)?)
+            }
+            NodeConfig::Postgres(config) => {
+                builder.node(postgres_node(with_strict(common, *config), timeout)?)
+            }
+        };
     }
     Ok(builder.key_prefix(common.key_prefix.as_deref().unwrap_or_default()))
 }
@@ -96,6 +128,36 @@ fn urls(common: &Common) -> Result<Vec<String>, Outcome> {
         ));
     }
     Ok(urls)
+}
+
+fn redis_config(
+    url: &str,
+    index: usize,
+    certificates: Option<TlsCertificates>,
+) -> Result<NodeConfig, Outcome> {
+    let mut config = RedisConfig::new(url).map_err(|error| Outcome::usage(error.at(index)))?;
+    if let Some(certificates) = certificates {
+        config = config.certificates(certificates);
+    }
+    Ok(NodeConfig::Redis(Box::new(config)))
+}
+
+fn postgres_config(
+    url: &str,
+    index: usize,
+    certificates: Option<TlsCertificates>,
+) -> Result<NodeConfig, Outcome> {
+    let mut config = PostgresConfig::new(url)
+        .map_err(|error| Outcome::usage(format!("node {}: {error}", index + 1)))?;
+    if let Some(certificates) = certificates {
+        if let Some(roots) = certificates.root_cert {
+            config = config.root_certificates(roots);
+        }
+        if let Some(client) = certificates.client_tls {
+            config = config.client_certificate(client.client_cert, client.client_key);
+        }
+    }
+    Ok(NodeConfig::Postgres(Box::new(config)))
 }
 
 fn certificates(common: &Common) -> Result<Option<TlsCertificates>, Outcome> {

@@ -121,6 +121,11 @@ fn check_memory(node: &NodeInfo, report: Report<'_>) {
 }
 
 fn check_persistence(node: &NodeInfo, ttl: Duration, report: Report<'_>) {
+    if node.delays_writes {
+        let text = "it confirms locks before they are on disk: after a crash it has lost the \
+                    newest locks, and grants them again; turn on synchronous_commit and fsync";
+        report(Kind::DelayedWrites, text.to_owned());
+    }
     match (node.field("aof_enabled"), node.field("appendfsync")) {
         // Settings that could not be read are reported separately, as `Kind::InfoDenied`.
         (None, _) | (Some("1"), None | Some("always")) => return,

@@ -28,8 +28,11 @@ pub(super) struct NodeInfo {
     pub(super) label: String,
     /// Why the node cannot be used. If this is set, the other fields may be empty.
     pub(super) unreachable: Option<String>,
-    /// The fields of its `INFO` output, and the setting `appendfsync`.
+    /// The fields of its `INFO` output, and the setting `appendfsync`. A PostgreSQL server has
+    /// only a `run_id`.
     pub(super) info: HashMap<String, String>,
+    /// Whether a PostgreSQL server confirms locks before they are on the disk.
+    pub(super) delays_writes: bool,
     /// The median response time.
     pub(super) latency: Option<Duration>,
     pub(super) clock: Option<ClockOffset>,
@@ -51,6 +54,7 @@ pub(super) struct ClockOffset {
 }
 
 impl NodeInfo {
+    /// Examines a Redis node.
     pub(super) async fn read(
         node: RedisNode,
         config: RedisConfig,
@@ -64,24 +68,25 @@ impl NodeInfo {
         this.unreachable = this.ask(&node, config, timeout).await.err();
         // Skip the test lock on a replica, which rejects writes.
         if this.unreachable.is_none() && this.field("role") != Some("slave") {
-            this.lock_test = match test_lock(node, prefix, timeout).await {
-                Ok(missing_features) => missing_features,
-                Err(error) => vec![(Kind::LockFailed, format!("a test lock failed: {error}"))],
-            };
+            let node = node.counter_retention(RETENTION);
+            this.lock_test = test_lock(&node, prefix, timeout).await;
         }
         this
     }
 
-    /// Adds a problem if locks work, but not with the strict setting or the quarantine of this
-    /// node.
-    pub(super) async fn check_settings(mut self, node: &RedisNode) -> Self {
+    /// Adds a problem if locks work, but not with the strict setting or the quarantine. `check`
+    /// connects with these settings.
+    pub(super) async fn check_settings<T>(
+        mut self,
+        check: impl Future<Output = Result<T, NodeError>>,
+    ) -> Self {
         let has_failed = self
             .lock_test
             .iter()
             .any(|(kind, _)| *kind == Kind::LockFailed);
         if self.unreachable.is_none()
             && !has_failed
-            && let Err(error) = node.check().await
+            && let Err(error) = check.await
             && error.kind().is_permanent()
         {
             self.lock_test.push((Kind::Rejected, error.to_string()));
@@ -283,14 +288,25 @@ fn sanitize(value: &str) -> String {
         .collect()
 }
 
+/// Returns what does not work with a test lock.
+pub(super) async fn test_lock(
+    node: &impl LockNode,
+    prefix: &str,
+    timeout: Duration,
+) -> Vec<(Kind, String)> {
+    match send_test_requests(node, prefix, timeout).await {
+        Ok(missing_features) => missing_features,
+        Err(error) => vec![(Kind::LockFailed, format!("a test lock failed: {error}"))],
+    }
+}
+
 /// Sends each kind of request to a node, for a lock with a random name. Returns the optional
 /// features that do not work, or an error if a plain lock does not.
-async fn test_lock(
-    node: RedisNode,
+async fn send_test_requests(
+    node: &impl LockNode,
     prefix: &str,
     timeout: Duration,
 ) -> Result<Vec<(Kind, String)>, Box<dyn Error>> {
-    let node = node.counter_retention(RETENTION);
     let ttl = Ttl::new(timeout.saturating_mul(8).clamp(RETENTION, Ttl::MAX.get()))?;
     let mut random = [0; Token::RANDOM_BYTES];
     OsRandom.fill(&mut random)?;
@@ -318,7 +334,7 @@ async fn test_lock(
     })
     .await;
     let released = send(RELEASE).await;
-    let queued = test_queue(&node, &resource, &token, ttl).await;
+    let queued = test_queue(node, &resource, &token, ttl).await;
     let listed = node.list(resource.as_str(), None).await;
     let mut findings = Vec::new();
     if let Err(error) = notified {
@@ -334,7 +350,7 @@ async fn test_lock(
     }
     if !queued.unwrap_or(false) {
         let text = "it cannot store a queue, so waiters are not served in order: \
-                    allow +exists +zadd +zrem +zrange +zcard ~redlocks:queue*";
+                    on Redis, allow +exists +zadd +zrem +zrange +zcard ~redlocks:queue*";
         findings.push((Kind::NoQueue, text.to_owned()));
     }
     Ok(findings)
@@ -343,7 +359,7 @@ async fn test_lock(
 /// Returns whether a release reserves the lock for a ticket. A node does not report errors about
 /// its queues.
 async fn test_queue(
-    node: &RedisNode,
+    node: &impl LockNode,
     resource: &Resource,
     token: &Token,
     ttl: Ttl,
@@ -364,10 +380,10 @@ async fn test_queue(
 
 const RELEASE: Operation = Operation::Release { notify: false };
 
-/// How long the node keeps the fencing counter of the test lock.
+/// How long a Redis node keeps the fencing counter of the test lock.
 const RETENTION: Duration = Duration::from_secs(1);
 
-const PINGS: usize = 7;
+pub(super) const PINGS: usize = 7;
 
 #[cfg(test)]
 mod tests {

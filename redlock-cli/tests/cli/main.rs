@@ -11,6 +11,7 @@ mod hanging_nodes;
 mod lock_commands;
 #[cfg(unix)]
 mod lost_lock;
+mod postgres;
 #[cfg(unix)]
 mod run;
 #[cfg(unix)]

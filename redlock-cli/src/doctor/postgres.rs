@@ -1,0 +1,59 @@
+//! Collects the [`NodeInfo`] of a PostgreSQL node.
+
+use std::time::{Duration, Instant};
+
+use redlocks::{
+    node::{FailureKind, LockNode, NodeError, Resource},
+    postgres::PostgresNode,
+};
+
+use super::node_info::{NodeInfo, PINGS, test_lock};
+use crate::finding::Kind;
+
+/// `node` must not have the strict setting, so that a risky server is still examined.
+pub(super) async fn read(node: &PostgresNode, prefix: &str, timeout: Duration) -> NodeInfo {
+    let mut found = NodeInfo {
+        label: node.label().to_owned(),
+        ..NodeInfo::default()
+    };
+    if let Err(error) = connect(node).await {
+        match error.kind() {
+            // For example, the server is a standby, or the table cannot be created.
+            FailureKind::Rejected | FailureKind::Misconfigured => {
+                found.lock_test.push((Kind::LockFailed, error.to_string()));
+            }
+            _ => found.unreachable = Some(error.to_string()),
+        }
+        return found;
+    }
+    let info = node.info();
+    found.delays_writes = info.delays_writes();
+    if let Some(id) = info.server_id() {
+        found.info.insert("run_id".to_owned(), format!("{id:?}"));
+    }
+    found.latency = latency(node).await;
+    found.lock_test = test_lock(node, prefix, timeout).await;
+    found
+}
+
+/// Connects, which checks the server and creates the table.
+pub(super) async fn connect(node: &PostgresNode) -> Result<(), NodeError> {
+    match node.connect() {
+        Some(connecting) => connecting.await,
+        None => Ok(()),
+    }
+}
+
+/// The median time to read a lock, unless that fails.
+async fn latency(node: &PostgresNode) -> Option<Duration> {
+    // Any name will do, because nothing is changed.
+    let resource = Resource::new("redlocks:check").ok()?;
+    let mut times = [Duration::ZERO; PINGS];
+    for time in &mut times {
+        let sent = Instant::now();
+        node.inspect(&resource).await.ok()?;
+        *time = sent.elapsed();
+    }
+    times.sort_unstable();
+    Some(times[PINGS / 2])
+}

@@ -1,0 +1,159 @@
+//! PostgreSQL nodes, alone and together with Redis.
+
+use redlocks_tests::{
+    postgres::{Postgres, PostgresOptions},
+    server::Servers,
+};
+
+use crate::support::{CommandOutput, redlock};
+
+/// Runs a command, and checks its exit code.
+#[track_caller]
+fn run(urls: &str, args: &[&str], code: i32) -> CommandOutput {
+    let output = CommandOutput::new(redlock(args).env("REDLOCK_NODES", urls).output().unwrap());
+    assert_eq!(output.code, Some(code), "{args:?}: {output:?}");
+    output
+}
+
+#[track_caller]
+fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is not in {text:?}");
+}
+
+#[test]
+fn locks_are_acquired_shown_released_and_reset() {
+    let server = Postgres::start().unwrap();
+    let url = &server.url();
+    let token = run(url, &["lock", "a", "10m", "--owner", "ci"], 0).stdout;
+    let token = token.trim_end();
+    run(url, &["lock", "a", "10m"], 1);
+    run(url, &["extend", "a", token, "20m"], 0);
+    assert_contains(&run(url, &["status", "a"], 0).stdout, "held by ci");
+    assert_contains(&run(url, &["list"], 0).stdout, "a\tci\t");
+    run(url, &["unlock", "a", token], 0);
+    run(url, &["unlock", "a", token], 1);
+
+    run(url, &["lock", "a", "10m", "--fencing"], 0);
+    run(url, &["reset", "a"], 0);
+    run(url, &["status", "a"], 1);
+}
+
+#[test]
+#[cfg(unix)]
+fn a_scheduled_command_runs_once() {
+    let server = Postgres::start().unwrap();
+    let args = ["run", "report", "--once-per", "1d", "--", "echo", "done"];
+    assert_eq!(run(&server.url(), &args, 0).stdout, "done\n");
+    assert_eq!(run(&server.url(), &args, 0).stdout, "");
+}
+
+#[test]
+fn postgres_and_redis_form_a_majority() {
+    let postgres = Postgres::start().unwrap();
+    let redis = Servers::start(2).unwrap();
+    let urls = &format!("{} {}", postgres.url(), redis.urls().join(" "));
+    assert_contains(&run(urls, &["doctor"], 0).stdout, "3 can be used");
+
+    redis[0].stop();
+    run(urls, &["lock", "a", "10m"], 0);
+    run(&postgres.url(), &["status", "a"], 0);
+}
+
+#[test]
+fn a_new_server_passes_the_strict_setting_without_a_quarantine() {
+    let server = Postgres::start().unwrap();
+    let url = &server.url();
+    let args = [
+        "doctor",
+        "--strict",
+        "--ttl=1h",
+        "--accept=single-node",
+        "--json",
+    ];
+    let findings = run(url, &args, 0).json("findings");
+    assert_eq!(findings.as_array().unwrap().len(), 1, "{findings}");
+    run(url, &["lock", "a", "10m", "--strict", "--quarantine=1h"], 0);
+}
+
+#[test]
+fn delayed_writes_are_a_risk_that_the_strict_setting_rejects() {
+    let options = PostgresOptions::new().set("synchronous_commit", "off");
+    let server = options.start().unwrap();
+    let url = &server.url();
+    assert_contains(&run(url, &["doctor"], 0).stdout, "risk [delayed-writes]");
+    let strict = run(url, &["doctor", "--strict"], 1);
+    assert_contains(&strict.stdout, "problem [rejected]");
+    let rejected = run(url, &["lock", "a", "10m", "--strict"], 3);
+    assert_contains(&rejected.stderr, "synchronous_commit");
+    run(url, &["lock", "a", "10m"], 0);
+}
+
+#[test]
+fn doctor_reports_a_duplicate_a_standby_and_an_outage() {
+    let mut server = Postgres::start().unwrap();
+    let url = &server.url();
+    let proxy = server.proxy().unwrap();
+    let twice = run(&format!("{url} {}", proxy.url()), &["doctor"], 1);
+    assert_contains(&twice.stdout, "problem [same-server]");
+
+    server.make_standby().unwrap();
+    assert_contains(&run(url, &["doctor"], 1).stdout, "is a standby");
+
+    server.kill();
+    assert_contains(&run(url, &["doctor"], 1).stdout, "problem [unreachable]");
+}
+
+#[test]
+fn doctor_returns_the_sql_for_a_role_that_may_not_create_the_table() {
+    let server = Postgres::start().unwrap();
+    let setup =
+        "CREATE ROLE app LOGIN PASSWORD 'secret'; REVOKE CREATE ON SCHEMA public FROM PUBLIC";
+    server.sql(setup).unwrap();
+    let url = &server.url_of("app", "secret");
+    let findings = run(url, &["doctor", "--json"], 1).json("findings");
+    let text = findings[0]["text"].as_str().unwrap();
+    let (_, sql) = text.split_once("\n\n").unwrap();
+    server.sql(sql).unwrap();
+    run(url, &["doctor"], 0);
+}
+
+#[test]
+fn tls_works_with_a_private_authority_and_a_client_certificate() {
+    let options = PostgresOptions::new().tls().set("ssl_ca_file", "cert.pem");
+    let server = options.start().unwrap();
+    let url = &format!("{}?sslmode=require", server.url());
+    let certificate = server.certificate().unwrap();
+    let key = certificate.with_file_name("key.pem");
+    let (certificate, key) = (certificate.to_str().unwrap(), key.to_str().unwrap());
+
+    assert_contains(&run(url, &["list"], 3).stderr, "certificate");
+    run(url, &["list", "--cacert", certificate], 0);
+    let without_tls = run(&server.url(), &["list", "--cacert", certificate], 2);
+    assert_contains(&without_tls.stderr, "sslmode=require");
+
+    // The name in the certificate is "localhost".
+    server.sql("CREATE ROLE localhost LOGIN SUPERUSER").unwrap();
+    let access = server.sql("SHOW hba_file").unwrap();
+    std::fs::write(access, "local all all trust\nhostssl all all all cert\n").unwrap();
+    // This reloads all files, and waits until that is done.
+    server.set("work_mem", "5MB").unwrap();
+    let url = &format!("{}?sslmode=require", server.url_of("localhost", "unused"));
+    run(url, &["list", "--cacert", certificate], 3);
+    let args = [
+        "list",
+        "--cacert",
+        certificate,
+        "--cert",
+        certificate,
+        "--key",
+        key,
+    ];
+    run(url, &args, 0);
+}
+
+#[test]
+fn an_invalid_url_is_a_usage_error_without_the_password() {
+    let output = run("redis://a postgres://app:secret@db:port", &["list"], 2);
+    assert_contains(&output.stderr, "node 2: the PostgreSQL URL is invalid");
+    assert!(!output.stderr.contains("secret"), "{output:?}");
+}
