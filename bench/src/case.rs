@@ -15,6 +15,14 @@ use crate::{
     worker::{Request, Worker},
 };
 
+/// A kind of client, and the servers that it uses.
+pub(crate) struct Setup {
+    /// The name in tables.
+    pub(crate) name: String,
+    pub(crate) kind: ClientKind,
+    pub(crate) urls: Vec<String>,
+}
+
 /// One client with one set of servers, and its measurements.
 pub(crate) struct Case<'a> {
     pub(crate) kind: ClientKind,
@@ -102,7 +110,7 @@ impl<'a> Case<'a> {
 }
 
 impl Round {
-    fn new(load: Load, result: LoadResult, server_cpu: Duration) -> Self {
+    pub(crate) fn new(load: Load, result: LoadResult, server_cpu: Duration) -> Self {
         let micros = |duration: Duration| duration.as_secs_f64() * 1e6;
         let pairs: Series = result.pairs.into_iter().map(micros).collect();
         let all = f64::from(result.all);

@@ -61,9 +61,12 @@ pub(crate) enum ClientKind {
     RedlocksMemory,
     /// `redlocks` without notifications: it tries again after 0 to 200 ms.
     RedlocksPolling,
+    /// `redlocks` on PostgreSQL. Only `hot-lock` starts a server for it.
+    #[value(hide = true)]
+    RedlocksPostgres,
     /// An advisory lock of PostgreSQL. Only `hot-lock` starts a server for it.
     #[value(hide = true)]
-    Postgres,
+    AdvisoryLock,
     #[cfg(feature = "peers")]
     Rslock,
     #[cfg(feature = "peers")]
@@ -90,7 +93,7 @@ impl ClientKind {
         Self::value_variants()
             .iter()
             .copied()
-            .filter(|kind| *kind != Self::Postgres)
+            .filter(|kind| !matches!(kind, Self::RedlocksPostgres | Self::AdvisoryLock))
     }
 
     /// The name in tables.
@@ -105,7 +108,8 @@ impl ClientKind {
             Self::RedlocksDeadpool => "**redlocks, deadpool-redis**",
             Self::RedlocksMemory => "redlocks, nodes in memory",
             Self::RedlocksPolling => "redlocks, polling",
-            Self::Postgres => "PostgreSQL advisory lock",
+            Self::RedlocksPostgres => "**redlocks, PostgreSQL**",
+            Self::AdvisoryLock => "PostgreSQL advisory lock",
             #[cfg(feature = "peers")]
             Self::Rslock => "rslock",
             #[cfg(feature = "peers")]
@@ -137,7 +141,8 @@ impl ClientKind {
             Self::RedlocksDeadpool => redlocks::over_deadpool(urls)?,
             Self::RedlocksMemory => redlocks::over_memory(urls.len())?,
             Self::RedlocksPolling => redlocks::polling(urls)?,
-            Self::Postgres => postgres::connect(urls).await?,
+            Self::RedlocksPostgres => redlocks::over_postgres(urls)?,
+            Self::AdvisoryLock => postgres::connect(urls).await?,
             #[cfg(feature = "peers")]
             Self::Rslock => peers::rslock(urls),
             #[cfg(feature = "peers")]

@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
-use redlocks_tests::server::Servers;
+use redlocks_tests::{
+    postgres::{Postgres, PostgresOptions},
+    server::Servers,
+};
 
 use crate::{
     Failure, Settings,
-    case::run_rounds,
+    case::{Setup, run_rounds},
     client::ClientKind,
     contention::Contest,
-    machine,
-    postgres_server::PostgresServer,
+    free_lock, machine,
     report::{Report, Table, number, with_spread},
     series::Series,
     worker::Worker,
@@ -21,9 +23,19 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
     let length = Duration::from_millis(length);
     let sets = [Servers::start(1)?, Servers::start(3)?];
     let machine = machine::describe(&sets[0][0])?;
-    let postgres = PostgresServer::start()?;
-    let mut cases: Vec<_> = sets.iter().map(HotLockCase::redlocks).collect();
-    cases.extend(postgres.as_ref().map(HotLockCase::postgres).transpose()?);
+    // This is the default size of the cache. The tests use a smaller one.
+    let postgres = PostgresOptions::new()
+        .on_disk()
+        .set("shared_buffers", "128MB")
+        .start()?;
+    let introduction = format!(
+        "{machine} PostgreSQL {} has fsync and synchronous_commit on, and its data in {}.",
+        postgres.sql("SHOW server_version")?,
+        postgres.folder().display()
+    );
+    let mut setups: Vec<_> = sets.iter().map(on_redis).collect();
+    setups.extend(on_postgres(&postgres));
+    let mut cases: Vec<_> = setups.iter().map(HotLockCase::new).collect();
     run_rounds(&mut cases, rounds, |case| case.measure(length, settings))?;
 
     let title = format!(
@@ -32,23 +44,39 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
         HOLD.as_millis()
     );
     let mut table = Table::new(&title, &COLUMNS);
-    let reference = cases.iter().find(|case| case.kind == ClientKind::Postgres);
+    let reference = cases
+        .iter()
+        .find(|case| case.setup.kind == ClientKind::AdvisoryLock)
+        .ok_or("there is no advisory lock to compare with")?;
     for case in &cases {
         table.row(case.row(reference));
     }
-    if reference.is_none() {
-        table.row([format!("{}: not installed", ClientKind::Postgres.name())]);
-    }
-    let mut report = Report::new("One hot lock", &machine);
+    let mut report = Report::new("Compared with advisory locks", &introduction);
     report.add(table);
+    report.add(free_lock::measure(&setups, settings)?);
     Ok(report)
 }
 
+fn on_redis(servers: &Servers) -> Setup {
+    let kind = ClientKind::Redlocks;
+    Setup {
+        name: format!("{} × {}", servers.len(), kind.name()),
+        kind,
+        urls: servers.urls(),
+    }
+}
+
+fn on_postgres(server: &Postgres) -> [Setup; 2] {
+    [ClientKind::RedlocksPostgres, ClientKind::AdvisoryLock].map(|kind| Setup {
+        name: kind.name().to_owned(),
+        kind,
+        urls: vec![server.url()],
+    })
+}
+
 /// One kind of client with its servers, and its measurements.
-struct HotLockCase {
-    name: String,
-    kind: ClientKind,
-    urls: Vec<String>,
+struct HotLockCase<'a> {
+    setup: &'a Setup,
     rounds: Vec<HotLockRound>,
 }
 
@@ -60,38 +88,23 @@ struct HotLockRound {
     p99: f64,
 }
 
-impl HotLockCase {
-    fn redlocks(servers: &Servers) -> Self {
-        let kind = ClientKind::Redlocks;
-        let name = format!("{} × {}", servers.len(), kind.name());
+impl<'a> HotLockCase<'a> {
+    const fn new(setup: &'a Setup) -> Self {
         Self {
-            name,
-            kind,
-            urls: servers.urls(),
+            setup,
             rounds: Vec::new(),
         }
-    }
-
-    fn postgres(server: &PostgresServer) -> Result<Self, Failure> {
-        let kind = ClientKind::Postgres;
-        let name = format!("{}, version {}", kind.name(), server.major_version()?);
-        Ok(Self {
-            name,
-            kind,
-            urls: vec![server.url()],
-            rounds: Vec::new(),
-        })
     }
 
     fn measure(&mut self, length: Duration, settings: &Settings) -> Result<(), Failure> {
         // Each round needs new connections, because PostgreSQL does not cancel an acquire that was
         // dropped.
-        let start = |_| Worker::start(None, self.kind, &self.urls, settings.threads);
+        let start = |_| Worker::start(None, self.setup.kind, &self.setup.urls, settings.threads);
         let mut workers = (0..CLIENTS).map(start).collect::<Result<Vec<_>, _>>()?;
         let resource = format!("hot {}", self.rounds.len());
         let result = Contest::new(resource, 1, HOLD, length).measure(&mut workers)?;
         if result.overlaps > 0 {
-            let name = &self.name;
+            let name = &self.setup.name;
             return Err(format!("{name}: two processes held the lock at the same time").into());
         }
         self.rounds.push(HotLockRound {
@@ -102,13 +115,13 @@ impl HotLockCase {
         Ok(())
     }
 
-    fn row(&self, reference: Option<&Self>) -> [String; COLUMNS.len()] {
+    fn row(&self, reference: &Self) -> [String; COLUMNS.len()] {
         let rate = self.series(|round| round.rate);
-        let relative = reference.map(|reference| rate.over(&reference.series(|round| round.rate)));
+        let relative = rate.over(&reference.series(|round| round.rate));
         [
-            self.name.clone(),
+            self.setup.name.clone(),
             with_spread(&rate),
-            number(relative.map_or(f64::NAN, |relative| relative.median())),
+            number(relative.median()),
             with_spread(&self.series(|round| round.median)),
             with_spread(&self.series(|round| round.p99)),
             number(self.series(|round| round.p99 / round.median).median()),
@@ -125,7 +138,7 @@ const HOLD: Duration = Duration::from_millis(2);
 const COLUMNS: [&str; 6] = [
     "",
     "locks per second",
-    "relative to PostgreSQL",
+    "relative to the advisory lock",
     "median wait",
     "p99",
     "p99 / median",

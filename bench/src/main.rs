@@ -6,12 +6,12 @@ mod client;
 mod clock;
 mod contention;
 mod faults;
+mod free_lock;
 mod handoff;
 mod hot_lock;
 mod load;
 mod machine;
 mod pairs;
-mod postgres_server;
 mod report;
 mod series;
 mod worker;
@@ -66,8 +66,8 @@ enum Benchmark {
     Handoff,
     /// Many processes compete for one resource: acquisitions per second, waits and fairness.
     Contention,
-    /// 32 clients compete for one lock: throughput and waits, compared with an advisory lock of
-    /// PostgreSQL.
+    /// Compares redlocks on Redis and on PostgreSQL with an advisory lock: 32 clients compete for
+    /// one lock, and one client takes free locks.
     HotLock,
     /// A process that locks. Other benchmarks start it.
     #[command(hide = true)]

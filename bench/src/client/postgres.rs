@@ -11,8 +11,8 @@ use tokio_postgres::{Client, NoTls, Statement};
 use super::{HeldLock, LockClient};
 use crate::Failure;
 
-/// Opens one connection. Only one task may use it, because advisory locks are reentrant within a
-/// connection.
+/// Opens one connection. Tasks that share it need different resources, because advisory locks are
+/// reentrant within a connection.
 pub(super) async fn connect(urls: &[String]) -> Result<Box<dyn LockClient>, Failure> {
     let [url] = urls else {
         return Err("an advisory lock needs exactly one server".into());

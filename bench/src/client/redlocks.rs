@@ -42,6 +42,10 @@ pub(super) fn over_deadpool(urls: &[String]) -> Client {
     Ok(Box::new(builder.build()?))
 }
 
+pub(super) fn over_postgres(urls: &[String]) -> Client {
+    Ok(Box::new(redlocks::open(urls)?))
+}
+
 pub(super) fn over_memory(nodes: usize) -> Client {
     Ok(Box::new(
         Redlock::builder()
