@@ -26,6 +26,7 @@ mod overload;
 mod permits;
 mod queue;
 mod renewal;
+mod rollouts;
 mod run;
 mod scenario;
 mod sets;

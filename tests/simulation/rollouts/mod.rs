@@ -1,0 +1,261 @@
+//! Fleets that change their list of nodes under load, one process at a time.
+//!
+//! The procedure is that of `docs/changing-servers.md`. Each of its rules has a test that omits the
+//! rule and expects a violation.
+
+mod checker;
+mod mixed_lists;
+mod process;
+
+use std::{sync::Arc, time::Duration};
+
+use redlock_testkit::{SimCluster, SimRandom, SimRuntime};
+
+use self::{
+    checker::{Checker, FAILED_CALL, JOB_RAN_TWICE, TOKEN_WENT_BACK},
+    process::Process,
+};
+use crate::{
+    TWO_HOLDERS,
+    fleet::SECOND,
+    print_uncaptured,
+    run::{RunOutcome, ShutDownOnDrop},
+    run_seeds,
+    scenario::index,
+    seed_count,
+    tracked_hold::LossTimings,
+};
+
+#[test]
+fn one_node_at_a_time_is_safe() {
+    let run = |seed, verbose| run(seed, Plan::valid, verbose);
+    let Some(totals) = run_seeds(seed_count(100), ("rollouts::one_node", run)) else {
+        return;
+    };
+    print_uncaptured(format_args!("{totals}"));
+}
+
+#[test]
+fn skipping_the_middle_list_causes_two_holders() {
+    for lists in CHANGES {
+        assert_detected(TWO_HOLDERS, |plan| Plan {
+            lists: vec![lists[0], lists[2]],
+            // A second holder usually has an old token too, which would be reported first.
+            work: Work::Leases,
+            ..plan
+        });
+    }
+}
+
+#[test]
+fn a_pause_shorter_than_the_ttl_causes_two_holders() {
+    for work in [Work::Leases, Work::MinimumHolds] {
+        assert_detected(TWO_HOLDERS, |plan| plan.hurried(work));
+    }
+}
+
+#[test]
+fn a_pause_shorter_than_the_window_repeats_a_job() {
+    assert_detected(JOB_RAN_TWICE, |plan| plan.hurried(Work::Jobs));
+}
+
+#[test]
+fn a_pause_shorter_than_the_clock_difference_lets_tokens_go_back() {
+    assert_detected(TOKEN_WENT_BACK, |plan| Plan {
+        clock_difference: 100 * PAUSE,
+        counters: Counters::Expire,
+        work: Work::FencedLocks,
+        ..plan
+    });
+}
+
+/// A new node gets a counter during the first rollout, and then misses tokens of old processes.
+#[test]
+fn counters_that_are_kept_let_tokens_go_back_despite_equal_clocks() {
+    assert_detected(TOKEN_WENT_BACK, |plan| Plan {
+        clock_difference: Duration::ZERO,
+        counters: Counters::Keep,
+        work: Work::FencedLocks,
+        ..plan
+    });
+}
+
+#[test]
+fn a_failed_node_of_two_causes_failed_calls() {
+    assert_detected(FAILED_CALL, |plan| Plan {
+        failed_node: Some(B),
+        ..plan
+    });
+}
+
+/// Expects this violation in one of 500 seeds. Unless `change` sets other lists, B replaces A.
+#[track_caller]
+fn assert_detected(violation: &str, change: impl Fn(Plan) -> Plan) {
+    let plan = |random: &SimRandom| {
+        change(Plan {
+            lists: CHANGES[0].to_vec(),
+            ..Plan::valid(random)
+        })
+    };
+    let is_detected = (0..500).any(|seed| {
+        let found = run(seed, plan, false).violation;
+        found.is_some_and(|found| found.contains(violation))
+    });
+    assert!(is_detected, "no seed has the violation {violation:?}");
+}
+
+/// What the operator does, and under which conditions.
+#[derive(Debug)]
+struct Plan {
+    /// The fleet starts with the first list. Each further list is one rollout.
+    lists: Vec<List>,
+    /// The longest time that the rollout leaves between two processes.
+    longest_gap: Duration,
+    /// The time between two rollouts.
+    pause: Duration,
+    counters: Counters,
+    /// The largest difference between the clocks of two nodes.
+    clock_difference: Duration,
+    /// A node that is down during the whole run.
+    failed_node: Option<usize>,
+    work: Work,
+}
+
+/// What happens to the fencing counters between two rollouts.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Counters {
+    /// The operator locks each fenced resource once.
+    Refresh,
+    /// The nodes delete unused counters during the pause.
+    Expire,
+    /// Nothing.
+    Keep,
+}
+
+/// What the processes do.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Work {
+    All,
+    FencedLocks,
+    Leases,
+    MinimumHolds,
+    Jobs,
+}
+
+impl Plan {
+    fn valid(random: &SimRandom) -> Self {
+        let (counters, clock_difference) = if random.chance(0.5) {
+            (Counters::Refresh, 3600 * SECOND)
+        } else {
+            (Counters::Expire, COUNTER_RETENTION)
+        };
+        Self {
+            lists: CHANGES[index(random, CHANGES.len())].to_vec(),
+            longest_gap: random.between(Duration::ZERO, SECOND),
+            pause: PAUSE,
+            counters,
+            clock_difference,
+            failed_node: None,
+            work: Work::All,
+        }
+    }
+
+    /// Each rollout is complete before the next one begins, but there is no pause.
+    fn hurried(self, work: Work) -> Self {
+        Self {
+            longest_gap: Duration::ZERO,
+            pause: Duration::ZERO,
+            counters: Counters::Keep,
+            work,
+            ..self
+        }
+    }
+}
+
+fn run(seed: u64, plan: impl Fn(&SimRandom) -> Plan, verbose: bool) -> RunOutcome {
+    let sim = SimRuntime::new(seed);
+    let _shut_down = ShutDownOnDrop(sim.clone());
+    if verbose {
+        sim.keep_log();
+    }
+    let plan = plan(sim.random());
+    sim.note(format_args!("{plan:?}"));
+    let cluster = SimCluster::new(&sim, 4);
+    for node in cluster.nodes() {
+        node.step_clock_forward(sim.random().between(Duration::ZERO, plan.clock_difference));
+        if plan.counters == Counters::Expire {
+            node.keep_counters_for(COUNTER_RETENTION);
+        }
+    }
+    if let Some(node) = plan.failed_node {
+        cluster.nodes()[node].crash();
+    }
+    let checker = Arc::new(Checker::new(&sim));
+    sim.block_on(carry_out(&plan, &sim, &cluster, &checker));
+    let (violation, coverage) = checker.results();
+    RunOutcome {
+        violation,
+        hash: sim.log_hash(),
+        steps: sim.steps(),
+        coverage,
+        loss_timings: LossTimings::default(),
+        log: sim.log_lines(),
+    }
+}
+
+async fn carry_out(plan: &Plan, sim: &SimRuntime, cluster: &SimCluster, checker: &Arc<Checker>) {
+    let random = sim.random();
+    let start = |list| Process::new(sim, cluster, list).start(plan.work, checker);
+    let mut fleet: Vec<_> = (0..PROCESSES).map(|_| start(plan.lists[0])).collect();
+    sim.sleep(SECOND).await;
+    for (step, &list) in plan.lists.iter().enumerate().skip(1) {
+        sim.note(format_args!("the rollout of {list:?} begins"));
+        for old in std::mem::take(&mut fleet) {
+            fleet.push(start(list));
+            let gap = random.between(Duration::ZERO, plan.longest_gap);
+            sim.sleep(gap).await;
+            if random.chance(0.5) {
+                checker.count("process crashed");
+                old.crash();
+            } else {
+                checker.count("process stopped");
+                old.stop().await;
+            }
+        }
+        sim.note(format_args!("the rollout of {list:?} is complete"));
+        if step + 1 < plan.lists.len() {
+            if plan.counters == Counters::Refresh {
+                let operator = Process::new(sim, cluster, list);
+                operator.lock_each_fenced_resource(checker).await;
+            }
+            sim.sleep(plan.pause).await;
+        }
+    }
+    sim.sleep(SECOND).await;
+    for process in fleet {
+        process.stop().await;
+    }
+}
+
+/// The indexes of the nodes that a process uses.
+type List = &'static [usize];
+
+const A: usize = 0;
+const B: usize = 1;
+const C: usize = 2;
+const D: usize = 3;
+
+const CHANGES: [[List; 3]; 4] = [
+    [&[A], &[A, B], &[B]],
+    [&[A, B, C], &[A, B, C, D], &[B, C, D]],
+    [&[A], &[A, B], &[A, B, C]],
+    [&[A, B, C], &[A, B], &[A]],
+];
+
+const PROCESSES: usize = 3;
+const TTL: Duration = Duration::from_secs(2);
+const WINDOW: Duration = Duration::from_secs(2);
+const COUNTER_RETENTION: Duration = Duration::from_secs(2);
+
+/// Just longer than the TTL, the window and the retention.
+const PAUSE: Duration = Duration::from_millis(2050);

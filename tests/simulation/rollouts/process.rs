@@ -1,0 +1,208 @@
+//! A process with its own list of nodes, and the work that it does.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use futures::{
+    FutureExt,
+    future::{BoxFuture, join_all},
+};
+use redlock_core::{Error, Guard, Lock, Moment, NoRuntime, Redlock, Renewal};
+use redlock_testkit::{SimClient, SimCluster, SimLink, SimRandom, SimRuntime};
+
+use super::{List, TTL, WINDOW, Work, checker::Checker};
+use crate::fleet::{MS, SECOND};
+
+pub(super) struct Process {
+    sim: SimRuntime,
+    client: SimClient,
+    pub(super) links: Vec<SimLink>,
+    pub(super) redlock: Redlock,
+}
+
+/// A process whose tasks are running.
+pub(super) struct RunningProcess {
+    process: Arc<Process>,
+    is_stopping: Arc<AtomicBool>,
+    tasks: Vec<BoxFuture<'static, Result<(), NoRuntime>>>,
+}
+
+/// One call of a task. It returns the event to count.
+type Call = for<'a> fn(&'a Process, &'a Checker) -> BoxFuture<'a, Result<&'static str, Error>>;
+
+/// The tasks of each process, with their longest pause between two calls in milliseconds.
+const TASKS: [(Work, u32, Call); 5] = [
+    (Work::FencedLocks, 200, |process, checker| {
+        process.fenced_lock(0, checker).boxed()
+    }),
+    // Some of these resources are not locked between two rollouts.
+    (Work::FencedLocks, 200, |process, checker| {
+        let resource = process.sim.random().below(FENCED_RESOURCES);
+        process.fenced_lock(resource, checker).boxed()
+    }),
+    (Work::Leases, 200, |process, checker| {
+        process.lease(checker).boxed()
+    }),
+    (Work::MinimumHolds, 200, |process, checker| {
+        process.minimum_hold(checker).boxed()
+    }),
+    (Work::Jobs, 400, |process, checker| {
+        process.job(checker).boxed()
+    }),
+];
+
+impl Process {
+    /// Each node is up to 5 ms further away than usual.
+    pub(super) fn new(sim: &SimRuntime, cluster: &SimCluster, list: List) -> Self {
+        let all = cluster.links();
+        let links: Vec<SimLink> = list.iter().map(|&node| all[node].clone()).collect();
+        for link in &links {
+            link.distance(sim.random().between(Duration::ZERO, 5 * MS));
+        }
+        let client = sim.client();
+        let redlock = Redlock::builder()
+            .nodes(links.clone())
+            .runtime(client.shared())
+            .random(Arc::new(SimRandom::new(sim.random().number())))
+            .ttl(TTL)
+            .timeout(60 * SECOND)
+            .build()
+            .unwrap();
+        Self {
+            sim: sim.clone(),
+            client,
+            links,
+            redlock,
+        }
+    }
+
+    pub(super) fn start(self, work: Work, checker: &Arc<Checker>) -> RunningProcess {
+        let process = Arc::new(self);
+        let is_stopping = Arc::new(AtomicBool::new(false));
+        let mut tasks = Vec::new();
+        for (kind, longest_pause, call) in TASKS {
+            if work != Work::All && work != kind {
+                continue;
+            }
+            let own = Arc::clone(&process);
+            let checker = Arc::clone(checker);
+            let is_stopping = Arc::clone(&is_stopping);
+            let task = process.client.run(async move {
+                while !is_stopping.load(Ordering::Relaxed) {
+                    checker.returned(call(&own, &checker).await);
+                    own.sleep_up_to(longest_pause * MS).await;
+                }
+            });
+            tasks.push(task.boxed());
+        }
+        RunningProcess {
+            process,
+            is_stopping,
+            tasks,
+        }
+    }
+
+    pub(super) async fn lock_each_fenced_resource(&self, checker: &Checker) {
+        let calls = (0..FENCED_RESOURCES).map(|resource| self.fenced_lock(resource, checker));
+        for result in join_all(calls).await {
+            checker.returned(result);
+        }
+    }
+
+    async fn fenced_lock(&self, resource: u64, checker: &Checker) -> Result<&'static str, Error> {
+        let lock = self.redlock.lock(format!("account:{resource}"));
+        let guard = lock.fenced().await?;
+        checker.acquired(&guard, Moment::ORIGIN);
+        checker.issued(guard.resource(), guard.fence());
+        let needs_renewal = self.sim.random().chance(0.01);
+        let (time, event) = if needs_renewal {
+            (TTL, "fenced lock, renewed")
+        } else {
+            (10 * MS, "fenced lock")
+        };
+        guard.while_held(self.client.sleep(time)).await?;
+        guard.release().await;
+        Ok(event)
+    }
+
+    /// Takes a lease, which stays valid if the process ends.
+    async fn lease(&self, checker: &Checker) -> Result<&'static str, Error> {
+        let lock = self.redlock.lock(self.one_of("lease"));
+        let Some(guard) = briefly(lock.renewal(Renewal::off())).await? else {
+            return Ok("lease, taken");
+        };
+        checker.acquired(&guard, self.sim.now().after(guard.remaining()));
+        drop(guard.into_lease());
+        Ok("lease")
+    }
+
+    async fn minimum_hold(&self, checker: &Checker) -> Result<&'static str, Error> {
+        let time = TTL * 9 / 10;
+        let kept_until = self.sim.now().after(time);
+        let lock = self.redlock.lock(self.one_of("minimum"));
+        let Some(guard) = briefly(lock.hold_at_least(time)).await? else {
+            return Ok("minimum hold, taken");
+        };
+        checker.acquired(&guard, kept_until);
+        guard.release().await;
+        Ok("minimum hold")
+    }
+
+    /// Runs the job of a tick that was due at most one window ago.
+    async fn job(&self, checker: &Checker) -> Result<&'static str, Error> {
+        let ticks = |time: Duration| (time.as_millis() / TICK.as_millis()) as u64;
+        let latest = ticks(self.sim.now().since_origin());
+        let tick = latest.saturating_sub(self.sim.random().below(ticks(WINDOW)));
+        let once = self.redlock.once("report", tick, WINDOW);
+        let Some(guard) = once.acquire().await? else {
+            return Ok("job skipped");
+        };
+        checker.acquired(&guard, Moment::ORIGIN);
+        // A crash before the mark may always repeat a job, so only marked jobs count.
+        once.mark_done().await?;
+        checker.job_finished(tick);
+        guard.release().await;
+        Ok("job")
+    }
+
+    fn one_of(&self, kind: &str) -> String {
+        format!("{kind}:{}", self.sim.random().below(3))
+    }
+
+    async fn sleep_up_to(&self, longest: Duration) {
+        let time = self.sim.random().between(Duration::ZERO, longest);
+        self.client.sleep(time).await;
+    }
+}
+
+impl RunningProcess {
+    /// Ends the process at once. Its keys and tickets stay on the nodes.
+    pub(super) fn crash(self) {
+        self.process.client.freeze(3600 * SECOND);
+        self.process.links.iter().for_each(SimLink::end_streams);
+    }
+
+    /// Ends the process when its calls have returned. Releases in the background are lost.
+    pub(super) async fn stop(mut self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+        join_all(self.tasks.drain(..)).await;
+        self.crash();
+    }
+}
+
+/// Waits briefly for a lock. `None` if another process has it.
+async fn briefly(lock: Lock) -> Result<Option<Guard>, Error> {
+    match lock.timeout(50 * MS).await {
+        Ok(guard) => Ok(Some(guard)),
+        Err(error) if error.is_contended() => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+const FENCED_RESOURCES: u64 = 30;
+const TICK: Duration = Duration::from_millis(250);
