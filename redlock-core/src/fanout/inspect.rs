@@ -16,8 +16,8 @@ use crate::{
     types::{KeyState, Resource, ResourceSet},
 };
 
-/// Requests the state of a lock from all nodes. Once the state is known, waits at most
-/// `time_for_others` for the remaining nodes.
+/// Requests the state of a lock from all nodes. Once a majority has answered and the state is
+/// known, waits at most `time_for_others` for the remaining nodes.
 pub(crate) async fn inspect(
     nodes: &Nodes,
     resource: Resource,
@@ -43,7 +43,7 @@ pub(crate) async fn inspect(
         let keys: Vec<_> = answers.iter().map(|answer| answer.clone()?.ok()).collect();
         let age = nodes.now().since(started);
         state = LockState::of(nodes.quorum, &keys, age, drift);
-        state.is_held().is_some()
+        keys.iter().flatten().count() >= nodes.quorum.majority() && state.is_held().is_some()
     });
     is_known.by_ref().any(ready).await;
     let end = nodes.timer(nodes.now().after(time_for_others));

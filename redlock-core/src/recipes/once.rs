@@ -5,7 +5,7 @@ use futures::{FutureExt, select_biased};
 use crate::{
     client::{Lock, Redlock, RunOutput},
     held::Guard,
-    outcome::{Error, Status},
+    outcome::{Error, NodeAnswer, Status},
     rules::{Drift, LockState, Renewal, Retry},
     types::{ConfigError, KeyState, Lease, Moment},
 };
@@ -292,10 +292,13 @@ fn is_marked(status: &Status) -> Result<bool, Error> {
     {
         return Ok(true);
     }
-    match status.state() {
-        LockState::Unknown => Err(Error::Undecided(Box::new(status.clone()))),
-        _ => Ok(false),
+    // While the list of nodes is being changed, a host with a shorter list may have set the mark.
+    // Only a majority is sure to include one of its nodes.
+    let failed = status.nodes().iter().filter_map(NodeAnswer::error).count();
+    if failed * 2 >= status.nodes().len() || *status.state() == LockState::Unknown {
+        return Err(Error::Undecided(Box::new(status.clone())));
     }
+    Ok(false)
 }
 
 /// How long to keep trying to mark a job as done, so that a short outage does not cause a repeat.

@@ -49,18 +49,17 @@ fn a_lease_is_lost_if_a_process_with_the_longer_list_adopts_it() {
     }
 }
 
-/// An inspection waits only briefly for the second of two nodes, which alone has the mark.
 #[test]
-fn a_job_runs_twice_if_the_only_node_with_its_mark_is_slow() {
+fn a_job_is_not_repeated_if_the_only_node_with_its_mark_is_slow() {
     let nodes = Nodes::new();
     let old = Process::new(&nodes.sim, &nodes.cluster, &[A, B]);
     old.links[B].distance(150 * MS);
     nodes.sim.block_on(async {
-        for redlock in [nodes.redlock(&[B]), old.redlock] {
+        for (redlock, expected) in [(nodes.redlock(&[B]), Some(())), (old.redlock, None)] {
             let once = redlock.once("report", 1, 10 * WINDOW);
             let once = once.locked(|lock| lock.ttl(5 * TTL));
             let ran = once.run(async |_| Ok::<_, Error>(())).await;
-            assert_eq!(ran.unwrap(), Some(()));
+            assert_eq!(ran.unwrap(), expected);
         }
     });
 }
