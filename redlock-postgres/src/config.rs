@@ -43,10 +43,6 @@ pub(crate) enum Source {
 
 /// Certificates and keys in the PEM format.
 #[derive(Clone, Default)]
-#[cfg_attr(
-    not(feature = "tls"),
-    expect(dead_code, reason = "only TLS reads them")
-)]
 pub(crate) struct Certificates {
     pub(crate) roots: Option<Vec<u8>>,
     /// The certificate chain of the client, and its private key.
