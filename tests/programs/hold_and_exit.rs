@@ -12,6 +12,7 @@ use redlocks::{
             types::{Builder, config::Config},
         },
     },
+    postgres::PostgresNode,
     redis_rs::{RedisNode, deadpool_redis, redis},
 };
 
@@ -74,6 +75,7 @@ async fn open(how: &str, urls: &[String]) -> Result<Redlock, Box<dyn Error>> {
                 client.init().await?;
                 builder.node(FredNode::new(client)?)
             }
+            _ if url.starts_with("postgres:") => builder.node(PostgresNode::open(url)?),
             _ => builder.node(RedisNode::open(url)?),
         };
     }

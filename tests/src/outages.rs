@@ -1,4 +1,4 @@
-//! Tests how a Redis node handles each [`Outage`], using a real server behind a
+//! Tests how a node handles each [`Outage`], using a real server behind a
 //! [`Proxy`](crate::server::Proxy).
 //!
 //! ```ignore
@@ -17,13 +17,15 @@
 //! * no key, no connection and no task is left at the end.
 
 mod harness;
+mod on_postgres;
+mod on_redis;
 mod scenarios;
 
 use std::{error::Error, fmt, future::Future, sync::Arc, time::Duration};
 
 use redlock_core::LockNode;
 
-use self::harness::Harness;
+use self::harness::{Harness, Store};
 
 /// A failure of a server, or of the connection to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +33,7 @@ use self::harness::Harness;
 pub enum Outage {
     /// The server is not running when the node is created.
     AbsentAtStart,
-    /// The server is killed, and restarted without its data.
+    /// The server is killed and restarted. Redis loses its data.
     Killed,
     /// The server is suspended. Later it continues with the requests that it has received.
     Hung,
@@ -60,9 +62,9 @@ pub enum Outage {
     /// The same, for a client that only reads, and that drops its calls before the node's own
     /// timeout.
     DeadConnectionWhileReading,
-    /// Subscriptions are rejected for a while.
+    /// Redis rejects subscriptions for a while.
     RejectedSubscriptions,
-    /// The server rejects all commands but those that a lock needs.
+    /// Redis rejects all commands but those that a lock needs.
     RejectedQueries,
 }
 
@@ -87,6 +89,15 @@ impl Outage {
         Self::RejectedSubscriptions,
         Self::RejectedQueries,
     ];
+}
+
+/// How a node reaches PostgreSQL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Route {
+    /// Without a pooler.
+    Direct,
+    /// Through PgBouncer in transaction mode. The proxy is in front of the pooler.
+    ThroughPgBouncer,
 }
 
 /// The results of one outage.
@@ -123,7 +134,7 @@ impl fmt::Display for OutageReport {
 /// Why a test has failed, or could not start.
 pub type Failed = Box<dyn Error + Send + Sync>;
 
-/// Tests a node in one outage.
+/// Tests a node for Redis in one outage.
 ///
 /// `connect` creates the node for the server with this URL, which may be unreachable. `connections`
 /// is how many connections the node may have.
@@ -147,12 +158,40 @@ where
     C: Fn(String) -> F,
     F: Future<Output = Result<Arc<dyn LockNode>, Failed>>,
 {
-    let tasks = harness::tasks();
-    let mut harness = Harness::prepare(outage)?;
+    run_with(on_redis::prepare(outage)?, connections, connect).await
+}
+
+/// As [`run`], for a node for PostgreSQL that may have one connection.
+///
+/// # Errors
+///
+/// The same errors as [`run`].
+pub async fn run_on_postgres<C, F>(
+    outage: Outage,
+    route: Route,
+    connect: C,
+) -> Result<OutageReport, Failed>
+where
+    C: Fn(String) -> F,
+    F: Future<Output = Result<Arc<dyn LockNode>, Failed>>,
+{
+    run_with(on_postgres::prepare(outage, route)?, 1, connect).await
+}
+
+async fn run_with<C, F>(
+    mut harness: Harness<impl Store>,
+    connections: usize,
+    connect: C,
+) -> Result<OutageReport, Failed>
+where
+    C: Fn(String) -> F,
+    F: Future<Output = Result<Arc<dyn LockNode>, Failed>>,
+{
+    let (outage, tasks) = (harness.outage, harness::tasks());
     if outage == Outage::Distant {
         scenarios::first_locks_on_a_distant_server(&harness, &connect).await?;
     }
-    let node = connect(harness.url()).await?;
+    let node = connect(harness.url.clone()).await?;
     scenarios::run(outage, &mut harness, &node).await?;
     let report = harness.report(connections).await?;
     drop(node);

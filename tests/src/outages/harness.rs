@@ -8,13 +8,41 @@ use redlock_core::{
 use tokio::{runtime::Handle, time};
 
 use super::{Failed, Outage, OutageReport};
-use crate::server::{FakeServer, Options, Proxy, Server, Stopwatch};
+use crate::server::{Proxy, Stopwatch};
 
-pub(super) struct Harness {
-    pub(super) server: Server,
+/// A server that keeps locks. All outages but a few are the same for each kind of server.
+pub(super) trait Store: Sized {
+    fn kill(&mut self);
+
+    fn restart(&mut self) -> Result<(), Failed>;
+
+    fn stop(&mut self);
+
+    fn cont(&mut self);
+
+    /// How many such requests the server has carried out.
+    fn executions(&self, operation: Operation) -> Result<u64, Failed>;
+
+    /// The names of the locks that are held.
+    fn keys(&self) -> Result<Vec<String>, Failed>;
+
+    /// How many connections of nodes are open.
+    fn connections(&self) -> Result<usize, Failed>;
+
+    /// Runs an outage that depends on the kind of server.
+    async fn run_own_outage(
+        outage: Outage,
+        harness: &mut Harness<Self>,
+        node: &dyn LockNode,
+    ) -> Result<(), Failed>;
+}
+
+pub(super) struct Harness<S> {
+    pub(super) server: S,
     pub(super) proxy: Arc<Proxy>,
-    pub(super) fake: FakeServer,
-    outage: Outage,
+    /// The URL for the node.
+    pub(super) url: String,
+    pub(super) outage: Outage,
     returned: Option<Duration>,
     unknown: u32,
     probes: u64,
@@ -52,46 +80,25 @@ fn invalid(error: impl Error + Send + Sync + 'static) -> NodeError {
     NodeError::new("the test", FailureKind::Other).with_source(error)
 }
 
-impl Harness {
-    pub(super) fn prepare(outage: Outage) -> Result<Self, Failed> {
-        let mut options = Options::new();
-        if outage == Outage::WrongPassword {
-            options = options.password(PASSWORD);
+impl<S: Store> Harness<S> {
+    pub(super) fn new(outage: Outage, mut server: S, proxy: Proxy, url: String) -> Self {
+        if outage == Outage::AbsentAtStart {
+            server.kill();
         }
-        let mut server = options.start()?;
-        let proxy = Arc::new(Proxy::start(&server)?);
-        let fake = FakeServer::start(&server)?;
-        match outage {
-            // The URL of the proxy contains the old password.
-            Outage::WrongPassword => server.set_password("another")?,
-            Outage::AbsentAtStart => server.kill(),
-            _ => {}
-        }
-        Ok(Self {
+        Self {
             server,
-            proxy,
-            fake,
+            proxy: Arc::new(proxy),
+            url,
             outage,
             returned: None,
             unknown: 0,
             probes: 0,
-        })
-    }
-
-    pub(super) fn url(&self) -> String {
-        match self.outage {
-            Outage::RejectedSubscriptions | Outage::RejectedQueries => self.fake.url(),
-            _ => self.proxy.url(),
         }
     }
 
     /// How many acquires were sent to find out when the node votes again.
     pub(super) const fn probes(&self) -> u64 {
         self.probes
-    }
-
-    pub(super) fn correct_password(&mut self) -> Result<(), Failed> {
-        Ok(self.server.set_password(PASSWORD)?)
     }
 
     /// Makes the node connect, and load its scripts.
@@ -110,16 +117,19 @@ impl Harness {
         operation: Operation,
         execution: Execution,
     ) -> Result<(), Failed> {
-        let before = self.executions(operation)?;
+        let before = self.server.executions(operation)?;
         let answer = in_time(send(node, "r", operation)).await?;
         let Err(error) = answer else {
             return Err(format!("{operation:?} was answered in an outage: {answer:?}").into());
         };
         if execution == Execution::CarriedOut {
             // The server may be slower than the node's timeout.
-            until("the request", || Ok(self.executions(operation)? > before)).await?;
+            until("the request", || {
+                Ok(self.server.executions(operation)? > before)
+            })
+            .await?;
         }
-        let count = self.executions(operation)? - before;
+        let count = self.server.executions(operation)? - before;
         ensure(count <= 1, || {
             format!("{operation:?} was carried out {count} times")
         })?;
@@ -132,15 +142,6 @@ impl Harness {
         })?;
         self.unknown += u32::from(count == 1);
         Ok(())
-    }
-
-    /// How many such requests the server has carried out.
-    pub(super) fn executions(&self, operation: Operation) -> Result<u64, Failed> {
-        Ok(match operation {
-            ACQUIRE => self.server.calls("set")?,
-            EXTEND => self.server.calls("pexpire")?,
-            _ => self.server.calls("del")?,
-        })
     }
 
     /// Checks after the outage that the node votes within a second, and that a release leaves no
@@ -180,7 +181,7 @@ impl Harness {
         let mut connections = 0;
         // The proxy may still be closing connections that the node has given up.
         let has_few = || {
-            connections = self.server.connections()?.len();
+            connections = self.server.connections()?;
             Ok(connections <= most)
         };
         until(&format!("closing all but {most} connections"), has_few).await?;
@@ -199,7 +200,7 @@ impl Harness {
         })
         .await?;
         until("the connections of a dropped node to end", || {
-            Ok(self.server.connections()?.is_empty())
+            Ok(self.server.connections()? == 0)
         })
         .await?;
         let keys = self.server.keys()?;
@@ -278,7 +279,7 @@ pub(super) async fn in_time<T>(call: impl Future<Output = T>) -> Result<T, Faile
 
 /// The proxy recognizes requests by this token.
 pub(super) const TOKEN: &str = "token-of-the-test";
-const PASSWORD: &str = "passw0rd";
+pub(super) const PASSWORD: &str = "passw0rd";
 /// No key expires during the test.
 const LONG: Ttl = Ttl::MAX;
 const RECOVERY: Duration = Duration::from_secs(1);

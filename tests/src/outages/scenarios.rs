@@ -1,30 +1,28 @@
-//! What happens in each outage.
+//! What happens in the outages that are the same for each kind of server.
 
 use std::{
     future::Future,
-    mem,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use futures::{StreamExt, future};
-use redlock_core::{Capability, FailureKind, LockNode, Operation, Redlock, Resource};
-use redlock_testkit::NodeExt;
+use futures::future;
+use redlock_core::{LockNode, Operation, Redlock};
 use tokio::time::sleep;
 
 use super::{
     Failed, Outage,
     harness::{
-        ACQUIRE, EXTEND, Execution, Harness, PAUSE, RELEASE, TIMEOUT, TOKEN, ensure,
+        ACQUIRE, EXTEND, Execution, Harness, PAUSE, RELEASE, Store, TIMEOUT, TOKEN, ensure,
         expect_granted, in_time, send, until,
     },
 };
 
-use crate::server::{Answer, Direction, Flow, Server};
+use crate::server::{Direction, Flow};
 
 pub(super) async fn run(
     outage: Outage,
-    harness: &mut Harness,
+    harness: &mut Harness<impl Store>,
     shared: &Arc<dyn LockNode>,
 ) -> Result<(), Failed> {
     let node = &**shared;
@@ -37,9 +35,6 @@ pub(super) async fn run(
         Outage::LostReplies => lost_replies(harness, node).await,
         Outage::LostRequests => lost_requests(harness, node).await,
         Outage::LateRequest => late_request(harness, node).await,
-        Outage::WrongPassword => wrong_password(harness, node).await,
-        Outage::Replica => replica(harness, node).await,
-        Outage::Failover => failover(harness, node).await,
         Outage::Distant => {
             harness.proxy.heal()?;
             harness.expect_recovery(node).await
@@ -47,18 +42,24 @@ pub(super) async fn run(
         Outage::ClosedWhileIdle => closed_while_idle(harness, node).await,
         Outage::DeadConnection => dead_connection(harness, node).await,
         Outage::DeadConnectionWhileReading => dead_connection_while_reading(harness, shared).await,
-        Outage::RejectedSubscriptions => rejected_subscriptions(harness, node).await,
-        Outage::RejectedQueries => rejected_queries(harness, node).await,
+        Outage::WrongPassword
+        | Outage::Replica
+        | Outage::Failover
+        | Outage::RejectedSubscriptions
+        | Outage::RejectedQueries => Store::run_own_outage(outage, harness, node).await,
     }
 }
 
-async fn absent_at_start(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
+async fn absent_at_start(
+    harness: &mut Harness<impl Store>,
+    node: &dyn LockNode,
+) -> Result<(), Failed> {
     expect_no_answer(node).await?;
     harness.server.restart()?;
     harness.expect_recovery(node).await
 }
 
-async fn killed(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
+async fn killed(harness: &mut Harness<impl Store>, node: &dyn LockNode) -> Result<(), Failed> {
     harness.warm_up(node).await?;
     harness.server.kill();
     expect_no_answer(node).await?;
@@ -66,14 +67,14 @@ async fn killed(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed
     harness.expect_recovery(node).await
 }
 
-async fn hung(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
+async fn hung(harness: &mut Harness<impl Store>, node: &dyn LockNode) -> Result<(), Failed> {
     harness.warm_up(node).await?;
-    let before = harness.executions(ACQUIRE)?;
+    let before = harness.server.executions(ACQUIRE)?;
     harness.server.stop();
     expect_no_answer(node).await?;
     harness.server.cont();
     harness.expect_recovery(node).await?;
-    let count = harness.executions(ACQUIRE)? - before;
+    let count = harness.server.executions(ACQUIRE)? - before;
     // One acquire was sent during the outage. The others are the probes after it.
     let sent = 1 + harness.probes();
     ensure(count <= sent, || {
@@ -81,7 +82,7 @@ async fn hung(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> 
     })
 }
 
-async fn refused(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
+async fn refused(harness: &mut Harness<impl Store>, node: &dyn LockNode) -> Result<(), Failed> {
     harness.warm_up(node).await?;
     harness.proxy.refuse();
     harness.proxy.cut();
@@ -94,7 +95,10 @@ async fn refused(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Faile
     harness.expect_recovery(node).await
 }
 
-async fn cut_in_reply(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
+async fn cut_in_reply(
+    harness: &mut Harness<impl Store>,
+    node: &dyn LockNode,
+) -> Result<(), Failed> {
     for operation in [ACQUIRE, EXTEND, RELEASE] {
         prepare(harness, node, operation).await?;
         harness
@@ -108,7 +112,10 @@ async fn cut_in_reply(harness: &mut Harness, node: &dyn LockNode) -> Result<(), 
     Ok(())
 }
 
-async fn lost_replies(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
+async fn lost_replies(
+    harness: &mut Harness<impl Store>,
+    node: &dyn LockNode,
+) -> Result<(), Failed> {
     for operation in [ACQUIRE, EXTEND, RELEASE] {
         prepare(harness, node, operation).await?;
         harness
@@ -133,7 +140,10 @@ async fn lost_replies(harness: &mut Harness, node: &dyn LockNode) -> Result<(), 
     Ok(())
 }
 
-async fn lost_requests(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
+async fn lost_requests(
+    harness: &mut Harness<impl Store>,
+    node: &dyn LockNode,
+) -> Result<(), Failed> {
     harness.warm_up(node).await?;
     for new_connections in [false, true] {
         harness.proxy.set(Direction::Requests, Flow::Lose);
@@ -151,7 +161,10 @@ async fn lost_requests(harness: &mut Harness, node: &dyn LockNode) -> Result<(),
 
 /// No node can stop a late acquire from leaving a key until it expires or is released again.
 /// However, the node must not send the request twice.
-async fn late_request(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
+async fn late_request(
+    harness: &mut Harness<impl Store>,
+    node: &dyn LockNode,
+) -> Result<(), Failed> {
     harness.warm_up(node).await?;
     harness
         .proxy
@@ -176,10 +189,10 @@ async fn late_request(harness: &mut Harness, node: &dyn LockNode) -> Result<(), 
     failed?;
     harness.expect_recovery(node).await?;
 
-    let before = harness.executions(ACQUIRE)?;
+    let before = harness.server.executions(ACQUIRE)?;
     harness.proxy.deliver();
     until("the late request", || {
-        Ok(harness.executions(ACQUIRE)? > before)
+        Ok(harness.server.executions(ACQUIRE)? > before)
     })
     .await?;
     let keys = harness.server.keys()?;
@@ -189,41 +202,10 @@ async fn late_request(harness: &mut Harness, node: &dyn LockNode) -> Result<(), 
     harness.expect_recovery(node).await
 }
 
-async fn wrong_password(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
-    harness
-        .expect_error(node, ACQUIRE, Execution::NotCarriedOut)
-        .await?;
-    harness.correct_password()?;
-    harness.expect_recovery(node).await
-}
-
-async fn replica(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
-    harness.warm_up(node).await?;
-    let master = Server::start()?;
-    harness.server.replicate(&master)?;
-    harness
-        .expect_error(node, ACQUIRE, Execution::NotCarriedOut)
-        .await?;
-    harness.server.promote()?;
-    harness.expect_recovery(node).await
-}
-
-async fn failover(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
-    harness.warm_up(node).await?;
-    let mut other = Server::start()?;
-    harness.proxy.lead_to(&other);
-    harness.server.make_read_only()?;
-    harness
-        .expect_error(node, ACQUIRE, Execution::NotCarriedOut)
-        .await?;
-    mem::swap(&mut harness.server, &mut other);
-    harness.expect_recovery(node).await
-}
-
 /// Acquires a program's first lock with the default settings. Connecting takes longer than the node
 /// timeout, and must not count towards it.
 pub(super) async fn first_locks_on_a_distant_server<C, F>(
-    harness: &Harness,
+    harness: &Harness<impl Store>,
     connect: &C,
 ) -> Result<(), Failed>
 where
@@ -238,7 +220,7 @@ where
         let start = Instant::now();
         loop {
             let redlock = Redlock::builder()
-                .node(connect(harness.url()).await?)
+                .node(connect(harness.url.clone()).await?)
                 .build()?;
             let lock = redlock.lock("r");
             let first = match waits {
@@ -261,7 +243,10 @@ where
     Ok(())
 }
 
-async fn closed_while_idle(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
+async fn closed_while_idle(
+    harness: &mut Harness<impl Store>,
+    node: &dyn LockNode,
+) -> Result<(), Failed> {
     harness.warm_up(node).await?;
     harness.proxy.cut();
     sleep(IDLE).await;
@@ -269,7 +254,10 @@ async fn closed_while_idle(harness: &mut Harness, node: &dyn LockNode) -> Result
     harness.expect_recovery(node).await
 }
 
-async fn dead_connection(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
+async fn dead_connection(
+    harness: &mut Harness<impl Store>,
+    node: &dyn LockNode,
+) -> Result<(), Failed> {
     harness.warm_up(node).await?;
     harness.proxy.freeze();
     let start = Instant::now();
@@ -287,7 +275,7 @@ async fn dead_connection(harness: &mut Harness, node: &dyn LockNode) -> Result<(
 
 /// The redlock drops each call after its node timeout, so the node never sees one of them time out.
 async fn dead_connection_while_reading(
-    harness: &mut Harness,
+    harness: &mut Harness<impl Store>,
     node: &Arc<dyn LockNode>,
 ) -> Result<(), Failed> {
     harness.warm_up(&**node).await?;
@@ -313,55 +301,9 @@ async fn dead_connection_while_reading(
     harness.expect_recovery(&**node).await
 }
 
-async fn rejected_subscriptions(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
-    harness.warm_up(node).await?;
-    if node.info().supports(Capability::Notifications) {
-        let name = Resource::new("r")?;
-        let connections = harness.server.connections()?.len();
-        let loading = Answer::Bytes(b"-LOADING Redis is loading the dataset in memory\r\n");
-        harness.fake.answer("SUBSCRIBE", loading);
-        let rejected = in_time(node.subscribe(&name)).await?.is_err();
-        ensure(rejected, || {
-            "a rejected subscription was reported as confirmed".to_owned()
-        })?;
-        harness.fake.forward_all();
-        let start = Instant::now();
-        let mut notifications = loop {
-            match in_time(node.subscribe(&name)).await? {
-                Ok(notifications) => break notifications,
-                Err(error) => ensure(start.elapsed() < TIMEOUT, || error.to_string())?,
-            }
-            sleep(PAUSE).await;
-        };
-        while let Err(error) = in_time(node.notify(&name)).await? {
-            let is_slow = error.kind() == FailureKind::TimedOut && start.elapsed() < TIMEOUT;
-            ensure(is_slow, || error.to_string())?;
-        }
-        let notification = in_time(notifications.next()).await?;
-        ensure(notification.is_some(), || {
-            "the subscription has ended".to_owned()
-        })?;
-        drop(notifications);
-        let server = &harness.server;
-        until("the subscription to end", || {
-            Ok(server.connections()?.len() <= connections)
-        })
-        .await?;
-    }
-    harness.expect_recovery(node).await
-}
-
-async fn rejected_queries(harness: &mut Harness, node: &dyn LockNode) -> Result<(), Failed> {
-    for command in ["CLIENT", "INFO", "SCRIPT"] {
-        harness.fake.answer(command, Answer::QuotedArguments);
-    }
-    harness.warm_up(node).await?;
-    harness.expect_recovery(node).await
-}
-
 /// Sets up the key so that the next request with this operation is granted.
 async fn prepare(
-    harness: &Harness,
+    harness: &Harness<impl Store>,
     node: &dyn LockNode,
     operation: Operation,
 ) -> Result<(), Failed> {

@@ -1,0 +1,130 @@
+//! The conformance suite of `redlock-testkit`.
+
+use std::sync::{Arc, Mutex, OnceLock};
+
+use redlock_testkit::conformance::{Lacking, Subject};
+use redlocks::node::{LockNode, Resource, async_trait};
+use redlocks_tests::postgres::{PgBouncer, Postgres, PostgresOptions};
+
+use crate::support::open;
+
+/// Creates the tests, and adds the rules that never apply to the `lacking` list. The table contains
+/// only locks, each with an expiry. It survives a restart, so there is no quarantine.
+macro_rules! suite {
+    ([$($attribute:tt)*] $subject:expr $(, lacking: $lacking:ident)?) => {
+        redlock_testkit::conformance_tests! {
+            #[cfg_attr(test, $($attribute)*)] $subject,
+            lacking:
+                a_key_of_other_data_is_never_changed,
+                a_key_of_other_data_is_an_error,
+                a_fenced_acquire_of_other_data_is_an_error,
+                a_list_contains_no_other_data,
+                a_reset_of_other_data_is_an_error,
+                other_data_among_several_resources_is_an_error,
+                an_extension_adds_no_expiry,
+                lost_scripts_are_loaded_again,
+                quarantine
+                $(, $lacking)?
+        }
+    };
+}
+
+mod direct {
+    use super::*;
+
+    suite!([tokio::test] OnPostgres::direct(PostgresOptions::new()));
+}
+
+mod through_pgbouncer {
+    use super::*;
+
+    suite!([tokio::test, ignore = "repeat"] OnPostgres::pooled(), lacking: notifications);
+}
+
+mod serializable_in_another_time_zone {
+    use super::*;
+
+    fn options() -> PostgresOptions {
+        PostgresOptions::new()
+            .set("default_transaction_isolation", "serializable")
+            .set("timezone", "Pacific/Chatham")
+            .set("datestyle", "German")
+    }
+
+    suite!([tokio::test, ignore = "repeat"] OnPostgres::direct(options()));
+}
+
+struct OnPostgres {
+    url: String,
+    pooler: Mutex<Option<PgBouncer>>,
+    server: Mutex<Postgres>,
+    other: OnceLock<Postgres>,
+}
+
+impl OnPostgres {
+    fn direct(options: PostgresOptions) -> Self {
+        let server = options.start().unwrap();
+        Self::new(&server.url(), server, None)
+    }
+
+    fn pooled() -> Self {
+        let server = Postgres::start().unwrap();
+        let pooler = PgBouncer::start(&server).unwrap();
+        let url = format!("{}?pgbouncer=true", pooler.url());
+        Self::new(&url, server, Some(pooler))
+    }
+
+    fn new(url: &str, server: Postgres, pooler: Option<PgBouncer>) -> Self {
+        Self {
+            url: url.replace('@', &format!(":{PASSWORD}@")),
+            pooler: Mutex::new(pooler),
+            server: Mutex::new(server),
+            other: OnceLock::new(),
+        }
+    }
+
+    fn sql(&self, sql: &str) -> String {
+        self.server.lock().unwrap().sql(sql).unwrap()
+    }
+}
+
+#[async_trait]
+impl Subject for OnPostgres {
+    async fn open(&self) -> Arc<dyn LockNode> {
+        Arc::new(open(&self.url))
+    }
+
+    async fn open_another_store(&self) -> Result<Arc<dyn LockNode>, Lacking> {
+        let other = self.other.get_or_init(|| Postgres::start().unwrap());
+        Ok(Arc::new(open(&other.url())))
+    }
+
+    /// Each connection with subscribers has a share of an advisory lock.
+    async fn count_subscribers(&self, resource: &Resource) -> Result<usize, Lacking> {
+        let shares = self.sql(&format!(
+            "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ShareLock' \
+             AND objid::int = get_byte(sha256('{resource}'), 0) % 64"
+        ));
+        Ok(shares.lines().count())
+    }
+
+    fn secrets(&self) -> Result<Vec<String>, Lacking> {
+        Ok(vec![PASSWORD.into()])
+    }
+
+    async fn cut_connections(&self) -> Result<(), Lacking> {
+        self.sql(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE client_addr IS NOT NULL",
+        );
+        Ok(())
+    }
+
+    async fn take_away(&self) -> Result<(), Lacking> {
+        // The pooler would keep requests until the server returns.
+        *self.pooler.lock().unwrap() = None;
+        self.server.lock().unwrap().kill();
+        Ok(())
+    }
+}
+
+const PASSWORD: &str = "s3same-0pen";

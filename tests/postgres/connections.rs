@@ -1,0 +1,188 @@
+//! Pools, TLS, and the search for passwords and tokens.
+
+use std::fs;
+
+use futures::StreamExt;
+use redlock_testkit::NodeExt;
+use redlocks::{
+    node::{Capability, FailureKind, LockNode, Ttl, Vote},
+    postgres::{
+        PostgresConfig, PostgresNode,
+        deadpool_postgres::{Manager, Pool},
+    },
+};
+use redlocks_tests::{
+    postgres::{Postgres, PostgresOptions},
+    secrets::Transcript,
+};
+use tokio::time::timeout;
+use tokio_postgres::{Config, NoTls};
+
+use crate::support::{
+    LONG, acquire, builder, config, is_held_by_another, open, patient, resource, rows, token,
+    wait_until,
+};
+
+fn pool_of_one(server: &Postgres) -> Pool {
+    let manager = Manager::new(server.url().parse().unwrap(), NoTls);
+    Pool::builder(manager).max_size(1).build().unwrap()
+}
+
+async fn assert_notifies(node: &PostgresNode) {
+    let name = resource("notified");
+    let mut notifications = node.subscribe(&name).await.unwrap();
+    node.notify(&name).await.unwrap();
+    timeout(LONG, notifications.next()).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn nodes_from_a_url_a_config_and_a_pool_share_their_locks() {
+    let server = Postgres::start().unwrap();
+    let of_config = patient(server.url().parse::<Config>().unwrap());
+    let (of_url, of_pool) = (open(&server.url()), patient(pool_of_one(&server)));
+    assert_eq!(acquire(&of_pool, "r", "mine").await, Vote::granted());
+    for node in [of_url, of_config] {
+        assert!(is_held_by_another(acquire(&node, "r", "theirs").await));
+        assert_eq!(node.info().server_id(), of_pool.info().server_id());
+        assert_notifies(&node).await;
+    }
+}
+
+#[tokio::test]
+async fn renewals_go_on_while_the_pool_is_exhausted() {
+    let server = Postgres::start().unwrap();
+    let pool = pool_of_one(&server);
+    let (node, mine) = (patient(pool.clone()), token("mine"));
+    assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
+    let _only = timeout(LONG, pool.get()).await.unwrap().unwrap();
+    assert_eq!(pool.status().available, 0);
+    let vote = node.extend(resource("r"), &mine, Ttl::MAX).await;
+    assert_eq!(vote.unwrap(), Vote::granted());
+    let vote = node.release(resource("r"), &mine).await;
+    assert_eq!(vote.unwrap(), Vote::granted());
+}
+
+#[tokio::test]
+async fn grants_are_committed_although_the_last_user_of_the_pool_left_a_transaction_open() {
+    let server = Postgres::start().unwrap();
+    let pool = pool_of_one(&server);
+    let connection = pool.get().await.unwrap();
+    connection.batch_execute("BEGIN").await.unwrap();
+    drop(connection);
+    let node = patient(pool);
+    assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
+    assert_eq!(rows(&server), ["r"]);
+}
+
+#[tokio::test]
+async fn a_node_takes_a_new_connection_from_its_pool_after_a_restart() {
+    let mut server = Postgres::start().unwrap();
+    let (pool, name) = (pool_of_one(&server), resource("r"));
+    let node = patient(pool.clone());
+    assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
+    // The restart also closes this idle connection.
+    drop(pool.get().await.unwrap());
+    server.restart().unwrap();
+    wait_until("the node votes", async || node.inspect(&name).await.is_ok()).await;
+    assert!(is_held_by_another(acquire(&node, "r", "theirs").await));
+}
+
+#[tokio::test]
+async fn a_node_on_a_pool_is_notified_only_with_its_own_connection() {
+    let server = Postgres::start().unwrap();
+    let polling = PostgresConfig::from(pool_of_one(&server));
+    let notified = polling
+        .clone()
+        .subscribe_with(server.url().parse().unwrap());
+    assert!(!patient(polling).info().supports(Capability::Notifications));
+    assert_notifies(&patient(notified)).await;
+}
+
+#[tokio::test]
+async fn a_subscription_succeeds_after_its_connection_was_refused() {
+    let server = Postgres::start().unwrap();
+    let proxy = server.proxy().unwrap();
+    let (node, name) = (open(&proxy.url()), resource("r"));
+    assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
+    proxy.refuse();
+    assert!(node.subscribe(&name).await.is_err());
+    assert_eq!(acquire(&node, "other", "mine").await, Vote::granted());
+    proxy.accept().unwrap();
+    let subscribes = async || node.subscribe(&name).await.is_ok();
+    wait_until("the node subscribes", subscribes).await;
+    assert_notifies(&node).await;
+
+    drop(node);
+    let are_closed = async || server.connections().unwrap() == 0;
+    wait_until("the connections are closed", are_closed).await;
+}
+
+#[tokio::test]
+async fn tls_needs_a_trusted_certificate() {
+    let server = PostgresOptions::new().tls().start().unwrap();
+    let root = fs::read(server.certificate().unwrap()).unwrap();
+    let with_tls = config(&format!("{}?sslmode=require", server.url()));
+    let node = patient(with_tls.clone().root_certificates(root));
+    assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
+    assert_notifies(&node).await;
+
+    let without_tls = config(&server.url());
+    for (config, reason) in [(with_tls, "certificate"), (without_tls, "pg_hba.conf")] {
+        let error = patient(config).inspect(&resource("r")).await.unwrap_err();
+        assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+        assert!(error.to_string().contains(reason), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn tls_rejects_a_certificate_for_another_name() {
+    let server = PostgresOptions::new().tls().start().unwrap();
+    let root = fs::read(server.certificate().unwrap()).unwrap();
+    let url = server.url().replace("127.0.0.1", "other.invalid");
+    let url = format!("{url}?hostaddr=127.0.0.1&sslmode=require");
+    let node = patient(config(&url).root_certificates(root));
+    let error = node.inspect(&resource("r")).await.unwrap_err();
+    assert!(error.to_string().contains("not valid for name"), "{error}");
+}
+
+#[tokio::test]
+async fn a_node_with_tls_does_not_fall_back_to_plain_text() {
+    let server = Postgres::start().unwrap();
+    let node = open(&format!("{}?sslmode=require", server.url()));
+    let error = node.inspect(&resource("r")).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+}
+
+#[tokio::test]
+async fn errors_and_events_show_no_password_and_no_token() {
+    let mut server = Postgres::start().unwrap();
+    let transcript = Transcript::default();
+    let try_lock = async |url: &str, name: &str| {
+        transcript.debug(&config(url));
+        transcript.debug(&open(url));
+        let builder = builder().node(open(url)).observer(transcript.clone());
+        let redlock = builder.build().unwrap();
+        transcript.result(&redlock.lock(name).try_acquire().await);
+        redlock.settled().await;
+    };
+    let role = "CREATE ROLE app SUPERUSER LOGIN PASSWORD 'right-secret'";
+    server.sql(role).unwrap();
+    let url = server.url_of("app", "right-secret");
+    try_lock(&url, "granted").await;
+    try_lock(&server.url_of("app", "wrong-secret"), "r").await;
+    transcript.check(&["Acquired", "password authentication failed"]);
+
+    // The details of a violated constraint quote the row in a similar way.
+    let trigger = "CREATE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            RAISE 'the row is rejected' USING DETAIL = convert_from(NEW.token, 'UTF8');
+        END $$;
+        CREATE TRIGGER reject BEFORE INSERT ON redlocks FOR EACH ROW EXECUTE FUNCTION reject()";
+    server.sql(trigger).unwrap();
+    try_lock(&url, "rejected").await;
+    transcript.check(&["the row is rejected"]);
+
+    server.kill();
+    transcript.error(&open(&url).inspect(&resource("r")).await.unwrap_err());
+    transcript.error(&redlocks::open(format!("{url}?unknown=1")).unwrap_err());
+    transcript.check(&["Unreachable", "URL is invalid"]);
+}

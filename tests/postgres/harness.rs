@@ -1,0 +1,33 @@
+//! The test servers leave nothing behind.
+
+use std::{fs, path::Path};
+
+use redlocks_tests::postgres::Postgres;
+
+use crate::support::connect;
+
+#[tokio::test]
+async fn dropping_a_suspended_server_ends_its_processes_and_deletes_its_folder() {
+    let mut server = Postgres::start().unwrap();
+    let _client = connect(&server).await;
+    let folder = server.folder().to_owned();
+    let ids = server.sql("SELECT pid FROM pg_stat_activity").unwrap();
+    assert!(ids.lines().count() > 2, "{ids}");
+    server.stop();
+    drop(server);
+
+    assert!(!folder.exists());
+    for id in ids.lines() {
+        let used = fs::read_link(Path::new("/proc").join(id).join("cwd"));
+        assert!(!used.is_ok_and(|used| used.starts_with(&folder)), "{id}");
+    }
+}
+
+#[test]
+fn committed_data_survives_a_crash() {
+    let mut server = Postgres::start().unwrap();
+    server.sql("CREATE TABLE kept AS SELECT 7").unwrap();
+    server.restart().unwrap();
+    assert_eq!(server.sql("TABLE kept").unwrap(), "7");
+    assert!(server.log().contains("not properly shut down"));
+}

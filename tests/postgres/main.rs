@@ -1,0 +1,27 @@
+//! Tests on real PostgreSQL servers.
+//!
+//! | module | subject |
+//! |---|---|
+//! | `conformance`, `outages` | the two suites, directly and through PgBouncer |
+//! | `connections` | pools, TLS, and the search for passwords and tokens |
+//! | `traps` | behaviour of PostgreSQL that has broken other lock libraries |
+//! | `table` | creating, naming and sweeping the table |
+//! | `transactions` | the statement that protects a transaction of the holder |
+//! | `counter` | the same, with processes that are frozen and a server that is killed |
+//! | `recipes` | whole locks, and the tools that are built from them |
+//! | `with_redis` | both stores in one quorum, and moving from one to the other |
+//! | `harness` | the test servers themselves |
+
+#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+
+mod conformance;
+mod connections;
+mod counter;
+mod harness;
+mod outages;
+mod recipes;
+mod support;
+mod table;
+mod transactions;
+mod traps;
+mod with_redis;

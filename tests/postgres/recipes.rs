@@ -1,0 +1,219 @@
+//! Whole locks, and the tools that are built from them.
+
+use std::{future::pending, process::Command, sync::Mutex};
+
+use futures::{StreamExt, TryStreamExt, future::join_all};
+use redlocks::{Error, Redlock, Renewal, recipes::Term};
+use redlocks_tests::{
+    assert_in_time,
+    postgres::Postgres,
+    server::{Stopwatch, without_pauses},
+};
+use tokio::{runtime::Runtime, select, sync::mpsc, time::timeout};
+
+use crate::support::{HOUR, LONG, MS, builder, open, redlock, wait_until};
+
+/// A server, and clients with their own connections.
+fn start<const CLIENTS: usize>() -> (Postgres, [Redlock; CLIENTS]) {
+    let server = Postgres::start().unwrap();
+    let clients = [(); CLIENTS].map(|()| redlock(&server.url()));
+    (server, clients)
+}
+
+async fn wait_for_waiters(redlock: &Redlock, name: &str, count: usize) {
+    let have_joined = async || redlock.inspect(name).await.unwrap().waiting() == count;
+    wait_until("the waiters are in the queue", have_joined).await;
+}
+
+#[test]
+fn waiters_get_the_lock_in_the_order_in_which_they_joined() {
+    let trial = async || {
+        let (_server, [holder, clients @ ..]) = start::<6>();
+        let guard = holder.lock("r").fenced().await.unwrap();
+        let mut waiters = Vec::new();
+        for client in clients {
+            waiters.push(tokio::spawn(async move {
+                let guard = client.lock("r").fenced().await.unwrap();
+                let fence = guard.fence();
+                guard.release().await;
+                fence
+            }));
+            wait_for_waiters(&holder, "r", waiters.len()).await;
+        }
+        let (watch, mut fences) = (Stopwatch::start(), vec![guard.fence()]);
+        guard.release().await;
+        for waiter in waiters {
+            fences.push(waiter.await.unwrap());
+        }
+        let is_in_order = fences.is_sorted_by(|earlier, later| earlier < later);
+        assert_in_time!(
+            is_in_order || watch.elapsed() < 1_000 * MS,
+            "a reservation may have expired"
+        );
+        assert!(is_in_order, "{fences:?}");
+    };
+    without_pauses(200 * MS, || Runtime::new().unwrap().block_on(trial()));
+}
+
+#[tokio::test]
+async fn a_lock_that_is_not_renewed_passes_to_a_waiter() {
+    let (server, [second]) = start();
+    let first = redlocks::open(server.url()).unwrap();
+    let lock = first.lock("r").ttl(2_000 * MS).renewal(Renewal::off());
+    let old = lock.timeout(LONG).fenced().await.unwrap();
+    let new = second.lock("r").fenced().await.unwrap();
+    assert!(!old.is_valid());
+    assert!(old.fence() < new.fence());
+}
+
+#[tokio::test]
+async fn several_resources_in_any_order_do_not_deadlock() {
+    let (server, clients) = start::<3>();
+    let held = Mutex::new(Vec::new());
+    let client = async |(redlock, names): (&Redlock, [&'static str; 2])| {
+        for _ in 0..5 {
+            let guard = redlock.lock_all(names).await.unwrap();
+            held.lock().unwrap().extend(names);
+            tokio::time::sleep(5 * MS).await;
+            // Any two of the sets have a common resource.
+            assert_eq!(std::mem::take(&mut *held.lock().unwrap()), names);
+            assert!(guard.release().await.is_released());
+        }
+    };
+    let sets = [["a", "b"], ["b", "c"], ["c", "a"]];
+    join_all(clients.iter().zip(sets).map(client)).await;
+    assert!(!server.log().contains("deadlock"));
+}
+
+#[tokio::test]
+async fn a_semaphore_has_no_surplus_holders() {
+    let (_server, clients) = start::<2>();
+    let [here, there] = clients.map(|client| client.semaphore("s", 3));
+    let _two = here.acquire_many(2).await.unwrap();
+    let third = there.acquire().await.unwrap();
+    assert!(here.try_acquire().await.unwrap().is_none());
+    let (next, _) = tokio::join!(here.acquire(), third.release());
+    let _next = next.unwrap();
+    assert!(there.try_acquire().await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn readers_share_a_lock_and_a_writer_does_not() {
+    let (_server, clients) = start::<2>();
+    let [here, there] = clients.map(|client| client.rw_lock("r"));
+    let readers = (here.read().await.unwrap(), there.read().await.unwrap());
+    assert!(here.try_write().await.unwrap().is_none());
+    drop(readers);
+    let _writer = here.write().await.unwrap();
+    assert!(there.try_read().await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn a_scheduled_job_runs_once_on_three_hosts() {
+    let (_server, hosts) = start::<3>();
+    for tick in 0..3 {
+        let run = async |host: &Redlock| {
+            let job = async |_| {};
+            host.once("job", tick, HOUR).run(job).await.unwrap()
+        };
+        let runs = join_all(hosts.iter().map(run)).await;
+        assert_eq!(runs.iter().flatten().count(), 1);
+        assert_eq!(run(&hosts[0]).await, None);
+    }
+}
+
+#[tokio::test]
+async fn another_candidate_follows_a_leader_that_stops() {
+    let (_server, [observer, a, b]) = start();
+    let (terms, mut started) = mpsc::unbounded_channel();
+    let candidate = |redlock: Redlock, name: &'static str| {
+        let terms = terms.clone();
+        let election = redlock.leader("l").locked(|lock| lock.owner(name));
+        let lead = async move |term: Term| {
+            terms.send((name, term.fence())).unwrap();
+            pending::<Result<(), Error>>().await
+        };
+        async move { election.run(lead).await }
+    };
+    let mut first = Box::pin(candidate(a, "a"));
+    let (_, first_fence) = select! {
+        ended = &mut first => panic!("{ended:?}"),
+        term = timeout(LONG, started.recv()) => term.unwrap().unwrap(),
+    };
+    let election = observer.leader("l");
+    let mut changes = Box::pin(election.changes());
+    assert_eq!(changes.next().await.unwrap().as_deref(), Some("a"));
+
+    let takeover = async {
+        wait_for_waiters(&observer, "l", 1).await;
+        assert!(started.is_empty());
+        drop(first);
+        let (name, fence) = started.recv().await.unwrap();
+        assert!(name == "b" && fence > first_fence);
+        while changes.next().await.unwrap().as_deref() != Some("b") {}
+    };
+    select! {
+        ended = candidate(b, "b") => panic!("{ended:?}"),
+        done = timeout(LONG, takeover) => done.unwrap(),
+    }
+}
+
+#[tokio::test]
+async fn an_administrator_lists_and_resets_locks() {
+    let (_server, [admin, holder, waiter]) = start();
+    let mut stuck = holder.lock("job:1").owner("host-1").await.unwrap();
+    let _other = holder.lock("other").await.unwrap();
+    let next = tokio::spawn(waiter.lock("job:1").into_future());
+    wait_for_waiters(&admin, "job:1", 1).await;
+
+    let listed: Vec<_> = admin.list("job:").unwrap().try_collect().await.unwrap();
+    let [lock] = &listed[..] else {
+        panic!("{listed:?}");
+    };
+    assert_eq!(lock.resource().as_str(), "job:1");
+    assert_eq!((lock.owner(), lock.waiting()), (Some("host-1"), 1));
+
+    assert_eq!(admin.reset("job:1").await.unwrap().removed(), 1);
+    let _next = next.await.unwrap().unwrap();
+    let extended = stuck.extend(HOUR).await;
+    assert!(matches!(extended, Err(Error::Lost { .. })), "{extended:?}");
+    assert!(admin.is_locked("other").await.unwrap());
+}
+
+#[test]
+fn blocking_code_uses_locks() {
+    let server = Postgres::start().unwrap();
+    let client = || redlocks::blocking::Redlock::new(builder().node(open(&server.url()))).unwrap();
+    let (here, there) = (client(), client());
+    let guard = here.lock("r").unwrap();
+    assert!(there.try_lock("r").unwrap().is_none());
+    drop(guard);
+    drop(there.lock("r").unwrap());
+    assert!(there.settled(LONG).unwrap());
+}
+
+#[test]
+fn a_node_reconnects_on_a_new_runtime() {
+    let (_server, [redlock]) = start();
+    let acquire = async { redlock.lock("r").await.unwrap().into_lease() };
+    let lease = Runtime::new().unwrap().block_on(acquire);
+    let release = Runtime::new().unwrap().block_on(redlock.release(&lease));
+    assert!(release.is_released(), "{release}");
+}
+
+#[test]
+fn a_lock_is_released_when_main_returns() {
+    let server = Postgres::start().unwrap();
+    server.sql(&open(&server.url()).setup_sql()).unwrap();
+    for how in ["return", "one-thread", "error", "panic", "blocking"] {
+        // The program waits a second for the release.
+        without_pauses(20 * MS, || {
+            server.sql("DELETE FROM redlocks").unwrap();
+            let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
+            let output = program.arg(how).arg(server.url()).output().unwrap();
+            assert_eq!(output.stdout, b"locked\n", "{output:?}");
+            let expiry = server.sql("SELECT expires_at FROM redlocks").unwrap();
+            assert_in_time!(expiry == "-infinity", "{how} left the lock behind");
+        });
+    }
+}

@@ -1,0 +1,117 @@
+//! Nodes, connections, and waiting for conditions.
+
+use std::time::{Duration, Instant};
+
+use redlocks::{
+    Redlock, RedlockBuilder,
+    node::{LockNode, Refusal, Resource, Token, Ttl, Vote},
+    postgres::{PostgresConfig, PostgresNode},
+};
+use redlocks_tests::postgres::Postgres;
+use tokio_postgres::{Client, NoTls};
+
+pub(crate) const MS: Duration = Duration::from_millis(1);
+/// The time limit for a test that hangs.
+pub(crate) const LONG: Duration = Duration::from_secs(60);
+/// No lock with this TTL expires during a test.
+pub(crate) const HOUR: Duration = Duration::from_secs(3_600);
+
+/// Sets timeouts that are longer than a healthy server takes on a busy machine.
+pub(crate) fn patient(config: impl Into<PostgresConfig>) -> PostgresNode {
+    let config = config.into().connect_timeout(LONG).response_timeout(LONG);
+    PostgresNode::new(config).unwrap()
+}
+
+pub(crate) fn config(url: &str) -> PostgresConfig {
+    PostgresConfig::new(url).unwrap()
+}
+
+pub(crate) fn open(url: &str) -> PostgresNode {
+    patient(config(url))
+}
+
+/// Settings with which no lock is lost because the machine is busy.
+pub(crate) fn builder() -> RedlockBuilder {
+    let builder = Redlock::builder().ttl(HOUR);
+    builder.node_timeout(LONG).timeout(LONG)
+}
+
+/// A client with its own connections, as another process would have.
+pub(crate) fn redlock(url: &str) -> Redlock {
+    builder().node(open(url)).build().unwrap()
+}
+
+/// A connection of the test itself.
+pub(crate) async fn connect(server: &Postgres) -> Client {
+    let (client, connection) = tokio_postgres::connect(&server.url(), NoTls).await.unwrap();
+    tokio::spawn(connection);
+    client
+}
+
+pub(crate) fn resource(name: &str) -> Resource {
+    Resource::new(name).unwrap()
+}
+
+pub(crate) fn token(text: &str) -> Token {
+    Token::from_bytes(text).unwrap()
+}
+
+pub(crate) fn hour() -> Ttl {
+    Ttl::new(HOUR).unwrap()
+}
+
+/// Sends an acquire for an hour, which must be answered.
+pub(crate) async fn acquire(node: &impl LockNode, name: &str, holder: &str) -> Vote {
+    use redlock_testkit::NodeExt;
+
+    let vote = node.acquire(resource(name), &token(holder), hour()).await;
+    vote.unwrap()
+}
+
+pub(crate) const fn is_held_by_another(vote: Vote) -> bool {
+    matches!(vote, Vote::Refused(Refusal::HeldByAnother { .. }))
+}
+
+/// Ends the lease of a lock, as if its TTL had passed.
+pub(crate) fn expire(server: &Postgres, name: &str) {
+    let sql = format!(
+        "UPDATE redlocks SET expires_at = clock_timestamp() WHERE name = '{name}' RETURNING 1"
+    );
+    assert_eq!(server.sql(&sql).unwrap(), "1");
+}
+
+/// Makes all rows older, as if this interval had passed.
+pub(crate) fn pass_time(server: &Postgres, interval: &str) {
+    let times = [
+        "expires_at",
+        "reserved_until",
+        "queue_expires_at",
+        "released_at",
+        "sweep_at",
+    ];
+    let changes = times.map(|time| format!("{time} = {time} - interval '{interval}'"));
+    let sql = format!("UPDATE redlocks SET {}", changes.join(", "));
+    server.sql(&sql).unwrap();
+}
+
+/// The names in the table, sorted.
+pub(crate) fn rows(server: &Postgres) -> Vec<String> {
+    let names = server.sql("SELECT convert_from(name, 'UTF8') FROM redlocks ORDER BY name");
+    names.unwrap().lines().map(str::to_owned).collect()
+}
+
+/// Waits until a statement waits for a lock of the server.
+pub(crate) async fn wait_until_blocked(server: &Postgres) {
+    let sql = "SELECT count(*) > 0 FROM pg_locks WHERE NOT granted";
+    let is_blocked = async || server.sql(sql).unwrap() == "t";
+    wait_until("a statement is blocked", is_blocked).await;
+}
+
+/// Waits for a condition. Panics after [`LONG`].
+pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let start = Instant::now();
+    while !condition().await {
+        assert!(start.elapsed() < LONG, "not within {LONG:?}: {description}");
+        tokio::time::sleep(10 * MS).await;
+    }
+}

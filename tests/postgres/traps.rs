@@ -1,0 +1,288 @@
+//! Behaviour of PostgreSQL that has broken other lock libraries.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures::{StreamExt, channel::mpsc, future::join_all, stream};
+use redlock_testkit::NodeExt;
+use redlocks::node::{Capability, Delivery, FailureKind, Fence, KeyState, LockNode, Ttl, Vote};
+use redlocks_tests::{
+    postgres::{PgBouncer, Postgres, PostgresOptions},
+    secrets::Transcript,
+};
+use tokio::{join, time::timeout};
+use tokio_postgres::{AsyncMessage, Client, NoTls};
+
+use crate::support::{
+    LONG, MS, acquire, builder, config, connect, hour, is_held_by_another, open, patient, redlock,
+    resource, token, wait_until, wait_until_blocked,
+};
+
+/// Starts a server on which requests wait for their turn however slow the test is.
+fn start_without_lock_timeout() -> Postgres {
+    let server = Postgres::start().unwrap();
+    let setup = open(&server.url()).setup_sql();
+    server
+        .sql(&setup.replace("lock_timeout = '2s'", "lock_timeout = 0"))
+        .unwrap();
+    server
+}
+
+/// Begins a transaction that other requests for the lock `r` must wait for.
+async fn take_turn(server: &Postgres) -> Client {
+    let client = connect(server).await;
+    let sql = "BEGIN ISOLATION LEVEL READ COMMITTED; CALL redlocks_begin(ARRAY['r'::bytea], NULL)";
+    client.batch_execute(sql).await.unwrap();
+    client
+}
+
+#[tokio::test]
+async fn a_lease_begins_after_the_wait_for_other_requests() {
+    let server = start_without_lock_timeout();
+    let node = open(&server.url());
+    let turn = take_turn(&server).await;
+    let (vote, end_of_wait) = join!(acquire(&node, "r", "mine"), async {
+        wait_until_blocked(&server).await;
+        let now = server.sql("SELECT clock_timestamp()").unwrap();
+        turn.batch_execute("COMMIT").await.unwrap();
+        now
+    });
+    assert_eq!(vote, Vote::granted());
+    let sql = format!("SELECT expires_at - interval '1 hour' >= '{end_of_wait}' FROM redlocks");
+    assert_eq!(server.sql(&sql).unwrap(), "t");
+}
+
+#[tokio::test]
+async fn a_lock_that_expires_while_its_extension_waits_is_not_extended() {
+    let server = start_without_lock_timeout();
+    let node = open(&server.url());
+    assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
+    let (turn, mine) = (take_turn(&server).await, token("mine"));
+    let (vote, ()) = join!(node.extend(resource("r"), &mine, hour()), async {
+        wait_until_blocked(&server).await;
+        let sql = "UPDATE redlocks SET expires_at = clock_timestamp(); COMMIT";
+        turn.batch_execute(sql).await.unwrap();
+    });
+    assert_eq!(vote.unwrap(), Vote::not_held());
+}
+
+#[tokio::test]
+async fn a_request_sees_the_grant_that_it_has_waited_for_at_any_isolation_level() {
+    let server = start_without_lock_timeout();
+    for level in ["read committed", "repeatable read", "serializable"] {
+        server.set("default_transaction_isolation", level).unwrap();
+        let node = open(&server.url());
+        node.reset(&resource("r")).await.unwrap();
+        let turn = take_turn(&server).await;
+        let (vote, ()) = join!(acquire(&node, "r", "second"), async {
+            wait_until_blocked(&server).await;
+            let sql = "SELECT redlocks_grant('r', 'first', '1 hour', NULL, NULL, now()); COMMIT";
+            turn.batch_execute(sql).await.unwrap();
+        });
+        assert!(is_held_by_another(vote), "{level}: {vote:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_request_that_does_not_get_its_turn_fails_and_frees_the_connection() {
+    let server = Postgres::start().unwrap();
+    let (node, name, mine) = (open(&server.url()), resource("r"), token("mine"));
+    node.inspect(&name).await.unwrap();
+    let _turn = take_turn(&server).await;
+    let error = node.acquire(&name, &mine, hour()).await.unwrap_err();
+    assert!(error.to_string().contains("lock timeout"), "{error}");
+    assert_eq!(acquire(&node, "other", "mine").await, Vote::granted());
+}
+
+#[tokio::test]
+async fn clients_in_different_time_zones_exclude_each_other() {
+    let server = Postgres::start().unwrap();
+    let in_zone = |zone| open(&format!("{}?options=-ctimezone%3D{zone}", server.url()));
+    let (west, east) = (in_zone("Pacific/Pago_Pago"), in_zone("Pacific/Kiritimati"));
+    for (name, first, second) in [("a", &west, &east), ("b", &east, &west)] {
+        assert_eq!(acquire(first, name, "first").await, Vote::granted());
+        assert!(is_held_by_another(acquire(second, name, "second").await));
+        let state = second.inspect(&resource(name)).await.unwrap();
+        let KeyState::Held { remaining, .. } = state else {
+            panic!("{state:?}");
+        };
+        assert!(remaining.unwrap() <= hour().get(), "{remaining:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_refusal_writes_nothing() {
+    let server = Postgres::start().unwrap();
+    let (node, name, theirs) = (open(&server.url()), resource("r"), token("theirs"));
+    assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
+    let sql = "SELECT pg_snapshot_xmax(pg_current_snapshot()), pg_current_wal_insert_lsn(), \
+               xmin, xmax FROM redlocks";
+    // The server sometimes writes by itself. A refusal that writes would do so in every round.
+    wait_until("refusals use no transaction id and no log", async || {
+        let before = server.sql(sql).unwrap();
+        let fence = Fence::new(1);
+        for vote in [
+            node.acquire(&name, &theirs, hour()).await,
+            node.acquire_fenced(&name, &theirs, hour(), fence).await,
+            node.extend(&name, &theirs, hour()).await,
+            node.raise_fence(&name, &theirs, fence).await,
+            node.release_and_notify(&name, &theirs).await,
+        ] {
+            assert!(is_held_by_another(vote.unwrap()));
+        }
+        server.sql(sql).unwrap() == before
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_release_sends_notify_only_while_there_is_a_subscriber() {
+    let server = Postgres::start().unwrap();
+    let (client, mut connection) = tokio_postgres::connect(&server.url(), NoTls).await.unwrap();
+    let (sender, mut messages) = mpsc::unbounded();
+    let received = stream::poll_fn(move |context| connection.poll_message(context));
+    tokio::spawn(received.map(Ok).forward(sender));
+    let listen = r#"LISTEN "redlocks.public""#;
+    client.batch_execute(listen).await.unwrap();
+
+    let (node, name) = (open(&server.url()), resource("r"));
+    let mut release_notifies = async || {
+        node.notify(&name).await.unwrap();
+        server.sql(r#"NOTIFY "redlocks.public", 'end'"#).unwrap();
+        let mut count = 0;
+        loop {
+            match timeout(LONG, messages.next()).await.unwrap().unwrap() {
+                Ok(AsyncMessage::Notification(sent)) if sent.payload() == "end" => break,
+                Ok(AsyncMessage::Notification(_)) => count += 1,
+                other => panic!("{other:?}"),
+            }
+        }
+        count > 0
+    };
+    assert!(!release_notifies().await);
+    let subscription = node.subscribe(&name).await.unwrap();
+    assert!(release_notifies().await);
+    drop(subscription);
+    wait_until("releases are silent", async || !release_notifies().await).await;
+}
+
+/// Four clients take turns with a lock.
+async fn take_turns(url: &str) {
+    let is_held = AtomicBool::new(false);
+    let client = async |_| {
+        let redlock = redlock(url);
+        for _ in 0..3 {
+            let guard = redlock.lock("r").await.unwrap();
+            assert!(!is_held.swap(true, Ordering::SeqCst), "two holders");
+            tokio::time::sleep(10 * MS).await;
+            is_held.store(false, Ordering::SeqCst);
+            assert!(guard.release().await.is_released());
+        }
+    };
+    join_all((0..4).map(client)).await;
+}
+
+#[tokio::test]
+async fn waiters_poll_behind_pgbouncer() {
+    let server = Postgres::start().unwrap();
+    let pooler = PgBouncer::start(&server).unwrap();
+    let url = format!("{}?pgbouncer=true", pooler.url());
+    assert!(!open(&url).info().supports(Capability::Notifications));
+    take_turns(&url).await;
+    // Such locks would stay with the connections of the pooler.
+    let sql = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ShareLock'";
+    assert_eq!(server.sql(sql).unwrap(), "0");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn locks_work_behind_pgbouncer_without_the_setting() {
+    let server = Postgres::start().unwrap();
+    let pooler = PgBouncer::start(&server).unwrap();
+    take_turns(&pooler.url()).await;
+}
+
+#[tokio::test]
+async fn a_standby_does_not_vote_until_it_is_promoted() {
+    let mut server = Postgres::start().unwrap();
+    let (node, name, mine) = (open(&server.url()), resource("r"), token("mine"));
+    assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
+    server.make_standby().unwrap();
+
+    // A repeated acquire writes nothing, so the server itself would not reject it.
+    let node = open(&server.url());
+    let error = node.acquire(&name, &mine, hour()).await.unwrap_err();
+    assert!(error.to_string().contains("standby"), "{error}");
+    assert_eq!(error.kind(), FailureKind::Rejected);
+    assert_eq!(error.delivery(), Delivery::NotSent);
+    // A pooler can lead a connection that was checked to another server.
+    let call = "CALL redlocks_acquire(ARRAY['r'::bytea], 'mine', 1000, NULL, NULL)";
+    let error = server.sql(call).unwrap_err();
+    assert!(error.to_string().contains("standby"), "{error}");
+
+    server.promote().unwrap();
+    wait_until("the node votes", async || node.inspect(&name).await.is_ok()).await;
+    assert!(is_held_by_another(acquire(&node, "r", "theirs").await));
+    assert_eq!(acquire(&node, "free", "theirs").await, Vote::granted());
+}
+
+#[tokio::test]
+async fn delayed_writes_cause_a_warning_and_the_strict_setting_rejects_them() {
+    for setting in ["synchronous_commit", "fsync"] {
+        let server = PostgresOptions::new().set(setting, "off").start().unwrap();
+        let (node, transcript) = (open(&server.url()), Transcript::default());
+        let builder = builder().node(node).observer(transcript.clone());
+        let _guard = builder.build().unwrap().lock("r").await.unwrap();
+        transcript.check(&["can lose held locks in a crash"]);
+
+        let strict = patient(config(&server.url()).strict());
+        let (name, mine) = (resource("free"), token("mine"));
+        let error = strict.acquire(&name, &mine, hour()).await.unwrap_err();
+        assert_eq!(error.kind(), FailureKind::Misconfigured);
+        assert!(error.to_string().contains(setting), "{error}");
+
+        server.set(setting, "on").unwrap();
+        let votes = async || strict.acquire(&name, &mine, hour()).await.is_ok();
+        wait_until("the strict node votes", votes).await;
+        assert!(!strict.info().delays_writes());
+    }
+}
+
+/// Releases do not wait for the disk. That setting must end with their transaction.
+#[tokio::test]
+async fn a_grant_and_its_extension_survive_a_crash() {
+    let options = PostgresOptions::new().set("wal_writer_delay", "10s");
+    let mut server = options.start().unwrap();
+    let (node, name, mine) = (open(&server.url()), resource("r"), token("mine"));
+    node.notify(&resource("released")).await.unwrap();
+    assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
+    server.restart().unwrap();
+
+    let node = open(&server.url());
+    let vote = node.extend(&name, &mine, Ttl::MAX).await;
+    assert_eq!(vote.unwrap(), Vote::granted());
+    server.restart().unwrap();
+    let sql = "SELECT expires_at > now() + '1 year' FROM redlocks WHERE name = 'r'";
+    assert_eq!(server.sql(sql).unwrap(), "t");
+}
+
+#[tokio::test]
+async fn names_with_nul_or_sql_are_kept_apart_and_never_put_into_statements() {
+    let options = PostgresOptions::new()
+        .set("log_statement", "all")
+        .set("log_parameter_max_length", "0");
+    let server = options.start().unwrap();
+    let node = open(&server.url());
+    for name in ["zebra", "zebra\0", "zebra\0b", "zebra'; DROP TABLE x; --"] {
+        let mut notifications = node.subscribe(&resource(name)).await.unwrap();
+        assert_eq!(acquire(&node, name, "mine").await, Vote::granted());
+        let page = node.list(name, None).await.unwrap();
+        let listed: Vec<_> = page.locks.into_iter().map(|lock| lock.resource).collect();
+        assert_eq!(listed, [resource(name)]);
+        let holder = node.reset(&resource(name)).await.unwrap();
+        assert_eq!(holder, Some(token("mine")));
+        timeout(LONG, notifications.next()).await.unwrap().unwrap();
+        assert_eq!(acquire(&node, name, "next").await, Vote::granted());
+    }
+    let log = server.log();
+    assert!(log.contains("redlocks_reset($1)") && !log.contains("zebra"));
+}

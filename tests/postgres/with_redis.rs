@@ -1,0 +1,132 @@
+//! Redis and PostgreSQL in one quorum, and moving from one to the other.
+
+use std::cell::Cell;
+
+use futures::future::join_all;
+use redlocks::{Fence, Redlock, redis_rs::RedisNode};
+use redlocks_tests::{
+    adapter::patient,
+    postgres::Postgres,
+    server::{Options, Server, Servers},
+};
+use tokio::{join, time::sleep};
+
+use crate::support::{HOUR, MS, builder, open, wait_until};
+
+/// A client for these servers.
+fn client(redis: &[String], postgres: Option<&str>) -> Redlock {
+    let on_redis = |url: &String| patient(RedisNode::open(url).unwrap());
+    let builder = builder().nodes(redis.iter().map(on_redis));
+    builder.nodes(postgres.map(open)).build().unwrap()
+}
+
+#[tokio::test]
+async fn two_redis_servers_and_postgres_survive_the_loss_of_any_one() {
+    let mut redis = Servers::with(2, &Options::new().persistent()).unwrap();
+    let mut postgres = Postgres::start().unwrap();
+    let mut last = Fence::default();
+    for lost in 0..3 {
+        let [here, there] = [(); 2].map(|()| client(&redis.urls(), Some(&postgres.url())));
+        let mut guard = here.lock("r").fenced().await.unwrap();
+        assert!(guard.fence() > last);
+        // The lock is granted before the slowest server has answered.
+        let is_everywhere = async || guard.extend(HOUR).await.is_ok() && guard.margin() == 1;
+        wait_until("all servers have the lock", is_everywhere).await;
+        match redis.get_mut(lost) {
+            Some(server) => server.kill(),
+            None => postgres.kill(),
+        }
+
+        guard.extend(HOUR).await.unwrap();
+        assert!(there.lock("r").try_acquire().await.unwrap().is_none());
+        last = guard.fence();
+        let (next, release) = join!(there.lock("r").fenced().into_future(), guard.release());
+        assert!(release.is_released(), "{release}");
+        let next = next.unwrap();
+        assert!(next.fence() > last);
+        last = next.fence();
+        assert!(next.release().await.is_released());
+
+        match redis.get_mut(lost) {
+            Some(server) => server.restart().unwrap(),
+            None => postgres.restart().unwrap(),
+        }
+        // The server has missed the release.
+        let admin = client(&redis.urls(), Some(&postgres.url()));
+        assert!(admin.reset("r").await.unwrap().is_complete());
+    }
+}
+
+/// The servers that an instance of a service uses.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+enum Version {
+    #[default]
+    Redis,
+    Both,
+    Postgres,
+    Stopped,
+}
+
+#[derive(Default)]
+struct Instance {
+    wanted: Cell<Version>,
+    /// The version with which it has last held the lock.
+    running: Cell<Option<Version>>,
+    holds: Cell<u32>,
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_running_fleet_moves_from_redis_to_postgres() {
+    let (mut redis, postgres) = (Server::start().unwrap(), Postgres::start().unwrap());
+    let (redis_urls, postgres_url) = ([redis.url()], postgres.url());
+    let fleet: [Instance; 4] = Default::default();
+    let (is_held, last_fence) = (Cell::new(false), Cell::new(Fence::default()));
+
+    let serve = async |instance: &Instance| {
+        loop {
+            let version = instance.wanted.get();
+            let redlock = match version {
+                Version::Redis => client(&redis_urls, None),
+                Version::Both => client(&redis_urls, Some(&postgres_url)),
+                Version::Postgres => client(&[], Some(&postgres_url)),
+                Version::Stopped => return,
+            };
+            while instance.wanted.get() == version {
+                let guard = redlock.lock("r").fenced().await.unwrap();
+                assert!(!is_held.replace(true), "two holders");
+                assert!(last_fence.replace(guard.fence()) < guard.fence());
+                sleep(5 * MS).await;
+                is_held.set(false);
+                let release = guard.release().await;
+                assert!(release.is_released(), "{release}");
+                instance.running.set(Some(version));
+                instance.holds.set(instance.holds.get() + 1);
+            }
+            redlock.settled().await;
+        }
+    };
+    let everyone_holds_again = async || {
+        for instance in &fleet {
+            let before = instance.holds.get();
+            let has_held = async || instance.holds.get() >= before + 2;
+            wait_until("each instance gets the lock", has_held).await;
+        }
+    };
+    let roll_out = async {
+        for version in [Version::Redis, Version::Both, Version::Postgres] {
+            for instance in &fleet {
+                instance.wanted.set(version);
+                let is_replaced = async || instance.running.get() == Some(version);
+                wait_until("the new version gets the lock", is_replaced).await;
+                everyone_holds_again().await;
+            }
+        }
+        redis.kill();
+        everyone_holds_again().await;
+        for instance in &fleet {
+            instance.wanted.set(Version::Stopped);
+        }
+    };
+    join!(join_all(fleet.iter().map(serve)), roll_out);
+}

@@ -1,0 +1,152 @@
+//! PostgreSQL in the outage tests.
+
+use std::mem;
+
+use redlock_core::{LockNode, Operation};
+
+use super::{
+    Failed, Outage, Route,
+    harness::{ACQUIRE, EXTEND, Execution, Harness, PASSWORD, Store},
+};
+use crate::postgres::{self, PgBouncer, Postgres, PostgresOptions};
+
+/// A server, and possibly a pooler in front of it. The pooler keeps running when the server fails.
+pub(super) struct Database {
+    pooler: Option<PgBouncer>,
+    process: Postgres,
+    route: Route,
+}
+
+pub(super) fn prepare(outage: Outage, route: Route) -> Result<Harness<Database>, Failed> {
+    let database = Database::start(route)?;
+    let proxy = match &database.pooler {
+        Some(pooler) => pooler.proxy()?,
+        None => database.process.proxy()?,
+    };
+    let mut url = proxy.url();
+    if outage == Outage::WrongPassword {
+        let role = "CREATE ROLE app SUPERUSER LOGIN PASSWORD 'another'";
+        database.process.sql(role)?;
+        url = postgres::url(&format!("app:{PASSWORD}"), proxy.port());
+    }
+    if route == Route::ThroughPgBouncer {
+        url += "?pgbouncer=true";
+    }
+    Ok(Harness::new(outage, database, proxy, url))
+}
+
+impl Database {
+    fn start(route: Route) -> Result<Self, Failed> {
+        // The server logs each statement when it has succeeded.
+        let options = PostgresOptions::new().set("log_min_duration_statement", "0");
+        let process = options.start()?;
+        let pooler = match route {
+            Route::Direct => None,
+            Route::ThroughPgBouncer => Some(PgBouncer::start(&process)?),
+        };
+        Ok(Self {
+            pooler,
+            process,
+            route,
+        })
+    }
+
+    fn port(&self) -> u16 {
+        let pooler = self.pooler.as_ref();
+        pooler.map_or(self.process.port(), PgBouncer::port)
+    }
+}
+
+impl Store for Database {
+    fn kill(&mut self) {
+        self.process.kill();
+    }
+
+    fn restart(&mut self) -> Result<(), Failed> {
+        Ok(self.process.restart()?)
+    }
+
+    fn stop(&mut self) {
+        self.process.stop();
+    }
+
+    fn cont(&mut self) {
+        self.process.cont();
+    }
+
+    fn executions(&self, operation: Operation) -> Result<u64, Failed> {
+        let procedure = match operation {
+            ACQUIRE => "acquire",
+            EXTEND => "extend",
+            _ => "release",
+        };
+        let line = format!(r#"execute <unnamed>: CALL "public".redlocks_{procedure}("#);
+        Ok(self.process.log().matches(&line).count().try_into()?)
+    }
+
+    fn keys(&self) -> Result<Vec<String>, Failed> {
+        // A request is logged before its commit. The table lock waits for that commit.
+        let sql = "LOCK redlocks IN SHARE MODE;
+            SELECT convert_from(name, 'UTF8') FROM redlocks WHERE expires_at > now()";
+        Ok(self.process.sql(sql)?.lines().map(str::to_owned).collect())
+    }
+
+    fn connections(&self) -> Result<usize, Failed> {
+        Ok(match &self.pooler {
+            Some(pooler) => pooler.connections()?,
+            None => self.process.connections()?,
+        })
+    }
+
+    async fn run_own_outage(
+        outage: Outage,
+        harness: &mut Harness<Self>,
+        node: &dyn LockNode,
+    ) -> Result<(), Failed> {
+        match outage {
+            Outage::WrongPassword => wrong_password(harness, node).await,
+            Outage::Replica => standby(harness, node).await,
+            Outage::Failover => failover(harness, node).await,
+            _ => Err("this outage is not defined for PostgreSQL".into()),
+        }
+    }
+}
+
+async fn wrong_password(
+    harness: &mut Harness<Database>,
+    node: &dyn LockNode,
+) -> Result<(), Failed> {
+    harness
+        .expect_error(node, ACQUIRE, Execution::NotCarriedOut)
+        .await?;
+    let correction = format!("ALTER ROLE app PASSWORD '{PASSWORD}'");
+    harness.server.process.sql(&correction)?;
+    harness.expect_recovery(node).await
+}
+
+async fn standby(harness: &mut Harness<Database>, node: &dyn LockNode) -> Result<(), Failed> {
+    harness.warm_up(node).await?;
+    harness.server.process.make_standby()?;
+    // The first request may fail only because the restart has closed the connection.
+    for operation in [ACQUIRE, EXTEND, ACQUIRE] {
+        harness
+            .expect_error(node, operation, Execution::NotCarriedOut)
+            .await?;
+    }
+    harness.server.process.promote()?;
+    harness.expect_recovery(node).await
+}
+
+/// The old primary keeps its connections, and rejects writes.
+async fn failover(harness: &mut Harness<Database>, node: &dyn LockNode) -> Result<(), Failed> {
+    harness.warm_up(node).await?;
+    let mut other = Database::start(harness.server.route)?;
+    harness.proxy.lead_to_port(other.port());
+    let old = &harness.server.process;
+    old.set("default_transaction_read_only", "on")?;
+    harness
+        .expect_error(node, ACQUIRE, Execution::NotCarriedOut)
+        .await?;
+    mem::swap(&mut harness.server, &mut other);
+    harness.expect_recovery(node).await
+}

@@ -1,0 +1,169 @@
+//! Redis in the outage tests.
+
+use std::{mem, time::Instant};
+
+use futures::StreamExt;
+use redlock_core::{Capability, FailureKind, LockNode, Operation, Resource};
+use redlock_testkit::NodeExt;
+use tokio::time::sleep;
+
+use super::{
+    Failed, Outage,
+    harness::{
+        ACQUIRE, EXTEND, Execution, Harness, PASSWORD, PAUSE, Store, TIMEOUT, ensure, in_time,
+        until,
+    },
+};
+use crate::server::{Answer, FakeServer, Options, Proxy, Server};
+
+pub(super) struct Redis {
+    process: Server,
+    fake: FakeServer,
+}
+
+pub(super) fn prepare(outage: Outage) -> Result<Harness<Redis>, Failed> {
+    let mut options = Options::new();
+    if outage == Outage::WrongPassword {
+        options = options.password(PASSWORD);
+    }
+    let mut process = options.start()?;
+    let proxy = Proxy::start(&process)?;
+    let fake = FakeServer::start(&process)?;
+    if outage == Outage::WrongPassword {
+        // The URL of the proxy contains the old password.
+        process.set_password("another")?;
+    }
+    let url = match outage {
+        Outage::RejectedSubscriptions | Outage::RejectedQueries => fake.url(),
+        _ => proxy.url(),
+    };
+    Ok(Harness::new(outage, Redis { process, fake }, proxy, url))
+}
+
+impl Store for Redis {
+    fn kill(&mut self) {
+        self.process.kill();
+    }
+
+    fn restart(&mut self) -> Result<(), Failed> {
+        Ok(self.process.restart()?)
+    }
+
+    fn stop(&mut self) {
+        self.process.stop();
+    }
+
+    fn cont(&mut self) {
+        self.process.cont();
+    }
+
+    fn executions(&self, operation: Operation) -> Result<u64, Failed> {
+        Ok(self.process.calls(match operation {
+            ACQUIRE => "set",
+            EXTEND => "pexpire",
+            _ => "del",
+        })?)
+    }
+
+    fn keys(&self) -> Result<Vec<String>, Failed> {
+        Ok(self.process.keys()?)
+    }
+
+    fn connections(&self) -> Result<usize, Failed> {
+        Ok(self.process.connections()?.len())
+    }
+
+    async fn run_own_outage(
+        outage: Outage,
+        harness: &mut Harness<Self>,
+        node: &dyn LockNode,
+    ) -> Result<(), Failed> {
+        match outage {
+            Outage::WrongPassword => wrong_password(harness, node).await,
+            Outage::Replica => replica(harness, node).await,
+            Outage::Failover => failover(harness, node).await,
+            Outage::RejectedSubscriptions => rejected_subscriptions(harness, node).await,
+            Outage::RejectedQueries => rejected_queries(harness, node).await,
+            _ => Err("this outage is not defined for Redis".into()),
+        }
+    }
+}
+
+async fn wrong_password(harness: &mut Harness<Redis>, node: &dyn LockNode) -> Result<(), Failed> {
+    harness
+        .expect_error(node, ACQUIRE, Execution::NotCarriedOut)
+        .await?;
+    harness.server.process.set_password(PASSWORD)?;
+    harness.expect_recovery(node).await
+}
+
+async fn replica(harness: &mut Harness<Redis>, node: &dyn LockNode) -> Result<(), Failed> {
+    harness.warm_up(node).await?;
+    let master = Server::start()?;
+    harness.server.process.replicate(&master)?;
+    harness
+        .expect_error(node, ACQUIRE, Execution::NotCarriedOut)
+        .await?;
+    harness.server.process.promote()?;
+    harness.expect_recovery(node).await
+}
+
+async fn failover(harness: &mut Harness<Redis>, node: &dyn LockNode) -> Result<(), Failed> {
+    harness.warm_up(node).await?;
+    let mut other = Server::start()?;
+    harness.proxy.lead_to(&other);
+    harness.server.process.make_read_only()?;
+    harness
+        .expect_error(node, ACQUIRE, Execution::NotCarriedOut)
+        .await?;
+    mem::swap(&mut harness.server.process, &mut other);
+    harness.expect_recovery(node).await
+}
+
+async fn rejected_subscriptions(
+    harness: &mut Harness<Redis>,
+    node: &dyn LockNode,
+) -> Result<(), Failed> {
+    harness.warm_up(node).await?;
+    if node.info().supports(Capability::Notifications) {
+        let (name, connections) = (Resource::new("r")?, harness.server.connections()?);
+        let loading = Answer::Bytes(b"-LOADING Redis is loading the dataset in memory\r\n");
+        harness.server.fake.answer("SUBSCRIBE", loading);
+        let rejected = in_time(node.subscribe(&name)).await?.is_err();
+        ensure(rejected, || {
+            "a rejected subscription was reported as confirmed".to_owned()
+        })?;
+        harness.server.fake.forward_all();
+        let start = Instant::now();
+        let mut notifications = loop {
+            match in_time(node.subscribe(&name)).await? {
+                Ok(notifications) => break notifications,
+                Err(error) => ensure(start.elapsed() < TIMEOUT, || error.to_string())?,
+            }
+            sleep(PAUSE).await;
+        };
+        while let Err(error) = in_time(node.notify(&name)).await? {
+            let is_slow = error.kind() == FailureKind::TimedOut && start.elapsed() < TIMEOUT;
+            ensure(is_slow, || error.to_string())?;
+        }
+        let notification = in_time(notifications.next()).await?;
+        ensure(notification.is_some(), || {
+            "the subscription has ended".to_owned()
+        })?;
+        drop(notifications);
+        let server = &harness.server;
+        until("the subscription to end", || {
+            Ok(server.connections()? <= connections)
+        })
+        .await?;
+    }
+    harness.expect_recovery(node).await
+}
+
+async fn rejected_queries(harness: &mut Harness<Redis>, node: &dyn LockNode) -> Result<(), Failed> {
+    for command in ["CLIENT", "INFO", "SCRIPT"] {
+        harness.server.fake.answer(command, Answer::QuotedArguments);
+    }
+    harness.warm_up(node).await?;
+    harness.expect_recovery(node).await
+}
