@@ -125,7 +125,8 @@ pub use self::{config::RedisConfig, connection::RedisConnection};
 /// renewed even if the pool is exhausted. The pool's hooks do not run on it.
 pub type RedisNode = redlock_redis::Node<RedisConnection>;
 
-/// A Redis or Valkey server as a cache, for [`get_or_compute`](Redlock::get_or_compute).
+/// A Redis or Valkey server as a cache, for
+/// [`get_or_compute`](redlock_core::Redlock::get_or_compute).
 pub type RedisCache = redlock_redis::ServerCache<RedisConnection>;
 
 /// A server whose locks are shared with programs that use the Python package python-redis-lock.

@@ -30,8 +30,7 @@
 //! applicable, and are skipped. A node that reports a feature and then answers "unsupported" fails.
 //!
 //! One rule needs a test of your own: a repeated reset does not delete the next holder's lock. That
-//! is only visible if replies are lost on the way, for example with the
-//! [proxy](crate::server::Proxy) of this crate.
+//! is only visible if replies are lost on the way, for example by a proxy.
 
 mod admin;
 mod concurrency;
