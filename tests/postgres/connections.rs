@@ -39,7 +39,8 @@ async fn assert_notifies(node: &PostgresNode) {
 async fn nodes_from_a_url_a_config_and_a_pool_share_their_locks() {
     let server = Postgres::start().unwrap();
     let of_config = patient(server.url().parse::<Config>().unwrap());
-    let (of_url, of_pool) = (open(&server.url()), patient(pool_of_one(&server)));
+    let of_url = open(&server.url());
+    let of_pool = patient(pool_of_one(&server));
     assert_eq!(acquire(&of_pool, "r", "mine").await, Vote::granted());
     for node in [of_url, of_config] {
         assert!(is_held_by_another(acquire(&node, "r", "theirs").await));
@@ -52,7 +53,8 @@ async fn nodes_from_a_url_a_config_and_a_pool_share_their_locks() {
 async fn renewals_go_on_while_the_pool_is_exhausted() {
     let server = Postgres::start().unwrap();
     let pool = pool_of_one(&server);
-    let (node, mine) = (patient(pool.clone()), token("mine"));
+    let node = patient(pool.clone());
+    let mine = token("mine");
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
     let _only = timeout(LONG, pool.get()).await.unwrap().unwrap();
     assert_eq!(pool.status().available, 0);
@@ -77,7 +79,8 @@ async fn grants_are_committed_although_the_last_user_of_the_pool_left_a_transact
 #[tokio::test]
 async fn a_node_takes_a_new_connection_from_its_pool_after_a_restart() {
     let mut server = Postgres::start().unwrap();
-    let (pool, name) = (pool_of_one(&server), resource("r"));
+    let pool = pool_of_one(&server);
+    let name = resource("r");
     let node = patient(pool.clone());
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
     // The restart also closes this idle connection.
@@ -102,7 +105,8 @@ async fn a_node_on_a_pool_is_notified_only_with_its_own_connection() {
 async fn a_subscription_succeeds_after_its_connection_was_refused() {
     let server = Postgres::start().unwrap();
     let proxy = server.proxy().unwrap();
-    let (node, name) = (open(&proxy.url()), resource("r"));
+    let node = open(&proxy.url());
+    let name = resource("r");
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
     proxy.refuse();
     assert!(node.subscribe(&name).await.is_err());

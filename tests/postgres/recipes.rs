@@ -40,7 +40,8 @@ fn waiters_get_the_lock_in_the_order_in_which_they_joined() {
             }));
             wait_for_waiters(&holder, "r", waiters.len()).await;
         }
-        let (watch, mut fences) = (Stopwatch::start(), vec![guard.fence()]);
+        let watch = Stopwatch::start();
+        let mut fences = vec![guard.fence()];
         guard.release().await;
         for waiter in waiters {
             fences.push(waiter.await.unwrap());
@@ -184,7 +185,8 @@ async fn an_administrator_lists_and_resets_locks() {
 fn blocking_code_uses_locks() {
     let server = Postgres::start().unwrap();
     let client = || redlocks::blocking::Redlock::new(builder().node(open(&server.url()))).unwrap();
-    let (here, there) = (client(), client());
+    let here = client();
+    let there = client();
     let guard = here.lock("r").unwrap();
     assert!(there.try_lock("r").unwrap().is_none());
     drop(guard);

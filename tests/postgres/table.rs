@@ -32,7 +32,8 @@ async fn a_role_that_cannot_create_the_table_gets_the_sql_for_an_administrator()
     let setup = r#"CREATE ROLE "My-App" LOGIN PASSWORD 'secret';
         REVOKE CREATE ON SCHEMA public FROM PUBLIC"#;
     server.sql(setup).unwrap();
-    let (node, name) = (open(&server.url_of("My-App", "secret")), resource("r"));
+    let node = open(&server.url_of("My-App", "secret"));
+    let name = resource("r");
     let error = node.inspect(&name).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured);
     let message = error.to_string();
@@ -61,7 +62,9 @@ async fn the_setup_can_run_again_and_keeps_the_locks() {
 #[tokio::test]
 async fn a_dropped_table_is_created_again() {
     let server = Postgres::start().unwrap();
-    let (node, name, mine) = (open(&server.url()), resource("r"), token("mine"));
+    let node = open(&server.url());
+    let name = resource("r");
+    let mine = token("mine");
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
     server.sql("DROP TABLE redlocks").unwrap();
     node.acquire(&name, &mine, hour()).await.unwrap_err();
@@ -122,14 +125,17 @@ async fn grants_remove_unused_rows_and_keep_held_locks() {
 #[tokio::test]
 async fn fences_do_not_go_back_when_their_row_is_removed() {
     async fn next_fence(node: &PostgresNode) -> Fence {
-        let (name, mine) = (resource("r"), token("mine"));
+        let name = resource("r");
+        let mine = token("mine");
         let vote = node.acquire_fenced(&name, &mine, hour(), Fence::new(0));
         NodeResponse::Vote(vote.await.unwrap()).fence().unwrap()
     }
     const DAY: u64 = 86_400_000_000;
 
     let server = Postgres::start().unwrap();
-    let (node, name, mine) = (open(&server.url()), resource("r"), token("mine"));
+    let node = open(&server.url());
+    let name = resource("r");
+    let mine = token("mine");
     // As far ahead of the clock as a counter can be.
     let raised = Fence::new(next_fence(&node).await.get() + 3 * DAY);
     let vote = node.raise_fence(&name, &mine, raised).await.unwrap();

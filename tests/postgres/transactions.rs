@@ -26,7 +26,9 @@ async fn begin(server: &Postgres, level: &str) -> Client {
 
 /// Whether the statement returns a row for the token `mine`.
 async fn pin(transaction: &Client, node: &PostgresNode, name: &str) -> Result<bool, Error> {
-    let (sql, name, token) = (node.fence_sql(), name.as_bytes(), "mine".as_bytes());
+    let sql = node.fence_sql();
+    let name = name.as_bytes();
+    let token = "mine".as_bytes();
     let row = transaction.query_opt(&sql, &[&name, &token]).await?;
     Ok(row.is_some())
 }
@@ -51,9 +53,11 @@ async fn an_open_transaction_blocks_a_takeover_beyond_the_ttl() {
 #[tokio::test]
 async fn no_request_waits_for_an_open_transaction() {
     let server = Postgres::start().unwrap();
-    let (node, mine) = (open(&server.url()), token("mine"));
+    let node = open(&server.url());
+    let mine = token("mine");
     for level in LEVELS {
-        let (released, reset) = (format!("released {level}"), format!("reset {level}"));
+        let released = format!("released {level}");
+        let reset = format!("reset {level}");
         for name in [&released, &reset] {
             assert_eq!(acquire(&node, name, "mine").await, Vote::granted());
         }
@@ -161,7 +165,8 @@ async fn a_takeover_after_the_start_of_the_transaction_is_noticed() {
 #[tokio::test]
 async fn a_renewal_after_the_start_of_the_transaction_is_no_conflict() {
     let server = Postgres::start().unwrap();
-    let (node, mine) = (open(&server.url()), token("mine"));
+    let node = open(&server.url());
+    let mine = token("mine");
     for level in LEVELS {
         let name = level;
         assert_eq!(acquire(&node, name, "mine").await, Vote::granted());

@@ -56,7 +56,8 @@ async fn a_lock_that_expires_while_its_extension_waits_is_not_extended() {
     let server = start_without_lock_timeout();
     let node = open(&server.url());
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
-    let (turn, mine) = (take_turn(&server).await, token("mine"));
+    let turn = take_turn(&server).await;
+    let mine = token("mine");
     let (vote, ()) = join!(node.extend(resource("r"), &mine, hour()), async {
         wait_until_blocked(&server).await;
         let sql = "UPDATE redlocks SET expires_at = clock_timestamp(); COMMIT";
@@ -85,7 +86,9 @@ async fn a_request_sees_the_grant_that_it_has_waited_for_at_any_isolation_level(
 #[tokio::test]
 async fn a_request_that_does_not_get_its_turn_fails_and_frees_the_connection() {
     let server = Postgres::start().unwrap();
-    let (node, name, mine) = (open(&server.url()), resource("r"), token("mine"));
+    let node = open(&server.url());
+    let name = resource("r");
+    let mine = token("mine");
     node.inspect(&name).await.unwrap();
     let _turn = take_turn(&server).await;
     let error = node.acquire(&name, &mine, hour()).await.unwrap_err();
@@ -97,7 +100,8 @@ async fn a_request_that_does_not_get_its_turn_fails_and_frees_the_connection() {
 async fn clients_in_different_time_zones_exclude_each_other() {
     let server = Postgres::start().unwrap();
     let in_zone = |zone| open(&format!("{}?options=-ctimezone%3D{zone}", server.url()));
-    let (west, east) = (in_zone("Pacific/Pago_Pago"), in_zone("Pacific/Kiritimati"));
+    let west = in_zone("Pacific/Pago_Pago");
+    let east = in_zone("Pacific/Kiritimati");
     for (name, first, second) in [("a", &west, &east), ("b", &east, &west)] {
         assert_eq!(acquire(first, name, "first").await, Vote::granted());
         assert!(is_held_by_another(acquire(second, name, "second").await));
@@ -112,7 +116,9 @@ async fn clients_in_different_time_zones_exclude_each_other() {
 #[tokio::test]
 async fn a_refusal_writes_nothing() {
     let server = Postgres::start().unwrap();
-    let (node, name, theirs) = (open(&server.url()), resource("r"), token("theirs"));
+    let node = open(&server.url());
+    let name = resource("r");
+    let theirs = token("theirs");
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
     let sql = "SELECT pg_snapshot_xmax(pg_current_snapshot()), pg_current_wal_insert_lsn(), \
                xmin, xmax FROM redlocks";
@@ -144,7 +150,8 @@ async fn a_release_sends_notify_only_while_there_is_a_subscriber() {
     let listen = r#"LISTEN "redlocks.public""#;
     client.batch_execute(listen).await.unwrap();
 
-    let (node, name) = (open(&server.url()), resource("r"));
+    let node = open(&server.url());
+    let name = resource("r");
     let mut release_notifies = async || {
         node.notify(&name).await.unwrap();
         server.sql(r#"NOTIFY "redlocks.public", 'end'"#).unwrap();
@@ -204,7 +211,9 @@ async fn locks_work_behind_pgbouncer_without_the_setting() {
 #[tokio::test]
 async fn a_standby_does_not_vote_until_it_is_promoted() {
     let mut server = Postgres::start().unwrap();
-    let (node, name, mine) = (open(&server.url()), resource("r"), token("mine"));
+    let node = open(&server.url());
+    let name = resource("r");
+    let mine = token("mine");
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
     server.make_standby().unwrap();
 
@@ -229,13 +238,15 @@ async fn a_standby_does_not_vote_until_it_is_promoted() {
 async fn delayed_writes_cause_a_warning_and_the_strict_setting_rejects_them() {
     for setting in ["synchronous_commit", "fsync"] {
         let server = PostgresOptions::new().set(setting, "off").start().unwrap();
-        let (node, transcript) = (open(&server.url()), Transcript::default());
+        let node = open(&server.url());
+        let transcript = Transcript::default();
         let builder = builder().node(node).observer(transcript.clone());
         let _guard = builder.build().unwrap().lock("r").await.unwrap();
         transcript.check(&["can lose held locks in a crash"]);
 
         let strict = patient(config(&server.url()).strict());
-        let (name, mine) = (resource("free"), token("mine"));
+        let name = resource("free");
+        let mine = token("mine");
         let error = strict.acquire(&name, &mine, hour()).await.unwrap_err();
         assert_eq!(error.kind(), FailureKind::Misconfigured);
         assert!(error.to_string().contains(setting), "{error}");
@@ -252,7 +263,9 @@ async fn delayed_writes_cause_a_warning_and_the_strict_setting_rejects_them() {
 async fn a_grant_and_its_extension_survive_a_crash() {
     let options = PostgresOptions::new().set("wal_writer_delay", "10s");
     let mut server = options.start().unwrap();
-    let (node, name, mine) = (open(&server.url()), resource("r"), token("mine"));
+    let node = open(&server.url());
+    let name = resource("r");
+    let mine = token("mine");
     node.notify(&resource("released")).await.unwrap();
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
     server.restart().unwrap();

@@ -78,10 +78,13 @@ struct Instance {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_running_fleet_moves_from_redis_to_postgres() {
-    let (mut redis, postgres) = (Server::start().unwrap(), Postgres::start().unwrap());
-    let (redis_urls, postgres_url) = ([redis.url()], postgres.url());
+    let mut redis = Server::start().unwrap();
+    let postgres = Postgres::start().unwrap();
+    let redis_urls = [redis.url()];
+    let postgres_url = postgres.url();
     let fleet: [Instance; 4] = Default::default();
-    let (is_held, last_fence) = (Cell::new(false), Cell::new(Fence::default()));
+    let is_held = Cell::new(false);
+    let last_fence = Cell::new(Fence::default());
 
     let serve = async |instance: &Instance| {
         loop {

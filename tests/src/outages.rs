@@ -187,7 +187,8 @@ where
     C: Fn(String) -> F,
     F: Future<Output = Result<Arc<dyn LockNode>, Failed>>,
 {
-    let (outage, tasks) = (harness.outage, harness::tasks());
+    let outage = harness.outage;
+    let tasks = harness::tasks();
     if outage == Outage::Distant {
         scenarios::first_locks_on_a_distant_server(&harness, &connect).await?;
     }

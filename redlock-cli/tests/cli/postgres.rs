@@ -124,7 +124,8 @@ fn tls_works_with_a_private_authority_and_a_client_certificate() {
     let url = &format!("{}?sslmode=require", server.url());
     let certificate = server.certificate().unwrap();
     let key = certificate.with_file_name("key.pem");
-    let (certificate, key) = (certificate.to_str().unwrap(), key.to_str().unwrap());
+    let certificate = certificate.to_str().unwrap();
+    let key = key.to_str().unwrap();
 
     assert_contains(&run(url, &["list"], 3).stderr, "certificate");
     run(url, &["list", "--cacert", certificate], 0);

@@ -126,7 +126,8 @@ async fn rejected_subscriptions(
 ) -> Result<(), Failed> {
     harness.warm_up(node).await?;
     if node.info().supports(Capability::Notifications) {
-        let (name, connections) = (Resource::new("r")?, harness.server.connections()?);
+        let name = Resource::new("r")?;
+        let connections = harness.server.connections()?;
         let loading = Answer::Bytes(b"-LOADING Redis is loading the dataset in memory\r\n");
         harness.server.fake.answer("SUBSCRIBE", loading);
         let rejected = in_time(node.subscribe(&name)).await?.is_err();

@@ -41,7 +41,8 @@ impl PgBouncer {
         let mut command = programs::command(&programs::pgbouncer()?, dir.path())?;
         let process = command.arg(file).spawn()?;
         let mut pooler = Self { process, port, dir };
-        let (port, folder) = (pooler.port.number, pooler.dir.path());
+        let port = pooler.port.number;
+        let folder = pooler.dir.path();
         let is_ready = || programs::log(folder).contains("process up");
         programs::wait_until_ready(&mut pooler.process, port, folder, is_ready)?;
         Ok(pooler)

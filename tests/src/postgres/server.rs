@@ -286,7 +286,8 @@ impl Postgres {
             let lines = fs::read_to_string(&file).unwrap_or_default();
             lines.trim_end().ends_with("ready")
         };
-        let (port, folder) = (self.port.number, self.dir.path());
+        let port = self.port.number;
+        let folder = self.dir.path();
         programs::wait_until_ready(&mut self.process, port, folder, is_ready)
     }
 
