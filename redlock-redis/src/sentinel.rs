@@ -345,6 +345,9 @@ const SHORTEST_INTERVAL: Duration = Duration::from_millis(100);
 mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
+    use tokio::time::Instant;
+
+    use self::FakeSentinel::{Dead, Healthy, Hung};
     use super::*;
 
     /// Publishes a message every millisecond, and counts the queries.
@@ -419,5 +422,66 @@ mod tests {
             .await
             .unwrap_err();
         assert_eq!(sentinel.0.load(Ordering::Relaxed), 10);
+    }
+
+    #[derive(Clone, Copy)]
+    enum FakeSentinel {
+        Healthy,
+        Hung,
+        Dead,
+    }
+
+    #[async_trait]
+    impl Connector<FloodingSentinel> for FakeSentinel {
+        fn label(&self) -> String {
+            "sentinel".to_owned()
+        }
+
+        async fn connect(&self, _: Duration) -> Result<Opened<FloodingSentinel>, ClientError> {
+            match self {
+                Self::Healthy => Ok(Opened::new(FloodingSentinel::default())),
+                Self::Hung => future::pending().await,
+                Self::Dead => Err(ClientError::new(FailureKind::Unreachable, "refused")),
+            }
+        }
+
+        async fn subscriber(
+            &self,
+            _: Duration,
+        ) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
+            future::pending().await
+        }
+    }
+
+    /// How long it takes to connect to the master through these sentinels.
+    async fn time_to_connect(sentinels: &[FakeSentinel], connect_timeout: Duration) -> Duration {
+        let shared = |fake: &FakeSentinel| -> SharedConnector<FloodingSentinel> { Arc::new(*fake) };
+        let master_at = move |_: &str, _| Ok(shared(&Healthy));
+        let sentinels = Sentinels::new("main", sentinels.iter().map(shared).collect(), master_at);
+        let start = Instant::now();
+        sentinels.connect(connect_timeout).await.unwrap();
+        start.elapsed()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hung_and_dead_sentinels_cause_no_delay_if_a_majority_answers() {
+        let sentinels = [Hung, Dead, Healthy, Healthy, Healthy];
+        let took = time_to_connect(&sentinels, Duration::from_secs(3)).await;
+        assert_eq!(took, Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_dead_majority_causes_no_delay() {
+        let took = time_to_connect(&[Dead, Dead, Healthy], Duration::from_secs(3)).await;
+        assert_eq!(took, Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn without_a_majority_hung_sentinels_get_a_third_of_the_connect_timeout_within_bounds() {
+        let sentinels = [Hung, Dead, Hung, Healthy, Healthy];
+        for (connect_timeout, expected) in [(1, 500), (3, 1_000), (60, 2_000)] {
+            let took = time_to_connect(&sentinels, Duration::from_secs(connect_timeout)).await;
+            assert_eq!(took, Duration::from_millis(expected));
+        }
     }
 }

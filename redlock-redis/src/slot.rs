@@ -193,3 +193,22 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(100);
 
 /// A failure within this time after the last one belongs to the same outage.
 const OUTAGE: Duration = Duration::from_secs(10);
+
+#[cfg(test)]
+mod tests {
+    use redlock_core::FailureKind;
+
+    use super::*;
+
+    /// A slow machine only lengthens the pauses, so it cannot fail this test.
+    #[tokio::test]
+    async fn a_tenth_of_a_second_after_each_failure_the_next_caller_connects() {
+        let slot = Slot::<()>::default();
+        for _ in 0..4 {
+            let (_, provider) = slot.enter(&Handle::current());
+            let provider = provider.expect("the caller starts a new attempt");
+            provider.fail(NodeError::new("node", FailureKind::Unreachable));
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+}
