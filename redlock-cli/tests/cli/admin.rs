@@ -2,198 +2,182 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use redlocks_tests::assert_in_time;
-
 use crate::{
     fake_server::FakeServer,
     lock_commands::wait_for_subscriber,
-    support::{CommandOutput, RunningCommand, TestCli, redlock, without_long_pauses},
+    support::{CommandOutput, RunningCommand, TestCli, redlock},
 };
 
 #[test]
 fn status_shows_whether_a_lock_is_held() {
-    without_long_pauses(|| {
-        let mut cli = TestCli::start();
-        let free = cli.run(&["status", "a"]);
-        assert_eq!(free.code, Some(1), "{free:?}");
-        assert!(free.stdout.contains("is free"), "{free:?}");
-        let token = cli.run(&["lock", "a", "60s", "--owner", "me@here"]).stdout;
-        let held = cli.run(&["status", "a"]);
-        assert_eq!(held.code, Some(0), "{held:?}");
-        assert!(held.stdout.contains("is held by me@here for"), "{held:?}");
-        assert!(!held.stdout.contains(token.trim()), "{held:?}");
-        cli.assert_holder("a", Some(token.trim()));
-        cli.servers[0].kill();
-        let held = cli.run(&["status", "a", "--json"]);
-        assert_eq!(
-            (held.json("outcome"), held.json("owner")),
-            ("held".into(), "me@here".into())
-        );
-        assert!(
-            (1..60_000).contains(&held.json("remaining_ms").as_u64().unwrap()),
-            "{held:?}"
-        );
-        assert_eq!(held.json("nodes")[0]["answer"], "failed");
-        cli.servers[1].kill();
-        let unknown = cli.run(&["status", "a"]);
-        assert_eq!(
-            (unknown.code, &*unknown.stdout),
-            (Some(3), ""),
-            "{unknown:?}"
-        );
-    });
+    let mut cli = TestCli::start();
+    let free = cli.run(&["status", "a"]);
+    assert_eq!(free.code, Some(1), "{free:?}");
+    assert!(free.stdout.contains("is free"), "{free:?}");
+    let token = cli.run(&["lock", "a", "60s", "--owner", "me@here"]).stdout;
+    let held = cli.run(&["status", "a"]);
+    assert_eq!(held.code, Some(0), "{held:?}");
+    assert!(held.stdout.contains("is held by me@here for"), "{held:?}");
+    assert!(!held.stdout.contains(token.trim()), "{held:?}");
+    cli.store_everywhere("a", token.trim());
+    cli.servers[0].kill();
+    let held = cli.run(&["status", "a", "--json"]);
+    assert_eq!(
+        (held.json("outcome"), held.json("owner")),
+        ("held".into(), "me@here".into())
+    );
+    assert!(
+        (1..60_000).contains(&held.json("remaining_ms").as_u64().unwrap()),
+        "{held:?}"
+    );
+    assert_eq!(held.json("nodes")[0]["answer"], "failed");
+    cli.servers[1].kill();
+    let unknown = cli.run(&["status", "a"]);
+    assert_eq!(
+        (unknown.code, &*unknown.stdout),
+        (Some(3), ""),
+        "{unknown:?}"
+    );
 }
 
 #[test]
 fn status_and_list_count_waiting_processes_and_show_no_holder_for_a_reservation() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        let ticket = |number| format!("00000000000000{number}:0000000000:60000");
-        let token = cli.lock("a", "60s");
-        for server in cli.servers.iter() {
-            let queue = "redlocks:queue:{a}";
-            server
-                .cmd::<()>(&["ZADD", queue, "0", &ticket(1), "0", &ticket(2)])
-                .unwrap();
-        }
-        assert!(cli.run(&["status", "a"]).stdout.ends_with("; 2 waiting\n"));
-        assert!(cli.run(&["list"]).stdout.ends_with("\t2 waiting\n"));
-        cli.run(&["unlock", "a", &token]);
-        let reserved = cli.run(&["status", "a", "--json"]);
-        assert_eq!(
-            (reserved.code, reserved.json("outcome")),
-            (Some(1), "reserved".into())
-        );
-        assert_eq!(reserved.json("waiting"), 2);
-        assert_eq!(cli.run(&["list"]).stdout, "");
-    });
+    let cli = TestCli::start();
+    let ticket = |number| format!("00000000000000{number}:0000000000:60000");
+    let token = cli.lock("a", "60s");
+    for server in cli.servers.iter() {
+        let queue = "redlocks:queue:{a}";
+        server
+            .cmd::<()>(&["ZADD", queue, "0", &ticket(1), "0", &ticket(2)])
+            .unwrap();
+    }
+    assert!(cli.run(&["status", "a"]).stdout.ends_with("; 2 waiting\n"));
+    assert!(cli.run(&["list"]).stdout.ends_with("\t2 waiting\n"));
+    cli.run(&["unlock", "a", &token]);
+    let reserved = cli.run(&["status", "a", "--json"]);
+    assert_eq!(
+        (reserved.code, reserved.json("outcome")),
+        (Some(1), "reserved".into())
+    );
+    assert_eq!(reserved.json("waiting"), 2);
+    assert_eq!(cli.run(&["list"]).stdout, "");
 }
 
 #[test]
 fn list_shows_each_held_lock_once() {
-    without_long_pauses(|| {
-        let mut cli = TestCli::start();
-        assert_eq!(cli.run(&["list"]).stdout, "");
-        cli.lock("job:1", "60s");
-        cli.run(&["lock", "job:2", "60s", "--owner", "me"]);
-        cli.lock("other", "60s");
-        cli.servers[2]
-            .cmd::<()>(&["SET", "job:3", "a minority", "PX", "60000"])
-            .unwrap();
-        cli.servers[2]
-            .cmd::<()>(&["SET", "job:4", "without a TTL"])
-            .unwrap();
-        let listed = cli.run(&["list", "job:"]);
-        assert_eq!(listed.code, Some(0), "{listed:?}");
-        let lines: Vec<Vec<_>> = listed
-            .stdout
-            .lines()
-            .map(|line| line.split('\t').collect())
-            .collect();
-        assert_eq!(lines.len(), 2, "{listed:?}");
-        assert_in_time!(lines[0][3] != "2/3 nodes", "{listed:?}");
-        assert_eq!(
-            (lines[0][0], lines[0][1], lines[0][3]),
-            ("job:1", "-", "3/3 nodes")
-        );
-        assert_eq!((lines[1][0], lines[1][1]), ("job:2", "me"));
-        let all = cli.run(&["list", "--all", "--json"]);
-        let names: Vec<_> = all
-            .json("locks")
-            .as_array()
-            .unwrap()
-            .iter()
-            .map(|lock| lock["resource"].clone())
-            .collect();
-        assert_eq!(names, ["job:1", "job:2", "job:3", "other"]);
-        cli.servers[0].kill();
-        let listed = cli.run(&["list", "job:1"]);
-        assert_eq!(listed.code, Some(0), "{listed:?}");
-        assert!(
-            listed.stdout.contains("2/3 nodes") && listed.stderr.contains("refused"),
-            "{listed:?}"
-        );
-        cli.servers[1].kill();
-        assert_eq!(cli.run(&["list"]).code, Some(3));
-    });
+    let mut cli = TestCli::start();
+    assert_eq!(cli.run(&["list"]).stdout, "");
+    cli.store_everywhere("job:1", &cli.lock("job:1", "60s"));
+    cli.run(&["lock", "job:2", "60s", "--owner", "me"]);
+    cli.lock("other", "60s");
+    cli.servers[2]
+        .cmd::<()>(&["SET", "job:3", "a minority", "PX", "60000"])
+        .unwrap();
+    cli.servers[2]
+        .cmd::<()>(&["SET", "job:4", "without a TTL"])
+        .unwrap();
+    let listed = cli.run(&["list", "job:"]);
+    assert_eq!(listed.code, Some(0), "{listed:?}");
+    let lines: Vec<Vec<_>> = listed
+        .stdout
+        .lines()
+        .map(|line| line.split('\t').collect())
+        .collect();
+    assert_eq!(lines.len(), 2, "{listed:?}");
+    assert_eq!(
+        (lines[0][0], lines[0][1], lines[0][3]),
+        ("job:1", "-", "3/3 nodes")
+    );
+    assert_eq!((lines[1][0], lines[1][1]), ("job:2", "me"));
+    let all = cli.run(&["list", "--all", "--json"]);
+    let names: Vec<_> = all
+        .json("locks")
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|lock| lock["resource"].clone())
+        .collect();
+    assert_eq!(names, ["job:1", "job:2", "job:3", "other"]);
+    cli.servers[0].kill();
+    let listed = cli.run(&["list", "job:1"]);
+    assert_eq!(listed.code, Some(0), "{listed:?}");
+    assert!(
+        listed.stdout.contains("2/3 nodes") && listed.stderr.contains("refused"),
+        "{listed:?}"
+    );
+    cli.servers[1].kill();
+    assert_eq!(cli.run(&["list"]).code, Some(3));
 }
 
 #[test]
 fn reset_removes_a_lock_and_notifies_a_waiter() {
-    without_long_pauses(|| {
-        let mut cli = TestCli::start();
-        assert_eq!(cli.run(&["reset", "a"]).code, Some(1), "the lock is free");
-        cli.run(&["lock", "a", "60s", "--owner", "gone"]);
-        let mut waiter =
-            RunningCommand::start(&mut cli.command(&["lock", "a", "60s", "--wait", "1m"]));
-        wait_for_subscriber(&cli);
-        let reset = cli.run(&["reset", "a"]);
-        assert_eq!(reset.code, Some(0), "{reset:?}");
-        assert_in_time!(!reset.stdout.contains("on 2 of 3 nodes"), "{reset:?}");
-        assert!(
-            reset.stdout.contains("on 3 of 3 nodes") && reset.stdout.contains("held by gone"),
-            "{reset:?}"
-        );
-        assert_eq!(waiter.next_line().len(), 40);
-        cli.servers[0].kill();
-        let reset = cli.run(&["reset", "a", "--json"]);
-        assert_eq!(
-            (reset.code, reset.json("outcome")),
-            (Some(0), "reset".into())
-        );
-        cli.servers[1].kill();
-        assert_eq!(cli.run(&["reset", "a"]).code, Some(3));
-    });
+    let mut cli = TestCli::start();
+    assert_eq!(cli.run(&["reset", "a"]).code, Some(1), "the lock is free");
+    let locked = cli.run(&["lock", "a", "60s", "--owner", "gone"]);
+    cli.store_everywhere("a", locked.stdout.trim());
+    let mut waiter = RunningCommand::start(&mut cli.command(&["lock", "a", "60s", "--wait", "1m"]));
+    wait_for_subscriber(&cli);
+    let reset = cli.run(&["reset", "a"]);
+    assert_eq!(reset.code, Some(0), "{reset:?}");
+    assert!(
+        reset.stdout.contains("on 3 of 3 nodes") && reset.stdout.contains("held by gone"),
+        "{reset:?}"
+    );
+    assert_eq!(waiter.next_line().len(), 40);
+    cli.servers[0].kill();
+    let reset = cli.run(&["reset", "a", "--json"]);
+    assert_eq!(
+        (reset.code, reset.json("outcome")),
+        (Some(0), "reset".into())
+    );
+    cli.servers[1].kill();
+    assert_eq!(cli.run(&["reset", "a"]).code, Some(3));
 }
 
 #[cfg(unix)]
 #[test]
 fn reset_stops_the_command_of_the_holder() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        let args = [
-            "run",
-            "a",
-            "--ttl",
-            "3s",
-            "--wait",
-            "30s",
-            "--",
-            "sh",
-            "-c",
-            "echo; sleep 100",
-        ];
-        let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
-        running.next_line();
-        let status = cli.run(&["status", "a", "--json"]);
-        let owner = status.json("owner").as_str().unwrap().to_owned();
-        assert!(owner.contains('/'), "host and process: {owner}");
-        assert_eq!(cli.run(&["reset", "a"]).code, Some(0));
-        assert_eq!(running.wait().0, Some(76));
-    });
+    let cli = TestCli::start();
+    let args = [
+        "run",
+        "a",
+        "--ttl",
+        "3s",
+        "--wait",
+        "30s",
+        "--",
+        "sh",
+        "-c",
+        "echo; sleep 100",
+    ];
+    let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
+    running.next_line();
+    let status = cli.run(&["status", "a", "--json"]);
+    let owner = status.json("owner").as_str().unwrap().to_owned();
+    assert!(owner.contains('/'), "host and process: {owner}");
+    assert_eq!(cli.run(&["reset", "a"]).code, Some(0));
+    assert_eq!(running.wait().0, Some(76));
 }
 
 #[test]
 fn keys_have_the_key_prefix() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        let locked = cli.run(&["lock", "a", "60s", "--key-prefix", "app:"]);
-        let token = locked.stdout.trim();
-        cli.assert_holder("app:a", Some(token));
-        let listed = cli
-            .command(&["list"])
-            .env("REDLOCK_KEY_PREFIX", "app:")
-            .output()
-            .unwrap();
-        let listed = CommandOutput::new(listed);
-        assert!(listed.stdout.starts_with("a\t"), "{listed:?}");
-        assert_eq!(cli.run(&["unlock", "a", token]).code, Some(1));
-        assert_eq!(
-            cli.run(&["--key-prefix", "app:", "unlock", "a", token])
-                .code,
-            Some(0)
-        );
-    });
+    let cli = TestCli::start();
+    let locked = cli.run(&["lock", "a", "60s", "--key-prefix", "app:"]);
+    let token = locked.stdout.trim();
+    cli.assert_holder("app:a", Some(token));
+    let listed = cli
+        .command(&["list"])
+        .env("REDLOCK_KEY_PREFIX", "app:")
+        .output()
+        .unwrap();
+    let listed = CommandOutput::new(listed);
+    assert!(listed.stdout.starts_with("a\t"), "{listed:?}");
+    assert_eq!(cli.run(&["unlock", "a", token]).code, Some(1));
+    assert_eq!(
+        cli.run(&["--key-prefix", "app:", "unlock", "a", token])
+            .code,
+        Some(0)
+    );
 }
 
 #[test]

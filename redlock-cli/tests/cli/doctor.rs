@@ -1,15 +1,12 @@
 //! `doctor`.
 
-use std::{thread, time::Duration};
+use std::thread;
 
-use redlocks_tests::{
-    assert_in_time,
-    server::{Options, Servers, without_pauses},
-};
+use redlocks_tests::server::{Options, Servers};
 
 use crate::{
     fake_server::FakeServer,
-    support::{CommandOutput, TestCli, redlock, without_long_pauses},
+    support::{CommandOutput, TestCli, redlock},
 };
 
 /// Three servers without problems.
@@ -258,25 +255,18 @@ fn a_server_may_return_any_numbers() {
 
 #[test]
 fn a_hanging_server_is_unreachable() {
-    without_pauses(Duration::from_millis(300), || {
-        let cli = TestCli::start();
-        cli.servers[1].stop();
-        let args = ["--timeout", "1500ms", "--accept", "no-persistence"];
-        let (code, found) = names(&cli, &args);
-        cli.servers[1].cont();
-        let unreachable = found
-            .iter()
-            .filter(|(name, _)| name == "unreachable")
-            .count();
-        assert_in_time!(unreachable <= 1, "{found:?}");
-        let expected = [
-            ("no-persistence", 0),
-            ("unreachable", 1),
-            ("no-persistence", 2),
-        ];
-        let expected = expected.map(|(name, index)| (name.to_owned(), Some(index)));
-        assert_eq!((code, found), (Some(1), expected.to_vec()));
-    });
+    let cli = TestCli::start();
+    cli.servers[1].stop();
+    let args = ["--timeout", "1500ms", "--accept", "no-persistence"];
+    let (code, found) = names(&cli, &args);
+    cli.servers[1].cont();
+    let expected = [
+        ("no-persistence", 0),
+        ("unreachable", 1),
+        ("no-persistence", 2),
+    ];
+    let expected = expected.map(|(name, index)| (name.to_owned(), Some(index)));
+    assert_eq!((code, found), (Some(1), expected.to_vec()));
 }
 
 #[test]
@@ -432,83 +422,78 @@ fn settings_that_were_not_requested_are_ignored() {
 
 #[test]
 fn after_a_timeout_no_more_requests_are_sent() {
-    without_long_pauses(|| {
-        let silent = FakeServer::start(|command| {
-            (!command.starts_with("INFO")).then(|| "-ERR no\r\n".to_owned())
-        });
-        // Answers the first request, `INFO` for one section, but not `INFO` for all sections.
-        let failing =
-            FakeServer::start(|command| (command != "INFO").then(|| "-ERR no\r\n".to_owned()));
-        // The second server must answer its first request in time.
-        for (fake, timeout, expected) in [(silent, "100ms", 0), (failing, "2s", 1)] {
-            let output = redlock(&["doctor", "--json", "--timeout", timeout])
-                .env("REDLOCK_NODES", fake.url())
-                .output()
-                .unwrap();
-            let output = CommandOutput::new(output);
-            assert_eq!(
-                (output.code, output.json("outcome")),
-                (Some(1), "no_quorum".into()),
-                "{output:?}"
-            );
-            assert_eq!(
-                output.json("findings")[0]["name"],
-                "unreachable",
-                "{output:?}"
-            );
-            let own = fake
-                .received("INFO")
-                .iter()
-                .filter(|command| *command == "INFO")
-                .count();
-            assert_in_time!(own >= expected, "the first request has timed out");
-            assert_eq!(
-                (own, fake.received("PING").len()),
-                (expected, 0),
-                "{:?}",
-                fake.received("")
-            );
-        }
+    let silent = FakeServer::start(|command| {
+        (!command.starts_with("INFO")).then(|| "-ERR no\r\n".to_owned())
     });
-}
-
-#[test]
-fn the_test_lock_is_released_even_if_the_answer_is_lost() {
-    without_long_pauses(|| {
-        let fake = FakeServer::start(|command| match command {
-            lock if lock.contains("REDLOCK-DOCTOR:") => None,
-            script if script.starts_with("EVAL") => Some("$-1\r\n".to_owned()),
-            info if info.starts_with("INFO") => {
-                let info = "redis_version:7.0.0\r\nrole:master\r\nmaxmemory:0\r\n";
-                Some(format!("${}\r\n{info}\r\n", info.len()))
-            }
-            _ => Some("-ERR no\r\n".to_owned()),
-        });
-        let output = redlock(&["doctor", "--json", "--timeout", "1s"])
+    // Answers the first request, `INFO` for one section, but not `INFO` for all sections.
+    let failing =
+        FakeServer::start(|command| (command != "INFO").then(|| "-ERR no\r\n".to_owned()));
+    // The second server must answer its first request in time.
+    for (fake, timeout, expected) in [(silent, "100ms", 0), (failing, "2s", 1)] {
+        let output = redlock(&["doctor", "--json", "--timeout", timeout])
             .env("REDLOCK_NODES", fake.url())
             .output()
             .unwrap();
         let output = CommandOutput::new(output);
-        let findings = output.json("findings");
-        assert_in_time!(findings[0]["name"] != "unreachable", "{output:?}");
-        let is_failed = |finding: &serde_json::Value| finding["name"] == "lock-failed";
-        assert!(
-            findings.as_array().unwrap().iter().any(is_failed),
+        assert_eq!(
+            (output.code, output.json("outcome")),
+            (Some(1), "no_quorum".into()),
             "{output:?}"
         );
-        let requests = fake.received("REDLOCK-DOCTOR:");
-        assert_eq!(requests.len(), 2, "{requests:?}");
-        assert!(
-            requests[0].starts_with("SET ") && requests[0].contains(" PX "),
-            "{requests:?}"
-        );
-        let release: Vec<_> = requests[1].split(' ').collect();
         assert_eq!(
-            (release[0], release.len()),
-            ("EVALSHA", 5),
-            "script, key and token: {release:?}"
+            output.json("findings")[0]["name"],
+            "unreachable",
+            "{output:?}"
         );
+        let own = fake
+            .received("INFO")
+            .iter()
+            .filter(|command| *command == "INFO")
+            .count();
+        assert_eq!(
+            (own, fake.received("PING").len()),
+            (expected, 0),
+            "{:?}",
+            fake.received("")
+        );
+    }
+}
+
+#[test]
+fn the_test_lock_is_released_even_if_the_answer_is_lost() {
+    let fake = FakeServer::start(|command| match command {
+        lock if lock.contains("REDLOCK-DOCTOR:") => None,
+        script if script.starts_with("EVAL") => Some("$-1\r\n".to_owned()),
+        info if info.starts_with("INFO") => {
+            let info = "redis_version:7.0.0\r\nrole:master\r\nmaxmemory:0\r\n";
+            Some(format!("${}\r\n{info}\r\n", info.len()))
+        }
+        _ => Some("-ERR no\r\n".to_owned()),
     });
+    let output = redlock(&["doctor", "--json", "--timeout", "1s"])
+        .env("REDLOCK_NODES", fake.url())
+        .output()
+        .unwrap();
+    let output = CommandOutput::new(output);
+    let findings = output.json("findings");
+    assert_ne!(findings[0]["name"], "unreachable", "{output:?}");
+    let is_failed = |finding: &serde_json::Value| finding["name"] == "lock-failed";
+    assert!(
+        findings.as_array().unwrap().iter().any(is_failed),
+        "{output:?}"
+    );
+    let requests = fake.received("REDLOCK-DOCTOR:");
+    assert_eq!(requests.len(), 2, "{requests:?}");
+    assert!(
+        requests[0].starts_with("SET ") && requests[0].contains(" PX "),
+        "{requests:?}"
+    );
+    let release: Vec<_> = requests[1].split(' ').collect();
+    assert_eq!(
+        (release[0], release.len()),
+        ("EVALSHA", 5),
+        "script, key and token: {release:?}"
+    );
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::{
 
 use crate::{
     shell_session::{Expect, Step, console_blocks, run_steps, sh_blocks},
-    support::{CommandOutput, redlock, without_long_pauses},
+    support::{CommandOutput, redlock},
 };
 
 /// All pages of this repository that may have examples.
@@ -33,7 +33,7 @@ fn documented_sessions_print_the_documented_output() {
     let mut found = Vec::new();
     for (path, text) in pages() {
         for steps in console_blocks(&text) {
-            without_long_pauses(|| run_steps(&steps, Expect::Output));
+            run_steps(&steps, Expect::Output);
             found.push(path.clone());
         }
     }
@@ -49,7 +49,7 @@ fn documented_commands_succeed() {
     let mut found = Vec::new();
     for (path, text) in pages() {
         for steps in sh_blocks(&text) {
-            without_long_pauses(|| run_steps(&steps, Expect::Success));
+            run_steps(&steps, Expect::Success);
             found.push(path.clone());
         }
     }
@@ -80,7 +80,7 @@ fn the_examples_of_the_help_succeed() {
             help.contains("Exit codes: "),
             "the exit codes of {command} are not documented"
         );
-        without_long_pauses(|| run_steps(&steps, Expect::Success));
+        run_steps(&steps, Expect::Success);
     }
 }
 

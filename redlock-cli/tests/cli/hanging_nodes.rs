@@ -1,6 +1,9 @@
 //! Commands exit as soon as their result is known, even if one of three nodes hangs.
 
-use std::process::Command;
+use std::{
+    process::Command,
+    time::{Duration, Instant},
+};
 
 use crate::support::{RunningCommand, TestCli, wait_until};
 
@@ -36,6 +39,25 @@ fn no_command_waits_for_a_server_that_hangs() {
         RunningCommand::start(&mut job).wait(),
         (Some(0), String::new())
     );
+}
+
+/// A slow machine only lengthens the commands, so it cannot fail this test.
+#[test]
+fn commands_give_the_slowest_server_200_ms_before_they_exit() {
+    let cli = TestCli::start();
+    cli.servers[2].stop();
+    let token = cli.lock("a", "10m");
+    for args in [
+        &["lock", "b", "10m"][..],
+        &["extend", "a", &token, "10m"],
+        &["unlock", "a", &token],
+        &["run", "c", "--", "true"],
+    ] {
+        let start = Instant::now();
+        let output = cli.run(args);
+        assert_eq!(output.code, Some(0), "{args:?} {output:?}");
+        assert!(start.elapsed() >= Duration::from_millis(200), "{args:?}");
+    }
 }
 
 #[cfg(target_os = "linux")]

@@ -7,15 +7,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlocks_tests::{
-    assert_in_time,
-    server::{Server, without_pauses},
-};
+use redlocks_tests::server::Server;
 use rustix::process::Signal;
 
 use crate::{
     run::is_alive,
-    support::{LONG, RunningCommand, TestCli, wait_until, without_long_pauses},
+    support::{LONG, RunningCommand, TestCli, wait_until},
 };
 
 /// A shell that ignores SIGTERM and prints its process id, with a child that ignores SIGTERM, too.
@@ -35,54 +32,52 @@ fn twenty_commands_have_ended_before_their_locks_expire() {
 
 /// Stops all servers, so that no lock is renewed.
 ///
-/// The commands are killed only half a second before the TTL expires. A busy machine can use up
-/// that margin, so a trial is repeated if the machine paused.
+/// The commands are killed half a second before the TTL expires. No setting widens that margin, and
+/// a kill takes a few milliseconds.
 fn nothing_is_left_when_the_ttl_ends(count: usize) {
-    without_pauses(Duration::from_millis(150), || {
-        // Declared first so that the servers are dropped first, which makes the commands of a
-        // failed trial exit.
-        let mut trials: Vec<Trial> = Vec::new();
-        let cli = TestCli::start();
-        trials.extend((0..count).map(|trial| Trial::start(&cli, trial)));
-        let last = trials.last().unwrap();
-        cli.wait_for_renewal(&last.name, last.ttl);
-        cli.pause_writes();
-        let expiries: Vec<_> = cli
-            .servers
-            .iter()
-            .map(|server| expiries(server, &trials))
-            .collect();
-        for (index, trial) in trials.iter_mut().enumerate() {
-            let mut ends: Vec<_> = expiries.iter().map(|of_server| of_server[index]).collect();
-            // The lock loses its majority when two of the three keys have expired.
-            ends.sort();
-            trial.end = ends[1];
+    // Declared first so that the servers are dropped first, which makes the commands of a
+    // failed trial exit.
+    let mut trials: Vec<Trial> = Vec::new();
+    let cli = TestCli::start();
+    trials.extend((0..count).map(|trial| Trial::start(&cli, trial)));
+    let last = trials.last().unwrap();
+    cli.wait_for_renewal(&last.name, last.ttl);
+    cli.pause_writes();
+    let expiries: Vec<_> = cli
+        .servers
+        .iter()
+        .map(|server| expiries(server, &trials))
+        .collect();
+    for (index, trial) in trials.iter_mut().enumerate() {
+        let mut ends: Vec<_> = expiries.iter().map(|of_server| of_server[index]).collect();
+        // The lock loses its majority when two of the three keys have expired.
+        ends.sort();
+        trial.end = ends[1];
+    }
+    cli.stop_servers();
+    while trials.iter().any(|trial| trial.gone.is_none()) {
+        for trial in trials.iter_mut().filter(|trial| trial.gone.is_none()) {
+            assert!(
+                trial.end.elapsed() < LONG,
+                "the command of {} is still running",
+                trial.name
+            );
+            trial.gone = (!is_alive(&trial.group)).then(Instant::now);
         }
-        cli.stop_servers();
-        while trials.iter().any(|trial| trial.gone.is_none()) {
-            for trial in trials.iter_mut().filter(|trial| trial.gone.is_none()) {
-                assert!(
-                    trial.end.elapsed() < LONG,
-                    "the command of {} is still running",
-                    trial.name
-                );
-                trial.gone = (!is_alive(&trial.group)).then(Instant::now);
-            }
-            thread::sleep(Duration::from_millis(1));
-        }
-        for trial in &mut trials {
-            let (code, stderr) = trial.running.wait();
-            assert_eq!(code, Some(76), "{stderr}");
-            assert!(stderr.contains("lost"), "{stderr}");
-        }
-        let late = |trial: &Trial| trial.gone?.checked_duration_since(trial.end);
-        let late: Vec<_> = trials.iter().filter_map(late).collect();
-        assert_in_time!(
-            late.is_empty(),
-            "{} of {count} commands were late by {late:?}",
-            late.len()
-        );
-    });
+        thread::sleep(Duration::from_millis(1));
+    }
+    for trial in &mut trials {
+        let (code, stderr) = trial.running.wait();
+        assert_eq!(code, Some(76), "{stderr}");
+        assert!(stderr.contains("lost"), "{stderr}");
+    }
+    let late = |trial: &Trial| trial.gone?.checked_duration_since(trial.end);
+    let late: Vec<_> = trials.iter().filter_map(late).collect();
+    assert!(
+        late.is_empty(),
+        "{} of {count} commands were late by {late:?}",
+        late.len()
+    );
 }
 
 struct Trial {
@@ -99,7 +94,7 @@ struct Trial {
 impl Trial {
     fn start(cli: &TestCli, trial: usize) -> Self {
         let name = format!("a{trial}");
-        let millis = 2000 + 50 * trial as u64;
+        let millis = 2500 + 50 * trial as u64;
         let ttl = format!("{millis}ms");
         let mut command = cli.with_default_timeout(&["run", &name, "--ttl", &ttl, "--grace", "1s"]);
         command.args(["--wait", "30s", "--", "sh", "-c", STUBBORN]);
@@ -129,7 +124,7 @@ fn expiries(server: &Server, trials: &[Trial]) -> Vec<Instant> {
     connection.write_all(commands.concat().as_bytes()).unwrap();
     let answers = BufReader::new(connection).lines().take(trials.len());
     let expiry = |answer: String| {
-        assert_in_time!(answer != ":-2", "no renewal within the TTL");
+        assert_ne!(answer, ":-2", "no renewal within the TTL");
         now + Duration::from_millis(answer[1..].parse().expect("the key has a TTL"))
     };
     answers.map(Result::unwrap).map(expiry).collect()
@@ -137,58 +132,54 @@ fn expiries(server: &Server, trials: &[Trial]) -> Vec<Instant> {
 
 #[test]
 fn the_command_has_time_to_clean_up_after_sigterm() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        let script = "trap 'echo cleaning up; sleep 0.2; echo done; exit 0' TERM; echo $$; \
-                      while :; do sleep 0.01; done";
-        let args = [
-            "run",
-            "a",
-            "--ttl",
-            "61500ms",
-            "--grace",
-            "1m",
-            "--wait=30s",
-            "--",
-            "sh",
-            "-c",
-            script,
-        ];
-        let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
-        let group = running.next_line();
-        cli.stop_servers();
-        assert_eq!(running.next_line(), "cleaning up");
-        assert_eq!(running.next_line(), "done");
-        cli.continue_servers();
-        let (code, stderr) = running.wait();
-        assert_eq!(
-            code,
-            Some(76),
-            "the exit code of the command does not matter: {stderr}"
-        );
-        assert!(!is_alive(&group));
-    });
+    let cli = TestCli::start();
+    let script = "trap 'echo cleaning up; sleep 0.2; echo done; exit 0' TERM; echo $$; \
+                  while :; do sleep 0.01; done";
+    let args = [
+        "run",
+        "a",
+        "--ttl",
+        "61500ms",
+        "--grace",
+        "1m",
+        "--wait=30s",
+        "--",
+        "sh",
+        "-c",
+        script,
+    ];
+    let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
+    let group = running.next_line();
+    cli.stop_servers();
+    assert_eq!(running.next_line(), "cleaning up");
+    assert_eq!(running.next_line(), "done");
+    cli.continue_servers();
+    let (code, stderr) = running.wait();
+    assert_eq!(
+        code,
+        Some(76),
+        "the exit code of the command does not matter: {stderr}"
+    );
+    assert!(!is_alive(&group));
 }
 
 #[test]
 fn the_command_is_stopped_if_another_client_has_the_lock() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        let args = [
-            "run", "a", "--ttl", "3s", "--wait", "30s", "--", "sh", "-c", STUBBORN,
-        ];
-        let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
-        let group = running.next_line();
-        for server in cli.servers.iter() {
-            server
-                .cmd::<()>(&["SET", "a", "another", "PX", "60000"])
-                .unwrap();
-        }
-        let (code, stderr) = running.wait();
-        assert_eq!(code, Some(76), "{stderr}");
-        assert!(!is_alive(&group));
-        assert_eq!(cli.holders("a"), vec![Some("another".to_owned()); 3]);
-    });
+    let cli = TestCli::start();
+    let args = [
+        "run", "a", "--ttl", "3s", "--wait", "30s", "--", "sh", "-c", STUBBORN,
+    ];
+    let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
+    let group = running.next_line();
+    for server in cli.servers.iter() {
+        server
+            .cmd::<()>(&["SET", "a", "another", "PX", "60000"])
+            .unwrap();
+    }
+    let (code, stderr) = running.wait();
+    assert_eq!(code, Some(76), "{stderr}");
+    assert!(!is_alive(&group));
+    assert_eq!(cli.holders("a"), vec![Some("another".to_owned()); 3]);
 }
 
 #[test]
@@ -223,48 +214,44 @@ fn a_loss_is_reported_even_if_the_command_has_succeeded() {
 
 #[test]
 fn a_suspended_command_is_killed() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        let args = [
-            "run",
-            "a",
-            "--ttl",
-            "2s",
-            "--wait",
-            "30s",
-            "--",
-            "sh",
-            "-c",
-            "echo $$; kill -STOP $$; sleep 100",
-        ];
-        let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
-        let group = running.next_line();
-        cli.stop_servers();
-        let (code, stderr) = running.wait();
-        cli.continue_servers();
-        assert_eq!(code, Some(76), "{stderr}");
-        assert!(!is_alive(&group));
-    });
+    let cli = TestCli::start();
+    let args = [
+        "run",
+        "a",
+        "--ttl",
+        "2s",
+        "--wait",
+        "30s",
+        "--",
+        "sh",
+        "-c",
+        "echo $$; kill -STOP $$; sleep 100",
+    ];
+    let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
+    let group = running.next_line();
+    cli.stop_servers();
+    let (code, stderr) = running.wait();
+    cli.continue_servers();
+    assert_eq!(code, Some(76), "{stderr}");
+    assert!(!is_alive(&group));
 }
 
 #[test]
 fn the_command_is_stopped_when_a_suspended_run_continues() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        let args = [
-            "run", "a", "--ttl", "2s", "--wait", "30s", "--", "sh", "-c", STUBBORN,
-        ];
-        let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
-        let group = running.next_line();
-        running.signal(Signal::STOP);
-        wait_until("the lock has expired", || cli.holders("a") == vec![None; 3]);
-        assert!(
-            is_alive(&group),
-            "a suspended process cannot stop its command"
-        );
-        running.signal(Signal::CONT);
-        let (code, stderr) = running.wait();
-        assert_eq!(code, Some(76), "{stderr}");
-        assert!(!is_alive(&group));
-    });
+    let cli = TestCli::start();
+    let args = [
+        "run", "a", "--ttl", "2s", "--wait", "30s", "--", "sh", "-c", STUBBORN,
+    ];
+    let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
+    let group = running.next_line();
+    running.signal(Signal::STOP);
+    wait_until("the lock has expired", || cli.holders("a") == vec![None; 3]);
+    assert!(
+        is_alive(&group),
+        "a suspended process cannot stop its command"
+    );
+    running.signal(Signal::CONT);
+    let (code, stderr) = running.wait();
+    assert_eq!(code, Some(76), "{stderr}");
+    assert!(!is_alive(&group));
 }

@@ -7,17 +7,12 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use redlocks_tests::{
-    assert_in_time,
-    server::{Direction, Flow, Proxy, Server, without_pauses},
-};
+use redlocks_tests::server::{Direction, Flow, Proxy, Server};
 use rustix::process::{Pid, Signal, test_kill_process_group};
 
 use crate::{
     lock_commands::wait_for_subscriber,
-    support::{
-        CommandOutput, LONG_TIMEOUT, RunningCommand, TestCli, wait_until, without_long_pauses,
-    },
+    support::{CommandOutput, LONG_TIMEOUT, RunningCommand, TestCli, wait_until},
 };
 
 /// Whether a process group has any processes.
@@ -28,48 +23,44 @@ pub(crate) fn is_alive(group: &str) -> bool {
 
 #[test]
 fn run_returns_the_exit_code_of_the_command() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        for code in [0, 1, 2, 3, 69, 70, 75, 76, 255] {
-            let output = cli.run(&["run", "a", "--", "sh", "-c", &format!("exit {code}")]);
-            assert_eq!(
-                (output.code, &*output.stderr),
-                (Some(code), ""),
-                "{output:?}"
-            );
-            cli.assert_holder("a", None);
-        }
-        for (signal, code) in [("KILL", 137), ("TERM", 143)] {
-            let output = cli.run(&["run", "a", "--", "sh", "-c", &format!("kill -{signal} $$")]);
-            assert_eq!(output.code, Some(code), "{output:?}");
-        }
-    });
+    let cli = TestCli::start();
+    for code in [0, 1, 2, 3, 69, 70, 75, 76, 255] {
+        let output = cli.run(&["run", "a", "--", "sh", "-c", &format!("exit {code}")]);
+        assert_eq!(
+            (output.code, &*output.stderr),
+            (Some(code), ""),
+            "{output:?}"
+        );
+        cli.assert_holder("a", None);
+    }
+    for (signal, code) in [("KILL", 137), ("TERM", 143)] {
+        let output = cli.run(&["run", "a", "--", "sh", "-c", &format!("kill -{signal} $$")]);
+        assert_eq!(output.code, Some(code), "{output:?}");
+    }
 }
 
 /// Simulates cron starting the same command on two hosts.
 #[test]
 fn once_per_runs_the_command_on_one_host() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        // Use a long period, so that both runs fall within it.
-        let run = |name: &str, script: &str| {
-            cli.run(&["run", name, "--once-per", "1000d", "--", "sh", "-c", script])
-        };
-        let failed = run("a", "exit 3");
-        assert_eq!(failed.code, Some(3), "{failed:?}");
-        let first = run("a", "echo one");
-        assert_eq!(
-            (first.code, &*first.stdout),
-            (Some(0), "one\n"),
-            "{first:?}"
-        );
-        let second = run("a", "echo two");
-        assert_eq!((second.code, &*second.stdout), (Some(0), ""), "{second:?}");
-        assert_eq!(second.stderr, "redlock: another host has run \"a\"\n");
-        assert_eq!(run("b", "echo other").stdout, "other\n");
-        let invalid = cli.run(&["run", "a", "--once-per", "0s", "--", "true"]);
-        assert_eq!(invalid.code, Some(2), "{invalid:?}");
-    });
+    let cli = TestCli::start();
+    // Use a long period, so that both runs fall within it.
+    let run = |name: &str, script: &str| {
+        cli.run(&["run", name, "--once-per", "1000d", "--", "sh", "-c", script])
+    };
+    let failed = run("a", "exit 3");
+    assert_eq!(failed.code, Some(3), "{failed:?}");
+    let first = run("a", "echo one");
+    assert_eq!(
+        (first.code, &*first.stdout),
+        (Some(0), "one\n"),
+        "{first:?}"
+    );
+    let second = run("a", "echo two");
+    assert_eq!((second.code, &*second.stdout), (Some(0), ""), "{second:?}");
+    assert_eq!(second.stderr, "redlock: another host has run \"a\"\n");
+    assert_eq!(run("b", "echo other").stdout, "other\n");
+    let invalid = cli.run(&["run", "a", "--once-per", "0s", "--", "true"]);
+    assert_eq!(invalid.code, Some(2), "{invalid:?}");
 }
 
 fn unix_time() -> Duration {
@@ -147,43 +138,41 @@ fn the_command_ends_before_the_lock_if_redlock_is_killed() {
 
 #[test]
 fn the_command_gets_the_lock_in_variables() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        let script = "echo \"$REDLOCK_RESOURCE\"; echo $REDLOCK_TOKEN; echo $REDLOCK_DEADLINE; \
-                      echo ${REDLOCK_FENCING_TOKEN-none}; ps -o pgid= -p $$; echo $$; read end";
-        for fencing in [false, true] {
-            let mut args = vec!["run", "a b", "--ttl", "10m", "--grace", "1s"];
-            args.extend(fencing.then_some("--fencing"));
-            args.extend(["--", "sh", "-c", script]);
-            let (reader, writer) = std::io::pipe().unwrap();
-            let mut command = cli.command(&args);
-            command
-                .env("REDLOCK_FENCING_TOKEN", "of another lock")
-                .stdin(reader);
-            let mut running = RunningCommand::start(&mut command);
-            assert_eq!(running.next_line(), "a b");
-            let token = running.next_line();
-            wait_until("all servers have the key", || {
-                cli.holders("a b") == vec![Some(token.clone()); 3]
-            });
-            let now = SystemTime::now()
-                .duration_since(SystemTime::UNIX_EPOCH)
-                .unwrap();
-            let left = running.next_line().parse::<f64>().unwrap() - now.as_secs_f64();
-            assert!((400.0..599.0).contains(&left), "{left}");
-            assert_eq!(running.next_line().parse::<u64>().is_ok(), fencing);
-            let group = running.next_line();
-            let id = running.next_line();
-            assert_eq!(group.trim(), id, "the command leads its process group");
-            drop(command);
-            drop(writer);
-            assert_eq!(
-                running.wait().0,
-                Some(1),
-                "`read` fails at the end of the input"
-            );
-        }
-    });
+    let cli = TestCli::start();
+    let script = "echo \"$REDLOCK_RESOURCE\"; echo $REDLOCK_TOKEN; echo $REDLOCK_DEADLINE; \
+                  echo ${REDLOCK_FENCING_TOKEN-none}; ps -o pgid= -p $$; echo $$; read end";
+    for fencing in [false, true] {
+        let mut args = vec!["run", "a b", "--ttl", "10m", "--grace", "1s"];
+        args.extend(fencing.then_some("--fencing"));
+        args.extend(["--", "sh", "-c", script]);
+        let (reader, writer) = std::io::pipe().unwrap();
+        let mut command = cli.command(&args);
+        command
+            .env("REDLOCK_FENCING_TOKEN", "of another lock")
+            .stdin(reader);
+        let mut running = RunningCommand::start(&mut command);
+        assert_eq!(running.next_line(), "a b");
+        let token = running.next_line();
+        wait_until("all servers have the key", || {
+            cli.holders("a b") == vec![Some(token.clone()); 3]
+        });
+        let now = SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap();
+        let left = running.next_line().parse::<f64>().unwrap() - now.as_secs_f64();
+        assert!((400.0..599.0).contains(&left), "{left}");
+        assert_eq!(running.next_line().parse::<u64>().is_ok(), fencing);
+        let group = running.next_line();
+        let id = running.next_line();
+        assert_eq!(group.trim(), id, "the command leads its process group");
+        drop(command);
+        drop(writer);
+        assert_eq!(
+            running.wait().0,
+            Some(1),
+            "`read` fails at the end of the input"
+        );
+    }
 }
 
 #[test]
@@ -202,136 +191,124 @@ fn the_command_gets_the_nodes_only_if_asked() {
 
 #[test]
 fn a_short_job_holds_its_lock_for_the_minimum_time() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        let args = [
-            "run",
-            "a",
-            "--hold-at-least",
-            "10m",
-            "--",
-            "sh",
-            "-c",
-            "echo $$; exit 3",
-        ];
-        let mut first = RunningCommand::start(&mut cli.command(&args));
-        let group = first.next_line();
-        wait_until("the job has ended", || !is_alive(&group));
-        // Otherwise, the second run could be the first to reach a slow server.
-        wait_until("all servers have the key", || {
-            cli.holders("a").iter().all(Option::is_some)
-        });
-        let second = cli.run(&["run", "a", "--", "true"]);
-        assert_eq!(second.code, Some(75), "{second:?}");
-        first.signal(Signal::TERM);
-        assert_eq!(first.wait().0, Some(3));
-        assert!(
-            cli.holders("a").iter().all(Option::is_some),
-            "the nodes keep the lock"
-        );
-        let ended = cli.run(&["run", "b", "--hold-at-least", "100ms", "--", "true"]);
-        assert_eq!(ended.code, Some(0), "{ended:?}");
-        cli.assert_holder("b", None);
+    let cli = TestCli::start();
+    let args = [
+        "run",
+        "a",
+        "--hold-at-least",
+        "10m",
+        "--",
+        "sh",
+        "-c",
+        "echo $$; exit 3",
+    ];
+    let mut first = RunningCommand::start(&mut cli.command(&args));
+    let group = first.next_line();
+    wait_until("the job has ended", || !is_alive(&group));
+    // Otherwise, the second run could be the first to reach a slow server.
+    wait_until("all servers have the key", || {
+        cli.holders("a").iter().all(Option::is_some)
     });
+    let second = cli.run(&["run", "a", "--", "true"]);
+    assert_eq!(second.code, Some(75), "{second:?}");
+    first.signal(Signal::TERM);
+    assert_eq!(first.wait().0, Some(3));
+    assert!(
+        cli.holders("a").iter().all(Option::is_some),
+        "the nodes keep the lock"
+    );
+    let ended = cli.run(&["run", "b", "--hold-at-least", "100ms", "--", "true"]);
+    assert_eq!(ended.code, Some(0), "{ended:?}");
+    cli.assert_holder("b", None);
 }
 
 #[test]
 fn the_lock_is_renewed_while_the_command_runs() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        let (reader, writer) = std::io::pipe().unwrap();
-        let mut command = cli.with_default_timeout(&["run", "a", "--ttl", "7s", "--grace", "1s"]);
-        command.args(["--", "sh", "-c", "echo; read end; exit 9"]);
-        let mut running = RunningCommand::start(command.stdin(reader));
-        running.next_line();
-        wait_until("all servers have the key", || {
-            cli.holders("a").iter().all(Option::is_some)
-        });
-        let holders = cli.holders("a");
-        cli.wait_for_renewal("a", Duration::from_secs(7));
-        assert_eq!(cli.holders("a"), holders);
-        drop(command);
-        drop(writer);
-        assert_eq!(running.wait().0, Some(9));
-        cli.assert_holder("a", None);
+    let cli = TestCli::start();
+    let (reader, writer) = std::io::pipe().unwrap();
+    let mut command = cli.with_default_timeout(&["run", "a", "--ttl", "7s", "--grace", "1s"]);
+    command.args(["--", "sh", "-c", "echo; read end; exit 9"]);
+    let mut running = RunningCommand::start(command.stdin(reader));
+    running.next_line();
+    wait_until("all servers have the key", || {
+        cli.holders("a").iter().all(Option::is_some)
     });
+    let holders = cli.holders("a");
+    cli.wait_for_renewal("a", Duration::from_secs(7));
+    assert_eq!(cli.holders("a"), holders);
+    drop(command);
+    drop(writer);
+    assert_eq!(running.wait().0, Some(9));
+    cli.assert_holder("a", None);
 }
 
 #[test]
 fn no_lock_is_left_if_the_command_cannot_run() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        let token = cli.lock("taken", "60s");
-        for (args, code) in [
-            (&["run", "a", "--", "no-such-command"][..], 127),
-            (&["run", "a", "--", "/"], 126),
-            (&["run", "a", "--grace", "1ms", "--", "true"], 2),
-            (
-                &["run", "a", "--ttl", "1m", "--grace", "1m", "--", "true"],
-                2,
-            ),
-            (&["run", "a"], 2),
-            (&["run", "taken", "--", "true"], 75),
-            (&["run", "taken", "--wait", "200ms", "--", "true"], 75),
-        ] {
-            let output = cli.run(args);
-            assert_in_time!(
-                output.code != Some(69),
-                "no answer within the wait: {output:?}"
-            );
-            assert_eq!(
-                (output.code, &*output.stdout),
-                (Some(code), ""),
-                "{args:?} {output:?}"
-            );
-            assert!(
-                !output.stderr.is_empty() && !output.stderr.contains(&token),
-                "{args:?} {output:?}"
-            );
-            cli.assert_holder("a", None);
-        }
-        let output = cli.run(&["run", "taken", "--json", "--", "true"]);
-        let object: serde_json::Value = serde_json::from_str(&output.stderr).unwrap();
+    let cli = TestCli::start();
+    let token = cli.lock("taken", "60s");
+    for (args, code) in [
+        (&["run", "a", "--", "no-such-command"][..], 127),
+        (&["run", "a", "--", "/"], 126),
+        (&["run", "a", "--grace", "1ms", "--", "true"], 2),
+        (
+            &["run", "a", "--ttl", "1m", "--grace", "1m", "--", "true"],
+            2,
+        ),
+        (&["run", "a"], 2),
+        (&["run", "taken", "--", "true"], 75),
+        (&["run", "taken", "--wait", "1s", "--", "true"], 75),
+    ] {
+        let output = cli.run(args);
         assert_eq!(
-            (&object["outcome"], &object["exit_code"]),
-            (&"not_acquired".into(), &75.into())
+            (output.code, &*output.stdout),
+            (Some(code), ""),
+            "{args:?} {output:?}"
         );
-        cli.servers.iter().for_each(|server| server.stop());
-        let output = cli.run(&["run", "a", "--timeout", "200ms", "--", "true"]);
-        cli.continue_servers();
-        assert_eq!(output.code, Some(69), "{output:?}");
-    });
+        assert!(
+            !output.stderr.is_empty() && !output.stderr.contains(&token),
+            "{args:?} {output:?}"
+        );
+        cli.assert_holder("a", None);
+    }
+    let output = cli.run(&["run", "taken", "--json", "--", "true"]);
+    let object: serde_json::Value = serde_json::from_str(&output.stderr).unwrap();
+    assert_eq!(
+        (&object["outcome"], &object["exit_code"]),
+        (&"not_acquired".into(), &75.into())
+    );
+    cli.servers.iter().for_each(|server| server.stop());
+    let output = cli.run(&["run", "a", "--timeout", "200ms", "--", "true"]);
+    cli.continue_servers();
+    assert_eq!(output.code, Some(69), "{output:?}");
 }
 
 #[test]
 fn signals_are_forwarded_to_the_process_group() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        for (name, signal) in [
-            ("HUP", Signal::HUP),
-            ("INT", Signal::INT),
-            ("QUIT", Signal::QUIT),
-            ("TERM", Signal::TERM),
-            ("USR1", Signal::USR1),
-            ("USR2", Signal::USR2),
-            ("ALRM", Signal::ALARM),
-            ("WINCH", Signal::WINCH),
-        ] {
-            // The shell continues after the signal, and its child reports it.
-            let script = format!(
-                "trap : {name}; \
-                 sh -c 'trap \"echo got it; exit\" {name}; echo ready; while :; do sleep 0.01; done'; \
-                 exit 42"
-            );
-            let mut running =
-                RunningCommand::start(&mut cli.command(&["run", "a", "--", "sh", "-c", &script]));
-            assert_eq!(running.next_line(), "ready");
-            running.signal(signal);
-            assert_eq!(running.next_line(), "got it", "{name}");
-            assert_eq!(running.wait().0, Some(42), "{name}");
-            cli.assert_holder("a", None);
-        }
-    });
+    let cli = TestCli::start();
+    for (name, signal) in [
+        ("HUP", Signal::HUP),
+        ("INT", Signal::INT),
+        ("QUIT", Signal::QUIT),
+        ("TERM", Signal::TERM),
+        ("USR1", Signal::USR1),
+        ("USR2", Signal::USR2),
+        ("ALRM", Signal::ALARM),
+        ("WINCH", Signal::WINCH),
+    ] {
+        // The shell continues after the signal, and its child reports it.
+        let script = format!(
+            "trap : {name}; \
+             sh -c 'trap \"echo got it; exit\" {name}; echo ready; while :; do sleep 0.01; done'; \
+             exit 42"
+        );
+        let mut running =
+            RunningCommand::start(&mut cli.command(&["run", "a", "--", "sh", "-c", &script]));
+        assert_eq!(running.next_line(), "ready");
+        running.signal(signal);
+        assert_eq!(running.next_line(), "got it", "{name}");
+        assert_eq!(running.wait().0, Some(42), "{name}");
+        cli.assert_holder("a", None);
+    }
 }
 
 /// `nohup` ignores SIGHUP, and a script ignores the others in its background jobs.
@@ -377,35 +354,33 @@ fn ignored_signals_stay_ignored() {
 #[cfg(target_os = "linux")]
 #[test]
 fn the_exit_code_is_read_even_if_sigchld_was_ignored_or_blocked() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        for option in ["--ignore-signal=CHLD", "--block-signal=CHLD"] {
-            let mut command = Command::new("env");
-            command.args([
-                option,
-                env!("CARGO_BIN_EXE_redlock"),
-                "run",
-                "a",
-                LONG_TIMEOUT,
-                "--",
-            ]);
-            // The command must not inherit an ignored SIGCHLD, or it could not wait for its own
-            // children.
-            command.args(["sh", "-c", "grep SigIgn /proc/$$/status; exit 3"]);
-            command.env("REDLOCK_NODES", cli.servers.urls().join(" "));
-            let mut running = RunningCommand::start(&mut command);
-            let mask = running.next_line();
-            let mask = mask.split_whitespace().last().unwrap();
-            let mask = u64::from_str_radix(mask, 16).unwrap();
-            assert_eq!(
-                mask & (1 << (Signal::CHILD.as_raw() - 1)),
-                0,
-                "{option}: {mask:x}"
-            );
-            assert_eq!(running.wait(), (Some(3), String::new()), "{option}");
-            cli.assert_holder("a", None);
-        }
-    });
+    let cli = TestCli::start();
+    for option in ["--ignore-signal=CHLD", "--block-signal=CHLD"] {
+        let mut command = Command::new("env");
+        command.args([
+            option,
+            env!("CARGO_BIN_EXE_redlock"),
+            "run",
+            "a",
+            LONG_TIMEOUT,
+            "--",
+        ]);
+        // The command must not inherit an ignored SIGCHLD, or it could not wait for its own
+        // children.
+        command.args(["sh", "-c", "grep SigIgn /proc/$$/status; exit 3"]);
+        command.env("REDLOCK_NODES", cli.servers.urls().join(" "));
+        let mut running = RunningCommand::start(&mut command);
+        let mask = running.next_line();
+        let mask = mask.split_whitespace().last().unwrap();
+        let mask = u64::from_str_radix(mask, 16).unwrap();
+        assert_eq!(
+            mask & (1 << (Signal::CHILD.as_raw() - 1)),
+            0,
+            "{option}: {mask:x}"
+        );
+        assert_eq!(running.wait(), (Some(3), String::new()), "{option}");
+        cli.assert_holder("a", None);
+    }
 }
 
 #[cfg(target_os = "linux")]
@@ -455,214 +430,201 @@ fn the_command_is_reaped_after_its_background_processes() {
 #[cfg(target_os = "linux")]
 #[test]
 fn the_lock_is_kept_if_a_process_cannot_be_killed() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        // 0x4206 is PTRACE_SEIZE, and 0x40 is PTRACE_O_TRACEEXIT.
-        let script = "my $ptrace = `uname -m` =~ /x86_64/ ? 101 : 117; $| = 1; \
-                      my $child = fork // die; if (!$child) { close STDOUT; sleep 100 while 1; } \
-                      setpgrp(0, 0); print \"$$\\n\"; \
-                      syscall($ptrace, 0x4206, $child, 0, 0x40) == 0 or die \"ptrace: $!\"; \
-                      print \"held\\n\"; close STDOUT; close STDERR; sleep 100 while 1;";
-        let args = [
-            "run", "a", "--ttl", "5m", "--grace", "500ms", "--", "sh", "-c",
-        ];
-        let mut command = cli.command(&args);
-        let (reader, writer) = std::io::pipe().unwrap();
-        command
-            .args(["perl -e \"$SCRIPT\" 2>&1 & read end"])
-            .env("SCRIPT", script)
-            .stdin(reader);
-        let mut running = RunningCommand::start(&mut command);
-        let parent = Pid::from_raw(running.next_line().parse().unwrap()).unwrap();
-        let held = running.next_line();
-        if held.starts_with("ptrace: ") {
-            return eprintln!("NOT TESTED, because ptrace is not allowed here: {held}");
-        }
-        assert_eq!(held, "held");
-        drop(command);
-        drop(writer);
-        let (code, stderr) = running.wait();
-        let holders = cli.holders("a");
-        rustix::process::kill_process(parent, Signal::KILL).unwrap();
-        assert_eq!(code, Some(76), "{stderr}");
-        assert!(stderr.contains("could not be killed"), "{stderr}");
-        assert!(holders.iter().all(Option::is_some), "{holders:?} {stderr}");
-    });
+    let cli = TestCli::start();
+    // 0x4206 is PTRACE_SEIZE, and 0x40 is PTRACE_O_TRACEEXIT.
+    let script = "my $ptrace = `uname -m` =~ /x86_64/ ? 101 : 117; $| = 1; \
+                  my $child = fork // die; if (!$child) { close STDOUT; sleep 100 while 1; } \
+                  setpgrp(0, 0); print \"$$\\n\"; \
+                  syscall($ptrace, 0x4206, $child, 0, 0x40) == 0 or die \"ptrace: $!\"; \
+                  print \"held\\n\"; close STDOUT; close STDERR; sleep 100 while 1;";
+    let args = [
+        "run", "a", "--ttl", "5m", "--grace", "500ms", "--", "sh", "-c",
+    ];
+    let mut command = cli.command(&args);
+    let (reader, writer) = std::io::pipe().unwrap();
+    command
+        .args(["perl -e \"$SCRIPT\" 2>&1 & read end"])
+        .env("SCRIPT", script)
+        .stdin(reader);
+    let mut running = RunningCommand::start(&mut command);
+    let parent = Pid::from_raw(running.next_line().parse().unwrap()).unwrap();
+    let held = running.next_line();
+    if held.starts_with("ptrace: ") {
+        return eprintln!("NOT TESTED, because ptrace is not allowed here: {held}");
+    }
+    assert_eq!(held, "held");
+    drop(command);
+    drop(writer);
+    let (code, stderr) = running.wait();
+    let holders = cli.holders("a");
+    rustix::process::kill_process(parent, Signal::KILL).unwrap();
+    assert_eq!(code, Some(76), "{stderr}");
+    assert!(stderr.contains("could not be killed"), "{stderr}");
+    assert!(holders.iter().all(Option::is_some), "{holders:?} {stderr}");
 }
 
 /// The parent of the zombie has left the group, and does not reap it.
 #[cfg(target_os = "linux")]
 #[test]
 fn a_zombie_does_not_keep_the_lock() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        // The child ends only after the `exec`, because the shell would reap it.
-        let script = "sh -c 'echo $$; while grep -qvx sleep /proc/$$/comm; do sleep 0.01; done & \
-                      echo $!; exec setsid sleep 100 >/dev/null 2>&1' & read end";
-        let args = [
-            "run", "a", "--ttl", "5m", "--grace", "1m", "--", "sh", "-c", script,
-        ];
-        let (reader, writer) = std::io::pipe().unwrap();
-        let mut command = cli.command(&args);
-        let mut running = RunningCommand::start(command.stdin(reader));
-        let parent = running.next_line();
-        let child = running.next_line();
-        let stat = |id: &str| fs::read_to_string(Path::new("/proc").join(id).join("stat")).unwrap();
-        wait_until("the child has ended", || stat(&child).contains(") Z "));
-        wait_until("the parent has left the group", || {
-            stat(&parent).contains("(sleep) ")
-        });
-        drop(command);
-        drop(writer);
-        let (code, stderr) = running.wait();
-        let left = stat(&child);
-        rustix::process::kill_process(
-            Pid::from_raw(parent.parse().unwrap()).unwrap(),
-            Signal::KILL,
-        )
-        .unwrap();
-        assert!(left.contains(") Z "), "the zombie was not reaped: {left}");
-        assert_eq!(
-            (code, &*stderr),
-            (Some(1), ""),
-            "`read` fails at the end of the input"
-        );
-        cli.assert_holder("a", None);
+    let cli = TestCli::start();
+    // The child ends only after the `exec`, because the shell would reap it.
+    let script = "sh -c 'echo $$; while grep -qvx sleep /proc/$$/comm; do sleep 0.01; done & \
+                  echo $!; exec setsid sleep 100 >/dev/null 2>&1' & read end";
+    let args = [
+        "run", "a", "--ttl", "5m", "--grace", "1m", "--", "sh", "-c", script,
+    ];
+    let (reader, writer) = std::io::pipe().unwrap();
+    let mut command = cli.command(&args);
+    let mut running = RunningCommand::start(command.stdin(reader));
+    let parent = running.next_line();
+    let child = running.next_line();
+    let stat = |id: &str| fs::read_to_string(Path::new("/proc").join(id).join("stat")).unwrap();
+    wait_until("the child has ended", || stat(&child).contains(") Z "));
+    wait_until("the parent has left the group", || {
+        stat(&parent).contains("(sleep) ")
     });
+    drop(command);
+    drop(writer);
+    let (code, stderr) = running.wait();
+    let left = stat(&child);
+    rustix::process::kill_process(
+        Pid::from_raw(parent.parse().unwrap()).unwrap(),
+        Signal::KILL,
+    )
+    .unwrap();
+    assert!(left.contains(") Z "), "the zombie was not reaped: {left}");
+    assert_eq!(
+        (code, &*stderr),
+        (Some(1), ""),
+        "`read` fails at the end of the input"
+    );
+    cli.assert_holder("a", None);
 }
 
 #[test]
 fn a_suspended_command_keeps_its_lock_and_can_be_terminated() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        // Use `exec`: a shell that is suspended while starting a child does not show up as stopped
-        // (state T).
-        let script = "echo $$; exec sleep 100";
-        let args = [
-            "run", "a", "--ttl", "7s", "--grace", "1s", "--", "sh", "-c", script,
-        ];
-        let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
-        let command = running.next_line();
-        let state = || {
-            let stat = fs::read_to_string(Path::new("/proc").join(&command).join("stat")).unwrap();
-            stat.rsplit_once(") ").unwrap().1.chars().next().unwrap()
-        };
-        running.signal(Signal::TSTP);
-        wait_until("the command is suspended", || state() == 'T');
-        cli.wait_for_renewal("a", Duration::from_secs(7));
-        running.signal(Signal::CONT);
-        wait_until("the command continues", || state() != 'T');
-        running.signal(Signal::TSTP);
-        wait_until("the command is suspended", || state() == 'T');
-        running.signal(Signal::TERM);
-        assert_eq!(running.wait().0, Some(143));
-    });
+    let cli = TestCli::start();
+    // Use `exec`: a shell that is suspended while starting a child does not show up as stopped
+    // (state T).
+    let script = "echo $$; exec sleep 100";
+    let args = [
+        "run", "a", "--ttl", "7s", "--grace", "1s", "--", "sh", "-c", script,
+    ];
+    let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
+    let command = running.next_line();
+    let state = || {
+        let stat = fs::read_to_string(Path::new("/proc").join(&command).join("stat")).unwrap();
+        stat.rsplit_once(") ").unwrap().1.chars().next().unwrap()
+    };
+    running.signal(Signal::TSTP);
+    wait_until("the command is suspended", || state() == 'T');
+    cli.wait_for_renewal("a", Duration::from_secs(7));
+    running.signal(Signal::CONT);
+    wait_until("the command continues", || state() != 'T');
+    running.signal(Signal::TSTP);
+    wait_until("the command is suspended", || state() == 'T');
+    running.signal(Signal::TERM);
+    assert_eq!(running.wait().0, Some(143));
 }
 
 #[test]
 fn background_processes_are_stopped_before_the_release() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        let script =
-            "(trap '' TERM; for n in $(seq 100); do sleep 1; done) & sleep 100 & echo $$; exit 5";
-        let args = [
-            "run", "a", "--ttl", "10m", "--grace", "500ms", "--", "sh", "-c", script,
-        ];
-        let mut running = RunningCommand::start(&mut cli.command(&args));
-        let group = running.next_line();
-        while is_alive(&group) {
-            let holders = cli.holders("a");
-            let held = holders.iter().flatten().count() > 1;
-            // The processes may have exited and released the lock since the loop condition was
-            // checked.
-            assert!(held || !is_alive(&group), "{holders:?}");
-            std::thread::sleep(Duration::from_millis(5));
-        }
-        let (code, stderr) = running.wait();
-        assert_eq!(code, Some(5), "{stderr}");
-        assert!(stderr.contains("left running"), "{stderr}");
-        cli.assert_holder("a", None);
-    });
+    let cli = TestCli::start();
+    let script =
+        "(trap '' TERM; for n in $(seq 100); do sleep 1; done) & sleep 100 & echo $$; exit 5";
+    let args = [
+        "run", "a", "--ttl", "10m", "--grace", "500ms", "--", "sh", "-c", script,
+    ];
+    let mut running = RunningCommand::start(&mut cli.command(&args));
+    let group = running.next_line();
+    while is_alive(&group) {
+        let holders = cli.holders("a");
+        let held = holders.iter().flatten().count() > 1;
+        // The processes may have exited and released the lock since the loop condition was
+        // checked.
+        assert!(held || !is_alive(&group), "{holders:?}");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    let (code, stderr) = running.wait();
+    assert_eq!(code, Some(5), "{stderr}");
+    assert!(stderr.contains("left running"), "{stderr}");
+    cli.assert_holder("a", None);
 }
 
 #[test]
 fn a_command_is_not_started_after_a_terminating_signal() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        for (signal, code) in [
-            (Signal::TERM, 143),
-            (Signal::INT, 130),
-            (Signal::HUP, 129),
-            (Signal::USR1, 138),
-        ] {
-            let token = cli.lock("a", "60s");
-            let started = cli.servers[0].folder().join("started");
-            let args = [
-                "run",
-                "a",
-                "--wait",
-                "1m",
-                "--",
-                "touch",
-                started.to_str().unwrap(),
-            ];
-            let mut running = RunningCommand::start(&mut cli.command(&args));
-            wait_for_subscriber(&cli);
-            // The first two signals do not end the wait.
-            running.signal(Signal::WINCH);
-            running.signal(Signal::CONT);
-            running.signal(signal);
-            // The lock becomes free at the same time.
-            assert_eq!(cli.run(&["unlock", "a", &token]).code, Some(0));
-            assert_eq!(running.wait().0, Some(code));
-            assert!(!started.exists());
-            cli.assert_holder("a", None);
-            wait_until("the connections are closed", || has_no_subscribers(&cli));
-        }
-        let output = cli.run(&["run", "a", "--", "true"]);
-        assert_eq!(output.code, Some(0), "{output:?}");
-    });
+    let cli = TestCli::start();
+    for (signal, code) in [
+        (Signal::TERM, 143),
+        (Signal::INT, 130),
+        (Signal::HUP, 129),
+        (Signal::USR1, 138),
+    ] {
+        let token = cli.lock("a", "60s");
+        let started = cli.servers[0].folder().join("started");
+        let args = [
+            "run",
+            "a",
+            "--wait",
+            "1m",
+            "--",
+            "touch",
+            started.to_str().unwrap(),
+        ];
+        let mut running = RunningCommand::start(&mut cli.command(&args));
+        wait_for_subscriber(&cli);
+        // The first two signals do not end the wait.
+        running.signal(Signal::WINCH);
+        running.signal(Signal::CONT);
+        running.signal(signal);
+        // The lock becomes free at the same time.
+        assert_eq!(cli.run(&["unlock", "a", &token]).code, Some(0));
+        assert_eq!(running.wait().0, Some(code));
+        assert!(!started.exists());
+        cli.assert_holder("a", None);
+        wait_until("the connections are closed", || has_no_subscribers(&cli));
+    }
+    let output = cli.run(&["run", "a", "--", "true"]);
+    assert_eq!(output.code, Some(0), "{output:?}");
 }
 
 #[test]
 fn a_command_is_not_started_if_the_lock_has_expired() {
-    // The run must be suspended before the node timeout ends.
-    without_pauses(Duration::from_millis(500), || {
-        let cli = TestCli::start();
-        let started = cli.servers[0].folder().join("started");
-        let proxies: Vec<_> = cli
-            .servers
-            .iter()
-            .map(|s| Proxy::start(s).unwrap())
-            .collect();
-        let urls: Vec<_> = proxies.iter().map(Proxy::url).collect();
-        let mut command = cli.command(&["run", "report", "--ttl", "2s", "--grace", "100ms"]);
-        command.args([
-            "--timeout",
-            "1500ms",
-            "--",
-            "touch",
-            started.to_str().unwrap(),
-        ]);
-        for proxy in &proxies {
-            proxy.when_request_has("report", Direction::Replies, Flow::Hold);
-        }
-        let mut running = RunningCommand::start(command.env("REDLOCK_NODES", urls.join(" ")));
-        wait_until("all servers have the key", || {
-            cli.holders("report").iter().all(Option::is_some)
-        });
-        running.signal(Signal::STOP);
-        proxies
-            .iter()
-            .for_each(|proxy| proxy.set(Direction::Replies, Flow::Pass));
-        wait_until("the lock has expired", || {
-            cli.holders("report") == vec![None; 3]
-        });
-        running.signal(Signal::CONT);
-        let (code, stderr) = running.wait();
-        assert!(!started.exists(), "{code:?} {stderr}");
-        assert!(code == Some(69) || code == Some(76), "{code:?} {stderr}");
+    let cli = TestCli::start();
+    let started = cli.servers[0].folder().join("started");
+    let proxies: Vec<_> = cli
+        .servers
+        .iter()
+        .map(|s| Proxy::start(s).unwrap())
+        .collect();
+    let urls: Vec<_> = proxies.iter().map(Proxy::url).collect();
+    let mut command = cli.command(&["run", "report", "--ttl", "2s", "--grace", "100ms"]);
+    command.args([
+        "--timeout",
+        "1500ms",
+        "--",
+        "touch",
+        started.to_str().unwrap(),
+    ]);
+    for proxy in &proxies {
+        proxy.when_request_has("report", Direction::Replies, Flow::Hold);
+    }
+    let mut running = RunningCommand::start(command.env("REDLOCK_NODES", urls.join(" ")));
+    wait_until("all servers have the key", || {
+        cli.holders("report").iter().all(Option::is_some)
     });
+    running.signal(Signal::STOP);
+    proxies
+        .iter()
+        .for_each(|proxy| proxy.set(Direction::Replies, Flow::Pass));
+    wait_until("the lock has expired", || {
+        cli.holders("report") == vec![None; 3]
+    });
+    running.signal(Signal::CONT);
+    let (code, stderr) = running.wait();
+    assert!(!started.exists(), "{code:?} {stderr}");
+    assert!(code == Some(69) || code == Some(76), "{code:?} {stderr}");
 }
 
 #[test]

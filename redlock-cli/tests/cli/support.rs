@@ -8,10 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlocks_tests::{
-    assert_in_time,
-    server::{Server, Servers, without_pauses},
-};
+use redlocks_tests::server::{Server, Servers};
 
 /// Longer than any operation takes on a busy machine.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
@@ -46,8 +43,7 @@ impl TestCli {
         self.with_default_timeout(&[&[LONG_TIMEOUT], args].concat())
     }
 
-    /// Prepares a command with a TTL that is too short for [`LONG_TIMEOUT`]. Use it in
-    /// [`without_long_pauses`].
+    /// Prepares a command with a TTL that is too short for [`LONG_TIMEOUT`].
     pub(crate) fn with_default_timeout(&self, args: &[&str]) -> Command {
         let mut command = isolated(args);
         command.env("REDLOCK_NODES", self.servers.urls().join(" "));
@@ -74,8 +70,18 @@ impl TestCli {
             .collect()
     }
 
-    /// Asserts that all servers have this value, or none. It is only a missed time limit if one
-    /// server has not received the last acquire or release.
+    /// Stores a token on the servers that `lock` has not reached before its exit.
+    pub(crate) fn store_everywhere(&self, name: &str, token: &str) {
+        self.assert_holder(name, Some(token));
+        for server in self.servers.iter() {
+            server
+                .cmd::<()>(&["SET", name, token, "NX", "PX", "60000"])
+                .unwrap();
+        }
+    }
+
+    /// Asserts that a majority of the servers has this value, or none. One server may have missed
+    /// the last request, because `redlock` waits only 200 ms for it.
     #[track_caller]
     pub(crate) fn assert_holder(&self, name: &str, expected: Option<&str>) {
         let holders = self.holders(name);
@@ -88,7 +94,6 @@ impl TestCli {
             expected.is_none() || late.iter().all(|holder| holder.is_none()),
             "{holders:?}"
         );
-        assert_in_time!(late.is_empty(), "{holders:?}, not {expected:?}");
     }
 
     /// The remaining TTL of a key on each server that has it.
@@ -112,7 +117,7 @@ impl TestCli {
         wait_until("the lock is renewed", || {
             let now = Instant::now();
             let ttls = self.remaining_ttls(name);
-            assert_in_time!(!ttls.is_empty(), "no renewal within the TTL");
+            assert!(!ttls.is_empty(), "no renewal within the TTL");
             ttls.len() == self.servers.len() && ttls.iter().all(|ttl| now + *ttl > first_end)
         });
     }
@@ -219,8 +224,6 @@ impl RunningCommand {
             Ok(line) => line.trim().to_owned(),
             Err(_) => {
                 let (code, stderr) = self.wait();
-                let signs = ["timed out", "expired before it was extended"];
-                assert_in_time!(!signs.iter().any(|sign| stderr.contains(sign)), "{stderr}");
                 panic!("no line was printed: {code:?} {stderr}")
             }
         }
@@ -294,11 +297,4 @@ pub(crate) fn wait_until(description: &str, mut condition: impl FnMut() -> bool)
         assert!(start.elapsed() < LONG, "not within {LONG:?}: {description}");
         thread::sleep(Duration::from_millis(5));
     }
-}
-
-/// Runs a test that has a short TTL or needs the answers of all servers, and repeats it if it
-/// misses a time limit while the machine pauses. After a majority has answered, `redlock` waits
-/// only 200 ms for the other servers.
-pub(crate) fn without_long_pauses(test: impl FnMut()) {
-    without_pauses(Duration::from_millis(50), test);
 }

@@ -5,7 +5,7 @@ use std::{
     process::Command,
 };
 
-use crate::support::{LONG_TIMEOUT, RunningCommand, TestCli, wait_until, without_long_pauses};
+use crate::support::{LONG_TIMEOUT, RunningCommand, TestCli, wait_until};
 
 /// Runs a shell command in a new terminal. `$REDLOCK` is the program, and `$TIMEOUT` is
 /// [`LONG_TIMEOUT`].
@@ -93,21 +93,19 @@ fn ctrl_z_suspends_the_command_and_returns_to_the_shell() {
 
 #[test]
 fn a_suspended_command_is_stopped_if_its_lock_has_ended() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        let (mut running, mut keyboard) = start_in_terminal(&cli, SHELL);
-        let script = "sh -c 'echo ready; read a </dev/tty; echo continued'";
-        writeln!(
-            keyboard,
-            "\"$REDLOCK\" run a --ttl 2s --wait 1m -- {script}"
-        )
-        .unwrap();
-        wait_for_line(&mut running, "ready");
-        keyboard.write_all(CTRL_Z).unwrap();
-        wait_until("the lock has expired", || cli.holders("a") == vec![None; 3]);
-        writeln!(keyboard, "fg; exit $?").unwrap();
-        assert_eq!(running.wait().0, Some(76));
-    });
+    let cli = TestCli::start();
+    let (mut running, mut keyboard) = start_in_terminal(&cli, SHELL);
+    let script = "sh -c 'echo ready; read a </dev/tty; echo continued'";
+    writeln!(
+        keyboard,
+        "\"$REDLOCK\" run a --ttl 2s --wait 1m -- {script}"
+    )
+    .unwrap();
+    wait_for_line(&mut running, "ready");
+    keyboard.write_all(CTRL_Z).unwrap();
+    wait_until("the lock has expired", || cli.holders("a") == vec![None; 3]);
+    writeln!(keyboard, "fg; exit $?").unwrap();
+    assert_eq!(running.wait().0, Some(76));
 }
 
 /// A background process receives SIGTTIN when another process in its pipeline reads from the
@@ -131,17 +129,15 @@ fn the_lock_is_not_suspended_if_another_program_needs_the_terminal() {
 
 #[test]
 fn ctrl_c_ends_the_command_and_its_script() {
-    without_long_pauses(|| {
-        let cli = TestCli::start();
-        for shell in ["sh", "bash"] {
-            let script =
-                "\"$REDLOCK\" run $TIMEOUT a -- sh -c \"echo ready; read a </dev/tty\"; exit 7";
-            let (mut running, mut keyboard) =
-                start_in_terminal(&cli, &format!("{shell} -c '{script}'"));
-            wait_for_line(&mut running, "ready");
-            keyboard.write_all(CTRL_C).unwrap();
-            assert_eq!(running.wait().0, Some(130), "{shell}");
-            cli.assert_holder("a", None);
-        }
-    });
+    let cli = TestCli::start();
+    for shell in ["sh", "bash"] {
+        let script =
+            "\"$REDLOCK\" run $TIMEOUT a -- sh -c \"echo ready; read a </dev/tty\"; exit 7";
+        let (mut running, mut keyboard) =
+            start_in_terminal(&cli, &format!("{shell} -c '{script}'"));
+        wait_for_line(&mut running, "ready");
+        keyboard.write_all(CTRL_C).unwrap();
+        assert_eq!(running.wait().0, Some(130), "{shell}");
+        cli.assert_holder("a", None);
+    }
 }
