@@ -258,6 +258,32 @@ fn the_last_release_does_not_wait_forever_for_a_majority() {
     );
 }
 
+#[test]
+fn the_last_release_waits_100_ms_for_slow_nodes() {
+    for (delay, keys) in [(95 * MS, 0), (105 * MS, 1)] {
+        let (has_ended, ended) = mpsc::channel();
+        let nodes = MemoryNode::cluster(3);
+        let tokio = paused_runtime();
+        let exit = VirtualExit {
+            runtime: TokioRuntime::new(),
+            has_ended,
+        };
+        let slow = CustomNode::new("slow", nodes[2].clone(), move |kind, answer| match kind {
+            RequestKind::Release => tokio::time::sleep(delay).then(|()| answer).boxed(),
+            _ => answer,
+        });
+        let builder = Redlock::builder().nodes(nodes[..2].to_vec()).node(slow);
+        let redlock = builder.ttl(600 * SECOND).runtime(exit).build().unwrap();
+        let guard = tokio.block_on(redlock.lock("r").into_future()).unwrap();
+        tokio.block_on(redlock.settled());
+        drop(tokio);
+        drop(guard);
+        assert!(ended.recv().unwrap());
+        let left: Vec<_> = nodes.iter().map(|node| node.keys().len()).collect();
+        assert_eq!(left, [0, 0, keys], "{delay:?}");
+    }
+}
+
 /// A timer belongs to one runtime. So this fails if concurrent requests share a single timer.
 #[test]
 fn a_request_times_out_while_the_runtime_of_another_request_stands_still() {

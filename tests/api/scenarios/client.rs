@@ -9,7 +9,6 @@ use redlocks::{
     cache::{CachedResult, ComputeError},
     node::{ResourceSet, Token},
 };
-use redlocks_tests::server::without_pauses;
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
@@ -175,11 +174,6 @@ pub(crate) fn run_blocking(body: impl Future<Output = ()>) {
         .expect("blocking calls complete at the first poll");
 }
 
-/// Runs a scenario, and repeats it if it misses a time limit while the machine pauses.
-pub(crate) fn without_long_pauses(scenario: impl FnMut()) {
-    without_pauses(50 * MS, scenario);
-}
-
 /// Defines tests that run a scenario with both APIs and on each runtime.
 macro_rules! scenario_tests {
     ($($module:ident::$scenario:ident)*) => {$(
@@ -188,29 +182,23 @@ macro_rules! scenario_tests {
 
             #[test]
             fn on_tokio_with_one_thread() {
-                client::without_long_pauses(|| {
-                    let nodes = Nodes::new();
-                    let client = nodes.builder().build().unwrap();
-                    client::run_async($module::$scenario(&nodes, &client), None);
-                });
+                let nodes = Nodes::new();
+                let client = nodes.builder().build().unwrap();
+                client::run_async($module::$scenario(&nodes, &client), None);
             }
 
             #[test]
             fn on_tokio_with_several_threads() {
-                client::without_long_pauses(|| {
-                    let nodes = Nodes::new();
-                    let client = nodes.builder().build().unwrap();
-                    client::run_async($module::$scenario(&nodes, &client), Some(2));
-                });
+                let nodes = Nodes::new();
+                let client = nodes.builder().build().unwrap();
+                client::run_async($module::$scenario(&nodes, &client), Some(2));
             }
 
             #[test]
             fn with_the_blocking_api() {
-                client::without_long_pauses(|| {
-                    let nodes = Nodes::new();
-                    let client = redlocks::blocking::Redlock::new(nodes.builder()).unwrap();
-                    client::run_blocking($module::$scenario(&nodes, &client));
-                });
+                let nodes = Nodes::new();
+                let client = redlocks::blocking::Redlock::new(nodes.builder()).unwrap();
+                client::run_blocking($module::$scenario(&nodes, &client));
             }
         }
     )*};

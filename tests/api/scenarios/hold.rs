@@ -3,7 +3,6 @@
 use std::time::Instant;
 
 use redlocks::{Error, LossReason, ReleaseOutcome, Renewal};
-use redlocks_tests::assert_in_time;
 
 use super::client::{Client, Guard, Held, LONG, Lock, MS, Nodes, SECOND, until_gone};
 
@@ -111,14 +110,10 @@ pub(crate) async fn a_lock_without_renewal_expires<C: Client>(nodes: &Nodes, cli
 pub(crate) async fn a_renewed_lock_ends_at_its_maximum_hold_time<C: Client>(_: &Nodes, client: &C) {
     let lock = client
         .lock("r")
-        .ttl(800 * MS)
+        .ttl(2 * SECOND)
         .renewal(Renewal::every(100 * MS));
-    let guard = lock.max_hold(1200 * MS).lock().await.unwrap();
+    let guard = lock.max_hold(2200 * MS).lock().await.unwrap();
     let reason = guard.lost(LONG).await;
-    assert_in_time!(
-        reason != Some(LossReason::Expired),
-        "no renewal within the TTL"
-    );
     assert_eq!(reason, Some(LossReason::HeldTooLong));
 }
 
@@ -127,21 +122,14 @@ pub(crate) async fn a_released_lock_is_kept_for_its_minimum_hold_time<C: Client>
     client: &C,
 ) {
     let start = Instant::now();
-    let guard = client
-        .lock("r")
-        .hold_at_least(500 * MS)
-        .lock()
-        .await
-        .unwrap();
-    let outcome = guard.release().await.outcome();
-    let keys = nodes.count_keys("r");
-    let next = client.lock("r").try_lock().await.unwrap();
-    assert_in_time!(
-        start.elapsed() < 500 * MS,
-        "the minimum hold time has passed"
-    );
-    assert_eq!((outcome, keys), (ReleaseOutcome::Kept, 3));
-    assert!(next.is_none());
-    client.settled().await;
-    assert_eq!(nodes.count_keys("r"), 0);
+    let lock = client.lock("short").ttl(LONG).hold_at_least(200 * MS);
+    lock.lock().await.unwrap().release().await;
+    until_gone(nodes, client, "short").await;
+    assert!(start.elapsed() >= 200 * MS, "{:?}", start.elapsed());
+
+    let lock = client.lock("r").ttl(2 * LONG).hold_at_least(LONG);
+    let outcome = lock.lock().await.unwrap().release().await.outcome();
+    assert_eq!((outcome, nodes.count_keys("r")), (ReleaseOutcome::Kept, 3));
+    assert!(client.lock("r").try_lock().await.unwrap().is_none());
+    let _ = client.reset("r").await.unwrap();
 }

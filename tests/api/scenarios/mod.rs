@@ -2,8 +2,7 @@
 //! [`Client`](client::Client).
 //!
 //! The nodes are in memory. The tests run in real time, because blocking threads cannot use a
-//! virtual clock. So TTLs are long, unless a scenario waits for an expiry. It is repeated only if
-//! it missed a time limit during a pause.
+//! virtual clock. So TTLs are long, unless a scenario waits for an expiry.
 
 mod acquire;
 mod admin;

@@ -16,9 +16,8 @@ use redlocks::{
     blocking::Redlock,
     runtime::{Runtime, TokioRuntime},
 };
-use redlocks_tests::assert_in_time;
 
-use super::client::{LONG, MS, Nodes, SECOND, without_long_pauses};
+use super::client::{LONG, MS, Nodes, SECOND};
 
 fn blocking(nodes: &Nodes) -> Redlock {
     Redlock::new(nodes.builder().ttl(LONG)).unwrap()
@@ -31,38 +30,44 @@ fn on_tokio<T>(body: impl FnOnce() -> T) -> T {
         .block_on(async { body() })
 }
 
-/// Dropping a guard waits for a second at most.
+/// Checks that a drop has waited for the release, or for the whole second that it may wait.
+fn assert_drop_waits(nodes: &Nodes, drop_guard: impl FnOnce()) {
+    let start = Instant::now();
+    drop_guard();
+    let keys = nodes.count_keys("r");
+    assert!(
+        keys == 0 || start.elapsed() >= SECOND,
+        "{keys} keys are left"
+    );
+    while nodes.count_keys("r") > 0 {
+        assert!(start.elapsed() < LONG / 2, "the key is still there");
+        thread::sleep(MS);
+    }
+}
+
 #[test]
 fn dropping_a_guard_waits_for_the_release() {
-    without_long_pauses(|| {
-        let nodes = Nodes::new();
-        let redlock = blocking(&nodes);
-        for _ in 0..100 {
-            let start = Instant::now();
-            drop(redlock.try_lock("r").unwrap());
-            assert_in_time!(
-                start.elapsed() < SECOND,
-                "a drop waits for at most a second"
-            );
-            assert_eq!(nodes.count_keys("r"), 0);
-        }
-    });
+    let nodes = Nodes::new();
+    let redlock = blocking(&nodes);
+    let start = Instant::now();
+    for _ in 0..100 {
+        let guard = redlock.try_lock("r").unwrap().unwrap();
+        assert_drop_waits(&nodes, || drop(guard));
+    }
+    assert!(
+        start.elapsed() < LONG / 2,
+        "the drops wait for their time limit"
+    );
 }
 
 #[test]
 fn a_guard_can_be_dropped_on_another_thread_and_after_the_redlock() {
-    without_long_pauses(|| {
-        let nodes = Nodes::new();
-        let redlock = blocking(&nodes);
-        let guard = redlock.lock("r").unwrap();
-        drop(redlock);
-        let start = Instant::now();
-        thread::spawn(move || drop(guard)).join().unwrap();
-        assert_in_time!(
-            start.elapsed() < SECOND,
-            "a drop waits for at most a second"
-        );
-        assert_eq!(nodes.count_keys("r"), 0);
+    let nodes = Nodes::new();
+    let redlock = blocking(&nodes);
+    let guard = redlock.lock("r").unwrap();
+    drop(redlock);
+    assert_drop_waits(&nodes, || {
+        thread::spawn(move || drop(guard)).join().unwrap()
     });
 }
 
@@ -296,19 +301,16 @@ fn with_one_slow_release(delay: Duration) -> (Nodes, Redlock) {
 
 #[test]
 fn dropping_the_last_handle_waits_for_slow_nodes() {
-    without_long_pauses(|| {
-        let (nodes, redlock) = with_one_slow_release(80 * MS);
-        let guard = redlock.lock("r").unwrap();
-        drop(redlock);
-        let start = Instant::now();
-        drop(guard);
-        let keys = nodes.count_keys("r");
-        assert_in_time!(
-            keys == 0 || start.elapsed() < 100 * MS,
-            "slow nodes get 100 ms"
-        );
-        assert_eq!(keys, 0);
-    });
+    let (nodes, redlock) = with_one_slow_release(80 * MS);
+    let guard = redlock.lock("r").unwrap();
+    drop(redlock);
+    let start = Instant::now();
+    drop(guard);
+    let keys = nodes.count_keys("r");
+    // A busy machine can use up the 100 ms that slow nodes get.
+    let took = start.elapsed();
+    assert!(keys == 0 || took >= 100 * MS, "{keys} keys after {took:?}");
+    assert!(keys <= 1 || took >= SECOND, "{keys} keys after {took:?}");
 }
 
 #[test]
@@ -326,22 +328,22 @@ fn dropping_a_guard_or_a_redlock_waits_for_a_limited_time() {
 
 #[test]
 fn dropping_a_guard_inside_an_async_runtime_does_not_wait() {
-    without_long_pauses(|| {
-        let nodes = Nodes::new();
-        let builder = nodes.builder().ttl(LONG).node_timeout(10 * SECOND);
+    let nodes = Nodes::new();
+    let hold = |number| {
+        let builder = nodes.builder().ttl(LONG).node_timeout(LONG / 2);
         let redlock = Redlock::new(builder).unwrap();
-        let guard = redlock.lock("r").unwrap();
-        let nested = redlock.options("nested").reentrant().lock().unwrap();
-        drop(redlock);
-        nodes.all().for_each(MemoryNode::hang);
-        // Outside of a runtime, each drop would wait for one second.
-        let took = on_tokio(|| {
-            let start = Instant::now();
-            drop(guard);
-            drop(nested);
-            start.elapsed()
-        });
-        assert_in_time!(took < SECOND, "{took:?}");
-        nodes.all().for_each(MemoryNode::resume);
+        let guard = redlock.lock(format!("r{number}")).unwrap();
+        let owner = redlock.options(format!("nested{number}")).reentrant();
+        (guard, owner.lock().unwrap())
+    };
+    let guards: Vec<_> = (0..20).map(hold).collect();
+    nodes.all().for_each(MemoryNode::hang);
+    // Outside of a runtime, each drop would wait for one second.
+    let took = on_tokio(|| {
+        let start = Instant::now();
+        drop(guards);
+        start.elapsed()
     });
+    assert!(took < 10 * SECOND, "{took:?}");
+    nodes.all().for_each(MemoryNode::resume);
 }
