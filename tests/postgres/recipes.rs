@@ -4,11 +4,7 @@ use std::{future::pending, process::Command, sync::Mutex};
 
 use futures::{StreamExt, TryStreamExt, future::join_all};
 use redlocks::{Error, Redlock, Renewal, recipes::Term};
-use redlocks_tests::{
-    assert_in_time,
-    postgres::Postgres,
-    server::{Stopwatch, without_pauses},
-};
+use redlocks_tests::postgres::Postgres;
 use tokio::{runtime::Runtime, select, sync::mpsc, time::timeout};
 
 use crate::support::{HOUR, LONG, MS, builder, open, redlock, wait_until};
@@ -25,35 +21,27 @@ async fn wait_for_waiters(redlock: &Redlock, name: &str, count: usize) {
     wait_until("the waiters are in the queue", have_joined).await;
 }
 
-#[test]
-fn waiters_get_the_lock_in_the_order_in_which_they_joined() {
-    let trial = async || {
-        let (_server, [holder, clients @ ..]) = start::<6>();
-        let guard = holder.lock("r").fenced().await.unwrap();
-        let mut waiters = Vec::new();
-        for client in clients {
-            waiters.push(tokio::spawn(async move {
-                let guard = client.lock("r").fenced().await.unwrap();
-                let fence = guard.fence();
-                guard.release().await;
-                fence
-            }));
-            wait_for_waiters(&holder, "r", waiters.len()).await;
-        }
-        let watch = Stopwatch::start();
-        let mut fences = vec![guard.fence()];
-        guard.release().await;
-        for waiter in waiters {
-            fences.push(waiter.await.unwrap());
-        }
-        let is_in_order = fences.is_sorted_by(|earlier, later| earlier < later);
-        assert_in_time!(
-            is_in_order || watch.elapsed() < 1_000 * MS,
-            "a reservation may have expired"
-        );
-        assert!(is_in_order, "{fences:?}");
-    };
-    without_pauses(200 * MS, || Runtime::new().unwrap().block_on(trial()));
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiters_get_the_lock_in_the_order_in_which_they_joined() {
+    let (_server, [holder, clients @ ..]) = start::<6>();
+    let guard = holder.lock("r").fenced().await.unwrap();
+    let mut waiters = Vec::new();
+    for client in clients {
+        waiters.push(tokio::spawn(async move {
+            let guard = client.lock("r").fenced().await.unwrap();
+            let fence = guard.fence();
+            guard.release().await;
+            fence
+        }));
+        wait_for_waiters(&holder, "r", waiters.len()).await;
+    }
+    let mut fences = vec![guard.fence()];
+    guard.release().await;
+    for waiter in waiters {
+        fences.push(waiter.await.unwrap());
+    }
+    let is_in_order = fences.is_sorted_by(|earlier, later| earlier < later);
+    assert!(is_in_order, "{fences:?}");
 }
 
 #[tokio::test]
@@ -208,14 +196,11 @@ fn a_lock_is_released_when_main_returns() {
     let server = Postgres::start().unwrap();
     server.sql(&open(&server.url()).setup_sql()).unwrap();
     for how in ["return", "one-thread", "error", "panic", "blocking"] {
-        // The program waits a second for the release.
-        without_pauses(20 * MS, || {
-            server.sql("DELETE FROM redlocks").unwrap();
-            let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
-            let output = program.arg(how).arg(server.url()).output().unwrap();
-            assert_eq!(output.stdout, b"locked\n", "{output:?}");
-            let expiry = server.sql("SELECT expires_at FROM redlocks").unwrap();
-            assert_in_time!(expiry == "-infinity", "{how} left the lock behind");
-        });
+        server.sql("DELETE FROM redlocks").unwrap();
+        let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
+        let output = program.arg(how).arg(server.url()).output().unwrap();
+        assert_eq!(output.stdout, b"locked\n", "{output:?}");
+        let expiry = server.sql("SELECT expires_at FROM redlocks").unwrap();
+        assert_eq!(expiry, "-infinity", "{how} left the lock behind");
     }
 }

@@ -13,7 +13,7 @@
 //! Each test checks that
 //!
 //! * no request is carried out twice, and none is carried out if the node reported that it was not;
-//! * the node votes again within a [second](OutageReport::returned) after the outage;
+//! * the node [votes again](OutageReport::returned) after the outage;
 //! * no key, no connection and no task is left at the end.
 
 mod harness;

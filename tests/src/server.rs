@@ -22,7 +22,6 @@ mod controls;
 mod error;
 mod fake;
 mod options;
-mod pauses;
 pub(crate) mod port;
 mod process;
 mod proxy;
@@ -36,7 +35,6 @@ pub use self::{
     error::ServerError,
     fake::{Answer, FakeServer},
     options::Options,
-    pauses::{Stopwatch, without_pauses},
     process::Server,
     proxy::{Count, Direction, Flow, Proxy, Traffic},
     sentinel::Sentinel,

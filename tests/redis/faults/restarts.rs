@@ -54,7 +54,7 @@ async fn after_a_closed_connection_the_node_votes_again(adapter: Adapter) {
     close_connections_repeatedly(&adapter.node(&server), &server).await;
 }
 
-/// Closes the connections of a node repeatedly. The node votes again within a second each time.
+/// Closes the connections of a node repeatedly. The node votes again each time.
 async fn close_connections_repeatedly(node: &dyn LockNode, server: &Server) {
     for _ in 0..20 {
         assert!(votes(node).await);

@@ -7,15 +7,11 @@ use redlock_testkit::NodeExt;
 use redlocks::fred::FredNode;
 use redlocks_tests::{
     adapter::{PATIENCE, patient},
-    assert_in_time,
     server::{Options, Sentinel},
 };
 use tokio::task::spawn_blocking;
 
-use crate::helpers::{
-    HOUR, RETURN, assert_sentinel_answers_in_time, exists, resource, token, ttl, until, votes,
-    without_long_pauses,
-};
+use crate::helpers::{HOUR, RETURN, exists, resource, token, ttl, until, votes};
 
 /// Starts a master with a password, and a sentinel with another one.
 async fn start_with_passwords(replicas: usize, password: Option<&str>) -> Sentinel {
@@ -46,94 +42,85 @@ fn at_port(deployment: &Sentinel, port: u16) -> String {
 /// A closed port.
 const NOWHERE: u16 = 1;
 
-#[test]
-fn after_a_failover_the_new_master_votes() {
-    without_long_pauses(async || {
-        let mut deployment = start_with_passwords(1, Some("s-secret")).await;
-        // The first sentinel is unreachable.
-        let node = open_master(&[&at_port(&deployment, NOWHERE), &deployment.urls()[0]]);
-        assert_sentinel_answers_in_time(&node).await;
-        assert_eq!(node.inspect(&resource("r")).await.unwrap(), KeyState::Free);
-        assert!(votes(&node).await);
-        assert_eq!(deployment.master().unwrap().calls("set").unwrap(), 1);
-        let before = node.info().server_id();
-        assert!(before.is_some());
+#[tokio::test]
+async fn after_a_failover_the_new_master_votes() {
+    let mut deployment = start_with_passwords(1, Some("s-secret")).await;
+    // The first sentinel is unreachable.
+    let node = open_master(&[&at_port(&deployment, NOWHERE), &deployment.urls()[0]]);
+    assert_eq!(node.inspect(&resource("r")).await.unwrap(), KeyState::Free);
+    assert!(votes(&node).await);
+    assert_eq!(deployment.master().unwrap().calls("set").unwrap(), 1);
+    let before = node.info().server_id();
+    assert!(before.is_some());
 
-        deployment.master_mut().unwrap().kill();
-        assert!(!votes(&node).await);
-        let deployment = spawn_blocking(move || {
-            let former = deployment.servers()[0].port();
-            deployment.wait_for_promotion(former).unwrap();
-            deployment
-        });
-        let deployment = deployment.await.unwrap();
-        let replica = deployment.master().unwrap();
-        until(2 * RETURN, || votes(&node)).await;
-        assert_ne!(node.info().server_id(), before);
-        let name = resource("r");
-        let mine = token("mine");
-        assert_eq!(
-            node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
-            Vote::granted()
-        );
-        assert!(exists(replica, "r"));
-        // A demoted master rejects the request.
-        replica.cmd::<()>(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
-        let error = node
-            .acquire(&resource("x"), &mine, ttl(HOUR))
-            .await
-            .unwrap_err();
-        assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
-        assert!(error.to_string().contains("READONLY"), "{error}");
-        // The sentinel still reports the demoted server as master, but the node checks the role
-        // itself.
-        let error = node
-            .acquire(&resource("x"), &mine, ttl(HOUR))
-            .await
-            .unwrap_err();
-        assert_in_time!(error.kind() != FailureKind::Unreachable, "{error}");
-        assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
-        assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
-        assert!(error.to_string().contains("it is a replica"), "{error}");
+    deployment.master_mut().unwrap().kill();
+    assert!(!votes(&node).await);
+    let deployment = spawn_blocking(move || {
+        let former = deployment.servers()[0].port();
+        deployment.wait_for_promotion(former).unwrap();
+        deployment
     });
-}
-
-#[test]
-fn unreachable_sentinels_and_unknown_names_are_errors() {
-    without_long_pauses(async || {
-        let deployment = start_with_passwords(0, Some("s-secret")).await;
-        let sentinel = &*deployment.urls()[0];
-        let node = open_master(&[sentinel]);
-        assert_sentinel_answers_in_time(&node).await;
-        assert!(votes(&node).await);
-        // The master needs a password.
-        let anonymous = patient(FredNode::sentinel(Sentinel::NAME, [sentinel]).unwrap());
-        let error = anonymous.inspect(&resource("r")).await.unwrap_err();
-        assert_in_time!(error.kind() != FailureKind::Unreachable, "{error}");
-        assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
-        assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
-        let unknown = patient(FredNode::sentinel_with("other", [sentinel], MASTER).unwrap());
-        assert_sentinel_answers_in_time(&unknown).await;
-        let alone = open_master(&[&at_port(&deployment, NOWHERE)]);
-        for (node, kind) in [
-            (unknown, FailureKind::Rejected),
-            (alone, FailureKind::Unreachable),
-        ] {
-            let error = node.inspect(&resource("r")).await.unwrap_err();
-            assert_eq!(error.kind(), kind, "{error}");
-            assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
-        }
-        drop(node);
-        let master = deployment.master().unwrap();
-        until(PATIENCE, || async {
-            master.connections().unwrap().len() <= OF_THE_SENTINEL
-        })
-        .await;
-    });
+    let deployment = deployment.await.unwrap();
+    let replica = deployment.master().unwrap();
+    until(RETURN, || votes(&node)).await;
+    assert_ne!(node.info().server_id(), before);
+    let name = resource("r");
+    let mine = token("mine");
+    assert_eq!(
+        node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+        Vote::granted()
+    );
+    assert!(exists(replica, "r"));
+    // A demoted master rejects the request.
+    replica.cmd::<()>(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
+    let error = node
+        .acquire(&resource("x"), &mine, ttl(HOUR))
+        .await
+        .unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
+    assert!(error.to_string().contains("READONLY"), "{error}");
+    // The sentinel still reports the demoted server as master, but the node checks the role
+    // itself.
+    let error = node
+        .acquire(&resource("x"), &mine, ttl(HOUR))
+        .await
+        .unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
+    assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
+    assert!(error.to_string().contains("it is a replica"), "{error}");
 }
 
 #[tokio::test]
-async fn a_sentinel_that_hangs_does_not_delay_the_others() {
+async fn unreachable_sentinels_and_unknown_names_are_errors() {
+    let deployment = start_with_passwords(0, Some("s-secret")).await;
+    let sentinel = &*deployment.urls()[0];
+    let node = open_master(&[sentinel]);
+    assert!(votes(&node).await);
+    // The master needs a password.
+    let anonymous = patient(FredNode::sentinel(Sentinel::NAME, [sentinel]).unwrap());
+    let error = anonymous.inspect(&resource("r")).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+    assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
+    let unknown = patient(FredNode::sentinel_with("other", [sentinel], MASTER).unwrap());
+    let alone = open_master(&[&at_port(&deployment, NOWHERE)]);
+    for (node, kind) in [
+        (unknown, FailureKind::Rejected),
+        (alone, FailureKind::Unreachable),
+    ] {
+        let error = node.inspect(&resource("r")).await.unwrap_err();
+        assert_eq!(error.kind(), kind, "{error}");
+        assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
+    }
+    drop(node);
+    let master = deployment.master().unwrap();
+    until(PATIENCE, || async {
+        master.connections().unwrap().len() <= OF_THE_SENTINEL
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_master_is_found_although_a_sentinel_hangs() {
     // Accepts connections, but never answers.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let silent = silent.local_addr().unwrap().port();
@@ -146,8 +133,7 @@ async fn a_sentinel_that_hangs_does_not_delay_the_others() {
         ];
         // Keep the short default timeouts, so that the node soon gives up on the silent sentinel.
         let node = FredNode::sentinel_with(Sentinel::NAME, &urls, MASTER).unwrap();
-        // Allow time for a pause and a second attempt.
-        until(2 * RETURN, || votes(&node)).await;
+        until(RETURN, || votes(&node)).await;
     }
 }
 

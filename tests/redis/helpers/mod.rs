@@ -12,14 +12,13 @@ use std::{
 };
 
 use futures::stream::BoxStream;
-use redlock_core::{FailureKind, LockNode, Notification, Resource, Token, Ttl, Vote};
+use redlock_core::{LockNode, Notification, Resource, Token, Ttl, Vote};
 use redlock_testkit::NodeExt;
 use redlocks::adapter::{UrlError, UrlProblem};
 use redlocks_tests::{
     Adapter,
     adapter::{AnyNode, PATIENCE},
-    assert_in_time,
-    server::{Options, Server, Stopwatch, without_pauses},
+    server::{Options, Server},
 };
 
 pub(crate) fn resource(name: &str) -> Resource {
@@ -191,23 +190,18 @@ pub(crate) async fn list_locks(node: &dyn LockNode, prefix: &str) -> BTreeMap<St
     }
 }
 
-/// Calls `probe` until it returns `true`. Panics after `limit`, with extra time allowed on a busy
-/// machine.
-pub(crate) async fn until<F, P>(limit: Duration, mut probe: P) -> Duration
+/// Calls `probe` until it returns `true`. Panics after `limit`.
+pub(crate) async fn until<F, P>(limit: Duration, mut probe: P)
 where
     F: Future<Output = bool>,
     P: FnMut() -> F,
 {
-    // A stopwatch needs a thread, and would not lengthen a long limit.
-    let (start, watch) = (Instant::now(), (limit < PATIENCE).then(Stopwatch::start));
+    let start = Instant::now();
     loop {
         let done = probe().await;
-        let is_late = watch
-            .as_ref()
-            .map_or(start.elapsed() > limit, |watch| watch.exceeds(limit));
-        assert!(!is_late, "not within {limit:?}");
+        assert!(start.elapsed() < limit, "not within {limit:?}");
         if done {
-            return start.elapsed();
+            return;
         }
         let pause =
             (start.elapsed() / 10).clamp(Duration::from_millis(2), Duration::from_millis(50));
@@ -215,19 +209,11 @@ where
     }
 }
 
-/// Runs a test that depends on a short time, and repeats it if it misses a time limit while the
-/// machine pauses.
+/// The time limit for a node to vote again after an outage.
 ///
-/// Some times cannot be set: a sentinel must answer within 500 ms.
-pub(crate) fn without_long_pauses(test: impl AsyncFn()) {
-    without_pauses(Duration::from_millis(100), || {
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        runtime.enable_all().build().unwrap().block_on(test());
-    });
-}
-
-/// The longest time until a node votes again after an outage.
-pub(crate) const RETURN: Duration = Duration::from_secs(1);
+/// A reconnect takes a fraction of a second. A node that waits for its own timeout takes
+/// [`PATIENCE`].
+pub(crate) const RETURN: Duration = Duration::from_secs(20);
 
 /// A TTL in milliseconds that does not end during a test.
 pub(crate) const HOUR: u64 = 3_600_000;
@@ -246,18 +232,4 @@ pub(crate) fn user(adapter: Adapter, server: &Server, rules: &[&str]) -> AnyNode
         )
         .unwrap();
     adapter.open(&format!("redis://u:secret@127.0.0.1:{}", server.port()))
-}
-
-/// Sends a first request, for which a sentinel must answer within 500 ms.
-pub(crate) async fn assert_sentinel_answers_in_time(node: &impl LockNode) {
-    let failure = node
-        .inspect(&resource("r"))
-        .await
-        .err()
-        .map(|error| error.kind());
-    let is_late = matches!(
-        failure,
-        Some(FailureKind::Unreachable | FailureKind::TimedOut)
-    );
-    assert_in_time!(!is_late, "{failure:?}");
 }

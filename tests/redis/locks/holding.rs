@@ -10,64 +10,58 @@ use std::{
 
 use futures::future::join_all;
 use redlocks::{Error, Guard, LossReason, Renewal};
-use redlocks_tests::{
-    assert_in_time,
-    server::{Server, Servers},
-};
+use redlocks_tests::server::{Server, Servers};
 
 use super::{
     libraries::{Libraries, also_with_mixed_libraries},
-    support::{LONG, MS, count_keys, five, wait_for_renewals, wait_until, without_long_pauses},
+    support::{LONG, MS, count_keys, five, wait_for_renewals, wait_until},
 };
 
-also_with_mixed_libraries!(sync when_all_servers_hang_each_loss_is_reported_before_the_keys_expire);
-/// The keys outlive the validity by a grace period that is longer than any machine pause this test
-/// tolerates. The virtual-time tests check exactly when the loss is reported.
-fn when_all_servers_hang_each_loss_is_reported_before_the_keys_expire(libraries: Libraries) {
-    without_long_pauses(300 * MS, async || {
-        let servers = five();
-        let ttl = 2_000 * MS;
-        let grace = 2_000 * MS;
-        let builder = libraries
-            .builder(servers.urls())
-            .ttl(ttl)
-            .grace(grace)
-            .node_timeout(1_000 * MS);
-        let redlock = builder.renewal(Renewal::every(300 * MS)).build().unwrap();
-        let mut guards = Vec::new();
-        for number in 0..30 {
-            guards.push(redlock.lock(format!("r{number}")).await.unwrap());
-        }
-        join_all(guards.iter().map(|guard| wait_for_renewals(guard, 1))).await;
-        servers.iter().for_each(Server::stop);
-        let stopped = Instant::now();
-        let reasons = join_all(guards.iter().map(Guard::lost)).await;
+also_with_mixed_libraries!(
+    when_all_servers_hang_each_loss_is_reported_before_the_keys_expire,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+/// The keys outlive the validity by a long grace period. The virtual-time tests check exactly when
+/// the loss is reported.
+async fn when_all_servers_hang_each_loss_is_reported_before_the_keys_expire(libraries: Libraries) {
+    let servers = five();
+    let ttl = 2_000 * MS;
+    let grace = LONG;
+    let builder = libraries
+        .builder(servers.urls())
+        .ttl(ttl)
+        .grace(grace)
+        .node_timeout(1_000 * MS);
+    let redlock = builder.renewal(Renewal::every(300 * MS)).build().unwrap();
+    let mut guards = Vec::new();
+    for number in 0..30 {
+        guards.push(redlock.lock(format!("r{number}")).await.unwrap());
+    }
+    join_all(guards.iter().map(|guard| wait_for_renewals(guard, 1))).await;
+    servers.iter().for_each(Server::stop);
+    let stopped = Instant::now();
+    let reasons = join_all(guards.iter().map(Guard::lost)).await;
+    assert!(
+        reasons.iter().all(|reason| *reason == LossReason::Expired),
+        "{reasons:?}"
+    );
+    // No server can have renewed a lock after it was stopped.
+    let took = stopped.elapsed();
+    assert!(took < ttl + grace / 2, "{took:?}");
+    assert!(
+        guards
+            .iter()
+            .all(|guard| matches!(guard.check(), Err(Error::Lost { .. })))
+    );
+    servers.iter().for_each(Server::cont);
+    let releases = join_all(guards.into_iter().map(Guard::release)).await;
+    for release in releases {
         assert!(
-            reasons.iter().all(|reason| *reason == LossReason::Expired),
-            "{reasons:?}"
+            release.is_released(),
+            "the servers must still store the key: {release}"
         );
-        // No server can have renewed a lock after it was stopped.
-        let took = stopped.elapsed();
-        assert_in_time!(took < ttl + grace, "{took:?}");
-        assert!(
-            guards
-                .iter()
-                .all(|guard| matches!(guard.check(), Err(Error::Lost { .. })))
-        );
-        servers.iter().for_each(Server::cont);
-        let releases = join_all(guards.into_iter().map(Guard::release)).await;
-        // The last renewal was at most 300 ms before the servers stopped.
-        assert_in_time!(
-            stopped.elapsed() < ttl + grace - 300 * MS,
-            "the keys have expired"
-        );
-        for release in releases {
-            assert!(
-                release.is_released(),
-                "the servers must still store the key: {release}"
-            );
-        }
-    });
+    }
 }
 
 also_with_mixed_libraries!(

@@ -87,25 +87,8 @@ impl Libraries {
 /// Turns `async fn name(libraries: Libraries)` into the tests `name::redis_rs` and `name::mixed`.
 /// The second one is ignored by default.
 ///
-/// Attributes apply to the first test. Further arguments are passed to `tokio::test`. With `sync`
-/// before the name, the function is not async.
+/// Attributes apply to the first test. Further arguments are passed to `tokio::test`.
 macro_rules! also_with_mixed_libraries {
-    (sync $name:ident) => {
-        mod $name {
-            use super::Libraries;
-
-            #[test]
-            fn redis_rs() {
-                super::$name(Libraries::RedisRs);
-            }
-
-            #[test]
-            #[ignore = "repeat"]
-            fn mixed() {
-                super::$name(Libraries::Mixed);
-            }
-        }
-    };
     ($(#[$attribute:meta])* $name:ident $(, $($runtime:tt)+)?) => {
         mod $name {
             use super::Libraries;

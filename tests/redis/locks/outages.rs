@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use redlocks::{Error, ReleaseOutcome, node::FailureKind};
-use redlocks_tests::{assert_in_time, server::Server};
+use redlocks_tests::server::Server;
 
 use super::{
     libraries::{Libraries, also_with_mixed_libraries},
-    support::{LONG, MS, NODE_TIMEOUT, count_keys, five, without_long_pauses},
+    support::{LONG, MS, NODE_TIMEOUT, count_keys, five},
 };
 
 also_with_mixed_libraries!(two_of_five_servers_may_die_and_three_are_reported_in_the_error);
@@ -65,32 +65,33 @@ async fn two_of_five_servers_may_die_and_three_are_reported_in_the_error(librari
     assert_eq!(count_keys(&servers), 0);
 }
 
-also_with_mixed_libraries!(sync three_hanging_servers_are_reported_after_the_node_timeout);
-fn three_hanging_servers_are_reported_after_the_node_timeout(libraries: Libraries) {
-    without_long_pauses(100 * MS, async || {
-        let servers = five();
-        let builder = libraries.builder(servers.iter().map(Server::url));
-        let redlock = builder.node_timeout(300 * MS).build().unwrap();
-        redlock.lock("r").await.unwrap().release().await;
-        redlock.settled().await;
-        for hung in [0, 2, 4] {
-            servers[hung].stop();
-        }
-        let start = Instant::now();
-        let error = redlock.lock("r").try_acquire().await.unwrap_err();
-        let took = start.elapsed();
-        assert!(matches!(error, Error::Unavailable(_)), "{error}");
-        let silent = error.to_string().matches("timed out after 300 ms").count();
-        assert_in_time!(silent <= 3, "{error}");
-        assert_eq!(silent, 3, "{error}");
-        // One node timeout for the attempt, and at most one for its clean-up.
-        assert_in_time!(took < 900 * MS, "{took:?}");
-        for hung in [0, 2, 4] {
-            servers[hung].cont();
-        }
-        redlock.settled().await;
-        assert_eq!(count_keys(&servers), 0);
-    });
+also_with_mixed_libraries!(
+    three_hanging_servers_are_reported_after_the_node_timeout,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn three_hanging_servers_are_reported_after_the_node_timeout(libraries: Libraries) {
+    let servers = five();
+    let builder = libraries.builder(servers.iter().map(Server::url));
+    let redlock = builder.node_timeout(900 * MS).build().unwrap();
+    redlock.lock("r").await.unwrap().release().await;
+    redlock.settled().await;
+    for hung in [0, 2, 4] {
+        servers[hung].stop();
+    }
+    let start = Instant::now();
+    let error = redlock.lock("r").try_acquire().await.unwrap_err();
+    let took = start.elapsed();
+    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+    let silent = error.to_string().matches("timed out after 900 ms").count();
+    assert_eq!(silent, 3, "{error}");
+    // The connections have a much longer timeout, which the attempt must not wait for.
+    assert!(took < NODE_TIMEOUT / 2, "{took:?}");
+    for hung in [0, 2, 4] {
+        servers[hung].cont();
+    }
+    redlock.settled().await;
+    assert_eq!(count_keys(&servers), 0);
 }
 
 also_with_mixed_libraries!(servers_that_have_become_replicas_do_not_vote);

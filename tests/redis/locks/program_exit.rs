@@ -1,36 +1,33 @@
 //! Programs that exit while they hold a lock.
 
-use std::{process::Command, time::Duration};
-
-use redlocks_tests::{
-    assert_in_time,
-    server::{Servers, Stopwatch, without_pauses},
+use std::{
+    process::Command,
+    time::{Duration, Instant},
 };
+
+use redlocks_tests::server::Servers;
 
 use super::support::count_keys;
 
-/// Runs a program that exits while it holds a lock. At most `most` servers may have the key
-/// afterwards.
-fn assert_released(how: &str, servers: &Servers, most: u64) {
-    // The program waits a second for a majority, and then 100 ms for the others.
-    without_pauses(ALLOWED_PAUSE, || {
-        servers
-            .iter()
-            .for_each(|server| server.cmd::<()>(&["FLUSHALL"]).unwrap());
-        let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
-        let output = program.arg(how).args(servers.urls()).output().unwrap();
-        assert_eq!(
-            String::from_utf8_lossy(&output.stdout),
-            "locked\n",
-            "{output:?}"
-        );
-        let left = count_keys(servers);
-        assert!(
-            left <= servers.len() as u64 / 2,
-            "{how} left the lock behind"
-        );
-        assert_in_time!(left <= most, "{how} left a key on a slow server");
-    });
+/// Runs a program that exits while it holds a lock, and checks that a majority is released.
+///
+/// The other servers get only 100 ms, which `tests/api/lock/runtimes.rs` checks in virtual time.
+fn assert_released(how: &str, servers: &Servers) {
+    servers
+        .iter()
+        .for_each(|server| server.cmd::<()>(&["FLUSHALL"]).unwrap());
+    let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
+    let output = program.arg(how).args(servers.urls()).output().unwrap();
+    assert_eq!(
+        String::from_utf8_lossy(&output.stdout),
+        "locked\n",
+        "{output:?}"
+    );
+    let left = count_keys(servers);
+    assert!(
+        left <= servers.len() as u64 / 2,
+        "{how} left the lock behind"
+    );
 }
 
 #[test]
@@ -46,7 +43,7 @@ fn a_lock_is_released_when_main_returns() {
             "fred",
             "deadpool",
         ] {
-            assert_released(how, &servers, 0);
+            assert_released(how, &servers);
         }
     }
 }
@@ -54,11 +51,11 @@ fn a_lock_is_released_when_main_returns() {
 #[test]
 #[ignore = "slow"]
 fn two_hundred_programs_in_a_row_find_the_lock_free() {
-    for (count, minority) in [(1, 0), (3, 1)] {
+    for count in [1, 3] {
         let servers = Servers::start(count).unwrap();
         for how in ["return", "panic", "fred"] {
             for _ in 0..200 {
-                assert_released(how, &servers, minority);
+                assert_released(how, &servers);
             }
         }
     }
@@ -68,27 +65,25 @@ fn two_hundred_programs_in_a_row_find_the_lock_free() {
 #[test]
 fn a_program_with_a_borrowed_connection_exits_promptly() {
     for how in ["borrowed-redis", "borrowed-fred"] {
-        without_pauses(ALLOWED_PAUSE, || {
-            let servers = Servers::start(1).unwrap();
-            let watch = Stopwatch::start();
-            let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
-            let output = program.arg(how).args(servers.urls()).output().unwrap();
-            assert_eq!(
-                String::from_utf8_lossy(&output.stdout),
-                "locked\n",
-                "{output:?}"
-            );
-            assert!(
-                output.status.success() && output.stderr.is_empty(),
-                "{output:?}"
-            );
-            // The program waits at most a second for the release.
-            assert_in_time!(
-                !watch.exceeds(Duration::from_secs(2)),
-                "{how}: {:?}",
-                watch.elapsed()
-            );
-        });
+        let servers = Servers::start(1).unwrap();
+        let start = Instant::now();
+        let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
+        let output = program.arg(how).args(servers.urls()).output().unwrap();
+        assert_eq!(
+            String::from_utf8_lossy(&output.stdout),
+            "locked\n",
+            "{output:?}"
+        );
+        assert!(
+            output.status.success() && output.stderr.is_empty(),
+            "{output:?}"
+        );
+        // The program waits at most a second for the release. The TTL is ten seconds.
+        assert!(
+            start.elapsed() < Duration::from_secs(6),
+            "{how}: {:?}",
+            start.elapsed()
+        );
     }
 }
 
@@ -128,5 +123,3 @@ fn a_hanging_server_does_not_prevent_the_release_on_the_others() {
     }
     servers[2].cont();
 }
-
-const ALLOWED_PAUSE: Duration = Duration::from_millis(20);

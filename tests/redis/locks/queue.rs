@@ -1,62 +1,49 @@
 //! The order of waiting processes on real servers.
 
-use std::time::{Duration, Instant};
-
-use redlocks_tests::{
-    assert_in_time,
-    server::{Server, Servers},
-};
+use redlocks_tests::server::{Server, Servers};
 
 use super::{
     libraries::Libraries,
-    support::{MS, count_keys, wait_until, without_long_pauses},
+    support::{count_keys, wait_until},
 };
 
-#[test]
-fn processes_get_the_lock_in_the_order_in_which_they_joined() {
-    without_long_pauses(200 * MS, async || {
-        let servers = Servers::start(3).unwrap();
-        let holder = Libraries::RedisRs.redlock(&servers);
-        let guard = holder.lock("r").fenced().await.unwrap();
-        wait_until("all servers have the lock", || count_keys(&servers) == 6).await;
-        let mut waiters = Vec::new();
-        for number in 1..=5 {
-            let process = Libraries::RedisRs.redlock(&servers);
-            waiters.push(tokio::spawn(async move {
-                let guard = process.lock("r").fenced().await.unwrap();
-                let fence = guard.fence();
-                guard.release().await;
-                process.settled().await;
-                fence
-            }));
-            let has_joined = |server: &Server| {
-                server
-                    .cmd::<usize>(&["ZCARD", "redlocks:queue:{r}"])
-                    .unwrap()
-                    == number
-            };
-            wait_until("the process is in the queue", || {
-                servers.iter().all(has_joined)
-            })
-            .await;
-        }
-        assert_eq!(holder.inspect("r").await.unwrap().waiting(), 5);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn processes_get_the_lock_in_the_order_in_which_they_joined() {
+    let servers = Servers::start(3).unwrap();
+    let holder = Libraries::RedisRs.redlock(&servers);
+    let guard = holder.lock("r").fenced().await.unwrap();
+    wait_until("all servers have the lock", || count_keys(&servers) == 6).await;
+    let mut waiters = Vec::new();
+    for number in 1..=5 {
+        let process = Libraries::RedisRs.redlock(&servers);
+        waiters.push(tokio::spawn(async move {
+            let guard = process.lock("r").fenced().await.unwrap();
+            let fence = guard.fence();
+            guard.release().await;
+            process.settled().await;
+            fence
+        }));
+        let has_joined = |server: &Server| {
+            server
+                .cmd::<usize>(&["ZCARD", "redlocks:queue:{r}"])
+                .unwrap()
+                == number
+        };
+        wait_until("the process is in the queue", || {
+            servers.iter().all(has_joined)
+        })
+        .await;
+    }
+    assert_eq!(holder.inspect("r").await.unwrap().waiting(), 5);
 
-        let start = Instant::now();
-        let mut fences = vec![guard.fence()];
-        guard.release().await;
-        for waiter in waiters {
-            fences.push(waiter.await.unwrap());
-        }
-        let took = start.elapsed();
-        assert_in_time!(
-            took < Duration::from_secs(1),
-            "a reservation may have expired in {took:?}"
-        );
-        assert!(
-            fences.is_sorted_by(|earlier, later| earlier < later),
-            "{fences:?}"
-        );
-        wait_until("only the counters are left", || count_keys(&servers) == 3).await;
-    });
+    let mut fences = vec![guard.fence()];
+    guard.release().await;
+    for waiter in waiters {
+        fences.push(waiter.await.unwrap());
+    }
+    assert!(
+        fences.is_sorted_by(|earlier, later| earlier < later),
+        "{fences:?}"
+    );
+    wait_until("only the counters are left", || count_keys(&servers) == 3).await;
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use redlocks::Redlock;
-use redlocks_tests::server::{Options, Server, Servers, Stopwatch};
+use redlocks_tests::server::{Options, Server, Servers};
 use tokio::{runtime::Handle, task::JoinSet};
 
 use super::{
@@ -128,12 +128,12 @@ async fn soak(libraries: Libraries, seconds: u64) {
 
     let redlock = libraries.with_short_timeout(&servers);
     let shared = Arc::new(Shared::default());
-    let watch = Stopwatch::start();
+    let start = Instant::now();
     let mut workers = JoinSet::new();
     for task in 0..TASKS {
         workers.spawn(work(task, redlock.clone(), Arc::clone(&shared)));
     }
-    let mut rounds = disturb(&mut servers, || watch.elapsed().as_secs() < seconds).await;
+    let mut rounds = disturb(&mut servers, || start.elapsed().as_secs() < seconds).await;
     // On a busy machine, the next failure can come before the client has recovered. So these rounds
     // wait for locks.
     while shared.acquired() <= MIN_ACQUIRED {
@@ -145,7 +145,7 @@ async fn soak(libraries: Libraries, seconds: u64) {
         }
     }
     shared.done.store(true, Ordering::Relaxed);
-    let lasted = watch.elapsed();
+    let lasted = start.elapsed();
     let mut all = TaskResult::default();
     for result in workers.join_all().await {
         all.add(&result);
@@ -187,7 +187,7 @@ async fn soak(libraries: Libraries, seconds: u64) {
         "{connections:?}"
     );
     // A task that missed its wake-up would wait much longer than this.
-    assert!(all.late < 5_000 * MS + watch.paused(), "{:?}", all.late);
+    assert!(all.late < LONG / 4, "{:?}", all.late);
 }
 
 also_with_mixed_libraries!(

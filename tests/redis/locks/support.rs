@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use redlocks::Guard;
-use redlocks_tests::server::{Server, Servers, without_pauses};
+use redlocks_tests::server::{Server, Servers};
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
 /// The node timeout of these tests. It is longer than a healthy server takes on a busy machine.
@@ -13,20 +13,6 @@ pub(crate) const LONG: Duration = Duration::from_secs(60);
 
 pub(crate) fn five() -> Servers {
     Servers::start(5).unwrap()
-}
-
-/// Runs a test that depends on real time, and repeats it if it misses a time limit during pauses of
-/// more than `allowed`.
-pub(crate) fn without_long_pauses(allowed: Duration, test: impl AsyncFn()) {
-    without_pauses(allowed, || {
-        let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        runtime
-            .worker_threads(2)
-            .enable_all()
-            .build()
-            .unwrap()
-            .block_on(test());
-    });
 }
 
 /// Waits until a lock has been renewed `count` times.

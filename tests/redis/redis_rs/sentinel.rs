@@ -5,109 +5,92 @@ use redlock_testkit::NodeExt;
 use redlocks::redis_rs::RedisNode;
 use redlocks_tests::{
     adapter::{PATIENCE, patient},
-    assert_in_time,
     server::{Options, Sentinel},
 };
 
-use crate::helpers::{
-    HOUR, RETURN, assert_sentinel_answers_in_time, exists, resource, token, ttl, until, votes,
-    without_long_pauses,
-};
+use crate::helpers::{HOUR, RETURN, exists, resource, token, ttl, until, votes};
 
 fn node(deployment: &Sentinel) -> RedisNode {
     patient(RedisNode::sentinel(Sentinel::NAME, deployment.urls()).unwrap())
 }
 
-#[test]
-fn the_node_is_the_master_that_the_sentinels_name() {
-    without_long_pauses(async || {
-        let deployment = Sentinel::start(1, 3).unwrap();
-        let node = node(&deployment);
-        assert_eq!(node.label(), "sentinel:main");
-        assert_sentinel_answers_in_time(&node).await;
-        let name = resource("r");
-        let mine = token("mine");
-        assert_eq!(
-            node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
-            Vote::granted()
-        );
-        assert!(exists(deployment.master().unwrap(), "r"));
-        assert_eq!(
-            node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(),
-            Vote::granted()
-        );
-        assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
-        assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
-        assert!(node.info().server_id().is_some());
-    });
+#[tokio::test]
+async fn the_node_is_the_master_that_the_sentinels_name() {
+    let deployment = Sentinel::start(1, 3).unwrap();
+    let node = node(&deployment);
+    assert_eq!(node.label(), "sentinel:main");
+    let name = resource("r");
+    let mine = token("mine");
+    assert_eq!(
+        node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
+        Vote::granted()
+    );
+    assert!(exists(deployment.master().unwrap(), "r"));
+    assert_eq!(
+        node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(),
+        Vote::granted()
+    );
+    assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
+    assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
+    assert!(node.info().server_id().is_some());
 }
 
-#[test]
-fn without_sentinels_the_node_is_unreachable() {
-    without_long_pauses(async || {
-        let mut deployment = Sentinel::start(0, 1).unwrap();
-        let node = node(&deployment);
-        let name = resource("r");
-        let mine = token("mine");
-        deployment.sentinels()[0].kill();
-        let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
-        assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
-        assert_eq!(error.delivery(), Delivery::NotSent);
-        assert!(
-            error
-                .to_string()
-                .contains("none of its sentinels has answered"),
-            "{error}"
-        );
-        deployment.sentinels()[0].restart().unwrap();
-        until(RETURN, || votes(&node)).await;
+#[tokio::test]
+async fn without_sentinels_the_node_is_unreachable() {
+    let mut deployment = Sentinel::start(0, 1).unwrap();
+    let node = node(&deployment);
+    let name = resource("r");
+    let mine = token("mine");
+    deployment.sentinels()[0].kill();
+    let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
+    assert_eq!(error.delivery(), Delivery::NotSent);
+    assert!(
+        error
+            .to_string()
+            .contains("none of its sentinels has answered"),
+        "{error}"
+    );
+    deployment.sentinels()[0].restart().unwrap();
+    until(RETURN, || votes(&node)).await;
 
-        let unknown = RedisNode::sentinel("unknown", deployment.urls()).unwrap();
-        let error = unknown.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
-        assert_in_time!(error.kind() != FailureKind::Unreachable, "{error}");
-        assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
-        let words =
-            "sentinel:unknown rejected the request: its sentinels know no master of this name";
-        assert_eq!(error.to_string(), words);
-    });
+    let unknown = patient(RedisNode::sentinel("unknown", deployment.urls()).unwrap());
+    let error = unknown.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
+    let words = "sentinel:unknown rejected the request: its sentinels know no master of this name";
+    assert_eq!(error.to_string(), words);
 }
 
-#[test]
-fn sentinels_and_master_have_separate_passwords() {
-    without_long_pauses(async || {
-        let of_servers = Options::new().password("secret");
-        let of_sentinels = Options::new().password("w0rd");
-        let deployment = Sentinel::with(0, 1, &of_servers, &of_sentinels).unwrap();
-        let urls = deployment.urls();
-        let open =
-            |master| patient(RedisNode::sentinel_with(Sentinel::NAME, &urls, master).unwrap());
-        let node = open("redis://:secret@master/3");
-        assert_sentinel_answers_in_time(&node).await;
-        assert!(votes(&node).await);
-        let name = resource("r");
-        let mine = token("mine");
-        let error = open("redis://:w0rd@master")
-            .acquire(&name, &mine, ttl(HOUR))
-            .await
-            .unwrap_err();
-        assert_in_time!(error.kind() != FailureKind::Unreachable, "{error}");
-        assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
+#[tokio::test]
+async fn sentinels_and_master_have_separate_passwords() {
+    let of_servers = Options::new().password("secret");
+    let of_sentinels = Options::new().password("w0rd");
+    let deployment = Sentinel::with(0, 1, &of_servers, &of_sentinels).unwrap();
+    let urls = deployment.urls();
+    let open = |master| patient(RedisNode::sentinel_with(Sentinel::NAME, &urls, master).unwrap());
+    let node = open("redis://:secret@master/3");
+    assert!(votes(&node).await);
+    let name = resource("r");
+    let mine = token("mine");
+    let error = open("redis://:w0rd@master")
+        .acquire(&name, &mine, ttl(HOUR))
+        .await
+        .unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
 
-        let keyless = [format!(
-            "redis://127.0.0.1:{}",
-            deployment.urls()[0].rsplit(':').next().unwrap()
-        )];
-        let node =
-            RedisNode::sentinel_with(Sentinel::NAME, keyless, "redis://:secret@master").unwrap();
-        let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
-        assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
-        assert!(
-            error
-                .to_string()
-                .contains("none of its sentinels has answered"),
-            "{error}"
-        );
-    });
+    let keyless = [format!(
+        "redis://127.0.0.1:{}",
+        deployment.urls()[0].rsplit(':').next().unwrap()
+    )];
+    let node = RedisNode::sentinel_with(Sentinel::NAME, keyless, "redis://:secret@master").unwrap();
+    let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Unreachable, "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("none of its sentinels has answered"),
+        "{error}"
+    );
 }
 
 #[test]

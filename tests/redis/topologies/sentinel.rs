@@ -41,7 +41,7 @@ async fn after_a_failover_the_promoted_replica_votes(adapter: Adapter) {
     assert!(exists(deployment.master().unwrap(), "after"));
 }
 
-/// Sends requests during an event, and checks that the node votes within two seconds after it.
+/// Sends requests during an event, and checks that the node votes after it.
 async fn votes_after(node: &AnyNode, event: impl FnOnce() + Send + 'static) {
     let happens = spawn_blocking(event);
     while !happens.is_finished() {
@@ -49,14 +49,16 @@ async fn votes_after(node: &AnyNode, event: impl FnOnce() + Send + 'static) {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     happens.await.unwrap();
-    until(2 * RETURN, || votes(node)).await;
+    until(RETURN, || votes(node)).await;
 }
 
 each_adapter!(after_a_promotion_the_node_leaves_a_master_that_hangs);
 async fn after_a_promotion_the_node_leaves_a_master_that_hangs(adapter: Adapter) {
     let deployment = Arc::new(Sentinel::start(1, 3).unwrap());
     // A request that was sent to the hanging master ends only with its timeout.
-    let node = adapter.sentinel(&deployment).response_timeout(RETURN / 2);
+    let node = adapter
+        .sentinel(&deployment)
+        .response_timeout(Duration::from_millis(500));
     until(PATIENCE, || votes(&node)).await;
     let before = node.info().server_id();
     let hangs = Arc::clone(&deployment);
@@ -86,8 +88,9 @@ async fn the_node_leaves_a_former_master_that_still_grants_locks(adapter: Adapte
         demotes.wait_for_promotion(former).unwrap();
     })
     .await;
-    // The former master stays a master for a while after the sentinels have named another.
-    until(RETURN, || async {
+    // The node must follow the sentinels' message. After about ten seconds, its periodic query or
+    // the demotion of the former master would move it too.
+    until(Duration::from_secs(5), || async {
         votes(&node).await && node.info().server_id() != before
     })
     .await;
@@ -128,8 +131,9 @@ async fn after_a_short_hang_the_connection_and_the_order_are_kept(adapter: Adapt
     assert!(connections().contains(&own), "the node has reconnected");
 }
 
-each_adapter!(hung_and_dead_sentinels_cause_no_delay);
-async fn hung_and_dead_sentinels_cause_no_delay(adapter: Adapter) {
+each_adapter!(the_master_is_found_although_sentinels_hang_or_are_dead);
+/// The unit tests of `Sentinels` check how long the lookup takes, in virtual time.
+async fn the_master_is_found_although_sentinels_hang_or_are_dead(adapter: Adapter) {
     let mut deployment = Sentinel::start(0, 5).unwrap();
     deployment.sentinels()[0].stop();
     deployment.sentinels()[1].kill();
@@ -137,7 +141,7 @@ async fn hung_and_dead_sentinels_cause_no_delay(adapter: Adapter) {
         let node = adapter.sentinel(&deployment);
         until(RETURN, || votes(&node)).await;
     }
-    // Now fewer than half of the sentinels answer.
+    // Now fewer than half of the sentinels answer, so the lookup waits two seconds for the others.
     deployment.sentinels()[2].stop();
     let node = adapter.sentinel(&deployment);
     until(RETURN, || votes(&node)).await;

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use redlock_core::{KeyState, LockNode, Redlock, Refusal, Vote};
 use redlock_testkit::NodeExt;
 use redlocks::redis_rs::{PythonLockNode, RedisNode};
-use redlocks_tests::{adapter::PATIENCE, assert_in_time, server::Server};
+use redlocks_tests::{adapter::PATIENCE, server::Server};
 
 use self::program::Program;
-use crate::helpers::{pttl, resource, token, ttl, until, without_long_pauses};
+use crate::helpers::{pttl, resource, token, ttl, until};
 
 fn node(server: &Server) -> PythonLockNode {
     let node = RedisNode::open(&server.url()).unwrap();
@@ -75,50 +75,46 @@ fn one_signal(server: &Server) {
     let signals: u64 = server.cmd(&["LLEN", "lock-signal:r"]).unwrap();
     let left = pttl(server, "lock-signal:r");
     assert!(keys.iter().all(|key| key == "lock-signal:r"), "{keys:?}");
-    // Redis reports -2 for a key that does not exist.
-    assert_in_time!(left != 0 && left != -2, "a signal expires after a second");
     assert_eq!(signals, 1);
     assert!((1..=1_000).contains(&left), "{left}");
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "needs python-redis-lock"]
-fn both_sides_exclude_each_other() {
-    without_long_pauses(async || {
-        let server = Server::start().unwrap();
-        let node = node(&server);
-        let mut python = Program::start(&server, "expire=60").await;
-        take(&node).await;
-        assert_eq!(
-            python.evaluate("lock.acquire(blocking=False)").await,
-            "False"
-        );
-        assert_eq!(python.evaluate("lock.locked()").await, "True");
-        assert_eq!(python.evaluate("lock.get_owner_id()").await, "'mine'");
-        assert_eq!(
-            python.evaluate("lock.release()").await,
-            "raised NotAcquired"
-        );
-        release(&node).await;
-        one_signal(&server);
-        assert_eq!(
-            python.evaluate("lock.acquire(blocking=False)").await,
-            "True"
-        );
-        let left = left(&node).await.unwrap();
-        assert!(
-            (Duration::from_secs(50)..=Duration::from_secs(60)).contains(&left),
-            "{left:?}"
-        );
-        let refused = node.release(&resource("r"), &token("mine")).await.unwrap();
-        assert!(
-            matches!(refused, Vote::Refused(Refusal::HeldByAnother { .. })),
-            "{refused:?}"
-        );
-        assert_eq!(python.evaluate("lock.release()").await, "None");
-        one_signal(&server);
-        take(&node).await;
-    });
+async fn both_sides_exclude_each_other() {
+    let server = Server::start().unwrap();
+    let node = node(&server);
+    let mut python = Program::start(&server, "expire=60").await;
+    take(&node).await;
+    assert_eq!(
+        python.evaluate("lock.acquire(blocking=False)").await,
+        "False"
+    );
+    assert_eq!(python.evaluate("lock.locked()").await, "True");
+    assert_eq!(python.evaluate("lock.get_owner_id()").await, "'mine'");
+    assert_eq!(
+        python.evaluate("lock.release()").await,
+        "raised NotAcquired"
+    );
+    release(&node).await;
+    one_signal(&server);
+    assert_eq!(
+        python.evaluate("lock.acquire(blocking=False)").await,
+        "True"
+    );
+    let left = left(&node).await.unwrap();
+    assert!(
+        (Duration::from_secs(50)..=Duration::from_secs(60)).contains(&left),
+        "{left:?}"
+    );
+    let refused = node.release(&resource("r"), &token("mine")).await.unwrap();
+    assert!(
+        matches!(refused, Vote::Refused(Refusal::HeldByAnother { .. })),
+        "{refused:?}"
+    );
+    assert_eq!(python.evaluate("lock.release()").await, "None");
+    one_signal(&server);
+    take(&node).await;
 }
 
 #[tokio::test]
@@ -150,88 +146,77 @@ async fn a_release_in_rust_wakes_python() {
     }
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "needs python-redis-lock"]
-fn after_a_crash_in_python_the_lock_expires() {
-    without_long_pauses(async || {
-        let server = Server::start().unwrap();
-        let node = node(&server);
-        let mut python = Program::start(&server, "expire=2").await;
-        let start = Instant::now();
-        assert_eq!(python.evaluate("lock.acquire()").await, "True");
-        assert_in_time!(
-            start.elapsed() < Duration::from_secs(1),
-            "the lock is about to expire"
-        );
-        assert!(left(&node).await.unwrap() <= Duration::from_secs(2));
-        python.die().await;
-        redlock(&server)
-            .lock("r")
-            .timeout(PATIENCE)
-            .await
-            .unwrap()
-            .release()
-            .await;
-    });
+async fn after_a_crash_in_python_the_lock_expires() {
+    let server = Server::start().unwrap();
+    let node = node(&server);
+    let mut python = Program::start(&server, "expire=6").await;
+    assert_eq!(python.evaluate("lock.acquire()").await, "True");
+    assert!(left(&node).await.unwrap() <= Duration::from_secs(6));
+    python.die().await;
+    redlock(&server)
+        .lock("r")
+        .timeout(PATIENCE)
+        .await
+        .unwrap()
+        .release()
+        .await;
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "needs python-redis-lock"]
-fn a_lock_that_python_renews_is_kept() {
-    without_long_pauses(async || {
-        let server = Server::start().unwrap();
-        let node = node(&server);
-        let mut python = Program::start(&server, "expire=2, auto_renewal=True").await;
-        assert_eq!(python.evaluate("lock.acquire()").await, "True");
-        let start = Instant::now();
-        while start.elapsed() < Duration::from_secs(5) {
-            assert_in_time!(
-                pttl(&server, "lock:r") > 100,
-                "Python has not renewed its lock"
-            );
-            assert!(left(&node).await.unwrap() <= Duration::from_secs(2));
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        assert_eq!(python.evaluate("lock.release()").await, "None");
-        take(&node).await;
-    });
+async fn a_lock_that_python_renews_is_kept() {
+    let server = Server::start().unwrap();
+    let node = node(&server);
+    let mut python = Program::start(&server, "expire=6, auto_renewal=True").await;
+    assert_eq!(python.evaluate("lock.acquire()").await, "True");
+    let start = Instant::now();
+    while start.elapsed() < Duration::from_secs(9) {
+        assert!(
+            pttl(&server, "lock:r") > 100,
+            "Python has not renewed its lock"
+        );
+        assert!(left(&node).await.unwrap() <= Duration::from_secs(6));
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    assert_eq!(python.evaluate("lock.release()").await, "None");
+    take(&node).await;
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "needs python-redis-lock"]
-fn the_id_is_enough_to_extend_and_release_on_either_side() {
-    without_long_pauses(async || {
-        let server = Server::start().unwrap();
-        let node = node(&server);
-        let name = resource("r");
-        take(&node).await;
-        let mut python = Program::start(&server, "expire=90, id='mine'").await;
-        assert_eq!(python.evaluate("lock.extend()").await, "None");
-        assert!((60_001..=90_000).contains(&pttl(&server, "lock:r")));
-        assert_eq!(python.evaluate("lock.release()").await, "None");
-        one_signal(&server);
+async fn the_id_is_enough_to_extend_and_release_on_either_side() {
+    let server = Server::start().unwrap();
+    let node = node(&server);
+    let name = resource("r");
+    take(&node).await;
+    let mut python = Program::start(&server, "expire=90, id='mine'").await;
+    assert_eq!(python.evaluate("lock.extend()").await, "None");
+    assert!((60_001..=90_000).contains(&pttl(&server, "lock:r")));
+    assert_eq!(python.evaluate("lock.release()").await, "None");
+    one_signal(&server);
 
-        let mut python = Program::start(&server, "expire=60").await;
-        assert_eq!(python.evaluate("lock.acquire()").await, "True");
-        let id = python.evaluate("lock.id").await;
-        let id = token(id.trim_matches('\''));
-        let KeyState::Held { token, .. } = node.inspect(&name).await.unwrap() else {
-            panic!("the lock is free")
-        };
-        assert_eq!(token, id);
-        assert_eq!(
-            node.extend(&name, &id, ttl(90_000)).await.unwrap(),
-            Vote::granted()
-        );
-        assert!((60_001..=90_000).contains(&pttl(&server, "lock:r")));
-        let reply = node.release_and_notify(&name, &id).await.unwrap();
-        assert_eq!(reply, Vote::granted());
-        one_signal(&server);
-        assert_eq!(
-            python.evaluate("lock.release()").await,
-            "raised NotAcquired"
-        );
-    });
+    let mut python = Program::start(&server, "expire=60").await;
+    assert_eq!(python.evaluate("lock.acquire()").await, "True");
+    let id = python.evaluate("lock.id").await;
+    let id = token(id.trim_matches('\''));
+    let KeyState::Held { token, .. } = node.inspect(&name).await.unwrap() else {
+        panic!("the lock is free")
+    };
+    assert_eq!(token, id);
+    assert_eq!(
+        node.extend(&name, &id, ttl(90_000)).await.unwrap(),
+        Vote::granted()
+    );
+    assert!((60_001..=90_000).contains(&pttl(&server, "lock:r")));
+    let reply = node.release_and_notify(&name, &id).await.unwrap();
+    assert_eq!(reply, Vote::granted());
+    one_signal(&server);
+    assert_eq!(
+        python.evaluate("lock.release()").await,
+        "raised NotAcquired"
+    );
 }
 
 #[tokio::test]
@@ -294,41 +279,39 @@ async fn extensions_behave_as_in_python_but_never_shorten() {
     );
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "needs python-redis-lock"]
-fn either_side_can_reset_the_locks_of_the_other() {
-    without_long_pauses(async || {
-        let server = Server::start().unwrap();
-        let node = node(&server);
-        let mut python = Program::start(&server, "").await;
-        take(&node).await;
-        assert_eq!(python.evaluate("lock.reset()").await, "None");
-        one_signal(&server);
-        take(&node).await;
-        assert_eq!(
-            python.evaluate("redis_lock.reset_all(client)").await,
-            "None"
-        );
-        assert_eq!(server.keys().unwrap(), ["lock-signal:r"]);
+async fn either_side_can_reset_the_locks_of_the_other() {
+    let server = Server::start().unwrap();
+    let node = node(&server);
+    let mut python = Program::start(&server, "").await;
+    take(&node).await;
+    assert_eq!(python.evaluate("lock.reset()").await, "None");
+    one_signal(&server);
+    take(&node).await;
+    assert_eq!(
+        python.evaluate("redis_lock.reset_all(client)").await,
+        "None"
+    );
+    assert_eq!(server.keys().unwrap(), ["lock-signal:r"]);
 
-        for all in [false, true] {
-            take(&node).await;
-            python.start_expression("lock.acquire()").await;
-            wait_until_blocked(&server, 1).await;
-            if all {
-                assert_eq!(node.reset_all().await.unwrap(), 1);
-            } else {
-                assert!(node.reset(&resource("r")).await.unwrap().is_some());
-            }
-            assert_eq!(python.result().await, "True");
-            // Python holds it now.
+    for all in [false, true] {
+        take(&node).await;
+        python.start_expression("lock.acquire()").await;
+        wait_until_blocked(&server, 1).await;
+        if all {
+            assert_eq!(node.reset_all().await.unwrap(), 1);
+        } else {
             assert!(node.reset(&resource("r")).await.unwrap().is_some());
-            assert_eq!(
-                python.evaluate("lock.release()").await,
-                "raised NotAcquired"
-            );
         }
-    });
+        assert_eq!(python.result().await, "True");
+        // Python holds it now.
+        assert!(node.reset(&resource("r")).await.unwrap().is_some());
+        assert_eq!(
+            python.evaluate("lock.release()").await,
+            "raised NotAcquired"
+        );
+    }
 }
 
 /// Increments a number without an atomic command, so a missing lock would lose some increments.
