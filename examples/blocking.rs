@@ -1,6 +1,6 @@
 //! Locks in a program without async code.
 //!
-//! `cargo run --example blocking -- redis://127.0.0.1:6379`
+//! `cargo run --example blocking --features blocking -- redis://127.0.0.1:6379`
 
 use redlocks::{Error, blocking};
 

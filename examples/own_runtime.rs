@@ -1,6 +1,6 @@
 //! A custom runtime based on threads, for programs without an async runtime.
 //!
-//! `cargo run --example own_runtime`
+//! `cargo run --example own_runtime --features executor`
 
 use std::{
     error::Error,

@@ -1,7 +1,7 @@
 //! A service with a leader, a scheduled job and a semaphore, which ends cleanly on SIGTERM. Start
 //! it in several terminals, and stop one after the other with `kill` or Ctrl-C.
 //!
-//! `cargo run --example service -- redis://127.0.0.1:6379`
+//! `cargo run --example service --features signal -- redis://127.0.0.1:6379`
 
 use std::{
     io,

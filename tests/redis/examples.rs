@@ -22,7 +22,7 @@ use crate::locks::{
 
 /// The path of an example.
 ///
-/// `cargo test --workspace --all-features` builds the examples, and so does cargo-nextest. With
+/// `cargo test --workspace` builds the examples, and so does cargo-nextest. With
 /// `--test`, they are not built again.
 fn example(name: &str) -> PathBuf {
     // Cargo puts the folder of the examples beside the programs.
@@ -30,7 +30,7 @@ fn example(name: &str) -> PathBuf {
     let path = program.with_file_name("examples").join(name);
     assert!(
         path.exists(),
-        "{name} is not built: cargo build --workspace --all-features --examples"
+        "{name} is not built: cargo build --workspace --examples"
     );
     path
 }

@@ -1,6 +1,6 @@
 //! A table of all rules and the main nodes. This command prints it:
 //!
-//! `cargo test --workspace --all-features --test redis -- --ignored --nocapture report::`
+//! `cargo test --workspace --test redis -- --ignored --nocapture report::`
 
 use redlock_testkit::conformance::Report;
 
