@@ -44,7 +44,7 @@ fn fences_grow_and_prevent_lost_updates_without_timing_assumptions() {
         assert_eq!(outcome.violation, None);
         return;
     }
-    let seeds = seed_count(5_000);
+    let seeds = seed_count(2_000, 5_000);
     let start = Instant::now();
     let sums = Mutex::new((FencingOutcome::default(), 0));
     for_each_seed(seeds, |seed| {
@@ -104,7 +104,7 @@ fn lost_fence_counters_are_detected() {
 
 #[test]
 fn a_seed_always_gives_the_same_fences() {
-    for seed in 0..seed_count(50) {
+    for seed in 0..seed_count(20, 50) {
         let hash = |verbose| run(seed, FenceCounters::Kept, verbose).hash;
         assert_eq!(hash(false), hash(true), "seed {seed}");
     }
@@ -112,7 +112,7 @@ fn a_seed_always_gives_the_same_fences() {
 
 #[test]
 fn a_quarantine_prevents_two_holders_after_empty_restarts() {
-    let seeds = seed_count(500);
+    let seeds = seed_count(100, 500);
     let sums = Mutex::new((0, 0));
     for_each_seed(seeds, |seed| {
         let quarantine = |max_ttl| RestartPolicy::Quarantine { max_ttl };

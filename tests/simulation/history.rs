@@ -109,7 +109,7 @@ fn run(seed: u64, fault: fn(&MemoryNode)) -> (Vec<Anomaly>, usize) {
 #[test]
 fn locks_are_exclusive_while_nodes_hang_and_resume() {
     let mut holds = 0;
-    for seed in 0..seed_count(200) {
+    for seed in 0..seed_count(50, 200) {
         let (anomalies, count) = run(seed, |node| {
             if node.is_up() {
                 node.hang()
@@ -121,14 +121,14 @@ fn locks_are_exclusive_while_nodes_hang_and_resume() {
         holds += count;
     }
     assert!(
-        holds as u64 > 5 * seed_count(200),
+        holds as u64 > 5 * seed_count(50, 200),
         "there were only {holds} holds"
     );
 }
 
 #[test]
 fn nodes_that_lose_their_data_cause_overlaps_and_lost_updates() {
-    let anomalies: Vec<Anomaly> = (0..seed_count(100))
+    let anomalies: Vec<Anomaly> = (0..seed_count(50, 100))
         .flat_map(|seed| {
             run(seed, |node| {
                 node.crash_and_forget();

@@ -3,6 +3,7 @@
 //! Each run depends only on its seed. By default, a test runs a few seeds. These variables change
 //! that:
 //!
+//! * `SIM_SEEDS=gate` runs enough seeds to catch every mutant, with a margin.
 //! * `SIM_SEEDS=all` runs up to 100,000 seeds, depending on the test. Use the profile `proofs`.
 //! * `SIM_SEEDS=n` runs `n` seeds.
 //! * `SEED=n` runs one seed and prints its log.
@@ -85,12 +86,13 @@ fn number_from_environment(name: &str) -> Option<u64> {
     )
 }
 
-/// The number of seeds that a test runs, given the number that it runs with `SIM_SEEDS=all`.
-fn seed_count(all: u64) -> u64 {
-    if std::env::var_os("SIM_SEEDS").is_some_and(|seeds| seeds == "all") {
-        return all;
+/// The number of seeds that a test runs, given those for `SIM_SEEDS=gate` and `SIM_SEEDS=all`.
+fn seed_count(gate: u64, all: u64) -> u64 {
+    match std::env::var("SIM_SEEDS").as_deref() {
+        Ok("gate") => gate,
+        Ok("all") => all,
+        _ => number_from_environment("SIM_SEEDS").unwrap_or(FEW_SEEDS),
     }
-    number_from_environment("SIM_SEEDS").unwrap_or(FEW_SEEDS)
 }
 
 /// Prints a line that the test harness does not capture.
@@ -101,7 +103,7 @@ fn print_uncaptured(line: fmt::Arguments<'_>) {
 
 #[test]
 fn seeds_violate_no_invariant() {
-    let seeds = seed_count(100_000);
+    let seeds = seed_count(5_000, 100_000);
     let Some(totals) = run_seeds(seeds, ("seeds", run_valid)) else {
         return;
     };
@@ -118,7 +120,7 @@ fn seeds_violate_no_invariant() {
 #[test]
 fn every_loss_is_reported_in_time() {
     // Most seeds have no loss, so a few are not enough.
-    let seeds = seed_count(10_000).max(60);
+    let seeds = seed_count(2_000, 10_000).max(60);
     let run = |seed, verbose| run(seed, Scenario::with_loss_listeners, verbose);
     let Some(totals) = run_seeds(seeds, ("every_loss", run)) else {
         return;
@@ -149,12 +151,12 @@ fn a_lost_majority_is_reported() {
         });
         outcome
     };
-    run_seeds(seed_count(1_000), ("a_lost_majority", run));
+    run_seeds(seed_count(2_000, 2_000), ("a_lost_majority", run));
 }
 
 #[test]
 fn a_lock_that_renews_itself_is_not_lost() {
-    let seeds = seed_count(2_000);
+    let seeds = seed_count(200, 2_000);
     let Some(totals) = run_seeds(seeds, ("renews_itself", renewal::run)) else {
         return;
     };
@@ -163,7 +165,7 @@ fn a_lock_that_renews_itself_is_not_lost() {
 
 #[test]
 fn several_connections_leave_no_keys() {
-    let seeds = seed_count(5_000);
+    let seeds = seed_count(1_000, 5_000);
     let run = |seed, verbose| run(seed, Scenario::with_several_connections, verbose);
     run_seeds(seeds, ("several_connections", run));
 }
@@ -172,7 +174,7 @@ fn several_connections_leave_no_keys() {
 /// notifications are lost. No task may wait for longer than its timeout.
 #[test]
 fn waiters_acquire_in_time_and_in_order() {
-    let seeds = seed_count(10_000);
+    let seeds = seed_count(2_000, 10_000);
     let Some(totals) = run_seeds(seeds, ("waiters_acquire", waiting::run)) else {
         return;
     };
@@ -184,7 +186,7 @@ fn waiters_acquire_in_time_and_in_order() {
 /// queued one, and no error blames nodes that answer in time.
 #[test]
 fn processes_take_turns() {
-    let seeds = seed_count(5_000);
+    let seeds = seed_count(2_000, 5_000);
     let Some(totals) = run_seeds(seeds, ("take_turns", turns::run)) else {
         return;
     };
@@ -196,7 +198,7 @@ fn processes_take_turns() {
 /// overlapping sets must not block each other forever.
 #[test]
 fn overlapping_sets_are_exclusive_and_never_deadlock() {
-    let seeds = seed_count(2_000);
+    let seeds = seed_count(1_000, 2_000);
     let Some(totals) = run_seeds(seeds, ("overlapping_sets", sets::run)) else {
         return;
     };
@@ -216,29 +218,34 @@ fn lost_data_gives_a_resource_of_a_set_two_holders() {
 /// There are never more holders than permits, and every client gets one in the end.
 #[test]
 fn semaphores_have_no_surplus_holders() {
-    check_permits(30, ("semaphores", permits::run_semaphore));
+    check_permits(seed_count(30, 30), ("semaphores", permits::run_semaphore));
 }
 
 #[test]
 #[ignore = "slow"]
 fn semaphores_have_no_surplus_holders_in_many_seeds() {
-    check_permits(100_000, ("semaphores", permits::run_semaphore));
+    check_permits(
+        seed_count(6_000, 100_000),
+        ("semaphores", permits::run_semaphore),
+    );
 }
 
 /// A writer is always alone, and neither readers nor writers starve.
 #[test]
 fn writers_are_alone() {
-    check_permits(30, ("writers", permits::run_rw_lock));
+    check_permits(seed_count(30, 30), ("writers", permits::run_rw_lock));
 }
 
 #[test]
 #[ignore = "slow"]
 fn writers_are_alone_in_many_seeds() {
-    check_permits(100_000, ("writers", permits::run_rw_lock));
+    check_permits(
+        seed_count(1_000, 100_000),
+        ("writers", permits::run_rw_lock),
+    );
 }
 
 fn check_permits(seeds: u64, test: SeedTest) {
-    let seeds = seed_count(seeds);
     let Some(totals) = run_seeds(seeds, test) else {
         return;
     };
@@ -357,7 +364,7 @@ fn run_seeds(seeds: u64, test: SeedTest) -> Option<Totals> {
 fn held_locks_have_the_expected_properties() {
     let mut failures = Vec::new();
     for (name, check) in PROPERTIES {
-        let failure = (0..seed_count(200)).find_map(|seed| {
+        let failure = (0..seed_count(100, 200)).find_map(|seed| {
             let result = catch_unwind(|| check(seed));
             let result = result.unwrap_or_else(|_| Err("a panic, see above".to_owned()));
             let violation = result.err()?;
@@ -379,7 +386,7 @@ fn print_properties() {
 #[test]
 #[ignore = "slow"]
 fn a_seed_always_gives_the_same_run() {
-    let seeds = seed_count(100);
+    let seeds = seed_count(50, 100);
     for run in [run_valid, waiting::run, sets::run] {
         for seed in 0..seeds {
             let first = run(seed, false);
@@ -393,7 +400,7 @@ fn a_seed_always_gives_the_same_run() {
 /// Memory addresses and hash map seeds differ between processes, and must not affect a run.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {
-    let hashes: Vec<String> = (0..seed_count(50))
+    let hashes: Vec<String> = (0..seed_count(20, 50))
         .flat_map(|seed| [run_valid(seed, false), waiting::run(seed, false)])
         .map(|outcome| outcome.hash.to_string())
         .collect();

@@ -29,7 +29,7 @@ use crate::{
 #[test]
 fn one_node_at_a_time_is_safe() {
     let run = |seed, verbose| run(seed, Plan::valid, verbose);
-    let Some(totals) = run_seeds(seed_count(100), ("rollouts::one_node", run)) else {
+    let Some(totals) = run_seeds(seed_count(20, 100), ("rollouts::one_node", run)) else {
         return;
     };
     print_uncaptured(format_args!("{totals}"));
