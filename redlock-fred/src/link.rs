@@ -150,8 +150,7 @@ impl Link {
         let arguments: Vec<types::Value> = command.arguments().map(Into::into).collect();
         let mut client = self.client.clone();
         if let Some((host, port)) = command.server() {
-            let server = Server::new(host, port);
-            self.find(&server).boxed().await?;
+            let server = self.find(host, port).boxed().await?;
             let options = Options {
                 cluster_node: Some(server),
                 ..client.options().clone()
@@ -202,23 +201,25 @@ impl Link {
         }
     }
 
-    /// Makes sure that `fred` knows this cluster server, refreshing the topology if necessary. A
-    /// command for an unknown server would close all connections.
-    async fn find(&self, server: &Server) -> Result<(), ClientError> {
-        let is_known = || {
-            let state = self.client().cached_cluster_state();
-            state.is_some_and(|state| state.unique_primary_nodes().contains(server))
+    /// Returns this master as `fred` knows it, refreshing the topology if necessary. A command for
+    /// an unknown server would close all connections. An empty host matches any host.
+    async fn find(&self, host: &str, port: u16) -> Result<Server, ClientError> {
+        let known = || {
+            let masters = self.client().cached_cluster_state()?.unique_primary_nodes();
+            masters
+                .into_iter()
+                .find(|master| master.port == port && (host.is_empty() || &*master.host == host))
         };
-        if !is_known() {
+        if known().is_none() {
             self.client()
                 .sync_cluster()
                 .await
                 .map_err(|error| client_error(&error))?;
         }
-        if is_known() {
-            return Ok(());
+        if let Some(master) = known() {
+            return Ok(master);
         }
-        let reason = format!("{server} is not a master of the cluster");
+        let reason = format!("{host}:{port} is not a master of the cluster");
         Err(ClientError::not_sent(FailureKind::Rejected, reason))
     }
 }

@@ -107,10 +107,11 @@ async fn send_to_cluster(
     use redis::cluster_routing::{Route, RoutingInfo, SingleNodeRoutingInfo, SlotAddr};
 
     if let Some((host, port)) = command.server() {
-        let server = SingleNodeRoutingInfo::ByAddress {
-            host: host.to_owned(),
-            port,
+        let host = match host {
+            "" => host_of_master(&mut cluster, port).await?,
+            host => host.to_owned(),
         };
+        let server = SingleNodeRoutingInfo::ByAddress { host, port };
         return cluster
             .route_command(to_cmd(command), RoutingInfo::SingleNode(server))
             .await;
@@ -133,6 +134,29 @@ async fn send_to_cluster(
     replies
         .pop()
         .ok_or_else(|| (ErrorKind::Parse, "the pipeline has no reply").into())
+}
+
+/// Returns the host under which the library knows the master with this port.
+///
+/// The library reveals its addresses only in the reply to a command for all masters.
+#[cfg(feature = "cluster")]
+async fn host_of_master(cluster: &mut ClusterConnection, port: u16) -> redis::RedisResult<String> {
+    use std::collections::BTreeMap;
+
+    use redis::cluster_routing::{MultipleNodeRoutingInfo, RoutingInfo};
+
+    let masters = RoutingInfo::MultiNode((MultipleNodeRoutingInfo::AllMasters, None));
+    let replies = cluster.route_command(redis::cmd("PING"), masters).await?;
+    let replies: BTreeMap<String, redis::Value> = redis::from_redis_value(replies)?;
+    let suffix = format!(":{port}");
+    let host = replies
+        .keys()
+        .find_map(|address| address.strip_suffix(&suffix));
+    let host = host.ok_or((
+        ErrorKind::ClusterConnectionNotFound,
+        "no master has this port",
+    ))?;
+    Ok(host.trim_matches(['[', ']']).to_owned())
 }
 
 fn to_cmd(command: &Command<'_>) -> Cmd {

@@ -73,7 +73,10 @@ fn master(range: Value) -> Option<(Address, u16)> {
     };
     let slot = u16::try_from(slot).ok().filter(|slot| *slot < SLOTS)?;
     let mut master = range.nth(1)?.into_array()?.into_iter();
-    let host = master.next()?.into_text().filter(|host| !host.is_empty())?;
+    let host = match master.next()? {
+        Value::Nil => String::new(),
+        host => host.into_text()?,
+    };
     let Value::Int(port) = master.next()? else {
         return None;
     };

@@ -57,6 +57,9 @@ impl<'a> Command<'a> {
     }
 
     /// The host and port of the server that gets the command, if it is for one server of a cluster.
+    ///
+    /// The host is empty if the cluster reports none. The command is then for the master that the
+    /// client library knows under this port.
     #[must_use]
     pub const fn server(&self) -> Option<(&'a str, u16)> {
         self.server

@@ -51,7 +51,7 @@ pub enum ServerAddress {
 /// The address of a server, as a cluster or a sentinel reports it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Address {
-    /// The name or IP address.
+    /// The name or IP address. In a cluster, an empty host means the host that has answered.
     pub host: String,
     /// The port.
     pub port: u16,

@@ -111,3 +111,10 @@ fn a_quarantine_replaces_persistence_for_the_strict_setting() {
     assert!(waiting.stderr.contains("is in quarantine"), "{waiting:?}");
     assert_eq!([rejected.code, waiting.code], [Some(3); 2]);
 }
+
+#[test]
+fn a_cluster_of_one_server_works() {
+    let cluster = Cluster::with(1, &Options::new()).unwrap();
+    let url = format!("redis-cluster://127.0.0.1:{}", cluster[0].port());
+    assert_commands_work(&url, &[]);
+}

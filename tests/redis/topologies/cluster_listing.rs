@@ -453,3 +453,37 @@ const RULES: [&str; 8] = [
     "after_a_reset_the_old_token_is_refused",
     "a_reset_notifies_subscribers",
 ];
+
+each_adapter!(
+    #[ignore = "cluster"]
+    masters_that_report_no_host_are_checked_and_listed
+);
+async fn masters_that_report_no_host_are_checked_and_listed(adapter: Adapter) {
+    let options = Options::new().args(["--cluster-preferred-endpoint-type", "unknown-endpoint"]);
+    let cluster = Cluster::with(3, &options).unwrap();
+    for (name, value) in [("maxmemory", "1gb"), ("maxmemory-policy", "volatile-lru")] {
+        cluster[2]
+            .cmd::<()>(&["CONFIG", "SET", name, value])
+            .unwrap();
+    }
+    let node = adapter.cluster([cluster[0].url()]);
+    let held = hold(&node, 30).await;
+    assert_eq!(list(&node, None).await.unwrap().0, held);
+    assert!(node.info().may_evict());
+}
+
+/// The server reports an empty host. `fred` would connect to that, so it needs an announced one.
+#[tokio::test]
+#[ignore = "cluster"]
+async fn a_cluster_of_one_server_is_listed() {
+    let announced = Options::new().args(["--cluster-announce-ip", "127.0.0.1"]);
+    for (adapter, options) in [
+        (Adapter::REDIS_RS, Options::new()),
+        (Adapter::FRED, announced),
+    ] {
+        let cluster = Cluster::with(1, &options).unwrap();
+        let node = adapter.cluster(cluster.urls());
+        let held = hold(&node, 3).await;
+        assert_eq!(list(&node, None).await.unwrap().0, held);
+    }
+}
