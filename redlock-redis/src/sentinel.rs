@@ -1,5 +1,7 @@
 //! A master that is found through sentinels: [`Sentinels`].
 
+mod member;
+
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
@@ -11,11 +13,9 @@ use futures::{
 use redlock_core::FailureKind;
 use tokio::time::{sleep, timeout};
 
+use self::member::Sentinel;
 use crate::{
-    client::{
-        Connection, Connector, FromUrl, Opened, SharedConnector, Subscriber, SubscriberEvent,
-    },
-    command::{Command, Value},
+    client::{Connection, Connector, FromUrl, Opened, SharedConnector, Subscriber},
     error::ClientError,
     node::Node,
     node_url::{NodeUrl, SentinelUrl},
@@ -94,11 +94,14 @@ impl<C: FromUrl> Node<C> {
 ///
 /// The client libraries have sentinel code of their own, but they keep using a former master while
 /// it answers.
+///
+/// It keeps two connections to each sentinel: one for queries, and one that reports failovers.
+/// Clones share them.
 #[derive(Clone, derive_more::Debug)]
 #[debug("Sentinels({name})")]
 pub struct Sentinels<C> {
     name: String,
-    sentinels: Vec<SharedConnector<C>>,
+    sentinels: Arc<[Sentinel<C>]>,
     master_at: Arc<MasterAt<C>>,
 }
 
@@ -112,9 +115,10 @@ impl<C: Connection> Sentinels<C> {
         sentinels: Vec<SharedConnector<C>>,
         master_at: impl Fn(&str, u16) -> Result<SharedConnector<C>, UrlError> + Send + Sync + 'static,
     ) -> Self {
+        let sentinel = |connector| Sentinel::new(connector, name);
         Self {
             name: name.to_owned(),
-            sentinels,
+            sentinels: sentinels.into_iter().map(sentinel).collect(),
             master_at: Arc::new(master_at),
         }
     }
@@ -176,8 +180,10 @@ impl<C: Connection> Sentinels<C> {
     ///
     /// One sentinel is not enough: it may hang, or be partitioned and still report the old master.
     async fn find(&self, limit: Duration) -> Result<Address, ClientError> {
-        let ask = |sentinel| timeout(limit, self.ask(sentinel, limit));
-        let mut asked: FuturesUnordered<_> = self.sentinels.iter().map(ask).collect();
+        let mut asked = FuturesUnordered::new();
+        for sentinel in self.sentinels.iter() {
+            asked.push(timeout(limit, sentinel.master(limit)));
+        }
         let mut votes: HashMap<Option<Address>, usize> = HashMap::new();
         let mut answers = 0;
         let mut first_failure = None;
@@ -191,6 +197,7 @@ impl<C: Connection> Sentinels<C> {
                         break;
                     }
                 }
+                Ok(Err(error)) if error.kind() == FailureKind::TimedOut => {}
                 Ok(Err(error)) => first_failure = first_failure.or(Some(error)),
                 Err(_timed_out) => {}
             }
@@ -199,7 +206,6 @@ impl<C: Connection> Sentinels<C> {
         if answers == 0
             && let Some(error) = first_failure
         {
-            let error = error.of_connecting(&"a sentinel".into(), None);
             let reason = format!("none of its sentinels has answered: {error}");
             return Err(ClientError::new(FailureKind::Unreachable, reason));
         }
@@ -218,30 +224,6 @@ impl<C: Connection> Sentinels<C> {
         Err(ClientError::new(kind, reason))
     }
 
-    /// Asks one sentinel for the master's address. Returns `None` if it does not monitor that
-    /// master.
-    async fn ask(
-        &self,
-        sentinel: &SharedConnector<C>,
-        limit: Duration,
-    ) -> Result<Option<Address>, ClientError> {
-        let opened = sentinel.connect(limit).await;
-        let opened = opened.map_err(|error| error.without(sentinel.password()))?;
-        let question = Command::new("SENTINEL")
-            .arg("GET-MASTER-ADDR-BY-NAME")
-            .arg(&*self.name);
-        let answer = opened.connection.send(&question).await?;
-        let Value::Array(address) = answer else {
-            return Ok(None);
-        };
-        let mut parts = address.into_iter().map(Value::into_text);
-        let (Some(Some(host)), Some(Some(port))) = (parts.next(), parts.next()) else {
-            return Err(ClientError::unexpected_answer());
-        };
-        let port = port.parse().map_err(|_| ClientError::unexpected_answer())?;
-        Ok(Some(Address { host, port }))
-    }
-
     /// Completes when a majority of the responding sentinels reports a different master.
     ///
     /// An old master can keep granting locks for seconds after a failover, so only the sentinels
@@ -254,15 +236,9 @@ impl<C: Connection> Sentinels<C> {
         future::select_all(watched).await;
     }
 
-    async fn watch(&self, sentinel: &SharedConnector<C>, master: &Address, limit: Duration) {
-        let channel = ["+switch-master".to_owned()];
+    async fn watch(&self, sentinel: &Sentinel<C>, master: &Address, limit: Duration) {
         loop {
-            let subscribed = timeout(limit, async {
-                let mut subscriber = sentinel.subscriber(limit).await?.connection;
-                subscriber.subscribe(&channel).await?;
-                Ok::<_, ClientError>(subscriber)
-            });
-            if let Ok(Ok(mut subscriber)) = subscribed.await {
+            if let Ok(mut failovers) = sentinel.failovers(limit).await {
                 loop {
                     // Check before the first message too, in case a failover preceded the
                     // subscription.
@@ -270,9 +246,9 @@ impl<C: Connection> Sentinels<C> {
                         return;
                     }
                     // Check again periodically even without a message, in case this sentinel hangs.
-                    let event = timeout(WATCH_INTERVAL, subscriber.next());
+                    let event = timeout(WATCH_INTERVAL, failovers.changed());
                     let (event, ()) = future::join(event, sleep(SHORTEST_INTERVAL)).await;
-                    if let Ok(SubscriberEvent::Closed) = event {
+                    if let Ok(Err(_closed)) = event {
                         break;
                     }
                 }
@@ -306,9 +282,7 @@ impl<C: Connection> Connector<C> for Sentinels<C> {
     }
 
     fn can_subscribe(&self) -> bool {
-        self.sentinels
-            .iter()
-            .all(|sentinel| sentinel.can_subscribe())
+        self.sentinels.iter().all(Sentinel::can_subscribe)
     }
 }
 
@@ -349,6 +323,7 @@ mod tests {
 
     use self::FakeSentinel::{Dead, Healthy, Hung};
     use super::*;
+    use crate::{Command, SubscriberEvent, Value};
 
     /// Publishes a message every millisecond, and counts the queries.
     #[derive(Clone, Default)]
@@ -482,6 +457,62 @@ mod tests {
         for (connect_timeout, expected) in [(1, 500), (3, 1_000), (60, 2_000)] {
             let took = time_to_connect(&sentinels, Duration::from_secs(connect_timeout)).await;
             assert_eq!(took, Duration::from_millis(expected));
+        }
+    }
+
+    /// A sentinel whose first connection answers only once. It counts its connections.
+    #[derive(Clone)]
+    struct FailingOnce {
+        afterwards: FakeSentinel,
+        connections: Arc<AtomicU32>,
+        queries: Arc<AtomicU32>,
+    }
+
+    #[async_trait]
+    impl Connector<Self> for FailingOnce {
+        fn label(&self) -> String {
+            "sentinel".to_owned()
+        }
+
+        async fn connect(&self, _: Duration) -> Result<Opened<Self>, ClientError> {
+            let is_first = self.connections.fetch_add(1, Ordering::Relaxed) == 0;
+            Ok(Opened::new(Self {
+                afterwards: if is_first { self.afterwards } else { Healthy },
+                ..self.clone()
+            }))
+        }
+    }
+
+    impl Connection for FailingOnce {
+        async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {
+            match (
+                self.queries.fetch_add(1, Ordering::Relaxed),
+                self.afterwards,
+            ) {
+                (0, _) | (_, Healthy) => FloodingSentinel::default().send(command).await,
+                (_, Hung) => future::pending().await,
+                (_, Dead) => Err(ClientError::closed("reset")),
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_is_kept_until_it_ends_or_hangs() {
+        for (afterwards, failures, connections) in [(Healthy, 0, 1), (Dead, 0, 2), (Hung, 1, 2)] {
+            let sentinel = FailingOnce {
+                afterwards,
+                connections: Arc::default(),
+                queries: Arc::default(),
+            };
+            let no_master = |_: &str, _| Err(UrlProblem::Host.into());
+            let sentinels = Sentinels::new("main", vec![Arc::new(sentinel.clone())], no_master);
+            let mut failed = 0;
+            for _ in 0..5 {
+                failed += u32::from(sentinels.find(SHORTEST_TIMEOUT).await.is_err());
+                sleep(PAUSE).await;
+            }
+            assert!(failed <= failures, "{failed} lookups failed");
+            assert_eq!(sentinel.connections.load(Ordering::Relaxed), connections);
         }
     }
 }

@@ -152,17 +152,49 @@ async fn dropping_the_node_closes_its_connections_to_sentinels(adapter: Adapter)
     let mut deployment = Sentinel::start(0, 1).unwrap();
     let node = adapter.sentinel(&deployment);
     let sentinel = &deployment.sentinels()[0];
-    let listeners = || -> usize {
-        let clients: String = sentinel.cmd(&["CLIENT", "LIST"]).unwrap();
-        clients
-            .lines()
-            .filter(|line| !line.contains(" sub=0 "))
-            .count()
-    };
+    let clients = || -> String { sentinel.cmd(&["CLIENT", "LIST"]).unwrap() };
+    let count = |field| clients().matches(field).count();
+    let connections = || [count("cmd=sentinel"), count(" sub=1 ")];
     until(PATIENCE, || votes(&node)).await;
-    until(PATIENCE, async || listeners() == 1).await;
+    until(PATIENCE, async || connections() == [1, 1]).await;
     drop(node);
-    until(PATIENCE, async || listeners() == 0).await;
+    until(PATIENCE, async || connections() == [0, 0]).await;
+}
+
+each_adapter!(waiters_open_no_further_connections_to_sentinels);
+async fn waiters_open_no_further_connections_to_sentinels(adapter: Adapter) {
+    let mut deployment = Sentinel::start(0, 1).unwrap();
+    let node = adapter.sentinel(&deployment);
+    let sentinel = &deployment.sentinels()[0];
+    // The number of connections since the start, without those that this test has opened.
+    let mut own = 0;
+    let mut opened = || {
+        own += 1;
+        sentinel.cmd::<u64>(&["CLIENT", "ID"]).unwrap() - own
+    };
+    let before = opened();
+    until(PATIENCE, || votes(&node)).await;
+    for _ in 0..3 {
+        drop(subscribe_with_retries(&node, "r").await);
+        // The node closes its unused subscription to the master in this time.
+        tokio::time::sleep(Duration::from_millis(700)).await;
+    }
+    let opened = opened() - before;
+    assert!(opened <= 2, "{opened} connections");
+}
+
+each_adapter!(a_new_runtime_gets_new_connections_to_sentinels);
+async fn a_new_runtime_gets_new_connections_to_sentinels(adapter: Adapter) {
+    let deployment = Sentinel::start(0, 1).unwrap();
+    let node = adapter.sentinel(&deployment);
+    for _ in 0..2 {
+        let node = node.clone();
+        let checked = spawn_blocking(move || {
+            let runtime = tokio::runtime::Runtime::new().unwrap();
+            runtime.block_on(node.check())
+        });
+        checked.await.unwrap().unwrap();
+    }
 }
 
 each_adapter!(

@@ -1,0 +1,174 @@
+//! The connections to one sentinel: [`Sentinel`].
+
+use std::{sync::Arc, time::Duration};
+
+use futures::{
+    StreamExt,
+    channel::{mpsc, oneshot},
+};
+use redlock_core::{FailureKind, NodeError};
+use tokio::sync::watch;
+
+use crate::{
+    client::{Connection, SharedConnector, SubscriberEvent},
+    command::{Command, Value},
+    error::{ClientError, within},
+    slot::{Provider, Slot},
+    url::Address,
+};
+
+/// One sentinel, with a connection for queries and a subscription to its failovers.
+///
+/// Each is opened when it is first needed, and stays open until it fails or this is dropped.
+pub(super) struct Sentinel<C> {
+    connector: SharedConnector<C>,
+    master_name: Arc<str>,
+    queries: Slot<mpsc::UnboundedSender<Caller>>,
+    failovers: Slot<watch::Receiver<()>>,
+}
+
+/// The address of the master, or `None` if the sentinel does not monitor it.
+type Answer = Result<Option<Address>, NodeError>;
+
+type Caller = oneshot::Sender<Answer>;
+
+impl<C: Connection> Sentinel<C> {
+    pub(super) fn new(connector: SharedConnector<C>, master_name: &str) -> Self {
+        Self {
+            connector,
+            master_name: master_name.into(),
+            queries: Slot::default(),
+            failovers: Slot::default(),
+        }
+    }
+
+    pub(super) fn can_subscribe(&self) -> bool {
+        self.connector.can_subscribe()
+    }
+
+    /// Asks for the address of the master. `limit` applies to connecting, and to each query.
+    pub(super) async fn master(&self, limit: Duration) -> Answer {
+        let start = |slot| {
+            let name = Arc::clone(&self.master_name);
+            serve_queries(Arc::clone(&self.connector), name, limit, slot)
+        };
+        let label = LABEL.into();
+        let mut failure = NodeError::new(LABEL, FailureKind::Closed);
+        // The connection may have ended since its last use. The second query gets a new one.
+        for _ in 0..2 {
+            let queries = self.queries.get(&label, limit, start).await?;
+            let (caller, answer) = oneshot::channel();
+            // If the task has ended, this drops `caller`, which cancels `answer`.
+            let _ = queries.unbounded_send(caller);
+            match answer.await {
+                Ok(Ok(master)) => return Ok(master),
+                Ok(Err(error)) => failure = error,
+                Err(oneshot::Canceled) => {}
+            }
+        }
+        Err(failure)
+    }
+
+    /// Returns a receiver that changes with each later failover, and closes with the subscription.
+    pub(super) async fn failovers(
+        &self,
+        limit: Duration,
+    ) -> Result<watch::Receiver<()>, NodeError> {
+        let start = |slot| report_failovers(Arc::clone(&self.connector), limit, slot);
+        let mut failovers = self.failovers.get(&LABEL.into(), limit, start).await?;
+        failovers.mark_unchanged();
+        Ok(failovers)
+    }
+}
+
+/// Connects, and answers callers until a query fails or the connection is no longer needed.
+///
+/// Callers stop waiting once a majority has answered, so only this task can detect that a
+/// connection hangs.
+async fn serve_queries<C: Connection>(
+    connector: SharedConnector<C>,
+    master_name: Arc<str>,
+    limit: Duration,
+    slot: Provider<mpsc::UnboundedSender<Caller>>,
+) {
+    let describe = |error: ClientError| error.of_connecting(&LABEL.into(), connector.password());
+    let mut opened = match within(limit, connector.connect(limit)).await {
+        Ok(opened) => opened,
+        Err(error) => return slot.fail(describe(error)),
+    };
+    let (sender, callers) = mpsc::unbounded();
+    let mut batches = callers.ready_chunks(CALLERS_PER_QUERY);
+    slot.ready(sender);
+    loop {
+        let callers = tokio::select! {
+            Some(callers) = batches.next() => callers,
+            () = &mut opened.ended => break,
+            () = slot.unused() => break,
+        };
+        match within(limit, query(&opened.connection, &master_name)).await {
+            Ok(master) => reply(callers, &Ok(master)),
+            Err(error) => {
+                // Leave the slot first, so that the next query gets a new connection.
+                drop(slot);
+                return reply(callers, &Err(describe(error)));
+            }
+        }
+    }
+    // The same applies to callers that are still queued.
+    drop(slot);
+}
+
+fn reply(callers: Vec<Caller>, answer: &Answer) {
+    for caller in callers {
+        let _ = caller.send(answer.clone());
+    }
+}
+
+async fn query(connection: &impl Connection, name: &str) -> Result<Option<Address>, ClientError> {
+    let command = Command::new("SENTINEL")
+        .arg("GET-MASTER-ADDR-BY-NAME")
+        .arg(name);
+    let Value::Array(address) = connection.send(&command).await? else {
+        return Ok(None);
+    };
+    let mut parts = address.into_iter().map(Value::into_text);
+    let (Some(Some(host)), Some(Some(port))) = (parts.next(), parts.next()) else {
+        return Err(ClientError::unexpected_answer());
+    };
+    let port = port.parse().map_err(|_| ClientError::unexpected_answer())?;
+    Ok(Some(Address { host, port }))
+}
+
+/// Subscribes, and reports each message until the connection ends or is no longer needed.
+async fn report_failovers<C: Connection>(
+    connector: SharedConnector<C>,
+    limit: Duration,
+    slot: Provider<watch::Receiver<()>>,
+) {
+    let subscribed = within(limit, async {
+        let mut subscriber = connector.subscriber(limit).await?.connection;
+        subscriber.subscribe(&["+switch-master".to_owned()]).await?;
+        Ok(subscriber)
+    });
+    let mut subscriber = match subscribed.await {
+        Ok(subscriber) => subscriber,
+        Err(error) => return slot.fail(error.of_connecting(&LABEL.into(), connector.password())),
+    };
+    let (failovers, receiver) = watch::channel(());
+    slot.ready(receiver);
+    loop {
+        tokio::select! {
+            event = subscriber.next() => match event {
+                SubscriberEvent::Closed => return,
+                _ => failovers.send_replace(()),
+            },
+            () = slot.unused() => return,
+        }
+    }
+}
+
+/// The name of a sentinel in errors.
+const LABEL: &str = "a sentinel";
+
+/// Callers that are waiting when a query is sent share its answer.
+const CALLERS_PER_QUERY: usize = 64;
