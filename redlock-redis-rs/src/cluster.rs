@@ -1,11 +1,17 @@
 //! Nodes that open their own connections to a cluster.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures::{FutureExt, future::select_ok};
-use redis::{Client, cluster::ClusterClient};
-use redlock_core::{FailureKind, async_trait};
-use redlock_redis::{ClientError, Connector, Opened, Subscriber, within};
+use redis::{
+    Client,
+    cluster::{ClusterClient, ClusterConfig},
+};
+use redlock_core::{ConfigError, FailureKind, async_trait};
+use redlock_redis::{
+    ClientError, Connector, IntoConnector, Opened, SharedConnector, Subscriber, numbered_label,
+    within,
+};
 
 use crate::{
     connection::{RedisConnection, client_error},
@@ -14,7 +20,36 @@ use crate::{
     subscriber::RedisSubscriber,
 };
 
-/// Connects to a cluster.
+impl IntoConnector<RedisConnection> for ClusterClient {
+    fn into_connector(self) -> Result<SharedConnector<RedisConnection>, ConfigError> {
+        Ok(Arc::new(ClientConnector(self)))
+    }
+}
+
+/// Connects to a cluster with the program's client, which reveals neither its addresses nor its
+/// login.
+struct ClientConnector(ClusterClient);
+
+#[async_trait]
+impl Connector<RedisConnection> for ClientConnector {
+    fn label(&self) -> String {
+        numbered_label("cluster")
+    }
+
+    async fn connect(&self, timeout: Duration) -> Result<Opened<RedisConnection>, ClientError> {
+        // A server may repeat the password in its error. It is unknown here, so it could not be
+        // removed from the library's message.
+        let reason = "the cluster client could not connect: check its addresses and its login";
+        let opened = open(&self.0, timeout).await;
+        opened.map_err(|_| ClientError::not_sent(FailureKind::Unreachable, reason))
+    }
+
+    fn is_cluster(&self) -> bool {
+        true
+    }
+}
+
+/// Connects to the cluster at a URL.
 pub(crate) struct ClusterConnector {
     /// Some servers of the cluster. There is at least one.
     pub(crate) servers: Vec<Client>,
@@ -40,12 +75,6 @@ impl Connector<RedisConnection> for ClusterConnector {
             .retries(RETRIES)
             .min_retry_wait(1)
             .max_retry_wait(10)
-            // Use only part of the timeout, so that there is time to try other servers if one
-            // hangs.
-            .connection_timeout(timeout / 4)
-            // Without this limit, one hanging server would block all commands during master
-            // discovery.
-            .response_timeout(timeout)
             .tcp_settings(self.servers[0].get_connection_info().tcp_settings().clone());
         if let Some(provider) = &self.provider {
             builder = builder.set_credentials_provider(provider.clone());
@@ -55,8 +84,8 @@ impl Connector<RedisConnection> for ClusterConnector {
             builder = builder.certs(certificates.clone());
         }
         let client = builder.build().map_err(client_error)?;
-        let error = match client.get_async_connection().await {
-            Ok(connection) => return Ok(Opened::new(RedisConnection::of_cluster(connection))),
+        let error = match open(&client, timeout).await {
+            Ok(opened) => return Ok(opened),
             Err(error) => client_error(error),
         };
         // The cluster client reports a rejected login as an I/O error. A connection to one server
@@ -101,6 +130,19 @@ impl Connector<RedisConnection> for ClusterConnector {
             .redis_settings()
             .password()
     }
+}
+
+async fn open(
+    client: &ClusterClient,
+    timeout: Duration,
+) -> redis::RedisResult<Opened<RedisConnection>> {
+    let config = ClusterConfig::new()
+        // Use only part of the timeout, so that there is time to try other servers if one hangs.
+        .set_connection_timeout(timeout / 4)
+        // Without this limit, one hanging server would block all commands during master discovery.
+        .set_response_timeout(timeout);
+    let connection = client.get_async_connection_with_config(config).await?;
+    Ok(Opened::new(RedisConnection::of_cluster(connection)))
 }
 
 /// Enough for a `MOVED` and an `ASK`. After that, the lock's own retry policy applies.

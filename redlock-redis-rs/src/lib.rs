@@ -24,8 +24,8 @@
 //! * `tls-ring`, `tls-aws-lc`: the same, and one of these providers
 //! * `deadpool`: [`RedisNode`] accepts a pool of `deadpool-redis`
 //! * `sentinel`: `redis-sentinel://` URLs, for the current master of a name
-//! * `cluster`: a cluster that counts as one node, from a `redis-cluster://` URL or a
-//!   `ClusterConnection`
+//! * `cluster`: a cluster that counts as one node, from a `redis-cluster://` URL, a
+//!   `ClusterClient` or a `ClusterConnection`
 //! * `python-redis-lock`: `PythonLockNode`, which shares its locks with that Python package
 //!
 //! A failover can lose locks. Read the documentation of `RedisNode::sentinel` or
@@ -100,6 +100,7 @@ pub use self::{config::RedisConfig, connection::RedisConnection};
 /// |---|---|---|
 /// | [`RedisConfig`] | its own, with changing credentials or certificates | are notified |
 /// | [`redis::Client`] | its own, with the client's login and TLS settings | are notified |
+/// | `ClusterClient` (feature `cluster`) | its own, with the client's login, TLS and retries | poll |
 /// | `deadpool_redis::Pool` (feature `deadpool`) | its own, from the pool's manager | poll |
 /// | [`ConnectionManager`](redis::aio::ConnectionManager) | borrowed | poll |
 /// | [`MultiplexedConnection`](redis::aio::MultiplexedConnection), which never reconnects | borrowed | poll |

@@ -231,3 +231,36 @@ async fn a_server_without_cluster_support_is_rejected() {
             .contains("at least one")
     );
 }
+
+#[tokio::test]
+#[ignore = "cluster"]
+async fn a_cluster_client_locks_on_all_masters() {
+    let cluster = Cluster::start().unwrap();
+    let client = ClusterClient::new(cluster.urls()).unwrap();
+    let node = patient(RedisNode::new(client).unwrap());
+    for place in 0..cluster.len() {
+        assert!(votes_on(&node, &name_on(&cluster, place)).await);
+    }
+    let listener = redis::Client::open(cluster[0].url()).unwrap();
+    let node = node.subscribe_with(listener).unwrap();
+    let name = resource("r");
+    let mut notifications = node.subscribe(&name).await.unwrap();
+    node.notify(&name).await.unwrap();
+    timeout(PATIENCE, notifications.next())
+        .await
+        .unwrap()
+        .unwrap();
+}
+
+#[tokio::test]
+async fn the_error_of_a_cluster_client_contains_no_password() {
+    let server = Server::start().unwrap();
+    let url = format!("redis://:hunter2@127.0.0.1:{}", server.port());
+    let node = patient(RedisNode::new(ClusterClient::new([url]).unwrap()).unwrap());
+    let error = node.check().await.unwrap_err();
+    let shown = format!("{error} {error:?} {node:?}");
+    assert!(
+        shown.contains("login") && !shown.contains("hunter2"),
+        "{shown}"
+    );
+}
