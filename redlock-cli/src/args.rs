@@ -34,11 +34,12 @@ pub(crate) struct Common {
     /// `table=NAME`, and `pgbouncer=true` behind a pooler.
     ///
     /// Other users of this machine can see the command line. A URL with a password belongs in
-    /// REDLOCK_NODES. There, write a space or comma in a password as %20 or %2C.
+    /// REDLOCK_NODES. There, write a space in a password as %20. A comma separates nodes only
+    /// before a scheme, so `postgres://a,b/shop` is one node.
     #[arg(long = "node", value_name = "URL", global = true)]
     pub(crate) nodes: Vec<String>,
-    /// How long a node may take to connect and answer. The default is 1s, or a quarter of the TTL
-    /// if that is less
+    /// How long a node may take to answer. The default is 1s, or a quarter of the TTL if that is
+    /// less. Connecting may take another 3s, or this long if that is more
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, global = true)]
     pub(crate) timeout: Option<Duration>,
     /// A prefix for all keys, such as app:. Programs that share the locks need the same one

@@ -39,7 +39,9 @@ pub(crate) fn configs(common: &Common) -> Result<Vec<NodeConfig>, Outcome> {
 /// Returns a node without a quarantine and without the strict setting.
 pub(crate) fn redis_node(config: RedisConfig, timeout: Duration) -> Result<RedisNode, Outcome> {
     let node = RedisNode::new(config).map_err(Outcome::usage)?;
-    Ok(node.connect_timeout(timeout).response_timeout(timeout))
+    Ok(node
+        .connect_timeout(connect_timeout(timeout))
+        .response_timeout(timeout))
 }
 
 /// Applies `--quarantine` and `--strict` to a Redis node.
@@ -60,7 +62,9 @@ pub(crate) fn postgres_node(
     config: PostgresConfig,
     timeout: Duration,
 ) -> Result<PostgresNode, Outcome> {
-    let config = config.connect_timeout(timeout).response_timeout(timeout);
+    let config = config
+        .connect_timeout(connect_timeout(timeout))
+        .response_timeout(timeout);
     PostgresNode::new(config).map_err(Outcome::usage)
 }
 
@@ -103,6 +107,11 @@ pub(crate) fn timeout(common: &Common, ttl: Duration) -> Duration {
     common
         .timeout
         .unwrap_or_else(|| MAX_DEFAULT_TIMEOUT.min(ttl / 4))
+}
+
+/// How long a node may take to connect, if it may take `timeout` to answer.
+pub(crate) fn connect_timeout(timeout: Duration) -> Duration {
+    timeout.max(MIN_CONNECT_TIMEOUT)
 }
 
 /// Waits for nodes that are slower than the majority, but no longer than [`TIME_FOR_SLOW_NODES`].
@@ -191,20 +200,42 @@ fn read_pem(path: &Path) -> Result<Vec<u8>, Outcome> {
     }
 }
 
+/// Splits at whitespace, and at each comma before a scheme. Other commas are part of a URL, as in
+/// `postgres://a,b/shop`.
 fn split(text: &str) -> Vec<String> {
-    let parts = text.split(|c: char| c == ',' || c.is_whitespace());
-    parts
-        .filter(|part| !part.is_empty())
+    let mut urls = Vec::new();
+    for word in text.split_whitespace() {
+        let mut start = 0;
+        for (comma, _) in word.match_indices(',') {
+            if starts_with_scheme(&word[comma + 1..]) {
+                urls.push(&word[start..comma]);
+                start = comma + 1;
+            }
+        }
+        urls.push(&word[start..]);
+    }
+    urls.into_iter()
+        .map(|url| url.trim_end_matches(','))
+        .filter(|url| !url.is_empty())
         .map(Into::into)
         .collect()
+}
+
+fn starts_with_scheme(text: &str) -> bool {
+    let is_in_scheme = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '-' | '.');
+    text.starts_with(|c: char| c.is_ascii_alphabetic())
+        && text.trim_start_matches(is_in_scheme).starts_with("://")
 }
 
 /// The TTL that `unlock` assumes, since it does not know the real one. The value hardly matters: it
 /// only limits release retries, and the program exits before that limit.
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
 
-/// The upper bound of the default node timeout, enough for a TLS connection to another continent.
+/// The upper bound of the default node timeout, enough for an answer from another continent.
 const MAX_DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The library's default. Connecting takes several round trips: TCP, TLS, login and the checks.
+const MIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long to wait for slow nodes before exiting, enough to connect within one continent.
 pub(crate) const TIME_FOR_SLOW_NODES: Duration = Duration::from_millis(200);
@@ -216,6 +247,18 @@ mod tests {
     #[test]
     fn urls_are_separated_by_spaces_or_commas() {
         assert_eq!(split(" a, b\nc,,"), ["a", "b", "c"]);
-        assert!(split(" \n").is_empty());
+        assert_eq!(
+            split(",redis://a,redis-cluster://b,,redis+unix:///c"),
+            ["redis://a", "redis-cluster://b", "redis+unix:///c"]
+        );
+        assert!(split(" ,\n").is_empty());
+    }
+
+    #[test]
+    fn a_comma_without_a_scheme_is_part_of_the_url() {
+        assert_eq!(
+            split("postgres://a,b/shop,redis://:x,y@c,redis://d"),
+            ["postgres://a,b/shop", "redis://:x,y@c", "redis://d"]
+        );
     }
 }

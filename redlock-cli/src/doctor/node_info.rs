@@ -20,7 +20,7 @@ use redlocks::{
 };
 use serde_json::{Value, json};
 
-use crate::{duration::display, finding::Kind};
+use crate::{duration::display, finding::Kind, nodes::connect_timeout};
 
 /// What `doctor` has found out about a node, or about one master of a cluster.
 #[derive(Clone, Debug, Default)]
@@ -148,7 +148,8 @@ impl NodeInfo {
         let label = self.label.as_str().into();
         let describe =
             |error: ClientError| error.of_connecting(&label, client.password()).to_string();
-        let opened = within(timeout, client.connect(timeout)).await;
+        let limit = connect_timeout(timeout);
+        let opened = within(limit, client.connect(limit)).await;
         // Prefer the error from `node.check()`, which has more details.
         let opened = opened.map_err(|second| error.unwrap_or_else(|| describe(second)))?;
         let answered = if client.is_cluster() {

@@ -79,3 +79,16 @@ fn no_command_waits_for_a_name_lookup_that_hangs() {
         assert_eq!(code, Some(0), "{args:?} {stderr}");
     }
 }
+
+/// A slow machine only lengthens the command, so it cannot fail this test.
+#[test]
+fn connecting_may_take_three_seconds_despite_a_shorter_timeout() {
+    let cli = TestCli::start();
+    for server in cli.servers.iter() {
+        server.stop();
+    }
+    let start = Instant::now();
+    let output = cli.run(&["status", "a", "--timeout", "100ms"]);
+    assert_eq!(output.code, Some(3), "{output:?}");
+    assert!(start.elapsed() >= Duration::from_secs(3), "{output:?}");
+}

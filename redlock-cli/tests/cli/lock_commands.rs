@@ -224,9 +224,10 @@ fn without_a_majority_of_nodes_the_exit_code_is_3() {
 #[test]
 fn a_hanging_node_is_awaited_only_until_the_timeout() {
     let cli = TestCli::start();
-    cli.stop_servers();
-    let output = cli.run(&["lock", "a", "10s", "--timeout", "123ms"]);
-    cli.continue_servers();
+    let silent = FakeServer::start(&cli.servers[0]).unwrap();
+    silent.answer("SET", Answer::Silence);
+    let mut command = redlock(&["lock", "a", "10s", "--timeout", "123ms"]);
+    let output = CommandOutput::new(command.env("REDLOCK_NODES", silent.url()).output().unwrap());
     assert_eq!(output.code, Some(3), "{output:?}");
     assert!(
         output.stderr.contains("timed out after 123 ms"),
