@@ -2,6 +2,7 @@
 
 mod blocking;
 mod caching;
+mod contested;
 mod fences;
 mod history;
 mod holding;

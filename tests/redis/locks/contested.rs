@@ -1,0 +1,54 @@
+//! A lock that only two of three servers have granted, while another client waits for it.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use redlocks::ReleaseOutcome;
+use redlocks_tests::server::{Server, Servers};
+use tokio::time::sleep;
+
+use super::{
+    libraries::Libraries,
+    support::{LONG, wait_for_renewals, wait_until},
+};
+
+/// So long that the server dies well before the first renewal.
+const TTL: Duration = Duration::from_secs(20);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_contested_lock_survives_the_death_of_any_one_of_three_servers() {
+    join_all([0, 1, 2].map(survives_the_death_of)).await;
+}
+
+async fn survives_the_death_of(victim: usize) {
+    let mut servers = Servers::start(3).unwrap();
+    let client = || {
+        let builder = Libraries::RedisRs.builder(servers.urls());
+        builder.ttl(TTL).node_timeout(TTL / 5).build().unwrap()
+    };
+    let holder = client();
+    let other = client();
+
+    // The last server has the key of a rival, whose attempt fails and is then released.
+    let rival = ["SET", "r", "rival", "PX", "600000"];
+    servers[2].cmd::<()>(&rival).unwrap();
+    let guard = holder.lock("r").await.unwrap();
+    let second_after_grant = sleep(Duration::from_secs(1));
+    let waiter = tokio::spawn(async move { other.lock("r").timeout(2 * LONG).await });
+    let has_waiter = |server: &Server| {
+        server
+            .cmd::<bool>(&["EXISTS", "redlocks:queue:{r}"])
+            .unwrap()
+    };
+    wait_until("the other client waits", || servers.iter().all(has_waiter)).await;
+    holder.settled().await;
+    servers[2].cmd::<()>(&["DEL", "r"]).unwrap();
+
+    second_after_grant.await;
+    servers[victim].kill();
+    wait_for_renewals(&guard, 2).await;
+    assert!(!waiter.is_finished(), "without server {victim}");
+    assert_eq!(guard.release().await.outcome(), ReleaseOutcome::Released);
+    waiter.await.unwrap().unwrap().release().await;
+}
