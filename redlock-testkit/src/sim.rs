@@ -8,6 +8,7 @@ mod link;
 mod mutex;
 mod network;
 mod ready_queue;
+mod service;
 mod sleep;
 mod state;
 mod subscription;

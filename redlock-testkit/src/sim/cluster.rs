@@ -3,9 +3,13 @@
 use std::{
     fmt,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
-use super::{SimRuntime, link::SimLink, mutex::lock, network::Network};
+use super::{
+    SimRuntime, link::SimLink, mutex::lock, network::Network, service::Service,
+    transport::Transport,
+};
 use crate::memory::MemoryNode;
 
 /// Nodes in memory behind a simulated network.
@@ -42,6 +46,7 @@ use crate::memory::MemoryNode;
 pub struct SimCluster {
     sim: SimRuntime,
     nodes: Arc<[MemoryNode]>,
+    services: Arc<[Arc<Mutex<Service>>]>,
     network: Arc<Mutex<Network>>,
 }
 
@@ -53,6 +58,7 @@ impl SimCluster {
         Self {
             sim: sim.clone(),
             nodes: (1..=nodes).map(node).collect(),
+            services: (0..nodes).map(|_| Arc::default()).collect(),
             network: Arc::default(),
         }
     }
@@ -60,6 +66,14 @@ impl SimCluster {
     /// Changes how messages travel from now on.
     pub fn network(&self, network: Network) {
         *lock(&self.network) = network;
+    }
+
+    /// Limits the rate of the nodes: from now on, each carries out one request at a time, and needs
+    /// this long for it. By default, requests take no time.
+    pub fn service_time(&self, time: Duration) {
+        for service in &*self.services {
+            lock(service).time = time;
+        }
     }
 
     /// Restarts and resumes all nodes, and sets the default [`Network`]. Links that were cut stay
@@ -75,8 +89,9 @@ impl SimCluster {
     /// A link to each node, in order, for one client.
     #[must_use]
     pub fn links(&self) -> Vec<SimLink> {
-        let link = |node: &MemoryNode| SimLink::new(&self.sim, node, &self.network);
-        self.nodes.iter().map(link).collect()
+        let link =
+            |(node, service)| SimLink::new(Transport::new(&self.sim, node, service, &self.network));
+        self.nodes.iter().zip(&*self.services).map(link).collect()
     }
 
     /// The nodes, without the network.

@@ -2,7 +2,7 @@
 
 use std::{
     fmt,
-    sync::{Arc, Mutex, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -14,9 +14,7 @@ use redlock_core::{
 };
 
 use super::{
-    SimRuntime,
     mutex::lock,
-    network::Network,
     subscription::{SimSubscription, SimSubscriptions},
     transport::{Call, Transport},
 };
@@ -33,9 +31,9 @@ pub struct SimLink {
 }
 
 impl SimLink {
-    pub(super) fn new(sim: &SimRuntime, node: &MemoryNode, network: &Arc<Mutex<Network>>) -> Self {
+    pub(super) fn new(transport: Transport) -> Self {
         Self {
-            transport: Arc::new(Transport::new(sim, node, network)),
+            transport: Arc::new(transport),
             subscriptions: Arc::default(),
         }
     }

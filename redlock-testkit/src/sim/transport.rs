@@ -12,13 +12,14 @@ use std::{
 use futures::{FutureExt, channel::oneshot, future::BoxFuture};
 use redlock_core::{Delivery, FailureKind, LockNode, Moment, NodeError, Resource};
 
-use super::{SimRuntime, mutex::lock, network::Network};
+use super::{SimRuntime, mutex::lock, network::Network, service::Service};
 use crate::{memory::MemoryNode, notifications::SinkHandle};
 
 /// Carries the messages between one client and one node.
 pub(super) struct Transport {
     pub(super) sim: SimRuntime,
     pub(super) node: MemoryNode,
+    service: Arc<Mutex<Service>>,
     network: Arc<Mutex<Network>>,
     /// When the last message of each kind arrives, for each connection.
     connections: Mutex<Vec<[Moment; 3]>>,
@@ -41,10 +42,16 @@ pub(super) type Call<A, T> = fn(MemoryNode, A) -> BoxFuture<'static, Result<T, N
 type ReplySender<T> = oneshot::Sender<Result<T, NodeError>>;
 
 impl Transport {
-    pub(super) fn new(sim: &SimRuntime, node: &MemoryNode, network: &Arc<Mutex<Network>>) -> Self {
+    pub(super) fn new(
+        sim: &SimRuntime,
+        node: &MemoryNode,
+        service: &Arc<Mutex<Service>>,
+        network: &Arc<Mutex<Network>>,
+    ) -> Self {
         Self {
             sim: sim.clone(),
             node: node.clone(),
+            service: Arc::clone(service),
             network: Arc::clone(network),
             connections: Mutex::default(),
             cut: AtomicBool::new(false),
@@ -88,8 +95,7 @@ impl Transport {
             let arguments = arguments.clone();
             // The node carries out the duplicate even if it hangs at first. The reply is not
             // needed.
-            self.sim
-                .at(arrival, move || drop(call(node, arguments).now_or_never()));
+            self.carry_out(arrival, move || drop(call(node, arguments).now_or_never()));
         }
         let reply = if random.chance(network.close_early) {
             self.fail(reply, self.node.error(FailureKind::Closed));
@@ -99,7 +105,7 @@ impl Transport {
         };
         let arrival = self.arrival(connection, MessageKind::Request);
         let link = Arc::clone(self);
-        self.sim.at(arrival, move || {
+        self.carry_out(arrival, move || {
             link.sim.remark(format_args!(
                 "  {} received {name} {arguments:?}",
                 link.node.label()
@@ -115,6 +121,20 @@ impl Transport {
                     // matters.
                     let _ = link.sim.spawn(task);
                 }
+            }
+        });
+    }
+
+    /// Runs `request` when it has arrived, and the node has finished all earlier ones.
+    fn carry_out(self: &Arc<Self>, arrival: Moment, request: impl FnOnce() + Send + 'static) {
+        let link = Arc::clone(self);
+        self.sim.at(arrival, move || {
+            let now = link.sim.now();
+            let done = lock(&link.service).accept(now);
+            if done == now {
+                request();
+            } else {
+                link.sim.at(done, request);
             }
         });
     }
