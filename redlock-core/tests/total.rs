@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proptest::{collection::vec, prelude::*, test_runner::TestCaseResult};
 use redlock_core::rules::{
-    Attempt, AttemptProgress, Drift, Extension, ExtensionStep, HeldLock, LockEnd, NodeSet, Quorum,
+    Attempt, AttemptProgress, Drift, Extension, ExtensionStep, HeldLock, LockEnd, Quorum,
     ReleaseRetry, Renewal, RoundOutcome, Timing,
 };
 use redlock_core::{Delivery, Failure, FailureKind, Fence, Moment, NodeResponse, Ttl, Vote};
@@ -101,7 +101,7 @@ enum Event {
     ExtensionAnswered(usize, NodeResponse),
     ExtensionTimedOut,
     ExtensionLate(usize, NodeResponse),
-    RestoreKey(Vec<usize>),
+    RestoreKey,
     Expire(Duration),
     Detach,
     Finish,
@@ -241,17 +241,17 @@ impl Lock {
                     *has_ended = true;
                 }
             }
-            Event::RestoreKey(nodes) => {
+            Event::RestoreKey => {
                 let confirmed = held.confirmed();
-                let missing: NodeSet = nodes.into_iter().collect();
                 if let Some((extension, ttl)) = extension
-                    && let Some(restore) = held.restore_key(extension, missing, now)
+                    && let Some(restore) = held.restore_key(extension, now)
                 {
+                    let missing = extension.responses().missing_key();
                     prop_assert!(held.is_valid(now), "restored without a lock");
                     prop_assert!(restore.ttl <= timing.key_ttl(*ttl));
                     prop_assert!(restore.nodes.difference(missing).is_empty());
                     prop_assert!(restore.nodes.difference(held.pending()).is_empty());
-                    prop_assert_eq!(held.restore_key(extension, missing, now), None);
+                    prop_assert_eq!(held.restore_key(extension, now), None);
                 }
                 prop_assert_eq!(held.confirmed(), confirmed, "a restored key is no vote");
                 prop_assert_eq!(held.valid_until(), valid_until);
@@ -304,7 +304,7 @@ fn events() -> impl Strategy<Value = Event> {
         2 => ttls().prop_map(Event::Extend),
         1 => Just(Event::TimedOut),
         1 => Just(Event::ExtensionTimedOut),
-        2 => vec(node, 0..6).prop_map(Event::RestoreKey),
+        2 => Just(Event::RestoreKey),
         1 => durations().prop_map(Event::Expire),
         1 => Just(Event::Detach),
         1 => Just(Event::Finish),

@@ -10,21 +10,25 @@ use futures::{
     future::{Either, select},
 };
 use redlock_core::{Guard, Lock, Moment, Redlock, RedlockBuilder};
-use redlock_testkit::{MemoryNode, Network, SimCluster, SimRandom, SimRuntime};
+use redlock_testkit::{MemoryNode, Network, SimCluster, SimLink, SimRandom, SimRuntime};
 
 use crate::run::ShutDownOnDrop;
 
 /// Nodes, and the processes that use them.
 pub(crate) struct Fleet {
     pub(crate) sim: SimRuntime,
-    cluster: SimCluster,
+    pub(crate) cluster: SimCluster,
     _shut_down: ShutDownOnDrop,
 }
 
 impl Fleet {
     /// Each message takes up to a tenth less than `latency`.
     pub(crate) fn new(nodes: usize, latency: Duration) -> Self {
-        let sim = SimRuntime::new(1);
+        Self::with_seed(1, nodes, latency)
+    }
+
+    pub(crate) fn with_seed(seed: u64, nodes: usize, latency: Duration) -> Self {
+        let sim = SimRuntime::new(seed);
         let cluster = SimCluster::new(&sim, nodes);
         let shortest_latency = latency * 9 / 10;
         cluster.network(Network {
@@ -47,6 +51,10 @@ impl Fleet {
     pub(crate) fn builder(&self, distance: Duration) -> RedlockBuilder {
         let links = self.cluster.links();
         links.iter().for_each(|link| link.distance(distance));
+        self.builder_on(links)
+    }
+
+    pub(crate) fn builder_on(&self, links: Vec<SimLink>) -> RedlockBuilder {
         let random = Arc::new(SimRandom::new(self.sim.random().number()));
         Redlock::builder()
             .nodes(links)

@@ -10,6 +10,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic in a test is its failure")]
 
+mod bare_majority;
+mod bursts;
 mod busy_semaphore;
 mod cancellation;
 mod expect;

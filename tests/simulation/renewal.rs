@@ -1,4 +1,5 @@
-//! A lock that renews itself is not lost while a majority answers within the node timeout.
+//! A lock that renews itself is not lost while a majority answers within the node timeout, and each
+//! of these nodes has its key or is free.
 //!
 //! Each run uses every [`Usage`] twice: alone in its process, and together with the others. Ten
 //! consecutive seeds cover round trips from nothing to a fifth of the TTL.
@@ -123,6 +124,8 @@ enum Variant {
     /// The network is fast during the first TTL, so the measured node timeout is too short at
     /// first.
     SlowsDown,
+    /// After one TTL, only a bare majority has the key, and as many of them as possible hang.
+    BareMajority,
 }
 
 impl Conditions {
@@ -142,6 +145,7 @@ impl Conditions {
             0 => Variant::RenewedEvery(longest),
             1 => Variant::RenewedEvery(random.between(ttl / 10, longest)),
             2 => Variant::SlowsDown,
+            3 => Variant::BareMajority,
             _ => Variant::Defaults,
         };
         Self {
@@ -217,7 +221,15 @@ fn run_program(sim: &SimRuntime, conditions: &Conditions, usages: &[Usage]) -> R
         .collect();
     sim.advance(ttl);
     cluster.network(conditions.network());
-    if minority_hangs {
+    if variant == Variant::BareMajority {
+        for node in &cluster.nodes()[nodes / 2 + 1..] {
+            node.crash_and_forget();
+            node.restart();
+        }
+        cluster.nodes()[..nodes / 2]
+            .iter()
+            .for_each(|node| node.hang());
+    } else if minority_hangs {
         cluster.nodes()[nodes / 2 + 1..]
             .iter()
             .for_each(|node| node.hang());

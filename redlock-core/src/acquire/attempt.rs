@@ -6,20 +6,20 @@ use scopeguard::{ScopeGuard, guard};
 use super::spec::LockSpec;
 use crate::{
     events::AcquireFailure,
-    fanout::{Fanout, LockId, NodeResult, Nodes, Place},
+    fanout::{Fanout, LockId, NodeResult, Nodes, Outage, Place},
     held::{Guard, GuardState, HeldLocks, KnownFence},
     node::{NodeError, Operation},
     outcome::{Action, Error, Report},
     rules::{
         Attempt, AttemptProgress, BlockedBy, CleanupPlan, HeldLock, LateResponse, NodeSet,
-        RoundOutcome,
+        Responses, RoundOutcome,
     },
     types::{Moment, NodeResponse},
 };
 
 /// What distinguishes the attempts of a waiter from a single one.
 #[derive(Default)]
-pub(crate) struct AttemptOptions {
+pub(crate) struct AttemptOptions<'a> {
     /// The waiter's place in the queue.
     pub(super) place: Option<Arc<Place>>,
     /// The number of split votes in a row before this attempt. If it is set, a split vote ends
@@ -27,10 +27,13 @@ pub(crate) struct AttemptOptions {
     /// meanwhile. The time for those nodes doubles with each split vote, because they may be slow
     /// and needed.
     pub(super) split_votes: Option<u32>,
+    /// The responses to the previous attempt, which can reveal a holder.
+    pub(super) previous: Option<&'a Responses>,
 }
 
 /// Makes one attempt to acquire a lock: sends a request to each node, and waits at most for the
-/// node timeout. If too few nodes are connected, it connects first.
+/// node timeout. Before that, it connects if necessary, and waits until the client has room for one
+/// more attempt.
 ///
 /// The lock is neither renewed nor reported to observers until the caller
 /// [starts](GuardState::start) it.
@@ -41,15 +44,18 @@ pub(crate) struct AttemptOptions {
 pub(super) async fn attempt(
     locks: &Arc<HeldLocks>,
     spec: &LockSpec,
-    options: AttemptOptions,
+    options: AttemptOptions<'_>,
 ) -> Result<Guard, Error> {
     let AttemptOptions {
         place,
         mut split_votes,
+        previous,
     } = options;
     let nodes = &locks.nodes;
     nodes.background.start()?;
     nodes.connect().await;
+    let slot = nodes.admit(spec.deadline).await;
+    let slot = slot.map_err(|outage| not_sent(nodes, spec, outage))?;
     let token = match &spec.token {
         Some(token) => token.clone(),
         None => nodes.random_token(spec.owner.as_ref())?,
@@ -79,12 +85,14 @@ pub(super) async fn attempt(
         fence: known_fence.map(|known| known.highest_seen),
     };
     let calls = nodes.send_from(place.clone(), nodes.quorum.all(), &lock, operation, stop_at);
+    let calls = calls.in_slot(slot.started(started, stop_at.since(started)));
     let running = RunningAttempt {
         locks,
         nodes,
         spec,
         lock,
         place,
+        previous,
         rules,
         calls,
         errors: Vec::new(),
@@ -145,6 +153,25 @@ pub(super) async fn attempt(
     Err(failure.await)
 }
 
+/// The error for an attempt that was still waiting to be sent when earlier ones timed out.
+fn not_sent(nodes: &Nodes, spec: &LockSpec, Outage(errors): Outage) -> Error {
+    let mut responses = Responses::new(nodes.quorum);
+    for (node, error) in &errors {
+        responses.record(*node, NodeResponse::Failed(error.failure()));
+    }
+    for node in responses.pending().iter() {
+        responses.record(node, NodeResponse::NotAsked);
+    }
+    Error::Unavailable(Box::new(Report::new(
+        &nodes.labels,
+        Action::Acquire,
+        &spec.resources,
+        responses,
+        errors,
+        Duration::ZERO,
+    )))
+}
+
 /// An attempt in progress: the calls to the nodes, and the rules that count their answers.
 struct RunningAttempt<'a> {
     locks: &'a Arc<HeldLocks>,
@@ -152,6 +179,7 @@ struct RunningAttempt<'a> {
     spec: &'a LockSpec,
     lock: Arc<LockId>,
     place: Option<Arc<Place>>,
+    previous: Option<&'a Responses>,
     rules: Attempt,
     calls: Fanout,
     errors: Vec<(usize, NodeError)>,
@@ -177,16 +205,7 @@ impl RunningAttempt<'_> {
         }
         self.nodes
             .warn_if_volatile(node, response, self.spec.settings.ttl);
-        let progress = self.rules.answered(node, response, now);
-        let responses = self.rules.responses();
-        if matches!(response, NodeResponse::Vote(_))
-            && responses.granted().len() + responses.refused().len() == self.nodes.quorum.majority()
-        {
-            // Measure only the time to a majority, so that hanging nodes do not inflate the
-            // estimate.
-            self.nodes.rtt.record(now.since(self.rules.started()));
-        }
-        progress
+        self.rules.answered(node, response, now)
     }
 
     /// Whether a majority has voted, but too few nodes have granted the lock.
@@ -373,7 +392,7 @@ impl RunningAttempt<'_> {
     /// holder lacks would otherwise wake itself without end. In all other cases, waiters may have
     /// taken this attempt for the holder.
     fn cleanup_release(&self) -> Operation {
-        let notify = match BlockedBy::of(self.rules.responses()) {
+        let notify = match BlockedBy::after(self.previous, self.rules.responses()) {
             BlockedBy::Holder(_) | BlockedBy::UnknownHolder => false,
             BlockedBy::SplitVote | BlockedBy::Outage => true,
         };

@@ -15,7 +15,7 @@ use crate::{
     held::{Guard, HeldLocks},
     node::Capability,
     outcome::{Error, Report},
-    rules::{AttemptSchedule, BlockedBy, WaitContext, WaitPlan},
+    rules::{AttemptSchedule, BlockedBy, Responses, WaitContext, WaitPlan},
     runtime::locked,
     types::{Moment, Ticket},
 };
@@ -34,6 +34,8 @@ pub(crate) struct Contest<'a> {
     subscriptions: Option<Subscriptions>,
     /// The number of consecutive attempts with a split vote.
     split_votes: u32,
+    /// The responses to the last attempt that was refused.
+    previous: Option<Box<Responses>>,
 }
 
 impl<'a> Contest<'a> {
@@ -51,6 +53,7 @@ impl<'a> Contest<'a> {
             poll_at: Moment::ORIGIN,
             subscriptions: None,
             split_votes: 0,
+            previous: None,
         }
     }
 
@@ -61,6 +64,7 @@ impl<'a> Contest<'a> {
             let options = AttemptOptions {
                 place: self.place(),
                 split_votes: Some(self.split_votes),
+                previous: self.previous.as_deref(),
             };
             let error = match attempt(self.locks, self.spec, options).await {
                 Ok(guard) => {
@@ -115,8 +119,10 @@ impl<'a> Contest<'a> {
         } else {
             0
         };
+        let previous = self.previous.replace(Box::new(report.responses().clone()));
+        let blocked_by = BlockedBy::after(previous.as_deref(), report.responses());
         if !self.subscribe().await {
-            self.listen(report).await;
+            self.listen(report, blocked_by).await;
         }
         if let Some(subscriptions) = &mut self.subscriptions {
             subscriptions.discard();
@@ -143,7 +149,7 @@ impl<'a> Contest<'a> {
     }
 
     /// Processes notifications until the next attempt is due.
-    async fn listen(&mut self, refusal: &Report) {
+    async fn listen(&mut self, refusal: &Report, blocked_by: BlockedBy) {
         let nodes = &self.locks.nodes;
         let ticket = self.place().map(|place| place.ticket);
         let Some(subscriptions) = &mut self.subscriptions else {
@@ -154,6 +160,7 @@ impl<'a> Contest<'a> {
             poll_at: self.poll_at,
             subscribed: subscriptions.are_sufficient(),
             ticket,
+            holder: blocked_by.holder(),
             split_votes: self.split_votes,
             round_trip: nodes.rtt.round_trip(),
             random: nodes.random_u32(),

@@ -47,6 +47,7 @@ impl Waiter {
         let nodes = &locks.nodes;
         spec.trace = AcquireTrace::start(nodes, &spec.resources);
         let timeout = timeout.map(|timeout| (timeout, nodes.now().after(timeout)));
+        spec.deadline = timeout.map(|(_, deadline)| deadline);
         Self {
             locks: Arc::clone(locks),
             queues: Arc::clone(queues),
@@ -59,6 +60,7 @@ impl Waiter {
     /// A waiter for another lock, as a part of the same call.
     pub(crate) fn with_spec(&self, spec: LockSpec) -> Self {
         let spec = LockSpec {
+            deadline: self.spec.deadline,
             trace: self.spec.trace.clone(),
             ..spec
         };
@@ -130,8 +132,8 @@ impl Waiter {
     /// options.
     pub(crate) async fn quick_attempt(&self, turn: Option<Turn>) -> Result<Guard, Error> {
         let options = AttemptOptions {
-            place: None,
             split_votes: Some(0),
+            ..AttemptOptions::default()
         };
         self.attempt_with(turn, options).await
     }
@@ -139,7 +141,7 @@ impl Waiter {
     async fn attempt_with(
         &self,
         turn: Option<Turn>,
-        options: AttemptOptions,
+        options: AttemptOptions<'_>,
     ) -> Result<Guard, Error> {
         let guard = attempt(&self.locks, &self.spec, options).await?;
         if let Some(turn) = turn {

@@ -221,6 +221,7 @@ impl<G> Lock<G> {
             settings,
             token: None,
             owner,
+            deadline: None,
             trace: AcquireTrace::default(),
         })
     }

@@ -10,6 +10,7 @@ use futures::{FutureExt, Stream, StreamExt, future::BoxFuture, select_biased};
 use smallvec::SmallVec;
 
 use super::{
+    admission::Slot,
     fence_bounds::check_counter,
     lock_id::LockId,
     nodes::{Nodes, catch_panic, panicked},
@@ -31,6 +32,8 @@ pub(crate) struct Fanout {
     calls: RequestAndCalls,
     deadline: LazyTimer,
     has_timed_out: bool,
+    /// The slot of an attempt, until a majority has voted.
+    slot: Option<Slot>,
 }
 
 self_cell::self_cell!(
@@ -107,11 +110,18 @@ impl Nodes {
             calls,
             deadline: self.timer(deadline),
             has_timed_out: false,
+            slot: None,
         }
     }
 }
 
 impl Fanout {
+    /// Makes these calls the attempt that was admitted with `slot`.
+    pub(crate) fn in_slot(mut self, slot: Slot) -> Self {
+        self.slot = Some(slot);
+        self
+    }
+
     /// The nodes that have not answered.
     pub(crate) fn nodes(&self) -> NodeSet {
         self.calls
@@ -245,11 +255,19 @@ impl Stream for Fanout {
             }
             None
         });
+        if let Some(NodeResult { node, result }) = &answer
+            && let Some(slot) = self.slot.take()
+        {
+            self.slot = slot.answered(*node, result.as_ref().err());
+        }
         if answer.is_some() || self.nodes().is_empty() {
             return Poll::Ready(answer);
         }
         self.deadline.poll_unpin(cx).map(|()| {
             self.has_timed_out = true;
+            if let Some(slot) = self.slot.take() {
+                slot.timed_out();
+            }
             None
         })
     }

@@ -4,6 +4,7 @@
 //! result is known move to the [`background`] task, which finishes them and undoes what they have
 //! set. Nothing here knows about guards.
 
+mod admission;
 mod background;
 mod calls;
 mod fence_bounds;
@@ -14,6 +15,7 @@ mod place;
 mod round_trip;
 mod warnings;
 
+pub(crate) use admission::Outage;
 pub(crate) use background::Background;
 pub(crate) use calls::{Fanout, NodeResult};
 pub(crate) use fence_bounds::check_fence;

@@ -3,7 +3,9 @@ use std::{ops::Index, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 use futures::{FutureExt, StreamExt, select_biased, stream::FuturesUnordered};
 use smallvec::SmallVec;
 
-use super::{background::Background, round_trip::RttEstimate, warnings::Warned};
+use super::{
+    admission::Admission, background::Background, round_trip::RttEstimate, warnings::Warned,
+};
 use crate::{
     events::Observers,
     node::{LockNode, NodeError, ServerId},
@@ -20,6 +22,7 @@ pub(crate) struct Nodes {
     /// If this is `None`, the node timeout follows the round-trip time.
     fixed_timeout: Option<Duration>,
     pub(crate) rtt: RttEstimate,
+    pub(super) admission: Admission,
     pub(crate) runtime: Arc<dyn Runtime>,
     random: Arc<dyn Random>,
     pub(crate) background: Background,
@@ -43,6 +46,7 @@ impl Nodes {
             quorum,
             fixed_timeout,
             rtt: RttEstimate::default(),
+            admission: Admission::default(),
             runtime,
             random,
             background,

@@ -81,10 +81,10 @@ pub(super) async fn extend(
             errors.push((answer.node, error));
         }
     }
+    restore_key(lock, extension);
     let lost = match step {
         ExtensionStep::Extended(until) => {
             lock.report_extension(extension, by, old_end, Some(until));
-            restore_key(lock, extension, extension.responses().missing_key());
             return Ok(());
         }
         ExtensionStep::Lost(loss) => Some(lock.mark_lost(loss)),
@@ -147,17 +147,16 @@ fn answered_late(
         .extension_returned(extension, node, response);
     if let Some(loss) = loss {
         lock.mark_lost(loss);
-    } else if extension.has_succeeded() && response == NodeResponse::Vote(Vote::not_held()) {
-        restore_key(lock, extension, [node].into_iter().collect());
+    } else {
+        restore_key(lock, extension);
     }
 }
 
-/// Sets the key again, in the background, on nodes that have lost it. Otherwise a lock that is
-/// renewed for a long time would lose a node with each server that restarts.
-fn restore_key(lock: &Arc<GuardState>, extension: &Extension, missing: NodeSet) {
+/// Sets the key in the background on nodes that lack it, if the rules allow that.
+fn restore_key(lock: &Arc<GuardState>, extension: &mut Extension) {
     let nodes = lock.nodes();
     let now = nodes.now();
-    let restore = lock.state().held.restore_key(extension, missing, now);
+    let restore = lock.state().held.restore_key(extension, now);
     let Some(KeyRestore {
         nodes: targets,
         ttl,

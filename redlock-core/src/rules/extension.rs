@@ -17,6 +17,8 @@ pub struct Extension {
     ttl: Ttl,
     asked: NodeSet,
     round: Round,
+    /// The nodes without the key for which [`HeldLock::restore_key`] has already decided.
+    handled: NodeSet,
 }
 
 /// The state of an extension after a response or a timeout.
@@ -36,10 +38,10 @@ pub enum ExtensionStep {
     Ignored,
 }
 
-/// Nodes that have lost the key of a held lock and must store it again.
+/// Nodes that lack the key of a held lock and must store it.
 ///
-/// Without this, each node that restarts would cost a long-held lock one vote, until no majority is
-/// left.
+/// Without this, a lock that a bare majority has granted would not survive the failure of one of
+/// those nodes, and each node that restarts would cost a long-held lock one vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct KeyRestore {
     /// The nodes that must acquire the lock again.
@@ -100,6 +102,7 @@ impl HeldLock {
             ttl,
             asked: self.quorum.all().difference(self.nodes.pending),
             round: Round::new(self.quorum, deadline),
+            handled: NodeSet::EMPTY,
         })
     }
 
@@ -150,26 +153,30 @@ impl HeldLock {
             return None;
         }
         self.record_vote(node, response);
-        if self.has_lost_majority(extension.responses()) {
+        if self.has_lost_majority(extension) {
             return Some(self.mark_lost(LossReason::QuorumLost));
         }
         None
     }
 
-    /// Plans how to restore the key on the `missing` nodes after a successful extension.
+    /// Plans how to restore the key on the nodes that have answered an extension without it. Call
+    /// this when the extension has succeeded or failed, and after each later response.
     ///
-    /// A restored key counts as a vote only once the node confirms the next extension. The node is
-    /// [pending](Self::pending) during the restore, so pass its response to
-    /// [`late_response`](Self::late_response).
-    pub fn restore_key(
-        &mut self,
-        extension: &Extension,
-        missing: NodeSet,
-        now: Moment,
-    ) -> Option<KeyRestore> {
-        if !self.is_valid(now) {
+    /// Nothing is restored until a majority has voted, because the other votes may show that the
+    /// lock is lost. A failed adoption restores nothing: the lease may have ended, and no guard would
+    /// release the key.
+    ///
+    /// A restored key counts as a vote only once the node confirms the next extension. Until then,
+    /// the previous majority protects the lock. The node is [pending](Self::pending) during the
+    /// restore, so pass its response to [`late_response`](Self::late_response).
+    pub fn restore_key(&mut self, extension: &mut Extension, now: Moment) -> Option<KeyRestore> {
+        let responses = extension.responses();
+        let voted = responses.granted().union(responses.refused());
+        if !self.is_valid(now) || self.is_adopting || voted.len() < self.quorum.majority() {
             return None;
         }
+        let missing = responses.missing_key().difference(extension.handled);
+        extension.handled = extension.handled.union(missing);
         let key_ttl = self.timing.key_ttl(extension.ttl).get();
         let remaining = key_ttl.saturating_sub(now.since(extension.started));
         // A key with less than the shortest TTL left is not worth restoring.
@@ -180,13 +187,20 @@ impl HeldLock {
         }
         self.nodes.pending = self.nodes.pending.union(nodes);
         self.nodes.restoring = self.nodes.restoring.union(nodes);
+        if !extension.has_succeeded() {
+            self.nodes.restored = self.nodes.restored.union(nodes);
+        }
         Some(KeyRestore { nodes, ttl })
     }
 
-    /// Whether so many nodes have lost the key that the others cannot form a majority. Failed
+    /// Whether so many nodes have lacked the key that the others cannot form a majority. Failed
     /// requests do not count: they do not show whether the node has the key.
-    fn has_lost_majority(&self, responses: &Responses) -> bool {
-        responses.refused().len() >= self.quorum.blocking_minority()
+    ///
+    /// Nodes count even if their key was [restored](Self::restored) meanwhile. Otherwise, a holder
+    /// could undo a reset one node at a time.
+    fn has_lost_majority(&self, extension: &Extension) -> bool {
+        let lacking = extension.responses().refused().union(self.nodes.restored);
+        !extension.has_succeeded() && lacking.len() >= self.quorum.blocking_minority()
     }
 
     /// Applies the outcome of an extension to the lock.
@@ -198,9 +212,11 @@ impl HeldLock {
                 let valid_until = extension.started.after(validity).min(self.max_hold_end);
                 self.valid_until = valid_until.max(self.valid_until);
                 self.is_end_known = true;
+                self.is_adopting = false;
+                self.nodes.restored = NodeSet::EMPTY;
                 ExtensionStep::Extended(self.valid_until)
             }
-            _ if self.has_lost_majority(extension.responses()) => {
+            _ if self.has_lost_majority(extension) => {
                 ExtensionStep::Lost(self.mark_lost(LossReason::QuorumLost))
             }
             _ if now >= self.valid_until && self.is_end_known => {

@@ -18,6 +18,8 @@ pub struct HeldLock {
     /// False for an adopted lease with an unknown expiry. `valid_until` is then only an estimate,
     /// so passing it does not prove that the lock is lost.
     pub(super) is_end_known: bool,
+    /// True until the first extension of an adopted lease has succeeded.
+    pub(super) is_adopting: bool,
     /// The end of the maximum hold time. No extension goes beyond it.
     pub(super) max_hold_end: Moment,
     pub(super) expired_everywhere_at: Moment,
@@ -39,6 +41,8 @@ pub(super) struct HolderNodes {
     pub(super) pending: NodeSet,
     /// The pending nodes with a request to restore the key. A restored key is not a vote.
     pub(super) restoring: NodeSet,
+    /// See [`HeldLock::restored`].
+    pub(super) restored: NodeSet,
 }
 
 /// How a lock ended.
@@ -80,6 +84,7 @@ impl HeldLock {
             timing,
             valid_until: timing.valid_until(started, ttl).min(max_hold_end),
             is_end_known: true,
+            is_adopting: false,
             max_hold_end,
             expired_everywhere_at: timing.expired_everywhere_at(started, ttl),
             nodes: HolderNodes::default(),
@@ -105,6 +110,7 @@ impl HeldLock {
         lock.nodes.possible = quorum.all();
         lock.valid_until = until.unwrap_or(lock.valid_until).min(lock.max_hold_end);
         lock.is_end_known = until.is_some();
+        lock.is_adopting = true;
         lock
     }
 
@@ -159,6 +165,11 @@ impl HeldLock {
     /// The nodes that have not answered a request to acquire the lock or to restore its key.
     pub const fn pending(&self) -> NodeSet {
         self.nodes.pending
+    }
+
+    /// The nodes on which failed extensions have restored the key, since the last successful one.
+    pub const fn restored(&self) -> NodeSet {
+        self.nodes.restored
     }
 
     /// When the key has expired on every node, so that requests to release it are no longer needed.

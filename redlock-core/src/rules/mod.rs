@@ -30,6 +30,7 @@
 )]
 
 mod attempt;
+mod attempt_limit;
 mod extension;
 mod fence_confirmation;
 mod held_lock;
@@ -43,6 +44,7 @@ mod timing;
 mod wait_plan;
 
 pub use attempt::{Attempt, AttemptProgress, CleanupPlan};
+pub(crate) use attempt_limit::AttemptLimit;
 pub use extension::{Extension, ExtensionStep, KeyRestore};
 pub use held_lock::{HeldLock, LateResponse, LockEnd, Loss};
 pub use lock_state::LockState;

@@ -17,7 +17,6 @@ use crate::{
 };
 
 const GRANTED: NodeResponse = NodeResponse::Vote(Vote::granted());
-const NOT_HELD: NodeResponse = NodeResponse::Vote(Vote::not_held());
 
 impl World {
     pub(crate) fn start(&self, state: &mut State, i: usize) {
@@ -80,8 +79,9 @@ impl World {
                     extension: started,
                     started: now,
                     granted: NodeSet::EMPTY,
-                    has_succeeded: false,
+                    is_decided: false,
                 });
+                state.forget_extension(i);
                 state.send(i, Operation::Extend, asked);
             }
             Err(loss) => state.end_lock(i, loss.release),
@@ -123,12 +123,12 @@ impl World {
                     lock,
                     extension: Some(running),
                     ..
-                } if running.has_succeeded => {
+                } if running.is_decided => {
                     let loss = lock.extension_returned(&mut running.extension, node, response);
                     if let Some(loss) = loss {
                         state.end_lock(i, loss.release);
-                    } else if response == NOT_HELD {
-                        self.restore_key(state, i, [node].into_iter().collect());
+                    } else {
+                        self.restore_key(state, i);
                     }
                     return;
                 }
@@ -201,32 +201,27 @@ impl World {
         }
         match step {
             ExtensionStep::Undecided | ExtensionStep::Ignored => {}
-            ExtensionStep::Extended(_) => {
-                if running.granted.len() < majority {
-                    state.violation = Some(Violation::MissingKeyCounted);
-                }
-                running.has_succeeded = true;
-                let missing = running.extension.responses().missing_key();
-                if self.restores_keys {
-                    self.restore_key(state, i, missing);
-                } else {
-                    *extension = None;
-                }
+            ExtensionStep::Extended(_) if running.granted.len() < majority => {
+                state.violation = Some(Violation::MissingKeyCounted);
             }
-            ExtensionStep::Unchanged(_) => *extension = None,
+            ExtensionStep::Extended(_) | ExtensionStep::Unchanged(_) if self.restores_keys => {
+                running.is_decided = true;
+                self.restore_key(state, i);
+            }
+            ExtensionStep::Extended(_) | ExtensionStep::Unchanged(_) => *extension = None,
             ExtensionStep::Lost(loss) => state.end_lock(i, loss.release),
         }
     }
 
-    /// After a successful extension: restores the key on nodes that have lost it.
-    fn restore_key(&self, state: &mut State, i: usize, missing: NodeSet) {
+    /// After an extension: restores the key on nodes that lack it.
+    fn restore_key(&self, state: &mut State, i: usize) {
         let now = at(state.now);
         if let Phase::Holding {
             lock,
             extension: Some(running),
             ..
         } = &mut state.clients[i].phase
-            && let Some(restore) = lock.restore_key(&running.extension, missing, now)
+            && let Some(restore) = lock.restore_key(&mut running.extension, now)
         {
             let units = restore.ttl.get().as_nanos() / UNIT.as_nanos();
             // Subtract one unit, because the node's clock may run fast.
@@ -252,6 +247,18 @@ impl State {
         client.phase = Phase::Idle;
         client.cleanups.push(Cleanup { token, after });
         self.send_releases(token, release_now);
+    }
+
+    /// Stops waiting for the answers to the previous extension. Its requests may still arrive.
+    fn forget_extension(&mut self, client: usize) {
+        let token = token(client, self.clients[client].attempts);
+        self.calls.retain_mut(|call| {
+            if (call.token, call.operation) != (token, Operation::Extend) {
+                return true;
+            }
+            let stage = mem::replace(&mut call.stage, Stage::Unawaited);
+            !matches!(stage, Stage::Answered(_))
+        });
     }
 
     fn send(&mut self, client: usize, operation: Operation, nodes: NodeSet) {

@@ -206,7 +206,7 @@ impl World {
                 events.push(Event::Release(i));
                 if extension
                     .as_ref()
-                    .is_some_and(|running| !running.has_succeeded)
+                    .is_some_and(|running| !running.is_decided)
                 {
                     events.push(Event::ExtensionTimeOut(i));
                 } else if *extensions < self.extensions {

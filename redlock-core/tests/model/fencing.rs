@@ -9,7 +9,7 @@ mod world;
 
 use self::world::{
     AFTER_RAISE, CLAIMED, CONCURRENT, COUNTERS_GROW, Defect, HELD, HELD_IN_TURN, INCREASING,
-    REQUIRED, THREE_NODES, UNIQUE, World,
+    REQUIRED, RESTORED, THREE_NODES, UNIQUE, World,
 };
 use crate::{
     alone,
@@ -104,6 +104,17 @@ fn fences_are_unique_and_increasing_with_reservations() {
             (THREE_NODES.with_reservations(), RESERVED),
         ],
     );
+}
+
+#[test]
+#[ignore = "slow"]
+fn fences_are_unique_and_increasing_with_restored_keys() {
+    let _alone = alone();
+    let world = THREE_NODES
+        .restores(2)
+        .named("counters 0, 0, 0, restored keys");
+    let found = &[HELD, HELD_IN_TURN, AFTER_RAISE, CONCURRENT, RESTORED];
+    explore("world with fences", &[(world, found)]);
 }
 
 #[test]

@@ -25,7 +25,8 @@ use crate::{
     explore::{check_symmetry, explore},
     properties::{
         ACQUIRE_REFUSED, CLAIMED, EXCLUSION, EXTENDED, EXTENSION_REFUSED, HELD, HELD_IN_TURN,
-        KEY_RESTORED, LATE_VOTE, MAJORITY_HAS_KEY, NO_KEY_LEFT, REQUIRED, RESTORE_REFUSED, RETRIED,
+        KEY_RESTORED, LATE_VOTE, MAJORITY_HAS_KEY, NO_KEY_LEFT, REQUIRED, RESTORE_REFUSED,
+        RESTORED_KEY_VOTES, RETRIED,
     },
     world::{Data, THREE_NODES, TWO_NODES, World},
 };
@@ -213,6 +214,23 @@ fn restored_keys_are_not_left_behind() {
             ),
         ],
     );
+}
+
+/// A bare majority has granted the lock, one of its nodes stops answering, and the key is restored
+/// on the third. A majority must keep the key throughout.
+#[test]
+#[ignore = "slow"]
+fn the_rules_hold_if_a_failed_extension_restores_a_key() {
+    let _alone = alone();
+    let world = THREE_NODES
+        .with_one_client()
+        .named("3 nodes, one client, 2 extensions, loss or delay")
+        .extensions(2, 3)
+        .losses(1)
+        .delays()
+        .restoring_keys();
+    let found = &[HELD, LATE_VOTE, EXTENDED, KEY_RESTORED, RESTORED_KEY_VOTES];
+    explore("world with restored keys", &[(world, found)]);
 }
 
 /// On a connection that the program has lent to a node, requests may not arrive in the order in

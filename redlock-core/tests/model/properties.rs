@@ -46,6 +46,8 @@ pub(crate) const EXTENDED: &str = "the lock is extended";
 pub(crate) const RETRIED: &str = "the second attempt gets the lock";
 pub(crate) const LATE_VOTE: &str = "a late vote counts for the lock";
 pub(crate) const KEY_RESTORED: &str = "a node has a lost key again";
+pub(crate) const RESTORED_KEY_VOTES: &str =
+    "a key that a failed extension has restored votes in the next one";
 pub(crate) const CLAIMED: &str = "the second client holds the lock with a claimed reservation";
 pub(crate) const ACQUIRE_REFUSED: &str = "a reserved node refuses an acquire";
 pub(crate) const EXTENSION_REFUSED: &str = "a reserved node refuses an extension";
@@ -116,6 +118,18 @@ pub(crate) fn all() -> Vec<Property<World>> {
                     && call.stage == Stage::Answered(Answer::Granted)
             });
             state.valid_lock(0).is_some() && is_restored
+        }),
+        Property::sometimes(RESTORED_KEY_VOTES, |_, state: &State| {
+            let Phase::Holding {
+                lock,
+                extension: Some(running),
+                ..
+            } = &state.clients[0].phase
+            else {
+                return false;
+            };
+            let granted = running.extension.responses().granted();
+            !lock.restored().intersection(granted).is_empty()
         }),
         Property::sometimes(CLAIMED, |_, state: &State| {
             let mut keys = state.nodes.iter().filter_map(|node| node.key);

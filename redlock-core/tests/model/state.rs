@@ -281,14 +281,14 @@ pub(crate) enum Phase {
     Crashed,
 }
 
-/// An extension that is not decided, or that has succeeded and may still restore keys.
+/// An extension that is not decided, or that may still restore keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RunningExtension {
     pub(crate) extension: Extension,
     pub(crate) started: u8,
     /// The nodes that really granted the extension.
     pub(crate) granted: NodeSet,
-    pub(crate) has_succeeded: bool,
+    pub(crate) is_decided: bool,
 }
 
 /// An attempt or a lock that has ended before all nodes have answered.
@@ -350,6 +350,7 @@ impl State {
                     lock, extension, ..
                 } => {
                     lock.pending().contains(node).hash(&mut hasher);
+                    lock.restored().contains(node).hash(&mut hasher);
                     if let Some(RunningExtension { extension, .. }) = extension {
                         extension.asked().contains(node).hash(&mut hasher);
                         extension.responses().get(node).hash(&mut hasher);
@@ -387,9 +388,10 @@ impl Hash for State {
                     extension,
                     extensions,
                 } => {
-                    let running = extension
-                        .as_ref()
-                        .map(|running| (running.started, running.has_succeeded));
+                    let running = extension.as_ref().map(|running| {
+                        let has_succeeded = running.extension.has_succeeded();
+                        (running.started, running.is_decided, has_succeeded)
+                    });
                     (3_u8, lock.valid_until(), extensions, running).hash(hasher);
                 }
             }

@@ -299,19 +299,16 @@ fn extended() -> (HeldLock, Extension) {
 
 #[test]
 fn a_restored_key_expires_with_the_others_and_is_no_vote() {
-    let (mut lock, extension) = extended();
+    let (mut lock, mut extension) = extended();
     let missing = extension.responses().missing_key();
     assert_eq!(missing, nodes([2]));
     let restore = KeyRestore {
         nodes: nodes([2]),
         ttl: ttl(1450),
     };
+    assert_eq!(lock.restore_key(&mut extension, at(150)), Some(restore));
     assert_eq!(
-        lock.restore_key(&extension, missing, at(150)),
-        Some(restore)
-    );
-    assert_eq!(
-        lock.restore_key(&extension, missing, at(150)),
+        lock.restore_key(&mut extension, at(150)),
         None,
         "the node was asked"
     );
@@ -330,8 +327,8 @@ fn a_restored_key_expires_with_the_others_and_is_no_vote() {
 
 #[test]
 fn a_key_that_is_restored_after_the_end_is_released() {
-    let (mut lock, extension) = extended();
-    lock.restore_key(&extension, nodes([2]), at(150)).unwrap();
+    let (mut lock, mut extension) = extended();
+    lock.restore_key(&mut extension, at(150)).unwrap();
     assert_eq!(
         lock.finish(),
         Some(nodes([0, 1])),
@@ -342,12 +339,14 @@ fn a_key_that_is_restored_after_the_end_is_released() {
 
 #[test]
 fn a_node_that_does_not_answer_is_asked_again_by_the_next_extension() {
-    let (mut lock, extension) = extended();
-    lock.restore_key(&extension, nodes([2]), at(150)).unwrap();
-    let next = lock.extend(ttl(1000), at(200)).unwrap();
+    let (mut lock, mut extension) = extended();
+    lock.restore_key(&mut extension, at(150)).unwrap();
+    let mut next = lock.extend(ttl(1000), at(200)).unwrap();
     assert_eq!(next.asked(), nodes([0, 1, 2]));
+    let answers = [(2, NOT_HELD), (0, GRANTED), (1, GRANTED)];
+    answer(&mut lock, &mut next, &answers, at(210));
     assert!(
-        lock.restore_key(&next, nodes([2]), at(210)).is_some(),
+        lock.restore_key(&mut next, at(210)).is_some(),
         "the first may be lost"
     );
     lock.extend(ttl(1000), at(300)).unwrap();
@@ -359,25 +358,83 @@ fn a_node_that_does_not_answer_is_asked_again_by_the_next_extension() {
 
 #[test]
 fn a_key_is_only_restored_while_the_lock_is_held() {
-    let (mut lock, extension) = extended();
-    assert_eq!(
-        lock.restore_key(&extension, nodes([2]), at(100 + VALIDITY)),
-        None
-    );
+    let (mut lock, mut extension) = extended();
+    assert_eq!(lock.restore_key(&mut extension, at(100 + VALIDITY)), None);
     lock.finish();
-    assert_eq!(lock.restore_key(&extension, nodes([2]), at(150)), None);
+    assert_eq!(lock.restore_key(&mut extension, at(150)), None);
 }
 
 #[test]
 fn a_node_that_refuses_to_restore_several_keys_may_still_have_some_of_them() {
-    let (mut lock, extension) = extended();
+    let (mut lock, mut extension) = extended();
     lock.nodes.possible.insert(2);
-    assert!(lock.restore_key(&extension, nodes([2]), at(120)).is_some());
+    assert!(lock.restore_key(&mut extension, at(120)).is_some());
     assert_eq!(lock.finish(), Some(nodes([0, 1])));
     assert_eq!(
         lock.late_response(2, HELD_BY_ANOTHER),
         LateResponse::Release
     );
+}
+
+/// Extends a lock at `at(100)`. Node 0 has failed, and node 2 has no key.
+fn fail_to_extend(lock: &mut HeldLock) -> Extension {
+    lock.late_response(2, HELD_BY_ANOTHER);
+    let mut extension = lock.extend(ttl(1000), at(100)).unwrap();
+    let step = answer(lock, &mut extension, &[(0, FAILED), (2, NOT_HELD)], at(110));
+    assert_eq!(step, ExtensionStep::Unchanged(RoundOutcome::Refused));
+    extension
+}
+
+/// A lock whose key was restored on node 2 after a failed extension, and its next extension.
+fn restored_after_a_failure() -> (HeldLock, Extension) {
+    let mut lock = held_lock();
+    let mut extension = fail_to_extend(&mut lock);
+    assert_eq!(lock.restore_key(&mut extension, at(110)), None);
+    assert_eq!(lock.extension_returned(&mut extension, 1, GRANTED), None);
+    let restore = lock.restore_key(&mut extension, at(120)).unwrap();
+    assert_eq!(restore.nodes, nodes([2]));
+    lock.late_response(2, GRANTED);
+    assert_eq!(lock.valid_until(), at(VALIDITY));
+    let next = lock.extend(ttl(1000), at(200)).unwrap();
+    (lock, next)
+}
+
+#[test]
+fn a_key_that_is_restored_after_a_failed_extension_counts_in_the_next() {
+    let (mut lock, mut next) = restored_after_a_failure();
+    let answers = [(0, FAILED), (1, GRANTED), (2, GRANTED)];
+    let step = answer(&mut lock, &mut next, &answers, at(210));
+    assert_eq!(step, ExtensionStep::Extended(at(200 + VALIDITY)));
+    assert_eq!(lock.restored(), NodeSet::EMPTY);
+}
+
+#[test]
+fn restored_keys_do_not_undo_a_reset_that_overlaps_an_extension() {
+    let (mut lock, mut next) = restored_after_a_failure();
+    let answers = [(2, GRANTED), (1, NOT_HELD), (0, FAILED)];
+    answer(&mut lock, &mut next, &answers, at(210));
+    assert_eq!(lock.end(), Some(LockEnd::Lost(LossReason::QuorumLost)));
+    assert_eq!(lock.restore_key(&mut next, at(210)), None);
+}
+
+#[test]
+fn nothing_is_restored_if_no_majority_can_have_the_key() {
+    let mut lock = held_lock();
+    let mut extension = fail_to_extend(&mut lock);
+    let loss = lock.extension_returned(&mut extension, 1, NOT_HELD);
+    assert_eq!(loss.unwrap().reason, LossReason::QuorumLost);
+    assert_eq!(lock.restore_key(&mut extension, at(120)), None);
+}
+
+#[test]
+fn a_failed_adoption_restores_nothing() {
+    for until in [None, Some(at(500))] {
+        let timing = Timing::new(Drift::default());
+        let mut lock = HeldLock::resume(quorum(3), timing, ttl(1000), at(0), until);
+        let mut extension = fail_to_extend(&mut lock);
+        lock.extension_returned(&mut extension, 1, GRANTED);
+        assert_eq!(lock.restore_key(&mut extension, at(120)), None);
+    }
 }
 
 /// Resumes a lease that was valid until `until`, and extends it by a second on a single node.

@@ -19,6 +19,7 @@ fn context() -> WaitContext {
         poll_at: at(400),
         subscribed: true,
         ticket: Some(ticket(5)),
+        holder: None,
         split_votes: 0,
         round_trip: MS,
         random: 0,
@@ -37,6 +38,19 @@ fn turn_of(number: u64) -> Notification {
     Notification {
         next: Some(ticket(number)),
     }
+}
+
+#[test]
+fn a_token_that_stays_beside_a_failed_node_is_a_holder() {
+    let after =
+        |previous: &[_], of: &[_]| BlockedBy::after(Some(&responses(previous)), &responses(of));
+    let with_a = [FAILED, held_by(A, 9), GRANTED];
+    let with_b = [FAILED, held_by(B, 9), GRANTED];
+    assert_eq!(after(&with_a, &with_a), BlockedBy::Holder(A));
+    assert_eq!(after(&with_b, &with_a), BlockedBy::SplitVote);
+    // The first node may only be slow, and then grant the lock.
+    let slow = [NodeResponse::Pending, held_by(A, 9), GRANTED];
+    assert_eq!(after(&slow, &slow), BlockedBy::SplitVote);
 }
 
 #[test]

@@ -35,6 +35,9 @@ pub(crate) enum Event {
     RemoveKey(usize),
     /// A release replaces the key on a node with a reservation.
     Reserve(usize),
+    /// A free node receives the request of a holder to restore its key. This can happen at any time
+    /// after the grant, whatever the extensions have returned.
+    Restore { client: usize, node: usize },
     /// A node loses its counter.
     LoseCounter(usize),
 }
@@ -63,6 +66,7 @@ impl Model for World {
             replies: vec![],
             clients: [client.clone(), client],
             lost_counters: self.lost_counters,
+            restores: self.restores,
             counter_has_decreased: false,
         }]
     }
@@ -95,6 +99,11 @@ impl Model for World {
             if self.reserves_keys && matches!(node.key, Key::Held(_)) {
                 events.push(Event::Reserve(i));
             }
+            if state.restores > 0 && node.key == Key::Free {
+                let has_lock = |client: &usize| !state.clients[*client].locks.is_empty();
+                let holders = (0..state.clients.len()).filter(has_lock);
+                events.extend(holders.map(|client| Event::Restore { client, node: i }));
+            }
             if state.lost_counters > 0 && node.counter > 0 {
                 events.push(Event::LoseCounter(i));
             }
@@ -116,6 +125,12 @@ impl Model for World {
             Event::Answer(reply) => state.answered(reply),
             Event::RemoveKey(node) => state.nodes[node].key = Key::Free,
             Event::Reserve(node) => state.nodes[node].key = Key::Reserved,
+            Event::Restore { client, node } => {
+                // In worlds with restored keys, each client makes one attempt.
+                let fence = state.clients[client].locks[0].fence;
+                state.restores -= 1;
+                state.nodes[node].acquire(token(client, 1), fence - 1);
+            }
             Event::LoseCounter(node) => {
                 state.lost_counters -= 1;
                 state.nodes[node].counter = 0;

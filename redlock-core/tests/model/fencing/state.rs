@@ -18,6 +18,8 @@ pub(crate) struct State {
     pub(crate) clients: [Client; 2],
     /// How many counters can still be lost.
     pub(crate) lost_counters: u8,
+    /// How many keys can still be restored.
+    pub(crate) restores: u8,
     pub(crate) counter_has_decreased: bool,
 }
 
@@ -212,7 +214,12 @@ impl State {
 /// misses nothing.
 impl Hash for State {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        (self.lost_counters, self.counter_has_decreased).hash(hasher);
+        (
+            self.lost_counters,
+            self.restores,
+            self.counter_has_decreased,
+        )
+            .hash(hasher);
         for client in &self.clients {
             (client.attempts, client.hint, &client.locks).hash(hasher);
             let running = client.running.as_ref();

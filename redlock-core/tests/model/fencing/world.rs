@@ -21,6 +21,8 @@ pub(crate) struct World {
     pub(crate) reserves_keys: bool,
     /// How often a node can lose its counter.
     pub(crate) lost_counters: u8,
+    /// How often a holder can restore its key on a node.
+    pub(crate) restores: u8,
     pub(crate) defect: Option<Defect>,
 }
 
@@ -53,6 +55,7 @@ pub(crate) const THREE_NODES: World = World {
     requests: Requests::Once,
     reserves_keys: false,
     lost_counters: 0,
+    restores: 0,
     defect: None,
 };
 
@@ -82,6 +85,10 @@ impl World {
             reserves_keys: true,
             ..self
         }
+    }
+
+    pub(crate) const fn restores(self, restores: u8) -> Self {
+        Self { restores, ..self }
     }
 
     pub(crate) fn with_defect(self, defect: Defect) -> Self {
@@ -116,6 +123,7 @@ pub(crate) const HELD_IN_TURN: &str = "a client holds a lock after another";
 pub(crate) const AFTER_RAISE: &str = "a fence is confirmed after nodes have raised their counters";
 pub(crate) const CONCURRENT: &str = "two concurrent attempts both succeed";
 pub(crate) const CLAIMED: &str = "a client claims a reservation and holds a lock after another";
+pub(crate) const RESTORED: &str = "a client holds a lock after another, and a key was restored";
 
 pub(crate) fn properties() -> Vec<Property<World>> {
     vec![
@@ -144,6 +152,9 @@ pub(crate) fn properties() -> Vec<Property<World>> {
         Property::sometimes(CONCURRENT, |_, state: &State| {
             let is_first = |lock: &&FencedLock| lock.highest_before == 0;
             state.locks().filter(is_first).count() > 1
+        }),
+        Property::sometimes(RESTORED, |world: &World, state: &State| {
+            state.restores < world.restores && state.locks().any(|lock| lock.highest_before > 0)
         }),
         Property::sometimes(CLAIMED, |_, state: &State| {
             state
