@@ -51,7 +51,10 @@ fn a_reset_ends_a_lock_while_one_node_is_down() {
         fleet.sim.advance(Duration::from_micros(micros));
         let _reset = fleet.sim.block_on(operator.reset("r")).unwrap();
         fleet.sim.advance(SECOND);
-        assert!(!loss.is_valid(), "{micros} µs");
+        assert!(
+            !loss.is_valid(),
+            "{micros} µs: the lock has survived the reset"
+        );
         assert_eq!(
             fleet.sim.block_on(loss.lost()),
             Some(LossReason::QuorumLost)
