@@ -194,7 +194,8 @@ impl Guard {
         }
     }
 
-    /// How many of the nodes that store the lock can fail before it is lost.
+    /// How many more nodes store the lock than a majority needs. If more than that fail, the lock
+    /// depends on its renewal to restore the key on the others.
     ///
     /// A slow node counts once its answer has been processed, which can be 5 ms after it has
     /// arrived.
