@@ -78,7 +78,7 @@ enum Failure {
 
 /// Lets one node fail at once or a second after the grant, while the other candidates keep waiting.
 fn survives(seed: u64, candidates: usize, contest: Contest, failure: Failure) -> bool {
-    let fleet = Fleet::with_seed(seed, 3, MS);
+    let fleet = Fleet::with_seed(seed, 3, [MS, 10 * MS][(seed / 4 % 2) as usize]);
     let (distance, keep_from) = match contest {
         Contest::AfterCrash => {
             let _lease = fleet

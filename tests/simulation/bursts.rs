@@ -86,6 +86,20 @@ fn a_burst_learns_of_an_outage_within_one_node_timeout() {
 }
 
 #[test]
+fn a_lock_with_a_short_node_timeout_does_not_fail_the_others() {
+    let client = Client::on(Fleet::new(1, 20 * MS));
+    for number in 0..8 {
+        let lock = client.redlock.lock(format!("short{number}")).ttl(100 * MS);
+        client
+            .fleet
+            .spawn(async move { drop(lock.try_acquire().await) });
+    }
+    client.fleet.sim.advance(MS);
+    let (results, _) = client.burst(64);
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+}
+
+#[test]
 fn a_timeout_ends_the_wait_behind_other_attempts() {
     let client = Client::new(1, 1);
     for number in 0..1_000 {
@@ -102,7 +116,7 @@ fn a_timeout_ends_the_wait_behind_other_attempts() {
 fn futures_that_are_no_longer_polled_do_not_block_other_attempts() {
     let client = Client::new(1, 1);
     let lock = |number| client.redlock.lock(format!("r{number}")).into_future();
-    let mut stalled: Vec<_> = (0..16).map(lock).collect();
+    let mut stalled: Vec<_> = (0..1_000).map(lock).collect();
     for call in &mut stalled {
         assert!(
             client
@@ -114,7 +128,7 @@ fn futures_that_are_no_longer_polled_do_not_block_other_attempts() {
     }
     let took = client
         .fleet
-        .time(lock(16).map(|result| drop(result.unwrap())));
+        .time(lock(1_000).map(|result| drop(result.unwrap())));
     assert!(took < SECOND, "{took:?}");
 }
 

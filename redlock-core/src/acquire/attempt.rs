@@ -29,6 +29,8 @@ pub(crate) struct AttemptOptions<'a> {
     pub(super) split_votes: Option<u32>,
     /// The responses to the previous attempt, which can reveal a holder.
     pub(super) previous: Option<&'a Responses>,
+    /// When the caller gives up.
+    pub(super) deadline: Option<Moment>,
 }
 
 /// Makes one attempt to acquire a lock: sends a request to each node, and waits at most for the
@@ -50,11 +52,12 @@ pub(super) async fn attempt(
         place,
         mut split_votes,
         previous,
+        deadline,
     } = options;
     let nodes = &locks.nodes;
     nodes.background.start()?;
     nodes.connect().await;
-    let slot = nodes.admit(spec.deadline).await;
+    let slot = nodes.admit(spec.settings.ttl, deadline).await;
     let slot = slot.map_err(|outage| not_sent(nodes, spec, outage))?;
     let token = match &spec.token {
         Some(token) => token.clone(),

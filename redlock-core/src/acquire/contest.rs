@@ -17,17 +17,19 @@ use crate::{
     outcome::{Error, Report},
     rules::{AttemptSchedule, BlockedBy, Responses, WaitContext, WaitPlan},
     runtime::locked,
-    types::{Moment, Ticket},
+    types::{Fingerprint, Moment, Ticket},
 };
 
 /// The competition of this process with other clients for one lock.
 ///
-/// It knows no timeout. The task that polls it stops doing so when its timeout has passed.
+/// It never times out. The task that polls it stops doing so when its timeout has passed.
 pub(crate) struct Contest<'a> {
     locks: &'a Arc<HeldLocks>,
     spec: &'a LockSpec,
     shared: &'a SharedWait,
     schedule: AttemptSchedule,
+    /// When the task that has started the contest gives up.
+    deadline: Option<Moment>,
     /// When the retry policy makes the next attempt.
     poll_at: Moment,
     /// `None` until an attempt has been refused.
@@ -44,12 +46,14 @@ impl<'a> Contest<'a> {
         spec: &'a LockSpec,
         shared: &'a SharedWait,
         schedule: AttemptSchedule,
+        deadline: Option<Moment>,
     ) -> Self {
         Self {
             locks,
             spec,
             shared,
             schedule,
+            deadline,
             poll_at: Moment::ORIGIN,
             subscriptions: None,
             split_votes: 0,
@@ -65,6 +69,7 @@ impl<'a> Contest<'a> {
                 place: self.place(),
                 split_votes: Some(self.split_votes),
                 previous: self.previous.as_deref(),
+                deadline: self.deadline,
             };
             let error = match attempt(self.locks, self.spec, options).await {
                 Ok(guard) => {
@@ -113,21 +118,32 @@ impl<'a> Contest<'a> {
             nodes.runtime.sleep_until(self.poll_at).await;
             return;
         };
-        let is_split = BlockedBy::of(report.responses()) == BlockedBy::SplitVote;
-        self.split_votes = if is_split {
-            self.split_votes.saturating_add(1)
-        } else {
-            0
-        };
-        let previous = self.previous.replace(Box::new(report.responses().clone()));
-        let blocked_by = BlockedBy::after(previous.as_deref(), report.responses());
+        let hidden_holder = self.record_refusal(report.responses());
         if !self.subscribe().await {
-            self.listen(report, blocked_by).await;
+            self.listen(report, hidden_holder).await;
         }
         if let Some(subscriptions) = &mut self.subscriptions {
             subscriptions.discard();
         }
         self.take_ticket(report.last_ticket);
+    }
+
+    /// Counts split votes. Returns the holder if failed nodes make it look like one.
+    fn record_refusal(&mut self, responses: &Responses) -> Option<Fingerprint> {
+        let blocked_by = BlockedBy::after(self.previous.as_deref(), responses);
+        self.split_votes = if blocked_by == BlockedBy::SplitVote {
+            self.split_votes.saturating_add(1)
+        } else {
+            0
+        };
+        let hidden_holder = blocked_by
+            .holder()
+            .filter(|_| blocked_by != BlockedBy::of(responses));
+        let previous = self.previous.insert(Box::new(responses.clone()));
+        if hidden_holder.is_some() {
+            previous.time_out();
+        }
+        hidden_holder
     }
 
     /// Subscribes after the first refusal. Returns whether to try again at once, because the lock
@@ -149,7 +165,7 @@ impl<'a> Contest<'a> {
     }
 
     /// Processes notifications until the next attempt is due.
-    async fn listen(&mut self, refusal: &Report, blocked_by: BlockedBy) {
+    async fn listen(&mut self, refusal: &Report, hidden_holder: Option<Fingerprint>) {
         let nodes = &self.locks.nodes;
         let ticket = self.place().map(|place| place.ticket);
         let Some(subscriptions) = &mut self.subscriptions else {
@@ -160,7 +176,7 @@ impl<'a> Contest<'a> {
             poll_at: self.poll_at,
             subscribed: subscriptions.are_sufficient(),
             ticket,
-            holder: blocked_by.holder(),
+            holder: hidden_holder,
             split_votes: self.split_votes,
             round_trip: nodes.rtt.round_trip(),
             random: nodes.random_u32(),
@@ -179,9 +195,12 @@ impl<'a> Contest<'a> {
                 event = subscriptions.next().fuse() => event,
                 () = nodes.timer(plan.due()).fuse() => return,
             };
+            // The node that has returned may show that the key was only left behind.
+            let has_returned =
+                matches!(event, SubscriptionEvent::Connected) && hidden_holder.is_some();
             if let SubscriptionEvent::Notification(notification) = event {
                 plan.notified(node, notification, nodes.now());
-            } else if subscriptions.are_sufficient() && !was_subscribed {
+            } else if has_returned || (subscriptions.are_sufficient() && !was_subscribed) {
                 plan.resubscribed(nodes.now());
             }
         }

@@ -1,7 +1,7 @@
 use super::trace::AcquireTrace;
 use crate::{
     held::ValidSettings,
-    types::{Moment, Owner, ResourceSet, Token},
+    types::{Owner, ResourceSet, Token},
 };
 
 /// The validated parameters for acquiring a lock.
@@ -13,7 +13,5 @@ pub(crate) struct LockSpec {
     pub(crate) token: Option<Token>,
     /// The label of random tokens.
     pub(crate) owner: Option<Owner>,
-    /// When the call gives up, once it has begun.
-    pub(crate) deadline: Option<Moment>,
     pub(crate) trace: AcquireTrace,
 }

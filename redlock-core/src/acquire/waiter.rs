@@ -47,7 +47,6 @@ impl Waiter {
         let nodes = &locks.nodes;
         spec.trace = AcquireTrace::start(nodes, &spec.resources);
         let timeout = timeout.map(|timeout| (timeout, nodes.now().after(timeout)));
-        spec.deadline = timeout.map(|(_, deadline)| deadline);
         Self {
             locks: Arc::clone(locks),
             queues: Arc::clone(queues),
@@ -60,7 +59,6 @@ impl Waiter {
     /// A waiter for another lock, as a part of the same call.
     pub(crate) fn with_spec(&self, spec: LockSpec) -> Self {
         let spec = LockSpec {
-            deadline: self.spec.deadline,
             trace: self.spec.trace.clone(),
             ..spec
         };
@@ -222,7 +220,8 @@ impl Waiter {
             let reserve = round_trips.max(Duration::from_millis(2)).min(timeout / 2);
             schedule = schedule.with_attempt_at(deadline.before(reserve));
         }
-        Contest::new(&self.locks, &self.spec, shared, schedule)
+        let deadline = self.timeout.map(|(_, deadline)| deadline);
+        Contest::new(&self.locks, &self.spec, shared, schedule, deadline)
             .run()
             .await
     }

@@ -221,7 +221,6 @@ impl<G> Lock<G> {
             settings,
             token: None,
             owner,
-            deadline: None,
             trace: AcquireTrace::default(),
         })
     }
@@ -254,7 +253,8 @@ impl<G: LockGuard> Lock<G> {
     /// reserved for the next waiter.
     ///
     /// If several clients try at the same moment and none gets a majority, each tries again after a
-    /// short random pause, so one of them succeeds.
+    /// short random pause, so one of them succeeds. If this process makes more attempts than the
+    /// nodes can answer, the call waits behind the earlier ones.
     ///
     /// # Errors
     ///

@@ -15,7 +15,7 @@ use crate::{
     node::NodeError,
     rules::{AttemptLimit, NodeSet},
     runtime::locked,
-    types::Moment,
+    types::{Moment, Ttl},
 };
 
 /// The attempts of a client that wait for their votes, and those that wait to be sent.
@@ -26,7 +26,8 @@ pub(super) struct Admission(Mutex<State>);
 struct State {
     limit: AttemptLimit,
     running: usize,
-    queue: VecDeque<oneshot::Sender<Result<Slot, Outage>>>,
+    /// The waiting attempts, each with the TTL of its lock.
+    queue: VecDeque<(Ttl, oneshot::Sender<Result<Slot, Outage>>)>,
     /// The number of slots that were ever handed out.
     admitted: u64,
     /// Slots with a lower number no longer count as running.
@@ -62,11 +63,15 @@ impl Nodes {
     ///
     /// [`Outage`] if the attempts ahead have timed out. Otherwise, the queue would take one node
     /// timeout for every few attempts to report that.
-    pub(crate) async fn admit(self: &Arc<Self>, deadline: Option<Moment>) -> Result<Slot, Outage> {
+    pub(crate) async fn admit(
+        self: &Arc<Self>,
+        ttl: Ttl,
+        deadline: Option<Moment>,
+    ) -> Result<Slot, Outage> {
         if let Some(slot) = self.try_admit() {
             return Ok(slot);
         }
-        self.admit_in_time(deadline).boxed().await
+        self.admit_in_time(ttl, deadline).boxed().await
     }
 
     fn try_admit(self: &Arc<Self>) -> Option<Slot> {
@@ -76,9 +81,13 @@ impl Nodes {
 
     /// Under overload, the first attempt in the queue is always about to reach its deadline. If it
     /// were sent, the nodes would work only for callers that have gone.
-    async fn admit_in_time(self: &Arc<Self>, deadline: Option<Moment>) -> Result<Slot, Outage> {
+    async fn admit_in_time(
+        self: &Arc<Self>,
+        ttl: Ttl,
+        deadline: Option<Moment>,
+    ) -> Result<Slot, Outage> {
         loop {
-            let slot = self.wait_for_slot().await?;
+            let slot = self.wait_for_slot(ttl).await?;
             let now = self.now();
             let answered_by = now.after(self.rtt.round_trip() * 2);
             if deadline.is_none_or(|deadline| deadline <= now || answered_by < deadline) {
@@ -90,11 +99,11 @@ impl Nodes {
         }
     }
 
-    async fn wait_for_slot(self: &Arc<Self>) -> Result<Slot, Outage> {
+    async fn wait_for_slot(self: &Arc<Self>, ttl: Ttl) -> Result<Slot, Outage> {
         let (sender, mut slot) = oneshot::channel();
-        self.admission.state().queue.push_back(sender);
+        self.admission.state().queue.push_back((ttl, sender));
+        self.admit_next();
         loop {
-            self.admit_next();
             let admitted = self.admission.state().admitted;
             let check_at = self
                 .now()
@@ -105,11 +114,13 @@ impl Nodes {
                 },
                 () = self.timer(check_at).fuse() => {}
             }
-            // Each slot ends within a node timeout, unless its future is no longer polled.
+            // Each slot ends within a node timeout, unless its future is no longer polled. The same
+            // may be true of the attempts ahead in the queue.
             let mut state = self.admission.state();
             if state.admitted == admitted {
                 state.counted_from = admitted;
                 state.running = 0;
+                return Ok(state.slot(self));
             }
         }
     }
@@ -120,7 +131,7 @@ impl Nodes {
             if !state.has_room() {
                 return;
             }
-            let Some(next) = state.queue.pop_front() else {
+            let Some((_, next)) = state.queue.pop_front() else {
                 return;
             };
             if !next.is_canceled() {
@@ -168,11 +179,16 @@ impl Slot {
     /// Records that no majority has voted within the node timeout.
     pub(super) fn timed_out(mut self) {
         let mut state = self.nodes.admission.state();
-        state.limit.timed_out();
+        // Only a part of the store may hang, such as one server of a cluster.
         if state.answered != self.answered_before {
             return;
         }
-        let queue = mem::take(&mut state.queue);
+        state.limit.timed_out();
+        // An attempt with a longer node timeout may still be answered.
+        let (patient, queue) = mem::take(&mut state.queue)
+            .into_iter()
+            .partition(|(ttl, _)| self.nodes.node_timeout(*ttl) > self.node_timeout);
+        state.queue = patient;
         drop(state);
         let failed: NodeSet = self.errors.iter().map(|(node, _)| *node).collect();
         let silent = self.nodes.quorum.all().difference(self.voted.union(failed));
@@ -181,7 +197,7 @@ impl Slot {
             self.errors
                 .push((node, NodeError::timed_out(label, self.node_timeout)));
         }
-        for next in queue {
+        for (_, next) in queue {
             drop(next.send(Err(Outage(self.errors.clone()))));
         }
     }

@@ -37,7 +37,7 @@ pub struct WaitContext {
     pub subscribed: bool,
     /// The waiter's ticket, if it is in the queue.
     pub ticket: Option<Ticket>,
-    /// The holder, if an [earlier attempt](BlockedBy::after) has helped to identify it.
+    /// The holder, if only an [earlier attempt](BlockedBy::after) has helped to identify it.
     pub holder: Option<Fingerprint>,
     /// The number of consecutive attempts with a split vote, including the last one.
     pub split_votes: u32,
@@ -187,7 +187,9 @@ impl BlockedBy {
         let (Self::SplitVote, Some(previous)) = (blocked_by, previous) else {
             return blocked_by;
         };
-        let failed = responses.failed().len();
+        // An attempt that ends early does not wait for a hanging node to fail again.
+        let still_silent = responses.pending().intersection(previous.failed());
+        let failed = responses.failed().union(still_silent).len();
         let majority = responses.quorum().majority();
         let is_holder = |holder: &Fingerprint| {
             votes(previous, *holder) > 0
