@@ -246,7 +246,7 @@ impl Lock {
                 if let Some((extension, ttl)) = extension
                     && let Some(restore) = held.restore_key(extension, now)
                 {
-                    let missing = extension.responses().missing_key();
+                    let missing = extension.responses().refused();
                     prop_assert!(held.is_valid(now), "restored without a lock");
                     prop_assert!(restore.ttl <= timing.key_ttl(*ttl));
                     prop_assert!(restore.nodes.difference(missing).is_empty());

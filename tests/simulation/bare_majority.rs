@@ -14,15 +14,14 @@ use crate::{
 #[test]
 fn a_contested_lock_survives_the_failure_of_one_node() {
     let mut lost = Vec::new();
-    for seed in 0..seed_count(24, 150) {
-        for candidates in [3, 8, 32] {
-            for contest in [Contest::AfterCrash, Contest::Busy] {
-                for failure in [Failure::Crash, Failure::Hang] {
-                    if !survives(seed, candidates, contest, failure) {
-                        lost.push(format!(
-                            "seed {seed}: {candidates} candidates, {contest:?}, {failure:?}"
-                        ));
-                    }
+    for seed in 0..seed_count(80, 750) {
+        let candidates = [3, 8, 3, 8, 32][(seed % 5) as usize];
+        for contest in [Contest::AfterCrash, Contest::Busy] {
+            for failure in [Failure::Crash, Failure::Hang] {
+                if !survives(seed, candidates, contest, failure) {
+                    lost.push(format!(
+                        "seed {seed}: {candidates} candidates, {contest:?}, {failure:?}"
+                    ));
                 }
             }
         }

@@ -234,7 +234,9 @@ impl RunningAttempt<'_> {
     async fn wait_for_holder(&mut self, now: Moment) {
         let soon = now.after(self.nodes.rtt.round_trip().saturating_mul(4));
         let mut timer = self.nodes.timer(soon).fuse();
-        while BlockedBy::could_still_change(self.rules.responses()) {
+        while BlockedBy::could_still_change(self.rules.responses())
+            && BlockedBy::after(self.previous, self.rules.responses()) == BlockedBy::SplitVote
+        {
             let answer = select_biased! {
                 answer = self.calls.next().fuse() => answer,
                 () = timer => None,

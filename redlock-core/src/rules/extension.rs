@@ -175,7 +175,14 @@ impl HeldLock {
         if !self.is_valid(now) || self.is_adopting || voted.len() < self.quorum.majority() {
             return None;
         }
-        let missing = responses.missing_key().difference(extension.handled);
+        // If the lock depends on it, a node with another key is worth a try: that is usually the
+        // attempt of a waiter, which may have ended by now.
+        let missing = if extension.has_succeeded() {
+            responses.missing_key()
+        } else {
+            responses.refused()
+        };
+        let missing = missing.difference(extension.handled);
         extension.handled = extension.handled.union(missing);
         let key_ttl = self.timing.key_ttl(extension.ttl).get();
         let remaining = key_ttl.saturating_sub(now.since(extension.started));
