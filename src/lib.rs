@@ -42,7 +42,6 @@
 //! | `tls-ring`, `tls-aws-lc` | `rediss://` and `sslmode=require`, with rustls and this crypto provider. Choose the one that your program already uses |
 //! | `tls` | the same without a provider, for programs that install their own. Not enough for `fred` |
 //! | `deadpool` | `RedisNode::new` accepts a `deadpool-redis` pool |
-//! | `deadpool-postgres` | `PostgresNode::new` accepts a `deadpool-postgres` pool |
 //! | `fred` | nodes that use the `fred` client: `fred::FredNode` |
 //! | `adapter` | `adapter`: a node for any other Redis client. `redis-rs` and `fred` include it |
 //! | `sentinel`, `cluster` | `redis-sentinel://` and `redis-cluster://` URLs |

@@ -1,5 +1,6 @@
 //! The clients that are compared. Each is a [`LockClient`].
 
+mod lease_row;
 #[cfg(feature = "peers")]
 mod peers;
 mod postgres;
@@ -61,12 +62,15 @@ pub(crate) enum ClientKind {
     RedlocksMemory,
     /// `redlocks` without notifications: it tries again after 0 to 200 ms.
     RedlocksPolling,
-    /// `redlocks` on PostgreSQL. Only `hot-lock` starts a server for it.
+    /// `redlocks` on PostgreSQL. `hot-lock` and `postgres` start a server for it.
     #[value(hide = true)]
     RedlocksPostgres,
     /// An advisory lock of PostgreSQL. Only `hot-lock` starts a server for it.
     #[value(hide = true)]
     AdvisoryLock,
+    /// Two plain statements on a row of PostgreSQL. Only `postgres` starts a server for it.
+    #[value(hide = true)]
+    LeaseRow,
     #[cfg(feature = "peers")]
     Rslock,
     #[cfg(feature = "peers")]
@@ -90,10 +94,12 @@ impl ClientKind {
 
     /// The clients that can be measured with Redis servers.
     pub(crate) fn for_redis() -> impl Iterator<Item = Self> {
-        Self::value_variants()
-            .iter()
-            .copied()
-            .filter(|kind| !matches!(kind, Self::RedlocksPostgres | Self::AdvisoryLock))
+        Self::value_variants().iter().copied().filter(|kind| {
+            !matches!(
+                kind,
+                Self::RedlocksPostgres | Self::AdvisoryLock | Self::LeaseRow
+            )
+        })
     }
 
     /// The name in tables.
@@ -110,6 +116,7 @@ impl ClientKind {
             Self::RedlocksPolling => "redlocks, polling",
             Self::RedlocksPostgres => "**redlocks, PostgreSQL**",
             Self::AdvisoryLock => "PostgreSQL advisory lock",
+            Self::LeaseRow => "a plain lease row, 64 connections",
             #[cfg(feature = "peers")]
             Self::Rslock => "rslock",
             #[cfg(feature = "peers")]
@@ -143,6 +150,7 @@ impl ClientKind {
             Self::RedlocksPolling => redlocks::polling(urls)?,
             Self::RedlocksPostgres => redlocks::over_postgres(urls)?,
             Self::AdvisoryLock => postgres::connect(urls).await?,
+            Self::LeaseRow => lease_row::connect(urls).await?,
             #[cfg(feature = "peers")]
             Self::Rslock => peers::rslock(urls),
             #[cfg(feature = "peers")]

@@ -1,22 +1,28 @@
-//! The second table of `hot-lock`: the same clients acquire and release locks that are free.
+//! A table of `hot-lock` and `postgres`: clients acquire and release locks that are free.
 
 use std::time::Duration;
 
 use crate::{
     Failure, Settings,
     case::{Round, Setup, run_rounds},
-    client::ClientKind,
     load::Load,
     report::{Table, number, with_spread},
     series::Series,
     worker::{Request, Worker},
 };
 
-pub(crate) fn measure(setups: &[Setup], settings: &Settings) -> Result<Table, Failure> {
+/// Measures each setup with one task and with `tasks`. The last setup is the reference.
+pub(crate) fn measure(
+    title: &str,
+    setups: &[Setup],
+    tasks: usize,
+    settings: &Settings,
+) -> Result<Table, Failure> {
     let mut cases = Vec::new();
     for setup in setups {
         cases.push(FreeLockCase {
             setup,
+            tasks,
             worker: Worker::start(None, setup.kind, &setup.urls, settings.threads)?,
             one_task: Vec::new(),
             many_tasks: Vec::new(),
@@ -25,22 +31,18 @@ pub(crate) fn measure(setups: &[Setup], settings: &Settings) -> Result<Table, Fa
     let rounds = if settings.quick { 1 } else { 9 };
     run_rounds(&mut cases, rounds, FreeLockCase::measure)?;
 
-    let title =
-        "One process, with a free lock for each task: medians (and quartiles) of all rounds";
-    let rate = format!("pairs/s, {TASKS} tasks");
+    let title = format!("{title}: medians (and quartiles) of all rounds");
+    let rate = format!("pairs/s, {tasks} tasks");
     let columns = [
         "",
         "latency in µs, one task",
-        "relative to the advisory lock",
+        "relative to the last row",
         &rate,
-        "relative to the advisory lock",
+        "relative to the last row",
         "failed or stuck",
     ];
-    let mut table = Table::new(title, &columns);
-    let reference = cases
-        .iter()
-        .find(|case| case.setup.kind == ClientKind::AdvisoryLock)
-        .ok_or("there is no advisory lock to compare with")?;
+    let mut table = Table::new(&title, &columns);
+    let reference = cases.last().ok_or("there is nothing to measure")?;
     for case in &cases {
         table.row(case.row(reference));
     }
@@ -50,6 +52,7 @@ pub(crate) fn measure(setups: &[Setup], settings: &Settings) -> Result<Table, Fa
 /// One client process, and its measurements.
 struct FreeLockCase<'a> {
     setup: &'a Setup,
+    tasks: usize,
     worker: Worker,
     one_task: Vec<Round>,
     many_tasks: Vec<Round>,
@@ -57,7 +60,7 @@ struct FreeLockCase<'a> {
 
 impl FreeLockCase<'_> {
     fn measure(&mut self) -> Result<(), Failure> {
-        for (tasks, rounds) in [(1, &mut self.one_task), (TASKS, &mut self.many_tasks)] {
+        for (tasks, rounds) in [(1, &mut self.one_task), (self.tasks, &mut self.many_tasks)] {
             let load = Load {
                 tasks,
                 ramp: Duration::from_millis(100),
@@ -91,5 +94,3 @@ impl FreeLockCase<'_> {
         self.many_tasks.iter().map(|round| round.rate).collect()
     }
 }
-
-const TASKS: usize = 16;

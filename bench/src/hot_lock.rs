@@ -53,7 +53,8 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
     }
     let mut report = Report::new("Compared with advisory locks", &introduction);
     report.add(table);
-    report.add(free_lock::measure(&setups, settings)?);
+    let title = "One process, with a free lock for each task";
+    report.add(free_lock::measure(title, &setups, 16, settings)?);
     Ok(report)
 }
 

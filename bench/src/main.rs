@@ -12,6 +12,7 @@ mod hot_lock;
 mod load;
 mod machine;
 mod pairs;
+mod postgres;
 mod report;
 mod series;
 mod worker;
@@ -69,6 +70,8 @@ enum Benchmark {
     /// Compares redlocks on Redis and on PostgreSQL with an advisory lock: 32 clients compete for
     /// one lock, and one client takes free locks.
     HotLock,
+    /// Free locks on PostgreSQL with a fast and a slow disk, compared with a plain lease row.
+    Postgres,
     /// A process that locks. Other benchmarks start it.
     #[command(hide = true)]
     Worker { kind: ClientKind, urls: Vec<String> },
@@ -103,6 +106,7 @@ fn run(
         Benchmark::Handoff => handoff::measure(&settings),
         Benchmark::Contention => contention::measure(&settings),
         Benchmark::HotLock => hot_lock::measure(&settings),
+        Benchmark::Postgres => postgres::measure(&settings),
         Benchmark::Worker { kind, urls } => return worker::serve(kind, &urls, settings.threads),
         Benchmark::Spin => return awake::spin(),
     };

@@ -90,6 +90,15 @@ pub(crate) enum Command {
     List(List),
     Reset(Reset),
     Doctor(Doctor),
+    /// Print the SQL that creates the objects of a PostgreSQL node, without connecting
+    ///
+    /// The schema and the table are those of the first PostgreSQL URL.
+    #[command(after_long_help = "\
+Examples:
+  $ redlock sql --node postgres://app@db/shop
+
+Exit codes: 0 done, 2 usage.")]
+    Sql,
     Completions(Completions),
     Manual(Manual),
 }

@@ -1,14 +1,29 @@
-//! `completions` and `manual`: files that clap generates from the definition of the command line.
+//! `sql`, `completions` and `manual`: texts that need no server.
 
 use std::{fs, io};
 
 use clap::CommandFactory;
 use clap_mangen::Man;
+use redlocks::postgres::PostgresNode;
 
 use crate::{
-    args::{Cli, Completions, Manual},
+    args::{Cli, Common, Completions, Manual},
+    nodes::{NodeConfig, configs},
     outcome::{ExitCode, Outcome},
 };
+
+pub(crate) fn sql(common: &Common) -> Result<Outcome, Outcome> {
+    let config = configs(common)?
+        .into_iter()
+        .find_map(|config| match config {
+            NodeConfig::Postgres(config) => Some(*config),
+            NodeConfig::Redis(_) => None,
+        });
+    let config = config
+        .ok_or_else(|| Outcome::usage("only PostgreSQL needs SQL: add --node postgres://…"))?;
+    let node = PostgresNode::new(config).map_err(Outcome::usage)?;
+    Ok(generated(node.setup_sql().as_bytes()))
+}
 
 pub(crate) fn completions(args: &Completions) -> Outcome {
     let mut script = Vec::new();

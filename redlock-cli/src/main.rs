@@ -63,6 +63,7 @@ async fn execute(common: &Common, command: &Command) -> Outcome {
         Command::List(args) => admin::list(common, args).await,
         Command::Reset(args) => admin::reset(common, args).await,
         Command::Doctor(args) => doctor::doctor(common, args).await,
+        Command::Sql => generate::sql(common),
         Command::Completions(args) => Ok(generate::completions(args)),
         Command::Manual(args) => generate::manual(args),
     };

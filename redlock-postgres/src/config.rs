@@ -5,16 +5,15 @@ use std::time::Duration;
 use redlock_core::ConfigError;
 use tokio_postgres::Config;
 
-use crate::url::Url;
+use crate::{table::Table, url::Url};
 
 /// The settings of a [`PostgresNode`](crate::PostgresNode).
 ///
-/// Create it from a [URL](Self::new), or with `From` from a [`tokio_postgres::Config`] or a
-/// `deadpool_postgres::Pool`.
+/// Create it from a [URL](Self::new), or with `From` from a [`tokio_postgres::Config`].
 ///
 /// | setting | default |
 /// |---|---|
-/// | [`schema`](Self::schema), [`table`](Self::table) | `public`, `redlocks` |
+/// | [`schema`](Self::schema), [`table`](Self::table) | `redlocks`, `locks` |
 /// | [`connect_timeout`](Self::connect_timeout) | 3 s |
 /// | [`response_timeout`](Self::response_timeout) | 1 s |
 /// | [`strict`](Self::strict) | off |
@@ -22,7 +21,7 @@ use crate::url::Url;
 #[debug("PostgresConfig {{ schema: {schema:?}, table: {table:?}, .. }}")]
 #[must_use]
 pub struct PostgresConfig {
-    pub(crate) source: Source,
+    pub(crate) server: Config,
     /// Opens the connection for notifications. Without it, waiters poll.
     pub(crate) listener: Option<Config>,
     pub(crate) schema: String,
@@ -33,12 +32,13 @@ pub struct PostgresConfig {
     pub(crate) certificates: Certificates,
 }
 
-/// Where the connection for requests comes from.
+/// The checked settings that do not depend on the client library.
 #[derive(Clone)]
-pub(crate) enum Source {
-    Config(Box<Config>),
-    #[cfg(feature = "deadpool")]
-    Pool(deadpool_postgres::Pool),
+pub(crate) struct Settings {
+    pub(crate) table: Table,
+    pub(crate) connect_timeout: Duration,
+    pub(crate) response_timeout: Duration,
+    pub(crate) is_strict: bool,
 }
 
 /// Certificates and keys in the PEM format.
@@ -77,13 +77,13 @@ impl PostgresConfig {
         Ok(config)
     }
 
-    /// The schema of the table. It must exist.
+    /// The schema of the table. Every role that may create objects in it is trusted.
     pub fn schema(mut self, schema: impl Into<String>) -> Self {
         self.schema = schema.into();
         self
     }
 
-    /// The name of the table. The names of its procedures begin with it.
+    /// The name of the table. The names of its view and its routines begin with it.
     pub fn table(mut self, table: impl Into<String>) -> Self {
         self.table = table.into();
         self
@@ -97,19 +97,20 @@ impl PostgresConfig {
     }
 
     /// Receives notifications on a connection with these settings, which must lead to the same
-    /// database without a pooler. A node on a pool needs this, or its waiters poll.
+    /// database without a pooler.
     pub fn subscribe_with(mut self, config: Config) -> Self {
         self.listener = Some(config);
         self
     }
 
-    /// How long connecting may take, including the creation of the table.
+    /// How long connecting may take.
     pub const fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = timeout;
         self
     }
 
-    /// How long the server may take to answer a request.
+    /// How long the server may take to answer a request. If another transaction has locked the row,
+    /// an acquire is refused after a twentieth of this time.
     pub const fn response_timeout(mut self, timeout: Duration) -> Self {
         self.response_timeout = timeout;
         self
@@ -140,31 +141,32 @@ impl PostgresConfig {
         self
     }
 
-    fn with_source(source: Source) -> Self {
-        Self {
-            source,
-            listener: None,
-            schema: "public".to_owned(),
-            table: "redlocks".to_owned(),
-            connect_timeout: Duration::from_secs(3),
-            response_timeout: Duration::from_secs(1),
-            is_strict: false,
-            certificates: Certificates::default(),
+    pub(crate) fn settings(&self) -> Result<Settings, ConfigError> {
+        if self.connect_timeout.is_zero() || self.response_timeout.is_zero() {
+            return Err(ConfigError::new(
+                "a timeout of the node is zero: use a longer one",
+            ));
         }
+        Ok(Settings {
+            table: Table::new(self.schema.clone(), self.table.clone())?,
+            connect_timeout: self.connect_timeout,
+            response_timeout: self.response_timeout,
+            is_strict: self.is_strict,
+        })
     }
 }
 
 impl From<Config> for PostgresConfig {
     fn from(config: Config) -> Self {
-        Self::with_source(Source::Config(Box::new(config.clone()))).subscribe_with(config)
-    }
-}
-
-/// The node takes one connection out of the pool for good, and the pool replaces it. So renewals do
-/// not wait while the program uses all other connections.
-#[cfg(feature = "deadpool")]
-impl From<deadpool_postgres::Pool> for PostgresConfig {
-    fn from(pool: deadpool_postgres::Pool) -> Self {
-        Self::with_source(Source::Pool(pool))
+        Self {
+            server: config.clone(),
+            listener: Some(config),
+            schema: "redlocks".to_owned(),
+            table: "locks".to_owned(),
+            connect_timeout: Duration::from_secs(3),
+            response_timeout: Duration::from_secs(1),
+            is_strict: false,
+            certificates: Certificates::default(),
+        }
     }
 }

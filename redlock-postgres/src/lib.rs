@@ -1,23 +1,21 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod batcher;
+mod client;
 mod config;
-mod connector;
-mod error;
-mod handshake;
 mod listener;
+mod messages;
 mod node;
-mod replies;
 mod session;
-mod slot;
 mod table;
+mod task;
 #[cfg(feature = "tls")]
 mod tls;
+mod tokio_client;
 mod url;
 
 pub use config::PostgresConfig;
-#[cfg(feature = "deadpool")]
-pub use deadpool_postgres;
 pub use node::PostgresNode;
 pub use tokio_postgres;
 

@@ -1,182 +1,184 @@
 //! Receives notifications on a connection of its own, which all waiters share.
+//!
+//! A release notifies only while its row is *watched*. That mark expires, so the task renews it for
+//! as long as the lock has a subscriber in this process.
 
 use std::{
     collections::HashMap,
+    pin::pin,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use futures::{
-    StreamExt,
+    FutureExt, StreamExt,
+    future::{join_all, ready},
+    select_biased,
     stream::{self, BoxStream},
 };
-use redlock_core::{FailureKind, NodeError, Notification, Resource};
-use tokio::sync::broadcast::{self, error::RecvError};
-use tokio_postgres::types::Type;
+use redlock_core::{NodeError, Notification, Resource};
+use tokio::{
+    sync::{
+        broadcast::{self, error::RecvError},
+        mpsc::UnboundedReceiver,
+        oneshot,
+    },
+    time::{sleep, timeout},
+};
 
 use crate::{
-    connector::Server,
-    error, locked,
-    session::Session,
-    slot::Usable,
-    table::{SUBSCRIBERS, Table},
+    batcher::Batcher,
+    client::{Connector, within},
+    config::Settings,
+    locked,
+    messages::{Answer, Message},
+    task::{Task, has_ended},
 };
 
 pub(crate) struct Listener {
-    session: Arc<Session>,
-    subscribers: Arc<Mutex<Subscribers>>,
+    batcher: Arc<Batcher>,
+    task: Task<Subscribe>,
 }
 
-/// The senders for each lock, by the hexadecimal id of its row. `None` when the connection has
-/// ended.
-type Subscribers = Option<HashMap<String, broadcast::Sender<Notification>>>;
+struct Subscribe {
+    resource: Resource,
+    row_id: String,
+    caller: oneshot::Sender<Result<broadcast::Receiver<Notification>, NodeError>>,
+}
+
+/// The subscribed locks, by the ids of their rows. Dropping a sender ends its streams.
+type Subscribers = Mutex<HashMap<String, (Resource, broadcast::Sender<Notification>)>>;
 
 impl Listener {
-    pub(crate) async fn open(
-        server: &Server,
-        label: Arc<str>,
-        table: &Table,
-        response_timeout: Duration,
-    ) -> Result<Self, NodeError> {
-        let subscribers = Arc::new(Mutex::new(Some(HashMap::new())));
-        // Dropping the senders ends the streams.
-        let receivers = scopeguard::guard(Arc::clone(&subscribers), |subscribers| {
-            let senders = locked(&subscribers).take();
-            drop(senders);
-        });
-        let connection = server
-            .connect(&label, move |payload| deliver(&receivers, payload))
-            .await?;
-        let session = Session::new(label, connection, response_timeout);
-        session
-            .query(&format!("LISTEN \"{}\"", table.channel()), &[])
-            .await?;
-        Ok(Self {
-            session,
-            subscribers,
-        })
+    pub(crate) fn new(
+        connector: Arc<dyn Connector>,
+        batcher: Arc<Batcher>,
+        settings: Settings,
+    ) -> Self {
+        Self {
+            batcher: Arc::clone(&batcher),
+            task: Task::new(move |calls| {
+                let connector = Arc::clone(&connector);
+                run(connector, Arc::clone(&batcher), settings.clone(), calls).boxed()
+            }),
+        }
     }
 
     pub(crate) async fn subscribe(
         self: Arc<Self>,
         resource: &Resource,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
-        // Created first, so that a cancelled call also ends its subscription.
-        let mut subscription = Subscription {
-            listener: Arc::clone(&self),
+        let label = &self.batcher.label;
+        let row_id = self
+            .batcher
+            .send(Message::watch(resource), Answer::row_id)
+            .await?;
+        let (caller, receiver) = oneshot::channel();
+        let sent = self.task.send(Subscribe {
             resource: resource.clone(),
-            receiver: None,
-        };
-        let id = self.mark("pg_advisory_lock_shared", resource).await?;
-        let mut subscribers = locked(&self.subscribers);
-        let Some(subscribers) = subscribers.as_mut() else {
-            return Err(error::not_sent(
-                &self.session.label,
-                FailureKind::Closed,
-                "the subscription has ended",
-            ));
-        };
-        let sender = subscribers
-            .entry(id.clone())
-            .or_insert_with(|| broadcast::Sender::new(BUFFER));
-        subscription.receiver = Some((id, sender.subscribe()));
-        let notifications = stream::unfold(subscription, |mut subscription| async move {
-            Some((subscription.next().await?, subscription))
+            row_id,
+            caller,
+        });
+        sent.map_err(|error| error.not_sent(label))?;
+        let receiver = receiver.await.map_err(|_| has_ended().not_sent(label))??;
+        // The stream keeps the task alive.
+        let notifications = stream::unfold((self, receiver), |(listener, mut receiver)| async {
+            loop {
+                match receiver.recv().await {
+                    Ok(notification) => return Some((notification, (listener, receiver))),
+                    Err(RecvError::Lagged(_)) => {}
+                    Err(RecvError::Closed) => return None,
+                }
+            }
         });
         Ok(notifications.boxed())
     }
-
-    /// Takes or returns a share of the advisory lock that shows releases that there is a
-    /// subscriber. Returns the id of the row.
-    ///
-    /// Resources share 64 such locks, which is what the server reserves for one connection.
-    async fn mark(&self, function: &str, resource: &Resource) -> Result<String, NodeError> {
-        let sql = format!(
-            "SELECT encode(id, 'hex') FROM sha256($1) AS id, {function}({SUBSCRIBERS}, get_byte(id, 0) % 64)"
-        );
-        let name = resource.as_str().as_bytes();
-        let rows = self.session.query(&sql, &[(&name, Type::BYTEA)]).await;
-        // After an error, the number of shares is unknown.
-        let rows = rows.inspect_err(|_| self.close())?;
-        let id = rows.first().and_then(|row| row.try_get(0).ok());
-        id.ok_or_else(|| self.session.invalid_answer())
-    }
-
-    /// Ends all streams. Their waiters subscribe again on a new connection.
-    fn close(&self) {
-        self.session.retire();
-        let senders = locked(&self.subscribers).take();
-        drop(senders);
-    }
 }
 
-impl Usable for Listener {
-    fn is_usable(&self) -> bool {
-        self.session.is_usable()
+/// The task. It ends with its connection, or when it has no subscribers.
+async fn run(
+    connector: Arc<dyn Connector>,
+    batcher: Arc<Batcher>,
+    settings: Settings,
+    mut calls: UnboundedReceiver<Subscribe>,
+) {
+    let channel = settings.table.channel();
+    let payloads = match within(settings.connect_timeout, connector.listen(&channel)).await {
+        Ok(payloads) => payloads,
+        Err(error) => {
+            let reject = async {
+                while let Some(call) = calls.recv().await {
+                    drop(call.caller.send(Err(error.not_sent(&batcher.label))));
+                }
+            };
+            // Each attempt to connect costs the server a process, so the next one must wait.
+            let _ = timeout(RECONNECT_PAUSE, reject).await;
+            return;
+        }
+    };
+    let subscribers = Subscribers::default();
+    let deliveries = payloads.for_each(|payload| {
+        deliver(&subscribers, &payload);
+        ready(())
+    });
+    select_biased! {
+        () = pin!(deliveries.fuse()) => {}
+        () = pin!(accept(&subscribers, &mut calls).fuse()) => {}
+        () = pin!(keep_watching(&subscribers, &batcher).fuse()) => {}
+    }
+    // A waiter whose stream ends must find that this task has ended too.
+    calls.close();
+}
+
+async fn accept(subscribers: &Subscribers, calls: &mut UnboundedReceiver<Subscribe>) {
+    while let Some(call) = calls.recv().await {
+        let new = || (call.resource, broadcast::Sender::new(BUFFER));
+        let receiver = locked(subscribers)
+            .entry(call.row_id)
+            .or_insert_with(new)
+            .1
+            .subscribe();
+        drop(call.caller.send(Ok(receiver)));
     }
 }
 
 /// Passes on a notification: the id of a row, a space, and the next ticket if there is one.
-fn deliver(subscribers: &Mutex<Subscribers>, payload: &str) {
-    let Some((id, next)) = payload.split_once(' ') else {
-        return;
-    };
-    let sender = locked(subscribers)
-        .as_ref()
-        .and_then(|senders| senders.get(id).cloned());
-    if let Some(sender) = sender {
-        // The last subscriber may just have left.
+fn deliver(subscribers: &Subscribers, payload: &str) {
+    if let Some((row_id, next)) = payload.split_once(' ')
+        && let Some((_, sender)) = locked(subscribers).get(row_id)
+    {
+        // The last subscriber may have left.
         let _ = sender.send(Notification {
             next: next.parse().ok(),
         });
     }
 }
 
-/// The interest of one waiter in one lock. Dropping it ends the subscription.
-struct Subscription {
-    listener: Arc<Listener>,
-    resource: Resource,
-    /// The id of the row and its notifications, once the server has answered.
-    receiver: Option<(String, broadcast::Receiver<Notification>)>,
-}
-
-impl Subscription {
-    async fn next(&mut self) -> Option<Notification> {
-        let (_, receiver) = self.receiver.as_mut()?;
-        loop {
-            match receiver.recv().await {
-                Ok(notification) => return Some(notification),
-                Err(RecvError::Lagged(_)) => {}
-                Err(RecvError::Closed) => return None,
-            }
+/// Renews the marks of the watched rows, until no lock has a subscriber.
+async fn keep_watching(subscribers: &Subscribers, batcher: &Batcher) {
+    loop {
+        sleep(WATCH_INTERVAL).await;
+        let watched: Vec<_> = {
+            let mut subscribers = locked(subscribers);
+            subscribers.retain(|_, (_, sender)| sender.receiver_count() > 0);
+            let watch = |(resource, _): &(Resource, _)| Message::watch(resource);
+            subscribers.values().map(watch).collect()
+        };
+        if watched.is_empty() {
+            return;
         }
+        // A mark lasts for more than two intervals, so one failure does no harm.
+        join_all(
+            watched
+                .into_iter()
+                .map(|watch| batcher.send(watch, Answer::row_id)),
+        )
+        .await;
     }
 }
 
-impl Drop for Subscription {
-    fn drop(&mut self) {
-        let id = self.receiver.take().map(|(id, _)| id);
-        {
-            let mut subscribers = locked(&self.listener.subscribers);
-            let Some(senders) = subscribers.as_mut() else {
-                return;
-            };
-            if let Some(id) = id
-                && senders
-                    .get(&id)
-                    .is_some_and(|sender| sender.receiver_count() == 0)
-            {
-                senders.remove(&id);
-            }
-        }
-        let listener = Arc::clone(&self.listener);
-        let resource = self.resource.clone();
-        self.listener.session.runtime.spawn(async move {
-            // An error closes the connection, which returns the share too.
-            let _ = listener.mark("pg_advisory_unlock_shared", &resource).await;
-        });
-    }
-}
+const WATCH_INTERVAL: Duration = Duration::from_secs(15);
+const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 
 /// How many notifications are kept for a slow subscriber.
 const BUFFER: usize = 64;

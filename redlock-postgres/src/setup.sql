@@ -1,35 +1,66 @@
--- One row for each lock. Names can be longer than an index allows, so `id` is their SHA-256 hash.
+-- The objects of redlocks. This script can run again, and keeps existing locks.
 --
--- A holder's transaction can pin its row with FOR KEY SHARE. That blocks changes of `id` and
--- `token`, and no others. So only a new holder changes `token`: a release just ends the lease.
-CREATE TABLE IF NOT EXISTS {table} (
-    id               bytea PRIMARY KEY,
-    name             bytea NOT NULL,
-    token            bytea NOT NULL,
-    expires_at       timestamptz NOT NULL,
-    counter          bigint,
-    reserved_for     text,
-    reserved_until   timestamptz,
-    queue            text[] NOT NULL DEFAULT '{}',
-    queue_expires_at timestamptz,
-    released_at      timestamptz,
-    sweep_at         timestamptz NOT NULL,
-    UNIQUE (id, token)
-);
-CREATE INDEX IF NOT EXISTS {unqualified}_sweep_at ON {table} (sweep_at);
+-- The role of a program needs these privileges, unless it owns the objects:
+--
+--     GRANT USAGE ON SCHEMA {schema} TO the_role;
+--     GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO the_role;
+--
+-- Do not edit the routines, not even their comments. Clients compare them with their own copy.
+
+DO $setup$ BEGIN
+IF pg_catalog.to_regnamespace('{schema}') IS NULL THEN
+    CREATE SCHEMA {schema};
+END IF;
+IF pg_catalog.to_regclass('{table}') IS NULL THEN
+    -- One row for each name. Names can be longer than an index allows, so `id` is their SHA-256.
+    --
+    -- A holder's transaction can pin its row with FOR KEY SHARE. That blocks changes of `id` and
+    -- `token`, and no others. So only a new holder changes `token`: a release just ends the lease.
+    CREATE TABLE {table} (
+        name             text NOT NULL, -- with octal escapes if it has a backslash or NUL
+        expires_at       timestamptz NOT NULL,
+        released_at      timestamptz,
+        counter          bigint, -- for fencing tokens
+        reserved_for     text, -- the ticket of the next holder
+        reserved_until   timestamptz,
+        queue            text[] NOT NULL DEFAULT '{}', -- the tickets of waiting processes
+        queue_expires_at timestamptz,
+        watched_until    timestamptz, -- until then, a release sends a notification
+        sweep_at         timestamptz NOT NULL, -- when to check whether the row is still used
+        id               bytea NOT NULL,
+        token            bytea NOT NULL, -- a secret: it can release the lock
+        CONSTRAINT {format} PRIMARY KEY (id),
+        UNIQUE (id, token)
+    ) WITH (
+        -- Leaves room for renewals in the same page. Truncation would lock the whole table.
+        fillfactor = 70, vacuum_truncate = off
+    );
+    CREATE INDEX ON {table} (sweep_at);
+    COMMENT ON TABLE {table} IS 'The distributed locks of redlocks. Deleting a row breaks its lock.';
+
+    CREATE OR REPLACE VIEW {table}_held AS
+    SELECT name,
+        pg_catalog.substring(pg_catalog.encode(token, 'escape'), '^[0-9a-f]{40}@(.+)') AS owner,
+        expires_at,
+        CASE WHEN queue_expires_at > pg_catalog.statement_timestamp()
+            THEN pg_catalog.cardinality(queue) ELSE 0 END AS waiting
+    FROM {table} WHERE expires_at > pg_catalog.statement_timestamp();
+END IF;
+END $setup$;
 
 -- Returns what exists of a lock at this moment. `remaining` is in microseconds.
-CREATE OR REPLACE FUNCTION {table}_read(
-    resource bytea, moment timestamptz,
-    OUT holder bytea, OUT reserved text, OUT remaining bigint, OUT waiting text[], OUT fence bigint
-) LANGUAGE plpgsql SET enable_seqscan = off SET lock_timeout = '2s' AS $$
+CREATE OR REPLACE FUNCTION {routine}_read(
+    row_id bytea, moment timestamptz,
+    OUT has_row boolean, OUT holder bytea, OUT reserved text, OUT remaining bigint,
+    OUT waiting text[], OUT waiting_until timestamptz, OUT fence bigint, OUT watched timestamptz
+) LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
-    stored {table};
+    stored record;
 BEGIN
-    IF pg_is_in_recovery() THEN
-        RAISE read_only_sql_transaction USING MESSAGE = 'the server is a standby';
-    END IF;
-    SELECT * INTO stored FROM {table} WHERE id = sha256(resource);
+    SELECT token, expires_at, reserved_for, reserved_until, queue, queue_expires_at, counter,
+        watched_until
+    INTO stored FROM {table} WHERE id = row_id;
+    has_row := FOUND;
     IF stored.expires_at > moment THEN
         holder := stored.token;
         remaining := extract(epoch FROM stored.expires_at - moment) * 1000000;
@@ -38,292 +69,443 @@ BEGIN
         remaining := extract(epoch FROM stored.reserved_until - moment) * 1000000;
     END IF;
     waiting := CASE WHEN stored.queue_expires_at > moment THEN stored.queue ELSE '{}' END;
+    waiting_until := stored.queue_expires_at;
     fence := stored.counter;
+    watched := stored.watched_until;
 END $$;
 
--- Begins a request. Until its commit, no other request changes these locks.
+-- Locks rows without waiting. Returns false if one is locked by another transaction, or is gone.
+-- The request then answers "busy", and the client asks again.
+CREATE OR REPLACE FUNCTION {routine}_lock(ids bytea[]) RETURNS boolean
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    RETURN (SELECT count(*) = cardinality(ids) FROM (
+        SELECT FROM {table} WHERE id = ANY (ids) FOR NO KEY UPDATE SKIP LOCKED) AS locked);
+END $$;
+
+-- Adds rows, all or none. Returns false if another transaction has added one of them.
 --
--- The requests take turns with advisory locks that end with the commit. Row locks would write to
--- the log even for a refusal, and cannot protect a row that does not exist yet.
-CREATE OR REPLACE PROCEDURE {table}_begin(resources bytea[], INOUT moment timestamptz)
-LANGUAGE plpgsql AS $$
+-- A missing row cannot be locked, so the primary key decides between two first acquires. A batch
+-- has at most 64 requests, so these subtransactions fit into the cache of the server process.
+CREATE OR REPLACE FUNCTION {routine}_insert(
+    names bytea[], caller bytea, until timestamptz, fence bigint, watched timestamptz
+) RETURNS boolean
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '1ms' AS $$
 BEGIN
-    -- Stricter levels would hide the changes of the previous request.
-    IF current_setting('transaction_isolation') <> 'read committed' THEN
-        COMMIT;
-        SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-    END IF;
-    -- A plan that was cached while the table was small would scan it later.
-    SET LOCAL enable_seqscan = off;
-    -- A process that waits for a lock does not notice that its client has connected anew.
-    SET LOCAL lock_timeout = '2s';
-    -- The order prevents deadlocks.
-    PERFORM pg_advisory_xact_lock({requests}, stripe) FROM (
-        SELECT DISTINCT get_byte(sha256(resource), 0) AS stripe
-        FROM unnest(resources) AS resource ORDER BY stripe
-    ) AS stripes;
-    -- `now()` would be the time before the wait.
-    moment := clock_timestamp();
+    INSERT INTO {table} (id, name, token, expires_at, counter, watched_until, sweep_at)
+    SELECT sha256(bytes),
+        CASE WHEN getdatabaseencoding() = 'UTF8' AND position(decode('00', 'hex') IN bytes) = 0
+                AND position(decode('5c', 'hex') IN bytes) = 0
+            THEN convert_from(bytes, 'UTF8') ELSE encode(bytes, 'escape') END,
+        caller, until, fence, watched, clock_timestamp() + interval '2 minutes'
+    FROM unnest(names) AS bytes;
+    RETURN true;
+EXCEPTION WHEN unique_violation OR lock_not_available THEN
+    RETURN false;
 END $$;
 
--- Locks a row for a new holder or for its removal. Returns false if a transaction has pinned it.
-CREATE OR REPLACE FUNCTION {table}_claim(row_id bytea) RETURNS boolean LANGUAGE plpgsql AS $$
-BEGIN
-    PERFORM FROM {table} WHERE id = row_id FOR UPDATE SKIP LOCKED;
-    RETURN FOUND OR NOT EXISTS (SELECT FROM {table} WHERE id = row_id);
-END $$;
-
--- Stores a ticket, unless it has the reservation. Tickets have the order of their texts.
-CREATE OR REPLACE FUNCTION {table}_enqueue(resource bytea, ticket text, moment timestamptz)
-RETURNS void LANGUAGE plpgsql AS $$
+-- Stores a ticket in a locked row, unless it has the reservation. Tickets sort as their texts do.
+CREATE OR REPLACE FUNCTION {routine}_enqueue(row_id bytea, ticket text, moment timestamptz)
+RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
-    state record := {table}_read(resource, moment);
+    state record := {routine}_read(row_id, moment);
 BEGIN
-    IF ticket IS NULL OR ticket = state.reserved THEN
-        RETURN;
-    END IF;
-    UPDATE {table} SET
-        queue = ARRAY(SELECT DISTINCT unnest(state.waiting || ticket) ORDER BY 1 LIMIT 1024),
-        queue_expires_at = moment + interval '15 seconds'
-    WHERE id = sha256(resource);
-END $$;
-
--- Reserves a free lock for the first ticket, and notifies waiters.
-CREATE OR REPLACE FUNCTION {table}_pass_on(resource bytea, moment timestamptz)
-RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-    row_id bytea := sha256(resource);
-    waiting text[] := ({table}_read(resource, moment)).waiting;
-BEGIN
-    IF waiting <> '{}' THEN
+    IF ticket IS DISTINCT FROM state.reserved THEN
         UPDATE {table} SET
-            reserved_for = waiting[1],
-            reserved_until = moment + split_part(waiting[1], ':', 3)::int * interval '1 ms',
-            queue = waiting[2:]
+            queue = ARRAY(SELECT DISTINCT unnest(state.waiting || ticket) ORDER BY 1 LIMIT 1024),
+            queue_expires_at = moment + interval '15 seconds'
         WHERE id = row_id;
     END IF;
-    -- NOTIFY makes the commits of the whole server take turns, so it is sent only if there is a
-    -- subscriber. Each subscriber shares this advisory lock.
-    IF NOT pg_try_advisory_xact_lock({subscribers}, get_byte(row_id, 0) % 64) THEN
-        PERFORM pg_notify('{channel}', concat(encode(row_id, 'hex'), ' ', waiting[1]));
-    END IF;
 END $$;
 
--- Removes a few unused rows. Each grant calls this, and adds at most one row for each resource.
+-- Ends the lease or reservation in a locked row, and reserves the lock for the first ticket.
 --
--- A row with a counter stays for a week. A counter is at most three days ahead of the clock, so
--- the next one, which starts from the clock, is larger.
-CREATE OR REPLACE FUNCTION {table}_sweep(most integer, moment timestamptz)
-RETURNS void LANGUAGE plpgsql AS $$
+-- NOTIFY makes the commits of the whole server take turns, so it is sent only if a client watches
+-- the row. Any role can LISTEN, so it contains no name and no token.
+CREATE OR REPLACE FUNCTION {routine}_pass_on(row_id bytea, moment timestamptz, may_notify boolean)
+RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
-    row_id bytea;
-    unused_at timestamptz;
+    state record := {routine}_read(row_id, moment);
 BEGIN
-    FOR row_id IN SELECT id FROM {table} WHERE sweep_at < moment ORDER BY sweep_at LIMIT most LOOP
-        CONTINUE WHEN NOT pg_try_advisory_xact_lock({requests}, get_byte(row_id, 0));
-        SELECT greatest(expires_at, released_at, reserved_until, queue_expires_at)
-            + CASE WHEN counter IS NULL THEN interval '1 minute' ELSE interval '168 hours' END
-        INTO unused_at FROM {table} WHERE id = row_id;
-        IF unused_at < moment AND {table}_claim(row_id) THEN
-            DELETE FROM {table} WHERE id = row_id;
-        ELSE
-            UPDATE {table} SET sweep_at = greatest(unused_at, moment + interval '1 minute')
-            WHERE id = row_id;
-        END IF;
-    END LOOP;
-END $$;
-
--- Gives a claimed row to a new holder, and returns its counter.
-CREATE OR REPLACE FUNCTION {table}_grant(
-    resource bytea, caller bytea, ttl interval, hint bigint, ticket text, moment timestamptz
-) RETURNS bigint LANGUAGE plpgsql AS $$
-DECLARE
-    state record := {table}_read(resource, moment);
-    clock bigint := extract(epoch FROM moment) * 1000000;
-    fence bigint := state.fence;
-    waiting text[] := state.waiting;
-BEGIN
-    IF hint IS NOT NULL THEN
-        -- A hint that is more than a day ahead of the clock is ignored.
-        fence := 1 + greatest(
-            coalesce(fence, clock), CASE WHEN hint <= clock + 86400000000 THEN hint END);
-    END IF;
-    IF ticket IS NOT NULL THEN
-        -- Without a reservation, a lease has expired. Live waiters will send their tickets again.
-        waiting := CASE WHEN state.reserved IS NULL THEN '{}' ELSE array_remove(waiting, ticket) END;
-    END IF;
-    INSERT INTO {table} (id, name, token, expires_at, counter, sweep_at)
-    VALUES (sha256(resource), resource, caller, moment + ttl, fence, moment + interval '2 minutes')
-    ON CONFLICT (id) DO UPDATE SET
-        token = caller, expires_at = moment + ttl, counter = fence,
-        reserved_for = NULL, queue = waiting;
-    IF state.reserved <> ticket THEN
-        PERFORM {table}_enqueue(resource, state.reserved, moment);
-    END IF;
-    RETURN fence;
-END $$;
-
--- The procedures below carry out requests. Only grants must survive a crash, so other changes do
--- not wait for the disk. None ends with COMMIT: `statement_timeout` could then cancel the wait for
--- a synchronous standby, and the client would not notice.
-
-CREATE OR REPLACE PROCEDURE {table}_acquire(
-    resources bytea[], caller bytea, millis bigint, hint bigint, ticket text,
-    INOUT granted boolean = NULL, INOUT remaining bigint = NULL, INOUT fence bigint = NULL,
-    INOUT holder bytea = NULL, INOUT reserved text = NULL, INOUT last_ticket text = NULL
-) LANGUAGE plpgsql AS $$
-DECLARE
-    moment timestamptz;
-    resource bytea;
-    state record;
-    free bytea[] := '{}';
-    refusing bytea[] := '{}';
-    queued_for bytea;
-BEGIN
-    CALL {table}_begin(resources, moment);
-    FOREACH resource IN ARRAY resources LOOP
-        state := {table}_read(resource, moment);
-        fence := state.fence;
-        last_ticket := greatest(
-            last_ticket, state.reserved, state.waiting[cardinality(state.waiting)]);
-        IF state.remaining IS NULL OR ticket <= state.reserved THEN
-            free := free || resource;
-        ELSIF state.holder IS DISTINCT FROM caller THEN
-            IF refusing = '{}' THEN
-                holder := state.holder;
-                reserved := state.reserved;
-                remaining := state.remaining;
-            END IF;
-            refusing := refusing || resource;
-            IF queued_for IS NULL AND ticket = ANY (state.waiting) THEN
-                queued_for := resource;
-            END IF;
-        END IF;
-    END LOOP;
-    IF refusing = '{}' THEN
-        FOREACH resource IN ARRAY free LOOP
-            IF NOT {table}_claim(sha256(resource)) THEN
-                refusing := refusing || resource;
-            END IF;
-        END LOOP;
-    END IF;
-    granted := refusing = '{}';
-    IF granted THEN
-        FOREACH resource IN ARRAY free LOOP
-            fence := {table}_grant(
-                resource, caller, millis * interval '1 ms', hint, ticket, moment);
-        END LOOP;
-        PERFORM {table}_sweep(4 * cardinality(free), moment);
-    ELSIF ticket IS NOT NULL THEN
-        SET LOCAL synchronous_commit = off;
-        -- A ticket that already waits for one resource joins no other queue.
-        IF queued_for IS NOT NULL THEN
-            refusing := ARRAY[queued_for];
-        END IF;
-        FOREACH resource IN ARRAY refusing LOOP
-            PERFORM {table}_enqueue(resource, ticket, moment);
-        END LOOP;
+    -- With the current time as its end, a lease would return if the clock were set back.
+    UPDATE {table} SET expires_at = '-infinity', released_at = moment,
+        reserved_for = state.waiting[1],
+        reserved_until = moment + split_part(state.waiting[1], ':', 3)::int * interval '1 ms',
+        queue = state.waiting[2:]
+    WHERE id = row_id;
+    IF may_notify AND state.watched > moment THEN
+        PERFORM pg_notify('{channel}', concat(encode(row_id, 'hex'), ' ', state.waiting[1]));
     END IF;
 END $$;
 
--- Whether the token has all of these locks. If another client has one, `remaining` is its time.
-CREATE OR REPLACE FUNCTION {table}_holds(
-    resources bytea[], caller bytea, moment timestamptz, OUT granted boolean, OUT remaining bigint
-) LANGUAGE plpgsql AS $$
-BEGIN
-    SELECT count(*) = 0, max(state.remaining) INTO granted, remaining
-    FROM unnest(resources) AS resource, {table}_read(resource, moment) AS state
-    WHERE state.holder IS DISTINCT FROM caller;
-END $$;
-
-CREATE OR REPLACE PROCEDURE {table}_extend(
-    resources bytea[], caller bytea, millis bigint,
-    INOUT granted boolean = NULL, INOUT remaining bigint = NULL
-) LANGUAGE plpgsql AS $$
-DECLARE
-    moment timestamptz;
-    resource bytea;
-BEGIN
-    CALL {table}_begin(resources, moment);
-    SELECT * INTO granted, remaining FROM {table}_holds(resources, caller, moment);
-    IF granted THEN
-        FOREACH resource IN ARRAY resources LOOP
-            UPDATE {table} SET expires_at = greatest(expires_at, moment + millis * interval '1 ms')
-            WHERE id = sha256(resource);
-        END LOOP;
-    END IF;
-END $$;
-
-CREATE OR REPLACE PROCEDURE {table}_raise_fence(
-    resources bytea[], caller bytea, wanted bigint,
-    INOUT granted boolean = NULL, INOUT remaining bigint = NULL, INOUT fence bigint = NULL
-) LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION {routine}_acquire(
+    names bytea[], caller bytea, ttl interval, hint bigint, ticket text
+) RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     moment timestamptz;
     clock bigint;
+    resource bytea;
+    row_id bytea;
+    state record;
+    missing bytea[];
+    free bytea[];
+    own bytea[];
+    refusing bytea[];
+    refusal jsonb;
+    last_ticket text;
+    queued_for bytea[];
+    changing bytea[];
+    locked bytea[] := '{}';
+    reserved text;
+    fence bigint;
 BEGIN
-    CALL {table}_begin(resources, moment);
-    SELECT * INTO granted, remaining FROM {table}_holds(resources, caller, moment);
-    IF granted THEN
+    -- Decides from the rows, locks those that must change, and then decides again. So a refusal
+    -- that stores no ticket locks nothing, and writes nothing.
+    LOOP
+        moment := clock_timestamp();
+        missing := '{}';
+        free := '{}';
+        own := '{}';
+        refusing := '{}';
+        refusal := NULL;
+        queued_for := NULL;
+        FOREACH resource IN ARRAY names LOOP
+            row_id := sha256(resource);
+            state := {routine}_read(row_id, moment);
+            fence := state.fence;
+            last_ticket := greatest(
+                last_ticket, state.reserved, state.waiting[cardinality(state.waiting)]);
+            IF NOT state.has_row THEN
+                missing := missing || resource;
+            ELSIF state.remaining IS NULL OR ticket <= state.reserved THEN
+                free := free || row_id;
+            ELSIF state.holder = caller THEN
+                own := own || row_id;
+            ELSE
+                refusing := refusing || row_id;
+                refusal := coalesce(refusal, jsonb_build_object('holder', state.holder,
+                    'reserved', state.reserved, 'remaining', state.remaining));
+                -- A ticket that waits for one name joins no other queue, and is stored again
+                -- at most once a second.
+                IF queued_for IS NULL AND ticket = ANY (state.waiting) THEN
+                    queued_for := CASE WHEN state.waiting_until > moment + interval '14 seconds'
+                        THEN '{}' ELSE ARRAY[row_id] END;
+                END IF;
+            END IF;
+        END LOOP;
+        changing := CASE WHEN refusal IS NULL THEN free || own
+            WHEN ticket IS NULL THEN '{}' ELSE coalesce(queued_for, refusing) END;
+        EXIT WHEN changing <@ locked;
+        IF NOT {routine}_lock(changing) THEN
+            RETURN coalesce(refusal, '{}') || '{"busy": "row"}';
+        END IF;
+        locked := locked || changing;
+    END LOOP;
+
+    -- A new holder needs the strongest row lock, which fails while the last holder pins the row.
+    IF refusal IS NULL AND free <> '{}' THEN
+        IF (SELECT count(*) < cardinality(free) FROM (
+            SELECT FROM {table} WHERE id = ANY (free) FOR UPDATE SKIP LOCKED) AS claimed)
+        THEN
+            refusal := '{}';
+            changing := CASE WHEN ticket IS NULL THEN '{}' ELSE free END;
+        END IF;
+    END IF;
+    IF refusal IS NOT NULL THEN
+        FOREACH row_id IN ARRAY changing LOOP
+            PERFORM {routine}_enqueue(row_id, ticket, moment);
+        END LOOP;
+        RETURN refusal || jsonb_build_object('fence', fence, 'last_ticket', last_ticket);
+    END IF;
+
+    -- A new counter starts from the clock. A hint that is more than a day ahead of it is ignored.
+    IF hint IS NOT NULL AND own = '{}' THEN
         clock := extract(epoch FROM moment) * 1000000;
+        fence := 1 + greatest(
+            coalesce(fence, clock), CASE WHEN hint <= clock + 86400000000 THEN hint END);
+    END IF;
+    IF missing <> '{}' THEN
+        IF NOT {routine}_insert(
+            missing, caller, moment + ttl, CASE WHEN hint IS NOT NULL THEN fence END, NULL)
+        THEN
+            RETURN '{"busy": "row"}';
+        END IF;
+    END IF;
+    FOREACH row_id IN ARRAY free LOOP
+        IF ticket IS NOT NULL THEN
+            reserved := ({routine}_read(row_id, moment)).reserved;
+        END IF;
+        -- If a ticket finds no reservation, a lease has expired. Live waiters will ask again.
+        UPDATE {table} SET token = caller, expires_at = moment + ttl, reserved_for = NULL,
+            counter = CASE WHEN hint IS NULL THEN counter ELSE fence END,
+            queue = CASE WHEN ticket IS NULL THEN queue
+                WHEN reserved IS NULL THEN '{}' ELSE array_remove(queue, ticket) END
+        WHERE id = row_id;
+        IF reserved <> ticket THEN
+            PERFORM {routine}_enqueue(row_id, reserved, moment);
+        END IF;
+    END LOOP;
+    -- The first grant of a repeated request may never have reached a standby. This write makes the
+    -- commit wait for it.
+    IF own <> '{}' THEN
+        UPDATE {table} SET expires_at = expires_at WHERE id = ANY (own);
+    END IF;
+    RETURN jsonb_build_object('granted', true, 'fence', fence);
+END $$;
+
+-- Locks the rows that a token holds, and returns them with the answer to its request.
+CREATE OR REPLACE FUNCTION {routine}_lock_held(
+    ids bytea[], caller bytea, moment timestamptz, OUT held bytea[], OUT answer jsonb
+) LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    held := ARRAY(SELECT id FROM {table}
+        WHERE id = ANY (ids) AND token = caller AND expires_at > moment
+        FOR NO KEY UPDATE SKIP LOCKED);
+    IF cardinality(held) = cardinality(ids) THEN
+        answer := '{"granted": true}';
+        RETURN;
+    END IF;
+    -- A row that was skipped must not count as "not held".
+    SELECT CASE WHEN bool_or(state.holder = caller) THEN '{"busy": "row"}'
+        ELSE jsonb_build_object('remaining', max(state.remaining)) END
+    INTO answer FROM unnest(ids) AS row_id, {routine}_read(row_id, moment) AS state
+    WHERE row_id <> ALL (held);
+END $$;
+
+CREATE OR REPLACE FUNCTION {routine}_extend(ids bytea[], caller bytea, ttl interval)
+RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    moment timestamptz := clock_timestamp();
+    answer jsonb := ({routine}_lock_held(ids, caller, moment)).answer;
+BEGIN
+    IF answer ? 'granted' THEN
+        UPDATE {table} SET expires_at = greatest(expires_at, moment + ttl) WHERE id = ANY (ids);
+    END IF;
+    RETURN answer;
+END $$;
+
+CREATE OR REPLACE FUNCTION {routine}_raise_fence(ids bytea[], caller bytea, wanted bigint)
+RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    moment timestamptz := clock_timestamp();
+    clock bigint := extract(epoch FROM moment) * 1000000;
+    answer jsonb := ({routine}_lock_held(ids, caller, moment)).answer;
+BEGIN
+    IF answer ? 'granted' THEN
         -- A value that is more than three days ahead of the clock is ignored.
         UPDATE {table} SET counter = greatest(
             coalesce(counter, clock), CASE WHEN wanted <= clock + 3 * 86400000000 THEN wanted END)
-        WHERE id = sha256(resources[1]) RETURNING counter INTO fence;
+        WHERE id = ids[1] RETURNING answer || jsonb_build_object('fence', counter) INTO answer;
     END IF;
+    RETURN answer;
 END $$;
 
-CREATE OR REPLACE PROCEDURE {table}_release(
-    resources bytea[], caller bytea, notifies boolean, ticket text,
-    INOUT granted boolean = NULL, INOUT remaining bigint = NULL
-) LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION {routine}_release(
+    ids bytea[], caller bytea, passes_on boolean, ticket text, may_notify boolean
+) RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
-    moment timestamptz;
-    resource bytea;
+    moment timestamptz := clock_timestamp();
+    result record := {routine}_lock_held(ids, caller, moment);
+    existing bytea[];
+    row_id bytea;
 BEGIN
-    CALL {table}_begin(resources, moment);
-    SET LOCAL synchronous_commit = off;
-    SELECT * INTO granted, remaining FROM {table}_holds(resources, caller, moment);
-    FOREACH resource IN ARRAY resources LOOP
-        IF ticket IS NOT NULL THEN
-            PERFORM {table}_enqueue(resource, ticket, moment);
+    IF result.answer ? 'busy' THEN
+        RETURN result.answer;
+    END IF;
+    IF ticket IS NOT NULL THEN
+        existing := ARRAY(SELECT id FROM {table} WHERE id = ANY (ids));
+        IF NOT {routine}_lock(existing) THEN
+            RETURN '{"busy": "row"}';
         END IF;
-        -- With the current time, the lock would return if the clock were set back.
-        UPDATE {table} SET expires_at = '-infinity', released_at = moment
-        WHERE id = sha256(resource) AND token = caller AND expires_at > moment;
-        IF FOUND AND notifies THEN
-            PERFORM {table}_pass_on(resource, moment);
+        PERFORM {routine}_enqueue(id, ticket, moment) FROM unnest(existing) AS id;
+    END IF;
+    FOREACH row_id IN ARRAY result.held LOOP
+        IF passes_on THEN
+            PERFORM {routine}_pass_on(row_id, moment, may_notify);
+        ELSE
+            UPDATE {table} SET expires_at = '-infinity', released_at = moment WHERE id = row_id;
         END IF;
     END LOOP;
+    RETURN result.answer;
 END $$;
 
-CREATE OR REPLACE PROCEDURE {table}_leave_queue(resources bytea[], ticket text)
-LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION {routine}_leave_queue(ids bytea[], ticket text, may_notify boolean)
+RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
-    moment timestamptz;
-    resource bytea;
+    moment timestamptz := clock_timestamp();
+    stored bytea[] := ARRAY(SELECT id FROM {table}
+        WHERE id = ANY (ids) AND (ticket = ANY (queue) OR ticket = reserved_for));
+    row_id bytea;
 BEGIN
-    CALL {table}_begin(resources, moment);
-    SET LOCAL synchronous_commit = off;
-    FOREACH resource IN ARRAY resources LOOP
+    IF NOT {routine}_lock(stored) THEN
+        RETURN '{"busy": "row"}';
+    END IF;
+    FOREACH row_id IN ARRAY stored LOOP
         UPDATE {table} SET queue = array_remove(queue, ticket)
-        WHERE id = sha256(resource) AND ticket = ANY (queue);
-        IF ({table}_read(resource, moment)).reserved = ticket THEN
-            UPDATE {table} SET reserved_for = NULL WHERE id = sha256(resource);
-            PERFORM {table}_pass_on(resource, moment);
+        WHERE id = row_id AND ticket = ANY (queue);
+        IF ({routine}_read(row_id, moment)).reserved = ticket THEN
+            PERFORM {routine}_pass_on(row_id, moment, may_notify);
         END IF;
     END LOOP;
+    RETURN '{}';
 END $$;
 
-CREATE OR REPLACE PROCEDURE {table}_reset(resource bytea, INOUT holder bytea = NULL)
-LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION {routine}_reset(row_id bytea, may_notify boolean)
+RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
-    moment timestamptz;
+    moment timestamptz := clock_timestamp();
+    holder bytea;
 BEGIN
-    CALL {table}_begin(ARRAY[resource], moment);
-    holder := ({table}_read(resource, moment)).holder;
-    UPDATE {table} SET expires_at = '-infinity', released_at = moment,
-        reserved_for = NULL, queue = '{}'
-    WHERE id = sha256(resource);
-    PERFORM {table}_pass_on(resource, moment);
+    IF NOT ({routine}_read(row_id, moment)).has_row THEN
+        RETURN '{}';
+    ELSIF NOT {routine}_lock(ARRAY[row_id]) THEN
+        RETURN '{"busy": "row"}';
+    END IF;
+    holder := ({routine}_read(row_id, moment)).holder;
+    UPDATE {table} SET queue = '{}' WHERE id = row_id;
+    PERFORM {routine}_pass_on(row_id, moment, may_notify);
+    RETURN jsonb_build_object('holder', holder);
+END $$;
+
+-- Makes releases of a lock send notifications for at least 40 seconds.
+CREATE OR REPLACE FUNCTION {routine}_watch(resource bytea)
+RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    moment timestamptz := clock_timestamp();
+    until timestamptz := moment + interval '60 seconds';
+    row_id bytea := sha256(resource);
+    state record := {routine}_read(row_id, moment);
+BEGIN
+    IF NOT state.has_row THEN
+        IF NOT {routine}_insert(ARRAY[resource], '', '-infinity', NULL, until) THEN
+            RETURN '{"busy": "row"}';
+        END IF;
+    ELSIF state.watched IS NULL OR state.watched < moment + interval '40 seconds' THEN
+        IF NOT {routine}_lock(ARRAY[row_id]) THEN
+            RETURN '{"busy": "row"}';
+        END IF;
+        UPDATE {table} SET watched_until = until WHERE id = row_id;
+    END IF;
+    RETURN jsonb_build_object('id', encode(row_id, 'hex'));
+END $$;
+
+CREATE OR REPLACE FUNCTION {routine}_inspect(row_id bytea)
+RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    state record := {routine}_read(row_id, clock_timestamp());
+BEGIN
+    RETURN jsonb_build_object('holder', state.holder, 'reserved', state.reserved,
+        'remaining', state.remaining, 'waiting', cardinality(state.waiting));
+END $$;
+
+-- Returns the next 200 rows, and the last id if more may follow.
+CREATE OR REPLACE FUNCTION {routine}_list(after bytea)
+RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    RETURN (SELECT jsonb_build_object(
+        'rows', jsonb_agg(
+            {routine}_inspect(id) || jsonb_build_object('name', decode(name, 'escape'))),
+        'next', (array_agg(id ORDER BY id))[200])
+    FROM (SELECT id, name FROM {table} WHERE id > after ORDER BY id LIMIT 200) AS page);
+END $$;
+
+-- Removes up to 128 unused rows, and answers whether more are due.
+--
+-- A row with a counter stays for a week. A counter is at most three days ahead of the clock, so
+-- the next one, which starts from the clock, is larger.
+CREATE OR REPLACE FUNCTION {routine}_sweep()
+RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    moment timestamptz := clock_timestamp();
+    due record;
+    examined integer := 0;
+BEGIN
+    FOR due IN
+        SELECT id, greatest(expires_at, released_at, reserved_until, queue_expires_at, watched_until)
+            + CASE WHEN counter IS NULL THEN interval '1 minute' ELSE interval '168 hours' END
+            AS unused_at
+        FROM {table} WHERE sweep_at < moment ORDER BY sweep_at LIMIT 128
+        FOR NO KEY UPDATE SKIP LOCKED
+    LOOP
+        examined := examined + 1;
+        IF due.unused_at < moment THEN
+            DELETE FROM {table}
+            WHERE id = (SELECT id FROM {table} WHERE id = due.id FOR UPDATE SKIP LOCKED);
+            CONTINUE WHEN FOUND;
+        END IF;
+        UPDATE {table} SET sweep_at = greatest(due.unused_at, moment + interval '1 minute')
+        WHERE id = due.id;
+    END LOOP;
+    RETURN jsonb_build_object('more', examined = 128);
+END $$;
+
+-- Carries out a batch of requests, and returns an answer for each. Both are JSON arrays.
+--
+-- A plan that was cached while the table was small must not scan it later.
+CREATE OR REPLACE FUNCTION {routine}_apply(batch text) RETURNS text LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp SET bytea_output = hex
+SET enable_seqscan = off SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    request record;
+    answer jsonb;
+    answers jsonb[] := '{}';
+    must_be_durable boolean := false;
+BEGIN
+    IF pg_is_in_recovery() THEN
+        RAISE read_only_sql_transaction USING MESSAGE = 'the server is a standby';
+    END IF;
+    -- These settings last until the end of the commit. The timeout applies to a lock on the whole
+    -- table, and to the lock that NOTIFY takes.
+    SET LOCAL lock_timeout = '50ms';
+    -- Only a warning shows that the wait for a synchronous standby was cancelled.
+    SET LOCAL client_min_messages = warning;
+    -- If the client's link dies before the commit, its row locks end within half a minute.
+    SET LOCAL tcp_keepalives_idle = 5;
+    SET LOCAL tcp_keepalives_interval = 2;
+
+    FOR request IN
+        SELECT fields.*, ARRAY(SELECT sha256(unnest(names))) AS ids, millis * interval '1 ms' AS ttl
+        FROM jsonb_to_recordset(batch::jsonb) AS fields (
+            op text, names bytea[], token bytea, millis bigint, fence bigint, ticket text,
+            passes_on boolean, may_notify boolean, after bytea)
+    LOOP
+        answer := CASE request.op
+            WHEN 'acquire' THEN {routine}_acquire(
+                request.names, request.token, request.ttl, request.fence, request.ticket)
+            WHEN 'extend' THEN {routine}_extend(request.ids, request.token, request.ttl)
+            WHEN 'raise_fence' THEN {routine}_raise_fence(request.ids, request.token, request.fence)
+            WHEN 'release' THEN {routine}_release(
+                request.ids, request.token, request.passes_on, request.ticket, request.may_notify)
+            WHEN 'leave_queue' THEN {routine}_leave_queue(
+                request.ids, request.ticket, request.may_notify)
+            WHEN 'reset' THEN {routine}_reset(request.ids[1], request.may_notify)
+            WHEN 'watch' THEN {routine}_watch(request.names[1])
+            WHEN 'inspect' THEN {routine}_inspect(request.ids[1])
+            WHEN 'list' THEN {routine}_list(request.after)
+            WHEN 'sweep' THEN {routine}_sweep()
+        END;
+        answers := answers || answer;
+        must_be_durable := must_be_durable OR request.op = 'reset'
+            OR (answer ? 'granted' AND request.op <> 'release');
+    END LOOP;
+
+    -- If a crash undoes any other change, a lock at worst stays until its TTL has passed.
+    IF NOT must_be_durable THEN
+        SET LOCAL synchronous_commit = off;
+    END IF;
+    RETURN to_jsonb(answers)::text;
+END $$;
+
+-- The only routine that clients call.
+--
+-- Stricter isolation levels would fail whenever a row has changed. Only a procedure without a SET
+-- clause can change the level, so this one names the schema of everything that it uses.
+CREATE OR REPLACE PROCEDURE {routine}_run(batch text, INOUT answers text) LANGUAGE plpgsql AS $$
+BEGIN
+    IF pg_catalog.current_setting('transaction_isolation') OPERATOR(pg_catalog.<>) 'read committed'
+    THEN
+        COMMIT;
+        SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+    END IF;
+    answers := {routine}_apply(batch);
 END $$;

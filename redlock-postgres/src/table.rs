@@ -2,11 +2,6 @@
 
 use redlock_core::ConfigError;
 
-/// The first keys of the advisory locks that [`setup.sql`](Table::setup_sql) uses. They spell
-/// "redl" and "redm".
-pub(crate) const REQUESTS: i32 = 0x7265_646c;
-pub(crate) const SUBSCRIBERS: i32 = 0x7265_646d;
-
 /// A table whose name is safe to put into SQL.
 ///
 /// It always has a schema. Otherwise, roles with different search paths could use different tables,
@@ -26,7 +21,7 @@ impl Table {
                 "the schema {schema:?} is invalid: use 1 to 63 ASCII letters, digits, `_` or `-`"
             )));
         }
-        // The names of the procedures are longer, and must fit into 63 bytes.
+        // The names of the routines are longer, and must fit into 63 bytes.
         let is_in_name = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_');
         let starts_with_letter = name.starts_with(|first: char| first.is_ascii_lowercase());
         if !starts_with_letter || name.len() > 48 || !name.bytes().all(is_in_name) {
@@ -46,24 +41,65 @@ impl Table {
         channel
     }
 
-    /// Creates the table and its procedures.
+    /// Creates the schema, the table, its view and its routines.
     pub(crate) fn setup_sql(&self) -> String {
-        include_str!("setup.sql")
-            .replace("{table}", &self.to_string())
-            .replace("{unqualified}", &self.name)
-            .replace("{channel}", &self.channel())
-            .replace("{requests}", &REQUESTS.to_string())
-            .replace("{subscribers}", &SUBSCRIBERS.to_string())
+        self.fill_in(include_str!("setup.sql"))
     }
 
-    /// Pins the row of a held lock.
+    /// Returns facts about the server and the table, as JSON.
+    pub(crate) fn handshake_sql(&self) -> String {
+        self.fill_in(include_str!("handshake.sql"))
+    }
+
+    /// Carries out a batch of requests.
+    pub(crate) fn call_sql(&self) -> String {
+        format!("CALL {self}_v{ROUTINES_VERSION}_run($1, NULL)")
+    }
+
+    /// Pins the row of a held lock. It runs with the search path of the program, so it names the
+    /// schema of each function and operator.
     pub(crate) fn fence_sql(&self) -> String {
         format!(
-            "SELECT 1 FROM {self} WHERE id = sha256($1) AND token = $2 \
-             AND expires_at > clock_timestamp() FOR KEY SHARE"
+            "SELECT 1 FROM {self} WHERE id OPERATOR(pg_catalog.=) pg_catalog.sha256($1) \
+             AND token OPERATOR(pg_catalog.=) $2 \
+             AND expires_at OPERATOR(pg_catalog.>) pg_catalog.clock_timestamp() FOR KEY SHARE"
         )
     }
+
+    /// Whether these are exactly the bodies of the routines in [`setup_sql`](Self::setup_sql).
+    pub(crate) fn has_bodies<'a>(&self, found: impl Iterator<Item = &'a str>) -> bool {
+        // Editors and version control change line ends and indentation.
+        fn sorted_words<'a>(bodies: impl Iterator<Item = &'a str>) -> Vec<Vec<&'a str>> {
+            let mut bodies: Vec<Vec<_>> = bodies
+                .map(|body| body.split_whitespace().collect())
+                .collect();
+            bodies.sort_unstable();
+            bodies
+        }
+        let setup = self.setup_sql();
+        sorted_words(setup.split("$$").skip(1).step_by(2)) == sorted_words(found)
+    }
+
+    fn fill_in(&self, template: &str) -> String {
+        let Self { schema, name } = self;
+        template
+            .replace("{schema}", &format!("\"{schema}\""))
+            .replace("{schema_name}", schema)
+            .replace("{table}", &self.to_string())
+            .replace("{table_name}", name)
+            .replace("{format}", &format!("{name}_format_{TABLE_FORMAT}"))
+            .replace("{routine}", &format!("{self}_v{ROUTINES_VERSION}"))
+            .replace("{routine_prefix}", &format!("{name}_v{ROUTINES_VERSION}_"))
+            .replace("{channel}", &self.channel())
+    }
 }
+
+/// Part of the name of each routine. Once this version is published, each change of a routine needs
+/// a new one. CONTRIBUTING.md describes how to change the routines and the table.
+const ROUTINES_VERSION: u32 = 1;
+
+/// Part of the name of the primary key. It changes only if older routines must not use the table.
+const TABLE_FORMAT: u32 = 1;
 
 #[cfg(test)]
 mod tests {

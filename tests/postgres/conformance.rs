@@ -3,13 +3,14 @@
 use std::sync::{Arc, Mutex, OnceLock};
 
 use redlock_testkit::conformance::{Lacking, Subject};
-use redlocks::node::{LockNode, Resource, async_trait};
+use redlocks::node::{LockNode, async_trait};
 use redlocks_tests::postgres::{PgBouncer, Postgres, PostgresOptions};
 
 use crate::support::open;
 
 /// Creates the tests, and adds the rules that never apply to the `lacking` list. The table contains
-/// only locks, each with an expiry. It survives a restart, so there is no quarantine.
+/// only locks, each with an expiry. It survives a restart, so there is no quarantine. It does not
+/// count subscribers: `traps` tests that their mark expires.
 macro_rules! suite {
     ([$($attribute:tt)*] $subject:expr $(, lacking: $lacking:ident)?) => {
         redlock_testkit::conformance_tests! {
@@ -23,6 +24,8 @@ macro_rules! suite {
                 other_data_among_several_resources_is_an_error,
                 an_extension_adds_no_expiry,
                 lost_scripts_are_loaded_again,
+                dropping_a_stream_ends_its_subscription,
+                a_dropped_subscribe_leaves_no_subscription,
                 quarantine
                 $(, $lacking)?
         }
@@ -97,15 +100,6 @@ impl Subject for OnPostgres {
     async fn open_another_store(&self) -> Result<Arc<dyn LockNode>, Lacking> {
         let other = self.other.get_or_init(|| Postgres::start().unwrap());
         Ok(Arc::new(open(&other.url())))
-    }
-
-    /// Each connection with subscribers has a share of an advisory lock.
-    async fn count_subscribers(&self, resource: &Resource) -> Result<usize, Lacking> {
-        let shares = self.sql(&format!(
-            "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ShareLock' \
-             AND objid::int = get_byte(sha256('{resource}'), 0) % 64"
-        ));
-        Ok(shares.lines().count())
     }
 
     fn secrets(&self) -> Result<Vec<String>, Lacking> {

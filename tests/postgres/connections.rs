@@ -1,32 +1,23 @@
-//! Pools, TLS, and the search for passwords and tokens.
+//! TLS, and the search for passwords and tokens.
 
 use std::fs;
 
 use futures::StreamExt;
 use redlock_testkit::NodeExt;
 use redlocks::{
-    node::{Capability, FailureKind, LockNode, Ttl, Vote},
-    postgres::{
-        PostgresConfig, PostgresNode,
-        deadpool_postgres::{Manager, Pool},
-    },
+    node::{FailureKind, LockNode, Vote},
+    postgres::PostgresNode,
 };
 use redlocks_tests::{
     postgres::{Postgres, PostgresOptions},
     secrets::Transcript,
 };
 use tokio::time::timeout;
-use tokio_postgres::{Config, NoTls};
+use tokio_postgres::Config;
 
 use crate::support::{
-    LONG, acquire, builder, config, is_held_by_another, open, patient, resource, rows, token,
-    wait_until,
+    LONG, acquire, builder, config, is_held_by_another, open, patient, resource, wait_until,
 };
-
-fn pool_of_one(server: &Postgres) -> Pool {
-    let manager = Manager::new(server.url().parse().unwrap(), NoTls);
-    Pool::builder(manager).max_size(1).build().unwrap()
-}
 
 async fn assert_notifies(node: &PostgresNode) {
     let name = resource("notified");
@@ -36,69 +27,14 @@ async fn assert_notifies(node: &PostgresNode) {
 }
 
 #[tokio::test]
-async fn nodes_from_a_url_a_config_and_a_pool_share_their_locks() {
+async fn nodes_from_a_url_and_a_config_share_their_locks() {
     let server = Postgres::start().unwrap();
     let of_config = patient(server.url().parse::<Config>().unwrap());
     let of_url = open(&server.url());
-    let of_pool = patient(pool_of_one(&server));
-    assert_eq!(acquire(&of_pool, "r", "mine").await, Vote::granted());
-    for node in [of_url, of_config] {
-        assert!(is_held_by_another(acquire(&node, "r", "theirs").await));
-        assert_eq!(node.info().server_id(), of_pool.info().server_id());
-        assert_notifies(&node).await;
-    }
-}
-
-#[tokio::test]
-async fn renewals_go_on_while_the_pool_is_exhausted() {
-    let server = Postgres::start().unwrap();
-    let pool = pool_of_one(&server);
-    let node = patient(pool.clone());
-    let mine = token("mine");
-    assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
-    let _only = timeout(LONG, pool.get()).await.unwrap().unwrap();
-    assert_eq!(pool.status().available, 0);
-    let vote = node.extend(resource("r"), &mine, Ttl::MAX).await;
-    assert_eq!(vote.unwrap(), Vote::granted());
-    let vote = node.release(resource("r"), &mine).await;
-    assert_eq!(vote.unwrap(), Vote::granted());
-}
-
-#[tokio::test]
-async fn grants_are_committed_although_the_last_user_of_the_pool_left_a_transaction_open() {
-    let server = Postgres::start().unwrap();
-    let pool = pool_of_one(&server);
-    let connection = pool.get().await.unwrap();
-    connection.batch_execute("BEGIN").await.unwrap();
-    drop(connection);
-    let node = patient(pool);
-    assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
-    assert_eq!(rows(&server), ["r"]);
-}
-
-#[tokio::test]
-async fn a_node_takes_a_new_connection_from_its_pool_after_a_restart() {
-    let mut server = Postgres::start().unwrap();
-    let pool = pool_of_one(&server);
-    let name = resource("r");
-    let node = patient(pool.clone());
-    assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
-    // The restart also closes this idle connection.
-    drop(pool.get().await.unwrap());
-    server.restart().unwrap();
-    wait_until("the node votes", async || node.inspect(&name).await.is_ok()).await;
-    assert!(is_held_by_another(acquire(&node, "r", "theirs").await));
-}
-
-#[tokio::test]
-async fn a_node_on_a_pool_is_notified_only_with_its_own_connection() {
-    let server = Postgres::start().unwrap();
-    let polling = PostgresConfig::from(pool_of_one(&server));
-    let notified = polling
-        .clone()
-        .subscribe_with(server.url().parse().unwrap());
-    assert!(!patient(polling).info().supports(Capability::Notifications));
-    assert_notifies(&patient(notified)).await;
+    assert_eq!(acquire(&of_url, "r", "mine").await, Vote::granted());
+    assert!(is_held_by_another(acquire(&of_config, "r", "theirs").await));
+    assert_eq!(of_config.info().server_id(), of_url.info().server_id());
+    assert_notifies(&of_config).await;
 }
 
 #[tokio::test]
@@ -180,7 +116,7 @@ async fn errors_and_events_show_no_password_and_no_token() {
     let trigger = "CREATE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
             RAISE 'the row is rejected' USING DETAIL = convert_from(NEW.token, 'UTF8');
         END $$;
-        CREATE TRIGGER reject BEFORE INSERT ON redlocks FOR EACH ROW EXECUTE FUNCTION reject()";
+        CREATE TRIGGER reject BEFORE INSERT ON redlocks.locks FOR EACH ROW EXECUTE FUNCTION reject()";
     server.sql(trigger).unwrap();
     try_lock(&url, "rejected").await;
     transcript.check(&["the row is rejected"]);

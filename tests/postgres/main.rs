@@ -3,9 +3,11 @@
 //! | module | subject |
 //! |---|---|
 //! | `conformance`, `outages` | the two suites, directly and through PgBouncer |
-//! | `connections` | pools, TLS, and the search for passwords and tokens |
+//! | `connections` | TLS, and the search for passwords and tokens |
 //! | `traps` | behaviour of PostgreSQL that has broken other lock libraries |
-//! | `table` | creating, naming and sweeping the table |
+//! | `neighbours` | other users of the database: operators, dead clients and attackers |
+//! | `commits` | slow disks and synchronous standbys |
+//! | `table` | creating, naming, versioning and sweeping the table |
 //! | `transactions` | the statement that protects a transaction of the holder |
 //! | `counter` | the same, with processes that are frozen and a server that is killed |
 //! | `recipes` | whole locks, and the tools that are built from them |
@@ -14,10 +16,12 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
 
+mod commits;
 mod conformance;
 mod connections;
 mod counter;
 mod harness;
+mod neighbours;
 mod outages;
 mod recipes;
 mod support;

@@ -196,11 +196,11 @@ fn a_lock_is_released_when_main_returns() {
     let server = Postgres::start().unwrap();
     server.sql(&open(&server.url()).setup_sql()).unwrap();
     for how in ["return", "one-thread", "error", "panic", "blocking"] {
-        server.sql("DELETE FROM redlocks").unwrap();
+        server.sql("DELETE FROM redlocks.locks").unwrap();
         let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
         let output = program.arg(how).arg(server.url()).output().unwrap();
         assert_eq!(output.stdout, b"locked\n", "{output:?}");
-        let expiry = server.sql("SELECT expires_at FROM redlocks").unwrap();
+        let expiry = server.sql("SELECT expires_at FROM redlocks.locks").unwrap();
         assert_eq!(expiry, "-infinity", "{how} left the lock behind");
     }
 }

@@ -75,7 +75,7 @@ pub(crate) const fn is_held_by_another(vote: Vote) -> bool {
 /// Ends the lease of a lock, as if its TTL had passed.
 pub(crate) fn expire(server: &Postgres, name: &str) {
     let sql = format!(
-        "UPDATE redlocks SET expires_at = clock_timestamp() WHERE name = '{name}' RETURNING 1"
+        "UPDATE redlocks.locks SET expires_at = clock_timestamp() WHERE name = '{name}' RETURNING 1"
     );
     assert_eq!(server.sql(&sql).unwrap(), "1");
 }
@@ -87,16 +87,39 @@ pub(crate) fn pass_time(server: &Postgres, interval: &str) {
         "reserved_until",
         "queue_expires_at",
         "released_at",
+        "watched_until",
         "sweep_at",
     ];
     let changes = times.map(|time| format!("{time} = {time} - interval '{interval}'"));
-    let sql = format!("UPDATE redlocks SET {}", changes.join(", "));
+    let sql = format!("UPDATE redlocks.locks SET {}", changes.join(", "));
     server.sql(&sql).unwrap();
+}
+
+/// Takes a lock with a new client, which then sweeps the table.
+pub(crate) async fn acquire_and_sweep(server: &Postgres, name: &str) {
+    let node = open(&server.url());
+    assert_eq!(acquire(&node, name, "mine").await, Vote::granted());
+    // This waits behind the sweep.
+    node.inspect(&resource(name)).await.unwrap();
+}
+
+/// The statement with which a node acquires a lock for an hour.
+pub(crate) fn acquire_sql(name: &str, holder: &str) -> String {
+    let request = format!(r#""names": ["{name}"], "token": "{holder}", "millis": 3600000"#);
+    format!(r#"CALL redlocks.locks_v1_run('[{{"op": "acquire", {request}}}]', NULL)"#)
+}
+
+/// Runs statements in a transaction, and leaves it open.
+pub(crate) async fn begin_with(server: &Postgres, sql: &str) -> Client {
+    let client = connect(server).await;
+    let sql = format!("BEGIN ISOLATION LEVEL READ COMMITTED; {sql}");
+    client.batch_execute(&sql).await.unwrap();
+    client
 }
 
 /// The names in the table, sorted.
 pub(crate) fn rows(server: &Postgres) -> Vec<String> {
-    let names = server.sql("SELECT convert_from(name, 'UTF8') FROM redlocks ORDER BY name");
+    let names = server.sql("SELECT name FROM redlocks.locks ORDER BY name");
     names.unwrap().lines().map(str::to_owned).collect()
 }
 

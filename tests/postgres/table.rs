@@ -3,14 +3,14 @@
 use futures::future::join_all;
 use redlock_testkit::NodeExt;
 use redlocks::{
-    node::{FailureKind, Fence, LockNode, NodeResponse, Vote},
+    node::{FailureKind, Fence, KeyState, LockNode, LockPage, NodeResponse, Vote},
     postgres::PostgresNode,
 };
 use redlocks_tests::postgres::Postgres;
 
 use crate::support::{
-    acquire, config, expire, hour, is_held_by_another, open, pass_time, patient, resource, rows,
-    token, wait_until,
+    acquire, acquire_and_sweep, acquire_sql, config, expire, hour, is_held_by_another, open,
+    pass_time, patient, redlock, resource, rows, token, wait_until,
 };
 
 #[tokio::test]
@@ -27,26 +27,136 @@ async fn clients_that_start_together_create_the_table_without_errors() {
 }
 
 #[tokio::test]
-async fn a_role_that_cannot_create_the_table_gets_the_sql_for_an_administrator() {
+async fn a_role_that_cannot_create_the_table_gets_one_sentence_with_the_way_out() {
     let server = Postgres::start().unwrap();
-    let setup = r#"CREATE ROLE "My-App" LOGIN PASSWORD 'secret';
-        REVOKE CREATE ON SCHEMA public FROM PUBLIC"#;
-    server.sql(setup).unwrap();
+    server
+        .sql(r#"CREATE ROLE "My-App" LOGIN PASSWORD 'secret'"#)
+        .unwrap();
     let node = open(&server.url_of("My-App", "secret"));
     let name = resource("r");
-    let error = node.inspect(&name).await.unwrap_err();
-    assert_eq!(error.kind(), FailureKind::Misconfigured);
-    let message = error.to_string();
-    let (reason, sql) = message.split_once("\n\n").unwrap();
-    assert!(reason.contains("permission denied"), "{reason}");
+    for error in [
+        node.inspect(&name).await.unwrap_err(),
+        node.notify(&name).await.unwrap_err(),
+    ] {
+        assert_eq!(error.kind(), FailureKind::Misconfigured);
+        let message = error.to_string();
+        assert!(
+            message.contains("?schema=") && message.contains("`redlock sql`"),
+            "{message}"
+        );
+        assert_eq!(message.lines().count(), 1);
+    }
 
-    server.sql(sql).unwrap();
-    wait_until("the node votes", async || node.inspect(&name).await.is_ok()).await;
+    let setup = node.setup_sql();
+    server.sql(&setup).unwrap();
+    let error = node.inspect(&name).await.unwrap_err().to_string();
+    assert!(error.contains("privileges to grant"), "{error}");
+    for grant in setup.lines().filter(|line| line.contains("  GRANT ")) {
+        server
+            .sql(&grant[2..].replace("the_role", r#""My-App""#))
+            .unwrap();
+    }
     let _subscription = node.subscribe(&name).await.unwrap();
     node.notify(&name).await.unwrap();
     pass_time(&server, "1 hour");
+    let node = open(&server.url_of("My-App", "secret"));
     assert_eq!(acquire(&node, "other", "mine").await, Vote::granted());
-    assert_eq!(rows(&server), ["other"]);
+    wait_until("the table is swept", async || rows(&server) == ["other"]).await;
+}
+
+#[tokio::test]
+async fn reading_creates_nothing() {
+    let server = Postgres::start().unwrap();
+    let node = open(&server.url());
+    let name = resource("r");
+    assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
+    assert_eq!(node.queue_length(&name).await.unwrap(), 0);
+    assert_eq!(node.list("", None).await.unwrap(), LockPage::default());
+    assert_eq!(
+        server
+            .sql("SELECT to_regnamespace('redlocks') IS NULL")
+            .unwrap(),
+        "t"
+    );
+
+    assert_eq!(
+        acquire(&open(&server.url()), "r", "mine").await,
+        Vote::granted()
+    );
+    assert_ne!(node.inspect(&name).await.unwrap(), KeyState::Free);
+}
+
+#[tokio::test]
+async fn people_can_read_the_names_and_the_view_shows_no_token() {
+    let server = Postgres::start().unwrap();
+    let redlock = redlock(&server.url());
+    let _guard = redlock.lock("Bücher:7").owner("web-3").await.unwrap();
+    redlock.lock("a\\b\0").await.unwrap().release().await;
+    assert_eq!(rows(&server), ["Bücher:7", r"a\\b\000"]);
+
+    let grant = "CREATE ROLE operator; GRANT USAGE ON SCHEMA redlocks TO operator;
+        GRANT SELECT ON redlocks.locks_held TO operator";
+    server.sql(grant).unwrap();
+    let view =
+        "SET ROLE operator; SELECT to_jsonb(held) - 'expires_at' FROM redlocks.locks_held AS held";
+    assert_eq!(
+        server.sql(view).unwrap(),
+        r#"{"name": "Bücher:7", "owner": "web-3", "waiting": 0}"#
+    );
+}
+
+#[tokio::test]
+async fn a_name_outside_the_encoding_of_the_database_can_be_locked_and_listed() {
+    let server = Postgres::start().unwrap();
+    server
+        .sql("CREATE DATABASE latin TEMPLATE template0 ENCODING 'LATIN1'")
+        .unwrap();
+    let node = open(&format!(
+        "postgres://postgres@127.0.0.1:{}/latin",
+        server.port()
+    ));
+    assert_eq!(acquire(&node, "鍵 é", "mine").await, Vote::granted());
+    let page = node.list("", None).await.unwrap();
+    assert_eq!(page.locks[0].resource, resource("鍵 é"));
+}
+
+#[tokio::test]
+async fn changed_routines_and_tables_of_another_format_are_refused() {
+    let server = Postgres::start().unwrap();
+    let setup = open(&server.url()).setup_sql();
+    let bug = setup.replace("state.remaining IS NULL OR", "true OR");
+    assert_ne!(bug, setup);
+    let rename = "ALTER TABLE redlocks.locks RENAME CONSTRAINT locks_format_1 TO locks_format_2";
+    for (change, reason) in [
+        (&*bug, "have been changed"),
+        (rename, "incompatible version"),
+    ] {
+        server.sql(&setup.replace('\n', "\r\n")).unwrap();
+        assert_eq!(
+            acquire(&open(&server.url()), "r", "mine").await,
+            Vote::granted()
+        );
+        server.sql(change).unwrap();
+        let error = open(&server.url())
+            .notify(&resource("r"))
+            .await
+            .unwrap_err();
+        assert_eq!(error.kind(), FailureKind::Misconfigured);
+        assert!(error.to_string().contains(reason), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn routines_of_two_versions_share_the_table() {
+    let server = Postgres::start().unwrap();
+    let node = open(&server.url());
+    let of_version_2 = |sql: String| server.sql(&sql.replace("_v1_", "_v2_")).unwrap();
+    of_version_2(node.setup_sql());
+    assert!(of_version_2(acquire_sql("theirs", "new")).contains("granted"));
+
+    assert!(is_held_by_another(acquire(&node, "theirs", "old").await));
+    assert_eq!(acquire(&node, "mine", "old").await, Vote::granted());
+    assert!(!of_version_2(acquire_sql("mine", "new")).contains("granted"));
 }
 
 #[tokio::test]
@@ -66,7 +176,7 @@ async fn a_dropped_table_is_created_again() {
     let name = resource("r");
     let mine = token("mine");
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
-    server.sql("DROP TABLE redlocks").unwrap();
+    server.sql("DROP TABLE redlocks.locks CASCADE").unwrap();
     node.acquire(&name, &mine, hour()).await.unwrap_err();
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
 }
@@ -112,13 +222,13 @@ async fn grants_remove_unused_rows_and_keep_held_locks() {
     }
     expire(&server, "expired");
     pass_time(&server, "30 minutes");
-    assert_eq!(acquire(&node, "new", "mine").await, Vote::granted());
+    acquire_and_sweep(&server, "new").await;
     assert_eq!(rows(&server), ["held", "new"]);
     assert!(is_held_by_another(acquire(&node, "held", "theirs").await));
 
     // A row that was in use is examined again.
     pass_time(&server, "2 hours");
-    assert_eq!(acquire(&node, "last", "mine").await, Vote::granted());
+    acquire_and_sweep(&server, "last").await;
     assert_eq!(rows(&server), ["last"]);
 }
 
@@ -145,7 +255,7 @@ async fn fences_do_not_go_back_when_their_row_is_removed() {
     // The clock of the server cannot be advanced, so everything else is moved back.
     for days in 1..=30_u64 {
         pass_time(&server, "24 hours");
-        node.notify(&resource(&days.to_string())).await.unwrap();
+        acquire_and_sweep(&server, &days.to_string()).await;
         if !rows(&server).contains(&"r".to_owned()) {
             assert!(next_fence(&node).await.get() + days * DAY > raised.get());
             return;

@@ -10,8 +10,8 @@ use tokio::join;
 use tokio_postgres::{Client, Error, error::SqlState};
 
 use crate::support::{
-    acquire, builder, connect, expire, hour, is_held_by_another, open, pass_time, resource, rows,
-    token, wait_until, wait_until_blocked,
+    acquire, acquire_and_sweep, acquire_sql, begin_with, builder, connect, expire, hour,
+    is_held_by_another, open, pass_time, resource, rows, token, wait_until, wait_until_blocked,
 };
 
 const LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
@@ -80,17 +80,15 @@ async fn no_request_waits_for_an_open_transaction() {
 
         // The grant of another lock sweeps the table.
         pass_time(&server, "30 days");
-        assert_eq!(acquire(&node, level, "mine").await, Vote::granted());
+        acquire_and_sweep(&server, level).await;
         for name in [&released, &reset] {
             assert!(rows(&server).contains(name));
             assert!(is_held_by_another(acquire(&node, name, "theirs").await));
         }
         transaction.batch_execute("COMMIT").await.unwrap();
         pass_time(&server, "30 days");
-        for name in ["x", "y"] {
-            node.notify(&resource(name)).await.unwrap();
-        }
-        assert_eq!(rows(&server), ["x", "y"]);
+        acquire_and_sweep(&server, "last").await;
+        assert_eq!(rows(&server), ["last"]);
     }
 }
 
@@ -112,8 +110,7 @@ async fn a_waiter_gets_a_released_lock_after_the_commit() {
     assert_eq!(free, KeyState::Free);
 
     let (next, ()) = join!(lock.into_future(), async {
-        let sql =
-            "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ShareLock'";
+        let sql = "SELECT count(*) FROM redlocks.locks WHERE watched_until > now()";
         let is_waiting = async || server.sql(sql).unwrap() == "1";
         wait_until("the waiter has subscribed", is_waiting).await;
         transaction.batch_execute("COMMIT").await.unwrap();
@@ -185,10 +182,12 @@ async fn the_statement_waits_for_a_takeover_in_progress_and_then_returns_no_row(
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
-    let takeover = begin(&server, "READ COMMITTED").await;
-    let sql = "SELECT redlocks_claim(sha256('r'));
-        SELECT redlocks_grant('r', 'theirs', '1 hour', NULL, NULL, now())";
-    takeover.batch_execute(sql).await.unwrap();
+    // The statement still sees the unexpired lease.
+    let sql = format!(
+        "UPDATE redlocks.locks SET expires_at = now(); {}",
+        acquire_sql("r", "theirs")
+    );
+    let takeover = begin_with(&server, &sql).await;
     let transaction = begin(&server, "READ COMMITTED").await;
     let (pinned, ()) = join!(pin(&transaction, &node, "r"), async {
         wait_until_blocked(&server).await;

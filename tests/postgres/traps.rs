@@ -10,36 +10,19 @@ use redlocks_tests::{
     secrets::Transcript,
 };
 use tokio::{join, time::timeout};
-use tokio_postgres::{AsyncMessage, Client, NoTls};
+use tokio_postgres::{AsyncMessage, NoTls};
 
 use crate::support::{
-    LONG, MS, acquire, builder, config, connect, hour, is_held_by_another, open, patient, redlock,
-    resource, token, wait_until, wait_until_blocked,
+    LONG, MS, acquire, acquire_sql, begin_with, builder, config, hour, is_held_by_another, open,
+    pass_time, patient, redlock, resource, token, wait_until, wait_until_blocked,
 };
-
-/// Starts a server on which requests wait for their turn however slow the test is.
-fn start_without_lock_timeout() -> Postgres {
-    let server = Postgres::start().unwrap();
-    let setup = open(&server.url()).setup_sql();
-    server
-        .sql(&setup.replace("lock_timeout = '2s'", "lock_timeout = 0"))
-        .unwrap();
-    server
-}
-
-/// Begins a transaction that other requests for the lock `r` must wait for.
-async fn take_turn(server: &Postgres) -> Client {
-    let client = connect(server).await;
-    let sql = "BEGIN ISOLATION LEVEL READ COMMITTED; CALL redlocks_begin(ARRAY['r'::bytea], NULL)";
-    client.batch_execute(sql).await.unwrap();
-    client
-}
 
 #[tokio::test]
 async fn a_lease_begins_after_the_wait_for_other_requests() {
-    let server = start_without_lock_timeout();
+    let server = Postgres::start().unwrap();
     let node = open(&server.url());
-    let turn = take_turn(&server).await;
+    node.notify(&resource("r")).await.unwrap();
+    let turn = begin_with(&server, "LOCK redlocks.locks").await;
     let (vote, end_of_wait) = join!(acquire(&node, "r", "mine"), async {
         wait_until_blocked(&server).await;
         let now = server.sql("SELECT clock_timestamp()").unwrap();
@@ -47,53 +30,68 @@ async fn a_lease_begins_after_the_wait_for_other_requests() {
         now
     });
     assert_eq!(vote, Vote::granted());
-    let sql = format!("SELECT expires_at - interval '1 hour' >= '{end_of_wait}' FROM redlocks");
+    // A statement waits for a locked table for at most 50 ms.
+    let sql = format!(
+        "SELECT expires_at - interval '59 minutes 59.9 seconds' >= '{end_of_wait}' FROM redlocks.locks"
+    );
     assert_eq!(server.sql(&sql).unwrap(), "t");
 }
 
 #[tokio::test]
 async fn a_lock_that_expires_while_its_extension_waits_is_not_extended() {
-    let server = start_without_lock_timeout();
+    let server = Postgres::start().unwrap();
     let node = open(&server.url());
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
-    let turn = take_turn(&server).await;
+    let turn = begin_with(&server, "UPDATE redlocks.locks SET expires_at = now()").await;
     let mine = token("mine");
     let (vote, ()) = join!(node.extend(resource("r"), &mine, hour()), async {
-        wait_until_blocked(&server).await;
-        let sql = "UPDATE redlocks SET expires_at = clock_timestamp(); COMMIT";
-        turn.batch_execute(sql).await.unwrap();
+        // Renewals are sent before reads, so the first try has found the row busy by then.
+        node.inspect(&resource("r")).await.unwrap();
+        turn.batch_execute("COMMIT").await.unwrap();
     });
     assert_eq!(vote.unwrap(), Vote::not_held());
 }
 
 #[tokio::test]
-async fn a_request_sees_the_grant_that_it_has_waited_for_at_any_isolation_level() {
-    let server = start_without_lock_timeout();
+async fn of_two_first_acquires_one_loses_at_any_isolation_level() {
+    let server = Postgres::start().unwrap();
     for level in ["read committed", "repeatable read", "serializable"] {
         server.set("default_transaction_isolation", level).unwrap();
         let node = open(&server.url());
-        node.reset(&resource("r")).await.unwrap();
-        let turn = take_turn(&server).await;
-        let (vote, ()) = join!(acquire(&node, "r", "second"), async {
-            wait_until_blocked(&server).await;
-            let sql = "SELECT redlocks_grant('r', 'first', '1 hour', NULL, NULL, now()); COMMIT";
-            turn.batch_execute(sql).await.unwrap();
+        node.notify(&resource("other")).await.unwrap();
+        let first = begin_with(&server, &acquire_sql(level, "first")).await;
+        let (vote, ()) = join!(acquire(&node, level, "second"), async {
+            // Grants are sent before reads.
+            node.inspect(&resource(level)).await.unwrap();
+            first.batch_execute("COMMIT").await.unwrap();
         });
         assert!(is_held_by_another(vote), "{level}: {vote:?}");
     }
 }
 
 #[tokio::test]
-async fn a_request_that_does_not_get_its_turn_fails_and_frees_the_connection() {
+async fn of_two_first_acquires_one_loses_beside_the_removal_of_their_row() {
     let server = Postgres::start().unwrap();
-    let node = open(&server.url());
-    let name = resource("r");
-    let mine = token("mine");
-    node.inspect(&name).await.unwrap();
-    let _turn = take_turn(&server).await;
-    let error = node.acquire(&name, &mine, hour()).await.unwrap_err();
-    assert!(error.to_string().contains("lock timeout"), "{error}");
-    assert_eq!(acquire(&node, "other", "mine").await, Vote::granted());
+    let nodes = [open(&server.url()), open(&server.url())];
+    nodes[0].notify(&resource("r")).await.unwrap();
+    for end in ["COMMIT", "ROLLBACK"] {
+        pass_time(&server, "1 day");
+        let sweep = begin_with(&server, "SELECT redlocks.locks_v1_sweep()").await;
+        let left = sweep
+            .query("SELECT FROM redlocks.locks", &[])
+            .await
+            .unwrap();
+        assert!(left.is_empty());
+        let (one, other, ()) = join!(
+            acquire(&nodes[0], "r", "one"),
+            acquire(&nodes[1], "r", "other"),
+            async {
+                nodes[1].inspect(&resource("r")).await.unwrap();
+                sweep.batch_execute(end).await.unwrap();
+            }
+        );
+        assert_ne!(one == Vote::granted(), other == Vote::granted(), "{end}");
+    }
 }
 
 #[tokio::test]
@@ -121,7 +119,7 @@ async fn a_refusal_writes_nothing() {
     let theirs = token("theirs");
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
     let sql = "SELECT pg_snapshot_xmax(pg_current_snapshot()), pg_current_wal_insert_lsn(), \
-               xmin, xmax FROM redlocks";
+               xmin, xmax FROM redlocks.locks";
     // The server sometimes writes by itself. A refusal that writes would do so in every round.
     wait_until("refusals use no transaction id and no log", async || {
         let before = server.sql(sql).unwrap();
@@ -147,14 +145,14 @@ async fn a_release_sends_notify_only_while_there_is_a_subscriber() {
     let (sender, mut messages) = mpsc::unbounded();
     let received = stream::poll_fn(move |context| connection.poll_message(context));
     tokio::spawn(received.map(Ok).forward(sender));
-    let listen = r#"LISTEN "redlocks.public""#;
+    let listen = r#"LISTEN "locks.redlocks""#;
     client.batch_execute(listen).await.unwrap();
 
     let node = open(&server.url());
     let name = resource("r");
     let mut release_notifies = async || {
         node.notify(&name).await.unwrap();
-        server.sql(r#"NOTIFY "redlocks.public", 'end'"#).unwrap();
+        server.sql(r#"NOTIFY "locks.redlocks", 'end'"#).unwrap();
         let mut count = 0;
         loop {
             match timeout(LONG, messages.next()).await.unwrap().unwrap() {
@@ -169,7 +167,31 @@ async fn a_release_sends_notify_only_while_there_is_a_subscriber() {
     let subscription = node.subscribe(&name).await.unwrap();
     assert!(release_notifies().await);
     drop(subscription);
-    wait_until("releases are silent", async || !release_notifies().await).await;
+    // The node may have been renewing the mark.
+    let are_silent = async || {
+        pass_time(&server, "1 minute");
+        !release_notifies().await
+    };
+    wait_until("releases are silent", are_silent).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_subscription_renews_its_mark_and_then_closes_its_connection() {
+    let server = Postgres::start().unwrap();
+    let node = open(&server.url());
+    let subscription = node.subscribe(&resource("r")).await.unwrap();
+    pass_time(&server, "1 minute");
+    let sql = "SELECT watched_until > now() FROM redlocks.locks";
+    wait_until("the mark is renewed", async || {
+        server.sql(sql).unwrap() == "t"
+    })
+    .await;
+    drop(subscription);
+    wait_until("one connection is left", async || {
+        server.connections().unwrap() == 1
+    })
+    .await;
 }
 
 /// Four clients take turns with a lock.
@@ -195,9 +217,6 @@ async fn waiters_poll_behind_pgbouncer() {
     let url = format!("{}?pgbouncer=true", pooler.url());
     assert!(!open(&url).info().supports(Capability::Notifications));
     take_turns(&url).await;
-    // Such locks would stay with the connections of the pooler.
-    let sql = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ShareLock'";
-    assert_eq!(server.sql(sql).unwrap(), "0");
 }
 
 #[tokio::test]
@@ -217,15 +236,13 @@ async fn a_standby_does_not_vote_until_it_is_promoted() {
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
     server.make_standby().unwrap();
 
-    // A repeated acquire writes nothing, so the server itself would not reject it.
     let node = open(&server.url());
     let error = node.acquire(&name, &mine, hour()).await.unwrap_err();
     assert!(error.to_string().contains("standby"), "{error}");
     assert_eq!(error.kind(), FailureKind::Rejected);
     assert_eq!(error.delivery(), Delivery::NotSent);
     // A pooler can lead a connection that was checked to another server.
-    let call = "CALL redlocks_acquire(ARRAY['r'::bytea], 'mine', 1000, NULL, NULL)";
-    let error = server.sql(call).unwrap_err();
+    let error = server.sql(&acquire_sql("r", "mine")).unwrap_err();
     assert!(error.to_string().contains("standby"), "{error}");
 
     server.promote().unwrap();
@@ -274,7 +291,7 @@ async fn a_grant_and_its_extension_survive_a_crash() {
     let vote = node.extend(&name, &mine, Ttl::MAX).await;
     assert_eq!(vote.unwrap(), Vote::granted());
     server.restart().unwrap();
-    let sql = "SELECT expires_at > now() + '1 year' FROM redlocks WHERE name = 'r'";
+    let sql = "SELECT expires_at > now() + '1 year' FROM redlocks.locks WHERE name = 'r'";
     assert_eq!(server.sql(sql).unwrap(), "t");
 }
 
@@ -297,5 +314,5 @@ async fn names_with_nul_or_sql_are_kept_apart_and_never_put_into_statements() {
         assert_eq!(acquire(&node, name, "next").await, Vote::granted());
     }
     let log = server.log();
-    assert!(log.contains("redlocks_reset($1)") && !log.contains("zebra"));
+    assert!(log.contains("locks_v1_run($1") && !log.contains("zebra"));
 }

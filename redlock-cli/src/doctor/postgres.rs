@@ -18,7 +18,7 @@ pub(super) async fn read(node: &PostgresNode, prefix: &str, timeout: Duration) -
     };
     if let Err(error) = connect(node).await {
         match error.kind() {
-            // For example, the server is a standby, or the table cannot be created.
+            // For example, the server is a standby, or its routines have been changed.
             FailureKind::Rejected | FailureKind::Misconfigured => {
                 found.lock_test.push((Kind::LockFailed, error.to_string()));
             }
@@ -36,7 +36,7 @@ pub(super) async fn read(node: &PostgresNode, prefix: &str, timeout: Duration) -
     found
 }
 
-/// Connects, which checks the server and creates the table.
+/// Connects, which checks the server and the routines.
 pub(super) async fn connect(node: &PostgresNode) -> Result<(), NodeError> {
     match node.connect() {
         Some(connecting) => connecting.await,

@@ -68,6 +68,7 @@ fn the_examples_of_the_help_succeed() {
         "list",
         "reset",
         "doctor",
+        "sql",
         "completions",
         "manual",
     ];
@@ -109,6 +110,7 @@ fn the_help_of_every_command_is_tested() {
         "list",
         "reset",
         "doctor",
+        "sql",
         "completions",
         "manual",
         "help",

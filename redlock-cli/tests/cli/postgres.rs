@@ -104,17 +104,42 @@ fn doctor_reports_a_duplicate_a_standby_and_an_outage() {
 }
 
 #[test]
-fn doctor_returns_the_sql_for_a_role_that_may_not_create_the_table() {
+fn sql_prints_the_objects_for_a_role_that_may_not_create_them() {
     let server = Postgres::start().unwrap();
-    let setup =
-        "CREATE ROLE app LOGIN PASSWORD 'secret'; REVOKE CREATE ON SCHEMA public FROM PUBLIC";
-    server.sql(setup).unwrap();
+    server
+        .sql("CREATE ROLE app LOGIN PASSWORD 'secret'")
+        .unwrap();
     let url = &server.url_of("app", "secret");
-    let findings = run(url, &["doctor", "--json"], 1).json("findings");
-    let text = findings[0]["text"].as_str().unwrap();
-    let (_, sql) = text.split_once("\n\n").unwrap();
-    server.sql(sql).unwrap();
+    assert_contains(&run(url, &["doctor"], 1).stdout, "`redlock sql`");
+    server.sql(&run(url, &["sql"], 0).stdout).unwrap();
+    let grant = "GRANT USAGE ON SCHEMA redlocks TO app; GRANT ALL ON redlocks.locks TO app";
+    server.sql(grant).unwrap();
     run(url, &["doctor"], 0);
+    run("redis://a", &["sql"], 2);
+}
+
+#[test]
+fn status_and_list_create_nothing() {
+    let server = Postgres::start().unwrap();
+    run(&server.url(), &["status", "a"], 1);
+    run(&server.url(), &["list"], 0);
+    assert_eq!(
+        server
+            .sql("SELECT to_regnamespace('redlocks') IS NULL")
+            .unwrap(),
+        "t"
+    );
+}
+
+#[test]
+fn doctor_reports_a_changed_routine() {
+    let server = Postgres::start().unwrap();
+    let url = &server.url();
+    let sql = run(url, &["sql"], 0).stdout;
+    server
+        .sql(&sql.replace("state.remaining IS NULL OR", "true OR"))
+        .unwrap();
+    assert_contains(&run(url, &["doctor"], 1).stdout, "have been changed");
 }
 
 #[test]

@@ -75,19 +75,33 @@ impl Store for Database {
     }
 
     fn executions(&self, operation: Operation) -> Result<u64, Failed> {
-        let procedure = match operation {
+        let name = match operation {
             ACQUIRE => "acquire",
             EXTEND => "extend",
             _ => "release",
         };
-        let line = format!(r#"execute <unnamed>: CALL "public".redlocks_{procedure}("#);
-        Ok(self.process.log().matches(&line).count().try_into()?)
+        let request = format!(r#""op":"{name}""#);
+        // The line after a statement has its parameter.
+        let log = self.process.log();
+        let statements = log.split("execute <unnamed>: CALL").skip(1);
+        let parameters = statements.filter_map(|rest| rest.lines().nth(1));
+        let count: usize = parameters
+            .map(|batch| batch.matches(&request).count())
+            .sum();
+        Ok(count.try_into()?)
     }
 
     fn keys(&self) -> Result<Vec<String>, Failed> {
         // A request is logged before its commit. The table lock waits for that commit.
-        let sql = "LOCK redlocks IN SHARE MODE;
-            SELECT convert_from(name, 'UTF8') FROM redlocks WHERE expires_at > now()";
+        if self
+            .process
+            .sql("SELECT to_regclass('redlocks.locks')")?
+            .is_empty()
+        {
+            return Ok(Vec::new());
+        }
+        let sql = "LOCK redlocks.locks IN SHARE MODE;
+            SELECT name FROM redlocks.locks WHERE expires_at > now()";
         Ok(self.process.sql(sql)?.lines().map(str::to_owned).collect())
     }
 

@@ -1,0 +1,314 @@
+//! Sends all requests of a node on one connection, in batches.
+//!
+//! One statement runs at a time, and the next requests collect meanwhile. The kinds of request take
+//! turns, so a renewal waits for at most one statement of each other kind. No statement waits for a
+//! row: it answers that the row is busy, and that request alone is repeated.
+
+use std::{
+    collections::VecDeque,
+    mem,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures::{FutureExt, future::pending, select_biased};
+use redlock_core::{FailureKind, NodeError};
+use serde_json::Value;
+use tokio::{
+    sync::{mpsc::UnboundedReceiver, oneshot},
+    task::yield_now,
+    time::{Instant, sleep, timeout},
+};
+
+use crate::{
+    client::{ClientError, Connector, within},
+    config::Settings,
+    locked,
+    messages::{Answer, Kind, Message},
+    session::{ServerFacts, Session},
+    task::{Task, has_ended},
+};
+
+/// The handle of the task that owns the connection.
+pub(crate) struct Batcher {
+    pub(crate) label: Arc<str>,
+    response_timeout: Duration,
+    status: Arc<Mutex<Status>>,
+    task: Task<Job>,
+}
+
+#[derive(Default)]
+struct Status {
+    is_connected: bool,
+    /// The facts of the last connection, even if it has ended.
+    facts: Option<ServerFacts>,
+}
+
+enum Job {
+    Connect(oneshot::Sender<Result<(), NodeError>>),
+    Send(Kind, Queued),
+}
+
+struct Queued {
+    fields: Value,
+    answer: oneshot::Sender<Result<Answer, NodeError>>,
+}
+
+impl Batcher {
+    pub(crate) fn new(connector: Arc<dyn Connector>, settings: Settings) -> Self {
+        let label: Arc<str> = connector.label().into();
+        let status = Arc::new(Mutex::new(Status::default()));
+        Self {
+            label: Arc::clone(&label),
+            response_timeout: settings.response_timeout,
+            status: Arc::clone(&status),
+            task: Task::new(move |jobs| {
+                locked(&status).is_connected = false;
+                let worker = Worker {
+                    label: Arc::clone(&label),
+                    connector: Arc::clone(&connector),
+                    settings: settings.clone(),
+                    status: Arc::clone(&status),
+                    session: None,
+                    failure: None,
+                    queues: Default::default(),
+                    sweep_at: Instant::now(),
+                };
+                worker.run(jobs).boxed()
+            }),
+        }
+    }
+
+    pub(crate) fn facts(&self) -> Option<ServerFacts> {
+        locked(&self.status).facts
+    }
+
+    pub(crate) fn is_connected(&self) -> bool {
+        self.task.is_running() && locked(&self.status).is_connected
+    }
+
+    pub(crate) async fn connect(&self) -> Result<(), NodeError> {
+        self.submit(Job::Connect).await
+    }
+
+    /// Carries out a request, and reads its answer.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the request is either not sent, or sent before all later ones.
+    pub(crate) async fn send<T>(
+        &self,
+        message: Message,
+        read: impl FnOnce(&Answer) -> Option<T>,
+    ) -> Result<T, NodeError> {
+        if !self.is_connected() {
+            self.connect().await?;
+        }
+        let mut last = Answer::default();
+        let answered = timeout(self.response_timeout, self.repeat(message, &mut last)).await;
+        let label = || Arc::clone(&self.label);
+        let Ok(answer) = answered else {
+            let error = NodeError::timed_out(label(), self.response_timeout);
+            return Err(match last.busy() {
+                Some(what) => {
+                    error.with_source(format!("another transaction has locked the {what}"))
+                }
+                None => error,
+            });
+        };
+        read(&answer?).ok_or_else(|| NodeError::new(label(), FailureKind::Protocol))
+    }
+
+    /// Sends a request until its rows are not busy.
+    ///
+    /// An acquire gives up soon, and counts as refused. The node works, and it is usually another
+    /// client that is just taking the lock.
+    async fn repeat(&self, message: Message, last: &mut Answer) -> Result<Answer, NodeError> {
+        let started = Instant::now();
+        let mut pause = Duration::ZERO;
+        loop {
+            let fields = message.fields.clone();
+            let job = |answer| Job::Send(message.kind, Queued { fields, answer });
+            *last = self.submit(job).await?;
+            let gives_up = message.is_acquire()
+                && !pause.is_zero()
+                && started.elapsed() >= self.response_timeout / 20;
+            match last.busy() {
+                None => return Ok(mem::take(last)),
+                Some("row") if gives_up => return Ok(mem::take(last)),
+                Some(_) if pause.is_zero() => {}
+                Some(_) => sleep(pause).await,
+            }
+            pause = (pause * 2).clamp(Duration::from_millis(1), LONGEST_PAUSE);
+        }
+    }
+
+    async fn submit<T>(
+        &self,
+        job: impl FnOnce(oneshot::Sender<Result<T, NodeError>>) -> Job,
+    ) -> Result<T, NodeError> {
+        let (sender, result) = oneshot::channel();
+        let sent = self.task.send(job(sender));
+        sent.map_err(|error| error.not_sent(&self.label))?;
+        let result = result.await;
+        result.map_err(|_| has_ended().of_request(&self.label))?
+    }
+}
+
+/// The task that owns the connection.
+struct Worker {
+    label: Arc<str>,
+    connector: Arc<dyn Connector>,
+    settings: Settings,
+    status: Arc<Mutex<Status>>,
+    session: Option<Session>,
+    /// Why the last connection could not be opened, and when to try again. Each attempt costs the
+    /// server a process.
+    failure: Option<(ClientError, Instant)>,
+    /// The waiting requests of each kind.
+    queues: [VecDeque<Queued>; KINDS.len()],
+    sweep_at: Instant,
+}
+
+impl Worker {
+    async fn run(mut self, mut jobs: UnboundedReceiver<Job>) {
+        loop {
+            if self.queues.iter().all(VecDeque::is_empty) {
+                let Some(job) = self.wait_for_job(&mut jobs).await else {
+                    return;
+                };
+                self.accept(job).await;
+            }
+            for kind in KINDS {
+                while let Ok(job) = jobs.try_recv() {
+                    self.accept(job).await;
+                }
+                if !self.queues[kind as usize].is_empty() {
+                    self.run_batch(kind).await;
+                    self.drop_broken_session();
+                    // Lets the callers send their next requests, so that these share a batch too.
+                    yield_now().await;
+                }
+            }
+        }
+    }
+
+    async fn wait_for_job(&mut self, jobs: &mut UnboundedReceiver<Job>) -> Option<Job> {
+        loop {
+            let closed = async {
+                match &mut self.session {
+                    Some(session) => session.closed().await,
+                    None => pending().await,
+                }
+            };
+            select_biased! {
+                () = closed.fuse() => {}
+                job = jobs.recv().fuse() => return job,
+            }
+            self.drop_broken_session();
+        }
+    }
+
+    async fn accept(&mut self, job: Job) {
+        match job {
+            Job::Send(kind, request) => self.queues[kind as usize].push_back(request),
+            Job::Connect(caller) if caller.is_closed() => {}
+            Job::Connect(caller) => {
+                let connected = self.session().await.map(drop);
+                drop(caller.send(connected.map_err(|error| error.not_sent(&self.label))));
+            }
+        }
+    }
+
+    async fn run_batch(&mut self, kind: Kind) {
+        let prepared = async { self.session().await?.prepare(kind).await }.await;
+        // A request whose caller has left is not sent, because its release may have gone first.
+        let queue = &mut self.queues[kind as usize];
+        queue.retain(|request| !request.answer.is_closed());
+        let (batch, callers): (Vec<_>, Vec<_>) = queue
+            .drain(..queue.len().min(LARGEST_BATCH))
+            .map(|request| (request.fields, request.answer))
+            .unzip();
+        let result = match (prepared, &mut self.session) {
+            (Err(error), _) => Err(error.not_sent(&self.label)),
+            (Ok(()), Some(session)) if !batch.is_empty() => {
+                let answers = session.run(batch).await;
+                answers.map_err(|error| error.of_request(&self.label))
+            }
+            (Ok(()), _) => return,
+        };
+        self.drop_broken_session();
+        match result {
+            Ok(answers) => {
+                for (caller, answer) in callers.into_iter().zip(answers) {
+                    drop(caller.send(Ok(answer)));
+                }
+                if kind == Kind::Grant {
+                    self.sweep().await;
+                }
+            }
+            Err(error) => {
+                for caller in callers {
+                    drop(caller.send(Err(error.clone())));
+                }
+            }
+        }
+    }
+
+    /// Removes unused rows. While more are due, it does so after each batch of grants.
+    async fn sweep(&mut self) {
+        if let Some(session) = &mut self.session
+            && self.sweep_at <= Instant::now()
+            && !session.sweep().await
+        {
+            self.sweep_at = Instant::now() + SWEEP_INTERVAL;
+        }
+    }
+
+    /// Returns the session, and connects if there is none.
+    async fn session(&mut self) -> Result<&mut Session, ClientError> {
+        let session = match self.session.take() {
+            Some(session) => session,
+            None => self.open().await?,
+        };
+        Ok(self.session.insert(session))
+    }
+
+    async fn open(&mut self) -> Result<Session, ClientError> {
+        if let Some((error, retry_at)) = &self.failure
+            && Instant::now() < *retry_at
+        {
+            return Err(error.clone());
+        }
+        let open = Session::open(&*self.connector, &self.settings);
+        let opened = within(self.settings.connect_timeout, open).await;
+        match &opened {
+            Ok(session) => {
+                *locked(&self.status) = Status {
+                    is_connected: true,
+                    facts: Some(session.facts),
+                };
+            }
+            Err(error) => self.failure = Some((error.clone(), Instant::now() + RECONNECT_PAUSE)),
+        }
+        opened
+    }
+
+    fn drop_broken_session(&mut self) {
+        if self.session.take_if(|session| session.is_broken).is_some() {
+            locked(&self.status).is_connected = false;
+        }
+    }
+}
+
+const KINDS: [Kind; 4] = [Kind::Renewal, Kind::Grant, Kind::Release, Kind::Read];
+
+/// Each new row needs a subtransaction. More than 64 would slow down the snapshots of the whole
+/// server.
+const LARGEST_BATCH: usize = 64;
+
+/// The longest pause before a request for a busy row is repeated.
+const LONGEST_PAUSE: Duration = Duration::from_millis(16);
+
+const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);

@@ -1,0 +1,255 @@
+//! The requests and answers of the routines in `setup.sql`. `None` means that an answer is invalid.
+
+use std::{fmt::Write, time::Duration};
+
+use redlock_core::{
+    Cursor, Fence, Fingerprint, KeyState, LockEntry, LockPage, Operation, Reply, Request, Resource,
+    ResourceSet, Ticket, Token, Vote,
+};
+use serde_json::{Value, json};
+
+/// One request in a batch.
+#[derive(Clone)]
+pub(crate) struct Message {
+    pub(crate) kind: Kind,
+    pub(crate) fields: Value,
+}
+
+/// Requests of one kind share a statement, and so a commit and its failures.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Renewal,
+    /// Acquires and fences. Their commit waits for the disk, so it must not block `NOTIFY`.
+    Grant,
+    /// All that may notify, or needs no durable commit.
+    Release,
+    Read,
+}
+
+/// The answer to one request.
+#[derive(Clone, Default)]
+pub(crate) struct Answer(pub(crate) Value);
+
+impl Message {
+    /// `None` if the operation is unknown.
+    pub(crate) fn of(request: &Request) -> Option<Self> {
+        let (kind, mut fields) = match request.operation {
+            Operation::Acquire { ttl, fence } => {
+                let fence = fence.map(i64::from);
+                let fields = json!({"op": "acquire", "millis": ttl.as_millis(), "fence": fence});
+                (Kind::Grant, fields)
+            }
+            Operation::RaiseFence(fence) => (
+                Kind::Grant,
+                json!({"op": "raise_fence", "fence": i64::from(fence)}),
+            ),
+            Operation::Extend { ttl } => (
+                Kind::Renewal,
+                json!({"op": "extend", "millis": ttl.as_millis()}),
+            ),
+            Operation::Release { notify } => {
+                let fields = json!({"op": "release", "passes_on": notify, "may_notify": true});
+                (Kind::Release, fields)
+            }
+            _ => return None,
+        };
+        fields["names"] = names(&request.resources);
+        fields["token"] = escape(request.token.as_bytes()).into();
+        fields["ticket"] = request.ticket.map(|ticket| ticket.to_string()).into();
+        Some(Self { kind, fields })
+    }
+
+    pub(crate) fn leave_queue(resources: &ResourceSet, ticket: Ticket) -> Self {
+        let names = names(resources);
+        let ticket = ticket.to_string();
+        let fields =
+            json!({"op": "leave_queue", "names": names, "ticket": ticket, "may_notify": true});
+        Self {
+            kind: Kind::Release,
+            fields,
+        }
+    }
+
+    pub(crate) fn reset(resource: &Resource) -> Self {
+        let fields = json!({"op": "reset", "names": names([resource]), "may_notify": true});
+        Self {
+            kind: Kind::Release,
+            fields,
+        }
+    }
+
+    pub(crate) fn watch(resource: &Resource) -> Self {
+        let fields = json!({"op": "watch", "names": names([resource])});
+        Self {
+            kind: Kind::Release,
+            fields,
+        }
+    }
+
+    pub(crate) fn inspect(resource: &Resource) -> Self {
+        let fields = json!({"op": "inspect", "names": names([resource])});
+        Self {
+            kind: Kind::Read,
+            fields,
+        }
+    }
+
+    pub(crate) fn list(from: Option<&Cursor>) -> Self {
+        let after = escape(from.map_or(&[], Cursor::as_bytes));
+        let fields = json!({"op": "list", "after": after});
+        Self {
+            kind: Kind::Read,
+            fields,
+        }
+    }
+
+    pub(crate) fn is_acquire(&self) -> bool {
+        self.fields["op"] == "acquire"
+    }
+}
+
+impl Answer {
+    /// The answer to each request of a statement that has timed out at a lock of the database.
+    pub(crate) fn table_is_busy() -> Self {
+        Self(json!({"busy": "table"}))
+    }
+
+    /// What another transaction has locked, if the request must be repeated: `row` or `table`.
+    pub(crate) fn busy(&self) -> Option<&str> {
+        self.0["busy"].as_str()
+    }
+
+    pub(crate) fn reply(&self, operation: Operation) -> Option<Reply> {
+        let mut reply = if self.0["granted"] == true {
+            Vote::granted().into()
+        } else if matches!(operation, Operation::Acquire { .. }) {
+            self.refused_acquire()?
+        } else {
+            match self.remaining()? {
+                Some(remaining) => Vote::held_by_another(Some(remaining)).into(),
+                None => Vote::not_held().into(),
+            }
+        };
+        let has_fence = matches!(
+            operation,
+            Operation::Acquire { fence: Some(_), .. } | Operation::RaiseFence(_)
+        );
+        if has_fence && let Some(counter) = self.optional("fence", Value::as_u64)? {
+            reply.vote = reply.vote.with_fence(Fence::new(counter));
+        }
+        Some(reply)
+    }
+
+    pub(crate) fn key_state(&self) -> Option<KeyState> {
+        Some(match (self.holder()?, self.ticket("reserved")?) {
+            (Some(token), _) => KeyState::Held {
+                token,
+                remaining: self.remaining()?,
+            },
+            (None, Some(ticket)) => KeyState::Reserved(ticket),
+            (None, None) => KeyState::Free,
+        })
+    }
+
+    /// The held locks in a listing whose names have this prefix.
+    pub(crate) fn page(&self, prefix: &str) -> Option<LockPage> {
+        let mut page = LockPage {
+            locks: Vec::new(),
+            next: self.optional("next", bytes)?.map(Cursor::new),
+        };
+        for row in self
+            .optional("rows", Value::as_array)?
+            .into_iter()
+            .flatten()
+        {
+            let row = Self(row.clone());
+            let name = String::from_utf8(bytes(&row.0["name"])?).ok()?;
+            if let Some(token) = row.holder()?
+                && name.starts_with(prefix)
+            {
+                page.locks.push(LockEntry {
+                    resource: Resource::new(name).ok()?,
+                    token,
+                    remaining: row.remaining()?,
+                    waiting: row.queue_length()?,
+                });
+            }
+        }
+        Some(page)
+    }
+
+    pub(crate) fn holder(&self) -> Option<Option<Token>> {
+        self.optional("holder", |value| Token::from_bytes(bytes(value)?).ok())
+    }
+
+    pub(crate) fn queue_length(&self) -> Option<usize> {
+        let length = self.optional("waiting", Value::as_u64)?;
+        length.unwrap_or(0).try_into().ok()
+    }
+
+    /// The id of a watched row, as it appears in notifications.
+    pub(crate) fn row_id(&self) -> Option<String> {
+        self.0["id"].as_str().map(str::to_owned)
+    }
+
+    fn refused_acquire(&self) -> Option<Reply> {
+        let remaining = self.remaining()?;
+        let vote = match (self.holder()?, self.ticket("reserved")?) {
+            (Some(token), _) => Vote::held_by(Fingerprint::of(token.as_bytes()), remaining),
+            (None, Some(ticket)) => Vote::held_by(ticket.fingerprint(), remaining),
+            // A transaction has locked the row. No notification reports its end, so name no holder.
+            (None, None) => Vote::held_by_another(None),
+        };
+        let last_ticket = self.ticket("last_ticket")?.map_or(0, Ticket::number);
+        Some(Reply { vote, last_ticket })
+    }
+
+    fn remaining(&self) -> Option<Option<Duration>> {
+        self.optional("remaining", |value| {
+            value.as_u64().map(Duration::from_micros)
+        })
+    }
+
+    fn ticket(&self, field: &str) -> Option<Option<Ticket>> {
+        self.optional(field, |value| value.as_str()?.parse().ok())
+    }
+
+    /// Reads a field that may be null or missing.
+    fn optional<'a, T>(
+        &'a self,
+        field: &str,
+        read: impl FnOnce(&'a Value) -> Option<T>,
+    ) -> Option<Option<T>> {
+        match &self.0[field] {
+            Value::Null => Some(None),
+            value => read(value).map(Some),
+        }
+    }
+}
+
+/// Names are sent as bytes, because `text` cannot contain NUL, nor all characters in each encoding.
+fn names<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> Value {
+    let name = |resource: &Resource| escape(resource.as_str().as_bytes());
+    resources.into_iter().map(name).collect()
+}
+
+/// Writes a `bytea` in the escape format.
+fn escape(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for &byte in bytes {
+        if byte.is_ascii_graphic() && byte != b'\\' {
+            text.push(byte.into());
+        } else {
+            // Writing to a string never fails.
+            let _ = write!(text, "\\{byte:03o}");
+        }
+    }
+    text
+}
+
+/// Reads a `bytea` in the hexadecimal format.
+fn bytes(value: &Value) -> Option<Vec<u8>> {
+    let digits = value.as_str()?.strip_prefix("\\x")?;
+    let byte = |start| u8::from_str_radix(digits.get(start..start + 2)?, 16).ok();
+    (0..digits.len()).step_by(2).map(byte).collect()
+}

@@ -1,0 +1,90 @@
+//! A background task that is started on demand.
+
+use std::sync::Mutex;
+
+use futures::{FutureExt, future::BoxFuture};
+use redlock_core::FailureKind;
+use tokio::{
+    runtime::Handle,
+    sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
+    task::{AbortHandle, unconstrained},
+};
+
+use crate::{client::ClientError, locked};
+
+/// Sends messages to a task. If that or its runtime has ended, the next message starts a new one on
+/// the caller's runtime. Dropping this ends the task.
+pub(crate) struct Task<M> {
+    start: Box<dyn Fn(UnboundedReceiver<M>) -> BoxFuture<'static, ()> + Send + Sync>,
+    running: Mutex<Option<Running<M>>>,
+}
+
+struct Running<M> {
+    sender: UnboundedSender<M>,
+    runtime: Handle,
+    task: AbortHandle,
+}
+
+impl<M> Task<M> {
+    pub(crate) fn new(
+        start: impl Fn(UnboundedReceiver<M>) -> BoxFuture<'static, ()> + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            start: Box::new(start),
+            running: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        locked(&self.running)
+            .as_ref()
+            .is_some_and(Running::is_alive)
+    }
+
+    pub(crate) fn send(&self, message: M) -> Result<(), ClientError> {
+        let mut running = locked(&self.running);
+        let running = match &mut *running {
+            Some(running) if running.is_alive() => running,
+            ended => ended.insert(self.spawn()?),
+        };
+        running.sender.send(message).map_err(|_| has_ended())
+    }
+
+    fn spawn(&self) -> Result<Running<M>, ClientError> {
+        let runtime = Handle::try_current().map_err(|_| {
+            ClientError::new(FailureKind::Misconfigured, "the node needs a tokio runtime")
+        })?;
+        let (sender, receiver) = unbounded_channel();
+        let task = runtime.spawn((self.start)(receiver)).abort_handle();
+        Ok(Running {
+            sender,
+            runtime,
+            task,
+        })
+    }
+}
+
+impl<M> Running<M> {
+    fn is_alive(&self) -> bool {
+        let is_own = Handle::try_current().is_ok_and(|own| own.id() == self.runtime.id());
+        !self.sender.is_closed() && (is_own || !is_shutting_down(&self.runtime))
+    }
+}
+
+impl<M> Drop for Running<M> {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// The error for a message that its task has not answered.
+pub(crate) fn has_ended() -> ClientError {
+    ClientError::new(FailureKind::Closed, "the task of the connection has ended")
+}
+
+/// Whether a runtime cancels new tasks at once. Its tasks may still exist, but nothing runs them.
+/// The last locks of a program are released in this situation.
+fn is_shutting_down(runtime: &Handle) -> bool {
+    let task = unconstrained(runtime.spawn(async {}));
+    matches!(task.now_or_never(), Some(Err(_)))
+}
