@@ -5,7 +5,7 @@ use std::time::Duration;
 use redlock_core::ConfigError;
 use tokio_postgres::Config;
 
-use crate::{table::Table, url::Url};
+use crate::{table::Table, tokio_client::url::Url};
 
 /// The settings of a [`PostgresNode`](crate::PostgresNode).
 ///

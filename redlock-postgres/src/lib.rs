@@ -10,10 +10,7 @@ mod node;
 mod session;
 mod table;
 mod task;
-#[cfg(feature = "tls")]
-mod tls;
 mod tokio_client;
-mod url;
 
 pub use config::PostgresConfig;
 pub use node::PostgresNode;

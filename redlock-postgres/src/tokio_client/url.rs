@@ -3,7 +3,7 @@
 use redlock_core::ConfigError;
 use tokio_postgres::Config;
 
-use crate::tokio_client::describe;
+use super::describe;
 
 pub(crate) struct Url {
     pub(crate) config: Config,

@@ -1,5 +1,9 @@
 //! Connects with `tokio-postgres`, with or without TLS.
 
+#[cfg(feature = "tls")]
+mod tls;
+pub(crate) mod url;
+
 use std::{
     error::Error,
     io, iter,
@@ -74,9 +78,7 @@ impl Server {
         Ok(Self {
             config,
             #[cfg(feature = "tls")]
-            tls: uses_tls
-                .then(|| crate::tls::connector(certificates))
-                .transpose()?,
+            tls: uses_tls.then(|| tls::connector(certificates)).transpose()?,
         })
     }
 
