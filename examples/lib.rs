@@ -8,3 +8,4 @@ pub mod fenced_file;
 pub mod fenced_redis;
 pub mod fenced_sql;
 pub mod other_client;
+pub mod other_postgres_client;

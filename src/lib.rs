@@ -36,6 +36,7 @@
 //! |---|---|
 //! | `redis-rs` (default) | [`open`], and nodes that use the `redis` crate: `redis_rs::RedisNode` |
 //! | `postgres` | `postgres://` URLs for [`open`], and `postgres::PostgresNode` |
+//! | `sqlx-0-8`, `sqlx-0-9` | `postgres::PostgresNode` for a `PgPool` of this version of sqlx. 0.9 needs Rust 1.94 |
 //! | `tokio` (default) | timers and background tasks on tokio |
 //! | `blocking` | [`blocking`]: locks for code that is not async |
 //! | `memory` | `memory::builder`: locks within one process, for programs without a server |
@@ -50,7 +51,7 @@
 //! | `serde` | serialization for [`Lease`] |
 //! | `testkit` | in-memory locks for your tests: `testkit::redlock` |
 //! | `conformance` | tests for nodes that you write yourself |
-//! | `full` | all of these, except `tls-ring` and `tls-aws-lc` |
+//! | `full` | all of these, except `tls-ring`, `tls-aws-lc` and `sqlx-0-9` |
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -69,7 +70,7 @@ pub use redlock_core::{
 };
 #[cfg(feature = "fred")]
 pub use redlock_fred as fred;
-#[cfg(feature = "postgres")]
+#[cfg(any(feature = "postgres", feature = "sqlx-0-8", feature = "sqlx-0-9"))]
 pub use redlock_postgres as postgres;
 #[cfg(feature = "redis-rs")]
 pub use redlock_redis_rs as redis_rs;

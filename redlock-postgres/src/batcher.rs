@@ -21,7 +21,7 @@ use tokio::{
 };
 
 use crate::{
-    client::{ClientError, Connector, within},
+    client::{ClientError, Connector},
     config::Settings,
     locked,
     messages::{Answer, Kind, Message},
@@ -40,6 +40,8 @@ pub(crate) struct Batcher {
 #[derive(Default)]
 struct Status {
     is_connected: bool,
+    /// When the task ran out of requests. `None` while it has some.
+    idle_since: Option<Instant>,
     /// The facts of the last connection, even if it has ended.
     facts: Option<ServerFacts>,
 }
@@ -84,7 +86,9 @@ impl Batcher {
     }
 
     pub(crate) fn is_connected(&self) -> bool {
-        self.task.is_running() && locked(&self.status).is_connected
+        let is_running = self.task.is_running();
+        let status = locked(&self.status);
+        is_running && status.is_connected && !status.idle_since.is_some_and(needs_ping)
     }
 
     pub(crate) async fn connect(&self) -> Result<(), NodeError> {
@@ -174,9 +178,16 @@ impl Worker {
     async fn run(mut self, mut jobs: UnboundedReceiver<Job>) {
         loop {
             if self.queues.iter().all(VecDeque::is_empty) {
+                let idle_since = Instant::now();
+                locked(&self.status).idle_since = Some(idle_since);
                 let Some(job) = self.wait_for_job(&mut jobs).await else {
                     return;
                 };
+                if let Some(session) = self.session.as_mut().filter(|_| needs_ping(idle_since)) {
+                    session.ping(self.settings.response_timeout).await;
+                    self.drop_broken_session();
+                }
+                locked(&self.status).idle_since = None;
                 self.accept(job).await;
             }
             for kind in KINDS {
@@ -226,7 +237,7 @@ impl Worker {
         let queue = &mut self.queues[kind as usize];
         queue.retain(|request| !request.answer.is_closed());
         let (batch, callers): (Vec<_>, Vec<_>) = queue
-            .drain(..queue.len().min(LARGEST_BATCH))
+            .drain(..batch_length(queue))
             .map(|request| (request.fields, request.answer))
             .unzip();
         let result = match (prepared, &mut self.session) {
@@ -280,12 +291,12 @@ impl Worker {
         {
             return Err(error.clone());
         }
-        let open = Session::open(&*self.connector, &self.settings);
-        let opened = within(self.settings.connect_timeout, open).await;
+        let opened = Session::open(&*self.connector, &self.settings).await;
         match &opened {
             Ok(session) => {
                 *locked(&self.status) = Status {
                     is_connected: true,
+                    idle_since: None,
                     facts: Some(session.facts),
                 };
             }
@@ -301,11 +312,33 @@ impl Worker {
     }
 }
 
+/// How many of the first requests share the next statement.
+fn batch_length(queue: &VecDeque<Queued>) -> usize {
+    let mut names = 0;
+    let has_room = |request: &&Queued| {
+        let before = names;
+        names += request.fields["names"].as_array().map_or(0, Vec::len);
+        before < MOST_NAMES
+    };
+    queue
+        .iter()
+        .take(MOST_REQUESTS)
+        .take_while(has_room)
+        .count()
+}
+
+/// Whether a connection has been idle for so long that it is checked before its next request.
+fn needs_ping(idle_since: Instant) -> bool {
+    idle_since.elapsed() >= Duration::from_secs(1)
+}
+
 const KINDS: [Kind; 4] = [Kind::Renewal, Kind::Grant, Kind::Release, Kind::Read];
 
-/// Each new row needs a subtransaction. More than 64 would slow down the snapshots of the whole
-/// server.
-const LARGEST_BATCH: usize = 64;
+/// Each new row needs a subtransaction. More would slow down all snapshots on the standbys.
+const MOST_REQUESTS: usize = 63;
+
+/// A request can have many names. The others must not wait long for its statement.
+const MOST_NAMES: usize = 256;
 
 /// The longest pause before a request for a busy row is repeated.
 const LONGEST_PAUSE: Duration = Duration::from_millis(16);

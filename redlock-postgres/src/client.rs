@@ -1,4 +1,7 @@
-//! What the node needs from a client library.
+//! Support for other client libraries: implement [`Connector`] and [`Connection`], and pass the
+//! connector to [`PostgresConfig::with_connector`](crate::PostgresConfig::with_connector).
+//!
+//! The example `other_postgres_client` does this for a pool of `deadpool-postgres`.
 
 use std::{future::pending, time::Duration};
 
@@ -6,33 +9,73 @@ use futures::stream::BoxStream;
 use redlock_core::{Delivery, FailureKind, NodeError, async_trait};
 
 /// Opens connections to one database.
+#[expect(unused_variables, reason = "the default method ignores its arguments")]
 #[async_trait]
-pub(crate) trait Connector: Send + Sync + 'static {
+pub trait Connector: Send + Sync + 'static {
     /// The name of the node in errors and logs. It contains no password.
     fn label(&self) -> String;
 
-    /// Opens a connection that only the node uses.
-    async fn connect(&self) -> Result<Box<dyn Connection>, ClientError>;
+    /// Opens a connection that only the node uses. It must not be in a transaction.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError`] if that fails. Give up on a host after `timeout`: see [`within`].
+    async fn connect(&self, timeout: Duration) -> Result<Box<dyn Connection>, ClientError>;
+
+    /// Whether [`listen`](Self::listen) is implemented. Without it, waiters poll.
+    fn can_listen(&self) -> bool {
+        false
+    }
 
     /// Opens a connection that listens to a channel, and returns the payloads of its notifications.
     /// The stream ends with the connection, and dropping it closes the connection.
-    async fn listen(&self, channel: &str) -> Result<BoxStream<'static, String>, ClientError>;
+    ///
+    /// # Errors
+    ///
+    /// The same errors as [`connect`](Self::connect).
+    async fn listen(
+        &self,
+        channel: &str,
+        timeout: Duration,
+    ) -> Result<BoxStream<'static, String>, ClientError> {
+        Err(ClientError::new(
+            FailureKind::Unsupported,
+            "the client cannot listen",
+        ))
+    }
 }
 
 /// An open connection. Dropping it closes the connection, even if the server hangs.
 ///
 /// If the node drops the future of a statement, it does not use the connection again.
 #[async_trait]
-pub(crate) trait Connection: Send + 'static {
+pub trait Connection: Send + 'static {
     /// Runs and commits a statement with one `text` parameter, and returns the one `text` value of
-    /// its result. It must prepare nothing that outlives the transaction, because of poolers.
+    /// its result.
     ///
-    /// If the server warns that the wait for a synchronous standby was cancelled, the result must
-    /// be [`ClientError::not_replicated`].
+    /// A pooler can give each transaction another server process. So either send the statement in
+    /// one round trip without a name, or wrap it in a transaction at the level `READ COMMITTED`.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError`] if the statement or its commit fails.
     async fn call(&mut self, sql: &str, parameter: &str) -> Result<String, ClientError>;
 
     /// Runs several statements as one simple query. Returns the first value of the last row.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError`] if a statement fails.
     async fn script(&mut self, sql: &str) -> Result<Option<String>, ClientError>;
+
+    /// Whether [`call`](Self::call) returns [`ClientError::not_replicated`] if the server warns that
+    /// its wait for a synchronous standby was cancelled.
+    ///
+    /// Most libraries hide warnings. If the server has such a standby, the node then confirms each
+    /// grant with a second commit.
+    fn sees_warnings(&self) -> bool {
+        false
+    }
 
     /// Completes when the connection has ended. The node awaits this while it is idle.
     async fn closed(&mut self) {
@@ -43,16 +86,18 @@ pub(crate) trait Connection: Send + 'static {
 /// An error of a client library.
 #[derive(Clone, Debug, derive_more::Display)]
 #[display("{message}")]
-pub(crate) struct ClientError {
+pub struct ClientError {
     kind: FailureKind,
     /// The SQLSTATE, if the server has sent the error.
     code: Option<String>,
     message: String,
 }
 
+impl std::error::Error for ClientError {}
+
 impl ClientError {
     /// An error that the server has not sent. The message must not contain a password.
-    pub(crate) fn new(kind: FailureKind, message: impl Into<String>) -> Self {
+    pub fn new(kind: FailureKind, message: impl Into<String>) -> Self {
         Self {
             kind,
             code: None,
@@ -62,7 +107,7 @@ impl ClientError {
 
     /// An error of the server, with its SQLSTATE and its primary message. Leave out the details,
     /// which can contain a token.
-    pub(crate) fn of_server(code: &str, message: impl Into<String>) -> Self {
+    pub fn of_server(code: &str, message: impl Into<String>) -> Self {
         // The first two characters are the class of the error.
         let kind = match code.get(..2) {
             // Login, database, schema, permissions or missing objects.
@@ -77,7 +122,8 @@ impl ClientError {
     }
 
     /// The server has reported success, but a failover could undo the commit.
-    pub(crate) fn not_replicated() -> Self {
+    #[must_use]
+    pub fn not_replicated() -> Self {
         let message =
             "the wait for a synchronous standby was cancelled, so the commit does not count";
         Self::new(FailureKind::Rejected, message)
@@ -103,7 +149,11 @@ impl ClientError {
 }
 
 /// Awaits a call of the client library for a limited time.
-pub(crate) async fn within<T>(
+///
+/// # Errors
+///
+/// The error of the call, or a timeout.
+pub async fn within<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, ClientError>>,
 ) -> Result<T, ClientError> {

@@ -1,15 +1,15 @@
 //! The settings of a node.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use redlock_core::ConfigError;
-use tokio_postgres::Config;
 
-use crate::{table::Table, tokio_client::url::Url};
+use crate::{client::Connector, table::Table};
 
 /// The settings of a [`PostgresNode`](crate::PostgresNode).
 ///
-/// Create it from a [URL](Self::new), or with `From` from a [`tokio_postgres::Config`].
+/// Create it from a URL with `new`, or with `From` from a `sqlx::PgPool` or a
+/// `tokio_postgres::Config`.
 ///
 /// | setting | default |
 /// |---|---|
@@ -21,16 +21,33 @@ use crate::{table::Table, tokio_client::url::Url};
 #[debug("PostgresConfig {{ schema: {schema:?}, table: {table:?}, .. }}")]
 #[must_use]
 pub struct PostgresConfig {
-    pub(crate) server: Config,
-    /// Opens the connection for notifications. Without it, waiters poll.
-    pub(crate) listener: Option<Config>,
+    pub(crate) source: Source,
+    listening: Listening,
     pub(crate) schema: String,
     pub(crate) table: String,
     pub(crate) connect_timeout: Duration,
     pub(crate) response_timeout: Duration,
     pub(crate) is_strict: bool,
-    pub(crate) certificates: Certificates,
 }
+
+/// Where connections come from.
+#[derive(Clone)]
+pub(crate) enum Source {
+    /// These settings are checked when the node is created, because they can still change.
+    #[cfg(feature = "tokio-postgres")]
+    Server(Box<crate::tokio_client::ServerSettings>),
+    Connector(SharedConnector),
+}
+
+/// Where the connection for notifications comes from.
+#[derive(Clone)]
+enum Listening {
+    SameSource,
+    From(Source),
+    Off,
+}
+
+pub(crate) type SharedConnector = Arc<dyn Connector>;
 
 /// The checked settings that do not depend on the client library.
 #[derive(Clone)]
@@ -41,40 +58,10 @@ pub(crate) struct Settings {
     pub(crate) is_strict: bool,
 }
 
-/// Certificates and keys in the PEM format.
-#[derive(Clone, Default)]
-pub(crate) struct Certificates {
-    pub(crate) roots: Option<Vec<u8>>,
-    /// The certificate chain of the client, and its private key.
-    pub(crate) client: Option<(Vec<u8>, Vec<u8>)>,
-}
-
 impl PostgresConfig {
-    /// Reads a URL such as `postgres://user:password@host:5432/database`.
-    ///
-    /// It can have the [parameters of `tokio-postgres`](Config), and these:
-    ///
-    /// * `schema=NAME` and `table=NAME`.
-    /// * `pgbouncer=true` is the same as [`without_notifications`](Self::without_notifications).
-    /// * `sslmode=require`, `verify-ca` or `verify-full` select TLS. All three verify the
-    ///   certificate and the name of the server. Without them, the node does not use TLS.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError`] if the URL is invalid. The message does not show the password.
-    pub fn new(url: &str) -> Result<Self, ConfigError> {
-        let url = Url::parse(url)?;
-        let mut config = Self::from(url.config);
-        if let Some(schema) = url.schema {
-            config = config.schema(schema);
-        }
-        if let Some(table) = url.table {
-            config = config.table(table);
-        }
-        if url.is_pooled {
-            config = config.without_notifications();
-        }
-        Ok(config)
+    /// The default settings for a node that connects with [another client library](crate::client).
+    pub fn with_connector(connector: impl Connector) -> Self {
+        Self::with_source(Source::Connector(Arc::new(connector)))
     }
 
     /// The schema of the table. Every role that may create objects in it is trusted.
@@ -89,21 +76,21 @@ impl PostgresConfig {
         self
     }
 
-    /// Makes waiters poll, in no particular order. Use this behind a pooler in transaction mode,
-    /// such as PgBouncer, where `LISTEN` does not work.
+    /// Makes waiters poll, in no particular order. Behind a pooler in transaction mode, such as
+    /// PgBouncer, the node also finds out by itself that `LISTEN` does not work.
     pub fn without_notifications(mut self) -> Self {
-        self.listener = None;
+        self.listening = Listening::Off;
         self
     }
 
     /// Receives notifications on a connection with these settings, which must lead to the same
     /// database without a pooler.
-    pub fn subscribe_with(mut self, config: Config) -> Self {
-        self.listener = Some(config);
+    pub fn subscribe_with(mut self, config: impl Into<Self>) -> Self {
+        self.listening = Listening::From(config.into().source);
         self
     }
 
-    /// How long connecting may take.
+    /// How long connecting to one host may take.
     pub const fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = timeout;
         self
@@ -118,26 +105,10 @@ impl PostgresConfig {
 
     /// Rejects a server that can lose locks in a crash, because `synchronous_commit` or `fsync` is
     /// off. By default, it only causes a [warning](redlock_core::Warning::DelayedWrites). The
-    /// node reads these settings when it connects.
+    /// node reads these settings when it connects. If `synchronous_commit` is turned off later, a
+    /// strict node turns it on for its own commits.
     pub const fn strict(mut self) -> Self {
         self.is_strict = true;
-        self
-    }
-
-    /// Verifies the server with these certificates in the PEM format, instead of those of the
-    /// system.
-    pub fn root_certificates(mut self, pem: impl Into<Vec<u8>>) -> Self {
-        self.certificates.roots = Some(pem.into());
-        self
-    }
-
-    /// Shows this certificate to the server. It and its private key are in the PEM format.
-    pub fn client_certificate(
-        mut self,
-        chain: impl Into<Vec<u8>>,
-        key: impl Into<Vec<u8>>,
-    ) -> Self {
-        self.certificates.client = Some((chain.into(), key.into()));
         self
     }
 
@@ -154,19 +125,42 @@ impl PostgresConfig {
             is_strict: self.is_strict,
         })
     }
-}
 
-impl From<Config> for PostgresConfig {
-    fn from(config: Config) -> Self {
+    pub(crate) fn with_source(source: Source) -> Self {
         Self {
-            server: config.clone(),
-            listener: Some(config),
+            source,
+            listening: Listening::SameSource,
             schema: "redlocks".to_owned(),
             table: "locks".to_owned(),
             connect_timeout: Duration::from_secs(3),
             response_timeout: Duration::from_secs(1),
             is_strict: false,
-            certificates: Certificates::default(),
+        }
+    }
+
+    /// The connector for requests, and the one for notifications if there are any.
+    pub(crate) fn connectors(
+        &self,
+    ) -> Result<(SharedConnector, Option<SharedConnector>), ConfigError> {
+        let requests = self.source.connector()?;
+        let notifications = match &self.listening {
+            Listening::SameSource => Some(Arc::clone(&requests)),
+            Listening::From(source) => Some(source.connector()?),
+            Listening::Off => None,
+        };
+        Ok((
+            requests,
+            notifications.filter(|connector| connector.can_listen()),
+        ))
+    }
+}
+
+impl Source {
+    fn connector(&self) -> Result<SharedConnector, ConfigError> {
+        match self {
+            #[cfg(feature = "tokio-postgres")]
+            Self::Server(settings) => Ok(Arc::new(settings.connector()?)),
+            Self::Connector(connector) => Ok(Arc::clone(connector)),
         }
     }
 }

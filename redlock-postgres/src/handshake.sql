@@ -1,12 +1,16 @@
 SET LOCAL search_path = pg_catalog, pg_temp;
+-- Only the role that has logged in sees the activity of its sessions.
+SELECT set_config('redlocks.role', current_user, true);
+SET LOCAL ROLE NONE;
 SELECT json_build_object(
     'is_standby', pg_is_in_recovery(),
     'is_read_only', current_setting('transaction_read_only')::boolean,
     'started', (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint,
     'delays_writes', 'off' IN (current_setting('synchronous_commit'), current_setting('fsync'))
         OR coalesce(locks.relpersistence <> 'p', false),
-    'may_create', coalesce(has_schema_privilege(schema.oid, 'CREATE'),
-        has_database_privilege(current_database(), 'CREATE')),
+    'may_create', coalesce(
+        has_schema_privilege(current_setting('redlocks.role'), schema.oid, 'CREATE'),
+        has_database_privilege(current_setting('redlocks.role'), current_database(), 'CREATE')),
     'has_table', locks.oid IS NOT NULL,
     'has_format', EXISTS (
         SELECT FROM pg_constraint WHERE conrelid = locks.oid AND conname = '{format}'),

@@ -2,18 +2,24 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod batcher;
-mod client;
+pub mod client;
 mod config;
 mod listener;
 mod messages;
 mod node;
 mod session;
+#[cfg(feature = "sqlx-0-8")]
+mod sqlx_0_8;
+#[cfg(feature = "sqlx-0-9")]
+mod sqlx_0_9;
 mod table;
 mod task;
+#[cfg(feature = "tokio-postgres")]
 mod tokio_client;
 
 pub use config::PostgresConfig;
 pub use node::PostgresNode;
+#[cfg(feature = "tokio-postgres")]
 pub use tokio_postgres;
 
 /// Locks a mutex, ignoring poisoning: a panic cannot leave this crate's state inconsistent.

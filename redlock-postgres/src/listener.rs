@@ -12,23 +12,23 @@ use std::{
 
 use futures::{
     FutureExt, StreamExt,
-    future::{join_all, ready},
+    future::join_all,
     select_biased,
     stream::{self, BoxStream},
 };
-use redlock_core::{NodeError, Notification, Resource};
+use redlock_core::{FailureKind, NodeError, Notification, Resource};
 use tokio::{
     sync::{
         broadcast::{self, error::RecvError},
         mpsc::UnboundedReceiver,
         oneshot,
     },
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::{
     batcher::Batcher,
-    client::{Connector, within},
+    client::{ClientError, Connector},
     config::Settings,
     locked,
     messages::{Answer, Message},
@@ -37,6 +37,7 @@ use crate::{
 
 pub(crate) struct Listener {
     batcher: Arc<Batcher>,
+    pooler_noticed_at: Arc<Mutex<Option<Instant>>>,
     task: Task<Subscribe>,
 }
 
@@ -55,13 +56,22 @@ impl Listener {
         batcher: Arc<Batcher>,
         settings: Settings,
     ) -> Self {
-        Self {
+        let worker = Worker {
+            connector,
             batcher: Arc::clone(&batcher),
-            task: Task::new(move |calls| {
-                let connector = Arc::clone(&connector);
-                run(connector, Arc::clone(&batcher), settings.clone(), calls).boxed()
-            }),
+            settings,
+            pooler_noticed_at: Arc::default(),
+        };
+        Self {
+            batcher,
+            pooler_noticed_at: Arc::clone(&worker.pooler_noticed_at),
+            task: Task::new(move |calls| worker.clone().run(calls).boxed()),
         }
+    }
+
+    /// Whether a recent test has shown that notifications do not arrive.
+    pub(crate) fn is_behind_pooler(&self) -> bool {
+        locked(&self.pooler_noticed_at).is_some_and(|at| at.elapsed() < RETEST_AFTER)
     }
 
     pub(crate) async fn subscribe(
@@ -69,6 +79,9 @@ impl Listener {
         resource: &Resource,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
         let label = &self.batcher.label;
+        if self.is_behind_pooler() {
+            return Err(behind_pooler(label));
+        }
         let row_id = self
             .batcher
             .send(Message::watch(resource), Answer::row_id)
@@ -95,39 +108,86 @@ impl Listener {
     }
 }
 
-/// The task. It ends with its connection, or when it has no subscribers.
-async fn run(
+/// The task that owns the connection.
+#[derive(Clone)]
+struct Worker {
     connector: Arc<dyn Connector>,
     batcher: Arc<Batcher>,
     settings: Settings,
-    mut calls: UnboundedReceiver<Subscribe>,
-) {
-    let channel = settings.table.channel();
-    let payloads = match within(settings.connect_timeout, connector.listen(&channel)).await {
-        Ok(payloads) => payloads,
-        Err(error) => {
-            let reject = async {
-                while let Some(call) = calls.recv().await {
-                    drop(call.caller.send(Err(error.not_sent(&batcher.label))));
-                }
-            };
-            // Each attempt to connect costs the server a process, so the next one must wait.
-            let _ = timeout(RECONNECT_PAUSE, reject).await;
-            return;
+    pooler_noticed_at: Arc<Mutex<Option<Instant>>>,
+}
+
+impl Worker {
+    /// Ends with the connection, or when there are no subscribers.
+    async fn run(self, mut calls: UnboundedReceiver<Subscribe>) {
+        let mut payloads = match self.listen().await {
+            Ok(payloads) => payloads,
+            Err(error) => {
+                let reject = async {
+                    while let Some(call) = calls.recv().await {
+                        drop(call.caller.send(Err(error.clone())));
+                    }
+                };
+                // Each attempt to connect costs the server a process, so the next one must wait.
+                let _ = timeout(RECONNECT_PAUSE, reject).await;
+                return;
+            }
+        };
+        let subscribers = Subscribers::default();
+        let deliveries = async {
+            while let Some(payload) = self.next(&mut payloads).await {
+                deliver(&subscribers, &payload);
+            }
+        };
+        select_biased! {
+            () = pin!(deliveries.fuse()) => {}
+            () = pin!(accept(&subscribers, &mut calls).fuse()) => {}
+            () = pin!(keep_watching(&subscribers, &self.batcher).fuse()) => {}
         }
-    };
-    let subscribers = Subscribers::default();
-    let deliveries = payloads.for_each(|payload| {
-        deliver(&subscribers, &payload);
-        ready(())
-    });
-    select_biased! {
-        () = pin!(deliveries.fuse()) => {}
-        () = pin!(accept(&subscribers, &mut calls).fuse()) => {}
-        () = pin!(keep_watching(&subscribers, &batcher).fuse()) => {}
+        // A waiter whose stream ends must find that this task has ended too.
+        calls.close();
     }
-    // A waiter whose stream ends must find that this task has ended too.
-    calls.close();
+
+    /// Listens, and checks that this works. Behind a pooler, `LISTEN` succeeds without any effect.
+    async fn listen(&self) -> Result<BoxStream<'static, String>, NodeError> {
+        let label = &self.batcher.label;
+        let channel = self.settings.table.channel();
+        let payloads = self
+            .connector
+            .listen(&channel, self.settings.connect_timeout)
+            .await;
+        let mut payloads = payloads.map_err(|error| error.not_sent(label))?;
+        self.batcher.send(Message::echo(), |_| Some(())).await?;
+        if timeout(self.settings.response_timeout, payloads.next())
+            .await
+            .is_err()
+        {
+            *locked(&self.pooler_noticed_at) = Some(Instant::now());
+            return Err(behind_pooler(label));
+        }
+        Ok(payloads)
+    }
+
+    /// The next notification. After a long silence, it asks for one: the connection may have died
+    /// unnoticed, or lead to a former primary.
+    async fn next(&self, payloads: &mut BoxStream<'static, String>) -> Option<String> {
+        if let Ok(payload) = timeout(LONGEST_SILENCE, payloads.next()).await {
+            return payload;
+        }
+        self.batcher
+            .send(Message::echo(), |_| Some(()))
+            .await
+            .ok()?;
+        timeout(self.settings.response_timeout, payloads.next())
+            .await
+            .ok()?
+    }
+}
+
+fn behind_pooler(label: &str) -> NodeError {
+    let reason = "notifications do not arrive, probably because of a pooler: add `?pgbouncer=true` \
+                  to the URL, or pass a direct connection to `subscribe_with`";
+    ClientError::new(FailureKind::Unsupported, reason).not_sent(label)
 }
 
 async fn accept(subscribers: &Subscribers, calls: &mut UnboundedReceiver<Subscribe>) {
@@ -178,7 +238,11 @@ async fn keep_watching(subscribers: &Subscribers, batcher: &Batcher) {
 }
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(15);
+const LONGEST_SILENCE: Duration = Duration::from_secs(15);
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
+
+/// A server that was only slow must not make waiters poll forever.
+const RETEST_AFTER: Duration = Duration::from_secs(300);
 
 /// How many notifications are kept for a slow subscriber.
 const BUFFER: usize = 64;

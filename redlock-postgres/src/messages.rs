@@ -86,6 +86,14 @@ impl Message {
         }
     }
 
+    pub(crate) fn echo() -> Self {
+        let fields = json!({"op": "echo", "may_notify": true});
+        Self {
+            kind: Kind::Release,
+            fields,
+        }
+    }
+
     pub(crate) fn inspect(resource: &Resource) -> Self {
         let fields = json!({"op": "inspect", "names": names([resource])});
         Self {
@@ -114,7 +122,7 @@ impl Answer {
         Self(json!({"busy": "table"}))
     }
 
-    /// What another transaction has locked, if the request must be repeated: `row` or `table`.
+    /// What another transaction has locked, if the request must be repeated, such as `row`.
     pub(crate) fn busy(&self) -> Option<&str> {
         self.0["busy"].as_str()
     }

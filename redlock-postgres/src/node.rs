@@ -15,7 +15,6 @@ use crate::{
     listener::Listener,
     messages::{Answer, Message},
     table::Table,
-    tokio_client::Server,
 };
 
 /// A node that keeps its locks in a PostgreSQL table.
@@ -39,12 +38,13 @@ impl PostgresNode {
     /// # Errors
     ///
     /// [`ConfigError`] if the URL is invalid, or needs a feature that is not enabled.
+    #[cfg(feature = "tokio-postgres")]
     pub fn open(url: &str) -> Result<Self, ConfigError> {
         Self::new(PostgresConfig::new(url)?)
     }
 
-    /// Creates a node from a [`PostgresConfig`] or a [`tokio_postgres::Config`]. It connects when a
-    /// lock needs it.
+    /// Creates a node from a [`PostgresConfig`], a `sqlx::PgPool` or a `tokio_postgres::Config`. It
+    /// connects when a lock needs it.
     ///
     /// # Errors
     ///
@@ -53,19 +53,10 @@ impl PostgresNode {
         let config = config.into();
         let settings = config.settings()?;
         let table = Arc::new(settings.table.clone());
-        let server = Arc::new(Server::new(config.server, &config.certificates)?);
-        let batcher = Arc::new(Batcher::new(server, settings.clone()));
-        let listener = match config.listener {
-            Some(listener) => {
-                let server = Arc::new(Server::new(listener, &config.certificates)?);
-                Some(Arc::new(Listener::new(
-                    server,
-                    Arc::clone(&batcher),
-                    settings,
-                )))
-            }
-            None => None,
-        };
+        let (requests, notifications) = config.connectors()?;
+        let batcher = Arc::new(Batcher::new(requests, settings.clone()));
+        let listener = notifications
+            .map(|connector| Arc::new(Listener::new(connector, Arc::clone(&batcher), settings)));
         Ok(Self {
             table,
             batcher,
@@ -129,7 +120,11 @@ impl LockNode for PostgresNode {
             .with(Capability::Fencing)
             .with(Capability::Queue)
             .with(Capability::Admin);
-        if self.listener.is_some() {
+        if self
+            .listener
+            .as_ref()
+            .is_some_and(|listener| !listener.is_behind_pooler())
+        {
             info = info.with(Capability::Notifications);
         }
         if let Some(facts) = self.batcher.facts() {

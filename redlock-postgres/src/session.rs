@@ -17,6 +17,7 @@ pub(crate) struct Session {
     connection: Box<dyn Connection>,
     table: Table,
     longest_silence: Duration,
+    is_strict: bool,
     pub(crate) facts: ServerFacts,
     /// Whether later requests need a new connection.
     pub(crate) is_broken: bool,
@@ -41,8 +42,12 @@ impl Session {
         settings: &Settings,
     ) -> Result<Self, ClientError> {
         let table = settings.table.clone();
-        let mut connection = connector.connect().await?;
-        let facts = handshake(&mut *connection, &table).await?;
+        let mut connection = connector.connect(settings.connect_timeout).await?;
+        let facts = within(
+            settings.connect_timeout,
+            handshake(&mut *connection, &table),
+        )
+        .await?;
         if settings.is_strict && facts.delays_writes {
             return Err(misconfigured(
                 "it can lose locks in a crash: turn on synchronous_commit and fsync, and keep the \
@@ -53,6 +58,7 @@ impl Session {
             connection,
             table,
             longest_silence: LONGEST_SILENCE.max(settings.response_timeout),
+            is_strict: settings.is_strict,
             facts,
             is_broken: false,
         })
@@ -90,7 +96,12 @@ impl Session {
         if !self.facts.has_table {
             return Ok(vec![Answer::default(); batch.len()]);
         }
-        let mut result = self.call(&batch).await;
+        if self.is_strict {
+            for request in &mut batch {
+                request["is_strict"] = true.into();
+            }
+        }
+        let mut result = self.call_and_confirm(&batch).await;
         // Another program's `NOTIFY` can block ours. A release matters more than its notification.
         let may_notify = |request: &Value| request["may_notify"] == true;
         if result.as_ref().is_err_and(is_lock_timeout) && batch.iter().any(may_notify) {
@@ -112,6 +123,13 @@ impl Session {
     pub(crate) async fn sweep(&mut self) -> bool {
         let answers = self.call(&[json!({"op": "sweep"})]).await;
         answers.is_ok_and(|answers| answers.iter().any(|answer| answer.0["more"] == true))
+    }
+
+    /// Checks that an idle connection still works. A firewall may have dropped it.
+    pub(crate) async fn ping(&mut self, timeout: Duration) {
+        self.is_broken |= within(timeout, self.connection.script("SELECT ''"))
+            .await
+            .is_err();
     }
 
     /// Completes when the connection has ended.
@@ -157,6 +175,24 @@ impl Session {
         self.is_broken = facts.is_err();
         self.facts = facts?;
         Ok(())
+    }
+
+    /// If the wait for a synchronous standby is cancelled, the server reports success and a warning.
+    /// A client that cannot see the warning repeats what was granted. That changes nothing, but the
+    /// second commit waits until the standby has the first one too.
+    async fn call_and_confirm(&mut self, batch: &[Value]) -> Result<Vec<Answer>, ClientError> {
+        let mut answers = self.call(batch).await?;
+        let (granted, repeated): (Vec<_>, Vec<_>) = answers
+            .iter_mut()
+            .zip(batch.iter().cloned())
+            .filter(|(answer, _)| answer.0["needs_standby"] == true)
+            .unzip();
+        if !repeated.is_empty() && !self.connection.sees_warnings() {
+            for (answer, confirmed) in granted.into_iter().zip(self.call(&repeated).await?) {
+                *answer = confirmed;
+            }
+        }
+        Ok(answers)
     }
 
     async fn call(&mut self, batch: &[Value]) -> Result<Vec<Answer>, ClientError> {

@@ -1,9 +1,11 @@
--- The objects of redlocks. This script can run again, and keeps existing locks.
+-- The objects of redlocks. Run this script in one transaction, for example with `psql -1`. It can
+-- run again, and keeps existing locks.
 --
 -- The role of a program needs these privileges, unless it owns the objects:
 --
 --     GRANT USAGE ON SCHEMA {schema} TO the_role;
 --     GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO the_role;
+--     GRANT EXECUTE ON ALL ROUTINES IN SCHEMA {schema} TO the_role;
 --
 -- Do not edit the routines, not even their comments. Clients compare them with their own copy.
 
@@ -86,7 +88,7 @@ END $$;
 -- Adds rows, all or none. Returns false if another transaction has added one of them.
 --
 -- A missing row cannot be locked, so the primary key decides between two first acquires. A batch
--- has at most 64 requests, so these subtransactions fit into the cache of the server process.
+-- has at most 63 requests, so these subtransactions fit into the cache of the server process.
 CREATE OR REPLACE FUNCTION {routine}_insert(
     names bytea[], caller bytea, until timestamptz, fence bigint, watched timestamptz
 ) RETURNS boolean
@@ -237,7 +239,7 @@ BEGIN
         END IF;
         -- If a ticket finds no reservation, a lease has expired. Live waiters will ask again.
         UPDATE {table} SET token = caller, expires_at = moment + ttl, reserved_for = NULL,
-            counter = CASE WHEN hint IS NULL THEN counter ELSE fence END,
+            counter = CASE WHEN hint IS NULL THEN counter ELSE greatest(counter, fence) END,
             queue = CASE WHEN ticket IS NULL THEN queue
                 WHEN reserved IS NULL THEN '{}' ELSE array_remove(queue, ticket) END
         WHERE id = row_id;
@@ -389,6 +391,17 @@ BEGIN
     RETURN jsonb_build_object('id', encode(row_id, 'hex'));
 END $$;
 
+-- Lets a client find out whether notifications reach it.
+CREATE OR REPLACE FUNCTION {routine}_echo(may_notify boolean)
+RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF NOT may_notify THEN
+        RETURN '{"busy": "channel"}';
+    END IF;
+    PERFORM pg_notify('{channel}', 'echo');
+    RETURN '{}';
+END $$;
+
 CREATE OR REPLACE FUNCTION {routine}_inspect(row_id bytea)
 RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
@@ -449,6 +462,7 @@ DECLARE
     request record;
     answer jsonb;
     answers jsonb[] := '{}';
+    is_grant boolean;
     must_be_durable boolean := false;
 BEGIN
     IF pg_is_in_recovery() THEN
@@ -459,15 +473,16 @@ BEGIN
     SET LOCAL lock_timeout = '50ms';
     -- Only a warning shows that the wait for a synchronous standby was cancelled.
     SET LOCAL client_min_messages = warning;
-    -- If the client's link dies before the commit, its row locks end within half a minute.
-    SET LOCAL tcp_keepalives_idle = 5;
-    SET LOCAL tcp_keepalives_interval = 2;
+    -- If the client's link dies before the commit, its row locks end before a holder's lease does.
+    SET LOCAL tcp_keepalives_idle = 1;
+    SET LOCAL tcp_keepalives_interval = 1;
+    SET LOCAL tcp_keepalives_count = 3;
 
     FOR request IN
         SELECT fields.*, ARRAY(SELECT sha256(unnest(names))) AS ids, millis * interval '1 ms' AS ttl
         FROM jsonb_to_recordset(batch::jsonb) AS fields (
             op text, names bytea[], token bytea, millis bigint, fence bigint, ticket text,
-            passes_on boolean, may_notify boolean, after bytea)
+            passes_on boolean, may_notify boolean, after bytea, is_strict boolean)
     LOOP
         answer := CASE request.op
             WHEN 'acquire' THEN {routine}_acquire(
@@ -480,13 +495,21 @@ BEGIN
                 request.ids, request.ticket, request.may_notify)
             WHEN 'reset' THEN {routine}_reset(request.ids[1], request.may_notify)
             WHEN 'watch' THEN {routine}_watch(request.names[1])
+            WHEN 'echo' THEN {routine}_echo(request.may_notify)
             WHEN 'inspect' THEN {routine}_inspect(request.ids[1])
             WHEN 'list' THEN {routine}_list(request.after)
             WHEN 'sweep' THEN {routine}_sweep()
         END;
+        is_grant := answer ? 'granted' AND request.op <> 'release';
+        must_be_durable := must_be_durable OR is_grant OR request.op = 'reset';
+        IF is_grant AND current_setting('synchronous_standby_names') <> '' THEN
+            answer := answer || '{"needs_standby": true}';
+        END IF;
+        IF is_grant AND request.is_strict AND current_setting('synchronous_commit') = 'off' THEN
+            -- The setting has changed since the client connected.
+            SET LOCAL synchronous_commit = on;
+        END IF;
         answers := answers || answer;
-        must_be_durable := must_be_durable OR request.op = 'reset'
-            OR (answer ? 'granted' AND request.op <> 'release');
     END LOOP;
 
     -- If a crash undoes any other change, a lock at worst stays until its TTL has passed.

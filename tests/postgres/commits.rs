@@ -12,7 +12,9 @@ use redlocks::{
 use redlocks_tests::postgres::{Postgres, PostgresOptions};
 use tokio::{join, time::sleep};
 
-use crate::support::{LONG, MS, acquire, connect, hour, open, resource, token, wait_until};
+use crate::support::{
+    LONG, MS, acquire, config, connect, hour, open, patient, resource, token, wait_until,
+};
 
 /// A server on which each durable commit takes 5 ms, and which has the table.
 fn slow_disk() -> Postgres {
@@ -25,7 +27,7 @@ fn slow_disk() -> Postgres {
 }
 
 /// Makes all durable commits wait for a standby that does not exist.
-async fn lose_the_standby(server: &Postgres) {
+pub(crate) async fn lose_the_standby(server: &Postgres) {
     server.set("synchronous_standby_names", "absent").unwrap();
     // The setting takes effect a moment after it is shown.
     let client = connect(server).await;
@@ -41,10 +43,10 @@ async fn lose_the_standby(server: &Postgres) {
     wait_until("no commit waits", async || waiting(server) == 0).await;
 }
 
-const WAITING: &str = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+pub(crate) const WAITING: &str = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
 
 /// How many server processes wait for a standby.
-fn waiting(server: &Postgres) -> usize {
+pub(crate) fn waiting(server: &Postgres) -> usize {
     server
         .sql(&format!("SELECT pid {WAITING}"))
         .unwrap()
@@ -57,7 +59,7 @@ async fn requests_that_wait_together_share_a_commit() {
     let server = slow_disk();
     let node = open(&server.url());
     let mine = token("mine");
-    for number in 0..64 {
+    for number in 0..63 {
         node.notify(&resource(&number.to_string())).await.unwrap();
     }
     let grant = async |number: u32| acquire(&node, &number.to_string(), "mine").await;
@@ -70,9 +72,9 @@ async fn requests_that_wait_together_share_a_commit() {
         let ids = server.sql("SELECT xmin FROM redlocks.locks").unwrap();
         ids.lines().collect::<HashSet<_>>().len()
     };
-    assert_eq!(join_all((0..64).map(grant)).await, [Vote::granted(); 64]);
+    assert_eq!(join_all((0..63).map(grant)).await, [Vote::granted(); 63]);
     assert_eq!(commits(), 1);
-    assert_eq!(join_all((0..64).map(renew)).await, [Vote::granted(); 64]);
+    assert_eq!(join_all((0..63).map(renew)).await, [Vote::granted(); 63]);
     assert_eq!(commits(), 1);
 }
 
@@ -133,6 +135,16 @@ async fn grants_renewals_and_fences_wait_for_the_standby_and_a_cancelled_wait_do
 }
 
 #[tokio::test]
+async fn a_strict_node_stays_durable_if_the_setting_changes() {
+    let server = Postgres::start().unwrap();
+    let node = patient(config(&server.url()).strict());
+    assert_eq!(acquire(&node, "other", "mine").await, Vote::granted());
+    lose_the_standby(&server).await;
+    server.set("synchronous_commit", "off").unwrap();
+    assert_waits_and_fails(&server, node.acquire(resource("r"), &token("mine"), hour())).await;
+}
+
+#[tokio::test]
 async fn a_release_in_the_same_statement_does_not_make_a_grant_less_durable() {
     let server = Postgres::start().unwrap();
     assert_eq!(
@@ -153,8 +165,14 @@ async fn a_release_in_the_same_statement_does_not_make_a_grant_less_durable() {
 async fn clients_do_not_pile_up_server_processes_while_the_standby_is_down() {
     let server = Postgres::start().unwrap();
     server.sql(&open(&server.url()).setup_sql()).unwrap();
+    let roles = "CREATE ROLE programs; CREATE ROLE app LOGIN PASSWORD 'secret' IN ROLE programs;
+        ALTER ROLE app SET role = programs;
+        GRANT USAGE ON SCHEMA redlocks TO programs; GRANT ALL ON redlocks.locks TO programs";
+    server.sql(roles).unwrap();
     lose_the_standby(&server).await;
-    let nodes = [(); 10].map(|()| PostgresNode::open(&server.url()).unwrap());
+    // Such a role cannot see the activity of its own sessions, unless it resets its role.
+    let url = server.url_of("app", "secret");
+    let nodes = [(); 10].map(|()| PostgresNode::open(&url).unwrap());
     let mine = token("mine");
     // Each client gives up its first connection, and then keeps trying.
     let client = async |(index, node): (usize, &PostgresNode)| {

@@ -3,7 +3,10 @@
 use std::sync::{Arc, Mutex, OnceLock};
 
 use redlock_testkit::conformance::{Lacking, Subject};
-use redlocks::node::{LockNode, async_trait};
+use redlocks::{
+    node::{LockNode, async_trait},
+    postgres::PostgresNode,
+};
 use redlocks_tests::postgres::{PgBouncer, Postgres, PostgresOptions};
 
 use crate::support::open;
@@ -44,6 +47,20 @@ mod through_pgbouncer {
     suite!([tokio::test, ignore = "repeat"] OnPostgres::pooled(), lacking: notifications);
 }
 
+mod with_the_example_for_deadpool {
+    use redlocks::postgres::PostgresConfig;
+    use redlocks_examples::other_postgres_client::Deadpool;
+
+    use super::*;
+    use crate::support::{deadpool, patient};
+
+    fn open(url: &str) -> PostgresNode {
+        patient(PostgresConfig::with_connector(Deadpool(deadpool(url))))
+    }
+
+    suite!([tokio::test, ignore = "repeat"] OnPostgres::direct(PostgresOptions::new()).with(open), lacking: notifications);
+}
+
 mod serializable_in_another_time_zone {
     use super::*;
 
@@ -57,7 +74,8 @@ mod serializable_in_another_time_zone {
     suite!([tokio::test, ignore = "repeat"] OnPostgres::direct(options()));
 }
 
-struct OnPostgres {
+pub(crate) struct OnPostgres {
+    open: fn(&str) -> PostgresNode,
     url: String,
     pooler: Mutex<Option<PgBouncer>>,
     server: Mutex<Postgres>,
@@ -65,12 +83,12 @@ struct OnPostgres {
 }
 
 impl OnPostgres {
-    fn direct(options: PostgresOptions) -> Self {
+    pub(crate) fn direct(options: PostgresOptions) -> Self {
         let server = options.start().unwrap();
         Self::new(&server.url(), server, None)
     }
 
-    fn pooled() -> Self {
+    pub(crate) fn pooled() -> Self {
         let server = Postgres::start().unwrap();
         let pooler = PgBouncer::start(&server).unwrap();
         let url = format!("{}?pgbouncer=true", pooler.url());
@@ -79,11 +97,17 @@ impl OnPostgres {
 
     fn new(url: &str, server: Postgres, pooler: Option<PgBouncer>) -> Self {
         Self {
+            open,
             url: url.replace('@', &format!(":{PASSWORD}@")),
             pooler: Mutex::new(pooler),
             server: Mutex::new(server),
             other: OnceLock::new(),
         }
+    }
+
+    /// Uses another client library.
+    pub(crate) fn with(self, open: fn(&str) -> PostgresNode) -> Self {
+        Self { open, ..self }
     }
 
     fn sql(&self, sql: &str) -> String {
@@ -94,12 +118,12 @@ impl OnPostgres {
 #[async_trait]
 impl Subject for OnPostgres {
     async fn open(&self) -> Arc<dyn LockNode> {
-        Arc::new(open(&self.url))
+        Arc::new((self.open)(&self.url))
     }
 
     async fn open_another_store(&self) -> Result<Arc<dyn LockNode>, Lacking> {
         let other = self.other.get_or_init(|| Postgres::start().unwrap());
-        Ok(Arc::new(open(&other.url())))
+        Ok(Arc::new((self.open)(&other.url())))
     }
 
     fn secrets(&self) -> Result<Vec<String>, Lacking> {

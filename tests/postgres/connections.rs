@@ -6,17 +6,19 @@ use futures::StreamExt;
 use redlock_testkit::NodeExt;
 use redlocks::{
     node::{FailureKind, LockNode, Vote},
-    postgres::PostgresNode,
+    postgres::{PostgresConfig, PostgresNode},
 };
+use redlocks_examples::other_postgres_client::Deadpool;
 use redlocks_tests::{
     postgres::{Postgres, PostgresOptions},
     secrets::Transcript,
 };
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_postgres::Config;
 
 use crate::support::{
-    LONG, acquire, builder, config, is_held_by_another, open, patient, resource, wait_until,
+    LONG, MS, acquire, builder, config, deadpool, is_held_by_another, open, patient, resource,
+    rows, wait_until,
 };
 
 async fn assert_notifies(node: &PostgresNode) {
@@ -35,6 +37,52 @@ async fn nodes_from_a_url_and_a_config_share_their_locks() {
     assert!(is_held_by_another(acquire(&of_config, "r", "theirs").await));
     assert_eq!(of_config.info().server_id(), of_url.info().server_id());
     assert_notifies(&of_config).await;
+}
+
+#[tokio::test]
+async fn the_example_commits_although_the_last_user_of_the_pool_left_a_transaction_open() {
+    let server = Postgres::start().unwrap();
+    let pool = deadpool(&server.url());
+    pool.get()
+        .await
+        .unwrap()
+        .batch_execute("BEGIN")
+        .await
+        .unwrap();
+    let node = patient(PostgresConfig::with_connector(Deadpool(pool)));
+    assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
+    assert_eq!(rows(&server), ["r"]);
+}
+
+#[tokio::test]
+async fn an_idle_connection_that_a_firewall_has_dropped_fails_no_call() {
+    let server = Postgres::start().unwrap();
+    let proxy = server.proxy().unwrap();
+    let config = config(&proxy.url())
+        .connect_timeout(LONG)
+        .response_timeout(3_000 * MS);
+    let redlock = builder()
+        .node(PostgresNode::new(config).unwrap())
+        .build()
+        .unwrap();
+    redlock.lock("r").await.unwrap().release().await;
+    // The connection has been idle for more than a second.
+    sleep(1_500 * MS).await;
+    proxy.freeze();
+    assert!(redlock.lock("r").try_acquire().await.unwrap().is_some());
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_subscription_ends_if_its_connection_dies_silently() {
+    let server = Postgres::start().unwrap();
+    let proxy = server.proxy().unwrap();
+    let config = config(&server.url()).subscribe_with(config(&proxy.url()));
+    let node = PostgresNode::new(config.response_timeout(5_000 * MS)).unwrap();
+    let mut notifications = node.subscribe(&resource("r")).await.unwrap();
+    proxy.freeze();
+    assert_eq!(timeout(LONG, notifications.next()).await.unwrap(), None);
+    assert_notifies(&node).await;
 }
 
 #[tokio::test]

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `conformance`, `outages` | the two suites, directly and through PgBouncer |
 //! | `connections` | TLS, and the search for passwords and tokens |
+//! | `sqlx_0_8`, `sqlx_0_9` | nodes for a pool of sqlx |
 //! | `traps` | behaviour of PostgreSQL that has broken other lock libraries |
 //! | `neighbours` | other users of the database: operators, dead clients and attackers |
 //! | `commits` | slow disks and synchronous standbys |
@@ -17,6 +18,7 @@
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
 
 mod commits;
+#[macro_use]
 mod conformance;
 mod connections;
 mod counter;
@@ -24,6 +26,9 @@ mod harness;
 mod neighbours;
 mod outages;
 mod recipes;
+mod sqlx_0_8;
+#[cfg(feature = "sqlx-0-9")]
+mod sqlx_0_9;
 mod support;
 mod table;
 mod transactions;

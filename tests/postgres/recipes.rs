@@ -119,6 +119,10 @@ async fn another_candidate_follows_a_leader_that_stops() {
         let terms = terms.clone();
         let election = redlock.leader("l").locked(|lock| lock.owner(name));
         let lead = async move |term: Term| {
+            assert_eq!(
+                (term.resource().as_str(), term.token().owner()),
+                ("l", Some(name))
+            );
             terms.send((name, term.fence())).unwrap();
             pending::<Result<(), Error>>().await
         };

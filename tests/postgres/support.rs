@@ -30,6 +30,14 @@ pub(crate) fn open(url: &str) -> PostgresNode {
     patient(config(url))
 }
 
+pub(crate) fn deadpool(url: &str) -> deadpool_postgres::Pool {
+    let manager = deadpool_postgres::Manager::new(url.parse().unwrap(), NoTls);
+    deadpool_postgres::Pool::builder(manager)
+        .max_size(1)
+        .build()
+        .unwrap()
+}
+
 /// Settings with which no lock is lost because the machine is busy.
 pub(crate) fn builder() -> RedlockBuilder {
     let builder = Redlock::builder().ttl(HOUR);

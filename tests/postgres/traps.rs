@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures::{StreamExt, channel::mpsc, future::join_all, stream};
 use redlock_testkit::NodeExt;
 use redlocks::node::{Capability, Delivery, FailureKind, Fence, KeyState, LockNode, Ttl, Vote};
+use redlocks::postgres::PostgresNode;
 use redlocks_tests::{
     postgres::{PgBouncer, Postgres, PostgresOptions},
     secrets::Transcript,
@@ -157,6 +158,7 @@ async fn a_release_sends_notify_only_while_there_is_a_subscriber() {
         loop {
             match timeout(LONG, messages.next()).await.unwrap().unwrap() {
                 Ok(AsyncMessage::Notification(sent)) if sent.payload() == "end" => break,
+                Ok(AsyncMessage::Notification(sent)) if sent.payload() == "echo" => {}
                 Ok(AsyncMessage::Notification(_)) => count += 1,
                 other => panic!("{other:?}"),
             }
@@ -217,6 +219,23 @@ async fn waiters_poll_behind_pgbouncer() {
     let url = format!("{}?pgbouncer=true", pooler.url());
     assert!(!open(&url).info().supports(Capability::Notifications));
     take_turns(&url).await;
+}
+
+#[tokio::test]
+async fn a_node_notices_a_pooler_and_stops_relying_on_notifications() {
+    let server = Postgres::start().unwrap();
+    server.sql(&open(&server.url()).setup_sql()).unwrap();
+    let pooler = PgBouncer::start(&server).unwrap();
+    let node = PostgresNode::new(config(&pooler.url()).response_timeout(3_000 * MS)).unwrap();
+    assert!(node.info().supports(Capability::Notifications));
+    let error = node.subscribe(&resource("r")).await.err().unwrap();
+    assert!(error.to_string().contains("pooler"), "{error}");
+    assert!(!node.info().supports(Capability::Notifications));
+
+    let direct = patient(config(&pooler.url()).subscribe_with(config(&server.url())));
+    let mut notifications = direct.subscribe(&resource("r")).await.unwrap();
+    node.notify(&resource("r")).await.unwrap();
+    timeout(LONG, notifications.next()).await.unwrap().unwrap();
 }
 
 #[tokio::test]

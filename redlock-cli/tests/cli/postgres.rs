@@ -1,7 +1,7 @@
 //! PostgreSQL nodes, alone and together with Redis.
 
 use redlocks_tests::{
-    postgres::{Postgres, PostgresOptions},
+    postgres::{PgBouncer, Postgres, PostgresOptions},
     server::Servers,
 };
 
@@ -116,6 +116,15 @@ fn sql_prints_the_objects_for_a_role_that_may_not_create_them() {
     server.sql(grant).unwrap();
     run(url, &["doctor"], 0);
     run("redis://a", &["sql"], 2);
+}
+
+#[test]
+fn doctor_reports_a_pooler() {
+    let server = Postgres::start().unwrap();
+    let pooler = PgBouncer::start(&server).unwrap();
+    let report = run(&pooler.url(), &["doctor", "--timeout=3s"], 0).stdout;
+    assert_contains(&report, "risk [no-notifications]");
+    assert_contains(&report, "because of a pooler");
 }
 
 #[test]

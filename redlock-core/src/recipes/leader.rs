@@ -7,7 +7,7 @@ use crate::{
     held::{FencedGuard, LossSignal},
     outcome::Error,
     rules::{LockState, Renewal, Retry},
-    types::{Fence, Token},
+    types::{Fence, Resource, Token},
 };
 
 impl Redlock {
@@ -42,6 +42,8 @@ pub struct Election {
 /// One period of leadership. Clones refer to the same term.
 #[derive(Clone, Debug)]
 pub struct Term {
+    resource: Resource,
+    token: Token,
     fence: Fence,
     loss: LossSignal,
     /// Resolves when its sender is dropped.
@@ -203,6 +205,8 @@ impl Election {
             };
             was_leader = true;
             let term = Term {
+                resource: guard.resource().clone(),
+                token: guard.token().clone(),
                 fence: guard.fence(),
                 loss: guard.loss(),
                 shutdown: shutdown.clone(),
@@ -245,6 +249,17 @@ impl Term {
     /// seen.
     pub const fn fence(&self) -> Fence {
         self.fence
+    }
+
+    /// The name of the leader's lock.
+    pub const fn resource(&self) -> &Resource {
+        &self.resource
+    }
+
+    /// The token of the leader's lock. With the name, it lets a transaction on PostgreSQL check
+    /// that this process is still the leader.
+    pub const fn token(&self) -> &Token {
+        &self.token
     }
 
     /// A signal with which tasks spawned by the body can detect the end of the term.

@@ -1,8 +1,9 @@
 //! Connects with `tokio-postgres`, with or without TLS.
 
+mod settings;
 #[cfg(feature = "tls")]
 mod tls;
-pub(crate) mod url;
+mod url;
 
 use std::{
     error::Error,
@@ -11,6 +12,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 
 use futures::{
@@ -27,10 +29,9 @@ use tokio_postgres::{
     types::Type,
 };
 
-use crate::{
-    client::{ClientError, Connection, Connector},
-    config::Certificates,
-};
+use self::settings::Certificates;
+pub(crate) use self::settings::ServerSettings;
+use crate::client::{ClientError, Connection, Connector, within};
 
 /// A server to which the node connects by itself.
 pub(crate) struct Server {
@@ -139,15 +140,23 @@ impl Connector for Server {
         }
     }
 
-    async fn connect(&self) -> Result<Box<dyn Connection>, ClientError> {
-        Ok(Box::new(self.open(|_| {}).await?))
+    async fn connect(&self, timeout: Duration) -> Result<Box<dyn Connection>, ClientError> {
+        Ok(Box::new(within(timeout, self.open(|_| {})).await?))
     }
 
-    async fn listen(&self, channel: &str) -> Result<BoxStream<'static, String>, ClientError> {
+    fn can_listen(&self) -> bool {
+        true
+    }
+
+    async fn listen(
+        &self,
+        channel: &str,
+        timeout: Duration,
+    ) -> Result<BoxStream<'static, String>, ClientError> {
         let (sender, payloads) = mpsc::unbounded();
         let notified = move |payload: &str| drop(sender.unbounded_send(payload.to_owned()));
-        let mut connection = self.open(notified).await?;
-        connection.script(&format!("LISTEN \"{channel}\"")).await?;
+        let mut connection = within(timeout, self.open(notified)).await?;
+        within(timeout, connection.script(&format!("LISTEN \"{channel}\""))).await?;
         // The stream owns the connection.
         let payloads = payloads.inspect(move |_| _ = &connection);
         Ok(payloads.boxed())
@@ -178,6 +187,10 @@ impl Connection for TokioConnection {
             SimpleQueryMessage::Row(row) => row.try_get(0).ok()?.map(str::to_owned),
             _ => None,
         }))
+    }
+
+    fn sees_warnings(&self) -> bool {
+        true
     }
 
     async fn closed(&mut self) {

@@ -10,7 +10,7 @@ use rustls::{
 };
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use crate::config::Certificates;
+use super::settings::Certificates;
 
 pub(crate) fn connector(certificates: &Certificates) -> Result<MakeRustlsConnect, ConfigError> {
     let builder = ClientConfig::builder_with_provider(provider()?)

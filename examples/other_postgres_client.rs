@@ -1,0 +1,84 @@
+//! Locks through a PostgreSQL client that has no adapter: here, a pool of `deadpool-postgres`.
+//!
+//! `cargo run --example other_postgres_client --features other-postgres-client -- postgres://…`
+
+use std::{error::Error, time::Duration};
+
+use deadpool_postgres::{
+    ClientWrapper, Manager, Object, Pool, PoolError,
+    tokio_postgres::{self, NoTls, SimpleQueryMessage, types::Type},
+};
+use redlocks::{
+    Redlock,
+    node::{FailureKind, async_trait},
+    postgres::{
+        PostgresConfig, PostgresNode,
+        client::{ClientError, Connection, Connector, within},
+    },
+};
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let url = std::env::args()
+        .nth(1)
+        .ok_or("pass the URL of a database")?;
+    // Your program already has this pool.
+    let pool = Pool::builder(Manager::new(url.parse()?, NoTls)).build()?;
+
+    let node = PostgresNode::new(PostgresConfig::with_connector(Deadpool(pool)))?;
+    let redlock = Redlock::builder().node(node).build()?;
+    println!("{}", redlock.lock("report").await?.release().await);
+    Ok(())
+}
+
+/// Takes one connection out of the pool for good, so renewals never wait for the program's queries.
+#[derive(Debug)]
+pub struct Deadpool(pub Pool);
+
+#[async_trait]
+impl Connector for Deadpool {
+    fn label(&self) -> String {
+        "deadpool".to_owned()
+    }
+
+    async fn connect(&self, timeout: Duration) -> Result<Box<dyn Connection>, ClientError> {
+        let connect = async {
+            let client = self.0.get().await.map_err(|error| match error {
+                PoolError::Backend(error) => translate(error),
+                other => ClientError::new(FailureKind::Unreachable, other.to_string()),
+            })?;
+            // In a transaction that the last user has left open, no grant would be committed.
+            client.batch_execute("ROLLBACK").await.map_err(translate)?;
+            Ok(Object::take(client))
+        };
+        Ok(Box::new(Taken(within(timeout, connect).await?)))
+    }
+}
+
+struct Taken(ClientWrapper);
+
+#[async_trait]
+impl Connection for Taken {
+    async fn call(&mut self, sql: &str, parameter: &str) -> Result<String, ClientError> {
+        let row = self
+            .0
+            .query_typed_one(sql, &[(&parameter, Type::TEXT)])
+            .await;
+        row.and_then(|row| row.try_get(0)).map_err(translate)
+    }
+
+    async fn script(&mut self, sql: &str) -> Result<Option<String>, ClientError> {
+        let messages = self.0.simple_query(sql).await.map_err(translate)?;
+        Ok(messages.iter().rev().find_map(|message| match message {
+            SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
+            _ => None,
+        }))
+    }
+}
+
+fn translate(error: tokio_postgres::Error) -> ClientError {
+    match error.as_db_error() {
+        Some(error) => ClientError::of_server(error.code().code(), error.message()),
+        None => ClientError::new(FailureKind::Closed, error.to_string()),
+    }
+}

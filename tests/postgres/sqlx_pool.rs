@@ -1,0 +1,139 @@
+//! Nodes for a pool of sqlx. The parent module selects its version.
+
+use futures::future::join_all;
+use redlock_testkit::NodeExt;
+use redlocks::{
+    node::{LockNode, Vote},
+    postgres::{PostgresConfig, PostgresNode},
+};
+use redlocks_tests::postgres::{PgBouncer, Postgres, PostgresOptions};
+use tokio::{select, time::timeout};
+
+use super::sqlx::{
+    Executor, PgPool,
+    postgres::{PgConnectOptions, PgPoolOptions},
+};
+use crate::{
+    commits::{WAITING, lose_the_standby, waiting},
+    conformance::OnPostgres,
+    support::{LONG, MS, acquire, builder, hour, patient, resource, token, wait_until},
+};
+
+fn pool(url: &str) -> PgPool {
+    PgPoolOptions::new()
+        .max_connections(1)
+        .connect_lazy(url)
+        .unwrap()
+}
+
+/// sqlx keeps trying to reach a server that is down, so tests of that wait for the connect timeout.
+fn open(url: &str) -> PostgresNode {
+    let config = PostgresConfig::from(pool(url)).connect_timeout(5_000 * MS);
+    PostgresNode::new(config.response_timeout(LONG)).unwrap()
+}
+
+mod direct {
+    use super::*;
+
+    suite!([tokio::test, ignore = "repeat"] OnPostgres::direct(PostgresOptions::new()).with(open));
+}
+
+#[tokio::test]
+async fn locks_are_renewed_and_handed_over_while_the_pool_is_exhausted() {
+    let server = Postgres::start().unwrap();
+    let pool = pool(&server.url());
+    let _only = pool.acquire().await.unwrap();
+    let [holder, waiter] = [(); 2].map(|()| builder().node(patient(pool.clone())).build().unwrap());
+    let mut guard = holder.lock("r").await.unwrap();
+    let next = tokio::spawn(waiter.lock("r").into_future());
+    // Only a waiter that is notified takes a ticket so soon.
+    wait_until("it waits", async || {
+        holder.inspect("r").await.unwrap().waiting() == 1
+    })
+    .await;
+    guard.extend(hour().get()).await.unwrap();
+    assert!(guard.release().await.is_released());
+    assert!(next.await.unwrap().unwrap().is_valid());
+}
+
+#[tokio::test]
+async fn the_node_uses_the_hooks_and_the_current_password_of_the_pool() {
+    let server = Postgres::start().unwrap();
+    server
+        .sql("CREATE ROLE app SUPERUSER LOGIN PASSWORD 'first'")
+        .unwrap();
+    let options = PgPoolOptions::new().after_connect(|connection, _| {
+        Box::pin(async {
+            connection
+                .execute("SET application_name = 'hooked'")
+                .await
+                .map(drop)
+        })
+    });
+    let pool = options
+        .connect_lazy(&server.url_of("app", "first"))
+        .unwrap();
+    let node = patient(pool.clone());
+    assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
+
+    server.sql("ALTER ROLE app PASSWORD 'second'").unwrap();
+    pool.set_connect_options(server.url_of("app", "second").parse().unwrap());
+    let end = "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE application_name = 'hooked'";
+    assert_eq!(server.sql(end).unwrap(), "t");
+    wait_until("the node votes", async || {
+        node.inspect(&resource("r")).await.is_ok()
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn no_client_runs_the_statement_of_another_behind_a_pooler() {
+    let server = PostgresOptions::new()
+        .set("default_transaction_isolation", "serializable")
+        .start()
+        .unwrap();
+    let pooler = PgBouncer::start(&server).unwrap();
+    // The statements of these clients differ only in their table.
+    let client = async |table: &str| {
+        let options = pooler.url().parse::<PgConnectOptions>().unwrap();
+        // PgBouncer rejects this start-up parameter.
+        let pool = PgPoolOptions::new().connect_lazy_with(options.extra_float_digits(None));
+        let node = patient(PostgresConfig::from(pool).schema(table));
+        for number in 0..50 {
+            assert_eq!(
+                acquire(&node, &number.to_string(), table).await,
+                Vote::granted()
+            );
+        }
+        let own = format!("SELECT count(*) FROM {table}.locks WHERE token = '{table}'");
+        assert_eq!(server.sql(&own).unwrap(), "50");
+    };
+    join_all(["a", "b", "c", "d"].map(client)).await;
+}
+
+#[tokio::test]
+async fn a_grant_whose_wait_for_the_standby_was_cancelled_waits_again() {
+    let server = Postgres::start().unwrap();
+    let node = patient(pool(&server.url()));
+    assert_eq!(acquire(&node, "other", "mine").await, Vote::granted());
+    lose_the_standby(&server).await;
+    let mine = token("mine");
+    let mut vote = Box::pin(node.acquire(resource("r"), &mine, hour()));
+    let cancel = async {
+        wait_until("the commit waits", async || waiting(&server) == 1).await;
+        server
+            .sql(&format!("SELECT pg_cancel_backend(pid) {WAITING}"))
+            .unwrap();
+        let is_visible = || server.sql("SELECT count(*) FROM redlocks.locks").unwrap() == "2";
+        wait_until("a second commit waits", async || {
+            is_visible() && waiting(&server) == 1
+        })
+        .await;
+    };
+    select! {
+        vote = &mut vote => panic!("the cancelled commit has counted: {vote:?}"),
+        () = cancel => {}
+    }
+    server.set("synchronous_standby_names", "").unwrap();
+    assert_eq!(timeout(LONG, vote).await.unwrap().unwrap(), Vote::granted());
+}
