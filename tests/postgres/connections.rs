@@ -12,6 +12,7 @@ use redlocks_examples::other_postgres_client::Deadpool;
 use redlocks_tests::{
     postgres::{Postgres, PostgresOptions},
     secrets::Transcript,
+    server::{Direction, Flow},
 };
 use tokio::time::{sleep, timeout};
 use tokio_postgres::Config;
@@ -80,8 +81,9 @@ async fn a_subscription_ends_if_its_connection_dies_silently() {
     let config = config(&server.url()).subscribe_with(config(&proxy.url()));
     let node = PostgresNode::new(config.response_timeout(5_000 * MS)).unwrap();
     let mut notifications = node.subscribe(&resource("r")).await.unwrap();
-    proxy.freeze();
+    proxy.set(Direction::Replies, Flow::Hold);
     assert_eq!(timeout(LONG, notifications.next()).await.unwrap(), None);
+    proxy.set(Direction::Replies, Flow::Pass);
     assert_notifies(&node).await;
 }
 
