@@ -1,9 +1,9 @@
 //! A PostgreSQL server and its settings.
 
 use std::{
-    env, fs,
+    env, fs, io,
     path::{Path, PathBuf},
-    process::Child,
+    process::{Child, Command},
     thread,
     time::Instant,
 };
@@ -102,7 +102,8 @@ impl PostgresOptions {
         fs::write(data.join("postgresql.conf"), settings)?;
         let host = if self.uses_tls { "hostssl" } else { "host" };
         let access = format!(
-            "local all all trust\n{host} all {ADMIN} all trust\n{host} all all all scram-sha-256\n"
+            "local all all trust\nlocal replication all trust\n\
+             {host} all {ADMIN} all trust\n{host} all all all scram-sha-256\n"
         );
         fs::write(data.join("pg_hba.conf"), access)?;
 
@@ -126,6 +127,64 @@ impl Postgres {
     /// The same errors as [`PostgresOptions::start`].
     pub fn start() -> Result<Self, ServerError> {
         PostgresOptions::new().start()
+    }
+
+    /// Starts a standby that streams from this server.
+    ///
+    /// # Errors
+    ///
+    /// The same errors as [`PostgresOptions::start`].
+    pub fn start_standby(&self) -> Result<Self, ServerError> {
+        let dir = TempDir::new()?;
+        programs::hand_over(dir.path())?;
+        let status = programs::command(&programs::postgres("pg_basebackup")?, dir.path())?
+            .args([
+                "--pgdata",
+                DATA,
+                "--write-recovery-conf",
+                "--checkpoint=fast",
+            ])
+            .args(["--no-sync", "--username", ADMIN])
+            .args(["--port", &self.port().to_string(), "--host"])
+            .arg(self.folder())
+            .status()?;
+        if !status.success() {
+            return Err(io::Error::other(programs::log(dir.path())).into());
+        }
+        let port = port::free().ok_or_else(port::none_free)?;
+        let file = dir.path().join(DATA).join("postgresql.conf");
+        let settings = format!(
+            "{}port = {}\nunix_socket_directories = '{}'\n",
+            fs::read_to_string(&file)?,
+            port.number,
+            dir.path().display()
+        );
+        fs::write(file, settings)?;
+        let mut standby = Self {
+            process: spawn(dir.path())?,
+            port,
+            certificate: self.certificate.clone(),
+            dir,
+        };
+        standby.wait_until_ready()?;
+        Ok(standby)
+    }
+
+    /// Prepares `psql` without any environment variables. It prints only rows, and never prompts.
+    ///
+    /// # Errors
+    ///
+    /// [`ServerError::NoPostgres`] if it is not installed.
+    pub fn psql() -> Result<Command, ServerError> {
+        let mut command = Command::new(programs::postgres("psql")?);
+        command.env_clear();
+        command.args([
+            "--no-psqlrc",
+            "--no-password",
+            "--no-align",
+            "--tuples-only",
+        ]);
+        Ok(command)
     }
 
     /// The URL for the administrator. It has no parameters.
