@@ -14,6 +14,10 @@ use redlocks_tests::{
     secrets::Transcript,
     server::{Direction, Flow},
 };
+use sqlx::{
+    ConnectOptions,
+    postgres::{PgConnectOptions, PgSslMode},
+};
 use tokio::time::{sleep, timeout};
 use tokio_postgres::Config;
 
@@ -111,13 +115,19 @@ async fn a_subscription_succeeds_after_its_connection_was_refused() {
 async fn tls_needs_a_trusted_certificate() {
     let server = PostgresOptions::new().tls().start().unwrap();
     let root = fs::read(server.certificate().unwrap()).unwrap();
-    let with_tls = config(&format!("{}?sslmode=require", server.url()));
+    let with_tls = config(&format!("{}?sslmode=verify-full", server.url()));
     let node = patient(with_tls.clone().root_certificates(root));
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
     assert_notifies(&node).await;
 
-    let without_tls = config(&server.url());
-    for (config, reason) in [(with_tls, "certificate"), (without_tls, "pg_hba.conf")] {
+    let without_tls = config(&format!("{}?sslmode=disable", server.url()));
+    let of_client = format!("{}?sslmode=require", server.url());
+    let of_client = PostgresConfig::from(of_client.parse::<Config>().unwrap());
+    for (config, reason) in [
+        (with_tls, "certificate"),
+        (of_client, "certificate"),
+        (without_tls, "pg_hba.conf"),
+    ] {
         let error = patient(config).inspect(&resource("r")).await.unwrap_err();
         assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
         assert!(error.to_string().contains(reason), "{error}");
@@ -129,10 +139,26 @@ async fn tls_rejects_a_certificate_for_another_name() {
     let server = PostgresOptions::new().tls().start().unwrap();
     let root = fs::read(server.certificate().unwrap()).unwrap();
     let url = server.url().replace("127.0.0.1", "other.invalid");
-    let url = format!("{url}?hostaddr=127.0.0.1&sslmode=require");
+    let url = format!("{url}?hostaddr=127.0.0.1&sslmode=verify-full");
     let node = patient(config(&url).root_certificates(root));
     let error = node.inspect(&resource("r")).await.unwrap_err();
     assert!(error.to_string().contains("not valid for name"), "{error}");
+}
+
+#[tokio::test]
+async fn the_url_of_a_sqlx_pool_works_with_its_root_certificate() {
+    let server = PostgresOptions::new().tls().start().unwrap();
+    let root = server.certificate().unwrap();
+    let plain: PgConnectOptions = server.url().parse().unwrap();
+    let verified = plain.clone().ssl_mode(PgSslMode::VerifyFull);
+    let with_file = verified.clone().ssl_root_cert(root);
+    let with_text = verified.ssl_root_cert_from_pem(fs::read(root).unwrap());
+    for options in [plain, with_file, with_text] {
+        let pool = sqlx::PgPool::connect_lazy_with(options);
+        let node = open(pool.connect_options().to_url_lossy().as_str());
+        // The server accepts only TLS.
+        node.inspect(&resource("r")).await.unwrap();
+    }
 }
 
 #[tokio::test]

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `conformance`, `outages` | the two suites, directly and through PgBouncer |
 //! | `connections` | TLS, and the search for passwords and tokens |
+//! | `failover` | URLs with a primary and its standby |
 //! | `sqlx_0_8`, `sqlx_0_9` | nodes for a pool of sqlx |
 //! | `traps` | behaviour of PostgreSQL that has broken other lock libraries |
 //! | `neighbours` | other users of the database: operators, dead clients and attackers |
@@ -22,6 +23,7 @@ mod commits;
 mod conformance;
 mod connections;
 mod counter;
+mod failover;
 mod harness;
 mod neighbours;
 mod outages;

@@ -13,6 +13,8 @@ mod lock_commands;
 mod lost_lock;
 mod postgres;
 #[cfg(unix)]
+mod postgres_urls;
+#[cfg(unix)]
 mod run;
 #[cfg(unix)]
 mod shell_session;

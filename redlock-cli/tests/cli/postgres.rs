@@ -155,7 +155,7 @@ fn doctor_reports_a_changed_routine() {
 fn tls_works_with_a_private_authority_and_a_client_certificate() {
     let options = PostgresOptions::new().tls().set("ssl_ca_file", "cert.pem");
     let server = options.start().unwrap();
-    let url = &format!("{}?sslmode=require", server.url());
+    let url = &format!("{}?sslmode=verify-full", server.url());
     let certificate = server.certificate().unwrap();
     let key = certificate.with_file_name("key.pem");
     let certificate = certificate.to_str().unwrap();
@@ -164,7 +164,7 @@ fn tls_works_with_a_private_authority_and_a_client_certificate() {
     assert_contains(&run(url, &["list"], 3).stderr, "certificate");
     run(url, &["list", "--cacert", certificate], 0);
     let without_tls = run(&server.url(), &["list", "--cacert", certificate], 2);
-    assert_contains(&without_tls.stderr, "sslmode=require");
+    assert_contains(&without_tls.stderr, "sslmode=verify-full");
 
     // The name in the certificate is "localhost".
     server.sql("CREATE ROLE localhost LOGIN SUPERUSER").unwrap();

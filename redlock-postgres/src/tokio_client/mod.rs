@@ -1,5 +1,7 @@
 //! Connects with `tokio-postgres`, with or without TLS.
 
+mod files;
+mod hosts;
 mod settings;
 #[cfg(feature = "tls")]
 mod tls;
@@ -10,7 +12,7 @@ use std::{
     io, iter,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -23,19 +25,26 @@ use futures::{
 use redlock_core::{ConfigError, FailureKind, async_trait};
 use tokio::task::JoinHandle;
 use tokio_postgres::{
-    AsyncMessage, Client, Config, NoTls, SimpleQueryMessage, Socket,
-    config::{Host, SslMode, TargetSessionAttrs},
-    tls::MakeTlsConnect,
-    types::Type,
+    AsyncMessage, Client, Config, NoTls, SimpleQueryMessage, Socket, config::SslMode,
+    error::SqlState, tls::MakeTlsConnect, types::Type,
 };
 
-use self::settings::Certificates;
 pub(crate) use self::settings::ServerSettings;
+use self::{
+    hosts::Endpoint,
+    settings::{TlsMode, TlsSettings},
+};
 use crate::client::{ClientError, Connection, Connector, within};
 
-/// A server to which the node connects by itself.
+/// A server to which the node connects by itself, or a primary and its standbys.
 pub(crate) struct Server {
-    config: Config,
+    /// There is at least one.
+    endpoints: Vec<Endpoint>,
+    /// The index of the endpoint that has accepted the latest connection.
+    working: AtomicUsize,
+    /// The index of the endpoint that the next connection for requests tries first.
+    next: AtomicUsize,
+    mode: TlsMode,
     #[cfg(feature = "tls")]
     tls: Option<tokio_postgres_rustls::MakeRustlsConnect>,
 }
@@ -49,47 +58,102 @@ struct TokioConnection {
 }
 
 impl Server {
-    pub(crate) fn new(
-        mut config: Config,
-        certificates: &Certificates,
-    ) -> Result<Self, ConfigError> {
-        match config.get_hosts().len().max(config.get_hostaddrs().len()) {
-            0 => {
-                return Err(ConfigError::new(
-                    "the PostgreSQL settings have no host: add one",
-                ));
-            }
-            1 => {}
-            // Several hosts are a primary and its standbys.
-            _ => {
-                config.target_session_attrs(TargetSessionAttrs::ReadWrite);
-            }
-        }
-        let uses_tls = config.get_ssl_mode() == SslMode::Require;
-        if !uses_tls && (certificates.roots.is_some() || certificates.client.is_some()) {
-            return Err(ConfigError::new(
-                "certificates were given without TLS: add sslmode=require",
-            ));
-        }
-        if uses_tls && !cfg!(feature = "tls") {
-            return Err(ConfigError::new(
-                "sslmode=require needs TLS: enable the feature `tls-ring` or `tls-aws-lc`",
-            ));
-        }
+    fn new(endpoints: Vec<Endpoint>, settings: &TlsSettings) -> Result<Self, ConfigError> {
+        // Like libpq, the node never encrypts a Unix socket.
+        #[cfg(feature = "tls")]
+        let tls = match endpoints.iter().all(|endpoint| endpoint.is_socket) {
+            true => None,
+            false => tls::connector(settings)?,
+        };
         Ok(Self {
-            config,
+            endpoints,
+            working: AtomicUsize::new(0),
+            next: AtomicUsize::new(0),
+            mode: settings.mode,
             #[cfg(feature = "tls")]
-            tls: uses_tls.then(|| tls::connector(certificates)).transpose()?,
+            tls,
         })
     }
 
-    /// Opens a connection. `notified` receives the payload of each notification, and is dropped
-    /// when the connection ends.
-    async fn open(
+    /// Tries each endpoint once, from the index `first` on. Each has its own timeout.
+    async fn find_primary(
         &self,
-        mut notified: impl FnMut(&str) + Send + 'static,
-    ) -> Result<TokioConnection, ClientError> {
-        let (client, mut messages) = self.log_in().await.map_err(|error| of_connecting(&error))?;
+        first: usize,
+        timeout: Duration,
+    ) -> Result<(usize, Login), ClientError> {
+        let count = self.endpoints.len();
+        let mut kind = FailureKind::Unreachable;
+        let mut reasons = Vec::new();
+        for index in (first..first + count).map(|index| index % count) {
+            let endpoint = &self.endpoints[index];
+            let error = match within(timeout, self.log_in(endpoint)).await {
+                Ok(login) => {
+                    self.working.store(index, Ordering::Relaxed);
+                    return Ok((index, login));
+                }
+                Err(error) if count == 1 => return Err(error),
+                Err(error) => error,
+            };
+            // A wrong password matters more than a standby that is down.
+            if error.kind() == FailureKind::Misconfigured {
+                kind = FailureKind::Misconfigured;
+            }
+            reasons.push(format!("{}: {error}", endpoint.address));
+        }
+        Err(ClientError::new(kind, reasons.join("; ")))
+    }
+
+    /// With `allow` and `prefer`, a host that rejects one kind of connection gets the other.
+    async fn log_in(&self, endpoint: &Endpoint) -> Result<Login, ClientError> {
+        let (first, second) = match self.mode {
+            _ if endpoint.is_socket || !self.has_tls() => (SslMode::Disable, None),
+            TlsMode::Disable => (SslMode::Disable, None),
+            TlsMode::Allow => (SslMode::Disable, Some(SslMode::Prefer)),
+            TlsMode::Prefer => (SslMode::Prefer, Some(SslMode::Disable)),
+            TlsMode::Require | TlsMode::VerifyCa | TlsMode::VerifyFull => (SslMode::Require, None),
+        };
+        let error = match self.log_in_with(endpoint, first).await {
+            Ok(login) => return Ok(login),
+            Err(error) => error,
+        };
+        let Some(second) = second.filter(|_| may_depend_on_encryption(&error)) else {
+            return Err(of_connecting(&error));
+        };
+        self.log_in_with(endpoint, second).await.map_err(|last| {
+            let last = of_connecting(&last);
+            let mut reasons = vec![describe(&error), last.to_string()];
+            reasons.dedup();
+            ClientError::new(last.kind(), reasons.join(", and then: "))
+        })
+    }
+
+    async fn log_in_with(
+        &self,
+        endpoint: &Endpoint,
+        mode: SslMode,
+    ) -> Result<Login, tokio_postgres::Error> {
+        let mut config = endpoint.config.clone();
+        config.ssl_mode(mode);
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &self.tls {
+            return log_in(&config, tls.clone()).await;
+        }
+        log_in(&config, NoTls).await
+    }
+
+    const fn has_tls(&self) -> bool {
+        #[cfg(feature = "tls")]
+        if self.tls.is_some() {
+            return true;
+        }
+        false
+    }
+}
+
+impl TokioConnection {
+    /// `notified` receives the payload of each notification, and is dropped when the connection
+    /// ends.
+    fn new((client, mut messages): Login, mut notified: impl FnMut(&str) + Send + 'static) -> Self {
         let is_not_replicated = Arc::new(AtomicBool::new(false));
         let warned = Arc::clone(&is_not_replicated);
         let task = tokio::spawn(async move {
@@ -105,19 +169,11 @@ impl Server {
                 }
             }
         });
-        Ok(TokioConnection {
+        Self {
             client,
             task,
             is_not_replicated,
-        })
-    }
-
-    async fn log_in(&self) -> Result<(Client, Messages), tokio_postgres::Error> {
-        #[cfg(feature = "tls")]
-        if let Some(tls) = &self.tls {
-            return log_in(&self.config, tls.clone()).await;
         }
-        log_in(&self.config, NoTls).await
     }
 }
 
@@ -125,23 +181,22 @@ impl Server {
 impl Connector for Server {
     /// The first address and the database.
     fn label(&self) -> String {
-        let config = &self.config;
-        let host = match config.get_hosts().first() {
-            Some(Host::Tcp(name)) if name.contains(':') => format!("[{name}]"),
-            Some(Host::Tcp(name)) => name.clone(),
-            #[cfg(unix)]
-            Some(Host::Unix(folder)) => folder.display().to_string(),
-            None => config.get_hostaddrs()[0].to_string(),
-        };
-        let port = config.get_ports().first().unwrap_or(&5432);
+        let Endpoint {
+            address, config, ..
+        } = &self.endpoints[0];
         match config.get_dbname() {
-            Some(database) => format!("{host}:{port}/{database}"),
-            None => format!("{host}:{port}"),
+            Some(database) => format!("{address}/{database}"),
+            None => address.clone(),
         }
     }
 
     async fn connect(&self, timeout: Duration) -> Result<Box<dyn Connection>, ClientError> {
-        Ok(Box::new(within(timeout, self.open(|_| {})).await?))
+        let first = self.next.load(Ordering::Relaxed);
+        let (index, login) = self.find_primary(first, timeout).await?;
+        // The node connects again only after it has given up this connection. If the host hangs,
+        // waiting for it once more could make a renewal late.
+        self.next.store(index + 1, Ordering::Relaxed);
+        Ok(Box::new(TokioConnection::new(login, |_| {})))
     }
 
     fn can_listen(&self) -> bool {
@@ -155,7 +210,9 @@ impl Connector for Server {
     ) -> Result<BoxStream<'static, String>, ClientError> {
         let (sender, payloads) = mpsc::unbounded();
         let notified = move |payload: &str| drop(sender.unbounded_send(payload.to_owned()));
-        let mut connection = within(timeout, self.open(notified)).await?;
+        let first = self.working.load(Ordering::Relaxed);
+        let (_, login) = self.find_primary(first, timeout).await?;
+        let mut connection = TokioConnection::new(login, notified);
         within(timeout, connection.script(&format!("LISTEN \"{channel}\""))).await?;
         // The stream owns the connection.
         let payloads = payloads.inspect(move |_| _ = &connection);
@@ -205,16 +262,33 @@ impl Drop for TokioConnection {
     }
 }
 
-/// Polling this stream drives a connection.
-type Messages = BoxStream<'static, Result<AsyncMessage, tokio_postgres::Error>>;
+/// A new connection. Polling the stream drives it.
+type Login = (
+    Client,
+    BoxStream<'static, Result<AsyncMessage, tokio_postgres::Error>>,
+);
 
-async fn log_in<T>(config: &Config, tls: T) -> Result<(Client, Messages), tokio_postgres::Error>
+async fn log_in<T>(config: &Config, tls: T) -> Result<Login, tokio_postgres::Error>
 where
     T: MakeTlsConnect<Socket, Stream: Send + 'static>,
 {
     let (client, mut connection) = config.connect(tls).await?;
     let messages = stream::poll_fn(move |cx| connection.poll_message(cx));
     Ok((client, messages.boxed()))
+}
+
+/// Whether the handshake has failed, or `pg_hba.conf` or a pooler has rejected the connection. A
+/// wrong password is not sent again without encryption.
+fn may_depend_on_encryption(error: &tokio_postgres::Error) -> bool {
+    match error.code() {
+        Some(code) => [
+            SqlState::INVALID_AUTHORIZATION_SPECIFICATION,
+            SqlState::PROTOCOL_VIOLATION,
+        ]
+        .contains(code),
+        // `tokio-postgres` shows the kind of an error only in its text.
+        None => error.to_string().contains("TLS handshake"),
+    }
 }
 
 fn of_connecting(error: &tokio_postgres::Error) -> ClientError {

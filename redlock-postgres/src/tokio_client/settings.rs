@@ -1,87 +1,258 @@
 //! The settings of a node that connects by itself.
 
+use std::{env, time::Duration};
+
 use redlock_core::ConfigError;
-use tokio_postgres::Config;
+use tokio_postgres::{
+    Config,
+    config::{SslMode, SslNegotiation},
+};
 
-use super::{Server, url::Url};
+use super::{
+    Server,
+    files::{PasswordFile, Pem},
+    hosts::Endpoint,
+    url::{Parameters, invalid},
+};
 use crate::config::{PostgresConfig, Source};
-
-#[derive(Clone)]
-pub(crate) struct ServerSettings {
-    config: Config,
-    certificates: Certificates,
-}
-
-/// Certificates and keys in the PEM format.
-#[derive(Clone, Default)]
-pub(crate) struct Certificates {
-    pub(crate) roots: Option<Vec<u8>>,
-    /// The certificate chain of the client, and its private key.
-    pub(crate) client: Option<(Vec<u8>, Vec<u8>)>,
-}
-
-impl ServerSettings {
-    pub(crate) fn connector(&self) -> Result<Server, ConfigError> {
-        Server::new(self.config.clone(), &self.certificates)
-    }
-}
 
 /// With the feature `postgres` of `redlocks`.
 impl PostgresConfig {
-    /// Reads a URL such as `postgres://user:password@host:5432/database`.
+    /// Reads a URL such as `postgres://user:password@host:5432/database`, as `psql` does.
     ///
-    /// It can have the [parameters of `tokio-postgres`](Config), and these:
+    /// Variables such as `PGHOST`, `PGPASSWORD` and `PGSSLMODE` supply what the URL leaves out. So
+    /// do `~/.pgpass` and the certificates in `~/.postgresql`. Use `sslmode=verify-full` to encrypt
+    /// the connection and verify the server.
+    ///
+    /// The URL can have the common parameters of libpq, and these:
     ///
     /// * `schema=NAME` and `table=NAME`.
     /// * `pgbouncer=true` is the same as [`without_notifications`](Self::without_notifications).
-    /// * `sslmode=require`, `verify-ca` or `verify-full` select TLS. All three verify the
-    ///   certificate and the name of the server. Without them, the node does not use TLS.
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] if the URL is invalid. The message does not show the password.
+    /// [`ConfigError`] if the URL or a variable is invalid, or asks for unsupported security such
+    /// as `sslcrl`. The message does not show the password.
     pub fn new(url: &str) -> Result<Self, ConfigError> {
-        let url = Url::parse(url)?;
-        let mut config = Self::from(url.config);
-        if let Some(schema) = url.schema {
+        let parameters = Parameters::read(url, |key| env::var_os(key))?;
+        let mut config = ServerSettings::new(&parameters)?.into_config();
+        if let Some(schema) = parameters.get("schema") {
             config = config.schema(schema);
         }
-        if let Some(table) = url.table {
+        if let Some(table) = parameters.get("table") {
             config = config.table(table);
         }
-        if url.is_pooled {
-            config = config.without_notifications();
+        match parameters.get("pgbouncer") {
+            Some("true") => Ok(config.without_notifications()),
+            Some("false") | None => Ok(config),
+            Some(_) => Err(invalid("pgbouncer must be true or false")),
         }
-        Ok(config)
     }
 
-    /// Verifies the server with these certificates in the PEM format, instead of those of the
-    /// system. A pool uses its own TLS settings instead.
+    /// Verifies the server with these certificates in the PEM format, instead of `sslrootcert`. The
+    /// `sslmode` must be `require` or stricter. A pool uses its own TLS settings instead.
     pub fn root_certificates(mut self, pem: impl Into<Vec<u8>>) -> Self {
         if let Source::Server(server) = &mut self.source {
-            server.certificates.roots = Some(pem.into());
+            server.tls.roots = Some(Pem::Text(pem.into()));
+            server.needs_tls = true;
         }
         self
     }
 
-    /// Shows this certificate to the server. It and its private key are in the PEM format.
+    /// Shows this certificate to the server. It and its private key are in the PEM format. The
+    /// `sslmode` must be `require` or stricter.
     pub fn client_certificate(
         mut self,
         chain: impl Into<Vec<u8>>,
         key: impl Into<Vec<u8>>,
     ) -> Self {
         if let Source::Server(server) = &mut self.source {
-            server.certificates.client = Some((chain.into(), key.into()));
+            server.tls.certificate = Some(Pem::Text(chain.into()));
+            server.tls.key = Some(Pem::Text(key.into()));
+            server.needs_tls = true;
         }
         self
     }
 }
 
+/// Like `tokio-postgres`, this reads no variables and no files. [`SslMode::Require`] verifies the
+/// certificate and the name of the server, as `sslmode=verify-full` does.
 impl From<Config> for PostgresConfig {
-    fn from(config: Config) -> Self {
-        Self::with_source(Source::Server(Box::new(ServerSettings {
+    fn from(mut config: Config) -> Self {
+        if config.get_keepalives_idle() == Config::new().get_keepalives_idle() {
+            config.keepalives_idle(KEEPALIVE_TIME);
+        }
+        let mode = match config.get_ssl_mode() {
+            SslMode::Disable => TlsMode::Disable,
+            SslMode::Prefer => TlsMode::Prefer,
+            _ => TlsMode::VerifyFull,
+        };
+        let tls = TlsSettings {
+            mode,
+            ..TlsSettings::default()
+        };
+        ServerSettings::with(config, tls, PasswordFile::default()).into_config()
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct ServerSettings {
+    config: Config,
+    tls: TlsSettings,
+    passwords: PasswordFile,
+    /// Whether the program has passed certificates, which an unencrypted connection would ignore.
+    needs_tls: bool,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct TlsSettings {
+    pub(super) mode: TlsMode,
+    /// Without them, `verify-full` uses those of the system.
+    pub(super) roots: Option<Pem>,
+    pub(super) certificate: Option<Pem>,
+    pub(super) key: Option<Pem>,
+}
+
+/// The values of `sslmode`, from the weakest to the strictest.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum TlsMode {
+    Disable,
+    Allow,
+    #[default]
+    Prefer,
+    Require,
+    VerifyCa,
+    VerifyFull,
+}
+
+impl ServerSettings {
+    pub(crate) fn connector(&self) -> Result<Server, ConfigError> {
+        let is_required = self.tls.mode >= TlsMode::Require;
+        let is_direct = self.config.get_ssl_negotiation() == SslNegotiation::Direct;
+        let problem = if self.needs_tls && !is_required {
+            "certificates were given, but TLS is not required: add sslmode=verify-full"
+        } else if is_direct && !is_required {
+            "sslnegotiation=direct needs TLS: add sslmode=verify-full"
+        } else if is_required && !cfg!(feature = "tls") {
+            "this sslmode needs TLS: enable the feature `tls-ring` or `tls-aws-lc`"
+        } else {
+            return Server::new(Endpoint::all(&self.config, &self.passwords)?, &self.tls);
+        };
+        Err(ConfigError::new(problem))
+    }
+
+    fn new(parameters: &Parameters) -> Result<Self, ConfigError> {
+        let mut config = parameters.client_config()?;
+        if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
+            // An empty name stands for the default host.
+            config.host("");
+        }
+        if parameters.get("keepalives_idle").is_none() {
+            config.keepalives_idle(KEEPALIVE_TIME);
+        }
+        let passwords = PasswordFile::read(parameters.get("passfile"));
+        Ok(Self::with(config, TlsSettings::new(parameters)?, passwords))
+    }
+
+    fn with(mut config: Config, tls: TlsSettings, passwords: PasswordFile) -> Self {
+        if config.get_keepalives_interval().is_none() {
+            config.keepalives_interval(KEEPALIVE_INTERVAL);
+        }
+        Self {
             config,
-            certificates: Certificates::default(),
-        })))
+            tls,
+            passwords,
+            needs_tls: false,
+        }
+    }
+
+    fn into_config(self) -> PostgresConfig {
+        let timeout = self.config.get_connect_timeout().copied();
+        let config = PostgresConfig::with_source(Source::Server(Box::new(self)));
+        match timeout {
+            Some(timeout) => config.connect_timeout(timeout),
+            None => config,
+        }
+    }
+}
+
+impl TlsSettings {
+    fn new(parameters: &Parameters) -> Result<Self, ConfigError> {
+        let trusts_system = parameters.get("sslrootcert") == Some("system");
+        let mode = match parameters.get("sslmode") {
+            None if trusts_system => TlsMode::VerifyFull,
+            Some("verify-full") => TlsMode::VerifyFull,
+            // Anyone can get a certificate for some name from a public authority.
+            Some(_) if trusts_system => {
+                return Err(invalid("sslrootcert=system needs sslmode=verify-full"));
+            }
+            Some("disable") => TlsMode::Disable,
+            Some("allow") => TlsMode::Allow,
+            Some("prefer") | None => TlsMode::Prefer,
+            Some("require") => TlsMode::Require,
+            Some("verify-ca") => TlsMode::VerifyCa,
+            Some(_) => {
+                return Err(invalid(
+                    "sslmode or PGSSLMODE must be disable, allow, prefer, require, verify-ca or \
+                     verify-full",
+                ));
+            }
+        };
+        let pem = |name, default| {
+            let given = parameters.get(name).map(Pem::new);
+            given.or_else(|| Pem::default_file(default))
+        };
+        let roots = pem("sslrootcert", "root.crt").filter(|_| !trusts_system);
+        if mode != TlsMode::Disable && roots.is_some() && Pem::default_file("root.crl").is_some() {
+            return Err(ConfigError::new(
+                "revocation lists are unsupported: remove ~/.postgresql/root.crl",
+            ));
+        }
+        Ok(Self {
+            mode,
+            roots,
+            certificate: pem("sslcert", "postgresql.crt"),
+            key: pem("sslkey", "postgresql.key"),
+        })
+    }
+}
+
+/// The idle time before keepalive probes start. They keep firewalls from dropping the connection.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn endpoints(url: &str) -> Result<Vec<Endpoint>, ConfigError> {
+        let settings = ServerSettings::new(&Parameters::read(url, |_| None)?)?;
+        Endpoint::all(&settings.config, &settings.passwords)
+    }
+
+    #[test]
+    fn keepalive_starts_early_unless_the_url_sets_it() {
+        let seconds = |url| {
+            let config = endpoints(url).unwrap().remove(0).config;
+            let interval = config.get_keepalives_interval().unwrap();
+            (config.get_keepalives_idle().as_secs(), interval.as_secs())
+        };
+        assert_eq!(seconds("postgres://h"), (15, 5));
+        let url = "postgres://h?keepalives_idle=7200&keepalives_interval=9";
+        assert_eq!(seconds(url), (7200, 9));
+    }
+
+    #[test]
+    fn contradictory_or_invalid_settings_are_errors() {
+        for query in [
+            "port=1,2,3",
+            "hostaddr=127.0.0.1",
+            "sslmode=",
+            "sslmode=required",
+            "sslmode=require&sslrootcert=system",
+        ] {
+            let url = format!("postgres://a,b?{query}");
+            assert!(endpoints(&url).is_err(), "{url}");
+        }
     }
 }

@@ -4,33 +4,156 @@ use std::{fmt, sync::Arc};
 
 use redlock_core::ConfigError;
 use rustls::{
-    ClientConfig, RootCertStore,
-    crypto::CryptoProvider,
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    client::{
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+        verify_server_cert_signed_by_trust_anchor, verify_server_name,
+    },
+    crypto::{self, CryptoProvider, WebPkiSupportedAlgorithms},
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
+    server::ParsedCertificate,
 };
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::settings::Certificates;
+use super::{
+    files::Pem,
+    settings::{TlsMode, TlsSettings},
+};
 
-pub(crate) fn connector(certificates: &Certificates) -> Result<MakeRustlsConnect, ConfigError> {
-    let builder = ClientConfig::builder_with_provider(provider()?)
+/// Returns `None` if TLS is off, or if it is optional and the program has no crypto provider.
+pub(super) fn connector(settings: &TlsSettings) -> Result<Option<MakeRustlsConnect>, ConfigError> {
+    let provider = match provider() {
+        _ if settings.mode == TlsMode::Disable => return Ok(None),
+        Err(_) if settings.mode < TlsMode::Require => return Ok(None),
+        provider => provider?,
+    };
+    let verifier = Verifier {
+        roots: Roots::new(settings)?,
+        checks_name: settings.mode == TlsMode::VerifyFull,
+        algorithms: provider.signature_verification_algorithms,
+    };
+    let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| invalid("crypto provider", error))?
-        .with_root_certificates(roots(certificates.roots.as_deref())?);
-    let mut config = match &certificates.client {
-        Some((chain, key)) => {
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier));
+    let mut config = match (&settings.certificate, &settings.key) {
+        (Some(chain), Some(key)) => {
             let chain = read_certificates("client certificate", chain)?;
             // The error of the parser could quote the key.
-            let key = PrivateKeyDer::from_pem_slice(key)
-                .map_err(|_| invalid("client key", "it is not a private key in the PEM format"))?;
+            let key = PrivateKeyDer::from_pem_slice(&key.read("client key")?).map_err(|_| {
+                invalid(
+                    "client key",
+                    "it is not an unencrypted private key in the PEM format",
+                )
+            })?;
             let config = builder.with_client_auth_cert(chain, key);
             config.map_err(|error| invalid("client key", error))?
         }
-        None => builder.with_no_client_auth(),
+        (Some(_), None) => return Err(invalid("client certificate", "`sslkey` is missing")),
+        (None, _) => builder.with_no_client_auth(),
     };
     // `sslnegotiation=direct` requires this.
     config.alpn_protocols = vec![b"postgresql".to_vec()];
-    Ok(MakeRustlsConnect::new(config))
+    Ok(Some(MakeRustlsConnect::new(config)))
+}
+
+/// Checks as much of the certificate of the server as libpq does.
+#[derive(Debug)]
+struct Verifier {
+    /// Without them, any certificate is accepted.
+    roots: Option<Roots>,
+    checks_name: bool,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let Some(Roots { store, given }) = &self.roots else {
+            return Ok(ServerCertVerified::assertion());
+        };
+        let parsed = ParsedCertificate::try_from(certificate)?;
+        let algorithms = self.algorithms.all;
+        match verify_server_cert_signed_by_trust_anchor(
+            &parsed,
+            store,
+            intermediates,
+            now,
+            algorithms,
+        ) {
+            // `openssl` marks a self-signed certificate as an authority. rustls rejects that for a
+            // server, after it has checked the dates. But the user trusts this very certificate.
+            Err(Error::InvalidCertificate(CertificateError::Other(reason)))
+                if reason.to_string().contains("CaUsedAsEndEntity")
+                    && given.contains(certificate) => {}
+            result => result?,
+        }
+        if self.checks_name {
+            verify_server_name(&parsed, name)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+#[derive(Debug)]
+struct Roots {
+    store: RootCertStore,
+    /// The certificates in the store that the user has chosen.
+    given: Vec<CertificateDer<'static>>,
+}
+
+impl Roots {
+    fn new(settings: &TlsSettings) -> Result<Option<Self>, ConfigError> {
+        let mut store = RootCertStore::empty();
+        let given = match (&settings.roots, settings.mode) {
+            (Some(pem), _) => read_certificates("root certificate", pem)?,
+            (None, TlsMode::VerifyFull) => {
+                store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+                Vec::new()
+            }
+            (None, TlsMode::VerifyCa) => {
+                return Err(ConfigError::new(
+                    "sslmode=verify-ca needs a root certificate: add sslrootcert=FILE, or use \
+                     sslmode=verify-full",
+                ));
+            }
+            (None, _) => return Ok(None),
+        };
+        for certificate in &given {
+            let added = store.add(certificate.clone());
+            added.map_err(|error| invalid("root certificate", error))?;
+        }
+        Ok(Some(Self { store, given }))
+    }
 }
 
 /// The provider that the program has installed, or else the one that a feature selects.
@@ -40,9 +163,9 @@ fn provider() -> Result<Arc<CryptoProvider>, ConfigError> {
     }
     let built_in: &[fn() -> CryptoProvider] = &[
         #[cfg(feature = "tls-ring")]
-        rustls::crypto::ring::default_provider,
+        crypto::ring::default_provider,
         #[cfg(feature = "tls-aws-lc")]
-        rustls::crypto::aws_lc_rs::default_provider,
+        crypto::aws_lc_rs::default_provider,
     ];
     match built_in.first() {
         Some(provider) => Ok(Arc::new(provider())),
@@ -53,22 +176,8 @@ fn provider() -> Result<Arc<CryptoProvider>, ConfigError> {
     }
 }
 
-fn roots(pem: Option<&[u8]>) -> Result<RootCertStore, ConfigError> {
-    let mut roots = RootCertStore::empty();
-    let Some(pem) = pem else {
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        return Ok(roots);
-    };
-    for certificate in read_certificates("root certificate", pem)? {
-        roots
-            .add(certificate)
-            .map_err(|error| invalid("root certificate", error))?;
-    }
-    Ok(roots)
-}
-
-fn read_certificates(what: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, ConfigError> {
-    match CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>() {
+fn read_certificates(what: &str, pem: &Pem) -> Result<Vec<CertificateDer<'static>>, ConfigError> {
+    match CertificateDer::pem_slice_iter(&pem.read(what)?).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         _ => Err(invalid(what, "it is not a certificate in the PEM format")),
     }

@@ -1,102 +1,333 @@
-//! Reads URLs. `tokio-postgres` does most of this, but rejects parameters that it does not know.
+//! Reads the parameters of a connection from a URL and the environment, by the rules of libpq.
+//!
+//! The parser of `tokio-postgres` cannot tell a missing parameter from one with the default value,
+//! and rejects many that `psql` accepts. It only gets the values that it knows.
 
+use std::{collections::BTreeMap, ffi::OsString};
+
+use percent_encoding::percent_decode_str;
 use redlock_core::ConfigError;
 use tokio_postgres::Config;
 
 use super::describe;
 
-pub(crate) struct Url {
-    pub(crate) config: Config,
-    pub(crate) schema: Option<String>,
-    pub(crate) table: Option<String>,
-    pub(crate) is_pooled: bool,
-}
+/// Values by the names that libpq gives them.
+pub(super) struct Parameters(BTreeMap<&'static str, String>);
 
-impl Url {
-    pub(crate) fn parse(url: &str) -> Result<Self, ConfigError> {
-        if !url.starts_with("postgres://") && !url.starts_with("postgresql://") {
-            return Err(invalid("it must begin with postgres:// or postgresql://"));
-        }
-        if has_stray_at_sign(url) {
+impl Parameters {
+    /// Reads a URL. `variable` looks up the environment variables for what the URL leaves out.
+    pub(super) fn read(
+        url: &str,
+        variable: impl Fn(&str) -> Option<OsString>,
+    ) -> Result<Self, ConfigError> {
+        let mut parameters = Self(BTreeMap::new());
+        let rest = url.strip_prefix("postgres://");
+        let rest = rest.or_else(|| url.strip_prefix("postgresql://"));
+        let rest =
+            rest.ok_or_else(|| invalid("it must begin with postgres:// or postgresql://"))?;
+        let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
+        if has_stray_at_sign(address, query) {
             return Err(invalid(
                 "it is ambiguous: in a user or a password, write `@` as %40, `/` as %2F and `?` as %3F",
             ));
         }
-        let (address, query) = url.split_once('?').unwrap_or((url, ""));
-        let mut schema = None;
-        let mut table = None;
-        let mut is_pooled = false;
-        let mut others = Vec::new();
-        for parameter in query.split('&').filter(|text| !text.is_empty()) {
-            match parameter.split_once('=') {
-                Some(("schema", name)) => schema = Some(name.to_owned()),
-                Some(("table", name)) => table = Some(name.to_owned()),
-                Some(("pgbouncer", value)) => {
-                    is_pooled = value
-                        .parse()
-                        .map_err(|_| invalid("pgbouncer must be true or false"))?;
-                }
-                Some(("sslmode", "verify-ca" | "verify-full")) => others.push("sslmode=require"),
-                _ => others.push(parameter),
+        parameters.read_address(address)?;
+        parameters.read_query(query)?;
+        parameters.read_environment(variable)?;
+        // An empty mode is an error, so that a mistake in a template does not turn TLS off.
+        let is_set = |name: &&str, value: &mut String| !value.is_empty() || *name == "sslmode";
+        parameters.0.retain(is_set);
+        parameters.reject_unsupported()?;
+        Ok(parameters)
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+
+    /// The parameters that `tokio-postgres` implements.
+    pub(super) fn client_config(&self) -> Result<Config, ConfigError> {
+        let mut text = String::new();
+        for (name, _) in OF_CLIENT {
+            let value = match (*name, self.get(name)) {
+                ("target_session_attrs", Some("primary")) => "read-write",
+                (_, Some(value)) => value,
+                (_, None) => continue,
+            };
+            let value = value.replace('\\', r"\\").replace('\'', r"\'");
+            text += &format!("{name}='{value}' ");
+        }
+        text.parse().map_err(|error| invalid(&describe(&error)))
+    }
+
+    /// Reads `user:password@host:port,host:port/database`, of which each part is optional.
+    fn read_address(&mut self, address: &str) -> Result<(), ConfigError> {
+        let (authority, database) = address.split_once('/').unwrap_or((address, ""));
+        let (login, servers) = authority.split_once('@').unwrap_or(("", authority));
+        let (user, password) = login.split_once(':').unwrap_or((login, ""));
+        let servers: Result<(Vec<_>, Vec<_>), _> = servers.split(',').map(host_and_port).collect();
+        let (hosts, ports) = servers?;
+        for (name, value) in [
+            ("user", user),
+            ("password", password),
+            ("host", &hosts.join(",")),
+            ("port", &ports.join(",")),
+            ("dbname", database),
+        ] {
+            if !value.is_empty() {
+                self.0.insert(name, decode(value)?);
             }
         }
-        let config = format!("{address}?{}", others.join("&")).parse();
-        let config = config.map_err(|error| invalid(&describe(&error)))?;
-        Ok(Self {
-            config,
-            schema,
-            table,
-            is_pooled,
-        })
+        Ok(())
+    }
+
+    fn read_query(&mut self, query: &str) -> Result<(), ConfigError> {
+        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+            let pair = pair.split_once('=');
+            let (name, value) = pair.ok_or_else(|| invalid("a parameter has no `=`"))?;
+            let name = decode(name)?;
+            let (name, value) = match (name.as_str(), value) {
+                ("ssl", "true") | ("requiressl", "1") => ("sslmode", "require"),
+                (name, value) => (standard_name(name), value),
+            };
+            if let Some((name, _)) = known().find(|(known, _)| *known == name) {
+                self.0.insert(name, decode_value(name, value)?);
+            } else if !TUNING.contains(&name) {
+                // The name could be the rest of a password that is not encoded.
+                return Err(match query.contains("password=") || query.contains('@') {
+                    true => invalid("it has an unknown parameter"),
+                    false => invalid(&format!("the parameter `{name}` is unknown")),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    fn read_environment(
+        &mut self,
+        variable: impl Fn(&str) -> Option<OsString>,
+    ) -> Result<(), ConfigError> {
+        for (name, key) in known() {
+            if key.is_empty() || self.0.contains_key(name) {
+                continue;
+            }
+            if let Some(value) = variable(key) {
+                let not_text = |_| ConfigError::new(format!("the variable {key} is not UTF-8"));
+                self.0.insert(name, value.into_string().map_err(not_text)?);
+            }
+        }
+        if variable("PGREQUIRESSL").is_some_and(|value| value == "1") {
+            self.0.entry("sslmode").or_insert("require".to_owned());
+        }
+        Ok(())
+    }
+
+    fn reject_unsupported(&self) -> Result<(), ConfigError> {
+        for (name, key, harmless) in UNSUPPORTED {
+            if self
+                .get(name)
+                .is_some_and(|value| !harmless.contains(&value))
+            {
+                return Err(ConfigError::new(format!(
+                    "the PostgreSQL setting `{name}` is unsupported: remove it from the URL, and \
+                     unset {key}"
+                )));
+            }
+        }
+        Ok(())
     }
 }
 
-/// Whether an `@` may not be the end of the user and password. `tokio-postgres` would take the text
-/// after it for the host, and that appears in errors.
-fn has_stray_at_sign(url: &str) -> bool {
-    let Some((before, after)) = url.split_once('@') else {
-        return false;
-    };
-    after.contains('@') || before.contains('?') || before.matches('/').count() > 2
-}
-
-fn invalid(reason: &str) -> ConfigError {
+pub(super) fn invalid(reason: &str) -> ConfigError {
     ConfigError::new(format!("the PostgreSQL URL is invalid: {reason}"))
 }
 
+/// Whether an `@` may not be the end of the user and password. A part of the password would then be
+/// taken for the host or the database, and those appear in errors.
+fn has_stray_at_sign(address: &str, query: &str) -> bool {
+    match address.split_once('/') {
+        Some((authority, database)) => authority.matches('@').count() > 1 || database.contains('@'),
+        None => address.matches('@').count() > 1 || query.contains('@'),
+    }
+}
+
+fn host_and_port(server: &str) -> Result<(&str, &str), ConfigError> {
+    let Some(bracketed) = server.strip_prefix('[') else {
+        return Ok(server.split_once(':').unwrap_or((server, "")));
+    };
+    let without_port = || Some((bracketed.strip_suffix(']')?, ""));
+    let parts = bracketed.split_once("]:").or_else(without_port);
+    parts.ok_or_else(|| invalid("write an IPv6 address as [address] or [address]:port"))
+}
+
+/// Translates the other spellings that sqlx and libpq accept.
+fn standard_name(name: &str) -> &str {
+    match name {
+        "ssl-mode" => "sslmode",
+        "ssl-root-cert" | "ssl-ca" => "sslrootcert",
+        "ssl-cert" => "sslcert",
+        "ssl-key" => "sslkey",
+        "keepalives_count" => "keepalives_retries",
+        name => name,
+    }
+}
+
+/// sqlx writes a certificate as `file: PATH` or as PEM text, with `+` for a space.
+fn decode_value(name: &str, value: &str) -> Result<String, ConfigError> {
+    if matches!(name, "sslrootcert" | "sslcert" | "sslkey") {
+        if let Some(path) = value.strip_prefix("file%3A+") {
+            return decode(&path.replace('+', " "));
+        }
+        if value.contains("-----BEGIN+") {
+            return decode(&value.replace('+', " "));
+        }
+    }
+    decode(value)
+}
+
+fn decode(text: &str) -> Result<String, ConfigError> {
+    match percent_decode_str(text).decode_utf8() {
+        Ok(text) if !text.contains('\0') => Ok(text.into_owned()),
+        _ => Err(invalid("it contains %00, or text that is not UTF-8")),
+    }
+}
+
+/// The names of all parameters that have an effect, each with its variable or "".
+fn known() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let unsupported = UNSUPPORTED.iter().map(|&(name, key, _)| (name, key));
+    OF_CLIENT.iter().chain(OF_NODE).copied().chain(unsupported)
+}
+
+/// The parameters that are passed to `tokio-postgres`.
+const OF_CLIENT: &[(&str, &str)] = &[
+    ("host", "PGHOST"),
+    ("hostaddr", "PGHOSTADDR"),
+    ("port", "PGPORT"),
+    ("dbname", "PGDATABASE"),
+    ("user", "PGUSER"),
+    ("password", "PGPASSWORD"),
+    ("options", "PGOPTIONS"),
+    ("application_name", "PGAPPNAME"),
+    ("channel_binding", "PGCHANNELBINDING"),
+    ("sslnegotiation", "PGSSLNEGOTIATION"),
+    ("target_session_attrs", "PGTARGETSESSIONATTRS"),
+    ("connect_timeout", "PGCONNECT_TIMEOUT"),
+    ("tcp_user_timeout", ""),
+    ("keepalives", ""),
+    ("keepalives_idle", ""),
+    ("keepalives_interval", ""),
+    ("keepalives_retries", ""),
+];
+
+/// The parameters that this crate implements.
+const OF_NODE: &[(&str, &str)] = &[
+    ("passfile", "PGPASSFILE"),
+    ("sslmode", "PGSSLMODE"),
+    ("sslrootcert", "PGSSLROOTCERT"),
+    ("sslcert", "PGSSLCERT"),
+    ("sslkey", "PGSSLKEY"),
+    ("schema", ""),
+    ("table", ""),
+    ("pgbouncer", ""),
+];
+
+/// Parameters that can ask for security that the node lacks, with the values that do not.
+const UNSUPPORTED: &[(&str, &str, &[&str])] = &[
+    ("service", "PGSERVICE", &[]),
+    ("require_auth", "PGREQUIREAUTH", &[]),
+    ("requirepeer", "PGREQUIREPEER", &[]),
+    ("gssencmode", "PGGSSENCMODE", &["disable", "prefer"]),
+    ("sslcrl", "PGSSLCRL", &[]),
+    ("sslcrldir", "PGSSLCRLDIR", &[]),
+    ("sslcertmode", "PGSSLCERTMODE", &["allow"]),
+    ("sslsni", "PGSSLSNI", &["1"]),
+    (
+        "ssl_min_protocol_version",
+        "PGSSLMINPROTOCOLVERSION",
+        &["TLSv1", "TLSv1.1", "TLSv1.2"],
+    ),
+    (
+        "ssl_max_protocol_version",
+        "PGSSLMAXPROTOCOLVERSION",
+        &["TLSv1.3"],
+    ),
+];
+
+/// Parameters that only tune libpq, sqlx or Prisma. They are ignored.
+const TUNING: &[&str] = &[
+    "client_encoding",
+    "fallback_application_name",
+    "gssdelegation",
+    "gsslib",
+    "krbsrvname",
+    "load_balance_hosts",
+    "sslcompression",
+    "statement-cache-capacity",
+    "connection_limit",
+    "pool_timeout",
+    "socket_timeout",
+    "statement_cache_size",
+];
+
 #[cfg(test)]
 mod tests {
-    use tokio_postgres::config::SslMode;
+    use tokio_postgres::config::Host;
 
     use super::*;
 
+    fn read(url: &str, variables: &[(&str, &str)]) -> Result<Parameters, ConfigError> {
+        let variable = |key: &str| Some(variables.iter().find(|pair| pair.0 == key)?.1.into());
+        Parameters::read(url, variable)
+    }
+
     #[test]
-    fn own_parameters_are_separated_from_those_of_the_client() {
-        let text =
-            "postgresql://u:a%3Fb@h:7/db?table=t&sslmode=verify-full&pgbouncer=true&schema=s";
-        let url = Url::parse(text).unwrap();
-        assert_eq!(url.schema.as_deref(), Some("s"));
-        assert_eq!(url.table.as_deref(), Some("t"));
-        assert!(url.is_pooled);
-        assert_eq!(url.config.get_ssl_mode(), SslMode::Require);
-        assert_eq!(url.config.get_password(), Some(&b"a?b"[..]));
-        assert_eq!(url.config.get_ports(), [7]);
-        assert_eq!(url.config.get_dbname(), Some("db"));
+    fn all_parts_of_a_url_are_decoded() {
+        let url = "postgresql://u:a%3F'%5Cb@h:7,[::1]/db?table=t&user=me@server&ssl-mode=allow";
+        let parameters = read(url, &[]).unwrap();
+        assert_eq!(parameters.get("table"), Some("t"));
+        assert_eq!(parameters.get("sslmode"), Some("allow"));
+        let config = parameters.client_config().unwrap();
+        assert_eq!(config.get_user(), Some("me@server"));
+        assert_eq!(config.get_password(), Some(&br"a?'\b"[..]));
+        assert_eq!(config.get_hosts()[1], Host::Tcp("::1".to_owned()));
+        assert_eq!(config.get_ports(), [7, 5432]);
+        assert_eq!(config.get_dbname(), Some("db"));
+    }
+
+    #[test]
+    fn variables_fill_in_only_what_the_url_leaves_out() {
+        let parameters = read("postgres://a", &[("PGHOST", "b"), ("PGPORT", "7")]).unwrap();
+        assert_eq!(parameters.get("host"), Some("a"));
+        assert_eq!(parameters.get("port"), Some("7"));
+    }
+
+    #[test]
+    fn unsupported_security_is_an_error() {
+        for (name, key, _) in UNSUPPORTED {
+            assert!(read(&format!("postgres://h?{name}=require"), &[]).is_err());
+            assert!(read("postgres://h", &[(key, "require")]).is_err());
+        }
+        assert!(read("postgres://h?gssencmode=disable", &[]).is_ok());
     }
 
     #[test]
     fn errors_do_not_show_the_password() {
-        for text in [
+        for url in [
             "redis://u:secret@h",
             "postgres://u:a@secret@h",
-            "postgres://h/db?user=me@server&password=secret",
+            "postgres://u:1/secret@h",
+            "postgres://u:1/a?secret=b@h",
             "postgres://h?password=a@secret",
+            "postgres://h?password=a&secret",
+            "postgres://h?password=a&secret=b",
             "postgres://u:secret",
+            "postgres://u:secret%00@h",
+            "postgres://u:secret@[::1",
             "postgres://u:secret@h:port",
-            "postgres://u:secret@h?pgbouncer=yes",
             "postgres://u:secret@h?unknown=1",
         ] {
-            let error = Url::parse(text).err().expect(text).to_string();
+            let config = read(url, &[]).and_then(|parameters| parameters.client_config());
+            let error = config.expect_err(url).to_string();
             assert!(!error.contains("secret"), "{error}");
         }
     }

@@ -1,0 +1,185 @@
+//! Compares what URLs, variables and files mean to the node and to `psql`.
+//!
+//! These tests use the command, because each input needs a process with its own environment.
+
+use std::{
+    fs::{self, Permissions},
+    os::unix::fs::PermissionsExt,
+    process::Command,
+};
+
+use redlocks_tests::postgres::{Postgres, PostgresOptions};
+
+use self::Outcome::{Encrypted, Fails, Plain};
+use crate::support::{CommandOutput, LONG_TIMEOUT};
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Outcome {
+    Encrypted,
+    Plain,
+    Fails,
+}
+
+/// An input consists of variables and a URL, as in a shell. See [`expand`] for the placeholders.
+#[rustfmt::skip]
+const INPUTS: &[(&str, Outcome)] = &[
+    // Modes. The role `secure` must use TLS, and the role `plain` must not.
+    ("postgres://postgres@SERVER", Encrypted),
+    ("postgres://secure@SERVER?sslmode=prefer", Encrypted),
+    ("postgres://plain@SERVER?sslmode=prefer", Plain),
+    ("postgres://postgres@SERVER?sslmode=allow", Plain),
+    ("postgres://secure@SERVER?sslmode=allow", Encrypted),
+    ("postgres://secure@SERVER?sslmode=disable", Fails),
+    ("postgres://postgres@SERVER?sslmode=require", Encrypted),
+    ("PGSSLMODE=require postgres://postgres@SERVER", Encrypted),
+    ("PGSSLMODE=require postgres://plain@SERVER", Fails),
+    ("PGSSLMODE=require postgres://postgres@SERVER?sslmode=disable", Plain),
+    ("postgres://postgres@/postgres?host=DIR&port=PORT&sslmode=require", Plain),
+    ("postgres://postgres@/postgres?hostaddr=127.0.0.1&port=PORT", Encrypted),
+    // Root certificates. The certificate of the server is only valid for `db.invalid`.
+    ("postgres://postgres@SERVER?sslmode=require&sslrootcert=DIR/server.crt", Encrypted),
+    ("postgres://postgres@SERVER?sslmode=require&sslrootcert=DIR/client.crt", Fails),
+    ("postgres://postgres@SERVER?sslmode=prefer&sslrootcert=DIR/client.crt", Plain),
+    ("PGSSLROOTCERT=DIR/client.crt postgres://postgres@SERVER?sslmode=require", Fails),
+    ("HOME=DIR/distrusting postgres://postgres@SERVER?sslmode=require", Fails),
+    ("postgres://postgres@SERVER?sslmode=verify-ca", Fails),
+    ("postgres://postgres@SERVER?sslmode=verify-ca&sslrootcert=DIR/server.crt", Encrypted),
+    ("postgres://postgres@SERVER?sslmode=verify-full&sslrootcert=DIR/server.crt", Fails),
+    ("postgres://postgres@SERVER?sslmode=verify-full&host=db.invalid&hostaddr=127.0.0.1", Fails),
+    ("HOME=DIR/home postgres://postgres@SERVER?sslmode=verify-full&host=db.invalid&hostaddr=127.0.0.1", Encrypted),
+    // Client certificates.
+    ("postgres://client@SERVER", Fails),
+    ("postgres://client@SERVER?sslcert=DIR/client.crt&sslkey=DIR/client.key", Encrypted),
+    ("HOME=DIR/home postgres://client@SERVER", Encrypted),
+    // Passwords and other variables.
+    ("postgres://app@SERVER", Fails),
+    ("PGPASSWORD=se:cret postgres://app@SERVER?channel_binding=require", Encrypted),
+    ("PGPASSWORD=se:cret postgres://app:wrong@SERVER", Fails),
+    ("HOME=DIR/home postgres://app@SERVER", Encrypted),
+    ("PGPASSFILE=DIR/home/.pgpass postgres://app@SERVER", Encrypted),
+    ("PGPASSFILE=DIR/public.pgpass postgres://app@SERVER", Fails),
+    ("PGHOST=127.0.0.1 PGPORT=PORT PGUSER=postgres postgres:///postgres", Encrypted),
+    ("PGDATABASE=missing postgres://postgres@127.0.0.1:PORT", Fails),
+    // Security that is unavailable.
+    ("PGCHANNELBINDING=require postgres://postgres@SERVER", Fails),
+    ("PGGSSENCMODE=require postgres://postgres@SERVER", Fails),
+    ("PGSERVICE=missing postgres://postgres@SERVER", Fails),
+];
+
+#[test]
+#[ignore = "slow"]
+fn the_node_connects_and_encrypts_whenever_psql_does() {
+    let server = start_server();
+    for (number, (input, expected)) in INPUTS.iter().enumerate() {
+        let outcomes = [with_psql(&server, input), with_node(&server, input, number)];
+        for (outcome, output) in outcomes {
+            assert_eq!(outcome, *expected, "{input}: {output:?}");
+        }
+    }
+}
+
+#[test]
+fn the_authorities_of_the_system_are_trusted_only_with_the_right_name() {
+    let server = start_server();
+    let url = "SSL_CERT_FILE=DIR/data/cert.pem postgres://postgres@SERVER?sslrootcert=system";
+    // The server returns to the certificate that it has started with.
+    server.set("ssl_key_file", "key.pem").unwrap();
+    server.set("ssl_cert_file", "cert.pem").unwrap();
+    let other_name = format!("{url}&host=db.invalid&hostaddr=127.0.0.1");
+    for (number, (input, expected)) in [(url, Encrypted), (&other_name, Fails)].iter().enumerate() {
+        let (outcome, output) = with_node(&server, input, number);
+        assert_eq!(outcome, *expected, "{input}: {output:?}");
+    }
+}
+
+fn with_psql(server: &Postgres, input: &str) -> (Outcome, CommandOutput) {
+    let mut psql = Postgres::psql().unwrap();
+    let url = expand(server, input, &mut psql);
+    let sql = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
+    outcome(psql.args(["--command", sql, &url]))
+}
+
+/// Looks at the connection of the node while it holds a lock.
+fn with_node(server: &Postgres, input: &str, number: usize) -> (Outcome, CommandOutput) {
+    let mut redlock = Command::new(env!("CARGO_BIN_EXE_redlock"));
+    let url = expand(server, input, redlock.env_clear());
+    let name = format!("node{number}");
+    let sql = format!(
+        "SELECT DISTINCT ssl FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) \
+         WHERE application_name = '{name}'"
+    );
+    let psql = Postgres::psql().unwrap();
+    redlock
+        .env("PGAPPNAME", &name)
+        .env("PGCONNECT_TIMEOUT", "60");
+    redlock.args(["run", &name, LONG_TIMEOUT, "--node", &url, "--"]);
+    redlock.args(["/usr/bin/env", "-i"]).arg(psql.get_program());
+    redlock.args(psql.get_args());
+    let (outcome, output) = outcome(redlock.args(["--command", &sql, &server.url()]));
+    assert!(!output.stderr.contains("cret"), "{output:?}");
+    (outcome, output)
+}
+
+fn outcome(command: &mut Command) -> (Outcome, CommandOutput) {
+    let output = CommandOutput::new(command.output().unwrap());
+    let outcome = match output.stdout.trim() {
+        "t" => Encrypted,
+        "f" => Plain,
+        _ => {
+            assert_ne!(output.code, Some(0), "{output:?}");
+            assert!(!output.stderr.contains("panicked"), "{output:?}");
+            Fails
+        }
+    };
+    (outcome, output)
+}
+
+/// Sets the variables of an input, and returns its URL.
+fn expand(server: &Postgres, input: &str, command: &mut Command) -> String {
+    let input = format!("HOME=DIR {input}")
+        .replace("SERVER", "127.0.0.1:PORT/postgres")
+        .replace(":PORT", &format!(":{}", server.port()))
+        .replace("=PORT", &format!("={}", server.port()))
+        .replace("DIR", server.folder().to_str().unwrap());
+    let (variables, url) = input.rsplit_once(' ').unwrap();
+    command.envs(variables.split(' ').filter_map(|pair| pair.split_once('=')));
+    url.to_owned()
+}
+
+/// Starts a server, and creates the roles and files that the inputs use.
+fn start_server() -> Postgres {
+    let server = PostgresOptions::new().tls().start().unwrap();
+    let folder = server.folder();
+    let script = r"
+        for pair in server:db.invalid client:client; do
+            openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 \
+                -subj /CN=${pair#*:} -addext subjectAltName=DNS:${pair#*:} \
+                -keyout ${pair%:*}.key -out ${pair%:*}.crt
+        done
+        chown --reference=data server.key server.crt
+        mkdir -p home/.postgresql distrusting/.postgresql
+        cp client.crt distrusting/.postgresql/root.crt
+        cp server.crt home/.postgresql/root.crt
+        cp client.crt home/.postgresql/postgresql.crt
+        cp -p client.key home/.postgresql/postgresql.key";
+    let mut shell = Command::new("sh");
+    let output = shell.args(["-ec", script]).current_dir(folder).output();
+    assert!(output.as_ref().unwrap().status.success(), "{output:?}");
+    for (name, mode) in [("home/.pgpass", 0o600), ("public.pgpass", 0o644)] {
+        let lines = "other:*:*:app:wrong\n127.0.0.1:*:postgres:app:se\\:cret\n";
+        fs::write(folder.join(name), lines).unwrap();
+        fs::set_permissions(folder.join(name), Permissions::from_mode(mode)).unwrap();
+    }
+
+    let roles = ["secure", "plain", "client", "app"]
+        .map(|role| format!("CREATE ROLE {role} LOGIN SUPERUSER PASSWORD 'se:cret';"));
+    server.sql(&roles.concat()).unwrap();
+    let access = "local all all trust\nhost all postgres all trust\nhostssl all secure all trust\n\
+                  hostnossl all plain all trust\nhostssl all client all cert\n\
+                  host all app all scram-sha-256\n";
+    fs::write(server.sql("SHOW hba_file").unwrap(), access).unwrap();
+    server.set("ssl_ca_file", "../client.crt").unwrap();
+    server.set("ssl_key_file", "../server.key").unwrap();
+    server.set("ssl_cert_file", "../server.crt").unwrap();
+    server
+}

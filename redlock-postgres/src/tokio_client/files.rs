@@ -1,0 +1,119 @@
+//! The files that libpq reads: certificates and passwords.
+
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+};
+
+use redlock_core::ConfigError;
+
+/// Where a certificate or a key in the PEM format comes from.
+#[derive(Clone)]
+pub(super) enum Pem {
+    Text(Vec<u8>),
+    File(PathBuf),
+}
+
+impl Pem {
+    /// Reads the value of a parameter. As in sqlx, it can be the PEM text itself.
+    pub(super) fn new(value: &str) -> Self {
+        match value.contains("-----BEGIN") {
+            true => Self::Text(value.into()),
+            false => Self::File(value.into()),
+        }
+    }
+
+    /// The file with this name in `~/.postgresql`, if it exists.
+    pub(super) fn default_file(name: &str) -> Option<Self> {
+        let path = user_file(&format!(".postgresql/{name}"), name)?;
+        path.exists().then_some(Self::File(path))
+    }
+
+    #[cfg_attr(not(feature = "tls"), expect(dead_code, reason = "only TLS needs it"))]
+    pub(super) fn read(&self, what: &str) -> Result<Vec<u8>, ConfigError> {
+        match self {
+            Self::Text(text) => Ok(text.clone()),
+            Self::File(path) => fs::read(path).map_err(|error| {
+                let path = path.display();
+                ConfigError::new(format!("the {what} {path} cannot be read: {error}"))
+            }),
+        }
+    }
+}
+
+/// Lines of the form `host:port:database:user:password`.
+#[derive(Clone, Default)]
+pub(super) struct PasswordFile(String);
+
+impl PasswordFile {
+    /// Reads this file, or else `~/.pgpass`. Like libpq, it ignores a file that is missing, or that
+    /// other users can access.
+    pub(super) fn read(path: Option<&str>) -> Self {
+        let path = path.map(PathBuf::from);
+        let path = path.or_else(|| user_file(".pgpass", "pgpass.conf"));
+        let path = path.filter(|path| is_private_file(path));
+        let bytes = path.and_then(|path| fs::read(path).ok());
+        Self(String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned())
+    }
+
+    /// The password in the first line that matches a host, port, database and user.
+    pub(super) fn find(&self, wanted: [&str; 4]) -> Option<String> {
+        let lines = self.0.lines().filter(|line| !line.starts_with('#'));
+        lines.map(fields).find_map(|fields| {
+            let mut pairs = fields.iter().zip(wanted);
+            let is_match = pairs.all(|(field, wanted)| field == "*" || field == wanted);
+            fields.into_iter().nth(4).filter(|_| is_match)
+        })
+    }
+}
+
+/// Splits a line at its colons. A backslash escapes the next character.
+fn fields(line: &str) -> Vec<String> {
+    let mut fields = Vec::new();
+    let mut field = String::new();
+    let mut characters = line.chars();
+    while let Some(character) = characters.next() {
+        match character {
+            ':' => fields.push(std::mem::take(&mut field)),
+            '\\' => field.push(characters.next().unwrap_or('\\')),
+            _ => field.push(character),
+        }
+    }
+    fields.push(field);
+    fields
+}
+
+fn user_file(on_unix: &str, on_windows: &str) -> Option<PathBuf> {
+    if cfg!(windows) {
+        let folder = PathBuf::from(env::var_os("APPDATA")?);
+        Some(folder.join("postgresql").join(on_windows))
+    } else {
+        Some(env::home_dir()?.join(on_unix))
+    }
+}
+
+fn is_private_file(path: &Path) -> bool {
+    let Ok(metadata) = path.metadata() else {
+        return false;
+    };
+    #[cfg(unix)]
+    if std::os::unix::fs::MetadataExt::mode(&metadata) & 0o077 != 0 {
+        return false;
+    }
+    metadata.is_file()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_matching_line_has_the_password() {
+        let lines =
+            "#h:*:*:*:comment\nh:1:db\nh:2:*:*:other\n\\:\\:1:*:*:u:a\\:b\\\\\r\n*:*:db:u:last";
+        let file = PasswordFile(lines.to_owned());
+        assert_eq!(file.find(["::1", "1", "db", "u"]).unwrap(), r"a:b\");
+        assert_eq!(file.find(["h", "1", "db", "u"]).unwrap(), "last");
+        assert_eq!(file.find(["#h", "1", "db", "v"]), None);
+    }
+}

@@ -1,0 +1,132 @@
+//! Splits the settings by host, so that each host can have its own timeout and password.
+
+use std::path::Path;
+
+use redlock_core::ConfigError;
+use tokio_postgres::{
+    Config,
+    config::{Host, TargetSessionAttrs},
+};
+
+use super::files::PasswordFile;
+
+/// One of the hosts of a node.
+pub(super) struct Endpoint {
+    /// The host and the port, for messages.
+    pub(super) address: String,
+    pub(super) config: Config,
+    pub(super) is_socket: bool,
+}
+
+impl Endpoint {
+    /// Returns at least one endpoint.
+    pub(super) fn all(config: &Config, passwords: &PasswordFile) -> Result<Vec<Self>, ConfigError> {
+        let hosts = config.get_hosts().len();
+        let addresses = config.get_hostaddrs().len();
+        let ports = config.get_ports().len();
+        let count = hosts.max(addresses);
+        let problem = if count == 0 {
+            "no host: add one"
+        } else if hosts != addresses && hosts.min(addresses) > 0 {
+            "different numbers of `host` and `hostaddr`: give one address for each host"
+        } else if ports > 1 && ports != count {
+            "different numbers of hosts and ports: give one port, or one for each host"
+        } else {
+            let mut shared = without_hosts(config);
+            // Several hosts are a primary and its standbys.
+            if count > 1 {
+                shared.target_session_attrs(TargetSessionAttrs::ReadWrite);
+            }
+            let endpoint = |index| Self::new(shared.clone(), config, index, passwords);
+            return Ok((0..count).map(endpoint).collect());
+        };
+        Err(ConfigError::new(format!(
+            "the PostgreSQL settings have {problem}"
+        )))
+    }
+
+    fn new(mut config: Config, all: &Config, index: usize, passwords: &PasswordFile) -> Self {
+        let ip_address = all.get_hostaddrs().get(index);
+        let name = match (all.get_hosts().get(index), ip_address) {
+            (Some(Host::Tcp(name)), _) if !name.is_empty() => name.clone(),
+            // TLS needs a name, even if it is not verified.
+            (_, Some(ip_address)) => ip_address.to_string(),
+            #[cfg(unix)]
+            (Some(Host::Unix(folder)), None) => folder.display().to_string(),
+            _ => default_host().to_owned(),
+        };
+        let ports = all.get_ports();
+        let port = *ports.get(index).or(ports.first()).unwrap_or(&5432);
+        config.host(&name).port(port);
+        if let Some(ip_address) = ip_address {
+            config.hostaddr(*ip_address);
+        }
+        if config.get_password().is_none()
+            && let Some(password) = find_password(passwords, &config, &name, port)
+        {
+            config.password(password);
+        }
+        Self {
+            address: match name.contains(':') {
+                true => format!("[{name}]:{port}"),
+                false => format!("{name}:{port}"),
+            },
+            is_socket: !matches!(config.get_hosts(), [Host::Tcp(_)]),
+            config,
+        }
+    }
+}
+
+fn find_password(file: &PasswordFile, config: &Config, host: &str, port: u16) -> Option<String> {
+    let host = if host == default_host() {
+        "localhost"
+    } else {
+        host
+    };
+    let user = config.get_user().map(str::to_owned);
+    let user = user.or_else(|| whoami::username().ok())?;
+    let database = config.get_dbname().unwrap_or(&user);
+    file.find([host, &port.to_string(), database, &user])
+}
+
+/// The host for a URL without one. libpq has it compiled in, and Linux distributions change it.
+fn default_host() -> &'static str {
+    const OF_DISTRIBUTIONS: &str = "/var/run/postgresql";
+    if !cfg!(unix) {
+        "localhost"
+    } else if Path::new(OF_DISTRIBUTIONS).is_dir() {
+        OF_DISTRIBUTIONS
+    } else {
+        "/tmp"
+    }
+}
+
+/// Copies the other settings, because a `Config` cannot remove a host. The TLS mode is set for each
+/// attempt.
+fn without_hosts(from: &Config) -> Config {
+    let mut config = Config::new();
+    config
+        .ssl_negotiation(from.get_ssl_negotiation())
+        .channel_binding(from.get_channel_binding())
+        .target_session_attrs(from.get_target_session_attrs())
+        .keepalives(from.get_keepalives())
+        .keepalives_idle(from.get_keepalives_idle());
+    macro_rules! copy {
+        ($($setter:ident: $value:expr,)*) => {
+            $(if let Some(value) = $value {
+                config.$setter(value);
+            })*
+        };
+    }
+    copy! {
+        user: from.get_user(),
+        password: from.get_password(),
+        dbname: from.get_dbname(),
+        options: from.get_options(),
+        application_name: from.get_application_name(),
+        tcp_user_timeout: from.get_tcp_user_timeout().copied(),
+        keepalives_interval: from.get_keepalives_interval(),
+        keepalives_retries: from.get_keepalives_retries(),
+    }
+    config
+}
