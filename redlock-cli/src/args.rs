@@ -30,7 +30,8 @@ pub(crate) struct Common {
     /// A cluster is one node: `redis-cluster://host:port?node=other:port`. So is the master that
     /// sentinels name: `redis-sentinel://host:port?sentinelServiceName=main&node=other:port`.
     ///
-    /// A PostgreSQL URL can have the parameters `sslmode=require` for TLS, `schema=NAME`,
+    /// A PostgreSQL URL and variables such as PGPASSWORD work as in psql. Add
+    /// `sslmode=verify-full` for TLS. The URL can also have the parameters `schema=NAME`,
     /// `table=NAME`, and `pgbouncer=true` behind a pooler.
     ///
     /// Other users of this machine can see the command line. A URL with a password belongs in
