@@ -170,9 +170,10 @@ impl Slot {
         self.nodes.rtt.record(time);
         let mut state = self.nodes.admission.state();
         state.answered += 1;
+        let others = state.running.saturating_sub(1);
         state
             .limit
-            .answered(self.concurrent, time, self.node_timeout);
+            .answered(self.concurrent, others, time, self.node_timeout);
         None
     }
 

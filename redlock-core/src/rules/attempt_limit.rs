@@ -7,7 +7,7 @@ use crate::types::nanos;
 /// A node answers in order, so a renewal waits behind all attempts that were sent before it. The
 /// limit keeps that wait near a *target*: twice the time of a single attempt, plus 25 ms.
 ///
-/// Each answer sets the limit anew. If `n` concurrent attempts took the time `t`, then
+/// Each answer corrects the limit. If `n` concurrent attempts took the time `t`, then
 /// `n × target / t` attempts take at most the target, because the time grows no faster than the
 /// load. So a slow disk gets few attempts. For a node that is only distant, the time does not grow
 /// at all, and the limit doubles with each round trip.
@@ -25,8 +25,14 @@ impl AttemptLimit {
     }
 
     /// A majority has voted after `time`. `concurrent` counts this attempt, and those that were
-    /// running when it started.
-    pub(crate) fn answered(&mut self, concurrent: usize, time: Duration, node_timeout: Duration) {
+    /// running when it started. `others` are still running now.
+    pub(crate) fn answered(
+        &mut self,
+        concurrent: usize,
+        others: usize,
+        time: Duration,
+        node_timeout: Duration,
+    ) {
         // If the nodes become slower, the limit falls until an attempt runs alone and measures that.
         if concurrent == 1 || time < self.unloaded {
             self.unloaded = time;
@@ -36,10 +42,13 @@ impl AttemptLimit {
         let work = nanos(target).saturating_mul(concurrent as u64);
         let fitting = work.checked_div(nanos(time)).unwrap_or(u64::MAX);
         let fitting = usize::try_from(fitting).unwrap_or(usize::MAX);
-        self.limit = if time <= target {
-            fitting.saturating_add(1).max(FIRST_LIMIT)
-        } else {
+        self.limit = if time > target {
             fitting.max(1)
+        } else if others > 0 {
+            // The first attempt of a burst says little about how many fit. The later ones will.
+            fitting.saturating_add(1).max(self.limit)
+        } else {
+            fitting.saturating_add(1).max(FIRST_LIMIT)
         };
     }
 
@@ -75,7 +84,7 @@ mod tests {
         std::array::from_fn(|_| {
             let concurrent = limit.get();
             let time = MS * millis(concurrent.try_into().unwrap());
-            limit.answered(concurrent, time, 1000 * MS);
+            limit.answered(concurrent, 0, time, 1000 * MS);
             limit.get()
         })
     }
@@ -83,7 +92,7 @@ mod tests {
     #[test]
     fn a_slow_node_gets_as_many_attempts_as_it_answers_within_the_target() {
         let mut limit = AttemptLimit::default();
-        limit.answered(1, 5 * MS, 1000 * MS);
+        limit.answered(1, 0, 5 * MS, 1000 * MS);
         assert_eq!(rounds(&mut limit, |n| 5 * n), [7, 8, 7, 8, 7, 8]);
     }
 
@@ -94,9 +103,21 @@ mod tests {
     }
 
     #[test]
+    fn only_the_last_answer_or_a_slow_one_lowers_the_limit() {
+        let mut limit = AttemptLimit::default();
+        limit.answered(100, 0, 5 * MS, 1000 * MS);
+        limit.answered(1, 99, 5 * MS, 1000 * MS);
+        assert_eq!(limit.get(), 701);
+        limit.answered(100, 99, 70 * MS, 1000 * MS);
+        assert_eq!(limit.get(), 50);
+        limit.answered(1, 0, 5 * MS, 1000 * MS);
+        assert_eq!(limit.get(), 8);
+    }
+
+    #[test]
     fn the_limit_recovers_after_the_network_has_become_slow() {
         let mut limit = AttemptLimit::default();
-        limit.answered(1, MS, 1000 * MS);
+        limit.answered(1, 0, MS, 1000 * MS);
         assert_eq!(rounds(&mut limit, |_| 100), [7, 1, 4, 10, 23, 52]);
     }
 }
