@@ -36,6 +36,8 @@ pub(crate) enum Source {
     /// These settings are checked when the node is created, because they can still change.
     #[cfg(feature = "tokio-postgres")]
     Server(Box<crate::tokio_client::ServerSettings>),
+    #[cfg(feature = "tokio-postgres")]
+    Invalid(ConfigError),
     Connector(SharedConnector),
 }
 
@@ -160,6 +162,8 @@ impl Source {
         match self {
             #[cfg(feature = "tokio-postgres")]
             Self::Server(settings) => Ok(Arc::new(settings.connector()?)),
+            #[cfg(feature = "tokio-postgres")]
+            Self::Invalid(error) => Err(error.clone()),
             Self::Connector(connector) => Ok(Arc::clone(connector)),
         }
     }

@@ -158,14 +158,14 @@ impl Worker {
             .await;
         let mut payloads = payloads.map_err(|error| error.not_sent(label))?;
         self.batcher.send(Message::echo(), |_| Some(())).await?;
-        if timeout(self.settings.response_timeout, payloads.next())
-            .await
-            .is_err()
-        {
-            *locked(&self.pooler_noticed_at) = Some(Instant::now());
-            return Err(behind_pooler(label));
+        match timeout(self.settings.response_timeout, payloads.next()).await {
+            Ok(Some(_)) => Ok(payloads),
+            Ok(None) => Err(has_ended().not_sent(label)),
+            Err(_) => {
+                *locked(&self.pooler_noticed_at) = Some(Instant::now());
+                Err(behind_pooler(label))
+            }
         }
-        Ok(payloads)
     }
 
     /// The next notification. After a long silence, it asks for one: the connection may have died
@@ -185,8 +185,8 @@ impl Worker {
 }
 
 fn behind_pooler(label: &str) -> NodeError {
-    let reason = "notifications do not arrive, probably because of a pooler: add `?pgbouncer=true` \
-                  to the URL, or pass a direct connection to `subscribe_with`";
+    let reason = "notifications do not arrive, probably because of a pooler: pass a direct connection \
+                  to `subscribe_with`, or poll with `?pgbouncer=true` or `without_notifications`";
     ClientError::new(FailureKind::Unsupported, reason).not_sent(label)
 }
 

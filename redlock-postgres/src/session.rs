@@ -163,8 +163,8 @@ impl Session {
 
     fn not_created(&self, reason: &str) -> ClientError {
         misconfigured(format!(
-            "the table {} or its routines are missing, and {reason}: {RUN_THE_SQL}, or add \
-             `?schema=NAME` to the URL to use a schema of this role",
+            "the table {} or its routines are missing, and {reason}: {RUN_THE_SQL}, or choose a \
+             schema of this role with {CHOOSE_A_SCHEMA}",
             self.table
         ))
     }
@@ -239,7 +239,7 @@ async fn handshake(
     if flag("has_table")? && !flag("has_format")? {
         return Err(misconfigured(format!(
             "the table {table} belongs to an incompatible version of redlocks, or to another \
-             program: update redlocks, or add `?schema=NAME` to the URL"
+             program: update redlocks, or choose another schema with {CHOOSE_A_SCHEMA}"
         )));
     }
     let routines = found["routines"].as_array().ok_or_else(invalid)?;
@@ -274,6 +274,8 @@ fn invalid() -> ClientError {
 
 const RUN_THE_SQL: &str = "have an administrator run the SQL that `redlock sql` prints";
 
+const CHOOSE_A_SCHEMA: &str = "`?schema=NAME` (for a pool: `PostgresConfig::schema`)";
+
 /// One timeout is no reason for a new connection, on which a release could overtake its acquire.
 const LONGEST_SILENCE: Duration = Duration::from_secs(3);
 
@@ -281,9 +283,10 @@ const LOCK_NOT_AVAILABLE: &str = "55P03";
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
 /// SQLSTATEs, or their beginnings.
-const NEED_A_NEW_CONNECTION: [&str; 6] = [
+const NEED_A_NEW_CONNECTION: [&str; 7] = [
     // The connection has failed, or the server is ending it.
-    "08", "57P",
+    "08", "57P", // A transaction of the client library has failed, or has timed out.
+    "25P",
     // The server is read-only. After a failover, the address may lead to the new primary.
     "25006",
     // The schema, the table or a routine was dropped. A new connection creates it again.

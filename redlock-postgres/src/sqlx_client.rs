@@ -7,9 +7,10 @@ use futures::{
     stream::{self, BoxStream},
 };
 use redlock_core::{FailureKind, async_trait};
+use tokio::time;
 
 use super::{
-    sqlx::{self, Executor, PgConnection, PgPool, Row, postgres::PgListener},
+    sqlx::{self, ConnectOptions, Executor, PgConnection, PgPool, Row, postgres::PgListener},
     statement,
 };
 use crate::{
@@ -53,10 +54,21 @@ impl Connector for SqlxConnector {
     }
 
     async fn connect(&self, timeout: Duration) -> Result<Box<dyn Connection>, ClientError> {
-        let connect = async { self.own_pool().acquire().await.map_err(of_connecting) };
-        Ok(Box::new(SqlxConnection(
-            within(timeout, connect).await?.detach(),
-        )))
+        if let Ok(connected) = time::timeout(timeout - timeout / 3, self.own_pool().acquire()).await
+        {
+            let connection = connected.map_err(of_connecting)?.detach();
+            return Ok(Box::new(SqlxConnection(connection)));
+        }
+        // A pool keeps trying after most errors, and does not report them.
+        let options = self.0.connect_options();
+        within(timeout / 3, async {
+            options.connect().await.map_err(of_connecting)
+        })
+        .await?;
+        Err(ClientError::new(
+            FailureKind::TimedOut,
+            "connecting is slow, or a hook of the pool fails",
+        ))
     }
 
     fn can_listen(&self) -> bool {

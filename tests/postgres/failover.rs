@@ -48,6 +48,23 @@ async fn a_standby_and_a_host_that_is_off_are_skipped() {
     wait_until("the node finds the new primary", answers).await;
 }
 
+/// This also happens when a program releases its last locks on a new runtime.
+#[tokio::test]
+async fn a_closed_connection_is_replaced_on_the_same_host() {
+    let first = Postgres::start().unwrap();
+    let mut second = Postgres::start().unwrap();
+    second.stop();
+    let config = both(&first, &second).connect_timeout(HOUR);
+    let node = PostgresNode::new(config.response_timeout(LONG)).unwrap();
+    node.inspect(&resource("r")).await.unwrap();
+    let end = "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE client_addr IS NOT NULL";
+    assert_eq!(first.sql(end).unwrap(), "t");
+    let answers = async || node.inspect(&resource("r")).await.is_ok();
+    timeout(LONG, wait_until("the node answers", answers))
+        .await
+        .unwrap();
+}
+
 #[tokio::test]
 #[ignore = "slow"]
 async fn each_host_has_its_own_timeout() {

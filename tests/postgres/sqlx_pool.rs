@@ -86,6 +86,30 @@ async fn the_node_uses_the_hooks_and_the_current_password_of_the_pool() {
     .await;
 }
 
+#[test]
+fn certificates_for_a_pool_are_an_error() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let _context = runtime.enter();
+    let config = PostgresConfig::from(pool("postgres://db")).root_certificates("pinned");
+    let error = PostgresNode::new(config).unwrap_err();
+    assert!(
+        error.to_string().contains("the pool's own settings"),
+        "{error}"
+    );
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_error_says_why_the_pool_cannot_connect() {
+    let mut server = Postgres::start().unwrap();
+    server.kill();
+    let error = open(&server.url())
+        .inspect(&resource("r"))
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("refused"), "{error}");
+}
+
 #[tokio::test]
 async fn no_client_runs_the_statement_of_another_behind_a_pooler() {
     let server = PostgresOptions::new()

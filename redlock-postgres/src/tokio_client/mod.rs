@@ -23,7 +23,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use redlock_core::{ConfigError, FailureKind, async_trait};
-use tokio::task::JoinHandle;
+use tokio::{task::JoinHandle, time::Instant};
 use tokio_postgres::{
     AsyncMessage, Client, Config, NoTls, SimpleQueryMessage, Socket, config::SslMode,
     error::SqlState, tls::MakeTlsConnect, types::Type,
@@ -40,11 +40,11 @@ use crate::client::{ClientError, Connection, Connector, within};
 pub(crate) struct Server {
     /// There is at least one.
     endpoints: Vec<Endpoint>,
-    /// The index of the endpoint that has accepted the latest connection.
-    working: AtomicUsize,
-    /// The index of the endpoint that the next connection for requests tries first.
-    next: AtomicUsize,
+    /// The index of the endpoint that the next connection tries first.
+    first: Arc<AtomicUsize>,
     mode: TlsMode,
+    /// Whether the user has named the authorities to trust.
+    has_roots: bool,
     #[cfg(feature = "tls")]
     tls: Option<tokio_postgres_rustls::MakeRustlsConnect>,
 }
@@ -55,6 +55,10 @@ struct TokioConnection {
     task: JoinHandle<()>,
     /// Whether the server has warned that it stopped waiting for a synchronous standby.
     is_not_replicated: Arc<AtomicBool>,
+    /// When the statement that has not been answered was sent.
+    waiting_since: Option<Instant>,
+    /// The index of its endpoint, and [`Server::first`].
+    endpoint: (usize, Arc<AtomicUsize>),
 }
 
 impl Server {
@@ -67,29 +71,31 @@ impl Server {
         };
         Ok(Self {
             endpoints,
-            working: AtomicUsize::new(0),
-            next: AtomicUsize::new(0),
+            first: Arc::default(),
+            has_roots: settings.roots.is_some(),
             mode: settings.mode,
             #[cfg(feature = "tls")]
             tls,
         })
     }
 
-    /// Tries each endpoint once, from the index `first` on. Each has its own timeout.
+    /// Tries each endpoint once. Each has its own timeout.
     async fn find_primary(
         &self,
-        first: usize,
         timeout: Duration,
-    ) -> Result<(usize, Login), ClientError> {
+        notified: impl FnMut(&str) + Send + 'static,
+    ) -> Result<TokioConnection, ClientError> {
+        let first = self.first.load(Ordering::Relaxed);
         let count = self.endpoints.len();
         let mut kind = FailureKind::Unreachable;
         let mut reasons = Vec::new();
         for index in (first..first + count).map(|index| index % count) {
             let endpoint = &self.endpoints[index];
-            let error = match within(timeout, self.log_in(endpoint)).await {
+            let error = match within(timeout, self.log_in(endpoint, timeout)).await {
                 Ok(login) => {
-                    self.working.store(index, Ordering::Relaxed);
-                    return Ok((index, login));
+                    self.first.store(index, Ordering::Relaxed);
+                    let endpoint = (index, Arc::clone(&self.first));
+                    return Ok(TokioConnection::new(login, endpoint, notified));
                 }
                 Err(error) if count == 1 => return Err(error),
                 Err(error) => error,
@@ -104,7 +110,10 @@ impl Server {
     }
 
     /// With `allow` and `prefer`, a host that rejects one kind of connection gets the other.
-    async fn log_in(&self, endpoint: &Endpoint) -> Result<Login, ClientError> {
+    async fn log_in(&self, endpoint: &Endpoint, timeout: Duration) -> Result<Login, ClientError> {
+        let mut config = endpoint.config.clone();
+        // This applies to each address of the host, so one that drops packets leaves time for another.
+        config.connect_timeout(timeout / 2);
         let (first, second) = match self.mode {
             _ if endpoint.is_socket || !self.has_tls() => (SslMode::Disable, None),
             TlsMode::Disable => (SslMode::Disable, None),
@@ -112,33 +121,44 @@ impl Server {
             TlsMode::Prefer => (SslMode::Prefer, Some(SslMode::Disable)),
             TlsMode::Require | TlsMode::VerifyCa | TlsMode::VerifyFull => (SslMode::Require, None),
         };
-        let error = match self.log_in_with(endpoint, first).await {
+        let error = match self.log_in_with(config.ssl_mode(first)).await {
             Ok(login) => return Ok(login),
             Err(error) => error,
         };
-        let Some(second) = second.filter(|_| may_depend_on_encryption(&error)) else {
+        let Some(second) = second.filter(|_| self.may_fall_back(&error)) else {
             return Err(of_connecting(&error));
         };
-        self.log_in_with(endpoint, second).await.map_err(|last| {
-            let last = of_connecting(&last);
-            let mut reasons = vec![describe(&error), last.to_string()];
-            reasons.dedup();
-            ClientError::new(last.kind(), reasons.join(", and then: "))
-        })
+        self.log_in_with(config.ssl_mode(second))
+            .await
+            .map_err(|last| {
+                let last = of_connecting(&last);
+                let mut reasons = vec![describe(&error), last.to_string()];
+                reasons.dedup();
+                ClientError::new(last.kind(), reasons.join(", and then: "))
+            })
     }
 
-    async fn log_in_with(
-        &self,
-        endpoint: &Endpoint,
-        mode: SslMode,
-    ) -> Result<Login, tokio_postgres::Error> {
-        let mut config = endpoint.config.clone();
-        config.ssl_mode(mode);
+    async fn log_in_with(&self, config: &Config) -> Result<Login, tokio_postgres::Error> {
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
-            return log_in(&config, tls.clone()).await;
+            return log_in(config, tls.clone()).await;
         }
-        log_in(&config, NoTls).await
+        log_in(config, NoTls).await
+    }
+
+    /// Whether the other kind of connection is tried after this error. A wrong password is not sent
+    /// again without encryption.
+    fn may_fall_back(&self, error: &tokio_postgres::Error) -> bool {
+        match error.as_db_error() {
+            // PgBouncer uses this code for all of its errors.
+            Some(error) if *error.code() == SqlState::PROTOCOL_VIOLATION => {
+                error.message().contains("SSL")
+            }
+            Some(error) => *error.code() == SqlState::INVALID_AUTHORIZATION_SPECIFICATION,
+            // Like libpq, `prefer` falls back if the certificate is not trusted. Without roots, the
+            // cause is a limit of rustls, and libpq would encrypt. Only the text shows the kind.
+            None => self.has_roots && error.to_string().contains("TLS handshake"),
+        }
     }
 
     const fn has_tls(&self) -> bool {
@@ -153,7 +173,11 @@ impl Server {
 impl TokioConnection {
     /// `notified` receives the payload of each notification, and is dropped when the connection
     /// ends.
-    fn new((client, mut messages): Login, mut notified: impl FnMut(&str) + Send + 'static) -> Self {
+    fn new(
+        (client, mut messages): Login,
+        endpoint: (usize, Arc<AtomicUsize>),
+        mut notified: impl FnMut(&str) + Send + 'static,
+    ) -> Self {
         let is_not_replicated = Arc::new(AtomicBool::new(false));
         let warned = Arc::clone(&is_not_replicated);
         let task = tokio::spawn(async move {
@@ -173,6 +197,8 @@ impl TokioConnection {
             client,
             task,
             is_not_replicated,
+            waiting_since: None,
+            endpoint,
         }
     }
 }
@@ -191,12 +217,7 @@ impl Connector for Server {
     }
 
     async fn connect(&self, timeout: Duration) -> Result<Box<dyn Connection>, ClientError> {
-        let first = self.next.load(Ordering::Relaxed);
-        let (index, login) = self.find_primary(first, timeout).await?;
-        // The node connects again only after it has given up this connection. If the host hangs,
-        // waiting for it once more could make a renewal late.
-        self.next.store(index + 1, Ordering::Relaxed);
-        Ok(Box::new(TokioConnection::new(login, |_| {})))
+        Ok(Box::new(self.find_primary(timeout, |_| {}).await?))
     }
 
     fn can_listen(&self) -> bool {
@@ -210,9 +231,7 @@ impl Connector for Server {
     ) -> Result<BoxStream<'static, String>, ClientError> {
         let (sender, payloads) = mpsc::unbounded();
         let notified = move |payload: &str| drop(sender.unbounded_send(payload.to_owned()));
-        let first = self.working.load(Ordering::Relaxed);
-        let (_, login) = self.find_primary(first, timeout).await?;
-        let mut connection = TokioConnection::new(login, notified);
+        let mut connection = self.find_primary(timeout, notified).await?;
         within(timeout, connection.script(&format!("LISTEN \"{channel}\""))).await?;
         // The stream owns the connection.
         let payloads = payloads.inspect(move |_| _ = &connection);
@@ -223,11 +242,13 @@ impl Connector for Server {
 #[async_trait]
 impl Connection for TokioConnection {
     async fn call(&mut self, sql: &str, parameter: &str) -> Result<String, ClientError> {
+        self.waiting_since = Some(Instant::now());
         // This takes one round trip, and prepares no named statement.
         let rows = self
             .client
             .query_typed(sql, &[(&parameter, Type::TEXT)])
             .await;
+        self.waiting_since = None;
         // The warning arrives before the end of the result.
         if self.is_not_replicated.swap(false, Ordering::SeqCst) {
             return Err(ClientError::not_replicated());
@@ -238,7 +259,9 @@ impl Connection for TokioConnection {
     }
 
     async fn script(&mut self, sql: &str) -> Result<Option<String>, ClientError> {
+        self.waiting_since = Some(Instant::now());
         let messages = self.client.simple_query(sql).await;
+        self.waiting_since = None;
         let messages = messages.map_err(|error| of_statement(&error))?;
         Ok(messages.iter().rev().find_map(|message| match message {
             SimpleQueryMessage::Row(row) => row.try_get(0).ok()?.map(str::to_owned),
@@ -259,6 +282,14 @@ impl Connection for TokioConnection {
 impl Drop for TokioConnection {
     fn drop(&mut self) {
         self.task.abort();
+        // If the host hangs, waiting for it once more could make a renewal late.
+        if self
+            .waiting_since
+            .is_some_and(|since| since.elapsed() >= HANGS_AFTER)
+        {
+            let (index, first) = &self.endpoint;
+            first.store(index + 1, Ordering::Relaxed);
+        }
     }
 }
 
@@ -275,20 +306,6 @@ where
     let (client, mut connection) = config.connect(tls).await?;
     let messages = stream::poll_fn(move |cx| connection.poll_message(cx));
     Ok((client, messages.boxed()))
-}
-
-/// Whether the handshake has failed, or `pg_hba.conf` or a pooler has rejected the connection. A
-/// wrong password is not sent again without encryption.
-fn may_depend_on_encryption(error: &tokio_postgres::Error) -> bool {
-    match error.code() {
-        Some(code) => [
-            SqlState::INVALID_AUTHORIZATION_SPECIFICATION,
-            SqlState::PROTOCOL_VIOLATION,
-        ]
-        .contains(code),
-        // `tokio-postgres` shows the kind of an error only in its text.
-        None => error.to_string().contains("TLS handshake"),
-    }
 }
 
 fn of_connecting(error: &tokio_postgres::Error) -> ClientError {
@@ -332,3 +349,6 @@ fn is_network_error(error: &tokio_postgres::Error) -> bool {
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     iter::successors(Some(error), |&error| error.source())
 }
+
+/// A connection that is given up after such a silence makes the next one try another host first.
+const HANGS_AFTER: Duration = Duration::from_millis(500);

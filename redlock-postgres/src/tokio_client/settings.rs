@@ -50,26 +50,28 @@ impl PostgresConfig {
     }
 
     /// Verifies the server with these certificates in the PEM format, instead of `sslrootcert`. The
-    /// `sslmode` must be `require` or stricter. A pool uses its own TLS settings instead.
-    pub fn root_certificates(mut self, pem: impl Into<Vec<u8>>) -> Self {
-        if let Source::Server(server) = &mut self.source {
-            server.tls.roots = Some(Pem::Text(pem.into()));
-            server.needs_tls = true;
-        }
-        self
+    /// `sslmode` must be `require` or stricter. A pool has its own TLS settings, so with one, this
+    /// makes [`PostgresNode::new`](crate::PostgresNode::new) fail.
+    pub fn root_certificates(self, pem: impl Into<Vec<u8>>) -> Self {
+        self.with_certificates(|tls| tls.roots = Some(Pem::Text(pem.into())))
     }
 
     /// Shows this certificate to the server. It and its private key are in the PEM format. The
     /// `sslmode` must be `require` or stricter.
-    pub fn client_certificate(
-        mut self,
-        chain: impl Into<Vec<u8>>,
-        key: impl Into<Vec<u8>>,
-    ) -> Self {
+    pub fn client_certificate(self, chain: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
+        self.with_certificates(|tls| {
+            tls.certificate = Some(Pem::Text(chain.into()));
+            tls.key = Some(Pem::Text(key.into()));
+        })
+    }
+
+    fn with_certificates(mut self, set: impl FnOnce(&mut TlsSettings)) -> Self {
         if let Source::Server(server) = &mut self.source {
-            server.tls.certificate = Some(Pem::Text(chain.into()));
-            server.tls.key = Some(Pem::Text(key.into()));
+            set(&mut server.tls);
             server.needs_tls = true;
+        } else {
+            let problem = "certificates were given for a pool: set them in the pool's own settings";
+            self.source = Source::Invalid(ConfigError::new(problem));
         }
         self
     }
