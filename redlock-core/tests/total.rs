@@ -248,7 +248,8 @@ impl Lock {
                 {
                     let missing = extension.responses().refused();
                     prop_assert!(held.is_valid(now), "restored without a lock");
-                    prop_assert!(restore.ttl <= timing.key_ttl(*ttl));
+                    let longest = timing.key_ttl(*ttl).get().max(held.remaining(now));
+                    prop_assert!(restore.ttl.get() <= longest);
                     prop_assert!(restore.nodes.difference(missing).is_empty());
                     prop_assert!(restore.nodes.difference(held.pending()).is_empty());
                     prop_assert_eq!(held.restore_key(extension, now), None);

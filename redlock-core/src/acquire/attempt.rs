@@ -11,8 +11,8 @@ use crate::{
     node::{NodeError, Operation},
     outcome::{Action, Error, Report},
     rules::{
-        Attempt, AttemptProgress, BlockedBy, CleanupPlan, HeldLock, LateResponse, NodeSet,
-        Responses, RoundOutcome,
+        Attempt, AttemptProgress, BlockedBy, CleanupPlan, HeldLock, HiddenHolder, LateResponse,
+        NodeSet, Responses, RoundOutcome,
     },
     types::{Moment, NodeResponse},
 };
@@ -27,8 +27,8 @@ pub(crate) struct AttemptOptions<'a> {
     /// meanwhile. The time for those nodes doubles with each split vote, because they may be slow
     /// and needed.
     pub(super) split_votes: Option<u32>,
-    /// The responses to the previous attempt, which can reveal a holder.
-    pub(super) previous: Option<&'a Responses>,
+    /// What the earlier attempts of a waiter have seen.
+    pub(super) hidden_holder: Option<&'a HiddenHolder>,
     /// When the caller gives up.
     pub(super) deadline: Option<Moment>,
 }
@@ -51,7 +51,7 @@ pub(super) async fn attempt(
     let AttemptOptions {
         place,
         mut split_votes,
-        previous,
+        hidden_holder,
         deadline,
     } = options;
     let nodes = &locks.nodes;
@@ -95,7 +95,7 @@ pub(super) async fn attempt(
         spec,
         lock,
         place,
-        previous,
+        hidden_holder,
         rules,
         calls,
         errors: Vec::new(),
@@ -182,7 +182,7 @@ struct RunningAttempt<'a> {
     spec: &'a LockSpec,
     lock: Arc<LockId>,
     place: Option<Arc<Place>>,
-    previous: Option<&'a Responses>,
+    hidden_holder: Option<&'a HiddenHolder>,
     rules: Attempt,
     calls: Fanout,
     errors: Vec<(usize, NodeError)>,
@@ -211,6 +211,12 @@ impl RunningAttempt<'_> {
         self.rules.answered(node, response, now)
     }
 
+    fn blocked_by(&self) -> BlockedBy {
+        let responses = self.rules.responses();
+        let hidden = self.hidden_holder.and_then(|hidden| hidden.find(responses));
+        hidden.map_or(BlockedBy::of(responses), BlockedBy::Holder)
+    }
+
     /// Whether a majority has voted, but too few nodes have granted the lock.
     fn is_split(&self) -> bool {
         let responses = self.rules.responses();
@@ -235,7 +241,7 @@ impl RunningAttempt<'_> {
         let soon = now.after(self.nodes.rtt.round_trip().saturating_mul(4));
         let mut timer = self.nodes.timer(soon).fuse();
         while BlockedBy::could_still_change(self.rules.responses())
-            && BlockedBy::after(self.previous, self.rules.responses()) == BlockedBy::SplitVote
+            && self.blocked_by() == BlockedBy::SplitVote
         {
             let answer = select_biased! {
                 answer = self.calls.next().fuse() => answer,
@@ -397,7 +403,7 @@ impl RunningAttempt<'_> {
     /// holder lacks would otherwise wake itself without end. In all other cases, waiters may have
     /// taken this attempt for the holder.
     fn cleanup_release(&self) -> Operation {
-        let notify = match BlockedBy::after(self.previous, self.rules.responses()) {
+        let notify = match self.blocked_by() {
             BlockedBy::Holder(_) | BlockedBy::UnknownHolder => false,
             BlockedBy::SplitVote | BlockedBy::Outage => true,
         };

@@ -15,7 +15,7 @@ use crate::{
     held::{Guard, HeldLocks},
     node::Capability,
     outcome::{Error, Report},
-    rules::{AttemptSchedule, BlockedBy, Responses, WaitContext, WaitPlan},
+    rules::{AttemptSchedule, BlockedBy, HiddenHolder, WaitContext, WaitPlan},
     runtime::locked,
     types::{Fingerprint, Moment, Ticket},
 };
@@ -36,8 +36,8 @@ pub(crate) struct Contest<'a> {
     subscriptions: Option<Subscriptions>,
     /// The number of consecutive attempts with a split vote.
     split_votes: u32,
-    /// The responses to the last attempt that was refused.
-    previous: Option<Box<Responses>>,
+    /// `None` until an attempt has been refused.
+    hidden_holder: Option<Box<HiddenHolder>>,
 }
 
 impl<'a> Contest<'a> {
@@ -57,7 +57,7 @@ impl<'a> Contest<'a> {
             poll_at: Moment::ORIGIN,
             subscriptions: None,
             split_votes: 0,
-            previous: None,
+            hidden_holder: None,
         }
     }
 
@@ -68,7 +68,7 @@ impl<'a> Contest<'a> {
             let options = AttemptOptions {
                 place: self.place(),
                 split_votes: Some(self.split_votes),
-                previous: self.previous.as_deref(),
+                hidden_holder: self.hidden_holder.as_deref(),
                 deadline: self.deadline,
             };
             let error = match attempt(self.locks, self.spec, options).await {
@@ -118,7 +118,16 @@ impl<'a> Contest<'a> {
             nodes.runtime.sleep_until(self.poll_at).await;
             return;
         };
-        let hidden_holder = self.record_refusal(report.responses());
+        let hidden_holder = self
+            .hidden_holder
+            .get_or_insert_default()
+            .record(report.responses());
+        let is_split = BlockedBy::of(report.responses()) == BlockedBy::SplitVote;
+        self.split_votes = if is_split && hidden_holder.is_none() {
+            self.split_votes.saturating_add(1)
+        } else {
+            0
+        };
         if !self.subscribe().await {
             self.listen(report, hidden_holder).await;
         }
@@ -126,24 +135,6 @@ impl<'a> Contest<'a> {
             subscriptions.discard();
         }
         self.take_ticket(report.last_ticket);
-    }
-
-    /// Counts split votes. Returns the holder if failed nodes make it look like one.
-    fn record_refusal(&mut self, responses: &Responses) -> Option<Fingerprint> {
-        let blocked_by = BlockedBy::after(self.previous.as_deref(), responses);
-        self.split_votes = if blocked_by == BlockedBy::SplitVote {
-            self.split_votes.saturating_add(1)
-        } else {
-            0
-        };
-        let hidden_holder = blocked_by
-            .holder()
-            .filter(|_| blocked_by != BlockedBy::of(responses));
-        let previous = self.previous.insert(Box::new(responses.clone()));
-        if hidden_holder.is_some() {
-            previous.time_out();
-        }
-        hidden_holder
     }
 
     /// Subscribes after the first refusal. Returns whether to try again at once, because the lock
@@ -195,12 +186,9 @@ impl<'a> Contest<'a> {
                 event = subscriptions.next().fuse() => event,
                 () = nodes.timer(plan.due()).fuse() => return,
             };
-            // The node that has returned may show that the key was only left behind.
-            let has_returned =
-                matches!(event, SubscriptionEvent::Connected) && hidden_holder.is_some();
             if let SubscriptionEvent::Notification(notification) = event {
                 plan.notified(node, notification, nodes.now());
-            } else if has_returned || (subscriptions.are_sufficient() && !was_subscribed) {
+            } else if subscriptions.are_sufficient() && !was_subscribed {
                 plan.resubscribed(nodes.now());
             }
         }

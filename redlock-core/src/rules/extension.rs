@@ -46,7 +46,7 @@ pub enum ExtensionStep {
 pub struct KeyRestore {
     /// The nodes that must acquire the lock again.
     pub nodes: NodeSet,
-    /// The TTL of the restored key. It expires together with the keys on the other nodes.
+    /// The TTL of the restored key. It does not outlast the keys on the other nodes.
     pub ttl: Ttl,
 }
 
@@ -186,6 +186,8 @@ impl HeldLock {
         extension.handled = extension.handled.union(missing);
         let key_ttl = self.timing.key_ttl(extension.ttl).get();
         let remaining = key_ttl.saturating_sub(now.since(extension.started));
+        // After a short extension, the key must still be there for the next renewal.
+        let remaining = remaining.max(self.remaining(now));
         // A key with less than the shortest TTL left is not worth restoring.
         let ttl = Ttl::new(remaining).ok()?;
         let nodes = missing.difference(self.nodes.pending);

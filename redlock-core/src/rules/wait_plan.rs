@@ -37,7 +37,7 @@ pub struct WaitContext {
     pub subscribed: bool,
     /// The waiter's ticket, if it is in the queue.
     pub ticket: Option<Ticket>,
-    /// The holder, if only an [earlier attempt](BlockedBy::after) has helped to identify it.
+    /// The holder, if only its renewal has revealed it.
     pub holder: Option<Fingerprint>,
     /// The number of consecutive attempts with a split vote, including the last one.
     pub split_votes: u32,
@@ -174,29 +174,6 @@ impl BlockedBy {
             None if responses.failed().len() < quorum.blocking_minority() => Self::SplitVote,
             None => Self::Outage,
         }
-    }
-
-    /// Like [`of`](Self::of), but also finds a holder whose majority includes failed nodes.
-    ///
-    /// In one attempt, that looks like a split vote. But only the token of a holder is still there
-    /// in the next attempt. Waiters must then stop competing, or their keys and reservations would
-    /// occupy the free nodes, on which the holder has to restore its key.
-    #[must_use]
-    pub fn after(previous: Option<&Responses>, responses: &Responses) -> Self {
-        let blocked_by = Self::of(responses);
-        let (Self::SplitVote, Some(previous)) = (blocked_by, previous) else {
-            return blocked_by;
-        };
-        // An attempt that ends early does not wait for a hanging node to fail again.
-        let still_silent = responses.pending().intersection(previous.failed());
-        let failed = responses.failed().union(still_silent).len();
-        let majority = responses.quorum().majority();
-        let is_holder = |holder: &Fingerprint| {
-            votes(previous, *holder) > 0
-                && votes(responses, *holder).saturating_add(failed) >= majority
-        };
-        let holder = holders(responses).flatten().find(is_holder);
-        holder.map_or(blocked_by, Self::Holder)
     }
 
     /// Whether the missing responses could turn a split vote into a [`Holder`](Self::Holder).

@@ -41,19 +41,6 @@ fn turn_of(number: u64) -> Notification {
 }
 
 #[test]
-fn a_token_that_stays_beside_a_failed_node_is_a_holder() {
-    let after =
-        |previous: &[_], of: &[_]| BlockedBy::after(Some(&responses(previous)), &responses(of));
-    let with_a = [FAILED, held_by(A, 9), GRANTED];
-    let with_b = [FAILED, held_by(B, 9), GRANTED];
-    assert_eq!(after(&with_a, &with_a), BlockedBy::Holder(A));
-    assert_eq!(after(&with_b, &with_a), BlockedBy::SplitVote);
-    // The first node may only be slow, and then grant the lock.
-    let slow = [NodeResponse::Pending, held_by(A, 9), GRANTED];
-    assert_eq!(after(&slow, &slow), BlockedBy::SplitVote);
-}
-
-#[test]
 fn the_responses_show_what_blocked_an_attempt() {
     const PENDING: NodeResponse = NodeResponse::Pending;
     let a = held_by(A, 9);
