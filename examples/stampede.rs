@@ -128,13 +128,17 @@ fn in_memory() -> Result<Vec<Client>, Box<dyn Error>> {
 }
 
 fn on_servers(urls: &[String]) -> Result<Vec<Client>, Box<dyn Error>> {
-    use redlocks::redis_rs::RedisCache;
+    use redlocks::redis_rs::{RedisCache, RedisNode};
 
+    // Fifty clients take turns in one process, so an answer can wait longer than usual to be read.
+    let timeout = Duration::from_secs(3);
+    let open = |url: &String| RedisNode::open(url).map(|node| node.response_timeout(timeout));
     let client = |_| {
-        let cache = Arc::new(RedisCache::open(&urls[0])?);
+        let nodes = urls.iter().map(open).collect::<Result<Vec<_>, _>>()?;
+        let builder = Redlock::builder().nodes(nodes).node_timeout(timeout);
         Ok(Client {
-            redlock: redlocks::open(urls)?,
-            cache,
+            redlock: builder.build()?,
+            cache: Arc::new(RedisCache::on(open(&urls[0])?)),
         })
     };
     (0..CLIENTS).map(client).collect()
