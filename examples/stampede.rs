@@ -68,7 +68,18 @@ async fn main() -> Result<(), Box<dyn Error>> {
     sleep(Duration::from_millis(10)).await;
     println!("a stale value: one client first, and then {CLIENTS}:");
     let mut started = computations.subscribe();
-    let (first, ()) = tokio::try_join!(clients[0].rates(&key, &computations), async {
+    // A client that finds the lock taken gets the stale value, and the lock may still be reserved
+    // for a waiter of the first round.
+    let refresh = async {
+        loop {
+            let found = clients[0].rates(&key, &computations).await?;
+            if !matches!(found.source(), ValueSource::Stale) {
+                return Ok(found);
+            }
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let (first, ()) = tokio::try_join!(refresh, async {
         started.changed().await?;
         get_all().await
     })?;
