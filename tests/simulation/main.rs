@@ -242,7 +242,7 @@ fn writers_are_alone() {
 #[ignore = "slow"]
 fn writers_are_alone_in_many_seeds() {
     check_permits(
-        seed_count(1_000, 100_000),
+        seed_count(2_000, 100_000),
         ("writers", permits::run_rw_lock),
     );
 }
