@@ -7,7 +7,7 @@
 
 use std::{error::Error, sync::Arc, time::Duration};
 
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use redlocks::testkit::{MemoryCache, MemoryNode};
 use redlocks::{
     Redlock,
@@ -36,6 +36,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
     let computations = watch::Sender::new(0);
 
+    let settle = || join_all(clients.iter().map(|client| client.redlock.settled()));
     let get_all = async || {
         let start = Instant::now();
         let all = clients
@@ -62,21 +63,20 @@ async fn main() -> Result<(), Box<dyn Error>> {
     get_all().await?;
     println!("    computations: {}", *computations.borrow());
 
+    // The waiters of the first round leave the queue in the background. Until then, the lock is not
+    // free.
+    settle().await;
     // Make the value stale, instead of waiting for that.
     let lifetime = CacheLifetime::new(Duration::from_millis(1), STALE)?;
     clients[0].cache.write(&key, b"old rates", lifetime).await?;
     sleep(Duration::from_millis(10)).await;
     println!("a stale value: one client first, and then {CLIENTS}:");
     let mut started = computations.subscribe();
-    // A client that finds the lock taken gets the stale value, and the lock may still be reserved
-    // for a waiter of the first round.
     let refresh = async {
-        loop {
-            let found = clients[0].rates(&key, &computations).await?;
-            if !matches!(found.source(), ValueSource::Stale) {
-                return Ok(found);
-            }
-            sleep(Duration::from_millis(10)).await;
+        let found = clients[0].rates(&key, &computations).await?;
+        match found.source() {
+            ValueSource::Stale => Err("another client has the lock".into()),
+            _ => Ok(found),
         }
     };
     let (first, ()) = tokio::try_join!(refresh, async {
@@ -85,9 +85,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     })?;
     println!("    the first client got: {}", first.value());
     println!("    computations: {}", *computations.borrow());
-    for client in &clients {
-        client.redlock.settled().await;
-    }
+    settle().await;
     Ok(())
 }
 
