@@ -8,7 +8,7 @@ use std::{
     time::Instant,
 };
 
-use redlocks_tests::postgres::Postgres;
+use redlocks_tests::postgres::{PgBouncer, Postgres};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::LONG;
@@ -16,22 +16,31 @@ use crate::support::LONG;
 #[test]
 #[ignore = "slow"]
 fn with_the_statement_no_update_is_lost() {
-    assert_eq!(lost_updates("fenced"), 0);
+    let server = Postgres::start().unwrap();
+    assert_eq!(lost_updates("fenced", &server.url(), server), 0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn no_update_is_lost_through_pgbouncer() {
+    let server = Postgres::start().unwrap();
+    let pooler = PgBouncer::start(&server).unwrap();
+    assert_eq!(lost_updates("fenced", &pooler.url(), server), 0);
 }
 
 #[test]
 #[ignore = "slow"]
 fn without_the_statement_each_frozen_holder_loses_an_update() {
-    assert!(lost_updates("unfenced") >= ROUNDS);
+    let server = Postgres::start().unwrap();
+    assert!(lost_updates("unfenced", &server.url(), server) >= ROUNDS);
 }
 
 const ROUNDS: u32 = 3;
 
-fn lost_updates(mode: &str) -> u32 {
-    let mut server = Postgres::start().unwrap();
+fn lost_updates(mode: &str, url: &str, mut server: Postgres) -> u32 {
     let table = "CREATE TABLE counter AS SELECT 0 AS value, 0 AS increments";
     server.sql(table).unwrap();
-    let mut fleet = Fleet::start(mode, &server.url());
+    let mut fleet = Fleet::start(mode, url);
     for _ in 0..ROUNDS {
         // A holder is in its transaction, and the others wait for the lock.
         let holder = fleet.run_until(|_, step| step == "read").0;

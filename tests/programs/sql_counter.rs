@@ -6,7 +6,7 @@
 use std::{env, error::Error, time::Duration};
 
 use redlocks::{Guard, Redlock, postgres::PostgresNode};
-use tokio_postgres::NoTls;
+use tokio_postgres::{NoTls, types::Type};
 
 #[tokio::main(worker_threads = 1)]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -29,6 +29,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
 }
 
+/// Uses no named statements, because the URL can lead to a pooler.
 async fn increment(
     url: &str,
     fence_sql: Option<&str>,
@@ -40,17 +41,21 @@ async fn increment(
     if let Some(sql) = fence_sql {
         let name = guard.resource().as_str().as_bytes();
         let token = guard.token().as_bytes();
-        let row = transaction.query_opt(sql, &[&name, &token]).await?;
-        if row.is_none() {
+        let rows = transaction
+            .query_typed(sql, &[(&name, Type::BYTEA), (&token, Type::BYTEA)])
+            .await?;
+        if rows.is_empty() {
             return Ok("rejected");
         }
     }
-    let row = transaction.query_one("SELECT value FROM counter", &[]);
+    let row = transaction.query_typed_one("SELECT value FROM counter", &[]);
     let value: i32 = row.await?.try_get(0)?;
     pause_after("read");
     // The server counts the increments itself, because the answer to a commit can be lost.
     let sql = "UPDATE counter SET value = $1, increments = increments + 1";
-    transaction.execute(sql, &[&(value + 1)]).await?;
+    transaction
+        .query_typed(sql, &[(&(value + 1), Type::INT4)])
+        .await?;
     transaction.commit().await?;
     Ok("committed")
 }
