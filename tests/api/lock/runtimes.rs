@@ -212,6 +212,14 @@ struct VirtualExit {
     has_ended: mpsc::Sender<bool>,
 }
 
+impl VirtualExit {
+    fn new() -> (Self, mpsc::Receiver<bool>) {
+        let (has_ended, ended) = mpsc::channel();
+        let runtime = TokioRuntime::new();
+        (Self { runtime, has_ended }, ended)
+    }
+}
+
 impl Runtime for VirtualExit {
     fn now(&self) -> Moment {
         self.runtime.now()
@@ -236,13 +244,9 @@ impl Runtime for VirtualExit {
 
 #[test]
 fn the_last_release_does_not_wait_forever_for_a_majority() {
-    let (has_ended, ended) = mpsc::channel();
+    let (exit, ended) = VirtualExit::new();
     let nodes = MemoryNode::cluster(3);
     let tokio = paused_runtime();
-    let exit = VirtualExit {
-        runtime: TokioRuntime::new(),
-        has_ended,
-    };
     let redlock = Redlock::builder()
         .nodes(nodes.clone())
         .runtime(exit)
@@ -261,13 +265,9 @@ fn the_last_release_does_not_wait_forever_for_a_majority() {
 #[test]
 fn the_last_release_waits_100_ms_for_slow_nodes() {
     for (delay, keys) in [(95 * MS, 0), (105 * MS, 1)] {
-        let (has_ended, ended) = mpsc::channel();
+        let (exit, ended) = VirtualExit::new();
         let nodes = MemoryNode::cluster(3);
         let tokio = paused_runtime();
-        let exit = VirtualExit {
-            runtime: TokioRuntime::new(),
-            has_ended,
-        };
         let slow = CustomNode::new("slow", nodes[2].clone(), move |kind, answer| match kind {
             RequestKind::Release => tokio::time::sleep(delay).then(|()| answer).boxed(),
             _ => answer,

@@ -1,7 +1,7 @@
 //! Programs that exit while they hold a lock.
 
 use std::{
-    process::Command,
+    process::{Command, Output},
     time::{Duration, Instant},
 };
 
@@ -9,20 +9,22 @@ use redlocks_tests::server::Servers;
 
 use super::support::count_keys;
 
-/// Runs a program that exits while it holds a lock, and checks that a majority is released.
+/// Runs a program that exits while it holds a lock.
+fn hold_and_exit(how: &str, servers: &Servers) -> Output {
+    let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
+    let output = program.arg(how).args(servers.urls()).output().unwrap();
+    assert_eq!(output.stdout, b"locked\n", "{output:?}");
+    output
+}
+
+/// Checks that the program releases the lock on a majority.
 ///
 /// The other servers get only 100 ms, which `tests/api/lock/runtimes.rs` checks in virtual time.
 fn assert_released(how: &str, servers: &Servers) {
     servers
         .iter()
         .for_each(|server| server.cmd::<()>(&["FLUSHALL"]).unwrap());
-    let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
-    let output = program.arg(how).args(servers.urls()).output().unwrap();
-    assert_eq!(
-        String::from_utf8_lossy(&output.stdout),
-        "locked\n",
-        "{output:?}"
-    );
+    hold_and_exit(how, servers);
     let left = count_keys(servers);
     assert!(
         left <= servers.len() as u64 / 2,
@@ -67,13 +69,7 @@ fn a_program_with_a_borrowed_connection_exits_promptly() {
     for how in ["borrowed-redis", "borrowed-fred"] {
         let servers = Servers::start(1).unwrap();
         let start = Instant::now();
-        let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
-        let output = program.arg(how).args(servers.urls()).output().unwrap();
-        assert_eq!(
-            String::from_utf8_lossy(&output.stdout),
-            "locked\n",
-            "{output:?}"
-        );
+        let output = hold_and_exit(how, &servers);
         assert!(
             output.status.success() && output.stderr.is_empty(),
             "{output:?}"
@@ -91,15 +87,7 @@ fn a_program_with_a_borrowed_connection_exits_promptly() {
 #[test]
 fn process_exit_leaves_the_lock_until_its_ttl_has_passed() {
     let servers = Servers::start(1).unwrap();
-    let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
-    assert!(
-        program
-            .arg("exit")
-            .args(servers.urls())
-            .status()
-            .unwrap()
-            .success()
-    );
+    assert!(hold_and_exit("exit", &servers).status.success());
     assert_eq!(count_keys(&servers), 1);
     let left: i64 = servers[0].cmd(&["PTTL", "job"]).unwrap();
     assert!((1..=10_000).contains(&left), "{left}");
@@ -110,15 +98,7 @@ fn a_hanging_server_does_not_prevent_the_release_on_the_others() {
     let servers = Servers::start(3).unwrap();
     servers[2].stop();
     for _ in 0..3 {
-        let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"));
-        assert!(
-            program
-                .arg("return")
-                .args(servers.urls())
-                .status()
-                .unwrap()
-                .success()
-        );
+        assert!(hold_and_exit("return", &servers).status.success());
         assert_eq!(count_keys(&servers[..2]), 0);
     }
     servers[2].cont();
