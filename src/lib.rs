@@ -40,7 +40,7 @@
 //! | `tokio` (default) | timers and background tasks on tokio |
 //! | `blocking` | [`blocking`]: locks for code that is not async |
 //! | `memory` | `memory::builder`: locks within one process, for programs without a server |
-//! | `tls-ring`, `tls-aws-lc` | `rediss://` and `sslmode=require`, with rustls and this crypto provider. Choose the one that your program already uses |
+//! | `tls-ring`, `tls-aws-lc` | TLS for Redis and PostgreSQL, with rustls and this crypto provider. Choose the one that your program already uses |
 //! | `tls` | the same without a provider, for programs that install their own. Not enough for `fred` |
 //! | `deadpool` | `RedisNode::new` accepts a `deadpool-redis` pool |
 //! | `fred` | nodes that use the `fred` client: `fred::FredNode` |

@@ -144,7 +144,7 @@ impl Worker {
             () = pin!(accept(&subscribers, &mut calls).fuse()) => {}
             () = pin!(keep_watching(&subscribers, &self.batcher).fuse()) => {}
         }
-        // A waiter whose stream ends must find that this task has ended too.
+        // Close before the streams end, so that a waiter that subscribes again starts a new task.
         calls.close();
     }
 
@@ -168,8 +168,8 @@ impl Worker {
         }
     }
 
-    /// The next notification. After a long silence, it asks for one: the connection may have died
-    /// unnoticed, or lead to a former primary.
+    /// Returns the next notification. After a long silence, it sends one as a test: the connection
+    /// may have died unnoticed, or lead to a former primary.
     async fn next(&self, payloads: &mut BoxStream<'static, String>) -> Option<String> {
         if let Ok(payload) = timeout(LONGEST_SILENCE, payloads.next()).await {
             return payload;

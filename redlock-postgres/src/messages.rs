@@ -21,7 +21,7 @@ pub(crate) enum Kind {
     Renewal,
     /// Acquires and fences. Their commit waits for the disk, so it must not block `NOTIFY`.
     Grant,
-    /// All that may notify, or needs no durable commit.
+    /// Releases, resets, and the requests of waiters. Only these can send `NOTIFY`.
     Release,
     Read,
 }

@@ -283,9 +283,11 @@ const LOCK_NOT_AVAILABLE: &str = "55P03";
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
 /// SQLSTATEs, or their beginnings.
+#[rustfmt::skip]
 const NEED_A_NEW_CONNECTION: [&str; 7] = [
     // The connection has failed, or the server is ending it.
-    "08", "57P", // A transaction of the client library has failed, or has timed out.
+    "08", "57P",
+    // A transaction of the client library has failed, or has timed out.
     "25P",
     // The server is read-only. After a failover, the address may lead to the new primary.
     "25006",

@@ -52,7 +52,7 @@ pub(crate) struct Slot {
     errors: Vec<(usize, NodeError)>,
 }
 
-/// The nodes that have failed an attempt, while no other attempt got a majority of votes either.
+/// The errors of an attempt that timed out, if no other attempt got a majority of votes meanwhile.
 #[derive(Clone)]
 pub(crate) struct Outage(pub(crate) Vec<(usize, NodeError)>);
 
@@ -61,8 +61,8 @@ impl Nodes {
     ///
     /// # Errors
     ///
-    /// [`Outage`] if the attempts ahead have timed out. Otherwise, the queue would take one node
-    /// timeout for every few attempts to report that.
+    /// [`Outage`] if the earlier attempts have timed out. If the waiting ones were sent a few at a
+    /// time instead, the last would report the outage only after many node timeouts.
     pub(crate) async fn admit(
         self: &Arc<Self>,
         ttl: Ttl,
@@ -114,8 +114,8 @@ impl Nodes {
                 },
                 () = self.timer(check_at).fuse() => {}
             }
-            // Each slot ends within a node timeout, unless its future is no longer polled. The same
-            // may be true of the attempts ahead in the queue.
+            // Each slot ends within a node timeout, unless its future is no longer polled. If none
+            // has ended, such futures hold all slots, so they stop counting.
             let mut state = self.admission.state();
             if state.admitted == admitted {
                 state.counted_from = admitted;

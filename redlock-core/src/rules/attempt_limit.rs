@@ -45,7 +45,7 @@ impl AttemptLimit {
         self.limit = if time > target {
             fitting.max(1)
         } else if others > 0 {
-            // The first attempt of a burst says little about how many fit. The later ones will.
+            // The first attempt of a burst ran almost alone, so it must not lower the limit.
             fitting.saturating_add(1).max(self.limit)
         } else {
             fitting.saturating_add(1).max(FIRST_LIMIT)
@@ -71,7 +71,7 @@ impl Default for AttemptLimit {
 /// their releases in time.
 const FIRST_LIMIT: usize = 4;
 
-/// A quarter of the shortest measured node timeout.
+/// A quarter of the lower bound of the default node timeout.
 const MARGIN: Duration = Duration::from_millis(25);
 
 #[cfg(test)]

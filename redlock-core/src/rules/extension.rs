@@ -17,7 +17,7 @@ pub struct Extension {
     ttl: Ttl,
     asked: NodeSet,
     round: Round,
-    /// The nodes without the key for which [`HeldLock::restore_key`] has already decided.
+    /// The nodes without the key that [`HeldLock::restore_key`] has already considered.
     handled: NodeSet,
 }
 

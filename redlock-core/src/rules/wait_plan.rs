@@ -37,7 +37,7 @@ pub struct WaitContext {
     pub subscribed: bool,
     /// The waiter's ticket, if it is in the queue.
     pub ticket: Option<Ticket>,
-    /// The holder, if only its renewal has revealed it.
+    /// The holder, if the vote was split but one of the keys has been renewed.
     pub holder: Option<Fingerprint>,
     /// The number of consecutive attempts with a split vote, including the last one.
     pub split_votes: u32,

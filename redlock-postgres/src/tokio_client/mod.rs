@@ -350,5 +350,5 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
     iter::successors(Some(error), |&error| error.source())
 }
 
-/// A connection that is given up after such a silence makes the next one try another host first.
+/// If a connection is dropped after waiting this long, the next one tries another host first.
 const HANGS_AFTER: Duration = Duration::from_millis(500);

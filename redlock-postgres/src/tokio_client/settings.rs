@@ -31,8 +31,8 @@ impl PostgresConfig {
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] if the URL or a variable is invalid, or asks for unsupported security such
-    /// as `sslcrl`. The message does not show the password.
+    /// [`ConfigError`] if the URL or a variable is invalid, or has an unsupported security setting
+    /// such as `sslcrl`. The message does not show the password.
     pub fn new(url: &str) -> Result<Self, ConfigError> {
         let parameters = Parameters::read(url, |key| env::var_os(key))?;
         let mut config = ServerSettings::new(&parameters)?.into_config();

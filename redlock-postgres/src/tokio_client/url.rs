@@ -1,7 +1,7 @@
 //! Reads the parameters of a connection from a URL and the environment, by the rules of libpq.
 //!
-//! The parser of `tokio-postgres` cannot tell a missing parameter from one with the default value,
-//! and rejects many that `psql` accepts. It only gets the values that it knows.
+//! The parser of `tokio-postgres` does not report which parameters are missing, and rejects many
+//! that `psql` accepts. So it only receives the parameters that it implements.
 
 use std::{collections::BTreeMap, ffi::OsString};
 
