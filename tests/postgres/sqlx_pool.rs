@@ -161,3 +161,26 @@ async fn a_grant_whose_wait_for_the_standby_was_cancelled_waits_again() {
     server.set("synchronous_standby_names", "").unwrap();
     assert_eq!(timeout(LONG, vote).await.unwrap().unwrap(), Vote::granted());
 }
+
+#[tokio::test]
+async fn a_grant_whose_waiting_process_was_terminated_does_not_count() {
+    let server = Postgres::start().unwrap();
+    let node = patient(pool(&server.url()));
+    assert_eq!(acquire(&node, "other", "mine").await, Vote::granted());
+    lose_the_standby(&server).await;
+    let mine = token("mine");
+    let (vote, ()) = tokio::join!(node.acquire(resource("r"), &mine, hour()), async {
+        // The first commit is cancelled, so the vote depends on the second one.
+        for (rows, signal) in [("1", "pg_cancel_backend"), ("2", "pg_terminate_backend")] {
+            let has_rows = || server.sql("SELECT count(*) FROM redlocks.locks").unwrap() == rows;
+            wait_until("a commit waits", async || {
+                has_rows() && waiting(&server) == 1
+            })
+            .await;
+            server
+                .sql(&format!("SELECT {signal}(pid) {WAITING}"))
+                .unwrap();
+        }
+    });
+    assert!(vote.is_err(), "{vote:?}");
+}
