@@ -6,7 +6,7 @@ use scopeguard::{ScopeGuard, guard};
 use super::spec::LockSpec;
 use crate::{
     events::AcquireFailure,
-    fanout::{Fanout, LockId, NodeResult, Nodes, Outage, Place},
+    fanout::{Fanout, LockId, NodeResult, Nodes, Outage, StoredTicket},
     held::{Guard, GuardState, HeldLocks, KnownFence},
     node::{NodeError, Operation},
     outcome::{Action, Error, Report},
@@ -20,8 +20,8 @@ use crate::{
 /// What distinguishes the attempts of a waiter from a single one.
 #[derive(Default)]
 pub(crate) struct AttemptOptions<'a> {
-    /// The waiter's place in the queue.
-    pub(super) place: Option<Arc<Place>>,
+    /// The waiter's ticket, if it has joined the queue.
+    pub(super) ticket: Option<Arc<StoredTicket>>,
     /// The number of split votes in a row before this attempt. If it is set, a split vote ends
     /// early, because the other nodes may hang, and the keys of the attempt block all clients
     /// meanwhile. The time for those nodes doubles with each split vote, because they may be slow
@@ -49,7 +49,7 @@ pub(super) async fn attempt(
     options: AttemptOptions<'_>,
 ) -> Result<Guard, Error> {
     let AttemptOptions {
-        place,
+        ticket,
         mut split_votes,
         hidden_holder,
         deadline,
@@ -87,14 +87,20 @@ pub(super) async fn attempt(
         ttl: spec.settings.timing.key_ttl(spec.settings.ttl),
         fence: known_fence.map(|known| known.highest_seen),
     };
-    let calls = nodes.send_from(place.clone(), nodes.quorum.all(), &lock, operation, stop_at);
+    let calls = nodes.send_from(
+        ticket.clone(),
+        nodes.quorum.all(),
+        &lock,
+        operation,
+        stop_at,
+    );
     let calls = calls.in_slot(slot.started(started, stop_at.since(started)));
     let running = RunningAttempt {
         locks,
         nodes,
         spec,
         lock,
-        place,
+        ticket,
         hidden_holder,
         rules,
         calls,
@@ -181,7 +187,7 @@ struct RunningAttempt<'a> {
     nodes: &'a Arc<Nodes>,
     spec: &'a LockSpec,
     lock: Arc<LockId>,
-    place: Option<Arc<Place>>,
+    ticket: Option<Arc<StoredTicket>>,
     hidden_holder: Option<&'a HiddenHolder>,
     rules: Attempt,
     calls: Fanout,
@@ -344,14 +350,14 @@ impl RunningAttempt<'_> {
         let granted = self.rules.responses().granted();
         let expired_at = self.rules.expired_everywhere_at(nodes.now());
         let release = self.cleanup_release();
-        let place = self.place.clone();
+        let ticket = self.ticket.clone();
         self.release_in_background(granted);
         if granted.is_empty() {
             return;
         }
         let deadline = time_limit(nodes.now());
         // `finish` sends the releases, because it repeats those that fail.
-        let calls = nodes.send_from(place, NodeSet::EMPTY, &lock, release, deadline);
+        let calls = nodes.send_from(ticket, NodeSet::EMPTY, &lock, release, deadline);
         let work = calls.finish(granted, expired_at, release, |_, _| LateResponse::Keep);
         let mut work = guard(work.boxed(), |work| nodes.background.release(&lock, work));
         select_biased! {

@@ -1,19 +1,27 @@
 //! Acquires a lock: one attempt, and waiting between attempts.
 //!
-//! A call takes this path: [`waiter`] → [`wait_queue`] → [`contest`] → [`mod@attempt`]. Nothing
-//! here knows about semaphores or other recipes.
+//! A call is a [`Waiter`]. It passes two queues:
+//!
+//! 1. **The tasks of this process** line up in memory: [`task_queue`]. The first task has the
+//!    [`Turn`]. Only that task contacts the nodes, and it keeps the turn while it holds the lock.
+//! 2. **The processes** line up on the nodes: [`process_queue`]. The task with the turn runs the
+//!    `ProcessWaiter`, which makes each [`mod@attempt`], takes a ticket, and listens to
+//!    [`subscriptions`] in between.
+//!
+//! If the first task gives up, the process stays in the second queue. [`process_state`] has what
+//! the next task inherits.
 
 mod attempt;
-mod contest;
-mod shared_wait;
+mod process_queue;
+mod process_state;
 mod spec;
 mod subscriptions;
+mod task_queue;
 mod trace;
-mod wait_queue;
 mod waiter;
 
-pub(crate) use shared_wait::{Guards, Obstacle, SharedWait};
+pub(crate) use process_state::{Guards, ProcessState, WaitReason};
 pub(crate) use spec::LockSpec;
+pub(crate) use task_queue::{Position, TaskQueues, Turn};
 pub(crate) use trace::AcquireTrace;
-pub(crate) use wait_queue::{Position, Turn, WaitQueues};
 pub(crate) use waiter::Waiter;

@@ -7,11 +7,11 @@ use scopeguard::ScopeGuard;
 
 use super::{
     attempt::{AttemptOptions, attempt},
-    contest::Contest,
-    shared_wait::{Guards, Obstacle, SharedWait, Work, WorkKey},
+    process_queue::ProcessWaiter,
+    process_state::{Guards, InheritedWait, ProcessState, WaitReason, WaitSettings},
     spec::LockSpec,
+    task_queue::{Position, QueuedTask, TaskQueues, Turn},
     trace::AcquireTrace,
-    wait_queue::{Position, QueueEntry, Turn, WaitQueues},
 };
 use crate::{
     events::{LongWait, Observer},
@@ -29,7 +29,7 @@ use crate::{
 #[derive(Clone)]
 pub(crate) struct Waiter {
     locks: Arc<HeldLocks>,
-    queues: Arc<WaitQueues>,
+    queues: Arc<TaskQueues>,
     spec: LockSpec,
     retry: Retry,
     /// The timeout of the call, and when it ends.
@@ -39,7 +39,7 @@ pub(crate) struct Waiter {
 impl Waiter {
     pub(crate) fn new(
         locks: &Arc<HeldLocks>,
-        queues: &Arc<WaitQueues>,
+        queues: &Arc<TaskQueues>,
         mut spec: LockSpec,
         retry: Retry,
         timeout: Option<Duration>,
@@ -77,7 +77,7 @@ impl Waiter {
             let result = self.attempt(turn).boxed().await;
             return result.map_err(|error| self.timed_out(error));
         }
-        let work = |waiter: Self, shared: Arc<SharedWait>| {
+        let work = |waiter: Self, shared: Arc<ProcessState>| {
             async move {
                 Ok(Guards {
                     lock: waiter.contest(&shared).await?,
@@ -167,7 +167,7 @@ impl Waiter {
         &self,
         position: Position,
         purpose: String,
-        start: impl FnOnce(Self, Arc<SharedWait>) -> BoxFuture<'static, Result<Guards, Error>>,
+        start: impl FnOnce(Self, Arc<ProcessState>) -> BoxFuture<'static, Result<Guards, Error>>,
     ) -> Result<Guards, Error> {
         let shared = Arc::clone(position.shared());
         let wait = pin!(async {
@@ -182,7 +182,7 @@ impl Waiter {
             return result;
         }
         let last = shared
-            .obstacle()
+            .reason()
             .into_error(self.nodes(), &self.spec.resources);
         Err(self.timed_out(last))
     }
@@ -190,11 +190,11 @@ impl Waiter {
     async fn work(
         &self,
         turn: &Turn,
-        shared: &Arc<SharedWait>,
+        shared: &Arc<ProcessState>,
         purpose: String,
-        start: impl FnOnce(Self, Arc<SharedWait>) -> BoxFuture<'static, Result<Guards, Error>>,
+        start: impl FnOnce(Self, Arc<ProcessState>) -> BoxFuture<'static, Result<Guards, Error>>,
     ) -> Result<Guards, Error> {
-        let key = WorkKey {
+        let key = WaitSettings {
             settings: self.spec.settings,
             owner: self.spec.owner.clone(),
             retry: self.retry,
@@ -208,11 +208,11 @@ impl Waiter {
         let mut worker = self.clone();
         worker.spec.trace = trace.clone();
         let future = start(worker, Arc::clone(shared));
-        poll_work(turn, Work { key, trace, future }).await
+        poll_work(turn, InheritedWait { key, trace, future }).await
     }
 
     /// Competes with other clients until this process has the lock. This ignores the timeout.
-    pub(crate) async fn contest(&self, shared: &SharedWait) -> Result<Guard, Error> {
+    pub(crate) async fn contest(&self, shared: &ProcessState) -> Result<Guard, Error> {
         let mut schedule = AttemptSchedule::new(self.retry);
         if let Some((timeout, deadline)) = self.timeout {
             // A waiter that polls makes a last attempt, early enough for healthy nodes to answer.
@@ -221,14 +221,14 @@ impl Waiter {
             schedule = schedule.with_attempt_at(deadline.before(reserve));
         }
         let deadline = self.timeout.map(|(_, deadline)| deadline);
-        Contest::new(&self.locks, &self.spec, shared, schedule, deadline)
+        ProcessWaiter::new(&self.locks, &self.spec, shared, schedule, deadline)
             .run()
             .await
     }
 
     /// Like [`contest`](Self::contest), but first waits behind the other tasks of this process. A
     /// recipe calls it within the work of another lock, whose queue has `shared`.
-    pub(crate) async fn queue_and_contest(&self, shared: &SharedWait) -> Result<Guard, Error> {
+    pub(crate) async fn queue_and_contest(&self, shared: &ProcessState) -> Result<Guard, Error> {
         let turn = self.turn(self.enter_queue()).await?;
         let guard = turn.watched(pin!(self.contest(shared))).await?;
         turn.give_to(&guard);
@@ -263,7 +263,7 @@ impl Waiter {
 
     /// Waits behind other tasks of this process. During an outage, a queued task sends no requests,
     /// but still gives up when its own retry policy is exhausted.
-    async fn wait_in_queue(&self, mut entry: QueueEntry) -> Result<Turn, Error> {
+    async fn wait_in_queue(&self, mut entry: QueuedTask) -> Result<Turn, Error> {
         let nodes = self.nodes();
         self.spec.trace.waits();
         // A stalled task is skipped at the second check, so within half of the TTL.
@@ -273,8 +273,8 @@ impl Waiter {
         let mut pause_ends = None;
         loop {
             let now = nodes.now();
-            match entry.shared.obstacle() {
-                Obstacle::Failed(error) if !error.is_answered() && !error.is_contended() => {
+            match entry.shared.reason() {
+                WaitReason::Failed(error) if !error.is_answered() && !error.is_contended() => {
                     if pause_ends.is_none_or(|end| end <= now) {
                         if pause_ends.is_some() && !schedule.unanswered() {
                             return Err(*error);
@@ -393,7 +393,7 @@ impl Waiter {
 
     /// The error for a call that gives up without a request of its own, because others come first.
     pub(crate) fn others_come_first(&self) -> Error {
-        Obstacle::Others.into_error(self.nodes(), &self.spec.resources)
+        WaitReason::Others.into_error(self.nodes(), &self.spec.resources)
     }
 
     pub(crate) const fn ttl(&self) -> Duration {
@@ -413,7 +413,7 @@ impl Waiter {
 }
 
 /// Polls work until it ends. If this future is dropped first, the next task gets the work.
-async fn poll_work(turn: &Turn, work: Work) -> Result<Guards, Error> {
+async fn poll_work(turn: &Turn, work: InheritedWait) -> Result<Guards, Error> {
     let mut work = scopeguard::guard(work, |work| {
         // A future that has panicked must not be polled again.
         if !thread::panicking() {

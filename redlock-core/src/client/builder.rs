@@ -104,7 +104,7 @@ impl RedlockBuilder {
 
     /// How much longer the nodes keep a lock than its guard is valid.
     ///
-    /// Work that stops within this time after a [loss](crate::Guard::lost) does not overlap with
+    /// InheritedWait that stops within this time after a [loss](crate::Guard::lost) does not overlap with
     /// the next holder. Clocks of servers may also jump forward by this much. But after a crash,
     /// others wait for the TTL and the grace.
     pub fn grace(mut self, grace: Duration) -> Self {

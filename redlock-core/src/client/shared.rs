@@ -2,7 +2,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::watchers::Watchers;
 use crate::{
-    acquire::WaitQueues,
+    acquire::TaskQueues,
     fanout::{Nodes, inspect},
     held::{HeldLocks, LockSettings, Settings, ValidSettings},
     node::Capability,
@@ -14,7 +14,7 @@ use crate::{
 pub(crate) struct Client {
     pub(crate) nodes: Arc<Nodes>,
     pub(super) locks: Arc<HeldLocks>,
-    pub(crate) queues: Arc<WaitQueues>,
+    pub(crate) queues: Arc<TaskQueues>,
     /// The tasks that wait for a cached value.
     pub(crate) watchers: Watchers,
     /// The checked form of the default settings, which most locks use unchanged.

@@ -14,7 +14,7 @@ use super::{
     fence_bounds::check_counter,
     lock_id::LockId,
     nodes::{Nodes, catch_panic, panicked},
-    place::Place,
+    stored_ticket::StoredTicket,
 };
 use crate::{
     node::{NodeError, Operation, Reply, Request},
@@ -50,8 +50,8 @@ self_cell::self_cell!(
 struct Sender {
     nodes: Arc<Nodes>,
     request: Request,
-    /// The place in the queue, if a waiter makes the request.
-    place: Option<Arc<Place>>,
+    /// Set if a waiter in the queue makes the request.
+    ticket: Option<Arc<StoredTicket>>,
 }
 
 /// The calls that have not returned, with the index of their node. A call is `None` until it is
@@ -89,10 +89,10 @@ impl Nodes {
         self.send_from(None, targets, lock, operation, deadline)
     }
 
-    /// Like [`send`](Self::send), with the ticket of this place in the queue.
+    /// Like [`send`](Self::send), with the ticket of a waiter.
     pub(crate) fn send_from(
         self: &Arc<Self>,
-        place: Option<Arc<Place>>,
+        ticket: Option<Arc<StoredTicket>>,
         targets: NodeSet,
         lock: &LockId,
         operation: Operation,
@@ -101,7 +101,7 @@ impl Nodes {
         let sender = Sender {
             nodes: Arc::clone(self),
             request: lock.request(operation),
-            place,
+            ticket,
         };
         let calls = RequestAndCalls::new(sender, |_| {
             targets.iter().map(|node| (node, None)).collect()
@@ -276,7 +276,7 @@ impl Stream for Fanout {
 impl Sender {
     /// Starts the first call to a node.
     fn start(&self, index: usize) -> NodeCall<'_> {
-        if self.nodes.observers.is_enabled() || self.place.is_some() {
+        if self.nodes.observers.is_enabled() || self.ticket.is_some() {
             return self.send(index, self.request.operation).boxed();
         }
         self.nodes[index].call(&self.request)
@@ -293,8 +293,8 @@ impl Sender {
                 operation,
                 ..self.request.clone()
             };
-            let reply = match &self.place {
-                Some(place) => place.call(index, request).await?,
+            let reply = match &self.ticket {
+                Some(ticket) => ticket.call(index, request).await?,
                 None => node.call(&request).await?,
             };
             check_counter(label, operation, reply)

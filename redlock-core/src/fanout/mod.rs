@@ -11,8 +11,8 @@ mod fence_bounds;
 mod inspect;
 mod lock_id;
 mod nodes;
-mod place;
 mod round_trip;
+mod stored_ticket;
 mod warnings;
 
 pub(crate) use admission::Outage;
@@ -22,5 +22,5 @@ pub(crate) use fence_bounds::check_fence;
 pub(crate) use inspect::{TIME_FOR_SLOW_NODES, count_waiting, inspect, read_majority};
 pub(crate) use lock_id::LockId;
 pub(crate) use nodes::{Nodes, catch_panic};
-pub(crate) use place::Place;
 pub(crate) use round_trip::{LONGEST_NODE_TIMEOUT, SHORTEST_NODE_TIMEOUT};
+pub(crate) use stored_ticket::StoredTicket;

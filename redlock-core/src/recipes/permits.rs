@@ -15,7 +15,7 @@ use futures::{
 };
 
 use crate::{
-    acquire::{Guards, Position, SharedWait, Turn, Waiter},
+    acquire::{Guards, Position, ProcessState, Turn, Waiter},
     client::{Lock, Redlock},
     held::Guard,
     outcome::Error,
@@ -85,7 +85,11 @@ impl Permits {
     }
 
     /// Waits for any permit. The caller holds the gate.
-    pub(super) async fn acquire(&self, call: &Waiter, shared: &SharedWait) -> Result<Guard, Error> {
+    pub(super) async fn acquire(
+        &self,
+        call: &Waiter,
+        shared: &ProcessState,
+    ) -> Result<Guard, Error> {
         for permit in free(self.shuffled(call)).await {
             if let Ok(guard) = permit.quick_attempt(permit.try_enter_queue()).await {
                 return Ok(guard);
@@ -217,13 +221,13 @@ impl Gate {
         acquire: F,
     ) -> Result<Vec<Guard>, Error>
     where
-        F: for<'a> Fn(&'a Waiter, &'a SharedWait) -> BoxFuture<'a, Result<Vec<Guard>, Error>>
+        F: for<'a> Fn(&'a Waiter, &'a ProcessState) -> BoxFuture<'a, Result<Vec<Guard>, Error>>
             + Send
             + Sync
             + 'static,
     {
         let gate = self.0.clone();
-        let work = |call: Waiter, shared: Arc<SharedWait>| {
+        let work = |call: Waiter, shared: Arc<ProcessState>| {
             async move {
                 let gate = gate.part_of(&call)?;
                 // If the gate is lost, start again. Otherwise, two callers could each collect some

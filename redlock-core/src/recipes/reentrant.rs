@@ -12,7 +12,7 @@ use futures::{
 };
 
 use crate::{
-    acquire::Obstacle,
+    acquire::WaitReason,
     client::Lock,
     held::Guard,
     outcome::{Error, Release},
@@ -128,7 +128,7 @@ impl Reentrant {
                 // The shared wait may continue for other calls.
                 timeout = timed_out.fuse() => {
                     let resources = self.lock.spec()?.resources;
-                    let last = Box::new(Obstacle::Others.into_error(nodes, &resources));
+                    let last = Box::new(WaitReason::Others.into_error(nodes, &resources));
                     return Err(Error::TimedOut {
                         resources,
                         timeout,

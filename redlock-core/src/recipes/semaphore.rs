@@ -4,7 +4,7 @@ use futures::{FutureExt, future::select_all, select_biased};
 
 use super::permits::{Gate, Permits, extend_until_lost, only, unless_contended};
 use crate::{
-    acquire::{SharedWait, Waiter},
+    acquire::{ProcessState, Waiter},
     client::{Lock, Redlock},
     held::Guard,
     outcome::Error,
@@ -174,7 +174,7 @@ async fn collect(
     permits: Permits,
     wanted: usize,
     call: &Waiter,
-    shared: &SharedWait,
+    shared: &ProcessState,
 ) -> Result<Vec<Guard>, Error> {
     let mut guards = vec![permits.acquire(call, shared).await?];
     while guards.len() < wanted {

@@ -1,4 +1,4 @@
-//! The place of this process in the queue on the nodes.
+//! The ticket of this process, as the nodes store it.
 
 use std::{
     mem,
@@ -19,7 +19,7 @@ use crate::{
 /// A removal must not overtake a request that stores the ticket. So a node counts only once such a
 /// request has ended, and a request that ends after [`leave`](Self::leave) is followed by a removal
 /// of its own.
-pub(crate) struct Place {
+pub(crate) struct StoredTicket {
     nodes: Arc<Nodes>,
     resources: ResourceSet,
     pub(crate) ticket: Ticket,
@@ -35,7 +35,7 @@ struct State {
     has_left: bool,
 }
 
-impl Place {
+impl StoredTicket {
     pub(crate) fn new(
         nodes: &Arc<Nodes>,
         resources: &ResourceSet,

@@ -1,4 +1,5 @@
-//! What the tasks that wait for one lock share, and pass on to each other.
+//! What connects the two queues: the state of this process at the nodes, which outlasts the task
+//! that has the turn.
 
 use std::sync::{Arc, Mutex, atomic::AtomicBool};
 
@@ -6,7 +7,7 @@ use futures::future::BoxFuture;
 
 use super::trace::AcquireTrace;
 use crate::{
-    fanout::{Nodes, Place},
+    fanout::{Nodes, StoredTicket},
     held::{Guard, ValidSettings},
     outcome::{Action, Error, Report},
     rules::{Responses, Retry},
@@ -14,20 +15,20 @@ use crate::{
     types::{Owner, ResourceSet},
 };
 
-/// What all tasks in a queue share.
+/// The state of this process for one lock. All tasks in its queue share it.
 #[derive(Default)]
-pub(crate) struct SharedWait {
-    obstacle: Mutex<Obstacle>,
-    /// The place of this process in the queue on the nodes.
-    pub(super) place: Mutex<Option<Arc<Place>>>,
+pub(crate) struct ProcessState {
+    reason: Mutex<WaitReason>,
+    /// The ticket of this process in the queue on the nodes.
+    pub(super) ticket: Mutex<Option<Arc<StoredTicket>>>,
     /// Whether the work is in a pause of its retry policy. The next task then starts anew, with the
-    /// shortest pause and all of its attempts. It still inherits the place.
+    /// shortest pause and all of its attempts. It still inherits the ticket.
     pub(super) is_polling: AtomicBool,
 }
 
 /// Why the tasks in a queue do not have the lock.
 #[derive(Clone, Default)]
-pub(crate) enum Obstacle {
+pub(crate) enum WaitReason {
     /// The first attempt is still running.
     #[default]
     Unknown,
@@ -40,15 +41,15 @@ pub(crate) enum Obstacle {
 /// The wait at the nodes, including a running attempt. If the first task gives up, the next one
 /// continues it. Otherwise, under overload, no task would be first for long enough to complete an
 /// attempt.
-pub(crate) struct Work {
-    pub(crate) key: WorkKey,
+pub(crate) struct InheritedWait {
+    pub(crate) key: WaitSettings,
     pub(crate) trace: AcquireTrace,
     pub(crate) future: BoxFuture<'static, Result<Guards, Error>>,
 }
 
-/// What a task wants. It continues only [`Work`] with an equal key.
+/// What a task wants. It continues only [`InheritedWait`] with an equal key.
 #[derive(PartialEq)]
-pub(crate) struct WorkKey {
+pub(crate) struct WaitSettings {
     pub(crate) settings: ValidSettings,
     pub(crate) owner: Option<Owner>,
     pub(crate) retry: Retry,
@@ -64,7 +65,7 @@ pub(crate) struct Guards {
     pub(crate) more: Vec<Guard>,
 }
 
-impl Obstacle {
+impl WaitReason {
     /// The error for a task that gives up. A running attempt is not a failure of its nodes.
     pub(crate) fn into_error(self, nodes: &Nodes, resources: &ResourceSet) -> Error {
         let report = |responses| {
@@ -83,33 +84,33 @@ impl Obstacle {
     }
 }
 
-impl SharedWait {
-    pub(super) fn obstacle(&self) -> Obstacle {
-        locked(&self.obstacle).clone()
+impl ProcessState {
+    pub(super) fn reason(&self) -> WaitReason {
+        locked(&self.reason).clone()
     }
 
-    pub(super) fn set_obstacle(&self, obstacle: Obstacle) {
-        *locked(&self.obstacle) = obstacle;
+    pub(super) fn set_reason(&self, reason: WaitReason) {
+        *locked(&self.reason) = reason;
     }
 
     /// Records that others come first, unless an attempt has already shown why the tasks wait.
     pub(crate) fn set_blocked(&self) {
-        let mut obstacle = locked(&self.obstacle);
-        if matches!(*obstacle, Obstacle::Unknown) {
-            *obstacle = Obstacle::Others;
+        let mut reason = locked(&self.reason);
+        if matches!(*reason, WaitReason::Unknown) {
+            *reason = WaitReason::Others;
         }
     }
 
-    /// Gives up the place of this process in the queue on the nodes, if it has one.
+    /// Removes the ticket of this process from the nodes, if it has one.
     pub(crate) fn leave(&self) {
-        let place = locked(&self.place).take();
-        if let Some(place) = place {
-            place.leave();
+        let ticket = locked(&self.ticket).take();
+        if let Some(ticket) = ticket {
+            ticket.leave();
         }
     }
 }
 
-impl Drop for SharedWait {
+impl Drop for ProcessState {
     fn drop(&mut self) {
         self.leave();
     }

@@ -1,4 +1,4 @@
-//! The wait at the nodes: attempts, and the pauses between them.
+//! The second queue: the processes that want one lock. The nodes store it.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -6,12 +6,12 @@ use futures::{FutureExt, select_biased};
 
 use super::{
     attempt::{AttemptOptions, attempt},
-    shared_wait::{Obstacle, SharedWait},
+    process_state::{ProcessState, WaitReason},
     spec::LockSpec,
     subscriptions::{SubscriptionEvent, Subscriptions},
 };
 use crate::{
-    fanout::{LONGEST_NODE_TIMEOUT, Place},
+    fanout::{LONGEST_NODE_TIMEOUT, StoredTicket},
     held::{Guard, HeldLocks},
     node::Capability,
     outcome::{Error, Report},
@@ -20,15 +20,15 @@ use crate::{
     types::{Fingerprint, Moment, Ticket},
 };
 
-/// The competition of this process with other clients for one lock.
+/// This process as a waiter at the nodes: its attempts, and the pauses between them.
 ///
 /// It never times out. The task that polls it stops doing so when its timeout has passed.
-pub(crate) struct Contest<'a> {
+pub(crate) struct ProcessWaiter<'a> {
     locks: &'a Arc<HeldLocks>,
     spec: &'a LockSpec,
-    shared: &'a SharedWait,
+    shared: &'a ProcessState,
     schedule: AttemptSchedule,
-    /// When the task that has started the contest gives up.
+    /// When the task that has started this wait gives up.
     deadline: Option<Moment>,
     /// When the retry policy makes the next attempt.
     poll_at: Moment,
@@ -40,11 +40,11 @@ pub(crate) struct Contest<'a> {
     hidden_holder: Option<Box<HiddenHolder>>,
 }
 
-impl<'a> Contest<'a> {
+impl<'a> ProcessWaiter<'a> {
     pub(crate) const fn new(
         locks: &'a Arc<HeldLocks>,
         spec: &'a LockSpec,
-        shared: &'a SharedWait,
+        shared: &'a ProcessState,
         schedule: AttemptSchedule,
         deadline: Option<Moment>,
     ) -> Self {
@@ -66,21 +66,21 @@ impl<'a> Contest<'a> {
         loop {
             self.shared.is_polling.store(false, Ordering::Relaxed);
             let options = AttemptOptions {
-                place: self.place(),
+                ticket: self.ticket(),
                 split_votes: Some(self.split_votes),
                 hidden_holder: self.hidden_holder.as_deref(),
                 deadline: self.deadline,
             };
             let error = match attempt(self.locks, self.spec, options).await {
                 Ok(guard) => {
-                    self.shared.set_obstacle(Obstacle::Others);
+                    self.shared.set_reason(WaitReason::Others);
                     self.shared.leave();
                     return Ok(guard);
                 }
                 Err(error) => error,
             };
             self.shared
-                .set_obstacle(Obstacle::Failed(Box::new(error.clone())));
+                .set_reason(WaitReason::Failed(Box::new(error.clone())));
             if !self.may_retry(&error) {
                 return Err(error);
             }
@@ -158,7 +158,7 @@ impl<'a> Contest<'a> {
     /// Processes notifications until the next attempt is due.
     async fn listen(&mut self, refusal: &Report, hidden_holder: Option<Fingerprint>) {
         let nodes = &self.locks.nodes;
-        let ticket = self.place().map(|place| place.ticket);
+        let ticket = self.ticket().map(|stored| stored.ticket);
         let Some(subscriptions) = &mut self.subscriptions else {
             return;
         };
@@ -207,7 +207,7 @@ impl<'a> Contest<'a> {
             .as_ref()
             .is_some_and(Subscriptions::are_sufficient);
         if spec.settings.queues
-            && self.place().is_none()
+            && self.ticket().is_none()
             && is_subscribed
             && with_queue.count() >= nodes.quorum.majority()
         {
@@ -216,18 +216,18 @@ impl<'a> Contest<'a> {
                 .node_timeout(spec.settings.ttl)
                 .min(LONGEST_NODE_TIMEOUT);
             let ticket = Ticket::after(last, nodes.random_u32(), reservation);
-            let place = Arc::new(Place::new(
+            let ticket = Arc::new(StoredTicket::new(
                 nodes,
                 &spec.resources,
                 spec.settings.ttl,
                 ticket,
             ));
-            locked(&self.shared.place).get_or_insert(place);
+            locked(&self.shared.ticket).get_or_insert(ticket);
         }
     }
 
-    fn place(&self) -> Option<Arc<Place>> {
-        locked(&self.shared.place)
+    fn ticket(&self) -> Option<Arc<StoredTicket>> {
+        locked(&self.shared.ticket)
             .clone()
             .filter(|_| self.spec.settings.queues)
     }

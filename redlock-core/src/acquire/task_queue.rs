@@ -1,4 +1,4 @@
-//! The order of the tasks within one process.
+//! The first queue: the tasks of this process that want one lock.
 
 use std::{
     collections::{BTreeMap, HashMap, hash_map::Entry},
@@ -9,7 +9,7 @@ use std::{
 
 use futures::{FutureExt, channel::oneshot};
 
-use super::shared_wait::{Obstacle, SharedWait, Work};
+use super::process_state::{InheritedWait, ProcessState, WaitReason};
 use crate::{
     held::{Guard, GuardState},
     rules::NodeSet,
@@ -27,7 +27,7 @@ use crate::{
 /// Calls that do not wait, such as `try_acquire`, never queue. If the turn is taken, they make
 /// their attempt without it.
 #[derive(Default)]
-pub(crate) struct WaitQueues(Mutex<State>);
+pub(crate) struct TaskQueues(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -37,14 +37,14 @@ struct State {
 
 struct Queue {
     turn: Weak<TurnInner>,
-    shared: Arc<SharedWait>,
+    shared: Arc<ProcessState>,
     waiters: BTreeMap<u64, oneshot::Sender<Turn>>,
 }
 
 /// The position of a task in a queue. Dropping it leaves the queue.
 pub(crate) enum Position {
     First(Turn),
-    Behind(QueueEntry),
+    Behind(QueuedTask),
 }
 
 /// The right to acquire a lock, and to hold it. Clones are the same turn. When the last one is
@@ -53,9 +53,9 @@ pub(crate) enum Position {
 pub(crate) struct Turn(Arc<TurnInner>);
 
 struct TurnInner {
-    queues: Arc<WaitQueues>,
+    queues: Arc<TaskQueues>,
     resources: ResourceSet,
-    shared: Arc<SharedWait>,
+    shared: Arc<ProcessState>,
     state: Mutex<TurnState>,
 }
 
@@ -68,14 +68,14 @@ struct TurnState {
     /// Whether another task has entered the queue.
     had_waiters: bool,
     /// The unfinished work of a task that has given up.
-    work: Option<Work>,
+    work: Option<InheritedWait>,
     /// Grows whenever the task with the turn runs, or the turn is passed on.
     activity: u64,
     /// Wakes the task with the turn.
     waker: Option<Waker>,
 }
 
-impl WaitQueues {
+impl TaskQueues {
     /// Enters the queue of these resources.
     pub(super) fn enter(self: &Arc<Self>, resources: &ResourceSet) -> Position {
         let mut all = locked(&self.0);
@@ -102,7 +102,7 @@ impl WaitQueues {
         }
         let queues = Arc::clone(self);
         let resources = resources.clone();
-        Position::Behind(QueueEntry {
+        Position::Behind(QueuedTask {
             queues,
             resources,
             number,
@@ -171,7 +171,7 @@ impl Queue {
     /// Creates the turn for the next task.
     fn start(
         &mut self,
-        queues: &Arc<WaitQueues>,
+        queues: &Arc<TaskQueues>,
         resources: &ResourceSet,
         state: TurnState,
     ) -> Turn {
@@ -188,7 +188,7 @@ impl Queue {
 
 impl Position {
     /// What this task shares with the others in the queue.
-    pub(crate) fn shared(&self) -> &Arc<SharedWait> {
+    pub(crate) fn shared(&self) -> &Arc<ProcessState> {
         match self {
             Self::First(turn) => &turn.0.shared,
             Self::Behind(entry) => &entry.shared,
@@ -197,7 +197,7 @@ impl Position {
 
     /// Whether an earlier task in this queue holds the lock or has been refused.
     pub(crate) fn is_blocked(&self) -> bool {
-        !matches!(self.shared().obstacle(), Obstacle::Unknown)
+        !matches!(self.shared().reason(), WaitReason::Unknown)
     }
 
     /// Records that others hold what this queue waits for, unless an attempt has already shown why
@@ -216,14 +216,14 @@ impl Position {
         if let Some(turn) = turn {
             drop(turn.take_work());
             turn.0.shared.leave();
-            turn.0.shared.set_obstacle(Obstacle::Unknown);
+            turn.0.shared.set_reason(WaitReason::Unknown);
         }
     }
 }
 
 impl Turn {
     /// Awaits `future`, and shows the tasks behind this one that it is [still
-    /// polled](QueueEntry::skip_stalled_task).
+    /// polled](QueuedTask::skip_stalled_task).
     pub(super) fn watched<F: Future + Unpin>(
         &self,
         mut future: F,
@@ -240,13 +240,13 @@ impl Turn {
         })
     }
 
-    pub(super) fn take_work(&self) -> Option<Work> {
+    pub(super) fn take_work(&self) -> Option<InheritedWait> {
         self.state().work.take()
     }
 
     /// Leaves unfinished work to the next task. Without one, it is cancelled when the turn is
     /// dropped.
-    pub(super) fn leave_work(&self, work: Work) {
+    pub(super) fn leave_work(&self, work: InheritedWait) {
         let is_polling = self.0.shared.is_polling.load(Ordering::Relaxed);
         if !is_polling {
             self.state().work = Some(work);
@@ -257,7 +257,7 @@ impl Turn {
     pub(super) fn give_to(self, guard: &Guard) {
         let lock = &guard.state;
         lock.attach(Arc::<TurnInner>::clone(&self.0));
-        self.0.shared.set_obstacle(Obstacle::Others);
+        self.0.shared.set_reason(WaitReason::Others);
         let mut state = self.state();
         state.lock = Arc::downgrade(lock);
         state.kept_until = Some(lock.keep_until);
@@ -320,18 +320,18 @@ impl TurnInner {
 }
 
 /// A task that waits behind others. Dropping this leaves the queue.
-pub(crate) struct QueueEntry {
-    queues: Arc<WaitQueues>,
+pub(crate) struct QueuedTask {
+    queues: Arc<TaskQueues>,
     resources: ResourceSet,
     number: u64,
     /// Resolves when it is the turn of this task.
     pub(crate) turn: oneshot::Receiver<Turn>,
-    pub(crate) shared: Arc<SharedWait>,
+    pub(crate) shared: Arc<ProcessState>,
     /// The activity of the task with the turn when this one last woke it.
     seen: Option<u64>,
 }
 
-impl QueueEntry {
+impl QueuedTask {
     /// Wakes the task with the turn, unless it holds the lock. If that task has not run since the
     /// previous call, its future is no longer polled, and the turn goes to the next task.
     ///
@@ -363,7 +363,7 @@ impl QueueEntry {
     }
 }
 
-impl Drop for QueueEntry {
+impl Drop for QueuedTask {
     fn drop(&mut self) {
         let mut all = locked(&self.queues.0);
         let queue = all.queues.get_mut(&self.resources);
