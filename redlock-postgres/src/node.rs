@@ -136,9 +136,12 @@ impl LockNode for PostgresNode {
         info
     }
 
+    /// `NOTIFY` wakes the server process of every listener, so a channel for each waiter would not
+    /// save much.
     async fn subscribe(
         &self,
         resource: &Resource,
+        _ticket_id: Option<u32>,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
         let Some(listener) = &self.listener else {
             return Err(NodeError::unsupported(self.label()));

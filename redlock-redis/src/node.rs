@@ -407,11 +407,12 @@ impl<C: Connection> LockNode for Node<C> {
     async fn subscribe(
         &self,
         resource: &Resource,
+        ticket_id: Option<u32>,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
         if !self.config.listener.can_subscribe() {
             return Err(NodeError::unsupported(self.label()));
         }
-        subscriptions::subscribe(&self.subscriptions, &self.config, resource).await
+        subscriptions::subscribe(&self.subscriptions, &self.config, resource, ticket_id).await
     }
 
     async fn leave_queue(&self, resources: &ResourceSet, ticket: Ticket) -> Result<(), NodeError> {

@@ -39,7 +39,7 @@ impl Script {
             include_str!("scripts/queue.lua"),
             include_str!("scripts/inspect.lua")
         ),
-        sha1: "8dfa94cc8b8a76c000fbb0ec94a5195fba85aec3",
+        sha1: "9219df2fffde67a15d4f955a697cf5839d991f2b",
     };
 
     /// Makes each key exist for at least `ARGV[2]` more milliseconds, if all have this token. Keys
@@ -65,7 +65,7 @@ impl Script {
             include_str!("scripts/queue.lua"),
             include_str!("scripts/release.lua")
         ),
-        sha1: "177afdc4a0e3052ae75c3bd5d5fe7173421d099e",
+        sha1: "01417e2f36f70243eb7a0256a6612d4fb096cd11",
     };
 
     /// Sets all keys to this token for `ARGV[2]` milliseconds, or none of them. If a key contains
@@ -79,7 +79,7 @@ impl Script {
             include_str!("scripts/queue.lua"),
             include_str!("scripts/acquire_all.lua")
         ),
-        sha1: "e121b01f424d013414fa735244ce919afb98a753",
+        sha1: "958b71248750d12d774e9bde583b1f190ac4d043",
     };
 
     /// Sets the key to this token for `ARGV[2]` milliseconds, unless it exists.
@@ -103,7 +103,7 @@ impl Script {
             include_str!("scripts/queue.lua"),
             include_str!("scripts/acquire.lua")
         ),
-        sha1: "e5a7c2f7e73aa6b3e639136079e2330a5c118bd4",
+        sha1: "d6de952cf051485ba98ac13fa961f0fc68f24fb3",
     };
 
     /// Checks the restart quarantine. Returns `GRANTED` or `QUARANTINED`, as

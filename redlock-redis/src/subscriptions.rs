@@ -5,6 +5,7 @@ use std::{collections::HashMap, iter, sync::Arc, time::Duration};
 use futures::{
     FutureExt, StreamExt,
     channel::{mpsc, oneshot},
+    future::{ready, try_join_all},
     stream::{self, BoxStream},
 };
 use redlock_core::{FailureKind, NodeError, Notification, Resource};
@@ -27,6 +28,23 @@ pub(crate) async fn subscribe<C: Connection>(
     slot: &Slot<Subscriptions>,
     config: &Arc<Config<C>>,
     resource: &Resource,
+    ticket_id: Option<u32>,
+) -> Result<BoxStream<'static, Notification>, NodeError> {
+    let shared = channel(resource.as_str());
+    // `release.lua` makes this name in the same way.
+    let own = ticket_id.map(|id| format!("{shared}#redlocks:{id:010}"));
+    let channels = iter::once(shared).chain(own);
+    let streams = try_join_all(channels.map(|channel| subscribe_to(slot, config, channel))).await?;
+    // The subscription ends with the first of its streams.
+    let with_end = |stream: BoxStream<'static, _>| stream.map(Some).chain(stream::iter([None]));
+    let merged = stream::select_all(streams.into_iter().map(with_end));
+    Ok(merged.scan((), |(), next| ready(next)).boxed())
+}
+
+async fn subscribe_to<C: Connection>(
+    slot: &Slot<Subscriptions>,
+    config: &Arc<Config<C>>,
+    channel: String,
 ) -> Result<BoxStream<'static, Notification>, NodeError> {
     let label = &config.label;
     Handle::try_current().map_err(|error| no_runtime(label, error))?;
@@ -37,7 +55,7 @@ pub(crate) async fn subscribe<C: Connection>(
         for _ in 0..2 {
             let start = |provider| listen(Arc::clone(config), provider);
             let hub = slot.get(label, limit, start).await?;
-            if let Some(subscribed) = hub.subscribe(channel(resource.as_str())).await {
+            if let Some(subscribed) = hub.subscribe(channel.clone()).await {
                 return subscribed;
             }
             // The connection has just been closed for being idle. Retry with a new one.

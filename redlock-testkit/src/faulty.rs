@@ -191,8 +191,9 @@ impl<N: LockNode> LockNode for FaultyNode<N> {
     async fn subscribe(
         &self,
         resource: &Resource,
+        ticket_id: Option<u32>,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
-        let call = || self.inner.subscribe(resource);
+        let call = || self.inner.subscribe(resource, ticket_id);
         self.with_fault(RequestKind::Subscribe, resource, None, call)
             .await
     }

@@ -160,10 +160,11 @@ impl MemoryNode {
     pub(crate) async fn add_subscriber(
         &self,
         resource: &Resource,
+        ticket_id: Option<u32>,
         subscriber: SinkHandle,
     ) -> Result<(), NodeError> {
         let resource = resource.clone();
-        self.send(move |state, _| state.subscribe(&resource, subscriber))
+        self.send(move |state, _| state.subscribe(&resource, ticket_id, subscriber))
             .await
     }
 
@@ -288,6 +289,7 @@ impl LockNode for MemoryNode {
     async fn subscribe(
         &self,
         resource: &Resource,
+        ticket_id: Option<u32>,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
         let buffer = Arc::new(NotificationBuffer::default());
         let node = self.clone();
@@ -297,7 +299,8 @@ impl LockNode for MemoryNode {
             node.unsubscribe(&subscribed, subscriber);
         });
         // If this future is dropped, so is the stream, which ends the subscription.
-        self.add_subscriber(resource, stream.handle()).await?;
+        self.add_subscriber(resource, ticket_id, stream.handle())
+            .await?;
         Ok(Box::pin(stream))
     }
 

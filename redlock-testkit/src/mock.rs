@@ -40,7 +40,7 @@ mockall::mock! {
         pub fn info(&self) -> NodeInfo;
         pub async fn subscribe(
             &self,
-            resource: &Resource,
+            resource: &Resource, ticket_id: Option<u32>,
         ) -> Result<BoxStream<'static, Notification>, NodeError>;
         pub async fn leave_queue(
             &self,
@@ -81,8 +81,9 @@ impl LockNode for MockLockNode {
     async fn subscribe(
         &self,
         resource: &Resource,
+        ticket_id: Option<u32>,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
-        Self::subscribe(self, resource).await
+        Self::subscribe(self, resource, ticket_id).await
     }
 
     async fn leave_queue(&self, resources: &ResourceSet, ticket: Ticket) -> Result<(), NodeError> {
@@ -134,12 +135,16 @@ mod tests {
     #[test]
     fn subscriptions_get_the_expected_stream() {
         let mut mock = MockLockNode::new();
-        mock.expect_subscribe().times(1).returning(|_| {
+        mock.expect_subscribe().times(1).returning(|_, _| {
             let notification = Notification::default();
             Ok(futures::stream::iter([notification]).boxed())
         });
         let node: Arc<dyn LockNode> = Arc::new(mock);
-        let stream = node.subscribe(&resource()).now_or_never().unwrap().unwrap();
+        let stream = node
+            .subscribe(&resource(), None)
+            .now_or_never()
+            .unwrap()
+            .unwrap();
         assert_eq!(stream.count().now_or_never(), Some(1));
     }
 

@@ -358,7 +358,7 @@ impl Search {
         if let Err(error) = node.check().await {
             self.transcript.error(&error);
         }
-        if let Err(error) = node.subscribe(&resource).await {
+        if let Err(error) = node.subscribe(&resource, None).await {
             self.transcript.error(&error);
         }
         self.use_cache(&ServerCache::on(node.clone())).await;

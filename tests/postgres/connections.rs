@@ -28,7 +28,7 @@ use crate::support::{
 
 async fn assert_notifies(node: &PostgresNode) {
     let name = resource("notified");
-    let mut notifications = node.subscribe(&name).await.unwrap();
+    let mut notifications = node.subscribe(&name, None).await.unwrap();
     node.notify(&name).await.unwrap();
     timeout(LONG, notifications.next()).await.unwrap().unwrap();
 }
@@ -84,7 +84,7 @@ async fn a_subscription_ends_if_its_connection_dies_silently() {
     let proxy = server.proxy().unwrap();
     let config = config(&server.url()).subscribe_with(config(&proxy.url()));
     let node = PostgresNode::new(config.response_timeout(5_000 * MS)).unwrap();
-    let mut notifications = node.subscribe(&resource("r")).await.unwrap();
+    let mut notifications = node.subscribe(&resource("r"), None).await.unwrap();
     proxy.set(Direction::Replies, Flow::Hold);
     assert_eq!(timeout(LONG, notifications.next()).await.unwrap(), None);
     proxy.set(Direction::Replies, Flow::Pass);
@@ -99,10 +99,10 @@ async fn a_subscription_succeeds_after_its_connection_was_refused() {
     let name = resource("r");
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
     proxy.refuse();
-    assert!(node.subscribe(&name).await.is_err());
+    assert!(node.subscribe(&name, None).await.is_err());
     assert_eq!(acquire(&node, "other", "mine").await, Vote::granted());
     proxy.accept().unwrap();
-    let subscribes = async || node.subscribe(&name).await.is_ok();
+    let subscribes = async || node.subscribe(&name, None).await.is_ok();
     wait_until("the node subscribes", subscribes).await;
     assert_notifies(&node).await;
 

@@ -51,8 +51,9 @@ impl<I: Interceptor> LockNode for Intercepted<I> {
     async fn subscribe(
         &self,
         resource: &Resource,
+        ticket_id: Option<u32>,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
-        self.link.subscribe(resource).await
+        self.link.subscribe(resource, ticket_id).await
     }
 
     async fn leave_queue(&self, resources: &ResourceSet, ticket: Ticket) -> Result<(), NodeError> {

@@ -328,7 +328,7 @@ async fn send_test_requests(
     let released = send(RELEASE).await;
     locked?;
     released?;
-    let notified = node.subscribe(&resource).await;
+    let notified = node.subscribe(&resource, None).await;
     let fenced = send(Operation::Acquire {
         ttl,
         fence: Some(Fence::new(0)),

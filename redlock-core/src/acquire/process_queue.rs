@@ -30,6 +30,8 @@ pub(crate) struct ProcessWaiter<'a> {
     schedule: AttemptSchedule,
     /// When the task that has started this wait gives up.
     deadline: Option<Moment>,
+    /// When the last attempt began.
+    attempted_at: Moment,
     /// When the retry policy makes the next attempt.
     poll_at: Moment,
     /// `None` until an attempt has been refused.
@@ -54,6 +56,7 @@ impl<'a> ProcessWaiter<'a> {
             shared,
             schedule,
             deadline,
+            attempted_at: Moment::ORIGIN,
             poll_at: Moment::ORIGIN,
             subscriptions: None,
             split_votes: 0,
@@ -65,6 +68,7 @@ impl<'a> ProcessWaiter<'a> {
     pub(crate) async fn run(mut self) -> Result<Guard, Error> {
         loop {
             self.shared.is_polling.store(false, Ordering::Relaxed);
+            self.attempted_at = self.locks.nodes.now();
             let options = AttemptOptions {
                 ticket: self.ticket(),
                 split_votes: Some(self.split_votes),
@@ -148,10 +152,13 @@ impl<'a> ProcessWaiter<'a> {
             .now()
             .after(nodes.node_timeout(self.spec.settings.ttl))
             .min(self.poll_at);
-        let subscriptions = self
-            .subscriptions
-            .insert(Subscriptions::new(nodes, &self.spec.resources));
-        subscriptions.connect(nodes, until).await;
+        let ticket_id = match self.ticket() {
+            Some(stored) => Some(stored.ticket.id()),
+            None => self.spec.settings.queues.then(|| nodes.random_u32()),
+        };
+        let subscriptions = Subscriptions::new(nodes, &self.spec.resources, ticket_id);
+        let subscriptions = self.subscriptions.insert(subscriptions);
+        subscriptions.connect(until).await;
         !subscriptions.connected.is_empty()
     }
 
@@ -165,6 +172,8 @@ impl<'a> ProcessWaiter<'a> {
         let context = WaitContext {
             now: nodes.now(),
             poll_at: self.poll_at,
+            attempted_at: self.attempted_at,
+            heard_at: subscriptions.heard_at,
             subscribed: subscriptions.are_sufficient(),
             ticket,
             holder: hidden_holder,
@@ -202,20 +211,19 @@ impl<'a> ProcessWaiter<'a> {
         let with_queue = nodes
             .iter()
             .filter(|node| node.info().supports(Capability::Queue));
-        let is_subscribed = self
+        let subscribed = self
             .subscriptions
             .as_ref()
-            .is_some_and(Subscriptions::are_sufficient);
-        if spec.settings.queues
+            .filter(|all| all.are_sufficient());
+        if let Some(id) = subscribed.and_then(|subscriptions| subscriptions.ticket_id)
             && self.ticket().is_none()
-            && is_subscribed
             && with_queue.count() >= nodes.quorum.majority()
         {
             // A crashed waiter blocks the lock for this long, however high the node timeout is set.
             let reservation = nodes
                 .node_timeout(spec.settings.ttl)
                 .min(LONGEST_NODE_TIMEOUT);
-            let ticket = Ticket::after(last, nodes.random_u32(), reservation);
+            let ticket = Ticket::after(last, id, reservation);
             let ticket = Arc::new(StoredTicket::new(
                 nodes,
                 &spec.resources,

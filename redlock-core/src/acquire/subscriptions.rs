@@ -27,6 +27,11 @@ pub(crate) struct Subscriptions {
     pending: NodeSet,
     /// How many nodes are enough to be notified of every release.
     enough: usize,
+    /// The ID of the ticket that this waiter has, or will take.
+    pub(super) ticket_id: Option<u32>,
+    /// When a quiet period may last have begun: at a subscription or a notification.
+    pub(super) heard_at: Moment,
+    nodes: Arc<Nodes>,
 }
 
 pub(crate) enum SubscriptionEvent {
@@ -39,7 +44,7 @@ pub(crate) enum SubscriptionEvent {
 
 impl Subscriptions {
     /// Subscribes when it is first polled.
-    pub(crate) fn new(nodes: &Arc<Nodes>, resources: &ResourceSet) -> Self {
+    pub(crate) fn new(nodes: &Arc<Nodes>, resources: &ResourceSet, ticket_id: Option<u32>) -> Self {
         let can_notify = |index: &usize| nodes[*index].info().supports(Capability::Notifications);
         let pending: NodeSet = (0..nodes.count()).filter(can_notify).collect();
         for index in nodes.quorum.all().difference(pending).iter() {
@@ -47,13 +52,16 @@ impl Subscriptions {
         }
         let events = pending
             .iter()
-            .map(|index| NodeSubscription::events(nodes, index, resources))
+            .map(|index| NodeSubscription::events(nodes, index, resources, ticket_id))
             .collect();
         Self {
             events,
             connected: NodeSet::EMPTY,
             pending,
             enough: nodes.quorum.blocking_minority(),
+            ticket_id,
+            heard_at: Moment::ORIGIN,
+            nodes: Arc::clone(nodes),
         }
     }
 
@@ -63,8 +71,8 @@ impl Subscriptions {
     }
 
     /// Waits until enough nodes are subscribed, all nodes have answered, or `until` has passed.
-    pub(super) async fn connect(&mut self, nodes: &Nodes, until: Moment) {
-        let mut time_limit = nodes.runtime.sleep_until(until).fuse();
+    pub(super) async fn connect(&mut self, until: Moment) {
+        let mut time_limit = self.nodes.timer(until).fuse();
         while !self.are_sufficient() && !self.pending.is_empty() {
             select_biased! {
                 _ = self.next().fuse() => {}
@@ -83,6 +91,11 @@ impl Subscriptions {
             return pending().await;
         };
         self.pending.remove(node);
+        if let SubscriptionEvent::Connected
+        | SubscriptionEvent::Notification(Notification { next: Some(_) }) = event
+        {
+            self.heard_at = self.nodes.now();
+        }
         match event {
             SubscriptionEvent::Connected => self.connected.insert(node),
             SubscriptionEvent::Disconnected => self.connected.remove(node),
@@ -107,6 +120,7 @@ struct NodeSubscription {
     nodes: Arc<Nodes>,
     index: usize,
     resources: ResourceSet,
+    ticket_id: Option<u32>,
     /// The number of connections in a row that have failed, or ended soon.
     failures: u32,
     /// When the last connection began. `None` if it failed.
@@ -119,11 +133,13 @@ impl NodeSubscription {
         nodes: &Arc<Nodes>,
         index: usize,
         resources: &ResourceSet,
+        ticket_id: Option<u32>,
     ) -> BoxStream<'static, (usize, SubscriptionEvent)> {
         let subscription = Self {
             nodes: Arc::clone(nodes),
             index,
             resources: resources.clone(),
+            ticket_id,
             failures: 0,
             connected_at: None,
         };
@@ -151,7 +167,7 @@ impl NodeSubscription {
         }
         let node = &self.nodes[self.index];
         let label = &self.nodes.labels[self.index];
-        let subscribe = |resource| catch_panic(label, node.subscribe(resource));
+        let subscribe = |resource| catch_panic(label, node.subscribe(resource, self.ticket_id));
         let events = match try_join_all(self.resources.iter().map(subscribe)).await {
             Ok(notifications) => {
                 self.connected_at = Some(self.nodes.now());

@@ -61,9 +61,10 @@ impl LockNode for PrefixedNode {
     async fn subscribe(
         &self,
         resource: &Resource,
+        ticket_id: Option<u32>,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
         self.node
-            .subscribe(&resource.with_prefix(&self.prefix))
+            .subscribe(&resource.with_prefix(&self.prefix), ticket_id)
             .await
     }
 

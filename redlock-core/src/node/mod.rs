@@ -151,6 +151,11 @@ pub trait LockNode: fmt::Debug + Send + Sync + 'static {
     /// * If the reader is too slow, the oldest notifications are dropped.
     /// * Dropping the stream ends the subscription.
     ///
+    /// `ticket_id` is the [ID](Ticket::id) of the subscriber's ticket, if it may take one. A node
+    /// can ignore it, and send each notification to all subscribers. Or it can make a busy lock
+    /// cheaper: during a [quiet period](Notification::QUIET_PERIOD), a notification that names a
+    /// ticket goes only to the subscriber with that ID.
+    ///
     /// Notifications only make waiting faster. A lost one delays the waiter, and an unneeded one
     /// costs an attempt.
     ///
@@ -164,6 +169,7 @@ pub trait LockNode: fmt::Debug + Send + Sync + 'static {
     async fn subscribe(
         &self,
         resource: &Resource,
+        ticket_id: Option<u32>,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
         Err(NodeError::unsupported(self.label()))
     }
@@ -294,7 +300,7 @@ pub struct Request {
     /// * If an acquire with a ticket is granted on a resource that was not reserved, the node
     ///   deletes the queue. A key has expired then, so the waiters that are still alive are about
     ///   to send their tickets again.
-    /// * A queue expires 15 seconds after a ticket was last stored. It keeps the smallest 1,024
+    /// * A queue expires about 15 seconds after a ticket was last stored. It keeps the smallest 1,024
     ///   tickets.
     /// * An error about the queue never fails a request. If a queue is lost, only the order
     ///   suffers.

@@ -30,6 +30,10 @@ pub struct WaitPlan {
 pub struct WaitContext {
     /// When the failed attempt was decided.
     pub now: Moment,
+    /// When the failed attempt began.
+    pub attempted_at: Moment,
+    /// When the waiter last subscribed, or received a notification that named a ticket.
+    pub heard_at: Moment,
     /// When the retry policy makes the next attempt.
     pub poll_at: Moment,
     /// Whether the waiter is subscribed on enough nodes to be notified of every release: on a
@@ -66,6 +70,8 @@ impl WaitPlan {
     pub fn after(responses: &Responses, context: WaitContext) -> Self {
         let WaitContext {
             now,
+            attempted_at,
+            heard_at,
             poll_at,
             round_trip,
             split_votes,
@@ -81,6 +87,13 @@ impl WaitPlan {
             .map_or(BlockedBy::of(responses), BlockedBy::Holder);
         let (earliest, retry_at) = match blocked_by {
             BlockedBy::Holder(holder) if context.subscribed && holder.notifies_waiters() => {
+                // During a quiet period, the lock can pass to a dead waiter unnoticed.
+                let is_quiet = attempted_at < heard_at.after(Notification::QUIET_PERIOD);
+                let check_at = if is_quiet {
+                    heard_at.after(LONGEST_SILENCE)
+                } else {
+                    check_at
+                };
                 (now, expiry.unwrap_or(poll_at).min(check_at))
             }
             BlockedBy::Holder(_) | BlockedBy::UnknownHolder => {
@@ -111,9 +124,9 @@ impl WaitPlan {
 
     /// Processes the notification of a node.
     ///
-    /// If it is the turn of an earlier ticket, the waiter sleeps until that reservation expires.
-    /// Otherwise it tries as soon as a majority of the nodes has called it. One node is enough
-    /// after a round trip, because the notifications of the others may be lost.
+    /// If it is the turn of an earlier ticket, the waiter sleeps for as long as such notifications
+    /// keep coming. Otherwise it tries as soon as a majority of the nodes has called it. One node
+    /// is enough after a round trip, because the notifications of the others may be lost.
     pub fn notified(&mut self, node: usize, notification: Notification, now: Moment) {
         let WaitContext {
             ticket,
@@ -124,7 +137,7 @@ impl WaitPlan {
         if let Some(next) = notification.next
             && ticket.is_none_or(|own| next < own)
         {
-            self.retry_at = now.after(next.reservation()).after(MILLISECOND);
+            self.retry_at = now.after(LONGEST_SILENCE);
             return;
         }
         self.available.insert(node);
@@ -224,6 +237,10 @@ fn votes(responses: &Responses, holder: Fingerprint) -> usize {
 
 /// The resolution of timers, and of the expiry times that nodes report.
 const MILLISECOND: Duration = Duration::from_millis(1);
+
+/// While the queue moves, a notification follows each quiet period. After this time without one,
+/// the lock is held for long, or was reserved for a dead waiter. An attempt shows which.
+const LONGEST_SILENCE: Duration = Notification::QUIET_PERIOD.saturating_mul(2);
 
 /// How often a subscribed waiter tries without a notification, which can be lost without any error.
 /// This also renews the queue, and restores a lost ticket.

@@ -25,3 +25,9 @@ pub struct Notification {
     /// The ticket for which the node has reserved the resource. `None` calls all waiters.
     pub next: Option<Ticket>,
 }
+
+impl Notification {
+    /// After a node has named a ticket to all subscribers of a resource, it may notify only the
+    /// next waiter for this long.
+    pub const QUIET_PERIOD: Duration = Duration::from_millis(100);
+}

@@ -45,6 +45,12 @@ impl Ticket {
         self.number
     }
 
+    /// The random part, with which the waiter has [subscribed](crate::LockNode::subscribe).
+    #[must_use]
+    pub const fn id(self) -> u32 {
+        self.id
+    }
+
     /// How long a node keeps a released lock for this ticket.
     #[must_use]
     pub fn reservation(self) -> Duration {

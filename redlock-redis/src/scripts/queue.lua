@@ -4,6 +4,10 @@
 -- while its slot moves. All errors about it are ignored.
 local RESERVED = 'redlocks:reserved:'
 
+-- The expiry of a queue also times its quiet period, which so needs no key of its own. A release that notifies all
+-- waiters sets the longer of these two lifetimes. The quiet period lasts until only the shorter one is left.
+local LIFETIME, QUIET_LIFETIME = 14900, 15000
+
 -- The ticket in the value of a reserved key.
 local function reserved_for(value)
   return type(value) == 'string' and string.match(value, '^' .. RESERVED .. '(%d+:%d+:%d+)$')
@@ -15,11 +19,17 @@ local function ticket_at(queue, index)
   return type(found) == 'table' and found[1]
 end
 
+local function remaining_life(queue)
+  return tonumber(redis.pcall('PTTL', queue)) or 0
+end
+
 local function join(key, queue, ticket)
   -- While a slot moves, this fails unless the server has both keys. A second copy of the queue would stop the move.
   local is_here = type(redis.pcall('EXISTS', key, queue)) == 'number'
   if is_here and type(redis.pcall('ZADD', queue, 0, ticket)) == 'number' then
-    redis.pcall('PEXPIRE', queue, 15000)
+    if remaining_life(queue) < LIFETIME then
+      redis.pcall('PEXPIRE', queue, LIFETIME)
+    end
     local excess = ticket_at(queue, 1024)
     if excess then
       redis.pcall('ZREM', queue, excess)

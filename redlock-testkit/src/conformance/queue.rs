@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use redlock_core::{
-    Fence, KeyState, NodeResponse, Operation, Refusal, Reply, Request, Resource, ResourceSet,
-    Ticket, Vote,
+    Fence, KeyState, NodeResponse, Notification, Operation, Refusal, Reply, Request, Resource,
+    ResourceSet, Ticket, Vote,
 };
 
 use super::{
@@ -19,7 +19,8 @@ pub(super) async fn a_release_reserves_the_lock_for_the_smallest_ticket(
     context: &Context<'_>,
 ) -> RuleResult {
     let name = resource("r");
-    let mut subscriber = TestSubscriber::new(&context.node, &name).await?;
+    // All these tickets have the same ID.
+    let mut subscriber = TestSubscriber::with_ticket(&context.node, &name, ticket(2)).await?;
     line_up(context, &[10, 2, 9, 2]).await?;
     let mut holder = token("holder");
     for number in [2, 9, 10] {
@@ -40,6 +41,25 @@ pub(super) async fn a_release_reserves_the_lock_for_the_smallest_ticket(
     }
     context.node.release_and_notify(&name, &holder).await?;
     context.expect_free(&name).await
+}
+
+pub(super) async fn all_waiters_are_notified_after_a_quiet_period(
+    context: &Context<'_>,
+) -> RuleResult {
+    let name = resource("r");
+    let mut other = TestSubscriber::new(&context.node, &name).await?;
+    reserve(context, &[1, 2, 3]).await?;
+    other.next(context).await?;
+    context.sleep(Notification::QUIET_PERIOD * 2).await;
+    // A waiter that joins the queue does not prolong the quiet period.
+    refused(acquire(context, &name, ticket(4)).await?.vote)?;
+    context.node.leave_queue(&(&name).into(), ticket(1)).await?;
+    let next = other.next(context).await?.next;
+    ensure!(
+        next == Some(ticket(2)),
+        "at the turn of 2, {next:?} was called."
+    );
+    Ok(())
 }
 
 pub(super) async fn a_reservation_is_not_a_lock(context: &Context<'_>) -> RuleResult {
@@ -171,7 +191,7 @@ pub(super) async fn leaving_passes_the_reservation_on(context: &Context<'_>) -> 
     let name = reserve(context, &[1, 2, 3]).await?;
     let node = &context.node;
     let names = ResourceSet::from(&name);
-    let mut subscriber = TestSubscriber::new(node, &name).await?;
+    let mut subscriber = TestSubscriber::with_ticket(node, &name, ticket(3)).await?;
     node.leave_queue(&names, ticket(2)).await?;
     expect_reserved(context, &name, 1).await?;
     for (leaving, expected) in [(1, Some(ticket(3))), (3, None)] {

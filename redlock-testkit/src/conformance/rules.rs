@@ -297,6 +297,8 @@ macro_rules! conformance_rules {
                 "If the store is unreachable, `list` and `reset` fail.";
             a_release_reserves_the_lock_for_the_smallest_ticket in queue:
                 "A release reserves the lock for the smallest ticket, whenever that was stored, and names it.";
+            all_waiters_are_notified_after_a_quiet_period in queue:
+                "After a quiet period, the next turn is reported to all subscribers.";
             a_reservation_is_not_a_lock in queue:
                 "A reserved resource is refused to other clients, and has no holder.";
             a_refusal_contains_the_highest_number in queue:

@@ -7,7 +7,7 @@ use futures::{
     future::{self, Either},
     stream::BoxStream,
 };
-use redlock_core::{LockNode, Notification, Resource};
+use redlock_core::{LockNode, Notification, Resource, Ticket};
 
 use super::context::{
     Context, MOST_POLLS, RuleFailure, RuleResult, SLOWEST, ensure, failed, granted, poll_at_most,
@@ -20,7 +20,16 @@ pub(super) struct TestSubscriber(BoxStream<'static, Notification>);
 
 impl TestSubscriber {
     pub(super) async fn new(node: &Arc<dyn LockNode>, resource: &Resource) -> RuleResult<Self> {
-        Ok(Self(node.subscribe(resource).await?))
+        Ok(Self(node.subscribe(resource, None).await?))
+    }
+
+    /// Subscribes as the waiter with this ticket.
+    pub(super) async fn with_ticket(
+        node: &Arc<dyn LockNode>,
+        resource: &Resource,
+        ticket: Ticket,
+    ) -> RuleResult<Self> {
+        Ok(Self(node.subscribe(resource, Some(ticket.id())).await?))
     }
 
     /// Waits for the next notification, which must arrive.
@@ -132,7 +141,7 @@ pub(super) async fn a_dropped_subscribe_leaves_no_subscription(
 ) -> RuleResult {
     for polls in 0..MOST_POLLS {
         let name = resource(format!("{polls}"));
-        let subscribe = context.node.subscribe(&name);
+        let subscribe = context.node.subscribe(&name, None);
         let returned = poll_at_most(subscribe, polls).await.transpose()?.is_some();
         wait_until_unsubscribed(context, &name).await?;
         if returned {
@@ -176,7 +185,7 @@ pub(super) async fn a_stream_ends_with_its_connection(context: &Context<'_>) -> 
     subscriber.end(context).await?;
     let end = context.now().after(SLOWEST);
     let mut again = loop {
-        match node.subscribe(&name).await {
+        match node.subscribe(&name, None).await {
             Ok(stream) => break TestSubscriber(stream),
             Err(error) => {
                 ensure!(
@@ -206,7 +215,7 @@ pub(super) async fn subscribing_to_an_unreachable_store_is_an_error(
     let mine = token("mine");
     context.acquire(&name, &mine).await?;
     context.subject.take_away().await?;
-    failed(node, "subscribe", node.subscribe(&name).await)?;
+    failed(node, "subscribe", node.subscribe(&name, None).await)?;
     failed(
         node,
         "release_and_notify",

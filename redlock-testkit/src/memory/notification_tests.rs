@@ -39,7 +39,10 @@ fn read(stream: &mut BoxStream<'static, Notification>) -> (Vec<Notification>, bo
 
 impl NotificationTest {
     fn try_subscribe(&self) -> Result<BoxStream<'static, Notification>, NodeError> {
-        self.node.subscribe(&self.orders).now_or_never().unwrap()
+        self.node
+            .subscribe(&self.orders, None)
+            .now_or_never()
+            .unwrap()
     }
 
     fn subscribe(&self) -> BoxStream<'static, Notification> {
@@ -82,7 +85,7 @@ fn a_release_notifies_the_subscribers_of_its_resource() {
     let another_resource = Resource::new("order?").unwrap();
     let unrelated = fixture
         .node
-        .subscribe(&another_resource)
+        .subscribe(&another_resource, None)
         .now_or_never()
         .unwrap();
     assert_eq!(fixture.acquire_and_release(), Vote::granted());
@@ -171,8 +174,8 @@ fn subscribing_to_a_crashed_node_fails() {
 fn a_hung_node_subscribes_later_unless_the_caller_has_gone() {
     let fixture = fixture();
     fixture.node.hang();
-    let mut waiting = fixture.node.subscribe(&fixture.orders);
-    let mut dropped = fixture.node.subscribe(&fixture.orders);
+    let mut waiting = fixture.node.subscribe(&fixture.orders, None);
+    let mut dropped = fixture.node.subscribe(&fixture.orders, None);
     assert!((&mut waiting).now_or_never().is_none());
     assert!((&mut dropped).now_or_never().is_none());
     drop(dropped);
@@ -266,7 +269,9 @@ fn a_repeated_request_subscribes_once_and_not_after_the_subscriber_has_gone() {
     let sink: Arc<dyn NotificationSink> = Arc::new(NotificationBuffer::default());
     let handle = SinkHandle::new(&sink);
     let subscribe = || {
-        let call = fixture.node.add_subscriber(&fixture.orders, handle.clone());
+        let call = fixture
+            .node
+            .add_subscriber(&fixture.orders, None, handle.clone());
         call.now_or_never().unwrap().unwrap();
         fixture.node.subscriptions(&fixture.orders)
     };
@@ -282,7 +287,7 @@ struct ReentrantWaker(MemoryNode, Resource);
 impl std::task::Wake for ReentrantWaker {
     fn wake(self: Arc<Self>) {
         let _ = self.0.subscriptions(&self.1);
-        drop(self.0.subscribe(&self.1).now_or_never());
+        drop(self.0.subscribe(&self.1, None).now_or_never());
     }
 }
 

@@ -176,11 +176,12 @@ impl State {
     pub(super) fn subscribe(
         &mut self,
         resource: &Resource,
+        ticket_id: Option<u32>,
         subscriber: SinkHandle,
     ) -> Result<(), NodeError> {
         self.calls.subscribe += 1;
         self.check_notifications()?;
-        self.subscribers.add(resource, subscriber);
+        self.subscribers.add(resource, ticket_id, subscriber);
         Ok(())
     }
 
@@ -231,14 +232,17 @@ impl State {
         let was_free = self.store.inspect(resource, now) == KeyState::Free;
         let token = self.store.reset(resource, now);
         if !was_free {
-            self.subscribers.notify(resource, Notification::default());
+            self.subscribers
+                .notify(resource, Notification::default(), None);
         }
         Ok(token)
     }
 
     fn pass_on(&mut self, resource: &Resource, now: ServerTime) {
         let next = self.store.queues.pass_on(resource, now);
-        self.subscribers.notify(resource, Notification { next });
+        let only = next.filter(|_| !self.store.queues.start_quiet_period(resource, now));
+        self.subscribers
+            .notify(resource, Notification { next }, only);
     }
 
     fn check_support(&self, capability: Capability) -> Result<(), NodeError> {

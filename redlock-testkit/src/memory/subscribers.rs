@@ -2,14 +2,15 @@
 
 use std::{collections::BTreeMap, mem};
 
-use redlock_core::{Notification, Resource};
+use redlock_core::{Notification, Resource, Ticket};
 
 use crate::notifications::SinkHandle;
 
 /// The subscriptions of a node, and the faults of its notifications.
 #[derive(Debug, Default)]
 pub(super) struct Subscribers {
-    subscriptions: BTreeMap<Resource, Vec<SinkHandle>>,
+    /// Each subscriber with the ID of its ticket.
+    subscriptions: BTreeMap<Resource, Vec<(SinkHandle, Option<u32>)>>,
     /// The permissions do not allow notifications.
     pub(super) forbidden: bool,
     /// How many of the next notifications are lost.
@@ -33,9 +34,15 @@ pub(super) enum Message {
 
 impl Subscribers {
     /// Adds a subscription, unless the subscriber was dropped. Adding it twice has no effect.
-    pub(super) fn add(&mut self, resource: &Resource, subscriber: SinkHandle) {
+    pub(super) fn add(
+        &mut self,
+        resource: &Resource,
+        ticket_id: Option<u32>,
+        subscriber: SinkHandle,
+    ) {
         if subscriber.sink().is_some() {
             let subscribers = self.subscriptions.entry(resource.clone()).or_default();
+            let subscriber = (subscriber, ticket_id);
             if !subscribers.contains(&subscriber) {
                 subscribers.push(subscriber);
             }
@@ -44,18 +51,28 @@ impl Subscribers {
 
     pub(super) fn remove(&mut self, resource: &Resource, subscriber: &SinkHandle) {
         if let Some(subscribers) = self.subscriptions.get_mut(resource) {
-            subscribers.retain(|other| other != subscriber);
+            subscribers.retain(|(other, _)| other != subscriber);
             if subscribers.is_empty() {
                 self.subscriptions.remove(resource);
             }
         }
     }
 
-    /// Notifies the subscribers of a resource.
-    pub(super) fn notify(&mut self, resource: &Resource, notification: Notification) {
-        let Some(subscribers) = self.subscriptions.get(resource).cloned() else {
+    /// Notifies all subscribers of a resource, or `only` the one with this ticket.
+    pub(super) fn notify(
+        &mut self,
+        resource: &Resource,
+        notification: Notification,
+        only: Option<Ticket>,
+    ) {
+        let Some(subscribers) = self.subscriptions.get(resource) else {
             return;
         };
+        let subscribers = subscribers
+            .iter()
+            .filter(|(_, id)| only.is_none_or(|ticket| *id == Some(ticket.id())))
+            .map(|(subscriber, _)| subscriber.clone())
+            .collect();
         let copies = if take_one(&mut self.lose) {
             0
         } else if take_one(&mut self.repeat) {
@@ -78,6 +95,7 @@ impl Subscribers {
         let ended = mem::take(&mut self.subscriptions)
             .into_values()
             .flatten()
+            .map(|(subscriber, _)| subscriber)
             .collect();
         self.outgoing.push(Message::End(ended));
     }

@@ -110,14 +110,15 @@ impl LockNode for SimLink {
     async fn subscribe(
         &self,
         resource: &Resource,
+        ticket_id: Option<u32>,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
-        let call = |node: MemoryNode, (name, subscriber): (Resource, SinkHandle)| {
-            async move { node.add_subscriber(&name, subscriber).await }.boxed()
+        let call = |node: MemoryNode, (name, id, subscriber): (Resource, _, SinkHandle)| {
+            async move { node.add_subscriber(&name, id, subscriber).await }.boxed()
         };
         // If this future is dropped, so is the stream, which ends the subscription.
         let stream = SimSubscription::open(&self.transport, &self.subscriptions, resource);
-        self.send("subscribe", (resource.clone(), stream.handle()), call)
-            .await?;
+        let arguments = (resource.clone(), ticket_id, stream.handle());
+        self.send("subscribe", arguments, call).await?;
         Ok(Box::pin(stream))
     }
 

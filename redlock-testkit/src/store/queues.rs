@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redlock_core::{Resource, Ticket};
+use redlock_core::{Notification, Resource, Ticket};
 
 use crate::clock::ServerTime;
 
@@ -17,6 +17,8 @@ pub(crate) struct Queues {
 struct Queue {
     tickets: BTreeSet<Ticket>,
     expires: u64,
+    /// The first millisecond in which a release notifies all subscribers again.
+    quiet_until: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -126,6 +128,18 @@ impl Queues {
         Some(ticket)
     }
 
+    /// Starts a quiet period, which ends early with its queue. Returns false if one is running.
+    pub(crate) fn start_quiet_period(&mut self, resource: &Resource, now: ServerTime) -> bool {
+        let Some(queue) = self.queues.get_mut(resource) else {
+            return true;
+        };
+        let has_ended = queue.quiet_until <= now.millis();
+        if has_ended {
+            queue.quiet_until = now.millis().saturating_add(QUIET_MILLIS);
+        }
+        has_ended
+    }
+
     /// Deletes the queue and the reservation of a resource.
     pub(crate) fn remove(&mut self, resource: &Resource) {
         self.queues.remove(resource);
@@ -150,4 +164,5 @@ impl Queues {
 }
 
 const QUEUE_LIFETIME_MILLIS: u64 = 15_000;
+const QUIET_MILLIS: u64 = Notification::QUIET_PERIOD.as_millis() as u64;
 const MAX_TICKETS: usize = 1024;

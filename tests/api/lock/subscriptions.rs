@@ -105,7 +105,11 @@ impl LockNode for EndingSubscriptions {
         NodeInfo::new().with(Capability::Notifications)
     }
 
-    async fn subscribe(&self, _: &Resource) -> Result<BoxStream<'static, Notification>, NodeError> {
+    async fn subscribe(
+        &self,
+        _: &Resource,
+        _: Option<u32>,
+    ) -> Result<BoxStream<'static, Notification>, NodeError> {
         self.subscribed.fetch_add(1, Ordering::Relaxed);
         Ok(stream::empty().boxed())
     }

@@ -110,8 +110,11 @@ async fn every_kind_of_node_receives_the_notifications_of_the_others() {
         let name = resource(&format!("r{number}"));
         let mut all = Vec::new();
         for receiver in &nodes {
-            let elsewhere = receiver.subscribe(&resource("elsewhere")).await.unwrap();
-            all.push((receiver.subscribe(&name).await.unwrap(), elsewhere));
+            let elsewhere = receiver
+                .subscribe(&resource("elsewhere"), None)
+                .await
+                .unwrap();
+            all.push((receiver.subscribe(&name, None).await.unwrap(), elsewhere));
         }
 
         let reply = sender.release_and_notify(&name, &mine).await.unwrap();

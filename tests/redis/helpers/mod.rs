@@ -79,7 +79,7 @@ pub(crate) async fn subscribe_with_retries(
     let name = resource(name);
     let start = Instant::now();
     loop {
-        match node.subscribe(&name).await {
+        match node.subscribe(&name, None).await {
             Ok(notifications) => return notifications,
             Err(error) => assert!(start.elapsed() < PATIENCE, "{error}"),
         }

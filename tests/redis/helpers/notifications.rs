@@ -12,7 +12,7 @@ use crate::helpers::{HOUR, resource, token, ttl};
 pub(crate) type Notifications = BoxStream<'static, Notification>;
 
 pub(crate) async fn subscribe(node: &dyn LockNode, name: &str) -> Result<Notifications, NodeError> {
-    node.subscribe(&resource(name)).await
+    node.subscribe(&resource(name), None).await
 }
 
 pub(crate) async fn next(notifications: &mut Notifications) -> Option<Notification> {

@@ -317,7 +317,7 @@ async fn notifications_are_received_over_a_unix_socket(adapter: Adapter) {
     let server = Options::new().unix_socket().start().unwrap();
     let path = server.unix_socket().unwrap();
     let node = adapter.open(&format!("unix://{}", path.display()));
-    let mut notifications = node.subscribe(&resource("r")).await.unwrap();
+    let mut notifications = node.subscribe(&resource("r"), None).await.unwrap();
     node.notify(&resource("r")).await.unwrap();
     assert!(
         timeout(PATIENCE, notifications.next())

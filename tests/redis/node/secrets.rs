@@ -87,7 +87,9 @@ async fn a_server_that_repeats_the_login_does_not_reveal_it(adapter: Adapter) {
         for protocol in ["resp2", "resp3"] {
             let node = adapter.open(&format!("{}?protocol={protocol}", fake.url()));
             hidden(&shown(&node.inspect(&resource("r")).await.unwrap_err()));
-            hidden(&shown(&node.subscribe(&resource("r")).await.err().unwrap()));
+            hidden(&shown(
+                &node.subscribe(&resource("r"), None).await.err().unwrap(),
+            ));
         }
     }
 }

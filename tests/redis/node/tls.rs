@@ -33,7 +33,7 @@ async fn a_node_with_tls_votes_and_receives_notifications_also_after_a_restart(a
     assert!(votes(&node).await);
     assert!(node.info().server_id().is_some());
     let name = resource("r");
-    let mut notifications = node.subscribe(&name).await.unwrap();
+    let mut notifications = node.subscribe(&name, None).await.unwrap();
     node.notify(&name).await.unwrap();
     assert!(
         timeout(PATIENCE, notifications.next())
@@ -49,5 +49,8 @@ async fn a_node_with_tls_votes_and_receives_notifications_also_after_a_restart(a
             .is_none()
     );
     until(RETURN, || votes(&node)).await;
-    until(RETURN, || async { node.subscribe(&name).await.is_ok() }).await;
+    until(RETURN, || async {
+        node.subscribe(&name, None).await.is_ok()
+    })
+    .await;
 }

@@ -188,7 +188,7 @@ async fn subscriptions_continue_on_another_server() {
     let mut cluster = partial();
     let node = node(&cluster);
     let name = resource(&name_on(&cluster, 2));
-    let mut notifications = node.subscribe(&name).await.unwrap();
+    let mut notifications = node.subscribe(&name, None).await.unwrap();
     let has_subscriber = |place: usize| {
         let clients: String = cluster[place]
             .cmd(&["CLIENT", "LIST", "TYPE", "pubsub"])
@@ -198,7 +198,10 @@ async fn subscriptions_continue_on_another_server() {
     let place = (0..3).find(|place| has_subscriber(*place)).unwrap();
     cluster[place].kill();
     assert_eq!(timeout(PATIENCE, notifications.next()).await.unwrap(), None);
-    until(RETURN, || async { node.subscribe(&name).await.is_ok() }).await;
+    until(RETURN, || async {
+        node.subscribe(&name, None).await.is_ok()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -244,7 +247,7 @@ async fn a_cluster_client_locks_on_all_masters() {
     let listener = redis::Client::open(cluster[0].url()).unwrap();
     let node = node.subscribe_with(listener).unwrap();
     let name = resource("r");
-    let mut notifications = node.subscribe(&name).await.unwrap();
+    let mut notifications = node.subscribe(&name, None).await.unwrap();
     node.notify(&name).await.unwrap();
     timeout(PATIENCE, notifications.next())
         .await

@@ -45,7 +45,7 @@ async fn a_url_uses_the_certificates_of_the_system() {
     let node = open(&url);
     let name = resource("r");
     assert!(votes(&node).await);
-    let mut notifications = node.subscribe(&name).await.unwrap();
+    let mut notifications = node.subscribe(&name, None).await.unwrap();
     node.notify(&name).await.unwrap();
     assert!(
         timeout(PATIENCE, notifications.next())

@@ -67,6 +67,8 @@ pub(crate) enum Defect {
     LeavingDoesNothing,
     ReleasesIgnoreTheTicket,
     QueuesAreShort,
+    TheNextWaiterIsNotNotified,
+    QuietPeriodsNeverEnd,
     TicketsForSeveralAreIgnored,
     FencesDoNotGrow,
     FencesGrowByTwo,

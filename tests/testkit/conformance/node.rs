@@ -281,8 +281,9 @@ impl LockNode for Node {
     async fn subscribe(
         &self,
         resource: &Resource,
+        ticket_id: Option<u32>,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
-        self.open_stream(resource).await
+        self.open_stream(resource, ticket_id).await
     }
 
     async fn leave_queue(&self, resources: &ResourceSet, ticket: Ticket) -> Result<(), NodeError> {

@@ -42,7 +42,9 @@ impl Node {
     pub(crate) async fn open_stream(
         &self,
         resource: &Resource,
+        ticket_id: Option<u32>,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
+        let ticket_id = ticket_id.filter(|_| !self.has(TheNextWaiterIsNotNotified));
         let locks = self.store.locks.clone();
         let channel = self.channel(resource);
         let leak = LeaksSubscription::new(self, DroppedSubscribesLeak, &channel);
@@ -56,13 +58,13 @@ impl Node {
         let stream = match self.has(SubscribeReturnsTooEarly) {
             true => async move {
                 locks
-                    .subscribe(&channel)
+                    .subscribe(&channel, ticket_id)
                     .await
                     .expect("the store is reachable")
             }
             .flatten_stream()
             .boxed(),
-            false => locks.subscribe(&channel).await?,
+            false => locks.subscribe(&channel, ticket_id).await?,
         };
         Ok(match self.defect {
             Some(OnlyTheFirstSubscriberIsNotified) if earlier > 0 => stream::pending().boxed(),
@@ -70,6 +72,11 @@ impl Node {
                 let next = Some(Ticket::after(0, 7, Duration::ZERO));
                 stream.map(move |_| Notification { next }).boxed()
             }
+            Some(QuietPeriodsNeverEnd) if ticket_id.is_none() => stream
+                .enumerate()
+                .filter(|(index, found)| std::future::ready(*index == 0 || found.next.is_none()))
+                .map(|(_, found)| found)
+                .boxed(),
             Some(DroppingAStreamEndsAll) => {
                 let ends = EndsAllStreams(Arc::clone(&self.store));
                 with(stream, ends)
@@ -152,7 +159,7 @@ impl LeaksSubscription {
 impl Drop for LeaksSubscription {
     fn drop(&mut self) {
         if let Some((store, channel)) = self.0.take() {
-            let stream = store.locks.subscribe(&channel).now_or_never();
+            let stream = store.locks.subscribe(&channel, None).now_or_never();
             store.extras().leaked.extend(stream.and_then(Result::ok));
         }
     }

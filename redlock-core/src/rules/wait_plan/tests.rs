@@ -16,6 +16,8 @@ fn held_by(holder: Fingerprint, remaining: u32) -> NodeResponse {
 fn context() -> WaitContext {
     WaitContext {
         now: at(0),
+        attempted_at: at(0).after(Notification::QUIET_PERIOD),
+        heard_at: at(0),
         poll_at: at(400),
         subscribed: true,
         ticket: Some(ticket(5)),
@@ -97,6 +99,19 @@ fn a_subscribed_waiter_sleeps_until_a_majority_could_be_free() {
 }
 
 #[test]
+fn an_attempt_during_a_quiet_period_is_followed_by_another() {
+    for (attempted_at, due) in [(1099, 1200), (1100, 4101)] {
+        let context = WaitContext {
+            now: at(1100),
+            attempted_at: at(attempted_at),
+            heard_at: at(1000),
+            ..context()
+        };
+        assert_eq!(plan(&[held_by(A, 3000)], context).due(), at(due));
+    }
+}
+
+#[test]
 fn a_waiter_polls_if_it_would_not_be_notified() {
     assert_eq!(
         plan(&[held_by(OTHER_LIBRARY, 3000)], context()).due(),
@@ -147,7 +162,7 @@ fn the_turn_of_an_earlier_ticket_postpones_the_attempt_but_not_the_regular_check
             },
         );
         plan.notified(0, turn_of(3), at(10));
-        assert_eq!(plan.due(), at(111));
+        assert_eq!(plan.due(), at(210));
         plan.notified(0, turn_of(4), at(4990));
         assert_eq!(plan.due(), at(5000));
     }

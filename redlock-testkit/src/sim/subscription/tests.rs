@@ -35,7 +35,7 @@ impl SubscriptionTest {
     }
 
     fn try_subscribe(&self, link: &SimLink) -> Result<BoxStream<'static, Notification>, NodeError> {
-        self.sim.block_on(link.subscribe(&self.orders))
+        self.sim.block_on(link.subscribe(&self.orders, None))
     }
 
     fn subscribe(&self) -> BoxStream<'static, Notification> {
@@ -264,7 +264,7 @@ fn a_dropped_subscribe_leaves_no_subscription() {
         fixture.cluster.network(unreliable);
         let timeout = fixture.sim.random().between(Duration::ZERO, 3 * MS);
         let timeout = std::pin::pin!(fixture.sim.sleep(timeout));
-        let subscribe = fixture.link.subscribe(&fixture.orders);
+        let subscribe = fixture.link.subscribe(&fixture.orders, None);
         drop(
             fixture
                 .sim

@@ -160,6 +160,14 @@ pub(super) const EXPECTED: Expected = &[
         ReleasesIgnoreTheTicket,
         &["a_release_with_a_ticket_puts_it_back"],
     ),
+    (
+        TheNextWaiterIsNotNotified,
+        &["a_release_reserves_the_lock_for_the_smallest_ticket"],
+    ),
+    (
+        QuietPeriodsNeverEnd,
+        &["all_waiters_are_notified_after_a_quiet_period"],
+    ),
     (QueuesAreShort, &["a_full_queue_keeps_the_smallest_tickets"]),
     (
         TicketsForSeveralAreIgnored,
