@@ -27,6 +27,7 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
     let postgres = PostgresOptions::new()
         .on_disk()
         .set("shared_buffers", "128MB")
+        .set("max_connections", "400")
         .start()?;
     let introduction = format!(
         "{machine} PostgreSQL {} has fsync and synchronous_commit on, and its data in {}.",
@@ -35,11 +36,21 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
     );
     let mut setups: Vec<_> = sets.iter().map(on_redis).collect();
     setups.extend(on_postgres(&postgres));
-    let mut cases: Vec<_> = setups.iter().map(HotLockCase::new).collect();
-    run_rounds(&mut cases, rounds, |case| case.measure(length, settings))?;
+    let mut report = Report::new("Compared with advisory locks", &introduction);
+    for clients in CLIENTS {
+        let case = |setup| HotLockCase::new(setup, clients);
+        let mut cases: Vec<_> = setups.iter().map(case).collect();
+        run_rounds(&mut cases, rounds, |case| case.measure(length, settings))?;
+        report.add(table(clients, &cases)?);
+    }
+    let title = "One process, with a free lock for each task";
+    report.add(free_lock::measure(title, &setups, 16, settings)?);
+    Ok(report)
+}
 
+fn table(clients: usize, cases: &[HotLockCase<'_>]) -> Result<Table, Failure> {
     let title = format!(
-        "{CLIENTS} processes with one task each, for one lock that each holds for {} ms: \
+        "{clients} processes with one task each, for one lock that each holds for {} ms: \
          medians (and quartiles) of all rounds, waits in ms",
         HOLD.as_millis()
     );
@@ -48,14 +59,10 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
         .iter()
         .find(|case| case.setup.kind == ClientKind::AdvisoryLock)
         .ok_or("there is no advisory lock to compare with")?;
-    for case in &cases {
+    for case in cases {
         table.row(case.row(reference));
     }
-    let mut report = Report::new("Compared with advisory locks", &introduction);
-    report.add(table);
-    let title = "One process, with a free lock for each task";
-    report.add(free_lock::measure(title, &setups, 16, settings)?);
-    Ok(report)
+    Ok(table)
 }
 
 fn on_redis(servers: &Servers) -> Setup {
@@ -78,6 +85,7 @@ fn on_postgres(server: &Postgres) -> [Setup; 2] {
 /// One kind of client with its servers, and its measurements.
 struct HotLockCase<'a> {
     setup: &'a Setup,
+    clients: usize,
     rounds: Vec<HotLockRound>,
 }
 
@@ -90,9 +98,10 @@ struct HotLockRound {
 }
 
 impl<'a> HotLockCase<'a> {
-    const fn new(setup: &'a Setup) -> Self {
+    const fn new(setup: &'a Setup, clients: usize) -> Self {
         Self {
             setup,
+            clients,
             rounds: Vec::new(),
         }
     }
@@ -101,8 +110,10 @@ impl<'a> HotLockCase<'a> {
         // Each round needs new connections, because PostgreSQL does not cancel an acquire that was
         // dropped.
         let start = |_| Worker::start(None, self.setup.kind, &self.setup.urls, settings.threads);
-        let mut workers = (0..CLIENTS).map(start).collect::<Result<Vec<_>, _>>()?;
-        let resource = format!("hot {}", self.rounds.len());
+        let mut workers = (0..self.clients)
+            .map(start)
+            .collect::<Result<Vec<_>, _>>()?;
+        let resource = format!("hot {} {}", self.clients, self.rounds.len());
         let result = Contest::new(resource, 1, HOLD, length).measure(&mut workers)?;
         if result.overlaps > 0 {
             let name = &self.setup.name;
@@ -134,7 +145,7 @@ impl<'a> HotLockCase<'a> {
     }
 }
 
-const CLIENTS: usize = 32;
+const CLIENTS: [usize; 3] = [4, 32, 80];
 const HOLD: Duration = Duration::from_millis(2);
 const COLUMNS: [&str; 6] = [
     "",

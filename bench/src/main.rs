@@ -67,8 +67,8 @@ enum Benchmark {
     Handoff,
     /// Many processes compete for one resource: acquisitions per second, waits and fairness.
     Contention,
-    /// Compares redlocks on Redis and on PostgreSQL with an advisory lock: 32 clients compete for
-    /// one lock, and one client takes free locks.
+    /// Compares redlocks on Redis and on PostgreSQL with an advisory lock: 4, 32 and 80 clients
+    /// compete for one lock, and one client takes free locks.
     HotLock,
     /// Free locks on PostgreSQL with a fast and a slow disk, compared with a plain lease row.
     Postgres,

@@ -209,7 +209,12 @@ impl Answer {
             (None, None) => Vote::held_by_another(None),
         };
         let last_ticket = self.ticket("last_ticket")?.map_or(0, Ticket::number);
-        Some(Reply { vote, last_ticket })
+        let first_ticket = self.ticket("first_ticket")?.map_or(0, Ticket::number);
+        Some(Reply {
+            vote,
+            last_ticket,
+            first_ticket,
+        })
     }
 
     fn remaining(&self) -> Option<Option<Duration>> {

@@ -154,6 +154,7 @@ DECLARE
     own bytea[];
     refusing bytea[];
     refusal jsonb;
+    first_ticket text;
     last_ticket text;
     queued_for bytea[];
     changing bytea[];
@@ -175,6 +176,7 @@ BEGIN
             row_id := sha256(resource);
             state := {routine}_read(row_id, moment);
             fence := state.fence;
+            first_ticket := least(first_ticket, state.reserved, state.waiting[1]);
             last_ticket := greatest(
                 last_ticket, state.reserved, state.waiting[cardinality(state.waiting)]);
             IF NOT state.has_row THEN
@@ -217,7 +219,8 @@ BEGIN
         FOREACH row_id IN ARRAY changing LOOP
             PERFORM {routine}_enqueue(row_id, ticket, moment);
         END LOOP;
-        RETURN refusal || jsonb_build_object('fence', fence, 'last_ticket', last_ticket);
+        RETURN refusal || jsonb_build_object(
+            'fence', fence, 'first_ticket', first_ticket, 'last_ticket', last_ticket);
     END IF;
 
     -- A new counter starts from the clock. A hint that is more than a day ahead of it is ignored.

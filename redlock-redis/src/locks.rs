@@ -132,8 +132,8 @@ impl<C: Connection> Call<'_, C> {
         self.reply_of_key(answer, &request.token)
     }
 
-    /// Converts the highest number in a queue, the value of its key, and the remaining
-    /// milliseconds.
+    /// Converts the highest number in a queue, the value of its key, the remaining
+    /// milliseconds, and perhaps the first number in the queue.
     ///
     /// The value must not come first: fred takes three values that begin with `subscribe` for a
     /// confirmation.
@@ -147,8 +147,9 @@ impl<C: Connection> Call<'_, C> {
                     Value::Int(last),
                     Value::Bytes(holder),
                     Value::Int(remaining),
+                    first @ ..,
                 ],
-            ) => self.held_by(holder, *remaining, *last),
+            ) => self.held_by(holder, *remaining, *last, first.first()),
             _ => Err(self.unexpected_answer()),
         }
     }
@@ -200,7 +201,13 @@ impl<C: Connection> Call<'_, C> {
 
     /// The reply if another client has the key or its reservation. An error if the key is not a
     /// lock.
-    fn held_by(&self, value: &[u8], remaining: i64, last_ticket: i64) -> Result<Reply, NodeError> {
+    fn held_by(
+        &self,
+        value: &[u8],
+        remaining: i64,
+        last_ticket: i64,
+        first_ticket: Option<&Value>,
+    ) -> Result<Reply, NodeError> {
         self.check_lock(value, remaining)?;
         let holder = match Ticket::from_value(value) {
             Some(ticket) => ticket.fingerprint(),
@@ -210,6 +217,10 @@ impl<C: Connection> Call<'_, C> {
         Ok(Reply {
             vote,
             last_ticket: u64::try_from(last_ticket).unwrap_or(0),
+            first_ticket: match first_ticket {
+                Some(Value::Int(number)) => u64::try_from(*number).unwrap_or(0),
+                _ => 0,
+            },
         })
     }
 
@@ -239,8 +250,9 @@ impl<C: Connection> Call<'_, C> {
                 Value::Int(remaining),
                 Value::Bytes(holder),
                 Value::Int(last),
+                first @ ..,
             ] if word == b"HELD" => {
-                let reply = self.held_by(holder, *remaining, *last)?;
+                let reply = self.held_by(holder, *remaining, *last, first.first())?;
                 Ok(with_fence(reply, *count))
             }
             [

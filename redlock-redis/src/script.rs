@@ -39,7 +39,7 @@ impl Script {
             include_str!("scripts/queue.lua"),
             include_str!("scripts/inspect.lua")
         ),
-        sha1: "9219df2fffde67a15d4f955a697cf5839d991f2b",
+        sha1: "672c502f08ccdce2f3f86424a2516ae46c33a4cd",
     };
 
     /// Makes each key exist for at least `ARGV[2]` more milliseconds, if all have this token. Keys
@@ -65,12 +65,12 @@ impl Script {
             include_str!("scripts/queue.lua"),
             include_str!("scripts/release.lua")
         ),
-        sha1: "01417e2f36f70243eb7a0256a6612d4fb096cd11",
+        sha1: "5b2f8b10a140a596338b52bcce4d4bb7c8306ad9",
     };
 
     /// Sets all keys to this token for `ARGV[2]` milliseconds, or none of them. If a key contains
-    /// another token, returns the highest number in the queues, that token and its remaining
-    /// milliseconds.
+    /// another token, returns the highest number in the queues, that token, its remaining
+    /// milliseconds, and the first number in its queue.
     ///
     /// `ARGV[3]` is the ticket or empty. The queues of the keys follow.
     pub(crate) const ACQUIRE_ALL: Self = Self {
@@ -79,7 +79,7 @@ impl Script {
             include_str!("scripts/queue.lua"),
             include_str!("scripts/acquire_all.lua")
         ),
-        sha1: "958b71248750d12d774e9bde583b1f190ac4d043",
+        sha1: "53b57ba01b88e3e29e265cb5710c556a16a0eacb",
     };
 
     /// Sets the key to this token for `ARGV[2]` milliseconds, unless it exists.
@@ -94,7 +94,8 @@ impl Script {
     /// Returns one of these arrays. A counter of -1 means that there is none.
     ///
     /// * `GRANTED`, counter
-    /// * `HELD`, counter, remaining milliseconds, token of the holder, highest number in the queue
+    /// * `HELD`, counter, remaining milliseconds, token of the holder, highest and first number in
+    ///   the queue
     /// * `QUARANTINED`, 1 if the key already has this token, milliseconds until the quarantine ends
     pub(crate) const ACQUIRE: Self = Self {
         source: concat!(
@@ -103,7 +104,7 @@ impl Script {
             include_str!("scripts/queue.lua"),
             include_str!("scripts/acquire.lua")
         ),
-        sha1: "d6de952cf051485ba98ac13fa961f0fc68f24fb3",
+        sha1: "01529c83d970d0f053c5215d54533f149d8e0188",
     };
 
     /// Checks the restart quarantine. Returns `GRANTED` or `QUARANTINED`, as

@@ -7,6 +7,7 @@ use redlock_testkit::NodeExt;
 use redlocks::node::{Capability, Delivery, FailureKind, Fence, KeyState, LockNode, Ttl, Vote};
 use redlocks::postgres::PostgresNode;
 use redlocks_tests::{
+    busy_lock::is_served_beside,
     postgres::{PgBouncer, Postgres, PostgresOptions},
     secrets::Transcript,
 };
@@ -219,6 +220,15 @@ async fn waiters_poll_behind_pgbouncer() {
     let url = format!("{}?pgbouncer=true", pooler.url());
     assert!(!open(&url).info().supports(Capability::Notifications));
     take_turns(&url).await;
+}
+
+#[tokio::test]
+async fn a_waiter_behind_pgbouncer_is_served_while_others_take_turns() {
+    let server = Postgres::start().unwrap();
+    let pooler = PgBouncer::start(&server).unwrap();
+    let polling = redlock(&format!("{}?pgbouncer=true", pooler.url()));
+    let others = [(); 2].map(|()| redlock(&server.url()));
+    assert!(is_served_beside(&polling, &others, LONG).await.unwrap());
 }
 
 #[tokio::test]

@@ -9,10 +9,10 @@ use futures::{
     FutureExt,
     future::{Either, select},
 };
-use redlock_core::{Guard, Lock, Moment, Redlock, RedlockBuilder};
-use redlock_testkit::{MemoryNode, Network, SimCluster, SimLink, SimRandom, SimRuntime};
+use redlock_core::{Guard, Lock, LockNode, Moment, Redlock, RedlockBuilder};
+use redlock_testkit::{MemoryNode, Network, SimCluster, SimRandom, SimRuntime};
 
-use crate::run::ShutDownOnDrop;
+use crate::{intercepted::WithoutNotifications, run::ShutDownOnDrop};
 
 /// Nodes, and the processes that use them.
 pub(crate) struct Fleet {
@@ -54,7 +54,20 @@ impl Fleet {
         self.builder_on(links)
     }
 
-    pub(crate) fn builder_on(&self, links: Vec<SimLink>) -> RedlockBuilder {
+    /// A process that gets no notifications.
+    pub(crate) fn polling(&self) -> RedlockBuilder {
+        self.builder_on(
+            self.cluster
+                .links()
+                .into_iter()
+                .map(WithoutNotifications::on),
+        )
+    }
+
+    pub(crate) fn builder_on(
+        &self,
+        links: impl IntoIterator<Item = impl LockNode>,
+    ) -> RedlockBuilder {
         let random = Arc::new(SimRandom::new(self.sim.random().number()));
         Redlock::builder()
             .nodes(links)

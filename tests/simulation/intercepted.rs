@@ -5,8 +5,8 @@ use std::fmt;
 use async_trait::async_trait;
 use futures::{future::BoxFuture, stream::BoxStream};
 use redlock_core::{
-    Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification, Reply, Request,
-    Resource, ResourceSet, Ticket, Token,
+    Capability, Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification, Reply,
+    Request, Resource, ResourceSet, Ticket, Token,
 };
 use redlock_testkit::SimLink;
 
@@ -17,6 +17,34 @@ pub(crate) trait Interceptor: Send + Sync + 'static {
         link: &SimLink,
         request: &Request,
     ) -> impl Future<Output = Result<Reply, NodeError>> + Send;
+
+    fn info(&self, link: &SimLink) -> NodeInfo {
+        link.info()
+    }
+}
+
+/// A connection that cannot subscribe, like a `ConnectionManager` or a pooler.
+pub(crate) struct WithoutNotifications;
+
+impl WithoutNotifications {
+    pub(crate) const fn on(link: SimLink) -> Intercepted<Self> {
+        Intercepted {
+            link,
+            interceptor: Self,
+        }
+    }
+}
+
+impl Interceptor for WithoutNotifications {
+    async fn call(&self, link: &SimLink, request: &Request) -> Result<Reply, NodeError> {
+        link.call(request).await
+    }
+
+    fn info(&self, _: &SimLink) -> NodeInfo {
+        NodeInfo::new()
+            .with(Capability::Queue)
+            .with(Capability::MultiLock)
+    }
 }
 
 /// The link of a client to a node. Requests go to the interceptor, all other calls to the link.
@@ -45,7 +73,7 @@ impl<I: Interceptor> LockNode for Intercepted<I> {
     }
 
     fn info(&self) -> NodeInfo {
-        self.link.info()
+        self.interceptor.info(&self.link)
     }
 
     async fn subscribe(

@@ -25,6 +25,7 @@ mod holding;
 mod intercepted;
 mod invariants;
 mod latency;
+mod mixed;
 mod overload;
 mod permits;
 mod queue;
@@ -194,6 +195,17 @@ fn processes_take_turns() {
     };
     print_uncaptured(format_args!("{totals}"));
     totals.expect_events(&turns::EXPECTED_EVENTS);
+}
+
+/// Waiters with and without notifications, and with different settings, are all served.
+#[test]
+fn clients_of_different_kinds_are_served() {
+    let seeds = seed_count(300, 3_000);
+    let Some(totals) = run_seeds(seeds, ("different_kinds", mixed::run)) else {
+        return;
+    };
+    print_uncaptured(format_args!("{totals}"));
+    totals.expect_events(&mixed::EXPECTED_EVENTS);
 }
 
 /// At any time, a resource has at most one holder, alone or in a set. Tasks that wait for

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use futures::{FutureExt, future::join_all};
-use redlock_core::{Error, LockState, Redlock, Resource};
+use futures::{FutureExt, StreamExt, future::join_all};
+use redlock_core::{Error, Lock, LockNode, LockState, Redlock, Resource, Retry};
 use redlock_testkit::{MemoryNode, SimClient};
 
 use crate::fleet::{Fleet, Log, MS, SECOND};
@@ -76,6 +76,103 @@ fn a_queued_process_makes_at_most_one_attempt_for_each_hand_over() {
             (8 + per_hand_over * (1..8).sum::<u64>(), 9)
         );
     }
+}
+
+#[test]
+fn a_busy_lock_wakes_each_waiter_about_ten_times_a_second() {
+    let fleet = Fleet::new(1, MS / 10);
+    let turns = fleet.keep_busy(32, |redlock| redlock.lock("r"));
+    fleet.sim.advance(SECOND);
+    let node = &fleet.nodes()[0];
+    let notifications = fleet.sim.block_on(node.subscribe(&name(), None)).unwrap();
+    turns.take();
+    node.reset_calls();
+    let heard = notifications.take_until(fleet.sim.sleep(SECOND)).count();
+    let heard = fleet.sim.block_on(heard);
+    let turns = turns.len() as u64;
+    let attempts = node.calls().acquire;
+    assert!((9..=10).contains(&heard), "{heard} notifications");
+    // A first attempt, one that stores the ticket, and the claim.
+    assert!(
+        turns > 400 && attempts < turns * 7 / 2,
+        "{attempts} attempts for {turns} turns"
+    );
+}
+
+#[test]
+fn a_dead_waiter_is_noticed_if_its_turn_comes_during_a_quiet_period() {
+    let fleet = Fleet::new(3, MS / 10);
+    let guard = fleet.acquire(fleet.process().lock("r"));
+    let mut first = fleet.process().lock("r").into_future();
+    let mut dead = fleet.process().lock("r").into_future();
+    fleet.poll_for(5 * MS, &mut first);
+    fleet.poll_for(5 * MS, &mut dead);
+    drop(guard);
+    let guard = fleet.sim.block_on(first).unwrap();
+    // This waiter has missed the notification that began the quiet period.
+    let mut last = fleet.process().lock("r").into_future();
+    fleet.poll_for(5 * MS, &mut last);
+    drop(guard);
+    let took = fleet.time(last.map(|guard| drop(guard.unwrap())));
+    assert!(took < 210 * MS, "{took:?}");
+}
+
+#[test]
+fn a_waiter_that_polls_is_served_beside_waiters_that_are_notified() {
+    for nodes in [1, 3] {
+        let fleet = Fleet::new(nodes, MS / 10);
+        fleet.keep_busy(8, |redlock| redlock.lock("r"));
+        let lock = fleet.polling().build().unwrap().lock("r");
+        for _ in 0..5 {
+            fleet.sim.advance(50 * MS);
+            let took = fleet.time(lock.run(async |_| ()).map(Result::unwrap));
+            assert!(took < 2200 * MS, "{took:?}");
+        }
+    }
+}
+
+#[test]
+fn a_fleet_that_polls_keeps_most_of_the_rate_of_a_race() {
+    for (processes, hold) in [(4, 2 * MS), (32, 2 * MS), (4, 50 * MS), (32, 50 * MS)] {
+        let [race, queue] = [Lock::without_queue, |lock| lock].map(|settings| {
+            let fleet = Fleet::new(1, MS / 10);
+            let turns = Log::default();
+            for _ in 0..processes {
+                let lock = settings(fleet.polling().build().unwrap().lock("r"));
+                let sim = fleet.sim.clone();
+                let turns = turns.clone();
+                fleet.spawn(async move {
+                    loop {
+                        lock.run(async |_| sim.sleep(hold).await).await.unwrap();
+                        turns.add(());
+                    }
+                });
+            }
+            fleet.sim.advance(10 * SECOND);
+            (turns.len(), fleet.nodes()[0].calls().acquire)
+        });
+        let found =
+            format!("{processes} × {hold:?}: turns and attempts {queue:?}, in a race {race:?}");
+        println!("{found}");
+        assert!(
+            queue.0 * 10 >= race.0 * 8 && queue.1 < race.1 + 10_000,
+            "{found}"
+        );
+    }
+}
+
+#[test]
+fn a_follower_that_polls_keeps_to_its_retry_policy() {
+    let fleet = Fleet::new(1, MS);
+    let _guard = fleet.acquire(fleet.process().lock("r"));
+    let retry = Retry::fixed(60 * SECOND).jitter(0.0).unwrap();
+    let follower = fleet.polling().retry(retry).build().unwrap();
+    fleet.nodes()[0].reset_calls();
+    fleet.poll_for(600 * SECOND, &mut follower.lock("r").into_future());
+    // It also tries when the holder's key would have expired.
+    let attempts = fleet.nodes()[0].calls().acquire;
+    assert!(attempts <= 90, "{attempts} attempts");
+    assert_eq!(fleet.nodes()[0].calls().leave_queue, 0, "it took no ticket");
 }
 
 #[test]
@@ -203,11 +300,11 @@ fn a_waiter_whose_ticket_was_lost_gets_the_lock() {
     fleet.poll_for(100 * MS, &mut waiter);
     drop(guard);
     let took = fleet.time(waiter.map(|guard| drop(guard.unwrap())));
-    assert!(took < 100 * MS, "{took:?}");
+    assert!(took < 200 * MS, "{took:?}");
 }
 
 #[test]
-fn waiters_that_die_together_cost_one_reservation() {
+fn waiters_that_die_together_cost_two_reservations() {
     let fleet = Fleet::new(3, MS / 10);
     let guard = fleet.acquire(fleet.process().lock("r"));
     let clients: Vec<SimClient> = (0..200).map(|_| fleet.sim.client()).collect();
@@ -230,7 +327,7 @@ fn waiters_that_die_together_cost_one_reservation() {
     assert_eq!(fleet.nodes()[0].queue(&name()).len(), 201);
     drop(guard);
     let took = fleet.time(waiter.map(|guard| drop(guard.unwrap())));
-    assert!(took < 110 * MS, "{took:?}");
+    assert!(took < 210 * MS, "{took:?}");
     assert!(
         fleet
             .nodes()

@@ -4,6 +4,8 @@
 
 #[cfg(feature = "full")]
 pub mod adapter;
+#[cfg(feature = "full")]
+pub mod busy_lock;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 #[cfg(feature = "harness")]

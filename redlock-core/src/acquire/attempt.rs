@@ -106,6 +106,7 @@ pub(super) async fn attempt(
         calls,
         errors: Vec::new(),
         last_ticket: 0,
+        first_ticket: None,
     };
     let mut running = guard(running, RunningAttempt::cancel);
     // Ends as soon as the attempt is decided, without waiting for slower nodes. The clean-up after
@@ -194,6 +195,8 @@ struct RunningAttempt<'a> {
     errors: Vec<(usize, NodeError)>,
     /// The highest number in the queues of the nodes that have refused.
     last_ticket: u64,
+    /// The lowest number there, if they have reported it.
+    first_ticket: Option<u64>,
 }
 
 impl RunningAttempt<'_> {
@@ -205,7 +208,11 @@ impl RunningAttempt<'_> {
             self.locks.fences.seen(self.lock.resources.first(), fence);
         }
         match answer.result {
-            Ok(reply) => self.last_ticket = self.last_ticket.max(reply.last_ticket),
+            Ok(reply) => {
+                self.last_ticket = self.last_ticket.max(reply.last_ticket);
+                let first = Some(reply.first_ticket).filter(|number| *number > 0);
+                self.first_ticket = self.first_ticket.into_iter().chain(first).min();
+            }
             Err(error) => self.errors.push((node, error)),
         }
         if !self.rules.pending().contains(node) {
@@ -331,6 +338,7 @@ impl RunningAttempt<'_> {
         );
         report.deadline = self.rules.started().after(timeout);
         report.last_ticket = self.last_ticket;
+        report.first_ticket = self.first_ticket;
         let error = match outcome {
             RoundOutcome::Refused if !is_outage => Error::Contended(Box::new(report)),
             RoundOutcome::TooLate => Error::TooSlow(Box::new(report)),

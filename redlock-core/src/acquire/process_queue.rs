@@ -1,6 +1,9 @@
 //! The second queue: the processes that want one lock. The nodes store it.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use futures::{FutureExt, select_biased};
 
@@ -15,7 +18,7 @@ use crate::{
     held::{Guard, HeldLocks},
     node::Capability,
     outcome::{Error, Report},
-    rules::{AttemptSchedule, BlockedBy, HiddenHolder, WaitContext, WaitPlan},
+    rules::{AttemptSchedule, BlockedBy, HiddenHolder, Starvation, WaitContext, WaitPlan},
     runtime::locked,
     types::{Fingerprint, Moment, Ticket},
 };
@@ -132,13 +135,42 @@ impl<'a> ProcessWaiter<'a> {
         } else {
             0
         };
+        let starving_poll = self.poll_if_starving(report);
+        if let Some(poll_at) = starving_poll {
+            self.poll_at = self.poll_at.min(poll_at);
+        }
         if !self.subscribe().await {
             self.listen(report, hidden_holder).await;
         }
         if let Some(subscriptions) = &mut self.subscriptions {
             subscriptions.discard();
         }
-        self.take_ticket(report.last_ticket);
+        if self.is_subscribed() {
+            // A crashed waiter blocks the lock for this long, however high the node timeout is set.
+            let node_timeout = self.locks.nodes.node_timeout(self.spec.settings.ttl);
+            self.take_ticket(report.last_ticket, node_timeout.min(LONGEST_NODE_TIMEOUT));
+        } else if starving_poll.is_some() {
+            self.take_ticket(report.last_ticket, Starvation::RESERVATION);
+        }
+    }
+
+    /// When to poll next, if this process gets no notifications and starves.
+    fn poll_if_starving(&self, refusal: &Report) -> Option<Moment> {
+        if self.is_subscribed() || !self.may_queue() {
+            return None;
+        }
+        let nodes = &self.locks.nodes;
+        let now = nodes.now();
+        let random = nodes.random_u32();
+        let ahead = match (self.ticket(), refusal.first_ticket) {
+            (Some(stored), Some(first)) => stored.ticket.number().saturating_sub(first),
+            _ => 0,
+        };
+        let mut starvation = locked(&self.shared.starvation);
+        if let Some(holder) = BlockedBy::of(refusal.responses()).holder() {
+            starvation.record(holder, now);
+        }
+        starvation.next_poll(ahead, now, random)
     }
 
     /// Subscribes after the first refusal. Returns whether to try again at once, because the lock
@@ -154,7 +186,7 @@ impl<'a> ProcessWaiter<'a> {
             .min(self.poll_at);
         let ticket_id = match self.ticket() {
             Some(stored) => Some(stored.ticket.id()),
-            None => self.spec.settings.queues.then(|| nodes.random_u32()),
+            None => self.may_queue().then(|| nodes.random_u32()),
         };
         let subscriptions = Subscriptions::new(nodes, &self.spec.resources, ticket_id);
         let subscriptions = self.subscriptions.insert(subscriptions);
@@ -203,35 +235,35 @@ impl<'a> ProcessWaiter<'a> {
         }
     }
 
-    /// Takes the ticket after the number `last`, unless the process has one or would not learn of
-    /// its turn.
-    fn take_ticket(&self, last: u64) {
-        let nodes = &self.locks.nodes;
+    /// Takes the ticket after the number `last`, unless the process has one or may not queue.
+    fn take_ticket(&self, last: u64, reservation: Duration) {
+        let id = self.subscriptions.as_ref().and_then(|all| all.ticket_id);
+        let Some(id) = id.filter(|_| self.ticket().is_none()) else {
+            return;
+        };
+        let ticket = Ticket::after(last, id, reservation);
         let spec = self.spec;
+        let stored = StoredTicket::new(
+            &self.locks.nodes,
+            &spec.resources,
+            spec.settings.ttl,
+            ticket,
+        );
+        locked(&self.shared.ticket).get_or_insert(Arc::new(stored));
+    }
+
+    fn may_queue(&self) -> bool {
+        let nodes = &self.locks.nodes;
         let with_queue = nodes
             .iter()
             .filter(|node| node.info().supports(Capability::Queue));
-        let subscribed = self
-            .subscriptions
+        self.spec.settings.queues && with_queue.count() >= nodes.quorum.majority()
+    }
+
+    fn is_subscribed(&self) -> bool {
+        self.subscriptions
             .as_ref()
-            .filter(|all| all.are_sufficient());
-        if let Some(id) = subscribed.and_then(|subscriptions| subscriptions.ticket_id)
-            && self.ticket().is_none()
-            && with_queue.count() >= nodes.quorum.majority()
-        {
-            // A crashed waiter blocks the lock for this long, however high the node timeout is set.
-            let reservation = nodes
-                .node_timeout(spec.settings.ttl)
-                .min(LONGEST_NODE_TIMEOUT);
-            let ticket = Ticket::after(last, id, reservation);
-            let ticket = Arc::new(StoredTicket::new(
-                nodes,
-                &spec.resources,
-                spec.settings.ttl,
-                ticket,
-            ));
-            locked(&self.shared.ticket).get_or_insert(ticket);
-        }
+            .is_some_and(Subscriptions::are_sufficient)
     }
 
     fn ticket(&self) -> Option<Arc<StoredTicket>> {

@@ -10,7 +10,7 @@ use crate::{
     fanout::{Nodes, StoredTicket},
     held::{Guard, ValidSettings},
     outcome::{Action, Error, Report},
-    rules::{Responses, Retry},
+    rules::{Responses, Retry, Starvation},
     runtime::locked,
     types::{Owner, ResourceSet},
 };
@@ -21,6 +21,7 @@ pub(crate) struct ProcessState {
     reason: Mutex<WaitReason>,
     /// The ticket of this process in the queue on the nodes.
     pub(super) ticket: Mutex<Option<Arc<StoredTicket>>>,
+    pub(super) starvation: Mutex<Starvation>,
     /// Whether the work is in a pause of its retry policy. The next task then starts anew, with the
     /// shortest pause and all of its attempts. It still inherits the ticket.
     pub(super) is_polling: AtomicBool,
@@ -103,6 +104,7 @@ impl ProcessState {
 
     /// Removes the ticket of this process from the nodes, if it has one.
     pub(crate) fn leave(&self) {
+        *locked(&self.starvation) = Starvation::default();
         let ticket = locked(&self.ticket).take();
         if let Some(ticket) = ticket {
             ticket.leave();

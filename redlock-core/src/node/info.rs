@@ -131,8 +131,8 @@ pub enum Capability {
     Notifications,
     /// Serving waiters in order: [tickets](super::Request::ticket),
     /// [`leave_queue`](super::LockNode::leave_queue) and
-    /// [`queue_length`](super::LockNode::queue_length). Waiters use it only if they can also
-    /// subscribe.
+    /// [`queue_length`](super::LockNode::queue_length). Waiters that cannot subscribe use it only
+    /// once they starve.
     Queue,
     /// Listing and removing locks: [`list`](super::LockNode::list) and
     /// [`reset`](super::LockNode::reset).

@@ -365,6 +365,9 @@ pub struct Reply {
     /// If an acquire was refused, the highest [number](Ticket::number) in the queues and
     /// reservations of its resources. Otherwise, or if there is none, 0.
     pub last_ticket: u64,
+    /// The lowest number there, or 0. It is needed only if the request has a ticket: a waiter that
+    /// polls does so less often while many tickets are ahead of it.
+    pub first_ticket: u64,
 }
 
 impl Request {
@@ -389,6 +392,7 @@ impl From<Vote> for Reply {
         Self {
             vote,
             last_ticket: 0,
+            first_ticket: 0,
         }
     }
 }

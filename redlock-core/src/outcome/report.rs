@@ -25,6 +25,8 @@ pub struct Report {
     pub(crate) deadline: Moment,
     /// The highest number in the queues of the nodes that refused an attempt.
     pub(crate) last_ticket: u64,
+    /// The lowest number there, if they have reported it.
+    pub(crate) first_ticket: Option<u64>,
     /// Created when it is first needed. The report of a successful release is rarely read.
     nodes: OnceLock<Vec<NodeAnswer<NodeResponse>>>,
 }
@@ -57,6 +59,7 @@ impl Report {
             timeout,
             deadline: Moment::at(Duration::MAX),
             last_ticket: 0,
+            first_ticket: None,
             nodes: OnceLock::new(),
         }
     }

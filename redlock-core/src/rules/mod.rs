@@ -41,6 +41,7 @@ mod release;
 mod renewal;
 mod responses;
 mod retry;
+mod starvation;
 mod timing;
 mod wait_plan;
 
@@ -55,6 +56,7 @@ pub use release::{ReleaseOutcome, ReleaseRetry};
 pub use renewal::{Renewal, RenewalSchedule};
 pub use responses::{Responses, RoundOutcome};
 pub use retry::{AttemptSchedule, Retry};
+pub(crate) use starvation::Starvation;
 pub use timing::{Drift, RestartPolicy, Timing};
 pub use wait_plan::{BlockedBy, WaitContext, WaitPlan, split_backoff};
 

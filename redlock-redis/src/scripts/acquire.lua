@@ -19,7 +19,7 @@ if value and count and redis.call('PTTL', KEYS[2]) < retention / 2 then
 end
 if value and value ~= ARGV[1] then
   refused({{key = KEYS[1], queue = queue}}, ticket)
-  return {'HELD', count or -1, redis.call('PTTL', KEYS[1]), value, last_number(queue, value)}
+  return {'HELD', count or -1, redis.call('PTTL', KEYS[1]), value, last_number(queue, value), first_number(queue, value)}
 end
 if closed > 0 then
   return {'QUARANTINED', value and 1 or 0, math.ceil(closed / 1000)}

@@ -18,7 +18,7 @@ if #held > 0 then
   for i = 1, #KEYS do
     last = math.max(last, last_number(ARGV[3 + i], values[i]))
   end
-  return {last, held[1].value, redis.call('PTTL', held[1].key)}
+  return {last, held[1].value, redis.call('PTTL', held[1].key), first_number(held[1].queue, held[1].value)}
 end
 if #free == 0 then
   -- Writes in any case, because a replica must reject this.

@@ -37,12 +37,18 @@ local function join(key, queue, ticket)
   end
 end
 
+local function number(ticket)
+  return ticket and tonumber(string.match(ticket, '^%d+')) or 0
+end
+
 -- The highest number in the queue, and in the value of its key.
 local function last_number(queue, value)
-  local function number(ticket)
-    return ticket and tonumber(string.match(ticket, '^%d+')) or 0
-  end
   return math.max(number(ticket_at(queue, -1)), number(reserved_for(value)))
+end
+
+-- The number of the ticket that is served next.
+local function first_number(queue, value)
+  return number(reserved_for(value) or ticket_at(queue, 0))
 end
 
 -- Whether a key with this value is free for an acquire with this ticket, which may be empty.

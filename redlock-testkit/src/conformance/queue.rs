@@ -240,6 +240,8 @@ pub(super) async fn a_full_queue_keeps_the_smallest_tickets(context: &Context<'_
         last == 1024,
         "the highest number in a full queue was {last}."
     );
+    let first = acquire(context, &name, ticket(9)).await?.first_ticket;
+    ensure!(first == 1, "the lowest number in a full queue was {first}.");
     Ok(())
 }
 

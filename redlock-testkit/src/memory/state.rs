@@ -160,10 +160,10 @@ impl State {
         };
         let mut reply = Reply::from(vote);
         if let (Operation::Acquire { .. }, Vote::Refused(_)) = (operation, vote) {
-            let numbers = resources
-                .iter()
-                .map(|name| self.store.queues.last_number(name, now));
-            reply.last_ticket = numbers.max().unwrap_or(0);
+            let queues = &self.store.queues;
+            let numbers = || resources.iter().flat_map(|name| queues.numbers(name, now));
+            reply.first_ticket = numbers().min().unwrap_or(0);
+            reply.last_ticket = numbers().max().unwrap_or(0);
         }
         Ok(reply)
     }

@@ -50,15 +50,18 @@ impl Queues {
             .filter(|found| now.millis() <= found.expires)
     }
 
-    /// The highest number in the queue and the reservation, or 0.
-    pub(crate) fn last_number(&self, resource: &Resource, now: ServerTime) -> u64 {
+    /// The numbers in the queue and the reservation.
+    pub(crate) fn numbers(
+        &self,
+        resource: &Resource,
+        now: ServerTime,
+    ) -> impl Iterator<Item = u64> {
         let reserved = self
             .reservation(resource, now)
             .map(|reservation| reservation.ticket);
         self.tickets(resource, now)
-            .next_back()
-            .max(reserved)
-            .map_or(0, Ticket::number)
+            .chain(reserved)
+            .map(Ticket::number)
     }
 
     /// Stores a ticket, unless it has the reservation.

@@ -27,8 +27,9 @@ async fn a_release_wakes_a_waiter_of_another_client() {
     let start = Instant::now();
     let waiting = tokio::spawn(async move { there.lock("r").timeout(SECOND).await });
     sleep(300 * MS).await;
-    // One acquire by the holder, and two by the waiter: before and after it has subscribed.
-    assert_eq!(nodes.memory(0).calls().acquire, 3, "the waiter is polling");
+    // One acquire by the holder, and three by the waiter: before and after it has subscribed, and
+    // after a possible quiet period.
+    assert_eq!(nodes.memory(0).calls().acquire, 4, "the waiter is polling");
     guard.release().await;
     let next = waiting.await.unwrap().unwrap();
     assert!(start.elapsed() < 310 * MS, "{:?}", start.elapsed());
@@ -85,7 +86,7 @@ async fn without_notifications_a_waiter_tries_when_the_lock_expires() {
     let guard = there.lock("r").timeout(5 * SECOND).await.unwrap();
     let took = start.elapsed();
     assert!(took >= SECOND && took <= SECOND + 5 * MS, "{took:?}");
-    assert_eq!(nodes.memory(0).calls().acquire, 4);
+    assert_eq!(nodes.memory(0).calls().acquire, 5);
     guard.release().await;
 
     // The same applies if the notification of a release is lost.

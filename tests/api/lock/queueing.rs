@@ -172,7 +172,7 @@ async fn with_two_nodes_an_attempt_waits_for_both_to_find_the_holder() {
     sleep(4 * SECOND).await;
     assert_eq!(
         nodes.memory(0).calls().acquire,
-        3,
+        4,
         "the waiter must not poll when it knows the holder"
     );
     guard.release().await;

@@ -1,10 +1,17 @@
 //! The order of waiting processes on real servers.
 
-use redlocks_tests::server::{Server, Servers};
+use redlocks::{
+    Redlock,
+    redis_rs::{RedisNode, redis},
+};
+use redlocks_tests::{
+    busy_lock::is_served_beside,
+    server::{Server, Servers},
+};
 
 use super::{
     libraries::Libraries,
-    support::{count_keys, wait_until},
+    support::{LONG, NODE_TIMEOUT, count_keys, wait_until},
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -46,4 +53,19 @@ async fn processes_get_the_lock_in_the_order_in_which_they_joined() {
         "{fences:?}"
     );
     wait_until("only the counters are left", || count_keys(&servers) == 3).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiter_that_polls_is_served_while_others_take_turns() {
+    let servers = Servers::start(1).unwrap();
+    let client = redis::Client::open(servers[0].url()).unwrap();
+    let manager = redis::aio::ConnectionManager::new(client).await.unwrap();
+    let polling = Redlock::builder().node(RedisNode::new(manager).unwrap());
+    let polling = polling
+        .node_timeout(NODE_TIMEOUT)
+        .ttl(LONG)
+        .build()
+        .unwrap();
+    let others = [(); 2].map(|()| Libraries::RedisRs.redlock(&servers));
+    assert!(is_served_beside(&polling, &others, LONG).await.unwrap());
 }

@@ -54,8 +54,8 @@ impl Node {
             .filter(|_| !self.has(RefusalsOmitTheReservation));
         let last = locks.queue(resource).pop().max(reserved);
         Reply {
-            vote,
             last_ticket: last.map_or(0, Ticket::number),
+            ..vote.into()
         }
     }
 }

@@ -1,0 +1,37 @@
+//! A lock that is always held or reserved.
+
+use std::{pin::pin, time::Duration};
+
+use futures::future::{Either, select, try_join_all};
+use redlocks::{Error, Redlock};
+use tokio::time::{sleep, timeout};
+
+/// Whether `waiter` gets a lock within `limit`, while the `others` take turns with it.
+///
+/// # Errors
+///
+/// Any error of these clients.
+pub async fn is_served_beside(
+    waiter: &Redlock,
+    others: &[Redlock],
+    limit: Duration,
+) -> Result<bool, Error> {
+    let hold = Duration::from_millis(50);
+    let take_turns = async |other: &Redlock| -> Result<(), Error> {
+        loop {
+            other.lock("busy").run(async |_| sleep(hold).await).await?;
+        }
+    };
+    let wait = async {
+        while waiter.inspect("busy").await?.waiting() == 0 {
+            sleep(hold / 5).await;
+        }
+        waiter.lock("busy").run(async |_| ()).await
+    };
+    let others = try_join_all(others.iter().map(take_turns));
+    match select(pin!(timeout(limit, wait)), pin!(others)).await {
+        Either::Left((Ok(served), _)) => served.map(|()| true),
+        Either::Left((Err(_), _)) => Ok(false),
+        Either::Right((failed, _)) => failed.map(|_| false),
+    }
+}
