@@ -1,4 +1,4 @@
-//! The queues of waiting processes. `scripts/queue.lua` has their rules.
+//! The queues of waiting processes. `scripts/queue.lua` and `scripts/claim.lua` have their rules.
 
 use redlock_core::{NodeError, Resource, ResourceSet, Ticket};
 

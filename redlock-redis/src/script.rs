@@ -37,9 +37,10 @@ impl Script {
         source: concat!(
             include_str!("scripts/get.lua"),
             include_str!("scripts/queue.lua"),
+            include_str!("scripts/claim.lua"),
             include_str!("scripts/inspect.lua")
         ),
-        sha1: "672c502f08ccdce2f3f86424a2516ae46c33a4cd",
+        sha1: "23cb1c69669e26e2ae7b2e76f7b026ea29e756d9",
     };
 
     /// Makes each key exist for at least `ARGV[2]` more milliseconds, if all have this token. Keys
@@ -65,7 +66,7 @@ impl Script {
             include_str!("scripts/queue.lua"),
             include_str!("scripts/release.lua")
         ),
-        sha1: "5b2f8b10a140a596338b52bcce4d4bb7c8306ad9",
+        sha1: "4d3a21dd15bc80b95589e7ddab43da76021f5897",
     };
 
     /// Sets all keys to this token for `ARGV[2]` milliseconds, or none of them. If a key contains
@@ -77,9 +78,10 @@ impl Script {
         source: concat!(
             include_str!("scripts/get.lua"),
             include_str!("scripts/queue.lua"),
+            include_str!("scripts/claim.lua"),
             include_str!("scripts/acquire_all.lua")
         ),
-        sha1: "53b57ba01b88e3e29e265cb5710c556a16a0eacb",
+        sha1: "2c4a516d552e3ad63a6fe4637d707a8aad7ef67f",
     };
 
     /// Sets the key to this token for `ARGV[2]` milliseconds, unless it exists.
@@ -102,9 +104,10 @@ impl Script {
             include_str!("scripts/epoch.lua"),
             include_str!("scripts/get.lua"),
             include_str!("scripts/queue.lua"),
+            include_str!("scripts/claim.lua"),
             include_str!("scripts/acquire.lua")
         ),
-        sha1: "01529c83d970d0f053c5215d54533f149d8e0188",
+        sha1: "6dfd1ee4a0c87cf5d7f3f31f483cb197dbb4b762",
     };
 
     /// Checks the restart quarantine. Returns `GRANTED` or `QUARANTINED`, as

@@ -8,12 +8,8 @@ local RESERVED = 'redlocks:reserved:'
 -- waiters sets the longer of these two lifetimes. The quiet period lasts until only the shorter one is left.
 local LIFETIME, QUIET_LIFETIME = 14900, 15000
 
--- The ticket in the value of a reserved key.
-local function reserved_for(value)
-  return type(value) == 'string' and string.match(value, '^' .. RESERVED .. '(%d+:%d+:%d+)$')
-end
-
--- The first ticket of a queue for the index 0, and the last one for -1.
+-- The first ticket of a queue for the index 0, and the last one for -1. The index is a text, because the server is slow
+-- to format a number.
 local function ticket_at(queue, index)
   local found = redis.pcall('ZRANGE', queue, index, index)
   return type(found) == 'table' and found[1]
@@ -30,62 +26,9 @@ local function join(key, queue, ticket)
     if remaining_life(queue) < LIFETIME then
       redis.pcall('PEXPIRE', queue, LIFETIME)
     end
-    local excess = ticket_at(queue, 1024)
+    local excess = ticket_at(queue, '1024')
     if excess then
       redis.pcall('ZREM', queue, excess)
     end
-  end
-end
-
-local function number(ticket)
-  return ticket and tonumber(string.match(ticket, '^%d+')) or 0
-end
-
--- The highest number in the queue, and in the value of its key.
-local function last_number(queue, value)
-  return math.max(number(ticket_at(queue, -1)), number(reserved_for(value)))
-end
-
--- The number of the ticket that is served next.
-local function first_number(queue, value)
-  return number(reserved_for(value) or ticket_at(queue, 0))
-end
-
--- Whether a key with this value is free for an acquire with this ticket, which may be empty.
-local function is_free(value, ticket)
-  local reserved = reserved_for(value)
-  return not value or reserved and ticket ~= '' and ticket <= reserved
-end
-
--- Updates the queue after the key, which had this value, was set for an acquire with this ticket.
-local function served(key, queue, value, ticket)
-  if ticket == '' then
-    return
-  elseif not value then
-    redis.pcall('DEL', queue)
-    return
-  end
-  redis.pcall('ZREM', queue, ticket)
-  if reserved_for(value) ~= ticket then
-    join(key, queue, reserved_for(value))
-  end
-end
-
--- Stores the ticket of an acquire that these keys have refused, each in a table with its key and queue.
---
--- A ticket that already waits for one of them joins no other queue. Otherwise, a waiter that is blocked by one key for
--- a long time would get one useless reservation after another for the other keys.
-local function refused(refusals, ticket)
-  if ticket == '' then
-    return
-  end
-  for _, refusal in ipairs(#refusals > 1 and refusals or {}) do
-    if redis.pcall('ZREM', refusal.queue, ticket) == 1 then
-      refusals = {refusal}
-      break
-    end
-  end
-  for _, refusal in ipairs(refusals) do
-    join(refusal.key, refusal.queue, ticket)
   end
 end

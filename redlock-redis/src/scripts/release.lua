@@ -3,7 +3,7 @@ local token, change, ticket = ARGV[1], ARGV[2], ARGV[3]
 -- Reserves a key that was just deleted for the first ticket, and notifies waiters. During the quiet period, that
 -- is only the waiter with this ticket.
 local function pass_on(key, channel, queue)
-  local first = ticket_at(queue, 0)
+  local first = ticket_at(queue, '0')
   if first and redis.pcall('ZREM', queue, first) == 1 then
     local millis = tonumber(string.match(first, ':(%d+)$'))
     if millis and redis.pcall('SET', key, RESERVED .. first, 'PX', millis).ok then
