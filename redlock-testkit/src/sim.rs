@@ -136,9 +136,7 @@ impl SimRuntime {
     /// If a task panics.
     pub fn advance(&self, by: Duration) {
         let end = self.now().after(by);
-        while self.0.next_at().is_some_and(|next| next <= end) {
-            self.0.step(None);
-        }
+        while self.now() <= end && self.0.step_until(None, end) != Step::Idle {}
         self.0.state().move_to(end);
     }
 

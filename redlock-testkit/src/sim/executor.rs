@@ -85,12 +85,17 @@ impl Executor {
 
     /// Polls one task, or runs one event. `main` is the task that the caller polls itself.
     pub(super) fn step(&self, main: Option<TaskId>) -> Step {
+        self.step_until(main, Moment::at(std::time::Duration::MAX))
+    }
+
+    /// Like [`step`](Self::step), but runs no event after `end`.
+    pub(super) fn step_until(&self, main: Option<TaskId>, end: Moment) -> Step {
         loop {
             if self.event_is_next() {
                 return self.run_event();
             }
             let Some(task) = self.ready.draw(&self.random) else {
-                let has_events = self.state().next_event().is_some();
+                let has_events = self.state().next_event().is_some_and(|at| at <= end);
                 return if has_events {
                     self.run_event()
                 } else {
@@ -100,16 +105,6 @@ impl Executor {
             if let Some(step) = self.poll_task(task, main) {
                 return step;
             }
-        }
-    }
-
-    /// When the next step happens: now, if a task is ready.
-    pub(super) fn next_at(&self) -> Option<Moment> {
-        let state = self.state();
-        if self.ready.is_empty() {
-            state.next_event()
-        } else {
-            Some(state.now())
         }
     }
 

@@ -53,10 +53,6 @@ impl ReadyQueue {
             }
         }
     }
-
-    pub(super) fn is_empty(&self) -> bool {
-        lock(&self.0).is_empty()
-    }
 }
 
 impl TaskWaker {

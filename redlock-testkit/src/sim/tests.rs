@@ -305,3 +305,14 @@ fn fencing_works_over_the_simulated_network() {
     let error = sim.block_on(lock.try_acquire()).unwrap_err();
     assert_eq!(error.to_string(), "node-2 does not support fencing tokens");
 }
+
+#[test]
+fn a_task_of_a_frozen_client_does_not_make_advance_run_for_longer() {
+    let sim = SimRuntime::new(1);
+    let frozen = sim.client();
+    frozen.freeze(1000 * MS);
+    frozen.spawn(async {}).unwrap();
+    let start = sim.now();
+    sim.advance(MS);
+    assert_eq!(sim.now().since(start), MS);
+}
