@@ -142,6 +142,10 @@ impl WaitPlan {
         }
         self.available.insert(node);
         let is_majority = self.available.len() >= self.quorum.majority();
+        if is_majority && ticket.is_some() && notification.next == ticket {
+            // No vote is split now, so the pause after one is obsolete.
+            self.earliest = self.earliest.min(now);
+        }
         let called_at = if is_majority {
             now
         } else {

@@ -200,7 +200,12 @@ fn the_pause_after_a_split_vote_doubles_and_only_the_first_ends_with_a_notificat
         };
         let mut plan = plan(&[held_by(A, 3000), held_by(B, 3000), GRANTED], context);
         assert_eq!(plan.due(), at(pause));
-        (0..3).for_each(|node| plan.notified(node, turn_of(5), at(1)));
+        (0..3).for_each(|node| plan.notified(node, turn_of(6), at(1)));
         assert_eq!(plan.due(), at(if split_votes == 1 { 1 } else { pause }));
+        plan.notified(0, turn_of(5), at(2));
+        assert!(
+            plan.due() <= at(2),
+            "a majority is reserved for this waiter"
+        );
     }
 }
