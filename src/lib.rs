@@ -85,7 +85,7 @@ pub use redlock_redis as adapter;
 
 /// Inspecting, listing and resetting locks.
 pub mod admin {
-    pub use redlock_core::{KeyState, ListedLock, LockState, NodeAnswer, Reset, Status};
+    pub use redlock_core::{KeyState, ListedLock, LockState, NodeAnswer, Part, Reset, Status};
 }
 
 /// A cache for values that are computed once, however many callers need them.

@@ -52,5 +52,5 @@ pub use runtime::{NoRuntime, OsRandom, Random, RandomError, Runtime};
 pub use types::{
     CacheAge, CacheLifetime, ConfigError, Delivery, Failure, FailureKind, Fence, FencedValue,
     Fingerprint, IntoName, KeyState, Lease, LossReason, Moment, NodeResponse, Notification, Owner,
-    Refusal, Resource, ResourceSet, StaleFence, Ticket, Token, Ttl, Vote,
+    Part, Refusal, Resource, ResourceSet, StaleFence, Ticket, Token, Ttl, Vote,
 };

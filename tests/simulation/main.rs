@@ -19,9 +19,11 @@ mod faults;
 mod fenced;
 mod fencing;
 mod fleet;
+mod gate;
 mod history;
 mod holder;
 mod holding;
+mod idle_permits;
 mod intercepted;
 mod invariants;
 mod latency;
@@ -206,6 +208,17 @@ fn clients_of_different_kinds_are_served() {
     };
     print_uncaptured(format_args!("{totals}"));
     totals.expect_events(&mixed::EXPECTED_EVENTS);
+}
+
+/// A waiter that has died or given up leaves no permit unused for more than a few seconds.
+#[test]
+fn permits_do_not_idle_behind_waiters() {
+    let seeds = seed_count(500, 5_000);
+    let Some(totals) = run_seeds(seeds, ("do_not_idle", idle_permits::run)) else {
+        return;
+    };
+    print_uncaptured(format_args!("{totals}"));
+    totals.expect_events(&idle_permits::EXPECTED_EVENTS);
 }
 
 /// At any time, a resource has at most one holder, alone or in a set. Tasks that wait for

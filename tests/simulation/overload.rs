@@ -1,7 +1,10 @@
 //! More calls than a lock can serve. Each holds it for 1 ms, and has a timeout of 100 ms. The nodes
 //! are 1 ms away.
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicU32, Ordering},
+    time::Duration,
+};
 
 use futures::{FutureExt, future::BoxFuture};
 use redlock_core::{Error, Guard, Redlock};
@@ -21,7 +24,19 @@ pub(crate) fn check() -> Result<(), String> {
         let rw_lock = redlock.rw_lock("s");
         async move { rw_lock.write().await }.boxed()
     };
-    for (name, call) in [("lock", lock), ("semaphore", permit), ("writer", write)] {
+    let labelled: Call = |redlock| {
+        static CALLS: AtomicU32 = AtomicU32::new(0);
+        let label = CALLS.fetch_add(1, Ordering::Relaxed).to_string();
+        let semaphore = redlock.semaphore("s", 1).locked(|lock| lock.owner(label));
+        async move { semaphore.acquire().await }.boxed()
+    };
+    let calls = [
+        ("lock", lock),
+        ("semaphore", permit),
+        ("semaphore with a label for each call", labelled),
+        ("writer", write),
+    ];
+    for (name, call) in calls {
         for (nodes, processes) in [(1, 1), (3, 1), (1, 4), (3, 4)] {
             let successes = |calls| successes(call, nodes, processes, calls);
             let highest = [80, 150, 300].map(successes).into_iter().max().unwrap_or(0);

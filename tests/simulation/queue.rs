@@ -395,7 +395,7 @@ fn a_waiter_that_is_blocked_by_one_resource_does_not_slow_down_the_other() {
     assert!(turns.len() > 700, "{} turns", turns.len());
 }
 
-/// The gate alone would serve about 130 calls a second.
+/// One caller for each turn at the gate would be about 130 a second.
 #[test]
 fn a_semaphore_recovers_from_a_burst_while_calls_keep_coming() {
     let fleet = Fleet::new(3, MS);

@@ -12,27 +12,30 @@ use super::{
     process_state::{ProcessState, WaitReason},
     spec::LockSpec,
     subscriptions::{SubscriptionEvent, Subscriptions},
+    task_queue::Turn,
+    waiter::Waiter,
 };
 use crate::{
-    fanout::{LONGEST_NODE_TIMEOUT, StoredTicket},
-    held::{Guard, HeldLocks},
+    fanout::{LONGEST_NODE_TIMEOUT, StoredTicket, read_majority},
+    held::Guard,
     node::Capability,
-    outcome::{Error, Report},
-    rules::{AttemptSchedule, BlockedBy, HiddenHolder, Starvation, WaitContext, WaitPlan},
+    outcome::{Action, Error, Report},
+    rules::{
+        AttemptSchedule, BlockedBy, HiddenHolder, Responses, Starvation, WaitContext, WaitPlan,
+    },
     runtime::locked,
-    types::{Fingerprint, Moment, Ticket},
+    types::{Fingerprint, KeyState, Moment, NodeResponse, Ticket, Vote},
 };
 
 /// This process as a waiter at the nodes: its attempts, and the pauses between them.
 ///
 /// It never times out. The task that polls it stops doing so when its timeout has passed.
-pub(crate) struct ProcessWaiter<'a> {
-    locks: &'a Arc<HeldLocks>,
-    spec: &'a LockSpec,
-    shared: &'a ProcessState,
+pub(crate) struct ProcessWaiter {
+    call: Waiter,
+    process: Arc<ProcessState>,
+    /// `None` if the task keeps the turn, so that the next one can inherit this wait.
+    turn: Option<Turn>,
     schedule: AttemptSchedule,
-    /// When the task that has started this wait gives up.
-    deadline: Option<Moment>,
     /// When the last attempt began.
     attempted_at: Moment,
     /// When the retry policy makes the next attempt.
@@ -45,20 +48,20 @@ pub(crate) struct ProcessWaiter<'a> {
     hidden_holder: Option<Box<HiddenHolder>>,
 }
 
-impl<'a> ProcessWaiter<'a> {
-    pub(crate) const fn new(
-        locks: &'a Arc<HeldLocks>,
-        spec: &'a LockSpec,
-        shared: &'a ProcessState,
-        schedule: AttemptSchedule,
-        deadline: Option<Moment>,
-    ) -> Self {
+impl ProcessWaiter {
+    pub(super) fn new(call: Waiter, turn: &Turn) -> Self {
+        let mut schedule = AttemptSchedule::new(call.retry);
+        if let Some((timeout, deadline)) = call.timeout {
+            // A waiter that polls makes a last attempt, early enough for healthy nodes to answer.
+            let round_trips = call.nodes().rtt.round_trip().saturating_mul(4);
+            let reserve = round_trips.max(Duration::from_millis(2)).min(timeout / 2);
+            schedule = schedule.with_attempt_at(deadline.before(reserve));
+        }
         Self {
-            locks,
-            spec,
-            shared,
+            call,
+            process: Arc::clone(turn.process()),
+            turn: None,
             schedule,
-            deadline,
             attempted_at: Moment::ORIGIN,
             poll_at: Moment::ORIGIN,
             subscriptions: None,
@@ -67,61 +70,113 @@ impl<'a> ProcessWaiter<'a> {
         }
     }
 
+    /// A waiter that keeps the turn, and gives it to its guard.
+    pub(super) fn with_turn(call: Waiter, turn: Turn) -> Self {
+        let mut waiter = Self::new(call, &turn);
+        waiter.turn = Some(turn);
+        waiter
+    }
+
     /// Makes attempts until one succeeds, or until the retry policy gives up during an outage.
-    pub(crate) async fn run(mut self) -> Result<Guard, Error> {
+    pub(super) async fn run(mut self) -> Result<Guard, Error> {
         loop {
-            self.shared.is_polling.store(false, Ordering::Relaxed);
-            self.attempted_at = self.locks.nodes.now();
-            let options = AttemptOptions {
-                ticket: self.ticket(),
-                split_votes: Some(self.split_votes),
-                hidden_holder: self.hidden_holder.as_deref(),
-                deadline: self.deadline,
-            };
-            let error = match attempt(self.locks, self.spec, options).await {
-                Ok(guard) => {
-                    self.shared.set_reason(WaitReason::Others);
-                    self.shared.leave();
-                    return Ok(guard);
-                }
+            let error = match self.attempt().await {
+                Ok(guard) => return Ok(guard),
                 Err(error) => error,
             };
-            self.shared
-                .set_reason(WaitReason::Failed(Box::new(error.clone())));
-            if !self.may_retry(&error) {
+            if !may_retry(&mut self.schedule, &error) {
                 return Err(error);
             }
-            self.spec.trace.waits();
             // Boxed, so that the future for a free lock stays small.
             self.pause(&error).boxed().await;
         }
     }
 
-    fn may_retry(&mut self, error: &Error) -> bool {
-        // Retry even permanent errors if a majority answered earlier: a server was reconfigured
-        // during the wait, and may be fixed again.
-        let was_reconfigured =
-            self.schedule.was_answered() && matches!(error, Error::Unavailable(_));
-        if !error.is_retryable() && !was_reconfigured {
-            return false;
-        }
-        if error.is_answered() {
-            self.schedule.answered();
-            return true;
-        }
-        error.is_contended() || self.schedule.unanswered()
+    /// The call for which the attempts are made.
+    pub(crate) const fn call(&self) -> &Waiter {
+        &self.call
     }
 
-    /// Waits after an attempt that has failed with this error, and prepares the next one.
-    async fn pause(&mut self, error: &Error) {
-        let nodes = &self.locks.nodes;
+    /// Makes further attempts for another call: with its settings, but for the same resources.
+    pub(crate) fn work_for(&mut self, call: &Waiter) {
+        self.call = call.with_spec(LockSpec {
+            resources: self.call.spec.resources.clone(),
+            ..call.spec.clone()
+        });
+    }
+
+    /// Makes one attempt. If it succeeds, the process leaves the queue, and this waiter has ended.
+    pub(crate) async fn attempt(&mut self) -> Result<Guard, Error> {
+        self.process.is_polling.store(false, Ordering::Relaxed);
+        self.attempted_at = self.call.nodes().now();
+        let options = AttemptOptions {
+            ticket: self.ticket(),
+            split_votes: Some(self.split_votes),
+            hidden_holder: self.hidden_holder.as_deref(),
+            deadline: self.call.deadline(),
+        };
+        let result = attempt(&self.call.locks, &self.call.spec, options).await;
+        match &result {
+            Ok(guard) => {
+                self.process.set_reason(WaitReason::Others);
+                self.process.leave();
+                if let Some(turn) = self.turn.take() {
+                    turn.give_to(guard);
+                }
+            }
+            Err(error) => self
+                .process
+                .set_reason(WaitReason::Failed(Box::new(error.clone()))),
+        }
+        result
+    }
+
+    /// Reads the first resource on a majority of the nodes, and returns on how many of them it is
+    /// free. That is 0 if too few answer, because only an attempt shows why.
+    ///
+    /// # Errors
+    ///
+    /// The refusal that an attempt would get, if none of these nodes is free.
+    pub(crate) async fn probe(&mut self) -> Result<usize, Error> {
+        let nodes = self.call.nodes();
+        let resources = &self.call.spec.resources;
+        self.attempted_at = nodes.now();
+        let keys = read_majority(nodes, resources.first()).await;
+        let mut responses = Responses::new(nodes.quorum);
+        let mut free = 0;
+        for (node, key) in keys.iter().flatten() {
+            let refusal = match key {
+                KeyState::Held { token, remaining } => {
+                    Vote::held_by(token.fingerprint(), *remaining)
+                }
+                KeyState::Reserved(ticket) => {
+                    Vote::held_by(ticket.fingerprint(), Some(ticket.reservation()))
+                }
+                KeyState::Free => {
+                    free += 1;
+                    continue;
+                }
+            };
+            responses.record(*node, NodeResponse::Vote(refusal));
+        }
+        if free > 0 || keys.is_none() {
+            return Ok(free);
+        }
+        let report = Report::without_errors(&nodes.labels, Action::Acquire, resources, responses);
+        Err(Error::Contended(Box::new(report)))
+    }
+
+    /// Waits after an attempt or a probe that has failed with this error, until the next one is due.
+    pub(crate) async fn pause(&mut self, error: &Error) {
+        self.call.spec.trace.waits();
+        let nodes = self.call.nodes();
         let now = nodes.now();
         if self.poll_at <= now {
             self.poll_at = self.schedule.next(now, nodes.random_u32());
         }
         let Error::Contended(report) = error else {
             // Nodes that do not answer send no notifications.
-            self.shared.is_polling.store(true, Ordering::Relaxed);
+            self.process.is_polling.store(true, Ordering::Relaxed);
             nodes.runtime.sleep_until(self.poll_at).await;
             return;
         };
@@ -147,7 +202,7 @@ impl<'a> ProcessWaiter<'a> {
         }
         if self.is_subscribed() {
             // A crashed waiter blocks the lock for this long, however high the node timeout is set.
-            let node_timeout = self.locks.nodes.node_timeout(self.spec.settings.ttl);
+            let node_timeout = self.call.nodes().node_timeout(self.call.spec.settings.ttl);
             self.take_ticket(report.last_ticket, node_timeout.min(LONGEST_NODE_TIMEOUT));
         } else if starving_poll.is_some() {
             self.take_ticket(report.last_ticket, Starvation::RESERVATION);
@@ -159,14 +214,14 @@ impl<'a> ProcessWaiter<'a> {
         if self.is_subscribed() || !self.may_queue() {
             return None;
         }
-        let nodes = &self.locks.nodes;
+        let nodes = self.call.nodes();
         let now = nodes.now();
         let random = nodes.random_u32();
         let ahead = match (self.ticket(), refusal.first_ticket) {
             (Some(stored), Some(first)) => stored.ticket.number().saturating_sub(first),
             _ => 0,
         };
-        let mut starvation = locked(&self.shared.starvation);
+        let mut starvation = locked(&self.process.starvation);
         if let Some(holder) = BlockedBy::of(refusal.responses()).holder() {
             starvation.record(holder, now);
         }
@@ -179,16 +234,16 @@ impl<'a> ProcessWaiter<'a> {
         if self.subscriptions.is_some() {
             return false;
         }
-        let nodes = &self.locks.nodes;
+        let nodes = self.call.nodes();
         let until = nodes
             .now()
-            .after(nodes.node_timeout(self.spec.settings.ttl))
+            .after(nodes.node_timeout(self.call.spec.settings.ttl))
             .min(self.poll_at);
         let ticket_id = match self.ticket() {
             Some(stored) => Some(stored.ticket.id()),
             None => self.may_queue().then(|| nodes.random_u32()),
         };
-        let subscriptions = Subscriptions::new(nodes, &self.spec.resources, ticket_id);
+        let subscriptions = Subscriptions::new(nodes, &self.call.spec.resources, ticket_id);
         let subscriptions = self.subscriptions.insert(subscriptions);
         subscriptions.connect(until).await;
         !subscriptions.connected.is_empty()
@@ -196,7 +251,7 @@ impl<'a> ProcessWaiter<'a> {
 
     /// Processes notifications until the next attempt is due.
     async fn listen(&mut self, refusal: &Report, hidden_holder: Option<Fingerprint>) {
-        let nodes = &self.locks.nodes;
+        let nodes = self.call.nodes();
         let ticket = self.ticket().map(|stored| stored.ticket);
         let Some(subscriptions) = &mut self.subscriptions else {
             return;
@@ -218,7 +273,7 @@ impl<'a> ProcessWaiter<'a> {
             .responses()
             .older_by(context.now.since(refusal.deadline));
         let mut plan = WaitPlan::after(&responses, context);
-        self.shared
+        self.process
             .is_polling
             .store(plan.is_polling(), Ordering::Relaxed);
         while plan.due() > nodes.now() {
@@ -242,22 +297,22 @@ impl<'a> ProcessWaiter<'a> {
             return;
         };
         let ticket = Ticket::after(last, id, reservation);
-        let spec = self.spec;
+        let spec = &self.call.spec;
         let stored = StoredTicket::new(
-            &self.locks.nodes,
+            self.call.nodes(),
             &spec.resources,
             spec.settings.ttl,
             ticket,
         );
-        locked(&self.shared.ticket).get_or_insert(Arc::new(stored));
+        locked(&self.process.ticket).get_or_insert(Arc::new(stored));
     }
 
     fn may_queue(&self) -> bool {
-        let nodes = &self.locks.nodes;
+        let nodes = self.call.nodes();
         let with_queue = nodes
             .iter()
             .filter(|node| node.info().supports(Capability::Queue));
-        self.spec.settings.queues && with_queue.count() >= nodes.quorum.majority()
+        self.call.spec.settings.queues && with_queue.count() >= nodes.quorum.majority()
     }
 
     fn is_subscribed(&self) -> bool {
@@ -267,8 +322,23 @@ impl<'a> ProcessWaiter<'a> {
     }
 
     fn ticket(&self) -> Option<Arc<StoredTicket>> {
-        locked(&self.shared.ticket)
+        locked(&self.process.ticket)
             .clone()
-            .filter(|_| self.spec.settings.queues)
+            .filter(|_| self.call.spec.settings.queues)
     }
+}
+
+/// Records a failed attempt in the schedule of a call, and returns whether the call keeps waiting.
+pub(crate) fn may_retry(schedule: &mut AttemptSchedule, error: &Error) -> bool {
+    // Retry even permanent errors if a majority answered earlier: a server was reconfigured during
+    // the wait, and may be fixed again.
+    let was_reconfigured = schedule.was_answered() && matches!(error, Error::Unavailable(_));
+    if !error.is_retryable() && !was_reconfigured {
+        return false;
+    }
+    if error.is_answered() {
+        schedule.answered();
+        return true;
+    }
+    error.is_contended() || schedule.unanswered()
 }

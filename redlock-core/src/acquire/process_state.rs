@@ -5,24 +5,24 @@ use std::sync::{Arc, Mutex, atomic::AtomicBool};
 
 use futures::future::BoxFuture;
 
-use super::trace::AcquireTrace;
+use super::spec::LockSpec;
 use crate::{
     fanout::{Nodes, StoredTicket},
-    held::{Guard, ValidSettings},
+    held::Guard,
     outcome::{Action, Error, Report},
     rules::{Responses, Retry, Starvation},
     runtime::locked,
-    types::{Owner, ResourceSet},
+    types::ResourceSet,
 };
 
 /// The state of this process for one lock. All tasks in its queue share it.
 #[derive(Default)]
-pub(crate) struct ProcessState {
+pub(super) struct ProcessState {
     reason: Mutex<WaitReason>,
     /// The ticket of this process in the queue on the nodes.
     pub(super) ticket: Mutex<Option<Arc<StoredTicket>>>,
     pub(super) starvation: Mutex<Starvation>,
-    /// Whether the work is in a pause of its retry policy. The next task then starts anew, with the
+    /// Whether the wait is in a pause of its retry policy. The next task then starts anew, with the
     /// shortest pause and all of its attempts. It still inherits the ticket.
     pub(super) is_polling: AtomicBool,
 }
@@ -33,7 +33,7 @@ pub(crate) enum WaitReason {
     /// The first attempt is still running.
     #[default]
     Unknown,
-    /// An earlier task has got the lock, or others hold the permits of a recipe.
+    /// Others have got the lock, and no attempt has failed since.
     Others,
     /// The last attempt failed.
     Failed(Box<Error>),
@@ -42,28 +42,11 @@ pub(crate) enum WaitReason {
 /// The wait at the nodes, including a running attempt. If the first task gives up, the next one
 /// continues it. Otherwise, under overload, no task would be first for long enough to complete an
 /// attempt.
-pub(crate) struct InheritedWait {
-    pub(crate) key: WaitSettings,
-    pub(crate) trace: AcquireTrace,
-    pub(crate) future: BoxFuture<'static, Result<Guards, Error>>,
-}
-
-/// What a task wants. It continues only [`InheritedWait`] with an equal key.
-#[derive(PartialEq)]
-pub(crate) struct WaitSettings {
-    pub(crate) settings: ValidSettings,
-    pub(crate) owner: Option<Owner>,
-    pub(crate) retry: Retry,
-    /// What a recipe acquires while it holds the lock. Empty for a plain lock.
-    pub(crate) purpose: String,
-}
-
-/// The result of a wait.
-pub(crate) struct Guards {
-    /// The lock that the queue belongs to.
-    pub(crate) lock: Guard,
-    /// What a recipe has acquired while it held that lock.
-    pub(crate) more: Vec<Guard>,
+pub(super) struct InheritedWait {
+    /// The call that has started the wait. Only one with the same settings can continue it.
+    pub(super) spec: LockSpec,
+    pub(super) retry: Retry,
+    pub(super) future: BoxFuture<'static, Result<Guard, Error>>,
 }
 
 impl WaitReason {
@@ -94,16 +77,8 @@ impl ProcessState {
         *locked(&self.reason) = reason;
     }
 
-    /// Records that others come first, unless an attempt has already shown why the tasks wait.
-    pub(crate) fn set_blocked(&self) {
-        let mut reason = locked(&self.reason);
-        if matches!(*reason, WaitReason::Unknown) {
-            *reason = WaitReason::Others;
-        }
-    }
-
     /// Removes the ticket of this process from the nodes, if it has one.
-    pub(crate) fn leave(&self) {
+    pub(super) fn leave(&self) {
         *locked(&self.starvation) = Starvation::default();
         let ticket = locked(&self.ticket).take();
         if let Some(ticket) = ticket {

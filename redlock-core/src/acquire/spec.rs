@@ -15,3 +15,10 @@ pub(crate) struct LockSpec {
     pub(crate) owner: Option<Owner>,
     pub(crate) trace: AcquireTrace,
 }
+
+impl LockSpec {
+    /// Whether a guard that was acquired with one of the two has the settings of the other.
+    pub(crate) fn has_settings_of(&self, other: &Self) -> bool {
+        self.settings == other.settings && self.owner == other.owner
+    }
+}

@@ -37,14 +37,8 @@ struct State {
 
 struct Queue {
     turn: Weak<TurnInner>,
-    shared: Arc<ProcessState>,
+    process: Arc<ProcessState>,
     waiters: BTreeMap<u64, oneshot::Sender<Turn>>,
-}
-
-/// The position of a task in a queue. Dropping it leaves the queue.
-pub(crate) enum Position {
-    First(Turn),
-    Behind(QueuedTask),
 }
 
 /// The right to acquire a lock, and to hold it. Clones are the same turn. When the last one is
@@ -55,7 +49,7 @@ pub(crate) struct Turn(Arc<TurnInner>);
 struct TurnInner {
     queues: Arc<TaskQueues>,
     resources: ResourceSet,
-    shared: Arc<ProcessState>,
+    process: Arc<ProcessState>,
     state: Mutex<TurnState>,
 }
 
@@ -67,8 +61,8 @@ struct TurnState {
     kept_until: Option<Moment>,
     /// Whether another task has entered the queue.
     had_waiters: bool,
-    /// The unfinished work of a task that has given up.
-    work: Option<InheritedWait>,
+    /// The wait of a task that has given up.
+    wait: Option<InheritedWait>,
     /// Grows whenever the task with the turn runs, or the turn is passed on.
     activity: u64,
     /// Wakes the task with the turn.
@@ -76,22 +70,22 @@ struct TurnState {
 }
 
 impl TaskQueues {
-    /// Enters the queue of these resources.
-    pub(super) fn enter(self: &Arc<Self>, resources: &ResourceSet) -> Position {
+    /// Takes the turn for these resources, or else joins their queue.
+    pub(super) fn enter(self: &Arc<Self>, resources: &ResourceSet) -> Result<Turn, QueuedTask> {
         let mut all = locked(&self.0);
         all.next_number += 1;
         let number = all.next_number;
         let queue = match all.queues.entry(resources.clone()) {
             Entry::Vacant(entry) => {
                 let queue = entry.insert(Queue::new());
-                return Position::First(queue.start(self, resources, TurnState::default()));
+                return Ok(queue.start(self, resources, TurnState::default()));
             }
             Entry::Occupied(entry) => entry.into_mut(),
         };
         let (sender, turn) = oneshot::channel();
         queue.waiters.insert(number, sender);
         let current = queue.current();
-        let shared = Arc::clone(&queue.shared);
+        let process = Arc::clone(&queue.process);
         drop(all);
         if let Some(current) = current {
             current.state().had_waiters = true;
@@ -102,11 +96,11 @@ impl TaskQueues {
         }
         let queues = Arc::clone(self);
         let resources = resources.clone();
-        Position::Behind(QueuedTask {
+        Err(QueuedTask {
             queues,
             resources,
             number,
-            shared,
+            process,
             turn,
             seen: None,
         })
@@ -157,7 +151,7 @@ impl Queue {
     fn new() -> Self {
         Self {
             turn: Weak::new(),
-            shared: Arc::default(),
+            process: Arc::default(),
             waiters: BTreeMap::new(),
         }
     }
@@ -178,7 +172,7 @@ impl Queue {
         let turn = Arc::new(TurnInner {
             queues: Arc::clone(queues),
             resources: resources.clone(),
-            shared: Arc::clone(&self.shared),
+            process: Arc::clone(&self.process),
             state: Mutex::new(state),
         });
         self.turn = Arc::downgrade(&turn);
@@ -186,42 +180,11 @@ impl Queue {
     }
 }
 
-impl Position {
-    /// What this task shares with the others in the queue.
-    pub(crate) fn shared(&self) -> &Arc<ProcessState> {
-        match self {
-            Self::First(turn) => &turn.0.shared,
-            Self::Behind(entry) => &entry.shared,
-        }
-    }
-
-    /// Whether an earlier task in this queue holds the lock or has been refused.
-    pub(crate) fn is_blocked(&self) -> bool {
-        !matches!(self.shared().reason(), WaitReason::Unknown)
-    }
-
-    /// Records that others hold what this queue waits for, unless an attempt has already shown why
-    /// it waits.
-    pub(crate) fn set_blocked(&self) {
-        self.shared().set_blocked();
-    }
-
-    /// Leaves the queue, because the task did not have to wait after all. If it is the first, what
-    /// earlier tasks have left is obsolete.
-    pub(crate) fn leave(self) {
-        let turn = match self {
-            Self::First(turn) => Some(turn),
-            Self::Behind(mut entry) => entry.turn.try_recv().ok().flatten(),
-        };
-        if let Some(turn) = turn {
-            drop(turn.take_work());
-            turn.0.shared.leave();
-            turn.0.shared.set_reason(WaitReason::Unknown);
-        }
-    }
-}
-
 impl Turn {
+    pub(super) fn process(&self) -> &Arc<ProcessState> {
+        &self.0.process
+    }
+
     /// Awaits `future`, and shows the tasks behind this one that it is [still
     /// polled](QueuedTask::skip_stalled_task).
     pub(super) fn watched<F: Future + Unpin>(
@@ -240,16 +203,16 @@ impl Turn {
         })
     }
 
-    pub(super) fn take_work(&self) -> Option<InheritedWait> {
-        self.state().work.take()
+    pub(super) fn take_wait(&self) -> Option<InheritedWait> {
+        self.state().wait.take()
     }
 
-    /// Leaves unfinished work to the next task. Without one, it is cancelled when the turn is
+    /// Leaves an unfinished wait to the next task. Without one, it is cancelled when the turn is
     /// dropped.
-    pub(super) fn leave_work(&self, work: InheritedWait) {
-        let is_polling = self.0.shared.is_polling.load(Ordering::Relaxed);
+    pub(super) fn leave_wait(&self, wait: InheritedWait) {
+        let is_polling = self.0.process.is_polling.load(Ordering::Relaxed);
         if !is_polling {
-            self.state().work = Some(work);
+            self.state().wait = Some(wait);
         }
     }
 
@@ -257,12 +220,12 @@ impl Turn {
     pub(super) fn give_to(self, guard: &Guard) {
         let lock = &guard.state;
         lock.attach(Arc::<TurnInner>::clone(&self.0));
-        self.0.shared.set_reason(WaitReason::Others);
+        self.0.process.set_reason(WaitReason::Others);
         let mut state = self.state();
         state.lock = Arc::downgrade(lock);
         state.kept_until = Some(lock.keep_until);
         let had_waiters = state.had_waiters;
-        let obsolete = (state.work.take(), state.waker.take());
+        let obsolete = (state.wait.take(), state.waker.take());
         drop(state);
         drop(obsolete);
         if had_waiters {
@@ -303,10 +266,10 @@ impl TurnInner {
         };
         let state = {
             let mut state = locked(&self.state);
-            let work = state.work.take();
+            let wait = state.wait.take();
             let activity = state.activity + 1;
             TurnState {
-                work,
+                wait,
                 activity,
                 had_waiters: true,
                 ..TurnState::default()
@@ -320,13 +283,13 @@ impl TurnInner {
 }
 
 /// A task that waits behind others. Dropping this leaves the queue.
-pub(crate) struct QueuedTask {
+pub(super) struct QueuedTask {
     queues: Arc<TaskQueues>,
     resources: ResourceSet,
     number: u64,
     /// Resolves when it is the turn of this task.
-    pub(crate) turn: oneshot::Receiver<Turn>,
-    pub(crate) shared: Arc<ProcessState>,
+    pub(super) turn: oneshot::Receiver<Turn>,
+    pub(super) process: Arc<ProcessState>,
     /// The activity of the task with the turn when this one last woke it.
     seen: Option<u64>,
 }

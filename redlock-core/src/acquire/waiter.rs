@@ -2,38 +2,38 @@
 
 use std::{convert::Infallible, future::pending, pin::pin, sync::Arc, thread, time::Duration};
 
-use futures::{FutureExt, future::BoxFuture, select_biased};
+use futures::{FutureExt, select_biased};
 use scopeguard::ScopeGuard;
 
 use super::{
     attempt::{AttemptOptions, attempt},
     process_queue::ProcessWaiter,
-    process_state::{Guards, InheritedWait, ProcessState, WaitReason, WaitSettings},
+    process_state::{InheritedWait, WaitReason},
     spec::LockSpec,
-    task_queue::{Position, QueuedTask, TaskQueues, Turn},
+    task_queue::{QueuedTask, TaskQueues, Turn},
     trace::AcquireTrace,
 };
 use crate::{
     events::{LongWait, Observer},
-    fanout::{Nodes, TIME_FOR_SLOW_NODES, inspect, read_majority},
+    fanout::{Nodes, TIME_FOR_SLOW_NODES, inspect},
     held::{Guard, HeldLocks},
     outcome::Error,
     rules::{AttemptSchedule, BlockedBy, Retry, split_backoff},
-    types::{KeyState, Moment},
+    types::Moment,
 };
 
-/// A call that acquires a lock. Recipes combine several of them into one call.
+/// A call that acquires a lock.
 ///
 /// The guards that its methods return must be passed to [`finish`](Self::finish), which starts
 /// their renewal.
 #[derive(Clone)]
 pub(crate) struct Waiter {
-    locks: Arc<HeldLocks>,
+    pub(super) locks: Arc<HeldLocks>,
     queues: Arc<TaskQueues>,
-    spec: LockSpec,
-    retry: Retry,
+    pub(crate) spec: LockSpec,
+    pub(crate) retry: Retry,
     /// The timeout of the call, and when it ends.
-    timeout: Option<(Duration, Moment)>,
+    pub(super) timeout: Option<(Duration, Moment)>,
 }
 
 impl Waiter {
@@ -70,6 +70,13 @@ impl Waiter {
         }
     }
 
+    /// A copy for work that can outlast this call. Observers see the end of the call regardless.
+    pub(crate) fn detached(&self) -> Self {
+        let mut detached = self.clone();
+        detached.spec.trace = self.spec.trace.relay();
+        detached
+    }
+
     /// Waits for the lock, and acquires it.
     pub(crate) async fn acquire(&self) -> Result<Guard, Error> {
         if self.has_no_time() {
@@ -77,19 +84,39 @@ impl Waiter {
             let result = self.attempt(turn).boxed().await;
             return result.map_err(|error| self.timed_out(error));
         }
-        let work = |waiter: Self, shared: Arc<ProcessState>| {
-            async move {
-                Ok(Guards {
-                    lock: waiter.contest(&shared).await?,
-                    more: Vec::new(),
-                })
-            }
-            .boxed()
+        let entered = self.queues.enter(&self.spec.resources);
+        let process = Arc::clone(match &entered {
+            Ok(turn) => turn.process(),
+            Err(task) => &task.process,
+        });
+        let wait = pin!(async {
+            let turn = match entered {
+                Ok(turn) => turn,
+                Err(task) => self.wait_in_queue(task).boxed().await?,
+            };
+            let guard = turn.watched(pin!(self.wait_at_nodes(&turn))).await?;
+            turn.give_to(&guard);
+            Ok(guard)
+        });
+        match self.until_timeout(wait).await {
+            Some(result) => result,
+            None => Err(self.timed_out(self.error_of(process.reason()))),
+        }
+    }
+
+    /// Waits until no other task of this process holds or wants the lock. This ignores the timeout.
+    pub(crate) async fn first_in_process(&self) -> Result<ProcessWaiter, Error> {
+        let turn = match self.queues.enter(&self.spec.resources) {
+            Ok(turn) => turn,
+            Err(task) => self.wait_in_queue(task).await?,
         };
-        let guards = self
-            .in_turn(self.enter_queue(), String::new(), work)
-            .await?;
-        Ok(guards.lock)
+        Ok(ProcessWaiter::with_turn(self.clone(), turn))
+    }
+
+    /// Like [`first_in_process`](Self::first_in_process), but does not wait.
+    pub(crate) fn try_first_in_process(&self) -> Option<ProcessWaiter> {
+        let turn = self.try_enter_queue()?;
+        Some(ProcessWaiter::with_turn(self.clone(), turn))
     }
 
     /// Makes an attempt, and repeats it if competing clients have split the votes.
@@ -123,25 +150,7 @@ impl Waiter {
 
     /// Makes a single attempt. On success, the guard keeps the turn.
     pub(crate) async fn attempt(&self, turn: Option<Turn>) -> Result<Guard, Error> {
-        self.attempt_with(turn, AttemptOptions::default()).await
-    }
-
-    /// Like [`attempt`](Self::attempt), but a split vote ends early. For a caller that has other
-    /// options.
-    pub(crate) async fn quick_attempt(&self, turn: Option<Turn>) -> Result<Guard, Error> {
-        let options = AttemptOptions {
-            split_votes: Some(0),
-            ..AttemptOptions::default()
-        };
-        self.attempt_with(turn, options).await
-    }
-
-    async fn attempt_with(
-        &self,
-        turn: Option<Turn>,
-        options: AttemptOptions<'_>,
-    ) -> Result<Guard, Error> {
-        let guard = attempt(&self.locks, &self.spec, options).await?;
+        let guard = attempt(&self.locks, &self.spec, AttemptOptions::default()).await?;
         if let Some(turn) = turn {
             turn.give_to(&guard);
         }
@@ -158,112 +167,52 @@ impl Waiter {
         result
     }
 
-    /// Waits until this task is the first in its queue, and then polls the work of that queue until
-    /// the timeout.
-    ///
-    /// It continues the work that the previous task has left, if that had the same settings and
-    /// `purpose`. Otherwise, `start` creates the work.
-    pub(crate) async fn in_turn(
-        &self,
-        position: Position,
-        purpose: String,
-        start: impl FnOnce(Self, Arc<ProcessState>) -> BoxFuture<'static, Result<Guards, Error>>,
-    ) -> Result<Guards, Error> {
-        let shared = Arc::clone(position.shared());
-        let wait = pin!(async {
-            let turn = self.turn(position).await?;
-            let guards = turn
-                .watched(pin!(self.work(&turn, &shared, purpose, start)))
-                .await?;
-            turn.give_to(&guards.lock);
-            Ok(guards)
-        });
-        if let Some(result) = self.until_timeout(wait).await {
-            return result;
-        }
-        let last = shared
-            .reason()
-            .into_error(self.nodes(), &self.spec.resources);
-        Err(self.timed_out(last))
-    }
-
-    async fn work(
-        &self,
-        turn: &Turn,
-        shared: &Arc<ProcessState>,
-        purpose: String,
-        start: impl FnOnce(Self, Arc<ProcessState>) -> BoxFuture<'static, Result<Guards, Error>>,
-    ) -> Result<Guards, Error> {
-        let key = WaitSettings {
-            settings: self.spec.settings,
-            owner: self.spec.owner.clone(),
-            retry: self.retry,
-            purpose,
+    /// Competes with other processes, or continues the wait that the previous task has left. If
+    /// this future is dropped, the next task inherits the wait.
+    async fn wait_at_nodes(&self, turn: &Turn) -> Result<Guard, Error> {
+        let wait = match turn.take_wait() {
+            Some(wait) if wait.spec.has_settings_of(&self.spec) && wait.retry == self.retry => {
+                wait.spec.trace.redirect(&self.spec.trace);
+                wait
+            }
+            _ => {
+                let call = self.detached();
+                InheritedWait {
+                    spec: call.spec.clone(),
+                    retry: call.retry,
+                    future: Box::pin(ProcessWaiter::new(call, turn).run()),
+                }
+            }
         };
-        if let Some(work) = turn.take_work().filter(|work| work.key == key) {
-            work.trace.redirect(&self.spec.trace);
-            return poll_work(turn, work).await;
-        }
-        let trace = self.spec.trace.relay();
-        let mut worker = self.clone();
-        worker.spec.trace = trace.clone();
-        let future = start(worker, Arc::clone(shared));
-        poll_work(turn, InheritedWait { key, trace, future }).await
-    }
-
-    /// Competes with other clients until this process has the lock. This ignores the timeout.
-    pub(crate) async fn contest(&self, shared: &ProcessState) -> Result<Guard, Error> {
-        let mut schedule = AttemptSchedule::new(self.retry);
-        if let Some((timeout, deadline)) = self.timeout {
-            // A waiter that polls makes a last attempt, early enough for healthy nodes to answer.
-            let round_trips = self.nodes().rtt.round_trip().saturating_mul(4);
-            let reserve = round_trips.max(Duration::from_millis(2)).min(timeout / 2);
-            schedule = schedule.with_attempt_at(deadline.before(reserve));
-        }
-        let deadline = self.timeout.map(|(_, deadline)| deadline);
-        ProcessWaiter::new(&self.locks, &self.spec, shared, schedule, deadline)
-            .run()
-            .await
-    }
-
-    /// Like [`contest`](Self::contest), but first waits behind the other tasks of this process. A
-    /// recipe calls it within the work of another lock, whose queue has `shared`.
-    pub(crate) async fn queue_and_contest(&self, shared: &ProcessState) -> Result<Guard, Error> {
-        let turn = self.turn(self.enter_queue()).await?;
-        let guard = turn.watched(pin!(self.contest(shared))).await?;
-        turn.give_to(&guard);
-        Ok(guard)
-    }
-
-    pub(crate) fn enter_queue(&self) -> Position {
-        self.queues.enter(&self.spec.resources)
+        let mut wait = scopeguard::guard(wait, |wait| {
+            // A future that has panicked must not be polled again.
+            if !thread::panicking() {
+                turn.leave_wait(wait);
+            }
+        });
+        let result = (&mut wait.future).await;
+        drop(ScopeGuard::into_inner(wait));
+        result
     }
 
     /// Returns the turn if no other task of this process holds or wants the lock.
-    pub(crate) fn try_enter_queue(&self) -> Option<Turn> {
+    fn try_enter_queue(&self) -> Option<Turn> {
         self.queues.try_enter(&self.spec.resources)
     }
 
     /// Whether a task of this process is releasing the lock.
-    fn is_releasing(&self) -> bool {
+    pub(crate) fn is_releasing(&self) -> bool {
         self.queues
             .is_releasing(&self.spec.resources, self.nodes().now())
     }
 
-    fn nodes(&self) -> &Nodes {
+    pub(crate) fn nodes(&self) -> &Arc<Nodes> {
         &self.locks.nodes
-    }
-
-    async fn turn(&self, position: Position) -> Result<Turn, Error> {
-        match position {
-            Position::First(turn) => Ok(turn),
-            Position::Behind(entry) => self.wait_in_queue(entry).boxed().await,
-        }
     }
 
     /// Waits behind other tasks of this process. During an outage, a queued task sends no requests,
     /// but still gives up when its own retry policy is exhausted.
-    async fn wait_in_queue(&self, mut entry: QueuedTask) -> Result<Turn, Error> {
+    async fn wait_in_queue(&self, mut task: QueuedTask) -> Result<Turn, Error> {
         let nodes = self.nodes();
         self.spec.trace.waits();
         // A stalled task is skipped at the second check, so within half of the TTL.
@@ -273,7 +222,7 @@ impl Waiter {
         let mut pause_ends = None;
         loop {
             let now = nodes.now();
-            match entry.shared.reason() {
+            match task.process.reason() {
                 WaitReason::Failed(error) if !error.is_answered() && !error.is_contended() => {
                     if pause_ends.is_none_or(|end| end <= now) {
                         if pause_ends.is_some() && !schedule.unanswered() {
@@ -288,12 +237,12 @@ impl Waiter {
                 }
             }
             if check_at <= now {
-                entry.skip_stalled_task();
+                task.skip_stalled_task();
                 check_at = now.after(interval);
             }
             let wakes_at = pause_ends.map_or(check_at, |end| end.min(check_at));
             select_biased! {
-                turn = &mut entry.turn => if let Ok(turn) = turn {
+                turn = &mut task.turn => if let Ok(turn) = turn {
                     return Ok(turn);
                 },
                 () = nodes.timer(wakes_at).fuse() => {}
@@ -304,23 +253,14 @@ impl Waiter {
     /// Waits until a task of this process has released the lock, and returns its turn. A dropped
     /// guard releases its lock in the background, which takes only a moment.
     async fn wait_for_release(&self) -> Option<Turn> {
-        let mut entry = match self.enter_queue() {
-            Position::First(turn) => return Some(turn),
-            Position::Behind(entry) => entry,
+        let mut task = match self.queues.enter(&self.spec.resources) {
+            Ok(turn) => return Some(turn),
+            Err(task) => task,
         };
         select_biased! {
-            turn = &mut entry.turn => turn.ok(),
+            turn = &mut task.turn => turn.ok(),
             () = self.sleep(self.nodes().node_timeout(self.spec.settings.ttl)).fuse() => None,
         }
-    }
-
-    /// Returns the keys of the lock on a majority of the nodes. `None` if too few answer, or if
-    /// this process is just releasing the lock.
-    pub(crate) async fn read_majority(&self) -> Option<Vec<KeyState>> {
-        if self.is_releasing() {
-            return None;
-        }
-        read_majority(self.nodes(), self.spec.resources.first()).await
     }
 
     /// Awaits `future`. `None` if the timeout passes first.
@@ -380,7 +320,7 @@ impl Waiter {
     pub(crate) fn timed_out(&self, last: Error) -> Error {
         match self.timeout {
             Some((timeout, _)) if last.is_retryable() => {
-                let resources = self.spec.resources.clone();
+                let resources = self.spec.resources.as_named();
                 Error::TimedOut {
                     resources,
                     timeout,
@@ -391,38 +331,19 @@ impl Waiter {
         }
     }
 
-    /// The error for a call that gives up without a request of its own, because others come first.
-    pub(crate) fn others_come_first(&self) -> Error {
-        WaitReason::Others.into_error(self.nodes(), &self.spec.resources)
+    /// The error for a call that gives up without a failed attempt of its own.
+    pub(crate) fn error_of(&self, reason: WaitReason) -> Error {
+        reason.into_error(self.nodes(), &self.spec.resources)
     }
 
-    pub(crate) const fn ttl(&self) -> Duration {
-        self.spec.settings.ttl.get()
+    /// When the call gives up.
+    pub(crate) fn deadline(&self) -> Option<Moment> {
+        self.timeout.map(|(_, deadline)| deadline)
     }
 
     pub(crate) fn sleep(&self, time: Duration) -> impl Future<Output = ()> + use<> {
         self.nodes().timer(self.nodes().now().after(time))
     }
-
-    /// Returns a random index below `count`, or 0 if `count` is 0.
-    pub(crate) fn random_index(&self, count: usize) -> usize {
-        (self.nodes().random_u32() as usize)
-            .checked_rem(count)
-            .unwrap_or(0)
-    }
-}
-
-/// Polls work until it ends. If this future is dropped first, the next task gets the work.
-async fn poll_work(turn: &Turn, work: InheritedWait) -> Result<Guards, Error> {
-    let mut work = scopeguard::guard(work, |work| {
-        // A future that has panicked must not be polled again.
-        if !thread::panicking() {
-            turn.leave_work(work);
-        }
-    });
-    let result = (&mut work.future).await;
-    drop(ScopeGuard::into_inner(work));
-    result
 }
 
 /// How long a call waits before each report to observers.

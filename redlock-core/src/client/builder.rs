@@ -2,7 +2,7 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use futures::FutureExt;
 
-use super::{redlock::Redlock, shared::Client, watchers::Watchers};
+use super::{redlock::Redlock, shared::Client, shared_state::SharedState, watchers::Watchers};
 use crate::{
     events::{Observer, Observers},
     fanout::{Background, Nodes},
@@ -217,6 +217,7 @@ impl RedlockBuilder {
             nodes,
             locks,
             queues: Arc::default(),
+            recipes: SharedState::default(),
             watchers: Watchers::default(),
             defaults,
             owner,

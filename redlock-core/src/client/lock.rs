@@ -68,6 +68,14 @@ impl Lock {
         }
     }
 
+    /// The same settings for parts of this lock's name. An invalid name remains an error.
+    pub(crate) fn on_parts(self, parts: ResourceSet) -> Self {
+        Self {
+            resources: self.resources.and(Ok(parts)),
+            ..self
+        }
+    }
+
     pub(crate) fn runtime(&self) -> &dyn Runtime {
         &*self.client.nodes.runtime
     }
@@ -240,11 +248,6 @@ impl<G> Lock<G> {
             retry,
             self.timeout,
         )
-    }
-
-    /// Checks the settings, and returns a waiter for this lock that is a part of `call`.
-    pub(crate) fn part_of(&self, call: &Waiter) -> Result<Waiter, ConfigError> {
-        Ok(call.with_spec(self.spec()?))
     }
 }
 

@@ -25,7 +25,7 @@ impl Redlock {
     ///
     /// If the name is invalid, awaiting the lock returns [`Error::Config`].
     pub fn lock(&self, resource: impl IntoName<Resource>) -> Lock {
-        let resource = resource.into_name().and_then(check_name);
+        let resource = resource.into_name().and_then(Resource::unless_reserved);
         Lock::new(&self.client, resource.map(ResourceSet::from))
     }
 
@@ -41,20 +41,10 @@ impl Redlock {
     pub fn lock_all(&self, resources: impl IntoIterator<Item = impl IntoName<Resource>>) -> Lock {
         let resources = resources
             .into_iter()
-            .map(|name| name.into_name().and_then(check_name));
+            .map(|name| name.into_name().and_then(Resource::unless_reserved));
         let resources = resources
             .collect::<Result<Vec<_>, _>>()
             .and_then(ResourceSet::new);
-        Lock::new(&self.client, resources)
-    }
-
-    /// A lock on parts of the recipe `name`, such as the permits of a semaphore. No other lock has
-    /// their names.
-    pub(crate) fn lock_parts(&self, name: &str, parts: impl IntoIterator<Item = String>) -> Lock {
-        let resources = Resource::new(name).and_then(check_name).and_then(|name| {
-            let part = |part| Resource::new(format!("{name}{PART_SEPARATOR}{part}"));
-            ResourceSet::new(parts.into_iter().map(part).collect::<Result<Vec<_>, _>>()?)
-        });
         Lock::new(&self.client, resources)
     }
 
@@ -182,16 +172,3 @@ impl Redlock {
 
 /// The longest TTL of an adopted lease, unless the [`Redlock`] itself has a longer one.
 const LONGEST_ADOPTED_TTL: Duration = Duration::from_secs(24 * 3600);
-
-/// Rejects a name that could belong to a semaphore or a reader-writer lock.
-fn check_name(name: Resource) -> Result<Resource, ConfigError> {
-    if name.as_str().contains(PART_SEPARATOR) {
-        return Err(ConfigError::new(format!(
-            "the name {name:?} is reserved for the parts of semaphores and reader-writer locks: \
-             use one without {PART_SEPARATOR:?}"
-        )));
-    }
-    Ok(name)
-}
-
-const PART_SEPARATOR: &str = "#redlocks:";

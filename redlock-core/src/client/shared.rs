@@ -1,6 +1,6 @@
 use std::{sync::Arc, time::Duration};
 
-use super::watchers::Watchers;
+use super::{shared_state::SharedState, watchers::Watchers};
 use crate::{
     acquire::TaskQueues,
     fanout::{Nodes, inspect},
@@ -15,6 +15,7 @@ pub(crate) struct Client {
     pub(crate) nodes: Arc<Nodes>,
     pub(super) locks: Arc<HeldLocks>,
     pub(crate) queues: Arc<TaskQueues>,
+    pub(crate) recipes: SharedState,
     /// The tasks that wait for a cached value.
     pub(crate) watchers: Watchers,
     /// The checked form of the default settings, which most locks use unchanged.

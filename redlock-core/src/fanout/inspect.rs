@@ -79,21 +79,23 @@ pub(crate) async fn count_waiting(nodes: &Nodes, status: &Status) -> usize {
     counts.into_iter().flatten().max().unwrap_or(0)
 }
 
-/// Returns the keys of a resource on the first majority of nodes that answers. `None` if too few
-/// do.
+/// Returns the keys of a resource on the first majority of nodes that answers, each with the index
+/// of its node. `None` if too few do.
 ///
 /// Unlike [`inspect`], this does not wait for a node that hangs if the others disagree.
-pub(crate) async fn read_majority(nodes: &Nodes, resource: &Resource) -> Option<Vec<KeyState>> {
+pub(crate) async fn read_majority(
+    nodes: &Nodes,
+    resource: &Resource,
+) -> Option<Vec<(usize, KeyState)>> {
     nodes.background.start().ok()?;
     let resources = ResourceSet::from(resource);
-    let ask = |index| nodes.ask(index, Some(&resources), nodes[index].inspect(resource));
+    let ask = |index| {
+        let key = nodes.ask(index, Some(&resources), nodes[index].inspect(resource));
+        key.map(move |key| Some((index, key.ok()?)))
+    };
     let calls: FuturesUnordered<_> = (0..nodes.count()).map(ask).collect();
     let majority = nodes.quorum.majority();
-    let keys: Vec<_> = calls
-        .filter_map(|key| ready(key.ok()))
-        .take(majority)
-        .collect()
-        .await;
+    let keys: Vec<_> = calls.filter_map(ready).take(majority).collect().await;
     (keys.len() == majority).then_some(keys)
 }
 

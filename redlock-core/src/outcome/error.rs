@@ -182,7 +182,7 @@ impl Error {
         report: Option<Report>,
     ) -> Self {
         Self::Lost {
-            resources: resources.clone(),
+            resources: resources.as_named(),
             reason,
             report: report.map(Box::new),
         }

@@ -52,7 +52,7 @@ impl Report {
     ) -> Self {
         Self {
             action,
-            resources: resources.clone(),
+            resources: resources.as_named(),
             labels: Arc::clone(labels),
             responses,
             errors,
@@ -81,7 +81,7 @@ impl Report {
         )
     }
 
-    /// The resources of the lock.
+    /// The resources of the lock, or the name of the semaphore or reader-writer lock.
     pub const fn resources(&self) -> &ResourceSet {
         &self.resources
     }

@@ -3,10 +3,11 @@ use std::{fmt, time::Duration};
 use futures::{FutureExt, select_biased};
 
 use crate::{
+    acquire::{WaitReason, Waiter, may_retry},
     client::{Lock, Redlock, RunOutput},
     held::Guard,
     outcome::{Error, NodeAnswer, Status},
-    rules::{Drift, LockState, Renewal, Retry},
+    rules::{AttemptSchedule, Drift, LockState, Renewal, Retry},
     types::{ConfigError, KeyState, Lease, Moment},
 };
 
@@ -191,7 +192,8 @@ impl Once {
         is_marked(&self.mark.inspect().await?)
     }
 
-    /// Marks the job as done. Only for programs that do not use [`run`](Self::run).
+    /// Marks the job as done, unless it already is. Only for programs that do not use
+    /// [`run`](Self::run).
     ///
     /// # Errors
     ///
@@ -202,7 +204,8 @@ impl Once {
     /// If the future is dropped, other hosts may not know that the job is done.
     pub async fn mark_done(&self) -> Result<(), Error> {
         self.check_window()?;
-        match self.mark.clone().await {
+        let call = self.mark.begin()?;
+        match call.finish(set_mark(&call).await) {
             // The key stays until it expires.
             Ok(guard) => drop(guard.into_lease()),
             Err(error) if error.is_contended() => {}
@@ -281,6 +284,28 @@ impl<'a> MarkWatch<'a> {
             }
         }
     }
+}
+
+/// Acquires a mark. This waits through an outage, but not for a holder: the job is then marked.
+async fn set_mark(call: &Waiter) -> Result<Guard, Error> {
+    let mut reason = WaitReason::Unknown;
+    let attempts = async {
+        let mut schedule = AttemptSchedule::new(call.retry);
+        loop {
+            match call.try_acquire().await {
+                Err(error) if !error.is_contended() && may_retry(&mut schedule, &error) => {
+                    reason = WaitReason::Failed(Box::new(error));
+                }
+                result => return result,
+            }
+            let nodes = call.nodes();
+            nodes
+                .timer(schedule.next(nodes.now(), nodes.random_u32()))
+                .await;
+        }
+    };
+    let result = call.until_timeout(attempts).await;
+    result.unwrap_or_else(|| Err(call.timed_out(call.error_of(reason))))
 }
 
 fn is_marked(status: &Status) -> Result<bool, Error> {

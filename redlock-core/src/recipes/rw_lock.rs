@@ -1,14 +1,12 @@
 use std::time::Duration;
 
-use futures::FutureExt;
-
-use super::permits::{Gate, Permits, only, unless_contended};
+use super::permits::{Demand, Permits, only, unless_contended};
 use crate::{
-    acquire::Waiter,
+    acquire::{WaitReason, Waiter},
     client::{Lock, Redlock},
     held::Guard,
     outcome::Error,
-    types::Fingerprint,
+    types::Part,
 };
 
 impl Redlock {
@@ -29,12 +27,9 @@ impl Redlock {
     /// # }
     /// ```
     pub fn rw_lock(&self, name: impl AsRef<str>) -> RwLock {
-        let name = &tagged(name.as_ref());
-        let parts = || (0..READERS).map(|number| format!("reader:{number}"));
+        let readers = (0..READERS).map(Part::Reader);
         RwLock {
-            readers: Permits::new(self, name, parts()),
-            writer: self.lock_parts(name, parts()).without_queue(),
-            gate: Gate::new(self, name, "rw-gate"),
+            permits: Permits::new(self, name.as_ref(), Part::RwGate, readers),
         }
     }
 }
@@ -64,11 +59,7 @@ impl Redlock {
 #[derive(Clone, Debug)]
 #[must_use = "this holds nothing until you read or write"]
 pub struct RwLock {
-    readers: Permits,
-    /// All permits together.
-    writer: Lock,
-    /// A writer holds this lock while it waits, so that it goes before new readers.
-    gate: Gate,
+    permits: Permits,
 }
 
 impl RwLock {
@@ -80,12 +71,9 @@ impl RwLock {
 
     /// Changes other settings of the locks, such as their [`ttl`](Lock::ttl) or
     /// [`owner`](Lock::owner).
-    pub fn locked(self, settings: impl Fn(Lock) -> Lock) -> Self {
-        Self {
-            readers: self.readers.with_settings(&settings),
-            writer: settings(self.writer).without_queue(),
-            gate: self.gate.with_settings(&settings),
-        }
+    pub fn locked(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
+        self.permits.lock = settings(self.permits.lock);
+        self
     }
 
     /// Acquires the lock for reading, waiting until there is no writer.
@@ -98,7 +86,7 @@ impl RwLock {
     ///
     /// If the future is dropped, whatever it has acquired is released in the background.
     pub async fn read(&self) -> Result<Guard, Error> {
-        let call = self.readers.begin()?;
+        let call = self.permits.begin(Demand::Any(1))?;
         call.finish(self.wait_to_read(&call).await)
     }
 
@@ -113,7 +101,7 @@ impl RwLock {
     ///
     /// If the future is dropped, whatever it has acquired is released in the background.
     pub async fn try_read(&self) -> Result<Option<Guard>, Error> {
-        let call = self.readers.begin()?;
+        let call = self.permits.begin(Demand::Any(1))?;
         unless_contended(call.finish(self.try_to_read(&call).await))
     }
 
@@ -128,7 +116,7 @@ impl RwLock {
     ///
     /// If the future is dropped, whatever it has acquired is released in the background.
     pub async fn write(&self) -> Result<Guard, Error> {
-        let call = self.writer.begin()?;
+        let call = self.permits.begin(Demand::All)?;
         call.finish(self.wait_to_write(&call).await)
     }
 
@@ -144,14 +132,14 @@ impl RwLock {
     ///
     /// If the future is dropped, whatever it has acquired is released in the background.
     pub async fn try_write(&self) -> Result<Option<Guard>, Error> {
-        self.writer.try_acquire().await
+        self.permits.lock_on(Demand::All)?.try_acquire().await
     }
 
     async fn try_to_read(&self, call: &Waiter) -> Result<Guard, Error> {
-        if self.gate.is_closed(call).await {
-            return Err(call.others_come_first());
+        if self.permits.is_closed(call).await? {
+            return Err(call.error_of(WaitReason::Others));
         }
-        self.readers.try_acquire(call).await
+        self.permits.try_acquire(call).await
     }
 
     async fn wait_to_read(&self, call: &Waiter) -> Result<Guard, Error> {
@@ -161,7 +149,7 @@ impl RwLock {
                 .await
                 .map_err(|error| call.timed_out(error));
         }
-        self.gate.acquire_one(call, &self.readers).await
+        self.permits.acquire(call, Demand::Any(1)).await.map(only)
     }
 
     async fn wait_to_write(&self, call: &Waiter) -> Result<Guard, Error> {
@@ -171,40 +159,10 @@ impl RwLock {
                 .await
                 .map_err(|error| call.timed_out(error));
         }
-        let gate = self.gate.closing();
-        let position = gate.enter_queue(call)?;
-        let guards = gate.pass(call, position, "write".into(), |call, shared| {
-            async move { Ok(vec![call.queue_and_contest(shared).await?]) }.boxed()
-        });
-        guards.await.map(only)
-    }
-}
-
-/// Appends a hash tag, so that a cluster stores all permits on one server. A tag in the name itself
-/// takes precedence.
-///
-/// The name stays in front, for ACL patterns and listings by prefix. An empty name stays empty, so
-/// that the lock rejects it.
-fn tagged(name: &str) -> String {
-    let tag = Fingerprint::of(name.as_bytes()).bits() >> 48;
-    if name.is_empty() {
-        String::new()
-    } else {
-        format!("{name}{{{tag:04x}}}")
+        self.permits.acquire(call, Demand::All).await.map(only)
     }
 }
 
 /// The maximum number of readers. All clients must use the same number, or a writer would not
 /// exclude every reader.
 const READERS: usize = 32;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Clients of different versions must use the same keys.
-    #[test]
-    fn permits_have_the_documented_names() {
-        assert_eq!(tagged("prices"), "prices{d403}");
-    }
-}

@@ -1,14 +1,12 @@
 use std::time::Duration;
 
-use futures::{FutureExt, future::select_all, select_biased};
-
-use super::permits::{Gate, Permits, extend_until_lost, only, unless_contended};
+use super::permits::{Demand, Permits, only, unless_contended};
 use crate::{
-    acquire::{ProcessState, Waiter},
+    acquire::Waiter,
     client::{Lock, Redlock},
     held::Guard,
     outcome::Error,
-    types::ConfigError,
+    types::{ConfigError, Part},
 };
 
 impl Redlock {
@@ -26,12 +24,10 @@ impl Redlock {
     ///
     /// Creating a semaphore sends no requests, so you can create one wherever you need it.
     pub fn semaphore(&self, name: impl AsRef<str>, permits: usize) -> Semaphore {
-        let name = name.as_ref();
         // An invalid number is reported by each call.
-        let parts = (0..permits.clamp(1, MOST_PERMITS)).map(|number| format!("permit:{number}"));
+        let parts = (0..permits.clamp(1, MOST_PERMITS)).map(Part::Permit);
         Semaphore {
-            permits: Permits::new(self, name, parts),
-            gate: Gate::new(self, name, "gate"),
+            permits: Permits::new(self, name.as_ref(), Part::Gate, parts),
             count: permits,
         }
     }
@@ -43,16 +39,15 @@ impl Redlock {
 /// locks of the semaphore `render` are called `render#redlocks:permit:0`,
 /// `render#redlocks:permit:1` and so on.
 ///
-/// Callers that have to wait line up at one more lock, `render#redlocks:gate`. They pass it one at
-/// a time, which takes about four round trips each. If the first of them crashes, the others wait
-/// for one TTL. While four or more permits are free, a new caller may take one without lining up.
+/// Processes that have to wait line up at one more lock, `render#redlocks:gate`. A turn there takes
+/// about four round trips, and serves all callers of the process, up to the number of permits. If
+/// a waiting process dies, the others wait for about two seconds at most, whatever the TTL.
 ///
 /// All clients should use the same number of permits. If they do not, the largest number applies.
 #[derive(Clone, Debug)]
 #[must_use = "a semaphore does nothing until you acquire a permit"]
 pub struct Semaphore {
     permits: Permits,
-    gate: Gate,
     count: usize,
 }
 
@@ -65,12 +60,9 @@ impl Semaphore {
 
     /// Changes other settings of the permits, such as their [`ttl`](Lock::ttl) or
     /// [`owner`](Lock::owner).
-    pub fn locked(self, settings: impl Fn(Lock) -> Lock) -> Self {
-        Self {
-            permits: self.permits.with_settings(&settings),
-            gate: self.gate.with_settings(&settings),
-            ..self
-        }
+    pub fn locked(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
+        self.permits.lock = settings(self.permits.lock);
+        self
     }
 
     /// Acquires a permit, waiting until one is free. Dropping the guard returns it.
@@ -142,7 +134,7 @@ impl Semaphore {
 
     fn begin(&self) -> Result<Waiter, Error> {
         check(self.count, MOST_PERMITS)?;
-        self.permits.begin()
+        Ok(self.permits.begin(Demand::Any(1))?)
     }
 
     async fn acquire_all(&self, call: &Waiter, wanted: usize) -> Result<Vec<Guard>, Error> {
@@ -154,48 +146,8 @@ impl Semaphore {
             }
             return Ok(guards);
         }
-        if wanted == 1 {
-            return Ok(vec![self.gate.acquire_one(call, &self.permits).await?]);
-        }
-        let permits = self.permits.clone();
-        let purpose = format!("{wanted} of {}", self.count);
-        let position = self.gate.enter_queue(call)?;
-        let guards = self
-            .gate
-            .pass(call, position, purpose, move |call, shared| {
-                collect(permits.clone(), wanted, call, shared).boxed()
-            });
-        guards.await
+        self.permits.acquire(call, Demand::Any(wanted)).await
     }
-}
-
-/// Acquires permits one by one. The caller holds the gate.
-async fn collect(
-    permits: Permits,
-    wanted: usize,
-    call: &Waiter,
-    shared: &ProcessState,
-) -> Result<Vec<Guard>, Error> {
-    let mut guards = vec![permits.acquire(call, shared).await?];
-    while guards.len() < wanted {
-        let extensions = guards
-            .iter_mut()
-            .map(|guard| extend_until_lost(call, guard).boxed());
-        let next = select_biased! {
-            next = permits.acquire(call, shared).fuse() => Some(next?),
-            _ = select_all(extensions).fuse() => None,
-        };
-        // Start over if a permit was lost during the wait. Replacing only that one could go on
-        // forever, if the permits reach their maximum hold time one after the other.
-        match next.filter(|_| guards.iter().all(Guard::is_valid)) {
-            Some(next) => guards.push(next),
-            None => {
-                guards.clear();
-                guards.push(permits.acquire(call, shared).await?);
-            }
-        }
-    }
-    Ok(guards)
 }
 
 fn check(given: usize, most: usize) -> Result<(), ConfigError> {

@@ -33,6 +33,10 @@ impl Resource {
     pub(crate) fn with_prefix(&self, prefix: &str) -> Self {
         Self([prefix, &self.0].concat().into())
     }
+
+    pub(super) fn with_suffix(&self, suffix: &str) -> Self {
+        Self([&self.0, suffix].concat().into())
+    }
 }
 
 impl TryFrom<&str> for Resource {

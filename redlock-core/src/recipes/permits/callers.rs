@@ -1,0 +1,257 @@
+//! The callers of this process that wait for permits, in the order of their calls.
+
+use std::{
+    collections::BTreeMap,
+    future::poll_fn,
+    sync::{Arc, Mutex, MutexGuard},
+    task::{Context, Poll, Waker},
+};
+
+use futures::task::AtomicWaker;
+
+use super::{Demand, Names};
+use crate::{
+    acquire::{WaitReason, Waiter, may_retry},
+    held::Guard,
+    outcome::Error,
+    rules::AttemptSchedule,
+    runtime::locked,
+    types::Moment,
+};
+
+/// What a caller wants.
+pub(super) struct Request {
+    pub(super) call: Waiter,
+    pub(super) names: Arc<Names>,
+    pub(super) demand: Demand,
+    pub(super) gate_has_queue: bool,
+}
+
+/// The callers that have no answer yet.
+#[derive(Default)]
+pub(super) struct Callers(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// The callers by their numbers, which count the arrivals.
+    waiting: BTreeMap<u64, Entry>,
+    arrivals: u64,
+    reason: WaitReason,
+}
+
+struct Entry {
+    request: Arc<Request>,
+    /// Counts the failed attempts during an outage.
+    schedule: AttemptSchedule,
+    mailbox: Arc<Mailbox>,
+}
+
+#[derive(Default)]
+struct Mailbox {
+    answer: Mutex<Option<Answer>>,
+    waker: AtomicWaker,
+}
+
+type Answer = Result<Vec<Guard>, Error>;
+
+/// A caller's end of the list. Dropping it leaves the list, and releases an unread answer.
+pub(super) struct Caller<'a> {
+    callers: &'a Callers,
+    number: u64,
+    mailbox: Arc<Mailbox>,
+}
+
+impl Request {
+    /// The number of permits.
+    pub(super) fn size(&self) -> usize {
+        match self.demand {
+            Demand::Any(permits) => permits,
+            Demand::All => self.names.permits.len(),
+        }
+    }
+
+    /// Whether guards that were acquired for one of the two requests suit the other.
+    pub(super) fn is_like(&self, other: &Self) -> bool {
+        self.demand == other.demand
+            && self.has_permits_of(other)
+            && self.call.spec.has_settings_of(&other.call.spec)
+    }
+
+    /// Whether the turn at the gate that began with `first` can serve this request. A writer needs
+    /// a turn of its own, because the gate shows whether one waits.
+    pub(super) fn fits_turn_of(&self, first: &Self) -> bool {
+        (self.demand != Demand::All || first.demand == Demand::All) && self.has_permits_of(first)
+    }
+
+    /// Callers can disagree about the number of permits.
+    pub(super) fn has_permits_of(&self, other: &Self) -> bool {
+        self.names.permits.len() == other.names.permits.len()
+    }
+
+    fn has_time_for_an_attempt(&self) -> bool {
+        let nodes = self.call.nodes();
+        let answered_by = || nodes.now().after(nodes.rtt.round_trip() * 2);
+        self.call
+            .deadline()
+            .is_none_or(|deadline| answered_by() < deadline)
+    }
+}
+
+impl Callers {
+    pub(super) fn join(&self, request: Request) -> Caller<'_> {
+        let mailbox = Arc::<Mailbox>::default();
+        let entry = Entry {
+            schedule: AttemptSchedule::new(request.call.retry),
+            request: Arc::new(request),
+            mailbox: Arc::clone(&mailbox),
+        };
+        let mut state = self.state();
+        state.arrivals += 1;
+        let number = state.arrivals;
+        state.waiting.insert(number, entry);
+        Caller {
+            callers: self,
+            number,
+            mailbox,
+        }
+    }
+
+    pub(super) fn has_several(&self) -> bool {
+        self.state().waiting.len() > 1
+    }
+
+    /// The number of callers that have ever joined.
+    pub(super) fn arrivals(&self) -> u64 {
+        self.state().arrivals
+    }
+
+    /// Whether the next caller is one of the first `arrivals`.
+    pub(super) fn next_is_among(&self, arrivals: u64) -> bool {
+        let state = self.state();
+        let next = state.in_order().next();
+        next.is_some_and(|(number, _)| *number <= arrivals)
+    }
+
+    /// The requests of the next callers, at most `limit`.
+    pub(super) fn next(&self, limit: usize) -> Vec<Arc<Request>> {
+        let state = self.state();
+        let next = state.in_order().take(limit);
+        next.map(|(_, entry)| Arc::clone(&entry.request)).collect()
+    }
+
+    /// The request of the next caller, as soon as there is one.
+    pub(super) async fn first(&self) -> Arc<Request> {
+        until(|| self.next(1).pop()).await
+    }
+
+    /// Resolves when the next caller does not want what `request` does.
+    pub(super) async fn changed(&self, request: &Request) {
+        let is_like = |next: &Arc<Request>| next.is_like(request);
+        until(|| (!self.next(1).iter().any(is_like)).then_some(())).await;
+    }
+
+    /// Resolves when the next caller is not one of the first `arrivals`.
+    pub(super) async fn moved_past(&self, arrivals: u64) {
+        until(|| (!self.next_is_among(arrivals)).then_some(())).await;
+    }
+
+    /// Gives guards to the first caller that they suit. That may not be the one for which they were
+    /// acquired: an earlier caller's attempt may have failed, or the caller may have given up.
+    pub(super) fn grant(&self, request: &Request, guards: Vec<Guard>) {
+        let mut state = self.state();
+        state.reason = WaitReason::Others;
+        let mut waiting = state.waiting.iter();
+        let first =
+            waiting.find_map(|(number, entry)| entry.request.is_like(request).then_some(*number));
+        let entry = first.and_then(|number| state.waiting.remove(&number));
+        drop(state);
+        if let Some(entry) = entry {
+            entry.mailbox.put(Ok(guards));
+        }
+    }
+
+    /// Records an attempt that has failed for the callers that are `affected`. Those whose retry
+    /// policy is exhausted get the error.
+    pub(super) fn failed(&self, error: &Error, affected: impl Fn(&Request) -> bool) {
+        let mut state = self.state();
+        state.reason = WaitReason::Failed(Box::new(error.clone()));
+        let mut given_up = Vec::new();
+        state.waiting.retain(|_, entry| {
+            let waits = !affected(&entry.request) || may_retry(&mut entry.schedule, error);
+            if !waits {
+                given_up.push(Arc::clone(&entry.mailbox));
+            }
+            waits
+        });
+        drop(state);
+        for mailbox in given_up {
+            mailbox.put(Err(error.clone()));
+        }
+    }
+
+    /// The end of a pause after a failure, by the retry policy of the first caller.
+    pub(super) fn retry_at(&self, now: Moment, random: u32) -> Moment {
+        let mut state = self.state();
+        let first = state.waiting.values_mut().next();
+        first.map_or(now, |entry| entry.schedule.next(now, random))
+    }
+
+    pub(super) fn reason(&self) -> WaitReason {
+        self.state().reason.clone()
+    }
+
+    /// Records that the nodes answer, and that others come first.
+    pub(super) fn set_blocked(&self) {
+        self.state().reason = WaitReason::Others;
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        locked(&self.0)
+    }
+}
+
+impl State {
+    /// The callers in the order in which they are served. Those that are about to time out come
+    /// last: under overload, the oldest caller always is, and no attempt for it would end in time.
+    fn in_order(&self) -> impl Iterator<Item = (&u64, &Entry)> {
+        let has_time = |(_, entry): &(&u64, &Entry)| entry.request.has_time_for_an_attempt();
+        let late = self.waiting.iter().filter(move |caller| !has_time(caller));
+        self.waiting.iter().filter(has_time).chain(late)
+    }
+}
+
+impl Mailbox {
+    fn put(&self, answer: Answer) {
+        *locked(&self.answer) = Some(answer);
+        self.waker.wake();
+    }
+}
+
+impl Caller<'_> {
+    pub(super) fn poll_answer(&self, cx: &Context<'_>) -> Poll<Answer> {
+        self.mailbox.waker.register(cx.waker());
+        let answer = locked(&self.mailbox.answer).take();
+        answer.map_or(Poll::Pending, Poll::Ready)
+    }
+}
+
+impl Drop for Caller<'_> {
+    fn drop(&mut self) {
+        let mut state = self.callers.state();
+        let entry = state.waiting.remove(&self.number);
+        // The last caller will probably stay longest.
+        let last = state.waiting.values().next_back();
+        let waker: Option<Waker> = last.and_then(|entry| entry.mailbox.waker.take());
+        drop(state);
+        drop(entry);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+}
+
+/// Waits for a change of the list. This needs no waker, because the server is polled whenever a
+/// caller has joined or left.
+fn until<T>(found: impl Fn() -> Option<T>) -> impl Future<Output = T> {
+    poll_fn(move |_| found().map_or(Poll::Pending, Poll::Ready))
+}

@@ -1,0 +1,184 @@
+//! What semaphores and reader-writer locks share: some permits, and a gate in front of them.
+//!
+//! Each permit is an ordinary lock, so there are never more holders than permits. The rest only
+//! decides the order:
+//!
+//! * The [`callers`] of one process wait in a list. One [`server`] acquires permits for all of
+//!   them, many at a time.
+//! * Processes that have to wait line up at the [`gate`], which is one more lock. Only its holder
+//!   watches the permits, so these have no queues.
+
+mod callers;
+mod gate;
+mod line;
+mod server;
+mod watch;
+
+use std::{cmp::Reverse, sync::Arc};
+
+use futures::future::join_all;
+
+use self::{callers::Request, line::Line};
+use crate::{
+    acquire::{LockSpec, WaitReason, Waiter},
+    client::{Lock, Redlock},
+    fanout::read_majority,
+    held::Guard,
+    outcome::Error,
+    types::{ConfigError, KeyState, Part, Resource, ResourceSet},
+};
+
+/// The permits and the gate of a semaphore or a reader-writer lock, with their settings.
+#[derive(Clone, Debug)]
+pub(super) struct Permits {
+    /// Has the name that the user gave, and the settings. It is never acquired itself.
+    pub(super) lock: Lock,
+    names: Result<Arc<Names>, ConfigError>,
+}
+
+#[derive(Debug, PartialEq)]
+struct Names {
+    gate: Resource,
+    /// There is at least one.
+    permits: Vec<Resource>,
+}
+
+/// What a caller waits for.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Demand {
+    /// This many permits, each with a guard of its own.
+    Any(usize),
+    /// All permits as one lock.
+    All,
+}
+
+impl Permits {
+    /// The locks of the recipe `name`. There must be at least one permit.
+    pub(super) fn new(
+        redlock: &Redlock,
+        name: &str,
+        gate: Part,
+        permits: impl Iterator<Item = Part>,
+    ) -> Self {
+        let names = Resource::new(name).map(|name| Names {
+            gate: gate.of(&name),
+            permits: permits.map(|permit| permit.of(&name)).collect(),
+        });
+        Self {
+            lock: redlock.lock(name),
+            names: names.map(Arc::new),
+        }
+    }
+
+    /// Checks the settings, and begins a call. Its events name the first permit, or all of them.
+    pub(super) fn begin(&self, demand: Demand) -> Result<Waiter, ConfigError> {
+        self.lock_on(demand)?.begin()
+    }
+
+    /// An ordinary lock on the first permit, or on all of them.
+    pub(super) fn lock_on(&self, demand: Demand) -> Result<Lock, ConfigError> {
+        let permits = &self.names.clone()?.permits;
+        let resources = match demand {
+            Demand::Any(_) => ResourceSet::new(permits.first().cloned()),
+            Demand::All => ResourceSet::new(permits.iter().cloned()),
+        };
+        Ok(self.lock.clone().without_queue().on_parts(resources?))
+    }
+
+    /// Waits behind earlier callers, and acquires the permits.
+    pub(super) async fn acquire(&self, call: &Waiter, demand: Demand) -> Result<Vec<Guard>, Error> {
+        let names = self.names.clone()?;
+        let line: Arc<Line> = self.lock.client.recipes.get(&names.gate);
+        let request = Request {
+            call: call.detached(),
+            gate_has_queue: self.lock.spec()?.settings.queues,
+            names,
+            demand,
+        };
+        line.wait(call, request).await
+    }
+
+    /// Acquires a permit without waiting. The error is [`Error::Contended`] if others hold all of
+    /// them.
+    ///
+    /// The first attempt is a guess, which saves a round trip while most permits are free.
+    pub(super) async fn try_acquire(&self, call: &Waiter) -> Result<Guard, Error> {
+        let names = self.names.clone()?;
+        let guess = names
+            .shuffled(call)
+            .find_map(|permit| permit.try_first_in_process());
+        if let Some(mut guess) = guess
+            && let Ok(guard) = guess.attempt().await
+        {
+            return Ok(guard);
+        }
+        // Try the free permits first, and then those about which the nodes disagree or have not
+        // answered.
+        let read = |permit: Waiter| async move {
+            let keys = read_keys(&permit).await;
+            let free = keys.map(|keys| keys.iter().filter(|key| **key == KeyState::Free).count());
+            (permit, free)
+        };
+        let mut candidates = join_all(names.shuffled(call).map(read)).await;
+        candidates.retain(|(_, free)| *free != Some(0));
+        candidates.sort_by_key(|(_, free)| Reverse(*free));
+        let mut error = call.error_of(WaitReason::Others);
+        for (permit, _) in candidates {
+            match permit.try_acquire().await {
+                Err(contended @ Error::Contended(_)) => error = contended,
+                result => return result,
+            }
+        }
+        Err(error)
+    }
+
+    /// Whether a caller that needs all permits holds the gate.
+    pub(super) async fn is_closed(&self, call: &Waiter) -> Result<bool, ConfigError> {
+        let keys = read_keys(&part_of(call, &self.names.clone()?.gate)).await;
+        Ok(keys.iter().flatten().any(gate::is_closed))
+    }
+}
+
+impl Names {
+    /// All permits as parts of `call`, starting at a random one.
+    fn shuffled(&self, call: &Waiter) -> impl Iterator<Item = Waiter> {
+        let first = call.nodes().random_u32() as usize % self.permits.len();
+        let (before, from) = self.permits.split_at(first);
+        from.iter()
+            .chain(before)
+            .map(|permit| part_of(call, permit))
+    }
+}
+
+/// A waiter for another resource, with the settings of `call`.
+fn part_of(call: &Waiter, resource: &Resource) -> Waiter {
+    call.with_spec(LockSpec {
+        resources: resource.into(),
+        ..call.spec.clone()
+    })
+}
+
+/// The keys of a lock on a majority of the nodes. `None` if too few answer, or if this process is
+/// just releasing it.
+async fn read_keys(lock: &Waiter) -> Option<Vec<KeyState>> {
+    if lock.is_releasing() {
+        return None;
+    }
+    let keys = read_majority(lock.nodes(), lock.spec.resources.first()).await?;
+    Some(keys.into_iter().map(|(_, key)| key).collect())
+}
+
+/// The only guard of a call that wanted one.
+pub(super) fn only(mut guards: Vec<Guard>) -> Guard {
+    guards
+        .pop()
+        .expect("a successful call has a guard for each permit that it wanted")
+}
+
+/// Turns the refusal of a call that only tries into `None`.
+pub(super) fn unless_contended(result: Result<Guard, Error>) -> Result<Option<Guard>, Error> {
+    match result {
+        Err(Error::Contended(_)) => Ok(None),
+        result => result.map(Some),
+    }
+}

@@ -1,0 +1,181 @@
+//! Acquires permits for the callers of this process, in their order and many at a time.
+
+use std::{convert::Infallible, sync::Arc};
+
+use futures::{FutureExt, select_biased};
+
+use super::{
+    Demand,
+    callers::{Callers, Request},
+    gate::{Gate, extend_until_lost},
+    watch::{Failure, Watch},
+};
+use crate::held::Guard;
+
+/// Serves the callers until it is dropped.
+pub(super) async fn serve(callers: Arc<Callers>) -> Infallible {
+    loop {
+        let first = callers.first().await;
+        if let Err(Failure(request, error)) = serve_next(&callers, &first).await {
+            callers.failed(&error, |other| other.is_like(&request));
+            let nodes = first.call.nodes();
+            nodes
+                .timer(callers.retry_at(nodes.now(), nodes.random_u32()))
+                .await;
+        }
+    }
+}
+
+/// Serves the callers that wait now. If they cannot all have a permit at once, this takes a turn at
+/// the gate.
+async fn serve_next(callers: &Callers, first: &Arc<Request>) -> Result<(), Failure> {
+    if first.demand == Demand::Any(1) && Gate::is_free(callers, first).await {
+        let arrivals = callers.arrivals();
+        take_free_permits(callers, first, arrivals).await?;
+        if !callers.next_is_among(arrivals) {
+            return Ok(());
+        }
+    }
+    let gate = Gate::acquire(callers).await;
+    let mut gate = gate.map_err(|error| Failure(Arc::clone(first), error))?;
+    callers.set_blocked();
+    let first = Arc::clone(&gate.first);
+    let result = select_biased! {
+        result = take_turn(callers, &first).fuse() => result,
+        () = gate.keep(callers).fuse() => Ok(()),
+    };
+    gate.release().await;
+    result
+}
+
+/// Serves the callers that need one permit, as far as that is possible without waiting.
+async fn take_free_permits(
+    callers: &Callers,
+    first: &Request,
+    arrivals: u64,
+) -> Result<(), Failure> {
+    let count = first.names.permits.len();
+    let unused = || {
+        let permits = first.names.shuffled(&first.call);
+        permits.filter_map(|permit| permit.try_first_in_process())
+    };
+    let grant = |request: &Request, guard| callers.grant(request, vec![guard]);
+
+    // A guess saves the reading while most permits are free. It keeps the order only among callers
+    // that can use each other's guards.
+    let alike = next_while(callers, count, |next| next.is_like(first));
+    let mut guesses = Watch::assuming_free(unused().take(alike.len()));
+    guesses.acquire(alike, grant).await?;
+    drop(guesses);
+    if callers.next_is_among(arrivals) {
+        callers.set_blocked();
+        let mut free = Watch::read_once(unused()).await;
+        free.acquire(singles(callers, first, count), grant).await?;
+    }
+    Ok(())
+}
+
+/// Serves callers while this process holds the gate. A turn is good for as many permits as they
+/// want at its beginning, but not for more than there are.
+async fn take_turn(callers: &Callers, first: &Request) -> Result<(), Failure> {
+    let count = first.names.permits.len();
+    let wanted: usize = callers.next(count).iter().map(|next| next.size()).sum();
+    let mut left = wanted.min(count);
+    let mut watch = Watch::all(first);
+    while let Some(next) = callers.next(1).pop()
+        && next.fits_turn_of(first)
+        && next.size() <= left
+    {
+        if next.demand == Demand::Any(1) {
+            select_biased! {
+                () = watch.any_free().fuse() => {}
+                () = callers.changed(&next).fuse() => continue,
+            }
+            let requests = singles(callers, first, left);
+            let grant = |request: &Request, guard| {
+                left -= 1;
+                callers.grant(request, vec![guard]);
+            };
+            watch.acquire(requests, grant).await?;
+        } else {
+            select_biased! {
+                guards = acquire_several(callers, &next, &mut watch).fuse() => {
+                    left -= next.size();
+                    callers.grant(&next, guards?);
+                }
+                // A cancelled attempt takes its permit out of the watch.
+                () = callers.changed(&next).fuse() => watch = Watch::all(first),
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn acquire_several(
+    callers: &Callers,
+    request: &Arc<Request>,
+    watch: &mut Watch,
+) -> Result<Vec<Guard>, Failure> {
+    match request.demand {
+        Demand::Any(wanted) => collect(request, wanted, watch).await,
+        Demand::All => Ok(vec![acquire_all(callers, request).await?]),
+    }
+}
+
+/// Acquires permits as they become free, and keeps them meanwhile.
+async fn collect(
+    request: &Arc<Request>,
+    wanted: usize,
+    watch: &mut Watch,
+) -> Result<Vec<Guard>, Failure> {
+    let ttl = request.call.spec.settings.ttl.get();
+    let mut guards = Vec::new();
+    while guards.len() < wanted {
+        select_biased! {
+            () = watch.any_free().fuse() => {}
+            () = extend_until_lost(&request.call, &mut guards, ttl).fuse() => {}
+        }
+        let requests = vec![Arc::clone(request); wanted - guards.len()];
+        watch
+            .acquire(requests, |_, guard| guards.push(guard))
+            .await?;
+        // Start over if a permit was lost during the wait. Replacing only that one could go on
+        // forever, if the permits reach their maximum hold time one after the other.
+        if !guards.iter().all(Guard::is_valid) {
+            guards.clear();
+        }
+    }
+    Ok(guards)
+}
+
+/// Waits until all permits are free, and acquires them as one lock.
+async fn acquire_all(callers: &Callers, request: &Arc<Request>) -> Result<Guard, Failure> {
+    let failure = |error| Failure(Arc::clone(request), error);
+    let mut waiter = request.call.first_in_process().await.map_err(failure)?;
+    loop {
+        match waiter.attempt().await {
+            Ok(guard) => return Ok(guard),
+            Err(refusal) if refusal.is_contended() => {
+                callers.failed(&refusal, |_| true);
+                waiter.pause(&refusal).await;
+            }
+            Err(error) => return Err(failure(error)),
+        }
+    }
+}
+
+/// The next requests, as far as each is for one of the permits of `first`.
+fn singles(callers: &Callers, first: &Request, limit: usize) -> Vec<Arc<Request>> {
+    next_while(callers, limit, |next| {
+        next.demand == Demand::Any(1) && next.has_permits_of(first)
+    })
+}
+
+fn next_while(
+    callers: &Callers,
+    limit: usize,
+    condition: impl Fn(&Request) -> bool,
+) -> Vec<Arc<Request>> {
+    let next = callers.next(limit).into_iter();
+    next.take_while(|next| condition(next)).collect()
+}

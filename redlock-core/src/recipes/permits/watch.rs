@@ -1,0 +1,128 @@
+//! Finds free permits, and acquires them.
+
+use std::{cmp::Reverse, sync::Arc};
+
+use futures::{
+    FutureExt, StreamExt,
+    future::{BoxFuture, pending},
+    stream::FuturesUnordered,
+};
+
+use super::callers::Request;
+use crate::{
+    acquire::{ProcessWaiter, Waiter},
+    held::Guard,
+    outcome::Error,
+};
+
+/// Some permits, each of which either looks free or is being watched.
+///
+/// Watching only reads. So a process takes no more permits than its callers need.
+#[derive(Default)]
+pub(super) struct Watch {
+    /// The permits that look free, each with the number of nodes on which it does.
+    free: Vec<(usize, ProcessWaiter)>,
+    taken: FuturesUnordered<BoxFuture<'static, Option<(usize, ProcessWaiter)>>>,
+}
+
+/// An attempt for this request has failed, and not because of another holder.
+pub(super) struct Failure(pub(super) Arc<Request>, pub(super) Error);
+
+impl Watch {
+    /// Watches all permits of this request.
+    pub(super) fn all(request: &Request) -> Self {
+        let permits = request.names.shuffled(&request.call);
+        Self {
+            free: Vec::new(),
+            taken: permits.map(until_unused_and_free).collect(),
+        }
+    }
+
+    /// Takes these permits for free, without asking the nodes.
+    pub(super) fn assuming_free(permits: impl Iterator<Item = ProcessWaiter>) -> Self {
+        Self {
+            free: permits.map(|permit| (0, permit)).collect(),
+            taken: FuturesUnordered::new(),
+        }
+    }
+
+    /// Reads these permits once, and keeps those that look free.
+    pub(super) async fn read_once(permits: impl Iterator<Item = ProcessWaiter>) -> Self {
+        let read =
+            |mut permit: ProcessWaiter| async move { Some((permit.probe().await.ok()?, permit)) };
+        let reads: FuturesUnordered<_> = permits.map(read).collect();
+        let read: Vec<_> = reads.collect().await;
+        Self {
+            free: read.into_iter().flatten().collect(),
+            taken: FuturesUnordered::new(),
+        }
+    }
+
+    /// Waits until at least one permit looks free.
+    ///
+    /// # Cancel safety
+    ///
+    /// No permit is lost.
+    pub(super) async fn any_free(&mut self) {
+        while self.free.is_empty() {
+            match self.taken.next().await {
+                Some(permit) => self.free.extend(permit),
+                None => pending().await,
+            }
+        }
+        while let Some(Some(permit)) = self.taken.next().now_or_never() {
+            self.free.extend(permit);
+        }
+    }
+
+    /// Makes an attempt for each request at the same time, as far as permits look free.
+    pub(super) async fn acquire(
+        &mut self,
+        requests: Vec<Arc<Request>>,
+        mut granted: impl FnMut(&Request, Guard),
+    ) -> Result<(), Failure> {
+        self.free.sort_by_key(|(nodes, _)| Reverse(*nodes));
+        let permits = self.free.drain(..requests.len().min(self.free.len()));
+        let attempt = |((_, mut permit), request): ((usize, ProcessWaiter), Arc<Request>)| async move {
+            permit.work_for(&request.call);
+            let result = permit.attempt().await;
+            (permit, request, result)
+        };
+        let mut attempts: FuturesUnordered<_> = permits.zip(requests).map(attempt).collect();
+        let mut outcome = Ok(());
+        while let Some((permit, request, result)) = attempts.next().await {
+            match result {
+                Ok(guard) => {
+                    granted(&request, guard);
+                    self.taken
+                        .push(until_unused_and_free(permit.call().clone()));
+                }
+                Err(refusal) if refusal.is_contended() => {
+                    self.taken.push(until_free(permit, Some(refusal)).boxed());
+                }
+                Err(error) => outcome = outcome.and(Err(Failure(request, error))),
+            }
+        }
+        outcome
+    }
+}
+
+/// Waits until no task of this process has the permit, and it looks free.
+fn until_unused_and_free(permit: Waiter) -> BoxFuture<'static, Option<(usize, ProcessWaiter)>> {
+    Box::pin(async move { until_free(permit.first_in_process().await.ok()?, None).await })
+}
+
+async fn until_free(
+    mut permit: ProcessWaiter,
+    mut refusal: Option<Error>,
+) -> Option<(usize, ProcessWaiter)> {
+    loop {
+        if let Some(refusal) = &refusal {
+            permit.pause(refusal).await;
+        }
+        match permit.probe().await {
+            Ok(nodes) => return Some((nodes, permit)),
+            Err(error) => refusal = Some(error),
+        }
+    }
+}

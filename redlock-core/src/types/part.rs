@@ -1,0 +1,102 @@
+//! The names of the locks of which a semaphore or a reader-writer lock consists.
+
+use super::{
+    config_error::ConfigError,
+    resource::{Resource, ResourceSet},
+    token::Fingerprint,
+};
+
+/// One of the locks of a semaphore or a reader-writer lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Part {
+    /// The permit of a semaphore with this number.
+    Permit(usize),
+    /// The lock at which the processes that wait for a semaphore line up.
+    Gate,
+    /// The permit of a reader with this number. A writer holds all of them.
+    Reader(usize),
+    /// The lock at which the processes that wait for a reader-writer lock line up.
+    RwGate,
+}
+
+impl Part {
+    /// The resource of this part of `name`.
+    pub fn of(self, name: &Resource) -> Resource {
+        let (tag, part) = match self {
+            Self::Permit(number) => (String::new(), format!("permit:{number}")),
+            Self::Gate => (String::new(), "gate".to_owned()),
+            Self::Reader(number) => (hash_tag(name.as_str()), format!("reader:{number}")),
+            Self::RwGate => (hash_tag(name.as_str()), "rw-gate".to_owned()),
+        };
+        name.with_suffix(&[&tag, SEPARATOR, &part].concat())
+    }
+}
+
+impl Resource {
+    /// If this is a part of a semaphore or a reader-writer lock, its name and which part this is.
+    pub fn as_part(&self) -> Option<(Self, Part)> {
+        let (name, part) = self.as_str().split_once(SEPARATOR)?;
+        let untagged = name.rsplit_once('{').map(|(name, _)| name);
+        let (name, part) = match part.split_once(':').unwrap_or((part, "")) {
+            ("permit", number) => (name, Part::Permit(number.parse().ok()?)),
+            ("gate", "") => (name, Part::Gate),
+            ("reader", number) => (untagged?, Part::Reader(number.parse().ok()?)),
+            ("rw-gate", "") => (untagged?, Part::RwGate),
+            _ => return None,
+        };
+        Some((Self::new(name).ok()?, part))
+    }
+
+    /// Rejects a name that could belong to a semaphore or a reader-writer lock.
+    pub(crate) fn unless_reserved(self) -> Result<Self, ConfigError> {
+        if self.as_str().contains(SEPARATOR) {
+            return Err(ConfigError::new(format!(
+                "the name {self:?} is reserved for the parts of semaphores and reader-writer locks: \
+                 use one without {SEPARATOR:?}"
+            )));
+        }
+        Ok(self)
+    }
+}
+
+impl ResourceSet {
+    /// What the user has named, for errors: the whole in place of its parts.
+    pub(crate) fn as_named(&self) -> Self {
+        match self.first().as_part() {
+            Some((name, _)) => name.into(),
+            None => self.clone(),
+        }
+    }
+}
+
+/// Makes a cluster store all permits on one server. A tag in the name itself takes precedence.
+///
+/// It follows the name, so that ACL patterns and listings by prefix still match.
+fn hash_tag(name: &str) -> String {
+    let tag = Fingerprint::of(name.as_bytes()).bits() >> 48;
+    format!("{{{tag:04x}}}")
+}
+
+const SEPARATOR: &str = "#redlocks:";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Clients of different versions must use the same keys.
+    #[test]
+    fn parts_have_the_documented_names() {
+        let name = Resource::new("prices").unwrap();
+        for (part, expected) in [
+            (Part::Permit(0), "prices#redlocks:permit:0"),
+            (Part::Gate, "prices#redlocks:gate"),
+            (Part::Reader(31), "prices{d403}#redlocks:reader:31"),
+            (Part::RwGate, "prices{d403}#redlocks:rw-gate"),
+        ] {
+            assert_eq!(part.of(&name).as_str(), expected);
+            assert_eq!(part.of(&name).as_part(), Some((name.clone(), part)));
+        }
+        assert_eq!(name.as_part(), None);
+    }
+}
