@@ -295,6 +295,10 @@ pub(super) struct QueuedTask {
 }
 
 impl QueuedTask {
+    pub(super) const fn forget_last_check(&mut self) {
+        self.seen = None;
+    }
+
     /// Wakes the task with the turn, unless it holds the lock. If that task has not run since the
     /// previous call, its future is no longer polled, and the turn goes to the next task.
     ///

@@ -237,6 +237,10 @@ impl Waiter {
                 }
             }
             if check_at <= now {
+                // If this check is late, the whole process was paused, and not just the first task.
+                if now.since(check_at) > interval / 8 {
+                    task.forget_last_check();
+                }
                 task.skip_stalled_task();
                 check_at = now.after(interval);
             }
