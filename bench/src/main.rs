@@ -14,6 +14,7 @@ mod machine;
 mod pairs;
 mod postgres;
 mod report;
+mod semaphore;
 mod series;
 mod worker;
 
@@ -72,6 +73,8 @@ enum Benchmark {
     HotLock,
     /// Free locks on PostgreSQL with a fast and a slow disk, compared with a plain lease row.
     Postgres,
+    /// More tasks than permits: the rate of a semaphore, and its waits.
+    Semaphore,
     /// A process that locks. Other benchmarks start it.
     #[command(hide = true)]
     Worker { kind: ClientKind, urls: Vec<String> },
@@ -107,6 +110,7 @@ fn run(
         Benchmark::Contention => contention::measure(&settings),
         Benchmark::HotLock => hot_lock::measure(&settings),
         Benchmark::Postgres => postgres::measure(&settings),
+        Benchmark::Semaphore => semaphore::measure(&settings),
         Benchmark::Worker { kind, urls } => return worker::serve(kind, &urls, settings.threads),
         Benchmark::Spin => return awake::spin(),
     };
