@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use futures::{FutureExt, future::BoxFuture};
-use redlock_core::{Error, Guard, Redlock};
+use redlock_core::{Drift, Error, Guard, Redlock, Retry};
+use redlock_testkit::SimLink;
 
 use crate::fleet::{Fleet, Log, MS, SECOND};
 
@@ -30,6 +31,8 @@ fn a_waiter_that_dies_delays_others_by_two_seconds_at_most() {
                     .builder(Duration::ZERO)
                     .ttl(120 * SECOND)
                     .grace(30 * SECOND)
+                    .drift(Drift::new(0.01, 2 * SECOND).unwrap())
+                    .node_timeout(3 * SECOND)
             };
             let redlock = builder().build().unwrap();
             let guards = fleet.sim.block_on(holder(&redlock)).unwrap();
@@ -169,6 +172,98 @@ fn the_earlier_of_two_tasks_gets_the_only_free_permit() {
         fleet.sim.advance(100 * MS);
         assert_eq!(order.take(), [0, 1], "seed {seed}");
     }
+}
+
+#[test]
+fn processes_do_not_stay_lined_up_while_most_permits_are_free() {
+    for (latency, processes, every) in [(60 * MS, 12, SECOND), (5 * MS, 24, 200 * MS)] {
+        let fleet = Fleet::new(3, latency);
+        let all = fleet.sim.block_on(EIGHT(&fleet.process())).unwrap();
+        let waits = Log::default();
+        for _ in 0..processes {
+            let redlock = fleet
+                .builder(Duration::ZERO)
+                .timeout(2 * SECOND)
+                .build()
+                .unwrap();
+            let sim = fleet.sim.clone();
+            let waits = waits.clone();
+            fleet.spawn(async move {
+                loop {
+                    let called = sim.now();
+                    drop(ONE(&redlock).await);
+                    waits.add(sim.now().since(called));
+                    sim.sleep(every).await;
+                }
+            });
+            fleet.sim.advance(every / processes);
+        }
+        drop(all);
+        fleet.sim.advance(10 * SECOND);
+        waits.take();
+        fleet.sim.advance(5 * SECOND);
+        let mut waits = waits.take();
+        waits.sort();
+        let median = waits[waits.len() / 2];
+        assert!(
+            median < latency * 9,
+            "{median:?} with a latency of {latency:?}"
+        );
+    }
+}
+
+#[test]
+fn a_future_that_was_not_polled_returns_no_expired_permit() {
+    let fleet = Fleet::new(3, MS);
+    let held = fleet.sim.block_on(EIGHT(&fleet.process())).unwrap();
+    let redlock = fleet.process();
+    let mut parked = EIGHT(&redlock);
+    fleet.poll_for(50 * MS, &mut parked);
+    drop(held);
+    let second = fleet.sim.block_on(EIGHT(&redlock)).unwrap();
+    fleet.poll_for(SECOND, &mut parked);
+    drop(second);
+    let guards = fleet.sim.block_on(parked).unwrap();
+    assert!(guards.iter().all(Guard::is_valid));
+}
+
+#[test]
+fn short_outages_do_not_add_up() {
+    let fleet = Fleet::new(3, MS);
+    let _held = fleet.sim.block_on(EIGHT(&fleet.process())).unwrap();
+    let links = fleet.cluster.links();
+    let mut waiter = ONE(&fleet.builder_on(links.clone()).build().unwrap());
+    for _ in 0..10 {
+        fleet.poll_for(5137 * MS, &mut waiter);
+        links.iter().for_each(SimLink::cut);
+        fleet.poll_for(2 * SECOND, &mut waiter);
+        links.iter().for_each(SimLink::mend);
+    }
+}
+
+#[test]
+fn each_caller_gives_up_by_its_own_retry_policy() {
+    let fleet = Fleet::new(3, MS);
+    fleet.nodes().iter().for_each(|node| node.crash());
+    let redlock = fleet.process();
+    let with = |retry| redlock.semaphore("s", 8).locked(|lock| lock.retry(retry));
+    let hasty = with(Retry::fixed(10 * MS).unlimited());
+    fleet.spawn(async move { drop(hasty.acquire().await) });
+    fleet.sim.advance(MS);
+    let patient = with(Retry::fixed(SECOND).jitter(0.0).unwrap());
+    let took = fleet.time(patient.acquire().map(|result| drop(result.unwrap_err())));
+    assert_eq!(took.as_secs(), 9, "ten attempts");
+}
+
+#[test]
+fn the_short_ttl_of_the_gate_leaves_distant_nodes_their_time() {
+    let fleet = Fleet::new(3, 220 * MS);
+    let redlock = fleet
+        .builder(Duration::ZERO)
+        .retry(Retry::none())
+        .build()
+        .unwrap();
+    fleet.sim.block_on(WRITE(&redlock)).unwrap();
 }
 
 #[test]

@@ -205,6 +205,7 @@ impl ProcessWaiter {
             let node_timeout = self.call.nodes().node_timeout(self.call.spec.settings.ttl);
             self.take_ticket(report.last_ticket, node_timeout.min(LONGEST_NODE_TIMEOUT));
         } else if starving_poll.is_some() {
+            self.drop_short_ticket();
             self.take_ticket(report.last_ticket, Starvation::RESERVATION);
         }
     }
@@ -287,6 +288,16 @@ impl ProcessWaiter {
             } else if subscriptions.are_sufficient() && !was_subscribed {
                 plan.resubscribed(nodes.now());
             }
+        }
+    }
+
+    /// Gives up a ticket from the time when the process was subscribed. Polls would miss its turn.
+    fn drop_short_ticket(&self) {
+        let is_short =
+            |stored: &mut Arc<StoredTicket>| stored.ticket.reservation() < Starvation::RESERVATION;
+        let short = locked(&self.process.ticket).take_if(is_short);
+        if let Some(short) = short {
+            short.leave();
         }
     }
 

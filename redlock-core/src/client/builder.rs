@@ -2,14 +2,14 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use futures::FutureExt;
 
-use super::{redlock::Redlock, shared::Client, shared_state::SharedState, watchers::Watchers};
+use super::{redlock::Redlock, shared::Client, watchers::Watchers};
 use crate::{
     events::{Observer, Observers},
     fanout::{Background, Nodes},
     held::{FenceCache, HeldLocks, RenewalQueue, Settings},
     node::{LockNode, PrefixedNode, check_prefix},
     rules::{Drift, Quorum, Renewal, Retry},
-    runtime::{OsRandom, Random, Runtime},
+    runtime::{OsRandom, Random, Runtime, SharedState},
     types::{ConfigError, IntoName, Owner},
 };
 
@@ -104,7 +104,7 @@ impl RedlockBuilder {
 
     /// How much longer the nodes keep a lock than its guard is valid.
     ///
-    /// InheritedWait that stops within this time after a [loss](crate::Guard::lost) does not overlap with
+    /// Work that stops within this time after a [loss](crate::Guard::lost) does not overlap with
     /// the next holder. Clocks of servers may also jump forward by this much. But after a crash,
     /// others wait for the TTL and the grace.
     pub fn grace(mut self, grace: Duration) -> Self {

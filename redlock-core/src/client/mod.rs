@@ -8,7 +8,6 @@ mod redlock;
 mod run;
 mod sealed;
 mod shared;
-mod shared_state;
 mod watchers;
 
 pub use builder::RedlockBuilder;

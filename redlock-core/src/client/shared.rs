@@ -1,12 +1,13 @@
 use std::{sync::Arc, time::Duration};
 
-use super::{shared_state::SharedState, watchers::Watchers};
+use super::watchers::Watchers;
 use crate::{
     acquire::TaskQueues,
     fanout::{Nodes, inspect},
     held::{HeldLocks, LockSettings, Settings, ValidSettings},
     node::Capability,
     outcome::{Error, Status},
+    runtime::SharedState,
     types::{ConfigError, Owner, Resource, ResourceSet},
 };
 

@@ -20,7 +20,7 @@ pub(crate) struct Nodes {
     pub(crate) labels: Arc<[Arc<str>]>,
     pub(crate) quorum: Quorum,
     /// If this is `None`, the node timeout follows the round-trip time.
-    pub(crate) fixed_timeout: Option<Duration>,
+    fixed_timeout: Option<Duration>,
     pub(crate) rtt: RttEstimate,
     pub(super) admission: Admission,
     pub(crate) runtime: Arc<dyn Runtime>,

@@ -101,6 +101,11 @@ impl Guard {
         self.extend_shared(ttl).await
     }
 
+    /// Extends the lock by the TTL with which it was acquired.
+    pub(crate) async fn renew_now(&self) -> Result<(), Error> {
+        extend(&self.state, self.state.settings.ttl, ExtendSource::Holder).await
+    }
+
     /// Like [`extend`](Self::extend), but takes `&self`.
     pub(crate) async fn extend_shared(&self, ttl: Duration) -> Result<(), Error> {
         let settings = &self.state.locks.settings;

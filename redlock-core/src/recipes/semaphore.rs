@@ -41,6 +41,7 @@ impl Redlock {
 ///
 /// Processes that have to wait line up at one more lock, `render#redlocks:gate`. A turn there takes
 /// about four round trips, and serves all callers of the process, up to the number of permits. If
+/// several permits are free, a new caller may take all but the last without lining up. If
 /// a waiting process dies, the others wait for about two seconds at most, whatever the TTL.
 ///
 /// All clients should use the same number of permits. If they do not, the largest number applies.
@@ -79,7 +80,7 @@ impl Semaphore {
     /// If the future is dropped, whatever it has acquired is released in the background.
     pub async fn acquire(&self) -> Result<Guard, Error> {
         let call = self.begin()?;
-        let guards = self.acquire_all(&call, 1).await;
+        let guards = self.acquire_permits(&call, 1).await;
         call.finish(guards.map(only))
     }
 
@@ -116,7 +117,7 @@ impl Semaphore {
         check(self.count, MOST_PERMITS)?;
         check(permits, self.count)?;
         let call = self.begin()?;
-        let guards = match self.acquire_all(&call, permits).await {
+        let guards = match self.acquire_permits(&call, permits).await {
             Ok(guards) => guards,
             Err(error) => return call.finish(Err(error)).map(|guard| vec![guard]),
         };
@@ -137,7 +138,7 @@ impl Semaphore {
         Ok(self.permits.begin(Demand::Any(1))?)
     }
 
-    async fn acquire_all(&self, call: &Waiter, wanted: usize) -> Result<Vec<Guard>, Error> {
+    async fn acquire_permits(&self, call: &Waiter, wanted: usize) -> Result<Vec<Guard>, Error> {
         if call.has_no_time() {
             let mut guards = Vec::new();
             while guards.len() < wanted {

@@ -7,7 +7,8 @@ use crate::types::{Fingerprint, Moment};
 ///
 /// The turn of such a waiter leaves the lock idle until its next poll. So it takes a ticket only
 /// when it *starves*: it has waited for a second, and the lock has gone to another client
-/// meanwhile. Behind a single holder, it keeps to its retry policy for as long as that takes.
+/// meanwhile. From then on, it polls at least once in each reservation. Behind a single holder, it
+/// keeps to its retry policy.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Starvation {
     /// When an attempt first found a holder, and the holder that the last one found.

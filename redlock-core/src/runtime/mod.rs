@@ -2,6 +2,7 @@
 //! implementations.
 
 mod random;
+mod shared_state;
 #[cfg(feature = "tokio")]
 mod suspend;
 mod sync;
@@ -20,6 +21,7 @@ pub use self::random::{OsRandom, Random, RandomError};
 #[cfg(feature = "tokio")]
 pub use self::tokio::TokioRuntime;
 pub(crate) use self::{
+    shared_state::SharedState,
     sync::{DropSignal, locked},
     timer::LazyTimer,
 };

@@ -43,6 +43,8 @@ struct Entry {
     request: Arc<Request>,
     /// Counts the failed attempts during an outage.
     schedule: AttemptSchedule,
+    /// Until then, the retry policy of this caller would make no attempt, so a failure does not count.
+    pause_ends: Moment,
     mailbox: Arc<Mailbox>,
 }
 
@@ -77,10 +79,14 @@ impl Request {
             && self.call.spec.has_settings_of(&other.call.spec)
     }
 
-    /// Whether the turn at the gate that began with `first` can serve this request. A writer needs
-    /// a turn of its own, because the gate shows whether one waits.
+    /// Whether the caller must be the only one that takes permits while it waits.
+    pub(super) fn closes_gate(&self) -> bool {
+        self.demand != Demand::Any(1)
+    }
+
+    /// Whether the turn at the gate that began with `first` can serve this request.
     pub(super) fn fits_turn_of(&self, first: &Self) -> bool {
-        (self.demand != Demand::All || first.demand == Demand::All) && self.has_permits_of(first)
+        (first.closes_gate() || !self.closes_gate()) && self.has_permits_of(first)
     }
 
     /// Callers can disagree about the number of permits.
@@ -98,11 +104,12 @@ impl Request {
 }
 
 impl Callers {
-    pub(super) fn join(&self, request: Request) -> Caller<'_> {
+    pub(super) fn join(&self, request: Arc<Request>) -> Caller<'_> {
         let mailbox = Arc::<Mailbox>::default();
         let entry = Entry {
             schedule: AttemptSchedule::new(request.call.retry),
-            request: Arc::new(request),
+            pause_ends: Moment::ORIGIN,
+            request,
             mailbox: Arc::clone(&mailbox),
         };
         let mut state = self.state();
@@ -177,7 +184,7 @@ impl Callers {
         state.reason = WaitReason::Failed(Box::new(error.clone()));
         let mut given_up = Vec::new();
         state.waiting.retain(|_, entry| {
-            let waits = !affected(&entry.request) || may_retry(&mut entry.schedule, error);
+            let waits = !affected(&entry.request) || entry.keeps_waiting(error);
             if !waits {
                 given_up.push(Arc::clone(&entry.mailbox));
             }
@@ -189,18 +196,25 @@ impl Callers {
         }
     }
 
-    /// The end of a pause after a failure, by the retry policy of the first caller.
-    pub(super) fn retry_at(&self, now: Moment, random: u32) -> Moment {
-        let mut state = self.state();
-        let first = state.waiting.values_mut().next();
-        first.map_or(now, |entry| entry.schedule.next(now, random))
+    /// When to try again after a failure, by the retry policy of the first caller.
+    pub(super) fn retry_at(&self) -> Moment {
+        let state = self.state();
+        let first = state.in_order().next();
+        first.map_or(Moment::ORIGIN, |(_, entry)| entry.pause_ends)
+    }
+
+    /// Records that an outage has ended, so that the next one is counted anew.
+    pub(super) fn answered(&self) {
+        for entry in self.state().waiting.values_mut() {
+            entry.schedule.answered();
+        }
     }
 
     pub(super) fn reason(&self) -> WaitReason {
         self.state().reason.clone()
     }
 
-    /// Records that the nodes answer, and that others come first.
+    /// Records that others come first.
     pub(super) fn set_blocked(&self) {
         self.state().reason = WaitReason::Others;
     }
@@ -217,6 +231,23 @@ impl State {
         let has_time = |(_, entry): &(&u64, &Entry)| entry.request.has_time_for_an_attempt();
         let late = self.waiting.iter().filter(move |caller| !has_time(caller));
         self.waiting.iter().filter(has_time).chain(late)
+    }
+}
+
+impl Entry {
+    /// Records a failed attempt.
+    fn keeps_waiting(&mut self, error: &Error) -> bool {
+        let nodes = self.request.call.nodes();
+        let now = nodes.now();
+        if error.is_contended() {
+            return may_retry(&mut self.schedule, error);
+        }
+        if now < self.pause_ends {
+            return true;
+        }
+        let may_retry = may_retry(&mut self.schedule, error);
+        self.pause_ends = self.schedule.next(now, nodes.random_u32());
+        may_retry
     }
 }
 
@@ -250,7 +281,7 @@ impl Drop for Caller<'_> {
     }
 }
 
-/// Waits for a change of the list. This needs no waker, because the server is polled whenever a
+/// Waits for a change of the list. This needs no waker, because the dispatcher is polled whenever a
 /// caller has joined or left.
 fn until<T>(found: impl Fn() -> Option<T>) -> impl Future<Output = T> {
     poll_fn(move |_| found().map_or(Poll::Pending, Poll::Ready))

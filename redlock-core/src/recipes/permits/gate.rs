@@ -3,12 +3,11 @@
 //! It decides only the order, and never which client holds a permit. So its TTL can be short, and a
 //! process that dies while it waits delays others for only that long.
 
-use std::{slice, sync::Arc, time::Duration};
+use std::{future::pending, slice, sync::Arc, time::Duration};
 
-use futures::{FutureExt, future::join_all, select_biased};
+use futures::{FutureExt, StreamExt, select_biased, stream::FuturesUnordered};
 
 use super::{
-    Demand,
     callers::{Callers, Request},
     part_of, read_keys,
 };
@@ -17,72 +16,100 @@ use crate::{
     held::{Guard, LockSettings, Settings},
     outcome::Error,
     rules::Renewal,
-    types::{ConfigError, KeyState, Owner},
+    types::{ConfigError, KeyState, Owner, Resource},
 };
+
+/// What a caller may do without a turn at the gate.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum GateState {
+    /// No process waits, so any free permit may be taken.
+    Free,
+    /// The last free permit is left to the processes that wait. If all callers had to line up
+    /// behind them, their queue might never end, however many permits are free.
+    Busy,
+    /// The holder needs several permits, so no others may be taken.
+    Closed,
+    /// Too few nodes answer, or this process is just releasing the gate.
+    Unknown,
+}
 
 /// The gate while this process holds it. Dropping it lets the next process in.
 pub(super) struct Gate {
     guard: Guard,
-    ttl: Duration,
     /// The first request when the gate was acquired.
     pub(super) first: Arc<Request>,
     /// The number of callers that had arrived when the process began to wait for the gate.
     arrivals: u64,
 }
 
-impl Gate {
-    /// Whether no process holds the gate or waits for it. False if too few nodes answer.
-    pub(super) async fn is_free(callers: &Callers, request: &Request) -> bool {
-        let Some(keys) = read_keys(&part_of(&request.call, &request.names.gate)).await else {
-            return false;
-        };
-        let is_free = keys.iter().all(|key| *key == KeyState::Free);
-        if !is_free {
-            callers.set_blocked();
+impl GateState {
+    pub(super) async fn read(call: &Waiter, gate: &Resource) -> Self {
+        let is_closed = |key: &KeyState| matches!(key, KeyState::Held { token, .. } if token.owner() == Some(CLOSED));
+        match read_keys(&part_of(call, gate)).await {
+            Some(keys) if keys.iter().all(|key| *key == KeyState::Free) => Self::Free,
+            Some(keys) if keys.iter().any(is_closed) => Self::Closed,
+            Some(_) => Self::Busy,
+            None => Self::Unknown,
         }
-        is_free
     }
+}
 
+impl Gate {
     /// Waits for the gate. The callers learn of each failure, and give up by their retry policies.
     pub(super) async fn acquire(callers: &Callers) -> Result<Self, Error> {
         let mut first = callers.first().await;
         let arrivals = callers.arrivals();
         let nodes = Arc::clone(first.call.nodes());
-        let mut slowest_answer = nodes.fixed_timeout.unwrap_or(nodes.rtt.round_trip() * 8);
-        let mut waiter = call_for(&first, slowest_answer)?.first_in_process().await?;
+        let mut ttl = SHORTEST_TTL.max(nodes.rtt.round_trip() * 32);
+        let mut waiter = call_for(&first, ttl)?.first_in_process().await?;
         loop {
-            let error = match waiter.attempt().await {
+            let ttl_for_slow_nodes = nodes
+                .node_timeout(first.call.spec.settings.ttl)
+                .saturating_mul(4);
+            match waiter.attempt().await {
                 Ok(guard) => {
-                    let ttl = waiter.call().spec.settings.ttl.get();
                     return Ok(Self {
                         guard,
-                        ttl,
                         first,
                         arrivals,
                     });
                 }
-                Err(error) => error,
-            };
-            callers.failed(&error, |_| true);
-            waiter.pause(&error).await;
+                Err(refusal) if refusal.is_contended() => {
+                    callers.failed(&refusal, |_| true);
+                    waiter.pause(&refusal).await;
+                }
+                // The short TTL has not left the nodes all of their time.
+                Err(_) if ttl < ttl_for_slow_nodes => ttl = ttl_for_slow_nodes,
+                Err(error) => {
+                    callers.failed(&error, |_| true);
+                    nodes.timer(callers.retry_at()).await;
+                }
+            }
             first = callers.first().await;
-            // The first attempt may have failed because the round trip had not been measured yet.
-            slowest_answer = nodes.node_timeout(first.call.spec.settings.ttl);
-            waiter.work_for(&call_for(&first, slowest_answer)?);
+            waiter.work_for(&call_for(&first, ttl)?);
         }
     }
 
     /// Keeps the gate while a caller needs it that was there when the process began to wait, and
     /// for a moment longer. So later callers can use the turn, but cannot keep others waiting.
-    pub(super) async fn keep(&mut self, callers: &Callers) {
+    pub(super) async fn keep(&self, callers: &Callers) {
         let call = &self.first.call;
+        let moment = SHORTEST_MOMENT.max(call.nodes().rtt.round_trip() * 8);
         let turn_ends = async {
             callers.moved_past(self.arrivals).await;
-            call.sleep(TIME_FOR_LATER_CALLERS).await;
+            call.sleep(moment).await;
+        };
+        // The grant of the gate does not show that the permits can be acquired. But if they could
+        // not, the turn would have ended by then.
+        let outage_has_ended = async {
+            call.sleep(moment).await;
+            callers.answered();
+            pending::<()>().await;
         };
         select_biased! {
             () = turn_ends.fuse() => {}
-            () = extend_until_lost(call, slice::from_mut(&mut self.guard), self.ttl).fuse() => {}
+            () = outage_has_ended.fuse() => {}
+            () = extend_until_lost(call, slice::from_ref(&self.guard)).fuse() => {}
         }
     }
 
@@ -91,47 +118,40 @@ impl Gate {
     }
 }
 
-/// Whether this is the key of a gate that a writer holds.
-pub(super) fn is_closed(key: &KeyState) -> bool {
-    matches!(key, KeyState::Held { token, .. } if token.owner() == Some(CLOSED))
-}
-
 /// Extends locks that are held during a wait, until one is lost. The renewal task must not do this:
 /// a future that is no longer polled would then block others forever.
-pub(super) async fn extend_until_lost(call: &Waiter, guards: &mut [Guard], ttl: Duration) {
-    loop {
-        let due = guards
-            .iter_mut()
-            .filter(|guard| guard.remaining() < ttl * 3 / 4);
-        let results = join_all(due.map(|guard| guard.extend(ttl))).await;
-        if results
-            .iter()
-            .any(|result| matches!(result, Err(Error::Lost { .. })))
-        {
-            return;
+pub(super) async fn extend_until_lost(call: &Waiter, guards: &[Guard]) {
+    let keep = |index: usize| async move {
+        let guard = &guards[index];
+        let ttl = guard.state.settings.ttl.get();
+        while guard.is_valid() {
+            if guard.remaining() < ttl * 3 / 4 {
+                // After a failure, the next round tries again.
+                let _ = guard.renew_now().await;
+            }
+            call.sleep(ttl / 8).await;
         }
-        call.sleep(ttl / 8).await;
+    };
+    let mut kept: FuturesUnordered<_> = (0..guards.len()).map(keep).collect();
+    if kept.next().await.is_none() {
+        pending().await
     }
 }
 
 /// A call for the gate, as a part of this request.
-fn call_for(request: &Request, slowest_answer: Duration) -> Result<Waiter, ConfigError> {
+fn call_for(request: &Request, ttl: Duration) -> Result<Waiter, ConfigError> {
     let call = &request.call;
-    let ttl = TTL.max(slowest_answer.saturating_mul(4));
     // The client's grace and drift are for safety, and would only lengthen the life of the key.
-    let client = Settings {
-        node_timeout: call.nodes().fixed_timeout,
-        ..Settings::default()
-    };
-    let settings = client.check(LockSettings {
+    let settings = Settings::default().check(LockSettings {
         ttl: ttl.min(call.spec.settings.ttl.get()),
         renewal: Renewal::off(),
         queues: request.gate_has_queue,
         ..LockSettings::default()
     });
-    let owner = match request.demand {
-        Demand::All => Some(Owner::new(CLOSED)?),
-        Demand::Any(_) => call.spec.owner.clone(),
+    let owner = if request.closes_gate() {
+        Some(Owner::new(CLOSED)?)
+    } else {
+        call.spec.owner.clone()
     };
     Ok(call.with_spec(LockSpec {
         resources: (&request.names.gate).into(),
@@ -142,11 +162,12 @@ fn call_for(request: &Request, slowest_answer: Duration) -> Result<Waiter, Confi
     }))
 }
 
-/// The TTL of the gate, unless the nodes are distant or the permits have a shorter one.
-const TTL: Duration = Duration::from_millis(1500);
+/// The TTL of the gate, unless the nodes are slow or the permits have a shorter one.
+const SHORTEST_TTL: Duration = Duration::from_millis(1500);
 
-/// Under overload, the earlier callers have timed out before the turn begins.
-const TIME_FOR_LATER_CALLERS: Duration = Duration::from_millis(200);
+/// How long a turn lasts for later callers. Under overload, the earlier ones have timed out before
+/// the turn begins.
+const SHORTEST_MOMENT: Duration = Duration::from_millis(200);
 
-/// The owner label of a gate that a writer holds.
-const CLOSED: &str = "redlocks-writer";
+/// The owner label of a [closed](GateState::Closed) gate.
+const CLOSED: &str = "redlocks-closed";

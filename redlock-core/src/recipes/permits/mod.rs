@@ -3,22 +3,24 @@
 //! Each permit is an ordinary lock, so there are never more holders than permits. The rest only
 //! decides the order:
 //!
-//! * The [`callers`] of one process wait in a list. One [`server`] acquires permits for all of
+//! * The [`callers`] of one process wait in a list. One [`dispatcher`] acquires permits for all of
 //!   them, many at a time.
 //! * Processes that have to wait line up at the [`gate`], which is one more lock. Only its holder
 //!   watches the permits, so these have no queues.
+//!
+//! [`dispatch`] has the steps.
 
 mod callers;
+mod dispatch;
+mod dispatcher;
 mod gate;
-mod line;
-mod server;
 mod watch;
 
 use std::{cmp::Reverse, sync::Arc};
 
 use futures::future::join_all;
 
-use self::{callers::Request, line::Line};
+use self::{callers::Request, dispatcher::Dispatcher, gate::GateState};
 use crate::{
     acquire::{LockSpec, WaitReason, Waiter},
     client::{Lock, Redlock},
@@ -88,14 +90,14 @@ impl Permits {
     /// Waits behind earlier callers, and acquires the permits.
     pub(super) async fn acquire(&self, call: &Waiter, demand: Demand) -> Result<Vec<Guard>, Error> {
         let names = self.names.clone()?;
-        let line: Arc<Line> = self.lock.client.recipes.get(&names.gate);
+        let dispatcher: Arc<Dispatcher> = self.lock.client.recipes.get(&names.gate);
         let request = Request {
             call: call.detached(),
             gate_has_queue: self.lock.spec()?.settings.queues,
             names,
             demand,
         };
-        line.wait(call, request).await
+        dispatcher.wait(call, request).await
     }
 
     /// Acquires a permit without waiting. The error is [`Error::Contended`] if others hold all of
@@ -132,10 +134,10 @@ impl Permits {
         Err(error)
     }
 
-    /// Whether a caller that needs all permits holds the gate.
+    /// Whether a caller that needs several permits holds the gate.
     pub(super) async fn is_closed(&self, call: &Waiter) -> Result<bool, ConfigError> {
-        let keys = read_keys(&part_of(call, &self.names.clone()?.gate)).await;
-        Ok(keys.iter().flatten().any(gate::is_closed))
+        let state = GateState::read(call, &self.names.clone()?.gate).await;
+        Ok(state == GateState::Closed)
     }
 }
 

@@ -22,7 +22,7 @@ use crate::{
 pub(super) struct Watch {
     /// The permits that look free, each with the number of nodes on which it does.
     free: Vec<(usize, ProcessWaiter)>,
-    taken: FuturesUnordered<BoxFuture<'static, Option<(usize, ProcessWaiter)>>>,
+    taken: FuturesUnordered<BoxFuture<'static, (usize, ProcessWaiter)>>,
 }
 
 /// An attempt for this request has failed, and not because of another holder.
@@ -58,6 +58,15 @@ impl Watch {
         }
     }
 
+    /// The number of permits that are free on all nodes that have answered.
+    pub(super) fn free_count(&self) -> usize {
+        let majority = |permit: &ProcessWaiter| permit.call().nodes().quorum.majority();
+        self.free
+            .iter()
+            .filter(|(nodes, permit)| *nodes >= majority(permit))
+            .count()
+    }
+
     /// Waits until at least one permit looks free.
     ///
     /// # Cancel safety
@@ -66,12 +75,12 @@ impl Watch {
     pub(super) async fn any_free(&mut self) {
         while self.free.is_empty() {
             match self.taken.next().await {
-                Some(permit) => self.free.extend(permit),
+                Some(permit) => self.free.push(permit),
                 None => pending().await,
             }
         }
         while let Some(Some(permit)) = self.taken.next().now_or_never() {
-            self.free.extend(permit);
+            self.free.push(permit);
         }
     }
 
@@ -108,20 +117,27 @@ impl Watch {
 }
 
 /// Waits until no task of this process has the permit, and it looks free.
-fn until_unused_and_free(permit: Waiter) -> BoxFuture<'static, Option<(usize, ProcessWaiter)>> {
-    Box::pin(async move { until_free(permit.first_in_process().await.ok()?, None).await })
+fn until_unused_and_free(permit: Waiter) -> BoxFuture<'static, (usize, ProcessWaiter)> {
+    Box::pin(async move {
+        loop {
+            // An error is the outage that another task has met. Our own attempt will report it.
+            if let Ok(permit) = permit.first_in_process().await {
+                return until_free(permit, None).await;
+            }
+        }
+    })
 }
 
 async fn until_free(
     mut permit: ProcessWaiter,
     mut refusal: Option<Error>,
-) -> Option<(usize, ProcessWaiter)> {
+) -> (usize, ProcessWaiter) {
     loop {
         if let Some(refusal) = &refusal {
             permit.pause(refusal).await;
         }
         match permit.probe().await {
-            Ok(nodes) => return Some((nodes, permit)),
+            Ok(nodes) => return (nodes, permit),
             Err(error) => refusal = Some(error),
         }
     }

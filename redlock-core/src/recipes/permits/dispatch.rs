@@ -7,21 +7,18 @@ use futures::{FutureExt, select_biased};
 use super::{
     Demand,
     callers::{Callers, Request},
-    gate::{Gate, extend_until_lost},
+    gate::{Gate, GateState, extend_until_lost},
     watch::{Failure, Watch},
 };
 use crate::held::Guard;
 
 /// Serves the callers until it is dropped.
-pub(super) async fn serve(callers: Arc<Callers>) -> Infallible {
+pub(super) async fn dispatch(callers: Arc<Callers>) -> Infallible {
     loop {
         let first = callers.first().await;
         if let Err(Failure(request, error)) = serve_next(&callers, &first).await {
             callers.failed(&error, |other| other.is_like(&request));
-            let nodes = first.call.nodes();
-            nodes
-                .timer(callers.retry_at(nodes.now(), nodes.random_u32()))
-                .await;
+            first.call.nodes().timer(callers.retry_at()).await;
         }
     }
 }
@@ -29,15 +26,16 @@ pub(super) async fn serve(callers: Arc<Callers>) -> Infallible {
 /// Serves the callers that wait now. If they cannot all have a permit at once, this takes a turn at
 /// the gate.
 async fn serve_next(callers: &Callers, first: &Arc<Request>) -> Result<(), Failure> {
-    if first.demand == Demand::Any(1) && Gate::is_free(callers, first).await {
+    if !first.closes_gate() {
+        let gate = GateState::read(&first.call, &first.names.gate).await;
         let arrivals = callers.arrivals();
-        take_free_permits(callers, first, arrivals).await?;
+        take_free_permits(callers, first, gate, arrivals).await?;
         if !callers.next_is_among(arrivals) {
             return Ok(());
         }
     }
     let gate = Gate::acquire(callers).await;
-    let mut gate = gate.map_err(|error| Failure(Arc::clone(first), error))?;
+    let gate = gate.map_err(|error| Failure(Arc::clone(first), error))?;
     callers.set_blocked();
     let first = Arc::clone(&gate.first);
     let result = select_biased! {
@@ -52,6 +50,7 @@ async fn serve_next(callers: &Callers, first: &Arc<Request>) -> Result<(), Failu
 async fn take_free_permits(
     callers: &Callers,
     first: &Request,
+    gate: GateState,
     arrivals: u64,
 ) -> Result<(), Failure> {
     let count = first.names.permits.len();
@@ -60,19 +59,25 @@ async fn take_free_permits(
         permits.filter_map(|permit| permit.try_first_in_process())
     };
     let grant = |request: &Request, guard| callers.grant(request, vec![guard]);
-
-    // A guess saves the reading while most permits are free. It keeps the order only among callers
-    // that can use each other's guards.
-    let alike = next_while(callers, count, |next| next.is_like(first));
-    let mut guesses = Watch::assuming_free(unused().take(alike.len()));
-    guesses.acquire(alike, grant).await?;
-    drop(guesses);
-    if callers.next_is_among(arrivals) {
-        callers.set_blocked();
-        let mut free = Watch::read_once(unused()).await;
-        free.acquire(singles(callers, first, count), grant).await?;
+    if gate == GateState::Free {
+        // A guess saves the reading while most permits are free. It keeps the order only among
+        // callers that can use each other's guards.
+        let alike = next_while(callers, count, |next| next.is_like(first));
+        let mut guesses = Watch::assuming_free(unused().take(alike.len()));
+        guesses.acquire(alike, grant).await?;
     }
-    Ok(())
+    if gate == GateState::Unknown || !callers.next_is_among(arrivals) {
+        return Ok(());
+    }
+    callers.set_blocked();
+    let left_to_others = match gate {
+        GateState::Free => 0,
+        GateState::Busy if count > 1 => 1,
+        _ => return Ok(()),
+    };
+    let mut watch = Watch::read_once(unused()).await;
+    let most = watch.free_count().saturating_sub(left_to_others);
+    watch.acquire(singles(callers, first, most), grant).await
 }
 
 /// Serves callers while this process holds the gate. A turn is good for as many permits as they
@@ -118,7 +123,7 @@ async fn acquire_several(
 ) -> Result<Vec<Guard>, Failure> {
     match request.demand {
         Demand::Any(wanted) => collect(request, wanted, watch).await,
-        Demand::All => Ok(vec![acquire_all(callers, request).await?]),
+        Demand::All => Ok(vec![acquire_as_one(callers, request).await?]),
     }
 }
 
@@ -128,12 +133,11 @@ async fn collect(
     wanted: usize,
     watch: &mut Watch,
 ) -> Result<Vec<Guard>, Failure> {
-    let ttl = request.call.spec.settings.ttl.get();
     let mut guards = Vec::new();
     while guards.len() < wanted {
         select_biased! {
             () = watch.any_free().fuse() => {}
-            () = extend_until_lost(&request.call, &mut guards, ttl).fuse() => {}
+            () = extend_until_lost(&request.call, &guards).fuse() => {}
         }
         let requests = vec![Arc::clone(request); wanted - guards.len()];
         watch
@@ -149,7 +153,7 @@ async fn collect(
 }
 
 /// Waits until all permits are free, and acquires them as one lock.
-async fn acquire_all(callers: &Callers, request: &Arc<Request>) -> Result<Guard, Failure> {
+async fn acquire_as_one(callers: &Callers, request: &Arc<Request>) -> Result<Guard, Failure> {
     let failure = |error| Failure(Arc::clone(request), error);
     let mut waiter = request.call.first_in_process().await.map_err(failure)?;
     loop {

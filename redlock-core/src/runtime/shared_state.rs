@@ -4,9 +4,10 @@ use std::{
     sync::{Arc, Mutex, Weak},
 };
 
-use crate::{runtime::locked, types::Resource};
+use super::sync::locked;
+use crate::types::Resource;
 
-/// State that the calls of a recipe share while at least one of them runs.
+/// State that the calls for one resource share while at least one of them uses it.
 #[derive(Default)]
 pub(crate) struct SharedState(Mutex<HashMap<Resource, Weak<dyn Any + Send + Sync>>>);
 

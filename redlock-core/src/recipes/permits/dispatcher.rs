@@ -1,0 +1,83 @@
+//! Runs [`dispatch`] within the tasks of the callers.
+//!
+//! There is no background task. So the work ends with its last caller, and the gate expires if no
+//! caller is polled any more.
+
+use std::{
+    convert::Infallible,
+    future::poll_fn,
+    pin::pin,
+    sync::{Arc, Mutex},
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use futures::{FutureExt, future::BoxFuture, select_biased};
+
+use super::{
+    callers::{Callers, Request},
+    dispatch::dispatch,
+};
+use crate::{acquire::Waiter, held::Guard, outcome::Error, runtime::locked};
+
+/// Serves the callers of this process that wait for one semaphore or reader-writer lock.
+#[derive(Default)]
+pub(super) struct Dispatcher {
+    callers: Arc<Callers>,
+    future: Mutex<Option<BoxFuture<'static, Infallible>>>,
+}
+
+impl Dispatcher {
+    /// Waits until the request is answered, or the call times out.
+    pub(super) async fn wait(&self, call: &Waiter, request: Request) -> Result<Vec<Guard>, Error> {
+        let request = Arc::new(request);
+        let wait = async {
+            loop {
+                let guards = self.answer(call, &request).await?;
+                // Nothing has renewed the guards if this future was not polled for a while.
+                if guards.iter().all(Guard::is_valid) {
+                    return Ok(guards);
+                }
+            }
+        };
+        let answer = call.until_timeout(wait).await;
+        answer.unwrap_or_else(|| Err(call.timed_out(call.error_of(self.callers.reason()))))
+    }
+
+    /// Each caller polls the dispatcher whenever it is polled itself, so the dispatcher wakes the
+    /// caller that was polled last. A caller that leaves wakes another one.
+    async fn answer(&self, call: &Waiter, request: &Arc<Request>) -> Result<Vec<Guard>, Error> {
+        let caller = self.callers.join(Arc::clone(request));
+        if self.callers.has_several() {
+            call.spec.trace.waits();
+        }
+        // An answer that arrives during this poll is read in the next, after those of earlier callers.
+        let answer = poll_fn(|cx| {
+            let answer = caller.poll_answer(cx);
+            if answer.is_pending() {
+                self.poll_dispatch(cx);
+            }
+            answer
+        });
+        let mut answer = pin!(answer.fuse());
+        loop {
+            select_biased! {
+                answer = answer => return answer,
+                () = call.sleep(TAKE_OVER_AFTER).fuse() => {}
+            }
+        }
+    }
+
+    fn poll_dispatch(&self, cx: &mut Context<'_>) {
+        let mut slot = locked(&self.future);
+        // A future that panics is not put back, so the next caller starts a new one.
+        let mut future = slot
+            .take()
+            .unwrap_or_else(|| dispatch(Arc::clone(&self.callers)).boxed());
+        let Poll::Pending = future.poll_unpin(cx);
+        *slot = Some(future);
+    }
+}
+
+/// Each caller wakes at this interval, in case the future that the dispatcher wakes is no longer polled.
+const TAKE_OVER_AFTER: Duration = Duration::from_secs(1);
