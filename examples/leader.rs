@@ -11,10 +11,9 @@ use tokio::time::sleep;
 async fn main() -> Result<(), redlocks::Error> {
     let redlock = redlocks::open(std::env::args().skip(1))?;
 
-    let owner = format!("process-{}", std::process::id());
-    let election = redlock.leader("scheduler").locked(|lock| lock.owner(owner));
+    let election = redlock.leader("scheduler");
     if let Some(leader) = election.leader().await? {
-        println!("{leader} is the leader");
+        println!("the leader is {leader}");
     }
     election.run(schedule).await
 }

@@ -85,7 +85,9 @@ pub use redlock_redis as adapter;
 
 /// Inspecting, listing and resetting locks.
 pub mod admin {
-    pub use redlock_core::{KeyState, ListedLock, LockState, NodeAnswer, Part, Reset, Status};
+    pub use redlock_core::{
+        Holder, KeyState, ListedLock, LockState, NodeAnswer, Part, Reset, Rounded, Status,
+    };
 }
 
 /// A cache for values that are computed once, however many callers need them.

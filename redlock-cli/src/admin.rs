@@ -1,32 +1,51 @@
 //! `status`, `list` and `reset`: locks of other clients.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io::{self, IsTerminal},
+    time::{Duration, SystemTime},
+};
 
-use futures::StreamExt;
+use futures::{StreamExt, future::try_join_all, join};
 use redlocks::{
-    Redlock,
-    admin::{KeyState, LockState},
+    Error, Redlock,
+    admin::{Holder, KeyState, LockState, Part},
     node::{Resource, Token},
-    settings::Quorum,
 };
 use serde_json::{Value, json};
 
 use crate::{
     args::{Common, List, Reset, Status},
-    duration::{as_millis, display},
+    duration::as_millis,
     nodes::{builder, default_ttl},
     outcome::{ExitCode, MAX_MESSAGE, Outcome, single_line},
+    overview::{DONE, Keys, Kind, Row, Selection, holder_to_json},
 };
 
 pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Outcome> {
-    let status = redlock(common)?.inspect(&args.name).await?;
-    let line = || single_line(&status.to_string(), MAX_MESSAGE);
+    let redlock = redlock(common)?;
+    let name = Resource::new(&*args.name).map_err(Outcome::usage)?;
+    let status = redlock.inspect(&name).await?;
+    let related = match status.state() {
+        LockState::Unknown => Vec::new(),
+        _ => related(&redlock, &name).await?,
+    };
+    let (job, recipes): (Vec<_>, Vec<_>) =
+        related.into_iter().partition(|row| row.kind == Kind::Lock);
+
+    let mut lines: Vec<_> = recipes.iter().map(Row::description).collect();
+    if recipes.is_empty() || *status.state() != LockState::Free {
+        lines.insert(0, single_line(&status.to_string(), MAX_MESSAGE));
+    }
+    lines.extend(job.iter().filter_map(Row::last_run));
+    let text = lines.join("\n");
     let outcome = match status.state() {
-        LockState::Held { .. } => Outcome::new(ExitCode::DONE, "held").output(line()),
-        LockState::Free => Outcome::new(ExitCode::NOT_HELD, "free").output(line()),
-        LockState::Reserved => Outcome::new(ExitCode::NOT_HELD, "reserved").output(line()),
-        LockState::Split => Outcome::new(ExitCode::NOT_HELD, "split").output(line()),
         LockState::Unknown => Outcome::new(ExitCode::NO_QUORUM, "no_quorum").message(&status),
+        LockState::Held { .. } => Outcome::new(ExitCode::DONE, "held").output(text),
+        _ if recipes.iter().any(Row::is_held) => Outcome::new(ExitCode::DONE, "held").output(text),
+        LockState::Free => Outcome::new(ExitCode::NOT_HELD, "free").output(text),
+        LockState::Reserved => Outcome::new(ExitCode::NOT_HELD, "reserved").output(text),
+        LockState::Split => Outcome::new(ExitCode::NOT_HELD, "split").output(text),
     };
     let nodes = status.nodes().iter().map(|node| match node.answer() {
         Ok(KeyState::Free) => json!({"node": node.label(), "answer": "free"}),
@@ -34,6 +53,7 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
         Ok(KeyState::Held { token, remaining }) => json!({
             "node": node.label(),
             "answer": "held",
+            "holder": holder_to_json(&Holder::of(token, SystemTime::now())),
             "owner": token.owner(),
             "remaining_ms": remaining.map(as_millis),
         }),
@@ -41,36 +61,56 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
     });
     Ok(outcome
         .detail("resource", &*args.name)
+        .detail("holder", status.holder().map(holder_to_json))
         .detail("owner", status.owner())
         .detail("remaining_ms", status.remaining().map(as_millis))
         .detail("waiting", status.waiting())
+        .detail("last_run", job.first().map(Row::last_run_to_json))
+        .detail(
+            "recipes",
+            recipes.iter().map(Row::to_json).collect::<Value>(),
+        )
         .detail("nodes", nodes.collect::<Value>()))
+}
+
+/// The semaphore and the reader-writer lock with this name, and the runs of the job with this name.
+async fn related(redlock: &Redlock, name: &Resource) -> Result<Vec<Row>, Error> {
+    let permits = (0..Part::MOST_PERMITS).map(Part::Permit);
+    let readers = (0..Part::READERS).map(Part::Reader);
+    let parts = permits.chain(readers).chain([Part::Gate, Part::RwGate]);
+    let parts = try_join_all(parts.map(|part| redlock.inspect(part.of(name))));
+    // Only a listing finds the marks. It may be forbidden, or take minutes on a large server.
+    let marks = redlock.list(format!("{name}{DONE}"))?;
+    let marks = marks.take_until(tokio::time::sleep(TIME_TO_FIND_MARKS));
+    let (parts, marks) = join!(parts, marks.take(MOST_MARKS).collect::<Vec<_>>());
+    let mut keys = Keys::default();
+    parts?.iter().for_each(|part| keys.add_inspected(part));
+    marks
+        .iter()
+        .flatten()
+        .for_each(|mark| keys.add_listed(mark));
+    let selection = Selection {
+        minorities: false,
+        parts: false,
+    };
+    Ok(keys.rows(redlock.quorum(), selection))
 }
 
 pub(crate) async fn list(common: &Common, args: &List) -> Result<Outcome, Outcome> {
     let redlock = redlock(common)?;
     let quorum = redlock.quorum();
-    let Listing {
-        mut locks,
-        queues,
-        errors,
-    } = Listing::read(&redlock, &args.prefix).await?;
-    let min_nodes = if args.all { 1 } else { quorum.majority() };
-    locks.retain(|_, nodes| nodes.len() >= min_nodes);
-
-    let mut lines = Vec::new();
-    let mut details = Vec::new();
-    for ((resource, token), nodes) in &locks {
-        let waiting = queues.get(resource).copied().unwrap_or(0);
-        lines.push(line(resource, token, nodes, quorum, waiting));
-        details.push(json!({
-            "resource": resource.as_str(),
-            "owner": token.owner(),
-            "remaining_ms": remaining(nodes, quorum).map(as_millis),
-            "waiting": waiting,
-            "nodes": nodes.keys().collect::<Vec<_>>(),
-        }));
-    }
+    let (keys, errors) = read_keys(&redlock, &args.prefix).await?;
+    let selection = Selection {
+        minorities: args.all,
+        parts: args.parts,
+    };
+    let rows = keys.rows(quorum, selection);
+    let cells: Vec<_> = rows.iter().map(|row| row.cells(quorum)).collect();
+    let lines: Vec<_> = if io::stdout().is_terminal() {
+        aligned(&cells)
+    } else {
+        cells.iter().map(|cells| cells.join("\t")).collect()
+    };
 
     let answered = quorum.nodes().saturating_sub(errors.len());
     let mut outcome = if answered >= quorum.majority() {
@@ -78,6 +118,7 @@ pub(crate) async fn list(common: &Common, args: &List) -> Result<Outcome, Outcom
     } else {
         Outcome::new(ExitCode::NO_QUORUM, "no_quorum")
     };
+    let details: Value = rows.iter().map(Row::to_json).collect();
     outcome = outcome.output(lines.join("\n")).detail("locks", details);
     if !errors.is_empty() {
         outcome = outcome.message(errors.join("; "));
@@ -119,111 +160,62 @@ fn redlock(common: &Common) -> Result<Redlock, Outcome> {
         .map_err(Outcome::usage)
 }
 
-/// The locks that the nodes have listed.
-#[derive(Default)]
-struct Listing {
-    locks: BTreeMap<(Resource, Token), NodeHolders>,
-    /// The longest queue of each resource that has waiters.
-    queues: BTreeMap<Resource, usize>,
-    /// The errors of the nodes that could not list all their locks.
-    errors: Vec<String>,
-}
-
-impl Listing {
-    async fn read(redlock: &Redlock, prefix: &str) -> Result<Self, Outcome> {
-        let mut listing = Self::default();
-        let mut bytes_by_node = BTreeMap::<String, usize>::new();
-        let mut listed = redlock.list(prefix)?;
-        while let Some(lock) = listed.next().await {
-            let lock = match lock {
-                Ok(lock) => lock,
-                Err(error) => {
-                    listing.errors.push(error.to_string());
-                    continue;
-                }
-            };
-            let label = lock.label();
-            let bytes = bytes_by_node.entry(label.to_owned()).or_default();
-            *bytes += lock.resource().as_str().len() + lock.token().as_bytes().len() + ENTRY_SIZE;
-            if *bytes > LARGEST_LISTING {
-                return Err(Outcome::failed(format!(
-                    "{label} has too many locks to list: use a longer prefix"
-                )));
+/// Lists the keys of all nodes. Also returns the errors of the nodes that could not list all of them.
+async fn read_keys(redlock: &Redlock, prefix: &str) -> Result<(Keys, Vec<String>), Outcome> {
+    let mut keys = Keys::default();
+    let mut errors = Vec::new();
+    let mut bytes_by_node = BTreeMap::<String, usize>::new();
+    let mut listed = redlock.list(prefix)?;
+    while let Some(lock) = listed.next().await {
+        let lock = match lock {
+            Ok(lock) => lock,
+            Err(error) => {
+                errors.push(error.to_string());
+                continue;
             }
-            if lock.waiting() > 0 {
-                let longest = listing.queues.entry(lock.resource().clone()).or_default();
-                *longest = lock.waiting().max(*longest);
-            }
-            // A node may list the same lock twice.
-            let key = (lock.resource().clone(), lock.token().clone());
-            let nodes = listing.locks.entry(key).or_default();
-            nodes.insert(label.to_owned(), lock.remaining());
+        };
+        let label = lock.label();
+        let bytes = bytes_by_node.entry(label.to_owned()).or_default();
+        *bytes += lock.resource().as_str().len() + ENTRY_SIZE;
+        if *bytes > LARGEST_LISTING {
+            return Err(Outcome::failed(format!(
+                "{label} has too many locks to list: use a longer prefix"
+            )));
         }
-        Ok(listing)
+        keys.add_listed(&lock);
     }
+    Ok((keys, errors))
 }
 
-/// The labels of the nodes that store a lock, with its remaining time there.
-type NodeHolders = BTreeMap<String, Option<Duration>>;
-
-/// How much longer a majority of the nodes stores the lock. `None` if too few nodes returned a
-/// time.
-fn remaining(nodes: &NodeHolders, quorum: Quorum) -> Option<Duration> {
-    let mut times: Vec<_> = nodes.values().flatten().copied().collect();
-    times.sort_unstable_by(|a, b| b.cmp(a));
-    times.get(quorum.majority().saturating_sub(1)).copied()
+/// The lines of a table with headings.
+fn aligned(rows: &[[String; 6]]) -> Vec<String> {
+    let headings = Row::HEADINGS.map(str::to_owned);
+    let rows = || [&headings].into_iter().chain(rows);
+    let widths: [usize; 6] = std::array::from_fn(|column| {
+        let widths = rows().map(|row| row[column].chars().count());
+        widths.max().unwrap_or(0).min(WIDEST_COLUMN)
+    });
+    let line = |row: &[String; 6]| {
+        let cells = row
+            .iter()
+            .zip(widths)
+            .map(|(cell, width)| format!("{cell:width$}  "));
+        cells.collect::<String>().trim_end().to_owned()
+    };
+    rows().map(line).collect()
 }
 
-/// The columns of one lock: name, owner, remaining time, number of nodes, number of waiting
-/// processes.
-fn line(
-    resource: &Resource,
-    token: &Token,
-    nodes: &NodeHolders,
-    quorum: Quorum,
-    waiting: usize,
-) -> String {
-    let remaining = remaining(nodes, quorum).map_or_else(|| "-".to_owned(), display);
-    let owner = token.owner().unwrap_or("-");
-    let count = nodes.len();
-    // A name may contain line breaks and escape sequences.
-    let name = resource.as_str().escape_debug();
-    format!(
-        "{name}\t{owner}\t{remaining}\t{count}/{} nodes\t{waiting} waiting",
-        quorum.nodes()
-    )
-}
+/// A longer name shifts only its own line.
+const WIDEST_COLUMN: usize = 60;
 
-/// How many bytes `list` keeps for one node: about 400,000 locks. A faulty server could send locks
+const TIME_TO_FIND_MARKS: Duration = Duration::from_millis(700);
+
+/// Limits the memory that a faulty server can use up.
+const MOST_MARKS: usize = 10_000;
+
+/// How many bytes `list` keeps for one node: about 170,000 locks. A faulty server could send locks
 /// forever.
 const LARGEST_LISTING: usize = 256 << 20;
 
-/// The estimated memory for a listed lock, without its name and token.
-const ENTRY_SIZE: usize = 600;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_remaining_time_is_that_of_a_majority() {
-        let quorum = Quorum::of(3).unwrap();
-        let nodes = |times: &[Option<u64>]| -> NodeHolders {
-            let times = times.iter().map(|time| time.map(Duration::from_secs));
-            times
-                .enumerate()
-                .map(|(node, time)| (node.to_string(), time))
-                .collect()
-        };
-        let remaining = |times: &[Option<u64>]| remaining(&nodes(times), quorum);
-        assert_eq!(
-            remaining(&[Some(1), Some(3), Some(2)]),
-            Some(Duration::from_secs(2))
-        );
-        assert_eq!(remaining(&[Some(1), None]), None);
-        let token = Token::from_bytes(*b"t").unwrap();
-        let resource = Resource::new("a\n\u{1b}").unwrap();
-        let line = line(&resource, &token, &nodes(&[Some(1), Some(3)]), quorum, 4);
-        assert_eq!(line, "a\\n\\u{1b}\t-\t1s\t2/3 nodes\t4 waiting");
-    }
-}
+/// The estimated memory for a listed lock, without its name.
+const ENTRY_SIZE: usize = 1500;

@@ -124,7 +124,7 @@ pub(crate) struct Lock {
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     pub(crate) wait: Option<Duration>,
     /// A label that shows the holder of the lock: up to 128 visible ASCII characters. It is part of
-    /// the token
+    /// the token. The default is host/pid
     #[arg(long, value_name = "TEXT", env = "REDLOCK_OWNER")]
     pub(crate) owner: Option<String>,
     /// Add a fencing token, which is shown with --json: a number that is larger than that of every
@@ -243,7 +243,9 @@ pub(crate) struct Run {
     pub(crate) command: Vec<OsString>,
 }
 
-/// Show whether a lock is held, according to a majority of the nodes
+/// Show which process holds a lock and since when, according to a majority of the nodes
+///
+/// NAME can also be a semaphore, a reader-writer lock or a scheduled job.
 ///
 /// The answer may be outdated when you read it. To be sure that you have the lock, acquire it.
 #[derive(Args, Debug)]
@@ -258,7 +260,7 @@ pub(crate) struct Status {
     pub(crate) name: String,
 }
 
-/// List the held locks: name, owner, remaining time and number of nodes
+/// List the locks, semaphores and scheduled jobs that are in use, with their holders
 ///
 /// Redis does not know which keys are locks, so this shows every string with a TTL. If it stores
 /// other data too, give your locks a common prefix. Locks that are acquired or released during the
@@ -278,6 +280,10 @@ pub(crate) struct List {
     /// Also show keys on less than a majority of the nodes, which are not held locks
     #[arg(long)]
     pub(crate) all: bool,
+    /// Show the keys of which semaphores, reader-writer locks and scheduled jobs consist: the names
+    /// with #redlocks: and #done@
+    #[arg(long)]
+    pub(crate) parts: bool,
 }
 
 /// Take a lock away from its holder, and notify waiters

@@ -4,6 +4,7 @@ use std::{ffi::OsStr, io, time::Duration};
 
 use redlocks::{
     Error, Guard, Lease, Redlock, ReleaseOutcome, Renewal,
+    admin::Status,
     node::{Resource, Token, Ttl},
 };
 
@@ -12,6 +13,7 @@ use crate::{
     duration::as_millis,
     nodes::{TIME_FOR_SLOW_NODES, builder, default_ttl, wait_for_slow_nodes},
     outcome::{ExitCode, Outcome, responses_to_json},
+    overview::holder_to_json,
     signals::Signals,
 };
 
@@ -79,7 +81,7 @@ pub(crate) struct LockRequest<'a> {
     pub(crate) wait: Option<Duration>,
 }
 
-/// Acquires a lock. If another client holds it, the error names its owner.
+/// Acquires a lock. If another client holds it, the error names that client.
 pub(crate) async fn acquire(redlock: &Redlock, request: LockRequest<'_>) -> Result<Guard, Outcome> {
     let name = request.name;
     let lock = redlock.lock(name);
@@ -95,14 +97,22 @@ pub(crate) async fn acquire(redlock: &Redlock, request: LockRequest<'_>) -> Resu
     // Look up the holder for the error message. The timeout is long enough for `inspect` to finish
     // even if a minority of the nodes hangs.
     let status = tokio::time::timeout(2 * TIME_FOR_SLOW_NODES, redlock.inspect(name)).await;
-    let (message, owner) = match &status {
-        // The holder may have released the lock in the meantime.
-        Ok(Ok(status)) if status.token().is_some() => (status.to_string(), status.owner()),
-        _ => (format!("{name:?} is held by another client"), None),
+    // The holder may have released the lock in the meantime.
+    let status = status
+        .ok()
+        .and_then(Result::ok)
+        .filter(|status| status.token().is_some());
+    let message = match &status {
+        Some(status) => status.to_string(),
+        None => format!("{name:?} is held by another client"),
     };
     Err(Outcome::new(ExitCode::NOT_HELD, "not_acquired")
         .message(message)
-        .detail("owner", owner))
+        .detail(
+            "holder",
+            status.as_ref().and_then(Status::holder).map(holder_to_json),
+        )
+        .detail("owner", status.as_ref().and_then(Status::owner)))
 }
 
 pub(crate) async fn unlock(common: &Common, args: &Unlock) -> Result<Outcome, Outcome> {

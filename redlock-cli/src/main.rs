@@ -9,6 +9,7 @@ mod generate;
 mod lock_commands;
 mod nodes;
 mod outcome;
+mod overview;
 #[cfg(unix)]
 mod run;
 mod signals;

@@ -8,6 +8,8 @@ use redlocks::{
 };
 use serde_json::{Map, Value, json};
 
+use crate::overview::holder_to_json;
+
 /// How a result is printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
@@ -173,7 +175,9 @@ impl From<Error> for Outcome {
         };
         let outcome = Self::new(exit_code, name).message(&error);
         match error.report() {
-            Some(report) => outcome.detail("nodes", responses_to_json(report)),
+            Some(report) => outcome
+                .detail("holder", report.holder().map(holder_to_json))
+                .detail("nodes", responses_to_json(report)),
             None => outcome,
         }
     }

@@ -7,13 +7,12 @@ mod procfs;
 mod terminal;
 mod watchdog;
 
-use std::{io, process, time::Duration};
+use std::{io, time::Duration};
 
 use futures::FutureExt;
 use redlocks::{
     Guard, LossReason, Redlock, ReleaseOutcome,
     runtime::{Moment, Runtime, TokioRuntime},
-    settings::Owner,
 };
 use rustix::process::Signal;
 use tokio::task::yield_now;
@@ -37,7 +36,7 @@ pub(crate) async fn run(common: &Common, args: &Run) -> Result<Outcome, Outcome>
         .unwrap_or_else(|| MAX_DEFAULT_GRACE.min(args.ttl / 3));
     let ttl = ttl_without_grace(args.ttl, grace)?;
     let mut builder = builder(common, ttl)?.grace(grace);
-    if let Some(owner) = args.owner.clone().or_else(default_owner) {
+    if let Some(owner) = &args.owner {
         builder = builder.owner(owner);
     }
     let redlock = builder.build().map_err(Outcome::usage)?;
@@ -96,7 +95,7 @@ impl RunCommand<'_> {
 
         if let Some(once) = &once
             && ended.exit_code == ExitCode::DONE
-            && let Err(error) = once.mark_done(redlock).await
+            && let Err(error) = once.mark_done(redlock, &guard).await
         {
             ended = ended.message(format!("another host may run the command again: {error}"));
         }
@@ -240,13 +239,6 @@ impl RunCommand<'_> {
         let command = self.args.command.first().cloned().unwrap_or_default();
         Outcome::new(exit_code, name).message(format!("could not start {command:?}: {error}"))
     }
-}
-
-/// Returns host/pid, if the host name is valid in an owner label.
-fn default_owner() -> Option<String> {
-    let host = rustix::system::uname();
-    let owner = format!("{}/{}", host.nodename().to_str().ok()?, process::id());
-    Owner::new(&*owner).is_ok().then_some(owner)
 }
 
 /// The part of the TTL during which the command may run.

@@ -51,6 +51,6 @@ pub use runtime::TokioRuntime;
 pub use runtime::{NoRuntime, OsRandom, Random, RandomError, Runtime};
 pub use types::{
     CacheAge, CacheLifetime, ConfigError, Delivery, Failure, FailureKind, Fence, FencedValue,
-    Fingerprint, IntoName, KeyState, Lease, LossReason, Moment, NodeResponse, Notification, Owner,
-    Part, Refusal, Resource, ResourceSet, StaleFence, Ticket, Token, Ttl, Vote,
+    Fingerprint, Holder, IntoName, KeyState, Lease, LossReason, Moment, NodeResponse, Notification,
+    Owner, Part, Refusal, Resource, ResourceSet, Rounded, StaleFence, Ticket, Token, Ttl, Vote,
 };

@@ -48,8 +48,11 @@ impl FredSubscriber {
     ) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
         let link = Link::open(without_refresh(config), timeout).await?;
         let messages = link.client().message_rx();
+        let connection = FredConnection::new(link);
+        // The name is only for operators, so the server may refuse it.
+        let _ = connection.send(&Command::set_name()).await;
         let subscriber = Self {
-            connection: FredConnection::new(link),
+            connection,
             messages,
             unanswered: None,
             is_out_of_step: false,

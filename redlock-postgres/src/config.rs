@@ -168,3 +168,7 @@ impl Source {
         }
     }
 }
+
+/// The name of the node's connections in `pg_stat_activity`, unless the user has set one.
+#[cfg(any(feature = "tokio-postgres", feature = "sqlx-0-8", feature = "sqlx-0-9"))]
+pub(crate) const APPLICATION_NAME: &str = "redlocks";

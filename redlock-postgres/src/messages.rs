@@ -159,7 +159,7 @@ impl Answer {
         })
     }
 
-    /// The held locks in a listing whose names have this prefix.
+    /// The held and reserved locks in a listing whose names have this prefix.
     pub(crate) fn page(&self, prefix: &str) -> Option<LockPage> {
         let mut page = LockPage {
             locks: Vec::new(),
@@ -172,9 +172,8 @@ impl Answer {
         {
             let row = Self(row.clone());
             let name = String::from_utf8(bytes(&row.0["name"])?).ok()?;
-            if let Some(token) = row.holder()?
-                && name.starts_with(prefix)
-            {
+            let token = row.holder()?;
+            if (token.is_some() || row.ticket("reserved")?.is_some()) && name.starts_with(prefix) {
                 page.locks.push(LockEntry {
                     resource: Resource::new(name).ok()?,
                     token,
@@ -214,6 +213,7 @@ impl Answer {
             vote,
             last_ticket,
             first_ticket,
+            holder: self.holder()?,
         })
     }
 

@@ -42,11 +42,14 @@ IF pg_catalog.to_regclass('{table}') IS NULL THEN
 
     CREATE OR REPLACE VIEW {table}_held AS
     SELECT name,
-        pg_catalog.substring(pg_catalog.encode(token, 'escape'), '^[0-9a-f]{40}@(.+)') AS owner,
+        description[2] AS holder,
+        pg_catalog.to_timestamp(description[1]::bigint / 1000.0) AS held_since,
         expires_at,
         CASE WHEN queue_expires_at > pg_catalog.statement_timestamp()
             THEN pg_catalog.cardinality(queue) ELSE 0 END AS waiting
-    FROM {table} WHERE expires_at > pg_catalog.statement_timestamp();
+    FROM {table}, pg_catalog.regexp_match(
+        pg_catalog.encode(token, 'escape'), '^[0-9a-f]{40}(?:[.]([0-9]{1,15}))?[@=](.+)') AS description
+    WHERE expires_at > pg_catalog.statement_timestamp();
 END IF;
 END $setup$;
 

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     client::{ClientError, Connection, Connector, within},
-    config::PostgresConfig,
+    config::{APPLICATION_NAME, PostgresConfig},
 };
 
 /// The node opens connections of its own with the pool's TLS settings, hooks and current
@@ -38,7 +38,11 @@ impl SqlxConnector {
             .min_connections(0)
             .max_connections(1);
         let options = options.idle_timeout(None).max_lifetime(None);
-        options.connect_lazy_with((*self.0.connect_options()).clone())
+        let mut server = (*self.0.connect_options()).clone();
+        if server.get_application_name().is_none() {
+            server = server.application_name(APPLICATION_NAME);
+        }
+        options.connect_lazy_with(server)
     }
 }
 

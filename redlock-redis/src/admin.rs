@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use redlock_core::{
-    Cursor, FailureKind, KeyState, LockEntry, LockPage, NodeError, Resource, ResourceSet, Token,
-    Vote,
+    Cursor, FailureKind, KeyState, LockEntry, LockPage, NodeError, Resource, ResourceSet, Ticket,
+    Token, Vote,
 };
 
 use crate::{
@@ -219,8 +219,8 @@ fn read_page(answer: Value, prefix: &str) -> Option<(Vec<LockEntry>, u64)> {
     Some((locks, next))
 }
 
-/// Returns `None` for keys that redlocks uses for other purposes, for reservations, and for names
-/// that are not valid UTF-8.
+/// Returns `None` for keys that redlocks uses for other purposes, and for names that are not
+/// valid UTF-8.
 fn entry(name: Vec<u8>, token: Vec<u8>, remaining: i64) -> Option<LockEntry> {
     let name = String::from_utf8(name).ok()?;
     if is_reserved(&name) {
@@ -228,7 +228,10 @@ fn entry(name: Vec<u8>, token: Vec<u8>, remaining: i64) -> Option<LockEntry> {
     }
     Some(LockEntry {
         resource: Resource::new(name).ok()?,
-        token: Token::from_bytes(token).ok()?,
+        token: match Ticket::from_value(&token) {
+            Some(_) => None,
+            None => Some(Token::from_bytes(token).ok()?),
+        },
         remaining: u64::try_from(remaining).ok().map(Duration::from_millis),
         waiting: 0,
     })

@@ -38,6 +38,12 @@ impl<'a> Command<'a> {
         }
     }
 
+    /// Makes a connection appear as `redlocks` in `CLIENT LIST`.
+    #[must_use]
+    pub fn set_name() -> Self {
+        Self::new("CLIENT").args(["SETNAME", "redlocks"])
+    }
+
     /// The name of the command.
     #[must_use]
     pub const fn name(&self) -> &'static str {

@@ -217,6 +217,7 @@ impl<C: Connection> Call<'_, C> {
         Ok(Reply {
             vote,
             last_ticket: u64::try_from(last_ticket).unwrap_or(0),
+            holder: Token::from_bytes(value).ok(),
             first_ticket: match first_ticket {
                 Some(Value::Int(number)) => u64::try_from(*number).unwrap_or(0),
                 _ => 0,

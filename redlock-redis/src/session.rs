@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures::future::join;
 use redlock_core::FailureKind;
 use scopeguard::ScopeGuard;
 use tokio::{
@@ -191,7 +192,14 @@ impl<C: Connection> Session<C> {
 async fn open<C: Connection>(config: &Config<C>) -> Result<(Opened<C>, ServerInfo), ClientError> {
     let opening = async {
         let opened = config.connector.connect(config.connect_timeout).await?;
-        let info = handshake(&opened.connection, config).await?;
+        let named = async {
+            if !config.connector.is_borrowed() {
+                // The name is only for operators, so the server may refuse it.
+                let _ = opened.connection.send(&Command::set_name()).await;
+            }
+        };
+        let (info, ()) = join(handshake(&opened.connection, config), named).await;
+        let info = info?;
         Ok((opened, info))
     };
     within(config.connect_timeout, opening).await

@@ -251,6 +251,14 @@ impl Runtime for SimRuntime {
     fn spawn(&self, task: BoxFuture<'static, ()>) -> Result<(), NoRuntime> {
         self.0.spawn(MAIN_CLIENT, task)
     }
+
+    fn wall_clock(&self) -> std::time::SystemTime {
+        std::time::UNIX_EPOCH + self.0.state().now().since(Moment::ORIGIN)
+    }
+
+    fn process_name(&self) -> String {
+        "simulation/0".to_owned()
+    }
 }
 
 impl fmt::Debug for SimRuntime {

@@ -3,7 +3,11 @@
 mod fences;
 mod queues;
 
-use std::{collections::BTreeMap, ops::Bound, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+    time::Duration,
+};
 
 use redlock_core::{
     Cursor, Fence, KeyState, LockEntry, LockPage, Resource, ResourceSet, Ticket, Token, Ttl, Vote,
@@ -207,23 +211,35 @@ impl Store {
     pub(crate) fn list(&self, prefix: &str, from: Option<&Cursor>, now: ServerTime) -> LockPage {
         let after =
             from.and_then(|cursor| Resource::new(str::from_utf8(cursor.as_bytes()).ok()?).ok());
-        let rest = match &after {
-            Some(last) => self.keys.range((Bound::Excluded(last), Bound::Unbounded)),
-            None => self.keys.range::<Resource, _>(..),
-        };
+        let range = (
+            after.as_ref().map_or(Bound::Unbounded, Bound::Excluded),
+            Bound::Unbounded,
+        );
+        let held = self.keys.range::<Resource, _>(range).map(|(name, _)| name);
+        let names: BTreeSet<_> = held
+            .take(PAGE)
+            .chain(self.queues.reserved(range).take(PAGE))
+            .collect();
         // Keys with other prefixes also count towards the page size, as with `SCAN`.
-        let seen: Vec<_> = rest.take(PAGE).collect();
+        let seen: Vec<_> = names.into_iter().take(PAGE).collect();
         let next = seen
             .get(PAGE - 1)
-            .map(|(last, _)| Cursor::new(last.as_str().as_bytes()));
+            .map(|last| Cursor::new(last.as_str().as_bytes()));
         let matching = seen
             .into_iter()
-            .filter(|(resource, entry)| resource.as_str().starts_with(prefix) && entry.exists(now));
-        let locks = matching.map(|(resource, entry)| LockEntry {
-            resource: resource.clone(),
-            token: entry.token.clone(),
-            remaining: Some(entry.remaining(now)),
-            waiting: self.queues.tickets(resource, now).count(),
+            .filter(|name| name.as_str().starts_with(prefix));
+        let locks = matching.filter_map(|resource| {
+            let (token, remaining) = match self.inspect(resource, now) {
+                KeyState::Held { token, remaining } => (Some(token), remaining),
+                KeyState::Reserved(_) => (None, None),
+                KeyState::Free => return None,
+            };
+            Some(LockEntry {
+                resource: resource.clone(),
+                token,
+                remaining,
+                waiting: self.queues.tickets(resource, now).count(),
+            })
         });
         LockPage {
             locks: locks.collect(),

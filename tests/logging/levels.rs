@@ -46,6 +46,40 @@ fn a_loss_is_logged_although_the_holder_never_asks() {
 }
 
 #[test]
+fn long_waits_for_one_lock_are_one_warning_with_the_holder() {
+    let lines = log(LevelFilter::INFO, async |_, redlock| {
+        let _guard = redlock.lock("job").owner("web-3").await.unwrap();
+        let wait = || redlock.lock("job").timeout(HOUR).into_future();
+        futures::future::join_all([wait(), wait(), wait()]).await;
+    });
+    assert_eq!(lines.len(), 1, "{lines:#?}");
+    let start = r#"WARN message=still waiting resource="job" time=30s holder="web-3 for "#;
+    assert!(lines[0].starts_with(start), "{lines:?}");
+}
+
+#[test]
+fn a_follower_and_a_job_within_its_window_wait_without_a_warning() {
+    for (window, warnings) in [(HOUR, 0), (Duration::from_millis(1), 1)] {
+        let lines = log(LevelFilter::INFO, async |_, redlock| {
+            let _guards = redlock.lock_all(["job", "leader"]).await.unwrap();
+            // The age of a holder follows the real clock, which tokio does not pause.
+            std::thread::sleep(Duration::from_millis(1));
+            let job = redlock.once("job", 1, window);
+            let election = redlock.leader("leader");
+            let both = futures::future::join(job.acquire(), election.run(async |_| ()));
+            tokio::time::timeout(HOUR, both).await.unwrap_err();
+        });
+        assert_eq!(lines.len(), warnings, "{lines:#?}");
+        assert_eq!(
+            count(&lines, r#"WARN message=still waiting resource="job""#),
+            warnings
+        );
+    }
+}
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+#[test]
 fn each_warning_about_a_node_is_logged_once() {
     let lines = log(LevelFilter::INFO, async |nodes, redlock| {
         nodes[0].report_uptime();
@@ -87,7 +121,7 @@ fn other_events_are_at_debug_or_below_and_contain_no_token() {
         "DEBUG message=waiting",
         "DEBUG message=lock extended",
         "DEBUG message=key restored",
-        "DEBUG message=still waiting",
+        "WARN message=still waiting",
         "DEBUG message=waited",
         "DEBUG message=lock not acquired",
         "DEBUG message=lock handed on",
@@ -100,7 +134,9 @@ fn other_events_are_at_debug_or_below_and_contain_no_token() {
         assert!(count(&lines, start) > 0, "no {start}: {lines:#?}");
     }
     assert_eq!(
-        count(&lines, "DEBUG") + count(&lines, "TRACE"),
+        count(&lines, "DEBUG")
+            + count(&lines, "TRACE")
+            + count(&lines, "WARN message=still waiting"),
         lines.len(),
         "{lines:#?}"
     );

@@ -135,7 +135,7 @@ async fn another_candidate_follows_a_leader_that_stops() {
     };
     let election = observer.leader("l");
     let mut changes = Box::pin(election.changes());
-    assert_eq!(changes.next().await.unwrap().as_deref(), Some("a"));
+    assert_eq!(changes.next().await.unwrap().unwrap().name(), Some("a"));
 
     let takeover = async {
         wait_for_waiters(&observer, "l", 1).await;
@@ -143,7 +143,12 @@ async fn another_candidate_follows_a_leader_that_stops() {
         drop(first);
         let (name, fence) = started.recv().await.unwrap();
         assert!(name == "b" && fence > first_fence);
-        while changes.next().await.unwrap().as_deref() != Some("b") {}
+        while changes
+            .next()
+            .await
+            .unwrap()
+            .is_none_or(|leader| leader.name() != Some("b"))
+        {}
     };
     select! {
         ended = candidate(b, "b") => panic!("{ended:?}"),

@@ -97,11 +97,10 @@ async fn people_can_read_the_names_and_the_view_shows_no_token() {
     let grant = "CREATE ROLE operator; GRANT USAGE ON SCHEMA redlocks TO operator;
         GRANT SELECT ON redlocks.locks_held TO operator";
     server.sql(grant).unwrap();
-    let view =
-        "SET ROLE operator; SELECT to_jsonb(held) - 'expires_at' FROM redlocks.locks_held AS held";
+    let view = "SET ROLE operator; SELECT to_jsonb(held) - 'expires_at' - 'held_since' FROM redlocks.locks_held AS held";
     assert_eq!(
         server.sql(view).unwrap(),
-        r#"{"name": "Bücher:7", "owner": "web-3", "waiting": 0}"#
+        r#"{"name": "Bücher:7", "holder": "web-3", "waiting": 0}"#
     );
 }
 

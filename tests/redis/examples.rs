@@ -165,7 +165,11 @@ fn the_first_process_is_the_leader() {
         "{line}"
     );
     let (_second, line) = start();
-    assert_eq!(line, format!("process-{} is the leader\n", first.0.id()));
+    let leader = format!("/{} for ", first.0.id());
+    assert!(
+        line.starts_with("the leader is ") && line.contains(&leader),
+        "{line}"
+    );
 }
 
 /// Polls until the probe returns a value.

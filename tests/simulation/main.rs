@@ -22,6 +22,7 @@ mod fleet;
 mod gate;
 mod history;
 mod holder;
+mod holders;
 mod holding;
 mod idle_permits;
 mod intercepted;

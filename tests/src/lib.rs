@@ -58,6 +58,7 @@ mod docs {
         postgres "docs/postgres.md"
         recipes "docs/recipes.md"
         recursive_code "docs/recursive-code.md"
+        troubleshooting "docs/troubleshooting.md"
         security "docs/security.md"
         several_resources "docs/several-resources.md"
         testing "docs/testing.md"

@@ -4,17 +4,22 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::future::try_join_all;
 use redlocks::{
-    Error, Redlock, Renewal, Retry,
-    admin::{KeyState, LockState},
+    Error, Guard, Redlock, Renewal, Retry,
+    admin::{Holder, KeyState, LockState},
+    settings::Owner,
 };
 
-use crate::{args::Run, outcome::Outcome};
+use crate::{
+    args::Run,
+    outcome::Outcome,
+    overview::{DONE, split_mark_label},
+};
 
 /// One start of a command that is scheduled on several hosts.
 ///
 /// Starts that are less than half a period apart belong to the same run. A successful one leaves a
-/// mark: a lock that is never released, with the time of the start as its owner label. Time is
-/// divided into slots of half a period, and each slot has its own mark. So the mark of the same run
+/// mark: a lock that is never released, with the time of the start and the host as its label. Time
+/// is divided into slots of half a period, and each slot has its own mark. So the mark of the same run
 /// is in the slot of this start, or in one next to it.
 #[derive(Debug)]
 pub(super) struct ScheduledStart<'a> {
@@ -56,8 +61,7 @@ impl<'a> ScheduledStart<'a> {
         // One node is enough: nothing sets a mark before the command has succeeded.
         for node in marks.iter().flat_map(|mark| mark.nodes()) {
             if let Ok(KeyState::Held { token, .. }) = node.answer()
-                && let Some(owner) = token.owner()
-                && let Ok(started) = owner.parse()
+                && let Some((started, _)) = token.owner().and_then(split_mark_label)
                 && self.is_same_run(started)
             {
                 return Ok(true);
@@ -72,10 +76,13 @@ impl<'a> ScheduledStart<'a> {
         }
     }
 
-    pub(super) async fn mark_done(&self, redlock: &Redlock) -> Result<(), Error> {
+    pub(super) async fn mark_done(&self, redlock: &Redlock, lock: &Guard) -> Result<(), Error> {
+        let holder = Holder::of(lock.token(), SystemTime::now());
+        let mut label = format!("{},{}", self.started, holder.name().unwrap_or_default());
+        label.truncate(Owner::MAX_BYTES);
         let guard = redlock
             .lock(self.mark(self.slot()))
-            .owner(self.started.to_string())
+            .owner(label)
             .ttl(self.mark_ttl)
             .renewal(Renewal::off())
             .timeout(TIME_TO_MARK)
@@ -104,7 +111,7 @@ impl<'a> ScheduledStart<'a> {
     }
 
     fn mark(&self, slot: u128) -> String {
-        format!("{}#done@{:?}:{slot}", self.name, self.period)
+        format!("{}{DONE}{:?}:{slot}", self.name, self.period)
     }
 }
 

@@ -52,7 +52,11 @@ fn status_and_list_count_waiting_processes_and_show_no_holder_for_a_reservation(
             .unwrap();
     }
     assert!(cli.run(&["status", "a"]).stdout.ends_with("; 2 waiting\n"));
-    assert!(cli.run(&["list"]).stdout.ends_with("\t2 waiting\n"));
+    assert!(
+        cli.run(&["list"])
+            .stdout
+            .ends_with("\theld, 2 processes waiting\n")
+    );
     cli.run(&["unlock", "a", &token]);
     let reserved = cli.run(&["status", "a", "--json"]);
     assert_eq!(
@@ -60,7 +64,24 @@ fn status_and_list_count_waiting_processes_and_show_no_holder_for_a_reservation(
         (Some(1), "reserved".into())
     );
     assert_eq!(reserved.json("waiting"), 2);
-    assert_eq!(cli.run(&["list"]).stdout, "");
+    assert_eq!(
+        cli.run(&["list"]).stdout,
+        "a\t-\t-\t-\t-\tchanging hands, 2 processes waiting\n"
+    );
+}
+
+#[test]
+fn list_shows_a_lock_that_has_another_holder_on_each_node() {
+    let cli = TestCli::start();
+    for (server, token) in cli.servers.iter().zip(["x", "y", "z"]) {
+        server
+            .cmd::<()>(&["SET", "a\n", token, "PX", "60000"])
+            .unwrap();
+    }
+    assert_eq!(
+        cli.run(&["list"]).stdout,
+        "a\\n\t-\t-\t-\t-\tchanging hands\n"
+    );
 }
 
 #[test]
@@ -85,8 +106,8 @@ fn list_shows_each_held_lock_once() {
         .collect();
     assert_eq!(lines.len(), 2, "{listed:?}");
     assert_eq!(
-        (lines[0][0], lines[0][1], lines[0][3]),
-        ("job:1", "-", "3/3 nodes")
+        (lines[0][0], lines[0][4], lines[0][5]),
+        ("job:1", "3/3", "held")
     );
     assert_eq!((lines[1][0], lines[1][1]), ("job:2", "me"));
     let all = cli.run(&["list", "--all", "--json"]);
@@ -102,7 +123,7 @@ fn list_shows_each_held_lock_once() {
     let listed = cli.run(&["list", "job:1"]);
     assert_eq!(listed.code, Some(0), "{listed:?}");
     assert!(
-        listed.stdout.contains("2/3 nodes") && listed.stderr.contains("refused"),
+        listed.stdout.contains("\t2/3\t") && listed.stderr.contains("refused"),
         "{listed:?}"
     );
     cli.servers[1].kill();
@@ -123,7 +144,7 @@ fn reset_removes_a_lock_and_notifies_a_waiter() {
         reset.stdout.contains("on 3 of 3 nodes") && reset.stdout.contains("held by gone"),
         "{reset:?}"
     );
-    assert_eq!(waiter.next_line().len(), 40);
+    assert!(waiter.next_line().len() > 40);
     cli.servers[0].kill();
     let reset = cli.run(&["reset", "a", "--json"]);
     assert_eq!(
@@ -153,7 +174,7 @@ fn reset_stops_the_command_of_the_holder() {
     let mut running = RunningCommand::start(&mut cli.with_default_timeout(&args));
     running.next_line();
     let status = cli.run(&["status", "a", "--json"]);
-    let owner = status.json("owner").as_str().unwrap().to_owned();
+    let owner = status.json("holder")["name"].as_str().unwrap().to_owned();
     assert!(owner.contains('/'), "host and process: {owner}");
     assert_eq!(cli.run(&["reset", "a"]).code, Some(0));
     assert_eq!(running.wait().0, Some(76));

@@ -24,7 +24,7 @@ fn no_command_waits_for_a_server_that_hangs() {
     wait_until("the message shows the holder", || {
         let (code, stderr) = run(&mut cli.command(&["lock", "a", "10m"]));
         assert_eq!(code, Some(1), "{stderr}");
-        stderr.contains("\"a\" is held by me for another")
+        stderr.contains("\"a\" is held by me for ")
     });
     for (args, code) in [
         (&["status", "a"][..], 0),

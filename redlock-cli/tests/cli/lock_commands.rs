@@ -31,7 +31,10 @@ fn commands_work_with_the_default_timeout() {
 fn lock_prints_the_token_that_unlocks() {
     let cli = TestCli::start();
     let token = cli.lock("a", "10s");
-    assert_eq!(token.len(), 40, "{token}");
+    assert!(
+        token[..40].bytes().all(|byte| byte.is_ascii_hexdigit()),
+        "{token}"
+    );
     cli.assert_holder("a", Some(&token));
     let another = cli.run(&["unlock", "a", "wrong"]);
     assert_eq!(another.code, Some(1), "{another:?}");
@@ -64,7 +67,7 @@ fn a_held_lock_is_acquired_only_by_waiting() {
     assert_eq!((waited.code, &*waited.stdout), (Some(1), ""), "{waited:?}");
     let mut waiter = RunningCommand::start(&mut cli.command(&["lock", "a", "10s", "--wait", "1m"]));
     assert_eq!(cli.run(&["unlock", "a", &token]).code, Some(0));
-    assert_eq!(waiter.next_line().len(), 40);
+    assert!(waiter.next_line().len() > 40);
     assert_eq!(waiter.wait().0, Some(0));
 }
 

@@ -8,6 +8,7 @@ mod doctor;
 mod documentation;
 mod fake_server;
 mod hanging_nodes;
+mod incidents;
 mod lock_commands;
 #[cfg(unix)]
 mod lost_lock;

@@ -14,7 +14,7 @@ use crate::{
         Attempt, AttemptProgress, BlockedBy, CleanupPlan, HeldLock, HiddenHolder, LateResponse,
         NodeSet, Responses, RoundOutcome,
     },
-    types::{Moment, NodeResponse},
+    types::{Moment, NodeResponse, Token},
 };
 
 /// What distinguishes the attempts of a waiter from a single one.
@@ -107,6 +107,7 @@ pub(super) async fn attempt(
         errors: Vec::new(),
         last_ticket: 0,
         first_ticket: None,
+        holders: Vec::new(),
     };
     let mut running = guard(running, RunningAttempt::cancel);
     // Ends as soon as the attempt is decided, without waiting for slower nodes. The clean-up after
@@ -197,6 +198,8 @@ struct RunningAttempt<'a> {
     last_ticket: u64,
     /// The lowest number there, if they have reported it.
     first_ticket: Option<u64>,
+    /// The tokens that those nodes have.
+    holders: Vec<Token>,
 }
 
 impl RunningAttempt<'_> {
@@ -212,6 +215,7 @@ impl RunningAttempt<'_> {
                 self.last_ticket = self.last_ticket.max(reply.last_ticket);
                 let first = Some(reply.first_ticket).filter(|number| *number > 0);
                 self.first_ticket = self.first_ticket.into_iter().chain(first).min();
+                self.holders.extend(reply.holder);
             }
             Err(error) => self.errors.push((node, error)),
         }
@@ -339,6 +343,12 @@ impl RunningAttempt<'_> {
         report.deadline = self.rules.started().after(timeout);
         report.last_ticket = self.last_ticket;
         report.first_ticket = self.first_ticket;
+        let holder = self.blocked_by().holder();
+        let token = self
+            .holders
+            .iter()
+            .find(|token| Some(token.fingerprint()) == holder);
+        report.holder = token.map(|token| nodes.holder(token));
         let error = match outcome {
             RoundOutcome::Refused if !is_outage => Error::Contended(Box::new(report)),
             RoundOutcome::TooLate => Error::TooSlow(Box::new(report)),

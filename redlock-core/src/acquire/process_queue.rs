@@ -284,6 +284,7 @@ impl ProcessWaiter {
                 () = nodes.timer(plan.due()).fuse() => return,
             };
             if let SubscriptionEvent::Notification(notification) = event {
+                self.process.forget_holder();
                 plan.notified(node, notification, nodes.now());
             } else if subscriptions.are_sufficient() && !was_subscribed {
                 plan.resubscribed(nodes.now());

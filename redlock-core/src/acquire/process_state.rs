@@ -63,7 +63,14 @@ impl WaitReason {
         match self {
             Self::Unknown => Error::Unavailable(report(Responses::new(nodes.quorum))),
             Self::Others => Error::Contended(report(Responses::not_asked(nodes.quorum))),
-            Self::Failed(error) => *error,
+            Self::Failed(mut error) => {
+                if let Error::Contended(report) = &mut *error
+                    && let Some(holder) = &mut report.holder
+                {
+                    holder.seen_at(nodes.runtime.wall_clock());
+                }
+                *error
+            }
         }
     }
 }
@@ -75,6 +82,15 @@ impl ProcessState {
 
     pub(super) fn set_reason(&self, reason: WaitReason) {
         *locked(&self.reason) = reason;
+    }
+
+    /// Records that the holder which the last attempt has found has released the lock.
+    pub(super) fn forget_holder(&self) {
+        if let WaitReason::Failed(error) = &mut *locked(&self.reason)
+            && let Error::Contended(report) = &mut **error
+        {
+            report.holder = None;
+        }
     }
 
     /// Removes the ticket of this process from the nodes, if it has one.

@@ -1,3 +1,5 @@
+use std::time::Duration;
+
 use super::trace::AcquireTrace;
 use crate::{
     held::ValidSettings,
@@ -13,6 +15,8 @@ pub(crate) struct LockSpec {
     pub(crate) token: Option<Token>,
     /// The label of random tokens.
     pub(crate) owner: Option<Owner>,
+    /// A long wait causes a warning once the holder has had the lock for this long.
+    pub(crate) expected_hold: Duration,
     pub(crate) trace: AcquireTrace,
 }
 

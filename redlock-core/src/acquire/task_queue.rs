@@ -125,6 +125,12 @@ impl TaskQueues {
         may_be_released && turn.lock().is_none_or(|lock| lock.end().is_some())
     }
 
+    /// The token of the task of this process that holds the lock.
+    pub(super) fn holder(&self, resources: &ResourceSet) -> Option<Token> {
+        let lock = self.current_turn(resources)?.lock()?;
+        lock.end().is_none().then(|| lock.id.token.clone())
+    }
+
     fn current_turn(&self, resources: &ResourceSet) -> Option<Turn> {
         locked(&self.0).queues.get(resources)?.current()
     }

@@ -78,9 +78,9 @@ impl AcquireTrace {
         }
     }
 
-    /// When the call began. `None` without observers.
-    pub(crate) fn started(&self) -> Option<Moment> {
-        self.call().map(|call| call.started)
+    /// Whether observers want the events of this call.
+    pub(super) const fn is_on(&self) -> bool {
+        !matches!(self, Self::Off)
     }
 
     /// Reports that the call has started to wait, unless that has already been reported.

@@ -1,6 +1,16 @@
 //! One call that acquires a lock, from its first poll to its result.
 
-use std::{convert::Infallible, future::pending, pin::pin, sync::Arc, thread, time::Duration};
+use std::{
+    convert::Infallible,
+    future::pending,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::Duration,
+};
 
 use futures::{FutureExt, select_biased};
 use scopeguard::ScopeGuard;
@@ -17,9 +27,9 @@ use crate::{
     events::{LongWait, Observer},
     fanout::{Nodes, TIME_FOR_SLOW_NODES, inspect},
     held::{Guard, HeldLocks},
-    outcome::Error,
+    outcome::{Error, Status},
     rules::{AttemptSchedule, BlockedBy, Retry, split_backoff},
-    types::Moment,
+    types::{Holder, Moment},
 };
 
 /// A call that acquires a lock.
@@ -276,11 +286,13 @@ impl Waiter {
             }
         };
         let reports = async {
-            match self.spec.trace.started() {
-                // Boxed, so that a waiter needs less memory in programs without observers.
-                Some(started) => self.report_long_wait(started).boxed().await,
-                None => pending().await,
+            let is_wanted = self.spec.trace.is_on() || self.may_warn();
+            if !is_wanted {
+                return pending().await;
             }
+            self.sleep(LONG_WAIT).await;
+            // Boxed, so that a waiter needs less memory until then.
+            self.report_long_wait().boxed().await
         };
         select_biased! {
             output = future.fuse() => Some(output),
@@ -289,30 +301,35 @@ impl Waiter {
         }
     }
 
-    /// Regularly reports a long wait and the holder of the lock to observers.
-    async fn report_long_wait(&self, mut since: Moment) -> Infallible {
+    fn may_warn(&self) -> bool {
+        self.spec.expected_hold < Duration::MAX && self.nodes().observers.want_warnings()
+    }
+
+    /// Regularly reports a long wait and the holder of the lock to observers. Of the calls of this
+    /// process that wait together, only one warns, and only once.
+    async fn report_long_wait(&self) -> Infallible {
         let nodes = self.nodes();
         let resources = &self.spec.resources;
-        let mut time = Duration::ZERO;
-        loop {
-            nodes.timer(since.after(LONG_WAIT)).await;
-            time = time.saturating_add(LONG_WAIT);
-            let status = inspect(
-                nodes,
-                resources.first().clone(),
-                self.locks.settings.drift,
-                TIME_FOR_SLOW_NODES,
-            );
+        let has_warned = nodes.warned.long_waits.get::<AtomicBool>(resources.first());
+        let mut time = LONG_WAIT;
+        while self.spec.trace.is_on() || !has_warned.load(Ordering::Relaxed) {
+            let drift = self.locks.settings.drift;
+            let status = inspect(nodes, resources.first().clone(), drift, TIME_FOR_SLOW_NODES);
             let status = status.await.ok();
-            let holder = status.as_ref().and_then(|status| status.token());
+            let holder = status.as_ref().and_then(Status::holder);
+            let held_for = holder.and_then(Holder::held_for).unwrap_or(time);
+            let looks_wrong = self.may_warn() && held_for >= self.spec.expected_hold;
             let event = LongWait {
                 resources,
                 time,
                 holder,
+                is_warning: looks_wrong && !has_warned.swap(true, Ordering::Relaxed),
             };
             nodes.observers.notify(Observer::long_wait, &event);
-            since = nodes.now();
+            self.sleep(LONG_WAIT).await;
+            time = time.saturating_add(LONG_WAIT);
         }
+        pending().await
     }
 
     /// Whether the timeout is zero, which allows one attempt and no waiting.
@@ -337,7 +354,13 @@ impl Waiter {
 
     /// The error for a call that gives up without a failed attempt of its own.
     pub(crate) fn error_of(&self, reason: WaitReason) -> Error {
-        reason.into_error(self.nodes(), &self.spec.resources)
+        let mut error = reason.into_error(self.nodes(), &self.spec.resources);
+        if let Error::Contended(report) = &mut error
+            && let Some(token) = self.queues.holder(&self.spec.resources)
+        {
+            report.holder = Some(self.nodes().holder(&token));
+        }
+        error
     }
 
     /// When the call gives up.

@@ -24,7 +24,7 @@ impl Redlock {
     /// Lists the locks with names that begin with `prefix`, as each node stores them, in any order.
     ///
     /// A lock on three nodes is listed three times. Keys of clients that never got a majority are
-    /// listed too: [`inspect`](Self::inspect) shows whether a client holds the lock.
+    /// listed too, and so are reservations: [`inspect`](Self::inspect) shows whether a client holds the lock.
     ///
     /// The nodes return pages, and the next one is requested when you need it. A lock that is
     /// acquired or released meanwhile may be missing, and any lock may be listed twice. On a Redis
@@ -37,14 +37,10 @@ impl Redlock {
     ///
     /// [`Error::NoRuntime`].
     pub fn list(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
-        let labels = Arc::clone(&self.client.nodes.labels);
-        let listed = move |node: usize, lock| ListedLock {
-            label: Arc::clone(&labels[node]),
-            lock,
-        };
-        let locks = scan(&self.client, &prefix.into())?;
+        let client = Arc::clone(&self.client);
+        let locks = scan(&client, &prefix.into())?;
         Ok(locks
-            .map(move |(node, lock)| Ok(listed(node, lock?)))
+            .map(move |(node, lock)| Ok(listed(&client, node, lock?)))
             .boxed())
     }
 
@@ -171,6 +167,14 @@ fn scan(
     Ok(stream::select_all((0..client.nodes.count()).map(scan_node)))
 }
 
+fn listed(client: &Client, node: usize, lock: LockEntry) -> ListedLock {
+    ListedLock {
+        label: Arc::clone(&client.nodes.labels[node]),
+        holder: lock.token.as_ref().map(|token| client.nodes.holder(token)),
+        lock,
+    }
+}
+
 /// Deletes a lock that was found on one node from all nodes, except those that have failed before.
 async fn remove_everywhere(
     client: &Arc<Client>,
@@ -191,8 +195,9 @@ async fn remove_everywhere(
     };
     let mut skipped = *locked(failed);
     skipped.remove(found_on);
-    let tokens = [lock.token.clone()];
-    let removed = remove_until_gone(client, &lock.resource, &tokens, skipped).await;
+    // A reservation ends by itself within a second.
+    let tokens = lock.token.as_slice();
+    let removed = remove_until_gone(client, &lock.resource, tokens, skipped).await;
     let removed = removed.into_iter().enumerate();
     let listed = removed.filter_map(|(node, removed)| match removed {
         Ok(removed) => {
@@ -206,10 +211,7 @@ async fn remove_everywhere(
                 remaining,
                 ..lock.clone()
             };
-            Some(Ok(ListedLock {
-                label: Arc::clone(&client.nodes.labels[node]),
-                lock,
-            }))
+            Some(Ok(listed(client, node, lock)))
         }
         Err(error) => {
             let is_first = locked(failed).insert(node);

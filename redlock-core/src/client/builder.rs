@@ -25,7 +25,7 @@ use crate::{
 /// | [`renewal`](Self::renewal) | every third of the TTL |
 /// | [`max_hold`](Self::max_hold) | no limit |
 /// | [`grace`](Self::grace) | none |
-/// | [`owner`](Self::owner) | none |
+/// | [`owner`](Self::owner) | none: a lock shows the host name and the process ID |
 /// | [`key_prefix`](Self::key_prefix) | none |
 #[derive(Clone, Debug, Default)]
 #[must_use = "a builder does nothing until it is built"]
@@ -36,6 +36,7 @@ pub struct RedlockBuilder {
     random: Option<Arc<dyn Random>>,
     observers: Observers,
     owner: Option<Result<Owner, ConfigError>>,
+    is_anonymous: bool,
     key_prefix: Arc<str>,
 }
 
@@ -134,13 +135,22 @@ impl RedlockBuilder {
         self
     }
 
-    /// A label for the holder of the locks, such as the host or the process, unless the lock has
-    /// its own [`owner`](crate::Lock::owner). 1 to 128 visible ASCII characters.
+    /// A label for the holder of the locks, unless the lock has its own
+    /// [`owner`](crate::Lock::owner). 1 to 128 visible ASCII characters.
     ///
-    /// The label is appended to the random part of the token: `<40 hexadecimal digits>@<owner>`.
-    /// Every client that can read the keys can see it.
+    /// It replaces the host name and the process ID in the [token](crate::Token). Every client that
+    /// can read the keys can see it.
     pub fn owner(mut self, owner: impl IntoName<Owner>) -> Self {
         self.owner = Some(owner.into_name());
+        self
+    }
+
+    /// Leaves the host name, the process ID and the time out of the [token](crate::Token). An
+    /// [owner label](Self::owner) is still added.
+    ///
+    /// Operators then cannot see which process holds a lock, or since when.
+    pub fn anonymous(mut self) -> Self {
+        self.is_anonymous = true;
         self
     }
 
@@ -198,7 +208,8 @@ impl RedlockBuilder {
             move || Arc::clone(&renewals).run(Arc::clone(&runtime)).boxed()
         };
         let background = Background::new(Arc::clone(&runtime), &nodes, renew);
-        let nodes = Arc::new(Nodes::new(
+        let process = (!self.is_anonymous).then(|| printable(&runtime.process_name()));
+        let mut nodes = Nodes::new(
             nodes,
             quorum,
             settings.node_timeout,
@@ -206,7 +217,9 @@ impl RedlockBuilder {
             random,
             background,
             self.observers,
-        ));
+        );
+        nodes.process = process;
+        let nodes = Arc::new(nodes);
         let locks = Arc::new(HeldLocks {
             nodes: Arc::clone(&nodes),
             settings,
@@ -244,6 +257,16 @@ fn with_prefix(
     Ok(nodes.into_iter().map(prefixed).collect())
 }
 
+/// Makes any name fit into a token and into a shell command. Its end, the process ID, is kept.
+fn printable(name: &str) -> String {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-./".contains(letter);
+    let excess = name.chars().count().saturating_sub(Owner::MAX_BYTES / 2);
+    let letters = name.chars().skip(excess);
+    letters
+        .map(|letter| if is_plain(letter) { letter } else { '_' })
+        .collect()
+}
+
 fn check_labels(nodes: &[Arc<dyn LockNode>]) -> Result<(), ConfigError> {
     let mut labels = HashSet::new();
     for label in nodes.iter().map(|node| node.label()) {
@@ -264,4 +287,16 @@ fn default_runtime() -> Option<Arc<dyn Runtime>> {
 #[cfg(not(feature = "tokio"))]
 const fn default_runtime() -> Option<Arc<dyn Runtime>> {
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_host_name_becomes_a_valid_name() {
+        assert_eq!(printable("web-3.example/4711"), "web-3.example/4711");
+        assert_eq!(printable("büro 1\n$x/7"), "b_ro_1__x/7");
+        assert!(Owner::new(printable(&"é".repeat(500))).is_ok());
+    }
 }

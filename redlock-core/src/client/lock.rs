@@ -52,6 +52,8 @@ pub struct Lock<G = Guard> {
     pub(crate) retry: Option<Retry>,
     pub(crate) timeout: Option<Duration>,
     owner: Result<Option<Owner>, ConfigError>,
+    /// See [`LockSpec::expected_hold`].
+    pub(crate) expected_hold: Duration,
     guard: PhantomData<fn() -> G>,
 }
 
@@ -64,6 +66,7 @@ impl Lock {
             retry: None,
             timeout: client.settings().timeout,
             owner: Ok(client.owner.clone()),
+            expected_hold: Duration::ZERO,
             guard: PhantomData,
         }
     }
@@ -113,6 +116,7 @@ impl<G> Lock<G> {
             retry,
             timeout,
             owner,
+            expected_hold,
             ..
         } = self;
         Lock {
@@ -122,6 +126,7 @@ impl<G> Lock<G> {
             retry,
             timeout,
             owner,
+            expected_hold,
             guard: PhantomData,
         }
     }
@@ -169,8 +174,8 @@ impl<G> Lock<G> {
         self
     }
 
-    /// A label for the holder of the lock: host, process or purpose. 1 to 128 visible ASCII
-    /// characters, stored [in the token](crate::RedlockBuilder::owner).
+    /// A label for the holder of the lock, in place of the host name and the process ID. 1 to 128
+    /// visible ASCII characters, stored [in the token](crate::RedlockBuilder::owner).
     pub fn owner(mut self, owner: impl IntoName<Owner>) -> Self {
         self.owner = owner.into_name().map(Some);
         self
@@ -229,6 +234,7 @@ impl<G> Lock<G> {
             settings,
             token: None,
             owner,
+            expected_hold: self.expected_hold,
             trace: AcquireTrace::default(),
         })
     }

@@ -14,11 +14,11 @@ use super::{
 };
 use crate::{
     rules::Responses,
-    types::{Fence, Fingerprint, Resource, ResourceSet, Token},
+    types::{Fence, Fingerprint, Holder, Resource, ResourceSet, Rounded},
 };
 
-/// The observer that every `Redlock` has. It logs with `tracing`: lost locks and warnings at the
-/// level `warn`, and the rest at `debug` or `trace`.
+/// The observer that every `Redlock` has. It logs with `tracing`: lost locks, long waits and
+/// warnings at the level `warn`, and the rest at `debug` or `trace`.
 #[derive(Debug)]
 pub(super) struct Log;
 
@@ -69,13 +69,20 @@ impl Observer for Log {
     }
 
     fn long_wait(&self, event: &LongWait<'_>) {
-        let resource = Names(event.resources);
-        let time = event.time;
-        let holder = event
+        let resources = event.resources.as_named();
+        let resource = Names(&resources);
+        let time = Rounded(event.time);
+        let holder = event.holder.map(|holder| holder.to_string());
+        let token = event
             .holder
-            .map(|token| field::display(Hex(token.fingerprint())));
-        let owner = event.holder.and_then(Token::owner);
-        debug!(target: TARGET, %resource, ?time, holder, owner, "still waiting");
+            .map(Holder::fingerprint)
+            .map(Hex)
+            .map(field::display);
+        if event.is_warning {
+            warn!(target: TARGET, %resource, %time, holder, token, "still waiting");
+        } else {
+            debug!(target: TARGET, %resource, %time, holder, token, "still waiting");
+        }
     }
 
     fn wait_finished(&self, event: &WaitFinished<'_>) {
@@ -136,7 +143,7 @@ impl Observer for Log {
     }
 
     fn lost(&self, event: &Lost<'_>) {
-        log!(warn, event, "lock lost", held = ?event.held, reason = %event.reason);
+        log!(warn, event, "lock lost", held = %Rounded(event.held), reason = %event.reason);
     }
 
     fn released(&self, event: &Released<'_>) {

@@ -20,9 +20,8 @@ pub use types::{
 
 /// Receives lock events, for example for metrics. Logging with `tracing` needs no observer.
 ///
-/// Each kind of event has a method of the same name, which does nothing by default. Only
-/// [`long_wait`](Self::long_wait) exposes a whole [`Token`](crate::Token), which can release
-/// the lock and must be kept secret. All events of a lock have the same
+/// Each kind of event has a method of the same name, which does nothing by default. No event
+/// contains a [`Token`](crate::Token). All events of a lock have the same
 /// [`Fingerprint`](crate::Fingerprint).
 ///
 /// # Pairs

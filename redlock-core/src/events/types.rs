@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     node::NodeError,
     rules::{ReleaseOutcome, Responses},
-    types::{Fence, Fingerprint, LossReason, ResourceSet, Token},
+    types::{Fence, Fingerprint, Holder, LossReason, ResourceSet, Rounded},
 };
 
 /// An attempt to acquire a lock has ended:
@@ -49,9 +49,12 @@ pub struct LongWait<'a> {
     pub resources: &'a ResourceSet,
     /// The time since the wait began.
     pub time: Duration,
-    /// The holder's token, with its [label](Token::owner). With several resources, the holder of
-    /// the first one. `None` if no client has a majority, or too few nodes answered.
-    pub holder: Option<&'a Token>,
+    /// The holder. With several resources or permits, that of the first one. `None` if no client has
+    /// a majority, or too few nodes answered.
+    pub holder: Option<&'a Holder>,
+    /// Whether this is logged as a warning. That happens once for the calls of a process that wait
+    /// together. It does not happen in an election, or while a scheduled job is within its window.
+    pub is_warning: bool,
 }
 
 /// A call has stopped waiting: [`Observer::wait_finished`](super::Observer::wait_finished).
@@ -305,8 +308,9 @@ pub enum Warning {
     /// [`RestartPolicy::Quarantine`](crate::RestartPolicy) prevents this. The warning is harmless
     /// if the server has started for the first time.
     #[display(
-        "{label} forgets locks when it restarts, and it started {uptime:?} ago: locks with a \
-         TTL of {ttl:?} may have two holders; enable its append-only file, or use a restart quarantine"
+        "{label} forgets locks when it restarts, and it started {} ago: locks with a \
+         TTL of {ttl:?} may have two holders; enable its append-only file, or use a restart quarantine",
+        Rounded(*uptime)
     )]
     #[non_exhaustive]
     VolatileServer {

@@ -53,8 +53,13 @@ pub(crate) async fn inspect(
         label: Arc::clone(label),
         answer: answer.unwrap_or_else(|| Err(NodeError::timed_out(Arc::clone(label), age))),
     };
+    let holder = match &state {
+        LockState::Held { token, .. } => Some(nodes.holder(token)),
+        _ => None,
+    };
     Ok(Status {
         resource,
+        holder,
         state,
         waiting: 0,
         nodes: nodes.labels.iter().zip(answers).map(node).collect(),

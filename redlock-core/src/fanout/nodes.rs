@@ -11,7 +11,7 @@ use crate::{
     node::{LockNode, NodeError, ServerId},
     rules::Quorum,
     runtime::{LazyTimer, Random, RandomError, Runtime},
-    types::{ConfigError, FailureKind, Moment, Owner, ResourceSet, Token, Ttl},
+    types::{ConfigError, FailureKind, Holder, Moment, Owner, ResourceSet, Token, Ttl},
 };
 
 /// The nodes of a `Redlock`, and what is needed to talk to them. A node is identified by its index.
@@ -27,7 +27,9 @@ pub(crate) struct Nodes {
     random: Arc<dyn Random>,
     pub(crate) background: Background,
     pub(crate) observers: Observers,
-    pub(super) warned: Warned,
+    pub(crate) warned: Warned,
+    /// The name of this process in its tokens. `None` for an anonymous client.
+    pub(crate) process: Option<String>,
 }
 
 impl Nodes {
@@ -52,6 +54,7 @@ impl Nodes {
             background,
             observers,
             warned: Warned::default(),
+            process: None,
         }
     }
 
@@ -75,11 +78,16 @@ impl Nodes {
     pub(crate) fn random_token(&self, owner: Option<&Owner>) -> Result<Token, RandomError> {
         let mut bits = [0; Token::RANDOM_BYTES];
         self.random.fill(&mut bits)?;
-        let token = Token::from_random(bits);
-        Ok(match owner {
-            Some(owner) => token.owned_by(owner),
-            None => token,
+        Ok(match (&self.process, owner) {
+            (Some(process), _) => Token::stamped(bits, self.runtime.wall_clock(), process, owner),
+            (None, Some(owner)) => Token::from_random(bits).owned_by(owner),
+            (None, None) => Token::from_random(bits),
         })
+    }
+
+    /// The holder with this token, as of now.
+    pub(crate) fn holder(&self, token: &Token) -> Holder {
+        Holder::of(token, self.runtime.wall_clock())
     }
 
     /// Random bits for jitter. If the source fails, this returns 0, and pauses are no longer

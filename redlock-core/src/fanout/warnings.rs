@@ -7,7 +7,7 @@ use crate::{
     events::{NodeFailed, Observer, Warning},
     node::NodeError,
     rules::NodeSet,
-    runtime::locked,
+    runtime::{SharedState, locked},
     types::{NodeResponse, ResourceSet, Ttl, Vote},
 };
 
@@ -18,6 +18,8 @@ pub(crate) struct Warned {
     evicting: Mutex<NodeSet>,
     delaying: Mutex<NodeSet>,
     silent: Mutex<NodeSet>,
+    /// For each lock with long waits, whether one of them has been reported.
+    pub(crate) long_waits: SharedState,
 }
 
 impl Nodes {

@@ -116,10 +116,8 @@ impl fmt::Display for NodeError {
                     " for {seconds} s more: it restarted, and may have forgotten locks"
                 )?;
             }
-            (Some(after), _) if after.subsec_nanos() % 1_000_000 == 0 => {
-                write!(f, " after {} ms", after.as_millis())?;
-            }
-            (Some(after), _) => write!(f, " after {after:?}")?,
+            (Some(after), _) if after < Duration::from_millis(1) => write!(f, " after {after:?}")?,
+            (Some(after), _) => write!(f, " after {} ms", after.as_millis())?,
             (None, _) => {}
         }
         if let Some(source) = &self.source {

@@ -202,8 +202,8 @@ pub trait LockNode: fmt::Debug + Send + Sync + 'static {
     ///   although others follow.
     /// * A lock that exists from before the first page until after the last one is returned at
     ///   least once.
-    /// * Reservations are left out. So are keys that were not set by a lock, as far as the node can
-    ///   distinguish them.
+    /// * Reservations are included, because a busy lock is reserved for much of the time.
+    /// * Keys that were not set by a lock are left out, as far as the node can distinguish them.
     ///
     /// # Errors
     ///
@@ -263,8 +263,8 @@ impl Cursor {
 pub struct LockEntry {
     /// The locked resource.
     pub resource: Resource,
-    /// The holder's token.
-    pub token: Token,
+    /// The holder's token. `None` while the lock is reserved for a waiter.
+    pub token: Option<Token>,
     /// The time until the key expires, or `None` if it has no known expiry.
     pub remaining: Option<Duration>,
     /// The number of tickets in the queue of the resource; 0 if the node has no queues.
@@ -358,7 +358,7 @@ pub enum Operation {
 }
 
 /// The answer to a [`Request`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Reply {
     /// Whether the node carried out the request.
     pub vote: Vote,
@@ -368,6 +368,8 @@ pub struct Reply {
     /// The lowest number there, or 0. It is needed only if the request has a ticket: a waiter that
     /// polls does so less often while many tickets are ahead of it.
     pub first_ticket: u64,
+    /// If an acquire was refused, the token of the holder. Errors show its name, if it has one.
+    pub holder: Option<Token>,
 }
 
 impl Request {
@@ -393,6 +395,7 @@ impl From<Vote> for Reply {
             vote,
             last_ticket: 0,
             first_ticket: 0,
+            holder: None,
         }
     }
 }

@@ -3,7 +3,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use super::status::NodeAnswer;
 use crate::{
     node::LockEntry,
-    types::{Resource, Token},
+    types::{Holder, Resource, Token},
 };
 
 /// A lock that a node stores, or stored until it was reset.
@@ -11,6 +11,7 @@ use crate::{
 pub struct ListedLock {
     pub(crate) label: Arc<str>,
     pub(crate) lock: LockEntry,
+    pub(crate) holder: Option<Holder>,
 }
 
 impl ListedLock {
@@ -24,14 +25,19 @@ impl ListedLock {
         &self.lock.resource
     }
 
-    /// The holder's token.
-    pub const fn token(&self) -> &Token {
-        &self.lock.token
+    /// The holder's token. `None` while the lock is reserved for a waiter.
+    pub const fn token(&self) -> Option<&Token> {
+        self.lock.token.as_ref()
+    }
+
+    /// Which client holds the lock, and since when. `None` while the lock is reserved.
+    pub const fn holder(&self) -> Option<&Holder> {
+        self.holder.as_ref()
     }
 
     /// The [label](Token::owner) of the holder, if it has one.
     pub fn owner(&self) -> Option<&str> {
-        self.lock.token.owner()
+        self.token()?.owner()
     }
 
     /// How long this node still keeps the lock without a renewal; `None` if that is not known.
@@ -87,7 +93,7 @@ impl fmt::Display for Reset {
         for node in &self.nodes {
             if let Ok(Some(token)) = &node.answer {
                 write!(f, "{separator}{}", node.label)?;
-                if let Some(owner) = token.owner() {
+                if let Some(owner) = token.holder_name() {
                     write!(f, " (held by {owner})")?;
                 }
                 separator = ", ";

@@ -8,7 +8,7 @@ use super::status::NodeAnswer;
 use crate::{
     node::NodeError,
     rules::{NodeSet, Quorum, Responses},
-    types::{Moment, NodeResponse, ResourceSet},
+    types::{Holder, Moment, NodeResponse, ResourceSet},
 };
 
 /// The answers of all nodes to one request. `Display` prints them as one sentence.
@@ -27,6 +27,8 @@ pub struct Report {
     pub(crate) last_ticket: u64,
     /// The lowest number there, if they have reported it.
     pub(crate) first_ticket: Option<u64>,
+    /// The client that had the lock when an attempt was refused.
+    pub(crate) holder: Option<Holder>,
     /// Created when it is first needed. The report of a successful release is rarely read.
     nodes: OnceLock<Vec<NodeAnswer<NodeResponse>>>,
 }
@@ -60,6 +62,7 @@ impl Report {
             deadline: Moment::at(Duration::MAX),
             last_ticket: 0,
             first_ticket: None,
+            holder: None,
             nodes: OnceLock::new(),
         }
     }
@@ -84,6 +87,11 @@ impl Report {
     /// The resources of the lock, or the name of the semaphore or reader-writer lock.
     pub const fn resources(&self) -> &ResourceSet {
         &self.resources
+    }
+
+    /// The client that held the lock, if it was refused and the nodes have named one.
+    pub const fn holder(&self) -> Option<&Holder> {
+        self.holder.as_ref()
     }
 
     /// The number of nodes, and how many of them are a majority.
@@ -148,18 +156,25 @@ impl fmt::Debug for Report {
 
 impl fmt::Display for Report {
     /// How many nodes agreed, how many were needed, and what the others answered. With a single
-    /// node, only its answer.
+    /// node, only its answer. If the holder has a name, that replaces the votes.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(holder) = self
+            .holder
+            .as_ref()
+            .filter(|holder| holder.name().is_some())
+        {
+            let mut errors = self.nodes().iter().filter_map(NodeAnswer::error);
+            write!(f, "held by {holder}")?;
+            return errors.try_for_each(|error| write!(f, "; {error}"));
+        }
         let list = |text: &str, nodes: NodeSet| {
             let labels: Vec<&str> = nodes.iter().map(|node| &*self.labels[node]).collect();
             (!labels.is_empty()).then(|| format!("{text} {}", labels.join(", ")))
         };
         let not_held = self.responses.missing_key();
         let mut parts = Vec::new();
-        parts.extend(list(
-            "held by another at",
-            self.responses.refused().difference(not_held),
-        ));
+        let refused = self.responses.refused().difference(not_held);
+        parts.extend(list("held by another at", refused));
         parts.extend(list("not held at", not_held));
         parts.extend(
             self.nodes()

@@ -3,7 +3,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use crate::{
     node::NodeError,
     rules::LockState,
-    types::{KeyState, Resource, Token},
+    types::{Holder, KeyState, Resource, Rounded, Token},
 };
 
 /// The state of a lock, and the answer of each node.
@@ -13,6 +13,7 @@ use crate::{
 pub struct Status {
     pub(crate) resource: Resource,
     pub(crate) state: LockState,
+    pub(crate) holder: Option<Holder>,
     pub(crate) waiting: usize,
     pub(crate) nodes: Vec<NodeAnswer<KeyState>>,
 }
@@ -41,6 +42,11 @@ impl Status {
             LockState::Held { token, .. } => Some(token),
             _ => None,
         }
+    }
+
+    /// Which client holds the lock, and since when.
+    pub const fn holder(&self) -> Option<&Holder> {
+        self.holder.as_ref()
     }
 
     /// The [label](Token::owner) of the holder, if it has one.
@@ -109,17 +115,17 @@ impl fmt::Display for Status {
             LockState::Free => write!(f, "{resource:?} is free on {free} of {nodes} nodes")?,
             LockState::Held { token, remaining } => {
                 write!(f, "{resource:?} is held")?;
-                if let Some(owner) = token.owner() {
-                    write!(f, " by {owner}")?;
-                }
-                if let Some(remaining) = remaining {
-                    write!(f, " for another {:?}", whole_millis(*remaining))?;
+                if let Some(holder) = self.holder().filter(|holder| holder.name().is_some()) {
+                    write!(f, " by {holder}")?;
                 }
                 let by_holder = |state: &KeyState| match state {
                     KeyState::Held { token: other, .. } => other == token,
                     _ => false,
                 };
                 write!(f, " on {} of {nodes} nodes", self.count(by_holder))?;
+                if let Some(remaining) = remaining {
+                    write!(f, ", and expires in {} unless renewed", Rounded(*remaining))?;
+                }
             }
             LockState::Reserved => write!(f, "{resource:?} is reserved for the next waiter")?,
             LockState::Split => {
@@ -145,10 +151,4 @@ impl fmt::Display for Status {
         }
         Ok(())
     }
-}
-
-fn whole_millis(time: Duration) -> Duration {
-    time.saturating_sub(Duration::from_nanos(
-        (time.subsec_nanos() % 1_000_000).into(),
-    ))
 }

@@ -7,7 +7,7 @@ use crate::{
     held::{FencedGuard, LossSignal},
     outcome::Error,
     rules::{LockState, Renewal, Retry},
-    types::{Fence, Resource, Token},
+    types::{Fence, Holder, Resource, Token},
 };
 
 impl Redlock {
@@ -21,7 +21,9 @@ impl Redlock {
     /// # }
     /// ```
     pub fn leader(&self, name: impl AsRef<str>) -> Election {
-        let lock = self.lock(name.as_ref());
+        let mut lock = self.lock(name.as_ref());
+        // Followers are meant to wait.
+        lock.expected_hold = Duration::MAX;
         Election {
             lock: lock.renewal(Renewal::default()).max_hold(Duration::MAX),
         }
@@ -31,8 +33,7 @@ impl Redlock {
 /// An election that picks one leader among several processes. Created by [`Redlock::leader`].
 ///
 /// The leader holds an ordinary lock. If it crashes, the next one is elected when the TTL of the
-/// lock has passed, after 10 seconds by default. Give each process an [owner
-/// label](crate::RedlockBuilder::owner) so that others can identify the leader.
+/// lock has passed, after 10 seconds by default.
 #[derive(Clone, Debug)]
 #[must_use = "this does not take part in the election until it runs"]
 pub struct Election {
@@ -146,8 +147,7 @@ impl Election {
         }
     }
 
-    /// The owner label of the current leader, or a hash of its token if it has none. `None` if
-    /// there is no leader.
+    /// The current leader, and since when it has led. `None` if there is no leader.
     ///
     /// # Errors
     ///
@@ -156,33 +156,30 @@ impl Election {
     /// # Cancel safety
     ///
     /// Dropping the future changes nothing.
-    pub async fn leader(&self) -> Result<Option<String>, Error> {
+    pub async fn leader(&self) -> Result<Option<Holder>, Error> {
         let status = self.lock.inspect().await?;
         if matches!(status.state(), LockState::Unknown) {
             return Err(Error::Undecided(Box::new(status)));
         }
-        let label = |token: &Token| match token.owner() {
-            Some(owner) => owner.to_owned(),
-            None => format!("{:016x}", token.fingerprint().bits()),
-        };
-        Ok(status.token().map(label))
+        Ok(status.holder().cloned())
     }
 
-    /// A stream that yields the current [leader](Self::leader), and then each different one that it
+    /// A stream that yields the current [leader](Self::leader), and then each new term that it
     /// observes. A process can use it without taking part in the election.
     ///
     /// The stream polls the nodes once a second while it is awaited, and yields nothing during an
-    /// outage. It can miss short terms, and consecutive terms with the same owner label look like
-    /// one. To record every term, do so in the body of [`run`](Self::run).
-    pub fn changes(&self) -> impl Stream<Item = Option<String>> + Send + use<> {
+    /// outage. It can miss short terms. To record every term, do so in the body of
+    /// [`run`](Self::run).
+    pub fn changes(&self) -> impl Stream<Item = Option<Holder>> + Send + use<> {
         unfold((self.clone(), None), |(election, last)| async move {
             loop {
-                match election.leader().await {
-                    Ok(leader) if last.as_ref() != Some(&leader) => {
-                        return Some((leader.clone(), (election, Some(leader))));
+                if let Ok(leader) = election.leader().await {
+                    let term = Some(leader.as_ref().map(Holder::fingerprint));
+                    if term != last {
+                        return Some((leader, (election, term)));
                     }
-                    _ => election.pause().await,
                 }
+                election.pause().await;
             }
         })
     }

@@ -45,8 +45,11 @@ impl Redlock {
         let mark = mark
             .timeout(TIME_TO_MARK)
             .retry(Retry::default().unlimited());
+        let mut job = self.lock(name);
+        // A holder that began more than a window ago is probably stuck in an earlier run.
+        job.expected_hold = window;
         Once {
-            job: self.lock(name),
+            job,
             mark,
             window,
             errors_count: false,

@@ -27,7 +27,7 @@ impl Redlock {
     /// # }
     /// ```
     pub fn rw_lock(&self, name: impl AsRef<str>) -> RwLock {
-        let readers = (0..READERS).map(Part::Reader);
+        let readers = (0..Part::READERS).map(Part::Reader);
         RwLock {
             permits: Permits::new(self, name.as_ref(), Part::RwGate, readers),
         }
@@ -162,7 +162,3 @@ impl RwLock {
         self.permits.acquire(call, Demand::All).await.map(only)
     }
 }
-
-/// The maximum number of readers. All clients must use the same number, or a writer would not
-/// exclude every reader.
-const READERS: usize = 32;

@@ -25,7 +25,7 @@ impl Redlock {
     /// Creating a semaphore sends no requests, so you can create one wherever you need it.
     pub fn semaphore(&self, name: impl AsRef<str>, permits: usize) -> Semaphore {
         // An invalid number is reported by each call.
-        let parts = (0..permits.clamp(1, MOST_PERMITS)).map(Part::Permit);
+        let parts = (0..permits.clamp(1, Part::MOST_PERMITS)).map(Part::Permit);
         Semaphore {
             permits: Permits::new(self, name.as_ref(), Part::Gate, parts),
             count: permits,
@@ -114,7 +114,7 @@ impl Semaphore {
     ///
     /// If the future is dropped, whatever it has acquired is released in the background.
     pub async fn acquire_many(&self, permits: usize) -> Result<Vec<Guard>, Error> {
-        check(self.count, MOST_PERMITS)?;
+        check(self.count, Part::MOST_PERMITS)?;
         check(permits, self.count)?;
         let call = self.begin()?;
         let guards = match self.acquire_permits(&call, permits).await {
@@ -134,7 +134,7 @@ impl Semaphore {
     }
 
     fn begin(&self) -> Result<Waiter, Error> {
-        check(self.count, MOST_PERMITS)?;
+        check(self.count, Part::MOST_PERMITS)?;
         Ok(self.permits.begin(Demand::Any(1))?)
     }
 
@@ -159,7 +159,3 @@ fn check(given: usize, most: usize) -> Result<(), ConfigError> {
         "{given} permits are not possible, the number must be between 1 and {most}"
     )))
 }
-
-/// The maximum number of permits. It is small because finding a free one may mean inspecting them
-/// all.
-const MOST_PERMITS: usize = 64;

@@ -10,7 +10,7 @@ mod timer;
 #[cfg(feature = "tokio")]
 mod tokio;
 
-use std::fmt;
+use std::{fmt, process, time::SystemTime};
 
 use auto_impl::auto_impl;
 use futures::future::BoxFuture;
@@ -58,6 +58,19 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     /// dropped, and the locks are free when their TTL has passed.
     fn finish(&self, task: BoxFuture<'static, ()>) {
         drop(task);
+    }
+
+    /// The date and time. It is only shown to people, as a part of a lock's
+    /// [`Holder`](crate::Holder).
+    #[expect(clippy::disallowed_methods, reason = "this is the port")]
+    fn wall_clock(&self) -> SystemTime {
+        SystemTime::now()
+    }
+
+    /// The name of this process as the holder of a lock: `<host>/<process ID>`.
+    fn process_name(&self) -> String {
+        let host = gethostname::gethostname();
+        format!("{}/{}", host.to_string_lossy(), process::id())
     }
 }
 

@@ -16,6 +16,7 @@
 mod cache_lifetime;
 mod config_error;
 mod fence;
+mod holder;
 mod key_state;
 mod lease;
 mod part;
@@ -28,6 +29,7 @@ mod vote;
 pub use cache_lifetime::{CacheAge, CacheLifetime};
 pub use config_error::{ConfigError, IntoName};
 pub use fence::{Fence, FencedValue, StaleFence};
+pub use holder::{Holder, Rounded};
 pub use key_state::{KeyState, Notification};
 pub use lease::{Lease, LossReason};
 pub use part::Part;

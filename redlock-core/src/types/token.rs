@@ -1,7 +1,10 @@
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use sha1_smol::Sha1;
-use smallvec::SmallVec;
 
 use super::config_error::ConfigError;
 
@@ -11,16 +14,20 @@ use super::config_error::ConfigError;
 /// delete the keys of the next one. Every client that knows the token can release the lock, so
 /// `Debug` shows only its beginning.
 ///
-/// A token can contain the [`Owner`] of the lock: `<40 hexadecimal digits>@<owner>`.
+/// The random part has 40 hexadecimal digits. A description of the [`Holder`](crate::Holder)
+/// follows, with the time in milliseconds since 1970:
+///
+/// | token | when |
+/// |---|---|
+/// | `<random>.<time>=<host>/<process ID>` | by default |
+/// | `<random>.<time>@<owner>` | with an [`Owner`] label |
+/// | `<random>` or `<random>@<owner>` | for an [anonymous](crate::RedlockBuilder::anonymous) client |
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Token(SmallVec<[u8; Self::INLINE_BYTES]>);
+pub struct Token(Arc<[u8]>);
 
 impl Token {
     /// The number of random bytes in a token: 20, as in the Redis documentation.
     pub const RANDOM_BYTES: usize = 20;
-
-    /// Random tokens need no allocation, unless they have an owner label.
-    const INLINE_BYTES: usize = 2 * Self::RANDOM_BYTES;
 
     /// The token with these random bytes, written as 40 lowercase hexadecimal digits.
     ///
@@ -28,11 +35,30 @@ impl Token {
     /// decode every value as text.
     #[must_use]
     pub fn from_random(random: [u8; Self::RANDOM_BYTES]) -> Self {
-        let mut digits = [0; Self::INLINE_BYTES];
-        for (pair, byte) in digits.chunks_exact_mut(2).zip(random) {
-            pair.copy_from_slice(&[hex_digit(byte >> 4), hex_digit(byte & 0xf)]);
-        }
-        Self(SmallVec::from_buf(digits))
+        Self(hex_digits(random).into())
+    }
+
+    /// A random token that shows its time, and its owner or else its process.
+    pub(crate) fn stamped(
+        random: [u8; Self::RANDOM_BYTES],
+        time: SystemTime,
+        process: &str,
+        owner: Option<&Owner>,
+    ) -> Self {
+        let millis = time
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_millis();
+        let time = u64::try_from(millis).unwrap_or(u64::MAX).to_string();
+        let (separator, name) = owner.map_or((b"=", process), |owner| (b"@", owner.as_str()));
+        let parts = [
+            &hex_digits(random)[..],
+            b".",
+            time.as_bytes(),
+            separator,
+            name.as_bytes(),
+        ];
+        Self(parts.concat().into())
     }
 
     /// A token that was not made by this process: for example, the token of another client.
@@ -47,7 +73,7 @@ impl Token {
             bytes if bytes.starts_with(RESERVATION_PREFIX.as_bytes()) => Err(ConfigError::new(
                 "the token is a reservation, which does not hold a lock",
             )),
-            bytes => Ok(Self(SmallVec::from_slice(bytes))),
+            bytes => Ok(Self(bytes.into())),
         }
     }
 
@@ -57,18 +83,38 @@ impl Token {
     /// does not find the label.
     #[must_use]
     pub fn owned_by(&self, owner: &Owner) -> Self {
-        let mut bytes = self.0.clone();
-        bytes.push(b'@');
-        bytes.extend_from_slice(owner.as_str().as_bytes());
-        Self(bytes)
+        Self(
+            [&self.0, &b"@"[..], owner.as_str().as_bytes()]
+                .concat()
+                .into(),
+        )
     }
 
-    /// The owner label, if the token has one. Tokens of other client libraries usually have none.
+    /// The owner label, if one was set. Tokens of other client libraries usually have none.
+    ///
+    /// To show who holds a lock, use [`Holder`](crate::Holder).
     pub fn owner(&self) -> Option<&str> {
-        match after_random_digits(&self.0)? {
-            [b'@', owner @ ..] if Owner::is_valid(owner) => std::str::from_utf8(owner).ok(),
-            _ => None,
-        }
+        self.name_after(b'@')
+    }
+
+    /// The owner label, or else the host name and the process ID.
+    pub(crate) fn holder_name(&self) -> Option<&str> {
+        self.owner().or_else(|| self.name_after(b'='))
+    }
+
+    /// When the attempt with this token began.
+    pub(super) fn since(&self) -> Option<SystemTime> {
+        let (time, _) = description(&self.0)?;
+        let millis = str::from_utf8(time).ok()?.parse().ok()?;
+        SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(millis))
+    }
+
+    fn name_after(&self, separator: u8) -> Option<&str> {
+        let (_, name) = description(&self.0)?;
+        let name = name
+            .strip_prefix(&[separator])
+            .filter(|name| Owner::is_valid(name))?;
+        str::from_utf8(name).ok()
     }
 
     /// The bytes that nodes store.
@@ -107,14 +153,30 @@ impl fmt::Debug for Token {
 /// The beginning of the value of a reserved key.
 pub(super) const RESERVATION_PREFIX: &str = "redlocks:reserved:";
 
-/// The bytes after the digits of a [random token](Token::from_random), or `None` if the token has a
-/// different format.
-fn after_random_digits(token: &[u8]) -> Option<&[u8]> {
+/// What follows the random part of a token: the digits of its time, and its name with the
+/// separator. Both can be empty. `None` if this library has not made the token.
+fn description(token: &[u8]) -> Option<(&[u8], &[u8])> {
     let (random, rest) = token.split_at_checked(2 * Token::RANDOM_BYTES)?;
     let is_random = random
         .iter()
         .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    (is_random && matches!(rest, [] | [b'@', ..])).then_some(rest)
+    match rest {
+        [] | [b'@', ..] if is_random => Some((&[], rest)),
+        [b'.', rest @ ..] if is_random => {
+            let end = rest.iter().position(|byte| !byte.is_ascii_digit())?;
+            let (time, name) = rest.split_at_checked(end)?;
+            matches!(name, [b'@' | b'=', ..]).then_some((time, name))
+        }
+        _ => None,
+    }
+}
+
+fn hex_digits(random: [u8; Token::RANDOM_BYTES]) -> [u8; 2 * Token::RANDOM_BYTES] {
+    let mut digits = [0; 2 * Token::RANDOM_BYTES];
+    for (pair, byte) in digits.chunks_exact_mut(2).zip(random) {
+        pair.copy_from_slice(&[hex_digit(byte >> 4), hex_digit(byte & 0xf)]);
+    }
+    digits
 }
 
 /// The hexadecimal digit for a number below 16.
@@ -209,7 +271,7 @@ impl Fingerprint {
     pub fn of(token: &[u8]) -> Self {
         let [a, b, c, d, e, f, g, h, ..] = Sha1::from(token).digest().bytes();
         let hash = u64::from_be_bytes([a, b, c, d, e, f, g, h]);
-        let notifies_waiters = after_random_digits(token).is_some();
+        let notifies_waiters = description(token).is_some();
         Self((hash & !0xf) | u64::from(notifies_waiters))
     }
 
@@ -237,16 +299,6 @@ mod tests {
     use super::*;
 
     const RANDOM: [u8; Token::RANDOM_BYTES] = [0xab; Token::RANDOM_BYTES];
-
-    #[test]
-    fn a_random_token_needs_no_allocation_and_is_recognized_by_its_fingerprint() {
-        for byte in 0..=u8::MAX {
-            let mut random = [0; Token::RANDOM_BYTES];
-            random[0] = byte;
-            let token = Token::from_random(random);
-            assert!(!token.0.spilled() && token.fingerprint().notifies_waiters());
-        }
-    }
 
     #[test]
     fn a_random_token_has_forty_hexadecimal_digits() {

@@ -14,7 +14,7 @@ use super::{
     hosts::Endpoint,
     url::{Parameters, invalid},
 };
-use crate::config::{PostgresConfig, Source};
+use crate::config::{APPLICATION_NAME, PostgresConfig, Source};
 
 /// With the feature `postgres` of `redlocks`.
 impl PostgresConfig {
@@ -157,6 +157,9 @@ impl ServerSettings {
     }
 
     fn with(mut config: Config, tls: TlsSettings, passwords: PasswordFile) -> Self {
+        if config.get_application_name().is_none() {
+            config.application_name(APPLICATION_NAME);
+        }
         if config.get_keepalives_interval().is_none() {
             config.keepalives_interval(KEEPALIVE_INTERVAL);
         }

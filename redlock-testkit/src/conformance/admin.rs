@@ -22,7 +22,7 @@ pub(super) async fn a_list_contains_all_locks(context: &Context<'_>) -> RuleResu
         if number % 3 == 0 {
             context.node.release(&name, &mine).await?;
         } else {
-            locks.insert(name, mine);
+            locks.insert(name, Some(mine));
         }
     }
     for prefix in ["lock ", ""] {

@@ -280,9 +280,10 @@ pub(super) async fn a_reset_clears_the_queue(context: &Context<'_>) -> RuleResul
         "for one lock with 2 tickets, `list` counted {waiting:?}."
     );
     node.release_and_notify(&name, &token("holder")).await?;
+    let waiting = list_waiting(context).await?;
     ensure!(
-        list_waiting(context).await?.is_empty(),
-        "`list` returned a reservation."
+        waiting == [1],
+        "for one reserved lock with 1 more ticket, `list` counted {waiting:?}."
     );
     let holder = node.reset(&name).await?;
     ensure!(

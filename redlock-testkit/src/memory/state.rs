@@ -162,6 +162,12 @@ impl State {
         if let (Operation::Acquire { .. }, Vote::Refused(_)) = (operation, vote) {
             let queues = &self.store.queues;
             let numbers = || resources.iter().flat_map(|name| queues.numbers(name, now));
+            reply.holder = resources
+                .iter()
+                .find_map(|name| match self.store.inspect(name, now) {
+                    KeyState::Held { token, .. } => Some(token),
+                    _ => None,
+                });
             reply.first_ticket = numbers().min().unwrap_or(0);
             reply.last_ticket = numbers().max().unwrap_or(0);
         }

@@ -132,6 +132,14 @@ impl Runtime for SimClient {
     fn spawn(&self, task: BoxFuture<'static, ()>) -> Result<(), NoRuntime> {
         self.executor.spawn(self.id, task)
     }
+
+    fn wall_clock(&self) -> std::time::SystemTime {
+        std::time::UNIX_EPOCH + self.executor.state().now().since(Moment::ORIGIN)
+    }
+
+    fn process_name(&self) -> String {
+        format!("simulation/{}", self.id)
+    }
 }
 
 impl fmt::Debug for SimClient {

@@ -1,6 +1,9 @@
 //! The queues of waiting processes, and their reservations.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeBounds,
+};
 
 use redlock_core::{Notification, Resource, Ticket};
 
@@ -48,6 +51,14 @@ impl Queues {
             .get(resource)
             .copied()
             .filter(|found| now.millis() <= found.expires)
+    }
+
+    /// The resources in this range that have a reservation, or had one until it expired.
+    pub(crate) fn reserved(
+        &self,
+        range: impl RangeBounds<Resource>,
+    ) -> impl Iterator<Item = &Resource> {
+        self.reservations.range(range).map(|(resource, _)| resource)
     }
 
     /// The numbers in the queue and the reservation.

@@ -33,9 +33,16 @@ async fn inspect_returns_the_holder_and_the_remaining_time() {
     assert_eq!(status.token(), Some(guard.token()));
     // One second minus the drift allowance.
     assert_eq!(status.remaining(), Some(VALIDITY));
+    let holder = status.holder().unwrap();
+    assert!(
+        holder
+            .name()
+            .unwrap()
+            .ends_with(&format!("/{}", std::process::id()))
+    );
     assert_eq!(
         status.to_string(),
-        "\"r\" is held for another 988ms on 3 of 3 nodes"
+        format!("\"r\" is held by {holder} on 3 of 3 nodes, and expires in 988ms unless renewed")
     );
     assert_eq!(status.nodes().len(), 3);
     for node in status.nodes() {
@@ -158,9 +165,11 @@ async fn a_reset_reports_the_removed_keys_and_notifies_waiters() {
         reset.nodes()[2].error().unwrap().kind(),
         FailureKind::Unreachable
     );
+    let holder = redlocks::admin::Holder::of(guard.token(), std::time::UNIX_EPOCH);
+    let held = format!("(held by {})", holder.name().unwrap());
     assert_eq!(
         reset.to_string(),
-        "reset \"r\": removed on 2 of 3 nodes: a, b; c unreachable"
+        format!("reset \"r\": removed on 2 of 3 nodes: a {held}, b {held}; c unreachable")
     );
 
     // Only a notification can wake the waiter this soon: its next retry is seconds away, and the
@@ -296,7 +305,7 @@ async fn reset_all_removes_only_locks_with_the_prefix() {
         found
             .iter()
             .flatten()
-            .all(|one| tokens.contains(one.token()))
+            .all(|one| tokens.contains(one.token().unwrap()))
     );
     let (listed, errors) = split(found);
     assert_eq!((listed.len(), errors.len()), (300, 0));

@@ -10,7 +10,7 @@ use futures::FutureExt;
 use redlock_testkit::{Fault, RequestKind};
 use redlocks::{
     Error, Redlock, RedlockBuilder, Renewal, Retry,
-    node::{Capability, Resource, Token},
+    node::{Capability, Resource},
     observe::{
         AcquireFailed, Acquired, Adopted, AttemptFinished, ExtendFailed, Extended, HandedOn,
         KeyRestored, LongWait, Lost, NodeFailed, Observer, ReleaseFinished, Released, WaitFinished,
@@ -563,7 +563,10 @@ async fn a_long_wait_is_reported_every_thirty_seconds_with_the_holder() {
 
     impl Observer for LongWaits {
         fn long_wait(&self, event: &LongWait<'_>) {
-            let owner = event.holder.and_then(Token::owner).map(str::to_owned);
+            let owner = event
+                .holder
+                .and_then(|holder| holder.name())
+                .map(str::to_owned);
             self.0.lock().unwrap().push((event.time, owner));
         }
     }

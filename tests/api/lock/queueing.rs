@@ -182,7 +182,7 @@ async fn with_two_nodes_an_attempt_waits_for_both_to_find_the_holder() {
 #[tokio::test(start_paused = true)]
 async fn a_timeout_can_end_in_the_queue() {
     let nodes = Nodes::new(3);
-    let redlock = nodes.redlock();
+    let redlock = nodes.builder().anonymous().build().unwrap();
     let _guard = redlock.lock("r").ttl(60 * SECOND).await.unwrap();
     nodes.memory(0).reset_calls();
     let start = Instant::now();

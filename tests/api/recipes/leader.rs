@@ -59,11 +59,17 @@ async fn the_next_leader_follows_a_crash_a_shutdown_and_a_resignation() {
     let second = candidate(two.clone(), &terms, 500);
     sleep(5 * SECOND).await;
     let election = process(&nodes, "observer").leader("l");
-    assert_eq!(election.leader().await.unwrap().as_deref(), Some("one"));
+    assert_eq!(
+        name(election.leader().await.unwrap()).as_deref(),
+        Some("one")
+    );
     // The future is dropped, which releases the lock.
     first.abort();
     sleep(20 * MS).await;
-    assert_eq!(election.leader().await.unwrap().as_deref(), Some("two"));
+    assert_eq!(
+        name(election.leader().await.unwrap()).as_deref(),
+        Some("two")
+    );
     // The second one steps down after half a second, and is elected again because it is alone.
     sleep(5 * SECOND).await;
     second.abort();
@@ -103,17 +109,16 @@ async fn observers_see_each_leader_that_lasts() {
     for owner in ["one", "two"] {
         let start = Instant::now();
         let guard = process(&nodes, owner).lock("l").await.unwrap();
-        assert_eq!(changes.next().await, Some(Some(owner.to_owned())));
+        assert_eq!(name(changes.next().await.unwrap()).as_deref(), Some(owner));
         guard.release().await;
         assert_eq!(changes.next().await, Some(None));
         assert!(start.elapsed() < 3 * SECOND);
     }
-    let unnamed = nodes.redlock().lock("l").await.unwrap();
+    let _without_label = nodes.redlock().lock("l").await.unwrap();
     let leader = changes.next().await.unwrap().unwrap();
-    assert_eq!(
-        leader,
-        format!("{:016x}", unnamed.token().fingerprint().bits())
-    );
+    let process_id = format!("/{}", std::process::id());
+    assert!(leader.name().unwrap().ends_with(&process_id), "{leader}");
+    assert!(leader.since().is_some());
 }
 
 #[tokio::test(start_paused = true)]
@@ -150,7 +155,7 @@ async fn observers_skip_a_short_term_and_see_the_current_leader() {
         process(&nodes, "long").lock("l").await.unwrap()
     };
     let (seen, _guard) = tokio::join!(changes.next(), two_terms);
-    assert_eq!(seen, Some(Some("long".to_owned())));
+    assert_eq!(name(seen.unwrap()).as_deref(), Some("long"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -176,7 +181,10 @@ async fn a_leader_that_shuts_down_keeps_the_lock_until_its_body_has_returned() {
         assert_eq!(start.elapsed(), 2 * SECOND);
         // The clean-up takes longer than the TTL.
         sleep(3 * SECOND).await;
-        assert_eq!(election.leader().await.unwrap().as_deref(), Some("one"));
+        assert_eq!(
+            name(election.leader().await.unwrap()).as_deref(),
+            Some("one")
+        );
     };
     election
         .run_with_shutdown(sleep(2 * SECOND), body)
@@ -327,4 +335,8 @@ async fn locked_sets_how_soon_a_leader_notices_that_its_lock_is_gone() {
         .run_with_shutdown(sleep(500 * MS), body)
         .await
         .unwrap();
+}
+
+fn name(leader: Option<redlocks::admin::Holder>) -> Option<String> {
+    Some(leader?.name()?.to_owned())
 }

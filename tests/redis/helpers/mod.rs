@@ -181,7 +181,10 @@ pub(crate) async fn list_locks(node: &dyn LockNode, prefix: &str) -> BTreeMap<St
                 held.remaining.unwrap() <= Duration::from_millis(HOUR),
                 "{held:?}"
             );
-            found.insert(held.resource.to_string(), held.token.as_bytes().to_vec());
+            found.insert(
+                held.resource.to_string(),
+                held.token.unwrap().as_bytes().to_vec(),
+            );
         }
         from = page.next;
         if from.is_none() {

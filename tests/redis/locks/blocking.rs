@@ -58,7 +58,7 @@ fn several_resources_can_be_locked_inspected_and_reset() {
         .collect::<Result<_, _>>()
         .unwrap();
     assert_eq!(listed.len(), 10);
-    assert!(listed.iter().all(|one| one.token() == guard.token()));
+    assert!(listed.iter().all(|one| one.token() == Some(guard.token())));
     reset_two_resources(&redlock, &servers);
     // The holder in this process has been notified, and has released the third resource.
     assert!(!guard.is_valid());

@@ -63,7 +63,7 @@ impl LockNode for DuplicatingNode {
         match request.operation {
             Operation::Acquire { .. } => {
                 let first = self.node.call(request).await;
-                let granted = first.as_ref().ok().copied();
+                let granted = first.as_ref().ok().cloned();
                 tokio::spawn(async move {
                     let second = late.call(&again).await;
                     let is_granted = matches!(

@@ -100,14 +100,14 @@ async fn list_without_blocking(adapter: Adapter, locks: usize) {
         }
     }
     assert_eq!(found.len(), locks);
-    assert_eq!(found[&resource("job:77")], token("t77"));
+    assert_eq!(found[&resource("job:77")], Some(token("t77")));
     assert!(
         pages >= (locks + 20_000) / 500,
         "each of the {pages} pages reads too many keys"
     );
 
     for (name, token) in found.iter().take(200) {
-        assert_eq!(node.reset(name).await.unwrap().as_ref(), Some(token));
+        assert_eq!(node.reset(name).await.unwrap(), *token);
         let commands = take_command_counts(&server);
         assert!(
             is_bounded(&commands, 30) && !commands.contains_key("scan"),
@@ -207,7 +207,7 @@ async fn list_with_bounded_memory(locks: usize) {
     while let Some(found) = list.next().await {
         let found = found.unwrap();
         let expected = found.resource().as_str().replace("job:", "t");
-        assert_eq!(found.token().as_bytes(), expected.as_bytes());
+        assert_eq!(found.token().unwrap().as_bytes(), expected.as_bytes());
         listed += 1;
     }
     // Some locks may be listed twice.

@@ -55,7 +55,7 @@ async fn list(
         assert!(page.locks.len() < 500, "{} on a page", page.locks.len());
         for held in page.locks {
             assert!(held.remaining.unwrap() > Duration::from_secs(1));
-            found.insert((held.resource.to_string(), held.token));
+            found.insert((held.resource.to_string(), held.token.unwrap()));
         }
         from = page.next;
         if from.is_none() {

@@ -94,7 +94,7 @@ impl Node {
         let locks = matching.map(|key| LockEntry {
             waiting: self.store.locks.queue(&key.resource).len(),
             resource: key.resource.clone(),
-            token: key.token.clone(),
+            token: Some(key.token.clone()),
             remaining: Some(key.remaining),
         });
         let next = (start + PAGE < keys.len()).then(|| Cursor::new(vec![0; start + PAGE]));
@@ -124,7 +124,7 @@ impl Node {
             .filter(|resource| resource.as_str().starts_with(prefix))
             .map(|resource| LockEntry {
                 resource,
-                token: token.clone(),
+                token: Some(token.clone()),
                 remaining: None,
                 waiting: 0,
             })

@@ -76,6 +76,8 @@ impl Gate {
                 }
                 Err(refusal) if refusal.is_contended() => {
                     callers.failed(&refusal, |_| true);
+                    // The holder of the gate is only another waiter, so errors must not name it.
+                    callers.set_blocked();
                     waiter.pause(&refusal).await;
                 }
                 // The short TTL has not left the nodes all of their time.

@@ -1,0 +1,351 @@
+//! Turns the keys on the nodes into what the user has named: locks, semaphores, reader-writer locks
+//! and scheduled jobs.
+
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use redlocks::{
+    admin::{Holder, KeyState, ListedLock, Part, Rounded, Status},
+    node::Resource,
+    settings::Quorum,
+};
+use serde_json::{Value, json};
+
+use crate::duration::as_millis;
+
+/// The keys of some resources on all nodes.
+#[derive(Default)]
+pub(crate) struct Keys(BTreeMap<Resource, BTreeMap<String, Key>>);
+
+/// A key on one node.
+struct Key {
+    /// `None` for a reservation.
+    holder: Option<Holder>,
+    owner: Option<String>,
+    remaining: Option<Duration>,
+    /// The waiting processes, including one that has the reservation.
+    waiting: usize,
+}
+
+/// Something that the user has named.
+pub(crate) struct Row {
+    pub(crate) name: Resource,
+    pub(crate) kind: Kind,
+    /// The lock, the permits or the readers, with the oldest holder first. A writer appears once.
+    holds: Vec<Hold>,
+    has_writer: bool,
+    waiting: usize,
+    /// The host that has marked the last successful run of a job, and when.
+    last_run: Option<Holder>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Kind {
+    Lock,
+    Semaphore,
+    RwLock,
+}
+
+/// The keys of one holder.
+struct Hold {
+    holder: Holder,
+    owner: Option<String>,
+    /// For how long a majority of the nodes still has them.
+    remaining: Option<Duration>,
+    nodes: Vec<String>,
+}
+
+/// Which keys get a row.
+#[derive(Clone, Copy)]
+pub(crate) struct Selection {
+    /// Also those on a minority of the nodes.
+    pub(crate) minorities: bool,
+    /// Each under its own name, even if it is a part of something else.
+    pub(crate) parts: bool,
+}
+
+impl Keys {
+    /// Adds a key. A node may list the same one twice.
+    pub(crate) fn add_listed(&mut self, lock: &ListedLock) {
+        let key = Key {
+            holder: lock.holder().cloned(),
+            owner: lock.owner().map(str::to_owned),
+            remaining: lock.remaining(),
+            waiting: lock.waiting() + usize::from(lock.holder().is_none()),
+        };
+        self.add(lock.resource(), lock.label(), key);
+    }
+
+    pub(crate) fn add_inspected(&mut self, status: &Status) {
+        for node in status.nodes() {
+            let (token, remaining) = match node.answer() {
+                Ok(KeyState::Held { token, remaining }) => (Some(token), *remaining),
+                Ok(KeyState::Reserved(_)) => (None, None),
+                _ => continue,
+            };
+            let key = Key {
+                holder: token.map(|token| Holder::of(token, SystemTime::now())),
+                owner: token.and_then(|token| token.owner()).map(str::to_owned),
+                remaining,
+                waiting: status.waiting(),
+            };
+            self.add(status.resource(), node.label(), key);
+        }
+    }
+
+    fn add(&mut self, resource: &Resource, node: &str, key: Key) {
+        let nodes = self.0.entry(resource.clone()).or_default();
+        nodes.insert(node.to_owned(), key);
+    }
+
+    /// The rows, sorted by name.
+    pub(crate) fn rows(&self, quorum: Quorum, selection: Selection) -> Vec<Row> {
+        let needed = if selection.minorities {
+            1
+        } else {
+            quorum.majority()
+        };
+        let mut rows = BTreeMap::new();
+        // The nodes are not read at the same moment, so a busy lock has another key on each.
+        for (resource, nodes) in self.0.iter().filter(|(_, nodes)| nodes.len() >= needed) {
+            let mut holds = holds(nodes, quorum);
+            holds.retain(|hold| hold.nodes.len() >= needed);
+            let waiting = nodes.values().map(|key| key.waiting).max().unwrap_or(0);
+            let (name, kind, role) = if selection.parts {
+                (resource.clone(), Kind::Lock, Role::Held)
+            } else {
+                role_of(resource)
+            };
+            let row = rows.entry((name.clone(), kind));
+            let row = row.or_insert_with(|| Row::new(name, kind));
+            match role {
+                Role::Held => row.add_holds(holds, waiting),
+                // The holder of a gate is waiting too.
+                Role::Gate => row.waiting = waiting + holds.len(),
+                Role::Mark => row.add_run(holds),
+            }
+        }
+        rows.into_values().collect()
+    }
+}
+
+/// What a resource means for its row.
+enum Role {
+    Held,
+    Gate,
+    /// It marks a run of a scheduled job as done.
+    Mark,
+}
+
+fn role_of(resource: &Resource) -> (Resource, Kind, Role) {
+    let job = resource.as_str().split_once(DONE);
+    let job = job.and_then(|(job, _)| Resource::new(job).ok());
+    match (resource.as_part(), job) {
+        (Some((name, Part::Permit(_))), _) => (name, Kind::Semaphore, Role::Held),
+        (Some((name, Part::Gate)), _) => (name, Kind::Semaphore, Role::Gate),
+        (Some((name, Part::Reader(_))), _) => (name, Kind::RwLock, Role::Held),
+        (Some((name, Part::RwGate)), _) => (name, Kind::RwLock, Role::Gate),
+        (_, Some(job)) => (job, Kind::Lock, Role::Mark),
+        _ => (resource.clone(), Kind::Lock, Role::Held),
+    }
+}
+
+/// Groups the keys of one resource by their holders.
+fn holds(nodes: &BTreeMap<String, Key>, quorum: Quorum) -> Vec<Hold> {
+    let mut by_holder = BTreeMap::<_, Vec<_>>::new();
+    for (node, key) in nodes {
+        if let Some(holder) = &key.holder {
+            by_holder
+                .entry(holder.fingerprint())
+                .or_default()
+                .push((node, key, holder));
+        }
+    }
+    let hold = |mut keys: Vec<(&String, &Key, &Holder)>| {
+        let nodes = keys.iter().map(|(node, ..)| (*node).clone()).collect();
+        keys.sort_by_key(|(_, key, _)| Reverse(key.remaining));
+        let (_, key, holder) = keys[0];
+        Hold {
+            holder: holder.clone(),
+            owner: key.owner.clone(),
+            remaining: keys
+                .get(quorum.majority() - 1)
+                .and_then(|(_, key, _)| key.remaining),
+            nodes,
+        }
+    };
+    by_holder.into_values().map(hold).collect()
+}
+
+impl Row {
+    pub(crate) const HEADINGS: [&str; 6] =
+        ["NAME", "HOLDER", "HELD FOR", "EXPIRES IN", "NODES", "STATE"];
+
+    const fn new(name: Resource, kind: Kind) -> Self {
+        Self {
+            name,
+            kind,
+            holds: Vec::new(),
+            has_writer: false,
+            waiting: 0,
+            last_run: None,
+        }
+    }
+
+    fn add_holds(&mut self, holds: Vec<Hold>, waiting: usize) {
+        self.waiting += waiting;
+        for hold in holds {
+            let is_same = |other: &Hold| other.holder.fingerprint() == hold.holder.fingerprint();
+            // Only a writer has one token on several permits.
+            if self.holds.iter().any(is_same) {
+                self.has_writer = true;
+            } else {
+                self.holds.push(hold);
+            }
+        }
+        self.holds.sort_by_key(|hold| hold.holder.since());
+    }
+
+    fn add_run(&mut self, marks: Vec<Hold>) {
+        let runs = marks.into_iter().map(|mark| mark.holder);
+        self.last_run = self
+            .last_run
+            .take()
+            .into_iter()
+            .chain(runs)
+            .max_by_key(Holder::since);
+    }
+
+    pub(crate) const fn is_held(&self) -> bool {
+        !self.holds.is_empty()
+    }
+
+    /// The cells under [`HEADINGS`](Self::HEADINGS). They show the oldest holder.
+    pub(crate) fn cells(&self, quorum: Quorum) -> [String; 6] {
+        let oldest = self.holds.first();
+        let time = |time: Option<Duration>| time.map(|time| Rounded(time).to_string());
+        [
+            // A name may contain line breaks and escape sequences.
+            Some(self.name.as_str().escape_debug().to_string()),
+            oldest
+                .and_then(|hold| hold.holder.name())
+                .map(str::to_owned),
+            time(oldest.and_then(|hold| hold.holder.held_for())),
+            time(oldest.and_then(|hold| hold.remaining)),
+            oldest.map(|hold| format!("{}/{}", hold.nodes.len(), quorum.nodes())),
+            Some(self.state()),
+        ]
+        .map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
+    }
+
+    /// A semaphore or a reader-writer lock, with one line for each holder.
+    pub(crate) fn description(&self) -> String {
+        let kind = if self.kind == Kind::Semaphore {
+            "a semaphore"
+        } else {
+            "a reader-writer lock"
+        };
+        let first = format!("{:?} is {kind}: {}", self.name, self.state());
+        let holders = self.holds.iter().map(|hold| format!("\n  {}", hold.holder));
+        first + &holders.collect::<String>()
+    }
+
+    fn state(&self) -> String {
+        let held = match self.kind {
+            Kind::Semaphore => Some(format!(
+                "{} held",
+                counted(self.holds.len(), "permit", "permits")
+            )),
+            Kind::RwLock if self.has_writer => Some("1 writer".to_owned()),
+            Kind::RwLock => Some(counted(self.holds.len(), "reader", "readers")),
+            Kind::Lock if self.is_held() => Some("held".to_owned()),
+            Kind::Lock if self.last_run.is_some() && self.waiting == 0 => None,
+            Kind::Lock => Some("changing hands".to_owned()),
+        };
+        let waiting = (self.waiting > 0)
+            .then(|| format!("{} waiting", counted(self.waiting, "process", "processes")));
+        let parts: Vec<_> = [held, waiting, self.last_run()]
+            .into_iter()
+            .flatten()
+            .collect();
+        parts.join(", ")
+    }
+
+    /// The last successful run, if this is a scheduled job and the nodes remember one.
+    pub(crate) fn last_run(&self) -> Option<String> {
+        let run = self.last_run.as_ref()?;
+        let ago = run.held_for().map(|time| format!(" {} ago", Rounded(time)));
+        let host = host_of(run).map(|host| format!(" on {host}"));
+        Some(format!(
+            "last run succeeded{}{}",
+            ago.unwrap_or_default(),
+            host.unwrap_or_default()
+        ))
+    }
+
+    pub(crate) fn to_json(&self) -> Value {
+        let oldest = self.holds.first();
+        let kind = match self.kind {
+            Kind::Lock => "lock",
+            Kind::Semaphore => "semaphore",
+            Kind::RwLock => "rw_lock",
+        };
+        let holders = self.holds.iter().map(|hold| holder_to_json(&hold.holder));
+        json!({
+            "resource": self.name.as_str(),
+            "kind": kind,
+            "state": self.state(),
+            "holders": holders.collect::<Value>(),
+            "owner": oldest.and_then(|hold| hold.owner.as_deref()),
+            "remaining_ms": oldest.and_then(|hold| hold.remaining).map(as_millis),
+            "nodes": oldest.map(|hold| &hold.nodes[..]).unwrap_or_default(),
+            "waiting": self.waiting,
+            "last_run": self.last_run_to_json(),
+        })
+    }
+
+    pub(crate) fn last_run_to_json(&self) -> Value {
+        let run = self.last_run.as_ref();
+        run.map(|run| json!({"host": host_of(run), "time_ms": since_ms(run)}))
+            .into()
+    }
+}
+
+pub(crate) fn holder_to_json(holder: &Holder) -> Value {
+    json!({
+        "name": holder.name(),
+        "since_ms": since_ms(holder),
+        "held_for_ms": holder.held_for().map(as_millis),
+    })
+}
+
+/// Unix time in milliseconds.
+fn since_ms(holder: &Holder) -> Option<u64> {
+    holder
+        .since()?
+        .duration_since(UNIX_EPOCH)
+        .ok()
+        .map(as_millis)
+}
+
+/// The host that has set a mark. `--once-per` puts the time of the start before it.
+fn host_of(mark: &Holder) -> Option<&str> {
+    let name = mark.name()?;
+    Some(split_mark_label(name).map_or(name, |(_, host)| host))
+}
+
+/// Splits the label of a mark of `--once-per` into the time of the start and the host.
+pub(crate) fn split_mark_label(label: &str) -> Option<(u128, &str)> {
+    let (started, host) = label.split_once(',')?;
+    Some((started.parse().ok()?, host))
+}
+
+fn counted(count: usize, one: &str, several: &str) -> String {
+    format!("{count} {}", if count == 1 { one } else { several })
+}
+
+/// Separates the name of a scheduled job from the run that a mark belongs to.
+pub(crate) const DONE: &str = "#done@";

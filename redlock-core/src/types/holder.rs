@@ -1,0 +1,137 @@
+use std::{
+    fmt,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use super::token::{Fingerprint, Token};
+
+/// The holder of a lock, as it is shown to people: `web-3/4711 for 3 days`.
+///
+/// It is read from the token, but contains no secret. The holder has written it, so do not base
+/// decisions on it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Holder {
+    fingerprint: Fingerprint,
+    name: Option<Arc<str>>,
+    since: Option<SystemTime>,
+    held_for: Option<Duration>,
+}
+
+impl Holder {
+    /// The holder with this token, when the clock of this machine shows `now`.
+    #[must_use]
+    pub fn of(token: &Token, now: SystemTime) -> Self {
+        let mut holder = Self {
+            fingerprint: token.fingerprint(),
+            name: token.holder_name().map(Arc::from),
+            since: token.since(),
+            held_for: None,
+        };
+        holder.seen_at(now);
+        holder
+    }
+
+    /// Records that it still has the lock at this time.
+    pub(crate) fn seen_at(&mut self, now: SystemTime) {
+        self.held_for = self
+            .since
+            .map(|since| now.duration_since(since).unwrap_or_default());
+    }
+
+    /// The [owner label](Token::owner), or else the host name and the process ID. `None` for an
+    /// [anonymous](crate::RedlockBuilder::anonymous) client, or one of another library.
+    pub fn name(&self) -> Option<&str> {
+        self.name.as_deref()
+    }
+
+    /// When the winning attempt began, by the holder's clock.
+    pub const fn since(&self) -> Option<SystemTime> {
+        self.since
+    }
+
+    /// The time from [`since`](Self::since) until the lock was read. It is off by the difference
+    /// between the clocks of the two machines.
+    pub const fn held_for(&self) -> Option<Duration> {
+        self.held_for
+    }
+
+    /// Identifies this hold of the lock, as in the log.
+    pub const fn fingerprint(&self) -> Fingerprint {
+        self.fingerprint
+    }
+}
+
+impl fmt::Display for Holder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name().unwrap_or("an unnamed client"))?;
+        match self.held_for {
+            Some(time) => write!(f, " for {}", Rounded(time)),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Shows a measured duration to people: `250ms`, `7.3s`, `22 minutes`, `3 days`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rounded(pub Duration);
+
+impl fmt::Display for Rounded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let seconds = self.0.as_secs();
+        let tenths = self.0.subsec_millis() / 100;
+        match seconds {
+            0 if self.0.as_millis() == 0 => write!(f, "{}µs", self.0.as_micros()),
+            0 => write!(f, "{}ms", self.0.as_millis()),
+            1..10 if tenths > 0 => write!(f, "{seconds}.{tenths}s"),
+            1..120 => write!(f, "{seconds}s"),
+            120..7_200 => write!(f, "{} minutes", seconds / 60),
+            7_200..172_800 => write!(f, "{} hours", seconds / 3_600),
+            _ => write!(f, "{} days", seconds / 86_400),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Owner;
+
+    #[test]
+    fn a_holder_shows_its_label_or_its_process_and_the_age_of_the_lock() {
+        let since = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
+        let random = Token::from_random([7; Token::RANDOM_BYTES]);
+        let label = Owner::new("a=b@c").unwrap();
+        let stamped = |owner| Token::stamped([7; Token::RANDOM_BYTES], since, "web-3/4711", owner);
+        for (token, owner, expected) in [
+            (stamped(None), None, "web-3/4711 for 3 days"),
+            (stamped(Some(&label)), Some("a=b@c"), "a=b@c for 3 days"),
+            (random.owned_by(&label), Some("a=b@c"), "a=b@c"),
+            (random.clone(), None, "an unnamed client"),
+        ] {
+            let now = since + Duration::from_secs(3 * 86_400 + 5);
+            assert_eq!(Holder::of(&token, now).to_string(), expected);
+            assert_eq!(token.owner(), owner);
+            assert!(token.as_bytes().starts_with(random.as_bytes()));
+            assert!(token.fingerprint().notifies_waiters());
+        }
+        let clock_is_behind = Holder::of(&stamped(None), SystemTime::UNIX_EPOCH);
+        assert_eq!(clock_is_behind.held_for(), Some(Duration::ZERO));
+    }
+
+    #[test]
+    fn durations_are_rounded_down() {
+        for (micros, expected) in [
+            (750, "750µs"),
+            (250_999, "250ms"),
+            (1_000_000, "1s"),
+            (7_345_678, "7.3s"),
+            (119_900_000, "119s"),
+            (1_367_014_759, "22 minutes"),
+            (7_200_000_000, "2 hours"),
+            (172_800_000_000, "2 days"),
+        ] {
+            assert_eq!(Rounded(Duration::from_micros(micros)).to_string(), expected);
+        }
+    }
+}
