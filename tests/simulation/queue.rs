@@ -114,7 +114,7 @@ fn a_dead_waiter_is_noticed_if_its_turn_comes_during_a_quiet_period() {
     fleet.poll_for(5 * MS, &mut last);
     drop(guard);
     let took = fleet.time(last.map(|guard| drop(guard.unwrap())));
-    assert!(took < 210 * MS, "{took:?}");
+    assert!(took < 210 * MS, "the lock was idle for {took:?}");
 }
 
 #[test]
