@@ -6,13 +6,14 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use futures::{StreamExt, future::try_join_all, join};
+use futures::{StreamExt, future::try_join_all};
 use redlocks::{
     Error, Redlock,
-    admin::{Holder, KeyState, LockState, Part},
+    admin::{self, Holder, KeyState, LockState, Part},
     node::{Resource, Token},
 };
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use crate::{
     args::{Common, List, Reset, Status},
@@ -26,20 +27,28 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
     let redlock = redlock(common)?;
     let name = Resource::new(&*args.name).map_err(Outcome::usage)?;
     let status = redlock.inspect(&name).await?;
-    let related = match status.state() {
-        LockState::Unknown => Vec::new(),
-        _ => related(&redlock, &name).await?,
+    let mut keys = Keys::default();
+    // A name that a lock uses is rarely that of a semaphore too.
+    let unread = match status.state() {
+        LockState::Free => read_parts(&redlock, &name, &mut keys).await?,
+        _ => None,
     };
-    let (job, recipes): (Vec<_>, Vec<_>) =
-        related.into_iter().partition(|row| row.kind == Kind::Lock);
+    let has_all_runs =
+        *status.state() != LockState::Unknown && read_marks(&redlock, &name, &mut keys).await?;
+    let selection = Selection {
+        minorities: false,
+        parts: false,
+    };
+    let rows = keys.rows(redlock.quorum(), selection).into_iter();
+    let (job, recipes): (Vec<_>, Vec<_>) = rows.partition(|row| row.kind == Kind::Lock);
 
     let mut lines: Vec<_> = recipes.iter().map(Row::description).collect();
-    if recipes.is_empty() || *status.state() != LockState::Free {
+    if recipes.is_empty() {
         lines.insert(0, single_line(&status.to_string(), MAX_MESSAGE));
     }
     lines.extend(job.iter().filter_map(Row::last_run));
     let text = lines.join("\n");
-    let outcome = match status.state() {
+    let mut outcome = match status.state() {
         LockState::Unknown => Outcome::new(ExitCode::NO_QUORUM, "no_quorum").message(&status),
         LockState::Held { .. } => Outcome::new(ExitCode::DONE, "held").output(text),
         _ if recipes.iter().any(Row::is_held) => Outcome::new(ExitCode::DONE, "held").output(text),
@@ -47,6 +56,11 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
         LockState::Reserved => Outcome::new(ExitCode::NOT_HELD, "reserved").output(text),
         LockState::Split => Outcome::new(ExitCode::NOT_HELD, "split").output(text),
     };
+    if let Some(part) = unread {
+        outcome = outcome.message(format!(
+            "if {name:?} is a semaphore or a reader-writer lock, this is incomplete: {part}"
+        ));
+    }
     let nodes = status.nodes().iter().map(|node| match node.answer() {
         Ok(KeyState::Free) => json!({"node": node.label(), "answer": "free"}),
         Ok(KeyState::Reserved(_)) => json!({"node": node.label(), "answer": "reserved"}),
@@ -66,6 +80,7 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
         .detail("remaining_ms", status.remaining().map(as_millis))
         .detail("waiting", status.waiting())
         .detail("last_run", job.first().map(Row::last_run_to_json))
+        .detail("last_run_is_certain", has_all_runs)
         .detail(
             "recipes",
             recipes.iter().map(Row::to_json).collect::<Value>(),
@@ -73,27 +88,38 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
         .detail("nodes", nodes.collect::<Value>()))
 }
 
-/// The semaphore and the reader-writer lock with this name, and the runs of the job with this name.
-async fn related(redlock: &Redlock, name: &Resource) -> Result<Vec<Row>, Error> {
+/// Reads the semaphore and the reader-writer lock with this name. Returns a part that too few nodes
+/// have answered about, if any.
+async fn read_parts(
+    redlock: &Redlock,
+    name: &Resource,
+    keys: &mut Keys,
+) -> Result<Option<admin::Status>, Error> {
     let permits = (0..Part::MOST_PERMITS).map(Part::Permit);
     let readers = (0..Part::READERS).map(Part::Reader);
     let parts = permits.chain(readers).chain([Part::Gate, Part::RwGate]);
-    let parts = try_join_all(parts.map(|part| redlock.inspect(part.of(name))));
-    // Only a listing finds the marks. It may be forbidden, or take minutes on a large server.
-    let marks = redlock.list(format!("{name}{DONE}"))?;
-    let marks = marks.take_until(tokio::time::sleep(TIME_TO_FIND_MARKS));
-    let (parts, marks) = join!(parts, marks.take(MOST_MARKS).collect::<Vec<_>>());
-    let mut keys = Keys::default();
-    parts?.iter().for_each(|part| keys.add_inspected(part));
-    marks
-        .iter()
-        .flatten()
-        .for_each(|mark| keys.add_listed(mark));
-    let selection = Selection {
-        minorities: false,
-        parts: false,
+    let parts = try_join_all(parts.map(|part| redlock.inspect(part.of(name)))).await?;
+    parts.iter().for_each(|part| keys.add_inspected(part));
+    Ok(parts
+        .into_iter()
+        .find(|part| *part.state() == LockState::Unknown))
+}
+
+/// Searches for the marks of the job with this name, and returns whether the search is complete.
+/// It needs a listing, which may be forbidden, or take minutes on a large server.
+async fn read_marks(redlock: &Redlock, name: &Resource, keys: &mut Keys) -> Result<bool, Error> {
+    let mut marks = redlock.list(format!("{name}{DONE}"))?;
+    let search = async {
+        let mut is_complete = true;
+        while let Some(mark) = marks.next().await {
+            match mark {
+                Ok(mark) => keys.add_listed(&mark),
+                Err(_) => is_complete = false,
+            }
+        }
+        is_complete
     };
-    Ok(keys.rows(redlock.quorum(), selection))
+    Ok(timeout(TIME_TO_FIND_MARKS, search).await.unwrap_or(false))
 }
 
 pub(crate) async fn list(common: &Common, args: &List) -> Result<Outcome, Outcome> {
@@ -208,10 +234,7 @@ fn aligned(rows: &[[String; 6]]) -> Vec<String> {
 /// A longer name shifts only its own line.
 const WIDEST_COLUMN: usize = 60;
 
-const TIME_TO_FIND_MARKS: Duration = Duration::from_millis(700);
-
-/// Limits the memory that a faulty server can use up.
-const MOST_MARKS: usize = 10_000;
+const TIME_TO_FIND_MARKS: Duration = Duration::from_millis(500);
 
 /// How many bytes `list` keeps for one node: about 170,000 locks. A faulty server could send locks
 /// forever.

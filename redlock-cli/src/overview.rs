@@ -37,6 +37,8 @@ pub(crate) struct Row {
     /// The lock, the permits or the readers, with the oldest holder first. A writer appears once.
     holds: Vec<Hold>,
     has_writer: bool,
+    /// Whether keys without a majority block the lock, and it is not just changing hands.
+    is_stuck: bool,
     waiting: usize,
     /// The host that has marked the last successful run of a job, and when.
     last_run: Option<Holder>,
@@ -112,6 +114,11 @@ impl Keys {
         // The nodes are not read at the same moment, so a busy lock has another key on each.
         for (resource, nodes) in self.0.iter().filter(|(_, nodes)| nodes.len() >= needed) {
             let mut holds = holds(nodes, quorum);
+            let is_old = |hold: &Hold| hold.holder.held_for() > Some(LONGEST_HAND_OVER);
+            let is_split = holds
+                .iter()
+                .all(|hold| hold.nodes.len() < quorum.majority());
+            let has_old_key = holds.iter().any(is_old);
             holds.retain(|hold| hold.nodes.len() >= needed);
             let waiting = nodes.values().map(|key| key.waiting).max().unwrap_or(0);
             let (name, kind, role) = if selection.parts {
@@ -122,7 +129,10 @@ impl Keys {
             let row = rows.entry((name.clone(), kind));
             let row = row.or_insert_with(|| Row::new(name, kind));
             match role {
-                Role::Held => row.add_holds(holds, waiting),
+                Role::Held => {
+                    row.is_stuck = is_split && (waiting == 0 || has_old_key);
+                    row.add_holds(holds, waiting);
+                }
                 // The holder of a gate is waiting too.
                 Role::Gate => row.waiting = waiting + holds.len(),
                 Role::Mark => row.add_run(holds),
@@ -190,6 +200,7 @@ impl Row {
             kind,
             holds: Vec::new(),
             has_writer: false,
+            is_stuck: false,
             waiting: 0,
             last_run: None,
         }
@@ -261,6 +272,7 @@ impl Row {
             )),
             Kind::RwLock if self.has_writer => Some("1 writer".to_owned()),
             Kind::RwLock => Some(counted(self.holds.len(), "reader", "readers")),
+            Kind::Lock if self.is_stuck => Some("no majority".to_owned()),
             Kind::Lock if self.is_held() => Some("held".to_owned()),
             Kind::Lock if self.last_run.is_some() && self.waiting == 0 => None,
             Kind::Lock => Some("changing hands".to_owned()),
@@ -346,6 +358,8 @@ pub(crate) fn split_mark_label(label: &str) -> Option<(u128, &str)> {
 fn counted(count: usize, one: &str, several: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { several })
 }
+
+const LONGEST_HAND_OVER: Duration = Duration::from_secs(2);
 
 /// Separates the name of a scheduled job from the run that a mark belongs to.
 pub(crate) const DONE: &str = "#done@";

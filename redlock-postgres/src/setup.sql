@@ -40,16 +40,20 @@ IF pg_catalog.to_regclass('{table}') IS NULL THEN
     CREATE INDEX ON {table} (sweep_at);
     COMMENT ON TABLE {table} IS 'The distributed locks of redlocks. Deleting a row breaks its lock.';
 
+    -- A lock that is reserved for the next waiter has no holder and no expiry.
     CREATE OR REPLACE VIEW {table}_held AS
     SELECT name,
         description[2] AS holder,
         pg_catalog.to_timestamp(description[1]::bigint / 1000.0) AS held_since,
-        expires_at,
-        CASE WHEN queue_expires_at > pg_catalog.statement_timestamp()
-            THEN pg_catalog.cardinality(queue) ELSE 0 END AS waiting
-    FROM {table}, pg_catalog.regexp_match(
-        pg_catalog.encode(token, 'escape'), '^[0-9a-f]{40}(?:[.]([0-9]{1,15}))?[@=](.+)') AS description
-    WHERE expires_at > pg_catalog.statement_timestamp();
+        CASE WHEN is_held THEN expires_at END AS expires_at,
+        CASE WHEN queue_expires_at > moment THEN pg_catalog.cardinality(queue) ELSE 0 END
+            + CASE WHEN is_held THEN 0 ELSE 1 END AS waiting
+    FROM {table},
+        pg_catalog.statement_timestamp() AS moment,
+        LATERAL (SELECT expires_at > moment AS is_held) AS state,
+        pg_catalog.regexp_match(CASE WHEN is_held THEN pg_catalog.encode(token, 'escape') END,
+            '^[0-9a-f]{40}(?:[.]([0-9]{1,15})[@=]|@)([!-~]+)$') AS description
+    WHERE is_held OR reserved_for IS NOT NULL AND reserved_until > moment;
 END IF;
 END $setup$;
 

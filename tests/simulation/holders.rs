@@ -22,6 +22,17 @@ fn a_timeout_names_the_holder_in_this_process_or_another() {
 }
 
 #[test]
+fn the_timeout_of_a_reader_names_the_writer() {
+    let fleet = Fleet::new(3, MS);
+    let _writer = fleet.sim.block_on(fleet.process().rw_lock("r").write());
+    let reader = fleet.process().rw_lock("r").timeout(SECOND);
+    assert_eq!(
+        fleet.sim.block_on(reader.read()).unwrap_err().to_string(),
+        r#"could not acquire "r" within 1s: held by simulation/0 for 1s"#
+    );
+}
+
+#[test]
 fn a_timeout_does_not_name_a_former_holder() {
     let fleet = Fleet::new(3, MS);
     let first = fleet.acquire(fleet.process().lock("r").owner("first"));

@@ -78,10 +78,30 @@ fn list_shows_a_lock_that_has_another_holder_on_each_node() {
             .cmd::<()>(&["SET", "a\n", token, "PX", "60000"])
             .unwrap();
     }
-    assert_eq!(
-        cli.run(&["list"]).stdout,
-        "a\\n\t-\t-\t-\t-\tchanging hands\n"
+    assert_eq!(cli.run(&["list"]).stdout, "a\\n\t-\t-\t-\t-\tno majority\n");
+    for server in cli.servers.iter() {
+        let ticket = "000000000000001:0000000000:60000";
+        server
+            .cmd::<()>(&["ZADD", "redlocks:queue:{a\n}", "0", ticket])
+            .unwrap();
+    }
+    let busy = cli.run(&["list"]).stdout;
+    assert!(
+        busy.ends_with("\tchanging hands, 1 process waiting\n"),
+        "{busy}"
     );
+}
+
+#[test]
+fn status_reports_that_it_could_not_read_the_permits() {
+    let cli = TestCli::start();
+    for server in cli.servers.iter() {
+        server
+            .cmd::<()>(&["ACL", "SETUSER", "default", "resetkeys", "~s"])
+            .unwrap();
+    }
+    let status = cli.run(&["status", "s"]);
+    assert!(status.stderr.contains("this is incomplete"), "{status:?}");
 }
 
 #[test]

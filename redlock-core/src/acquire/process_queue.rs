@@ -162,7 +162,13 @@ impl ProcessWaiter {
         if free > 0 || keys.is_none() {
             return Ok(free);
         }
-        let report = Report::without_errors(&nodes.labels, Action::Acquire, resources, responses);
+        let holder = BlockedBy::of(&responses).holder();
+        let mut report =
+            Report::without_errors(&nodes.labels, Action::Acquire, resources, responses);
+        report.holder = keys.iter().flatten().find_map(|(_, key)| match key {
+            KeyState::Held { token, .. } if holder.is_some() => Some(nodes.holder(token)),
+            _ => None,
+        });
         Err(Error::Contended(Box::new(report)))
     }
 

@@ -27,7 +27,7 @@ use crate::{
     events::{LongWait, Observer},
     fanout::{Nodes, TIME_FOR_SLOW_NODES, inspect},
     held::{Guard, HeldLocks},
-    outcome::{Error, Status},
+    outcome::Error,
     rules::{AttemptSchedule, BlockedBy, Retry, split_backoff},
     types::{Holder, Moment},
 };
@@ -313,10 +313,8 @@ impl Waiter {
         let has_warned = nodes.warned.long_waits.get::<AtomicBool>(resources.first());
         let mut time = LONG_WAIT;
         while self.spec.trace.is_on() || !has_warned.load(Ordering::Relaxed) {
-            let drift = self.locks.settings.drift;
-            let status = inspect(nodes, resources.first().clone(), drift, TIME_FOR_SLOW_NODES);
-            let status = status.await.ok();
-            let holder = status.as_ref().and_then(Status::holder);
+            let holder = self.find_holder().await;
+            let holder = holder.as_ref();
             let held_for = holder.and_then(Holder::held_for).unwrap_or(time);
             let looks_wrong = self.may_warn() && held_for >= self.spec.expected_hold;
             let event = LongWait {
@@ -330,6 +328,18 @@ impl Waiter {
             time = time.saturating_add(LONG_WAIT);
         }
         pending().await
+    }
+
+    /// The holder of the first resource that has one.
+    async fn find_holder(&self) -> Option<Holder> {
+        let drift = self.locks.settings.drift;
+        for resource in &self.spec.resources {
+            let status = inspect(self.nodes(), resource.clone(), drift, TIME_FOR_SLOW_NODES);
+            if let Some(holder) = status.await.ok()?.holder {
+                return Some(holder);
+            }
+        }
+        None
     }
 
     /// Whether the timeout is zero, which allows one attempt and no waiting.

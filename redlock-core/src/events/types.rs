@@ -49,7 +49,7 @@ pub struct LongWait<'a> {
     pub resources: &'a ResourceSet,
     /// The time since the wait began.
     pub time: Duration,
-    /// The holder. With several resources or permits, that of the first one. `None` if no client has
+    /// The holder. With several resources or permits, one of their holders. `None` if no client has
     /// a majority, or too few nodes answered.
     pub holder: Option<&'a Holder>,
     /// Whether this is logged as a warning. That happens once for the calls of a process that wait

@@ -188,8 +188,7 @@ impl fmt::Display for Report {
             .iter()
             .all(|response| response == NodeResponse::NotAsked)
         {
-            let none = "no request was sent, because other holders or waiters come first";
-            parts.push(none.to_owned());
+            return f.write_str("other holders or waiters come first");
         }
         let quorum = self.quorum();
         if quorum.nodes() > 1 || parts.is_empty() {

@@ -34,9 +34,7 @@ impl Holder {
 
     /// Records that it still has the lock at this time.
     pub(crate) fn seen_at(&mut self, now: SystemTime) {
-        self.held_for = self
-            .since
-            .map(|since| now.duration_since(since).unwrap_or_default());
+        self.held_for = self.since.and_then(|since| now.duration_since(since).ok());
     }
 
     /// The [owner label](Token::owner), or else the host name and the process ID. `None` for an
@@ -51,7 +49,7 @@ impl Holder {
     }
 
     /// The time from [`since`](Self::since) until the lock was read. It is off by the difference
-    /// between the clocks of the two machines.
+    /// between the clocks of the two machines, and `None` if it would be negative.
     pub const fn held_for(&self) -> Option<Duration> {
         self.held_for
     }
@@ -116,7 +114,7 @@ mod tests {
             assert!(token.fingerprint().notifies_waiters());
         }
         let clock_is_behind = Holder::of(&stamped(None), SystemTime::UNIX_EPOCH);
-        assert_eq!(clock_is_behind.held_for(), Some(Duration::ZERO));
+        assert_eq!(clock_is_behind.held_for(), None);
     }
 
     #[test]

@@ -189,8 +189,7 @@ async fn a_timeout_can_end_in_the_queue() {
     let error = redlock.lock("r").timeout(2 * SECOND).await.unwrap_err();
     assert!(start.elapsed() <= 2 * SECOND && start.elapsed() >= 1900 * MS);
     assert!(matches!(error, Error::TimedOut { .. }));
-    let message = "could not acquire \"r\" within 2s: 0 of 3 nodes granted, 2 needed; \
-                no request was sent, because other holders or waiters come first";
+    let message = "could not acquire \"r\" within 2s: other holders or waiters come first";
     assert_eq!(error.to_string(), message);
 
     assert_eq!(nodes.memory(0).calls().acquire, 0);

@@ -115,11 +115,12 @@ fn waiters_take_turns_on_an_even_number_of_nodes() {
     }
 }
 
-/// A lock on one of two nodes looks like a split vote, so the waiter backs off and misses its turn.
+/// A lock on one of two nodes looks like a split vote, but the waiter ends its pause when it is
+/// called.
 #[test]
-fn a_waiter_with_the_longer_list_is_overtaken() {
+fn a_waiter_with_the_longer_list_keeps_its_turn() {
     let passed = turns_passed([&[A, B], &[A], &[A], &[A], &[A], &[A]], 300 * MS);
-    assert!(passed[0] > IN_ORDER, "{passed:?}");
+    assert!(passed[0] <= IN_ORDER, "{passed:?}");
 }
 
 #[test]

@@ -177,8 +177,8 @@ impl Callers {
         }
     }
 
-    /// Records an attempt that has failed for the callers that are `affected`. Those whose retry
-    /// policy is exhausted get the error.
+    /// Records an attempt that has failed for the callers that are `affected`. A caller whose retry
+    /// policy is exhausted gets the error.
     pub(super) fn failed(&self, error: &Error, affected: impl Fn(&Request) -> bool) {
         let mut state = self.state();
         state.reason = WaitReason::Failed(Box::new(error.clone()));
@@ -212,6 +212,11 @@ impl Callers {
 
     pub(super) fn reason(&self) -> WaitReason {
         self.state().reason.clone()
+    }
+
+    /// Records that a permit is held, so that the error after a timeout can name its holder.
+    pub(super) fn set_refused(&self, refusal: &Error) {
+        self.state().reason = WaitReason::Failed(Box::new(refusal.clone()));
     }
 
     /// Records that others come first.

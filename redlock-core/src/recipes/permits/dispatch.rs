@@ -25,7 +25,7 @@ pub(super) async fn dispatch(callers: Arc<Callers>) -> Infallible {
 
 /// Serves the callers that wait now. If they cannot all have a permit at once, this takes a turn at
 /// the gate.
-async fn serve_next(callers: &Callers, first: &Arc<Request>) -> Result<(), Failure> {
+async fn serve_next(callers: &Arc<Callers>, first: &Arc<Request>) -> Result<(), Failure> {
     if !first.closes_gate() {
         let gate = GateState::read(&first.call, &first.names.gate).await;
         let arrivals = callers.arrivals();
@@ -48,7 +48,7 @@ async fn serve_next(callers: &Callers, first: &Arc<Request>) -> Result<(), Failu
 
 /// Serves the callers that need one permit, as far as that is possible without waiting.
 async fn take_free_permits(
-    callers: &Callers,
+    callers: &Arc<Callers>,
     first: &Request,
     gate: GateState,
     arrivals: u64,
@@ -63,7 +63,7 @@ async fn take_free_permits(
         // A guess saves the reading while most permits are free. It keeps the order only among
         // callers that can use each other's guards.
         let alike = next_while(callers, count, |next| next.is_like(first));
-        let mut guesses = Watch::assuming_free(unused().take(alike.len()));
+        let mut guesses = Watch::assuming_free(callers, unused().take(alike.len()));
         guesses.acquire(alike, grant).await?;
     }
     if gate == GateState::Unknown || !callers.next_is_among(arrivals) {
@@ -75,18 +75,18 @@ async fn take_free_permits(
         GateState::Busy if count > 1 => 1,
         _ => return Ok(()),
     };
-    let mut watch = Watch::read_once(unused()).await;
+    let mut watch = Watch::read_once(callers, unused()).await;
     let most = watch.free_count().saturating_sub(left_to_others);
     watch.acquire(singles(callers, first, most), grant).await
 }
 
 /// Serves callers while this process holds the gate. A turn is good for as many permits as they
 /// want at its beginning, but not for more than there are.
-async fn take_turn(callers: &Callers, first: &Request) -> Result<(), Failure> {
+async fn take_turn(callers: &Arc<Callers>, first: &Request) -> Result<(), Failure> {
     let count = first.names.permits.len();
     let wanted: usize = callers.next(count).iter().map(|next| next.size()).sum();
     let mut left = wanted.min(count);
-    let mut watch = Watch::all(first);
+    let mut watch = Watch::all(callers, first);
     while let Some(next) = callers.next(1).pop()
         && next.fits_turn_of(first)
         && next.size() <= left
@@ -109,7 +109,7 @@ async fn take_turn(callers: &Callers, first: &Request) -> Result<(), Failure> {
                     callers.grant(&next, guards?);
                 }
                 // A cancelled attempt takes its permit out of the watch.
-                () = callers.changed(&next).fuse() => watch = Watch::all(first),
+                () = callers.changed(&next).fuse() => watch = Watch::all(callers, first),
             }
         }
     }

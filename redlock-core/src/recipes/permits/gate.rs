@@ -60,29 +60,49 @@ impl Gate {
         let mut first = callers.first().await;
         let arrivals = callers.arrivals();
         let nodes = Arc::clone(first.call.nodes());
-        let mut ttl = SHORTEST_TTL.max(nodes.rtt.round_trip() * 32);
+        let ttl_for_slow_nodes = |request: &Request| {
+            let node_timeout = nodes.node_timeout(request.call.spec.settings.ttl);
+            SHORT_TTL.max(node_timeout.saturating_mul(4))
+        };
+        // Nodes count as near until a measurement or an attempt shows otherwise.
+        let are_near = nodes.rtt.round_trip() * 32 < SHORT_TTL;
+        let mut ttl = if are_near {
+            SHORT_TTL
+        } else {
+            ttl_for_slow_nodes(&first)
+        };
         let mut waiter = call_for(&first, ttl)?.first_in_process().await?;
+        let mut has_failed = false;
         loop {
-            let ttl_for_slow_nodes = nodes
-                .node_timeout(first.call.spec.settings.ttl)
-                .saturating_mul(4);
-            match waiter.attempt().await {
-                Ok(guard) => {
-                    return Ok(Self {
-                        guard,
-                        first,
-                        arrivals,
-                    });
-                }
+            let began = nodes.now();
+            let result = waiter.attempt().await;
+            let was_slow = nodes.now().since(began) >= ttl / 4;
+            match result {
                 Err(refusal) if refusal.is_contended() => {
                     callers.failed(&refusal, |_| true);
                     // The holder of the gate is only another waiter, so errors must not name it.
                     callers.set_blocked();
                     waiter.pause(&refusal).await;
                 }
-                // The short TTL has not left the nodes all of their time.
-                Err(_) if ttl < ttl_for_slow_nodes => ttl = ttl_for_slow_nodes,
+                // The TTL has left the nodes too little time for this attempt, or for an extension.
+                result if was_slow && ttl < ttl_for_slow_nodes(&first) => {
+                    drop((result, waiter));
+                    ttl = ttl_for_slow_nodes(&first);
+                    waiter = call_for(&first, ttl)?.first_in_process().await?;
+                }
+                Ok(guard) => {
+                    // A grant ends only an outage of the gate. The permits can be on another server.
+                    if has_failed {
+                        callers.answered();
+                    }
+                    return Ok(Self {
+                        guard,
+                        first,
+                        arrivals,
+                    });
+                }
                 Err(error) => {
+                    has_failed = true;
                     callers.failed(&error, |_| true);
                     nodes.timer(callers.retry_at()).await;
                 }
@@ -101,16 +121,8 @@ impl Gate {
             callers.moved_past(self.arrivals).await;
             call.sleep(moment).await;
         };
-        // The grant of the gate does not show that the permits can be acquired. But if they could
-        // not, the turn would have ended by then.
-        let outage_has_ended = async {
-            call.sleep(moment).await;
-            callers.answered();
-            pending::<()>().await;
-        };
         select_biased! {
             () = turn_ends.fuse() => {}
-            () = outage_has_ended.fuse() => {}
             () = extend_until_lost(call, slice::from_ref(&self.guard)).fuse() => {}
         }
     }
@@ -165,7 +177,7 @@ fn call_for(request: &Request, ttl: Duration) -> Result<Waiter, ConfigError> {
 }
 
 /// The TTL of the gate, unless the nodes are slow or the permits have a shorter one.
-const SHORTEST_TTL: Duration = Duration::from_millis(1500);
+const SHORT_TTL: Duration = Duration::from_millis(1500);
 
 /// How long a turn lasts for later callers. Under overload, the earlier ones have timed out before
 /// the turn begins.

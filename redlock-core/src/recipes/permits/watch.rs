@@ -8,7 +8,7 @@ use futures::{
     stream::FuturesUnordered,
 };
 
-use super::callers::Request;
+use super::callers::{Callers, Request};
 use crate::{
     acquire::{ProcessWaiter, Waiter},
     held::Guard,
@@ -18,8 +18,8 @@ use crate::{
 /// Some permits, each of which either looks free or is being watched.
 ///
 /// Watching only reads. So a process takes no more permits than its callers need.
-#[derive(Default)]
 pub(super) struct Watch {
+    callers: Arc<Callers>,
     /// The permits that look free, each with the number of nodes on which it does.
     free: Vec<(usize, ProcessWaiter)>,
     taken: FuturesUnordered<BoxFuture<'static, (usize, ProcessWaiter)>>,
@@ -30,30 +30,40 @@ pub(super) struct Failure(pub(super) Arc<Request>, pub(super) Error);
 
 impl Watch {
     /// Watches all permits of this request.
-    pub(super) fn all(request: &Request) -> Self {
-        let permits = request.names.shuffled(&request.call);
-        Self {
-            free: Vec::new(),
-            taken: permits.map(until_unused_and_free).collect(),
+    pub(super) fn all(callers: &Arc<Callers>, request: &Request) -> Self {
+        let watch = Self::with_free(callers, Vec::new());
+        for permit in request.names.shuffled(&request.call) {
+            watch
+                .taken
+                .push(until_unused_and_free(Arc::clone(callers), permit).boxed());
         }
+        watch
     }
 
     /// Takes these permits for free, without asking the nodes.
-    pub(super) fn assuming_free(permits: impl Iterator<Item = ProcessWaiter>) -> Self {
-        Self {
-            free: permits.map(|permit| (0, permit)).collect(),
-            taken: FuturesUnordered::new(),
-        }
+    pub(super) fn assuming_free(
+        callers: &Arc<Callers>,
+        permits: impl Iterator<Item = ProcessWaiter>,
+    ) -> Self {
+        Self::with_free(callers, permits.map(|permit| (0, permit)).collect())
     }
 
     /// Reads these permits once, and keeps those that look free.
-    pub(super) async fn read_once(permits: impl Iterator<Item = ProcessWaiter>) -> Self {
+    pub(super) async fn read_once(
+        callers: &Arc<Callers>,
+        permits: impl Iterator<Item = ProcessWaiter>,
+    ) -> Self {
         let read =
             |mut permit: ProcessWaiter| async move { Some((permit.probe().await.ok()?, permit)) };
         let reads: FuturesUnordered<_> = permits.map(read).collect();
         let read: Vec<_> = reads.collect().await;
+        Self::with_free(callers, read.into_iter().flatten().collect())
+    }
+
+    fn with_free(callers: &Arc<Callers>, free: Vec<(usize, ProcessWaiter)>) -> Self {
         Self {
-            free: read.into_iter().flatten().collect(),
+            callers: Arc::clone(callers),
+            free,
             taken: FuturesUnordered::new(),
         }
     }
@@ -100,14 +110,16 @@ impl Watch {
         let mut attempts: FuturesUnordered<_> = permits.zip(requests).map(attempt).collect();
         let mut outcome = Ok(());
         while let Some((permit, request, result)) = attempts.next().await {
+            let callers = Arc::clone(&self.callers);
             match result {
                 Ok(guard) => {
                     granted(&request, guard);
                     self.taken
-                        .push(until_unused_and_free(permit.call().clone()));
+                        .push(until_unused_and_free(callers, permit.call().clone()).boxed());
                 }
                 Err(refusal) if refusal.is_contended() => {
-                    self.taken.push(until_free(permit, Some(refusal)).boxed());
+                    self.taken
+                        .push(until_free(callers, permit, Some(refusal)).boxed());
                 }
                 Err(error) => outcome = outcome.and(Err(Failure(request, error))),
             }
@@ -117,23 +129,23 @@ impl Watch {
 }
 
 /// Waits until no task of this process has the permit, and it looks free.
-fn until_unused_and_free(permit: Waiter) -> BoxFuture<'static, (usize, ProcessWaiter)> {
-    Box::pin(async move {
-        loop {
-            // An error is the outage that another task has met. Our own attempt will report it.
-            if let Ok(permit) = permit.first_in_process().await {
-                return until_free(permit, None).await;
-            }
+async fn until_unused_and_free(callers: Arc<Callers>, permit: Waiter) -> (usize, ProcessWaiter) {
+    loop {
+        // An error is the outage that another task has met. Our own attempt will report it.
+        if let Ok(permit) = permit.first_in_process().await {
+            return until_free(callers, permit, None).await;
         }
-    })
+    }
 }
 
 async fn until_free(
+    callers: Arc<Callers>,
     mut permit: ProcessWaiter,
     mut refusal: Option<Error>,
 ) -> (usize, ProcessWaiter) {
     loop {
         if let Some(refusal) = &refusal {
+            callers.set_refused(refusal);
             permit.pause(refusal).await;
         }
         match permit.probe().await {
