@@ -14,7 +14,7 @@ use futures::{
     future::{Either, join_all, select},
 };
 use redlock_core::{
-    Error, Guard, Lock, LockNode, LossSignal, Moment, NodeError, Operation, Redlock, Renewal,
+    Error, Guard, Lock, LockNode, LossSignal, Moment, NodeError, Operation, Part, Redlock, Renewal,
     Reply, Request, Resource, Retry, Token, Vote,
 };
 use redlock_testkit::{Network, SimClient, SimCluster, SimLink, SimRandom, SimRuntime};
@@ -165,12 +165,18 @@ pub(crate) fn run(seed: u64, shared: Shared, votes: Votes, verbose: bool) -> Run
                 for_each(&tasks, |task| async move { task.last_round().await }).await;
             }
             join_all(redlocks.iter().map(Redlock::settled)).await;
-            if !scenario.cleanup_is_complete() {
+            let keys = || cluster.nodes().iter().flat_map(|node| node.keys());
+            let is_gate =
+                |name: &Resource| matches!(name.as_part(), Some((_, Part::Gate | Part::RwGate)));
+            if scenario.cleanup_is_complete() && keys().any(|key| !is_gate(&key.resource)) {
+                holders.fail("the key of a permit is left".to_owned());
+            }
+            if !scenario.cleanup_is_complete_with(scenario.ttl.min(GATE_TTL)) {
                 // Wait for the remaining keys to expire.
                 let expiry = scenario.network.longest_spike + scenario.ttl * 3 + scenario.grace;
                 sim.sleep(expiry + expiry / 50).await;
             }
-            let left: usize = cluster.nodes().iter().map(|node| node.keys().len()).sum();
+            let left = keys().count();
             if left > 0 {
                 holders.fail(format!("{left} keys are left"));
             }
@@ -522,3 +528,6 @@ pub(crate) const EXPECTED_EVENTS: [&str; 10] = [
     "timed out",
     "unavailable",
 ];
+
+/// The clean-up of a gate ends earlier than that of a permit, because its keys do.
+const GATE_TTL: Duration = Duration::from_millis(1500);

@@ -167,11 +167,16 @@ impl Scenario {
     /// * a guard was turned into a lease, which does not track pending requests or failed
     ///   extensions.
     pub(crate) fn cleanup_is_complete(&self) -> bool {
+        self.cleanup_is_complete_with(self.ttl)
+    }
+
+    /// The same for a lock with another TTL.
+    pub(crate) fn cleanup_is_complete_with(&self, ttl: Duration) -> bool {
         let network = &self.network;
         let calls_know_the_outcome = network.close_early == 0.0 && network.duplicate == 0.0;
-        let in_time = network.longest_spike.max(network.longest_latency) <= self.ttl / 4;
+        let in_time = network.longest_spike.max(network.longest_latency) <= ttl / 4;
         let fails = self.crashes || network.lose_request > 0.0 || network.lose_reply > 0.0;
-        let releases_succeed = !fails || self.ttl >= ENOUGH_FOR_RELEASES;
+        let releases_succeed = !fails || ttl >= ENOUGH_FOR_RELEASES;
         calls_know_the_outcome && in_time && releases_succeed && !self.leases
     }
 

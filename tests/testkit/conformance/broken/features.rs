@@ -33,6 +33,8 @@ pub(super) const EXPECTED: Expected = &[
             "a_smaller_ticket_takes_over_a_reservation",
             "leaving_passes_the_reservation_on",
             "a_ticket_waits_for_each_of_several_resources",
+            "a_reset_clears_the_queue",
+            "all_waiters_are_notified_after_a_quiet_period",
         ],
     ),
     (
@@ -56,6 +58,7 @@ pub(super) const EXPECTED: Expected = &[
             "a_release_of_several_resources_notifies_for_each",
             "a_release_reserves_the_lock_for_the_smallest_ticket",
             "leaving_passes_the_reservation_on",
+            "all_waiters_are_notified_after_a_quiet_period",
         ],
     ),
     (
@@ -90,6 +93,7 @@ pub(super) const EXPECTED: Expected = &[
             "a_reset_notifies_subscribers",
             "a_release_reserves_the_lock_for_the_smallest_ticket",
             "leaving_passes_the_reservation_on",
+            "all_waiters_are_notified_after_a_quiet_period",
         ],
     ),
     (
@@ -154,6 +158,7 @@ pub(super) const EXPECTED: Expected = &[
         &[
             "a_refusal_contains_the_highest_number",
             "leaving_passes_the_reservation_on",
+            "all_waiters_are_notified_after_a_quiet_period",
         ],
     ),
     (
@@ -304,7 +309,10 @@ pub(super) const EXPECTED: Expected = &[
     ),
     (
         PagesBeginAtAnIndex,
-        &["a_list_is_complete_while_other_locks_change"],
+        &[
+            "a_list_is_complete_while_other_locks_change",
+            "a_reset_clears_the_queue",
+        ],
     ),
     (
         ResetDoesNothing,

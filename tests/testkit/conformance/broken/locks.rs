@@ -83,6 +83,7 @@ pub(super) const EXPECTED: Expected = &[
             "several_resources_are_extended_all_or_none",
             "a_release_of_several_frees_those_that_are_held",
             "other_data_among_several_resources_is_an_error",
+            "all_waiters_are_notified_after_a_quiet_period",
         ],
     ),
     (
@@ -216,6 +217,7 @@ pub(super) const EXPECTED: Expected = &[
             "several_resources_are_acquired_all_or_none",
             "several_resources_are_extended_all_or_none",
             "a_release_of_several_frees_those_that_are_held",
+            "all_waiters_are_notified_after_a_quiet_period",
         ],
     ),
     (
