@@ -186,7 +186,8 @@ fn redlock(common: &Common) -> Result<Redlock, Outcome> {
         .map_err(Outcome::usage)
 }
 
-/// Lists the keys of all nodes. Also returns the errors of the nodes that could not list all of them.
+/// Lists the keys of all nodes. Also returns the errors of the nodes that could not list all of
+/// them.
 async fn read_keys(redlock: &Redlock, prefix: &str) -> Result<(Keys, Vec<String>), Outcome> {
     let mut keys = Keys::default();
     let mut errors = Vec::new();
@@ -242,3 +243,20 @@ const LARGEST_LISTING: usize = 256 << 20;
 
 /// The estimated memory for a listed lock, without its name.
 const ENTRY_SIZE: usize = 1500;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_table_has_headings_and_aligned_columns() {
+        let row = ["report", "web-3/4711", "3 days", "7.3s", "3/3", "held"];
+        assert_eq!(
+            aligned(&[row.map(str::to_owned)]),
+            [
+                "NAME    HOLDER      HELD FOR  EXPIRES IN  NODES  STATE",
+                "report  web-3/4711  3 days    7.3s        3/3    held",
+            ]
+        );
+    }
+}

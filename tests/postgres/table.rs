@@ -102,6 +102,14 @@ async fn people_can_read_the_names_and_the_view_shows_no_token() {
         server.sql(view).unwrap(),
         r#"{"name": "Bücher:7", "holder": "web-3", "waiting": 0}"#
     );
+
+    let reserve = "UPDATE redlocks.locks SET expires_at = '-infinity', reserved_until = 'infinity',
+        reserved_for = '000000000000001:0000000000:00100' WHERE name = 'Bücher:7'";
+    server.sql(reserve).unwrap();
+    assert_eq!(
+        server.sql(view).unwrap(),
+        r#"{"name": "Bücher:7", "holder": null, "waiting": 1}"#
+    );
 }
 
 #[tokio::test]

@@ -19,8 +19,8 @@ use crate::{
 ///
 /// Starts that are less than half a period apart belong to the same run. A successful one leaves a
 /// mark: a lock that is never released, with the time of the start and the host as its label. Time
-/// is divided into slots of half a period, and each slot has its own mark. So the mark of the same run
-/// is in the slot of this start, or in one next to it.
+/// is divided into slots of half a period, and each slot has its own mark. So the mark of the same
+/// run is in the slot of this start, or in one next to it.
 #[derive(Debug)]
 pub(super) struct ScheduledStart<'a> {
     name: &'a str,

@@ -172,7 +172,8 @@ impl ProcessWaiter {
         Err(Error::Contended(Box::new(report)))
     }
 
-    /// Waits after an attempt or a probe that has failed with this error, until the next one is due.
+    /// Waits after an attempt or a probe that has failed with this error, until the next one is
+    /// due.
     pub(crate) async fn pause(&mut self, error: &Error) {
         self.call.spec.trace.waits();
         let nodes = self.call.nodes();

@@ -43,7 +43,8 @@ struct Entry {
     request: Arc<Request>,
     /// Counts the failed attempts during an outage.
     schedule: AttemptSchedule,
-    /// Until then, the retry policy of this caller would make no attempt, so a failure does not count.
+    /// Until then, the retry policy of this caller would make no attempt, so a failure does not
+    /// count.
     pause_ends: Moment,
     mailbox: Arc<Mailbox>,
 }

@@ -51,7 +51,8 @@ impl Dispatcher {
         if self.callers.has_several() {
             call.spec.trace.waits();
         }
-        // An answer that arrives during this poll is read in the next, after those of earlier callers.
+        // An answer that arrives during this poll is read in the next, after those of earlier
+        // callers.
         let answer = poll_fn(|cx| {
             let answer = caller.poll_answer(cx);
             if answer.is_pending() {
@@ -79,5 +80,6 @@ impl Dispatcher {
     }
 }
 
-/// Each caller wakes at this interval, in case the future that the dispatcher wakes is no longer polled.
+/// Each caller wakes at this interval, in case the future that the dispatcher wakes is no longer
+/// polled.
 const TAKE_OVER_AFTER: Duration = Duration::from_secs(1);

@@ -44,7 +44,6 @@ pub(super) struct Gate {
 
 impl GateState {
     pub(super) async fn read(call: &Waiter, gate: &Resource) -> Self {
-        let is_closed = |key: &KeyState| matches!(key, KeyState::Held { token, .. } if token.owner() == Some(CLOSED));
         match read_keys(&part_of(call, gate)).await {
             Some(keys) if keys.iter().all(|key| *key == KeyState::Free) => Self::Free,
             Some(keys) if keys.iter().any(is_closed) => Self::Closed,
@@ -91,7 +90,8 @@ impl Gate {
                     waiter = call_for(&first, ttl)?.first_in_process().await?;
                 }
                 Ok(guard) => {
-                    // A grant ends only an outage of the gate. The permits can be on another server.
+                    // A grant ends only an outage of the gate. The permits can be on another
+                    // server.
                     if has_failed {
                         callers.answered();
                     }
@@ -150,6 +150,10 @@ pub(super) async fn extend_until_lost(call: &Waiter, guards: &[Guard]) {
     if kept.next().await.is_none() {
         pending().await
     }
+}
+
+fn is_closed(key: &KeyState) -> bool {
+    matches!(key, KeyState::Held { token, .. } if token.owner() == Some(CLOSED))
 }
 
 /// A call for the gate, as a part of this request.
