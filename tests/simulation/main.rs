@@ -284,7 +284,8 @@ fn check_permits(seeds: u64, test: SeedTest) {
 #[test]
 fn votes_for_different_permits_cause_surplus_holders() {
     use permits::{Shared, Votes};
-    let found = (0..500).any(|seed| {
+    // Waiters read a permit before they try it, so only about one seed in 200 shows the bug.
+    let found = (0..2_000).any(|seed| {
         let outcome = permits::run(seed, Shared::Semaphore, Votes::ForAnyPermit, false);
         outcome
             .violation

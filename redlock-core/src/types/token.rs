@@ -92,7 +92,7 @@ impl Token {
 
     /// The owner label, if one was set. Tokens of other client libraries usually have none.
     ///
-    /// To show who holds a lock, use [`Holder`](crate::Holder).
+    /// To show the holder of a lock, use [`Holder`](crate::Holder).
     pub fn owner(&self) -> Option<&str> {
         self.name_after(b'@')
     }
