@@ -39,6 +39,19 @@ fn wait_for_line(running: &mut RunningCommand, start: &str) {
     while !running.next_line().starts_with(start) {}
 }
 
+/// Types Ctrl-Z when the command has the terminal, which it shows by reading a line.
+///
+/// A command that reads before `run` has handed over the terminal is stopped for a moment. The
+/// SIGCONT that follows discards a Ctrl-Z that was typed in between.
+fn suspend(running: &mut RunningCommand, keyboard: &mut PipeWriter) {
+    wait_for_line(running, "started");
+    writeln!(keyboard).unwrap();
+    wait_for_line(running, "ready");
+    keyboard.write_all(CTRL_Z).unwrap();
+}
+
+/// The part of a script that [`suspend`] talks to. Afterwards, `$a` is the next line of input.
+const SUSPENDED: &str = "echo started; read a </dev/tty; echo ready; read a </dev/tty";
 const SHELL: &str = "bash --norc --noediting -i";
 const CTRL_C: &[u8] = b"\x03";
 const CTRL_Z: &[u8] = b"\x1a";
@@ -75,14 +88,13 @@ fn ctrl_z_suspends_the_command_and_returns_to_the_shell() {
     let cli = TestCli::start();
     let (mut running, mut keyboard) = start_in_terminal(&cli, SHELL);
     for nested in ["", "\"$REDLOCK\" run $TIMEOUT b --"] {
-        let script = "sh -c 'echo ready; read a </dev/tty; echo \"got $a\"'";
+        let script = format!("sh -c '{SUSPENDED}; echo \"got $a\"'");
         writeln!(
             keyboard,
             "\"$REDLOCK\" run $TIMEOUT a --pass-nodes --ttl 10m -- {nested} {script}"
         )
         .unwrap();
-        wait_for_line(&mut running, "ready");
-        keyboard.write_all(CTRL_Z).unwrap();
+        suspend(&mut running, &mut keyboard);
         wait_for_line(&mut running, "[1]+  Stopped");
         writeln!(keyboard, "fg\nhello").unwrap();
         wait_for_line(&mut running, "got hello");
@@ -95,14 +107,13 @@ fn ctrl_z_suspends_the_command_and_returns_to_the_shell() {
 fn a_suspended_command_is_stopped_if_its_lock_has_ended() {
     let cli = TestCli::start();
     let (mut running, mut keyboard) = start_in_terminal(&cli, SHELL);
-    let script = "sh -c 'echo ready; read a </dev/tty; echo continued'";
+    let script = format!("sh -c '{SUSPENDED}; echo continued'");
     writeln!(
         keyboard,
         "\"$REDLOCK\" run a --ttl 2s --wait 1m -- {script}"
     )
     .unwrap();
-    wait_for_line(&mut running, "ready");
-    keyboard.write_all(CTRL_Z).unwrap();
+    suspend(&mut running, &mut keyboard);
     wait_until("the lock has expired", || cli.holders("a") == vec![None; 3]);
     writeln!(keyboard, "fg; exit $?").unwrap();
     assert_eq!(running.wait().0, Some(76));
