@@ -41,8 +41,9 @@ impl Redlock {
 ///
 /// Processes that have to wait line up at one more lock, `render#redlocks:gate`. A turn there takes
 /// about four round trips, and serves all callers of the process, up to the number of permits. If
-/// several permits are free, a new caller may take all but the last without lining up. If
-/// a waiting process dies, the others wait for about two seconds at most, whatever the TTL.
+/// several permits are free, a new caller may take all but the last without lining up. If a waiting
+/// process dies, the others wait for about two seconds at most, whatever the TTL. With distant
+/// nodes, they wait longer.
 ///
 /// All clients should use the same number of permits. If they do not, the largest number applies.
 #[derive(Clone, Debug)]
