@@ -24,7 +24,8 @@ impl Redlock {
     /// Lists the locks with names that begin with `prefix`, as each node stores them, in any order.
     ///
     /// A lock on three nodes is listed three times. Keys of clients that never got a majority are
-    /// listed too, and so are reservations: [`inspect`](Self::inspect) shows whether a client holds the lock.
+    /// listed too, and so are reservations: [`inspect`](Self::inspect) shows whether a client
+    /// holds the lock.
     ///
     /// The nodes return pages, and the next one is requested when you need it. A lock that is
     /// acquired or released meanwhile may be missing, and any lock may be listed twice. On a Redis

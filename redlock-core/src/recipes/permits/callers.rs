@@ -152,7 +152,7 @@ impl Callers {
         until(|| self.next(1).pop()).await
     }
 
-    /// Resolves when the next caller does not want what `request` does.
+    /// Resolves when the next caller no longer has a request like this one.
     pub(super) async fn changed(&self, request: &Request) {
         let is_like = |next: &Arc<Request>| next.is_like(request);
         until(|| (!self.next(1).iter().any(is_like)).then_some(())).await;
@@ -232,7 +232,8 @@ impl Callers {
 
 impl State {
     /// The callers in the order in which they are served. Those that are about to time out come
-    /// last: under overload, the oldest caller always is, and no attempt for it would end in time.
+    /// last, because no attempt for them would end in time. Under overload, that is always true of
+    /// the oldest caller.
     fn in_order(&self) -> impl Iterator<Item = (&u64, &Entry)> {
         let has_time = |(_, entry): &(&u64, &Entry)| entry.request.has_time_for_an_attempt();
         let late = self.waiting.iter().filter(move |caller| !has_time(caller));

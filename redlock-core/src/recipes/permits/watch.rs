@@ -40,7 +40,7 @@ impl Watch {
         watch
     }
 
-    /// Takes these permits for free, without asking the nodes.
+    /// Assumes that these permits are free, without asking the nodes.
     pub(super) fn assuming_free(
         callers: &Arc<Callers>,
         permits: impl Iterator<Item = ProcessWaiter>,
