@@ -3,12 +3,12 @@ use std::{fmt, time::Duration};
 use futures::{FutureExt, select_biased};
 
 use crate::{
-    acquire::{WaitReason, Waiter, may_retry},
     client::{Lock, Redlock, RunOutput},
+    fanout::{LockId, store_mark},
     held::Guard,
     outcome::{Error, NodeAnswer, Status},
     rules::{AttemptSchedule, Drift, LockState, Renewal, Retry},
-    types::{ConfigError, KeyState, Lease, Moment},
+    types::{ConfigError, KeyState, Lease, MARK_SEPARATOR, Moment},
 };
 
 impl Redlock {
@@ -34,7 +34,7 @@ impl Redlock {
     /// ```
     pub fn once(&self, name: impl AsRef<str>, tick: impl fmt::Display, window: Duration) -> Once {
         let name = name.as_ref();
-        let mark = self.lock(format!("{name}#done@{tick}"));
+        let mark = self.lock(format!("{name}{MARK_SEPARATOR}{tick}"));
         // The builder has checked its own TTL against the node timeout and the drift. A shorter one
         // may be invalid.
         let lifetime = window.saturating_mul(2).max(mark.configured_ttl());
@@ -42,9 +42,6 @@ impl Redlock {
             .ttl(lifetime)
             .renewal(Renewal::off())
             .max_hold(Duration::MAX);
-        let mark = mark
-            .timeout(TIME_TO_MARK)
-            .retry(Retry::default().unlimited());
         let mut job = self.lock(name);
         // A holder that began more than a window ago is probably stuck in an earlier run.
         job.expected_hold = window;
@@ -200,21 +197,14 @@ impl Once {
     ///
     /// # Errors
     ///
-    /// Any error from awaiting a [`Lock`].
+    /// [`Error::Unavailable`] if too few nodes answered.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, other hosts may not know that the job is done.
     pub async fn mark_done(&self) -> Result<(), Error> {
         self.check_window()?;
-        let call = self.mark.begin()?;
-        match call.finish(set_mark(&call).await) {
-            // The key stays until it expires.
-            Ok(guard) => drop(guard.into_lease()),
-            Err(error) if error.is_contended() => {}
-            Err(error) => return Err(error),
-        }
-        Ok(())
+        set_mark(&self.mark).await
     }
 
     fn check_window(&self) -> Result<(), ConfigError> {
@@ -289,26 +279,25 @@ impl<'a> MarkWatch<'a> {
     }
 }
 
-/// Acquires a mark. This waits through an outage, but not for a holder: the job is then marked.
-async fn set_mark(call: &Waiter) -> Result<Guard, Error> {
-    let mut reason = WaitReason::Unknown;
-    let attempts = async {
-        let mut schedule = AttemptSchedule::new(call.retry);
-        loop {
-            match call.try_acquire().await {
-                Err(error) if !error.is_contended() && may_retry(&mut schedule, &error) => {
-                    reason = WaitReason::Failed(Box::new(error));
-                }
-                result => return result,
-            }
-            let nodes = call.nodes();
-            nodes
-                .timer(schedule.next(nodes.now(), nodes.random_u32()))
-                .await;
-        }
+/// Stores a mark, and tries again through an outage.
+async fn set_mark(mark: &Lock) -> Result<(), Error> {
+    let nodes = &mark.client.nodes;
+    let spec = mark.spec()?;
+    let id = LockId {
+        token: nodes.random_token(spec.owner.as_ref())?,
+        resources: spec.resources,
     };
-    let result = call.until_timeout(attempts).await;
-    result.unwrap_or_else(|| Err(call.timed_out(call.error_of(reason))))
+    let ttl = spec.settings.timing.key_ttl(spec.settings.ttl);
+    let deadline = nodes.now().after(TIME_TO_MARK);
+    let mut schedule = AttemptSchedule::new(Retry::default());
+    loop {
+        match store_mark(nodes, &id, ttl).await {
+            Err(error) if error.is_retryable() && nodes.now() < deadline => {}
+            result => return result,
+        }
+        let next = schedule.next(nodes.now(), nodes.random_u32());
+        nodes.timer(next.min(deadline)).await;
+    }
 }
 
 fn is_marked(status: &Status) -> Result<bool, Error> {

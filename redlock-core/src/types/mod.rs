@@ -26,6 +26,7 @@ mod time;
 mod token;
 mod vote;
 
+pub(crate) use self::part::MARK_SEPARATOR;
 pub use cache_lifetime::{CacheAge, CacheLifetime};
 pub use config_error::{ConfigError, IntoName};
 pub use fence::{Fence, FencedValue, StaleFence};

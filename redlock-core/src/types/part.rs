@@ -1,4 +1,4 @@
-//! The names of the locks of which a semaphore or a reader-writer lock consists.
+//! The names of the locks of which a semaphore or a reader-writer lock consists, and of marks.
 
 use super::{
     config_error::ConfigError,
@@ -55,6 +55,12 @@ impl Resource {
         Some((Self::new(name).ok()?, part))
     }
 
+    /// Whether this is the name of a mark, which records that a [scheduled job](crate::Once) is done.
+    #[must_use]
+    pub fn is_mark(&self) -> bool {
+        self.as_str().contains(MARK_SEPARATOR)
+    }
+
     /// Rejects a name that could belong to a semaphore or a reader-writer lock.
     pub(crate) fn unless_reserved(self) -> Result<Self, ConfigError> {
         if self.as_str().contains(SEPARATOR) {
@@ -84,6 +90,9 @@ fn hash_tag(name: &str) -> String {
     let tag = Fingerprint::of(name.as_bytes()).bits() >> 48;
     format!("{{{tag:04x}}}")
 }
+
+/// Stands between the name of a job and its tick.
+pub(crate) const MARK_SEPARATOR: &str = "#done@";
 
 const SEPARATOR: &str = "#redlocks:";
 
