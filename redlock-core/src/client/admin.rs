@@ -121,7 +121,7 @@ impl Redlock {
     pub fn reset_all(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
         let prefix = prefix.into();
         let client = &self.client;
-        if prefix.is_empty() && !client.has_key_prefix {
+        if prefix.is_empty() && client.key_prefix.is_empty() {
             let problem = "cannot reset all locks without a prefix, it would delete other keys too";
             return Err(ConfigError::new(problem).into());
         }

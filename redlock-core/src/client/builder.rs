@@ -234,7 +234,7 @@ impl RedlockBuilder {
             watchers: Watchers::default(),
             defaults,
             owner,
-            has_key_prefix: !self.key_prefix.is_empty(),
+            key_prefix: self.key_prefix,
         };
         Ok(Redlock {
             client: Arc::new(client),

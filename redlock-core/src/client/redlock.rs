@@ -1,9 +1,10 @@
-use std::{sync::Arc, time::Duration};
+use std::{any::Any, sync::Arc, time::Duration};
 
 use super::{lock::Lock, shared::Client};
 use crate::{
     fanout::{LockId, check_fence},
     held::{Guard, LockSettings, ReleaseSpec, adopt, release},
+    node::{LockNode, PrefixedNode},
     outcome::{Error, Release},
     rules::{Quorum, Renewal, Timing},
     types::{ConfigError, IntoName, Lease, Resource, ResourceSet},
@@ -150,6 +151,24 @@ impl Redlock {
     /// The labels of the nodes, in the order in which they were given.
     pub fn nodes(&self) -> impl Iterator<Item = &str> {
         self.client.nodes.labels.iter().map(|label| &**label)
+    }
+
+    /// The node, if there is only one and it has this type. Requests that you send to it do not get
+    /// the [key prefix](Self::key_prefix).
+    pub fn only_node<N: LockNode>(&self) -> Option<&N> {
+        if self.client.nodes.count() != 1 {
+            return None;
+        }
+        let mut node: &dyn Any = &self.client.nodes[0];
+        if let Some(prefixed) = node.downcast_ref::<PrefixedNode>() {
+            node = &*prefixed.node;
+        }
+        node.downcast_ref()
+    }
+
+    /// The [prefix](crate::RedlockBuilder::key_prefix) of all keys. Empty if none was set.
+    pub fn key_prefix(&self) -> &str {
+        &self.client.key_prefix
     }
 
     /// The number of nodes, and how many of them are a majority.

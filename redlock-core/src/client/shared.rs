@@ -23,8 +23,8 @@ pub(crate) struct Client {
     pub(super) defaults: ValidSettings,
     /// The default owner label for tokens.
     pub(crate) owner: Option<Owner>,
-    /// Whether the nodes add a prefix to all names.
-    pub(super) has_key_prefix: bool,
+    /// The nodes add this to all names.
+    pub(super) key_prefix: Arc<str>,
 }
 
 impl Client {

@@ -4,7 +4,7 @@ mod error;
 mod info;
 mod key_prefix;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{any::Any, fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use auto_impl::auto_impl;
@@ -99,7 +99,7 @@ use crate::types::{
 )]
 #[async_trait]
 #[auto_impl(Arc)]
-pub trait LockNode: fmt::Debug + Send + Sync + 'static {
+pub trait LockNode: Any + fmt::Debug + Send + Sync {
     /// The name of this node in errors and logs. It never changes, and contains no password.
     fn label(&self) -> &str;
 

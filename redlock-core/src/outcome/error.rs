@@ -102,6 +102,10 @@ pub enum Error {
         /// The lock that marks the job as done.
         mark: Resource,
     },
+    /// A database could not check the lock in a transaction of the program. This has the error of
+    /// the client library, which can be downcast.
+    #[error("could not check the lock in the transaction: {0}")]
+    Transaction(Arc<dyn std::error::Error + Send + Sync>),
     /// The random source failed, so no token could be generated.
     #[error(transparent)]
     Random(#[from] RandomError),
@@ -172,15 +176,14 @@ impl Error {
             | Self::NoThread(_)
             | Self::Forked
             | Self::ThreadEnding
+            | Self::Transaction(_)
             | Self::Random(_) => AcquireFailure::Unusable,
         }
     }
 
-    pub(crate) fn lost(
-        resources: &ResourceSet,
-        reason: LossReason,
-        report: Option<Report>,
-    ) -> Self {
+    /// Creates [`Error::Lost`], also for the crates of the stores.
+    #[doc(hidden)]
+    pub fn lost(resources: &ResourceSet, reason: LossReason, report: Option<Report>) -> Self {
         Self::Lost {
             resources: resources.as_named(),
             reason,

@@ -7,7 +7,7 @@ use crate::{
     held::{FencedGuard, LossSignal},
     outcome::Error,
     rules::{LockState, Renewal, Retry},
-    types::{Fence, Holder, Resource, Token},
+    types::{Fence, Holder, Lease, Resource, Token},
 };
 
 impl Redlock {
@@ -43,8 +43,7 @@ pub struct Election {
 /// One period of leadership. Clones refer to the same term.
 #[derive(Clone, Debug)]
 pub struct Term {
-    resource: Resource,
-    token: Token,
+    lease: Lease,
     fence: Fence,
     loss: LossSignal,
     /// Resolves when its sender is dropped.
@@ -202,8 +201,7 @@ impl Election {
             };
             was_leader = true;
             let term = Term {
-                resource: guard.resource().clone(),
-                token: guard.token().clone(),
+                lease: guard.lease(),
                 fence: guard.fence(),
                 loss: guard.loss(),
                 shutdown: shutdown.clone(),
@@ -250,13 +248,13 @@ impl Term {
 
     /// The name of the leader's lock.
     pub const fn resource(&self) -> &Resource {
-        &self.resource
+        self.lease.resource()
     }
 
     /// The token of the leader's lock. With the name, it lets a transaction on PostgreSQL check
     /// that this process is still the leader.
     pub const fn token(&self) -> &Token {
-        &self.token
+        self.lease.token()
     }
 
     /// A signal with which tasks spawned by the body can detect the end of the term.
@@ -282,5 +280,12 @@ impl Term {
     #[must_use]
     pub fn is_shutting_down(&self) -> bool {
         self.shutdown().now_or_never().is_some()
+    }
+}
+
+/// The leader's lock, as it was at the start of the term.
+impl AsRef<Lease> for Term {
+    fn as_ref(&self) -> &Lease {
+        &self.lease
     }
 }

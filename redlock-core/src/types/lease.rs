@@ -117,7 +117,12 @@ impl Lease {
     }
 }
 
-/// The serialized form. Durations are in milliseconds.
+impl AsRef<Self> for Lease {
+    fn as_ref(&self) -> &Self {
+        self
+    }
+}
+
 /// Why a lock is no longer held although the holder did not release it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
@@ -137,6 +142,7 @@ pub enum LossReason {
     HeldTooLong,
 }
 
+/// The serialized form. Durations are in milliseconds.
 #[cfg(feature = "serde")]
 mod serialized {
     use serde::{Deserialize, Serialize};
