@@ -99,6 +99,7 @@ pub(crate) enum Kind {
     NoFencing,
     NoQueue,
     NoListing,
+    NoTable,
     Replicas,
     InfoDenied,
 }
@@ -149,6 +150,7 @@ impl Kind {
             Self::NoFencing
             | Self::NoQueue
             | Self::NoListing
+            | Self::NoTable
             | Self::Replicas
             | Self::InfoDenied => Severity::Note,
         }

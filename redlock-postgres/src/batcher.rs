@@ -7,6 +7,7 @@
 use std::{
     collections::VecDeque,
     mem,
+    pin::pin,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -16,22 +17,23 @@ use redlock_core::{FailureKind, NodeError};
 use serde_json::Value;
 use tokio::{
     sync::{mpsc::UnboundedReceiver, oneshot},
-    task::yield_now,
+    task::{JoinSet, yield_now},
     time::{Instant, sleep, timeout},
 };
 
 use crate::{
-    client::{ClientError, Connector},
-    config::Settings,
+    client::ClientError,
+    handshake::ServerFacts,
     locked,
     messages::{Answer, Kind, Message},
-    session::{ServerFacts, Session},
+    session::{Database, Session},
     task::{Task, has_ended},
 };
 
 /// The handle of the task that owns the connection.
 pub(crate) struct Batcher {
     pub(crate) label: Arc<str>,
+    pub(crate) database: Arc<Database>,
     response_timeout: Duration,
     status: Arc<Mutex<Status>>,
     task: Task<Job>,
@@ -39,7 +41,8 @@ pub(crate) struct Batcher {
 
 #[derive(Default)]
 struct Status {
-    is_connected: bool,
+    /// The id of the connection's options, if there is a connection.
+    connected_with: Option<u64>,
     /// When the task ran out of requests. `None` while it has some.
     idle_since: Option<Instant>,
     /// The facts of the last connection, even if it has ended.
@@ -57,21 +60,22 @@ struct Queued {
 }
 
 impl Batcher {
-    pub(crate) fn new(connector: Arc<dyn Connector>, settings: Settings) -> Self {
-        let label: Arc<str> = connector.label().into();
+    pub(crate) fn new(database: Arc<Database>) -> Self {
+        let label: Arc<str> = database.connector.label().into();
         let status = Arc::new(Mutex::new(Status::default()));
         Self {
             label: Arc::clone(&label),
-            response_timeout: settings.response_timeout,
+            database: Arc::clone(&database),
+            response_timeout: database.settings.response_timeout,
             status: Arc::clone(&status),
             task: Task::new(move |jobs| {
-                locked(&status).is_connected = false;
+                locked(&status).connected_with = None;
                 let worker = Worker {
                     label: Arc::clone(&label),
-                    connector: Arc::clone(&connector),
-                    settings: settings.clone(),
+                    database: Arc::clone(&database),
                     status: Arc::clone(&status),
                     session: None,
+                    replacement: JoinSet::new(),
                     failure: None,
                     queues: Default::default(),
                     sweep_at: Instant::now(),
@@ -87,8 +91,11 @@ impl Batcher {
 
     pub(crate) fn is_connected(&self) -> bool {
         let is_running = self.task.is_running();
+        let options_id = self.database.connector.pool_rules().options_id;
         let status = locked(&self.status);
-        is_running && status.is_connected && !status.idle_since.is_some_and(needs_ping)
+        is_running
+            && status.connected_with == Some(options_id)
+            && !status.idle_since.is_some_and(needs_ping)
     }
 
     pub(crate) async fn connect(&self) -> Result<(), NodeError> {
@@ -162,10 +169,11 @@ impl Batcher {
 /// The task that owns the connection.
 struct Worker {
     label: Arc<str>,
-    connector: Arc<dyn Connector>,
-    settings: Settings,
+    database: Arc<Database>,
     status: Arc<Mutex<Status>>,
     session: Option<Session>,
+    /// Opens the next session when this one has reached the pool's `max_lifetime`.
+    replacement: JoinSet<Session>,
     /// Why the last connection could not be opened, and when to try again. Each attempt costs the
     /// server a process.
     failure: Option<(ClientError, Instant)>,
@@ -183,9 +191,10 @@ impl Worker {
                 let Some(job) = self.wait_for_job(&mut jobs).await else {
                     return;
                 };
+                self.drop_unusable_session();
                 if let Some(session) = self.session.as_mut().filter(|_| needs_ping(idle_since)) {
-                    session.ping(self.settings.response_timeout).await;
-                    self.drop_broken_session();
+                    session.ping(self.database.settings.response_timeout).await;
+                    self.drop_unusable_session();
                 }
                 locked(&self.status).idle_since = None;
                 self.accept(job).await;
@@ -196,7 +205,7 @@ impl Worker {
                 }
                 if !self.queues[kind as usize].is_empty() {
                     self.run_batch(kind).await;
-                    self.drop_broken_session();
+                    self.drop_unusable_session();
                     // Lets the callers send their next requests, so that these share a batch too.
                     yield_now().await;
                 }
@@ -204,20 +213,25 @@ impl Worker {
         }
     }
 
+    /// Meanwhile, closes or replaces the connection as the rules of its pool demand.
     async fn wait_for_job(&mut self, jobs: &mut UnboundedReceiver<Job>) -> Option<Job> {
-        loop {
-            let closed = async {
-                match &mut self.session {
-                    Some(session) => session.closed().await,
+        let mut idle_timeout = pin!(idle_timeout(Arc::clone(&self.database)).fuse());
+        while let Some(session) = &mut self.session {
+            let replacement = async {
+                match self.replacement.join_next().await {
+                    Some(session) => session.ok(),
                     None => pending().await,
                 }
             };
-            select_biased! {
-                () = closed.fuse() => {}
+            let next = select_biased! {
+                () = session.closed().fuse() => None,
                 job = jobs.recv().fuse() => return job,
-            }
-            self.drop_broken_session();
+                () = idle_timeout => None,
+                next = replacement.fuse() => next,
+            };
+            self.set_session(next);
         }
+        jobs.recv().await
     }
 
     async fn accept(&mut self, job: Job) {
@@ -248,7 +262,7 @@ impl Worker {
             }
             (Ok(()), _) => return,
         };
-        self.drop_broken_session();
+        self.drop_unusable_session();
         match result {
             Ok(answers) => {
                 for (caller, answer) in callers.into_iter().zip(answers) {
@@ -276,13 +290,20 @@ impl Worker {
         }
     }
 
-    /// Returns the session, and connects if there is none.
+    /// Returns the session for the next statement, and connects if there is none.
     async fn session(&mut self) -> Result<&mut Session, ClientError> {
-        let session = match self.session.take() {
-            Some(session) => session,
-            None => self.open().await?,
-        };
-        Ok(self.session.insert(session))
+        if let Some(replacement) = self.replacement.try_join_next() {
+            self.set_session(replacement.ok());
+        }
+        self.drop_unusable_session();
+        if self.session.is_none() {
+            let session = self.open().await?;
+            self.set_session(Some(session));
+        }
+        Ok(self
+            .session
+            .as_mut()
+            .expect("a missing session has just been opened"))
     }
 
     async fn open(&mut self) -> Result<Session, ClientError> {
@@ -291,24 +312,58 @@ impl Worker {
         {
             return Err(error.clone());
         }
-        let opened = Session::open(&*self.connector, &self.settings).await;
-        match &opened {
-            Ok(session) => {
-                *locked(&self.status) = Status {
-                    is_connected: true,
-                    idle_since: None,
-                    facts: Some(session.facts),
-                };
-            }
-            Err(error) => self.failure = Some((error.clone(), Instant::now() + RECONNECT_PAUSE)),
+        let opened = Session::open(&self.database).await;
+        if let Err(error) = &opened {
+            self.failure = Some((error.clone(), Instant::now() + RECONNECT_PAUSE));
         }
         opened
     }
 
-    fn drop_broken_session(&mut self) {
-        if self.session.take_if(|session| session.is_broken).is_some() {
-            locked(&self.status).is_connected = false;
+    fn drop_unusable_session(&mut self) {
+        if let Some(session) = &self.session
+            && (session.is_broken
+                || session.options_id != self.database.connector.pool_rules().options_id)
+        {
+            self.set_session(None);
         }
+    }
+
+    fn set_session(&mut self, session: Option<Session>) {
+        self.replacement = JoinSet::new();
+        if let Some(session) = &session {
+            locked(&self.status).facts = Some(session.facts);
+            if let Some(lifetime) = self.database.connector.pool_rules().max_lifetime {
+                self.replacement
+                    .spawn(open_after(lifetime, Arc::clone(&self.database)));
+            }
+        }
+        locked(&self.status).connected_with = session.as_ref().map(|session| session.options_id);
+        self.session = session;
+    }
+}
+
+/// Opens the replacement of a session. The old one works until then, so a server that refuses new
+/// connections costs no lock.
+async fn open_after(lifetime: Duration, database: Arc<Database>) -> Session {
+    sleep(lifetime.max(SHORTEST_LIFE)).await;
+    loop {
+        match Session::open(&database).await {
+            Ok(session) => return session,
+            Err(_) => sleep(SHORTEST_LIFE).await,
+        }
+    }
+}
+
+/// Completes when a connection that is idle from now on must be closed.
+async fn idle_timeout(database: Arc<Database>) {
+    let rules = database.connector.pool_rules();
+    if rules.is_closed {
+        return sleep(SHORTEST_LIFE).await;
+    }
+    let closed = database.connector.pool_closed();
+    match rules.idle_timeout {
+        Some(limit) => drop(timeout(limit.max(SHORTEST_LIFE), closed).await),
+        None => closed.await,
     }
 }
 
@@ -342,6 +397,10 @@ const MOST_NAMES: usize = 256;
 
 /// The longest pause before a request for a busy row is repeated.
 const LONGEST_PAUSE: Duration = Duration::from_millis(16);
+
+/// A connection stays open this long, whatever its pool demands. If a request has timed out while
+/// the node was connecting, the next try needs that connection.
+const SHORTEST_LIFE: Duration = Duration::from_secs(1);
 
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);

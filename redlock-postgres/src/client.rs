@@ -5,14 +5,14 @@
 
 use std::{future::pending, time::Duration};
 
-use futures::stream::BoxStream;
 use redlock_core::{Delivery, FailureKind, NodeError, async_trait};
 
 /// Opens connections to one database.
 #[expect(unused_variables, reason = "the default method ignores its arguments")]
 #[async_trait]
 pub trait Connector: Send + Sync + 'static {
-    /// The name of the node in errors and logs. It contains no password.
+    /// The address and the name of the database, for errors and logs. It contains no password, and
+    /// changes only if the connector leads to another database.
     fn label(&self) -> String;
 
     /// Opens a connection that only the node uses. It must not be in a transaction.
@@ -22,27 +22,52 @@ pub trait Connector: Send + Sync + 'static {
     /// [`ClientError`] if that fails. Give up on a host after `timeout`: see [`within`].
     async fn connect(&self, timeout: Duration) -> Result<Box<dyn Connection>, ClientError>;
 
-    /// Whether [`listen`](Self::listen) is implemented. Without it, waiters poll.
+    /// Whether [`connect_listener`](Self::connect_listener) is implemented. Without it, waiters poll.
     fn can_listen(&self) -> bool {
         false
     }
 
-    /// Opens a connection that listens to a channel, and returns the payloads of its notifications.
-    /// The stream ends with the connection, and dropping it closes the connection.
+    /// Opens a connection that can receive notifications, with this `application_name` among its
+    /// start-up parameters. The node uses that name to find out whether the connection is direct.
     ///
     /// # Errors
     ///
     /// The same errors as [`connect`](Self::connect).
-    async fn listen(
+    async fn connect_listener(
         &self,
-        channel: &str,
+        application_name: &str,
         timeout: Duration,
-    ) -> Result<BoxStream<'static, String>, ClientError> {
+    ) -> Result<Box<dyn ListeningConnection>, ClientError> {
         Err(ClientError::new(
             FailureKind::Unsupported,
             "the client cannot listen",
         ))
     }
+
+    /// The current rules of the pool, if there is one. This is called for each request.
+    fn pool_rules(&self) -> PoolRules {
+        PoolRules::default()
+    }
+
+    /// Completes when the pool [is closed](PoolRules::is_closed).
+    async fn pool_closed(&self) {
+        pending().await
+    }
+}
+
+/// How long the node may keep a connection that was made from a pool. The default has no limits.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct PoolRules {
+    /// The age at which a connection is replaced.
+    pub max_lifetime: Option<Duration>,
+    /// How long a connection may be unused.
+    pub idle_timeout: Option<Duration>,
+    /// Identifies the connect options. When it changes, no further statement uses an old connection.
+    pub options_id: u64,
+    /// Whether the program has closed the pool. The node then only serves locks that are already
+    /// held, and marks of scheduled jobs.
+    pub is_closed: bool,
 }
 
 /// An open connection. Dropping it closes the connection, even if the server hangs.
@@ -58,7 +83,8 @@ pub trait Connection: Send + 'static {
     ///
     /// # Errors
     ///
-    /// [`ClientError`] if the statement or its commit fails.
+    /// [`ClientError`] if the statement or its commit fails. If the library shows the server's
+    /// warnings, return [`ClientError::not_replicated`] after one about a synchronous standby.
     async fn call(&mut self, sql: &str, parameter: &str) -> Result<String, ClientError>;
 
     /// Runs several statements as one simple query. Returns the first value of the last row.
@@ -68,19 +94,28 @@ pub trait Connection: Send + 'static {
     /// [`ClientError`] if a statement fails.
     async fn script(&mut self, sql: &str) -> Result<Option<String>, ClientError>;
 
-    /// Whether [`call`](Self::call) returns [`ClientError::not_replicated`] if the server warns that
-    /// its wait for a synchronous standby was cancelled.
-    ///
-    /// Most libraries hide warnings. If the server has such a standby, the node then confirms each
-    /// grant with a second commit.
-    fn sees_warnings(&self) -> bool {
-        false
-    }
-
     /// Completes when the connection has ended. The node awaits this while it is idle.
     async fn closed(&mut self) {
         pending().await
     }
+}
+
+/// An open connection for notifications. It never reconnects, and dropping it closes it.
+#[async_trait]
+pub trait ListeningConnection: Send + 'static {
+    /// Like [`Connection::script`]. Notifications that arrive meanwhile must be kept.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError`] if a statement fails.
+    async fn script(&mut self, sql: &str) -> Result<Option<String>, ClientError>;
+
+    /// Returns the payload of the next notification, or `None` when the connection has ended.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future must not lose a notification.
+    async fn receive(&mut self) -> Option<String>;
 }
 
 /// An error of a client library.
@@ -127,6 +162,14 @@ impl ClientError {
         let message =
             "the wait for a synchronous standby was cancelled, so the commit does not count";
         Self::new(FailureKind::Rejected, message)
+    }
+
+    pub(crate) fn misconfigured(reason: impl Into<String>) -> Self {
+        Self::new(FailureKind::Misconfigured, reason)
+    }
+
+    pub(crate) fn invalid_result() -> Self {
+        Self::new(FailureKind::Protocol, "the result has an unknown form")
     }
 
     pub(crate) const fn kind(&self) -> FailureKind {

@@ -58,6 +58,8 @@ pub(crate) struct Settings {
     pub(crate) connect_timeout: Duration,
     pub(crate) response_timeout: Duration,
     pub(crate) is_strict: bool,
+    /// Whether the user has passed a connection for notifications.
+    pub(crate) trusts_listener: bool,
 }
 
 impl PostgresConfig {
@@ -78,15 +80,18 @@ impl PostgresConfig {
         self
     }
 
-    /// Makes waiters poll, in no particular order. Behind a pooler in transaction mode, such as
-    /// PgBouncer, the node also finds out by itself that `LISTEN` does not work.
+    /// Makes waiters poll. Behind a pooler, such as PgBouncer, they do so without this setting.
     pub fn without_notifications(mut self) -> Self {
         self.listening = Listening::Off;
         self
     }
 
     /// Receives notifications on a connection with these settings, which must lead to the same
-    /// database without a pooler.
+    /// database.
+    ///
+    /// This declares that no other client shares the connection's server process, so the node does
+    /// not test that. **Never pass a pooler in transaction mode**: its other clients would receive
+    /// the notifications, and sqlx would report their commits as failed.
     pub fn subscribe_with(mut self, config: impl Into<Self>) -> Self {
         self.listening = Listening::From(config.into().source);
         self
@@ -125,6 +130,7 @@ impl PostgresConfig {
             connect_timeout: self.connect_timeout,
             response_timeout: self.response_timeout,
             is_strict: self.is_strict,
+            trusts_listener: matches!(self.listening, Listening::From(_)),
         })
     }
 
@@ -170,5 +176,4 @@ impl Source {
 }
 
 /// The name of the node's connections in `pg_stat_activity`, unless the user has set one.
-#[cfg(any(feature = "tokio-postgres", feature = "sqlx-0-8", feature = "sqlx-0-9"))]
 pub(crate) const APPLICATION_NAME: &str = "redlocks";

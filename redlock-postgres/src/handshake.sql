@@ -1,7 +1,17 @@
 SET LOCAL search_path = pg_catalog, pg_temp;
+SET LOCAL jit = off;
+-- A pooler would leave our default name to its next client. A direct connection keeps the name.
+SELECT set_config('application_name', NULL, false)
+WHERE current_setting('application_name') = '{application_name}';
 -- Only the role that has logged in sees the activity of its sessions.
 SELECT set_config('redlocks.role', current_user, true);
 SET LOCAL ROLE NONE;
+WITH roles AS NOT MATERIALIZED (
+    -- A member of a superuser role can become that role.
+    SELECT oid, rolname, EXISTS (SELECT FROM pg_roles AS other
+        WHERE other.rolsuper AND pg_has_role(role.oid, other.oid, 'MEMBER')) AS is_superuser
+    FROM pg_roles AS role WHERE NOT starts_with(rolname::text, 'pg_')
+)
 SELECT json_build_object(
     'is_standby', pg_is_in_recovery(),
     'is_read_only', current_setting('transaction_read_only')::boolean,
@@ -14,8 +24,21 @@ SELECT json_build_object(
     'has_table', locks.oid IS NOT NULL,
     'has_format', EXISTS (
         SELECT FROM pg_constraint WHERE conrelid = locks.oid AND conname = '{format}'),
-    'routines', ARRAY(SELECT prosrc FROM pg_proc
-        WHERE pronamespace = schema.oid AND starts_with(proname::text, '{routine_prefix}')),
+    'has_routines', EXISTS (
+        SELECT FROM pg_proc WHERE pronamespace = schema.oid AND proname = '{routine_prefix}run'),
+    'publishes_new_tables', EXISTS (SELECT FROM pg_publication WHERE puballtables) OR EXISTS (
+        -- That catalogue exists since PostgreSQL 15.
+        SELECT FROM pg_depend WHERE classid = to_regclass('pg_publication_namespace')
+            AND refclassid = 'pg_namespace'::regclass AND refobjid = schema.oid),
+    -- For a superuser: an ordinary role that can decide which code a request runs.
+    'untrusted_role', (SELECT rolname FROM roles AS role
+        WHERE NOT is_superuser AND (SELECT is_superuser FROM roles WHERE rolname = session_user)
+            AND (has_schema_privilege(role.oid, schema.oid, 'CREATE')
+                OR has_table_privilege(role.oid, locks.oid, 'TRIGGER')
+                    AND has_schema_privilege(role.oid, schema.oid, 'USAGE')
+                OR EXISTS (SELECT FROM unnest(owners) AS owner
+                    WHERE pg_has_role(role.oid, owner, 'MEMBER')))
+        ORDER BY rolname LIMIT 1),
     'is_stalled', EXISTS (
         SELECT FROM pg_stat_activity AS process
         WHERE lower(wait_event) IN ('syncrep', 'walwrite', 'walsync')
@@ -25,3 +48,7 @@ SELECT json_build_object(
 FROM (SELECT) AS one_row
 LEFT JOIN pg_namespace AS schema ON schema.nspname = '{schema_name}'
 LEFT JOIN pg_class AS locks ON locks.relnamespace = schema.oid AND locks.relname = '{table_name}'
+CROSS JOIN array_cat(ARRAY[schema.nspowner, locks.relowner], ARRAY(
+    SELECT DISTINCT proowner FROM pg_proc
+    WHERE pronamespace = schema.oid AND starts_with(proname::text, '{routine_prefix}')
+        OR oid IN (SELECT tgfoid FROM pg_trigger WHERE tgrelid = locks.oid))) AS owners

@@ -4,6 +4,9 @@
 mod batcher;
 pub mod client;
 mod config;
+#[cfg(any(feature = "sqlx-0-8", feature = "sqlx-0-9"))]
+mod fence;
+mod handshake;
 mod listener;
 mod messages;
 mod node;
@@ -18,6 +21,8 @@ mod task;
 mod tokio_client;
 
 pub use config::PostgresConfig;
+#[cfg(any(feature = "sqlx-0-8", feature = "sqlx-0-9"))]
+pub use fence::FenceTransaction;
 pub use node::PostgresNode;
 #[cfg(feature = "tokio-postgres")]
 pub use tokio_postgres;

@@ -5,6 +5,7 @@
 
 use std::{
     collections::HashMap,
+    hash::{BuildHasher, RandomState},
     pin::pin,
     sync::{Arc, Mutex},
     time::Duration,
@@ -28,10 +29,11 @@ use tokio::{
 
 use crate::{
     batcher::Batcher,
-    client::{ClientError, Connector},
-    config::Settings,
+    client::{ClientError, Connector, ListeningConnection, within},
+    config::{APPLICATION_NAME, Settings},
     locked,
-    messages::{Answer, Message},
+    messages::{Answer, Message, WatchedRow},
+    table::DATABASE_ID,
     task::{Task, has_ended},
 };
 
@@ -43,7 +45,7 @@ pub(crate) struct Listener {
 
 struct Subscribe {
     resource: Resource,
-    row_id: String,
+    row: WatchedRow,
     caller: oneshot::Sender<Result<broadcast::Receiver<Notification>, NodeError>>,
 }
 
@@ -51,15 +53,11 @@ struct Subscribe {
 type Subscribers = Mutex<HashMap<String, (Resource, broadcast::Sender<Notification>)>>;
 
 impl Listener {
-    pub(crate) fn new(
-        connector: Arc<dyn Connector>,
-        batcher: Arc<Batcher>,
-        settings: Settings,
-    ) -> Self {
+    pub(crate) fn new(connector: Arc<dyn Connector>, batcher: Arc<Batcher>) -> Self {
         let worker = Worker {
             connector,
             batcher: Arc::clone(&batcher),
-            settings,
+            settings: batcher.database.settings.clone(),
             pooler_noticed_at: Arc::default(),
         };
         Self {
@@ -69,7 +67,7 @@ impl Listener {
         }
     }
 
-    /// Whether a recent test has shown that notifications do not arrive.
+    /// Whether a recent test could not show that the connection is direct.
     pub(crate) fn is_behind_pooler(&self) -> bool {
         locked(&self.pooler_noticed_at).is_some_and(|at| at.elapsed() < RETEST_AFTER)
     }
@@ -80,16 +78,16 @@ impl Listener {
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
         let label = &self.batcher.label;
         if self.is_behind_pooler() {
-            return Err(behind_pooler(label));
+            return Err(behind_pooler().not_sent(label));
         }
-        let row_id = self
+        let row = self
             .batcher
-            .send(Message::watch(resource), Answer::row_id)
+            .send(Message::watch(resource), Answer::watched_row)
             .await?;
         let (caller, receiver) = oneshot::channel();
         let sent = self.task.send(Subscribe {
             resource: resource.clone(),
-            row_id,
+            row,
             caller,
         });
         sent.map_err(|error| error.not_sent(label))?;
@@ -118,14 +116,15 @@ struct Worker {
 }
 
 impl Worker {
-    /// Ends with the connection, or when there are no subscribers.
+    /// Ends with the connection, when its pool demands that, or when there are no subscribers.
     async fn run(self, mut calls: UnboundedReceiver<Subscribe>) {
-        let mut payloads = match self.listen().await {
-            Ok(payloads) => payloads,
+        let rules = self.connector.pool_rules();
+        let (mut connection, database_id) = match self.listen().await {
+            Ok(listening) => listening,
             Err(error) => {
                 let reject = async {
                     while let Some(call) = calls.recv().await {
-                        drop(call.caller.send(Err(error.clone())));
+                        drop(call.caller.send(Err(error.not_sent(&self.batcher.label))));
                     }
                 };
                 // Each attempt to connect costs the server a process, so the next one must wait.
@@ -135,71 +134,138 @@ impl Worker {
         };
         let subscribers = Subscribers::default();
         let deliveries = async {
-            while let Some(payload) = self.next(&mut payloads).await {
-                deliver(&subscribers, &payload);
+            while self.connector.pool_rules().options_id == rules.options_id {
+                match timeout(LONGEST_SILENCE, connection.receive()).await {
+                    Ok(Some(payload)) => deliver(&subscribers, &payload),
+                    // The connection may have died unnoticed.
+                    Err(_) if self.script(&mut *connection, "SELECT ''").await.is_ok() => {}
+                    Ok(None) | Err(_) => return,
+                }
             }
         };
+        let interval = rules
+            .idle_timeout
+            .unwrap_or(WATCH_INTERVAL)
+            .clamp(LONGEST_SILENCE, WATCH_INTERVAL);
         select_biased! {
+            () = pin!(self.accept(&subscribers, &database_id, &mut calls).fuse()) => {}
             () = pin!(deliveries.fuse()) => {}
-            () = pin!(accept(&subscribers, &mut calls).fuse()) => {}
-            () = pin!(keep_watching(&subscribers, &self.batcher).fuse()) => {}
+            () = pin!(self.keep_watching(&subscribers, &database_id, interval).fuse()) => {}
+            () = pin!(sleep(rules.max_lifetime.unwrap_or(Duration::MAX)).fuse()) => {}
+            () = self.connector.pool_closed().fuse() => {}
+            () = self.batcher.database.connector.pool_closed().fuse() => {}
         }
         // Close before the streams end, so that a waiter that subscribes again starts a new task.
         calls.close();
     }
 
-    /// Listens, and checks that this works. Behind a pooler, `LISTEN` succeeds without any effect.
-    async fn listen(&self) -> Result<BoxStream<'static, String>, NodeError> {
-        let label = &self.batcher.label;
-        let channel = self.settings.table.channel();
-        let payloads = self
+    /// Returns a connection that listens, and the id of its database.
+    ///
+    /// Behind a pooler, `LISTEN` would stay on a server process that other programs use. So the
+    /// connection gets a unique name, and is direct only if its server process was *started* with
+    /// that name. A pooler starts its processes itself, and passes a client's name on with `SET`,
+    /// which `RESET` undoes.
+    async fn listen(&self) -> Result<(Box<dyn ListeningConnection>, String), ClientError> {
+        let name = format!(
+            "{APPLICATION_NAME} listener {:016x}",
+            RandomState::new().hash_one(())
+        );
+        let mut connection = self
             .connector
-            .listen(&channel, self.settings.connect_timeout)
-            .await;
-        let mut payloads = payloads.map_err(|error| error.not_sent(label))?;
-        self.batcher.send(Message::echo(), |_| Some(())).await?;
-        match timeout(self.settings.response_timeout, payloads.next()).await {
-            Ok(Some(_)) => Ok(payloads),
-            Ok(None) => Err(has_ended().not_sent(label)),
-            Err(_) => {
-                *locked(&self.pooler_noticed_at) = Some(Instant::now());
-                Err(behind_pooler(label))
+            .connect_listener(&name, self.settings.connect_timeout)
+            .await?;
+        let first_name = "RESET application_name; SHOW application_name";
+        if !self.settings.trusts_listener
+            && self.script(&mut *connection, first_name).await? != Some(name)
+        {
+            *locked(&self.pooler_noticed_at) = Some(Instant::now());
+            return Err(behind_pooler());
+        }
+        let channel = self.settings.table.channel();
+        let listen = format!("{SAFE_PATH}; LISTEN \"{channel}\"; SELECT {DATABASE_ID}");
+        let database_id = self.script(&mut *connection, &listen).await?;
+        Ok((
+            connection,
+            database_id.ok_or_else(ClientError::invalid_result)?,
+        ))
+    }
+
+    async fn script(
+        &self,
+        connection: &mut dyn ListeningConnection,
+        sql: &str,
+    ) -> Result<Option<String>, ClientError> {
+        within(self.settings.response_timeout, connection.script(sql)).await
+    }
+
+    /// Adds subscribers, until one watches a row in another database.
+    async fn accept(
+        &self,
+        subscribers: &Subscribers,
+        database_id: &str,
+        calls: &mut UnboundedReceiver<Subscribe>,
+    ) {
+        while let Some(call) = calls.recv().await {
+            if call.row.database_id != database_id {
+                // Without `subscribe_with`, a failover or a change of the pool is under way.
+                let kind = if self.settings.trusts_listener {
+                    FailureKind::Misconfigured
+                } else {
+                    FailureKind::Closed
+                };
+                let error = ClientError::new(
+                    kind,
+                    "the connection for notifications leads to another database",
+                );
+                drop(call.caller.send(Err(error.not_sent(&self.batcher.label))));
+                return;
+            }
+            let new = || (call.resource, broadcast::Sender::new(BUFFER));
+            let receiver = locked(subscribers)
+                .entry(call.row.id)
+                .or_insert_with(new)
+                .1
+                .subscribe();
+            drop(call.caller.send(Ok(receiver)));
+        }
+    }
+
+    /// Renews the marks of the watched rows. Ends when no lock has a subscriber, or when the rows
+    /// are in another database, as after a failover.
+    async fn keep_watching(
+        &self,
+        subscribers: &Subscribers,
+        database_id: &str,
+        interval: Duration,
+    ) {
+        loop {
+            sleep(interval).await;
+            let watches: Vec<_> = {
+                let mut subscribers = locked(subscribers);
+                subscribers.retain(|_, (_, sender)| sender.receiver_count() > 0);
+                let watch = |(resource, _): &(Resource, _)| {
+                    self.batcher
+                        .send(Message::watch(resource), Answer::watched_row)
+                };
+                subscribers.values().map(watch).collect()
+            };
+            let rows = join_all(watches).await;
+            // A mark lasts for more than two intervals, so one failure does no harm.
+            let has_moved = rows
+                .iter()
+                .flatten()
+                .any(|row| row.database_id != database_id);
+            if rows.is_empty() || has_moved {
+                return;
             }
         }
     }
-
-    /// Returns the next notification. After a long silence, it sends one as a test: the connection
-    /// may have died unnoticed, or lead to a former primary.
-    async fn next(&self, payloads: &mut BoxStream<'static, String>) -> Option<String> {
-        if let Ok(payload) = timeout(LONGEST_SILENCE, payloads.next()).await {
-            return payload;
-        }
-        self.batcher
-            .send(Message::echo(), |_| Some(()))
-            .await
-            .ok()?;
-        timeout(self.settings.response_timeout, payloads.next())
-            .await
-            .ok()?
-    }
 }
 
-fn behind_pooler(label: &str) -> NodeError {
-    let reason = "notifications do not arrive, probably because of a pooler: pass a direct connection \
-                  to `subscribe_with`, or poll with `?pgbouncer=true` or `without_notifications`";
-    ClientError::new(FailureKind::Unsupported, reason).not_sent(label)
-}
-
-async fn accept(subscribers: &Subscribers, calls: &mut UnboundedReceiver<Subscribe>) {
-    while let Some(call) = calls.recv().await {
-        let new = || (call.resource, broadcast::Sender::new(BUFFER));
-        let receiver = locked(subscribers)
-            .entry(call.row_id)
-            .or_insert_with(new)
-            .1
-            .subscribe();
-        drop(call.caller.send(Ok(receiver)));
-    }
+fn behind_pooler() -> ClientError {
+    let reason = "the connection may be shared because of a pooler: pass a direct one to \
+                  `subscribe_with`, or poll with `?pgbouncer=true` or `without_notifications`";
+    ClientError::new(FailureKind::Unsupported, reason)
 }
 
 /// Passes on a notification: the id of a row, a space, and the next ticket if there is one.
@@ -214,34 +280,13 @@ fn deliver(subscribers: &Subscribers, payload: &str) {
     }
 }
 
-/// Renews the marks of the watched rows, until no lock has a subscriber.
-async fn keep_watching(subscribers: &Subscribers, batcher: &Batcher) {
-    loop {
-        sleep(WATCH_INTERVAL).await;
-        let watched: Vec<_> = {
-            let mut subscribers = locked(subscribers);
-            subscribers.retain(|_, (_, sender)| sender.receiver_count() > 0);
-            let watch = |(resource, _): &(Resource, _)| Message::watch(resource);
-            subscribers.values().map(watch).collect()
-        };
-        if watched.is_empty() {
-            return;
-        }
-        // A mark lasts for more than two intervals, so one failure does no harm.
-        join_all(
-            watched
-                .into_iter()
-                .map(|watch| batcher.send(watch, Answer::row_id)),
-        )
-        .await;
-    }
-}
+const SAFE_PATH: &str = "SET LOCAL search_path = pg_catalog, pg_temp";
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(15);
-const LONGEST_SILENCE: Duration = Duration::from_secs(15);
+const LONGEST_SILENCE: Duration = Duration::from_secs(2);
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 
-/// A server that was only slow must not make waiters poll forever.
+/// The address can later lead to the server itself.
 const RETEST_AFTER: Duration = Duration::from_secs(300);
 
 /// How many notifications are kept for a slow subscriber.

@@ -19,9 +19,10 @@ pub(crate) struct Message {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Renewal,
-    /// Acquires and fences. Their commit waits for the disk, so it must not block `NOTIFY`.
+    /// Acquires, fences and watches. Only these add rows. Their commit can wait for the disk, so it
+    /// must not block `NOTIFY`.
     Grant,
-    /// Releases, resets, and the requests of waiters. Only these can send `NOTIFY`.
+    /// Releases, resets, and leaving a queue. Only these can send `NOTIFY`.
     Release,
     Read,
 }
@@ -29,6 +30,13 @@ pub(crate) enum Kind {
 /// The answer to one request.
 #[derive(Clone, Default)]
 pub(crate) struct Answer(pub(crate) Value);
+
+/// A row whose releases send notifications.
+pub(crate) struct WatchedRow {
+    /// The id as it appears in notifications.
+    pub(crate) id: String,
+    pub(crate) database_id: String,
+}
 
 impl Message {
     /// `None` if the operation is unknown.
@@ -81,15 +89,7 @@ impl Message {
     pub(crate) fn watch(resource: &Resource) -> Self {
         let fields = json!({"op": "watch", "names": names([resource])});
         Self {
-            kind: Kind::Release,
-            fields,
-        }
-    }
-
-    pub(crate) fn echo() -> Self {
-        let fields = json!({"op": "echo", "may_notify": true});
-        Self {
-            kind: Kind::Release,
+            kind: Kind::Grant,
             fields,
         }
     }
@@ -102,9 +102,9 @@ impl Message {
         }
     }
 
-    pub(crate) fn list(from: Option<&Cursor>) -> Self {
+    pub(crate) fn list(prefix: &str, from: Option<&Cursor>) -> Self {
         let after = escape(from.map_or(&[], Cursor::as_bytes));
-        let fields = json!({"op": "list", "after": after});
+        let fields = json!({"op": "list", "prefix": escape(prefix.as_bytes()), "after": after});
         Self {
             kind: Kind::Read,
             fields,
@@ -159,8 +159,8 @@ impl Answer {
         })
     }
 
-    /// The held and reserved locks in a listing whose names have this prefix.
-    pub(crate) fn page(&self, prefix: &str) -> Option<LockPage> {
+    /// The held and reserved locks in a listing.
+    pub(crate) fn page(&self) -> Option<LockPage> {
         let mut page = LockPage {
             locks: Vec::new(),
             next: self.optional("next", bytes)?.map(Cursor::new),
@@ -173,7 +173,7 @@ impl Answer {
             let row = Self(row.clone());
             let name = String::from_utf8(bytes(&row.0["name"])?).ok()?;
             let token = row.holder()?;
-            if (token.is_some() || row.ticket("reserved")?.is_some()) && name.starts_with(prefix) {
+            if token.is_some() || row.ticket("reserved")?.is_some() {
                 page.locks.push(LockEntry {
                     resource: Resource::new(name).ok()?,
                     token,
@@ -194,9 +194,11 @@ impl Answer {
         length.unwrap_or(0).try_into().ok()
     }
 
-    /// The id of a watched row, as it appears in notifications.
-    pub(crate) fn row_id(&self) -> Option<String> {
-        self.0["id"].as_str().map(str::to_owned)
+    pub(crate) fn watched_row(&self) -> Option<WatchedRow> {
+        Some(WatchedRow {
+            id: self.0["id"].as_str()?.to_owned(),
+            database_id: self.0["database"].as_str()?.to_owned(),
+        })
     }
 
     fn refused_acquire(&self) -> Option<Reply> {

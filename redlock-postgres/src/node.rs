@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use futures::{FutureExt, future::BoxFuture, stream::BoxStream};
 use redlock_core::{
-    Capability, ConfigError, Cursor, FailureKind, KeyState, LockNode, LockPage, NodeError,
-    NodeInfo, Notification, Reply, Request, Resource, ResourceSet, Ticket, Token, async_trait,
+    Capability, ConfigError, Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo,
+    Notification, Operation, Reply, Request, Resource, ResourceSet, Ticket, Token, async_trait,
 };
 
 use crate::{
@@ -14,6 +14,7 @@ use crate::{
     config::PostgresConfig,
     listener::Listener,
     messages::{Answer, Message},
+    session::{Database, Session},
     table::Table,
 };
 
@@ -22,12 +23,11 @@ use crate::{
 /// It has one connection for requests, and a second one while tasks wait. Clones share them.
 /// Concurrent requests share a statement and a commit.
 ///
-/// The first write creates the schema, the table and its routines, if they are missing. Reading
-/// creates nothing.
+/// The first lock creates the schema, the table and its routines, if they are missing. A node that
+/// has seen them in a database never creates them there again.
 #[derive(Clone, derive_more::Debug)]
 #[debug("PostgresNode({:?})", self.batcher.label)]
 pub struct PostgresNode {
-    table: Arc<Table>,
     batcher: Arc<Batcher>,
     listener: Option<Arc<Listener>>,
 }
@@ -52,23 +52,38 @@ impl PostgresNode {
     pub fn new(config: impl Into<PostgresConfig>) -> Result<Self, ConfigError> {
         let config = config.into();
         let settings = config.settings()?;
-        let table = Arc::new(settings.table.clone());
         let (requests, notifications) = config.connectors()?;
-        let batcher = Arc::new(Batcher::new(requests, settings.clone()));
-        let listener = notifications
-            .map(|connector| Arc::new(Listener::new(connector, Arc::clone(&batcher), settings)));
-        Ok(Self {
-            table,
-            batcher,
-            listener,
-        })
+        let batcher = Arc::new(Batcher::new(Database::new(requests, settings)));
+        let listener =
+            notifications.map(|connector| Arc::new(Listener::new(connector, Arc::clone(&batcher))));
+        Ok(Self { batcher, listener })
     }
 
     /// The SQL that creates the schema, the table, its view and its routines, for your migrations.
     /// The node runs it by itself if it has the permission.
     #[must_use]
     pub fn setup_sql(&self) -> String {
-        self.table.setup_sql()
+        self.table().setup_sql()
+    }
+
+    /// Describes the objects that the first lock would create, or returns `None` if they exist.
+    /// This creates nothing.
+    ///
+    /// # Errors
+    ///
+    /// [`NodeError`] if the server cannot be used, or if the node would not create the objects.
+    pub async fn missing_objects(&self) -> Result<Option<String>, NodeError> {
+        let failed = |error: ClientError| error.not_sent(self.label());
+        let session = Session::open(&self.batcher.database)
+            .await
+            .map_err(failed)?;
+        let table = self.table();
+        let objects = if session.facts.has_table {
+            format!("the routines of this version for the table {table}")
+        } else {
+            format!("the table {table} with its schema, view and routines")
+        };
+        Ok(session.needs_setup().map_err(failed)?.then_some(objects))
     }
 
     /// A statement that protects your own transaction. It returns one row if the lock is held, and
@@ -78,12 +93,25 @@ impl PostgresNode {
     /// Both parameters are of the type `bytea`: the name of the resource including the [key
     /// prefix](redlock_core::RedlockBuilder::key_prefix), and the [token](Token::as_bytes).
     ///
-    /// For a lock on several resources, run it for each of them.
+    /// For a lock on several resources, run it for each of them. With sqlx, `FenceTransaction` does
+    /// all of this in one call.
     ///
     /// This works only if the data is in the same database, and this is the only node.
     #[must_use]
     pub fn fence_sql(&self) -> String {
-        self.table.fence_sql()
+        self.table().fence_sql("pg_catalog.sha256($1)")
+    }
+
+    pub(crate) fn table(&self) -> &Table {
+        &self.batcher.database.settings.table
+    }
+
+    /// Rejects new work after the pool was closed. Work that has begun can still end properly.
+    fn check_pool(&self) -> Result<(), NodeError> {
+        if self.batcher.database.connector.pool_rules().is_closed {
+            return Err(ClientError::misconfigured("its pool is closed").not_sent(self.label()));
+        }
+        Ok(())
     }
 }
 
@@ -97,7 +125,10 @@ impl LockNode for PostgresNode {
         // The server would reject the whole batch.
         if request.token.as_bytes().len() > LONGEST_TOKEN {
             let reason = format!("the token is too long: use at most {LONGEST_TOKEN} bytes");
-            return Err(ClientError::new(FailureKind::Misconfigured, reason).not_sent(self.label()));
+            return Err(ClientError::misconfigured(reason).not_sent(self.label()));
+        }
+        if matches!(request.operation, Operation::Acquire { .. }) && !request.resource().is_mark() {
+            self.check_pool()?;
         }
         let message = Message::of(request).ok_or_else(|| NodeError::unsupported(self.label()))?;
         let read = |answer: &Answer| answer.reply(request.operation);
@@ -105,13 +136,15 @@ impl LockNode for PostgresNode {
     }
 
     async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
+        self.check_pool()?;
         self.batcher
             .send(Message::inspect(resource), Answer::key_state)
             .await
     }
 
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
-        (!self.batcher.is_connected()).then(|| self.batcher.connect().boxed())
+        let must_connect = !self.batcher.is_connected() && self.check_pool().is_ok();
+        must_connect.then(|| self.batcher.connect().boxed())
     }
 
     fn info(&self) -> NodeInfo {
@@ -143,6 +176,7 @@ impl LockNode for PostgresNode {
         resource: &Resource,
         _ticket_id: Option<u32>,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
+        self.check_pool()?;
         let Some(listener) = &self.listener else {
             return Err(NodeError::unsupported(self.label()));
         };
@@ -155,17 +189,21 @@ impl LockNode for PostgresNode {
     }
 
     async fn queue_length(&self, resource: &Resource) -> Result<usize, NodeError> {
+        self.check_pool()?;
         self.batcher
             .send(Message::inspect(resource), Answer::queue_length)
             .await
     }
 
     async fn list(&self, prefix: &str, from: Option<&Cursor>) -> Result<LockPage, NodeError> {
-        let read = |answer: &Answer| answer.page(prefix);
-        self.batcher.send(Message::list(from), read).await
+        self.check_pool()?;
+        self.batcher
+            .send(Message::list(prefix, from), Answer::page)
+            .await
     }
 
     async fn reset(&self, resource: &Resource) -> Result<Option<Token>, NodeError> {
+        self.check_pool()?;
         self.batcher
             .send(Message::reset(resource), Answer::holder)
             .await

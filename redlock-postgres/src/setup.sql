@@ -7,7 +7,7 @@
 --     GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO the_role;
 --     GRANT EXECUTE ON ALL ROUTINES IN SCHEMA {schema} TO the_role;
 --
--- Do not edit the routines, not even their comments. Clients compare them with their own copy.
+-- If a publication includes the table, run this script on each subscriber first.
 
 DO $setup$ BEGIN
 IF pg_catalog.to_regnamespace('{schema}') IS NULL THEN
@@ -398,18 +398,8 @@ BEGIN
         END IF;
         UPDATE {table} SET watched_until = until WHERE id = row_id;
     END IF;
-    RETURN jsonb_build_object('id', encode(row_id, 'hex'));
-END $$;
-
--- Lets a client find out whether notifications reach it.
-CREATE OR REPLACE FUNCTION {routine}_echo(may_notify boolean)
-RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
-BEGIN
-    IF NOT may_notify THEN
-        RETURN '{"busy": "channel"}';
-    END IF;
-    PERFORM pg_notify('{channel}', 'echo');
-    RETURN '{}';
+    RETURN jsonb_build_object('id', encode(row_id, 'hex'), 'database',
+        {database_id});
 END $$;
 
 CREATE OR REPLACE FUNCTION {routine}_inspect(row_id bytea)
@@ -421,15 +411,28 @@ BEGIN
         'remaining', state.remaining, 'waiting', cardinality(state.waiting));
 END $$;
 
--- Returns the next 200 rows, and the last id if more may follow.
-CREATE OR REPLACE FUNCTION {routine}_list(after bytea)
+-- Examines up to 10,000 rows, of which up to 200 are held or reserved. Returns those with the
+-- prefix, and the last examined id if more may follow.
+CREATE OR REPLACE FUNCTION {routine}_list(prefix bytea, after bytea)
 RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    moment timestamptz := clock_timestamp();
 BEGIN
-    RETURN (SELECT jsonb_build_object(
-        'rows', jsonb_agg(
-            {routine}_inspect(id) || jsonb_build_object('name', decode(name, 'escape'))),
-        'next', (array_agg(id ORDER BY id))[200])
-    FROM (SELECT id, name FROM {table} WHERE id > after ORDER BY id LIMIT 200) AS page);
+    RETURN (
+        WITH examined AS (
+            SELECT id, name,
+                expires_at > moment OR reserved_for IS NOT NULL AND reserved_until > moment AS is_used
+            FROM {table} WHERE id > after ORDER BY id LIMIT 10000
+        ), page AS (
+            SELECT id, bytes FROM examined, decode(name, 'escape') AS bytes
+            WHERE is_used ORDER BY id LIMIT 200
+        )
+        SELECT jsonb_build_object(
+            'rows', jsonb_agg({routine}_inspect(id) || jsonb_build_object('name', bytes))
+                FILTER (WHERE substr(bytes, 1, length(prefix)) = prefix),
+            'next', coalesce(
+                (array_agg(id ORDER BY id))[200], (SELECT id FROM examined ORDER BY id OFFSET 9999)))
+        FROM page);
 END $$;
 
 -- Removes up to 128 unused rows, and answers whether more are due.
@@ -478,6 +481,10 @@ BEGIN
     IF pg_is_in_recovery() THEN
         RAISE read_only_sql_transaction USING MESSAGE = 'the server is a standby';
     END IF;
+    -- A restore adds the primary key last. Without it, a lock could get two rows.
+    IF to_regclass('{schema}.{format}') IS NULL THEN
+        RAISE undefined_table USING MESSAGE = 'the table of the locks has no primary key';
+    END IF;
     -- These settings last until the end of the commit. The timeout applies to a lock on the whole
     -- table, and to the lock that NOTIFY takes.
     SET LOCAL lock_timeout = '50ms';
@@ -492,7 +499,7 @@ BEGIN
         SELECT fields.*, ARRAY(SELECT sha256(unnest(names))) AS ids, millis * interval '1 ms' AS ttl
         FROM jsonb_to_recordset(batch::jsonb) AS fields (
             op text, names bytea[], token bytea, millis bigint, fence bigint, ticket text,
-            passes_on boolean, may_notify boolean, after bytea, is_strict boolean)
+            passes_on boolean, may_notify boolean, prefix bytea, after bytea, is_strict boolean)
     LOOP
         answer := CASE request.op
             WHEN 'acquire' THEN {routine}_acquire(
@@ -505,16 +512,12 @@ BEGIN
                 request.ids, request.ticket, request.may_notify)
             WHEN 'reset' THEN {routine}_reset(request.ids[1], request.may_notify)
             WHEN 'watch' THEN {routine}_watch(request.names[1])
-            WHEN 'echo' THEN {routine}_echo(request.may_notify)
             WHEN 'inspect' THEN {routine}_inspect(request.ids[1])
-            WHEN 'list' THEN {routine}_list(request.after)
+            WHEN 'list' THEN {routine}_list(request.prefix, request.after)
             WHEN 'sweep' THEN {routine}_sweep()
         END;
         is_grant := answer ? 'granted' AND request.op <> 'release';
         must_be_durable := must_be_durable OR is_grant OR request.op = 'reset';
-        IF is_grant AND current_setting('synchronous_standby_names') <> '' THEN
-            answer := answer || '{"needs_standby": true}';
-        END IF;
         IF is_grant AND request.is_strict AND current_setting('synchronous_commit') = 'off' THEN
             -- The setting has changed since the client connected.
             SET LOCAL synchronous_commit = on;

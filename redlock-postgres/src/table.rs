@@ -2,6 +2,8 @@
 
 use redlock_core::ConfigError;
 
+use crate::config::APPLICATION_NAME;
+
 /// A table whose name is safe to put into SQL.
 ///
 /// It always has a schema. Otherwise, roles with different search paths could use different tables,
@@ -56,28 +58,14 @@ impl Table {
         format!("CALL {self}_v{ROUTINES_VERSION}_run($1, NULL)")
     }
 
-    /// Pins the row of a held lock. It runs with the search path of the program, so it names the
-    /// schema of each function and operator.
-    pub(crate) fn fence_sql(&self) -> String {
+    /// Pins the held rows whose id equals the expression `ids`. It runs with the search path of the
+    /// program, so it names the schema of each function and operator.
+    pub(crate) fn fence_sql(&self, ids: &str) -> String {
         format!(
-            "SELECT 1 FROM {self} WHERE id OPERATOR(pg_catalog.=) pg_catalog.sha256($1) \
+            "SELECT 1 FROM {self} WHERE id OPERATOR(pg_catalog.=) {ids} \
              AND token OPERATOR(pg_catalog.=) $2 \
              AND expires_at OPERATOR(pg_catalog.>) pg_catalog.clock_timestamp() FOR KEY SHARE"
         )
-    }
-
-    /// Whether these are exactly the bodies of the routines in [`setup_sql`](Self::setup_sql).
-    pub(crate) fn has_bodies<'a>(&self, found: impl Iterator<Item = &'a str>) -> bool {
-        // Editors and version control change line ends and indentation.
-        fn sorted_words<'a>(bodies: impl Iterator<Item = &'a str>) -> Vec<Vec<&'a str>> {
-            let mut bodies: Vec<Vec<_>> = bodies
-                .map(|body| body.split_whitespace().collect())
-                .collect();
-            bodies.sort_unstable();
-            bodies
-        }
-        let setup = self.setup_sql();
-        sorted_words(setup.split("$$").skip(1).step_by(2)) == sorted_words(found)
     }
 
     fn fill_in(&self, template: &str) -> String {
@@ -90,9 +78,14 @@ impl Table {
             .replace("{format}", &format!("{name}_format_{TABLE_FORMAT}"))
             .replace("{routine}", &format!("{self}_v{ROUTINES_VERSION}"))
             .replace("{routine_prefix}", &format!("{name}_v{ROUTINES_VERSION}_"))
+            .replace("{database_id}", DATABASE_ID)
+            .replace("{application_name}", APPLICATION_NAME)
             .replace("{channel}", &self.channel())
     }
 }
+
+/// An expression that identifies a database on a running server.
+pub(crate) const DATABASE_ID: &str = "concat((extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint, current_database())";
 
 /// Part of the name of each routine. Once this version is published, each change of a routine needs
 /// a new one. CONTRIBUTING.md describes how to change the routines and the table.

@@ -83,11 +83,44 @@ async fn a_subscription_ends_if_its_connection_dies_silently() {
     let server = Postgres::start().unwrap();
     let proxy = server.proxy().unwrap();
     let config = config(&server.url()).subscribe_with(config(&proxy.url()));
-    let node = PostgresNode::new(config.response_timeout(5_000 * MS)).unwrap();
+    let node = PostgresNode::new(config.response_timeout(3_000 * MS)).unwrap();
     let mut notifications = node.subscribe(&resource("r"), None).await.unwrap();
     proxy.set(Direction::Replies, Flow::Hold);
-    assert_eq!(timeout(LONG, notifications.next()).await.unwrap(), None);
+    // That takes two seconds of silence and the response timeout.
+    assert_eq!(
+        timeout(15_000 * MS, notifications.next()).await.unwrap(),
+        None
+    );
     proxy.set(Direction::Replies, Flow::Pass);
+    assert_notifies(&node).await;
+}
+
+#[tokio::test]
+async fn a_connection_for_notifications_to_another_database_is_an_error() {
+    let [server, other] = [(); 2].map(|()| Postgres::start().unwrap());
+    let node = patient(config(&server.url()).subscribe_with(config(&other.url())));
+    let error = node.subscribe(&resource("r"), None).await.err().unwrap();
+    assert_eq!(error.kind(), FailureKind::Misconfigured);
+    assert!(error.to_string().contains("another database"), "{error}");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_subscription_ends_when_requests_go_to_a_new_primary() {
+    let primary = Postgres::start().unwrap();
+    primary.sql(&open(&primary.url()).setup_sql()).unwrap();
+    let standby = primary.start_standby().unwrap();
+    let node = open(&format!(
+        "postgres://postgres@127.0.0.1:{},127.0.0.1:{}/postgres",
+        primary.port(),
+        standby.port()
+    ));
+    let name = resource("r");
+    let mut notifications = node.subscribe(&name, None).await.unwrap();
+    standby.promote().unwrap();
+    primary.set("default_transaction_read_only", "on").unwrap();
+    node.notify(&name).await.unwrap_err();
+    assert_eq!(timeout(LONG, notifications.next()).await.unwrap(), None);
     assert_notifies(&node).await;
 }
 

@@ -10,7 +10,7 @@ use redlocks::{
 use redlocks_tests::postgres::Postgres;
 use tokio::time::{sleep, timeout};
 
-use crate::support::{HOUR, LONG, MS, acquire, config, patient, resource, rows, wait_until};
+use crate::support::{HOUR, LONG, MS, acquire, config, open, patient, resource, rows, wait_until};
 
 fn both(first: &Postgres, second: &Postgres) -> PostgresConfig {
     let [first, second] = [first.port(), second.port()];
@@ -104,6 +104,7 @@ async fn a_held_lock_survives_a_failover_to_a_synchronous_standby() {
 #[ignore = "slow"]
 async fn a_held_lock_is_lost_if_the_new_primary_lacks_its_row() {
     let mut primary = Postgres::start().unwrap();
+    primary.sql(&open(&primary.url()).setup_sql()).unwrap();
     let standby = primary.start_standby().unwrap();
     // It receives no later rows.
     standby.promote().unwrap();

@@ -8,6 +8,7 @@
 //! | `sqlx_0_8`, `sqlx_0_9` | nodes for a pool of sqlx |
 //! | `traps` | behaviour of PostgreSQL that has broken other lock libraries |
 //! | `neighbours` | other users of the database: operators, dead clients and attackers |
+//! | `administrators` | replication, restores and superusers |
 //! | `commits` | slow disks and synchronous standbys |
 //! | `table` | creating, naming, versioning and sweeping the table |
 //! | `transactions` | the statement that protects a transaction of the holder |
@@ -18,6 +19,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
 
+mod administrators;
 mod commits;
 #[macro_use]
 mod conformance;

@@ -7,7 +7,6 @@ use redlocks::{
     postgres::{PostgresConfig, PostgresNode},
 };
 use redlocks_tests::postgres::{PgBouncer, Postgres, PostgresOptions};
-use tokio::{select, time::timeout};
 
 use super::sqlx::{
     Executor, PgPool,
@@ -136,51 +135,22 @@ async fn no_client_runs_the_statement_of_another_behind_a_pooler() {
 }
 
 #[tokio::test]
-async fn a_grant_whose_wait_for_the_standby_was_cancelled_waits_again() {
+async fn a_grant_commits_once_and_counts_unless_its_waiting_process_is_terminated() {
     let server = Postgres::start().unwrap();
     let node = patient(pool(&server.url()));
     assert_eq!(acquire(&node, "other", "mine").await, Vote::granted());
     lose_the_standby(&server).await;
     let mine = token("mine");
-    let mut vote = Box::pin(node.acquire(resource("r"), &mine, hour()));
-    let cancel = async {
-        wait_until("the commit waits", async || waiting(&server) == 1).await;
-        server
-            .sql(&format!("SELECT pg_cancel_backend(pid) {WAITING}"))
-            .unwrap();
-        let is_visible = || server.sql("SELECT count(*) FROM redlocks.locks").unwrap() == "2";
-        wait_until("a second commit waits", async || {
-            is_visible() && waiting(&server) == 1
-        })
-        .await;
-    };
-    select! {
-        vote = &mut vote => panic!("the cancelled commit has counted: {vote:?}"),
-        () = cancel => {}
-    }
-    server.set("synchronous_standby_names", "").unwrap();
-    assert_eq!(timeout(LONG, vote).await.unwrap().unwrap(), Vote::granted());
-}
-
-#[tokio::test]
-async fn a_grant_whose_waiting_process_was_terminated_does_not_count() {
-    let server = Postgres::start().unwrap();
-    let node = patient(pool(&server.url()));
-    assert_eq!(acquire(&node, "other", "mine").await, Vote::granted());
-    lose_the_standby(&server).await;
-    let mine = token("mine");
-    let (vote, ()) = tokio::join!(node.acquire(resource("r"), &mine, hour()), async {
-        // The first commit is cancelled, so the vote depends on the second one.
-        for (rows, signal) in [("1", "pg_cancel_backend"), ("2", "pg_terminate_backend")] {
-            let has_rows = || server.sql("SELECT count(*) FROM redlocks.locks").unwrap() == rows;
-            wait_until("a commit waits", async || {
-                has_rows() && waiting(&server) == 1
-            })
-            .await;
+    for (signal, expected) in [
+        ("pg_cancel_backend", Some(Vote::granted())),
+        ("pg_terminate_backend", None),
+    ] {
+        let (vote, ()) = tokio::join!(node.acquire(resource(signal), &mine, hour()), async {
+            wait_until("the commit waits", async || waiting(&server) == 1).await;
             server
                 .sql(&format!("SELECT {signal}(pid) {WAITING}"))
                 .unwrap();
-        }
-    });
-    assert!(vote.is_err(), "{vote:?}");
+        });
+        assert_eq!(vote.ok(), expected);
+    }
 }

@@ -128,29 +128,18 @@ async fn a_name_outside_the_encoding_of_the_database_can_be_locked_and_listed() 
 }
 
 #[tokio::test]
-async fn changed_routines_and_tables_of_another_format_are_refused() {
+async fn a_table_of_another_format_is_refused() {
     let server = Postgres::start().unwrap();
-    let setup = open(&server.url()).setup_sql();
-    let bug = setup.replace("state.remaining IS NULL OR", "true OR");
-    assert_ne!(bug, setup);
-    let rename = "ALTER TABLE redlocks.locks RENAME CONSTRAINT locks_format_1 TO locks_format_2";
-    for (change, reason) in [
-        (&*bug, "have been changed"),
-        (rename, "incompatible version"),
-    ] {
-        server.sql(&setup.replace('\n', "\r\n")).unwrap();
-        assert_eq!(
-            acquire(&open(&server.url()), "r", "mine").await,
-            Vote::granted()
-        );
-        server.sql(change).unwrap();
-        let error = open(&server.url())
-            .notify(&resource("r"))
-            .await
-            .unwrap_err();
-        assert_eq!(error.kind(), FailureKind::Misconfigured);
-        assert!(error.to_string().contains(reason), "{error}");
-    }
+    let node = open(&server.url());
+    server
+        .sql(&node.setup_sql().replace("_format_1", "_format_2"))
+        .unwrap();
+    let error = node.notify(&resource("r")).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Misconfigured);
+    assert!(
+        error.to_string().contains("incompatible version"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -177,15 +166,24 @@ async fn the_setup_can_run_again_and_keeps_the_locks() {
 }
 
 #[tokio::test]
-async fn a_dropped_table_is_created_again() {
+async fn a_listing_skips_unused_rows_on_the_server() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
-    let name = resource("r");
-    let mine = token("mine");
-    assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
-    server.sql("DROP TABLE redlocks.locks CASCADE").unwrap();
-    node.acquire(&name, &mine, hour()).await.unwrap_err();
-    assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
+    for name in ["nightly", "weekly"] {
+        assert_eq!(acquire(&node, name, "mine").await, Vote::granted());
+    }
+    let old = "INSERT INTO redlocks.locks (id, name, token, expires_at, counter, sweep_at)
+        SELECT sha256(int4send(n)), 'nightly' || n, '', '-infinity', n, 'infinity'
+        FROM generate_series(1, 100000) AS n";
+    server.sql(old).unwrap();
+    let mut pages = vec![node.list("nightly", None).await.unwrap()];
+    while let Some(next) = &pages.last().unwrap().next {
+        pages.push(node.list("nightly", Some(next)).await.unwrap());
+    }
+    assert_eq!(pages.len(), 11);
+    let locks = pages.iter().flat_map(|page| &page.locks);
+    let names: Vec<_> = locks.map(|lock| lock.resource.as_str()).collect();
+    assert_eq!(names, ["nightly"]);
 }
 
 #[tokio::test]

@@ -159,7 +159,6 @@ async fn a_release_sends_notify_only_while_there_is_a_subscriber() {
         loop {
             match timeout(LONG, messages.next()).await.unwrap().unwrap() {
                 Ok(AsyncMessage::Notification(sent)) if sent.payload() == "end" => break,
-                Ok(AsyncMessage::Notification(sent)) if sent.payload() == "echo" => {}
                 Ok(AsyncMessage::Notification(_)) => count += 1,
                 other => panic!("{other:?}"),
             }

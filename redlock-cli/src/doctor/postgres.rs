@@ -18,7 +18,7 @@ pub(super) async fn read(node: &PostgresNode, prefix: &str, timeout: Duration) -
     };
     if let Err(error) = connect(node).await {
         match error.kind() {
-            // For example, the server is a standby, or its routines have been changed.
+            // For example, the server is a standby.
             FailureKind::Rejected | FailureKind::Misconfigured => {
                 found.lock_test.push((Kind::LockFailed, error.to_string()));
             }
@@ -32,11 +32,22 @@ pub(super) async fn read(node: &PostgresNode, prefix: &str, timeout: Duration) -
         found.info.insert("run_id".to_owned(), format!("{id:?}"));
     }
     found.latency = latency(node).await;
-    found.lock_test = test_lock(node, prefix, timeout).await;
+    found.lock_test = match node.missing_objects().await {
+        Ok(None) => test_lock(node, prefix, timeout).await,
+        // The objects would belong to the role of this command, which the program may not have.
+        Ok(Some(objects)) => {
+            let text = format!(
+                "locks were not tested, because the first one would create {objects}: \
+                 `redlock sql` prints the SQL"
+            );
+            vec![(Kind::NoTable, text)]
+        }
+        Err(error) => vec![(Kind::LockFailed, error.to_string())],
+    };
     found
 }
 
-/// Connects, which checks the server and the routines.
+/// Connects, which checks the server.
 pub(super) async fn connect(node: &PostgresNode) -> Result<(), NodeError> {
     match node.connect() {
         Some(connecting) => connecting.await,

@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a panic in a test is the failure")]
 
 mod admin;
+#[cfg(unix)]
+mod bystander;
 mod doctor;
 #[cfg(unix)]
 mod documentation;

@@ -9,7 +9,7 @@ use crate::support::{CommandOutput, redlock};
 
 /// Runs a command, and checks its exit code.
 #[track_caller]
-fn run(urls: &str, args: &[&str], code: i32) -> CommandOutput {
+pub(crate) fn run(urls: &str, args: &[&str], code: i32) -> CommandOutput {
     let output = CommandOutput::new(redlock(args).env("REDLOCK_NODES", urls).output().unwrap());
     assert_eq!(output.code, Some(code), "{args:?}: {output:?}");
     output
@@ -70,6 +70,7 @@ fn a_new_server_passes_the_strict_setting_without_a_quarantine() {
         "--accept=single-node",
         "--json",
     ];
+    server.sql(&run(&server.url(), &["sql"], 0).stdout).unwrap();
     let findings = run(url, &args, 0).json("findings");
     assert_eq!(findings.as_array().unwrap().len(), 1, "{findings}");
     run(url, &["lock", "a", "10m", "--strict", "--quarantine=1h"], 0);
@@ -121,6 +122,7 @@ fn sql_prints_the_objects_for_a_role_that_may_not_create_them() {
 #[test]
 fn doctor_reports_a_pooler() {
     let server = Postgres::start().unwrap();
+    server.sql(&run(&server.url(), &["sql"], 0).stdout).unwrap();
     let pooler = PgBouncer::start(&server).unwrap();
     let report = run(&pooler.url(), &["doctor", "--timeout=3s"], 0).stdout;
     assert_contains(&report, "risk [no-notifications]");
@@ -128,27 +130,21 @@ fn doctor_reports_a_pooler() {
 }
 
 #[test]
-fn status_and_list_create_nothing() {
+fn only_a_lock_creates_the_table() {
     let server = Postgres::start().unwrap();
     run(&server.url(), &["status", "a"], 1);
     run(&server.url(), &["list"], 0);
+    run(&server.url(), &["reset", "a"], 1);
+    run(&server.url(), &["unlock", "a", "token"], 1);
+    run(&server.url(), &["extend", "a", "token", "10m"], 1);
+    let report = run(&server.url(), &["doctor"], 0).stdout;
+    assert_contains(&report, r#"would create the table "redlocks".locks"#);
     assert_eq!(
         server
             .sql("SELECT to_regnamespace('redlocks') IS NULL")
             .unwrap(),
         "t"
     );
-}
-
-#[test]
-fn doctor_reports_a_changed_routine() {
-    let server = Postgres::start().unwrap();
-    let url = &server.url();
-    let sql = run(url, &["sql"], 0).stdout;
-    server
-        .sql(&sql.replace("state.remaining IS NULL OR", "true OR"))
-        .unwrap();
-    assert_contains(&run(url, &["doctor"], 1).stdout, "have been changed");
 }
 
 #[test]

@@ -34,7 +34,7 @@ use self::{
     hosts::Endpoint,
     settings::{TlsMode, TlsSettings},
 };
-use crate::client::{ClientError, Connection, Connector, within};
+use crate::client::{ClientError, Connection, Connector, ListeningConnection, within};
 
 /// A server to which the node connects by itself, or a primary and its standbys.
 pub(crate) struct Server {
@@ -82,6 +82,7 @@ impl Server {
     /// Tries each endpoint once. Each has its own timeout.
     async fn find_primary(
         &self,
+        application_name: Option<&str>,
         timeout: Duration,
         notified: impl FnMut(&str) + Send + 'static,
     ) -> Result<TokioConnection, ClientError> {
@@ -91,7 +92,8 @@ impl Server {
         let mut reasons = Vec::new();
         for index in (first..first + count).map(|index| index % count) {
             let endpoint = &self.endpoints[index];
-            let error = match within(timeout, self.log_in(endpoint, timeout)).await {
+            let login = self.log_in(endpoint, application_name, timeout);
+            let error = match within(timeout, login).await {
                 Ok(login) => {
                     self.first.store(index, Ordering::Relaxed);
                     let endpoint = (index, Arc::clone(&self.first));
@@ -110,8 +112,16 @@ impl Server {
     }
 
     /// With `allow` and `prefer`, a host that rejects one kind of connection gets the other.
-    async fn log_in(&self, endpoint: &Endpoint, timeout: Duration) -> Result<Login, ClientError> {
+    async fn log_in(
+        &self,
+        endpoint: &Endpoint,
+        application_name: Option<&str>,
+        timeout: Duration,
+    ) -> Result<Login, ClientError> {
         let mut config = endpoint.config.clone();
+        if let Some(name) = application_name {
+            config.application_name(name);
+        }
         // This applies to each address of the host, so one that drops packets leaves time for another.
         config.connect_timeout(timeout / 2);
         let (first, second) = match self.mode {
@@ -217,25 +227,27 @@ impl Connector for Server {
     }
 
     async fn connect(&self, timeout: Duration) -> Result<Box<dyn Connection>, ClientError> {
-        Ok(Box::new(self.find_primary(timeout, |_| {}).await?))
+        Ok(Box::new(self.find_primary(None, timeout, |_| {}).await?))
     }
 
     fn can_listen(&self) -> bool {
         true
     }
 
-    async fn listen(
+    async fn connect_listener(
         &self,
-        channel: &str,
+        application_name: &str,
         timeout: Duration,
-    ) -> Result<BoxStream<'static, String>, ClientError> {
+    ) -> Result<Box<dyn ListeningConnection>, ClientError> {
         let (sender, payloads) = mpsc::unbounded();
         let notified = move |payload: &str| drop(sender.unbounded_send(payload.to_owned()));
-        let mut connection = self.find_primary(timeout, notified).await?;
-        within(timeout, connection.script(&format!("LISTEN \"{channel}\""))).await?;
-        // The stream owns the connection.
-        let payloads = payloads.inspect(move |_| _ = &connection);
-        Ok(payloads.boxed())
+        let connection = self
+            .find_primary(Some(application_name), timeout, notified)
+            .await?;
+        Ok(Box::new(TokioListener {
+            connection,
+            payloads,
+        }))
     }
 }
 
@@ -269,10 +281,6 @@ impl Connection for TokioConnection {
         }))
     }
 
-    fn sees_warnings(&self) -> bool {
-        true
-    }
-
     async fn closed(&mut self) {
         // The task has no result, and has ended even if it was cancelled.
         let _ = (&mut self.task).await;
@@ -290,6 +298,22 @@ impl Drop for TokioConnection {
             let (index, first) = &self.endpoint;
             first.store(index + 1, Ordering::Relaxed);
         }
+    }
+}
+
+struct TokioListener {
+    connection: TokioConnection,
+    payloads: mpsc::UnboundedReceiver<String>,
+}
+
+#[async_trait]
+impl ListeningConnection for TokioListener {
+    async fn script(&mut self, sql: &str) -> Result<Option<String>, ClientError> {
+        self.connection.script(sql).await
+    }
+
+    async fn receive(&mut self) -> Option<String> {
+        self.payloads.next().await
     }
 }
 

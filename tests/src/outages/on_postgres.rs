@@ -1,6 +1,6 @@
 //! PostgreSQL in the outage tests.
 
-use std::mem;
+use std::{fs, mem};
 
 use redlock_core::{LockNode, Operation};
 
@@ -155,6 +155,21 @@ async fn standby(harness: &mut Harness<Database>, node: &dyn LockNode) -> Result
 async fn failover(harness: &mut Harness<Database>, node: &dyn LockNode) -> Result<(), Failed> {
     harness.warm_up(node).await?;
     let mut other = Database::start(harness.server.route)?;
+    // A standby has the objects of its primary.
+    let dump = harness
+        .server
+        .process
+        .program("pg_dump")?
+        .arg("--schema-only")
+        .output()?;
+    let file = other.process.folder().join("objects.sql");
+    fs::write(&file, dump.stdout)?;
+    other
+        .process
+        .program("psql")?
+        .arg("--file")
+        .arg(file)
+        .output()?;
     harness.proxy.lead_to_port(other.port());
     let old = &harness.server.process;
     old.set("default_transaction_read_only", "on")?;

@@ -187,6 +187,13 @@ impl Postgres {
         Ok(command)
     }
 
+    /// Prepares a program such as `pg_dump`, for the database of [`url`](Self::url).
+    pub fn program(&self, name: &str) -> Result<Command, ServerError> {
+        let mut command = Command::new(programs::postgres(name)?);
+        command.env_clear().args(["--dbname", &self.url()]);
+        Ok(command)
+    }
+
     /// The URL for the administrator. It has no parameters.
     #[must_use]
     pub fn url(&self) -> String {

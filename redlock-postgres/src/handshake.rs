@@ -1,0 +1,107 @@
+//! What a connection finds out about its server, and whether the node may create its objects there.
+
+use redlock_core::{FailureKind, ServerId};
+use serde_json::Value;
+
+use crate::{
+    client::{ClientError, Connection},
+    table::Table,
+};
+
+/// What `handshake.sql` has found out.
+#[derive(Clone, Copy)]
+pub(crate) struct ServerFacts {
+    pub(crate) id: ServerId,
+    /// Whether a crash can undo a commit.
+    pub(crate) delays_writes: bool,
+    /// Whether an earlier commit on the table has been waiting for seconds.
+    pub(crate) is_stalled: bool,
+    pub(crate) has_table: bool,
+    has_format: bool,
+    has_routines: bool,
+    may_create: bool,
+    publishes_new_tables: bool,
+}
+
+impl ServerFacts {
+    /// Reads the facts, or rejects a server that must not be used. Runs none of the routines.
+    pub(crate) async fn read(
+        connection: &mut dyn Connection,
+        table: &Table,
+    ) -> Result<Self, ClientError> {
+        let invalid = ClientError::invalid_result;
+        let text = connection.script(&table.handshake_sql()).await?;
+        let found: Value =
+            serde_json::from_str(&text.ok_or_else(invalid)?).map_err(|_| invalid())?;
+        let flag = |name: &str| found[name].as_bool().ok_or_else(invalid);
+        if flag("is_standby")? {
+            let reason = "the server is a standby: connect to the primary";
+            return Err(ClientError::new(FailureKind::Rejected, reason));
+        }
+        if flag("is_read_only")? {
+            let reason = "the database is read-only: turn off default_transaction_read_only";
+            return Err(ClientError::new(FailureKind::Rejected, reason));
+        }
+        if let Some(role) = found["untrusted_role"].as_str() {
+            return Err(ClientError::misconfigured(format!(
+                "the role {role:?} can change the routines or triggers of the table {table}, and a \
+                 superuser must not run them: log in with an ordinary role, such as that one"
+            )));
+        }
+        // Copies of one disk have the same system identifier, so the start time identifies the server.
+        let started = found["started"].as_u64().ok_or_else(invalid)?;
+        Ok(Self {
+            id: ServerId::new(started.into()),
+            delays_writes: flag("delays_writes")?,
+            is_stalled: flag("is_stalled")?,
+            has_table: flag("has_table")?,
+            has_format: flag("has_format")?,
+            has_routines: flag("has_routines")?,
+            may_create: flag("may_create")?,
+            publishes_new_tables: flag("publishes_new_tables")?,
+        })
+    }
+
+    pub(crate) const fn is_installed(&self) -> bool {
+        self.has_format && self.has_routines
+    }
+
+    /// Checks that the missing objects can be created without harm.
+    pub(crate) fn check_creation(&self, table: &Table) -> Result<(), ClientError> {
+        if self.has_table && !self.has_format {
+            Err(ClientError::misconfigured(format!(
+                "the table {table} belongs to an incompatible version of redlocks, or to another \
+                 program: update redlocks, or choose another schema with {CHOOSE_A_SCHEMA}"
+            )))
+        } else if !self.has_table && self.publishes_new_tables {
+            Err(ClientError::misconfigured(format!(
+                "the table {table} is missing, and a publication would include it, which stops \
+                 subscribers that lack it: {RUN_THE_SQL}, first on each subscriber and then here"
+            )))
+        } else if self.may_create {
+            Ok(())
+        } else {
+            Err(not_created(table, "this role may not create them"))
+        }
+    }
+}
+
+pub(crate) fn not_created(table: &Table, reason: &str) -> ClientError {
+    ClientError::misconfigured(format!(
+        "the table {table} or its routines are missing, and {reason}: {RUN_THE_SQL}, or choose a \
+         schema of this role with {CHOOSE_A_SCHEMA}"
+    ))
+}
+
+/// This counts as an outage, because a restore brings the objects back.
+pub(crate) fn removed(table: &Table) -> ClientError {
+    let reason = format!(
+        "the table {table} or its routines have been removed: unless they are being restored, \
+         restart the program or {RUN_THE_SQL}"
+    );
+    ClientError::new(FailureKind::Rejected, reason)
+}
+
+pub(crate) const RUN_THE_SQL: &str = "have an administrator run the SQL that `redlock sql` prints";
+
+const CHOOSE_A_SCHEMA: &str = "`?schema=NAME` (for a pool: `PostgresConfig::schema`)";

@@ -1,0 +1,94 @@
+//! `FenceTransaction`.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use redlocks::{Error, postgres::FenceTransaction, recipes::Term};
+use redlocks_tests::postgres::Postgres;
+use tokio::sync::Notify;
+
+use super::sqlx::{self, Executor, PgPool};
+use crate::support::{builder, expire, open, patient, redlock};
+
+#[tokio::test]
+async fn each_resource_is_checked_and_pinned_with_the_key_prefix() {
+    let server = Postgres::start().unwrap();
+    let pool = PgPool::connect_lazy(&server.url()).unwrap();
+    let locks = builder()
+        .node(patient(pool.clone()))
+        .key_prefix("app:")
+        .build()
+        .unwrap();
+    let guards = [
+        locks.lock_all(["a", "b"]).await.unwrap(),
+        locks.semaphore("s", 2).acquire().await.unwrap(),
+        locks.rw_lock("w").write().await.unwrap(),
+    ];
+    let mut transaction = pool.begin().await.unwrap();
+    for guard in &guards {
+        locks.fence(&mut transaction, &guard.lease()).await.unwrap();
+    }
+    expire(&server, "app:b");
+    let other = redlock(&server.url()).lock("app:b");
+    assert!(other.try_acquire().await.unwrap().is_none());
+    transaction.commit().await.unwrap();
+
+    let mut transaction = pool.begin().await.unwrap();
+    let stale = locks.fence(&mut transaction, &guards[0].lease()).await;
+    assert!(matches!(stale, Err(Error::Lost { .. })), "{stale:?}");
+    assert!(other.try_acquire().await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn a_failed_statement_and_further_nodes_are_not_reported_as_a_loss() {
+    let server = Postgres::start().unwrap();
+    let pool = PgPool::connect_lazy(&server.url()).unwrap();
+    let locks = redlocks::open(server.url()).unwrap();
+    let guard = redlock(&server.url()).lock("r").await.unwrap();
+    let mut transaction = pool.begin().await.unwrap();
+
+    let several = builder()
+        .node(open(&server.url()))
+        .node(open("postgres://other"))
+        .build()
+        .unwrap();
+    let result = several.fence(&mut transaction, &guard.lease()).await;
+    assert!(matches!(result, Err(Error::Config(_))), "{result:?}");
+
+    transaction
+        .execute("SET TRANSACTION READ ONLY")
+        .await
+        .unwrap();
+    let result = locks.fence(&mut transaction, &guard.lease()).await;
+    assert!(
+        matches!(&result, Err(Error::Transaction(cause)) if cause.is::<sqlx::Error>()),
+        "{result:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_spawned_leader_that_fails_the_check_is_elected_again() {
+    let server = Postgres::start().unwrap();
+    let pool = PgPool::connect_lazy(&server.url()).unwrap();
+    let locks = builder().node(patient(pool.clone())).build().unwrap();
+    let lead = async move {
+        let terms = AtomicU32::new(0);
+        let done = Notify::new();
+        let body = async |term: Term| {
+            if terms.fetch_add(1, Ordering::SeqCst) == 0 {
+                expire(&server, "leader");
+            }
+            let mut transaction = pool.begin().await.unwrap();
+            match locks.fence(&mut transaction, &term).await {
+                Ok(()) => done.notify_one(),
+                Err(error) => assert!(matches!(error, Error::Lost { .. }), "{error}"),
+            }
+        };
+        let election = locks.leader("leader");
+        election
+            .run_with_shutdown(done.notified(), body)
+            .await
+            .unwrap();
+        terms.into_inner()
+    };
+    assert_eq!(tokio::spawn(lead).await.unwrap(), 2);
+}
