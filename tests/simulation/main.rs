@@ -20,7 +20,6 @@ mod fenced;
 mod fencing;
 mod fleet;
 mod gate;
-mod history;
 mod holder;
 mod holders;
 mod holding;
