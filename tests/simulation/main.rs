@@ -10,37 +10,16 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic in a test is its failure")]
 
-mod bare_majority;
-mod bursts;
-mod busy_semaphore;
-mod cancellation;
-mod expect;
-mod faults;
-mod fenced;
 mod fencing;
-mod fleet;
-mod gate;
-mod holder;
-mod holders;
+mod harness;
 mod holding;
-mod idle_permits;
-mod intercepted;
-mod invariants;
-mod latency;
-mod mixed;
+mod operations;
 mod overload;
 mod permits;
-mod queue;
-mod renewal;
+mod quarantine;
 mod rollouts;
-mod run;
-mod scenario;
 mod sets;
-mod tokens;
-mod tracked_hold;
-mod turns;
 mod waiting;
-mod workload;
 
 use std::{
     collections::BTreeMap,
@@ -53,11 +32,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use holding::PROPERTIES;
+use harness::settings::{BrokenAssumption, Scenario};
+use holding::properties::PROPERTIES;
+use operations::run::{RunOutcome, run};
+use operations::tracked_hold::LossTimings;
 use redlock_testkit::SimRandom;
-use run::{RunOutcome, run};
-use scenario::{BrokenAssumption, Scenario};
-use tracked_hold::LossTimings;
 
 /// A filter that selects a test, and the function that runs one of its seeds.
 type SeedTest = (&'static str, fn(u64, bool) -> RunOutcome);
@@ -162,7 +141,7 @@ fn a_lost_majority_is_reported() {
 #[test]
 fn a_lock_that_renews_itself_is_not_lost() {
     let seeds = seed_count(200, 2_000);
-    let Some(totals) = run_seeds(seeds, ("renews_itself", renewal::run)) else {
+    let Some(totals) = run_seeds(seeds, ("renews_itself", holding::renewal::run)) else {
         return;
     };
     print_uncaptured(format_args!("{totals}"));
@@ -180,7 +159,7 @@ fn several_connections_leave_no_keys() {
 #[test]
 fn waiters_acquire_in_time_and_in_order() {
     let seeds = seed_count(2_000, 10_000);
-    let Some(totals) = run_seeds(seeds, ("waiters_acquire", waiting::run)) else {
+    let Some(totals) = run_seeds(seeds, ("waiters_acquire", waiting::wakeups::run)) else {
         return;
     };
     print_uncaptured(format_args!("{totals}"));
@@ -192,33 +171,33 @@ fn waiters_acquire_in_time_and_in_order() {
 #[test]
 fn processes_take_turns() {
     let seeds = seed_count(2_000, 5_000);
-    let Some(totals) = run_seeds(seeds, ("take_turns", turns::run)) else {
+    let Some(totals) = run_seeds(seeds, ("take_turns", waiting::turns::run)) else {
         return;
     };
     print_uncaptured(format_args!("{totals}"));
-    totals.expect_events(&turns::EXPECTED_EVENTS);
+    totals.expect_events(&waiting::turns::EXPECTED_EVENTS);
 }
 
 /// Waiters with and without notifications, and with different settings, are all served.
 #[test]
 fn clients_of_different_kinds_are_served() {
     let seeds = seed_count(300, 3_000);
-    let Some(totals) = run_seeds(seeds, ("different_kinds", mixed::run)) else {
+    let Some(totals) = run_seeds(seeds, ("different_kinds", waiting::mixed_clients::run)) else {
         return;
     };
     print_uncaptured(format_args!("{totals}"));
-    totals.expect_events(&mixed::EXPECTED_EVENTS);
+    totals.expect_events(&waiting::mixed_clients::EXPECTED_EVENTS);
 }
 
 /// A waiter that has died or given up leaves no permit unused for more than a few seconds.
 #[test]
 fn permits_do_not_idle_behind_waiters() {
     let seeds = seed_count(500, 5_000);
-    let Some(totals) = run_seeds(seeds, ("do_not_idle", idle_permits::run)) else {
+    let Some(totals) = run_seeds(seeds, ("do_not_idle", permits::abandoned_waits::run)) else {
         return;
     };
     print_uncaptured(format_args!("{totals}"));
-    totals.expect_events(&idle_permits::EXPECTED_EVENTS);
+    totals.expect_events(&permits::abandoned_waits::EXPECTED_EVENTS);
 }
 
 /// At any time, a resource has at most one holder, alone or in a set. Tasks that wait for
@@ -245,7 +224,10 @@ fn lost_data_gives_a_resource_of_a_set_two_holders() {
 /// There are never more holders than permits, and every client gets one in the end.
 #[test]
 fn semaphores_have_no_surplus_holders() {
-    check_permits(seed_count(30, 30), ("semaphores", permits::run_semaphore));
+    check_permits(
+        seed_count(30, 30),
+        ("semaphores", permits::capacity::run_semaphore),
+    );
 }
 
 #[test]
@@ -253,14 +235,17 @@ fn semaphores_have_no_surplus_holders() {
 fn semaphores_have_no_surplus_holders_in_many_seeds() {
     check_permits(
         seed_count(6_000, 100_000),
-        ("semaphores", permits::run_semaphore),
+        ("semaphores", permits::capacity::run_semaphore),
     );
 }
 
 /// A writer is always alone, and neither readers nor writers starve.
 #[test]
 fn writers_are_alone() {
-    check_permits(seed_count(30, 30), ("writers", permits::run_rw_lock));
+    check_permits(
+        seed_count(30, 30),
+        ("writers", permits::capacity::run_rw_lock),
+    );
 }
 
 #[test]
@@ -268,7 +253,7 @@ fn writers_are_alone() {
 fn writers_are_alone_in_many_seeds() {
     check_permits(
         seed_count(2_000, 100_000),
-        ("writers", permits::run_rw_lock),
+        ("writers", permits::capacity::run_rw_lock),
     );
 }
 
@@ -277,15 +262,15 @@ fn check_permits(seeds: u64, test: SeedTest) {
         return;
     };
     print_uncaptured(format_args!("{totals}"));
-    totals.expect_events(&permits::EXPECTED_EVENTS);
+    totals.expect_events(&permits::capacity::EXPECTED_EVENTS);
 }
 
 #[test]
 fn votes_for_different_permits_cause_surplus_holders() {
-    use permits::{Shared, Votes};
+    use permits::capacity::{Shared, Votes};
     // Waiters read a permit before they try it, so only about one seed in 200 shows the bug.
     let found = (0..2_000).any(|seed| {
-        let outcome = permits::run(seed, Shared::Semaphore, Votes::ForAnyPermit, false);
+        let outcome = permits::capacity::run(seed, Shared::Semaphore, Votes::ForAnyPermit, false);
         outcome
             .violation
             .is_some_and(|violation| violation.contains("permits"))
@@ -415,7 +400,7 @@ fn print_properties() {
 #[ignore = "slow"]
 fn a_seed_always_gives_the_same_run() {
     let seeds = seed_count(50, 100);
-    for run in [run_valid, waiting::run, sets::run] {
+    for run in [run_valid, waiting::wakeups::run, sets::run] {
         for seed in 0..seeds {
             let first = run(seed, false);
             let second = run(seed, true);
@@ -429,7 +414,7 @@ fn a_seed_always_gives_the_same_run() {
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {
     let hashes: Vec<String> = (0..seed_count(20, 50))
-        .flat_map(|seed| [run_valid(seed, false), waiting::run(seed, false)])
+        .flat_map(|seed| [run_valid(seed, false), waiting::wakeups::run(seed, false)])
         .map(|outcome| outcome.hash.to_string())
         .collect();
     let hashes = hashes.join(" ");

@@ -13,7 +13,7 @@ use futures::{
 use redlock_core::{Error, Guard, LossSignal, Moment, Redlock, Renewal, Resource, Retry};
 use redlock_testkit::{MemoryNode, Network, SimClient, SimCluster, SimRandom, SimRuntime};
 
-use crate::{run::RunOutcome, tracked_hold::LossTimings};
+use crate::{operations::run::RunOutcome, operations::tracked_hold::LossTimings};
 
 /// Whether nodes have their data after a crash. Without it, two clients can hold a resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

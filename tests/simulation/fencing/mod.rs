@@ -2,9 +2,9 @@
 //! frozen for longer than their lease, and messages are late and duplicated. There can be several
 //! holders at the same time, but a resource that checks fences loses no update.
 
-pub(crate) mod empty_restarts;
 mod faults;
-mod protected_resource;
+pub(crate) mod protected_resource;
+mod scenarios;
 
 use std::{sync::Arc, time::Duration};
 
@@ -237,7 +237,7 @@ fn fast_network(ttl: Duration) -> Network {
     }
 }
 
-fn index(random: &SimRandom, below: u64) -> usize {
+pub(crate) fn index(random: &SimRandom, below: u64) -> usize {
     usize::try_from(random.below(below)).expect("it is small")
 }
 
@@ -246,4 +246,4 @@ const MOST_ATTEMPTS: u32 = 25;
 /// A client stops after it has had the lock this often.
 const ENOUGH: u32 = 4;
 
-const MS: Duration = Duration::from_millis(1);
+pub(crate) const MS: Duration = Duration::from_millis(1);

@@ -132,7 +132,7 @@ impl ProtectedResource {
     }
 }
 
-pub(super) fn named(name: &str) -> Resource {
+pub(crate) fn named(name: &str) -> Resource {
     Resource::new(name).expect("it is not empty")
 }
 

@@ -7,9 +7,9 @@ use redlock_testkit::{SimCluster, SimRuntime};
 
 use super::{A, B, C, D, List, TTL, WINDOW, process::Process};
 use crate::{
-    fleet::{Log, MS, SECOND},
+    harness::fleet::{Log, MS, SECOND},
+    operations::run::ShutDownOnDrop,
     print_uncaptured,
-    run::ShutDownOnDrop,
 };
 
 #[test]

@@ -17,13 +17,11 @@ use self::{
 };
 use crate::{
     TWO_HOLDERS,
-    fleet::SECOND,
-    print_uncaptured,
-    run::{RunOutcome, ShutDownOnDrop},
-    run_seeds,
-    scenario::index,
-    seed_count,
-    tracked_hold::LossTimings,
+    harness::fleet::SECOND,
+    harness::settings::index,
+    operations::run::{RunOutcome, ShutDownOnDrop},
+    operations::tracked_hold::LossTimings,
+    print_uncaptured, run_seeds, seed_count,
 };
 
 #[test]

@@ -1,0 +1,134 @@
+//! Node and client faults. Network faults are configured separately.
+
+use std::{
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use redlock_core::Moment;
+use redlock_testkit::{SimClient, SimCluster, SimLink, SimRuntime};
+
+use crate::harness::settings::{BrokenAssumption, Scenario, index};
+
+/// When each client was frozen. Time limits are extended by these times.
+#[derive(Clone, Default)]
+pub(crate) struct FreezeLog(Arc<Mutex<Vec<(usize, Moment, Moment)>>>);
+
+impl FreezeLog {
+    /// How long a client was frozen between two moments.
+    pub(crate) fn frozen(&self, client: usize, from: Moment, to: Moment) -> Duration {
+        let freezes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let overlap = |&(frozen, start, end): &(usize, Moment, Moment)| {
+            if frozen == client {
+                end.min(to).since(start.max(from))
+            } else {
+                Duration::ZERO
+            }
+        };
+        freezes.iter().map(overlap).sum()
+    }
+
+    fn add(&self, client: usize, start: Moment, end: Moment) {
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push((client, start, end));
+    }
+}
+
+/// Schedules the faults of a run. No fault begins after `over` was set.
+pub(crate) fn schedule(
+    sim: &SimRuntime,
+    scenario: &Scenario,
+    cluster: &SimCluster,
+    clients: &[(SimClient, Vec<SimLink>)],
+    over: &Arc<AtomicBool>,
+) -> FreezeLog {
+    let freezes = FreezeLog::default();
+    let random = sim.random();
+    let at = |moment, fault: Box<dyn FnOnce() + Send>| {
+        let over = Arc::clone(over);
+        sim.at(moment, move || {
+            if !over.load(Ordering::Relaxed) {
+                fault();
+            }
+        });
+    };
+    for _ in 0..scenario.faults {
+        let start = sim
+            .now()
+            .after(random.between(Duration::ZERO, scenario.horizon));
+        let duration = random.between(Duration::ZERO, scenario.ttl);
+        let end = start.after(duration);
+        let node = cluster.nodes()[index(random, scenario.nodes)].clone();
+        let number = index(random, scenario.clients);
+        let (client, links) = clients[number].clone();
+        match random.below(4) {
+            0 if scenario.crashes => {
+                let crashed = node.clone();
+                at(start, Box::new(move || node.crash()));
+                sim.at(end, move || crashed.restart());
+            }
+            1 => {
+                let hung = node.clone();
+                at(start, Box::new(move || node.hang()));
+                // Keep the hang short, or all queued requests would be obsolete when the node
+                // resumes.
+                sim.at(start.after(duration / 2), move || hung.resume());
+            }
+            2 if !scenario.calls_return() => {
+                let link = links[index(random, scenario.nodes)].clone();
+                let broken = link.clone();
+                at(start, Box::new(move || link.cut()));
+                sim.at(end, move || broken.mend());
+            }
+            _ => {
+                let freezes = freezes.clone();
+                let sim = sim.clone();
+                let freeze = move || {
+                    // This may be later than `start`, because another client has stalled.
+                    freezes.add(number, sim.now(), sim.now().after(duration));
+                    client.freeze(duration);
+                };
+                at(start, Box::new(freeze));
+            }
+        }
+    }
+    if let Some(broken) = scenario.broken {
+        break_assumption(sim, scenario, cluster, broken);
+    }
+    freezes
+}
+
+fn break_assumption(
+    sim: &SimRuntime,
+    scenario: &Scenario,
+    cluster: &SimCluster,
+    broken: BrokenAssumption,
+) {
+    let random = sim.random();
+    for _ in 0..3 {
+        let at = sim
+            .now()
+            .after(random.between(Duration::ZERO, scenario.horizon));
+        let nodes = cluster.nodes().to_vec();
+        let ttl = scenario.ttl;
+        sim.at(at, move || {
+            for node in nodes {
+                match broken {
+                    BrokenAssumption::NoClockJumps => node.step_clock_forward(ttl),
+                    BrokenAssumption::NoDataLoss => {
+                        node.crash_and_forget();
+                        node.restart();
+                    }
+                    BrokenAssumption::SmallDrift => node.clock_rate(1.3),
+                    // Nothing to schedule: the links are already set up to refuse releases.
+                    BrokenAssumption::ReleasesAreCarriedOut => {}
+                }
+            }
+        });
+    }
+}

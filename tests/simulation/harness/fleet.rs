@@ -1,0 +1,159 @@
+//! Processes and nodes for scenarios that are written by hand.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures::{
+    FutureExt,
+    future::{Either, select},
+};
+use redlock_core::{Guard, Lock, LockNode, Moment, Redlock, RedlockBuilder};
+use redlock_testkit::{MemoryNode, Network, SimCluster, SimRandom, SimRuntime};
+
+use crate::{harness::intercepted::WithoutNotifications, operations::run::ShutDownOnDrop};
+
+/// Nodes, and the processes that use them.
+pub(crate) struct Fleet {
+    pub(crate) sim: SimRuntime,
+    pub(crate) cluster: SimCluster,
+    _shut_down: ShutDownOnDrop,
+}
+
+impl Fleet {
+    /// Each message takes up to a tenth less than `latency`.
+    pub(crate) fn new(nodes: usize, latency: Duration) -> Self {
+        Self::with_seed(1, nodes, latency)
+    }
+
+    pub(crate) fn with_seed(seed: u64, nodes: usize, latency: Duration) -> Self {
+        let sim = SimRuntime::new(seed);
+        let cluster = SimCluster::new(&sim, nodes);
+        let shortest_latency = latency * 9 / 10;
+        cluster.network(Network {
+            shortest_latency,
+            longest_latency: latency,
+            ..Network::default()
+        });
+        Self {
+            _shut_down: ShutDownOnDrop(sim.clone()),
+            sim,
+            cluster,
+        }
+    }
+
+    pub(crate) fn nodes(&self) -> &[MemoryNode] {
+        self.cluster.nodes()
+    }
+
+    /// A process that is this much further from the nodes than the others.
+    pub(crate) fn builder(&self, distance: Duration) -> RedlockBuilder {
+        let links = self.cluster.links();
+        links.iter().for_each(|link| link.distance(distance));
+        self.builder_on(links)
+    }
+
+    /// A process that gets no notifications.
+    pub(crate) fn polling(&self) -> RedlockBuilder {
+        self.builder_on(
+            self.cluster
+                .links()
+                .into_iter()
+                .map(WithoutNotifications::on),
+        )
+    }
+
+    pub(crate) fn builder_on(
+        &self,
+        links: impl IntoIterator<Item = impl LockNode>,
+    ) -> RedlockBuilder {
+        let random = Arc::new(SimRandom::new(self.sim.random().number()));
+        Redlock::builder()
+            .nodes(links)
+            .runtime(self.sim.shared())
+            .random(random)
+    }
+
+    pub(crate) fn process(&self) -> Redlock {
+        self.builder(Duration::ZERO).build().unwrap()
+    }
+
+    /// Acquires a lock, and waits until all nodes have its key.
+    pub(crate) fn acquire(&self, lock: Lock) -> Guard {
+        let guard = self.sim.block_on(lock.into_future()).unwrap();
+        self.sim.advance(2 * MS);
+        guard
+    }
+
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.sim.spawn(task).unwrap();
+    }
+
+    /// Starts processes that hold a lock for 2 ms, again and again. Returns the times of their
+    /// turns.
+    pub(crate) fn keep_busy(&self, processes: usize, lock: fn(&Redlock) -> Lock) -> Log<Moment> {
+        let turns = Log::default();
+        for _ in 0..processes {
+            let lock = lock(&self.process());
+            let sim = self.sim.clone();
+            let turns = turns.clone();
+            self.spawn(async move {
+                loop {
+                    let _guard = lock.clone().await.unwrap();
+                    turns.add(sim.now());
+                    sim.sleep(2 * MS).await;
+                }
+            });
+        }
+        turns
+    }
+
+    /// Polls a future that must still be waiting after this time.
+    pub(crate) fn poll_for(&self, time: Duration, future: &mut (impl Future + Unpin)) {
+        let ended = self
+            .sim
+            .block_on(select(future, self.sim.sleep(time).boxed()));
+        assert!(matches!(ended, Either::Right(_)), "it has stopped waiting");
+    }
+
+    /// Returns how long a future takes, which must be less than a minute.
+    pub(crate) fn time(&self, future: impl Future<Output = ()>) -> Duration {
+        let start = self.sim.now();
+        let limit = self.sim.sleep(60 * SECOND).boxed();
+        self.sim.block_on(select(Box::pin(future), limit));
+        self.sim.now().since(start)
+    }
+}
+
+/// What tasks have recorded.
+pub(crate) struct Log<T>(Arc<Mutex<Vec<T>>>);
+
+impl<T> Log<T> {
+    pub(crate) fn add(&self, entry: T) {
+        self.0.lock().unwrap().push(entry);
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.0.lock().unwrap().len()
+    }
+
+    pub(crate) fn take(&self) -> Vec<T> {
+        std::mem::take(&mut self.0.lock().unwrap())
+    }
+}
+
+impl<T> Default for Log<T> {
+    fn default() -> Self {
+        Self(Arc::default())
+    }
+}
+
+impl<T> Clone for Log<T> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+pub(crate) const MS: Duration = Duration::from_millis(1);
+pub(crate) const SECOND: Duration = Duration::from_secs(1);

@@ -1,0 +1,6 @@
+//! The parts that all scenarios share.
+
+pub(crate) mod faults;
+pub(crate) mod fleet;
+pub(crate) mod intercepted;
+pub(crate) mod settings;

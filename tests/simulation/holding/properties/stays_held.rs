@@ -1,0 +1,247 @@
+//! A lock stays held while single nodes fail, and while it is extended and handed over.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use redlock_core::{Lease, Redlock, Renewal};
+use redlock_testkit::{Network, SimRandom};
+
+use super::{CheckResult, HoldingTest, NODE_TIMEOUT, ROUNDS, SHORT_TTL, TTL, check};
+use crate::harness::settings::index;
+
+/// One node after the other hangs, or restarts without its data. Renewal must restore the keys, or
+/// the lock would be lost after some rounds.
+pub(crate) fn survives_failures_of_single_nodes(seed: u64) -> CheckResult {
+    let nodes = if seed.is_multiple_of(2) { 3 } else { 5 };
+    let fixture = HoldingTest::new(seed, nodes);
+    let (_, redlock) = fixture.client();
+    let redlock = redlock.build().expect("valid");
+    let guard = fixture.acquire(&redlock);
+    let random = fixture.random();
+    for round in 0..ROUNDS {
+        let node = &fixture.cluster.nodes()[index(random, nodes)];
+        if random.chance(0.3) {
+            node.hang();
+            fixture.sim.advance(random.between(Duration::ZERO, TTL * 2));
+            node.resume();
+        } else {
+            node.crash_and_forget();
+            fixture
+                .sim
+                .advance(random.between(Duration::ZERO, TTL / 10));
+            node.restart();
+        }
+        // After this time, one whole renewal has restored the key.
+        fixture
+            .sim
+            .advance(TTL / 3 + random.between(NODE_TIMEOUT * 2, TTL / 3));
+        check(guard.is_valid(), || {
+            format!("the lock was lost in round {round}")
+        })?;
+    }
+    fixture.sim.advance(TTL);
+    let all = nodes - redlock.quorum().majority();
+    check(guard.margin() == all, || {
+        format!("the margin is {}", guard.margin())
+    })?;
+    let release = fixture.sim.block_on(guard.release());
+    check(release.is_released(), || format!("{release}"))?;
+    fixture.sim.block_on(redlock.settled());
+    check(fixture.keys() == 0, || "a restored key is left".to_owned())
+}
+
+/// The request that restores a key is lost. Then the next renewal restores it.
+pub(crate) fn restores_keys_again(seed: u64) -> CheckResult {
+    let fixture = HoldingTest::new(seed, 3);
+    let (_, redlock) = fixture.client();
+    let redlock = redlock.build().expect("valid");
+    let mut guard = fixture.acquire(&redlock);
+    fixture.sim.advance(TTL / 2);
+    fixture.cluster.nodes()[index(fixture.random(), 3)].evict(guard.resource());
+    fixture
+        .sim
+        .block_on(guard.extend(TTL))
+        .expect("two nodes have the key");
+    fixture.cluster.network(Network {
+        lose_request: 1.0,
+        silence: 1.0,
+        ..Network::default()
+    });
+    fixture.sim.advance(NODE_TIMEOUT / 10);
+    check(fixture.keys() == 2, || {
+        format!("already {} nodes have the key", fixture.keys())
+    })?;
+    fixture.cluster.network(Network::default());
+    fixture.sim.advance(TTL / 2);
+    check(fixture.keys() == 3, || {
+        format!("only {} nodes have the key", fixture.keys())
+    })?;
+    drop(guard);
+    fixture.sim.block_on(redlock.settled());
+    check(fixture.keys() == 0, || "a restored key is left".to_owned())
+}
+
+/// A lock is released while a key is being restored.
+pub(crate) fn leaves_no_restored_keys(seed: u64) -> CheckResult {
+    let fixture = HoldingTest::new(seed, 3);
+    fixture.cluster.network(Network {
+        connections: 3,
+        ..Network::default()
+    });
+    let (_, redlock) = fixture.client();
+    let redlock = redlock.renewal(Renewal::off()).build().expect("valid");
+    for _ in 0..ROUNDS {
+        let mut guard = fixture.acquire(&redlock);
+        fixture.sim.advance(NODE_TIMEOUT);
+        fixture.cluster.nodes()[index(fixture.random(), 3)].evict(guard.resource());
+        fixture
+            .sim
+            .block_on(guard.extend(TTL))
+            .expect("two nodes have the key");
+        fixture
+            .sim
+            .advance(fixture.random().between(Duration::ZERO, NODE_TIMEOUT / 20));
+        drop(guard);
+        fixture.sim.block_on(redlock.settled());
+        check(fixture.keys() == 0, || "a restored key is left".to_owned())?;
+    }
+    Ok(())
+}
+
+/// After an extension, a quorum of nodes keeps the key until the new end of validity. Nodes that
+/// had lost the key do not count, even if it is restored.
+pub(crate) fn counts_only_kept_keys(seed: u64) -> CheckResult {
+    let nodes = if seed.is_multiple_of(2) { 3 } else { 5 };
+    let fixture = HoldingTest::new(seed, nodes);
+    let (client, redlock) = fixture.client();
+    let redlock = redlock.build().expect("valid");
+    let guard = fixture.acquire(&redlock);
+    let resource = guard.resource().clone();
+    let token = guard.token().clone();
+    let loss = guard.loss();
+    let all_nodes = fixture.cluster.nodes().to_vec();
+    let result: Arc<Mutex<CheckResult>> = Arc::new(Mutex::new(Ok(())));
+    let found = Arc::clone(&result);
+    let mut before = fixture.sim.now().after(loss.remaining());
+    fixture.sim.after_each_step(move || {
+        let until = client.true_time(client.now().after(loss.remaining()));
+        let ends = all_nodes
+            .iter()
+            .filter_map(|node| node.end_of_key(&resource, &token));
+        let kept = ends.filter(|end| *end >= until).count();
+        if loss.is_valid() && until > before && kept <= nodes / 2 {
+            let mut found = found.lock().expect("no other user panics");
+            *found = Err(format!(
+                "valid until {until:?}, but only {kept} nodes keep the key"
+            ));
+        }
+        before = before.max(until);
+    });
+    for _ in 0..ROUNDS {
+        let random = fixture.random();
+        let first = index(random, nodes);
+        let node = |offset: usize| &fixture.cluster.nodes()[(first + offset) % nodes];
+        // The remaining nodes are not a quorum.
+        for offset in 0..nodes / 2 {
+            node(offset).hang();
+        }
+        node(nodes / 2).evict(guard.resource());
+        fixture.sim.advance(random.between(Duration::ZERO, TTL / 2));
+        (0..nodes).for_each(|offset| node(offset).resume());
+        fixture.sim.advance(TTL / 2);
+    }
+    let result = result.lock().expect("no other user panics");
+    result.clone()
+}
+
+/// Renewal continues after a manual extension with a shorter or longer TTL.
+pub(crate) fn is_renewed_after_each_extension(seed: u64) -> CheckResult {
+    let fixture = HoldingTest::new(seed, 3);
+    let random = fixture.random();
+    let (_, redlock) = fixture.client();
+    let interval = random.between(TTL / 10, TTL * 9 / 10);
+    let redlock = redlock
+        .renewal(Renewal::every(interval))
+        .build()
+        .expect("valid");
+    let mut guard = fixture.acquire(&redlock);
+    for round in 0..ROUNDS {
+        fixture.sim.advance(random.between(Duration::ZERO, TTL));
+        let ttl = random.between(NODE_TIMEOUT * 2, TTL * 2);
+        let extended = fixture.sim.block_on(guard.extend(ttl));
+        check(extended.is_ok(), || format!("round {round}: {extended:?}"))?;
+    }
+    fixture.sim.advance(TTL * 5);
+    check(guard.is_valid(), || {
+        "the lock was lost without a fault".to_owned()
+    })
+}
+
+/// An extension derives its node timeout from its own TTL, not from the TTL of concurrent renewals.
+pub(crate) fn can_be_extended_while_renewed(seed: u64) -> CheckResult {
+    let fixture = HoldingTest::new(seed, 3);
+    let client = fixture.sim.client();
+    let redlock = Redlock::builder()
+        .nodes(fixture.cluster.links())
+        .random(Arc::new(SimRandom::new(seed)))
+        .runtime(client.shared());
+    let redlock = redlock.ttl(SHORT_TTL).build().expect("valid");
+    let mut guard = fixture.acquire(&redlock);
+    // Too slow for renewals, which time out after a quarter of the short TTL.
+    let fastest = SHORT_TTL * 13 / 100;
+    let slowest = SHORT_TTL * 16 / 100;
+    let slow = Network {
+        shortest_latency: fastest,
+        longest_latency: slowest,
+        ..Network::default()
+    };
+    fixture.cluster.network(slow);
+    fixture
+        .sim
+        .advance(fixture.random().between(Duration::ZERO, SHORT_TTL / 3));
+    let extended = fixture.sim.block_on(guard.extend(TTL));
+    check(extended.is_ok(), || "the extension has failed".to_owned())
+}
+
+/// A client takes the lease out of its guard, and another one adopts it. Only the second client
+/// renews the lock, and the first one neither releases it nor reports a loss.
+pub(crate) fn can_be_handed_to_another_client(seed: u64) -> CheckResult {
+    let fixture = HoldingTest::new(seed, 3);
+    let ((_, first), (_, second)) = (fixture.client(), fixture.client());
+    let first = first.build().expect("valid");
+    let second = second.build().expect("valid");
+    let guard = fixture.acquire(&first);
+    let loss = guard.loss();
+    fixture
+        .sim
+        .advance(fixture.random().between(Duration::ZERO, TTL));
+    let lease = guard.into_lease();
+    fixture.sim.advance(NODE_TIMEOUT);
+    let before = fixture.extends();
+    fixture
+        .sim
+        .advance(fixture.random().between(Duration::ZERO, TTL / 2));
+    check(fixture.extends() == before, || {
+        "the first client still renews the lock".to_owned()
+    })?;
+    let plain = Lease::new(lease.resource().clone(), lease.token().clone(), lease.ttl());
+    let adopted = fixture
+        .sim
+        .block_on(second.adopt(&plain))
+        .map_err(|error| error.to_string())?;
+    fixture.sim.advance(TTL * 5);
+    check(adopted.is_valid(), || {
+        "the second client does not renew the lock".to_owned()
+    })?;
+    let reason = fixture.sim.block_on(loss.lost());
+    check(reason.is_none(), || {
+        format!("the first client reported the loss {reason:?}")
+    })?;
+    drop(first);
+    fixture.sim.advance(NODE_TIMEOUT);
+    check(fixture.keys() == 3, || {
+        format!("{} nodes have the key", fixture.keys())
+    })
+}

@@ -1,0 +1,182 @@
+//! What each client expects of its calls.
+
+use std::{
+    future::{Future, poll_fn},
+    pin::pin,
+    task::Poll,
+    time::Duration,
+};
+
+use redlock_core::{Error, Guard, Lease, NodeAnswer, NodeResponse, Renewal, Vote};
+
+use crate::operations::workload::ClientWorkload;
+
+/// When a client drops the future of a call.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum CancelPoint {
+    Never,
+    AfterPolls(u64),
+    After(Duration),
+}
+
+impl ClientWorkload {
+    /// Checks that no key of this client is left. Call this after all its calls and their cleanup
+    /// have ended.
+    pub(crate) fn expect_no_orphans(&self, when: &str) {
+        // Other tasks of this client may hold locks.
+        if !self.scenario.cleanup_is_complete() || self.scenario.tasks > 1 {
+            return;
+        }
+        for node in &*self.nodes {
+            if let Some(key) = node
+                .keys()
+                .iter()
+                .find(|key| self.tokens.contains(&key.token))
+            {
+                let number = self.number;
+                self.invariants.fail(format!(
+                    "an orphan of client {number} {when}: {node:?} has {key:?}"
+                ));
+            }
+        }
+    }
+
+    /// Runs the body of a `run`, and checks at each poll that the lock is held.
+    pub(crate) async fn expect_held_at_each_poll(
+        &self,
+        lease: &Lease,
+        body: impl Future<Output = ()>,
+    ) {
+        let mut body = pin!(body);
+        let limit = lease
+            .until()
+            .map(|until| until.after(self.scenario.max_hold));
+        poll_fn(|cx| {
+            self.invariants
+                .body_polled(self.number, lease.resource(), lease.token());
+            let now = self.sim.at_once(|| self.client.now());
+            let end = if self.scenario.renewal == Renewal::off() {
+                lease.until()
+            } else {
+                limit
+            };
+            // The client may stall between reading the clock and polling the body.
+            if self.scenario.stalls == 0.0 && end.is_some_and(|end| now >= end) {
+                let number = self.number;
+                self.invariants
+                    .fail(format!("client {number} runs its body without the lock"));
+            }
+            body.as_mut().poll(cx)
+        })
+        .await;
+    }
+
+    /// Checks that a new guard is valid, unless the client may have stalled.
+    pub(crate) fn expect_valid(&self, guard: &Guard) {
+        if self.scenario.stalls == 0.0 && !self.sim.at_once(|| guard.is_valid()) {
+            let number = self.number;
+            self.invariants
+                .fail(format!("client {number} got a guard that is not valid"));
+        }
+    }
+
+    /// Checks that a lost lock was not extended on any node.
+    pub(crate) fn expect_no_requests(&self, error: &Error) {
+        if !matches!(error, Error::Lost { report: None, .. }) {
+            let number = self.number;
+            self.invariants.fail(format!(
+                "client {number} sent requests to extend a lost lock"
+            ));
+        }
+    }
+
+    /// Checks that the error reports a lost lock if so many nodes refused the extension that no
+    /// quorum remains.
+    pub(crate) fn expect_loss_if_certain(&self, error: &Error) {
+        let refused = |node: &&NodeAnswer<NodeResponse>| {
+            matches!(node.answer(), Ok(NodeResponse::Vote(Vote::Refused(_))))
+        };
+        let certain = error.report().is_some_and(|report| {
+            report.nodes().iter().filter(refused).count() >= report.quorum().blocking_minority()
+        });
+        if certain && !matches!(error, Error::Lost { .. }) {
+            let number = self.number;
+            self.invariants.fail(format!(
+                "client {number} has lost its lock, but the error was another one"
+            ));
+        }
+    }
+
+    /// Makes a call that may be cancelled, and checks that it ends within `limit`.
+    pub(crate) async fn limited<T>(
+        &self,
+        name: &str,
+        cancel: CancelPoint,
+        limit: Duration,
+        call: impl Future<Output = T>,
+    ) -> Option<T> {
+        let start = self.sim.now();
+        let steps = self.sim.steps();
+        let stalled = self.sim.stalled();
+        self.sim.note(format_args!(
+            "client {} begins {name}, cancel: {cancel:?}",
+            self.number
+        ));
+        let result = self.until_cancelled(cancel, call).await;
+        self.sim
+            .note(format_args!("client {} ends {name}", self.number));
+        let now = self.sim.now();
+        let took = self.sim.now().since(start);
+        let steps = u32::try_from(self.sim.steps() - steps).unwrap_or(u32::MAX);
+        let paused = self.sim.stalled() - stalled
+            + self.freezes.frozen(self.number, start, now)
+            + self.scenario.step_time * steps;
+        if took > limit + limit / 100 + paused + Duration::from_micros(1) {
+            let number = self.number;
+            self.invariants.fail(format!(
+                "client {number}: {name} took {took:?} instead of {limit:?}, with {paused:?} of pauses"
+            ));
+        }
+        result
+    }
+
+    /// Returns `None` if the call was cancelled.
+    async fn until_cancelled<T>(
+        &self,
+        cancel: CancelPoint,
+        call: impl Future<Output = T>,
+    ) -> Option<T> {
+        let mut call = pin!(call);
+        match cancel {
+            CancelPoint::Never => Some(call.await),
+            CancelPoint::AfterPolls(limit) => {
+                let mut polls = 0;
+                poll_fn(|cx| {
+                    polls += 1;
+                    match call.as_mut().poll(cx) {
+                        Poll::Ready(result) => Poll::Ready(Some(result)),
+                        Poll::Pending if polls >= limit => Poll::Ready(None),
+                        Poll::Pending => Poll::Pending,
+                    }
+                })
+                .await
+            }
+            CancelPoint::After(time) => {
+                let timer = pin!(self.client.sleep(time));
+                match futures::future::select(call, timer).await {
+                    futures::future::Either::Left((result, _)) => Some(result),
+                    futures::future::Either::Right(_) => None,
+                }
+            }
+        }
+    }
+
+    pub(crate) fn cancel_point(&self) -> CancelPoint {
+        let longest = self.scenario.network.longest_latency * 3;
+        match self.random().below(8) {
+            0 => CancelPoint::AfterPolls(1 + self.random().below(12)),
+            1 => CancelPoint::After(self.random().between(Duration::ZERO, longest)),
+            _ => CancelPoint::Never,
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! What a client does with a lock that it holds.
+
+use std::{
+    panic::{AssertUnwindSafe, resume_unwind},
+    time::Duration,
+};
+
+use futures::FutureExt;
+use redlock_core::{Guard, Lease, LossReason, LossSignal, ReleaseOutcome, Renewal};
+
+use crate::{
+    operations::expect::CancelPoint, operations::tracked_hold::HoldEnd,
+    operations::workload::ClientWorkload,
+};
+
+impl ClientWorkload {
+    pub(crate) async fn hold(&self, mut guard: Guard) {
+        let hold = self.track(&guard, self.scenario.min_hold);
+        if self.random().chance(self.scenario.loss_listeners) {
+            self.listen_for_loss(hold, guard.loss());
+        }
+        let ttl = self.scenario.ttl;
+        let renewed = self.scenario.renewal != Renewal::off();
+        for _ in 0..self.random().below(if renewed { 2 } else { 4 }) {
+            self.client
+                .sleep(self.random().between(Duration::ZERO, ttl * 6 / 10))
+                .await;
+            self.extend(&mut guard).await;
+        }
+        let too_long = if self.random().chance(0.2) {
+            ttl
+        } else {
+            Duration::ZERO
+        };
+        let duration = self.random().between(Duration::ZERO, ttl / 2) + too_long;
+        let duration = if renewed { duration * 2 } else { duration };
+        let before = self.until(&guard);
+        let margin = guard.margin();
+        self.client.sleep(duration).await;
+        if renewed && self.until(&guard) > before {
+            self.saw("renewed");
+        }
+        if guard.margin() > margin {
+            self.saw("one more node");
+        }
+        self.end(hold, guard).await;
+        self.invariants.ended(hold);
+    }
+
+    /// Starts a task that waits for the loss of the lock.
+    fn listen_for_loss(&self, hold: u64, signal: LossSignal) {
+        self.invariants.loss_listener_added(hold);
+        let workload = self.clone();
+        let listener = async move {
+            let reason = signal.lost().await;
+            if workload.invariants.loss_reported(hold, reason) {
+                workload.saw("loss reported late after a pause");
+            }
+            workload.saw(match reason {
+                None => "no loss reported",
+                Some(LossReason::Expired) if workload.scenario.renewal == Renewal::off() => {
+                    "loss reported: expired"
+                }
+                Some(LossReason::Expired) => "loss reported: expired while renewing",
+                Some(LossReason::HeldTooLong) => "loss reported: held too long",
+                Some(_) => "loss reported: quorum",
+            });
+        };
+        self.client.spawn(listener).expect("the simulation runs");
+    }
+
+    async fn extend(&self, guard: &mut Guard) {
+        let ttl = self
+            .random()
+            .between(self.scenario.ttl / 2, self.scenario.ttl * 2);
+        // A shorter TTL might be rejected as too short for the node timeout.
+        let ttl = ttl.max(self.scenario.ttl);
+        let before = self.until(guard);
+        let timeout = self.scenario.node_timeout;
+        let cancel = self.cancel_point();
+        let held = self.sim.at_once(|| guard.is_valid());
+        let result = self
+            .limited("extend", cancel, timeout, guard.extend(ttl))
+            .await;
+        if self.until(guard) < before {
+            let number = self.number;
+            self.invariants
+                .fail(format!("client {number}'s extension shortened its lock"));
+        }
+        match result {
+            None => self.saw("extend cancelled"),
+            Some(Ok(())) => self.saw("extended"),
+            Some(Err(error)) => {
+                self.saw("not extended");
+                if !held {
+                    self.expect_no_requests(&error);
+                }
+                self.expect_loss_if_certain(&error);
+                self.saw_error(&error);
+            }
+        }
+        self.invariants.check();
+    }
+
+    /// Releases, drops or detaches the lock.
+    async fn end(&self, hold: u64, guard: Guard) {
+        let timeout = self.scenario.node_timeout;
+        let cancel = self.cancel_point();
+        let choice = self.random().below(8);
+        let detaches = self.scenario.leases && matches!(choice, 1..=4);
+        self.invariants.ending(
+            hold,
+            if detaches {
+                HoldEnd::Detached
+            } else {
+                HoldEnd::Released
+            },
+        );
+        match choice {
+            0 => {
+                let panics = AssertUnwindSafe(async move {
+                    let _guard = guard;
+                    resume_unwind(Box::new("expected"))
+                });
+                let task = async move { drop::<Result<(), _>>(panics.catch_unwind().await) };
+                self.client.run(task).await.expect("the simulation runs");
+                self.saw("panicked");
+            }
+            1 | 2 if detaches => {
+                let lease = guard.into_lease();
+                let release = self.redlock.release(&lease);
+                drop(
+                    self.limited("release lease", cancel, timeout, release)
+                        .await,
+                );
+                self.saw("lease released");
+            }
+            3 | 4 if detaches => self.adopt(guard.into_lease()).await,
+            1 | 5 => {
+                drop(guard);
+                self.saw("dropped");
+            }
+            _ => match self
+                .limited("release", cancel, timeout, guard.release())
+                .await
+            {
+                Some(release) if release.is_released() => self.saw("released"),
+                Some(release) if release.outcome() == ReleaseOutcome::Kept => self.saw("kept"),
+                Some(_) => self.saw("released too late"),
+                None => self.saw("release cancelled"),
+            },
+        }
+    }
+
+    /// Continues with the lease, as another part of the same process would.
+    async fn adopt(&self, lease: Lease) {
+        let timeout = self.scenario.node_timeout;
+        let adopt = self.redlock.adopt(&lease);
+        match self
+            .limited("adopt", CancelPoint::Never, timeout * 2, adopt)
+            .await
+        {
+            Some(Ok(guard)) => {
+                self.saw("adopted");
+                self.expect_valid(&guard);
+                let expired = self.sim.at_once(|| Some(self.client.now())) >= lease.until();
+                if self.scenario.stalls == 0.0 && expired {
+                    let number = self.number;
+                    self.invariants
+                        .fail(format!("client {number} adopted an expired lease"));
+                }
+                self.hold_and_release(guard).await;
+            }
+            Some(Err(_)) | None => {
+                self.saw("not adopted");
+                self.redlock.release(&lease).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,403 @@
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use futures::channel::oneshot;
+use redlock_core::{Drift, Guard, LossReason, Moment, Resource, Token, Ttl};
+use redlock_testkit::{MemoryNode, SimClient, SimRuntime};
+
+use crate::{
+    harness::faults::FreezeLog,
+    harness::settings::{CLOCK_ERROR, Scenario},
+    operations::tracked_hold::{HoldEnd, LossListener, LossTimings, Reservation, TrackedHold},
+};
+
+/// Checks after each step that the locks of all clients are consistent with each other and with the
+/// nodes.
+pub(crate) struct Invariants {
+    sim: SimRuntime,
+    nodes: Vec<MemoryNode>,
+    scenario: Arc<Scenario>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    holds: BTreeMap<u64, TrackedHold>,
+    hold_count: u64,
+    reservations: Vec<Reservation>,
+    freezes: FreezeLog,
+    violation: Option<String>,
+    alarm: Option<oneshot::Sender<()>>,
+    timings: LossTimings,
+}
+
+impl Invariants {
+    pub(crate) fn new(
+        sim: &SimRuntime,
+        nodes: &[MemoryNode],
+        scenario: &Arc<Scenario>,
+    ) -> Arc<Self> {
+        let sim = sim.clone();
+        let nodes = nodes.to_vec();
+        let scenario = Arc::clone(scenario);
+        Arc::new(Self {
+            sim,
+            nodes,
+            scenario,
+            state: Mutex::default(),
+        })
+    }
+
+    /// Frozen clients may report losses late.
+    pub(crate) fn allow_freezes(&self, freezes: &FreezeLog) {
+        self.state().freezes = freezes.clone();
+    }
+
+    /// Adds a lock that a client has acquired. Returns the number of the hold.
+    pub(crate) fn acquired(
+        &self,
+        client: &SimClient,
+        client_number: usize,
+        guard: &Guard,
+        min_hold: Duration,
+    ) -> u64 {
+        let number = self.sim.at_once(|| {
+            let mut state = self.state();
+            state.hold_count += 1;
+            let number = state.hold_count;
+            let (client, acquired, lease) = (client.clone(), client.now(), guard.lease());
+            let until = lease.until().unwrap_or_default();
+            let hold = TrackedHold {
+                client,
+                client_number,
+                resource: lease.resource().clone(),
+                token: lease.token().clone(),
+                signal: guard.loss(),
+                started: until.before(self.validity(lease.ttl())),
+                acquired,
+                min_hold,
+                until,
+                invalid_since: None,
+                end: None,
+                listener: LossListener::None,
+                stalled: self.sim.stalled(),
+            };
+            state.holds.insert(number, hold);
+            number
+        });
+        self.check();
+        number
+    }
+
+    /// From now on, a task waits for the loss of the lock.
+    pub(crate) fn loss_listener_added(&self, number: u64) {
+        if let Some(hold) = self.state().holds.get_mut(&number) {
+            hold.listener = LossListener::Waiting;
+        }
+    }
+
+    /// Records that the task waiting for the loss was notified. Returns whether the validity had
+    /// already ended, which is only allowed if the process was paused.
+    pub(crate) fn loss_reported(&self, number: u64, reason: Option<LossReason>) -> bool {
+        let mut late = false;
+        let violation = self.sim.at_once(|| {
+            let mut state = self.state();
+            let State { holds, timings, .. } = &mut *state;
+            let hold = holds.get_mut(&number)?;
+            hold.listener = LossListener::Notified;
+            let client = hold.client_number;
+            let resource = &hold.resource;
+            match (reason, hold.end) {
+                (Some(_), Some(HoldEnd::Detached)) => {
+                    return Some(format!(
+                        "client {client} detached {resource}, but a loss was reported"
+                    ));
+                }
+                (None, None) => {
+                    return Some(format!(
+                        "`lost` returned while client {client} held {resource}"
+                    ));
+                }
+                (None, Some(_)) => return None,
+                (Some(_), _) => {}
+            }
+            if hold.signal.is_valid() {
+                return Some(format!(
+                    "client {client}'s loss of {resource} was reported too early"
+                ));
+            }
+            let margin = hold.until.since(hold.client.now());
+            late = margin.is_zero();
+            let margin = Some(margin).filter(|_| !late);
+            *timings = timings.and(LossTimings {
+                losses: 1,
+                margin,
+                body_polls: 0,
+            });
+            None
+        });
+        if let Some(violation) = violation {
+            self.fail(violation);
+        }
+        late
+    }
+
+    /// The holder is about to release or detach the lock.
+    pub(crate) fn ending(&self, number: u64, end: HoldEnd) {
+        self.check();
+        self.sim.at_once(|| {
+            let mut state = self.state();
+            let State {
+                holds,
+                reservations,
+                ..
+            } = &mut *state;
+            let Some(hold) = holds.get_mut(&number) else {
+                return;
+            };
+            // A lock that was lost before cannot be detached.
+            let detached = end == HoldEnd::Detached && hold.signal.is_valid();
+            hold.end = Some(if detached { end } else { HoldEnd::Released });
+            // The grace period only protects a holder that is unaware of having lost the lock.
+            reservations.retain(|reservation| reservation.number != number);
+            let min_hold = hold.min_hold.min(self.validity(ttl(self.scenario.ttl)));
+            if end == HoldEnd::Released && !min_hold.is_zero() && self.scenario.checks_nodes {
+                let until = hold.client.true_time(hold.started.after(min_hold));
+                reservations.push(hold.reservation(number, until, "within the minimum hold time"));
+            }
+        });
+    }
+
+    /// The hold has ended.
+    pub(crate) fn ended(&self, number: u64) {
+        self.check();
+        let hold = self.state().holds.remove(&number);
+        drop(hold);
+    }
+
+    /// Ends all holds.
+    pub(crate) fn end_all(&self) {
+        let holds = std::mem::take(&mut self.state().holds);
+        drop(holds);
+    }
+
+    /// Called before each poll of a `run` body. No other client may hold the resource, and a quorum
+    /// must keep the key for at least the drift allowance plus the grace period.
+    pub(crate) fn body_polled(&self, client: usize, resource: &Resource, token: &Token) {
+        self.state().timings.body_polls += 1;
+        let Scenario { stalls, grace, .. } = *self.scenario;
+        let kept_for = if stalls == 0.0 {
+            let drift = Drift::default().allowance(ttl(self.scenario.ttl));
+            // Drifting clocks may use up the whole drift allowance.
+            let drift = if self.scenario.clock_error == 0.0 {
+                drift
+            } else {
+                Duration::ZERO
+            };
+            self.reliable_grace() + drift
+        } else if grace > self.scenario.longest_stall() {
+            // Require no margin, because the client may have stalled since it read its clock.
+            Duration::ZERO
+        } else {
+            return;
+        };
+        let violation = self.sim.at_once(|| {
+            let state = self.state();
+            let mut others = state.holds.values().filter(|hold| {
+                hold.resource == *resource && hold.token != *token && hold.signal.is_valid()
+            });
+            if let Some(other) = others.next() {
+                let other = other.client_number;
+                return Some(format!(
+                    "client {client} runs its body while client {other} holds {resource}"
+                ));
+            }
+            let until = self.sim.now().after(kept_for);
+            let is_held = !self.scenario.checks_nodes || self.is_kept(resource, token, until);
+            (!is_held).then(|| format!("client {client} runs its body without the lock"))
+        });
+        if let Some(violation) = violation {
+            self.fail(violation);
+        }
+    }
+
+    pub(crate) fn fail(&self, violation: String) {
+        let now = self.sim.now().since_origin();
+        let mut state = self.state();
+        state
+            .violation
+            .get_or_insert_with(|| format!("{violation} (at {now:?})"));
+        let alarm = state.alarm.take();
+        drop(state);
+        if let Some(alarm) = alarm {
+            // The run may have ended.
+            let _ = alarm.send(());
+        }
+    }
+
+    /// Completes at the first violation.
+    pub(crate) fn alarm(&self) -> oneshot::Receiver<()> {
+        let (sender, alarm) = oneshot::channel();
+        self.state().alarm = Some(sender);
+        alarm
+    }
+
+    /// The first violation.
+    pub(crate) fn violation(&self) -> Option<String> {
+        self.state().violation.clone()
+    }
+
+    pub(crate) fn loss_timings(&self) -> LossTimings {
+        self.state().timings
+    }
+
+    pub(crate) fn check(&self) {
+        let violation = self.sim.at_once(|| self.find_violation());
+        if let Some(violation) = violation {
+            self.fail(violation);
+        }
+    }
+
+    fn find_violation(&self) -> Option<String> {
+        if self.sim.steps() > MOST_STEPS {
+            return Some(format!("the run has not ended after {MOST_STEPS} steps"));
+        }
+        let mut state = self.state();
+        let State {
+            holds,
+            reservations,
+            freezes,
+            ..
+        } = &mut *state;
+        let now = self.sim.now();
+        if !reservations.is_empty() {
+            reservations.retain(|reservation| reservation.until > now);
+        }
+        let mut valid: Vec<&TrackedHold> = Vec::new();
+        for (&number, hold) in holds {
+            let client = hold.client_number;
+            let resource = &hold.resource;
+            let remaining = hold.signal.remaining();
+            if remaining.is_zero() {
+                if hold.invalid_since.is_none() {
+                    hold.invalid_since = Some(now);
+                    reservations.extend(self.grace_after(number, hold, now));
+                }
+                if self.is_late(hold, freezes, now) {
+                    return Some(format!(
+                        "client {client}'s loss of {resource} was not reported in time"
+                    ));
+                }
+                continue;
+            }
+            hold.until = hold.client.now().after(remaining);
+            if hold.invalid_since.is_some() {
+                // Another client may have held it meanwhile.
+                return Some(format!(
+                    "client {client}'s lock of {resource} became valid again"
+                ));
+            }
+            if hold.until > hold.acquired.after(self.scenario.max_hold) {
+                return Some(format!(
+                    "client {client} holds {resource} for longer than `max_hold`"
+                ));
+            }
+            if let Some(other) = valid.iter().find(|other| other.resource == *resource) {
+                let other = other.client_number;
+                return Some(format!(
+                    "clients {other} and {client} hold {resource} at the same time"
+                ));
+            }
+            if let Some(reservation) = reservations.iter().find(|other| other.forbids(hold)) {
+                let other = reservation.client_number;
+                let reason = reservation.reason;
+                return Some(format!(
+                    "client {client} holds {resource} {reason} of client {other}"
+                ));
+            }
+            valid.push(hold);
+            if self.scenario.checks_nodes && !self.is_kept_by_quorum(hold) {
+                return Some(format!(
+                    "client {client}'s lock of {resource} is valid for longer than a quorum of keys"
+                ));
+            }
+        }
+        None
+    }
+
+    /// Whether a quorum of nodes keeps the key until the end of validity and of the grace.
+    fn is_kept_by_quorum(&self, hold: &TrackedHold) -> bool {
+        let until = hold
+            .client
+            .true_time(hold.until)
+            .after(self.reliable_grace());
+        self.is_kept(&hold.resource, &hold.token, until)
+    }
+
+    fn is_kept(&self, resource: &Resource, token: &Token, until: Moment) -> bool {
+        let keeps = |node: &&MemoryNode| {
+            node.end_of_key(resource, token)
+                .is_some_and(|end| end >= until)
+        };
+        self.nodes.iter().filter(keeps).count() > self.nodes.len() / 2
+    }
+
+    /// The grace period after a lock is lost, during which no other client may hold it.
+    fn grace_after(&self, number: u64, hold: &TrackedHold, now: Moment) -> Option<Reservation> {
+        if hold.end.is_some() || self.scenario.grace.is_zero() || !self.scenario.checks_nodes {
+            return None;
+        }
+        let until = now
+            .min(hold.client.true_time(hold.until))
+            .after(self.reliable_grace());
+        Some(hold.reservation(number, until, "within the grace"))
+    }
+
+    /// How long the grace period lasts in true time on a node with the fastest possible clock.
+    fn reliable_grace(&self) -> Duration {
+        if self.scenario.clock_error == 0.0 {
+            return self.scenario.grace;
+        }
+        self.scenario.grace.mul_f64(1.0 - 2.1 * CLOCK_ERROR)
+    }
+
+    /// Whether the loss of an invalid lock should have been reported by now.
+    fn is_late(&self, hold: &TrackedHold, freezes: &FreezeLog, now: Moment) -> bool {
+        let Some(invalid_since) = hold.invalid_since else {
+            return false;
+        };
+        if hold.listener != LossListener::Waiting || hold.end.is_some() {
+            return false;
+        }
+        let until = hold.client.true_time(hold.until);
+        let due = invalid_since.min(until.max(hold.client.true_time(hold.acquired)));
+        let paused = freezes.frozen(hold.client_number, due.before(LEAD), now)
+            + (self.sim.stalled() - hold.stalled)
+            + self.scenario.step_time * STEPS;
+        now.since(due) > paused
+    }
+
+    fn validity(&self, ttl: Ttl) -> Duration {
+        Drift::default().validity(ttl)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn ttl(ttl: Duration) -> Ttl {
+    Ttl::new(ttl).expect("the scenario is valid")
+}
+
+/// Far more steps than any run needs.
+const MOST_STEPS: u64 = 1_000_000;
+
+/// How long before the end of validity a loss is reported.
+const LEAD: Duration = Duration::from_millis(2);
+
+/// How many other tasks may be polled before the one that is notified.
+const STEPS: u32 = 60;

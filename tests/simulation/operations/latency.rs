@@ -1,0 +1,45 @@
+use std::time::Duration;
+
+use redlock_core::Redlock;
+use redlock_testkit::{Network, SimCluster, SimRuntime};
+
+use crate::harness::settings::index;
+
+#[test]
+fn a_hung_minority_costs_no_time() {
+    for seed in 0..300 {
+        let sim = SimRuntime::new(seed);
+        let cluster = SimCluster::new(&sim, 5);
+        let redlock = Redlock::builder()
+            .nodes(cluster.links())
+            .ttl(Duration::from_secs(10))
+            .node_timeout(Duration::from_secs(2))
+            .runtime(sim.client().shared())
+            .build()
+            .unwrap();
+        for _ in 0..2 {
+            cluster.nodes()[index(sim.random(), 5)].hang();
+        }
+        // Messages that would arrive at the same time are a nanosecond apart.
+        let round_trip = Network::default().longest_latency * 2 + Duration::from_nanos(10);
+        let expect_round_trip = |what: &str, start| {
+            let took = sim.now().since(start);
+            assert!(took <= round_trip, "seed {seed}: {what} took {took:?}");
+        };
+        sim.block_on(async {
+            let start = sim.now();
+            let mut guard = redlock.lock("r").try_acquire().await.unwrap().unwrap();
+            expect_round_trip("acquiring", start);
+            let start = sim.now();
+            guard.extend(Duration::from_secs(20)).await.unwrap();
+            expect_round_trip("extending", start);
+            let start = sim.now();
+            assert!(guard.release().await.is_released());
+            expect_round_trip("releasing", start);
+            let start = sim.now();
+            redlock.lock("r").run(async |_| ()).await.unwrap();
+            assert!(sim.now().since(start) <= round_trip * 2);
+        });
+        sim.shut_down();
+    }
+}

@@ -1,0 +1,227 @@
+use std::{
+    panic::{AssertUnwindSafe, resume_unwind},
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use futures::FutureExt;
+use redlock_core::{Error, Guard, Lease, Lock, LossReason, Moment, Redlock, Resource, Retry};
+use redlock_testkit::{MemoryNode, SimClient, SimRandom, SimRuntime};
+
+use crate::{
+    harness::faults::FreezeLog,
+    harness::settings::{Scenario, index},
+    operations::invariants::Invariants,
+    operations::token_log::TokenLog,
+    operations::tracked_hold::HoldEnd,
+};
+
+/// A client that uses all operations of the lock in a random order.
+#[derive(Clone)]
+pub(crate) struct ClientWorkload {
+    pub(crate) sim: SimRuntime,
+    pub(crate) client: SimClient,
+    pub(crate) number: usize,
+    pub(crate) redlock: Redlock,
+    pub(crate) resources: Arc<[Resource]>,
+    pub(crate) scenario: Arc<Scenario>,
+    pub(crate) invariants: Arc<Invariants>,
+    pub(crate) freezes: FreezeLog,
+    pub(crate) coverage: Arc<Coverage>,
+    pub(crate) tokens: Arc<TokenLog>,
+    pub(crate) nodes: Arc<[MemoryNode]>,
+}
+
+/// Counts the events of a run, to detect scenarios that never occur.
+#[derive(Debug, Default)]
+pub(crate) struct Coverage(Mutex<std::collections::BTreeMap<&'static str, u64>>);
+
+impl Coverage {
+    pub(crate) fn count(&self, event: &'static str) {
+        *self
+            .0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entry(event)
+            .or_default() += 1;
+    }
+
+    pub(crate) fn add_to(&self, total: &mut std::collections::BTreeMap<&'static str, u64>) {
+        for (event, count) in &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+            *total.entry(event).or_default() += count;
+        }
+    }
+}
+
+impl ClientWorkload {
+    /// Works until `horizon`, while faults occur.
+    pub(crate) async fn work(&self, horizon: Moment) {
+        for _ in 0..OPERATIONS {
+            self.client
+                .sleep(self.random().between(Duration::ZERO, self.scenario.ttl / 2))
+                .await;
+            if self.sim.now() >= horizon {
+                break;
+            }
+            let resource = self.resources[index(self.random(), self.resources.len())].clone();
+            let lock = self
+                .redlock
+                .lock(&resource)
+                .hold_at_least(self.scenario.min_hold);
+            if self.random().chance(0.2) {
+                self.run(&lock).await;
+            } else {
+                self.acquire(&lock).await;
+            }
+            if self.random().chance(0.3) {
+                self.redlock.settled().await;
+                self.expect_no_orphans("while other clients work");
+            }
+        }
+    }
+
+    /// Acquires each lock after all faults have ended.
+    pub(crate) async fn acquire_each(&self) {
+        for resource in &*self.resources {
+            // Retry without limit, because messages can still take longer than the node timeout.
+            let lock = self
+                .redlock
+                .lock(resource)
+                .retry(Retry::default().unlimited());
+            match lock.timeout(ENOUGH_FOR_ALL).await {
+                Ok(guard) => self.hold_and_release(guard).await,
+                Err(error) => {
+                    let number = self.number;
+                    self.invariants
+                        .fail(format!("client {number} makes no progress: {error}"));
+                }
+            }
+        }
+    }
+
+    pub(crate) async fn hold_and_release(&self, guard: Guard) {
+        let hold = self.track(&guard, Duration::ZERO);
+        self.client.sleep(self.scenario.ttl / 10).await;
+        self.invariants.ending(hold, HoldEnd::Released);
+        guard.release().await;
+        self.invariants.ended(hold);
+    }
+
+    async fn acquire(&self, lock: &Lock) {
+        let cancel = self.cancel_point();
+        let timeout = self.scenario.node_timeout;
+        let result = match self.random().below(3) {
+            0 => {
+                // The limit allows for the retries that follow split votes.
+                let limit = (timeout * 2 + SPLIT_VOTE_PAUSE) * MOST_SPLIT_VOTES;
+                match self
+                    .limited("try_acquire", cancel, limit, lock.try_acquire())
+                    .await
+                {
+                    Some(Ok(None)) => return self.saw("held by another"),
+                    done => done.map(|done| done.map(|guard| guard.expect("it is not held"))),
+                }
+            }
+            // This call has no time limit, because it waits as long as others hold the lock.
+            1 => {
+                self.limited("acquire", cancel, UNLIMITED, lock.clone().into_future())
+                    .await
+            }
+            _ => {
+                let timeout = self
+                    .random()
+                    .between(Duration::from_nanos(1), self.scenario.ttl * 2);
+                let acquire = lock.clone().timeout(timeout).into_future();
+                self.limited("timeout", cancel, timeout, acquire).await
+            }
+        };
+        match result {
+            None => self.saw("acquire cancelled"),
+            Some(Ok(guard)) => {
+                self.saw("acquired");
+                self.expect_valid(&guard);
+                self.hold(guard).await;
+            }
+            Some(Err(error)) => self.saw_error(&error),
+        }
+    }
+
+    async fn run(&self, lock: &Lock) {
+        let duration = self
+            .random()
+            .between(Duration::ZERO, self.scenario.ttl * 12 / 10);
+        let panics = self.random().chance(0.1);
+        let workload = self.clone();
+        let body = async move |lease: Lease| {
+            let sleep = workload.client.sleep(duration);
+            workload.expect_held_at_each_poll(&lease, sleep).await;
+            if panics {
+                resume_unwind(Box::new("expected"));
+            }
+        };
+        let limit = UNLIMITED + self.scenario.ttl * 12 / 10 + self.scenario.node_timeout;
+        let run = AssertUnwindSafe(lock.run(body)).catch_unwind();
+        match self.limited("run", self.cancel_point(), limit, run).await {
+            None => self.saw("run cancelled"),
+            Some(Err(_)) if panics => self.saw("run panicked"),
+            Some(Err(panic)) => resume_unwind(panic),
+            Some(Ok(Ok(()))) if duration > self.scenario.ttl => {
+                self.saw("run for longer than a ttl")
+            }
+            Some(Ok(Ok(()))) => self.saw("run"),
+            Some(Ok(Err(error))) => self.saw_error(&error),
+        }
+    }
+
+    /// Adds a hold to the invariants. Returns its number.
+    pub(crate) fn track(&self, guard: &Guard, min_hold: Duration) -> u64 {
+        self.invariants
+            .acquired(&self.client, self.number, guard, min_hold)
+    }
+
+    pub(crate) fn until(&self, guard: &Guard) -> Option<Moment> {
+        self.sim.at_once(|| guard.lease().until())
+    }
+
+    pub(crate) fn random(&self) -> &SimRandom {
+        self.sim.random()
+    }
+
+    pub(crate) fn saw(&self, event: &'static str) {
+        self.sim
+            .note(format_args!("client {}: {event}", self.number));
+        self.coverage.count(event);
+    }
+
+    pub(crate) fn saw_error(&self, error: &Error) {
+        self.saw(match error {
+            Error::Contended(_) => "contended",
+            Error::Unavailable(_) => "unavailable",
+            Error::TooSlow(_) => "too slow",
+            Error::Lost {
+                reason: LossReason::Expired,
+                ..
+            } => "lost: expired",
+            Error::Lost {
+                reason: LossReason::HeldTooLong,
+                ..
+            } => "lost: held too long",
+            Error::Lost { .. } => "lost: quorum",
+            Error::TimedOut { .. } => "timed out",
+            other => panic!("the scenario is valid, but the error was: {other}"),
+        });
+    }
+}
+
+/// The number of operations of a task in one run.
+const OPERATIONS: usize = 6;
+
+/// The longest pause after a split vote, and the largest number of split votes in a row.
+const SPLIT_VOTE_PAUSE: Duration = Duration::from_millis(500);
+const MOST_SPLIT_VOTES: u32 = 13;
+
+/// Enough for all clients to hold a lock one after the other.
+const ENOUGH_FOR_ALL: Duration = Duration::from_secs(300);
+
+/// Longer than all other clients together hold a lock in one run.
+const UNLIMITED: Duration = Duration::from_secs(24 * 3600);

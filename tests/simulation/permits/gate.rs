@@ -1,0 +1,310 @@
+//! Situations in which the gate of a semaphore or a reader-writer lock could leave permits unused.
+
+use std::time::Duration;
+
+use futures::{FutureExt, future::BoxFuture};
+use redlock_core::{Drift, Error, Guard, Redlock, Retry};
+use redlock_testkit::SimLink;
+
+use crate::harness::fleet::{Fleet, Log, MS, SECOND};
+
+type Call = fn(&Redlock) -> BoxFuture<'static, Result<Vec<Guard>, Error>>;
+
+const ONE: Call = |redlock| permits(redlock, 1);
+const EIGHT: Call = |redlock| permits(redlock, 8);
+const READ: Call = |redlock| {
+    let lock = redlock.rw_lock("r");
+    async move { Ok(vec![lock.read().await?]) }.boxed()
+};
+const WRITE: Call = |redlock| {
+    let lock = redlock.rw_lock("r");
+    async move { Ok(vec![lock.write().await?]) }.boxed()
+};
+
+#[test]
+fn a_waiter_that_dies_delays_others_by_two_seconds_at_most() {
+    for (holder, waiter) in [(EIGHT, ONE), (READ, WRITE), (WRITE, READ)] {
+        for waited in [20 * MS, 5 * SECOND] {
+            let fleet = Fleet::new(3, MS);
+            let builder = || {
+                fleet
+                    .builder(Duration::ZERO)
+                    .ttl(120 * SECOND)
+                    .grace(30 * SECOND)
+                    .drift(Drift::new(0.01, 2 * SECOND).unwrap())
+                    .node_timeout(3 * SECOND)
+            };
+            let redlock = builder().build().unwrap();
+            let guards = fleet.sim.block_on(holder(&redlock)).unwrap();
+            let client = fleet.sim.client();
+            let dying = builder().runtime(client.shared()).build().unwrap();
+            client.spawn(waiter(&dying).map(drop)).unwrap();
+            fleet.sim.advance(waited);
+            client.freeze(3600 * SECOND);
+            drop(guards);
+            let took = fleet.time(waiter(&redlock).map(|guards| drop(guards.unwrap())));
+            assert!(took < 2 * SECOND, "{took:?}");
+        }
+    }
+}
+
+#[test]
+fn callers_that_time_out_one_after_another_do_not_keep_the_gate() {
+    for (small, large) in [(READ, WRITE), (ONE, EIGHT)] {
+        let fleet = Fleet::new(3, MS);
+        let _held = fleet.sim.block_on(small(&fleet.process())).unwrap();
+        let impatient = fleet
+            .builder(Duration::ZERO)
+            .timeout(SECOND)
+            .build()
+            .unwrap();
+        let sim = fleet.sim.clone();
+        fleet.spawn(async move {
+            loop {
+                sim.spawn(large(&impatient).map(drop)).unwrap();
+                sim.sleep(500 * MS).await;
+            }
+        });
+        let redlock = fleet.process();
+        for _ in 0..5 {
+            fleet.sim.advance(100 * MS);
+            let took = fleet.time(small(&redlock).map(|guards| drop(guards.unwrap())));
+            assert!(took < 1300 * MS, "{took:?}");
+        }
+    }
+}
+
+#[test]
+fn a_caller_behind_one_that_gives_up_goes_before_a_later_process() {
+    for (small, large) in [(READ, WRITE), (ONE, EIGHT)] {
+        let fleet = Fleet::new(3, MS);
+        let _held = fleet.sim.block_on(small(&fleet.process())).unwrap();
+        let redlock = fleet.process();
+        let mut first = large(&redlock);
+        let mut second = small(&redlock);
+        fleet.poll_for(50 * MS, &mut first);
+        fleet.poll_for(50 * MS, &mut second);
+        fleet.spawn(large(&fleet.process()).map(drop));
+        fleet.poll_for(50 * MS, &mut second);
+        drop(first);
+        let took = fleet.time(second.map(|guards| drop(guards.unwrap())));
+        assert!(took < 50 * MS, "{took:?}");
+    }
+}
+
+#[test]
+fn four_clients_keep_64_permits_in_use() {
+    let fleet = Fleet::new(1, MS / 10);
+    let waits = Log::default();
+    for _ in 0..4 {
+        let semaphore = fleet.process().semaphore("s", 64);
+        for _ in 0..32 {
+            let semaphore = semaphore.clone();
+            let sim = fleet.sim.clone();
+            let waits = waits.clone();
+            fleet.spawn(async move {
+                loop {
+                    let called = sim.now();
+                    let _permit = semaphore.acquire().await.unwrap();
+                    waits.add(sim.now().since(called));
+                    sim.sleep(100 * MS).await;
+                }
+            });
+        }
+    }
+    fleet.sim.advance(3 * SECOND);
+    let waits = waits.take();
+    let longest = *waits.iter().max().unwrap();
+    assert!(
+        waits.len() >= 3 * 600 && longest < 500 * MS,
+        "{} permits, {longest:?}",
+        waits.len()
+    );
+}
+
+#[test]
+fn a_thousand_tasks_share_64_permits_within_a_second() {
+    for has_labels in [false, true] {
+        let fleet = Fleet::new(3, MS);
+        let redlock = fleet.process();
+        let done = Log::default();
+        for task in 0..1000 {
+            let label = if has_labels { task } else { 0 };
+            let semaphore = redlock
+                .semaphore("s", 64)
+                .locked(|lock| lock.owner(label.to_string()));
+            let sim = fleet.sim.clone();
+            let done = done.clone();
+            fleet.spawn(async move {
+                let permit = semaphore.acquire().await.unwrap();
+                assert_eq!(permit.token().owner(), Some(&*label.to_string()));
+                sim.sleep(10 * MS).await;
+                done.add(());
+            });
+        }
+        fleet.sim.advance(SECOND / 2);
+        assert_eq!(done.len(), 1000);
+    }
+}
+
+#[test]
+fn the_earlier_of_two_tasks_gets_the_only_free_permit() {
+    for seed in 0..200 {
+        let fleet = Fleet::with_seed(seed, 3, MS);
+        let _held = fleet
+            .sim
+            .block_on(fleet.process().semaphore("s", 2).acquire())
+            .unwrap();
+        fleet.sim.advance(5 * MS);
+        let redlock = fleet.process();
+        let order = Log::default();
+        for task in 0..2 {
+            // In every other run, the tasks cannot use each other's guards.
+            let label = (task * (seed % 2)).to_string();
+            let semaphore = redlock.semaphore("s", 2).locked(|lock| lock.owner(label));
+            let order = order.clone();
+            fleet.spawn(async move {
+                let _permit = semaphore.acquire().await.unwrap();
+                order.add(task);
+            });
+            fleet.sim.advance(MS / 5);
+        }
+        fleet.sim.advance(100 * MS);
+        assert_eq!(order.take(), [0, 1], "seed {seed}");
+    }
+}
+
+#[test]
+fn processes_do_not_stay_lined_up_while_most_permits_are_free() {
+    for (latency, processes, every) in [(60 * MS, 12, SECOND), (5 * MS, 24, 200 * MS)] {
+        let fleet = Fleet::new(3, latency);
+        let all = fleet.sim.block_on(EIGHT(&fleet.process())).unwrap();
+        let waits = Log::default();
+        for _ in 0..processes {
+            let redlock = fleet
+                .builder(Duration::ZERO)
+                .timeout(2 * SECOND)
+                .build()
+                .unwrap();
+            let sim = fleet.sim.clone();
+            let waits = waits.clone();
+            fleet.spawn(async move {
+                loop {
+                    let called = sim.now();
+                    drop(ONE(&redlock).await);
+                    waits.add(sim.now().since(called));
+                    sim.sleep(every).await;
+                }
+            });
+            fleet.sim.advance(every / processes);
+        }
+        drop(all);
+        fleet.sim.advance(10 * SECOND);
+        waits.take();
+        fleet.sim.advance(5 * SECOND);
+        let mut waits = waits.take();
+        waits.sort();
+        let median = waits[waits.len() / 2];
+        assert!(
+            median < latency * 9,
+            "{median:?} with a latency of {latency:?}"
+        );
+    }
+}
+
+#[test]
+fn a_future_that_was_not_polled_returns_no_expired_permit() {
+    let fleet = Fleet::new(3, MS);
+    let held = fleet.sim.block_on(EIGHT(&fleet.process())).unwrap();
+    let redlock = fleet.process();
+    let mut parked = EIGHT(&redlock);
+    fleet.poll_for(50 * MS, &mut parked);
+    drop(held);
+    let second = fleet.sim.block_on(EIGHT(&redlock)).unwrap();
+    fleet.poll_for(SECOND, &mut parked);
+    drop(second);
+    let guards = fleet.sim.block_on(parked).unwrap();
+    assert!(guards.iter().all(Guard::is_valid));
+}
+
+#[test]
+fn short_outages_do_not_add_up() {
+    let fleet = Fleet::new(3, MS);
+    let _held = fleet.sim.block_on(EIGHT(&fleet.process())).unwrap();
+    let links = fleet.cluster.links();
+    let mut waiter = ONE(&fleet.builder_on(links.clone()).build().unwrap());
+    for _ in 0..10 {
+        fleet.poll_for(5137 * MS, &mut waiter);
+        links.iter().for_each(SimLink::cut);
+        fleet.poll_for(2 * SECOND, &mut waiter);
+        links.iter().for_each(SimLink::mend);
+    }
+}
+
+#[test]
+fn each_caller_gives_up_by_its_own_retry_policy() {
+    let fleet = Fleet::new(3, MS);
+    fleet.nodes().iter().for_each(|node| node.crash());
+    let redlock = fleet.process();
+    let with = |retry| redlock.semaphore("s", 8).locked(|lock| lock.retry(retry));
+    let hasty = with(Retry::fixed(10 * MS).unlimited());
+    fleet.spawn(async move { drop(hasty.acquire().await) });
+    fleet.sim.advance(MS);
+    let patient = with(Retry::fixed(SECOND).jitter(0.0).unwrap());
+    let took = fleet.time(patient.acquire().map(|result| drop(result.unwrap_err())));
+    assert_eq!(took.as_secs(), 9, "ten attempts");
+}
+
+#[test]
+fn the_short_ttl_of_the_gate_leaves_distant_nodes_their_time() {
+    let fleet = Fleet::new(3, 220 * MS);
+    let redlock = fleet
+        .builder(Duration::ZERO)
+        .retry(Retry::none())
+        .build()
+        .unwrap();
+    fleet.sim.block_on(WRITE(&redlock)).unwrap();
+}
+
+#[test]
+fn errors_have_the_name_that_the_user_gave() {
+    for (call, name) in [(EIGHT, "s"), (WRITE, "r")] {
+        let fleet = Fleet::new(3, MS);
+        let redlock = fleet
+            .builder(Duration::ZERO)
+            .timeout(SECOND)
+            .build()
+            .unwrap();
+        let mut guards = fleet.sim.block_on(call(&redlock)).unwrap();
+        let timed_out = fleet.sim.block_on(call(&redlock)).unwrap_err();
+        fleet.nodes().iter().for_each(|node| node.crash());
+        let unavailable = fleet.sim.block_on(call(&fleet.process())).unwrap_err();
+        fleet.sim.advance(10 * SECOND);
+        let lost = fleet.sim.block_on(guards[0].extend(SECOND)).unwrap_err();
+        assert!(
+            matches!(unavailable, Error::Unavailable(_)),
+            "{unavailable}"
+        );
+        for error in [timed_out, unavailable, lost].map(|error| error.to_string()) {
+            assert!(
+                error.contains(&format!(" {name:?}")) && !error.contains('#'),
+                "{error}"
+            );
+        }
+    }
+}
+
+#[test]
+fn marking_a_job_as_done_again_returns_at_once() {
+    let fleet = Fleet::new(3, MS);
+    let job = fleet.process().once("report", 1, 60 * SECOND);
+    for _ in 0..2 {
+        let took = fleet.time(job.mark_done().map(Result::unwrap));
+        assert!(took < 5 * MS, "{took:?}");
+    }
+}
+
+fn permits(redlock: &Redlock, wanted: usize) -> BoxFuture<'static, Result<Vec<Guard>, Error>> {
+    let semaphore = redlock.semaphore("s", 8);
+    async move { semaphore.acquire_many(wanted).await }.boxed()
+}

@@ -1,0 +1,132 @@
+//! 8 processes with 8 tasks each share 5 permits. The permits must be in use, and each process must
+//! get its turn.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use redlock_core::{Moment, Redlock};
+use redlock_testkit::{Network, SimCluster, SimRandom, SimRuntime};
+
+use crate::operations::run::ShutDownOnDrop;
+
+#[test]
+fn permits_are_in_use_while_all_nodes_work() {
+    check(|_, _| {});
+}
+
+#[test]
+fn permits_are_in_use_while_nodes_hang_and_crash() {
+    check(|sim, cluster| {
+        for round in 0..60 {
+            let start = sim.now().after(500 * MS * round);
+            let node = |offset: usize| cluster.nodes()[(round as usize + offset) % 5].clone();
+            let hanging = node(0);
+            let crashed = node(2);
+            sim.at(start, move || {
+                hanging.hang();
+                crashed.crash();
+            });
+            let hanging = node(0);
+            let crashed = node(2);
+            sim.at(start.after(300 * MS), move || {
+                hanging.resume();
+                crashed.restart();
+            });
+        }
+    });
+}
+
+fn check(faults: fn(&SimRuntime, &SimCluster)) {
+    for (seed, hold) in [(0, 100 * MS), (1, 300 * MS)] {
+        let Usage {
+            all_in_use,
+            longest_wait,
+            ..
+        } = run(seed, hold, faults);
+        let share = all_in_use.div_duration_f64(DURATION) * 100.0;
+        println!(
+            "seed {seed}, holds of {hold:?}: all in use {share:.1} % of the time, longest wait {longest_wait:.1?}"
+        );
+        assert!(share >= 90.0 && longest_wait <= Duration::from_secs(5));
+    }
+}
+
+fn run(seed: u64, hold: Duration, faults: fn(&SimRuntime, &SimCluster)) -> Usage {
+    let sim = SimRuntime::new(seed);
+    let _shut_down = ShutDownOnDrop(sim.clone());
+    let cluster = SimCluster::new(&sim, 5);
+    let shortest_latency = MS / 10;
+    let longest_latency = MS * 3 / 10;
+    cluster.network(Network {
+        shortest_latency,
+        longest_latency,
+        ..Network::default()
+    });
+    faults(&sim, &cluster);
+    let usage = Arc::new(Mutex::new(Usage {
+        changed: sim.now(),
+        ..Usage::default()
+    }));
+    for process in 0..PROCESSES {
+        let random = Arc::new(SimRandom::new(sim.random().number()));
+        let redlock = Redlock::builder()
+            .nodes(cluster.links())
+            .runtime(sim.shared());
+        let semaphore = redlock.random(random).build().unwrap().semaphore("s", 5);
+        for _ in 0..8 {
+            let clock = sim.clone();
+            let semaphore = semaphore.clone();
+            let usage = Arc::clone(&usage);
+            let task = async move {
+                loop {
+                    let permit = semaphore.acquire().await.unwrap();
+                    usage.lock().unwrap().until(clock.now()).held[process] += 1;
+                    clock
+                        .sleep(clock.random().between(hold / 2, hold * 3 / 2))
+                        .await;
+                    usage.lock().unwrap().until(clock.now()).held[process] -= 1;
+                    permit.release().await;
+                }
+            };
+            sim.spawn(task).unwrap();
+        }
+    }
+    sim.advance(DURATION);
+    *usage.lock().unwrap().until(sim.now())
+}
+
+#[derive(Clone, Copy, Default)]
+struct Usage {
+    changed: Moment,
+    /// The number of permits of each process.
+    held: [u32; PROCESSES],
+    /// For how long each process has had none.
+    waits: [Duration; PROCESSES],
+    all_in_use: Duration,
+    longest_wait: Duration,
+}
+
+impl Usage {
+    /// Adds the time since the last change.
+    fn until(&mut self, now: Moment) -> &mut Self {
+        let time = now.since(std::mem::replace(&mut self.changed, now));
+        if self.held.iter().sum::<u32>() == 5 {
+            self.all_in_use += time;
+        }
+        for (held, wait) in self.held.iter().zip(&mut self.waits) {
+            *wait = if *held == 0 {
+                *wait + time
+            } else {
+                Duration::ZERO
+            };
+            self.longest_wait = self.longest_wait.max(*wait);
+        }
+        self
+    }
+}
+
+const PROCESSES: usize = 8;
+const DURATION: Duration = Duration::from_secs(30);
+const MS: Duration = Duration::from_millis(1);

@@ -1,0 +1,405 @@
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    time::Duration,
+};
+
+use futures::channel::oneshot;
+use redlock_core::{AcquireFailure, AttemptFinished, Guard, LossSignal, Moment, Resource, Token};
+use redlock_testkit::{MemoryNode, SimRuntime};
+
+use super::{
+    max_wait::{MOST_ATTEMPTS, MaxWait, SubscriptionCuts},
+    settings::{Notifications, WaitScenario},
+};
+
+/// Checks after each step that waiting tasks try to acquire a free lock in time, and that there is
+/// at most one holder.
+pub(super) struct WaitInvariants {
+    sim: SimRuntime,
+    quorum: usize,
+    nodes: OnceLock<Vec<MemoryNode>>,
+    state: Mutex<State>,
+}
+
+struct State {
+    resources: BTreeMap<Resource, ResourceState>,
+    task_count: u64,
+    max_wait: MaxWait,
+    cuts: SubscriptionCuts,
+    /// The end of the last freeze of each client.
+    frozen_until: BTreeMap<usize, Moment>,
+    /// How many acquires and extensions the nodes had carried out when their keys were last read.
+    calls: u64,
+    violation: Option<String>,
+    alarm: Option<oneshot::Sender<()>>,
+}
+
+#[derive(Default)]
+struct ResourceState {
+    /// Tasks that wait, in the order in which they have begun.
+    waiting: BTreeMap<u64, WaitingTask>,
+    holders: BTreeMap<u64, (usize, LossSignal)>,
+    /// The nodes that have had a key of each token, and the latest expiry of those keys.
+    keys: BTreeMap<Token, (BTreeSet<usize>, Moment)>,
+    /// The latest expiry of each token's keys, if a quorum of nodes has had them. One attempt can
+    /// find them all, even if they never existed at the same time.
+    expiries: BTreeMap<Token, Moment>,
+    /// The tokens of locks that were released while they were valid.
+    released: BTreeSet<Token>,
+    /// When the resource was last held.
+    last_held: Moment,
+    clients: BTreeMap<usize, ClientState>,
+}
+
+/// What a client has done for one resource.
+#[derive(Clone, Copy, Default)]
+struct ClientState {
+    /// When the client last made an attempt, or its queue last changed.
+    last_active: Moment,
+    /// The number of attempts since the resource was last held.
+    attempts: u32,
+    /// How many of its last attempts in a row were split votes. Other clients may have held the
+    /// resource since.
+    split_votes: u32,
+}
+
+struct WaitingTask {
+    client: usize,
+    since: Moment,
+}
+
+impl WaitInvariants {
+    pub(super) fn new(sim: &SimRuntime, scenario: &WaitScenario) -> Arc<Self> {
+        let state = State {
+            resources: BTreeMap::new(),
+            task_count: 0,
+            max_wait: MaxWait::of(scenario),
+            cuts: SubscriptionCuts::default(),
+            frozen_until: BTreeMap::new(),
+            calls: 0,
+            violation: None,
+            alarm: None,
+        };
+        let quorum = scenario.quorum();
+        let nodes = OnceLock::new();
+        Arc::new(Self {
+            sim: sim.clone(),
+            quorum,
+            nodes,
+            state: Mutex::new(state),
+        })
+    }
+
+    pub(super) fn set_nodes(&self, nodes: &[MemoryNode]) {
+        // This cannot fail, because `set_nodes` is called only once.
+        let _ = self.nodes.set(nodes.to_vec());
+    }
+
+    /// Completes at the first violation.
+    pub(super) fn alarm(&self) -> oneshot::Receiver<()> {
+        let (sender, alarm) = oneshot::channel();
+        self.state().alarm = Some(sender);
+        alarm
+    }
+
+    pub(super) fn violation(&self) -> Option<String> {
+        self.state().violation.clone()
+    }
+
+    pub(super) fn fail(&self, violation: String) {
+        self.state().fail(violation);
+    }
+
+    pub(super) fn set_max_wait(&self, max_wait: MaxWait) {
+        let mut state = self.state();
+        state.max_wait = max_wait;
+        for resource in state.resources.values_mut() {
+            resource
+                .clients
+                .values_mut()
+                .for_each(|client| client.attempts = 0);
+        }
+    }
+
+    /// Records that subscriptions have just been cut.
+    pub(super) fn subscriptions_cut(&self) {
+        let now = self.sim.now();
+        self.state().cuts.add(now);
+    }
+
+    pub(super) fn frozen(&self, client: usize, until: Moment) {
+        let mut state = self.state();
+        let frozen_until = state.frozen_until.entry(client).or_default();
+        *frozen_until = until.max(*frozen_until);
+    }
+
+    /// How long a client can have been frozen since this moment.
+    pub(super) fn frozen_since(&self, client: usize, moment: Moment) -> Duration {
+        self.state()
+            .frozen_until
+            .get(&client)
+            .copied()
+            .unwrap_or_default()
+            .since(moment)
+    }
+
+    /// A task begins to wait. Returns its number.
+    pub(super) fn wait_started(&self, client: usize, resource: &Resource) -> u64 {
+        let since = self.sim.now();
+        let mut state = self.state();
+        state.task_count += 1;
+        let task = state.task_count;
+        state
+            .resource(resource)
+            .waiting
+            .insert(task, WaitingTask { client, since });
+        self.sim.note(format_args!(
+            "client {client}: task {task} waits for {resource}"
+        ));
+        task
+    }
+
+    /// A task has stopped waiting. Nothing happens if it has acquired the lock.
+    pub(super) fn gave_up(&self, task: u64, resource: &Resource) {
+        let now = self.sim.now();
+        let mut state = self.state();
+        let resource = state.resource(resource);
+        let Some(WaitingTask { client, .. }) = resource.waiting.remove(&task) else {
+            return;
+        };
+        self.sim
+            .note(format_args!("client {client}: task {task} gives up"));
+        resource.clients.entry(client).or_default().last_active = now;
+    }
+
+    pub(super) fn acquired(&self, task: u64, guard: &Guard) {
+        let valid = self.sim.at_once(|| guard.is_valid());
+        let mut state = self.state();
+        let resource = state.resource(guard.resource());
+        let Some(WaitingTask { client, .. }) = resource.waiting.remove(&task) else {
+            return;
+        };
+        self.sim.note(format_args!(
+            "client {client}: task {task} acquired {:?}",
+            guard.token()
+        ));
+        resource.holders.insert(task, (client, guard.loss()));
+        let earlier = resource
+            .waiting
+            .range(..task)
+            .find(|(_, other)| other.client == client);
+        let earlier = earlier.map(|(earlier, _)| *earlier);
+        if let Some(earlier) = earlier {
+            state.fail(format!(
+                "client {client}: task {task} has overtaken task {earlier}"
+            ));
+        }
+        if !valid {
+            state.fail(format!("client {client} got a guard that is not valid"));
+        }
+    }
+
+    /// A holder is about to release its lock, or has lost it.
+    pub(super) fn hold_ended(&self, task: u64, resource: &Resource, token: &Token) {
+        self.sim.at_once(|| self.check());
+        let now = self.sim.now();
+        let mut state = self.state();
+        let is_reliable = state.max_wait.notifications == Notifications::Reliable;
+        let resource = state.resource(resource);
+        let Some((client, loss)) = resource.holders.remove(&task) else {
+            return;
+        };
+        if self.sim.at_once(|| loss.is_valid()) {
+            resource.last_held = now;
+            if is_reliable {
+                resource.expiries.remove(token);
+                resource.released.insert(token.clone());
+            }
+        }
+        resource.clients.entry(client).or_default().last_active = now;
+        drop(state);
+        drop(loss);
+    }
+
+    /// A client sends an acquire to the nodes.
+    pub(super) fn attempted(&self, client: usize, resource: &Resource) {
+        let now = self.sim.now();
+        let mut state = self.state();
+        let client = state.resource(resource).clients.entry(client).or_default();
+        client.last_active = now;
+        client.attempts += 1;
+    }
+
+    /// An attempt of a client has ended.
+    pub(super) fn attempt_finished(&self, client: usize, event: &AttemptFinished<'_>) {
+        let mut state = self.state();
+        let client = state
+            .resource(event.resources.first())
+            .clients
+            .entry(client)
+            .or_default();
+        let is_split = event.failure == Some(AcquireFailure::Contended) && event.holder.is_none();
+        client.split_votes = if is_split { client.split_votes + 1 } else { 0 };
+    }
+
+    /// Checks that no subscription and no key is left. Call this when no task waits, and all
+    /// messages have arrived.
+    pub(super) fn expect_nothing_left(&self, when: &str) {
+        let state = &mut *self.state();
+        for node in self.nodes.get().into_iter().flatten() {
+            for resource in state.resources.keys() {
+                let left = node.subscriptions(resource);
+                if left > 0 {
+                    let violation = format!("{left} subscriptions are left {when}");
+                    state.violation.get_or_insert(violation);
+                }
+            }
+            if let Some(key) = node.keys().first() {
+                let violation = format!("an orphan {when}: {key:?}");
+                state.violation.get_or_insert(violation);
+            }
+        }
+    }
+
+    pub(super) fn check(&self) {
+        let now = self.sim.now();
+        let mut state = self.state();
+        if state.violation.is_some() {
+            return;
+        }
+        self.read_keys(&mut state, now);
+        let State {
+            resources,
+            max_wait,
+            cuts,
+            frozen_until,
+            ..
+        } = &mut *state;
+        let violation = resources.iter_mut().find_map(|(name, resource)| {
+            let held = resource
+                .holders
+                .values()
+                .filter(|(_, loss)| loss.is_valid())
+                .count();
+            if held > 1 {
+                return Some(format!("{held} tasks hold {name} at the same time"));
+            }
+            if held == 1 {
+                resource.last_held = now;
+                resource
+                    .clients
+                    .values_mut()
+                    .for_each(|client| client.attempts = 0);
+                return None;
+            }
+            let longest = |attempts| max_wait.after(attempts, cuts);
+            resource.overdue(name, longest, max_wait.notifications, frozen_until, now)
+        });
+        if let Some(violation) = violation {
+            state.fail(violation);
+        }
+    }
+
+    /// Updates the expiries of keys that a quorum of nodes has.
+    fn read_keys(&self, state: &mut State, now: Moment) {
+        let nodes = self.nodes.get().map(Vec::as_slice).unwrap_or_default();
+        let calls = nodes.iter().map(MemoryNode::calls);
+        let calls = calls.map(|calls| calls.acquire + calls.extend).sum();
+        if std::mem::replace(&mut state.calls, calls) == calls {
+            return;
+        }
+        for (index, node) in nodes.iter().enumerate() {
+            for key in node.keys() {
+                let resource = state.resource(&key.resource);
+                let (nodes, expiry) = resource.keys.entry(key.token.clone()).or_default();
+                nodes.insert(index);
+                *expiry = (*expiry).max(now.after(key.remaining));
+                if nodes.len() >= self.quorum && !resource.released.contains(&key.token) {
+                    resource.expiries.insert(key.token, *expiry);
+                }
+            }
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn resource(&mut self, resource: &Resource) -> &mut ResourceState {
+        if !self.resources.contains_key(resource) {
+            self.resources
+                .insert(resource.clone(), ResourceState::default());
+        }
+        self.resources.get_mut(resource).expect("it was inserted")
+    }
+
+    fn fail(&mut self, violation: String) {
+        self.violation.get_or_insert(violation);
+        // Dropping the sender completes the alarm.
+        drop(self.alarm.take());
+    }
+}
+
+impl ResourceState {
+    /// Returns a violation if tasks wait for a free resource for too long without making an
+    /// attempt. `longest` gives the allowed delay for a given number of earlier attempts.
+    fn overdue(
+        &self,
+        name: &Resource,
+        longest: impl Fn(u32) -> Duration,
+        notifications: Notifications,
+        frozen_until: &BTreeMap<usize, Moment>,
+        now: Moment,
+    ) -> Option<String> {
+        let free_since = self
+            .expiries
+            .values()
+            .copied()
+            .fold(self.last_held, Moment::max);
+        if free_since >= now {
+            return None;
+        }
+        // For each client: since when its first waiter has been due to make an attempt, and how
+        // many attempts it has made.
+        let mut idle: BTreeMap<usize, (Moment, u32)> = BTreeMap::new();
+        for WaitingTask { client, since } in self.waiting.values() {
+            idle.entry(*client).or_insert_with(|| {
+                let state = self.clients.get(client).copied().unwrap_or_default();
+                let frozen_until = frozen_until.get(client).copied().unwrap_or_default();
+                let since = free_since
+                    .max(*since)
+                    .max(state.last_active)
+                    .max(frozen_until);
+                (since, state.attempts.max(state.split_votes))
+            });
+        }
+        if notifications == Notifications::Unreliable {
+            return idle.iter().find_map(|(client, (since, attempts))| {
+                let idle = now.since(*since);
+                let longest = longest(*attempts);
+                (idle > longest).then(|| {
+                    format!("client {client} waits for {name} without an attempt for {idle:?}, not {longest:?}")
+                })
+            });
+        }
+        let since = idle.values().map(|(since, _)| *since).max()?;
+        let last_active = self.clients.values().map(|client| client.last_active).max();
+        let attempts = idle
+            .values()
+            .map(|(_, attempts)| *attempts)
+            .max()
+            .unwrap_or_default();
+        let idle = now.since(last_active.unwrap_or_default().max(since));
+        let longest = longest(attempts);
+        if idle > longest {
+            return Some(format!(
+                "no client tries to acquire {name} for {idle:?}, not {longest:?}"
+            ));
+        }
+        (attempts > MOST_ATTEMPTS)
+            .then(|| format!("no client has acquired {name} in {attempts} attempts"))
+    }
+}
