@@ -16,16 +16,16 @@ use redlock_core::{
 };
 
 use self::fault::FaultPlan;
-pub use self::fault::{Chances, Fault, RequestKind};
+pub use self::fault::{Fault, RequestKind};
 
-/// A node with configured failures: from a script, by a rule, or at random.
+/// A node with configured failures: from a script, or by a rule.
 ///
 /// It wraps any node, including those of real servers.
 ///
 /// Each call gets its [`Fault`] from the first of these that has one:
 ///
 /// 1. the [script](Self::script) for this kind of request;
-/// 2. the [rule](Self::rule) or the [chances](Self::chances), whichever was set last.
+/// 2. the [rule](Self::rule).
 ///
 /// If the future of a call is dropped, the call to the wrapped node is dropped too. In a
 /// [`SimCluster`](crate::SimCluster), such requests still arrive.
@@ -80,14 +80,7 @@ impl<N: LockNode> FaultyNode<N> {
         self.plan().set_rule(Box::new(rule));
     }
 
-    /// Injects random faults into requests without a scripted one. The same seed gives the same
-    /// faults for the same calls.
-    pub fn chances(&self, chances: Chances, seed: u64) {
-        let draw = chances.seeded(seed);
-        self.plan().set_rule(Box::new(move |_, _| draw()));
-    }
-
-    /// Removes the script, the rule and the chances.
+    /// Removes the script and the rule.
     pub fn heal(&self) {
         *self.plan() = FaultPlan::default();
     }

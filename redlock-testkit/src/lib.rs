@@ -6,7 +6,6 @@ mod clock;
 #[cfg(feature = "conformance")]
 pub mod conformance;
 mod faulty;
-mod history;
 mod memory;
 #[cfg(feature = "mock")]
 mod mock;
@@ -17,8 +16,7 @@ mod sim;
 mod store;
 
 pub use cache::{CacheFault, MemoryCache};
-pub use faulty::{Chances, Fault, FaultyNode, RequestKind};
-pub use history::{Anomaly, Grant, History, Hold, HoldRecord, Outcome, Update, Write};
+pub use faulty::{Fault, FaultyNode, RequestKind};
 pub use memory::{CallCounts, Key, MemoryNode};
 #[cfg(feature = "tokio")]
 pub use memory::{in_memory, redlock};

@@ -1,4 +1,4 @@
-//! The harness of the test programs: real servers, proxies and outages.
+//! The harness of the test programs: real servers, proxies, outages and a checker of histories.
 //!
 //! The doctests of this library also compile and run the examples of the README and the book.
 
@@ -8,6 +8,7 @@ pub mod adapter;
 pub mod busy_lock;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
+pub mod history;
 #[cfg(feature = "harness")]
 pub mod outages;
 #[cfg(feature = "harness")]

@@ -7,8 +7,6 @@ use std::{
 
 use redlock_core::{Delivery, FailureKind, Operation, Resource};
 
-use crate::random::SimRandom;
-
 /// A kind of request: an [`Operation`] without its values, or another method of
 /// [`LockNode`](redlock_core::LockNode).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -81,62 +79,6 @@ pub enum Fault {
         /// What the error reports about the delivery of the request.
         delivery: Delivery,
     },
-}
-
-/// The probability of each fault, from 0 to 1.
-///
-/// A call gets at most one fault. The faults are drawn in the order of the fields.
-///
-/// ```
-/// use redlock_testkit::Chances;
-///
-/// let chances = Chances { lose_reply: 0.1, delay: 0.5, ..Chances::default() };
-/// assert_eq!(chances.hang, 0.0);
-/// ```
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Chances {
-    /// The probability of [`Fault::LoseRequest`].
-    pub lose_request: f64,
-    /// The probability of [`Fault::LoseReply`].
-    pub lose_reply: f64,
-    /// The probability of [`Fault::Duplicate`].
-    pub duplicate: f64,
-    /// The probability of [`Fault::Hang`] or [`Fault::HangAfter`], equally often.
-    pub hang: f64,
-    /// The probability of [`Fault::Refuse`].
-    pub refuse: f64,
-    /// The probability of [`Fault::DelayRequest`] or [`Fault::DelayReply`], equally often.
-    pub delay: f64,
-    /// The longest delay. Delays are distributed evenly.
-    pub longest_delay: Duration,
-}
-
-impl Chances {
-    /// Returns a function that draws a random fault on each call.
-    pub(super) fn seeded(self, seed: u64) -> impl Fn() -> Fault + Send + 'static {
-        let random = SimRandom::new(seed);
-        move || self.draw(&random)
-    }
-
-    fn draw(&self, random: &SimRandom) -> Fault {
-        let either = |first, second| if random.chance(0.5) { first } else { second };
-        if random.chance(self.lose_request) {
-            Fault::LoseRequest
-        } else if random.chance(self.lose_reply) {
-            Fault::LoseReply
-        } else if random.chance(self.duplicate) {
-            Fault::Duplicate
-        } else if random.chance(self.hang) {
-            either(Fault::Hang, Fault::HangAfter)
-        } else if random.chance(self.refuse) {
-            Fault::Refuse
-        } else if random.chance(self.delay) {
-            let by = random.between(Duration::ZERO, self.longest_delay);
-            either(Fault::DelayRequest(by), Fault::DelayReply(by))
-        } else {
-            Fault::None
-        }
-    }
 }
 
 type FaultRule = Box<dyn FnMut(RequestKind, &Resource) -> Fault + Send>;

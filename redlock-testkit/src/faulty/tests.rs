@@ -115,31 +115,6 @@ fn refusals_and_errors_do_not_reach_the_node() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_faults() {
-    let chances = Chances {
-        lose_request: 0.2,
-        lose_reply: 0.2,
-        refuse: 0.2,
-        delay: 0.5,
-        longest_delay: 3 * MS,
-        ..Chances::default()
-    };
-    let run = |seed| {
-        let fixture = fixture();
-        fixture.node.chances(chances, seed);
-        let answers: Vec<_> = (0..30)
-            .map(|_| fixture.acquire().map_err(|error| error.failure()))
-            .collect();
-        (answers, fixture.sim.now())
-    };
-    assert_eq!(run(1), run(1));
-    assert_ne!(run(1), run(2));
-    let none = fixture();
-    none.node.chances(Chances::default(), 1);
-    assert!((0..30).all(|_| none.acquire().is_ok()));
-}
-
-#[test]
 fn notifications_and_their_subscriptions_meet_the_faults_of_their_kind() {
     let FaultyNodeTest {
         sim,

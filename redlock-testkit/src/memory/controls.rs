@@ -153,17 +153,6 @@ impl MemoryNode {
         let now = self.now();
         self.state().clock.set_rate(now, rate);
     }
-
-    /// Carries out the last [`Request`](redlock_core::Request) again, as if a client library had
-    /// resent it. Returns `false` if there has been no request.
-    pub fn replay_last(&self) -> bool {
-        let Some(request) = self.state().last_request.take() else {
-            return false;
-        };
-        // No caller waits for the reply.
-        let _ = self.execute(|state, now| state.call(&request, now));
-        true
-    }
 }
 
 /// Stored data and supported features.

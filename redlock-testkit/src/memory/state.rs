@@ -34,7 +34,6 @@ pub(super) struct State {
     restarted: Option<ServerTime>,
     /// Requests that were received while the node hung, in order.
     delayed: Vec<DelayedRequest>,
-    pub(super) last_request: Option<Request>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +70,6 @@ impl State {
             started: now,
             restarted: None,
             delayed: Vec::new(),
-            last_request: None,
         }
     }
 
@@ -104,7 +102,6 @@ impl State {
     }
 
     pub(super) fn call(&mut self, request: &Request, now: ServerTime) -> Result<Reply, NodeError> {
-        self.last_request = Some(request.clone());
         self.calls.count(request.operation);
         let Request {
             resources,

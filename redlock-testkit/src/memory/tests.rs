@@ -152,22 +152,13 @@ fn clock_steps_and_rates_change_when_keys_expire() {
 }
 
 #[test]
-fn a_replayed_acquire_is_granted_and_a_replayed_release_does_nothing() {
+fn calls_are_counted_until_they_are_reset() {
     let fixture = fixture();
-    assert!(!fixture.node.replay_last(), "there was no request");
     fixture.assert_granted("t");
-    let end = || fixture.node.end_of_key(&fixture.resource, &token("t"));
-    let first = end();
-    fixture.sim.advance(20 * MS);
-    assert!(fixture.node.replay_last());
-    assert_eq!(end(), first, "the expiry of the first grant stays");
-
-    let release = now(fixture.node.release(&fixture.resource, &token("t")));
-    assert_eq!(release.unwrap(), Vote::granted());
-    assert!(fixture.node.replay_last());
-    assert!(fixture.node.keys().is_empty());
+    fixture.assert_granted("t");
+    now(fixture.node.release(&fixture.resource, &token("t"))).unwrap();
     let calls = fixture.node.calls();
-    assert_eq!((calls.acquire, calls.release, calls.total()), (2, 2, 4));
+    assert_eq!((calls.acquire, calls.release, calls.total()), (2, 1, 3));
     fixture.node.reset_calls();
     assert_eq!(fixture.node.calls(), CallCounts::default());
 }

@@ -9,7 +9,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_testkit::{Grant, History};
 use redlocks::{
     Fence, Redlock, Renewal,
     node::{
@@ -19,7 +18,10 @@ use redlocks::{
     redis_rs::RedisNode,
     runtime::{Runtime, TokioRuntime},
 };
-use redlocks_tests::server::{Direction, Flow, Proxy, Server, Servers};
+use redlocks_tests::{
+    history::{Grant, History},
+    server::{Direction, Flow, Proxy, Server, Servers},
+};
 
 use super::{libraries::redis_node, support::MS};
 

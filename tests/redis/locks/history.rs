@@ -8,9 +8,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_testkit::{History, Outcome, Update};
 use redlocks::{Redlock, node::Resource, runtime::TokioRuntime};
-use redlocks_tests::server::{Options, Servers};
+use redlocks_tests::{
+    history::{History, Outcome, Update},
+    server::{Options, Servers},
+};
 
 use super::{
     libraries::{Libraries, also_with_mixed_libraries},

@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc};
 
 use redlock_core::{Moment, Resource};
 
-/// Something in a [`History`](crate::History) that a correct lock does not allow.
+/// Something in a [`History`](super::History) that a correct lock does not allow.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Anomaly {

@@ -37,7 +37,8 @@ use self::{check::check, record::Events};
 ///
 /// ```
 /// use redlock_core::{Redlock, Resource};
-/// use redlock_testkit::{History, SimCluster, SimRuntime};
+/// use redlock_testkit::{SimCluster, SimRuntime};
+/// use redlocks_tests::history::History;
 ///
 /// let sim = SimRuntime::new(1);
 /// let redlock = Redlock::builder()

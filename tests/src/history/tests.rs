@@ -2,9 +2,9 @@ use std::{cell::Cell, time::Duration};
 
 use proptest::prelude::*;
 use redlock_core::{Moment, Token, Ttl};
+use redlock_testkit::{MemoryNode, NodeExt, SimRuntime};
 
 use super::*;
-use crate::{MemoryNode, NodeExt, SimRuntime};
 
 fn at(millis: u64) -> Moment {
     Moment::at(Duration::from_millis(millis))
