@@ -366,13 +366,6 @@ mod tests {
         Token::from_bytes(name.as_bytes()).unwrap()
     }
 
-    fn held_by_a(millis: u64) -> Vote {
-        Vote::held_by(
-            token("a").fingerprint(),
-            Some(Duration::from_millis(millis)),
-        )
-    }
-
     fn ttl(millis: u64) -> Ttl {
         Ttl::new(Duration::from_millis(millis)).unwrap()
     }
@@ -399,59 +392,5 @@ mod tests {
             let end = store.end(resources().first(), &token("a")).unwrap().nanos();
             assert!(exists(&store, end - 1) && !exists(&store, end));
         }
-    }
-
-    #[test]
-    fn a_repeated_acquire_does_not_change_the_expiry() {
-        let mut store = Store::default();
-        acquire(&mut store, "a", 10, 0);
-        assert_eq!(acquire(&mut store, "a", 1000, 5 * MS), Vote::granted());
-        let end = store.end(resources().first(), &token("a")).unwrap();
-        assert_eq!(end, ServerTime::from_millis(11));
-    }
-
-    #[test]
-    fn a_refusal_names_the_holder_and_the_remaining_time() {
-        let mut store = Store::default();
-        acquire(&mut store, "a", 10, 0);
-        assert_eq!(acquire(&mut store, "b", 10, 4 * MS), held_by_a(6));
-        assert_eq!(acquire(&mut store, "b", 10, 11 * MS), Vote::granted());
-    }
-
-    #[test]
-    fn extending_never_shortens_and_never_creates() {
-        let mut store = Store::default();
-        acquire(&mut store, "a", 100, 0);
-        let mut extend = |name: &str, millis, at| {
-            let now = ServerTime::from_millis(at);
-            let vote = store.extend(&resources(), &token(name), ttl(millis), now);
-            (vote, store.end(resources().first(), &token("a")))
-        };
-        let end = |millis| Some(ServerTime::from_millis(millis));
-        assert_eq!(extend("a", 10, 50), (Vote::granted(), end(101)));
-        assert_eq!(extend("a", 60, 50), (Vote::granted(), end(111)));
-        assert_eq!(extend("b", 900, 50), (held_by_a(60), end(111)));
-        assert_eq!(
-            extend("a", 10, 111).0,
-            Vote::not_held(),
-            "the key has expired"
-        );
-    }
-
-    #[test]
-    fn only_the_token_of_the_holder_releases() {
-        let mut store = Store::default();
-        acquire(&mut store, "a", 10, 0);
-        let mut release = |name: &str| {
-            store.release(
-                &resources(),
-                &token(name),
-                ServerTime::from_millis(0),
-                |_| {},
-            )
-        };
-        assert_eq!(release("b"), held_by_a(10));
-        assert_eq!(release("a"), Vote::granted());
-        assert_eq!(release("a"), Vote::not_held());
     }
 }

@@ -15,7 +15,7 @@ use crate::NodeExt;
 pub(super) async fn tokens_can_be_any_bytes(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let long = [0xAB; 1_024];
-    let tokens: [&[u8]; 10] = [
+    let tokens: [&[u8]; 12] = [
         b"\0",
         b"0",
         b" ",
@@ -26,6 +26,9 @@ pub(super) async fn tokens_can_be_any_bytes(context: &Context<'_>) -> RuleResult
         b"%d${x}\\",
         "ключ".as_bytes(),
         &long,
+        // A client library can mistake these values for a status or a subscription message.
+        b"OK",
+        b"subscribe",
     ];
     for mine in tokens {
         use_lock(context, &name, &token(mine)).await?;
@@ -84,6 +87,10 @@ async fn use_lock(context: &Context<'_>, name: &Resource, mine: &Token) -> RuleR
     let theirs = token("theirs");
     context.acquire(name, mine).await?;
     context.expect_held(name, mine).await?;
+    granted(
+        "a repeated acquire",
+        context.node.acquire(name, mine, *MINUTE).await?,
+    )?;
     refused(context.node.acquire(name, &theirs, *MINUTE).await?)?;
     granted(
         "an extension",

@@ -1,4 +1,6 @@
 //! A call that is dropped at any of its polls leaves no key on any node.
+//!
+//! The simulation checks this for the calls of a plain lock.
 
 use std::{
     future::Future,
@@ -50,49 +52,6 @@ async fn slow_nodes() -> (Nodes, redlocks::Redlock) {
     }
     let redlock = nodes.redlock();
     (nodes, redlock)
-}
-
-#[tokio::test(start_paused = true)]
-async fn dropping_an_acquire_leaves_no_key() {
-    let polls = cancel_everywhere(slow_nodes, async |redlock: redlocks::Redlock| {
-        redlock.lock("r").await
-    });
-    assert!(polls.await > 3);
-}
-
-#[tokio::test(start_paused = true)]
-async fn dropping_an_acquire_with_a_timeout_leaves_no_key() {
-    let occupied = async || {
-        let (nodes, redlock) = slow_nodes().await;
-        nodes.occupy([0, 2], "r", 60 * MS).await;
-        (nodes, redlock)
-    };
-    let polls = cancel_everywhere(occupied, async |redlock: redlocks::Redlock| {
-        redlock.lock("r").timeout(300 * MS).await
-    });
-    assert!(polls.await > 10);
-}
-
-#[tokio::test(start_paused = true)]
-async fn dropping_extend_or_release_leaves_no_key() {
-    let polls = cancel_everywhere(slow_nodes, async |redlock: redlocks::Redlock| {
-        let mut guard = redlock.lock("r").await.unwrap();
-        guard.extend(SECOND).await.unwrap();
-        guard.release().await
-    });
-    assert!(polls.await > 10);
-}
-
-#[tokio::test(start_paused = true)]
-async fn dropping_run_leaves_no_key() {
-    let polls = cancel_everywhere(slow_nodes, async |redlock: redlocks::Redlock| {
-        redlock
-            .lock("r")
-            .run(async |_| sleep(5 * MS).await)
-            .await
-            .unwrap();
-    });
-    assert!(polls.await > 10);
 }
 
 #[tokio::test(start_paused = true)]

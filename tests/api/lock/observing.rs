@@ -17,7 +17,7 @@ use redlocks::{
         WaitStarted, Warning,
     },
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::event_log::EventLog;
 use crate::support::{LEAD, MS, Nodes, SECOND, VALIDITY};
@@ -95,7 +95,10 @@ async fn waiting_for_another_client() {
         [first_attempt, "gave up contended after 1 in 0ns"]
     );
 
+    let start = Instant::now();
     let guard = redlock.lock("r").timeout(SECOND).await.unwrap();
+    let took = start.elapsed();
+    assert!(took >= 300 * MS, "{took:?}");
     let events = log.read();
     let second_attempt = "attempted 2 contended for 300ms";
     assert_eq!(
@@ -111,8 +114,8 @@ async fn waiting_for_another_client() {
         panic!("{events:?}")
     };
     assert!(attempted.ends_with("granted"), "{events:?}");
-    assert!(waited.starts_with("waited 30"), "{events:?}");
-    assert!(acquired.contains(" in 30"), "{events:?}");
+    assert_eq!(waited, format!("waited {took:?}"));
+    assert!(acquired.contains(&format!(" in {took:?}")), "{events:?}");
     assert_eq!(events.iter().filter(|line| *line == "waiting").count(), 1);
     assert_eq!(log.gauges(), (1, 0));
     drop(guard);

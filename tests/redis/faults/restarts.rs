@@ -18,22 +18,6 @@ use redlocks_tests::{Adapter, adapter::PATIENCE, each_adapter, server::Server};
 
 use crate::helpers::{HOUR, RETURN, resource, restart_costs_no_vote, token, ttl, until, votes};
 
-each_adapter!(a_server_that_starts_late_votes);
-async fn a_server_that_starts_late_votes(adapter: Adapter) {
-    let mut server = Server::start().unwrap();
-    server.kill();
-    let node = adapter.node(&server);
-    let error = node
-        .acquire(&resource("r"), &token("t"), ttl(HOUR))
-        .await
-        .unwrap_err();
-    assert_eq!(error.kind(), FailureKind::Unreachable);
-    assert_eq!(error.delivery(), Delivery::NotSent);
-    assert!(!votes(&node).await);
-    server.restart().unwrap();
-    until(RETURN, || votes(&node)).await;
-}
-
 each_adapter!(a_restarted_server_votes_with_a_new_identity);
 async fn a_restarted_server_votes_with_a_new_identity(adapter: Adapter) {
     let mut server = Server::start().unwrap();

@@ -1,30 +1,18 @@
 //! No command is sent twice, even after its connection has ended.
 
-use std::{
-    io::{Read, Write},
-    net::{Shutdown, SocketAddr, TcpListener, TcpStream},
-    pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    thread,
-};
+use std::pin::pin;
 
-use fred::{
-    interfaces::ClientLike,
-    types::config::{Config, ServerConfig},
-};
+use fred::{interfaces::ClientLike, types::config::Config};
 use redlock_core::{Delivery, FailureKind, KeyState, LockNode};
 use redlock_testkit::NodeExt;
 use redlocks::fred::FredNode;
 use redlocks_tests::{
     adapter::{PATIENCE, clients::fred_config, patient},
-    server::Server,
+    server::{Direction, Flow, Proxy, Server},
 };
 
 use super::reconnecting;
-use crate::helpers::{HOUR, exists, resource, token, ttl, until, votes};
+use crate::helpers::{HOUR, exists, record_commands, recorded, resource, token, ttl, until, votes};
 
 /// Sends an acquire, and drops it.
 async fn send_and_drop(node: &FredNode, name: &str) {
@@ -70,82 +58,33 @@ async fn a_dropped_command_is_not_sent_again_after_a_restart() {
     );
 }
 
-/// A proxy that can lose an answer and close its connection.
-struct Proxy {
-    address: SocketAddr,
-    cuts: Arc<AtomicBool>,
-}
-
-impl Proxy {
-    fn start(port: u16) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap();
-        let cuts = Arc::new(AtomicBool::new(false));
-        let cut = Arc::clone(&cuts);
-        thread::spawn(move || {
-            for client in listener.incoming() {
-                let client = client.unwrap();
-                let cut = Arc::clone(&cut);
-                let Ok(server) = TcpStream::connect(("127.0.0.1", port)) else {
-                    return;
-                };
-                let to = server.try_clone().unwrap();
-                let from = client.try_clone().unwrap();
-                thread::spawn(move || pass(from, to, || true));
-                thread::spawn(move || pass(server, client, || !cut.swap(false, Ordering::SeqCst)));
-            }
-        });
-        Self { address, cuts }
-    }
-
-    fn lose_the_next_answer(&self) {
-        self.cuts.store(true, Ordering::SeqCst);
-    }
-}
-
-fn pass(mut from: TcpStream, mut to: TcpStream, goes_on: impl Fn() -> bool) {
-    let mut buffer = [0; 4096];
-    while let Ok(count) = from.read(&mut buffer) {
-        if count == 0 || !goes_on() || to.write_all(&buffer[..count]).is_err() {
-            break;
-        }
-    }
-    let _ = (from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both));
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_without_an_answer_is_carried_out_once() {
     let server = Server::start().unwrap();
-    let proxy = Proxy::start(server.port());
-    let address = ServerConfig::new_centralized("127.0.0.1", proxy.address.port());
-    for node in nodes(Config {
-        server: address,
-        ..Config::default()
-    })
-    .await
-    {
+    let proxy = Proxy::start(&server).unwrap();
+    for node in nodes(Config::from_url(&proxy.url()).unwrap()).await {
         lose_answers(&node, &server, &proxy).await;
     }
 }
 
 async fn lose_answers(node: &FredNode, server: &Server, proxy: &Proxy) {
     assert!(votes(node).await);
-    server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
+    record_commands(server);
+    let lose_the_next_answer =
+        || proxy.when_request_has("mine", Direction::Replies, Flow::CutAfter(0));
     let name = resource("r");
     let mine = token("mine");
-    proxy.lose_the_next_answer();
+    lose_the_next_answer();
     let error = node.acquire(&name, &mine, ttl(HOUR)).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Closed, "{error}");
     assert_eq!(error.delivery(), Delivery::Unknown, "{error}");
     until(PATIENCE, || async { node.inspect(&name).await.is_ok() }).await;
-    assert_eq!(server.calls("set").unwrap(), 1);
+    assert_eq!(recorded(server, "SET", "mine").len(), 1);
 
-    proxy.lose_the_next_answer();
+    lose_the_next_answer();
     let error = node.release(&name, &mine).await.unwrap_err();
     assert_eq!(error.delivery(), Delivery::Unknown, "{error}");
     until(PATIENCE, || async { node.inspect(&name).await.is_ok() }).await;
     assert!(!exists(server, name.as_str()));
-    // The check of each new connection sends one `DEL` and one `PEXPIRE`.
-    let checks = server.calls("pexpire").unwrap();
-    assert_eq!(server.calls("del").unwrap(), checks + 1);
+    assert_eq!(recorded(server, "EVALSHA", "mine").len(), 1);
 }

@@ -236,3 +236,24 @@ pub(crate) fn user(adapter: Adapter, server: &Server, rules: &[&str]) -> AnyNode
         .unwrap();
     adapter.open(&format!("redis://u:secret@127.0.0.1:{}", server.port()))
 }
+
+/// Makes the server record all further commands in its slow log.
+pub(crate) fn record_commands(server: &Server) {
+    for (name, value) in [
+        ("slowlog-max-len", "100000"),
+        ("slowlog-log-slower-than", "0"),
+    ] {
+        server.cmd::<()>(&["CONFIG", "SET", name, value]).unwrap();
+    }
+    server.cmd::<()>(&["SLOWLOG", "RESET"]).unwrap();
+}
+
+/// The words of the recorded commands that have this name and this argument, the latest first.
+pub(crate) fn recorded(server: &Server, name: &str, argument: &str) -> Vec<Vec<String>> {
+    let log: Vec<(u64, u64, u64, Vec<String>, String, String)> =
+        server.cmd(&["SLOWLOG", "GET", "100000"]).unwrap();
+    log.into_iter()
+        .map(|entry| entry.3)
+        .filter(|words| words[0] == name && words.iter().any(|word| word == argument))
+        .collect()
+}

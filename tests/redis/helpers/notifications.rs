@@ -36,7 +36,7 @@ pub(crate) async fn acquire_and_release(node: &dyn LockNode, name: &str) {
     }
 }
 
-pub(crate) fn ticket_of(name: &str) -> Ticket {
+fn ticket_of(name: &str) -> Ticket {
     Ticket::after(
         token(name).fingerprint().bits() >> 16,
         0,

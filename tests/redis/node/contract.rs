@@ -1,8 +1,9 @@
-//! The contract of `LockNode` on a real server.
+//! The parts of the contract of `LockNode` that are specific to Redis. The conformance suite checks
+//! the rest.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use redlock_core::{Delivery, FailureKind, KeyState, LockNode, Refusal, Ttl, Vote};
+use redlock_core::{Delivery, FailureKind, LockNode, Refusal, Ttl, Vote};
 use redlock_testkit::NodeExt;
 use redlocks_tests::{
     Adapter,
@@ -11,15 +12,13 @@ use redlocks_tests::{
     server::Server,
 };
 
-use crate::helpers::{HOUR, exists, has_ttl, pttl, resource, token, ttl, until, votes};
+use crate::helpers::{
+    HOUR, has_ttl, pttl, record_commands, recorded, resource, token, ttl, until, votes,
+};
 
 /// Checks that the latest `SET` in the server's slow log is an acquire with this TTL.
 fn assert_last_set(adapter: Adapter, server: &Server, millis: &str) {
-    let log: Vec<(u64, u64, u64, Vec<String>, String, String)> =
-        server.cmd(&["SLOWLOG", "GET", "100"]).unwrap();
-    // The latest command comes first.
-    let mut commands = log.into_iter().map(|entry| entry.3);
-    let sent = commands.find(|words| words[0] == "SET").unwrap();
+    let sent = recorded(server, "SET", "r").remove(0);
     match adapter {
         Adapter::RedisRs(_) => assert_eq!(sent, ["SET", "r", "mine", "NX", "PX", millis]),
         Adapter::Fred(_) => assert_eq!(sent, ["SET", "r", "mine", "PX", millis, "NX"]),
@@ -30,38 +29,6 @@ fn left(vote: Vote) -> Option<Duration> {
     match vote {
         Vote::Refused(Refusal::HeldByAnother { remaining, .. }) => remaining,
         other => panic!("{other:?} is not a refusal for another holder"),
-    }
-}
-
-each_adapter!(resp3 an_acquire_is_one_set_command);
-async fn an_acquire_is_one_set_command(adapter: Adapter) {
-    let server = Server::start().unwrap();
-    let node = adapter.node(&server);
-    node.check().await.unwrap();
-    server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
-    let vote = node
-        .acquire(&resource("r"), &token("mine"), ttl(HOUR))
-        .await;
-    assert_eq!(vote.unwrap(), Vote::granted());
-    assert!(has_ttl(&server, "r", HOUR));
-    assert_eq!(server.cmd::<String>(&["GET", "r"]).unwrap(), "mine");
-    assert_eq!(server.calls("set").unwrap(), 1);
-    assert_eq!(
-        server.calls("evalsha").unwrap() + server.calls("eval").unwrap(),
-        0
-    );
-}
-
-each_adapter!(resp3 acquiring_again_keeps_the_first_expiry);
-async fn acquiring_again_keeps_the_first_expiry(adapter: Adapter) {
-    let server = Server::start().unwrap();
-    let node = adapter.node(&server);
-    let name = resource("r");
-    let mine = token("mine");
-    for asked in [HOUR, 2 * HOUR, 1] {
-        let vote = node.acquire(&name, &mine, ttl(asked)).await.unwrap();
-        assert_eq!(vote, Vote::granted());
-        assert!(has_ttl(&server, "r", HOUR));
     }
 }
 
@@ -87,125 +54,6 @@ async fn a_refusal_contains_the_remaining_time(adapter: Adapter) {
     }
     assert_eq!(server.cmd::<String>(&["GET", "r"]).unwrap(), "theirs");
     assert!(has_ttl(&server, "r", HOUR));
-}
-
-each_adapter!(resp3 an_extension_never_shortens_or_creates_a_lock);
-async fn an_extension_never_shortens_or_creates_a_lock(adapter: Adapter) {
-    let server = Server::start().unwrap();
-    let node = adapter.node(&server);
-    let name = resource("r");
-    let mine = token("mine");
-    let none = node.extend(&name, &mine, ttl(HOUR)).await.unwrap();
-    assert_eq!(none, Vote::not_held());
-    assert!(!exists(&server, "r"));
-
-    node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
-    assert_eq!(
-        node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(),
-        Vote::granted()
-    );
-    assert!(has_ttl(&server, "r", 2 * HOUR));
-    assert_eq!(
-        node.extend(&name, &mine, ttl(1_000)).await.unwrap(),
-        Vote::granted()
-    );
-    assert!(has_ttl(&server, "r", 2 * HOUR));
-}
-
-each_adapter!(resp3 a_second_release_is_refused);
-async fn a_second_release_is_refused(adapter: Adapter) {
-    let server = Server::start().unwrap();
-    let node = adapter.node(&server);
-    let name = resource("r");
-    let mine = token("mine");
-    node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
-    assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
-    assert!(!exists(&server, "r"));
-    assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::not_held());
-    assert_eq!(node.inspect(&name).await.unwrap(), KeyState::Free);
-}
-
-each_adapter!(resp3 a_lock_exists_for_its_ttl_in_whole_milliseconds);
-async fn a_lock_exists_for_its_ttl_in_whole_milliseconds(adapter: Adapter) {
-    let server = Server::start().unwrap();
-    let node = adapter.node(&server);
-    let name = resource("r");
-    let mine = token("mine");
-    // The server records all commands in its log.
-    server
-        .cmd::<()>(&["CONFIG", "SET", "slowlog-log-slower-than", "0"])
-        .unwrap();
-    for (nanos, millis) in [(1_000_000, "1"), (1_000_001, "2"), (40_000_000, "40")] {
-        let asked = Duration::from_nanos(nanos);
-        let start = Instant::now();
-        let vote = node.acquire(&name, &mine, Ttl::new(asked).unwrap()).await;
-        assert_eq!(vote.unwrap(), Vote::granted());
-        assert_last_set(adapter, &server, millis);
-        while node.inspect(&name).await.unwrap() != KeyState::Free {}
-        assert!(start.elapsed() >= asked, "gone after {:?}", start.elapsed());
-    }
-}
-
-each_adapter!(resp3 the_longest_ttl_is_supported);
-async fn the_longest_ttl_is_supported(adapter: Adapter) {
-    let server = Server::start().unwrap();
-    let node = adapter.node(&server);
-    let name = resource("r");
-    let mine = token("mine");
-    let longest = Ttl::MAX;
-    node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
-    assert_eq!(
-        node.extend(&name, &mine, longest).await.unwrap(),
-        Vote::granted()
-    );
-    assert!(has_ttl(&server, "r", longest.as_millis()));
-}
-
-each_adapter!(resp3 tokens_can_be_any_bytes_and_resources_any_text);
-async fn tokens_can_be_any_bytes_and_resources_any_text(adapter: Adapter) {
-    let server = Server::start().unwrap();
-    let node = adapter.node(&server);
-    let tokens: [&[u8]; 7] = [
-        b"OK",
-        b"subscribe",
-        b"\0",
-        b"\xff\xfe\r\n\0x",
-        b"'] .. redis",
-        b" ",
-        &[0xAB; 1_024],
-    ];
-    let names = [
-        "{tag}:*?[x]",
-        " ",
-        "\0\r\n",
-        "clé ключ 鍵 🔑",
-        "'; return 1 --",
-        "%d%s",
-    ];
-    for name in names.map(resource) {
-        for mine in tokens.map(token) {
-            let theirs = token(b"other");
-            assert_eq!(
-                node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
-                Vote::granted()
-            );
-            assert_eq!(
-                node.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
-                Vote::granted()
-            );
-            assert!(left(node.release(&name, &theirs).await.unwrap()).is_some());
-            assert_eq!(
-                node.extend(&name, &mine, ttl(2 * HOUR)).await.unwrap(),
-                Vote::granted()
-            );
-            let KeyState::Held { token: found, .. } = node.inspect(&name).await.unwrap() else {
-                panic!("{name} is not held");
-            };
-            assert_eq!(found, mine);
-            assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
-        }
-    }
-    assert_eq!(server.cmd::<u64>(&["DBSIZE"]).unwrap(), 0);
 }
 
 each_adapter!(resp3 a_key_of_another_type_is_an_error_and_stays);
@@ -359,10 +207,7 @@ async fn an_acquire_is_one_set_command_in_whole_milliseconds(adapter: Adapter) {
     let node = adapter.node(&server);
     node.check().await.unwrap();
     server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
-    // The server records all commands in its log.
-    server
-        .cmd::<()>(&["CONFIG", "SET", "slowlog-log-slower-than", "0"])
-        .unwrap();
+    record_commands(&server);
     let longest = Ttl::MAX.as_millis().to_string();
     for (asked, millis) in [
         (Duration::from_millis(1), "1"),

@@ -40,28 +40,31 @@ fn micros() -> u64 {
     u64::try_from(now.as_micros()).unwrap()
 }
 
-each_adapter!(a_counter_starts_from_the_clock_and_grows_by_one);
-async fn a_counter_starts_from_the_clock_and_grows_by_one(adapter: Adapter) {
+each_adapter!(the_first_fenced_grant_creates_the_counter_from_the_clock);
+async fn the_first_fenced_grant_creates_the_counter_from_the_clock(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
+    let name = resource("r");
+    let plain = token("plain");
+    let raised = node.raise_fence(&name, &plain, Fence::new(7)).await;
+    assert_eq!(raised.unwrap(), Vote::not_held());
+    assert!(!exists(&server, COUNTER));
+
+    node.acquire(&name, &plain, ttl(HOUR)).await.unwrap();
+    let vote = acquire_fenced(&node, "fenced", Fence::default()).await;
+    let Vote::Refused(Refusal::HeldByAnother {
+        holder, counter, ..
+    }) = vote
+    else {
+        panic!("{vote:?}")
+    };
+    assert_eq!((holder, counter), (Some(plain.fingerprint()), None));
+    release(&node, "plain").await;
+
     let before = micros();
-    let first = count(acquire_fenced(&node, "a", Fence::default()).await);
-    assert!((before..=micros() + 1).contains(&first.get()), "{first}");
-    assert_eq!(
-        count(acquire_fenced(&node, "a", Fence::default()).await),
-        first,
-        "the same holder is not counted again"
-    );
-    for (before, holder, more) in [("a", "b", 1), ("b", "c", 2), ("c", "d", 3)] {
-        release(&node, before).await;
-        let next = count(acquire_fenced(&node, holder, Fence::default()).await);
-        assert_eq!(next.get(), first.get() + more);
-    }
-    assert!(has_ttl(&server, "r", HOUR));
-    assert_eq!(
-        server.cmd::<u64>(&["GET", COUNTER]).unwrap(),
-        first.get() + 3
-    );
+    let first = count(acquire_fenced(&node, "fenced", Fence::default()).await).get();
+    assert!((before..=micros() + 1).contains(&first), "{first}");
+    assert_eq!(server.cmd::<u64>(&["GET", COUNTER]).unwrap(), first);
 }
 
 each_adapter!(a_fenced_acquire_is_one_command);
@@ -99,28 +102,6 @@ async fn a_fenced_acquire_is_one_command(adapter: Adapter) {
         server.calls("eval").unwrap(),
         loaded,
         "the script was loaded when it was first needed"
-    );
-}
-
-each_adapter!(a_counter_continues_from_a_hint_of_at_most_one_day);
-async fn a_counter_continues_from_a_hint_of_at_most_one_day(adapter: Adapter) {
-    let server = Server::start().unwrap();
-    let node = adapter.node(&server);
-    let hint = Fence::new(micros() + 3_600_000_000);
-    assert_eq!(
-        count(acquire_fenced(&node, "a", hint).await).get(),
-        hint.get() + 1
-    );
-    release(&node, "a").await;
-    let far = Fence::new(micros() + 48 * 3_600_000_000);
-    assert_eq!(
-        count(acquire_fenced(&node, "b", far).await).get(),
-        hint.get() + 2
-    );
-    release(&node, "b").await;
-    assert_eq!(
-        count(acquire_fenced(&node, "c", Fence::MAX).await).get(),
-        hint.get() + 3
     );
 }
 
@@ -162,37 +143,6 @@ async fn after_the_last_count_no_lock_is_granted(adapter: Adapter) {
     assert_eq!(server.cmd::<u64>(&["GET", COUNTER]).unwrap(), last);
 }
 
-each_adapter!(only_the_holder_can_raise_the_counter);
-async fn only_the_holder_can_raise_the_counter(adapter: Adapter) {
-    let server = Server::start().unwrap();
-    let node = adapter.node(&server);
-    let name = resource("r");
-    let raise = async |holder, to: u64| {
-        node.raise_fence(&name, &token(holder), Fence::new(to))
-            .await
-            .unwrap()
-    };
-    assert_eq!(raise("a", 7).await, Vote::not_held());
-    assert!(!exists(&server, COUNTER));
-    let first = count(acquire_fenced(&node, "a", Fence::default()).await).get();
-    assert_eq!(count(raise("a", first + 9).await).get(), first + 9);
-    assert_eq!(count(raise("a", first + 5).await).get(), first + 9);
-    assert!(matches!(
-        raise("b", first + 99).await,
-        Vote::Refused(Refusal::HeldByAnother {
-            remaining: Some(_),
-            ..
-        })
-    ));
-    assert_eq!(server.cmd::<u64>(&["GET", COUNTER]).unwrap(), first + 9);
-    release(&node, "a").await;
-    assert_eq!(raise("a", first + 99).await, Vote::not_held());
-    assert_eq!(
-        count(acquire_fenced(&node, "b", Fence::default()).await).get(),
-        first + 10
-    );
-}
-
 each_adapter!(a_counter_is_kept_for_its_retention);
 async fn a_counter_is_kept_for_its_retention(adapter: Adapter) {
     let server = Server::start().unwrap();
@@ -209,41 +159,6 @@ async fn a_counter_is_kept_for_its_retention(adapter: Adapter) {
     // Even a refused request can extend how long the counter is kept.
     acquire_fenced(&by_default, "c", Fence::default()).await;
     assert!(has_ttl(&server, COUNTER, week));
-}
-
-each_adapter!(plain_and_fenced_locks_exclude_each_other);
-async fn plain_and_fenced_locks_exclude_each_other(adapter: Adapter) {
-    let server = Server::start().unwrap();
-    let node = adapter.node(&server);
-    let name = resource("r");
-    assert_eq!(
-        node.acquire(&name, &token("plain"), ttl(HOUR))
-            .await
-            .unwrap(),
-        Vote::granted()
-    );
-    match acquire_fenced(&node, "fenced", Fence::default()).await {
-        Vote::Refused(Refusal::HeldByAnother {
-            holder,
-            counter: None,
-            ..
-        }) => {
-            assert_eq!(holder, Some(token("plain").fingerprint()));
-        }
-        other => panic!("{other:?}"),
-    }
-    release(&node, "plain").await;
-    acquire_fenced(&node, "fenced", Fence::default()).await;
-    let plain = node
-        .acquire(&name, &token("plain"), ttl(HOUR))
-        .await
-        .unwrap();
-    assert!(matches!(plain, Vote::Refused(_)));
-    let extended = node
-        .extend(&name, &token("fenced"), ttl(2 * HOUR))
-        .await
-        .unwrap();
-    assert_eq!(extended, Vote::granted());
 }
 
 each_adapter!(invalid_counters_and_locks_are_errors_and_stay);

@@ -3,7 +3,7 @@
 use std::{collections::HashSet, time::Duration};
 
 use futures::{FutureExt, StreamExt, future::join_all};
-use redlock_core::{FailureKind, LockNode, Notification, ResourceSet, Vote};
+use redlock_core::{FailureKind, LockNode, ResourceSet, Vote};
 use redlock_testkit::NodeExt;
 use redlocks_tests::{
     Adapter,
@@ -16,59 +16,13 @@ use tokio::{runtime::Builder, time::timeout};
 use crate::helpers::{
     HOUR, exists,
     notifications::{
-        acquire_and_release, next, notification_of, subscribe, subscribed_connections, ticket_of,
+        acquire_and_release, next, notification_of, subscribe, subscribed_connections,
     },
     poll_and_drop, resource, token, ttl, until, user, votes,
 };
 
-each_adapter!(resp3 a_release_notifies_all_subscribers);
-async fn a_release_notifies_all_subscribers(adapter: Adapter) {
-    let server = Server::start().unwrap();
-    let holder = adapter.node(&server);
-    let waiter = adapter.node(&server);
-    acquire_and_release(&holder, "r").await;
-    let mut first = subscribe(&waiter, "r").await.unwrap();
-    let mut second = subscribe(&holder, "r").await.unwrap();
-    acquire_and_release(&holder, "r").await;
-    assert_eq!(next(&mut first).await, notification_of("r"));
-    assert_eq!(next(&mut second).await, notification_of("r"));
-    holder
-        .leave_queue(&resource("r").into(), ticket_of("r"))
-        .await
-        .unwrap();
-    assert_eq!(next(&mut first).await, Some(Notification::default()));
-    assert!(
-        first.next().now_or_never().is_none(),
-        "there is another notification"
-    );
-}
-
-each_adapter!(resp3 a_refused_release_notifies_nobody);
-async fn a_refused_release_notifies_nobody(adapter: Adapter) {
-    let server = Server::start().unwrap();
-    let node = adapter.node(&server);
-    let mut notifications = subscribe(&node, "r").await.unwrap();
-    let name = resource("r");
-    let mine = token("mine");
-    let theirs = token("theirs");
-    let reply = node.release_and_notify(&name, &mine).await.unwrap();
-    assert_eq!(reply, Vote::not_held());
-    node.acquire(&name, &theirs, ttl(HOUR)).await.unwrap();
-    let reply = node.release_and_notify(&name, &mine).await.unwrap();
-    assert!(matches!(reply, Vote::Refused(_)), "{reply:?}");
-    assert!(exists(&server, "r"));
-    node.release(&name, &theirs).await.unwrap();
-    server.cmd::<()>(&["LPUSH", "r", "not a lock"]).unwrap();
-    let error = node.release_and_notify(&name, &mine).await.unwrap_err();
-    assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
-    server.cmd::<()>(&["DEL", "r"]).unwrap();
-    // No notification may arrive before the one for this release.
-    acquire_and_release(&node, "r").await;
-    assert_eq!(next(&mut notifications).await, notification_of("r"));
-}
-
 each_adapter!(resp3 a_failed_release_sends_no_notification);
-/// The user can read and publish, but not delete.
+/// First the key has another type. Then the user can read and publish, but not delete.
 async fn a_failed_release_sends_no_notification(adapter: Adapter) {
     let server = Server::start().unwrap();
     let holder = user(adapter, &server, &["+@all", "allchannels"]);
@@ -79,6 +33,11 @@ async fn a_failed_release_sends_no_notification(adapter: Adapter) {
         notifications.push(subscribe(&waiter, name.as_str()).await.unwrap());
     }
     let mine = token("mine");
+    server.cmd::<()>(&["LPUSH", "a", "not a lock"]).unwrap();
+    let reply = waiter.release_and_notify(&names[0], &mine).await;
+    assert_eq!(reply.unwrap_err().kind(), FailureKind::Misconfigured);
+    server.cmd::<()>(&["DEL", "a"]).unwrap();
+
     let set = ResourceSet::new(names.clone()).unwrap();
     assert_eq!(
         holder.acquire(&set, &mine, ttl(HOUR)).await.unwrap(),

@@ -1,9 +1,6 @@
 //! Clusters, where the `redis` crate routes the commands and survives the loss of a master.
 
-use std::{
-    collections::HashSet,
-    time::{Duration, Instant},
-};
+use std::{collections::HashSet, time::Duration};
 
 use futures::StreamExt;
 use redis::cluster::ClusterClient;
@@ -64,7 +61,10 @@ async fn resources_on_all_masters_can_be_locked() {
     let mine = token("mine");
     let theirs = token("theirs");
     let mut masters = HashSet::new();
-    let start = Instant::now();
+    node.check().await.unwrap();
+    for server in cluster.iter() {
+        server.cmd::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
+    }
     for n in 0..200 {
         let name = format!("resource-{n}");
         masters.insert(cluster.owner(cluster.slot(&name).unwrap()).unwrap());
@@ -97,15 +97,11 @@ async fn resources_on_all_masters_can_be_locked() {
     }
     assert_eq!(masters.len(), 3);
     // The scripts were preloaded on every master, so no request had to fall back to `EVAL`.
-    let scripts = cluster
-        .iter()
-        .map(|server| server.calls("eval").unwrap())
-        .sum::<u64>();
-    let checks = 3 * (1 + start.elapsed().as_secs() / 60);
-    assert!(
-        (3..=checks).contains(&scripts),
-        "{scripts} scripts in {checks} checks of the servers"
-    );
+    for server in cluster.iter() {
+        assert!(server.calls("evalsha").unwrap() > 0);
+        let errors: String = server.cmd(&["INFO", "errorstats"]).unwrap();
+        assert!(!errors.contains("NOSCRIPT"), "{errors}");
+    }
     assert_eq!(node.info().server_id(), None);
 }
 
