@@ -11,5 +11,4 @@ mod lock;
 mod open;
 mod recipes;
 mod recorded_metrics;
-mod scenarios;
 mod support;

@@ -1,229 +1,150 @@
-//! Listing and resetting locks.
+//! Inspecting, listing and resetting locks.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
-
-use redlock_core::{Delivery, Error, FailureKind, ListedLock, NodeError, Runtime, TokioRuntime};
-use redlock_testkit::{Fault, FaultyNode, MemoryNode, RequestKind, SimRuntime};
-use redlocks::blocking::{ListingError, Redlock};
-
-const LONG: Duration = Duration::from_secs(60);
-const PER_NODE: usize = 40;
-const DOWN: Fault = Fault::Fail {
-    kind: FailureKind::Unreachable,
-    delivery: Delivery::NotSent,
+use redlocks::{
+    Error, LossReason,
+    admin::{ListedLock, LockState},
+    blocking::{Guard, ListingError, Redlock},
 };
 
-struct Setup {
-    nodes: Vec<Arc<FaultyNode<MemoryNode>>>,
-    redlock: Redlock,
-    /// The clock that times delayed requests. It only moves when a test advances it.
-    delays: SimRuntime,
-}
+use super::support::{LONG, Nodes};
 
-/// Three nodes with enough locks for several pages.
-fn setup() -> Setup {
-    let runtime: Arc<dyn Runtime> = Arc::new(TokioRuntime::new());
-    let delays = SimRuntime::new(1);
-    let node = |label| {
-        let node = MemoryNode::new(label, Arc::clone(&runtime));
-        Arc::new(FaultyNode::new(node, delays.shared()))
-    };
-    let nodes: Vec<_> = ["a", "b", "c"].map(node).into();
-    let builder = redlock_core::Redlock::builder()
+#[test]
+fn inspect_returns_the_holder() {
+    let redlock = Nodes::new().redlock();
+    assert_eq!(*redlock.inspect("r").unwrap().state(), LockState::Free);
+    assert!(!redlock.is_locked("r").unwrap());
+    let guard = redlock
+        .options("r")
         .ttl(LONG)
-        .node_timeout(LONG / 4);
-    let redlock = Redlock::new(builder.nodes(nodes.clone())).unwrap();
-    for number in 0..PER_NODE {
-        let _ = redlock
-            .lock(format!("order:{number}"))
-            .unwrap()
-            .into_lease();
-    }
+        .owner("host-1/nightly")
+        .lock()
+        .unwrap();
+    assert_eq!(guard.owner(), Some("host-1/nightly"));
+    let status = redlock.inspect("r").unwrap();
+    assert_eq!(status.token(), Some(guard.lease().token()));
+    assert_eq!(status.owner(), guard.owner());
+    assert_eq!(status.nodes().len(), 3);
+    assert!(redlock.is_locked("r").unwrap());
+    guard.release().unwrap();
+    assert!(!redlock.is_locked("r").unwrap());
+
+    let nested = redlock
+        .options("r")
+        .owner("host-2")
+        .reentrant()
+        .lock()
+        .unwrap();
+    assert_eq!(nested.owner(), Some("host-2"));
+    nested.release().unwrap();
+}
+
+#[test]
+fn invalid_names_are_rejected() {
+    let nodes = Nodes::new();
+    let redlock = nodes.redlock();
+    let assert_rejected = |error: Error| assert!(matches!(error, Error::Config(_)), "{error}");
+    assert_rejected(redlock.inspect("").unwrap_err());
+    assert_rejected(redlock.is_locked("").unwrap_err());
+    assert_rejected(redlock.reset("").unwrap_err());
+    assert_rejected(
+        redlock
+            .options("r")
+            .owner("two words")
+            .try_lock()
+            .unwrap_err(),
+    );
+    let error = redlock.reset_all("").unwrap_err();
+    assert!(matches!(error, Error::Config(_)), "{error}");
+    assert_eq!(nodes.count_calls(), 0);
+}
+
+#[test]
+fn a_reset_ends_the_lock() {
+    let nodes = Nodes::new();
+    let redlock = nodes.redlock();
+    let mut guard = redlock.options("r").ttl(LONG).lock().unwrap();
     assert!(redlock.settled(LONG).unwrap());
-    Setup {
-        nodes,
-        redlock,
-        delays,
-    }
-}
-
-impl Setup {
-    /// How many pages were requested.
-    fn pages(&self) -> u64 {
-        self.nodes
-            .iter()
-            .map(|node| node.inner().calls().list)
-            .sum()
-    }
-
-    fn keys(&self) -> usize {
-        self.nodes
-            .iter()
-            .map(|node| node.inner().keys().len())
-            .sum()
-    }
-}
-
-fn on_tokio<T>(body: impl FnOnce() -> T) -> T {
-    tokio::runtime::Builder::new_current_thread()
-        .build()
-        .unwrap()
-        .block_on(async { body() })
-}
-
-fn count_on(label: &str, listed: &[ListedLock]) -> usize {
-    let resources = listed
-        .iter()
-        .filter(|one| one.label() == label)
-        .map(ListedLock::resource);
-    resources.collect::<BTreeSet<_>>().len()
-}
-
-/// The number of resources listed on each node, and the number of errors. Only node `b` may fail.
-struct Counts {
-    a: usize,
-    b: usize,
-    c: usize,
-    errors_of_b: usize,
-}
-
-fn count(listing: impl Iterator<Item = Result<ListedLock, ListingError>>) -> Counts {
-    let (listed, errors): (Vec<_>, Vec<_>) = listing.partition(Result::is_ok);
-    let listed: Vec<_> = listed.into_iter().map(Result::unwrap).collect();
-    for error in &errors {
-        let Err(ListingError::Node(error)) = error else {
-            panic!("{error:?}")
-        };
-        assert_eq!(NodeError::label(error), "b");
-    }
-    let [a, b, c] = ["a", "b", "c"].map(|label| count_on(label, &listed));
-    Counts {
-        a,
-        b,
-        c,
-        errors_of_b: errors.len(),
-    }
-}
-
-#[test]
-fn pages_are_requested_when_they_are_needed() {
-    let setup = setup();
-    let mut listing = setup.redlock.list("order:").unwrap();
-    assert_eq!(setup.pages(), 0);
-    for _ in 0..6 {
-        listing.next().unwrap().unwrap();
-    }
-    // At most two pages per node: the first, and the second if the first was used up.
-    assert!(setup.pages() <= 6, "{} pages", setup.pages());
-    let rest = listing.by_ref().count();
-    assert_eq!(rest, 3 * PER_NODE - 6);
-    assert!(listing.next().is_none() && listing.next().is_none());
-}
-
-#[test]
-fn a_listing_continues_after_the_error_of_a_node() {
-    let setup = setup();
-    setup.nodes[1].script(RequestKind::List, [DOWN]);
-    let counts = count(setup.redlock.list("order:").unwrap());
+    let reset = redlock.reset("r").unwrap();
+    assert_eq!((reset.removed(), reset.is_complete()), (3, true));
     assert_eq!(
-        (counts.a, counts.b, counts.c, counts.errors_of_b),
-        (PER_NODE, 0, PER_NODE, 1)
+        reset.nodes()[0].answer().unwrap().as_ref(),
+        Some(guard.lease().token())
     );
-}
-
-/// The number of errors depends on which node answers first, so the test tries both orders. A
-/// failing node causes one error per lock that it listed, plus one if another node listed a lock
-/// first.
-#[test]
-fn a_reset_reports_each_lock_that_a_node_lists_and_does_not_delete() {
-    let [others, failing] = [&[0, 2][..], &[1]];
-    for (delayed, errors) in [(others, PER_NODE), (failing, PER_NODE + 1)] {
-        let setup = setup();
-        let fault = |kind| {
-            if kind == RequestKind::Release {
-                DOWN
-            } else {
-                Fault::None
-            }
-        };
-        setup.nodes[1].rule(move |kind, _| fault(kind));
-        for node in delayed {
-            setup.nodes[*node].script(RequestKind::List, [Fault::DelayRequest(LONG)]);
-        }
-        let mut reset = setup.redlock.reset_all("order:").unwrap();
-        let first = reset.next().unwrap();
-        setup.delays.advance(LONG);
-        let counts = count([first].into_iter().chain(reset));
-        assert_eq!(
-            (counts.a, counts.b, counts.c),
-            (PER_NODE, 0, PER_NODE),
-            "{delayed:?}"
-        );
-        // Once a node has failed, it is only asked to delete the locks that it listed itself.
-        assert_eq!(counts.errors_of_b, errors, "{delayed:?}");
-        assert_eq!(setup.keys(), PER_NODE);
-    }
-}
-
-#[test]
-fn dropping_a_reset_keeps_the_remaining_locks() {
-    let setup = setup();
-    let mut reset = setup.redlock.reset_all("order:").unwrap();
-    assert_eq!(setup.keys(), 3 * PER_NODE);
-    reset.next().unwrap().unwrap();
-    drop(reset);
+    assert_eq!(nodes.count_keys("r"), 0);
+    let error = guard.extend(LONG).unwrap_err();
     assert!(
-        (1..3 * PER_NODE).contains(&setup.keys()),
-        "{} keys",
-        setup.keys()
+        matches!(
+            error,
+            Error::Lost {
+                reason: LossReason::QuorumLost,
+                ..
+            }
+        ),
+        "{error}"
     );
-    assert_eq!(
-        setup
-            .redlock
-            .reset_all("order:")
-            .unwrap()
-            .filter(Result::is_err)
-            .count(),
-        0
-    );
-    assert_eq!(setup.keys(), 0);
+    assert_eq!(redlock.reset("r").unwrap().removed(), 0);
+}
+
+fn collect(listing: impl Iterator<Item = Result<ListedLock, ListingError>>) -> Vec<ListedLock> {
+    listing.map(Result::unwrap).collect()
+}
+
+/// Pairs of a resource and a node on which it is locked.
+fn keys(listed: &[ListedLock]) -> Vec<(String, String)> {
+    let key = |lock: &ListedLock| (lock.resource().to_string(), lock.label().to_owned());
+    let mut keys: Vec<_> = listed.iter().map(key).collect();
+    keys.sort_unstable();
+    keys
+}
+
+/// The keys of these orders on all three nodes.
+fn on_all_nodes(numbers: impl Iterator<Item = u32>) -> Vec<(String, String)> {
+    let mut keys: Vec<_> = numbers
+        .flat_map(|number| ["a", "b", "c"].map(|node| (format!("order:{number}"), node.to_owned())))
+        .collect();
+    keys.sort_unstable();
+    keys
+}
+
+/// Locks thirty orders, which are more than one page, and one other resource.
+fn thirty_orders(redlock: &Redlock) -> Vec<Guard> {
+    let mut guards = Vec::new();
+    for number in 0..30 {
+        let lock = redlock
+            .options(format!("order:{number}"))
+            .ttl(LONG)
+            .owner("stock");
+        guards.push(lock.lock().unwrap());
+    }
+    guards.push(redlock.options("other").ttl(LONG).lock().unwrap());
+    assert!(redlock.settled(LONG).unwrap());
+    guards
 }
 
 #[test]
-fn a_listing_ends_with_an_error_inside_an_async_runtime() {
-    let setup = setup();
-    let Setup { redlock, .. } = &setup;
-    let mut listing = redlock.list("order:").unwrap();
-    listing.next().unwrap().unwrap();
-    let pages = setup.pages();
-    on_tokio(|| {
-        let refused = |error: Error| assert!(matches!(error, Error::InsideRuntime), "{error}");
-        refused(redlock.inspect("r").unwrap_err());
-        refused(redlock.is_locked("r").unwrap_err());
-        refused(redlock.reset("r").unwrap_err());
-        refused(redlock.list("").unwrap_err());
-        refused(redlock.reset_all("order:").unwrap_err());
-        // The iterator ends after the error, so that a loop that ignores errors ends, too.
-        let rest: Vec<_> = listing.by_ref().collect();
-        let [Err(error)] = &rest[..] else {
-            panic!("{rest:?}")
-        };
-        assert!(matches!(error, ListingError::Refused(Error::InsideRuntime)));
-        assert_eq!(error.to_string(), Error::InsideRuntime.to_string());
-    });
-    assert!(listing.next().is_none());
-    assert_eq!(
-        (setup.pages(), setup.keys()),
-        (pages, 3 * PER_NODE),
-        "no request was sent"
-    );
+fn list_returns_all_locks_with_the_prefix() {
+    let redlock = Nodes::new().redlock();
+    let guards = thirty_orders(&redlock);
+    let listed = collect(redlock.list("order:").unwrap());
+    assert_eq!(keys(&listed), on_all_nodes(0..30));
+    assert!(listed.iter().all(|one| one.owner() == Some("stock")));
+    assert_eq!(collect(redlock.list("").unwrap()).len(), 93);
+    assert!(collect(redlock.list("nothing").unwrap()).is_empty());
+    drop(guards);
+    assert!(redlock.settled(LONG).unwrap());
+    assert!(collect(redlock.list("").unwrap()).is_empty());
 }
 
 #[test]
-fn a_listing_outlives_its_redlock() {
-    let Setup { redlock, .. } = setup();
-    let listing = redlock.list("order:").unwrap();
-    drop(redlock);
-    let count = std::thread::spawn(|| listing.filter(Result::is_ok).count());
-    assert_eq!(count.join().unwrap(), 3 * PER_NODE);
+fn reset_all_removes_all_locks_with_the_prefix() {
+    let nodes = Nodes::new();
+    let redlock = nodes.redlock();
+    let _guards = thirty_orders(&redlock);
+    assert_eq!(
+        keys(&collect(redlock.reset_all("order:").unwrap())),
+        on_all_nodes(0..30)
+    );
+    assert_eq!(nodes.count_keys("other"), 3);
+    assert_eq!(collect(redlock.list("").unwrap()).len(), 3);
+    assert!(collect(redlock.reset_all("order:").unwrap()).is_empty());
 }

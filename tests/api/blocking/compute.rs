@@ -37,6 +37,51 @@ fn count_keys(nodes: &[MemoryNode]) -> usize {
 }
 
 #[test]
+fn a_computed_value_is_cached() {
+    let (nodes, redlock, cache) = setup();
+    let first = redlock.get_or_compute(&cache, "k", LONG).run(|| {
+        assert_eq!(count_keys(&nodes), 3, "the lock must be held");
+        Ok::<_, ()>("computed".to_owned())
+    });
+    let first = first.unwrap();
+    assert!(
+        matches!(first.source(), ValueSource::Computed(StoreResult::Yes)),
+        "{first:?}"
+    );
+    assert_eq!(first.value(), "computed");
+    assert!(redlock.settled(LONG).unwrap());
+    let count_calls = || nodes.iter().map(|node| node.calls().total()).sum::<u64>();
+    let calls = count_calls();
+    let next = redlock
+        .get_or_compute(&cache, "k", LONG)
+        .run(|| -> Result<String, ()> { panic!("the value is cached") })
+        .unwrap();
+    assert!(matches!(next.source(), ValueSource::Cached), "{next:?}");
+    assert_eq!(next.value(), "computed");
+    assert_eq!(count_calls(), calls, "a cached value needs no lock");
+    assert_eq!(count_keys(&nodes), 0);
+}
+
+#[test]
+fn after_a_failure_the_next_caller_computes() {
+    let (nodes, redlock, cache) = setup();
+    let failed = redlock
+        .get_or_compute(&cache, "k", LONG)
+        .run(|| Err::<String, _>("out of paper"));
+    assert!(
+        matches!(failed, Err(ComputeError::Compute("out of paper"))),
+        "{failed:?}"
+    );
+    assert!(redlock.settled(LONG).unwrap());
+    assert_eq!((count_keys(&nodes), cache.writes()), (0, 0));
+    let next = redlock
+        .get_or_compute(&cache, "k", LONG)
+        .run(|| Ok::<_, ()>("printed".to_owned()))
+        .unwrap();
+    assert!(next.is_computed());
+}
+
+#[test]
 fn only_one_of_several_threads_computes() {
     let (nodes, redlock, cache) = setup();
     let computed = AtomicUsize::new(0);

@@ -17,7 +17,7 @@ use redlocks::{
     runtime::{Runtime, TokioRuntime},
 };
 
-use super::client::{LONG, MS, Nodes, SECOND};
+use super::support::{LONG, MS, Nodes, SECOND};
 
 fn blocking(nodes: &Nodes) -> Redlock {
     Redlock::new(nodes.builder().ttl(LONG)).unwrap()

@@ -1,0 +1,70 @@
+//! Nodes and times for the tests of the blocking API.
+
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
+
+use redlock_testkit::MemoryNode;
+use redlocks::{Redlock, RedlockBuilder, blocking};
+
+pub(crate) const MS: Duration = Duration::from_millis(1);
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
+/// Longer than any call here takes, even on a slow machine.
+pub(crate) const LONG: Duration = Duration::from_secs(60);
+
+/// Three nodes in memory.
+pub(crate) struct Nodes(Vec<MemoryNode>);
+
+impl Nodes {
+    pub(crate) fn new() -> Self {
+        Self(["a", "b", "c"].map(MemoryNode::named).into())
+    }
+
+    /// A builder with a TTL of two seconds.
+    pub(crate) fn builder(&self) -> RedlockBuilder {
+        Redlock::builder().ttl(2 * SECOND).nodes(self.0.clone())
+    }
+
+    pub(crate) fn redlock(&self) -> blocking::Redlock {
+        blocking::Redlock::new(self.builder()).unwrap()
+    }
+
+    pub(crate) fn node(&self, index: usize) -> &MemoryNode {
+        &self.0[index]
+    }
+
+    /// Deletes the data of two nodes. Both are down at the same time. Otherwise a renewal in
+    /// between could restore the key.
+    pub(crate) fn lose_the_majority(&self) {
+        self.0[..2].iter().for_each(MemoryNode::crash_and_forget);
+        self.0[..2].iter().for_each(MemoryNode::restart);
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = &MemoryNode> {
+        self.0.iter()
+    }
+
+    /// The number of keys of this resource.
+    pub(crate) fn count_keys(&self, resource: &str) -> usize {
+        let keys = self.0.iter().flat_map(MemoryNode::keys);
+        keys.filter(|key| key.resource.as_str() == resource).count()
+    }
+
+    pub(crate) fn count_calls(&self) -> u64 {
+        self.0.iter().map(|node| node.calls().total()).sum()
+    }
+
+    /// Waits until no node has a key of this resource. The TTL must be long, so that the key does
+    /// not expire.
+    ///
+    /// Use this after a loss. The loss is reported before the clean-up starts, so `settled` could
+    /// return too early.
+    pub(crate) fn wait_until_gone(&self, resource: &str) {
+        let start = Instant::now();
+        while self.count_keys(resource) > 0 {
+            assert!(start.elapsed() < LONG / 2, "the key has not been removed");
+            thread::sleep(MS);
+        }
+    }
+}
