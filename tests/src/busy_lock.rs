@@ -7,10 +7,6 @@ use redlocks::{Error, Redlock};
 use tokio::time::{sleep, timeout};
 
 /// Whether `waiter` gets a lock within `limit`, while the `others` take turns with it.
-///
-/// # Errors
-///
-/// Any error of these clients.
 pub async fn is_served_beside(
     waiter: &Redlock,
     others: &[Redlock],

@@ -162,10 +162,6 @@ where
 }
 
 /// As [`run`], for a node for PostgreSQL that may have one connection.
-///
-/// # Errors
-///
-/// The same errors as [`run`].
 pub async fn run_on_postgres<C, F>(
     outage: Outage,
     route: Route,

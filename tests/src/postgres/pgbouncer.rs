@@ -21,10 +21,6 @@ pub struct PgBouncer {
 
 impl PgBouncer {
     /// Starts the pooler, and waits until it accepts connections.
-    ///
-    /// # Errors
-    ///
-    /// The same errors as [`Postgres::start`].
     pub fn start(server: &Postgres) -> Result<Self, ServerError> {
         let dir = TempDir::new()?;
         programs::hand_over(dir.path())?;
@@ -61,19 +57,11 @@ impl PgBouncer {
     }
 
     /// Starts a proxy in front of this pooler.
-    ///
-    /// # Errors
-    ///
-    /// The same errors as [`Proxy::start`].
     pub fn proxy(&self) -> Result<Proxy, ServerError> {
         Proxy::in_front_of(self.port(), |port| url(ADMIN, port))
     }
 
     /// The number of client connections.
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::Sql`] if the pooler does not answer.
     pub fn connections(&self) -> Result<usize, ServerError> {
         let rows = programs::psql("127.0.0.1", self.port(), "pgbouncer", "SHOW CLIENTS")?;
         let of_clients = rows.lines().filter(|row| !row.contains("|pgbouncer|"));

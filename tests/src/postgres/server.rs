@@ -67,11 +67,6 @@ impl PostgresOptions {
     }
 
     /// Starts the server, and waits until it accepts connections.
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::NoPostgres`], [`ServerError::NotStarted`] or [`ServerError::NotReady`] if the
-    /// server does not start.
     pub fn start(self) -> Result<Postgres, ServerError> {
         let dir = match self.is_on_disk {
             true => TempDir::inside(&env::temp_dir())?,
@@ -121,19 +116,11 @@ impl PostgresOptions {
 /// Addresses and statements.
 impl Postgres {
     /// Starts a server with the [default settings](PostgresOptions::new).
-    ///
-    /// # Errors
-    ///
-    /// The same errors as [`PostgresOptions::start`].
     pub fn start() -> Result<Self, ServerError> {
         PostgresOptions::new().start()
     }
 
     /// Starts a standby that streams from this server.
-    ///
-    /// # Errors
-    ///
-    /// The same errors as [`PostgresOptions::start`].
     pub fn start_standby(&self) -> Result<Self, ServerError> {
         let dir = TempDir::new()?;
         programs::hand_over(dir.path())?;
@@ -171,10 +158,6 @@ impl Postgres {
     }
 
     /// Prepares `psql` without any environment variables. It prints only rows, and never prompts.
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::NoPostgres`] if it is not installed.
     pub fn psql() -> Result<Command, ServerError> {
         let mut command = Command::new(programs::postgres("psql")?);
         command.env_clear();
@@ -232,29 +215,17 @@ impl Postgres {
     }
 
     /// Starts a proxy in front of this server.
-    ///
-    /// # Errors
-    ///
-    /// The same errors as [`Proxy::start`].
     pub fn proxy(&self) -> Result<Proxy, ServerError> {
         Proxy::in_front_of(self.port(), |port| url(ADMIN, port))
     }
 
     /// Runs statements as the administrator, in one transaction on a new connection. Returns a line
     /// for each row, with `|` between the columns.
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::Sql`] if the server is not running, or answers with an error.
     pub fn sql(&self, sql: &str) -> Result<String, ServerError> {
         programs::psql(self.folder(), self.port(), "postgres", sql)
     }
 
     /// The number of client connections, excluding those of [`sql`](Self::sql).
-    ///
-    /// # Errors
-    ///
-    /// The same errors as [`sql`](Self::sql).
     pub fn connections(&self) -> Result<usize, ServerError> {
         let rows = self.sql("SELECT pid FROM pg_stat_activity WHERE client_addr IS NOT NULL")?;
         Ok(rows.lines().count())
@@ -288,10 +259,6 @@ impl Postgres {
     }
 
     /// Kills the server if it is running, and starts it on the same port with its data.
-    ///
-    /// # Errors
-    ///
-    /// The same errors as [`PostgresOptions::start`].
     pub fn restart(&mut self) -> Result<(), ServerError> {
         self.kill();
         self.process = spawn(self.folder())?;
@@ -300,10 +267,6 @@ impl Postgres {
 
     /// Restarts the server as a standby without a primary. It keeps its data, and rejects writes
     /// until it is [promoted](Self::promote).
-    ///
-    /// # Errors
-    ///
-    /// The same errors as [`PostgresOptions::start`].
     pub fn make_standby(&mut self) -> Result<(), ServerError> {
         // After a crash, a standby would need its primary before it accepts connections.
         self.signal(Signal::INT);
@@ -315,10 +278,6 @@ impl Postgres {
     }
 
     /// Makes a standby a primary, and waits until it accepts writes.
-    ///
-    /// # Errors
-    ///
-    /// The same errors as [`sql`](Self::sql).
     pub fn promote(&self) -> Result<(), ServerError> {
         self.sql("SELECT pg_promote()").map(drop)
     }

@@ -102,10 +102,6 @@ impl Cluster {
     }
 
     /// The slot of a key.
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::Command`] if the first server does not answer.
     pub fn slot(&self, key: &str) -> Result<u16, ServerError> {
         self[0].cmd(&["CLUSTER", "KEYSLOT", key])
     }
@@ -122,10 +118,6 @@ impl Cluster {
     }
 
     /// Moves a slot and its keys to the master with the index `to`. Clients can use them meanwhile.
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::Command`] if a server does not answer.
     pub fn move_slot(&self, slot: u16, to: usize) -> Result<(), ServerError> {
         self.begin_move(slot, to)?;
         self.finish_move(slot, to)
@@ -133,10 +125,6 @@ impl Cluster {
 
     /// Begins to move a slot. For keys that it does not have, the old master redirects clients with
     /// `ASK`.
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::Command`] if a server does not answer.
     pub fn begin_move(&self, slot: u16, to: usize) -> Result<(), ServerError> {
         let source = &self[self.owner(slot)?];
         let target = &self[to];
@@ -149,10 +137,6 @@ impl Cluster {
 
     /// Completes the move of a slot: moves the keys, and informs all servers. Now the old master
     /// redirects clients with `MOVED`.
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::Command`] if a server does not answer.
     pub fn finish_move(&self, slot: u16, to: usize) -> Result<(), ServerError> {
         let source = &self[self.owner(slot)?];
         let target = &self[to];
@@ -175,10 +159,6 @@ impl Cluster {
     /// replica of the new one.
     ///
     /// The slice still contains the old master. The new one is returned.
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError`] if the new server does not start, or a server does not answer.
     pub fn replace(&self, index: usize) -> Result<Server, ServerError> {
         let (master, (bus, new)) = (&self[index], member(&Options::new())?);
         for server in [master, &new] {

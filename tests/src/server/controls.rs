@@ -10,20 +10,12 @@ use super::{Server, ServerError, process::CONNECTION_NAME};
 /// Methods that change the server's state.
 impl Server {
     /// Deletes all scripts that the server has cached.
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::Command`] if the server does not answer.
     pub fn flush_scripts(&self) -> Result<(), ServerError> {
         self.cmd(&["SCRIPT", "FLUSH"])
     }
 
     /// Makes the server a replica of a master that does not exist. It keeps its data, and rejects
     /// writes until it is [promoted](Self::promote).
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::Command`] if the server does not answer.
     pub fn make_read_only(&self) -> Result<(), ServerError> {
         // Nothing listens on port 1.
         self.cmd(&["REPLICAOF", "127.0.0.1", "1"])
@@ -57,39 +49,23 @@ impl Server {
     }
 
     /// Makes a replica a master, which accepts writes.
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::Command`] if the server does not answer.
     pub fn promote(&self) -> Result<(), ServerError> {
         self.cmd(&["REPLICAOF", "NO", "ONE"])
     }
 
     /// Sets the memory limit so low that the server rejects new keys, until
     /// [`free_memory`](Self::free_memory).
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::Command`] if the server does not answer.
     pub fn fill_memory(&self) -> Result<(), ServerError> {
         self.cmd(&["CONFIG", "SET", "maxmemory", "1"])
     }
 
     /// Removes the memory limit.
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::Command`] if the server does not answer.
     pub fn free_memory(&self) -> Result<(), ServerError> {
         self.cmd(&["CONFIG", "SET", "maxmemory", "0"])
     }
 
     /// Changes the password of the default user, also for later restarts. Existing connections stay
     /// authenticated.
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::Command`] if the server does not answer.
     pub fn set_password(&mut self, password: impl Into<String>) -> Result<(), ServerError> {
         let password = password.into();
         self.cmd::<()>(&["CONFIG", "SET", "requirepass", &password])?;
@@ -101,10 +77,6 @@ impl Server {
 /// Methods that inspect keys, connections and command counts.
 impl Server {
     /// The names of all keys, sorted.
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::Command`] if the server does not answer.
     pub fn keys(&self) -> Result<Vec<String>, ServerError> {
         let mut keys: Vec<String> = self.cmd(&["KEYS", "*"])?;
         keys.sort();
@@ -113,10 +85,6 @@ impl Server {
 
     /// The ids of all client connections, excluding replication links and this crate's own
     /// connections.
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::Command`] if the server does not answer.
     pub fn connections(&self) -> Result<Vec<u64>, ServerError> {
         let list: String = self.cmd(&["CLIENT", "LIST"])?;
         let of_clients = list.lines().filter(|line| {
@@ -131,10 +99,6 @@ impl Server {
     /// How often the server has carried out a command since its start, including calls in scripts.
     ///
     /// Rejected commands do not count, for example writes to a replica.
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::Command`] if the server does not answer.
     pub fn calls(&self, command: &str) -> Result<u64, ServerError> {
         let stats: String = self.cmd(&["INFO", "commandstats"])?;
         let prefix = format!("cmdstat_{}:calls=", command.to_lowercase());

@@ -75,10 +75,6 @@ struct Shared {
 
 impl FakeServer {
     /// Starts a server that forwards everything.
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::NotStarted`] if no port is free.
     pub fn start(server: &Server) -> Result<Self, ServerError> {
         let failed = |error| ServerError::NotStarted(Arc::new(error));
         let listener = TcpListener::bind(("127.0.0.1", 0)).map_err(failed)?;

@@ -112,13 +112,6 @@ impl Options {
     }
 
     /// Starts the server, and waits until it answers.
-    ///
-    /// # Errors
-    ///
-    /// * [`ServerError::NotInstalled`], [`ServerError::NotStarted`] or [`ServerError::NotReady`] if
-    ///   the server does not start;
-    /// * [`ServerError::NoOpenssl`] or [`ServerError::NoCertificate`] if there is no certificate
-    ///   for [`tls`](Self::tls).
     pub fn start(self) -> Result<Server, ServerError> {
         Server::with(self)
     }

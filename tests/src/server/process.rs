@@ -31,11 +31,6 @@ pub struct Server {
 
 impl Server {
     /// Starts a server without password and persistence, and waits until it answers.
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::NotInstalled`], [`ServerError::NotStarted`] or [`ServerError::NotReady`] if
-    /// the server does not start.
     pub fn start() -> Result<Self, ServerError> {
         Self::with(Options::new())
     }
@@ -87,30 +82,18 @@ impl Server {
 
     /// Restarts the process on the same port, without its data unless it is
     /// [persistent](Options::persistent).
-    ///
-    /// # Errors
-    ///
-    /// The same errors as [`Server::start`].
     pub fn restart(&mut self) -> Result<(), ServerError> {
         self.respawn()?;
         self.wait_until_ready(true)
     }
 
     /// As [`restart`](Self::restart), but returns while the server is still loading its data.
-    ///
-    /// # Errors
-    ///
-    /// The same errors as [`Server::start`].
     pub fn restart_loading(&mut self) -> Result<(), ServerError> {
         self.respawn()?;
         self.wait_until_ready(false)
     }
 
     /// Sends a command on a new connection.
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::Command`] if the server does not answer, or answers with an error.
     pub fn cmd<T: FromRedisValue>(&self, words: &[&str]) -> Result<T, ServerError> {
         let mut command = redis::Cmd::new();
         for word in words {

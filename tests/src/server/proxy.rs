@@ -47,10 +47,6 @@ impl Proxy {
     /// Starts a proxy that forwards everything.
     ///
     /// The server can be killed and restarted. Meanwhile, new connections are closed.
-    ///
-    /// # Errors
-    ///
-    /// [`ServerError::NotStarted`] if no port is free.
     pub fn start(server: &Server) -> Result<Self, ServerError> {
         Self::in_front_of(server.port(), |port| server.url_at(port))
     }
@@ -169,10 +165,6 @@ impl Proxy {
 
     /// Ends all faults: accepts connections, forwards everything, and closes connections that have
     /// lost bytes.
-    ///
-    /// # Errors
-    ///
-    /// The same errors as [`accept`](Self::accept).
     pub fn heal(&self) -> Result<(), ServerError> {
         self.state.heal();
         self.accept()

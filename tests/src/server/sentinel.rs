@@ -44,10 +44,6 @@ impl Sentinel {
     }
 
     /// As [`start`](Self::start), with options for the servers, and others for the sentinels.
-    ///
-    /// # Errors
-    ///
-    /// The same errors as [`Sentinel::start`].
     pub fn with(
         replicas: usize,
         sentinels: usize,
@@ -127,10 +123,6 @@ impl Sentinel {
     }
 
     /// Like [`master`](Self::master), but returns a mutable reference.
-    ///
-    /// # Errors
-    ///
-    /// The same errors as [`Sentinel::master`].
     pub fn master_mut(&mut self) -> Result<&mut Server, ServerError> {
         self.index_of_master().map(|index| &mut self.servers[index])
     }

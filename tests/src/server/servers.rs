@@ -8,19 +8,11 @@ pub struct Servers(Vec<Server>);
 
 impl Servers {
     /// Starts this many servers without password and persistence.
-    ///
-    /// # Errors
-    ///
-    /// The same errors as [`Server::start`].
     pub fn start(count: usize) -> Result<Self, ServerError> {
         Self::with(count, &Options::new())
     }
 
     /// Starts this many servers with the same options.
-    ///
-    /// # Errors
-    ///
-    /// The same errors as [`Options::start`].
     pub fn with(count: usize, options: &Options) -> Result<Self, ServerError> {
         (0..count)
             .map(|_| options.clone().start())
