@@ -54,14 +54,10 @@ pub(crate) enum ClientKind {
     RawFred,
     /// `redlocks` over fred.
     RedlocksFred,
-    /// Code without a lock library, over deadpool-redis.
-    RawDeadpool,
     /// `redlocks` over deadpool-redis.
     RedlocksDeadpool,
     /// `redlocks` with nodes in memory, as many as there are servers.
     RedlocksMemory,
-    /// `redlocks` without notifications: it tries again after 0 to 200 ms.
-    RedlocksPolling,
     /// `redlocks` on PostgreSQL. `hot-lock` and `postgres` start a server for it.
     #[value(hide = true)]
     RedlocksPostgres,
@@ -83,15 +79,6 @@ pub(crate) enum ClientKind {
 }
 
 impl ClientKind {
-    /// The clients in benchmarks in which processes wait for each other.
-    pub(crate) const WAITING: &[Self] = &[
-        Self::Redlocks,
-        Self::RedlocksFred,
-        Self::RedlocksPolling,
-        #[cfg(feature = "peers")]
-        Self::Rslock,
-    ];
-
     /// The clients that can be measured with Redis servers.
     pub(crate) fn for_redis() -> impl Iterator<Item = Self> {
         Self::value_variants().iter().copied().filter(|kind| {
@@ -110,10 +97,8 @@ impl ClientKind {
             Self::Redlocks => "**redlocks, redis-rs**",
             Self::RawFred => "raw loop, fred",
             Self::RedlocksFred => "**redlocks, fred**",
-            Self::RawDeadpool => "raw loop, deadpool-redis",
             Self::RedlocksDeadpool => "**redlocks, deadpool-redis**",
             Self::RedlocksMemory => "redlocks, nodes in memory",
-            Self::RedlocksPolling => "redlocks, polling",
             Self::RedlocksPostgres => "**redlocks, PostgreSQL**",
             Self::AdvisoryLock => "PostgreSQL advisory lock",
             Self::LeaseRow => "a plain lease row, 64 connections",
@@ -142,12 +127,10 @@ impl ClientKind {
             Self::Raw => Box::new(RawLoop::<raw::RedisRs>::connect(urls).await?),
             Self::RawPipelined => Box::new(RawLoop::<raw::Pipelined>::connect(urls).await?),
             Self::RawFred => Box::new(RawLoop::<raw::Fred>::connect(urls).await?),
-            Self::RawDeadpool => Box::new(RawLoop::<raw::Deadpool>::connect(urls).await?),
             Self::Redlocks => redlocks::over_redis_rs(urls)?,
             Self::RedlocksFred => redlocks::over_fred(urls)?,
             Self::RedlocksDeadpool => redlocks::over_deadpool(urls)?,
             Self::RedlocksMemory => redlocks::over_memory(urls.len())?,
-            Self::RedlocksPolling => redlocks::polling(urls)?,
             Self::RedlocksPostgres => redlocks::over_postgres(urls)?,
             Self::AdvisoryLock => postgres::connect(urls).await?,
             Self::LeaseRow => lease_row::connect(urls).await?,

@@ -3,7 +3,6 @@
 use std::{sync::Arc, thread, time::Duration};
 
 use futures::future::try_join_all;
-use redlocks_tests::server::Servers;
 use serde::{Deserialize, Serialize};
 use tokio::{
     task::spawn_blocking,
@@ -11,75 +10,12 @@ use tokio::{
 };
 
 use crate::{
-    Failure, Settings,
-    case::run_rounds,
-    client::{ClientKind, LockClient},
+    Failure,
+    client::LockClient,
     clock::Instant,
-    machine,
-    report::{Report, Table, number, with_spread},
     series::Series,
     worker::{Request, Worker},
 };
-
-pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
-    let (rounds, length) = if settings.quick { (1, 700) } else { (5, 3000) };
-    let length = Duration::from_millis(length);
-    let sets = [Servers::start(1)?, Servers::start(3)?, Servers::start(5)?];
-    let machine = machine::describe(&sets[0][0])?;
-    let mut cases: Vec<_> = sets
-        .iter()
-        .flat_map(|servers| {
-            ClientKind::WAITING
-                .iter()
-                .map(move |kind| (servers, *kind, Vec::new()))
-        })
-        .collect();
-    run_rounds(&mut cases, rounds, |(servers, kind, results)| {
-        let urls = servers.urls();
-        let start = |_| Worker::start(None, *kind, &urls, settings.threads);
-        let mut workers = (0..PROCESSES).map(start).collect::<Result<Vec<_>, _>>()?;
-        // Some clients leave keys behind when they stop waiting.
-        let resource = format!("{kind:?} {}", results.len());
-        results.push(Contest::new(resource, TASKS, HOLD, length).measure(&mut workers)?);
-        Ok(())
-    })?;
-
-    let mut report = Report::new("Contention", &machine);
-    let title = "8 processes with 4 tasks each, for one lock that each holds for 1 ms: medians \
-                 (and quartiles) of all rounds, waits in ms";
-    let columns = [
-        "",
-        "locks per second",
-        "median wait",
-        "p99",
-        "longest",
-        "least share of a process (fair: 1)",
-        "largest",
-        "back to the same process, %",
-    ];
-    let mut table = Table::new(title, &columns);
-    for (servers, kind, results) in &cases {
-        let series = |figure: &dyn Fn(&ContestResult) -> f64| -> Series {
-            results.iter().map(figure).collect()
-        };
-        let name = format!("{} × {}", servers.len(), kind.name());
-        if results.iter().any(|result| result.overlaps > 0) {
-            return Err(format!("{name}: two processes held the lock at the same time").into());
-        }
-        table.row([
-            name,
-            with_spread(&series(&|result| result.acquired() / length.as_secs_f64())),
-            with_spread(&series(&|result| result.waits.median())),
-            number(series(&|result| result.waits.quantile(0.99)).median()),
-            number(series(&|result| result.waits.quantile(1.0)).quantile(1.0)),
-            number(series(&|result| result.shares().quantile(0.0)).median()),
-            number(series(&|result| result.shares().quantile(1.0)).median()),
-            number(series(&|result| 100.0 * result.back as f64 / result.acquired()).median()),
-        ]);
-    }
-    report.add(table);
-    Ok(report)
-}
 
 /// Many workers compete for a resource at the same time.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -176,10 +112,8 @@ pub(crate) struct ContestResult {
     /// How long each acquire took, in milliseconds. For those that had not ended, the time until
     /// the end of the contest.
     pub(crate) waits: Series,
-    /// The number of acquisitions of each process.
-    by_process: Vec<u32>,
-    /// How often the last holder was in the same process.
-    back: usize,
+    /// The number of acquisitions.
+    acquired: usize,
     /// How often there were two holders at the same time.
     pub(crate) overlaps: usize,
 }
@@ -191,42 +125,25 @@ impl ContestResult {
             let ended = attempt.held.map_or(end, |(from, _)| from);
             ended.since(attempt.started).as_secs_f64() * 1e3
         };
-        let mut holds = Vec::new();
-        for (process, attempts) in attempts.iter().enumerate() {
-            let held = attempts.iter().filter_map(|attempt| attempt.held);
-            holds.extend(held.map(|(from, until)| (from, until, process)));
-        }
-        holds.sort_unstable();
-        let mut by_process = vec![0; attempts.len()];
-        holds
+        let mut holds: Vec<_> = attempts
             .iter()
-            .for_each(|(.., process)| by_process[*process] += 1);
-        let pairs = || holds.iter().zip(holds.iter().skip(1));
+            .flatten()
+            .filter_map(|attempt| attempt.held)
+            .collect();
+        holds.sort_unstable();
+        let pairs = holds.iter().zip(holds.iter().skip(1));
         Self {
             waits: attempts.iter().flatten().map(wait).collect(),
-            by_process,
-            back: pairs().filter(|(one, next)| one.2 == next.2).count(),
-            overlaps: pairs().filter(|(one, next)| next.0 < one.1).count(),
+            acquired: holds.len(),
+            overlaps: pairs.filter(|(one, next)| next.0 < one.1).count(),
         }
     }
 
     pub(crate) fn acquired(&self) -> f64 {
-        f64::from(self.by_process.iter().sum::<u32>())
-    }
-
-    /// The share of each process. A fair share is 1.
-    fn shares(&self) -> Series {
-        let fair = self.acquired() / self.by_process.len() as f64;
-        self.by_process
-            .iter()
-            .map(|count| f64::from(*count) / fair)
-            .collect()
+        self.acquired as f64
     }
 }
 
-const PROCESSES: usize = 8;
-const TASKS: usize = 4;
-const HOLD: Duration = Duration::from_millis(1);
 /// The contest starts this long after the request is sent, when all processes have received it.
 const START: Duration = Duration::from_millis(50);
 
@@ -253,13 +170,7 @@ mod tests {
             },
         ];
         let result = ContestResult::of(&[one, other], Instant::at_millis(10));
-        assert_eq!(
-            (result.by_process.as_slice(), result.overlaps),
-            (&[3, 1][..], 0)
-        );
-        assert_eq!(result.back, 2, "two of three handoffs");
-        let shares = result.shares();
-        assert_eq!((shares.quantile(0.0), shares.quantile(1.0)), (0.5, 1.5));
+        assert_eq!((result.acquired, result.overlaps), (4, 0));
         assert_eq!(
             (result.waits.median(), result.waits.quantile(1.0)),
             (1.0, 7.0)

@@ -21,10 +21,7 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
     let mut cases = Vec::new();
     for kind in ClientKind::for_redis() {
         // Nodes in memory have no server that could fail.
-        if !matches!(
-            kind,
-            ClientKind::RedlocksMemory | ClientKind::RedlocksPolling
-        ) {
+        if kind != ClientKind::RedlocksMemory {
             for servers in &sets {
                 cases.push(Case::start(kind, None, servers, settings.threads)?);
             }

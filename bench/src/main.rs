@@ -7,7 +7,6 @@ mod clock;
 mod contention;
 mod faults;
 mod free_lock;
-mod handoff;
 mod hot_lock;
 mod load;
 mod machine;
@@ -64,10 +63,6 @@ enum Benchmark {
     },
     /// The latency while one of five servers hangs or was killed.
     Faults,
-    /// The time from a release in one process to the acquire in another one that waits.
-    Handoff,
-    /// Many processes compete for one resource: acquisitions per second, waits and fairness.
-    Contention,
     /// Compares redlocks on Redis and on PostgreSQL with an advisory lock: 4, 32 and 80 clients
     /// compete for one lock, and one client takes free locks.
     HotLock,
@@ -106,8 +101,6 @@ fn run(
     let report = match benchmark {
         Benchmark::Pairs { selection, other } => pairs::measure(&selection, other, &settings),
         Benchmark::Faults => faults::measure(&settings),
-        Benchmark::Handoff => handoff::measure(&settings),
-        Benchmark::Contention => contention::measure(&settings),
         Benchmark::HotLock => hot_lock::measure(&settings),
         Benchmark::Postgres => postgres::measure(&settings),
         Benchmark::Semaphore => semaphore::measure(&settings),

@@ -38,9 +38,7 @@ pub(crate) fn measure(
     settings: &Settings,
 ) -> Result<Report, Failure> {
     let kinds = match selection.clients.as_slice() {
-        [] => ClientKind::for_redis()
-            .filter(|kind| *kind != ClientKind::RedlocksPolling)
-            .collect(),
+        [] => ClientKind::for_redis().collect(),
         clients => clients.to_vec(),
     };
     let servers = selection.servers.iter().map(|&count| Servers::start(count));

@@ -23,13 +23,11 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{
     runtime::{self, Runtime},
     sync::mpsc,
-    time::sleep,
 };
 
 use crate::{
     Failure,
-    client::{ClientKind, HeldLock, LockClient},
-    clock::Instant,
+    client::{ClientKind, LockClient},
     contention::Contest,
     load::Load,
 };
@@ -39,10 +37,6 @@ use crate::{
 pub(crate) enum Request {
     /// Returns a [`LoadResult`](crate::load::LoadResult).
     Load(Load),
-    /// Acquires a lock, and holds it. Returns the [`Instant`] at which the acquire returned.
-    Acquire { resource: String },
-    /// Releases the lock. Returns the [`Instant`] at which the release was called.
-    Release,
     /// Competes with other workers. Returns a list of [`Attempt`](crate::contention::Attempt)s.
     Contend(Contest),
 }
@@ -142,10 +136,9 @@ pub(crate) fn serve(
     let served = runtime.spawn(async move {
         warm_up(client.as_ref()).await?;
         respond(&Ok(()))?;
-        let mut held = None;
         while let Some(line) = requests.recv().await {
             let result = match serde_json::from_str(&line) {
-                Ok(request) => carry_out(request, &client, &mut held).await,
+                Ok(request) => carry_out(request, &client).await,
                 Err(error) => Err(error.into()),
             };
             respond(&result.map_err(|error| error.to_string()))?;
@@ -158,25 +151,10 @@ pub(crate) fn serve(
 async fn carry_out(
     request: Request,
     client: &Arc<dyn LockClient>,
-    held: &mut Option<Box<dyn HeldLock>>,
 ) -> Result<serde_json::Value, Failure> {
     let result = match request {
         Request::Load(load) => serde_json::to_value(load.run(client).await?),
         Request::Contend(contest) => serde_json::to_value(contest.run(client).await?),
-        Request::Acquire { resource } => {
-            let lock = client.acquire(&resource).await?;
-            let at = Instant::now();
-            *held = Some(lock);
-            serde_json::to_value(at)
-        }
-        Request::Release => {
-            let lock = held.take().ok_or("no lock is held")?;
-            let at = Instant::now();
-            lock.release().await;
-            // The process that waits for the lock must have the processors for itself.
-            sleep(HANDOFF).await;
-            serde_json::to_value(at)
-        }
     };
     Ok(result?)
 }
@@ -209,5 +187,3 @@ pub(crate) fn runtime(threads: NonZeroUsize) -> Result<Runtime, Failure> {
 }
 
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Longer than a waiting process needs to acquire the lock after its release.
-const HANDOFF: Duration = Duration::from_millis(3);

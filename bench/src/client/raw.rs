@@ -4,7 +4,6 @@
 //! It is as fast as the client library allows. But it does not wait for a free lock, and leaves
 //! keys behind after a failed acquire.
 
-mod deadpool;
 mod fred;
 mod pipelined;
 mod redis_rs;
@@ -15,7 +14,7 @@ use async_trait::async_trait;
 use futures::{StreamExt, future::try_join_all, stream::FuturesUnordered};
 use rand::Rng;
 
-pub(super) use self::{deadpool::Deadpool, fred::Fred, pipelined::Pipelined, redis_rs::RedisRs};
+pub(super) use self::{fred::Fred, pipelined::Pipelined, redis_rs::RedisRs};
 use super::{HeldLock, LockClient};
 use crate::Failure;
 

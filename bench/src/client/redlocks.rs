@@ -4,14 +4,12 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use rand::RngExt;
 use redlocks::{
     Guard, Redlock,
     fred::FredNode,
     redis_rs::{RedisNode, deadpool_redis::Config},
     testkit::MemoryNode,
 };
-use tokio::time::sleep;
 
 use super::{HeldLock, LockClient};
 use crate::Failure;
@@ -54,14 +52,6 @@ pub(super) fn over_memory(nodes: usize) -> Client {
     ))
 }
 
-pub(super) fn polling(urls: &[String]) -> Client {
-    Ok(Box::new(Polling(
-        Redlock::builder()
-            .nodes(RedisNode::open_all(urls)?)
-            .build()?,
-    )))
-}
-
 #[async_trait]
 impl LockClient for Redlock {
     async fn acquire(&self, resource: &str) -> Result<Box<dyn HeldLock>, Failure> {
@@ -73,25 +63,6 @@ impl LockClient for Redlock {
     }
 }
 
-struct Polling(Redlock);
-
-#[async_trait]
-impl LockClient for Polling {
-    async fn acquire(&self, resource: &str) -> Result<Box<dyn HeldLock>, Failure> {
-        loop {
-            if let Some(guard) = self.0.lock(resource).try_acquire().await? {
-                return Ok(Box::new(guard));
-            }
-            let pause = rand::rng().random_range(Duration::ZERO..LONGEST_PAUSE);
-            sleep(pause).await;
-        }
-    }
-
-    async fn settled(&self) {
-        self.0.settled().await;
-    }
-}
-
 #[async_trait]
 impl HeldLock for Guard {
     async fn release(self: Box<Self>) -> bool {
@@ -99,6 +70,5 @@ impl HeldLock for Guard {
     }
 }
 
-const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 /// Longer than any benchmark waits for a lock.
 const TIMEOUT: Duration = Duration::from_secs(300);
