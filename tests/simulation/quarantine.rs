@@ -1,22 +1,43 @@
+//! Nodes restart without their data. A quarantine must prevent two holders.
+
 use std::{sync::Arc, time::Duration};
 
 use futures::{channel::oneshot, future::join_all};
 use redlock_core::{Guard, Redlock, RestartPolicy, Retry, Ttl};
-use redlock_testkit::{History, Network, SimClient, SimCluster, SimRandom, SimRuntime};
+use redlock_testkit::{Network, SimClient, SimCluster, SimRandom, SimRuntime};
 
-use crate::fencing::{MS, index, protected_resource::named};
+use crate::harness::{Checks, Kind, MS, Recorder, Scenario, index, seed_count};
 
-#[derive(Debug, Default)]
-pub(crate) struct RestartOutcome {
-    /// The first overlap of two holds.
-    pub(crate) overlap: Option<String>,
-    pub(crate) holds: usize,
+#[test]
+#[ignore = "slow"]
+fn a_quarantine_prevents_two_holders_after_empty_restarts() {
+    let scenario = Scenario {
+        workload: run,
+        faults: |max_ttl| RestartPolicy::Quarantine { max_ttl },
+        checks: Checks::All,
+    };
+    let totals = scenario.run(seed_count(100, 500));
+    assert!(totals.count("acquired") >= 10 * totals.seeds);
+}
+
+#[test]
+#[ignore = "slow"]
+fn empty_restarts_cause_two_holders_without_a_quarantine() {
+    let scenario = Scenario {
+        workload: run,
+        faults: |_| RestartPolicy::Trust,
+        checks: Checks::Except(Kind::TooManyHolders),
+    };
+    let totals = scenario.run(seed_count(100, 500));
+    if totals.seeds >= 100 {
+        assert!(totals.violating_seeds >= totals.seeds / 20);
+    }
 }
 
 /// Clients hold, extend and renew a lock, while its nodes restart without their data. All other
 /// assumptions of the lock hold.
-pub(crate) fn run(seed: u64, policy: fn(Ttl) -> RestartPolicy) -> RestartOutcome {
-    let sim = SimRuntime::new(seed);
+fn run(recorder: &Recorder, policy: fn(Ttl) -> RestartPolicy) {
+    let sim = recorder.sim().clone();
     let random = sim.random();
     let ttl = random.between(MS * 50, MS * 500);
     let cluster = SimCluster::new(&sim, [3, 5][index(random, 2)]);
@@ -34,7 +55,7 @@ pub(crate) fn run(seed: u64, policy: fn(Ttl) -> RestartPolicy) -> RestartOutcome
         let start = sim.now().after(random.between(Duration::ZERO, horizon));
         let end = start.after(random.between(Duration::ZERO, ttl / 10));
         let all = random.chance(0.3);
-        let first = index(random, cluster.nodes().len() as u64);
+        let first = index(random, cluster.nodes().len());
         let nodes = if all {
             cluster.nodes()
         } else {
@@ -46,12 +67,11 @@ pub(crate) fn run(seed: u64, policy: fn(Ttl) -> RestartPolicy) -> RestartOutcome
             sim.at(end, move || crashed.restart());
         }
     }
-    let history = History::new(sim.shared());
     let end = sim.now().after(horizon);
     let mut ends = Vec::new();
     for number in 0..3 {
         let client = sim.client();
-        let history = history.clone();
+        let recorder = recorder.clone();
         let redlock = Redlock::builder()
             .nodes(cluster.links())
             .ttl(ttl)
@@ -70,21 +90,18 @@ pub(crate) fn run(seed: u64, policy: fn(Ttl) -> RestartPolicy) -> RestartOutcome
                 let Ok(guard) = lock.timeout(ttl * 4).await else {
                     continue;
                 };
-                hold(&sim, &worker, number, guard, &history).await;
+                hold(&sim, &worker, number, guard, &recorder).await;
                 worker
                     .sleep(sim.random().between(Duration::ZERO, ttl / 2))
                     .await;
             }
+            recorder.exited(number);
             drop(done);
         };
         client.spawn(work).expect("the simulation runs");
         ends.push(ended);
     }
     sim.block_on(join_all(ends));
-    let overlap = history.check().first().map(ToString::to_string);
-    let holds = history.holds();
-    sim.shut_down();
-    RestartOutcome { overlap, holds }
 }
 
 async fn hold(
@@ -92,10 +109,13 @@ async fn hold(
     client: &SimClient,
     number: usize,
     mut guard: Guard,
-    history: &History,
+    recorder: &Recorder,
 ) {
-    let record = history.begin(format!("client {number}"), &named("r"), || guard.is_valid());
-    let Some(record) = record else { return };
+    if !guard.is_valid() {
+        return;
+    }
+    recorder.saw("acquired");
+    recorder.acquired(number, &guard);
     for _ in 0..sim.random().below(20) {
         client
             .sleep(
@@ -108,7 +128,7 @@ async fn hold(
             let ttl = guard.lease().ttl().get();
             drop(guard.extend(ttl).await);
         }
-        if !record.confirm(|| guard.is_valid()) {
+        if !guard.is_valid() {
             return;
         }
     }

@@ -1,19 +1,40 @@
 //! Overlapping sets of resources, while nodes and the network fail.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::{
     channel::oneshot,
     future::{Either, join_all, select},
 };
-use redlock_core::{Error, Guard, LossSignal, Moment, Redlock, Renewal, Resource, Retry};
+use redlock_core::{Error, Guard, Moment, Redlock, Renewal, Retry};
 use redlock_testkit::{MemoryNode, Network, SimClient, SimCluster, SimRandom, SimRuntime};
 
-use crate::{operations::run::RunOutcome, operations::tracked_hold::LossTimings};
+use crate::harness::{Checks, Kind, Recorder, Scenario, index, seed_count};
+
+/// At any time, a resource has at most one holder, alone or in a set. Tasks that wait for
+/// overlapping sets must not block each other forever.
+#[test]
+fn overlapping_sets_are_exclusive_and_never_deadlock() {
+    let scenario = Scenario {
+        workload: run,
+        faults: Persistence::On,
+        checks: Checks::All,
+    };
+    scenario
+        .run(seed_count(1_000, 2_000))
+        .expect_events(&EXPECTED_EVENTS);
+}
+
+#[test]
+#[ignore = "slow"]
+fn lost_data_gives_a_resource_of_a_set_two_holders() {
+    let scenario = Scenario {
+        workload: run,
+        faults: Persistence::Off,
+        checks: Checks::Only(Kind::TooManyHolders),
+    };
+    scenario.expect_violation(500);
+}
 
 /// Whether nodes have their data after a crash. Without it, two clients can hold a resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,15 +43,8 @@ pub(crate) enum Persistence {
     Off,
 }
 
-pub(crate) fn run(seed: u64, verbose: bool) -> RunOutcome {
-    run_with(seed, Persistence::On, verbose)
-}
-
-pub(crate) fn run_with(seed: u64, persistence: Persistence, verbose: bool) -> RunOutcome {
-    let sim = SimRuntime::new(seed);
-    if verbose {
-        sim.keep_log();
-    }
+pub(crate) fn run(recorder: &Recorder, persistence: Persistence) {
+    let sim = recorder.sim().clone();
     let random = sim.random();
     let ttl = random.between(MS * 50, MS * 300);
     let cluster = SimCluster::new(&sim, [1, 3, 3, 3, 4, 5][index(random, 6)]);
@@ -38,7 +52,6 @@ pub(crate) fn run_with(seed: u64, persistence: Persistence, verbose: bool) -> Ru
     let clients: Vec<_> = (0..1 + index(random, 3)).map(|_| sim.client()).collect();
     let end = sim.now().after(ttl * 15);
     schedule_faults(&sim, &cluster, &clients, (ttl, end), persistence);
-    let holders = Arc::<Holders>::default();
     let redlocks: Vec<_> = clients
         .iter()
         .map(|client| redlock(&cluster, client, random, ttl))
@@ -50,7 +63,7 @@ pub(crate) fn run_with(seed: u64, persistence: Persistence, verbose: bool) -> Ru
                 sim: sim.clone(),
                 client: client.clone(),
                 redlock: redlock.clone(),
-                holders: Arc::clone(&holders),
+                recorder: recorder.clone(),
                 number: tasks.len(),
                 ttl,
             };
@@ -63,25 +76,7 @@ pub(crate) fn run_with(seed: u64, persistence: Persistence, verbose: bool) -> Ru
     // A node without its data can answer a release with "not held" before a delayed acquire sets
     // the key.
     if left > 0 && persistence == Persistence::On {
-        holders.fail(format!("{left} keys are left"));
-    }
-    let (violation, coverage) = {
-        let mut state = holders.state();
-        // Break the reference cycle between these signals and the simulation.
-        state.by_resource.clear();
-        (state.violation.take(), std::mem::take(&mut state.coverage))
-    };
-    let hash = sim.log_hash();
-    let steps = sim.steps();
-    let log = sim.log_lines();
-    sim.shut_down();
-    RunOutcome {
-        violation,
-        hash,
-        steps,
-        coverage,
-        loss_timings: LossTimings::default(),
-        log,
+        recorder.fail(Kind::Leftover, format!("{left} keys are left"));
     }
 }
 
@@ -102,57 +97,11 @@ fn redlock(cluster: &SimCluster, client: &SimClient, random: &SimRandom, ttl: Du
         .expect("the settings are valid")
 }
 
-/// The holders of all resources, according to their guards.
-#[derive(Default)]
-struct Holders(Mutex<State>);
-
-#[derive(Default)]
-struct State {
-    /// The tasks that have held a resource, and whether they still do.
-    by_resource: BTreeMap<Resource, Vec<(usize, LossSignal)>>,
-    violation: Option<String>,
-    coverage: BTreeMap<&'static str, u64>,
-}
-
-impl Holders {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("no other user panics")
-    }
-
-    fn saw(&self, event: &'static str) {
-        *self.state().coverage.entry(event).or_default() += 1;
-    }
-
-    fn fail(&self, violation: String) {
-        self.state().violation.get_or_insert(violation);
-    }
-
-    /// Adds the task as the holder of all resources of its guard, and checks that there is no other
-    /// one.
-    fn add(&self, task: usize, guard: &Guard, now: Moment) {
-        let mut state = self.state();
-        for resource in guard.resources() {
-            let holders = state.by_resource.entry(resource.clone()).or_default();
-            holders.retain(|(_, held)| held.is_valid());
-            let other = holders
-                .first()
-                .map(|(other, _)| *other)
-                .filter(|_| guard.is_valid());
-            holders.push((task, guard.loss()));
-            if let Some(other) = other {
-                state.violation.get_or_insert_with(|| {
-                    format!("tasks {other} and {task} hold {resource:?} at the same time, {now:?}")
-                });
-            }
-        }
-    }
-}
-
 struct Task {
     sim: SimRuntime,
     client: SimClient,
     redlock: Redlock,
-    holders: Arc<Holders>,
+    recorder: Recorder,
     number: usize,
     ttl: Duration,
 }
@@ -182,7 +131,7 @@ impl Task {
     fn names(&self) -> Vec<&'static str> {
         let count = 1 + index(self.random(), 3);
         (0..count)
-            .map(|_| NAMES[index(self.random(), NAMES.len() as u64)])
+            .map(|_| NAMES[index(self.random(), NAMES.len())])
             .collect()
     }
 
@@ -210,20 +159,22 @@ impl Task {
         };
         let acquired = match select(Box::pin(acquire), self.client.sleep(cancel_after)).await {
             Either::Left((acquired, _)) => acquired,
-            Either::Right(_) => return self.holders.saw("cancelled"),
+            Either::Right(_) => return self.recorder.saw("cancelled"),
         };
         match acquired {
             Ok(Some(guard)) => self.hold(guard).await,
-            Ok(None) => self.holders.saw("held by another"),
+            Ok(None) => self.recorder.saw("held by another"),
             Err(error) => {
-                self.holders.saw(match error {
+                self.recorder.saw(match error {
                     Error::Contended(_) => "contended",
                     Error::TimedOut { .. } => "timed out",
                     Error::Unavailable(_) => "unavailable",
                     Error::TooSlow(_) => "too slow",
                     other => {
-                        self.holders
-                            .fail(format!("the error of task {} was {other}", self.number));
+                        self.recorder.fail(
+                            Kind::UnexpectedError,
+                            format!("the error of task {} was {other}", self.number),
+                        );
                         "other"
                     }
                 });
@@ -234,22 +185,22 @@ impl Task {
 
     async fn hold(&self, mut guard: Guard) {
         let is_set = guard.resources().len() > 1;
-        self.holders.saw(if is_set {
+        self.recorder.saw(if is_set {
             "a set acquired"
         } else {
             "one acquired"
         });
-        self.holders.add(self.number, &guard, self.sim.now());
+        self.recorder.acquired(self.number, &guard);
         self.client.sleep(self.up_to(self.ttl)).await;
         if self.random().chance(0.5) {
             match guard.extend(self.ttl).await {
-                Ok(()) => self.holders.saw(if is_set {
+                Ok(()) => self.recorder.saw(if is_set {
                     "a set extended"
                 } else {
                     "one extended"
                 }),
-                Err(Error::Lost { .. }) if is_set => self.holders.saw("a set lost"),
-                Err(_) => self.holders.saw("not extended"),
+                Err(Error::Lost { .. }) if is_set => self.recorder.saw("a set lost"),
+                Err(_) => self.recorder.saw("not extended"),
             }
         }
         self.client.sleep(self.up_to(self.ttl / 4)).await;
@@ -261,7 +212,7 @@ impl Task {
             }
             _ => {
                 let released = guard.release().await.is_released();
-                self.holders.saw(if released {
+                self.recorder.saw(if released {
                     "released"
                 } else {
                     "released too late"
@@ -275,13 +226,15 @@ impl Task {
         let timeout = self.ttl * 50;
         match self.redlock.lock_all(self.names()).timeout(timeout).await {
             Ok(guard) => {
-                self.holders.add(self.number, &guard, self.sim.now());
+                self.recorder.acquired(self.number, &guard);
                 self.client.sleep(self.up_to(self.ttl / 4)).await;
                 guard.release().await;
             }
             Err(error) => {
-                self.holders
-                    .fail(format!("task {} makes no progress: {error}", self.number));
+                self.recorder.fail(
+                    Kind::NoProgress,
+                    format!("task {} makes no progress: {error}", self.number),
+                );
             }
         }
     }
@@ -313,7 +266,7 @@ fn schedule_faults(
     let random = sim.random();
     let nodes = cluster.nodes();
     for _ in 0..random.below(12) {
-        let node = nodes[index(random, nodes.len() as u64)].clone();
+        let node = nodes[index(random, nodes.len())].clone();
         let failed = node.clone();
         let start = sim.now().after(random.between(Duration::ZERO, ttl * 13));
         let until = start
@@ -332,7 +285,7 @@ fn schedule_faults(
                 sim.at(until, move || failed.resume());
             }
             _ => {
-                let client = clients[index(random, clients.len() as u64)].clone();
+                let client = clients[index(random, clients.len())].clone();
                 let by = random.between(Duration::ZERO, ttl * 2);
                 sim.at(start, move || client.freeze(by));
             }
@@ -348,15 +301,11 @@ fn schedule_faults(
     });
 }
 
-fn index(random: &SimRandom, bound: u64) -> usize {
-    usize::try_from(random.below(bound)).expect("it is small")
-}
-
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 const MS: Duration = Duration::from_millis(1);
 
 /// Events that must occur at least once in a thousand seeds.
-pub(crate) const EXPECTED_EVENTS: [&str; 12] = [
+const EXPECTED_EVENTS: [&str; 12] = [
     "a set acquired",
     "a set extended",
     "a set lost",

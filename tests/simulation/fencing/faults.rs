@@ -3,7 +3,8 @@ use std::time::Duration;
 use redlock_core::Moment;
 use redlock_testkit::{MemoryNode, SimClient, SimCluster, SimRandom, SimRuntime};
 
-use super::{FenceCounters, MS, index, protected_resource::named};
+use super::{FenceCounters, MS, protected_resource::named};
+use crate::harness::index;
 
 /// Schedules the faults of nodes and clients.
 pub(super) fn schedule(
@@ -17,8 +18,8 @@ pub(super) fn schedule(
     for _ in 0..random.below(20) {
         let start = sim.now().after(random.between(Duration::ZERO, ttl * 15));
         let duration = random.between(Duration::ZERO, ttl * 2);
-        let node = cluster.nodes()[index(random, cluster.nodes().len() as u64)].clone();
-        let client = clients[index(random, clients.len() as u64)].clone();
+        let node = cluster.nodes()[index(random, cluster.nodes().len())].clone();
+        let client = clients[index(random, clients.len())].clone();
         let jump = clock_jump(random, ttl);
         let rate = clock_rate(random);
         let end = start.after(duration);
@@ -47,7 +48,7 @@ pub(super) fn schedule(
     if counters == FenceCounters::Lost {
         for _ in 0..4 {
             let start = sim.now().after(random.between(Duration::ZERO, ttl * 15));
-            let node = cluster.nodes()[index(random, cluster.nodes().len() as u64)].clone();
+            let node = cluster.nodes()[index(random, cluster.nodes().len())].clone();
             sim.at(start, move || {
                 node.step_clock_back(MS * 1000 * 3600);
                 node.forget_counter(&named("r"));
@@ -60,7 +61,7 @@ pub(super) fn schedule(
 pub(super) fn schedule_evictions(sim: &SimRuntime, cluster: &SimCluster, ttl: Duration) {
     let random = sim.random();
     for _ in 0..400 {
-        let node = cluster.nodes()[index(random, cluster.nodes().len() as u64)].clone();
+        let node = cluster.nodes()[index(random, cluster.nodes().len())].clone();
         let at = sim.now().after(random.between(Duration::ZERO, ttl * 15));
         sim.at(at, move || node.evict(&named("r")));
     }

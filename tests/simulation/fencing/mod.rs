@@ -3,34 +3,47 @@
 //! holders at the same time, but a resource that checks fences loses no update.
 
 mod faults;
-pub(crate) mod protected_resource;
-mod scenarios;
+mod protected_resource;
 
 use std::{sync::Arc, time::Duration};
 
 use futures::{channel::oneshot, future::join_all};
 use redlock_core::{Error, Redlock, Renewal, Retry};
-use redlock_testkit::{
-    Anomaly, Grant, History, Network, SimClient, SimCluster, SimRandom, SimRuntime,
-};
+use redlock_testkit::{Network, SimClient, SimCluster, SimRandom, SimRuntime};
+use redlocks_tests::history::{Anomaly, Grant, History};
 
 use self::protected_resource::{ProtectedResource, UNFENCED, named};
+use crate::harness::{Checks, Kind, Recorder, Scenario, index, seed_count};
 
-#[derive(Debug, Default)]
-pub(crate) struct FencingOutcome {
-    pub(crate) violation: Option<String>,
-    pub(crate) holders: u64,
-    /// The lost updates of the resource without fences.
-    pub(crate) lost_updates: u64,
-    /// The rejected writes to the resource with fences.
-    pub(crate) rejected_writes: u64,
-    /// How often a lock has failed with [`Error::FenceRegression`].
-    pub(crate) regressions: u64,
-    /// How often nodes have raised their fence counters.
-    pub(crate) raises: u64,
-    pub(crate) steps: u64,
-    pub(crate) hash: u64,
-    pub(crate) log: Vec<String>,
+#[test]
+fn fences_grow_and_prevent_lost_updates_without_timing_assumptions() {
+    let scenario = Scenario {
+        workload: run,
+        faults: FenceCounters::Kept,
+        checks: Checks::All,
+    };
+    let totals = scenario.run(seed_count(2_000, 5_000));
+    if totals.seeds >= 100 {
+        // The test is only meaningful if the lock alone loses updates often enough.
+        assert!(totals.count("run with lost updates") >= totals.seeds / 5);
+        assert!(totals.count("write rejected") >= totals.seeds / 5);
+        assert!(totals.count("acquired") >= totals.seeds * 5);
+    }
+}
+
+/// A client that has already seen a larger fence gets an error. For other clients, the history
+/// check finds the fences out of order.
+#[test]
+#[ignore = "slow"]
+fn lost_fence_counters_are_detected() {
+    for kind in [Kind::FenceRegression, Kind::FenceOrder] {
+        let scenario = Scenario {
+            workload: run,
+            faults: FenceCounters::Lost,
+            checks: Checks::Only(kind),
+        };
+        scenario.expect_violation(500);
+    }
 }
 
 /// Whether nodes keep their fence counters.
@@ -52,14 +65,11 @@ struct Worker {
     ttl: Duration,
     /// The probability that a holder releases its lock at once.
     idle: f64,
-    outcome: Arc<std::sync::Mutex<FencingOutcome>>,
+    recorder: Recorder,
 }
 
-pub(crate) fn run(seed: u64, counters: FenceCounters, verbose: bool) -> FencingOutcome {
-    let sim = SimRuntime::new(seed);
-    if verbose {
-        sim.keep_log();
-    }
+pub(crate) fn run(recorder: &Recorder, counters: FenceCounters) {
+    let sim = recorder.sim().clone();
     let random = sim.random();
     let ttl = random.between(MS * 20, MS * 100);
     let cluster = SimCluster::new(&sim, [1, 3, 3, 3, 3, 5][index(random, 6)]);
@@ -76,7 +86,6 @@ pub(crate) fn run(seed: u64, counters: FenceCounters, verbose: bool) -> FencingO
     if keys_are_evicted {
         faults::schedule_evictions(&sim, &cluster, ttl);
     }
-    let outcome = Arc::<std::sync::Mutex<FencingOutcome>>::default();
     let workers = clients
         .into_iter()
         .enumerate()
@@ -98,27 +107,26 @@ pub(crate) fn run(seed: u64, counters: FenceCounters, verbose: bool) -> FencingO
             resource: resource.clone(),
             ttl,
             idle: if keys_are_evicted { 0.7 } else { 0.0 },
-            outcome: Arc::clone(&outcome),
+            recorder: recorder.clone(),
         });
     let ends: Vec<_> = workers.map(Worker::start).collect();
     sim.block_on(join_all(ends));
-    let mut outcome = std::mem::take(&mut *outcome.lock().expect("no user panics"));
+    let mut lost_updates = 0;
     for anomaly in history.check() {
         match anomaly {
             Anomaly::LostUpdate { ref resource, .. } if resource.as_str() == UNFENCED => {
-                outcome.lost_updates += 1;
+                lost_updates += 1;
             }
-            other => outcome.violation = outcome.violation.or(Some(other.to_string())),
+            other => recorder.fail(Kind::FenceOrder, other),
         }
     }
-    outcome.raises = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.calls().raise_fence)
-        .sum();
-    (outcome.steps, outcome.hash, outcome.log) = (sim.steps(), sim.log_hash(), sim.log_lines());
-    sim.shut_down();
-    outcome
+    recorder.saw_times("update lost without fences", lost_updates);
+    if lost_updates > 0 {
+        recorder.saw("run with lost updates");
+    }
+    for node in cluster.nodes() {
+        recorder.saw_times("fence raised", node.calls().raise_fence);
+    }
 }
 
 impl Worker {
@@ -152,7 +160,7 @@ impl Worker {
             }
             Err(error) => {
                 if let Error::FenceRegression { .. } = error {
-                    self.count(|outcome| outcome.regressions += 1);
+                    self.recorder.fail(Kind::FenceRegression, &error);
                 }
                 self.pause().await;
                 return false;
@@ -164,7 +172,7 @@ impl Worker {
         self.sim.note(format_args!("{client} has fence {fence}"));
         self.history
             .grant(Grant::new(client, named("r"), fence, requested, granted));
-        self.count(|outcome| outcome.holders += 1);
+        self.recorder.saw("acquired");
         if self.random().chance(self.idle) {
             drop(guard.release().await);
             return true;
@@ -178,7 +186,7 @@ impl Worker {
             }
             self.pause().await;
             if !self.resource.write(self.number, fence, counters).await {
-                self.count(|outcome| outcome.rejected_writes += 1);
+                self.recorder.saw("write rejected");
             }
         }
         match self.random().below(4) {
@@ -195,10 +203,6 @@ impl Worker {
         self.client
             .sleep(self.random().between(Duration::ZERO, self.ttl / 4))
             .await;
-    }
-
-    fn count(&self, change: impl FnOnce(&mut FencingOutcome)) {
-        change(&mut self.outcome.lock().expect("no other user panics"));
     }
 
     fn random(&self) -> &SimRandom {
@@ -237,13 +241,9 @@ fn fast_network(ttl: Duration) -> Network {
     }
 }
 
-pub(crate) fn index(random: &SimRandom, below: u64) -> usize {
-    usize::try_from(random.below(below)).expect("it is small")
-}
-
 const MOST_ATTEMPTS: u32 = 25;
 
 /// A client stops after it has had the lock this often.
 const ENOUGH: u32 = 4;
 
-pub(crate) const MS: Duration = Duration::from_millis(1);
+const MS: Duration = Duration::from_millis(1);

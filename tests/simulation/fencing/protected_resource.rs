@@ -5,7 +5,8 @@ use std::{
 
 use futures::channel::oneshot;
 use redlock_core::Resource;
-use redlock_testkit::{History, Outcome, SimRuntime, Update, Write};
+use redlock_testkit::SimRuntime;
+use redlocks_tests::history::{History, Outcome, Update, Write};
 
 /// Two counters that clients read and write while they hold a lock. One of them checks fencing
 /// tokens.
@@ -132,7 +133,7 @@ impl ProtectedResource {
     }
 }
 
-pub(crate) fn named(name: &str) -> Resource {
+pub(super) fn named(name: &str) -> Resource {
     Resource::new(name).expect("it is not empty")
 }
 

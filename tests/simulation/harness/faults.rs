@@ -11,7 +11,7 @@ use std::{
 use redlock_core::Moment;
 use redlock_testkit::{SimClient, SimCluster, SimLink, SimRuntime};
 
-use crate::harness::settings::{BrokenAssumption, Scenario, index};
+use super::{BrokenAssumption, Settings, index};
 
 /// When each client was frozen. Time limits are extended by these times.
 #[derive(Clone, Default)]
@@ -42,7 +42,7 @@ impl FreezeLog {
 /// Schedules the faults of a run. No fault begins after `over` was set.
 pub(crate) fn schedule(
     sim: &SimRuntime,
-    scenario: &Scenario,
+    settings: &Settings,
     cluster: &SimCluster,
     clients: &[(SimClient, Vec<SimLink>)],
     over: &Arc<AtomicBool>,
@@ -57,17 +57,17 @@ pub(crate) fn schedule(
             }
         });
     };
-    for _ in 0..scenario.faults {
+    for _ in 0..settings.faults {
         let start = sim
             .now()
-            .after(random.between(Duration::ZERO, scenario.horizon));
-        let duration = random.between(Duration::ZERO, scenario.ttl);
+            .after(random.between(Duration::ZERO, settings.horizon));
+        let duration = random.between(Duration::ZERO, settings.ttl);
         let end = start.after(duration);
-        let node = cluster.nodes()[index(random, scenario.nodes)].clone();
-        let number = index(random, scenario.clients);
+        let node = cluster.nodes()[index(random, settings.nodes)].clone();
+        let number = index(random, settings.clients);
         let (client, links) = clients[number].clone();
         match random.below(4) {
-            0 if scenario.crashes => {
+            0 if settings.crashes => {
                 let crashed = node.clone();
                 at(start, Box::new(move || node.crash()));
                 sim.at(end, move || crashed.restart());
@@ -79,8 +79,8 @@ pub(crate) fn schedule(
                 // resumes.
                 sim.at(start.after(duration / 2), move || hung.resume());
             }
-            2 if !scenario.calls_return() => {
-                let link = links[index(random, scenario.nodes)].clone();
+            2 if !settings.calls_return() => {
+                let link = links[index(random, settings.nodes)].clone();
                 let broken = link.clone();
                 at(start, Box::new(move || link.cut()));
                 sim.at(end, move || broken.mend());
@@ -97,15 +97,15 @@ pub(crate) fn schedule(
             }
         }
     }
-    if let Some(broken) = scenario.broken {
-        break_assumption(sim, scenario, cluster, broken);
+    if let Some(broken) = settings.broken {
+        break_assumption(sim, settings, cluster, broken);
     }
     freezes
 }
 
 fn break_assumption(
     sim: &SimRuntime,
-    scenario: &Scenario,
+    settings: &Settings,
     cluster: &SimCluster,
     broken: BrokenAssumption,
 ) {
@@ -113,9 +113,9 @@ fn break_assumption(
     for _ in 0..3 {
         let at = sim
             .now()
-            .after(random.between(Duration::ZERO, scenario.horizon));
+            .after(random.between(Duration::ZERO, settings.horizon));
         let nodes = cluster.nodes().to_vec();
-        let ttl = scenario.ttl;
+        let ttl = settings.ttl;
         sim.at(at, move || {
             for node in nodes {
                 match broken {

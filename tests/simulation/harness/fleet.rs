@@ -12,13 +12,14 @@ use futures::{
 use redlock_core::{Guard, Lock, LockNode, Moment, Redlock, RedlockBuilder};
 use redlock_testkit::{MemoryNode, Network, SimCluster, SimRandom, SimRuntime};
 
-use crate::{harness::intercepted::WithoutNotifications, operations::run::ShutDownOnDrop};
+use super::WithoutNotifications;
 
 /// Nodes, and the processes that use them.
 pub(crate) struct Fleet {
     pub(crate) sim: SimRuntime,
     pub(crate) cluster: SimCluster,
-    _shut_down: ShutDownOnDrop,
+    /// `None` if the driver ends the simulation.
+    _shut_down: Option<ShutDownOnDrop>,
 }
 
 impl Fleet {
@@ -29,7 +30,15 @@ impl Fleet {
 
     pub(crate) fn with_seed(seed: u64, nodes: usize, latency: Duration) -> Self {
         let sim = SimRuntime::new(seed);
-        let cluster = SimCluster::new(&sim, nodes);
+        Self {
+            _shut_down: Some(ShutDownOnDrop(sim.clone())),
+            ..Self::on(&sim, nodes, latency)
+        }
+    }
+
+    /// A fleet in the simulation of a scenario.
+    pub(crate) fn on(sim: &SimRuntime, nodes: usize, latency: Duration) -> Self {
+        let cluster = SimCluster::new(sim, nodes);
         let shortest_latency = latency * 9 / 10;
         cluster.network(Network {
             shortest_latency,
@@ -37,8 +46,8 @@ impl Fleet {
             ..Network::default()
         });
         Self {
-            _shut_down: ShutDownOnDrop(sim.clone()),
-            sim,
+            _shut_down: None,
+            sim: sim.clone(),
             cluster,
         }
     }
@@ -152,6 +161,15 @@ impl<T> Default for Log<T> {
 impl<T> Clone for Log<T> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
+    }
+}
+
+/// Breaks the reference cycle between the simulation and its tasks.
+pub(crate) struct ShutDownOnDrop(pub(crate) SimRuntime);
+
+impl Drop for ShutDownOnDrop {
+    fn drop(&mut self) {
+        self.0.shut_down();
     }
 }
 

@@ -3,9 +3,11 @@ use std::time::Duration;
 use redlock_core::{Drift, Redlock, RedlockBuilder, Renewal, Retry, Ttl};
 use redlock_testkit::{Network, SimClient, SimRandom};
 
+use super::{index, up_to};
+
 /// The settings of one run, drawn from its seed.
 #[derive(Clone, Debug)]
-pub(crate) struct Scenario {
+pub(crate) struct Settings {
     pub(crate) nodes: usize,
     pub(crate) clients: usize,
     /// The number of tasks in each client. They share its redlock.
@@ -51,7 +53,7 @@ pub(crate) enum BrokenAssumption {
     ReleasesAreCarriedOut,
 }
 
-impl Scenario {
+impl Settings {
     /// The builder of a client with these settings, still without nodes.
     pub(crate) fn redlock(&self, client: &SimClient) -> RedlockBuilder {
         Redlock::builder()
@@ -108,22 +110,22 @@ impl Scenario {
     /// Like `valid`, but with more faults. A task waits for the loss of each lock, and clients do
     /// not stall after they have read the clock.
     pub(crate) fn with_loss_listeners(random: &SimRandom) -> Self {
-        let scenario = Self {
+        let settings = Self {
             loss_listeners: 1.0,
             stalls: 0.0,
             ..Self::valid(random)
         };
         Self {
             faults: 2 + random.below(5),
-            ..scenario
+            ..settings
         }
     }
 
     /// Like `valid`, but a release that is sent too early would often overtake its acquire, and
     /// nothing else can leave a key behind.
     pub(crate) fn with_several_connections(random: &SimRandom) -> Self {
-        let scenario = Self::valid(random);
-        let longest_spike = scenario.ttl / 4;
+        let settings = Self::valid(random);
+        let longest_spike = settings.ttl / 4;
         let network = Network {
             connections: 3,
             spikes: 0.3,
@@ -135,7 +137,7 @@ impl Scenario {
             network,
             leases: false,
             crashes: false,
-            ..scenario
+            ..settings
         }
     }
 
@@ -262,15 +264,6 @@ fn network(random: &SimRandom, node_timeout: Duration, ttl: Duration) -> Network
 
 fn one_of(random: &SimRandom, millis: &[u32]) -> Duration {
     MS * millis[index(random, millis.len())]
-}
-
-pub(crate) fn up_to(random: &SimRandom, largest: u64) -> u32 {
-    u32::try_from(1 + random.below(largest)).unwrap_or(1)
-}
-
-pub(crate) fn index(random: &SimRandom, bound: usize) -> usize {
-    let index = random.below(u64::try_from(bound).unwrap_or(u64::MAX));
-    usize::try_from(index).unwrap_or(0)
 }
 
 const MS: Duration = Duration::from_millis(1);

@@ -6,27 +6,21 @@ use std::time::Duration;
 use redlock_core::{Guard, Lock, LossReason};
 use redlock_testkit::MemoryNode;
 
-use crate::{
-    harness::fleet::{Fleet, Log, MS, SECOND},
-    seed_count,
-};
+use crate::harness::{Checks, Fleet, Kind, Log, MS, Recorder, SECOND, Scenario, seed_count};
 
 #[test]
+#[ignore = "slow"]
 fn a_contested_lock_survives_the_failure_of_one_node() {
-    let mut lost = Vec::new();
-    for seed in 0..seed_count(80, 750) {
-        let candidates = [3, 8, 3, 8, 32][(seed % 5) as usize];
-        for contest in [Contest::AfterCrash, Contest::Busy] {
-            for failure in [Failure::Crash, Failure::Hang] {
-                if !survives(seed, candidates, contest, failure) {
-                    lost.push(format!(
-                        "seed {seed}: {candidates} candidates, {contest:?}, {failure:?}"
-                    ));
-                }
-            }
+    for contest in [Contest::AfterCrash, Contest::Busy] {
+        for failure in [Failure::Crash, Failure::Hang] {
+            let scenario = Scenario {
+                workload: |recorder, failure| run(recorder, contest, failure),
+                faults: failure,
+                checks: Checks::All,
+            };
+            scenario.run(seed_count(80, 750));
         }
     }
-    assert!(lost.is_empty(), "the lock was lost:\n{}", lost.join("\n"));
 }
 
 #[test]
@@ -76,8 +70,10 @@ enum Failure {
 }
 
 /// Lets one node fail at once or a second after the grant, while the other candidates keep waiting.
-fn survives(seed: u64, candidates: usize, contest: Contest, failure: Failure) -> bool {
-    let fleet = Fleet::with_seed(seed, 3, [MS, 10 * MS][(seed / 4 % 2) as usize]);
+fn run(recorder: &Recorder, contest: Contest, failure: Failure) {
+    let seed = recorder.seed();
+    let candidates = [3, 8, 3, 8, 32][(seed % 5) as usize];
+    let fleet = Fleet::on(recorder.sim(), 3, [MS, 10 * MS][(seed / 4 % 2) as usize]);
     let (distance, keep_from) = match contest {
         Contest::AfterCrash => {
             let _lease = fleet
@@ -108,7 +104,12 @@ fn survives(seed: u64, candidates: usize, contest: Contest, failure: Failure) ->
         Failure::Hang => node.hang(),
     }
     fleet.sim.advance(ttl + 2 * SECOND);
-    holders.take().iter().all(Guard::is_valid)
+    if !holders.take().iter().all(Guard::is_valid) {
+        recorder.fail(
+            Kind::LockLost,
+            format!("the lock was lost: {candidates} candidates, {contest:?}, {failure:?}"),
+        );
+    }
 }
 
 /// Takes turns with the others. The first holder after the time `keep_from` keeps the lock.

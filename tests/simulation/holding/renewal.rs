@@ -5,7 +5,6 @@
 //! consecutive seeds cover round trips from nothing to a fifth of the TTL.
 
 use std::{
-    collections::BTreeMap,
     future::pending,
     pin::pin,
     sync::{Arc, Mutex},
@@ -16,38 +15,36 @@ use futures::future::select;
 use redlock_core::{Error, Guard, LossSignal, Redlock, Renewal, Term};
 use redlock_testkit::{Network, SimClient, SimCluster, SimRandom, SimRuntime};
 
-use crate::{
-    harness::settings::index, operations::run::RunOutcome, operations::tracked_hold::LossTimings,
-};
+use crate::harness::{Checks, Kind, Recorder, Scenario, Violation, index, seed_count};
 
-pub(crate) fn run(seed: u64, verbose: bool) -> RunOutcome {
-    let sim = SimRuntime::new(seed);
-    if verbose {
-        sim.keep_log();
-    }
-    let conditions = Conditions::draw(seed, sim.random());
+#[test]
+fn a_lock_that_renews_itself_is_not_lost() {
+    let scenario = Scenario {
+        workload: run,
+        faults: Conditions::draw,
+        checks: Checks::All,
+    };
+    scenario.run(seed_count(200, 2_000));
+}
+
+fn run(recorder: &Recorder, draw: fn(u64, &SimRandom) -> Conditions) {
+    let sim = recorder.sim().clone();
+    let seed = recorder.seed();
+    let conditions = draw(seed, sim.random());
     let mut programs: Vec<_> = Usage::ALL.iter().map(|usage| vec![*usage]).collect();
     programs.push(Usage::ALL.to_vec());
     if seed.is_multiple_of(100) {
         programs.push(vec![Usage::Guard; MANY_LOCKS]);
     }
-    let violation = programs.iter().find_map(|usages| {
-        let violation = run_program(&sim, &conditions, usages).err()?;
-        Some(format!(
-            "{violation}, in a process with {} holders, {conditions:?}",
-            usages.len()
-        ))
-    });
-    let outcome = RunOutcome {
-        violation,
-        hash: sim.log_hash(),
-        steps: sim.steps(),
-        coverage: BTreeMap::new(),
-        loss_timings: LossTimings::default(),
-        log: sim.log_lines(),
-    };
-    sim.shut_down();
-    outcome
+    for usages in programs {
+        if let Err(Violation { kind, message }) = run_program(&sim, &conditions, &usages) {
+            let holders = usages.len();
+            return recorder.fail(
+                kind,
+                format!("{message}, in a process with {holders} holders, {conditions:?}"),
+            );
+        }
+    }
 }
 
 /// How a program holds and watches a lock.
@@ -190,7 +187,11 @@ impl Conditions {
 }
 
 /// Runs one process with its own nodes, and a task for each usage.
-fn run_program(sim: &SimRuntime, conditions: &Conditions, usages: &[Usage]) -> Result<(), String> {
+fn run_program(
+    sim: &SimRuntime,
+    conditions: &Conditions,
+    usages: &[Usage],
+) -> Result<(), Violation> {
     let Conditions {
         nodes,
         ttl,
@@ -241,18 +242,18 @@ fn run_program(sim: &SimRuntime, conditions: &Conditions, usages: &[Usage]) -> R
     client.freeze(ttl * 1000);
     // A lost lock never becomes valid again, so one check at the end covers the whole run.
     for holder in &holders {
-        holder
-            .verdict()
-            .map_err(|violation| format!("{:?}: {violation}", holder.usage))?;
+        holder.verdict().map_err(|violation| {
+            Violation::new(Kind::LockLost, format!("{:?}: {violation}", holder.usage))
+        })?;
     }
     if variant == Variant::Defaults && usages.iter().all(|usage| usage.only_renews()) {
         // The interval is a third of the TTL, and jitter shortens it by up to a tenth.
         let most = u64::from(TTLS * 10 / 3) * usages.len() as u64;
         let renewals = cluster.nodes()[0].calls().extend;
         if renewals > most {
-            return Err(format!(
-                "{:?}: {renewals} renewals instead of {most}",
-                usages[0]
+            return Err(Violation::new(
+                Kind::TooManyRequests,
+                format!("{:?}: {renewals} renewals instead of {most}", usages[0]),
             ));
         }
     }

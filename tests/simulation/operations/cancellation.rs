@@ -13,6 +13,8 @@ use std::{
 use redlock_core::{Guard, Redlock, Retry};
 use redlock_testkit::{Network, SimClient, SimCluster, SimRandom, SimRuntime};
 
+use crate::harness::scripted;
+
 /// Three nodes and a client, for one attempt.
 struct CancellationTest {
     sim: SimRuntime,
@@ -133,19 +135,21 @@ async fn poll_times<F: Future>(mut future: Pin<&mut F>, polls: u32) -> Option<F:
 
 /// Calls `operation` with 0, 1, 2 and more polls until it completes, with several seeds and several
 /// pauses between the last poll and the drop.
-fn at_every_point(operation: impl Fn(u64, u32, Duration) -> bool) {
-    let mut most = 0;
-    for seed in 0..10 {
+fn at_every_point(operation: impl Fn(u64, u32, Duration) -> bool + Sync) {
+    let scenario = scripted(|recorder| {
+        let seed = recorder.seed();
         for pause in [Duration::ZERO, MS / 2, 3 * MS] {
             let polls = (0..).find(|&polls| operation(seed, polls, pause)).unwrap();
-            most = most.max(polls);
+            if polls > 2 {
+                recorder.saw("more than two polls");
+            }
         }
-    }
-    assert!(most > 2, "the operation needed only {most} polls");
+    });
+    scenario.run(10).expect_any("more than two polls");
 }
 
 /// Checks that the operation leaves no key, wherever it is dropped.
-fn expect_no_keys(fixture: fn(u64) -> CancellationTest, operation: impl AsyncFn(&Redlock)) {
+fn expect_no_keys(fixture: fn(u64) -> CancellationTest, operation: impl AsyncFn(&Redlock) + Sync) {
     at_every_point(|seed, polls, pause| {
         let fixture = fixture(seed);
         let done = fixture.poll_and_drop(operation(&fixture.redlock), polls, pause);
@@ -233,8 +237,8 @@ fn a_vote_after_the_release_of_a_lease_expires_with_its_ttl() {
         longest_spike: 50 * MS,
         ..Network::default()
     };
-    let mut left = 0;
-    for seed in 0..50 {
+    let scenario = scripted(|recorder| {
+        let seed = recorder.seed();
         let fixture = CancellationTest::new(seed);
         fixture.cluster.network(delays);
         let acquired = fixture
@@ -249,12 +253,12 @@ fn a_vote_after_the_release_of_a_lease_expires_with_its_ttl() {
             fixture.keys() < 2,
             "seed {seed}: a majority of the nodes has the key"
         );
-        left += fixture.keys();
+        recorder.saw_times("key left", fixture.keys() as u64);
         fixture.sim.advance(TTL);
         assert_eq!(fixture.keys(), 0, "seed {seed}");
         fixture.sim.shut_down();
-    }
-    assert!(left > 0);
+    });
+    scenario.run(50).expect_any("key left");
 }
 
 #[test]
@@ -313,7 +317,8 @@ fn a_lease_can_be_released_after_a_dropped_adopt() {
 
 #[test]
 fn a_guard_can_outlive_its_redlock() {
-    for seed in 0..20 {
+    let scenario = scripted(|recorder| {
+        let seed = recorder.seed();
         let fixture = CancellationTest::new(seed);
         let guard = fixture.acquire();
         let CancellationTest {
@@ -331,7 +336,8 @@ fn a_guard_can_outlive_its_redlock() {
             "seed {seed}"
         );
         sim.shut_down();
-    }
+    });
+    scenario.run(20);
 }
 
 /// Shows that the other tests can fail.

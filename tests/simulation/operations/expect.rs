@@ -9,7 +9,8 @@ use std::{
 
 use redlock_core::{Error, Guard, Lease, NodeAnswer, NodeResponse, Renewal, Vote};
 
-use crate::operations::workload::ClientWorkload;
+use super::workload::ClientWorkload;
+use crate::harness::Kind;
 
 /// When a client drops the future of a call.
 #[derive(Clone, Copy, Debug)]
@@ -24,7 +25,7 @@ impl ClientWorkload {
     /// have ended.
     pub(crate) fn expect_no_orphans(&self, when: &str) {
         // Other tasks of this client may hold locks.
-        if !self.scenario.cleanup_is_complete() || self.scenario.tasks > 1 {
+        if !self.settings.cleanup_is_complete() || self.settings.tasks > 1 {
             return;
         }
         for node in &*self.nodes {
@@ -34,9 +35,10 @@ impl ClientWorkload {
                 .find(|key| self.tokens.contains(&key.token))
             {
                 let number = self.number;
-                self.invariants.fail(format!(
-                    "an orphan of client {number} {when}: {node:?} has {key:?}"
-                ));
+                self.recorder.fail(
+                    Kind::Leftover,
+                    format!("an orphan of client {number} {when}: {node:?} has {key:?}"),
+                );
             }
         }
     }
@@ -50,21 +52,23 @@ impl ClientWorkload {
         let mut body = pin!(body);
         let limit = lease
             .until()
-            .map(|until| until.after(self.scenario.max_hold));
+            .map(|until| until.after(self.settings.max_hold));
         poll_fn(|cx| {
             self.invariants
                 .body_polled(self.number, lease.resource(), lease.token());
             let now = self.sim.at_once(|| self.client.now());
-            let end = if self.scenario.renewal == Renewal::off() {
+            let end = if self.settings.renewal == Renewal::off() {
                 lease.until()
             } else {
                 limit
             };
             // The client may stall between reading the clock and polling the body.
-            if self.scenario.stalls == 0.0 && end.is_some_and(|end| now >= end) {
+            if self.settings.stalls == 0.0 && end.is_some_and(|end| now >= end) {
                 let number = self.number;
-                self.invariants
-                    .fail(format!("client {number} runs its body without the lock"));
+                self.recorder.fail(
+                    Kind::BodyWithoutLock,
+                    format!("client {number} runs its body without the lock"),
+                );
             }
             body.as_mut().poll(cx)
         })
@@ -73,10 +77,12 @@ impl ClientWorkload {
 
     /// Checks that a new guard is valid, unless the client may have stalled.
     pub(crate) fn expect_valid(&self, guard: &Guard) {
-        if self.scenario.stalls == 0.0 && !self.sim.at_once(|| guard.is_valid()) {
+        if self.settings.stalls == 0.0 && !self.sim.at_once(|| guard.is_valid()) {
             let number = self.number;
-            self.invariants
-                .fail(format!("client {number} got a guard that is not valid"));
+            self.recorder.fail(
+                Kind::WrongValidity,
+                format!("client {number} got a guard that is not valid"),
+            );
         }
     }
 
@@ -84,9 +90,10 @@ impl ClientWorkload {
     pub(crate) fn expect_no_requests(&self, error: &Error) {
         if !matches!(error, Error::Lost { report: None, .. }) {
             let number = self.number;
-            self.invariants.fail(format!(
-                "client {number} sent requests to extend a lost lock"
-            ));
+            self.recorder.fail(
+                Kind::WrongValidity,
+                format!("client {number} sent requests to extend a lost lock"),
+            );
         }
     }
 
@@ -101,9 +108,10 @@ impl ClientWorkload {
         });
         if certain && !matches!(error, Error::Lost { .. }) {
             let number = self.number;
-            self.invariants.fail(format!(
-                "client {number} has lost its lock, but the error was another one"
-            ));
+            self.recorder.fail(
+                Kind::UnreportedLoss,
+                format!("client {number} has lost its lock, but the error was another one"),
+            );
         }
     }
 
@@ -130,10 +138,10 @@ impl ClientWorkload {
         let steps = u32::try_from(self.sim.steps() - steps).unwrap_or(u32::MAX);
         let paused = self.sim.stalled() - stalled
             + self.freezes.frozen(self.number, start, now)
-            + self.scenario.step_time * steps;
+            + self.settings.step_time * steps;
         if took > limit + limit / 100 + paused + Duration::from_micros(1) {
             let number = self.number;
-            self.invariants.fail(format!(
+            self.recorder.fail(Kind::Overdue, format!(
                 "client {number}: {name} took {took:?} instead of {limit:?}, with {paused:?} of pauses"
             ));
         }
@@ -172,7 +180,7 @@ impl ClientWorkload {
     }
 
     pub(crate) fn cancel_point(&self) -> CancelPoint {
-        let longest = self.scenario.network.longest_latency * 3;
+        let longest = self.settings.network.longest_latency * 3;
         match self.random().below(8) {
             0 => CancelPoint::AfterPolls(1 + self.random().below(12)),
             1 => CancelPoint::After(self.random().between(Duration::ZERO, longest)),

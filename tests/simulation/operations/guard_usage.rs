@@ -8,19 +8,17 @@ use std::{
 use futures::FutureExt;
 use redlock_core::{Guard, Lease, LossReason, LossSignal, ReleaseOutcome, Renewal};
 
-use crate::{
-    operations::expect::CancelPoint, operations::tracked_hold::HoldEnd,
-    operations::workload::ClientWorkload,
-};
+use super::{expect::CancelPoint, tracked_hold::HoldEnd, workload::ClientWorkload};
+use crate::harness::Kind;
 
 impl ClientWorkload {
     pub(crate) async fn hold(&self, mut guard: Guard) {
-        let hold = self.track(&guard, self.scenario.min_hold);
-        if self.random().chance(self.scenario.loss_listeners) {
+        let hold = self.track(&guard, self.settings.min_hold);
+        if self.random().chance(self.settings.loss_listeners) {
             self.listen_for_loss(hold, guard.loss());
         }
-        let ttl = self.scenario.ttl;
-        let renewed = self.scenario.renewal != Renewal::off();
+        let ttl = self.settings.ttl;
+        let renewed = self.settings.renewal != Renewal::off();
         for _ in 0..self.random().below(if renewed { 2 } else { 4 }) {
             self.client
                 .sleep(self.random().between(Duration::ZERO, ttl * 6 / 10))
@@ -58,7 +56,7 @@ impl ClientWorkload {
             }
             workload.saw(match reason {
                 None => "no loss reported",
-                Some(LossReason::Expired) if workload.scenario.renewal == Renewal::off() => {
+                Some(LossReason::Expired) if workload.settings.renewal == Renewal::off() => {
                     "loss reported: expired"
                 }
                 Some(LossReason::Expired) => "loss reported: expired while renewing",
@@ -72,11 +70,11 @@ impl ClientWorkload {
     async fn extend(&self, guard: &mut Guard) {
         let ttl = self
             .random()
-            .between(self.scenario.ttl / 2, self.scenario.ttl * 2);
+            .between(self.settings.ttl / 2, self.settings.ttl * 2);
         // A shorter TTL might be rejected as too short for the node timeout.
-        let ttl = ttl.max(self.scenario.ttl);
+        let ttl = ttl.max(self.settings.ttl);
         let before = self.until(guard);
-        let timeout = self.scenario.node_timeout;
+        let timeout = self.settings.node_timeout;
         let cancel = self.cancel_point();
         let held = self.sim.at_once(|| guard.is_valid());
         let result = self
@@ -84,8 +82,10 @@ impl ClientWorkload {
             .await;
         if self.until(guard) < before {
             let number = self.number;
-            self.invariants
-                .fail(format!("client {number}'s extension shortened its lock"));
+            self.recorder.fail(
+                Kind::WrongValidity,
+                format!("client {number}'s extension shortened its lock"),
+            );
         }
         match result {
             None => self.saw("extend cancelled"),
@@ -104,10 +104,10 @@ impl ClientWorkload {
 
     /// Releases, drops or detaches the lock.
     async fn end(&self, hold: u64, guard: Guard) {
-        let timeout = self.scenario.node_timeout;
+        let timeout = self.settings.node_timeout;
         let cancel = self.cancel_point();
         let choice = self.random().below(8);
-        let detaches = self.scenario.leases && matches!(choice, 1..=4);
+        let detaches = self.settings.leases && matches!(choice, 1..=4);
         self.invariants.ending(
             hold,
             if detaches {
@@ -154,7 +154,7 @@ impl ClientWorkload {
 
     /// Continues with the lease, as another part of the same process would.
     async fn adopt(&self, lease: Lease) {
-        let timeout = self.scenario.node_timeout;
+        let timeout = self.settings.node_timeout;
         let adopt = self.redlock.adopt(&lease);
         match self
             .limited("adopt", CancelPoint::Never, timeout * 2, adopt)
@@ -164,10 +164,12 @@ impl ClientWorkload {
                 self.saw("adopted");
                 self.expect_valid(&guard);
                 let expired = self.sim.at_once(|| Some(self.client.now())) >= lease.until();
-                if self.scenario.stalls == 0.0 && expired {
+                if self.settings.stalls == 0.0 && expired {
                     let number = self.number;
-                    self.invariants
-                        .fail(format!("client {number} adopted an expired lease"));
+                    self.recorder.fail(
+                        Kind::WrongValidity,
+                        format!("client {number} adopted an expired lease"),
+                    );
                 }
                 self.hold_and_release(guard).await;
             }

@@ -4,22 +4,19 @@ use std::{
     time::Duration,
 };
 
-use futures::channel::oneshot;
 use redlock_core::{Drift, Guard, LossReason, Moment, Resource, Token, Ttl};
 use redlock_testkit::{MemoryNode, SimClient, SimRuntime};
 
-use crate::{
-    harness::faults::FreezeLog,
-    harness::settings::{CLOCK_ERROR, Scenario},
-    operations::tracked_hold::{HoldEnd, LossListener, LossTimings, Reservation, TrackedHold},
-};
+use super::tracked_hold::{HoldEnd, LossListener, Reservation, TrackedHold};
+use crate::harness::{CLOCK_ERROR, FreezeLog, Kind, Recorder, Settings, Violation};
 
 /// Checks after each step that the locks of all clients are consistent with each other and with the
 /// nodes.
 pub(crate) struct Invariants {
     sim: SimRuntime,
+    recorder: Recorder,
     nodes: Vec<MemoryNode>,
-    scenario: Arc<Scenario>,
+    settings: Arc<Settings>,
     state: Mutex<State>,
 }
 
@@ -29,24 +26,22 @@ struct State {
     hold_count: u64,
     reservations: Vec<Reservation>,
     freezes: FreezeLog,
-    violation: Option<String>,
-    alarm: Option<oneshot::Sender<()>>,
-    timings: LossTimings,
 }
 
 impl Invariants {
     pub(crate) fn new(
-        sim: &SimRuntime,
+        recorder: &Recorder,
         nodes: &[MemoryNode],
-        scenario: &Arc<Scenario>,
+        settings: &Arc<Settings>,
     ) -> Arc<Self> {
-        let sim = sim.clone();
+        let sim = recorder.sim().clone();
         let nodes = nodes.to_vec();
-        let scenario = Arc::clone(scenario);
+        let settings = Arc::clone(settings);
         Arc::new(Self {
             sim,
+            recorder: recorder.clone(),
             nodes,
-            scenario,
+            settings,
             state: Mutex::default(),
         })
     }
@@ -88,6 +83,7 @@ impl Invariants {
             state.holds.insert(number, hold);
             number
         });
+        self.recorder.acquired(client_number, guard);
         self.check();
         number
     }
@@ -105,43 +101,37 @@ impl Invariants {
         let mut late = false;
         let violation = self.sim.at_once(|| {
             let mut state = self.state();
-            let State { holds, timings, .. } = &mut *state;
-            let hold = holds.get_mut(&number)?;
+            let hold = state.holds.get_mut(&number)?;
             hold.listener = LossListener::Notified;
             let client = hold.client_number;
             let resource = &hold.resource;
             match (reason, hold.end) {
                 (Some(_), Some(HoldEnd::Detached)) => {
-                    return Some(format!(
-                        "client {client} detached {resource}, but a loss was reported"
+                    return Some(Violation::new(
+                        Kind::FalseLoss,
+                        format!("client {client} detached {resource}, but a loss was reported"),
                     ));
                 }
                 (None, None) => {
-                    return Some(format!(
-                        "`lost` returned while client {client} held {resource}"
+                    return Some(Violation::new(
+                        Kind::FalseLoss,
+                        format!("`lost` returned while client {client} held {resource}"),
                     ));
                 }
                 (None, Some(_)) => return None,
                 (Some(_), _) => {}
             }
             if hold.signal.is_valid() {
-                return Some(format!(
-                    "client {client}'s loss of {resource} was reported too early"
+                return Some(Violation::new(
+                    Kind::FalseLoss,
+                    format!("client {client}'s loss of {resource} was reported too early"),
                 ));
             }
-            let margin = hold.until.since(hold.client.now());
-            late = margin.is_zero();
-            let margin = Some(margin).filter(|_| !late);
-            *timings = timings.and(LossTimings {
-                losses: 1,
-                margin,
-                body_polls: 0,
-            });
+            late = hold.until <= hold.client.now();
+            self.recorder.saw("loss");
             None
         });
-        if let Some(violation) = violation {
-            self.fail(violation);
-        }
+        self.recorder.report(violation);
         late
     }
 
@@ -163,8 +153,8 @@ impl Invariants {
             hold.end = Some(if detached { end } else { HoldEnd::Released });
             // The grace period only protects a holder that is unaware of having lost the lock.
             reservations.retain(|reservation| reservation.number != number);
-            let min_hold = hold.min_hold.min(self.validity(ttl(self.scenario.ttl)));
-            if end == HoldEnd::Released && !min_hold.is_zero() && self.scenario.checks_nodes {
+            let min_hold = hold.min_hold.min(self.validity(ttl(self.settings.ttl)));
+            if end == HoldEnd::Released && !min_hold.is_zero() && self.settings.checks_nodes {
                 let until = hold.client.true_time(hold.started.after(min_hold));
                 reservations.push(hold.reservation(number, until, "within the minimum hold time"));
             }
@@ -187,18 +177,18 @@ impl Invariants {
     /// Called before each poll of a `run` body. No other client may hold the resource, and a quorum
     /// must keep the key for at least the drift allowance plus the grace period.
     pub(crate) fn body_polled(&self, client: usize, resource: &Resource, token: &Token) {
-        self.state().timings.body_polls += 1;
-        let Scenario { stalls, grace, .. } = *self.scenario;
+        self.recorder.saw("body polled");
+        let Settings { stalls, grace, .. } = *self.settings;
         let kept_for = if stalls == 0.0 {
-            let drift = Drift::default().allowance(ttl(self.scenario.ttl));
+            let drift = Drift::default().allowance(ttl(self.settings.ttl));
             // Drifting clocks may use up the whole drift allowance.
-            let drift = if self.scenario.clock_error == 0.0 {
+            let drift = if self.settings.clock_error == 0.0 {
                 drift
             } else {
                 Duration::ZERO
             };
             self.reliable_grace() + drift
-        } else if grace > self.scenario.longest_stall() {
+        } else if grace > self.settings.longest_stall() {
             // Require no margin, because the client may have stalled since it read its clock.
             Duration::ZERO
         } else {
@@ -211,59 +201,34 @@ impl Invariants {
             });
             if let Some(other) = others.next() {
                 let other = other.client_number;
-                return Some(format!(
-                    "client {client} runs its body while client {other} holds {resource}"
+                return Some(Violation::new(
+                    Kind::BodyBesideHolder,
+                    format!("client {client} runs its body while client {other} holds {resource}"),
                 ));
             }
             let until = self.sim.now().after(kept_for);
-            let is_held = !self.scenario.checks_nodes || self.is_kept(resource, token, until);
-            (!is_held).then(|| format!("client {client} runs its body without the lock"))
+            let is_held = !self.settings.checks_nodes || self.is_kept(resource, token, until);
+            (!is_held).then(|| {
+                Violation::new(
+                    Kind::BodyWithoutLock,
+                    format!("client {client} runs its body without the lock"),
+                )
+            })
         });
-        if let Some(violation) = violation {
-            self.fail(violation);
-        }
-    }
-
-    pub(crate) fn fail(&self, violation: String) {
-        let now = self.sim.now().since_origin();
-        let mut state = self.state();
-        state
-            .violation
-            .get_or_insert_with(|| format!("{violation} (at {now:?})"));
-        let alarm = state.alarm.take();
-        drop(state);
-        if let Some(alarm) = alarm {
-            // The run may have ended.
-            let _ = alarm.send(());
-        }
-    }
-
-    /// Completes at the first violation.
-    pub(crate) fn alarm(&self) -> oneshot::Receiver<()> {
-        let (sender, alarm) = oneshot::channel();
-        self.state().alarm = Some(sender);
-        alarm
-    }
-
-    /// The first violation.
-    pub(crate) fn violation(&self) -> Option<String> {
-        self.state().violation.clone()
-    }
-
-    pub(crate) fn loss_timings(&self) -> LossTimings {
-        self.state().timings
+        self.recorder.report(violation);
     }
 
     pub(crate) fn check(&self) {
         let violation = self.sim.at_once(|| self.find_violation());
-        if let Some(violation) = violation {
-            self.fail(violation);
-        }
+        self.recorder.report(violation);
     }
 
-    fn find_violation(&self) -> Option<String> {
+    fn find_violation(&self) -> Option<Violation> {
         if self.sim.steps() > MOST_STEPS {
-            return Some(format!("the run has not ended after {MOST_STEPS} steps"));
+            return Some(Violation::new(
+                Kind::NoProgress,
+                format!("the run has not ended after {MOST_STEPS} steps"),
+            ));
         }
         let mut state = self.state();
         let State {
@@ -276,7 +241,6 @@ impl Invariants {
         if !reservations.is_empty() {
             reservations.retain(|reservation| reservation.until > now);
         }
-        let mut valid: Vec<&TrackedHold> = Vec::new();
         for (&number, hold) in holds {
             let client = hold.client_number;
             let resource = &hold.resource;
@@ -287,8 +251,9 @@ impl Invariants {
                     reservations.extend(self.grace_after(number, hold, now));
                 }
                 if self.is_late(hold, freezes, now) {
-                    return Some(format!(
-                        "client {client}'s loss of {resource} was not reported in time"
+                    return Some(Violation::new(
+                        Kind::UnreportedLoss,
+                        format!("client {client}'s loss of {resource} was not reported in time"),
                     ));
                 }
                 continue;
@@ -296,32 +261,31 @@ impl Invariants {
             hold.until = hold.client.now().after(remaining);
             if hold.invalid_since.is_some() {
                 // Another client may have held it meanwhile.
-                return Some(format!(
-                    "client {client}'s lock of {resource} became valid again"
+                return Some(Violation::new(
+                    Kind::WrongValidity,
+                    format!("client {client}'s lock of {resource} became valid again"),
                 ));
             }
-            if hold.until > hold.acquired.after(self.scenario.max_hold) {
-                return Some(format!(
-                    "client {client} holds {resource} for longer than `max_hold`"
-                ));
-            }
-            if let Some(other) = valid.iter().find(|other| other.resource == *resource) {
-                let other = other.client_number;
-                return Some(format!(
-                    "clients {other} and {client} hold {resource} at the same time"
+            if hold.until > hold.acquired.after(self.settings.max_hold) {
+                return Some(Violation::new(
+                    Kind::WrongValidity,
+                    format!("client {client} holds {resource} for longer than `max_hold`"),
                 ));
             }
             if let Some(reservation) = reservations.iter().find(|other| other.forbids(hold)) {
                 let other = reservation.client_number;
                 let reason = reservation.reason;
-                return Some(format!(
-                    "client {client} holds {resource} {reason} of client {other}"
+                return Some(Violation::new(
+                    Kind::AcquiredTooEarly,
+                    format!("client {client} holds {resource} {reason} of client {other}"),
                 ));
             }
-            valid.push(hold);
-            if self.scenario.checks_nodes && !self.is_kept_by_quorum(hold) {
-                return Some(format!(
-                    "client {client}'s lock of {resource} is valid for longer than a quorum of keys"
+            if self.settings.checks_nodes && !self.is_kept_by_quorum(hold) {
+                return Some(Violation::new(
+                    Kind::ValidWithoutQuorum,
+                    format!(
+                        "client {client}'s lock of {resource} is valid for longer than a quorum of keys"
+                    ),
                 ));
             }
         }
@@ -347,7 +311,7 @@ impl Invariants {
 
     /// The grace period after a lock is lost, during which no other client may hold it.
     fn grace_after(&self, number: u64, hold: &TrackedHold, now: Moment) -> Option<Reservation> {
-        if hold.end.is_some() || self.scenario.grace.is_zero() || !self.scenario.checks_nodes {
+        if hold.end.is_some() || self.settings.grace.is_zero() || !self.settings.checks_nodes {
             return None;
         }
         let until = now
@@ -358,10 +322,10 @@ impl Invariants {
 
     /// How long the grace period lasts in true time on a node with the fastest possible clock.
     fn reliable_grace(&self) -> Duration {
-        if self.scenario.clock_error == 0.0 {
-            return self.scenario.grace;
+        if self.settings.clock_error == 0.0 {
+            return self.settings.grace;
         }
-        self.scenario.grace.mul_f64(1.0 - 2.1 * CLOCK_ERROR)
+        self.settings.grace.mul_f64(1.0 - 2.1 * CLOCK_ERROR)
     }
 
     /// Whether the loss of an invalid lock should have been reported by now.
@@ -376,7 +340,7 @@ impl Invariants {
         let due = invalid_since.min(until.max(hold.client.true_time(hold.acquired)));
         let paused = freezes.frozen(hold.client_number, due.before(LEAD), now)
             + (self.sim.stalled() - hold.stalled)
-            + self.scenario.step_time * STEPS;
+            + self.settings.step_time * STEPS;
         now.since(due) > paused
     }
 
@@ -390,7 +354,7 @@ impl Invariants {
 }
 
 fn ttl(ttl: Duration) -> Ttl {
-    Ttl::new(ttl).expect("the scenario is valid")
+    Ttl::new(ttl).expect("the settings are valid")
 }
 
 /// Far more steps than any run needs.

@@ -1,14 +1,14 @@
 use std::time::Duration;
 
 use redlock_core::Redlock;
-use redlock_testkit::{Network, SimCluster, SimRuntime};
+use redlock_testkit::{Network, SimCluster};
 
-use crate::harness::settings::index;
+use crate::harness::{index, scripted};
 
 #[test]
 fn a_hung_minority_costs_no_time() {
-    for seed in 0..300 {
-        let sim = SimRuntime::new(seed);
+    let scenario = scripted(|recorder| {
+        let sim = recorder.sim().clone();
         let cluster = SimCluster::new(&sim, 5);
         let redlock = Redlock::builder()
             .nodes(cluster.links())
@@ -24,7 +24,7 @@ fn a_hung_minority_costs_no_time() {
         let round_trip = Network::default().longest_latency * 2 + Duration::from_nanos(10);
         let expect_round_trip = |what: &str, start| {
             let took = sim.now().since(start);
-            assert!(took <= round_trip, "seed {seed}: {what} took {took:?}");
+            assert!(took <= round_trip, "{what} took {took:?}");
         };
         sim.block_on(async {
             let start = sim.now();
@@ -40,6 +40,6 @@ fn a_hung_minority_costs_no_time() {
             redlock.lock("r").run(async |_| ()).await.unwrap();
             assert!(sim.now().since(start) <= round_trip * 2);
         });
-        sim.shut_down();
-    }
+    });
+    scenario.run(300);
 }

@@ -1,5 +1,4 @@
 use std::{
-    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -16,29 +15,13 @@ use redlock_testkit::{
     Fault, FaultyNode, RequestKind, SimClient, SimCluster, SimLink, SimRandom, SimRuntime,
 };
 
-use crate::{
-    harness::faults::{FreezeLog, schedule},
-    harness::settings::{BrokenAssumption, Scenario},
-    operations::invariants::Invariants,
-    operations::token_log::TokenLog,
-    operations::tracked_hold::LossTimings,
-    operations::workload::{ClientWorkload, Coverage},
-};
-
-#[derive(Debug)]
-pub(crate) struct RunOutcome {
-    pub(crate) violation: Option<String>,
-    pub(crate) hash: u64,
-    pub(crate) steps: u64,
-    /// How often each event has occurred.
-    pub(crate) coverage: BTreeMap<&'static str, u64>,
-    pub(crate) loss_timings: LossTimings,
-    pub(crate) log: Vec<String>,
-}
+use super::{invariants::Invariants, token_log::TokenLog, workload::ClientWorkload};
+use crate::harness::{BrokenAssumption, FreezeLog, Kind, Recorder, Settings, clock_rate, schedule};
 
 struct SimRun {
+    recorder: Recorder,
     sim: SimRuntime,
-    scenario: Arc<Scenario>,
+    settings: Arc<Settings>,
     cluster: SimCluster,
     clients: Vec<ClientWorkload>,
     links: Vec<SimLink>,
@@ -47,93 +30,75 @@ struct SimRun {
     faults_are_over: Arc<AtomicBool>,
 }
 
-/// Runs the scenario that `scenario` draws from the seed.
-pub(crate) fn run(
-    seed: u64,
-    scenario: impl FnOnce(&SimRandom) -> Scenario,
-    verbose: bool,
-) -> RunOutcome {
-    let sim = SimRuntime::new(seed);
-    let _shut_down = ShutDownOnDrop(sim.clone());
-    if verbose {
-        sim.keep_log();
-    }
-    let scenario = Arc::new(scenario(sim.random()));
-    sim.note(format_args!("{scenario:?}"));
-    let run = SimRun::new(sim, scenario);
-    let alarm = run.invariants.alarm();
+/// Lets clients work under faults, repairs the faults, and checks that all clients recover.
+pub(crate) fn run(recorder: &Recorder, draw: impl Fn(&SimRandom) -> Settings) {
+    let sim = recorder.sim().clone();
+    let settings = Arc::new(draw(sim.random()));
+    sim.note(format_args!("{settings:?}"));
+    let run = SimRun::new(recorder, settings);
+    let alarm = recorder.alarm();
     run.sim.block_on(async {
         let run_to_end = std::pin::pin!(run.run_to_end());
         if let Either::Right(_) = select(run_to_end, alarm).await {
             run.invariants.end_all();
         }
     });
-    let mut coverage = BTreeMap::new();
-    run.clients
-        .iter()
-        .for_each(|client| client.coverage.add_to(&mut coverage));
-    RunOutcome {
-        violation: run.invariants.violation(),
-        hash: run.sim.log_hash(),
-        steps: run.sim.steps(),
-        coverage,
-        loss_timings: run.invariants.loss_timings(),
-        log: run.sim.log_lines(),
-    }
 }
 
 impl SimRun {
-    fn new(sim: SimRuntime, scenario: Arc<Scenario>) -> Self {
-        sim.step_time(scenario.step_time);
-        sim.stalls(scenario.stalls, scenario.ttl / 4);
+    fn new(recorder: &Recorder, settings: Arc<Settings>) -> Self {
+        let sim = recorder.sim().clone();
+        sim.step_time(settings.step_time);
+        sim.stalls(settings.stalls, settings.ttl / 4);
         let random = sim.random();
-        let cluster = SimCluster::new(&sim, scenario.nodes);
-        cluster.network(scenario.network);
+        let cluster = SimCluster::new(&sim, settings.nodes);
+        cluster.network(settings.network);
         for node in cluster.nodes() {
-            node.clock_rate(clock_rate(random, scenario.clock_error));
+            node.clock_rate(clock_rate(random, settings.clock_error));
         }
-        let invariants = Invariants::new(&sim, cluster.nodes(), &scenario);
+        let invariants = Invariants::new(recorder, cluster.nodes(), &settings);
         let hook = Arc::clone(&invariants);
         sim.after_each_step(move || hook.check());
-        let clients: Vec<(SimClient, Vec<SimLink>)> = (0..scenario.clients)
+        let clients: Vec<(SimClient, Vec<SimLink>)> = (0..settings.clients)
             .map(|_| (sim.client(), cluster.links()))
             .collect();
         let faults_are_over = Arc::default();
-        let freezes = schedule(&sim, &scenario, &cluster, &clients, &faults_are_over);
+        let freezes = schedule(&sim, &settings, &cluster, &clients, &faults_are_over);
         invariants.allow_freezes(&freezes);
-        let resources: Arc<[Resource]> = ["a", "b"][..scenario.resources]
+        let resources: Arc<[Resource]> = ["a", "b"][..settings.resources]
             .iter()
             .map(|name| Resource::new(*name).expect("a name"))
             .collect();
         let mut workloads = Vec::new();
         let mut all_links = Vec::new();
         for (number, (client, links)) in clients.into_iter().enumerate() {
-            client.clock_rate(clock_rate(random, scenario.clock_error));
+            client.clock_rate(clock_rate(random, settings.clock_error));
             all_links.extend(links.iter().cloned());
             let tokens = Arc::new(TokenLog::new(random.number()));
-            let redlock = scenario
+            let redlock = settings
                 .redlock(&client)
-                .nodes(links.into_iter().map(|link| node(link, &client, &scenario)))
+                .nodes(links.into_iter().map(|link| node(link, &client, &settings)))
                 .random(Arc::<TokenLog>::clone(&tokens))
                 .build()
-                .expect("the scenario is valid");
+                .expect("the settings are valid");
             workloads.push(ClientWorkload {
                 sim: sim.clone(),
                 client,
                 number,
                 redlock,
                 resources: Arc::clone(&resources),
-                scenario: Arc::clone(&scenario),
+                settings: Arc::clone(&settings),
                 invariants: Arc::clone(&invariants),
                 freezes: freezes.clone(),
-                coverage: Arc::<Coverage>::default(),
+                recorder: recorder.clone(),
                 tokens,
                 nodes: Arc::from(cluster.nodes()),
             });
         }
         Self {
+            recorder: recorder.clone(),
             sim,
-            scenario,
+            settings,
             cluster,
             clients: workloads,
             links: all_links,
@@ -144,11 +109,11 @@ impl SimRun {
     }
 
     async fn run_to_end(&self) {
-        let horizon = self.sim.now().after(self.scenario.horizon);
+        let horizon = self.sim.now().after(self.settings.horizon);
         self.for_each_task(|client: ClientWorkload| async move { client.work(horizon).await })
             .await;
         if !matches!(
-            self.scenario.broken,
+            self.settings.broken,
             None | Some(BrokenAssumption::ReleasesAreCarriedOut)
         ) {
             return;
@@ -169,7 +134,7 @@ impl SimRun {
         let tasks = self
             .clients
             .iter()
-            .flat_map(|client| vec![client; self.scenario.tasks]);
+            .flat_map(|client| vec![client; self.settings.tasks]);
         for workload in tasks {
             let (end, ended) = oneshot::channel::<()>();
             let client = workload.client.clone();
@@ -200,40 +165,43 @@ impl SimRun {
         }
         let took = self.sim.now().since(start);
         let steps = u32::try_from(self.sim.steps() - steps).unwrap_or(u32::MAX);
-        let limit = self.longest_cleanup() + self.scenario.step_time * steps;
+        let limit = self.longest_cleanup() + self.settings.step_time * steps;
         if took > limit {
-            self.invariants.fail(format!(
-                "cleanup {when} took {took:?}, longer than {limit:?}"
-            ));
+            self.recorder.fail(
+                Kind::Overdue,
+                format!("cleanup {when} took {took:?}, longer than {limit:?}"),
+            );
         }
-        if !self.scenario.cleanup_is_complete() {
+        if !self.settings.cleanup_is_complete() {
             // Wait for the remaining keys to expire.
-            let Scenario {
+            let Settings {
                 network,
                 ttl,
                 grace,
                 ..
-            } = &*self.scenario;
+            } = &*self.settings;
             let expiry = network.longest_spike + *ttl * 3 + *grace;
             self.sim.sleep(expiry + expiry / 50).await;
         }
         for node in self.cluster.nodes() {
             if let Some(key) = node.keys().first() {
-                self.invariants
-                    .fail(format!("an orphan {when}: {node:?} has {key:?}"));
+                self.recorder.fail(
+                    Kind::Leftover,
+                    format!("an orphan {when}: {node:?} has {key:?}"),
+                );
             }
         }
     }
 
     fn longest_cleanup(&self) -> Duration {
-        let Scenario {
+        let Settings {
             network,
             ttl,
             node_timeout,
             grace,
             min_hold,
             ..
-        } = &*self.scenario;
+        } = &*self.settings;
         let now = self.sim.now();
         let frozen = (0..self.clients.len()).map(|client| {
             let start = now.before(*ttl * 4);
@@ -246,7 +214,7 @@ impl SimRun {
         let mut longest = Duration::from_secs(1) + MS * 10 + messages + frozen;
         // The release is postponed until the minimum hold time or the grace period is over.
         longest += *min_hold.max(grace);
-        if !self.scenario.calls_return() {
+        if !self.settings.calls_return() {
             // For a call that never returns, cleanup waits until the key must have expired.
             longest += (*ttl * 2 + *grace) * 2 + *node_timeout + Duration::from_millis(200);
         }
@@ -255,33 +223,15 @@ impl SimRun {
 }
 
 /// The node behind the link. It refuses releases if the scenario requires that.
-fn node(link: SimLink, client: &SimClient, scenario: &Scenario) -> FaultyNode<SimLink> {
+fn node(link: SimLink, client: &SimClient, settings: &Settings) -> FaultyNode<SimLink> {
     let node = FaultyNode::new(link, client.shared());
-    if scenario.broken == Some(BrokenAssumption::ReleasesAreCarriedOut) {
+    if settings.broken == Some(BrokenAssumption::ReleasesAreCarriedOut) {
         node.rule(|kind, _| match kind {
             RequestKind::Release => Fault::Refuse,
             _ => Fault::None,
         });
     }
     node
-}
-
-/// A random clock rate that differs from 1 by at most `error`.
-pub(crate) fn clock_rate(random: &SimRandom, error: f64) -> f64 {
-    let part = random
-        .between(Duration::ZERO, Duration::from_secs(2))
-        .as_secs_f64()
-        - 1.0;
-    1.0 + error * part
-}
-
-/// Breaks the reference cycle between the simulation and its tasks.
-pub(crate) struct ShutDownOnDrop(pub(crate) SimRuntime);
-
-impl Drop for ShutDownOnDrop {
-    fn drop(&mut self) {
-        self.0.shut_down();
-    }
 }
 
 const MS: Duration = Duration::from_millis(1);

@@ -3,29 +3,6 @@ use std::time::Duration;
 use redlock_core::{LossSignal, Moment, Resource, Token};
 use redlock_testkit::SimClient;
 
-/// When the losses of a run were reported.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct LossTimings {
-    /// The number of reported losses.
-    pub(crate) losses: u64,
-    /// The shortest time between a report and the end of validity. Late reports do not count.
-    pub(crate) margin: Option<Duration>,
-    /// How often the bodies of `run` were polled.
-    pub(crate) body_polls: u64,
-}
-
-impl LossTimings {
-    pub(crate) fn and(self, other: Self) -> Self {
-        let margin = [self.margin, other.margin].into_iter().flatten().min();
-        let body_polls = self.body_polls + other.body_polls;
-        Self {
-            losses: self.losses + other.losses,
-            margin,
-            body_polls,
-        }
-    }
-}
-
 /// A lock that a client holds, or believes that it holds.
 pub(crate) struct TrackedHold {
     pub(crate) client: SimClient,

@@ -1,6 +1,6 @@
 use std::{
     panic::{AssertUnwindSafe, resume_unwind},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -8,13 +8,8 @@ use futures::FutureExt;
 use redlock_core::{Error, Guard, Lease, Lock, LossReason, Moment, Redlock, Resource, Retry};
 use redlock_testkit::{MemoryNode, SimClient, SimRandom, SimRuntime};
 
-use crate::{
-    harness::faults::FreezeLog,
-    harness::settings::{Scenario, index},
-    operations::invariants::Invariants,
-    operations::token_log::TokenLog,
-    operations::tracked_hold::HoldEnd,
-};
+use super::{invariants::Invariants, token_log::TokenLog, tracked_hold::HoldEnd};
+use crate::harness::{FreezeLog, Kind, Recorder, Settings, index};
 
 /// A client that uses all operations of the lock in a random order.
 #[derive(Clone)]
@@ -24,33 +19,12 @@ pub(crate) struct ClientWorkload {
     pub(crate) number: usize,
     pub(crate) redlock: Redlock,
     pub(crate) resources: Arc<[Resource]>,
-    pub(crate) scenario: Arc<Scenario>,
+    pub(crate) settings: Arc<Settings>,
     pub(crate) invariants: Arc<Invariants>,
     pub(crate) freezes: FreezeLog,
-    pub(crate) coverage: Arc<Coverage>,
+    pub(crate) recorder: Recorder,
     pub(crate) tokens: Arc<TokenLog>,
     pub(crate) nodes: Arc<[MemoryNode]>,
-}
-
-/// Counts the events of a run, to detect scenarios that never occur.
-#[derive(Debug, Default)]
-pub(crate) struct Coverage(Mutex<std::collections::BTreeMap<&'static str, u64>>);
-
-impl Coverage {
-    pub(crate) fn count(&self, event: &'static str) {
-        *self
-            .0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .entry(event)
-            .or_default() += 1;
-    }
-
-    pub(crate) fn add_to(&self, total: &mut std::collections::BTreeMap<&'static str, u64>) {
-        for (event, count) in &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
-            *total.entry(event).or_default() += count;
-        }
-    }
 }
 
 impl ClientWorkload {
@@ -58,7 +32,7 @@ impl ClientWorkload {
     pub(crate) async fn work(&self, horizon: Moment) {
         for _ in 0..OPERATIONS {
             self.client
-                .sleep(self.random().between(Duration::ZERO, self.scenario.ttl / 2))
+                .sleep(self.random().between(Duration::ZERO, self.settings.ttl / 2))
                 .await;
             if self.sim.now() >= horizon {
                 break;
@@ -67,7 +41,7 @@ impl ClientWorkload {
             let lock = self
                 .redlock
                 .lock(&resource)
-                .hold_at_least(self.scenario.min_hold);
+                .hold_at_least(self.settings.min_hold);
             if self.random().chance(0.2) {
                 self.run(&lock).await;
             } else {
@@ -92,8 +66,10 @@ impl ClientWorkload {
                 Ok(guard) => self.hold_and_release(guard).await,
                 Err(error) => {
                     let number = self.number;
-                    self.invariants
-                        .fail(format!("client {number} makes no progress: {error}"));
+                    self.recorder.fail(
+                        Kind::NoProgress,
+                        format!("client {number} makes no progress: {error}"),
+                    );
                 }
             }
         }
@@ -101,7 +77,7 @@ impl ClientWorkload {
 
     pub(crate) async fn hold_and_release(&self, guard: Guard) {
         let hold = self.track(&guard, Duration::ZERO);
-        self.client.sleep(self.scenario.ttl / 10).await;
+        self.client.sleep(self.settings.ttl / 10).await;
         self.invariants.ending(hold, HoldEnd::Released);
         guard.release().await;
         self.invariants.ended(hold);
@@ -109,7 +85,7 @@ impl ClientWorkload {
 
     async fn acquire(&self, lock: &Lock) {
         let cancel = self.cancel_point();
-        let timeout = self.scenario.node_timeout;
+        let timeout = self.settings.node_timeout;
         let result = match self.random().below(3) {
             0 => {
                 // The limit allows for the retries that follow split votes.
@@ -130,7 +106,7 @@ impl ClientWorkload {
             _ => {
                 let timeout = self
                     .random()
-                    .between(Duration::from_nanos(1), self.scenario.ttl * 2);
+                    .between(Duration::from_nanos(1), self.settings.ttl * 2);
                 let acquire = lock.clone().timeout(timeout).into_future();
                 self.limited("timeout", cancel, timeout, acquire).await
             }
@@ -149,7 +125,7 @@ impl ClientWorkload {
     async fn run(&self, lock: &Lock) {
         let duration = self
             .random()
-            .between(Duration::ZERO, self.scenario.ttl * 12 / 10);
+            .between(Duration::ZERO, self.settings.ttl * 12 / 10);
         let panics = self.random().chance(0.1);
         let workload = self.clone();
         let body = async move |lease: Lease| {
@@ -159,13 +135,13 @@ impl ClientWorkload {
                 resume_unwind(Box::new("expected"));
             }
         };
-        let limit = UNLIMITED + self.scenario.ttl * 12 / 10 + self.scenario.node_timeout;
+        let limit = UNLIMITED + self.settings.ttl * 12 / 10 + self.settings.node_timeout;
         let run = AssertUnwindSafe(lock.run(body)).catch_unwind();
         match self.limited("run", self.cancel_point(), limit, run).await {
             None => self.saw("run cancelled"),
             Some(Err(_)) if panics => self.saw("run panicked"),
             Some(Err(panic)) => resume_unwind(panic),
-            Some(Ok(Ok(()))) if duration > self.scenario.ttl => {
+            Some(Ok(Ok(()))) if duration > self.settings.ttl => {
                 self.saw("run for longer than a ttl")
             }
             Some(Ok(Ok(()))) => self.saw("run"),
@@ -190,7 +166,7 @@ impl ClientWorkload {
     pub(crate) fn saw(&self, event: &'static str) {
         self.sim
             .note(format_args!("client {}: {event}", self.number));
-        self.coverage.count(event);
+        self.recorder.saw(event);
     }
 
     pub(crate) fn saw_error(&self, error: &Error) {
@@ -208,7 +184,7 @@ impl ClientWorkload {
             } => "lost: held too long",
             Error::Lost { .. } => "lost: quorum",
             Error::TimedOut { .. } => "timed out",
-            other => panic!("the scenario is valid, but the error was: {other}"),
+            other => panic!("the settings are valid, but the error was: {other}"),
         });
     }
 }

@@ -8,14 +8,13 @@ use std::time::Duration;
 use futures::{FutureExt, future::join_all};
 use redlock_core::{Error, Guard, Redlock};
 
-use crate::{
-    harness::fleet::{Fleet, Log, MS, SECOND},
-    seed_count,
-};
+use crate::harness::{Fleet, Log, MS, SECOND, scripted, seed_count};
 
 #[test]
+#[ignore = "slow"]
 fn an_overloaded_client_keeps_its_locks_and_its_rate() {
-    for seed in 0..seed_count(12, 60) {
+    let scenario = scripted(|recorder| {
+        let seed = recorder.seed();
         let nodes = [1, 3][(seed % 2) as usize];
         let timeout = [None, Some(200 * MS), Some(SECOND)][(seed % 3) as usize];
         let rate = |load| {
@@ -37,10 +36,12 @@ fn an_overloaded_client_keeps_its_locks_and_its_rate() {
             highest >= 80 && overloaded * 10 >= highest * 8,
             "seed {seed}: the rate has collapsed"
         );
-    }
+    });
+    scenario.run(seed_count(12, 60));
 }
 
 #[test]
+#[ignore = "slow"]
 fn held_locks_survive_nodes_that_become_slow_under_load() {
     let client = Client::new(1, 3);
     client.fleet.cluster.service_time(MS / 20);

@@ -1,4 +1,4 @@
 //! More calls than the lock or the nodes can serve.
 
-pub(crate) mod many_locks;
-pub(crate) mod one_lock;
+mod many_locks;
+mod one_lock;

@@ -9,12 +9,14 @@ use std::{
 use futures::{FutureExt, future::BoxFuture};
 use redlock_core::{Error, Guard, Redlock};
 
-use crate::harness::fleet::{Fleet, Log, MS, SECOND};
+use crate::harness::{Fleet, Log, MS, SECOND};
 
 type Call = fn(&Redlock) -> BoxFuture<'static, Result<Guard, Error>>;
 
-/// Checks that ten times the load that a lock can serve leaves at least 80 % of its highest rate.
-pub(crate) fn check() -> Result<(), String> {
+/// Ten times the load that a lock can serve leaves at least 80 % of its highest rate.
+#[test]
+#[ignore = "slow"]
+fn an_overloaded_lock_keeps_its_rate() {
     let lock: Call = |redlock| redlock.lock("r").into_future();
     let permit: Call = |redlock| {
         let semaphore = redlock.semaphore("s", 1);
@@ -46,12 +48,9 @@ pub(crate) fn check() -> Result<(), String> {
                  at most {highest} a second, {overloaded} at ten times that load"
             );
             println!("{result}");
-            if highest < 75 || overloaded * 10 < highest * 8 {
-                return Err(result);
-            }
+            assert!(highest >= 75 && overloaded * 10 >= highest * 8, "{result}");
         }
     }
-    Ok(())
 }
 
 /// Makes this many calls at random times within about a second, and returns how many have succeeded

@@ -12,29 +12,38 @@ use futures::future::{Either, select};
 use redlock_core::{Error, Guard, Moment, Part, Redlock, Resource};
 use redlock_testkit::{MemoryNode, SimClient, SimRuntime};
 
-use crate::{
-    harness::fleet::{Fleet, MS, SECOND},
-    harness::settings::index,
-    operations::run::RunOutcome,
-    operations::tracked_hold::LossTimings,
-};
+use crate::harness::{Checks, Fleet, Kind, MS, Recorder, SECOND, Scenario, index, seed_count};
 
-pub(crate) const EXPECTED_EVENTS: [&str; 4] = ["served", "timed out", "cancelled", "died"];
+/// A waiter that has died or given up leaves no permit unused for more than a few seconds.
+#[test]
+fn permits_do_not_idle_behind_waiters() {
+    let scenario = Scenario {
+        workload: run,
+        faults: DEATH_RATE,
+        checks: Checks::All,
+    };
+    scenario
+        .run(seed_count(500, 5_000))
+        .expect_events(&EXPECTED_EVENTS);
+}
+
+const EXPECTED_EVENTS: [&str; 4] = ["served", "timed out", "cancelled", "died"];
 
 /// The gate of a dead process, a reservation for another, and a moment for each later caller.
 const LIMIT: Duration = Duration::from_secs(3);
 const FOREVER: Duration = Duration::from_secs(1000);
+/// The probability that a process dies in one step of the workload.
+const DEATH_RATE: f64 = 0.01;
 const READERS: usize = 32;
 
 #[derive(Default)]
-struct Record {
+struct Callers {
     /// The live callers that wait, by the order of their calls.
     waiting: BTreeMap<u64, Call>,
     calls: u64,
     /// The permits that callers hold.
     held: BTreeSet<Resource>,
     dead: BTreeSet<usize>,
-    coverage: BTreeMap<&'static str, u64>,
 }
 
 struct Call {
@@ -53,20 +62,18 @@ struct Process {
     redlock: Redlock,
     client: SimClient,
     sim: SimRuntime,
+    recorder: Recorder,
     /// [`READERS`] stands for a reader-writer lock.
     permits: usize,
-    record: Arc<Mutex<Record>>,
+    callers: Arc<Mutex<Callers>>,
 }
 
-pub(crate) fn run(seed: u64, verbose: bool) -> RunOutcome {
-    let fleet = Fleet::with_seed(seed, 1 + seed as usize % 3, MS);
+fn run(recorder: &Recorder, death_rate: f64) {
+    let fleet = Fleet::on(recorder.sim(), 1 + recorder.seed() as usize % 3, MS);
     let sim = &fleet.sim;
-    if verbose {
-        sim.keep_log();
-    }
     let random = sim.random();
     let permits = [2, 3, 8, READERS][index(random, 4)];
-    let record = Arc::new(Mutex::new(Record::default()));
+    let callers = Arc::new(Mutex::new(Callers::default()));
     let start = |number: usize| {
         let client = sim.client();
         let builder = fleet.builder(Duration::ZERO).runtime(client.shared());
@@ -79,18 +86,18 @@ pub(crate) fn run(seed: u64, verbose: bool) -> RunOutcome {
                 .unwrap(),
             client,
             sim: sim.clone(),
+            recorder: recorder.clone(),
             permits,
-            record: Arc::clone(&record),
+            callers: Arc::clone(&callers),
         }
     };
     let processes: Vec<_> = (0..2 + index(random, 3)).map(start).collect();
     if random.chance(0.7) {
         processes[0].call(1, [FOREVER; 2], FOREVER);
     }
-    let mut violation = None;
     for _ in 0..150 {
         let process = &processes[index(random, processes.len())];
-        if random.chance(0.01) {
+        if random.chance(death_rate) {
             process.die();
         } else if random.chance(0.15) {
             let mut limits = [FOREVER; 2];
@@ -101,17 +108,10 @@ pub(crate) fn run(seed: u64, verbose: bool) -> RunOutcome {
             process.call(wanted, limits, random.between(MS, 300 * MS));
         }
         sim.advance(random.between(MS, 200 * MS));
-        let mut record = record.lock().unwrap();
-        violation = violation.or_else(|| record.check(fleet.nodes(), permits, sim.now()));
-    }
-    let coverage = std::mem::take(&mut record.lock().unwrap().coverage);
-    RunOutcome {
-        violation,
-        hash: sim.log_hash(),
-        steps: sim.steps(),
-        coverage,
-        loss_timings: LossTimings::default(),
-        log: sim.log_lines(),
+        let mut callers = callers.lock().unwrap();
+        if let Some(message) = callers.check(fleet.nodes(), permits, sim.now()) {
+            recorder.fail(Kind::NoProgress, message);
+        }
     }
 }
 
@@ -121,7 +121,7 @@ impl Process {
         let process = self.clone();
         let task = async move {
             let number = process
-                .record()
+                .callers()
                 .began(process.number, wanted, process.sim.now());
             process.sim.note(format_args!(
                 "process {}: call {number} for {wanted}",
@@ -136,14 +136,16 @@ impl Process {
                     Either::Right(_) => (Vec::new(), "cancelled"),
                 };
             process.sim.note(format_args!("call {number}: {event}"));
-            process.record().ended(number, event);
-            let permits = || guards.iter().flat_map(Guard::resources);
-            for permit in permits() {
-                assert!(process.record().held.insert(permit.clone()), "two holders");
+            process.callers().ended(number);
+            process.recorder.saw(event);
+            for guard in &guards {
+                process.recorder.acquired(process.number, guard);
             }
+            let permits = || guards.iter().flat_map(Guard::resources);
+            process.callers().held.extend(permits().cloned());
             process.client.sleep(hold).await;
             for permit in permits() {
-                process.record().held.remove(permit);
+                process.callers().held.remove(permit);
             }
         };
         self.client.spawn(task).unwrap();
@@ -164,18 +166,20 @@ impl Process {
     fn die(&self) {
         self.sim.note(format_args!("process {} dies", self.number));
         self.client.freeze(FOREVER);
-        let mut record = self.record();
-        record.dead.insert(self.number);
-        record.waiting.retain(|_, call| call.process != self.number);
-        *record.coverage.entry("died").or_default() += 1;
+        let mut callers = self.callers();
+        callers.dead.insert(self.number);
+        callers
+            .waiting
+            .retain(|_, call| call.process != self.number);
+        self.recorder.saw("died");
     }
 
-    fn record(&self) -> std::sync::MutexGuard<'_, Record> {
-        self.record.lock().unwrap()
+    fn callers(&self) -> std::sync::MutexGuard<'_, Callers> {
+        self.callers.lock().unwrap()
     }
 }
 
-impl Record {
+impl Callers {
     fn began(&mut self, process: usize, wanted: usize, now: Moment) -> u64 {
         self.calls += 1;
         let call = Call {
@@ -188,8 +192,7 @@ impl Record {
         self.calls
     }
 
-    fn ended(&mut self, number: u64, event: &'static str) {
-        *self.coverage.entry(event).or_default() += 1;
+    fn ended(&mut self, number: u64) {
         let ended = self.waiting.remove(&number).unwrap();
         for (_, later) in self.waiting.range_mut(number..) {
             if later.process == ended.process {

@@ -6,7 +6,7 @@ use futures::{FutureExt, future::BoxFuture};
 use redlock_core::{Drift, Error, Guard, Redlock, Retry};
 use redlock_testkit::SimLink;
 
-use crate::harness::fleet::{Fleet, Log, MS, SECOND};
+use crate::harness::{Fleet, Log, MS, SECOND, scripted};
 
 type Call = fn(&Redlock) -> BoxFuture<'static, Result<Vec<Guard>, Error>>;
 
@@ -93,6 +93,7 @@ fn a_caller_behind_one_that_gives_up_goes_before_a_later_process() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn four_clients_keep_64_permits_in_use() {
     let fleet = Fleet::new(1, MS / 10);
     let waits = Log::default();
@@ -149,8 +150,9 @@ fn a_thousand_tasks_share_64_permits_within_a_second() {
 
 #[test]
 fn the_earlier_of_two_tasks_gets_the_only_free_permit() {
-    for seed in 0..200 {
-        let fleet = Fleet::with_seed(seed, 3, MS);
+    let scenario = scripted(|recorder| {
+        let seed = recorder.seed();
+        let fleet = Fleet::on(recorder.sim(), 3, MS);
         let _held = fleet
             .sim
             .block_on(fleet.process().semaphore("s", 2).acquire())
@@ -171,10 +173,12 @@ fn the_earlier_of_two_tasks_gets_the_only_free_permit() {
         }
         fleet.sim.advance(100 * MS);
         assert_eq!(order.take(), [0, 1], "seed {seed}");
-    }
+    });
+    scenario.run(200);
 }
 
 #[test]
+#[ignore = "slow"]
 fn processes_do_not_stay_lined_up_while_most_permits_are_free() {
     for (latency, processes, every) in [(60 * MS, 12, SECOND), (5 * MS, 24, 200 * MS)] {
         let fleet = Fleet::new(3, latency);

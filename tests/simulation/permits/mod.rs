@@ -1,6 +1,8 @@
 //! Semaphores and reader-writer locks.
 
-pub(crate) mod abandoned_waits;
-pub(crate) mod capacity;
-pub(crate) mod gate;
-pub(crate) mod utilisation;
+mod abandoned_waits;
+mod capacity;
+mod distant_writer;
+mod gate;
+mod utilisation;
+mod voting;

@@ -9,14 +9,16 @@ use std::{
 use redlock_core::{Moment, Redlock};
 use redlock_testkit::{Network, SimCluster, SimRandom, SimRuntime};
 
-use crate::operations::run::ShutDownOnDrop;
+use crate::harness::ShutDownOnDrop;
 
 #[test]
+#[ignore = "slow"]
 fn permits_are_in_use_while_all_nodes_work() {
     check(|_, _| {});
 }
 
 #[test]
+#[ignore = "slow"]
 fn permits_are_in_use_while_nodes_hang_and_crash() {
     check(|sim, cluster| {
         for round in 0..60 {

@@ -6,11 +6,7 @@ use redlock_core::{Error, Fence, Redlock};
 use redlock_testkit::{SimCluster, SimRuntime};
 
 use super::{A, B, C, D, List, TTL, WINDOW, process::Process};
-use crate::{
-    harness::fleet::{Log, MS, SECOND},
-    operations::run::ShutDownOnDrop,
-    print_uncaptured,
-};
+use crate::harness::{Log, MS, SECOND, ShutDownOnDrop, print_uncaptured};
 
 #[test]
 fn a_try_with_the_longer_list_returns_an_error_for_a_held_lock() {

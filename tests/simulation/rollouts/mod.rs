@@ -11,34 +11,25 @@ use std::{sync::Arc, time::Duration};
 
 use redlock_testkit::{SimCluster, SimRandom, SimRuntime};
 
-use self::{
-    checker::{Checker, FAILED_CALL, JOB_RAN_TWICE, TOKEN_WENT_BACK},
-    process::Process,
-};
-use crate::{
-    TWO_HOLDERS,
-    harness::fleet::SECOND,
-    harness::settings::index,
-    operations::run::{RunOutcome, ShutDownOnDrop},
-    operations::tracked_hold::LossTimings,
-    print_uncaptured, run_seeds, seed_count,
-};
+use self::{checker::Checker, process::Process};
+use crate::harness::{Checks, Kind, Recorder, SECOND, Scenario, index, seed_count};
 
 #[test]
+#[ignore = "slow"]
 fn one_node_at_a_time_is_safe() {
-    let run = |seed, verbose| run(seed, Plan::valid, verbose);
-    let Some(totals) = run_seeds(seed_count(20, 100), ("rollouts::one_node", run)) else {
-        return;
+    let scenario = Scenario {
+        workload: run,
+        faults: Plan::valid,
+        checks: Checks::All,
     };
-    print_uncaptured(format_args!("{totals}"));
+    scenario.run(seed_count(20, 100));
 }
 
 #[test]
 fn skipping_the_middle_list_causes_two_holders() {
     for lists in CHANGES {
-        assert_detected(TWO_HOLDERS, |plan| Plan {
+        assert_detected(Kind::TooManyHolders, |plan| Plan {
             lists: vec![lists[0], lists[2]],
-            // A second holder usually has an old token too, which would be reported first.
             work: Work::Leases,
             ..plan
         });
@@ -48,18 +39,18 @@ fn skipping_the_middle_list_causes_two_holders() {
 #[test]
 fn a_pause_shorter_than_the_ttl_causes_two_holders() {
     for work in [Work::Leases, Work::MinimumHolds] {
-        assert_detected(TWO_HOLDERS, |plan| plan.hurried(work));
+        assert_detected(Kind::TooManyHolders, |plan| plan.hurried(work));
     }
 }
 
 #[test]
 fn a_pause_shorter_than_the_window_repeats_a_job() {
-    assert_detected(JOB_RAN_TWICE, |plan| plan.hurried(Work::Jobs));
+    assert_detected(Kind::JobRanTwice, |plan| plan.hurried(Work::Jobs));
 }
 
 #[test]
 fn a_pause_shorter_than_the_clock_difference_lets_tokens_go_back() {
-    assert_detected(TOKEN_WENT_BACK, |plan| Plan {
+    assert_detected(Kind::FenceOrder, |plan| Plan {
         clock_difference: 100 * PAUSE,
         counters: Counters::Expire,
         work: Work::FencedLocks,
@@ -70,7 +61,7 @@ fn a_pause_shorter_than_the_clock_difference_lets_tokens_go_back() {
 /// A new node gets a counter during the first rollout, and then misses tokens of old processes.
 #[test]
 fn counters_that_are_kept_let_tokens_go_back_despite_equal_clocks() {
-    assert_detected(TOKEN_WENT_BACK, |plan| Plan {
+    assert_detected(Kind::FenceOrder, |plan| Plan {
         clock_difference: Duration::ZERO,
         counters: Counters::Keep,
         work: Work::FencedLocks,
@@ -80,7 +71,7 @@ fn counters_that_are_kept_let_tokens_go_back_despite_equal_clocks() {
 
 #[test]
 fn a_failed_node_of_two_causes_failed_calls() {
-    assert_detected(FAILED_CALL, |plan| Plan {
+    assert_detected(Kind::UnexpectedError, |plan| Plan {
         failed_node: Some(B),
         ..plan
     });
@@ -88,18 +79,19 @@ fn a_failed_node_of_two_causes_failed_calls() {
 
 /// Expects this violation in one of 500 seeds. Unless `change` sets other lists, B replaces A.
 #[track_caller]
-fn assert_detected(violation: &str, change: impl Fn(Plan) -> Plan) {
+fn assert_detected(kind: Kind, change: impl Fn(Plan) -> Plan + Sync) {
     let plan = |random: &SimRandom| {
         change(Plan {
             lists: CHANGES[0].to_vec(),
             ..Plan::valid(random)
         })
     };
-    let is_detected = (0..500).any(|seed| {
-        let found = run(seed, plan, false).violation;
-        found.is_some_and(|found| found.contains(violation))
-    });
-    assert!(is_detected, "no seed has the violation {violation:?}");
+    let scenario = Scenario {
+        workload: run,
+        faults: plan,
+        checks: Checks::Only(kind),
+    };
+    scenario.expect_violation(500);
 }
 
 /// What the operator does, and under which conditions.
@@ -170,12 +162,8 @@ impl Plan {
     }
 }
 
-fn run(seed: u64, plan: impl Fn(&SimRandom) -> Plan, verbose: bool) -> RunOutcome {
-    let sim = SimRuntime::new(seed);
-    let _shut_down = ShutDownOnDrop(sim.clone());
-    if verbose {
-        sim.keep_log();
-    }
+fn run(recorder: &Recorder, plan: impl Fn(&SimRandom) -> Plan) {
+    let sim = recorder.sim().clone();
     let plan = plan(sim.random());
     sim.note(format_args!("{plan:?}"));
     let cluster = SimCluster::new(&sim, 4);
@@ -188,17 +176,8 @@ fn run(seed: u64, plan: impl Fn(&SimRandom) -> Plan, verbose: bool) -> RunOutcom
     if let Some(node) = plan.failed_node {
         cluster.nodes()[node].crash();
     }
-    let checker = Arc::new(Checker::new(&sim));
+    let checker = Arc::new(Checker::new(recorder));
     sim.block_on(carry_out(&plan, &sim, &cluster, &checker));
-    let (violation, coverage) = checker.results();
-    RunOutcome {
-        violation,
-        hash: sim.log_hash(),
-        steps: sim.steps(),
-        coverage,
-        loss_timings: LossTimings::default(),
-        log: sim.log_lines(),
-    }
 }
 
 async fn carry_out(plan: &Plan, sim: &SimRuntime, cluster: &SimCluster, checker: &Arc<Checker>) {

@@ -16,7 +16,7 @@ use redlock_core::{Error, Guard, Lock, Moment, NoRuntime, Redlock, Renewal};
 use redlock_testkit::{SimClient, SimCluster, SimLink, SimRandom, SimRuntime};
 
 use super::{List, TTL, WINDOW, Work, checker::Checker};
-use crate::harness::fleet::{MS, SECOND};
+use crate::harness::{MS, SECOND};
 
 pub(super) struct Process {
     sim: SimRuntime,

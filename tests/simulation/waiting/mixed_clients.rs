@@ -7,23 +7,32 @@ use std::{
     time::Duration,
 };
 
-use redlock_core::{Lock, LossSignal, Moment, Retry};
+use redlock_core::{Lock, Moment, Retry};
 use redlock_testkit::{Network, SimClient, SimRandom};
 
-use crate::{
-    harness::fleet::{Fleet, MS, SECOND},
-    harness::intercepted::WithoutNotifications,
-    harness::settings::index,
-    operations::run::RunOutcome,
-    operations::tracked_hold::LossTimings,
+use crate::harness::{
+    Checks, Fleet, Kind, MS, Recorder, SECOND, Scenario, WithoutNotifications, index, seed_count,
 };
 
-pub(crate) const EXPECTED_EVENTS: [&str; 2] =
-    ["served after polling", "served after a notification"];
+/// Waiters with and without notifications, and with different settings, are all served.
+#[test]
+#[ignore = "slow"]
+fn clients_of_different_kinds_are_served() {
+    let scenario = Scenario {
+        workload: run,
+        faults: disturb,
+        checks: Checks::All,
+    };
+    scenario
+        .run(seed_count(300, 3_000))
+        .expect_events(&EXPECTED_EVENTS);
+}
+
+const EXPECTED_EVENTS: [&str; 2] = ["served after polling", "served after a notification"];
 
 /// The settings of one process.
 #[derive(Clone, Copy, Debug)]
-struct Kind {
+struct ClientKind {
     polls: bool,
     distance: Duration,
     ttl: Duration,
@@ -33,7 +42,7 @@ struct Kind {
     timeout: Option<Duration>,
 }
 
-impl Kind {
+impl ClientKind {
     fn draw(random: &SimRandom) -> Self {
         Self {
             polls: random.chance(0.5),
@@ -62,65 +71,41 @@ impl Kind {
     }
 }
 
-#[derive(Default)]
-struct Record {
-    served_at: BTreeMap<usize, Moment>,
-    holder: Option<LossSignal>,
-    violation: Option<String>,
-    coverage: BTreeMap<&'static str, u64>,
-}
+/// When each process last got the lock.
+type ServedAt = Arc<Mutex<BTreeMap<usize, Moment>>>;
 
-pub(crate) fn run(seed: u64, verbose: bool) -> RunOutcome {
-    let fleet = Fleet::with_seed(seed, 1 + seed as usize % 4, MS / 2);
+fn run(recorder: &Recorder, faults: fn(&Fleet, &[SimClient])) {
+    let fleet = Fleet::on(recorder.sim(), 1 + recorder.seed() as usize % 4, MS / 2);
     let sim = &fleet.sim;
-    if verbose {
-        sim.keep_log();
-    }
     let random = sim.random();
     let hold = [50, 50, 300, 1500][index(random, 4)] * MS;
     let kinds: Vec<_> = (0..2 + index(random, 4))
-        .map(|_| Kind::draw(random))
+        .map(|_| ClientKind::draw(random))
         .collect();
     sim.note(format_args!("holds of {hold:?}, {kinds:?}"));
-    let record = Arc::new(Mutex::new(Record::default()));
-    let start = |(number, kind)| start(&fleet, number, kind, hold, &record);
+    let served_at = ServedAt::default();
+    let start = |(number, kind)| start(&fleet, number, kind, hold, &served_at, recorder);
     let clients: Vec<_> = kinds.iter().copied().enumerate().map(start).collect();
     if random.chance(0.5) {
-        disturb(&fleet, &clients);
+        faults(&fleet, &clients);
     }
 
     // No process gets the lock more than twice before one that has a ticket.
     let round: Duration = kinds.iter().map(|kind| kind.turn(hold)).sum();
-    let limit = |kind: &Kind| kind.time_to_join(hold) + round * 2;
+    let limit = |kind: &ClientKind| kind.time_to_join(hold) + round * 2;
     let began = sim.now();
     let end = began.after(kinds.iter().map(limit).max().unwrap() * 3 / 2);
-    while sim.now() < end && record.lock().unwrap().violation.is_none() {
+    while sim.now() < end && !recorder.has_failed() {
         sim.advance(100 * MS);
-        let mut record = record.lock().unwrap();
+        let served_at = served_at.lock().unwrap();
         for (number, kind) in kinds.iter().enumerate() {
-            let since = record
-                .served_at
-                .get(&number)
-                .map_or(began, |at| began.max(*at));
+            let since = served_at.get(&number).map_or(began, |at| began.max(*at));
             let waited = sim.now().since(since);
             if waited > limit(kind) {
                 let violation = format!("process {number} starves for {waited:?}: {kind:?}");
-                record.violation.get_or_insert(violation);
+                recorder.fail(Kind::NoProgress, violation);
             }
         }
-    }
-    let Record {
-        violation,
-        coverage,
-        ..
-    } = std::mem::take(&mut *record.lock().unwrap());
-    RunOutcome {
-        violation,
-        hash: sim.log_hash(),
-        steps: sim.steps(),
-        coverage,
-        loss_timings: LossTimings::default(),
-        log: sim.log_lines(),
     }
 }
 
@@ -128,9 +113,10 @@ pub(crate) fn run(seed: u64, verbose: bool) -> RunOutcome {
 fn start(
     fleet: &Fleet,
     number: usize,
-    kind: Kind,
+    kind: ClientKind,
     hold: Duration,
-    record: &Arc<Mutex<Record>>,
+    served_at: &ServedAt,
+    recorder: &Recorder,
 ) -> SimClient {
     let client = fleet.sim.client();
     let lock = lock_of(fleet, &client, kind);
@@ -139,7 +125,8 @@ fn start(
         let lock = lock.clone();
         let sim = fleet.sim.clone();
         let clock = client.clone();
-        let record = Arc::clone(record);
+        let served_at = Arc::clone(served_at);
+        let recorder = recorder.clone();
         let work = async move {
             clock.sleep(task * 350 * MS).await;
             loop {
@@ -147,16 +134,9 @@ fn start(
                     continue;
                 };
                 sim.note(format_args!("process {number} is served"));
-                {
-                    let mut record = record.lock().unwrap();
-                    let former = record.holder.replace(guard.loss());
-                    if guard.is_valid() && former.is_some_and(|former| former.is_valid()) {
-                        record.violation = Some("two processes hold the lock".to_owned());
-                    }
-                    record.served_at.insert(number, sim.now());
-                    let event = EXPECTED_EVENTS[usize::from(!kind.polls)];
-                    *record.coverage.entry(event).or_default() += 1;
-                }
+                recorder.acquired(number, &guard);
+                recorder.saw(EXPECTED_EVENTS[usize::from(!kind.polls)]);
+                served_at.lock().unwrap().insert(number, sim.now());
                 clock.sleep(hold).await;
                 guard.release().await;
             }
@@ -166,7 +146,7 @@ fn start(
     client
 }
 
-fn lock_of(fleet: &Fleet, client: &SimClient, kind: Kind) -> Lock {
+fn lock_of(fleet: &Fleet, client: &SimClient, kind: ClientKind) -> Lock {
     let links = fleet.cluster.links();
     links.iter().for_each(|link| link.distance(kind.distance));
     let builder = if kind.polls {

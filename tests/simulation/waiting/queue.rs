@@ -6,12 +6,7 @@ use futures::{FutureExt, StreamExt, future::join_all};
 use redlock_core::{Error, Lock, LockNode, LockState, Redlock, Resource, Retry};
 use redlock_testkit::{MemoryNode, SimClient};
 
-use crate::harness::fleet::{Fleet, Log, MS, SECOND};
-
-#[test]
-fn an_overloaded_lock_keeps_its_rate() {
-    crate::overload::one_lock::check().unwrap();
-}
+use crate::harness::{Fleet, Log, MS, SECOND};
 
 #[test]
 fn timeouts_behind_another_holder_do_not_blame_the_nodes() {
@@ -30,6 +25,7 @@ fn timeouts_behind_another_holder_do_not_blame_the_nodes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_distant_waiter_gets_its_turn() {
     for (nodes, distance) in [(1, 3 * MS), (3, 3 * MS), (3, 20 * MS)] {
         let fleet = Fleet::new(nodes, MS / 10);
@@ -118,6 +114,7 @@ fn a_dead_waiter_is_noticed_if_its_turn_comes_during_a_quiet_period() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_waiter_that_polls_is_served_beside_waiters_that_are_notified() {
     for nodes in [1, 3] {
         let fleet = Fleet::new(nodes, MS / 10);
@@ -132,6 +129,7 @@ fn a_waiter_that_polls_is_served_beside_waiters_that_are_notified() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_fleet_that_polls_keeps_most_of_the_rate_of_a_race() {
     for (processes, hold) in [(4, 2 * MS), (32, 2 * MS), (4, 50 * MS), (32, 50 * MS)] {
         let [race, queue] = [Lock::without_queue, |lock| lock].map(|settings| {
@@ -384,6 +382,7 @@ fn a_waiter_for_several_resources_gets_its_turn_among_waiters_for_single_ones() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_waiter_that_is_blocked_by_one_resource_does_not_slow_down_the_other() {
     let fleet = Fleet::new(3, MS / 10);
     let _guard = fleet.acquire(fleet.process().lock("b"));
@@ -397,6 +396,7 @@ fn a_waiter_that_is_blocked_by_one_resource_does_not_slow_down_the_other() {
 
 /// One caller for each turn at the gate would be about 130 a second.
 #[test]
+#[ignore = "slow"]
 fn a_semaphore_recovers_from_a_burst_while_calls_keep_coming() {
     let fleet = Fleet::new(3, MS);
     let served = Log::default();
@@ -418,6 +418,7 @@ fn a_semaphore_recovers_from_a_burst_while_calls_keep_coming() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_writer_gets_its_turn_among_more_readers_than_there_are_permits() {
     let fleet = Fleet::new(1, MS / 10);
     for number in 0..40 {

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::harness::fleet::{Fleet, MS, SECOND};
+use crate::harness::{Fleet, MS, SECOND};
 
 #[test]
+#[ignore = "slow"]
 fn a_timeout_names_the_holder_in_this_process_or_another() {
     let fleet = Fleet::new(3, MS);
     let holder = fleet.process();

@@ -6,10 +6,11 @@ use futures::future::{Either, select};
 use redlock_core::{Error, LossReason, Renewal};
 
 use super::{CheckResult, HoldingTest, LONG_TTL, NODE_TIMEOUT, PAUSE, TTL, check};
+use crate::harness::Recorder;
 
 /// The lock of a leaked guard is renewed until its maximum hold time.
-pub(crate) fn ends_at_max_hold_if_forgotten(seed: u64) -> CheckResult {
-    let fixture = HoldingTest::new(seed, 3);
+pub(crate) fn ends_at_max_hold_if_forgotten(recorder: &Recorder) -> CheckResult {
+    let fixture = HoldingTest::new(recorder, 3);
     let (_, redlock) = fixture.client();
     let max_hold = fixture.random().between(TTL, TTL * 10);
     let redlock = redlock.max_hold(max_hold).build().expect("valid");
@@ -32,8 +33,8 @@ pub(crate) fn ends_at_max_hold_if_forgotten(seed: u64) -> CheckResult {
 
 /// If the holder crashes, the lock becomes free after the TTL plus the grace period, with a
 /// tolerance of 5 %.
-pub(crate) fn expires_after_a_crash(seed: u64) -> CheckResult {
-    let fixture = HoldingTest::new(seed, 5);
+pub(crate) fn expires_after_a_crash(recorder: &Recorder) -> CheckResult {
+    let fixture = HoldingTest::new(recorder, 5);
     let random = fixture.random();
     let grace = random.between(Duration::ZERO, TTL);
     let (holder, redlock) = fixture.client();
@@ -62,8 +63,8 @@ pub(crate) fn expires_after_a_crash(seed: u64) -> CheckResult {
 }
 
 /// A lock that is released, dropped or lost early still exists for the minimum hold time.
-pub(crate) fn is_kept_for_the_minimum_hold_time(seed: u64) -> CheckResult {
-    let fixture = HoldingTest::new(seed, 3);
+pub(crate) fn is_kept_for_the_minimum_hold_time(recorder: &Recorder) -> CheckResult {
+    let fixture = HoldingTest::new(recorder, 3);
     let (client, redlock) = fixture.client();
     let min_hold = fixture.random().between(PAUSE, TTL * 98 / 100);
     let redlock = redlock.build().expect("valid");
@@ -77,7 +78,7 @@ pub(crate) fn is_kept_for_the_minimum_hold_time(seed: u64) -> CheckResult {
     fixture
         .sim
         .advance(fixture.random().between(Duration::ZERO, min_hold / 2));
-    match seed % 3 {
+    match recorder.seed() % 3 {
         0 => drop(guard),
         1 => drop(fixture.sim.block_on(guard.release())),
         // The lock is lost, because a majority of the nodes loses the key.
@@ -104,8 +105,8 @@ pub(crate) fn is_kept_for_the_minimum_hold_time(seed: u64) -> CheckResult {
 }
 
 /// Renewal stops when the guard is released or dropped, even by a panic.
-pub(crate) fn is_not_renewed_without_its_guard(seed: u64) -> CheckResult {
-    let fixture = HoldingTest::new(seed, 3);
+pub(crate) fn is_not_renewed_without_its_guard(recorder: &Recorder) -> CheckResult {
+    let fixture = HoldingTest::new(recorder, 3);
     let (client, redlock) = fixture.client();
     let redlock = redlock.build().expect("valid");
     let guard = fixture.acquire(&redlock);
@@ -114,7 +115,7 @@ pub(crate) fn is_not_renewed_without_its_guard(seed: u64) -> CheckResult {
     fixture
         .sim
         .advance(fixture.random().between(Duration::ZERO, TTL * 2));
-    match seed % 3 {
+    match recorder.seed() % 3 {
         0 => drop(guard),
         1 => drop(fixture.sim.block_on(guard.release())),
         _ => {
@@ -141,10 +142,10 @@ pub(crate) fn is_not_renewed_without_its_guard(seed: u64) -> CheckResult {
 
 /// After a system suspend, a process immediately sees that its locks have expired. Tasks waiting
 /// for the loss are notified even though their timers have not fired.
-pub(crate) fn expires_during_a_suspend(seed: u64) -> CheckResult {
-    let fixture = HoldingTest::new(seed, 3);
+pub(crate) fn expires_during_a_suspend(recorder: &Recorder) -> CheckResult {
+    let fixture = HoldingTest::new(recorder, 3);
     let (client, redlock) = fixture.client();
-    let renewal = if seed.is_multiple_of(2) {
+    let renewal = if recorder.seed().is_multiple_of(2) {
         Renewal::off()
     } else {
         Renewal::default()
@@ -177,8 +178,8 @@ pub(crate) fn expires_during_a_suspend(seed: u64) -> CheckResult {
 
 /// If a majority of the nodes has lost the key, the next renewal reports the loss, before the
 /// validity ends.
-pub(crate) fn reports_a_lost_quorum(seed: u64) -> CheckResult {
-    let fixture = HoldingTest::new(seed, 3);
+pub(crate) fn reports_a_lost_quorum(recorder: &Recorder) -> CheckResult {
+    let fixture = HoldingTest::new(recorder, 3);
     let (client, redlock) = fixture.client();
     let redlock = redlock.build().expect("valid");
     let guard = fixture.acquire(&redlock);

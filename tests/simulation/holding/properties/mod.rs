@@ -8,8 +8,26 @@ use std::{sync::Arc, time::Duration};
 use redlock_core::{Guard, Moment, Redlock, RedlockBuilder, Renewal, Retry};
 use redlock_testkit::{SimClient, SimCluster, SimRandom, SimRuntime};
 
+use crate::harness::{Kind, Recorder, scripted, seed_count};
+
+#[test]
+fn held_locks_have_the_expected_properties() {
+    let mut failures = Vec::new();
+    for (name, property) in PROPERTIES {
+        let scenario = scripted(|recorder| {
+            if let Err(message) = property(recorder) {
+                recorder.fail(Kind::Assertion, message);
+            }
+        });
+        if let Err(failure) = scenario.try_run(seed_count(100, 200)) {
+            failures.push(format!("{name}: {failure}"));
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
 /// The name of a property, and its check for a seed.
-type Property = (&'static str, fn(u64) -> CheckResult);
+type Property = (&'static str, fn(&Recorder) -> CheckResult);
 
 /// The error describes the violation.
 type CheckResult = Result<(), String>;
@@ -20,8 +38,8 @@ struct HoldingTest {
 }
 
 impl HoldingTest {
-    fn new(seed: u64, nodes: usize) -> Self {
-        let sim = SimRuntime::new(seed);
+    fn new(recorder: &Recorder, nodes: usize) -> Self {
+        let sim = recorder.sim().clone();
         let cluster = SimCluster::new(&sim, nodes);
         Self { sim, cluster }
     }
@@ -75,12 +93,6 @@ impl HoldingTest {
             .iter()
             .map(|node| node.calls().extend)
             .sum()
-    }
-}
-
-impl Drop for HoldingTest {
-    fn drop(&mut self) {
-        self.sim.shut_down();
     }
 }
 

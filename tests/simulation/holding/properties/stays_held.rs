@@ -9,13 +9,17 @@ use redlock_core::{Lease, Redlock, Renewal};
 use redlock_testkit::{Network, SimRandom};
 
 use super::{CheckResult, HoldingTest, NODE_TIMEOUT, ROUNDS, SHORT_TTL, TTL, check};
-use crate::harness::settings::index;
+use crate::harness::{Recorder, index};
 
 /// One node after the other hangs, or restarts without its data. Renewal must restore the keys, or
 /// the lock would be lost after some rounds.
-pub(crate) fn survives_failures_of_single_nodes(seed: u64) -> CheckResult {
-    let nodes = if seed.is_multiple_of(2) { 3 } else { 5 };
-    let fixture = HoldingTest::new(seed, nodes);
+pub(crate) fn survives_failures_of_single_nodes(recorder: &Recorder) -> CheckResult {
+    let nodes = if recorder.seed().is_multiple_of(2) {
+        3
+    } else {
+        5
+    };
+    let fixture = HoldingTest::new(recorder, nodes);
     let (_, redlock) = fixture.client();
     let redlock = redlock.build().expect("valid");
     let guard = fixture.acquire(&redlock);
@@ -53,8 +57,8 @@ pub(crate) fn survives_failures_of_single_nodes(seed: u64) -> CheckResult {
 }
 
 /// The request that restores a key is lost. Then the next renewal restores it.
-pub(crate) fn restores_keys_again(seed: u64) -> CheckResult {
-    let fixture = HoldingTest::new(seed, 3);
+pub(crate) fn restores_keys_again(recorder: &Recorder) -> CheckResult {
+    let fixture = HoldingTest::new(recorder, 3);
     let (_, redlock) = fixture.client();
     let redlock = redlock.build().expect("valid");
     let mut guard = fixture.acquire(&redlock);
@@ -84,8 +88,8 @@ pub(crate) fn restores_keys_again(seed: u64) -> CheckResult {
 }
 
 /// A lock is released while a key is being restored.
-pub(crate) fn leaves_no_restored_keys(seed: u64) -> CheckResult {
-    let fixture = HoldingTest::new(seed, 3);
+pub(crate) fn leaves_no_restored_keys(recorder: &Recorder) -> CheckResult {
+    let fixture = HoldingTest::new(recorder, 3);
     fixture.cluster.network(Network {
         connections: 3,
         ..Network::default()
@@ -112,9 +116,13 @@ pub(crate) fn leaves_no_restored_keys(seed: u64) -> CheckResult {
 
 /// After an extension, a quorum of nodes keeps the key until the new end of validity. Nodes that
 /// had lost the key do not count, even if it is restored.
-pub(crate) fn counts_only_kept_keys(seed: u64) -> CheckResult {
-    let nodes = if seed.is_multiple_of(2) { 3 } else { 5 };
-    let fixture = HoldingTest::new(seed, nodes);
+pub(crate) fn counts_only_kept_keys(recorder: &Recorder) -> CheckResult {
+    let nodes = if recorder.seed().is_multiple_of(2) {
+        3
+    } else {
+        5
+    };
+    let fixture = HoldingTest::new(recorder, nodes);
     let (client, redlock) = fixture.client();
     let redlock = redlock.build().expect("valid");
     let guard = fixture.acquire(&redlock);
@@ -157,8 +165,8 @@ pub(crate) fn counts_only_kept_keys(seed: u64) -> CheckResult {
 }
 
 /// Renewal continues after a manual extension with a shorter or longer TTL.
-pub(crate) fn is_renewed_after_each_extension(seed: u64) -> CheckResult {
-    let fixture = HoldingTest::new(seed, 3);
+pub(crate) fn is_renewed_after_each_extension(recorder: &Recorder) -> CheckResult {
+    let fixture = HoldingTest::new(recorder, 3);
     let random = fixture.random();
     let (_, redlock) = fixture.client();
     let interval = random.between(TTL / 10, TTL * 9 / 10);
@@ -180,12 +188,12 @@ pub(crate) fn is_renewed_after_each_extension(seed: u64) -> CheckResult {
 }
 
 /// An extension derives its node timeout from its own TTL, not from the TTL of concurrent renewals.
-pub(crate) fn can_be_extended_while_renewed(seed: u64) -> CheckResult {
-    let fixture = HoldingTest::new(seed, 3);
+pub(crate) fn can_be_extended_while_renewed(recorder: &Recorder) -> CheckResult {
+    let fixture = HoldingTest::new(recorder, 3);
     let client = fixture.sim.client();
     let redlock = Redlock::builder()
         .nodes(fixture.cluster.links())
-        .random(Arc::new(SimRandom::new(seed)))
+        .random(Arc::new(SimRandom::new(recorder.seed())))
         .runtime(client.shared());
     let redlock = redlock.ttl(SHORT_TTL).build().expect("valid");
     let mut guard = fixture.acquire(&redlock);
@@ -207,8 +215,8 @@ pub(crate) fn can_be_extended_while_renewed(seed: u64) -> CheckResult {
 
 /// A client takes the lease out of its guard, and another one adopts it. Only the second client
 /// renews the lock, and the first one neither releases it nor reports a loss.
-pub(crate) fn can_be_handed_to_another_client(seed: u64) -> CheckResult {
-    let fixture = HoldingTest::new(seed, 3);
+pub(crate) fn can_be_handed_to_another_client(recorder: &Recorder) -> CheckResult {
+    let fixture = HoldingTest::new(recorder, 3);
     let ((_, first), (_, second)) = (fixture.client(), fixture.client());
     let first = first.build().expect("valid");
     let second = second.build().expect("valid");

@@ -2,31 +2,31 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use redlock_core::{Error, Guard, LossSignal, Moment, NodeAnswer, Resource, Ticket};
+use redlock_core::{Error, Guard, Moment, NodeAnswer, Resource, Ticket};
 use redlock_testkit::{MemoryNode, SimCluster, SimRuntime};
 
-use super::{FOREVER, NAME, NODE_TIMEOUT, Scenario};
+use super::{FOREVER, NAME, NODE_TIMEOUT, TurnSettings};
+use crate::harness::{Kind, Recorder};
 
 #[derive(Debug)]
 pub(super) struct Turns {
     sim: SimRuntime,
     nodes: Vec<MemoryNode>,
     resource: Resource,
-    scenario: Arc<Scenario>,
+    settings: Arc<TurnSettings>,
     processes: Vec<ProcessState>,
     /// Since when the lock has been due for its next holder.
     due_since: Moment,
     /// Whether a process has frozen or died.
     was_disturbed: bool,
-    violation: Option<String>,
-    coverage: BTreeMap<&'static str, u64>,
+    recorder: Recorder,
 }
 
 #[derive(Debug, Default)]
 struct ProcessState {
     running_tasks: usize,
     waiting_tasks: usize,
-    holds: Option<LossSignal>,
+    holds: bool,
     /// The end of the last freeze.
     stopped_until: Moment,
     /// When the process was last a part of the contest: it may then still have a reservation or
@@ -49,21 +49,25 @@ struct Queued {
 }
 
 impl Turns {
-    pub(super) fn new(sim: &SimRuntime, cluster: &SimCluster, scenario: &Arc<Scenario>) -> Self {
+    pub(super) fn new(
+        recorder: &Recorder,
+        cluster: &SimCluster,
+        settings: &Arc<TurnSettings>,
+    ) -> Self {
+        let sim = recorder.sim();
         let process = |_| ProcessState {
-            running_tasks: scenario.tasks,
+            running_tasks: settings.tasks,
             ..ProcessState::default()
         };
         Self {
             sim: sim.clone(),
             nodes: cluster.nodes().to_vec(),
             resource: Resource::new(NAME).unwrap(),
-            scenario: Arc::clone(scenario),
-            processes: scenario.distances.iter().map(process).collect(),
+            settings: Arc::clone(settings),
+            processes: settings.distances.iter().map(process).collect(),
             due_since: sim.now(),
             was_disturbed: false,
-            violation: None,
-            coverage: BTreeMap::new(),
+            recorder: recorder.clone(),
         }
     }
 
@@ -90,24 +94,19 @@ impl Turns {
         // The process may have joined while a release and a claim were under way.
         let allowed = 2 + u64::from(hand_overs) + now.since(since).as_secs() / 5;
         if u64::from(attempts) > allowed && !self.was_disturbed {
-            self.fail(format!(
-                "process {number} made {attempts} attempts in {hand_overs} hand-overs"
-            ));
+            self.recorder.fail(
+                Kind::TooManyRequests,
+                format!("process {number} made {attempts} attempts in {hand_overs} hand-overs"),
+            );
         }
     }
 
     pub(super) fn acquired(&mut self, number: usize, guard: &Guard) {
         self.saw(number, "acquired");
-        let is_valid =
-            |process: &ProcessState| process.holds.as_ref().is_some_and(LossSignal::is_valid);
-        if guard.is_valid() && self.processes.iter().any(is_valid) {
-            self.fail(format!(
-                "process {number} and another one hold the lock at the same time"
-            ));
-        }
+        self.recorder.acquired(number, guard);
         let process = &mut self.processes[number];
         process.waiting_tasks -= 1;
-        process.holds = Some(guard.loss());
+        process.holds = true;
         process.ticket = None;
         if process.queued.take().is_some() {
             self.saw(number, "served from the queue");
@@ -123,15 +122,16 @@ impl Turns {
             most = most.max(*times);
         }
         if most > 2 && !self.was_disturbed {
-            self.fail(format!(
-                "process {number} got the lock {most} times before a queued one"
-            ));
+            self.recorder.fail(
+                Kind::OutOfTurn,
+                format!("process {number} got the lock {most} times before a queued one"),
+            );
         }
     }
 
     pub(super) fn released(&mut self, number: usize) {
         self.saw(number, "released");
-        self.processes[number].holds = None;
+        self.processes[number].holds = false;
         self.passed_on(number);
     }
 
@@ -163,9 +163,10 @@ impl Turns {
         if !matches!(error, Error::TimedOut { .. })
             || nodes.iter().any(|node| NodeAnswer::error(node).is_some())
         {
-            self.fail(format!(
-                "an error blames nodes that answer in time: {error}"
-            ));
+            self.recorder.fail(
+                Kind::UnexpectedError,
+                format!("an error blames nodes that answer in time: {error}"),
+            );
         }
     }
 
@@ -191,11 +192,11 @@ impl Turns {
     /// Whether all tasks have ended or died, or an invariant is violated.
     pub(super) fn is_over(&self) -> bool {
         let has_ended = |process: &ProcessState| process.running_tasks == 0 || process.is_dead();
-        self.violation.is_some() || self.processes.iter().all(has_ended)
+        self.recorder.has_failed() || self.processes.iter().all(has_ended)
     }
 
-    /// Checks that nothing is left on the nodes, and returns the first violation and the events.
-    pub(super) fn finish(&mut self) -> (Option<String>, BTreeMap<&'static str, u64>) {
+    /// Checks that nothing is left on the nodes.
+    pub(super) fn expect_nothing_left(&self) {
         let name = &self.resource;
         let has_rest = |node: &MemoryNode| {
             !node.queue(name).is_empty()
@@ -204,9 +205,9 @@ impl Turns {
                 || !node.keys().is_empty()
         };
         if !self.was_disturbed && self.nodes.iter().any(has_rest) {
-            self.fail("a ticket, key or subscription is left".to_owned());
+            self.recorder
+                .fail(Kind::Leftover, "a ticket, key or subscription is left");
         }
-        (self.violation.take(), std::mem::take(&mut self.coverage))
     }
 
     /// Runs after each step.
@@ -214,7 +215,7 @@ impl Turns {
         let now = self.sim.now();
         for number in 0..self.processes.len() {
             let process = &mut self.processes[number];
-            if process.waiting_tasks > 0 || process.holds.is_some() {
+            if process.waiting_tasks > 0 || process.holds {
                 process.last_waited = Some(now);
             }
             if let Some(ticket) = process.ticket.filter(|_| process.queued.is_none())
@@ -236,7 +237,7 @@ impl Turns {
         let is_running = |process: &&ProcessState| process.stopped_until <= now;
         let mut running = self.processes.iter().filter(is_running);
         let is_wanted = running.clone().any(|process| process.waiting_tasks > 0);
-        if !is_wanted || running.any(|process| process.holds.is_some()) {
+        if !is_wanted || running.any(|process| process.holds) {
             self.due_since = now;
         }
         let idle = now.since(self.due_since);
@@ -245,9 +246,10 @@ impl Turns {
         if self.was_disturbed && self.has_key_of_stopped_process() {
             self.due_since = self.key_expiry();
         } else if idle > limit {
-            self.fail(format!(
-                "a free lock with a waiter was not taken for {idle:?}, not {limit:?}"
-            ));
+            self.recorder.fail(
+                Kind::NoProgress,
+                format!("a free lock with a waiter was not taken for {idle:?}, not {limit:?}"),
+            );
         }
     }
 
@@ -259,12 +261,12 @@ impl Turns {
                 .last_waited
                 .is_some_and(|last| last.after(NODE_TIMEOUT) >= self.due_since)
         };
-        let distances = self.processes.iter().zip(&self.scenario.distances);
+        let distances = self.processes.iter().zip(&self.settings.distances);
         let distance = distances
             .filter(|(process, _)| takes_part(process))
             .map(|(_, far)| *far)
             .max();
-        let round_trip = (self.scenario.latency + distance.unwrap_or_default()) * 2;
+        let round_trip = (self.settings.latency + distance.unwrap_or_default()) * 2;
         // Pauses after split votes last for a millisecond or more.
         let round_trips = round_trip.max(super::MS) * ROUND_TRIPS;
         round_trips
@@ -309,14 +311,9 @@ impl Turns {
         }
     }
 
-    fn saw(&mut self, number: usize, event: &'static str) {
+    fn saw(&self, number: usize, event: &'static str) {
         self.sim.note(format_args!("process {number}: {event}"));
-        *self.coverage.entry(event).or_default() += 1;
-    }
-
-    fn fail(&mut self, violation: String) {
-        self.sim.note(format_args!("{violation}"));
-        self.violation.get_or_insert(violation);
+        self.recorder.saw(event);
     }
 }
 

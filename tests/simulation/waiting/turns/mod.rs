@@ -16,15 +16,26 @@ use redlock_core::{
 use redlock_testkit::{Network, SimClient, SimCluster, SimLink, SimRandom, SimRuntime};
 
 use self::invariants::Turns;
-use crate::{
-    harness::intercepted::{Intercepted, Interceptor},
-    harness::settings::{index, up_to},
-    operations::run::{RunOutcome, ShutDownOnDrop},
-    operations::tracked_hold::LossTimings,
+use crate::harness::{
+    Checks, Intercepted, Interceptor, Recorder, Scenario, index, seed_count, up_to,
 };
 
+/// A free lock is taken within a few round trips, no process gets it more than twice before a
+/// queued one, and no error blames nodes that answer in time.
+#[test]
+fn processes_take_turns() {
+    let scenario = Scenario {
+        workload: run,
+        faults: TurnSettings::draw,
+        checks: Checks::All,
+    };
+    scenario
+        .run(seed_count(2_000, 5_000))
+        .expect_events(&EXPECTED_EVENTS);
+}
+
 /// Events that must occur at least once in a thousand seeds.
-pub(crate) const EXPECTED_EVENTS: [&str; 7] = [
+const EXPECTED_EVENTS: [&str; 7] = [
     "acquired",
     "cancelled",
     "died",
@@ -36,7 +47,7 @@ pub(crate) const EXPECTED_EVENTS: [&str; 7] = [
 
 /// The settings of one run, drawn from its seed.
 #[derive(Debug)]
-struct Scenario {
+struct TurnSettings {
     nodes: usize,
     /// The longest latency of a message, without the distance of its process.
     latency: Duration,
@@ -49,7 +60,7 @@ struct Scenario {
     stops: u64,
 }
 
-impl Scenario {
+impl TurnSettings {
     fn draw(random: &SimRandom) -> Self {
         let distance = |_| match random.below(3) {
             0 => random.between(Duration::ZERO, 20 * MS),
@@ -77,28 +88,24 @@ impl Scenario {
     }
 }
 
-pub(crate) fn run(seed: u64, verbose: bool) -> RunOutcome {
-    let sim = SimRuntime::new(seed);
-    let _shut_down = ShutDownOnDrop(sim.clone());
-    if verbose {
-        sim.keep_log();
-    }
+fn run(recorder: &Recorder, draw: fn(&SimRandom) -> TurnSettings) {
+    let sim = recorder.sim().clone();
     let random = sim.random();
-    let scenario = Arc::new(Scenario::draw(random));
-    sim.note(format_args!("{scenario:?}"));
-    let cluster = SimCluster::new(&sim, scenario.nodes);
+    let settings = Arc::new(draw(random));
+    sim.note(format_args!("{settings:?}"));
+    let cluster = SimCluster::new(&sim, settings.nodes);
     cluster.network(Network {
-        shortest_latency: scenario.latency / up_to(random, 4),
-        longest_latency: scenario.latency,
+        shortest_latency: settings.latency / up_to(random, 4),
+        longest_latency: settings.latency,
         ..Network::default()
     });
-    let turns = Arc::new(Mutex::new(Turns::new(&sim, &cluster, &scenario)));
+    let turns = Arc::new(Mutex::new(Turns::new(recorder, &cluster, &settings)));
     let checked = Arc::clone(&turns);
     sim.after_each_step(move || checked.lock().unwrap().check());
 
-    let start = |number| Process::start(&sim, &cluster, &scenario, &turns, number);
-    let processes: Vec<_> = (0..scenario.distances.len()).map(start).collect();
-    for _ in 0..scenario.stops {
+    let start = |number| Process::start(&sim, &cluster, &settings, &turns, number);
+    let processes: Vec<_> = (0..settings.distances.len()).map(start).collect();
+    for _ in 0..settings.stops {
         let process = processes[index(random, processes.len())].clone();
         let duration = if random.chance(0.5) {
             FOREVER
@@ -107,7 +114,7 @@ pub(crate) fn run(seed: u64, verbose: bool) -> RunOutcome {
         };
         let moment = sim
             .now()
-            .after(random.between(Duration::ZERO, scenario.round() * 3));
+            .after(random.between(Duration::ZERO, settings.round() * 3));
         sim.at(moment, move || {
             process
                 .turns
@@ -121,18 +128,7 @@ pub(crate) fn run(seed: u64, verbose: bool) -> RunOutcome {
         sim.advance(100 * MS);
     }
     sim.advance(2 * NODE_TIMEOUT);
-    let (violation, coverage) = turns.lock().unwrap().finish();
-    let hash = sim.log_hash();
-    let steps = sim.steps();
-    let log = sim.log_lines();
-    RunOutcome {
-        violation,
-        hash,
-        steps,
-        coverage,
-        loss_timings: LossTimings::default(),
-        log,
-    }
+    turns.lock().unwrap().expect_nothing_left();
 }
 
 #[derive(Clone)]
@@ -141,7 +137,7 @@ struct Process {
     client: SimClient,
     number: usize,
     redlock: Redlock,
-    scenario: Arc<Scenario>,
+    settings: Arc<TurnSettings>,
     turns: Arc<Mutex<Turns>>,
 }
 
@@ -149,13 +145,13 @@ impl Process {
     fn start(
         sim: &SimRuntime,
         cluster: &SimCluster,
-        scenario: &Arc<Scenario>,
+        settings: &Arc<TurnSettings>,
         turns: &Arc<Mutex<Turns>>,
         number: usize,
     ) -> Self {
         let client = sim.client();
         let node = |(index, link): (usize, SimLink)| {
-            link.distance(scenario.distances[number]);
+            link.distance(settings.distances[number]);
             Intercepted {
                 link,
                 interceptor: ReportAttempts {
@@ -173,19 +169,19 @@ impl Process {
             .runtime(client.shared())
             .random(Arc::new(SimRandom::new(sim.random().number())))
             .build()
-            .expect("the scenario is valid");
+            .expect("the settings are valid");
         let sim = sim.clone();
-        let scenario = Arc::clone(scenario);
+        let settings = Arc::clone(settings);
         let turns = Arc::clone(turns);
         let process = Self {
             sim,
             client,
             number,
             redlock,
-            scenario,
+            settings,
             turns,
         };
-        for _ in 0..process.scenario.tasks {
+        for _ in 0..process.settings.tasks {
             let task = process.clone();
             process
                 .client
@@ -200,7 +196,7 @@ impl Process {
         for _ in 0..CALLS {
             if random.chance(0.5) {
                 self.client
-                    .sleep(random.between(Duration::ZERO, self.scenario.round()))
+                    .sleep(random.between(Duration::ZERO, self.settings.round()))
                     .await;
             }
             self.call().await;
@@ -211,8 +207,8 @@ impl Process {
     async fn call(&self) {
         let random = self.sim.random();
         let mut limit = [FOREVER; 2];
-        if random.chance(self.scenario.gives_up) {
-            limit[index(random, 2)] = random.between(MS / 10, self.scenario.round());
+        if random.chance(self.settings.gives_up) {
+            limit[index(random, 2)] = random.between(MS / 10, self.settings.round());
         }
         let [timeout, cancel_after] = limit;
         self.turns.lock().unwrap().wait_started(self.number);
@@ -233,7 +229,7 @@ impl Process {
         };
         self.turns.lock().unwrap().acquired(self.number, &guard);
         self.client
-            .sleep(random.between(Duration::ZERO, self.scenario.longest_hold))
+            .sleep(random.between(Duration::ZERO, self.settings.longest_hold))
             .await;
         self.turns.lock().unwrap().released(self.number);
         if random.chance(0.5) {

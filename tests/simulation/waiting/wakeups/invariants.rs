@@ -4,19 +4,19 @@ use std::{
     time::Duration,
 };
 
-use futures::channel::oneshot;
 use redlock_core::{AcquireFailure, AttemptFinished, Guard, LossSignal, Moment, Resource, Token};
 use redlock_testkit::{MemoryNode, SimRuntime};
 
 use super::{
     max_wait::{MOST_ATTEMPTS, MaxWait, SubscriptionCuts},
-    settings::{Notifications, WaitScenario},
+    settings::{Notifications, WaitSettings},
 };
+use crate::harness::{Kind, Recorder};
 
-/// Checks after each step that waiting tasks try to acquire a free lock in time, and that there is
-/// at most one holder.
+/// Checks after each step that waiting tasks try to acquire a free lock in time.
 pub(super) struct WaitInvariants {
     sim: SimRuntime,
+    recorder: Recorder,
     quorum: usize,
     nodes: OnceLock<Vec<MemoryNode>>,
     state: Mutex<State>,
@@ -31,8 +31,6 @@ struct State {
     frozen_until: BTreeMap<usize, Moment>,
     /// How many acquires and extensions the nodes had carried out when their keys were last read.
     calls: u64,
-    violation: Option<String>,
-    alarm: Option<oneshot::Sender<()>>,
 }
 
 #[derive(Default)]
@@ -70,21 +68,20 @@ struct WaitingTask {
 }
 
 impl WaitInvariants {
-    pub(super) fn new(sim: &SimRuntime, scenario: &WaitScenario) -> Arc<Self> {
+    pub(super) fn new(recorder: &Recorder, settings: &WaitSettings) -> Arc<Self> {
         let state = State {
             resources: BTreeMap::new(),
             task_count: 0,
-            max_wait: MaxWait::of(scenario),
+            max_wait: MaxWait::of(settings),
             cuts: SubscriptionCuts::default(),
             frozen_until: BTreeMap::new(),
             calls: 0,
-            violation: None,
-            alarm: None,
         };
-        let quorum = scenario.quorum();
+        let quorum = settings.quorum();
         let nodes = OnceLock::new();
         Arc::new(Self {
-            sim: sim.clone(),
+            sim: recorder.sim().clone(),
+            recorder: recorder.clone(),
             quorum,
             nodes,
             state: Mutex::new(state),
@@ -94,21 +91,6 @@ impl WaitInvariants {
     pub(super) fn set_nodes(&self, nodes: &[MemoryNode]) {
         // This cannot fail, because `set_nodes` is called only once.
         let _ = self.nodes.set(nodes.to_vec());
-    }
-
-    /// Completes at the first violation.
-    pub(super) fn alarm(&self) -> oneshot::Receiver<()> {
-        let (sender, alarm) = oneshot::channel();
-        self.state().alarm = Some(sender);
-        alarm
-    }
-
-    pub(super) fn violation(&self) -> Option<String> {
-        self.state().violation.clone()
-    }
-
-    pub(super) fn fail(&self, violation: String) {
-        self.state().fail(violation);
     }
 
     pub(super) fn set_max_wait(&self, max_wait: MaxWait) {
@@ -184,6 +166,7 @@ impl WaitInvariants {
             "client {client}: task {task} acquired {:?}",
             guard.token()
         ));
+        self.recorder.acquired(client, guard);
         resource.holders.insert(task, (client, guard.loss()));
         let earlier = resource
             .waiting
@@ -191,12 +174,16 @@ impl WaitInvariants {
             .find(|(_, other)| other.client == client);
         let earlier = earlier.map(|(earlier, _)| *earlier);
         if let Some(earlier) = earlier {
-            state.fail(format!(
-                "client {client}: task {task} has overtaken task {earlier}"
-            ));
+            self.recorder.fail(
+                Kind::OutOfTurn,
+                format!("client {client}: task {task} has overtaken task {earlier}"),
+            );
         }
         if !valid {
-            state.fail(format!("client {client} got a guard that is not valid"));
+            self.recorder.fail(
+                Kind::WrongValidity,
+                format!("client {client} got a guard that is not valid"),
+            );
         }
     }
 
@@ -252,12 +239,12 @@ impl WaitInvariants {
                 let left = node.subscriptions(resource);
                 if left > 0 {
                     let violation = format!("{left} subscriptions are left {when}");
-                    state.violation.get_or_insert(violation);
+                    self.recorder.fail(Kind::Leftover, violation);
                 }
             }
             if let Some(key) = node.keys().first() {
                 let violation = format!("an orphan {when}: {key:?}");
-                state.violation.get_or_insert(violation);
+                self.recorder.fail(Kind::Leftover, violation);
             }
         }
     }
@@ -265,7 +252,7 @@ impl WaitInvariants {
     pub(super) fn check(&self) {
         let now = self.sim.now();
         let mut state = self.state();
-        if state.violation.is_some() {
+        if self.recorder.has_failed() {
             return;
         }
         self.read_keys(&mut state, now);
@@ -277,15 +264,7 @@ impl WaitInvariants {
             ..
         } = &mut *state;
         let violation = resources.iter_mut().find_map(|(name, resource)| {
-            let held = resource
-                .holders
-                .values()
-                .filter(|(_, loss)| loss.is_valid())
-                .count();
-            if held > 1 {
-                return Some(format!("{held} tasks hold {name} at the same time"));
-            }
-            if held == 1 {
+            if resource.holders.values().any(|(_, loss)| loss.is_valid()) {
                 resource.last_held = now;
                 resource
                     .clients
@@ -297,7 +276,7 @@ impl WaitInvariants {
             resource.overdue(name, longest, max_wait.notifications, frozen_until, now)
         });
         if let Some(violation) = violation {
-            state.fail(violation);
+            self.recorder.fail(Kind::NoProgress, violation);
         }
     }
 
@@ -334,12 +313,6 @@ impl State {
                 .insert(resource.clone(), ResourceState::default());
         }
         self.resources.get_mut(resource).expect("it was inserted")
-    }
-
-    fn fail(&mut self, violation: String) {
-        self.violation.get_or_insert(violation);
-        // Dropping the sender completes the alarm.
-        drop(self.alarm.take());
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use redlock_core::Moment;
 
-use super::settings::{MS, Notifications, SECOND, WaitScenario};
+use super::settings::{MS, Notifications, SECOND, WaitSettings};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MaxWait {
@@ -22,21 +22,21 @@ pub(super) struct MaxWait {
 
 impl MaxWait {
     /// The limit while faults occur.
-    pub(super) fn of(scenario: &WaitScenario) -> Self {
-        match scenario.notifications {
+    pub(super) fn of(settings: &WaitSettings) -> Self {
+        match settings.notifications {
             Notifications::Reliable => Self::with_notifications(
-                scenario,
-                scenario.network.longest_latency,
-                scenario.node_timeout,
+                settings,
+                settings.network.longest_latency,
+                settings.node_timeout,
             ),
-            Notifications::Unreliable => Self::without_notifications(scenario),
+            Notifications::Unreliable => Self::without_notifications(settings),
         }
     }
 
     /// The limit after all faults have ended.
-    pub(super) fn after_faults(scenario: &WaitScenario) -> Self {
+    pub(super) fn after_faults(settings: &WaitSettings) -> Self {
         let latency = redlock_testkit::Network::default().longest_latency;
-        Self::with_notifications(scenario, latency, scenario.node_timeout)
+        Self::with_notifications(settings, latency, settings.node_timeout)
     }
 
     /// The longest time from a release, or from any client's last attempt, until some client makes
@@ -47,12 +47,12 @@ impl MaxWait {
     /// 3. a round trip for the notifications of the other nodes, and a random one for a waiter
     ///    without a ticket.
     fn with_notifications(
-        scenario: &WaitScenario,
+        settings: &WaitSettings,
         latency: Duration,
         node_timeout: Duration,
     ) -> Self {
         let round_trip = latency * 2;
-        let measured_round_trip = match scenario.notifications {
+        let measured_round_trip = match settings.notifications {
             Notifications::Reliable => round_trip.max(MS),
             // The client's estimate may still include measurements from when the nodes were slow.
             Notifications::Unreliable => node_timeout.max(MS),
@@ -75,18 +75,18 @@ impl MaxWait {
     ///   without an answer, and the release of another task in the same process;
     /// * the latency of the reply that reports the key's remaining TTL, plus clock drift;
     /// * a pause of the retry policy, for attempts that too few nodes answer.
-    fn without_notifications(scenario: &WaitScenario) -> Self {
-        let latency = scenario
+    fn without_notifications(settings: &WaitSettings) -> Self {
+        let latency = settings
             .network
             .longest_latency
-            .max(scenario.network.longest_spike);
-        let clocks = scenario.ttl.mul_f64(0.02);
-        let pause = scenario.longest_pause;
+            .max(settings.network.longest_spike);
+        let clocks = settings.ttl.mul_f64(0.02);
+        let pause = settings.longest_pause;
         // Nodes round remaining times to milliseconds.
-        let base = scenario.node_timeout * 4 + latency + clocks + pause + MS * 4;
+        let base = settings.node_timeout * 4 + latency + clocks + pause + MS * 4;
         Self {
             base,
-            measured_round_trip: scenario.node_timeout,
+            measured_round_trip: settings.node_timeout,
             // This limit does not depend on the time to resubscribe.
             round_trip: Duration::ZERO,
             notifications: Notifications::Unreliable,

@@ -4,11 +4,10 @@
 mod invariants;
 mod max_wait;
 mod recording;
-mod settings;
+pub(crate) mod settings;
 mod waiter;
 
 use std::{
-    collections::BTreeMap,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -24,19 +23,28 @@ use self::{
     invariants::WaitInvariants,
     max_wait::MaxWait,
     recording::{RecordAttempts, RecordingObserver},
-    settings::{Notifications, WaitScenario},
+    settings::{Notifications, WaitSettings},
     waiter::Waiter,
 };
-use crate::{
-    harness::intercepted::Intercepted,
-    harness::settings::index,
-    operations::run::{RunOutcome, ShutDownOnDrop, clock_rate},
-    operations::tracked_hold::LossTimings,
-};
+use crate::harness::{Checks, Intercepted, Recorder, Scenario, clock_rate, index, seed_count};
+
+/// Waiting tasks must acquire the lock at most some round trips after it is free, even if
+/// notifications are lost. No task may wait for longer than its timeout.
+#[test]
+fn waiters_acquire_in_time_and_in_order() {
+    let scenario = Scenario {
+        workload: run,
+        faults: WaitSettings::draw,
+        checks: Checks::All,
+    };
+    scenario
+        .run(seed_count(2_000, 10_000))
+        .expect_events(&EXPECTED_EVENTS);
+}
 
 struct WaitRun {
     sim: SimRuntime,
-    scenario: Arc<WaitScenario>,
+    settings: Arc<WaitSettings>,
     cluster: SimCluster,
     waiters: Vec<Waiter>,
     /// The links of each client.
@@ -45,61 +53,48 @@ struct WaitRun {
     faults_are_over: Arc<Mutex<bool>>,
 }
 
-pub(crate) fn run(seed: u64, verbose: bool) -> RunOutcome {
-    let sim = SimRuntime::new(seed);
-    let _shut_down = ShutDownOnDrop(sim.clone());
-    if verbose {
-        sim.keep_log();
-    }
-    let scenario = Arc::new(WaitScenario::draw(sim.random()));
-    sim.note(format_args!("{scenario:?}"));
-    let run = WaitRun::new(sim, scenario);
-    let alarm = run.invariants.alarm();
+pub(crate) fn run(recorder: &Recorder, draw: fn(&SimRandom) -> WaitSettings) {
+    let sim = recorder.sim().clone();
+    let settings = Arc::new(draw(sim.random()));
+    sim.note(format_args!("{settings:?}"));
+    let run = WaitRun::new(recorder, settings);
+    let alarm = recorder.alarm();
     run.sim.block_on(async {
         let run_to_end = std::pin::pin!(run.run_to_end());
         if let Either::Left(_) = select(run_to_end, alarm).await {
             run.invariants.check();
         }
     });
-    let mut coverage = BTreeMap::new();
     for waiter in &run.waiters {
-        waiter.coverage.add_to(&mut coverage);
         // Break the reference cycle between these guards and the simulation.
         let forgotten = std::mem::take(&mut *waiter.forgotten.lock().expect("no user panics"));
         drop(forgotten);
     }
-    RunOutcome {
-        violation: run.invariants.violation(),
-        hash: run.sim.log_hash(),
-        steps: run.sim.steps(),
-        coverage,
-        loss_timings: LossTimings::default(),
-        log: run.sim.log_lines(),
-    }
 }
 
 impl WaitRun {
-    fn new(sim: SimRuntime, scenario: Arc<WaitScenario>) -> Self {
+    fn new(recorder: &Recorder, settings: Arc<WaitSettings>) -> Self {
+        let sim = recorder.sim().clone();
         let random = sim.random();
-        let cluster = SimCluster::new(&sim, scenario.nodes);
-        cluster.network(scenario.network);
+        let cluster = SimCluster::new(&sim, settings.nodes);
+        cluster.network(settings.network);
         for node in cluster.nodes() {
-            node.clock_rate(clock_rate(random, scenario.clock_error));
+            node.clock_rate(clock_rate(random, settings.clock_error));
         }
-        let invariants = WaitInvariants::new(&sim, &scenario);
+        let invariants = WaitInvariants::new(recorder, &settings);
         invariants.set_nodes(cluster.nodes());
         let hook = Arc::clone(&invariants);
         sim.after_each_step(move || hook.check());
-        let resources: Arc<[Resource]> = ["a", "b"][..scenario.resources]
+        let resources: Arc<[Resource]> = ["a", "b"][..settings.resources]
             .iter()
             .map(|name| Resource::new(*name).expect("a name"))
             .collect();
         let mut waiters = Vec::new();
         let mut all_links = Vec::new();
-        for number in 0..scenario.clients {
+        for number in 0..settings.clients {
             let client = sim.client();
             let links = cluster.links();
-            client.clock_rate(clock_rate(random, scenario.clock_error));
+            client.clock_rate(clock_rate(random, settings.clock_error));
             all_links.push(links.clone());
             let recording = |(index, link)| Intercepted {
                 link,
@@ -114,36 +109,36 @@ impl WaitRun {
                 invariants: Arc::clone(&invariants),
             };
             let builder = Redlock::builder().observer(Arc::new(observer));
-            let builder = if scenario.queues {
+            let builder = if settings.queues {
                 builder
             } else {
                 builder.without_queue()
             };
             let redlock = builder
                 .nodes(links.into_iter().enumerate().map(recording))
-                .ttl(scenario.ttl)
-                .node_timeout(scenario.node_timeout)
-                .retry(scenario.retry)
+                .ttl(settings.ttl)
+                .node_timeout(settings.node_timeout)
+                .retry(settings.retry)
                 .runtime(client.shared())
                 .random(Arc::new(SimRandom::new(random.number())))
                 .build()
-                .expect("the scenario is valid");
+                .expect("the settings are valid");
             waiters.push(Waiter {
                 sim: sim.clone(),
                 client,
                 number,
                 redlock,
                 resources: Arc::clone(&resources),
-                scenario: Arc::clone(&scenario),
+                settings: Arc::clone(&settings),
                 invariants: Arc::clone(&invariants),
-                coverage: Arc::default(),
+                recorder: recorder.clone(),
                 forgotten: Arc::default(),
             });
         }
         let faults_are_over = Arc::default();
         let run = Self {
             sim,
-            scenario,
+            settings,
             cluster,
             waiters,
             links: all_links,
@@ -156,16 +151,16 @@ impl WaitRun {
 
     fn schedule_faults(&self) {
         let random = self.sim.random();
-        for fault in 0..self.scenario.cuts + self.scenario.faults {
+        for fault in 0..self.settings.cuts + self.settings.faults {
             let start = self
                 .sim
                 .now()
-                .after(random.between(Duration::ZERO, self.scenario.horizon));
-            let duration = random.between(Duration::ZERO, self.scenario.ttl / 2);
+                .after(random.between(Duration::ZERO, self.settings.horizon));
+            let duration = random.between(Duration::ZERO, self.settings.ttl / 2);
             let end = start.after(duration);
-            let node = self.cluster.nodes()[index(random, self.scenario.nodes)].clone();
-            let number = index(random, self.scenario.clients);
-            let link = self.links[number][index(random, self.scenario.nodes)].clone();
+            let node = self.cluster.nodes()[index(random, self.settings.nodes)].clone();
+            let number = index(random, self.settings.clients);
+            let link = self.links[number][index(random, self.settings.nodes)].clone();
             let over = Arc::clone(&self.faults_are_over);
             let at = |moment, fault: Box<dyn FnOnce() + Send>| {
                 self.sim.at(moment, move || {
@@ -175,7 +170,7 @@ impl WaitRun {
                 });
             };
             let invariants = Arc::clone(&self.invariants);
-            if fault < self.scenario.cuts {
+            if fault < self.settings.cuts {
                 // The subscriptions of all clients, of one client, or of one client to one node.
                 let cut = match random.below(3) {
                     0 => self.links.concat(),
@@ -226,7 +221,7 @@ impl WaitRun {
         self.cluster.heal();
         self.links.iter().flatten().for_each(SimLink::mend);
         self.invariants
-            .set_max_wait(MaxWait::after_faults(&self.scenario));
+            .set_max_wait(MaxWait::after_faults(&self.settings));
         self.for_each_task(|waiter: Waiter| async move { waiter.acquire_each().await })
             .await;
         self.settle("at the end").await;
@@ -241,7 +236,7 @@ impl WaitRun {
         for waiter in self
             .waiters
             .iter()
-            .flat_map(|waiter| vec![waiter; self.scenario.tasks])
+            .flat_map(|waiter| vec![waiter; self.settings.tasks])
         {
             let (end, ended) = oneshot::channel::<()>();
             let work = work(waiter.clone());
@@ -260,11 +255,11 @@ impl WaitRun {
         for waiter in &self.waiters {
             waiter.redlock.settled().await;
         }
-        let network = &self.scenario.network;
+        let network = &self.settings.network;
         let mut pause = network.longest_latency.max(network.longest_spike) * 2;
-        if self.scenario.notifications == Notifications::Unreliable {
+        if self.settings.notifications == Notifications::Unreliable {
             // Wait for the expiry of keys that cleanup did not know about.
-            pause += self.scenario.ttl * 3;
+            pause += self.settings.ttl * 3;
         }
         self.sim
             .sleep(pause + pause / 20 + Duration::from_millis(5))
@@ -272,3 +267,17 @@ impl WaitRun {
         self.invariants.expect_nothing_left(when);
     }
 }
+
+/// Events that must occur in the simulation of waiting tasks.
+const EXPECTED_EVENTS: [&str; 10] = [
+    "acquired",
+    "cancelled",
+    "cancelled when woken",
+    "dropped",
+    "forgotten",
+    "frozen",
+    "held too long",
+    "released",
+    "timed out",
+    "unavailable",
+];

@@ -4,7 +4,7 @@ use redlock_core::{AttemptFinished, LockNode, NodeError, Observer, Operation, Re
 use redlock_testkit::SimLink;
 
 use super::invariants::WaitInvariants;
-use crate::harness::intercepted::Interceptor;
+use crate::harness::Interceptor;
 
 /// Reports the acquires of a client to the invariants.
 pub(super) struct RecordAttempts {

@@ -3,11 +3,11 @@ use std::time::Duration;
 use redlock_core::Retry;
 use redlock_testkit::{Network, SimRandom};
 
-use crate::harness::settings::{CLOCK_ERROR, index, up_to};
+use crate::harness::{CLOCK_ERROR, index, up_to};
 
 /// The settings of one run, drawn from its seed.
 #[derive(Clone, Debug)]
-pub(crate) struct WaitScenario {
+pub(crate) struct WaitSettings {
     pub(crate) nodes: usize,
     pub(crate) clients: usize,
     /// The number of tasks in each client. They share its redlock.
@@ -44,7 +44,7 @@ pub(crate) enum Notifications {
     Unreliable,
 }
 
-impl WaitScenario {
+impl WaitSettings {
     pub(crate) fn draw(random: &SimRandom) -> Self {
         let is_reliable = random.chance(0.5);
         let notifications = if is_reliable {

@@ -13,9 +13,9 @@ use redlock_testkit::{SimClient, SimRandom, SimRuntime};
 use super::{
     invariants::WaitInvariants,
     max_wait::ENOUGH_FOR_ALL,
-    settings::{MS, Notifications, WaitScenario},
+    settings::{MS, Notifications, WaitSettings},
 };
-use crate::{harness::settings::index, operations::workload::Coverage};
+use crate::harness::{Kind, Recorder, index};
 
 /// The tasks of one client, which acquire locks that others hold.
 #[derive(Clone)]
@@ -25,9 +25,9 @@ pub(super) struct Waiter {
     pub(super) number: usize,
     pub(super) redlock: Redlock,
     pub(super) resources: Arc<[Resource]>,
-    pub(super) scenario: Arc<WaitScenario>,
+    pub(super) settings: Arc<WaitSettings>,
     pub(super) invariants: Arc<WaitInvariants>,
-    pub(super) coverage: Arc<Coverage>,
+    pub(super) recorder: Recorder,
     /// Guards that are not dropped before the end of the run.
     pub(super) forgotten: Arc<Mutex<Vec<Guard>>>,
 }
@@ -57,7 +57,7 @@ impl Waiter {
                 Renewal::default()
             };
             let lock = self.redlock.lock(&resource).renewal(renewal);
-            let lock = lock.max_hold(self.scenario.ttl * 3 / 2);
+            let lock = lock.max_hold(self.settings.ttl * 3 / 2);
             if let Some((task, guard)) = self.acquire(&lock, &resource).await {
                 self.hold(task, guard, renewal).await;
             }
@@ -82,8 +82,10 @@ impl Waiter {
                 }
                 Err(error) => {
                     let number = self.number;
-                    self.invariants
-                        .fail(format!("client {number} makes no progress: {error}"));
+                    self.recorder.fail(
+                        Kind::NoProgress,
+                        format!("client {number} makes no progress: {error}"),
+                    );
                 }
             }
         }
@@ -97,9 +99,9 @@ impl Waiter {
                 .await;
         }
         let timeout = if self.random().chance(0.5) {
-            self.random().between(MS, self.scenario.ttl / 4)
+            self.random().between(MS, self.settings.ttl / 4)
         } else {
-            self.scenario.ttl * 4
+            self.settings.ttl * 4
         };
         self.may_cancel(async {
             // Freezes are measured in true time, but the timeout on the client's clock.
@@ -115,9 +117,10 @@ impl Waiter {
             let frozen = self.invariants.frozen_since(self.number, start);
             if took > true_timeout + MS + frozen {
                 let number = self.number;
-                self.invariants.fail(format!(
-                    "client {number} waited for {took:?}, not {true_timeout:?}"
-                ));
+                self.recorder.fail(
+                    Kind::Overdue,
+                    format!("client {number} waited for {took:?}, not {true_timeout:?}"),
+                );
             }
             result
         })
@@ -129,7 +132,7 @@ impl Waiter {
         &self,
         acquire: impl Future<Output = Result<(u64, Guard), Error>>,
     ) -> Option<(u64, Guard)> {
-        if !self.random().chance(self.scenario.cancels) {
+        if !self.random().chance(self.settings.cancels) {
             return self.count_result(acquire.await);
         }
         if self.random().chance(0.3) {
@@ -166,7 +169,7 @@ impl Waiter {
             Err(Error::Contended(_)) => "contended",
             Err(Error::Unavailable(_)) => "unavailable",
             Err(Error::TooSlow(_)) => "too slow",
-            Err(other) => panic!("the scenario is valid, but the error was: {other}"),
+            Err(other) => panic!("the settings are valid, but the error was: {other}"),
         });
         result.ok()
     }
@@ -230,9 +233,9 @@ impl Waiter {
                 hold_ended();
             }
             _ => {
-                if self.scenario.notifications == Notifications::Unreliable {
+                if self.settings.notifications == Notifications::Unreliable {
                     self.saw("frozen");
-                    let duration = self.random().between(Duration::ZERO, self.scenario.ttl);
+                    let duration = self.random().between(Duration::ZERO, self.settings.ttl);
                     self.invariants
                         .frozen(self.number, self.sim.now().after(duration));
                     self.client.freeze(duration);
@@ -246,11 +249,11 @@ impl Waiter {
 
     /// Usually a few message latencies, and sometimes much longer.
     fn pause(&self) -> Duration {
-        let messages = self.scenario.network.longest_latency * 6;
+        let messages = self.settings.network.longest_latency * 6;
         let longest = if self.random().chance(0.8) {
             messages
         } else {
-            messages.max(self.scenario.ttl / 20)
+            messages.max(self.settings.ttl / 20)
         };
         self.random().between(Duration::ZERO, longest)
     }
@@ -270,7 +273,7 @@ impl Waiter {
     fn saw(&self, event: &'static str) {
         self.sim
             .note(format_args!("client {}: {event}", self.number));
-        self.coverage.count(event);
+        self.recorder.saw(event);
     }
 }
 

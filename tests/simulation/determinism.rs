@@ -1,0 +1,57 @@
+//! A run depends only on its seed.
+
+use super::{
+    fencing::{self, FenceCounters},
+    operations,
+    sets::{self, Persistence},
+    waiting::wakeups::{self, settings::WaitSettings},
+};
+use crate::harness::{Logging, Recorder, Settings, scripted, seed_count};
+
+#[test]
+#[ignore = "slow"]
+fn a_seed_always_gives_the_same_run() {
+    let scenario = scripted(|recorder| {
+        let seed = recorder.seed();
+        assert_eq!(hashes(seed, Logging::Hash), hashes(seed, Logging::Lines));
+    });
+    scenario.run(seed_count(50, 100));
+}
+
+/// Memory addresses and hash map seeds differ between processes, and must not affect a run.
+#[test]
+#[ignore = "slow"]
+fn a_seed_gives_the_same_run_in_another_process() {
+    let hashes: Vec<String> = (0..seed_count(20, 50))
+        .map(|seed| format!("{:?}", hashes(seed, Logging::Hash)))
+        .collect();
+    let hashes = hashes.join(" ");
+    if std::env::var_os(PRINT_HASHES).is_some() {
+        println!("hashes: {hashes}");
+        return;
+    }
+    let name = "determinism::a_seed_gives_the_same_run_in_another_process";
+    let output = std::process::Command::new(std::env::current_exe().unwrap())
+        .args(["--exact", name, "--include-ignored", "--nocapture"])
+        .env(PRINT_HASHES, "1")
+        .output()
+        .unwrap();
+    let output = String::from_utf8_lossy(&output.stdout);
+    assert!(output.contains(&format!("hashes: {hashes}\n")), "{output}");
+}
+
+/// The hash of the log and the number of steps, for several workloads.
+fn hashes(seed: u64, logging: Logging) -> [(u64, u64); 4] {
+    let workloads: [fn(&Recorder); 4] = [
+        |recorder| operations::run::run(recorder, Settings::valid),
+        |recorder| wakeups::run(recorder, WaitSettings::draw),
+        |recorder| sets::run(recorder, Persistence::On),
+        |recorder| fencing::run(recorder, FenceCounters::Kept),
+    ];
+    workloads.map(|workload| {
+        let outcome = scripted(workload).run_seed(seed, logging);
+        (outcome.hash, outcome.steps)
+    })
+}
+
+const PRINT_HASHES: &str = "SIM_PRINT_HASHES";

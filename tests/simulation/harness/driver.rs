@@ -1,0 +1,237 @@
+//! Runs a scenario with many seeds.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::{
+        Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
+    thread,
+};
+
+use super::recorder::RunOutcome;
+use super::{Kind, Recorder, Violation};
+
+/// A workload, the faults under which it runs, and the rules that it must keep.
+pub(crate) struct Scenario<W: Fn(&Recorder, F), F> {
+    /// Carries out one run, and reports to the recorder.
+    pub(crate) workload: W,
+    /// Passed to the workload. Usually a function that draws or schedules the faults.
+    pub(crate) faults: F,
+    pub(crate) checks: Checks,
+}
+
+/// The violations that count in a scenario. A workload may also stop early at any other one.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Checks {
+    All,
+    Only(Kind),
+    /// All but this kind, which the faults are expected to cause.
+    Except(Kind),
+}
+
+/// Whether a run keeps the lines of its log, or only their hash.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Logging {
+    Hash,
+    Lines,
+}
+
+/// The sums over the seeds of a scenario. They are all zero in a replay.
+#[derive(Debug, Default)]
+pub(crate) struct Totals {
+    pub(crate) seeds: u64,
+    /// The number of seeds with a violation, even one that the checks leave out.
+    pub(crate) violating_seeds: u64,
+    steps: u64,
+    events: BTreeMap<&'static str, u64>,
+}
+
+impl<W: Fn(&Recorder, F) + Sync, F: Copy + Sync> Scenario<W, F> {
+    /// Runs this many seeds, and panics if one violates a check.
+    #[track_caller]
+    pub(crate) fn run(&self, seeds: u64) -> Totals {
+        match self.try_run(seeds) {
+            Ok(totals) => totals,
+            Err(failures) => panic!("{failures}"),
+        }
+    }
+
+    /// Like `run`, but returns the failures, each with a command that replays it.
+    pub(crate) fn try_run(&self, seeds: u64) -> Result<Totals, String> {
+        let (totals, failures) = self.explore(seeds, MOST_FAILURES);
+        println!("{totals:#?}");
+        if failures.is_empty() {
+            Ok(totals)
+        } else {
+            Err(explain(&failures))
+        }
+    }
+
+    /// Panics unless one of the seeds violates a check. This shows that the check can fail.
+    #[track_caller]
+    pub(crate) fn expect_violation(&self, seeds: u64) {
+        let (_, failures) = self.explore(seeds, 1);
+        assert!(!failures.is_empty(), "no seed violates {:?}", self.checks);
+        let has_panicked = failures
+            .values()
+            .flatten()
+            .any(|found| found.kind == Kind::Assertion);
+        assert!(!has_panicked, "{}", explain(&failures));
+    }
+
+    pub(crate) fn run_seed(&self, seed: u64, logging: Logging) -> RunOutcome {
+        let recorder = Recorder::new(seed);
+        if logging == Logging::Lines {
+            recorder.sim().keep_log();
+        }
+        let workload = AssertUnwindSafe(|| (self.workload)(&recorder, self.faults));
+        if catch_unwind(workload).is_err() {
+            recorder.fail(Kind::Assertion, "a panic, see above");
+        }
+        recorder.finish()
+    }
+
+    /// Runs seeds until `most_failures` have failed. With `SEED`, runs that one and prints its log.
+    fn explore(&self, seeds: u64, most_failures: usize) -> (Totals, Failures) {
+        if let Some(seed) = number_from_environment("SEED") {
+            let outcome = self.run_seed(seed, Logging::Lines);
+            for line in &outcome.log {
+                print_uncaptured(format_args!("{line}"));
+            }
+            let failure = self.checks.failure(&outcome).map(|found| (seed, found));
+            return (Totals::default(), failure.into_iter().collect());
+        }
+        let next = AtomicU64::new(0);
+        let results = Mutex::new((Totals::default(), Failures::new()));
+        let work = || loop {
+            let seed = next.fetch_add(1, Ordering::Relaxed);
+            if seed >= seeds {
+                break;
+            }
+            let outcome = self.run_seed(seed, Logging::Hash);
+            let (totals, failures) = &mut *results.lock().unwrap();
+            totals.add(&outcome);
+            if let Some(violations) = self.checks.failure(&outcome) {
+                failures.insert(seed, violations);
+            }
+            if failures.len() >= most_failures {
+                break;
+            }
+        };
+        thread::scope(|scope| {
+            for _ in 0..THREADS {
+                scope.spawn(work);
+            }
+        });
+        results.into_inner().unwrap()
+    }
+}
+
+/// A scenario whose workload causes its own faults, step by step.
+pub(crate) fn scripted(
+    script: impl Fn(&Recorder) + Sync,
+) -> Scenario<impl Fn(&Recorder, ()) + Sync, ()> {
+    Scenario {
+        workload: move |recorder: &Recorder, ()| script(recorder),
+        faults: (),
+        checks: Checks::All,
+    }
+}
+
+/// The number of seeds that a test runs, given those for `SIM_SEEDS=gate` and `SIM_SEEDS=all`.
+pub(crate) fn seed_count(gate: u64, all: u64) -> u64 {
+    match std::env::var("SIM_SEEDS").as_deref() {
+        Ok("gate") => gate,
+        Ok("all") => all,
+        _ => number_from_environment("SIM_SEEDS").unwrap_or(FEW_SEEDS),
+    }
+}
+
+/// Prints a line that the test harness does not capture.
+pub(crate) fn print_uncaptured(line: fmt::Arguments<'_>) {
+    use std::io::Write;
+    let _ = writeln!(std::io::stderr(), "{line}");
+}
+
+impl Checks {
+    /// The violations that fail the run. A panic always does.
+    fn failure(self, outcome: &RunOutcome) -> Option<Vec<Violation>> {
+        let fails = |found: &&Violation| match self {
+            Self::All => true,
+            Self::Only(kind) => found.kind == kind || found.kind == Kind::Assertion,
+            Self::Except(kind) => found.kind != kind,
+        };
+        let violations: Vec<_> = outcome.violations.iter().filter(fails).cloned().collect();
+        (!violations.is_empty()).then_some(violations)
+    }
+}
+
+impl Totals {
+    /// How often an event has occurred.
+    pub(crate) fn count(&self, event: &str) -> u64 {
+        self.events.get(event).copied().unwrap_or(0)
+    }
+
+    /// Checks that an event has occurred, except in a replay.
+    #[track_caller]
+    pub(crate) fn expect_any(&self, event: &str) {
+        assert!(
+            self.seeds == 0 || self.count(event) > 0,
+            "{event:?} has not occurred"
+        );
+    }
+
+    /// Checks that all events have occurred, if there were at least a thousand seeds.
+    #[track_caller]
+    pub(crate) fn expect_events(&self, events: &[&str]) {
+        if self.seeds >= 1000 {
+            for event in events {
+                self.expect_any(event);
+            }
+        }
+    }
+
+    fn add(&mut self, outcome: &RunOutcome) {
+        self.seeds += 1;
+        self.steps += outcome.steps;
+        self.violating_seeds += u64::from(!outcome.violations.is_empty());
+        for (event, count) in &outcome.events {
+            *self.events.entry(event).or_default() += count;
+        }
+    }
+}
+
+/// The violations of each seed that has failed.
+type Failures = BTreeMap<u64, Vec<Violation>>;
+
+fn explain(failures: &Failures) -> String {
+    // The test harness names each thread after its test.
+    let thread = thread::current();
+    let test = thread.name().unwrap_or_default();
+    let mut text = String::new();
+    for (seed, violations) in failures {
+        for violation in violations {
+            text += &format!("seed {seed}: {violation}\n");
+        }
+        text += &format!(
+            "replay: SEED={seed} cargo test -p redlocks-tests --no-default-features \
+             --test simulation -- --exact {test} --include-ignored --nocapture\n"
+        );
+    }
+    text
+}
+
+fn number_from_environment(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    Some(
+        text.parse()
+            .unwrap_or_else(|error| panic!("{name}={text} is not a number: {error}")),
+    )
+}
+
+const FEW_SEEDS: u64 = 10;
+const THREADS: usize = 2;
+const MOST_FAILURES: usize = 5;

@@ -1,0 +1,73 @@
+//! Nodes that vote for the wrong permit, to show that the check for surplus holders can fail.
+
+use std::{collections::BTreeMap, sync::Mutex};
+
+use redlock_core::{LockNode, NodeError, Operation, Reply, Request, Resource, Token, Vote};
+use redlock_testkit::SimLink;
+
+use crate::harness::Interceptor;
+
+/// How nodes vote for permits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Votes {
+    /// Nodes vote for the permit that was requested.
+    ForOnePermit,
+    /// Nodes vote for any free permit, so clients add up votes for different permits. Some
+    /// libraries have this bug.
+    ForAnyPermit,
+}
+
+/// Makes a node vote as [`Votes`] describes.
+pub(super) struct PermitVoting {
+    votes: Votes,
+    permits: usize,
+    /// The permits that a node gave instead of the requested ones.
+    given: Mutex<BTreeMap<Token, Resource>>,
+}
+
+impl PermitVoting {
+    pub(super) fn new(votes: Votes, permits: usize) -> Self {
+        Self {
+            votes,
+            permits,
+            given: Mutex::default(),
+        }
+    }
+}
+
+impl Interceptor for PermitVoting {
+    async fn call(&self, link: &SimLink, request: &Request) -> Result<Reply, NodeError> {
+        let request_for = |permit: Resource| Request {
+            resources: permit.into(),
+            ..request.clone()
+        };
+        if self.votes == Votes::ForOnePermit || !request.resource().as_str().contains(":permit:") {
+            return link.call(request).await;
+        }
+        if let Operation::Acquire { .. } = request.operation {
+            let mut reply = link.call(request).await?;
+            for permit in 0..self.permits {
+                if matches!(reply.vote, Vote::Granted { .. }) {
+                    break;
+                }
+                let permit = Resource::new(format!("s#redlocks:permit:{permit}")).expect("a name");
+                reply = link.call(&request_for(permit.clone())).await?;
+                self.given
+                    .lock()
+                    .expect("nobody panics")
+                    .insert(request.token.clone(), permit);
+            }
+            return Ok(reply);
+        }
+        let given = self
+            .given
+            .lock()
+            .expect("nobody panics")
+            .get(&request.token)
+            .cloned();
+        match given {
+            Some(permit) => link.call(&request_for(permit)).await,
+            None => link.call(request).await,
+        }
+    }
+}
