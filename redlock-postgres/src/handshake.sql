@@ -6,10 +6,12 @@ WHERE current_setting('application_name') = '{application_name}';
 -- Only the role that has logged in sees the activity of its sessions.
 SELECT set_config('redlocks.role', current_user, true);
 SET LOCAL ROLE NONE;
-WITH roles AS NOT MATERIALIZED (
+WITH superusers AS MATERIALIZED (
+    SELECT oid FROM pg_roles WHERE rolsuper
+), roles AS NOT MATERIALIZED (
     -- A member of a superuser role can become that role.
-    SELECT oid, rolname, EXISTS (SELECT FROM pg_roles AS other
-        WHERE other.rolsuper AND pg_has_role(role.oid, other.oid, 'MEMBER')) AS is_superuser
+    SELECT oid, rolname, EXISTS (SELECT FROM superusers AS other
+        WHERE pg_has_role(role.oid, other.oid, 'MEMBER')) AS is_superuser
     FROM pg_roles AS role WHERE NOT starts_with(rolname::text, 'pg_')
 )
 SELECT json_build_object(

@@ -35,6 +35,8 @@ pub(crate) struct Session {
     label: String,
     pub(crate) options_id: u64,
     longest_silence: Duration,
+    /// Whether a batch has succeeded.
+    has_worked: bool,
     pub(crate) facts: ServerFacts,
     /// Whether later requests need a new connection.
     pub(crate) is_broken: bool,
@@ -76,6 +78,7 @@ impl Session {
             longest_silence: LONGEST_SILENCE.max(settings.response_timeout),
             facts,
             is_broken: false,
+            has_worked: false,
         };
         session.remember_objects();
         Ok(session)
@@ -137,12 +140,18 @@ impl Session {
             }
             result = self.call(&batch).await;
         }
+        self.has_worked |= result.is_ok();
         match result {
             Err(error) if is_lock_timeout(&error) => Ok(vec![Answer::table_is_busy(); batch.len()]),
             Err(error) if error.code() == Some(INSUFFICIENT_PRIVILEGE) => {
-                Err(ClientError::misconfigured(format!(
-                    "{error}: `redlock sql` prints the privileges to grant"
-                )))
+                // A restore brings the privileges back last.
+                let kind = if self.has_worked {
+                    FailureKind::Rejected
+                } else {
+                    FailureKind::Misconfigured
+                };
+                let reason = format!("{error}: `redlock sql` prints the privileges to grant");
+                Err(ClientError::new(kind, reason))
             }
             Err(error)
                 if error

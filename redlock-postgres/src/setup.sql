@@ -417,22 +417,29 @@ CREATE OR REPLACE FUNCTION {routine}_list(prefix bytea, after bytea)
 RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     moment timestamptz := clock_timestamp();
+    stored record;
+    examined integer := 0;
+    used integer := 0;
+    matches jsonb[] := '{}';
 BEGIN
-    RETURN (
-        WITH examined AS (
-            SELECT id, name,
-                expires_at > moment OR reserved_for IS NOT NULL AND reserved_until > moment AS is_used
-            FROM {table} WHERE id > after ORDER BY id LIMIT 10000
-        ), page AS (
-            SELECT id, bytes FROM examined, decode(name, 'escape') AS bytes
-            WHERE is_used ORDER BY id LIMIT 200
-        )
-        SELECT jsonb_build_object(
-            'rows', jsonb_agg({routine}_inspect(id) || jsonb_build_object('name', bytes))
-                FILTER (WHERE substr(bytes, 1, length(prefix)) = prefix),
-            'next', coalesce(
-                (array_agg(id ORDER BY id))[200], (SELECT id FROM examined ORDER BY id OFFSET 9999)))
-        FROM page);
+    FOR stored IN
+        SELECT id, decode(name, 'escape') AS bytes,
+            expires_at > moment OR reserved_for IS NOT NULL AND reserved_until > moment AS is_used
+        FROM {table} WHERE id > after ORDER BY id LIMIT 10000
+    LOOP
+        examined := examined + 1;
+        IF stored.is_used THEN
+            used := used + 1;
+            IF substr(stored.bytes, 1, length(prefix)) = prefix THEN
+                matches := matches
+                    || ({routine}_inspect(stored.id) || jsonb_build_object('name', stored.bytes));
+            END IF;
+        END IF;
+        IF examined = 10000 OR used = 200 THEN
+            RETURN jsonb_build_object('rows', matches, 'next', stored.id);
+        END IF;
+    END LOOP;
+    RETURN jsonb_build_object('rows', matches);
 END $$;
 
 -- Removes up to 128 unused rows, and answers whether more are due.

@@ -68,6 +68,20 @@ async fn clients_write_nothing_during_a_restore_and_recover_after_it() {
 }
 
 #[tokio::test]
+async fn privileges_that_disappear_count_as_an_outage() {
+    let server = Postgres::start().unwrap();
+    let node = open(&server.url_of("app", "secret"));
+    server.sql(&node.setup_sql()).unwrap();
+    server
+        .sql("CREATE USER app PASSWORD 'secret' IN ROLE pg_read_all_data")
+        .unwrap();
+    node.inspect(&resource("r")).await.unwrap();
+    server.sql("REVOKE pg_read_all_data FROM app").unwrap();
+    let error = node.inspect(&resource("r")).await.unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Rejected, "{error}");
+}
+
+#[tokio::test]
 async fn a_superuser_runs_no_code_that_an_ordinary_role_controls() {
     let server = Postgres::start().unwrap();
     let roles =

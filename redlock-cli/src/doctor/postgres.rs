@@ -38,7 +38,7 @@ pub(super) async fn read(node: &PostgresNode, prefix: &str, timeout: Duration) -
         Ok(Some(objects)) => {
             let text = format!(
                 "locks were not tested, because the first one would create {objects}: \
-                 `redlock sql` prints the SQL"
+                 `redlock sql` prints the SQL, and a backup role will need to read the table"
             );
             vec![(Kind::NoTable, text)]
         }
