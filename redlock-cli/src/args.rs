@@ -39,7 +39,7 @@ pub(crate) struct Common {
     /// before a scheme, so `postgres://a,b/shop` is one node.
     #[arg(long = "node", value_name = "URL", global = true)]
     pub(crate) nodes: Vec<String>,
-    /// How long a node may take to answer. The default is 1s, or a quarter of the TTL if that is
+    /// How long a node may take to answer. The default is 2s, or a quarter of the TTL if that is
     /// less. Connecting may take another 3s, or this long if that is more
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, global = true)]
     pub(crate) timeout: Option<Duration>,

@@ -231,8 +231,8 @@ fn starts_with_scheme(text: &str) -> bool {
 /// only limits release retries, and the program exits before that limit.
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
 
-/// The upper bound of the default node timeout, enough for an answer from another continent.
-const MAX_DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The upper bound of the default node timeout, as in the library.
+const MAX_DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The library's default. Connecting takes several round trips: TCP, TLS, login and the checks.
 const MIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -293,7 +293,7 @@ fn tcp_config() -> TcpConfig {
         ),
         // After a partition, reconnect instead of waiting minutes for a TCP retransmission.
         #[cfg(any(target_os = "android", target_os = "fuchsia", target_os = "linux"))]
-        user_timeout: Some(Duration::from_secs(1)),
+        user_timeout: Some(Duration::from_secs(2)),
         ..TcpConfig::default()
     }
 }

@@ -15,7 +15,7 @@ use crate::{client::Connector, table::Table};
 /// |---|---|
 /// | [`schema`](Self::schema), [`table`](Self::table) | `redlocks`, `locks` |
 /// | [`connect_timeout`](Self::connect_timeout) | 3 s |
-/// | [`response_timeout`](Self::response_timeout) | 1 s |
+/// | [`response_timeout`](Self::response_timeout) | 2 s |
 /// | [`strict`](Self::strict) | off |
 #[derive(Clone, derive_more::Debug)]
 #[debug("PostgresConfig {{ schema: {schema:?}, table: {table:?}, .. }}")]
@@ -141,7 +141,7 @@ impl PostgresConfig {
             schema: "redlocks".to_owned(),
             table: "locks".to_owned(),
             connect_timeout: Duration::from_secs(3),
-            response_timeout: Duration::from_secs(1),
+            response_timeout: Duration::from_secs(2),
             is_strict: false,
         }
     }

@@ -45,7 +45,7 @@ impl<C: 'static> Config<C> {
             connector,
             // Long enough for the several round trips that connecting to a distant server takes.
             connect_timeout: Duration::from_secs(3),
-            response_timeout: Duration::from_millis(500),
+            response_timeout: Duration::from_secs(2),
             requirements: Requirements::Locks,
             counter_retention: Duration::from_secs(7 * 24 * 3600),
             restart_policy: RestartPolicy::Trust,

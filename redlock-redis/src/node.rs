@@ -148,8 +148,8 @@ impl<C: Connection> Node<C> {
         self.with(|config| config.connect_timeout = connect_timeout)
     }
 
-    /// Sets how long the answer to a command can take: 500 ms by default. A borrowed connection may
-    /// have a shorter timeout of its own.
+    /// Sets how long the answer to a command can take: 2 s by default, like the longest default node
+    /// timeout. A borrowed connection may have a shorter timeout of its own.
     ///
     /// One slow node does not delay a lock if a majority answers. After a timeout, the connection
     /// stays open, so that commands are carried out in order.

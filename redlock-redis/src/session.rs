@@ -172,7 +172,7 @@ impl<C: Connection> Session<C> {
             let mut reply = pin!(self.connection.send(&ping));
             let mut has_alternative = false;
             while timeout(RECONNECT_INTERVAL, &mut reply).await.is_err() {
-                if asked.elapsed() < LONGEST_SILENCE {
+                if config.response_timeout.saturating_add(asked.elapsed()) < LONGEST_SILENCE {
                     continue;
                 }
                 // The server accepted a new connection but still ignores this one, so this one is
@@ -218,7 +218,7 @@ const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 ///
 /// Commands on a new connection can overtake those on the old one. A release that overtakes its
 /// acquire leaves a key behind until it expires, so a brief stall must not cause a reconnect.
-const LONGEST_SILENCE: Duration = Duration::from_secs(3);
+const LONGEST_SILENCE: Duration = Duration::from_millis(3500);
 
 #[cfg(test)]
 mod tests {

@@ -15,6 +15,7 @@
 //! | `counter` | the same, with processes that are frozen and a server that is killed |
 //! | `recipes` | whole locks, and the tools that are built from them |
 //! | `with_redis` | both stores in one quorum, and moving from one to the other |
+//! | `stalls` | a PostgreSQL or Redis server that stalls or restarts, with default settings |
 //! | `harness` | the test servers themselves |
 
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
@@ -33,6 +34,7 @@ mod recipes;
 mod sqlx_0_8;
 #[cfg(feature = "sqlx-0-9")]
 mod sqlx_0_9;
+mod stalls;
 mod support;
 mod table;
 mod transactions;

@@ -12,6 +12,7 @@
 //! |---|---|
 //! | `example` | the smallest scenario: start here |
 //! | `harness` | the driver, the recorder, and shared nodes and faults |
+//! | `ordinary_day` | every way to use the library, with every ordinary event |
 //! | `operations` | all operations of a plain lock, with all faults |
 //! | `holding` | renewal, and the ways in which a held lock ends |
 //! | `waiting` | notifications, the queue and fairness |
@@ -31,6 +32,7 @@ mod fencing;
 mod harness;
 mod holding;
 mod operations;
+mod ordinary_day;
 mod overload;
 mod permits;
 mod quarantine;

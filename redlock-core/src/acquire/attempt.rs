@@ -6,31 +6,25 @@ use scopeguard::{ScopeGuard, guard};
 use super::spec::LockSpec;
 use crate::{
     events::AcquireFailure,
-    fanout::{Fanout, LockId, NodeResult, Nodes, Outage, StoredTicket},
+    fanout::{Fanout, LockId, NodeResult, Nodes, Outage, Priority, Slot, StoredTicket},
     held::{Guard, GuardState, HeldLocks, KnownFence},
     node::{NodeError, Operation},
     outcome::{Action, Error, Report},
     rules::{
-        Attempt, AttemptProgress, BlockedBy, CleanupPlan, HeldLock, HiddenHolder, LateResponse,
-        NodeSet, Responses, RoundOutcome,
+        Attempt, AttemptProgress, BlockedBy, CleanupPlan, HeldLock, LateResponse, NodeSet,
+        Responses, RoundOutcome,
     },
-    types::{Moment, NodeResponse, Token},
+    types::{Moment, NodeResponse, Token, Vote},
 };
 
-/// What distinguishes the attempts of a waiter from a single one.
-#[derive(Default)]
-pub(crate) struct AttemptOptions<'a> {
+/// What can differ between the attempts of a call.
+pub(crate) struct AttemptOptions {
     /// The waiter's ticket, if it has joined the queue.
     pub(super) ticket: Option<Arc<StoredTicket>>,
-    /// The number of split votes in a row before this attempt. If it is set, a split vote ends
-    /// early, because the other nodes may hang, and the keys of the attempt block all clients
-    /// meanwhile. The time for those nodes doubles with each split vote, because they may be slow
-    /// and needed.
-    pub(super) split_votes: Option<u32>,
-    /// What the earlier attempts of a waiter have seen.
-    pub(super) hidden_holder: Option<&'a HiddenHolder>,
-    /// When the caller gives up.
-    pub(super) deadline: Option<Moment>,
+    /// If this is set, a split vote ends after this time. The other nodes may hang, and the keys of
+    /// the attempt block all clients meanwhile.
+    pub(super) split_timeout: Option<Duration>,
+    pub(super) priority: Priority,
 }
 
 /// Makes one attempt to acquire a lock: sends a request to each node, and waits at most for the
@@ -46,19 +40,65 @@ pub(crate) struct AttemptOptions<'a> {
 pub(super) async fn attempt(
     locks: &Arc<HeldLocks>,
     spec: &LockSpec,
-    options: AttemptOptions<'_>,
+    options: AttemptOptions,
 ) -> Result<Guard, Error> {
-    let AttemptOptions {
-        ticket,
-        mut split_votes,
-        hidden_holder,
-        deadline,
-    } = options;
     let nodes = &locks.nodes;
     nodes.background.start()?;
     nodes.connect().await;
-    let slot = nodes.admit(spec.settings.ttl, deadline).await;
-    let slot = slot.map_err(|outage| not_sent(nodes, spec, outage))?;
+    let timeout = nodes.node_timeout(spec.settings.ttl);
+    match nodes.try_admit(options.priority, timeout, nodes.now()) {
+        Some(slot) => run(locks, spec, options, slot).await,
+        // Boxed, so that the future for a free lock stays small.
+        None => run_in_line(locks, spec, options).boxed().await,
+    }
+}
+
+async fn run_in_line(
+    locks: &Arc<HeldLocks>,
+    spec: &LockSpec,
+    options: AttemptOptions,
+) -> Result<Guard, Error> {
+    let nodes = &locks.nodes;
+    let priority = options.priority;
+    let request = {
+        let locks = Arc::clone(locks);
+        let spec = LockSpec {
+            trace: spec.trace.relay(),
+            ..spec.clone()
+        };
+        move |slot| async move {
+            match slot {
+                Ok(slot) => run(&locks, &spec, options, slot).await,
+                Err(outage) => Err(not_sent(&locks.nodes, &spec, outage)),
+            }
+        }
+    };
+    let timeout = nodes.node_timeout(spec.settings.ttl);
+    let guard = nodes.run_in_line(priority, timeout, request).await??;
+    // Nothing has renewed the lock if this future was not polled for a while.
+    if guard.is_valid() {
+        return Ok(guard);
+    }
+    let mut responses = Responses::new(nodes.quorum);
+    for node in guard.state.state().held.confirmed().iter() {
+        responses.record(node, NodeResponse::Vote(Vote::granted()));
+    }
+    let report = Report::without_errors(&nodes.labels, Action::Acquire, &spec.resources, responses);
+    Err(Error::TooSlow(Box::new(report)))
+}
+
+async fn run(
+    locks: &Arc<HeldLocks>,
+    spec: &LockSpec,
+    options: AttemptOptions,
+    slot: Slot,
+) -> Result<Guard, Error> {
+    let AttemptOptions {
+        ticket,
+        mut split_timeout,
+        ..
+    } = options;
+    let nodes = &locks.nodes;
     let token = match &spec.token {
         Some(token) => token.clone(),
         None => nodes.random_token(spec.owner.as_ref())?,
@@ -94,14 +134,13 @@ pub(super) async fn attempt(
         operation,
         stop_at,
     );
-    let calls = calls.in_slot(slot.started(started, stop_at.since(started)));
+    let calls = calls.in_slot(slot);
     let running = RunningAttempt {
         locks,
         nodes,
         spec,
         lock,
         ticket,
-        hidden_holder,
         rules,
         calls,
         errors: Vec::new(),
@@ -128,9 +167,8 @@ pub(super) async fn attempt(
         };
         match progress {
             AttemptProgress::Undecided => {
-                if let Some(count) = split_votes.take_if(|_| running.is_split()) {
-                    let round_trip = nodes.rtt.round_trip().max(Duration::from_millis(1));
-                    let soon = now.after(round_trip * (2 << count.min(16)));
+                if let Some(timeout) = split_timeout.take_if(|_| running.is_split()) {
+                    let soon = now.after(timeout);
                     ends_early = soon < stop_at;
                     running.calls.stop_at(stop_at.min(soon));
                 }
@@ -190,7 +228,6 @@ struct RunningAttempt<'a> {
     spec: &'a LockSpec,
     lock: Arc<LockId>,
     ticket: Option<Arc<StoredTicket>>,
-    hidden_holder: Option<&'a HiddenHolder>,
     rules: Attempt,
     calls: Fanout,
     errors: Vec<(usize, NodeError)>,
@@ -229,9 +266,7 @@ impl RunningAttempt<'_> {
     }
 
     fn blocked_by(&self) -> BlockedBy {
-        let responses = self.rules.responses();
-        let hidden = self.hidden_holder.and_then(|hidden| hidden.find(responses));
-        hidden.map_or(BlockedBy::of(responses), BlockedBy::Holder)
+        BlockedBy::of(self.rules.responses())
     }
 
     /// Whether a majority has voted, but too few nodes have granted the lock.
@@ -257,9 +292,7 @@ impl RunningAttempt<'_> {
     async fn wait_for_holder(&mut self, now: Moment) {
         let soon = now.after(self.nodes.rtt.round_trip().saturating_mul(4));
         let mut timer = self.nodes.timer(soon).fuse();
-        while BlockedBy::could_still_change(self.rules.responses())
-            && self.blocked_by() == BlockedBy::SplitVote
-        {
+        while BlockedBy::could_still_change(self.rules.responses()) {
             let answer = select_biased! {
                 answer = self.calls.next().fuse() => answer,
                 () = timer => None,

@@ -1,6 +1,7 @@
 //! The second queue: the processes that want one lock. The nodes store it.
 
 use std::{
+    mem,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -16,15 +17,13 @@ use super::{
     waiter::Waiter,
 };
 use crate::{
-    fanout::{LONGEST_NODE_TIMEOUT, StoredTicket, read_majority},
+    fanout::{Priority, StoredTicket, read_majority},
     held::Guard,
     node::Capability,
     outcome::{Action, Error, Report},
-    rules::{
-        AttemptSchedule, BlockedBy, HiddenHolder, Responses, Starvation, WaitContext, WaitPlan,
-    },
+    rules::{AttemptSchedule, BlockedBy, Responses, Starvation, WaitContext, WaitPlan},
     runtime::locked,
-    types::{Fingerprint, KeyState, Moment, NodeResponse, Ticket, Vote},
+    types::{KeyState, Moment, NodeResponse, Ticket, Vote},
 };
 
 /// This process as a waiter at the nodes: its attempts, and the pauses between them.
@@ -44,8 +43,8 @@ pub(crate) struct ProcessWaiter {
     subscriptions: Option<Subscriptions>,
     /// The number of consecutive attempts with a split vote.
     split_votes: u32,
-    /// `None` until an attempt has been refused.
-    hidden_holder: Option<Box<HiddenHolder>>,
+    /// The priority of the next attempt or probe.
+    priority: Priority,
 }
 
 impl ProcessWaiter {
@@ -58,6 +57,7 @@ impl ProcessWaiter {
             schedule = schedule.with_attempt_at(deadline.before(reserve));
         }
         Self {
+            priority: call.priority,
             call,
             process: Arc::clone(turn.process()),
             turn: None,
@@ -66,7 +66,6 @@ impl ProcessWaiter {
             poll_at: Moment::ORIGIN,
             subscriptions: None,
             split_votes: 0,
-            hidden_holder: None,
         }
     }
 
@@ -82,6 +81,8 @@ impl ProcessWaiter {
         loop {
             let error = match self.attempt().await {
                 Ok(guard) => return Ok(guard),
+                // The caller has timed out, but the next task can inherit this wait.
+                Err(Error::Overloaded) => continue,
                 Err(error) => error,
             };
             if !may_retry(&mut self.schedule, &error) {
@@ -111,9 +112,8 @@ impl ProcessWaiter {
         self.attempted_at = self.call.nodes().now();
         let options = AttemptOptions {
             ticket: self.ticket(),
-            split_votes: Some(self.split_votes),
-            hidden_holder: self.hidden_holder.as_deref(),
-            deadline: self.call.deadline(),
+            split_timeout: Some(self.call.nodes().rtt.split_timeout(self.split_votes)),
+            priority: mem::replace(&mut self.priority, Priority::Normal),
         };
         let result = attempt(&self.call.locks, &self.call.spec, options).await;
         match &result {
@@ -141,7 +141,8 @@ impl ProcessWaiter {
         let nodes = self.call.nodes();
         let resources = &self.call.spec.resources;
         self.attempted_at = nodes.now();
-        let keys = read_majority(nodes, resources.first()).await;
+        let keys = read_majority(nodes, resources.first(), self.priority).await;
+        self.priority = Priority::NextStep;
         let mut responses = Responses::new(nodes.quorum);
         let mut free = 0;
         for (node, key) in keys.iter().flatten() {
@@ -176,6 +177,7 @@ impl ProcessWaiter {
     /// due.
     pub(crate) async fn pause(&mut self, error: &Error) {
         self.call.spec.trace.waits();
+        self.priority = Priority::Normal;
         let nodes = self.call.nodes();
         let now = nodes.now();
         if self.poll_at <= now {
@@ -187,12 +189,8 @@ impl ProcessWaiter {
             nodes.runtime.sleep_until(self.poll_at).await;
             return;
         };
-        let hidden_holder = self
-            .hidden_holder
-            .get_or_insert_default()
-            .record(report.responses());
         let is_split = BlockedBy::of(report.responses()) == BlockedBy::SplitVote;
-        self.split_votes = if is_split && hidden_holder.is_none() {
+        self.split_votes = if is_split {
             self.split_votes.saturating_add(1)
         } else {
             0
@@ -202,15 +200,13 @@ impl ProcessWaiter {
             self.poll_at = self.poll_at.min(poll_at);
         }
         if !self.subscribe().await {
-            self.listen(report, hidden_holder).await;
+            self.listen(report).await;
         }
         if let Some(subscriptions) = &mut self.subscriptions {
             subscriptions.discard();
         }
         if self.is_subscribed() {
-            // A crashed waiter blocks the lock for this long, however high the node timeout is set.
-            let node_timeout = self.call.nodes().node_timeout(self.call.spec.settings.ttl);
-            self.take_ticket(report.last_ticket, node_timeout.min(LONGEST_NODE_TIMEOUT));
+            self.take_ticket(report.last_ticket, self.reservation());
         } else if starving_poll.is_some() {
             self.drop_short_ticket();
             self.take_ticket(report.last_ticket, Starvation::RESERVATION);
@@ -243,10 +239,7 @@ impl ProcessWaiter {
             return false;
         }
         let nodes = self.call.nodes();
-        let until = nodes
-            .now()
-            .after(nodes.node_timeout(self.call.spec.settings.ttl))
-            .min(self.poll_at);
+        let until = nodes.now().after(self.reservation()).min(self.poll_at);
         let ticket_id = match self.ticket() {
             Some(stored) => Some(stored.ticket.id()),
             None => self.may_queue().then(|| nodes.random_u32()),
@@ -258,7 +251,7 @@ impl ProcessWaiter {
     }
 
     /// Processes notifications until the next attempt is due.
-    async fn listen(&mut self, refusal: &Report, hidden_holder: Option<Fingerprint>) {
+    async fn listen(&mut self, refusal: &Report) {
         let nodes = self.call.nodes();
         let ticket = self.ticket().map(|stored| stored.ticket);
         let Some(subscriptions) = &mut self.subscriptions else {
@@ -271,7 +264,6 @@ impl ProcessWaiter {
             heard_at: subscriptions.heard_at,
             subscribed: subscriptions.are_sufficient(),
             ticket,
-            holder: hidden_holder,
             split_votes: self.split_votes,
             round_trip: nodes.rtt.round_trip(),
             random: nodes.random_u32(),
@@ -324,6 +316,15 @@ impl ProcessWaiter {
             ticket,
         );
         locked(&self.process.ticket).get_or_insert(Arc::new(stored));
+    }
+
+    /// How long this process may need for a request, and so how long it delays others if it dies.
+    fn reservation(&self) -> Duration {
+        let nodes = self.call.nodes();
+        nodes
+            .rtt
+            .reservation()
+            .min(nodes.node_timeout(self.call.spec.settings.ttl))
     }
 
     fn may_queue(&self) -> bool {

@@ -61,6 +61,7 @@ impl WaitReason {
             ))
         };
         match self {
+            Self::Unknown if nodes.has_line() => Error::Overloaded,
             Self::Unknown => Error::Unavailable(report(Responses::new(nodes.quorum))),
             Self::Others => Error::Contended(report(Responses::not_asked(nodes.quorum))),
             Self::Failed(mut error) => {

@@ -57,9 +57,9 @@ impl AcquireTrace {
 
     /// Creates a relay that reports to this call.
     pub(super) fn relay(&self) -> Self {
-        match self.call() {
-            Some(call) => Self::Relay(Arc::new(Mutex::new(Arc::downgrade(&call)))),
-            None => Self::Off,
+        match self {
+            Self::Call(call) => Self::Relay(Arc::new(Mutex::new(Arc::downgrade(call)))),
+            other => other.clone(),
         }
     }
 

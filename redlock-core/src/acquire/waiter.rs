@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use futures::{FutureExt, select_biased};
+use futures::{FutureExt, lock::Mutex, select_biased};
 use scopeguard::ScopeGuard;
 
 use super::{
@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     events::{LongWait, Observer},
-    fanout::{Nodes, TIME_FOR_SLOW_NODES, inspect},
+    fanout::{Nodes, Priority, TIME_FOR_SLOW_NODES, inspect},
     held::{Guard, HeldLocks},
     outcome::Error,
     rules::{AttemptSchedule, BlockedBy, Retry, split_backoff},
@@ -44,6 +44,8 @@ pub(crate) struct Waiter {
     pub(crate) retry: Retry,
     /// The timeout of the call, and when it ends.
     pub(super) timeout: Option<(Duration, Moment)>,
+    /// The priority of the first request.
+    pub(crate) priority: Priority,
 }
 
 impl Waiter {
@@ -63,6 +65,19 @@ impl Waiter {
             spec,
             retry,
             timeout,
+            priority: match timeout {
+                // A timeout of zero still allows one attempt.
+                Some((timeout, deadline)) if !timeout.is_zero() => Priority::Until(deadline),
+                _ => Priority::Normal,
+            },
+        }
+    }
+
+    /// The same call, after one of its requests has been answered.
+    pub(crate) fn next_step(&self) -> Self {
+        Self {
+            priority: Priority::NextStep,
+            ..self.clone()
         }
     }
 
@@ -133,26 +148,33 @@ impl Waiter {
     pub(crate) async fn try_acquire(&self) -> Result<Guard, Error> {
         let nodes = self.nodes();
         // A token chosen by the caller must not be reused, so it gets no retries.
-        let retries = if self.spec.token.is_none() {
-            MAX_SPLIT_VOTES
-        } else {
-            0
-        };
+        let may_retry = self.spec.token.is_none();
+        // A silent node may have the key of a holder. All attempts together wait this long for it.
+        let node_timeout = nodes.node_timeout(self.spec.settings.ttl);
+        let mut wait_ends: Option<Moment> = None;
         let mut splits = 0;
         loop {
             let mut turn = self.try_enter_queue();
             if turn.is_none() && self.is_releasing() {
                 turn = self.wait_for_release().await;
             }
-            match self.attempt(turn).await {
+            let time_left = wait_ends.map_or(node_timeout, |end| end.since(nodes.now()));
+            let split_timeout = may_retry.then(|| nodes.rtt.split_timeout(splits).min(time_left));
+            let report = match self.attempt_with(split_timeout, turn).await {
                 Err(Error::Contended(report))
-                    if BlockedBy::of(report.responses()) == BlockedBy::SplitVote
-                        && splits < retries =>
+                    if BlockedBy::of(report.responses()) == BlockedBy::SplitVote =>
                 {
-                    splits += 1;
+                    report
                 }
                 result => return result,
+            };
+            let now = nodes.now();
+            let has_waited = *wait_ends.get_or_insert(now.after(node_timeout)) <= now;
+            let may_be_held = has_waited && BlockedBy::could_still_change(report.responses());
+            if !may_retry || may_be_held || splits == MAX_SPLIT_VOTES {
+                return Err(Error::Contended(report));
             }
+            splits += 1;
             let pause = split_backoff(nodes.rtt.round_trip(), splits, nodes.random_u32());
             self.sleep(pause).await;
         }
@@ -160,7 +182,23 @@ impl Waiter {
 
     /// Makes a single attempt. On success, the guard keeps the turn.
     pub(crate) async fn attempt(&self, turn: Option<Turn>) -> Result<Guard, Error> {
-        let guard = attempt(&self.locks, &self.spec, AttemptOptions::default()).await?;
+        self.attempt_with(None, turn).await
+    }
+
+    async fn attempt_with(
+        &self,
+        split_timeout: Option<Duration>,
+        turn: Option<Turn>,
+    ) -> Result<Guard, Error> {
+        let options = AttemptOptions {
+            ticket: None,
+            split_timeout,
+            priority: self.priority,
+        };
+        let guard = match attempt(&self.locks, &self.spec, options).await {
+            Err(Error::Overloaded) => return Err(self.timed_out(Error::Overloaded)),
+            result => result?,
+        };
         if let Some(turn) = turn {
             turn.give_to(&guard);
         }
@@ -233,7 +271,11 @@ impl Waiter {
         loop {
             let now = nodes.now();
             match task.process.reason() {
-                WaitReason::Failed(error) if !error.is_answered() && !error.is_contended() => {
+                WaitReason::Failed(error)
+                    if error.report().is_some()
+                        && !error.is_answered()
+                        && !error.is_contended() =>
+                {
                     if pause_ends.is_none_or(|end| end <= now) {
                         if pause_ends.is_some() && !schedule.unanswered() {
                             return Err(*error);
@@ -310,10 +352,11 @@ impl Waiter {
     async fn report_long_wait(&self) -> Infallible {
         let nodes = self.nodes();
         let resources = &self.spec.resources;
-        let has_warned = nodes.warned.long_waits.get::<AtomicBool>(resources.first());
+        let shared = nodes.warned.long_waits.get::<LongWaits>(resources.first());
+        let has_warned = &shared.has_warned;
         let mut time = LONG_WAIT;
         while self.spec.trace.is_on() || !has_warned.load(Ordering::Relaxed) {
-            let holder = self.find_holder().await;
+            let holder = self.recent_holder(&shared).await;
             let holder = holder.as_ref();
             let held_for = holder.and_then(Holder::held_for).unwrap_or(time);
             let looks_wrong = self.may_warn() && held_for >= self.spec.expected_hold;
@@ -330,11 +373,27 @@ impl Waiter {
         pending().await
     }
 
+    /// Reads the holder, unless another call has just done so.
+    async fn recent_holder(&self, shared: &LongWaits) -> Option<Holder> {
+        let (read_again_at, holder) = &mut *shared.holder.lock().await;
+        if *read_again_at <= self.nodes().now() {
+            *holder = self.find_holder().await;
+            *read_again_at = self.nodes().now().after(Duration::from_secs(1));
+        }
+        holder.clone()
+    }
+
     /// The holder of the first resource that has one.
     async fn find_holder(&self) -> Option<Holder> {
         let drift = self.locks.settings.drift;
         for resource in &self.spec.resources {
-            let status = inspect(self.nodes(), resource.clone(), drift, TIME_FOR_SLOW_NODES);
+            let status = inspect(
+                self.nodes(),
+                resource.clone(),
+                drift,
+                TIME_FOR_SLOW_NODES,
+                Priority::Normal,
+            );
             if let Some(holder) = status.await.ok()?.holder {
                 return Some(holder);
             }
@@ -381,6 +440,13 @@ impl Waiter {
     pub(crate) fn sleep(&self, time: Duration) -> impl Future<Output = ()> + use<> {
         self.nodes().timer(self.nodes().now().after(time))
     }
+}
+
+/// What the long waits of this process for one lock have in common.
+#[derive(Default)]
+struct LongWaits {
+    has_warned: AtomicBool,
+    holder: Mutex<(Moment, Option<Holder>)>,
 }
 
 /// How long a call waits before each report to observers.

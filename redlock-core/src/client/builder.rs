@@ -18,7 +18,7 @@ use crate::{
 /// | setting | default |
 /// |---|---|
 /// | [`ttl`](Self::ttl) | 10 s |
-/// | [`node_timeout`](Self::node_timeout) | 8 round trips, but at least 100 ms |
+/// | [`node_timeout`](Self::node_timeout) | a quarter of the TTL, but at most 2 s |
 /// | [`drift`](Self::drift) | 1 % of the TTL and 2 ms |
 /// | [`timeout`](Self::timeout) | none: a wait ends when the lock is free |
 /// | [`retry`](Self::retry) | 10 attempts, 50 ms to 1 s apart, half of it random |
@@ -128,8 +128,8 @@ impl RedlockBuilder {
     /// A lock is acquired as soon as a majority has answered, so slow nodes do not delay it. An
     /// attempt takes this long if a majority does not answer.
     ///
-    /// The default is eight times the measured round-trip time, but at least 100 ms, or one second
-    /// before the first measurement. The default never exceeds a quarter of the TTL.
+    /// The default is a quarter of the lock's TTL, but at most two seconds. For a longer one, also
+    /// raise the `response_timeout` of the nodes.
     pub fn node_timeout(mut self, node_timeout: Duration) -> Self {
         self.settings.node_timeout = Some(node_timeout);
         self

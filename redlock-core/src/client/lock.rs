@@ -263,13 +263,14 @@ impl<G: LockGuard> Lock<G> {
     ///
     /// If several clients try at the same moment and none gets a majority, each tries again after a
     /// short random pause, so one of them succeeds. If this process makes more attempts than the
-    /// nodes can answer, the call waits behind the earlier ones.
+    /// nodes can answer, the call waits behind the earlier ones, at most for its
+    /// [`timeout`](Self::timeout).
     ///
     /// # Errors
     ///
     /// [`Error::Unavailable`] if too few nodes answered, [`Error::TooSlow`] if they answered too
     /// late, and [`Error::Contended`] in the rare case that no client gets a majority for seconds.
-    /// [`Error::Config`] for invalid settings.
+    /// [`Error::TimedOut`] if the attempt could not be sent in time. [`Error::Config`] for invalid settings.
     ///
     /// # Cancel safety
     ///

@@ -3,7 +3,7 @@ use std::{sync::Arc, time::Duration};
 use super::watchers::Watchers;
 use crate::{
     acquire::TaskQueues,
-    fanout::{Nodes, inspect},
+    fanout::{Nodes, Priority, inspect},
     held::{HeldLocks, LockSettings, Settings, ValidSettings},
     node::Capability,
     outcome::{Error, Status},
@@ -44,6 +44,7 @@ impl Client {
             resource,
             self.settings().drift,
             time_for_others,
+            Priority::Normal,
         )
         .await
     }

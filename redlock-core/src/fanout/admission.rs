@@ -1,8 +1,12 @@
-//! Protects a client from its own load: attempts beyond the [`AttemptLimit`] wait here, in order,
-//! before their clocks start. Renewals and releases are sent at once.
+//! Protects the nodes from a client's load: attempts and reads beyond the [`RequestLimit`] wait in
+//! line, before their clocks start. Renewals, releases and marks are sent at once.
+//!
+//! The background task sends the requests of the line, and may always run one. So the line moves
+//! even if callers are no longer polled.
 
 use std::{
-    collections::VecDeque,
+    cmp::Reverse,
+    collections::BTreeMap,
     mem,
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
@@ -13,193 +17,217 @@ use futures::{FutureExt, channel::oneshot, select_biased};
 use super::nodes::Nodes;
 use crate::{
     node::NodeError,
-    rules::{AttemptLimit, NodeSet},
-    runtime::locked,
-    types::{Moment, Ttl},
+    outcome::Error,
+    rules::{NodeSet, RequestLimit},
+    runtime::{NoRuntime, locked},
+    types::Moment,
 };
 
-/// The attempts of a client that wait for their votes, and those that wait to be sent.
+/// The requests of a client that wait for their answers, and those that wait to be sent.
 #[derive(Default)]
 pub(super) struct Admission(Mutex<State>);
 
-#[derive(Default)]
-struct State {
-    limit: AttemptLimit,
-    running: usize,
-    /// The waiting attempts, each with the TTL of its lock.
-    queue: VecDeque<(Ttl, oneshot::Sender<Result<Slot, Outage>>)>,
-    /// The number of slots that were ever handed out.
-    admitted: u64,
-    /// Slots with a lower number no longer count as running.
-    counted_from: u64,
-    /// The number of attempts on which a majority has ever voted.
-    answered: u64,
+/// Where a request joins the line.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Priority {
+    /// At the front, because it directly follows an earlier request of its call. If each step lined
+    /// up anew, no call would have time for all of them.
+    NextStep,
+    /// At the end.
+    Normal,
+    /// At the end, and it leaves the line at this time.
+    Until(Moment),
 }
 
-/// The right to run one attempt. Dropping it admits the next.
+/// The right to send one request to all nodes. Dropping it admits the next.
 ///
-/// It stays with the calls until a majority has voted, even if the caller has given up, because the
-/// nodes still carry out the request. A minority that hangs does not keep it.
+/// It stays with the calls until a majority has answered. A minority that hangs does not keep it.
 pub(crate) struct Slot {
     nodes: Arc<Nodes>,
-    number: u64,
-    /// How many attempts were running when this one was admitted, including itself.
+    is_from_line: bool,
+    /// Set for attempts. The time of a read can include connecting, and includes no commit.
+    pub(super) measures_round_trip: bool,
+    /// How many requests were running when this one was admitted, including itself.
     concurrent: usize,
-    answered_before: u64,
     started: Moment,
     node_timeout: Duration,
-    voted: NodeSet,
+    answered: NodeSet,
     errors: Vec<(usize, NodeError)>,
 }
 
-/// The errors of an attempt that timed out, if no other attempt got a majority of votes meanwhile.
-#[derive(Clone)]
+/// The errors of a request that has timed out, if no other was answered meanwhile. The requests in
+/// the line fail with it. Otherwise, each would wait for the timeouts of all earlier ones.
 pub(crate) struct Outage(pub(crate) Vec<(usize, NodeError)>);
 
+#[derive(Default)]
+struct State {
+    limit: RequestLimit,
+    running: usize,
+    running_from_line: usize,
+    /// The waiting requests by their ranks, and then in the order of their arrival.
+    line: BTreeMap<(Rank, u64), Waiting>,
+    arrivals: u64,
+    /// When a majority last answered.
+    answered_at: Moment,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    NextStep,
+    Normal,
+    /// Too close to this deadline for the current load. Under overload, that is always true of the
+    /// oldest request, and sending it would make the nodes work for a caller that has gone.
+    Late(Reverse<Moment>),
+}
+
+struct Waiting {
+    priority: Priority,
+    node_timeout: Duration,
+    slot: oneshot::Sender<Result<Slot, Outage>>,
+}
+
 impl Nodes {
-    /// Waits until one more attempt may run. `deadline` is when the caller will give up.
+    /// Returns a slot if the request need not wait.
+    pub(crate) fn try_admit(
+        self: &Arc<Self>,
+        priority: Priority,
+        node_timeout: Duration,
+        now: Moment,
+    ) -> Option<Slot> {
+        let mut state = self.admission.state();
+        let has_room = state.line.is_empty()
+            && state.running < state.limit.get()
+            && (state.running == 0 || state.late_rank(priority, node_timeout, now).is_none());
+        has_room.then(|| state.slot(self, node_timeout, now))
+    }
+
+    /// Waits in line, and then runs the request in the background.
     ///
     /// # Errors
     ///
-    /// [`Outage`] if the earlier attempts have timed out. If the waiting ones were sent a few at a
-    /// time instead, the last would report the outage only after many node timeouts.
-    pub(crate) async fn admit(
+    /// [`Error::Overloaded`] if the request is still in line at its deadline.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the background task drops the request or its result.
+    pub(crate) async fn run_in_line<F>(
         self: &Arc<Self>,
-        ttl: Ttl,
-        deadline: Option<Moment>,
-    ) -> Result<Slot, Outage> {
-        if let Some(slot) = self.try_admit() {
-            return Ok(slot);
-        }
-        self.admit_in_time(ttl, deadline).boxed().await
-    }
-
-    fn try_admit(self: &Arc<Self>) -> Option<Slot> {
-        let mut state = self.admission.state();
-        (state.queue.is_empty() && state.has_room()).then(|| state.slot(self))
-    }
-
-    /// Under overload, the first attempt in the queue is always about to reach its deadline. If it
-    /// were sent, the nodes would work only for callers that have gone.
-    async fn admit_in_time(
-        self: &Arc<Self>,
-        ttl: Ttl,
-        deadline: Option<Moment>,
-    ) -> Result<Slot, Outage> {
-        loop {
-            let slot = self.wait_for_slot(ttl).await?;
-            let now = self.now();
-            let answered_by = now.after(self.rtt.round_trip() * 2);
-            if deadline.is_none_or(|deadline| deadline <= now || answered_by < deadline) {
-                return Ok(slot);
-            }
-            drop(slot);
-            // After the deadline, only another task that has inherited the attempt still polls it.
-            self.timer(answered_by.after(self.rtt.round_trip())).await;
-        }
-    }
-
-    async fn wait_for_slot(self: &Arc<Self>, ttl: Ttl) -> Result<Slot, Outage> {
-        let (sender, mut slot) = oneshot::channel();
-        self.admission.state().queue.push_back((ttl, sender));
+        priority: Priority,
+        node_timeout: Duration,
+        request: impl FnOnce(Result<Slot, Outage>) -> F + Send + 'static,
+    ) -> Result<F::Output, Error>
+    where
+        F: Future<Output: Send + 'static> + Send,
+    {
+        let (slot, admitted) = oneshot::channel();
+        let (mut caller, mut result) = oneshot::channel();
+        self.background.run(async move {
+            let Ok(slot) = admitted.await else { return };
+            let output = select_biased! {
+                () = caller.cancellation().fuse() => return,
+                output = request(slot).boxed().fuse() => output,
+            };
+            drop(caller.send(output));
+        });
+        let number = self.admission.join(Waiting {
+            priority,
+            node_timeout,
+            slot,
+        });
+        let leave = || self.admission.leave(priority, number);
+        let _leaves = scopeguard::guard((), |()| drop(leave()));
         self.admit_next();
-        loop {
-            let admitted = self.admission.state().admitted;
-            let check_at = self
-                .now()
-                .after(self.longest_node_timeout().saturating_mul(2));
+        if let Priority::Until(deadline) = priority {
             select_biased! {
-                slot = &mut slot => if let Ok(slot) = slot {
-                    return slot;
-                },
-                () = self.timer(check_at).fuse() => {}
+                output = &mut result => return output.map_err(|_| NoRuntime.into()),
+                () = self.timer(deadline).fuse() => {}
             }
-            // Each slot ends within a node timeout, unless its future is no longer polled. If none
-            // has ended, such futures hold all slots, so they stop counting.
-            let mut state = self.admission.state();
-            if state.admitted == admitted {
-                state.counted_from = admitted;
-                state.running = 0;
-                return Ok(state.slot(self));
+            if leave().is_some() {
+                return Err(Error::Overloaded);
             }
         }
+        result.await.map_err(|_| NoRuntime.into())
+    }
+
+    /// Whether requests are waiting to be sent.
+    pub(crate) fn has_line(&self) -> bool {
+        !self.admission.state().line.is_empty()
     }
 
     fn admit_next(self: &Arc<Self>) {
+        let now = self.now();
         loop {
             let mut state = self.admission.state();
-            if !state.has_room() {
-                return;
-            }
-            let Some((_, next)) = state.queue.pop_front() else {
+            let Some(next) = state.take_next(now) else {
                 return;
             };
-            if !next.is_canceled() {
-                let slot = state.slot(self);
-                // Sending runs a waker, and drops the slot if the caller has just left.
+            // Its runtime may have ended.
+            if !next.slot.is_canceled() {
+                let mut slot = state.slot(self, next.node_timeout, now);
+                slot.is_from_line = true;
+                state.running_from_line += 1;
+                // Sending runs a waker, and may drop the slot.
                 drop(state);
-                drop(next.send(Ok(slot)));
+                drop(next.slot.send(Ok(slot)));
             }
         }
     }
 }
 
 impl Slot {
-    /// Records that the requests are sent now.
-    pub(crate) fn started(mut self, now: Moment, node_timeout: Duration) -> Self {
-        self.started = now;
-        self.node_timeout = node_timeout;
-        self
-    }
-
     /// Records the first answer of a node. Returns the slot if it is still needed.
     pub(super) fn answered(mut self, node: usize, error: Option<&NodeError>) -> Option<Self> {
-        if self.errors.iter().any(|(failed, _)| *failed == node) {
+        if !self.answered.insert(node) {
             return Some(self);
         }
+        self.errors.extend(error.map(|error| (node, error.clone())));
         let quorum = self.nodes.quorum;
-        if let Some(error) = error {
-            self.errors.push((node, error.clone()));
-            return (self.errors.len() < quorum.blocking_minority()).then_some(self);
+        if self.errors.len() >= quorum.blocking_minority() {
+            self.fail();
+            return None;
         }
-        self.voted.insert(node);
-        if self.voted.len() < quorum.majority() {
+        if self.answered.len() - self.errors.len() < quorum.majority() {
             return Some(self);
         }
-        let time = self.nodes.now().since(self.started);
-        self.nodes.rtt.record(time);
+        let now = self.nodes.now();
+        let time = now.since(self.started);
+        if self.measures_round_trip {
+            self.nodes.rtt.record(time);
+        }
         let mut state = self.nodes.admission.state();
-        state.answered += 1;
-        let others = state.running.saturating_sub(1);
+        state.answered_at = now;
+        let others = state.running - 1 + state.line.len();
         state
             .limit
             .answered(self.concurrent, others, time, self.node_timeout);
         None
     }
 
-    /// Records that no majority has voted within the node timeout.
+    /// Records that the remaining nodes have not answered within the node timeout.
     pub(super) fn timed_out(mut self) {
-        let mut state = self.nodes.admission.state();
-        // Only a part of the store may hang, such as one server of a cluster.
-        if state.answered != self.answered_before {
-            return;
-        }
-        state.limit.timed_out();
-        // An attempt with a longer node timeout may still be answered.
-        let (patient, queue) = mem::take(&mut state.queue)
-            .into_iter()
-            .partition(|(ttl, _)| self.nodes.node_timeout(*ttl) > self.node_timeout);
-        state.queue = patient;
-        drop(state);
-        let failed: NodeSet = self.errors.iter().map(|(node, _)| *node).collect();
-        let silent = self.nodes.quorum.all().difference(self.voted.union(failed));
-        for node in silent.iter() {
+        for node in self.nodes.quorum.all().difference(self.answered).iter() {
             let label = Arc::clone(&self.nodes.labels[node]);
             self.errors
                 .push((node, NodeError::timed_out(label, self.node_timeout)));
         }
-        for (_, next) in queue {
-            drop(next.send(Err(Outage(self.errors.clone()))));
+        self.fail();
+    }
+
+    /// Passes on an [`Outage`].
+    fn fail(self) {
+        let time = self.nodes.now().since(self.started);
+        let mut state = self.nodes.admission.state();
+        // Only a part of the store may hang, such as one server of a cluster.
+        if time < self.node_timeout || state.answered_at > self.started {
+            return;
+        }
+        state.limit.timed_out();
+        let is_patient = |(_, next): &(_, Waiting)| next.node_timeout > self.node_timeout;
+        let (patient, failed) = mem::take(&mut state.line).into_iter().partition(is_patient);
+        state.line = patient;
+        drop(state);
+        for next in failed.into_values() {
+            drop(next.slot.send(Err(Outage(self.errors.clone()))));
         }
     }
 }
@@ -207,10 +235,9 @@ impl Slot {
 impl Drop for Slot {
     fn drop(&mut self) {
         let mut state = self.nodes.admission.state();
-        if self.number >= state.counted_from {
-            state.running -= 1;
-        }
-        if !state.queue.is_empty() {
+        state.running -= 1;
+        state.running_from_line -= usize::from(self.is_from_line);
+        if !state.line.is_empty() {
             drop(state);
             self.nodes.admit_next();
         }
@@ -218,28 +245,82 @@ impl Drop for Slot {
 }
 
 impl Admission {
+    /// Returns the number of the arrival.
+    fn join(&self, request: Waiting) -> u64 {
+        let mut state = self.state();
+        state.arrivals += 1;
+        let number = state.arrivals;
+        state
+            .line
+            .insert((request.priority.rank(), number), request);
+        number
+    }
+
+    fn leave(&self, priority: Priority, number: u64) -> Option<Waiting> {
+        let line = &mut self.state().line;
+        match (line.remove(&(priority.rank(), number)), priority) {
+            (None, Priority::Until(deadline)) => {
+                line.remove(&(Rank::Late(Reverse(deadline)), number))
+            }
+            (request, _) => request,
+        }
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         locked(&self.0)
     }
 }
 
+impl Priority {
+    const fn rank(self) -> Rank {
+        match self {
+            Self::NextStep => Rank::NextStep,
+            Self::Normal | Self::Until(_) => Rank::Normal,
+        }
+    }
+}
+
 impl State {
-    const fn has_room(&self) -> bool {
-        self.running < self.limit.get()
+    /// Takes the next request out of the line, if there is room for it.
+    fn take_next(&mut self, now: Moment) -> Option<Waiting> {
+        let must_move = self.running_from_line == 0;
+        while must_move || self.running < self.limit.get() {
+            let ((rank, number), next) = self.line.pop_first()?;
+            let Some(late) = self.late_rank(next.priority, next.node_timeout, now) else {
+                return Some(next);
+            };
+            let all_are_late = rank == late;
+            if all_are_late && must_move {
+                return Some(next);
+            }
+            self.line.insert((late, number), next);
+            if all_are_late {
+                break;
+            }
+        }
+        None
     }
 
-    fn slot(&mut self, nodes: &Arc<Nodes>) -> Slot {
-        let number = self.admitted;
-        self.admitted += 1;
+    /// The rank of a request that would come too late behind the running ones.
+    fn late_rank(&self, priority: Priority, node_timeout: Duration, now: Moment) -> Option<Rank> {
+        let Priority::Until(deadline) = priority else {
+            return None;
+        };
+        let time_left = deadline.since(now);
+        let is_late = time_left < node_timeout && self.running >= self.limit.within(time_left);
+        is_late.then_some(Rank::Late(Reverse(deadline)))
+    }
+
+    fn slot(&mut self, nodes: &Arc<Nodes>, node_timeout: Duration, now: Moment) -> Slot {
         self.running += 1;
         Slot {
             nodes: Arc::clone(nodes),
-            number,
+            is_from_line: false,
+            measures_round_trip: false,
             concurrent: self.running,
-            answered_before: self.answered,
-            started: Moment::ORIGIN,
-            node_timeout: Duration::ZERO,
-            voted: NodeSet::EMPTY,
+            started: now,
+            node_timeout,
+            answered: NodeSet::EMPTY,
             errors: Vec::new(),
         }
     }

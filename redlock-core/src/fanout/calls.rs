@@ -31,7 +31,6 @@ use crate::{
 pub(crate) struct Fanout {
     calls: RequestAndCalls,
     deadline: LazyTimer,
-    has_timed_out: bool,
     /// The slot of an attempt, until a majority has voted.
     slot: Option<Slot>,
 }
@@ -109,7 +108,6 @@ impl Nodes {
         Fanout {
             calls,
             deadline: self.timer(deadline),
-            has_timed_out: false,
             slot: None,
         }
     }
@@ -117,7 +115,8 @@ impl Nodes {
 
 impl Fanout {
     /// Makes these calls the attempt that was admitted with `slot`.
-    pub(crate) fn in_slot(mut self, slot: Slot) -> Self {
+    pub(crate) fn in_slot(mut self, mut slot: Slot) -> Self {
+        slot.measures_round_trip = true;
         self.slot = Some(slot);
         self
     }
@@ -172,7 +171,6 @@ impl Fanout {
         mut decide: impl FnMut(usize, NodeResponse) -> LateResponse + Send,
     ) {
         let nodes = Arc::clone(&self.calls.borrow_owner().nodes);
-        let was_too_slow = self.has_timed_out;
         for node in released.iter() {
             self.add_release(node, release, expired_at);
         }
@@ -183,10 +181,6 @@ impl Fanout {
             while let Some(answer) = self.next().await {
                 let node = answer.node;
                 let is_release = released.contains(answer.node);
-                if !is_release && was_too_slow && answer.result.is_ok() {
-                    // The node works, but has become slower than the node timeout allows.
-                    nodes.rtt.reset();
-                }
                 if !is_release && decide(node, answer.response()) == LateResponse::Release {
                     if answer.result.is_ok() {
                         expired_at = expired_at.max(nodes.now().after(self.longest_key_life()));
@@ -264,7 +258,6 @@ impl Stream for Fanout {
             return Poll::Ready(answer);
         }
         self.deadline.poll_unpin(cx).map(|()| {
-            self.has_timed_out = true;
             if let Some(slot) = self.slot.take() {
                 slot.timed_out();
             }

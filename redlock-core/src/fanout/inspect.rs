@@ -3,12 +3,15 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::{
-    FutureExt, StreamExt,
+    FutureExt, Stream, StreamExt,
     future::{join_all, ready},
-    stream::FuturesUnordered,
+    stream::{self, FuturesUnordered},
 };
 
-use super::nodes::Nodes;
+use super::{
+    admission::{Outage, Priority, Slot},
+    nodes::Nodes,
+};
 use crate::{
     node::{Capability, NodeError},
     outcome::{Error, NodeAnswer, Status},
@@ -19,22 +22,28 @@ use crate::{
 /// Requests the state of a lock from all nodes. Once a majority has answered and the state is
 /// known, waits at most `time_for_others` for the remaining nodes.
 pub(crate) async fn inspect(
+    nodes: &Arc<Nodes>,
+    resource: Resource,
+    drift: Drift,
+    time_for_others: Duration,
+    priority: Priority,
+) -> Result<Status, Error> {
+    let read = move |nodes: Arc<Nodes>, slot| async move {
+        read_status(&nodes, resource, drift, time_for_others, slot).await
+    };
+    admitted(nodes, priority, read).await
+}
+
+async fn read_status(
     nodes: &Nodes,
     resource: Resource,
     drift: Drift,
     time_for_others: Duration,
-) -> Result<Status, Error> {
-    // The background task is not needed here, but starting it reports a missing runtime.
-    nodes.background.start()?;
+    slot: Result<Slot, Outage>,
+) -> Status {
     let started = nodes.now();
     let resources = ResourceSet::from(&resource);
-    let ask = |index: usize| {
-        let answer = nodes[index].inspect(&resource);
-        nodes
-            .ask(index, Some(&resources), answer)
-            .map(move |answer| (index, answer))
-    };
-    let calls: FuturesUnordered<_> = (0..nodes.count()).map(ask).collect();
+    let calls = read_keys(nodes, &resources, slot);
     let mut state = LockState::Unknown;
     let mut answers = vec![None; nodes.count()];
     // Records each answer, and yields whether the state is known by then.
@@ -57,13 +66,13 @@ pub(crate) async fn inspect(
         LockState::Held { token, .. } => Some(nodes.holder(token)),
         _ => None,
     };
-    Ok(Status {
+    Status {
         resource,
         holder,
         state,
         waiting: 0,
         nodes: nodes.labels.iter().zip(answers).map(node).collect(),
-    })
+    }
 }
 
 /// Returns the largest number of waiting processes on the nodes that have answered an inspection.
@@ -89,19 +98,71 @@ pub(crate) async fn count_waiting(nodes: &Nodes, status: &Status) -> usize {
 ///
 /// Unlike [`inspect`], this does not wait for a node that hangs if the others disagree.
 pub(crate) async fn read_majority(
-    nodes: &Nodes,
+    nodes: &Arc<Nodes>,
     resource: &Resource,
+    priority: Priority,
 ) -> Option<Vec<(usize, KeyState)>> {
-    nodes.background.start().ok()?;
     let resources = ResourceSet::from(resource);
-    let ask = |index| {
-        let key = nodes.ask(index, Some(&resources), nodes[index].inspect(resource));
-        key.map(move |key| Some((index, key.ok()?)))
+    let majority = nodes.quorum.majority();
+    let read = move |nodes: Arc<Nodes>, slot| async move {
+        let answered = |(index, key): (_, Result<_, _>)| ready(key.ok().map(|key| (index, key)));
+        let keys = read_keys(&nodes, &resources, slot).filter_map(answered);
+        keys.take(majority).collect::<Vec<_>>().await
+    };
+    let keys = admitted(nodes, priority, read).await.ok()?;
+    (keys.len() == majority).then_some(keys)
+}
+
+/// Runs a read as soon as the client has room for it.
+async fn admitted<F>(
+    nodes: &Arc<Nodes>,
+    priority: Priority,
+    read: impl FnOnce(Arc<Nodes>, Result<Slot, Outage>) -> F + Send + 'static,
+) -> Result<F::Output, Error>
+where
+    F: Future<Output: Send + 'static> + Send,
+{
+    nodes.background.start()?;
+    let timeout = nodes.longest_node_timeout();
+    let owned = Arc::clone(nodes);
+    match nodes.try_admit(priority, timeout, nodes.now()) {
+        Some(slot) => Ok(read(owned, Ok(slot)).await),
+        None => {
+            nodes
+                .run_in_line(priority, timeout, |slot| read(owned, slot))
+                .await
+        }
+    }
+}
+
+/// The key of the first resource on each node, with the index of that node, as the answers arrive.
+fn read_keys<'a>(
+    nodes: &'a Nodes,
+    resources: &'a ResourceSet,
+    slot: Result<Slot, Outage>,
+) -> impl Stream<Item = (usize, Result<KeyState, NodeError>)> + Unpin + 'a {
+    let mut slot = match slot {
+        Ok(slot) => Some(slot),
+        Err(Outage(errors)) => {
+            return stream::iter(errors)
+                .map(|(index, error)| (index, Err(error)))
+                .left_stream();
+        }
+    };
+    let ask = |index: usize| {
+        let key = nodes[index].inspect(resources.first());
+        nodes
+            .ask(index, Some(resources), key)
+            .map(move |key| (index, key))
     };
     let calls: FuturesUnordered<_> = (0..nodes.count()).map(ask).collect();
-    let majority = nodes.quorum.majority();
-    let keys: Vec<_> = calls.filter_map(ready).take(majority).collect().await;
-    (keys.len() == majority).then_some(keys)
+    let record = move |(index, key): (usize, Result<KeyState, NodeError>)| {
+        slot = slot
+            .take()
+            .and_then(|slot| slot.answered(index, key.as_ref().err()));
+        (index, key)
+    };
+    calls.map(record).right_stream()
 }
 
 /// How long an inspection waits for the remaining nodes once the state of the lock is known.

@@ -19,7 +19,7 @@ pub(crate) struct Nodes {
     nodes: Vec<Arc<dyn LockNode>>,
     pub(crate) labels: Arc<[Arc<str>]>,
     pub(crate) quorum: Quorum,
-    /// If this is `None`, the node timeout follows the round-trip time.
+    /// If this is `None`, the node timeout depends on the TTL.
     fixed_timeout: Option<Duration>,
     pub(crate) rtt: RttEstimate,
     pub(super) admission: Admission,
@@ -155,7 +155,7 @@ impl Nodes {
     /// passed.
     pub(crate) fn node_timeout(&self, ttl: Ttl) -> Duration {
         self.fixed_timeout
-            .unwrap_or_else(|| self.rtt.node_timeout().min(ttl.get() / 4))
+            .unwrap_or_else(|| default_node_timeout(ttl))
     }
 
     /// The longest time that nodes may take to answer, whatever the TTL.
@@ -215,6 +215,12 @@ impl Index<usize> for Nodes {
     fn index(&self, index: usize) -> &Self::Output {
         &*self.nodes[index]
     }
+}
+
+/// The node timeout for locks with this TTL, unless the user has set one. It outlasts the stalls of
+/// an ordinary server, and leaves time to repeat a renewal twice.
+pub(crate) fn default_node_timeout(ttl: Ttl) -> Duration {
+    (ttl.get() / 4).min(Duration::from_secs(2))
 }
 
 /// Turns a panic in a call to a node into a `NodeError`.

@@ -3,16 +3,9 @@ use std::{
     time::Duration,
 };
 
-/// The upper bound of the measured node timeout.
-pub(crate) const LONGEST_NODE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The lower bound of the measured node timeout. Even a fast node can take this long on a busy
-/// machine.
-pub(crate) const SHORTEST_NODE_TIMEOUT: Duration = Duration::from_millis(100);
-
-/// How long a majority of nodes takes to answer, averaged over the last attempts.
+/// How long a majority of nodes takes to answer, averaged over the last requests.
 ///
-/// The estimate scales the node timeout and the backoff between competing clients. Safety does not
+/// The estimate scales reservations and the backoff between competing clients. Safety does not
 /// depend on it.
 #[derive(Debug, Default)]
 pub(crate) struct RttEstimate {
@@ -37,19 +30,17 @@ impl RttEstimate {
         self.nanos.store(new.max(1), Ordering::Relaxed);
     }
 
-    /// Forgets all measurements, because the nodes have become much slower.
-    pub(crate) fn reset(&self) {
-        self.nanos.store(0, Ordering::Relaxed);
+    /// How long a waiter of this process may need to claim a lock that is reserved for it.
+    pub(crate) fn reservation(&self) -> Duration {
+        // Even a nearby process can take this long on a busy machine.
+        const SHORTEST: Duration = Duration::from_millis(100);
+        SHORTEST.max(self.round_trip() * 8)
     }
 
-    /// How long to wait for an answer. Before the first measurement, this allows for distant nodes.
-    pub(crate) fn node_timeout(&self) -> Duration {
-        match self.nanos.load(Ordering::Relaxed) {
-            0 => LONGEST_NODE_TIMEOUT,
-            nanos => {
-                Duration::from_nanos(nanos * 8).clamp(SHORTEST_NODE_TIMEOUT, LONGEST_NODE_TIMEOUT)
-            }
-        }
+    /// How long an attempt waits for the remaining nodes after a split vote. That doubles with each
+    /// earlier one, because those nodes may be slow and needed.
+    pub(crate) fn split_timeout(&self, split_votes: u32) -> Duration {
+        self.round_trip().max(Duration::from_millis(1)) * (2 << split_votes.min(16))
     }
 
     /// The estimated round-trip time, or one millisecond before the first measurement.
@@ -87,17 +78,11 @@ mod tests {
     }
 
     #[test]
-    fn the_node_timeout_is_eight_round_trips_and_at_least_100_ms() {
-        let rtt = RttEstimate::default();
-        assert_eq!(
-            rtt.node_timeout(),
-            Duration::from_secs(1),
-            "nothing is known yet"
-        );
-        for (round_trip, timeout) in [(1, 100), (12, 100), (40, 320), (125, 1000), (2000, 1000)] {
-            rtt.reset();
+    fn a_reservation_is_eight_round_trips_between_100_ms_and_a_second() {
+        for (round_trip, reservation) in [(1, 100), (12, 100), (40, 320), (2000, 1000)] {
+            let rtt = RttEstimate::default();
             rtt.record(Duration::from_millis(round_trip));
-            assert_eq!(rtt.node_timeout(), Duration::from_millis(timeout));
+            assert_eq!(rtt.reservation(), Duration::from_millis(reservation));
         }
     }
 }

@@ -6,12 +6,14 @@ use std::{
     time::Duration,
 };
 
+use futures::future::join_all;
+
 use super::nodes::Nodes;
 use crate::{
-    node::{Capability, NodeError, Operation, Reply, Request},
+    node::{Capability, LockNode, NodeError, Operation, Reply, Request},
     rules::{NodeSet, ReleaseRetry},
     runtime::locked,
-    types::{NodeResponse, ResourceSet, Ticket, Ttl, Vote},
+    types::{NodeResponse, Resource, ResourceSet, Ticket, Ttl, Vote},
 };
 
 /// A ticket, and the nodes from which it must be removed when the process stops waiting.
@@ -25,6 +27,7 @@ pub(crate) struct StoredTicket {
     pub(crate) ticket: Ticket,
     /// For how long a failed removal is repeated.
     retry_for: Duration,
+    is_of_holder: bool,
     state: Mutex<State>,
 }
 
@@ -47,7 +50,17 @@ impl StoredTicket {
             resources: resources.clone(),
             ticket,
             retry_for: ttl.get().min(LONGEST_REMOVAL),
+            is_of_holder: false,
             state: Mutex::default(),
+        }
+    }
+
+    /// Makes this the ticket of a holder, which claims each resource on its own. Other clients can
+    /// try one resource after another, so that all are never free at once.
+    pub(crate) fn of_holder(self) -> Self {
+        Self {
+            is_of_holder: true,
+            ..self
         }
     }
 
@@ -69,7 +82,11 @@ impl StoredTicket {
         request.ticket = Some(self.ticket);
         locked(&self.state).stored.remove(index);
         let may_be_stored = scopeguard::guard((), |()| self.may_be_stored(index));
-        let reply = node.call(&request).await?;
+        let reply = if self.is_of_holder {
+            acquire_each(node, &request).await?
+        } else {
+            node.call(&request).await?
+        };
         if is_acquire && matches!(reply.vote, Vote::Granted { .. }) {
             scopeguard::ScopeGuard::into_inner(may_be_stored);
         }
@@ -108,6 +125,23 @@ impl StoredTicket {
             self.nodes.background.run(removal);
         }
     }
+}
+
+/// Sends an acquire for each resource. It is granted if all are.
+async fn acquire_each(node: &dyn LockNode, request: &Request) -> Result<Reply, NodeError> {
+    let single = |resource: &Resource| Request {
+        resources: resource.into(),
+        ..request.clone()
+    };
+    let requests: Vec<_> = request.resources.iter().map(single).collect();
+    let mut last = Vote::not_held().into();
+    for reply in join_all(requests.iter().map(|request| node.call(request))).await {
+        last = reply?;
+        if !matches!(last.vote, Vote::Granted { .. }) {
+            break;
+        }
+    }
+    Ok(last)
 }
 
 /// Removes a ticket from one node. This is repeated for a while if it fails, because the node would

@@ -6,7 +6,7 @@ use scopeguard::guard;
 use super::guard_state::GuardState;
 use crate::{
     events::ExtendSource,
-    fanout::Fanout,
+    fanout::{Fanout, StoredTicket},
     node::Operation,
     outcome::{Action, Error, Report},
     rules::{Extension, ExtensionStep, KeyRestore, LateResponse, NodeSet, RoundOutcome},
@@ -156,19 +156,28 @@ fn answered_late(
 fn restore_key(lock: &Arc<GuardState>, extension: &mut Extension) {
     let nodes = lock.nodes();
     let now = nodes.now();
-    let restore = lock.state().held.restore_key(extension, now);
+    let mut state = lock.state();
+    let restore = state.held.restore_key(extension, now);
     let Some(KeyRestore {
         nodes: targets,
         ttl,
+        ticket,
     }) = restore
     else {
         return;
     };
+    let ticket = ticket.map(|ticket| {
+        let new =
+            || Arc::new(StoredTicket::new(nodes, &lock.id.resources, ttl, ticket).of_holder());
+        Arc::clone(state.ticket.get_or_insert_with(new))
+    });
+    drop(state);
     let expired_at = lock.state().held.expired_everywhere_at();
     // Restore the fencing counter too, so that these nodes give the next holder a larger token.
     let fence = lock.state().held.fence().map(|fence| fence.before());
     // No caller waits for these calls, so only the deadline of `finish` matters.
-    let calls = nodes.send(targets, &lock.id, Operation::Acquire { ttl, fence }, now);
+    let acquire = Operation::Acquire { ttl, fence };
+    let calls = nodes.send_from(ticket, targets, &lock.id, acquire, now);
     let late = Arc::clone(lock);
     let release = Operation::Release { notify: false };
     let decide = move |node, response| {

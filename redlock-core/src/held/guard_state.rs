@@ -12,7 +12,7 @@ use super::{
     settings::ValidSettings,
 };
 use crate::{
-    fanout::{LockId, Nodes},
+    fanout::{LockId, Nodes, StoredTicket},
     rules::{HeldLock, LateResponse, LockEnd, Loss, NodeSet},
     runtime::{DropSignal, locked},
     types::{LossReason, Moment, NodeResponse, Token, Ttl},
@@ -39,6 +39,8 @@ pub(crate) struct State {
     pub(super) renew_at: Option<Moment>,
     /// Where the lock is in the [`RenewalQueue`](super::renewal::RenewalQueue).
     pub(super) scheduled: Option<RenewalKey>,
+    /// The ticket with which the key was restored. It is withdrawn when the lock ends.
+    pub(super) ticket: Option<Arc<StoredTicket>>,
     /// Wakes the tasks that wait for the end of the lock.
     end_signal: DropSignal,
     /// Whether to notice the expiry in time even if the lock is not renewed.
@@ -73,6 +75,7 @@ impl GuardState {
                 ttl,
                 renew_at: renewal.map(|renewal| renewal.next(started, id.token.hash_code())),
                 scheduled: None,
+                ticket: None,
                 end_signal: DropSignal::default(),
                 is_watched: false,
                 attachment: None,
@@ -307,11 +310,15 @@ impl GuardState {
     fn notify_end(&self, mut state: MutexGuard<'_, State>) {
         let signal = std::mem::take(&mut state.end_signal);
         let scheduled = state.scheduled.take();
+        let ticket = state.ticket.take();
         let end = state.held.end();
         let valid_until = state.held.valid_until();
         drop(state);
         if let Some(key) = scheduled {
             self.locks.renewals.remove(key);
+        }
+        if let Some(ticket) = ticket {
+            ticket.leave();
         }
         drop(signal);
         self.report_end(end, valid_until);

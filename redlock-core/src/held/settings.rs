@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use crate::{
-    fanout::{LONGEST_NODE_TIMEOUT, SHORTEST_NODE_TIMEOUT},
+    fanout::default_node_timeout,
     rules::{Drift, Renewal, RenewalSchedule, Retry, Timing},
     types::{ConfigError, Ttl},
 };
@@ -50,18 +50,17 @@ impl Settings {
     /// Checks that the settings of one lock fit together, and fit these settings.
     pub(crate) fn check(&self, lock: LockSettings) -> Result<ValidSettings, ConfigError> {
         let ttl = Ttl::new(lock.ttl)?;
-        // Ignore the measured round-trip time here, so that validation always gives the same
-        // result.
-        let node_timeout = self.node_timeout_or(SHORTEST_NODE_TIMEOUT, ttl);
+        let node_timeout = self.node_timeout.unwrap_or(default_node_timeout(ttl));
         self.check_node_timeout(node_timeout, ttl)?;
         let max_hold = lock.max_hold.unwrap_or(Duration::MAX);
         self.check_hold_times(lock.ttl, lock.hold_at_least, max_hold)?;
 
         let timing = Timing::new(self.drift).grace(self.grace).max_hold(max_hold);
         let report_early = report_early(timing.validity(ttl));
-        // A renewal that takes the longest node timeout must end before the loss is reported.
-        let slowest = self.node_timeout_or(LONGEST_NODE_TIMEOUT, ttl);
-        let latest = timing.validity(ttl).saturating_sub(report_early + slowest);
+        // A renewal that takes the node timeout must end before the loss is reported.
+        let latest = timing
+            .validity(ttl)
+            .saturating_sub(report_early + node_timeout);
         let renewal = lock.renewal.schedule(ttl, timing, node_timeout)?;
         Ok(ValidSettings {
             ttl,
@@ -72,10 +71,6 @@ impl Settings {
             fencing: lock.fencing,
             queues: lock.queues,
         })
-    }
-
-    fn node_timeout_or(&self, measured: Duration, ttl: Ttl) -> Duration {
-        self.node_timeout.unwrap_or(measured.min(ttl.get() / 4))
     }
 
     fn check_node_timeout(&self, node_timeout: Duration, ttl: Ttl) -> Result<(), ConfigError> {

@@ -23,6 +23,10 @@ pub enum Error {
     /// A majority granted the lock, but so late that no validity was left.
     #[error("could not {request}: the majority answered too late; {0}", request = .0.request())]
     TooSlow(Box<Report>),
+    /// The attempt was not sent, because too many requests of this process were ahead of it. This
+    /// is a cause of [`TimedOut`](Self::TimedOut).
+    #[error("too many requests of this process were waiting to be sent")]
+    Overloaded,
     /// The lock was held and has been lost.
     #[error("lost {resources:?}: {reason}{}", optional("; ", report.as_deref()))]
     #[non_exhaustive]
@@ -39,7 +43,7 @@ pub enum Error {
     #[error(
         "could not acquire {resources:?}{}{}",
         optional(" within ", (!timeout.is_zero()).then(|| format!("{timeout:?}"))),
-        optional(": ", last.report())
+        optional(": ", last.cause_of_timeout())
     )]
     #[non_exhaustive]
     TimedOut {
@@ -134,7 +138,7 @@ impl Error {
     /// rest cannot form a majority.
     pub(crate) fn is_retryable(&self) -> bool {
         match self {
-            Self::Contended(_) | Self::TooSlow(_) => true,
+            Self::Contended(_) | Self::TooSlow(_) | Self::Overloaded => true,
             Self::Unavailable(report) => {
                 let is_permanent = |response: &NodeResponse| match response {
                     NodeResponse::Failed(failure) => failure.kind.is_permanent(),
@@ -161,12 +165,32 @@ impl Error {
         }
     }
 
+    /// Whether the attempt may have failed only because nodes needed more time.
+    pub(crate) fn is_slow(&self) -> bool {
+        match self {
+            Self::Unavailable(report) => report
+                .responses()
+                .iter()
+                .any(|node| node == NodeResponse::TIMED_OUT),
+            error => matches!(error, Self::TooSlow(_)),
+        }
+    }
+
+    fn cause_of_timeout(&self) -> Option<&dyn fmt::Display> {
+        match self {
+            Self::Overloaded => Some(self),
+            _ => Some(self.report()?),
+        }
+    }
+
     /// The category under which this error is reported to observers.
     pub(crate) fn acquire_failure(&self) -> AcquireFailure {
         match self {
             Self::Contended(_) => AcquireFailure::Contended,
             Self::Unavailable(_) | Self::Undecided(_) => AcquireFailure::Unavailable,
-            Self::TooSlow(_) | Self::WindowPassed { .. } => AcquireFailure::TooSlow,
+            Self::TooSlow(_) | Self::Overloaded | Self::WindowPassed { .. } => {
+                AcquireFailure::TooSlow
+            }
             Self::Lost { .. } => AcquireFailure::Lost,
             Self::TimedOut { last, .. } => last.acquire_failure(),
             Self::FenceRegression { .. } => AcquireFailure::FenceRegression,

@@ -60,7 +60,7 @@ impl Redlock {
             key,
             fresh_for,
             stale_for: Duration::ZERO,
-            cache_timeout: Duration::from_secs(1),
+            cache_timeout: Duration::from_secs(2),
             on_cache_outage: OnOutage::Fail,
             on_lock_outage: OnOutage::Fail,
         }
@@ -74,7 +74,7 @@ impl Redlock {
 /// |---|---|
 /// | [`stale_for`](Self::stale_for) | none: without a fresh value, callers wait |
 /// | [`timeout`](Self::timeout) | 10 s |
-/// | [`cache_timeout`](Self::cache_timeout) | 1 s |
+/// | [`cache_timeout`](Self::cache_timeout) | 2 s |
 /// | [`on_cache_outage`](Self::on_cache_outage), [`on_lock_outage`](Self::on_lock_outage) | [`OnOutage::Fail`] |
 /// | [`locked`](Self::locked) | the settings of the `Redlock` |
 #[derive(Clone, Debug)]

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use super::permits::{Demand, Permits, only, unless_contended};
 use crate::{
-    acquire::{WaitReason, Waiter},
+    acquire::Waiter,
     client::{Lock, Redlock},
     held::Guard,
     outcome::Error,
@@ -102,7 +102,7 @@ impl RwLock {
     /// If the future is dropped, whatever it has acquired is released in the background.
     pub async fn try_read(&self) -> Result<Option<Guard>, Error> {
         let call = self.permits.begin(Demand::Any(1))?;
-        unless_contended(call.finish(self.try_to_read(&call).await))
+        unless_contended(call.finish(self.permits.try_unless_closed(&call).await))
     }
 
     /// Acquires the lock for writing, waiting until there are no readers and no other writer.
@@ -135,17 +135,11 @@ impl RwLock {
         self.permits.lock_on(Demand::All)?.try_acquire().await
     }
 
-    async fn try_to_read(&self, call: &Waiter) -> Result<Guard, Error> {
-        if self.permits.is_closed(call).await? {
-            return Err(call.error_of(WaitReason::Others));
-        }
-        self.permits.try_acquire(call).await
-    }
-
     async fn wait_to_read(&self, call: &Waiter) -> Result<Guard, Error> {
         if call.has_no_time() {
             return self
-                .try_to_read(call)
+                .permits
+                .try_unless_closed(call)
                 .await
                 .map_err(|error| call.timed_out(error));
         }

@@ -1,9 +1,11 @@
+use std::time::Duration;
+
 use super::{
     held_lock::{HeldLock, HolderNodes, Loss},
     quorum::NodeSet,
     responses::{Responses, Round, RoundOutcome},
 };
-use crate::types::{LossReason, Moment, NodeResponse, Ttl};
+use crate::types::{LossReason, Moment, NodeResponse, Ticket, Ttl};
 
 /// One attempt to extend a [`HeldLock`].
 ///
@@ -48,6 +50,11 @@ pub struct KeyRestore {
     pub nodes: NodeSet,
     /// The TTL of the restored key. It does not outlast the keys on the other nodes.
     pub ttl: Ttl,
+    /// After a failed extension, the first ticket of the queue.
+    ///
+    /// The lock then depends on these nodes, but other clients see no majority and keep trying
+    /// them. With the ticket, the next attempt that fails there reserves the node for the holder.
+    pub ticket: Option<Ticket>,
 }
 
 impl Extension {
@@ -196,10 +203,16 @@ impl HeldLock {
         }
         self.nodes.pending = self.nodes.pending.union(nodes);
         self.nodes.restoring = self.nodes.restoring.union(nodes);
+        let mut ticket = None;
         if !extension.has_succeeded() {
             self.nodes.restored = self.nodes.restored.union(nodes);
+            // Even a node that refuses may set the keys of some of several resources.
+            self.nodes.possible = self.nodes.possible.union(nodes);
+            // The reservation must outlast the next renewal: its pause and its node timeout.
+            let reservation = extension.ttl.get().checked_div(3).unwrap_or_default();
+            ticket = Some(Ticket::first(reservation.min(LONGEST_RESERVATION)));
         }
-        Some(KeyRestore { nodes, ttl })
+        Some(KeyRestore { nodes, ttl, ticket })
     }
 
     /// Whether so many nodes have lacked the key that the others cannot form a majority. Failed
@@ -235,6 +248,9 @@ impl HeldLock {
         }
     }
 }
+
+/// The longest time for which the ticket of a crashed holder blocks a node.
+const LONGEST_RESERVATION: Duration = Duration::from_secs(4);
 
 #[cfg(test)]
 mod tests;

@@ -30,15 +30,14 @@
 )]
 
 mod attempt;
-mod attempt_limit;
 mod extension;
 mod fence_confirmation;
 mod held_lock;
-mod hidden_holder;
 mod lock_state;
 mod quorum;
 mod release;
 mod renewal;
+mod request_limit;
 mod responses;
 mod retry;
 mod starvation;
@@ -46,14 +45,13 @@ mod timing;
 mod wait_plan;
 
 pub use attempt::{Attempt, AttemptProgress, CleanupPlan};
-pub(crate) use attempt_limit::AttemptLimit;
 pub use extension::{Extension, ExtensionStep, KeyRestore};
 pub use held_lock::{HeldLock, LateResponse, LockEnd, Loss};
-pub(crate) use hidden_holder::HiddenHolder;
 pub use lock_state::LockState;
 pub use quorum::{NodeSet, Quorum};
 pub use release::{ReleaseOutcome, ReleaseRetry};
 pub use renewal::{Renewal, RenewalSchedule};
+pub(crate) use request_limit::RequestLimit;
 pub use responses::{Responses, RoundOutcome};
 pub use retry::{AttemptSchedule, Retry};
 pub(crate) use starvation::Starvation;

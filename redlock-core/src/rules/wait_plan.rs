@@ -41,8 +41,6 @@ pub struct WaitContext {
     pub subscribed: bool,
     /// The waiter's ticket, if it is in the queue.
     pub ticket: Option<Ticket>,
-    /// The holder, if the vote was split but one of the keys has been renewed.
-    pub holder: Option<Fingerprint>,
     /// The number of consecutive attempts with a split vote, including the last one.
     pub split_votes: u32,
     /// How long the nodes take to answer a request.
@@ -82,10 +80,7 @@ impl WaitPlan {
             .majority_free_in()
             .map(|time| now.after(time).after(MILLISECOND));
         let check_at = now.after(CHECK_INTERVAL);
-        let blocked_by = context
-            .holder
-            .map_or(BlockedBy::of(responses), BlockedBy::Holder);
-        let (earliest, retry_at) = match blocked_by {
+        let (earliest, retry_at) = match BlockedBy::of(responses) {
             BlockedBy::Holder(holder) if context.subscribed && holder.notifies_waiters() => {
                 // During a quiet period, the lock can pass to a dead waiter unnoticed.
                 let is_quiet = attempted_at < heard_at.after(Notification::QUIET_PERIOD);

@@ -39,6 +39,11 @@ impl Ticket {
         }
     }
 
+    /// The ticket that comes before those of all waiters.
+    pub(crate) fn first(reservation: Duration) -> Self {
+        Self::after(0, 0, reservation)
+    }
+
     /// The number, which is at least 1.
     #[must_use]
     pub const fn number(self) -> u64 {

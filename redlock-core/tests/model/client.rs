@@ -226,7 +226,11 @@ impl World {
             let units = restore.ttl.get().as_nanos() / UNIT.as_nanos();
             // Subtract one unit, because the node's clock may run fast.
             let units = u8::try_from(units).unwrap_or(u8::MAX).saturating_sub(1);
-            state.send(i, Operation::RestoreKey(units), restore.nodes);
+            let operation = match restore.ticket {
+                Some(_) if self.reserves_keys => Operation::RestoreWithTicket(units),
+                _ => Operation::RestoreKey(units),
+            };
+            state.send(i, operation, restore.nodes);
         }
     }
 }

@@ -270,8 +270,11 @@ impl World {
         if call.operation == Operation::Release && is_holder && self.reserves_keys {
             deliver(Expiry::NotExpired, Handover::Reserve);
         }
-        // A request that restores a key has no ticket, so it never claims a reservation.
-        if call.operation == Operation::Acquire && node.is_reserved {
+        let may_have_ticket = matches!(
+            call.operation,
+            Operation::Acquire | Operation::RestoreWithTicket(_)
+        );
+        if may_have_ticket && node.is_reserved {
             deliver(Expiry::NotExpired, Handover::Claim);
         }
     }
@@ -302,14 +305,17 @@ impl World {
         }
         let token = self.stored_token(call.token);
         let answer = match call.operation {
-            Operation::Acquire | Operation::RestoreKey(_) if node.quarantined_until > 0 => {
-                Answer::Quarantined
-            }
+            operation if operation.sets_key() && node.quarantined_until > 0 => Answer::Quarantined,
             Operation::Acquire if handover == Handover::Claim => {
                 node.claim(token, self.expiry(state.now, self.validity), self.defect)
             }
             Operation::Acquire => node.acquire(token, self.expiry(state.now, self.validity)),
-            Operation::RestoreKey(ttl) => node.acquire(token, state.now + ttl),
+            Operation::RestoreWithTicket(ttl) if handover == Handover::Claim => {
+                node.claim(token, state.now + ttl, self.defect)
+            }
+            Operation::RestoreKey(ttl) | Operation::RestoreWithTicket(ttl) => {
+                node.acquire(token, state.now + ttl)
+            }
             Operation::Extend => {
                 let expires_at = self.expiry(state.now, self.extended_validity);
                 node.extend(token, expires_at, self.defect)

@@ -51,6 +51,7 @@ pub(crate) const RESTORED_KEY_VOTES: &str =
 pub(crate) const CLAIMED: &str = "the second client holds the lock with a claimed reservation";
 pub(crate) const ACQUIRE_REFUSED: &str = "a reserved node refuses an acquire";
 pub(crate) const EXTENSION_REFUSED: &str = "a reserved node refuses an extension";
+pub(crate) const RESTORE_CLAIMS: &str = "a holder restores its key on a reserved node";
 pub(crate) const RESTORE_REFUSED: &str = "a reserved node refuses to restore a key";
 
 pub(crate) fn all() -> Vec<Property<World>> {
@@ -140,6 +141,14 @@ pub(crate) fn all() -> Vec<Property<World>> {
         }),
         Property::sometimes(EXTENSION_REFUSED, |_, state: &State| {
             refused_by_reservation(state).any(|operation| operation == Operation::Extend)
+        }),
+        Property::sometimes(RESTORE_CLAIMS, |_, state: &State| {
+            state.calls.iter().any(|call| {
+                let key = state.nodes[usize::from(call.node)].key;
+                matches!(call.operation, Operation::RestoreWithTicket(_))
+                    && call.stage == Stage::Answered(Answer::Granted)
+                    && key.is_some_and(|key| key.is_claimed && key.token == call.token)
+            })
         }),
         Property::sometimes(RESTORE_REFUSED, |_, state: &State| {
             refused_by_reservation(state)

@@ -213,6 +213,8 @@ pub(crate) enum Operation {
     Acquire,
     /// Acquires the lock again on a node that has lost the key, with a TTL of this many units.
     RestoreKey(u8),
+    /// The same with the first ticket of the queue, so it can claim a reservation.
+    RestoreWithTicket(u8),
     Extend,
     /// The client does not use the answer, but repeats the request until the node has received it.
     Release,
@@ -221,7 +223,10 @@ pub(crate) enum Operation {
 impl Operation {
     /// Whether the operation can create a key.
     pub(crate) fn sets_key(self) -> bool {
-        matches!(self, Self::Acquire | Self::RestoreKey(_))
+        matches!(
+            self,
+            Self::Acquire | Self::RestoreKey(_) | Self::RestoreWithTicket(_)
+        )
     }
 }
 

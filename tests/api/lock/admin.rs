@@ -270,7 +270,7 @@ async fn list_returns_the_keys_and_errors_of_each_node() {
     let of = |label: &str| listed.iter().filter(|(_, on)| on == label).count();
     assert_eq!((of("a"), of("b"), of("c")), (100, 8, 0));
     let texts: BTreeSet<_> = errors.iter().map(ToString::to_string).collect();
-    let expected = ["b timed out after 100 ms", "c unreachable"].map(str::to_owned);
+    let expected = ["b timed out after 2000 ms", "c unreachable"].map(str::to_owned);
     assert_eq!(texts, BTreeSet::from(expected));
     drop(guards);
 }

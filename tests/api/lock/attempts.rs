@@ -408,6 +408,6 @@ async fn a_node_timeout_does_not_depend_on_earlier_requests() {
         nodes.memory(0).hang();
         let start = Instant::now();
         redlock.lock("r").try_acquire().await.unwrap_err();
-        assert_eq!(start.elapsed(), 100 * MS);
+        assert_eq!(start.elapsed(), 2 * SECOND);
     }
 }

@@ -282,7 +282,8 @@ async fn a_hanging_node_has_a_bounded_number_of_pending_calls() {
             sleep(10 * MS).await;
         }
     }
-    sleep(5 * SECOND).await;
+    // A surplus clean-up ends after three node timeouts.
+    sleep(7 * SECOND).await;
     let waiting = waiting.load(Ordering::Relaxed);
     assert!(waiting <= 10_001, "{waiting} calls are pending");
     assert_eq!(nodes.count_keys(), 0);

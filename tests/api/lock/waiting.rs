@@ -259,59 +259,16 @@ async fn a_waiter_gets_its_turn_among_clients_of_other_libraries() {
     assert!(start.elapsed() < 20 * SECOND, "{:?}", start.elapsed());
 }
 
-/// Applies when the user has not set a node timeout.
 #[tokio::test(start_paused = true)]
-async fn the_node_timeout_follows_the_distance_of_the_nodes() {
-    let nodes = Nodes::new(3);
+async fn the_default_node_timeout_is_a_quarter_of_the_ttl_and_at_most_two_seconds() {
+    let nodes = Nodes::new(1);
     let redlock = nodes.builder().build().unwrap();
-    let acquire = async || redlock.lock("r").try_acquire().await.map(Option::unwrap);
-    let answer_after = |delay: Duration| {
-        nodes
-            .0
-            .iter()
-            .for_each(|node| node.rule(move |_, _| Fault::DelayReply(delay)));
-    };
-    // The first request also has to connect, which takes several round trips.
-    answer_after(240 * MS);
-    acquire().await.unwrap().release().await;
-    answer_after(40 * MS);
-    for _ in 0..30 {
-        acquire().await.unwrap().release().await;
+    nodes.memory(0).hang();
+    for (ttl, expected) in [(SECOND, 250 * MS), (60 * SECOND, 2 * SECOND)] {
+        let start = Instant::now();
+        redlock.lock("r").ttl(ttl).try_acquire().await.unwrap_err();
+        assert_eq!(start.elapsed(), expected);
     }
-    let start = Instant::now();
-    answer_after(60 * SECOND);
-    acquire().await.unwrap_err();
-    assert!(
-        (320 * MS..400 * MS).contains(&start.elapsed()),
-        "{:?}",
-        start.elapsed()
-    );
-    redlock.settled().await;
-
-    // When the latency rises, the nodes time out once. The timeout then adapts to the new latency.
-    answer_after(MS);
-    for _ in 0..50 {
-        acquire().await.unwrap().release().await;
-    }
-    answer_after(150 * MS);
-    let start = Instant::now();
-    acquire().await.unwrap_err();
-    assert_eq!(start.elapsed(), 100 * MS);
-    redlock.settled().await;
-    acquire().await.unwrap().release().await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_answer_after_the_majority_does_not_lengthen_the_node_timeout() {
-    let nodes = Nodes::new(3);
-    let redlock = nodes.builder().build().unwrap();
-    nodes.0[2].rule(|_, _| Fault::DelayReply(5 * MS));
-    redlock.lock("r").await.unwrap().release().await;
-    redlock.settled().await;
-    (0..3).for_each(|node| nodes.memory(node).hang());
-    let start = Instant::now();
-    redlock.lock("r").try_acquire().await.unwrap_err();
-    assert_eq!(start.elapsed(), 100 * MS);
 }
 
 #[tokio::test(start_paused = true)]

@@ -18,6 +18,9 @@ pub(crate) trait Interceptor: Send + Sync + 'static {
         request: &Request,
     ) -> impl Future<Output = Result<Reply, NodeError>> + Send;
 
+    /// Called before a key is read.
+    fn before_read(&self) {}
+
     fn info(&self, link: &SimLink) -> NodeInfo {
         link.info()
     }
@@ -65,6 +68,7 @@ impl<I: Interceptor> LockNode for Intercepted<I> {
     }
 
     async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
+        self.interceptor.before_read();
         self.link.inspect(resource).await
     }
 

@@ -3,3 +3,4 @@
 mod bare_majority;
 pub(crate) mod properties;
 mod renewal;
+mod restored_keys;

@@ -120,8 +120,7 @@ struct Conditions {
 enum Variant {
     Defaults,
     RenewedEvery(Duration),
-    /// The network is fast during the first TTL, so the measured node timeout is too short at
-    /// first.
+    /// The network is fast during the first TTL.
     SlowsDown,
     /// After one TTL, only a bare majority has the key, and as many of them as possible hang.
     BareMajority,
@@ -135,11 +134,11 @@ impl Conditions {
             9 => Duration::ZERO,
             halvings => random.between(ttl / (5 << halvings), ttl / (5 << (halvings - 1))),
         };
-        // The measured node timeout is at most a second.
-        let node_timeout = (round_trip > 900 * MS || random.chance(0.3))
+        // The default node timeout is at most two seconds.
+        let node_timeout = (round_trip > 1_900 * MS || random.chance(0.3))
             .then(|| random.between(round_trip + MS, ttl / 4));
         // The longest interval that the builder accepts.
-        let longest = ttl * 99 / 100 - 3 * MS - node_timeout.unwrap_or((100 * MS).min(ttl / 4));
+        let longest = ttl * 99 / 100 - 3 * MS - node_timeout.unwrap_or((2_000 * MS).min(ttl / 4));
         let variant = match random.below(6) {
             0 => Variant::RenewedEvery(longest),
             1 => Variant::RenewedEvery(random.between(ttl / 10, longest)),
@@ -228,6 +227,11 @@ fn run_program(
         for node in &cluster.nodes()[nodes / 2 + 1..] {
             node.crash_and_forget();
             node.restart();
+        }
+        // Otherwise, two failed renewals can each find one key missing. With such distant nodes,
+        // there is no time for a third. The safety rules state this limit.
+        if nodes > 3 && conditions.round_trip > ttl / 16 {
+            sim.advance(conditions.round_trip / 2);
         }
         cluster.nodes()[..nodes / 2]
             .iter()

@@ -78,12 +78,12 @@ fn a_burst_learns_of_an_outage_within_one_node_timeout() {
     for result in results {
         let error = result.unwrap_err().to_string();
         assert!(
-            error.contains("node-1 timed out after 100 ms; node-2 timed out"),
+            error.contains("node-1 timed out after 2000 ms; node-2 timed out"),
             "{error}"
         );
     }
     // The clean-up of an attempt can add a little.
-    assert!(took < 150 * MS, "{took:?}");
+    assert!(took < 2_050 * MS, "{took:?}");
 }
 
 #[test]
@@ -130,7 +130,13 @@ fn futures_that_are_no_longer_polled_do_not_block_other_attempts() {
     let took = client
         .fleet
         .time(lock(1_000).map(|result| drop(result.unwrap())));
-    assert!(took < SECOND, "{took:?}");
+    // The node needs five seconds for the earlier attempts, as if they were polled.
+    assert!(took < 1_020 * SERVICE_TIME, "{took:?}");
+
+    // The lock that was granted meanwhile has expired, and must not be returned.
+    client.fleet.sim.advance(20 * SECOND);
+    let guard = client.fleet.sim.block_on(stalled.pop().unwrap());
+    assert!(guard.unwrap().is_valid());
 }
 
 /// One process with its nodes.

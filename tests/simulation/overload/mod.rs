@@ -2,3 +2,4 @@
 
 mod many_locks;
 mod one_lock;
+mod slow_store;

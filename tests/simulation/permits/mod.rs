@@ -4,5 +4,6 @@ mod abandoned_waits;
 mod capacity;
 mod distant_writer;
 mod gate;
+mod stalls;
 mod utilisation;
 mod voting;

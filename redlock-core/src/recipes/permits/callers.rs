@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     future::poll_fn,
+    mem,
     sync::{Arc, Mutex, MutexGuard},
     task::{Context, Poll, Waker},
 };
@@ -37,6 +38,8 @@ struct State {
     waiting: BTreeMap<u64, Entry>,
     arrivals: u64,
     reason: WaitReason,
+    /// Whether callers may be counting the failures of an outage.
+    has_failed: bool,
 }
 
 struct Entry {
@@ -166,6 +169,7 @@ impl Callers {
     /// Gives guards to the first caller that they suit. That may not be the one for which they were
     /// acquired: an earlier caller's attempt may have failed, or the caller may have given up.
     pub(super) fn grant(&self, request: &Request, guards: Vec<Guard>) {
+        self.answered();
         let mut state = self.state();
         state.reason = WaitReason::Others;
         let mut waiting = state.waiting.iter();
@@ -183,6 +187,7 @@ impl Callers {
     pub(super) fn failed(&self, error: &Error, affected: impl Fn(&Request) -> bool) {
         let mut state = self.state();
         state.reason = WaitReason::Failed(Box::new(error.clone()));
+        state.has_failed = true;
         let mut given_up = Vec::new();
         state.waiting.retain(|_, entry| {
             let waits = !affected(&entry.request) || entry.keeps_waiting(error);
@@ -206,8 +211,11 @@ impl Callers {
 
     /// Records that an outage has ended, so that the next one is counted anew.
     pub(super) fn answered(&self) {
-        for entry in self.state().waiting.values_mut() {
-            entry.schedule.answered();
+        let mut state = self.state();
+        if mem::take(&mut state.has_failed) {
+            for entry in state.waiting.values_mut() {
+                entry.schedule.answered();
+            }
         }
     }
 
@@ -217,6 +225,7 @@ impl Callers {
 
     /// Records that a permit is held, so that the error after a timeout can name its holder.
     pub(super) fn set_refused(&self, refusal: &Error) {
+        self.answered();
         self.state().reason = WaitReason::Failed(Box::new(refusal.clone()));
     }
 

@@ -54,8 +54,9 @@ async fn take_free_permits(
     arrivals: u64,
 ) -> Result<(), Failure> {
     let count = first.names.permits.len();
+    let call = first.call.next_step();
     let unused = || {
-        let permits = first.names.shuffled(&first.call);
+        let permits = first.names.shuffled(&call);
         permits.filter_map(|permit| permit.try_first_in_process())
     };
     let grant = |request: &Request, guard| callers.grant(request, vec![guard]);
@@ -155,7 +156,8 @@ async fn collect(
 /// Waits until all permits are free, and acquires them as one lock.
 async fn acquire_as_one(callers: &Callers, request: &Arc<Request>) -> Result<Guard, Failure> {
     let failure = |error| Failure(Arc::clone(request), error);
-    let mut waiter = request.call.first_in_process().await.map_err(failure)?;
+    let call = request.call.next_step();
+    let mut waiter = call.first_in_process().await.map_err(failure)?;
     loop {
         match waiter.attempt().await {
             Ok(guard) => return Ok(guard),

@@ -59,24 +59,21 @@ impl Gate {
         let mut first = callers.first().await;
         let arrivals = callers.arrivals();
         let nodes = Arc::clone(first.call.nodes());
-        let ttl_for_slow_nodes = |request: &Request| {
-            let node_timeout = nodes.node_timeout(request.call.spec.settings.ttl);
-            SHORT_TTL.max(node_timeout.saturating_mul(4))
-        };
-        // Nodes count as near until a measurement or an attempt shows otherwise.
-        let are_near = nodes.rtt.round_trip() * 32 < SHORT_TTL;
-        let mut ttl = if are_near {
-            SHORT_TTL
-        } else {
-            ttl_for_slow_nodes(&first)
-        };
+        let longest_ttl = nodes
+            .node_timeout(first.call.spec.settings.ttl)
+            .saturating_mul(4);
+        let mut ttl = SHORT_TTL.max(nodes.rtt.reservation() * 4);
         let mut waiter = call_for(&first, ttl)?.first_in_process().await?;
         let mut has_failed = false;
         loop {
-            let began = nodes.now();
             let result = waiter.attempt().await;
-            let was_slow = nodes.now().since(began) >= ttl / 4;
+            let was_slow = match &result {
+                Ok(guard) => guard.remaining() < guard.state.settings.ttl.get() * 3 / 4,
+                Err(error) => error.is_slow(),
+            };
             match result {
+                // Only the first caller has timed out.
+                Err(Error::Overloaded) => {}
                 Err(refusal) if refusal.is_contended() => {
                     callers.failed(&refusal, |_| true);
                     // The holder of the gate is only another waiter, so errors must not name it.
@@ -84,9 +81,9 @@ impl Gate {
                     waiter.pause(&refusal).await;
                 }
                 // The TTL has left the nodes too little time for this attempt, or for an extension.
-                result if was_slow && ttl < ttl_for_slow_nodes(&first) => {
+                result if was_slow && ttl < longest_ttl => {
                     drop((result, waiter));
-                    ttl = ttl_for_slow_nodes(&first);
+                    ttl = longest_ttl.min(ttl * 2);
                     waiter = call_for(&first, ttl)?.first_in_process().await?;
                 }
                 Ok(guard) => {

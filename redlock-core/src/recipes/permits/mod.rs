@@ -109,11 +109,14 @@ impl Permits {
         let guess = names
             .shuffled(call)
             .find_map(|permit| permit.try_first_in_process());
-        if let Some(mut guess) = guess
-            && let Ok(guard) = guess.attempt().await
-        {
-            return Ok(guard);
+        if let Some(mut guess) = guess {
+            match guess.attempt().await {
+                Ok(guard) => return Ok(guard),
+                Err(Error::Overloaded) => return Err(call.timed_out(Error::Overloaded)),
+                Err(_) => {}
+            }
         }
+        let call = &call.next_step();
         // Try the free permits first, and then those about which the nodes disagree or have not
         // answered.
         let read = |permit: Waiter| async move {
@@ -134,10 +137,14 @@ impl Permits {
         Err(error)
     }
 
-    /// Whether a caller that needs several permits holds the gate.
-    pub(super) async fn is_closed(&self, call: &Waiter) -> Result<bool, ConfigError> {
-        let state = GateState::read(call, &self.names.clone()?.gate).await;
-        Ok(state == GateState::Closed)
+    /// Like [`try_acquire`](Self::try_acquire), unless a caller that needs several permits holds the
+    /// gate.
+    pub(super) async fn try_unless_closed(&self, call: &Waiter) -> Result<Guard, Error> {
+        match GateState::read(call, &self.names.clone()?.gate).await {
+            GateState::Closed => Err(call.error_of(WaitReason::Others)),
+            GateState::Unknown => self.try_acquire(call).await,
+            GateState::Free | GateState::Busy => self.try_acquire(&call.next_step()).await,
+        }
     }
 }
 
@@ -166,7 +173,7 @@ async fn read_keys(lock: &Waiter) -> Option<Vec<KeyState>> {
     if lock.is_releasing() {
         return None;
     }
-    let keys = read_majority(lock.nodes(), lock.spec.resources.first()).await?;
+    let keys = read_majority(lock.nodes(), lock.spec.resources.first(), lock.priority).await?;
     Some(keys.into_iter().map(|(_, key)| key).collect())
 }
 

@@ -32,7 +32,7 @@ impl Watch {
     /// Watches all permits of this request.
     pub(super) fn all(callers: &Arc<Callers>, request: &Request) -> Self {
         let watch = Self::with_free(callers, Vec::new());
-        for permit in request.names.shuffled(&request.call) {
+        for permit in request.names.shuffled(&request.call.next_step()) {
             watch
                 .taken
                 .push(until_unused_and_free(Arc::clone(callers), permit).boxed());
@@ -115,7 +115,7 @@ impl Watch {
                 Ok(guard) => {
                     granted(&request, guard);
                     self.taken
-                        .push(until_unused_and_free(callers, permit.call().clone()).boxed());
+                        .push(until_unused_and_free(callers, permit.call().next_step()).boxed());
                 }
                 Err(refusal) if refusal.is_contended() => {
                     self.taken

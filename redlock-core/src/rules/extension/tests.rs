@@ -303,6 +303,7 @@ fn a_restored_key_expires_with_the_others_and_is_no_vote() {
     let missing = extension.responses().missing_key();
     assert_eq!(missing, nodes([2]));
     let restore = KeyRestore {
+        ticket: None,
         nodes: nodes([2]),
         ttl: ttl(1450),
     };

@@ -21,7 +21,6 @@ fn context() -> WaitContext {
         poll_at: at(400),
         subscribed: true,
         ticket: Some(ticket(5)),
-        holder: None,
         split_votes: 0,
         round_trip: MS,
         random: 0,

@@ -1,0 +1,107 @@
+//! A lock is on two of three nodes, and one of them hangs. Its holder needs the third node, which
+//! other clients keep trying.
+
+use std::time::Duration;
+
+use futures::FutureExt;
+use redlock_core::{Guard, Lock, Resource, Token, Ttl};
+use redlock_testkit::NodeExt;
+
+use crate::harness::{Fleet, Kind, MS, SECOND, scripted, seed_count};
+
+#[test]
+#[ignore = "slow"]
+fn the_lock_survives_clients_that_keep_trying() {
+    scripted(|recorder| {
+        let fleet = Fleet::on(recorder.sim(), 3, MS);
+        let guard = hold_beside_a_hanging_node(&fleet, fleet.process().lock("r"));
+        let others = [(); 3].map(|()| fleet.process().lock("r"));
+        for lock in others.into_iter().cycle().take(30 * 12) {
+            let sim = fleet.sim.clone();
+            fleet.spawn(async move {
+                let started = sim.now();
+                assert!(
+                    !matches!(lock.try_acquire().await, Ok(Some(_))),
+                    "the lock was lost"
+                );
+                let took = sim.now().since(started);
+                assert!(took < 3 * SECOND, "a try took {took:?}");
+            });
+            fleet
+                .sim
+                .advance(fleet.sim.random().between(Duration::ZERO, SECOND / 15));
+        }
+        if !guard.is_valid() {
+            recorder.fail(Kind::LockLost, "the lock was lost");
+        }
+    })
+    .run(seed_count(20, 200));
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_lock_survives_many_waiters_with_any_ttl() {
+    for (waiters, ttl) in [
+        (8, 300 * MS),
+        (8, SECOND),
+        (100, 10 * SECOND),
+        (8, 60 * SECOND),
+    ] {
+        scripted(|recorder| {
+            let fleet = Fleet::on(recorder.sim(), 3, MS);
+            let lock = || fleet.process().lock("r").ttl(ttl);
+            let guard = hold_beside_a_hanging_node(&fleet, lock());
+            for _ in 0..waiters {
+                fleet.spawn(lock().into_future().map(drop));
+            }
+            fleet.sim.advance(2 * ttl);
+            if !guard.is_valid() {
+                recorder.fail(
+                    Kind::LockLost,
+                    format!("{waiters} waiters, a TTL of {ttl:?}"),
+                );
+            }
+        })
+        .run(seed_count(10, 50));
+    }
+}
+
+#[test]
+fn the_end_of_the_lock_withdraws_its_ticket_and_its_reservation() {
+    let name = Resource::new("r").unwrap();
+    let other = Token::from_bytes("other").unwrap();
+    for (is_reserved, is_lost) in [(false, false), (true, false), (false, true), (true, true)] {
+        let fleet = Fleet::new(3, MS);
+        let hour = 3_600 * SECOND;
+        let mut guard = hold_beside_a_hanging_node(&fleet, fleet.process().lock("r").ttl(hour));
+        let third = &fleet.nodes()[2];
+        fleet.sim.block_on(async {
+            third.acquire(&name, &other, Ttl::MAX).await.unwrap();
+            guard.extend(hour).await.unwrap_err();
+            fleet.sim.sleep(5 * MS).await;
+            // This is how long the ticket of a crashed holder could delay others.
+            assert_eq!(third.queue(&name)[0].reservation(), 4 * SECOND);
+            if is_reserved {
+                third.release_and_notify(&name, &other).await.unwrap();
+                assert!(third.reservation(&name).is_some());
+            }
+            if is_lost {
+                fleet.nodes()[1].evict(&name);
+                guard.extend(hour).await.unwrap_err();
+                assert!(!guard.is_valid());
+            } else {
+                drop(guard);
+            }
+            fleet.sim.sleep(5 * MS).await;
+            let left = (third.queue(&name), third.reservation(&name));
+            assert_eq!(left, (vec![], None), "the ticket was left behind");
+        });
+    }
+}
+
+fn hold_beside_a_hanging_node(fleet: &Fleet, lock: Lock) -> Guard {
+    let guard = fleet.acquire(lock);
+    fleet.nodes()[2].evict(guard.resource());
+    fleet.nodes()[0].hang();
+    guard
+}

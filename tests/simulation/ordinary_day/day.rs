@@ -1,0 +1,335 @@
+//! Three processes make two calls each, and an event begins at one of their requests.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use futures::{
+    FutureExt,
+    future::{AbortHandle, abortable},
+};
+use redlock_core::{Error, LockNode, Moment, NodeError, Reply, Request};
+use redlock_testkit::{MemoryCache, MemoryNode, SimClient, SimLink};
+
+use super::usage::{Call, Usage};
+use crate::harness::{Fleet, Intercepted, Interceptor, Kind, MS, Recorder, SECOND, index};
+
+/// The columns of the table, except for overload.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Event {
+    /// All nodes stall for 0.1 to 1.5 s, and then carry out what they have received.
+    ShortStall,
+    /// The same for 2 to 4 s.
+    LongStall,
+    /// One of three nodes crashes or hangs.
+    MinorityFails,
+    /// All nodes are down for 10 to 30 s, and keep their data.
+    Restart,
+    /// The processes are stopped and replaced in turn, gracefully or not.
+    Replacement,
+}
+
+/// Runs one day. The event begins just before the request with this number.
+pub(super) fn run(recorder: &Recorder, usage: Usage, plan: Option<(Event, u64)>) {
+    let sim = recorder.sim();
+    let has_three = recorder.seed() % 2 == 1 || matches!(plan, Some((Event::MinorityFails, _)));
+    let day = Arc::new(Day {
+        recorder: recorder.clone(),
+        fleet: Fleet::on(sim, if has_three { 3 } else { 1 }, MS),
+        cache: MemoryCache::new(sim.shared()),
+        usage,
+        plan,
+        state: Mutex::default(),
+    });
+    let start = sim.now();
+    day.state().free_since = start;
+    for _ in 0..PROCESSES {
+        day.start_process();
+    }
+    while !day.state().running.is_empty() && sim.now().since(start) < 2 * TIMEOUT {
+        sim.advance(SECOND);
+    }
+    // Only keys that no client can release may stay until they expire.
+    sim.advance(if day.may_lose_locks() {
+        60 * SECOND
+    } else {
+        5 * SECOND
+    });
+    day.check_end();
+}
+
+struct Day {
+    recorder: Recorder,
+    fleet: Fleet,
+    cache: MemoryCache,
+    usage: Usage,
+    plan: Option<(Event, u64)>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    requests: u64,
+    processes: Vec<(SimClient, AbortHandle)>,
+    /// The processes that have calls left.
+    running: BTreeSet<usize>,
+    /// The processes that are doing their work.
+    working: BTreeSet<usize>,
+    /// When the last work, outage or process ended.
+    free_since: Moment,
+    /// When the nodes went down.
+    down_at: Option<Moment>,
+    /// For each round, the last process that has finished its work, and when.
+    finished: [Option<(usize, Moment)>; ROUNDS],
+    /// When each process was stopped.
+    stopped: Vec<(usize, Moment)>,
+}
+
+impl Day {
+    fn start_process(self: &Arc<Self>) {
+        let process = self.state().processes.len();
+        let client = self.fleet.sim.client();
+        let mut links = self.fleet.cluster.links();
+        let first = Intercepted {
+            link: links.remove(0),
+            interceptor: Arc::clone(self),
+        };
+        let builder = self.fleet.builder_on([first]).nodes(links);
+        let redlock = builder.runtime(client.shared()).build().unwrap();
+        let day = Arc::clone(self);
+        let (calls, abort) = abortable(async move {
+            for round in 0..ROUNDS {
+                let call = Call {
+                    recorder: day.recorder.clone(),
+                    redlock: redlock.clone(),
+                    cache: day.cache.clone(),
+                    process,
+                    name: "r".to_owned(),
+                    round,
+                    timeout: TIMEOUT,
+                };
+                let work = || Arc::clone(&day).work(process, round).boxed();
+                if let Err(error) = day.usage.call(call, work).await {
+                    day.check_error(&error);
+                }
+            }
+            day.state().running.remove(&process);
+        });
+        client.spawn(calls.map(drop)).unwrap();
+        self.state().processes.push((client, abort));
+        self.state().running.insert(process);
+    }
+
+    /// The first work outlasts a TTL.
+    async fn work(self: Arc<Self>, process: usize, round: usize) {
+        let sim = &self.fleet.sim;
+        let started = sim.now();
+        let _working = Working::start(&self, process);
+        let is_first = self.state().finished == [None; ROUNDS];
+        sim.sleep(if is_first { TTL + 2 * SECOND } else { 300 * MS })
+            .await;
+
+        let mut state = self.state();
+        state.working.remove(&process);
+        // A computation is never stopped. Its result is only not stored.
+        let outlived_lock = state
+            .down_at
+            .is_some_and(|down| started < down && down.after(TTL) < sim.now());
+        if outlived_lock && self.usage != Usage::CachedValue {
+            self.recorder
+                .fail(Kind::UnreportedLoss, "the work went on without its lock");
+        }
+        let earlier = state.finished[round].replace((process, sim.now()));
+        if let Some((first, finished)) = earlier.filter(|_| self.usage.works_once()) {
+            let before_mark = |moment: Moment| moment < finished.after(5 * MS);
+            let has_died = state
+                .stopped
+                .iter()
+                .any(|(dead, at)| *dead == first && before_mark(*at));
+            let was_cut_off = state
+                .down_at
+                .is_some_and(|down| before_mark(down) && finished < down.after(TTL + 3 * SECOND));
+            if !has_died && !was_cut_off {
+                self.recorder.fail(
+                    Kind::JobRanTwice,
+                    format!("round {round} was finished twice"),
+                );
+            }
+        }
+    }
+
+    fn before_request(self: &Arc<Self>) {
+        self.recorder.saw("request");
+        let number = self.state().requests;
+        self.state().requests += 1;
+        if let Some((event, _)) = self.plan.filter(|(_, at)| *at == number) {
+            self.recorder.saw("event");
+            self.begin(event);
+        }
+    }
+
+    fn begin(self: &Arc<Self>, event: Event) {
+        let sim = &self.fleet.sim;
+        let random = sim.random();
+        match event {
+            Event::ShortStall => self.interrupt(
+                MemoryNode::hang,
+                MemoryNode::resume,
+                random.between(100 * MS, 1_500 * MS),
+            ),
+            Event::LongStall => self.interrupt(
+                MemoryNode::hang,
+                MemoryNode::resume,
+                random.between(2 * SECOND, 4 * SECOND),
+            ),
+            Event::MinorityFails if random.chance(0.5) => {
+                self.fleet.nodes()[index(random, 3)].crash()
+            }
+            Event::MinorityFails => self.fleet.nodes()[index(random, 3)].hang(),
+            Event::Restart => {
+                self.state().down_at = Some(sim.now());
+                self.interrupt(
+                    MemoryNode::crash,
+                    MemoryNode::restart,
+                    random.between(10 * SECOND, 30 * SECOND),
+                );
+            }
+            Event::Replacement => {
+                let first = index(random, PROCESSES);
+                for turn in 0..PROCESSES {
+                    let day = Arc::clone(self);
+                    let moment = sim.now().after(5 * SECOND * turn as u32);
+                    sim.at(moment, move || day.replace((first + turn) % PROCESSES));
+                }
+            }
+        }
+    }
+
+    fn interrupt(&self, stop: fn(&MemoryNode), resume: fn(&MemoryNode), time: Duration) {
+        let end = self.fleet.sim.now().after(time);
+        self.state().free_since = end;
+        for node in self.fleet.nodes().iter().cloned() {
+            stop(&node);
+            self.fleet.sim.at(end, move || resume(&node));
+        }
+    }
+
+    fn replace(self: &Arc<Self>, process: usize) {
+        let sim = &self.fleet.sim;
+        let mut state = self.state();
+        state.running.remove(&process);
+        state.working.remove(&process);
+        state.stopped.push((process, sim.now()));
+        state.free_since = sim.now();
+        let (client, calls) = state.processes[process].clone();
+        drop(state);
+        if sim.random().chance(0.5) {
+            calls.abort();
+        } else {
+            client.freeze(100 * TIMEOUT);
+        }
+        self.start_process();
+    }
+
+    fn check_error(&self, error: &Error) {
+        let is_expected = match (error, self.event()) {
+            (Error::Lost { .. }, Some(Event::Restart)) => true,
+            (Error::Unavailable(_), Some(Event::LongStall | Event::Restart)) => {
+                self.usage == Usage::Trying
+            }
+            _ => false,
+        };
+        if !is_expected {
+            self.recorder.fail(Kind::UnexpectedError, error);
+        }
+    }
+
+    fn check_end(&self) {
+        let state = self.state();
+        if !state.running.is_empty()
+            || (self.usage != Usage::Trying && state.finished.contains(&None))
+        {
+            self.recorder
+                .fail(Kind::NoProgress, "the work was not finished");
+        }
+        let nodes = self.fleet.nodes().iter().filter(|node| node.is_up());
+        if let Some(key) = nodes
+            .flat_map(MemoryNode::keys)
+            .find(|key| !key.resource.is_mark())
+        {
+            self.recorder
+                .fail(Kind::Leftover, format!("{key:?} is left"));
+        }
+    }
+
+    fn may_lose_locks(&self) -> bool {
+        matches!(self.event(), Some(Event::Restart | Event::Replacement))
+    }
+
+    fn event(&self) -> Option<Event> {
+        self.plan.map(|(event, _)| event)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap()
+    }
+}
+
+impl Interceptor for Arc<Day> {
+    async fn call(&self, link: &SimLink, request: &Request) -> Result<Reply, NodeError> {
+        self.before_request();
+        link.call(request).await
+    }
+
+    fn before_read(&self) {
+        self.before_request();
+    }
+}
+
+/// The work of a process, until it is finished or dropped.
+struct Working<'a>(&'a Day, usize);
+
+impl<'a> Working<'a> {
+    fn start(day: &'a Day, process: usize) -> Self {
+        let mut state = day.state();
+        let idle = day.fleet.sim.now().since(state.free_since);
+        // After the TTL, a reservation or the gate of a dead process can add a little.
+        let limit = if day.may_lose_locks() {
+            TTL + 2 * SECOND
+        } else {
+            3 * SECOND
+        };
+        if state.working.is_empty() && idle > limit {
+            day.recorder.fail(
+                Kind::NoProgress,
+                format!("no process has worked for {idle:?}"),
+            );
+        }
+        // The recorder sees no guard of these.
+        let is_exclusive = matches!(day.usage, Usage::Run | Usage::Job | Usage::Leader);
+        if is_exclusive && !state.working.is_empty() {
+            day.recorder
+                .fail(Kind::BodyBesideHolder, "two processes are working");
+        }
+        state.working.insert(process);
+        Self(day, process)
+    }
+}
+
+impl Drop for Working<'_> {
+    fn drop(&mut self) {
+        let Self(day, process) = self;
+        let mut state = day.state();
+        state.free_since = state.free_since.max(day.fleet.sim.now());
+        if state.working.remove(process) && day.event() != Some(Event::Restart) {
+            day.recorder.fail(Kind::LockLost, "the work was stopped");
+        }
+    }
+}
+
+const PROCESSES: usize = 3;
+const ROUNDS: usize = 2;
+const TTL: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(90);

@@ -1,0 +1,130 @@
+//! The rows of the table.
+
+use std::{convert::Infallible, time::Duration};
+
+use futures::{StreamExt, channel::mpsc, future::BoxFuture};
+use redlock_core::{ComputeError, Error, Redlock};
+use redlock_testkit::MemoryCache;
+
+use crate::harness::{Access, Recorder};
+
+/// A way to use the library.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Usage {
+    Waiting,
+    Trying,
+    Run,
+    SeveralResources,
+    Fenced,
+    Semaphore,
+    ReadersAndWriters,
+    Job,
+    Leader,
+    CachedValue,
+}
+
+/// One call of a process.
+pub(super) struct Call {
+    pub(super) recorder: Recorder,
+    pub(super) redlock: Redlock,
+    pub(super) cache: MemoryCache,
+    pub(super) process: usize,
+    pub(super) name: String,
+    /// The tick of a job, or the version of a cached value.
+    pub(super) round: usize,
+    pub(super) timeout: Duration,
+}
+
+impl Usage {
+    pub(super) const ALL: [Self; 10] = [
+        Self::Waiting,
+        Self::Trying,
+        Self::Run,
+        Self::SeveralResources,
+        Self::Fenced,
+        Self::Semaphore,
+        Self::ReadersAndWriters,
+        Self::Job,
+        Self::Leader,
+        Self::CachedValue,
+    ];
+
+    /// Whether the work of a round is done by one process for all.
+    pub(super) const fn works_once(self) -> bool {
+        matches!(self, Self::Job | Self::CachedValue)
+    }
+
+    /// Makes the call, and does the work under its protection.
+    pub(super) async fn call(
+        self,
+        call: Call,
+        work: impl Fn() -> BoxFuture<'static, ()> + Send + Sync,
+    ) -> Result<(), Error> {
+        let Call {
+            recorder,
+            redlock,
+            cache,
+            process,
+            name,
+            round,
+            timeout,
+        } = call;
+        let lock = redlock.lock(&name).timeout(timeout);
+        let rw_lock = redlock.rw_lock(&name).timeout(timeout);
+        let (guard, access) = match self {
+            Self::Waiting => (lock.await?, Access::Exclusive),
+            Self::Trying => match lock.try_acquire().await? {
+                Some(guard) => (guard, Access::Exclusive),
+                None => return Ok(()),
+            },
+            Self::Run => return lock.run(|_| work()).await,
+            Self::SeveralResources => {
+                let lock = redlock.lock_all([name.clone(), format!("{name}:{process}")]);
+                (lock.timeout(timeout).await?, Access::Exclusive)
+            }
+            Self::Fenced => (lock.fenced().await?.into(), Access::Exclusive),
+            Self::Semaphore => {
+                let semaphore = redlock.semaphore(&name, 2).timeout(timeout);
+                (semaphore.acquire().await?, Access::Permit(2))
+            }
+            Self::ReadersAndWriters if process == round => (rw_lock.write().await?, Access::Write),
+            Self::ReadersAndWriters => (rw_lock.read().await?, Access::Read),
+            Self::Job => {
+                return redlock
+                    .once(name, round, HOUR)
+                    .run(|_| work())
+                    .await
+                    .map(drop);
+            }
+            Self::Leader => {
+                let (done, mut signal) = mpsc::unbounded();
+                let term = |_| async {
+                    work().await;
+                    done.unbounded_send(()).unwrap();
+                };
+                return redlock
+                    .leader(name)
+                    .run_with_shutdown(signal.next(), term)
+                    .await;
+            }
+            Self::CachedValue => {
+                let value = redlock.get_or_compute(&cache, format!("{name}:{round}"), HOUR);
+                let compute = || async {
+                    work().await;
+                    Ok::<_, Infallible>(String::new())
+                };
+                return match value.timeout(timeout).run(compute).await {
+                    Ok(_) => Ok(()),
+                    Err(ComputeError::Lock(error)) => Err(error),
+                    Err(error) => panic!("{error}"),
+                };
+            }
+        };
+        recorder.acquired_as(process, &guard, &name, access);
+        guard.while_held(work()).await?;
+        guard.release().await;
+        Ok(())
+    }
+}
+
+const HOUR: Duration = Duration::from_secs(3_600);
