@@ -1,6 +1,5 @@
 //! `run`: a command that runs only while a lock is held.
 
-mod once_per;
 mod process_group;
 #[cfg(target_os = "linux")]
 mod procfs;
@@ -11,16 +10,13 @@ use std::{io, time::Duration};
 
 use futures::FutureExt;
 use redlocks::{
-    Guard, LossReason, Redlock, ReleaseOutcome,
+    Error, Guard, Lock, LossReason, Redlock, ReleaseOutcome,
     runtime::{Moment, Runtime, TokioRuntime},
 };
 use rustix::process::Signal;
 use tokio::task::yield_now;
 
-use self::{
-    once_per::ScheduledStart,
-    process_group::{Exit, ProcessGroup},
-};
+use self::process_group::{Exit, ProcessGroup};
 use crate::{
     args::{Common, Run},
     duration::display,
@@ -66,40 +62,65 @@ struct RunCommand<'a> {
 impl RunCommand<'_> {
     /// Acquires the lock, runs the command, and releases the lock.
     async fn run(&mut self, redlock: &Redlock) -> Result<Outcome, Outcome> {
-        // Read the clock before waiting for the lock, because the wait may last until the next
-        // scheduled run.
-        let once = match self.args.once_per {
-            Some(period) => Some(ScheduledStart::now(self.args, period)?),
-            None => None,
+        if let Some(period) = self.args.once_per {
+            return self.run_once_per(redlock, period).await;
+        }
+        let request = LockRequest {
+            name: &self.args.name,
+            fencing: self.args.fencing,
+            wait: self.args.wait,
         };
-        let guard = self.acquire(redlock).await?;
+        let guard = self.unless_stopped(acquire(redlock, request)).await?;
+        let guard = guard.map_err(Outcome::for_run)?;
         let min_hold = self.args.hold_at_least.unwrap_or_default();
         let release_at = self.runtime.now().after(min_hold);
-
-        if let Some(once) = &once {
-            match once.is_done(redlock).await {
-                Ok(false) => {}
-                Ok(true) => {
-                    guard.release().await;
-                    let message = format!("another host has run {:?}", self.args.name);
-                    return Ok(Outcome::new(ExitCode::DONE, "done_before").message(message));
-                }
-                Err(error) => {
-                    guard.release().await;
-                    return Err(Outcome::from(error).for_run());
-                }
-            }
-        }
-
-        let (guard, mut ended) = self.execute(guard).await?;
-
-        if let Some(once) = &once
-            && ended.exit_code == ExitCode::DONE
-            && let Err(error) = once.mark_done(redlock, &guard).await
-        {
-            ended = ended.message(format!("another host may run the command again: {error}"));
-        }
+        let (guard, ended) = self.execute(guard).await?;
         self.release(guard, release_at, ended).await
+    }
+
+    /// The same for a scheduled job.
+    async fn run_once_per(
+        &mut self,
+        redlock: &Redlock,
+        period: Duration,
+    ) -> Result<Outcome, Outcome> {
+        let args = self.args;
+        let job = redlock.once_per(&args.name, period).locked(|lock| {
+            // Another host may be running the command.
+            let lock = lock.timeout(args.wait.unwrap_or(period));
+            if args.fencing {
+                Lock::from(lock.fenced())
+            } else {
+                lock
+            }
+        });
+        let acquired = self.unless_stopped(job.acquire()).await?;
+        let failed = |error: Error| Outcome::from(error).for_run();
+        let Some((guard, mark)) = acquired.map_err(failed)? else {
+            let message = format!("another host has run {:?}", args.name);
+            return Ok(Outcome::new(ExitCode::DONE, "done_before").message(message));
+        };
+        let (guard, ended) = self.execute(guard).await?;
+        if ended.exit_code != ExitCode::DONE {
+            return self.release(guard, self.runtime.now(), ended).await;
+        }
+        let stopped = async {
+            next_termination(&mut self.signals).await;
+            // Healthy nodes still get the mark.
+            tokio::time::sleep(self.grace).await;
+        };
+        let marked = tokio::select! {
+            marked = mark.set() => marked.map_err(|error| error.to_string()),
+            () = stopped => Err("a signal has ended the wait for the nodes".to_owned()),
+        };
+        let release = guard.release().await;
+        Ok(match marked {
+            Ok(()) if release.is_released() => ended,
+            Ok(()) => ended.message(release),
+            Err(reason) => {
+                ended.message(format!("another host may run the command again: {reason}"))
+            }
+        })
     }
 
     /// Runs the command until all its processes have ended. Returns the lock, which is still held,
@@ -182,18 +203,12 @@ impl RunCommand<'_> {
         }
     }
 
-    async fn acquire(&mut self, redlock: &Redlock) -> Result<Guard, Outcome> {
-        let request = LockRequest {
-            name: &self.args.name,
-            fencing: self.args.fencing,
-            // With `--once-per`, wait up to one period by default, as another host may be running
-            // the command.
-            wait: self.args.wait.or(self.args.once_per),
-        };
+    /// Awaits `wait`, unless a signal to stop comes first.
+    async fn unless_stopped<T>(&mut self, wait: impl Future<Output = T>) -> Result<T, Outcome> {
         tokio::select! {
             biased;
             signal = next_termination(&mut self.signals) => Err(Outcome::interrupted(signal)),
-            result = acquire(redlock, request) => result.map_err(Outcome::for_run),
+            output = wait => Ok(output),
         }
     }
 

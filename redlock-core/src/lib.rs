@@ -41,7 +41,8 @@ pub use node::{
 pub use outcome::{Error, ListedLock, NodeAnswer, Release, Report, Reset, Status};
 pub use recipes::{
     Cache, CacheEntry, CacheError, CacheValue, CachedResult, ComputeError, Election, GetOrCompute,
-    OnOutage, Once, Reentrant, ReentrantGuard, RwLock, Semaphore, StoreResult, Term, ValueSource,
+    Mark, OnOutage, Once, Reentrant, ReentrantGuard, RwLock, Semaphore, StoreResult, Term,
+    ValueSource,
 };
 pub use rules::{
     Drift, LockState, NodeSet, Quorum, ReleaseOutcome, Renewal, Responses, RestartPolicy, Retry,

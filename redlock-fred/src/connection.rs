@@ -34,6 +34,8 @@ impl FredConnection {
 }
 
 impl Connection for FredConnection {
+    const SENDS_ONCE: bool = true;
+
     async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {
         let link = &self.link;
         let reply = link.send(command).await;

@@ -76,7 +76,7 @@ pub struct PoolRules {
 #[async_trait]
 pub trait Connection: Send + 'static {
     /// Runs and commits a statement with one `text` parameter, and returns the one `text` value of
-    /// its result.
+    /// its result. It must not repeat the statement after a failure.
     ///
     /// A pooler can give each transaction another server process. So either send the statement in
     /// one round trip without a name, or wrap it in a transaction at the level `READ COMMITTED`.

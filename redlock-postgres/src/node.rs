@@ -152,7 +152,8 @@ impl LockNode for PostgresNode {
             .with(Capability::MultiLock)
             .with(Capability::Fencing)
             .with(Capability::Queue)
-            .with(Capability::Admin);
+            .with(Capability::Admin)
+            .with(Capability::AtMostOnce);
         if self
             .listener
             .as_ref()

@@ -43,6 +43,8 @@ impl RedisConnection {
 }
 
 impl Connection for RedisConnection {
+    const SENDS_ONCE: bool = true;
+
     async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {
         let reply = match &self.0 {
             Kind::Multiplexed(batcher) => batcher.send(to_cmd(command)).await,

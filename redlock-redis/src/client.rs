@@ -24,6 +24,10 @@ use crate::{
 ///
 /// This is all that a [`Node`](crate::Node) needs from a client library.
 pub trait Connection: Clone + Send + Sync + 'static {
+    /// Whether a command is never sent twice, even after a reconnect. This is ignored in a cluster.
+    /// See [`Capability::AtMostOnce`](redlock_core::Capability::AtMostOnce).
+    const SENDS_ONCE: bool = false;
+
     /// Sends a command, and returns the reply.
     ///
     /// The node limits the time that this may take. Locks stay safe if commands are repeated or

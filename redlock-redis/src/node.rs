@@ -394,6 +394,9 @@ impl<C: Connection> LockNode for Node<C> {
             .with(Capability::Fencing)
             .with(Capability::Admin)
             .with(Capability::Queue);
+        if C::SENDS_ONCE && !self.config.connector.is_cluster() {
+            info = info.with(Capability::AtMostOnce);
+        }
         // The script for servers in quarantine takes only one resource.
         if !self.config.has_quarantine() {
             info = info.with(Capability::MultiLock);

@@ -210,7 +210,7 @@ pub trait BlockingGuard: Sized {
     #[doc(hidden)]
     fn from_async(guard: Self::Held, thread: &Arc<RuntimeThread>) -> Self;
     #[doc(hidden)]
-    fn check_held(&self) -> Result<(), Error>;
+    fn into_guard(self) -> Guard;
 }
 
 impl BlockingGuard for Guard {
@@ -220,8 +220,8 @@ impl BlockingGuard for Guard {
         Self::new(guard, thread)
     }
 
-    fn check_held(&self) -> Result<(), Error> {
-        self.check()
+    fn into_guard(self) -> Guard {
+        self
     }
 }
 
@@ -236,8 +236,8 @@ impl BlockingGuard for FencedGuard {
         }
     }
 
-    fn check_held(&self) -> Result<(), Error> {
-        self.check()
+    fn into_guard(self) -> Guard {
+        self.guard
     }
 }
 

@@ -156,7 +156,7 @@ impl<G: BlockingGuard> Lock<G> {
         R: RunOutput<T, E>,
         E: From<Error>,
     {
-        run_under(self.lock()?, body)?.into_result()
+        run_under(self.lock()?, body)
     }
 
     /// [Runs](Self::run) `body` under the lock, but only if the lock is free. `None` means that
@@ -177,7 +177,7 @@ impl<G: BlockingGuard> Lock<G> {
         let Some(guard) = self.try_lock()? else {
             return Ok(None);
         };
-        run_under(guard, body)?.into_result().map(Some)
+        run_under(guard, body).map(Some)
     }
 }
 
@@ -191,8 +191,16 @@ impl<G: BlockingGuard> Clone for Lock<G> {
 }
 
 /// Runs `body`, and releases the lock. Fails if the lock was lost meanwhile.
-fn run_under<G: BlockingGuard, R>(guard: G, body: impl FnOnce(&G) -> R) -> Result<R, Error> {
+fn run_under<G: BlockingGuard, R, T, E>(guard: G, body: impl FnOnce(&G) -> R) -> Result<T, E>
+where
+    R: RunOutput<T, E>,
+    E: From<Error>,
+{
     let value = body(&guard);
-    guard.check_held()?;
+    let guard = guard.into_guard();
+    guard.check()?;
+    let release = guard.release();
+    let value = value.into_result()?;
+    release?.check()?;
     Ok(value)
 }

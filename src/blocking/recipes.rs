@@ -44,6 +44,17 @@ impl Redlock {
             errors_count_as_done: false,
         }
     }
+
+    /// Creates a job for hosts that share a schedule: starts that are half a period or more apart
+    /// are different runs. See [`Redlock::once_per`](crate::Redlock::once_per).
+    pub fn once_per(&self, name: impl AsRef<str>, period: Duration) -> Once {
+        let name = name.as_ref();
+        Once {
+            once: self.thread.redlock.once_per(name, period),
+            job: self.options(name),
+            errors_count_as_done: false,
+        }
+    }
 }
 
 /// Limits how many threads do something at the same time: [`Semaphore`](crate::recipes::Semaphore).
@@ -206,7 +217,7 @@ impl Once {
     {
         let thread = &self.job.thread;
         let once = self.once.clone().locked(|_| self.job.lock.clone());
-        let Some(guard) = thread.wait(once.acquire())?? else {
+        let Some((guard, mark)) = thread.wait(once.acquire())?? else {
             return Ok(None);
         };
         let guard = Guard::new(guard, thread);
@@ -215,7 +226,7 @@ impl Once {
         guard.check()?;
         let is_done = result.is_ok() || self.errors_count_as_done;
         let marked = if is_done {
-            thread.wait(once.mark_done())?
+            thread.wait(mark.set())?
         } else {
             Ok(())
         };

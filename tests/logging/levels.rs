@@ -34,6 +34,20 @@ fn a_lost_lock_is_one_warning() {
 }
 
 #[test]
+fn a_loss_that_only_the_release_finds_is_one_warning() {
+    let lines = log(LevelFilter::INFO, async |nodes, redlock| {
+        let guard = redlock.lock("job").await.unwrap();
+        nodes.iter().for_each(|node| node.evict(guard.resource()));
+        guard.release().await;
+    });
+    assert_eq!(
+        count(&lines, "WARN message=lock lost before its release"),
+        1,
+        "{lines:#?}"
+    );
+}
+
+#[test]
 fn a_loss_is_logged_although_the_holder_never_asks() {
     for renewal in [Renewal::default(), Renewal::off()] {
         let lines = log(LevelFilter::INFO, async |nodes, redlock| {

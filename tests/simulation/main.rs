@@ -18,6 +18,7 @@
 //! | `waiting` | notifications, the queue and fairness |
 //! | `sets` | several resources in one lock |
 //! | `permits` | semaphores and reader-writer locks |
+//! | `jobs` | periods and windows of scheduled jobs |
 //! | `fencing` | fencing tokens without assumptions about time |
 //! | `quarantine` | nodes that restart without their data |
 //! | `overload` | more calls than can be served |
@@ -31,6 +32,7 @@ mod example;
 mod fencing;
 mod harness;
 mod holding;
+mod jobs;
 mod operations;
 mod ordinary_day;
 mod overload;

@@ -17,6 +17,8 @@ pub mod postgres;
 pub mod secrets;
 #[cfg(feature = "harness")]
 pub mod server;
+#[cfg(feature = "harness")]
+pub mod store;
 
 use std::{env, path::PathBuf};
 

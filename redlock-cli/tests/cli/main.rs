@@ -14,6 +14,8 @@ mod incidents;
 mod lock_commands;
 #[cfg(unix)]
 mod lost_lock;
+#[cfg(unix)]
+mod outages;
 mod postgres;
 #[cfg(unix)]
 mod postgres_urls;

@@ -179,7 +179,7 @@ pub(crate) fn redlock(args: &[&str]) -> Command {
 }
 
 /// Prepares a command that the settings of the test's environment do not affect.
-fn isolated(args: &[&str]) -> Command {
+pub(crate) fn isolated(args: &[&str]) -> Command {
     // Isolate the command from how the tests were started: in a terminal, under `nohup` (which
     // ignores SIGHUP), or as a background job (which ignores SIGINT).
     let mut command = Command::new("setsid");

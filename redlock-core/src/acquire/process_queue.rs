@@ -85,7 +85,7 @@ impl ProcessWaiter {
                 Err(Error::Overloaded) => continue,
                 Err(error) => error,
             };
-            if !may_retry(&mut self.schedule, &error) {
+            if !may_retry(&mut self.schedule, &error, self.call.nodes().now()) {
                 return Err(error);
             }
             // Boxed, so that the future for a free lock stays small.
@@ -349,16 +349,13 @@ impl ProcessWaiter {
 }
 
 /// Records a failed attempt in the schedule of a call, and returns whether the call keeps waiting.
-pub(crate) fn may_retry(schedule: &mut AttemptSchedule, error: &Error) -> bool {
-    // Retry even permanent errors if a majority answered earlier: a server was reconfigured during
-    // the wait, and may be fixed again.
-    let was_reconfigured = schedule.was_answered() && matches!(error, Error::Unavailable(_));
-    if !error.is_retryable() && !was_reconfigured {
-        return false;
+pub(crate) fn may_retry(schedule: &mut AttemptSchedule, error: &Error, now: Moment) -> bool {
+    if !error.is_retryable() {
+        return matches!(error, Error::Unavailable(_)) && schedule.unusable(now);
     }
     if error.is_answered() {
         schedule.answered();
         return true;
     }
-    error.is_contended() || schedule.unanswered()
+    error.is_contended() || schedule.unanswered(now)
 }

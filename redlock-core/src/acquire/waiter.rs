@@ -58,6 +58,8 @@ impl Waiter {
     ) -> Self {
         let nodes = &locks.nodes;
         spec.trace = AcquireTrace::start(nodes, &spec.resources);
+        // The timeout ends the wait.
+        let retry = timeout.map_or(retry, |_| retry.tolerating(Duration::MAX));
         let timeout = timeout.map(|timeout| (timeout, nodes.now().after(timeout)));
         Self {
             locks: Arc::clone(locks),
@@ -65,11 +67,9 @@ impl Waiter {
             spec,
             retry,
             timeout,
-            priority: match timeout {
-                // A timeout of zero still allows one attempt.
-                Some((timeout, deadline)) if !timeout.is_zero() => Priority::Until(deadline),
-                _ => Priority::Normal,
-            },
+            priority: timeout.map_or(Priority::Normal, |(timeout, end)| {
+                Priority::of_call(timeout, end)
+            }),
         }
     }
 
@@ -277,7 +277,7 @@ impl Waiter {
                         && !error.is_contended() =>
                 {
                     if pause_ends.is_none_or(|end| end <= now) {
-                        if pause_ends.is_some() && !schedule.unanswered() {
+                        if pause_ends.is_some() && !schedule.unanswered(now) {
                             return Err(*error);
                         }
                         pause_ends = Some(schedule.next(now, nodes.random_u32()));

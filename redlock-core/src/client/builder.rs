@@ -21,7 +21,7 @@ use crate::{
 /// | [`node_timeout`](Self::node_timeout) | a quarter of the TTL, but at most 2 s |
 /// | [`drift`](Self::drift) | 1 % of the TTL and 2 ms |
 /// | [`timeout`](Self::timeout) | none: a wait ends when the lock is free |
-/// | [`retry`](Self::retry) | 10 attempts, 50 ms to 1 s apart, half of it random |
+/// | [`retry`](Self::retry) | pauses of 50 ms to 1 s, until the timeout or for 5 s |
 /// | [`renewal`](Self::renewal) | every third of the TTL |
 /// | [`max_hold`](Self::max_hold) | no limit |
 /// | [`grace`](Self::grace) | none |

@@ -61,7 +61,7 @@ impl Redlock {
             );
             if report.granted() < nodes.quorum.majority() {
                 let error = Error::Unavailable(Box::new(report));
-                if !error.is_retryable() || !schedule.unanswered() {
+                if !error.is_retryable() || !schedule.unanswered(nodes.now()) {
                     return Err(error);
                 }
             } else if is_final {

@@ -134,7 +134,8 @@ impl<G> Lock<G> {
     /// Sets how long to wait for the lock. Default: the
     /// [builder's](crate::RedlockBuilder::timeout), or no limit.
     ///
-    /// If the lock is not free by then, the result is [`Error::TimedOut`].
+    /// If the lock is not free by then, the result is [`Error::TimedOut`]. With the default
+    /// [`retry`](Self::retry) policy, the call also waits this long through an outage.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
@@ -338,7 +339,8 @@ impl<G: LockGuard> Lock<G> {
     /// # Errors
     ///
     /// Any error from acquiring the lock, in which case the body did not run; [`Error::Lost`] if
-    /// the lock was lost before the body ended; or the error that the body returned.
+    /// the lock was lost before the body ended, or if its release [proves](crate::Release::check)
+    /// that; or the error that the body returned, which takes precedence over that proof.
     ///
     /// # Cancel safety
     ///
@@ -413,6 +415,13 @@ impl<G: LockGuard> IntoFuture for Lock<G> {
     /// If the future is dropped, whatever it has acquired is released in the background.
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move { self.acquire().await })
+    }
+}
+
+/// The lock keeps its fencing token, which is then in the [lease](Lease::fence) of its guard.
+impl From<Lock<FencedGuard>> for Lock {
+    fn from(lock: Lock<FencedGuard>) -> Self {
+        lock.with_guard()
     }
 }
 

@@ -6,7 +6,7 @@ use crate::{
     held::{Guard, LockSettings, ReleaseSpec, adopt, release},
     node::{LockNode, PrefixedNode},
     outcome::{Error, Release},
-    rules::{Quorum, Renewal, Timing},
+    rules::{NodeSet, Quorum, Renewal, Timing},
     types::{ConfigError, IntoName, Lease, Resource, ResourceSet},
 };
 
@@ -67,6 +67,8 @@ impl Redlock {
             started,
             expired_at: started.after(timing.longest_key_life(lease.ttl())),
             node_timeout: self.client.nodes.node_timeout(lease.ttl()),
+            valid_until: None,
+            pending: NodeSet::EMPTY,
             attachment: None,
         };
         release(&self.client.nodes, Arc::new(lock), spec).await

@@ -11,8 +11,10 @@ where
     E: From<Error>,
 {
     let value = guard.while_held(body(guard.lease())).await?;
-    guard.release().await;
-    value.into_result()
+    let release = guard.release().await;
+    let value = value.into_result()?;
+    release.check()?;
+    Ok(value)
 }
 
 /// What the body of [`Lock::run`](crate::Lock::run) may return: `()`, or a `Result` whose error can

@@ -156,6 +156,9 @@ impl Observer for Log {
 
     fn release_finished(&self, event: &ReleaseFinished<'_>) {
         let responses = VoteCounts(event.responses);
+        if event.proves_loss {
+            log!(warn, event, "lock lost before its release", %responses);
+        }
         log!(trace, event, "release finished", outcome = ?event.outcome, %responses);
     }
 

@@ -261,6 +261,8 @@ pub struct ReleaseFinished<'a> {
     pub token: Fingerprint,
     /// The outcome of the release.
     pub outcome: ReleaseOutcome,
+    /// Whether the lock had been [lost unnoticed](crate::Release::check).
+    pub proves_loss: bool,
     /// The responses received from the nodes so far.
     pub responses: &'a Responses,
 }

@@ -272,6 +272,16 @@ impl Admission {
 }
 
 impl Priority {
+    /// For the first request of a call with this timeout, which ends at `deadline`. A timeout of
+    /// zero still allows one attempt.
+    pub(crate) const fn of_call(timeout: Duration, deadline: Moment) -> Self {
+        if timeout.is_zero() {
+            Self::Normal
+        } else {
+            Self::Until(deadline)
+        }
+    }
+
     const fn rank(self) -> Rank {
         match self {
             Self::NextStep => Rank::NextStep,

@@ -237,6 +237,7 @@ impl Guard {
                 Report::without_errors(&nodes.labels, Action::Release, &id.resources, responses);
             return Release {
                 outcome: ReleaseOutcome::Kept,
+                proves_loss: false,
                 report,
             };
         }

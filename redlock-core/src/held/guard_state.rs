@@ -285,12 +285,18 @@ impl GuardState {
         now: Moment,
         attachment: Option<Attachment>,
     ) -> ReleaseSpec {
-        let expired_at = self.state().held.expired_everywhere_at();
+        let held = &self.state().held;
+        let was_valid = held.end() == Some(LockEnd::Released);
         let node_timeout = self.nodes().node_timeout(self.settings.ttl);
         ReleaseSpec {
             targets,
             started: now,
-            expired_at,
+            expired_at: held.expired_everywhere_at(),
+            valid_until: was_valid.then(|| held.valid_until()),
+            pending: held
+                .pending()
+                .union(held.may_have_key())
+                .difference(targets),
             node_timeout,
             attachment,
         }

@@ -7,7 +7,7 @@ use super::locks::Attachment;
 use crate::{
     events::{Observer, ReleaseFinished},
     fanout::{Fanout, LockId, Nodes},
-    node::{NodeError, Operation},
+    node::{Capability, NodeError, Operation},
     outcome::{Action, Release, Report},
     rules::{LateResponse, NodeSet, ReleaseOutcome, Responses},
     types::{Moment, NodeResponse, Vote},
@@ -22,6 +22,10 @@ pub(crate) struct ReleaseSpec {
     /// When the keys have expired on all nodes.
     pub(crate) expired_at: Moment,
     pub(crate) node_timeout: Duration,
+    /// Until then, a majority must have the key. `None` without a valid guard.
+    pub(crate) valid_until: Option<Moment>,
+    /// The nodes that have not answered the request to set the key. They are released later.
+    pub(crate) pending: NodeSet,
     /// Dropped as soon as the outcome is known.
     pub(crate) attachment: Option<Attachment>,
 }
@@ -46,6 +50,7 @@ pub(crate) async fn release(nodes: &Arc<Nodes>, lock: Arc<LockId>, spec: Release
         responses,
         errors,
         repeat,
+        proves_loss,
         ..
     } = ScopeGuard::into_inner(running);
     let resources = &lock.resources;
@@ -63,7 +68,11 @@ pub(crate) async fn release(nodes: &Arc<Nodes>, lock: Arc<LockId>, spec: Release
         errors,
         timeout,
     );
-    Release { outcome, report }
+    Release {
+        outcome,
+        report,
+        proves_loss,
+    }
 }
 
 /// A release in progress: the calls to the nodes, and their answers.
@@ -76,6 +85,7 @@ pub(crate) struct RunningRelease {
     repeat: NodeSet,
     /// Whether a caller or a waiter needs the outcome. Only then is it reported to observers.
     is_awaited: bool,
+    proves_loss: bool,
 }
 
 impl RunningRelease {
@@ -99,6 +109,7 @@ impl RunningRelease {
             errors: Vec::new(),
             repeat: NodeSet::EMPTY,
             is_awaited,
+            proves_loss: false,
         }
     }
 
@@ -147,19 +158,34 @@ impl RunningRelease {
         }
         let outcome = known.unwrap_or(ReleaseOutcome::Unknown);
         spec.attachment = None;
-        if self.is_awaited && nodes.observers.is_enabled() {
+        self.proves_loss =
+            outcome != ReleaseOutcome::Released && proves_loss(nodes, spec, responses);
+        if self.proves_loss || self.is_awaited && nodes.observers.is_enabled() {
             let resources = &lock.resources;
             let token = lock.token.fingerprint();
             let event = ReleaseFinished {
                 resources,
                 token,
                 outcome,
+                proves_loss: self.proves_loss,
                 responses,
             };
             nodes.observers.notify(Observer::release_finished, &event);
         }
         outcome
     }
+}
+
+/// Whether so many nodes certainly lacked the key of a valid lock that no majority had it.
+///
+/// A release is also refused if it was carried out twice, or only after the key had expired.
+fn proves_loss(nodes: &Nodes, spec: &ReleaseSpec, responses: &Responses) -> bool {
+    let is_certain = |node: &usize| {
+        !spec.targets.contains(*node) || nodes[*node].info().supports(Capability::AtMostOnce)
+    };
+    let refused = responses.refused().difference(spec.pending);
+    refused.iter().filter(is_certain).count() >= nodes.quorum.blocking_minority()
+        && spec.valid_until.is_some_and(|end| nodes.now() < end)
 }
 
 /// The work that remains if some nodes have failed or not answered.

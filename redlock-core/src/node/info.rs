@@ -43,6 +43,12 @@ impl NodeInfo {
         self
     }
 
+    /// Removes an optional feature, for a node that wraps another one.
+    pub const fn without(mut self, capability: Capability) -> Self {
+        self.capabilities &= !capability.bit();
+        self
+    }
+
     /// Sets the [`server_id`](Self::server_id).
     pub const fn with_server_id(mut self, server_id: Option<ServerId>) -> Self {
         self.server_id = server_id;
@@ -137,6 +143,9 @@ pub enum Capability {
     /// Listing and removing locks: [`list`](super::LockNode::list) and
     /// [`reset`](super::LockNode::reset).
     Admin,
+    /// Neither the node nor its client library ever carries out a request twice. A refused release
+    /// then [proves](crate::Release::check) that the key was gone.
+    AtMostOnce,
 }
 
 impl Capability {

@@ -1,6 +1,9 @@
 use std::{fmt, io, sync::Arc, time::Duration};
 
-use super::{report::Report, status::Status};
+use super::{
+    report::Report,
+    status::{NodeAnswer, Status},
+};
 use crate::{
     events::AcquireFailure,
     runtime::{NoRuntime, RandomError},
@@ -147,6 +150,11 @@ impl Error {
                 let permanent = report.responses().iter().filter(is_permanent).count();
                 permanent < report.quorum().blocking_minority()
             }
+            Self::Undecided(status) => {
+                let errors = status.nodes().iter().filter_map(NodeAnswer::error);
+                let permanent = errors.filter(|error| error.kind().is_permanent());
+                permanent.count() * 2 < status.nodes().len()
+            }
             _ => false,
         }
     }
@@ -178,7 +186,7 @@ impl Error {
 
     fn cause_of_timeout(&self) -> Option<&dyn fmt::Display> {
         match self {
-            Self::Overloaded => Some(self),
+            Self::Overloaded | Self::Undecided(_) => Some(self),
             _ => Some(self.report()?),
         }
     }

@@ -1,7 +1,7 @@
 use std::fmt;
 
-use super::report::Report;
-use crate::rules::ReleaseOutcome;
+use super::{error::Error, report::Report};
+use crate::{rules::ReleaseOutcome, types::LossReason};
 
 /// The result of releasing a lock.
 ///
@@ -12,6 +12,7 @@ use crate::rules::ReleaseOutcome;
 pub struct Release {
     pub(crate) outcome: ReleaseOutcome,
     pub(crate) report: Report,
+    pub(crate) proves_loss: bool,
 }
 
 impl Release {
@@ -23,6 +24,25 @@ impl Release {
     /// Whether the lock was held until now, and a majority of nodes has released it.
     pub fn is_released(&self) -> bool {
         self.outcome == ReleaseOutcome::Released
+    }
+
+    /// Checks for a loss that the guard had not noticed, for example after a reset.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Lost`] if the answers prove that no majority had the key, although the guard was
+    /// still valid. A refusal counts only from a node that
+    /// [never repeats a request](crate::Capability::AtMostOnce).
+    pub fn check(&self) -> Result<(), Error> {
+        if self.proves_loss {
+            let report = self.report.clone();
+            return Err(Error::lost(
+                self.report.resources(),
+                LossReason::QuorumLost,
+                Some(report),
+            ));
+        }
+        Ok(())
     }
 
     /// The answers that had arrived when the outcome was known.

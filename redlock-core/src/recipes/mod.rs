@@ -6,6 +6,7 @@
 mod cache_store;
 mod get_or_compute;
 mod leader;
+mod mark;
 mod once;
 mod permits;
 mod reentrant;
@@ -17,6 +18,7 @@ pub use get_or_compute::{
     CachedResult, ComputeError, GetOrCompute, OnOutage, StoreResult, ValueSource,
 };
 pub use leader::{Election, Term};
+pub use mark::Mark;
 pub use once::Once;
 pub use reentrant::{Reentrant, ReentrantGuard};
 pub use rw_lock::RwLock;

@@ -2,13 +2,14 @@ use std::{fmt, time::Duration};
 
 use futures::{FutureExt, select_biased};
 
+use super::mark::{Mark, MarkWatch, Schedule};
 use crate::{
     client::{Lock, Redlock, RunOutput},
-    fanout::{LockId, store_mark},
+    fanout::Priority,
     held::Guard,
-    outcome::{Error, NodeAnswer, Status},
-    rules::{AttemptSchedule, Drift, LockState, Renewal, Retry},
-    types::{ConfigError, KeyState, Lease, MARK_SEPARATOR, Moment},
+    outcome::Error,
+    rules::AttemptSchedule,
+    types::{Lease, Moment},
 };
 
 impl Redlock {
@@ -33,32 +34,39 @@ impl Redlock {
     /// # }
     /// ```
     pub fn once(&self, name: impl AsRef<str>, tick: impl fmt::Display, window: Duration) -> Once {
-        let name = name.as_ref();
-        let mark = self.lock(format!("{name}{MARK_SEPARATOR}{tick}"));
-        // The builder has checked its own TTL against the node timeout and the drift. A shorter one
-        // may be invalid.
-        let lifetime = window.saturating_mul(2).max(mark.configured_ttl());
-        let mark = mark
-            .ttl(lifetime)
-            .renewal(Renewal::off())
-            .max_hold(Duration::MAX);
-        let mut job = self.lock(name);
-        // A holder that began more than a window ago is probably stuck in an earlier run.
-        job.expected_hold = window;
-        Once {
-            job,
-            mark,
-            window,
-            errors_count: false,
-        }
+        let tick = tick.to_string();
+        Once::new(self.lock(name.as_ref()), Schedule::Tick { tick, window })
+    }
+
+    /// Creates a job for hosts that share a schedule: **starts that are half a period or more apart
+    /// are different runs.** So it does not suit timers that count from the start of each process.
+    ///
+    /// `period` is the shortest interval of the schedule, and must be the same on all hosts. Each
+    /// [`run`](Once::run) reads the clock before it waits. The job's window is half the period.
+    ///
+    /// This shares its marks with `redlock run --once-per`, but not with [`once`](Self::once).
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// let report = redlock.once_per("hourly-report", Duration::from_secs(3600));
+    /// report.run(async |_lease| println!("sending the report")).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn once_per(&self, name: impl AsRef<str>, period: Duration) -> Once {
+        Once::new(self.lock(name.as_ref()), Schedule::Period(period))
     }
 }
 
-/// A job that runs once, although several hosts start it. Created by [`Redlock::once`].
+/// A job that runs once, although several hosts start it. Created by [`Redlock::once_per`] or
+/// [`Redlock::once`].
 ///
 /// The host that acquires the job's lock runs the job, and then marks it as done. The other hosts
 /// wait for the lock, see the mark, and skip the job. If a host crashes during the job, the next
 /// one runs it when the lock expires. All ticks use the same lock, so their runs never overlap.
+/// With the default retry policy, hosts wait through an outage for as long as the window.
 ///
 /// A job runs more than once if
 ///
@@ -71,17 +79,15 @@ impl Redlock {
 ///
 /// So the job should tolerate a rare repetition.
 ///
-/// The nodes keep the mark for twice the window, or for the [builder's
+/// The nodes keep the mark for twice the window or the period, or for the [builder's
 /// TTL](crate::RedlockBuilder::ttl) if that is longer. Use the same values on all hosts. If a
-/// quarantine sets a `max_ttl`, twice the window plus the grace must not exceed it.
+/// quarantine sets a `max_ttl`, that time plus the grace must not exceed it.
 #[derive(Clone, Debug)]
 #[must_use = "nothing runs until you call `run`"]
 pub struct Once {
     /// The lock that is held while the job runs.
     job: Lock,
-    /// The lock that marks the job as done. It is never released, and outlasts the window.
-    mark: Lock,
-    window: Duration,
+    schedule: Schedule,
     errors_count: bool,
 }
 
@@ -111,7 +117,7 @@ impl Once {
     ///
     /// # Errors
     ///
-    /// Any error from [`acquire`](Self::acquire), [`mark_done`](Self::mark_done) or the job, and
+    /// Any error from [`acquire`](Self::acquire), [`Mark::set`] or the job, and
     /// [`Error::Lost`]. After an error, the job may have run, and another host may repeat it.
     ///
     /// # Cancel safety
@@ -123,16 +129,13 @@ impl Once {
         R: RunOutput<T, E>,
         E: From<Error>,
     {
-        let Some(guard) = self.acquire().await? else {
+        let Some((guard, mark)) = self.acquire().await? else {
             return Ok(None);
         };
         let result = guard.while_held(job(guard.lease())).await?.into_result();
         let is_done = result.is_ok() || self.errors_count;
-        let marked = if is_done {
-            self.mark_done().await
-        } else {
-            Ok(())
-        };
+        let marked = if is_done { mark.set().await } else { Ok(()) };
+        // The release logs a loss. It is no error here, because the job must not be repeated.
         guard.release().await;
         let value = result?;
         marked?;
@@ -142,7 +145,7 @@ impl Once {
     /// Waits for the job's lock. `None` means that the job is done.
     ///
     /// Only for programs that do not use [`run`](Self::run): do the work, call
-    /// [`mark_done`](Self::mark_done), and then release the guard.
+    /// [`Mark::set`], and then release the guard.
     ///
     /// # Errors
     ///
@@ -153,26 +156,46 @@ impl Once {
     /// # Cancel safety
     ///
     /// If the future is dropped, whatever it has acquired is released in the background.
-    pub async fn acquire(&self) -> Result<Option<Guard>, Error> {
-        self.check_window()?;
-        let called = self.job.runtime().now();
-        let mut watch = MarkWatch::new(self, called);
-        if watch.poll().await? {
-            return Ok(None);
+    pub async fn acquire(&self) -> Result<Option<(Guard, Mark)>, Error> {
+        let mark = Mark::new(&self.job, &self.schedule)?;
+        let nodes = &self.job.client.nodes;
+        let called = nodes.now();
+        let timeout = self.job.timeout;
+        let mut watch = MarkWatch::new(&mark, called);
+        let priority = timeout.map_or(Priority::Normal, |timeout| {
+            Priority::of_call(timeout, called.after(timeout))
+        });
+        match watch.poll(priority).await {
+            Ok(false) => {}
+            Ok(true) => return Ok(None),
+            Err(Error::Overloaded) => return Err(self.timed_out(Error::Overloaded)),
+            Err(error) => return Err(error),
         }
-        // Other ticks may hold the lock until the mark has expired, so watch the mark during the
-        // wait.
-        let lock = self.job.clone().timeout_since(called).into_future();
-        let guard = select_biased! {
-            done = watch.done().fuse() => return done.map(|()| None),
-            guard = lock.fuse() => guard?,
-        };
-        match watch.read().await {
-            Ok(false) => Ok(Some(guard)),
-            done => {
-                guard.release().await;
-                done.map(|_| None)
+        let mut failed_reads =
+            AttemptSchedule::new(mark.retry.tolerating(timeout.unwrap_or_default()));
+        loop {
+            // Other ticks may hold the lock until the mark has expired, so watch the mark during
+            // the wait.
+            let guard = select_biased! {
+                done = watch.done().fuse() => return done.map(|()| None),
+                guard = self.lock(&mark, called).fuse() => guard?,
+            };
+            let is_done = watch.read(Priority::NextStep).await;
+            if let Ok(false) = is_done {
+                return Ok(Some((guard, mark)));
             }
+            guard.release().await;
+            let Err(error) = is_done else { return Ok(None) };
+            let now = nodes.now();
+            if !error.is_retryable() || !failed_reads.unanswered(now) {
+                return Err(error);
+            }
+            if timeout.is_some_and(|timeout| now.since(called) >= timeout) {
+                return Err(self.timed_out(error));
+            }
+            nodes
+                .timer(failed_reads.next(now, nodes.random_u32()))
+                .await;
         }
     }
 
@@ -188,135 +211,36 @@ impl Once {
     ///
     /// Dropping the future changes nothing.
     pub async fn is_done(&self) -> Result<bool, Error> {
-        self.check_window()?;
-        is_marked(&self.mark.inspect().await?)
+        Mark::new(&self.job, &self.schedule)?
+            .read(Priority::Normal)
+            .await
     }
 
-    /// Marks the job as done, unless it already is. Only for programs that do not use
-    /// [`run`](Self::run).
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Unavailable`] if too few nodes answered.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, other hosts may not know that the job is done.
-    pub async fn mark_done(&self) -> Result<(), Error> {
-        self.check_window()?;
-        set_mark(&self.mark).await
-    }
-
-    fn check_window(&self) -> Result<(), ConfigError> {
-        let window = self.window;
-        if window.is_zero() {
-            return Err(ConfigError::new("the window is zero: use a longer one"));
-        }
-        self.mark.check().map_err(|error| {
-            ConfigError::new(format!(
-                "the nodes cannot keep the job's mark for twice the window of {window:?}: {error}"
-            ))
-        })
-    }
-}
-
-/// Reads the mark of a job so often that it cannot be set and expire between two readings.
-struct MarkWatch<'a> {
-    mark: &'a Lock,
-    /// The shortest time that the nodes keep the mark, measured by this host's clock.
-    lifetime: Duration,
-    /// A mark that this host must not miss was set after this moment, if at all.
-    unmarked_at: Moment,
-}
-
-impl<'a> MarkWatch<'a> {
-    fn new(once: &'a Once, called: Moment) -> Self {
-        let lifetime = Drift::default().within(once.mark.configured_ttl());
+    fn new(mut job: Lock, schedule: Schedule) -> Self {
+        // A holder that began more than a window ago is probably stuck in an earlier run.
+        job.expected_hold = schedule.window();
         Self {
-            mark: &once.mark,
-            lifetime,
-            unmarked_at: called.before(once.window),
+            job,
+            schedule,
+            errors_count: false,
         }
     }
 
-    /// Whether the job is done.
-    async fn read(&mut self) -> Result<bool, Error> {
-        let runtime = self.mark.runtime();
-        let sent = runtime.now();
-        let status = self.mark.inspect().await?;
-        if is_marked(&status)? {
-            return Ok(true);
-        }
-        if runtime.now().since(self.unmarked_at) >= self.lifetime {
-            return Err(Error::WindowPassed {
-                mark: status.resource().clone(),
-            });
-        }
-        self.unmarked_at = sent;
-        Ok(false)
+    /// Waits for the job's lock, after the mark has been read.
+    async fn lock(&self, mark: &Mark, called: Moment) -> Result<Guard, Error> {
+        let lock = self.job.clone().retry(mark.retry).timeout_since(called);
+        let call = lock.begin()?.next_step();
+        call.finish(call.acquire().await)
     }
 
-    /// Reads the mark, but ignores an outage: the lock's retry policy decides how long to tolerate
-    /// one.
-    async fn poll(&mut self) -> Result<bool, Error> {
-        match self.read().await {
-            Err(Error::Undecided(_)) => Ok(false),
-            result => result,
-        }
-    }
-
-    /// Resolves when the job is done.
-    async fn done(&mut self) -> Result<(), Error> {
-        let runtime = self.mark.runtime();
-        loop {
-            runtime
-                .sleep_until(runtime.now().after(self.lifetime / 4))
-                .await;
-            if self.poll().await? {
-                return Ok(());
-            }
+    fn timed_out(&self, last: Error) -> Error {
+        match (self.job.spec(), self.job.timeout) {
+            (Ok(spec), Some(timeout)) => Error::TimedOut {
+                resources: spec.resources,
+                timeout,
+                last: Box::new(last),
+            },
+            _ => last,
         }
     }
 }
-
-/// Stores a mark, and tries again through an outage.
-async fn set_mark(mark: &Lock) -> Result<(), Error> {
-    let nodes = &mark.client.nodes;
-    let spec = mark.spec()?;
-    let id = LockId {
-        token: nodes.random_token(spec.owner.as_ref())?,
-        resources: spec.resources,
-    };
-    let ttl = spec.settings.timing.key_ttl(spec.settings.ttl);
-    let deadline = nodes.now().after(TIME_TO_MARK);
-    let mut schedule = AttemptSchedule::new(Retry::default());
-    loop {
-        match store_mark(nodes, &id, ttl).await {
-            Err(error) if error.is_retryable() && nodes.now() < deadline => {}
-            result => return result,
-        }
-        let next = schedule.next(nodes.now(), nodes.random_u32());
-        nodes.timer(next.min(deadline)).await;
-    }
-}
-
-fn is_marked(status: &Status) -> Result<bool, Error> {
-    // One node is enough: nothing sets the key before the job has ended.
-    if status
-        .nodes()
-        .iter()
-        .any(|node| matches!(node.answer(), Ok(KeyState::Held { .. })))
-    {
-        return Ok(true);
-    }
-    // While the list of nodes is being changed, a host with a shorter list may have set the mark.
-    // Only a majority is sure to include one of its nodes.
-    let failed = status.nodes().iter().filter_map(NodeAnswer::error).count();
-    if failed * 2 >= status.nodes().len() || *status.state() == LockState::Unknown {
-        return Err(Error::Undecided(Box::new(status.clone())));
-    }
-    Ok(false)
-}
-
-/// How long to keep trying to mark a job as done, so that a short outage does not cause a repeat.
-const TIME_TO_MARK: Duration = Duration::from_secs(10);

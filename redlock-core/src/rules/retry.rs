@@ -11,11 +11,12 @@ use crate::types::{ConfigError, Moment, nanos};
 /// Each pause has a random part, the jitter, so that clients that failed together do not try again
 /// together. The shortest pause is a millisecond.
 ///
-/// The default is 10 attempts, with pauses that grow from 50 ms to 1 s and a jitter of 0.5.
+/// The default has pauses that grow from 50 ms to 1 s, and a jitter of 0.5. It counts no attempts,
+/// but tolerates an outage until the call's [timeout](crate::Lock::timeout). Without one, it gives
+/// up five seconds after the first failure, or after the window of a scheduled job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Retry {
-    /// `None` for no limit.
-    attempts: Option<u32>,
+    limit: Limit,
     first: Duration,
     /// Each pause is twice as long as the one before, up to this limit.
     longest: Duration,
@@ -23,9 +24,18 @@ pub struct Retry {
     jitter: u16,
 }
 
+/// When an outage ends a wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Limit {
+    Attempts(u32),
+    /// This long after the first failure. Only the default policy has such a limit.
+    Time(Duration),
+    Unlimited,
+}
+
 impl Retry {
     const DEFAULT: Self = Self {
-        attempts: Some(10),
+        limit: Limit::Time(SHORT_OUTAGE),
         first: Duration::from_millis(50),
         longest: Duration::from_secs(1),
         jitter: 500,
@@ -38,7 +48,7 @@ impl Retry {
     #[must_use]
     pub const fn none() -> Self {
         Self {
-            attempts: Some(1),
+            limit: Limit::Attempts(1),
             ..Self::DEFAULT
         }
     }
@@ -47,6 +57,7 @@ impl Retry {
     #[must_use]
     pub const fn fixed(pause: Duration) -> Self {
         Self {
+            limit: Limit::Attempts(10),
             first: pause,
             longest: pause,
             ..Self::DEFAULT
@@ -65,6 +76,7 @@ impl Retry {
             )));
         }
         Ok(Self {
+            limit: Limit::Attempts(10),
             first,
             longest,
             ..Self::DEFAULT
@@ -82,7 +94,7 @@ impl Retry {
             return Err(ConfigError::new(message));
         }
         Ok(Self {
-            attempts: Some(attempts),
+            limit: Limit::Attempts(attempts),
             ..self
         })
     }
@@ -91,7 +103,7 @@ impl Retry {
     #[must_use]
     pub const fn unlimited(self) -> Self {
         Self {
-            attempts: None,
+            limit: Limit::Unlimited,
             ..self
         }
     }
@@ -138,19 +150,26 @@ impl Retry {
 
     /// Whether another attempt may follow after this many.
     fn allows_another(&self, attempts: u32) -> bool {
-        self.attempts.is_none_or(|limit| attempts < limit)
+        !matches!(self.limit, Limit::Attempts(limit) if attempts >= limit)
+    }
+
+    /// Makes the default policy tolerate an outage of at least this length. Others do not change.
+    pub(crate) fn tolerating(mut self, outage: Duration) -> Self {
+        if let Limit::Time(time) = &mut self.limit {
+            *time = outage.max(*time);
+        }
+        self
     }
 }
 
 impl Default for Retry {
-    /// Ten attempts with pauses that grow from 50 ms to 1 s, and a jitter of 0.5.
     fn default() -> Self {
         Self::DEFAULT
     }
 }
 
 /// Schedules the attempts that a waiter makes without a notification, and decides when an outage
-/// ends the wait: after the attempts of the [`Retry`] policy.
+/// ends the wait, by the [`Retry`] policy.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct AttemptSchedule {
     retry: Retry,
@@ -159,6 +178,8 @@ pub struct AttemptSchedule {
     pauses: u32,
     /// The number of consecutive attempts that too few nodes answered.
     outages: u32,
+    /// When the first of them failed.
+    failing_since: Moment,
     was_answered: bool,
 }
 
@@ -171,6 +192,7 @@ impl AttemptSchedule {
             last_attempt: None,
             pauses: 0,
             outages: 0,
+            failing_since: Moment::ORIGIN,
             was_answered: false,
         }
     }
@@ -201,23 +223,33 @@ impl AttemptSchedule {
         self.was_answered = true;
     }
 
-    /// Whether a majority has answered at any time during this wait. If so, later errors may be
-    /// temporary, for example during a failover.
-    pub const fn was_answered(&self) -> bool {
-        self.was_answered
-    }
-
     /// Records that too few nodes answered an attempt. Returns whether the policy allows another
     /// one.
-    pub fn unanswered(&mut self) -> bool {
+    pub fn unanswered(&mut self, now: Moment) -> bool {
         if self.outages == 0 {
             // Restart the backoff, which may have grown while waiting for the holder.
             self.pauses = 0;
+            self.failing_since = now;
         }
         self.outages = self.outages.saturating_add(1);
-        self.retry.allows_another(self.outages)
+        match self.retry.limit {
+            Limit::Time(time) => now.since(self.failing_since) < time,
+            _ => self.retry.allows_another(self.outages),
+        }
+    }
+
+    /// Like [`unanswered`](Self::unanswered), for an error such as a wrong password. If a majority
+    /// has answered before, a server was reconfigured during the wait, and may be fixed in a moment.
+    pub(crate) fn unusable(&mut self, now: Moment) -> bool {
+        let is_default = matches!(self.retry.limit, Limit::Time(_));
+        self.was_answered
+            && self.unanswered(now)
+            && (!is_default || now.since(self.failing_since) < SHORT_OUTAGE)
     }
 }
+
+/// How long the default policy tolerates an outage if the caller has not said how long it waits.
+const SHORT_OUTAGE: Duration = Duration::from_secs(5);
 
 /// The minimum pause. Without it, a waiter could starve a holder that runs on the same thread.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
@@ -310,17 +342,17 @@ mod tests {
     #[test]
     fn an_outage_ends_a_wait_after_the_attempts_of_the_policy() {
         let mut schedule = AttemptSchedule::new(Retry::fixed(MS * 10).attempts(3).unwrap());
-        assert!(schedule.unanswered());
-        assert!(schedule.unanswered());
-        assert!(!schedule.was_answered());
+        assert!(schedule.unanswered(at(0)));
+        assert!(schedule.unanswered(at(0)));
+        assert!(!schedule.was_answered);
         schedule.answered();
-        assert!(schedule.was_answered());
+        assert!(schedule.was_answered);
         assert!(
-            schedule.unanswered(),
+            schedule.unanswered(at(0)),
             "the answer made all attempts available again"
         );
-        assert!(schedule.unanswered());
-        assert!(!schedule.unanswered());
+        assert!(schedule.unanswered(at(0)));
+        assert!(!schedule.unanswered(at(0)));
     }
 
     #[test]
@@ -334,9 +366,9 @@ mod tests {
             [(); 4].map(|()| schedule.next(at(0), 0)),
             [at(10), at(20), at(40), at(80)]
         );
-        assert!(schedule.unanswered());
+        assert!(schedule.unanswered(at(0)));
         assert_eq!(schedule.next(at(0), 0), at(10));
-        assert!(schedule.unanswered());
+        assert!(schedule.unanswered(at(0)));
         assert_eq!(schedule.next(at(0), 0), at(20));
     }
 

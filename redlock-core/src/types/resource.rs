@@ -34,7 +34,7 @@ impl Resource {
         Self([prefix, &self.0].concat().into())
     }
 
-    pub(super) fn with_suffix(&self, suffix: &str) -> Self {
+    pub(crate) fn with_suffix(&self, suffix: &str) -> Self {
         Self([&self.0, suffix].concat().into())
     }
 }

@@ -63,6 +63,7 @@ impl State {
                 Capability::Notifications,
                 Capability::Queue,
                 Capability::Admin,
+                Capability::AtMostOnce,
             ],
             restart_policy: RestartPolicy::default(),
             reports_uptime: false,

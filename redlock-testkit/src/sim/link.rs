@@ -9,8 +9,8 @@ use std::{
 use async_trait::async_trait;
 use futures::{FutureExt, channel::oneshot, future::BoxFuture, stream::BoxStream};
 use redlock_core::{
-    Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification, Reply, Request,
-    Resource, ResourceSet, Ticket, Token,
+    Capability, Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification, Reply,
+    Request, Resource, ResourceSet, Ticket, Token,
 };
 
 use super::{
@@ -104,7 +104,8 @@ impl LockNode for SimLink {
     }
 
     fn info(&self) -> NodeInfo {
-        self.transport.node.info()
+        // The network can duplicate a request.
+        self.transport.node.info().without(Capability::AtMostOnce)
     }
 
     async fn subscribe(

@@ -4,7 +4,7 @@ use std::{cell::Cell, panic::AssertUnwindSafe, pin::pin, task::Poll};
 
 use crate::support::{LEAD, MS, Nodes, SECOND, VALIDITY};
 use futures::FutureExt;
-use redlocks::{Error, Lock, LossReason};
+use redlocks::{Error, Lock, LossReason, node::Capability};
 use tokio::time::{Instant, advance, sleep};
 
 #[tokio::test(start_paused = true)]
@@ -170,4 +170,59 @@ async fn while_held_takes_a_job_with_any_error_and_drops_it_when_the_lock_is_los
         .while_held(async { panic!("without the lock") })
         .await
         .unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_loss_that_only_the_release_finds_is_reported() {
+    for count in [1, 3] {
+        let nodes = Nodes::new(count);
+        let redlock = nodes.redlock();
+        let reset = async || drop(nodes.redlock().reset("r").await.unwrap());
+        let result = redlock.lock("r").run(async |_| reset().await).await;
+        assert!(matches!(result, Err(Error::Lost { .. })), "{result:?}");
+
+        let failing = async |_| -> anyhow::Result<()> {
+            reset().await;
+            anyhow::bail!("of the body")
+        };
+        let error = redlock.lock("r").run(failing).await.unwrap_err();
+        assert_eq!(error.to_string(), "of the body");
+
+        let job = redlock.once("r", 1, 60 * SECOND);
+        assert_eq!(job.run(async |_| reset().await).await.unwrap(), Some(()));
+        let election = redlock.leader("r");
+        election
+            .run_with_shutdown(sleep(5 * SECOND), async |_| reset().await)
+            .await
+            .unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_of_a_node_that_may_repeat_requests_proves_no_loss() {
+    let nodes = Nodes::new(1);
+    nodes.memory(0).disable(Capability::AtMostOnce);
+    let lock = nodes.redlock().lock("r");
+    lock.run(async |lease| nodes.memory(0).evict(lease.resource()))
+        .await
+        .unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_that_expires_after_the_body_proves_no_loss() {
+    let nodes = Nodes::new(1);
+    let lock = nodes
+        .redlock()
+        .lock("r")
+        .ttl(SECOND)
+        .renewal(redlocks::Renewal::off());
+    let guard = lock.await.unwrap();
+    sleep(980 * MS).await;
+    nodes.memory(0).hang();
+    let (release, ()) = tokio::join!(guard.release(), async {
+        sleep(30 * MS).await;
+        nodes.memory(0).resume();
+    });
+    assert_eq!(release.outcome(), redlocks::ReleaseOutcome::Expired);
+    release.check().unwrap();
 }

@@ -308,7 +308,10 @@ impl<'a> Working<'a> {
             );
         }
         // The recorder sees no guard of these.
-        let is_exclusive = matches!(day.usage, Usage::Run | Usage::Job | Usage::Leader);
+        let is_exclusive = matches!(
+            day.usage,
+            Usage::Run | Usage::Job | Usage::PeriodicJob | Usage::Leader
+        );
         if is_exclusive && !state.working.is_empty() {
             day.recorder
                 .fail(Kind::BodyBesideHolder, "two processes are working");

@@ -19,6 +19,7 @@ pub(super) enum Usage {
     Semaphore,
     ReadersAndWriters,
     Job,
+    PeriodicJob,
     Leader,
     CachedValue,
 }
@@ -36,7 +37,7 @@ pub(super) struct Call {
 }
 
 impl Usage {
-    pub(super) const ALL: [Self; 10] = [
+    pub(super) const ALL: [Self; 11] = [
         Self::Waiting,
         Self::Trying,
         Self::Run,
@@ -45,13 +46,14 @@ impl Usage {
         Self::Semaphore,
         Self::ReadersAndWriters,
         Self::Job,
+        Self::PeriodicJob,
         Self::Leader,
         Self::CachedValue,
     ];
 
     /// Whether the work of a round is done by one process for all.
     pub(super) const fn works_once(self) -> bool {
-        matches!(self, Self::Job | Self::CachedValue)
+        matches!(self, Self::Job | Self::PeriodicJob | Self::CachedValue)
     }
 
     /// Makes the call, and does the work under its protection.
@@ -95,6 +97,11 @@ impl Usage {
                     .run(|_| work())
                     .await
                     .map(drop);
+            }
+            Self::PeriodicJob => {
+                // Each period has its own marks.
+                let job = redlock.once_per(name, HOUR * (round as u32 + 1));
+                return job.run(|_| work()).await.map(drop);
             }
             Self::Leader => {
                 let (done, mut signal) = mpsc::unbounded();

@@ -41,7 +41,8 @@ fn many_processes_keep_their_locks_and_their_rate() {
 fn processes_that_start_during_an_overload_cost_no_lock() {
     let mut store = SlowStore::new(1);
     for _ in 0..8 {
-        assert!(store.rate(lock, 1_250) >= 100);
+        // Such processes cost up to a quarter of the rate, until they have seen a faster answer.
+        assert!(store.rate(lock, 1_250) >= 90);
         // It has never seen the node without a queue, and its callers wait for long.
         let process = store.fleet.builder(Duration::ZERO).timeout(10 * SECOND);
         store.processes.push(process.build().unwrap());

@@ -302,8 +302,9 @@ fn errors_have_the_name_that_the_user_gave() {
 fn marking_a_job_as_done_again_returns_at_once() {
     let fleet = Fleet::new(3, MS);
     let job = fleet.process().once("report", 1, 60 * SECOND);
+    let (_guard, mark) = fleet.sim.block_on(job.acquire()).unwrap().unwrap();
     for _ in 0..2 {
-        let took = fleet.time(job.mark_done().map(Result::unwrap));
+        let took = fleet.time(mark.set().map(Result::unwrap));
         assert!(took < 5 * MS, "{took:?}");
     }
 }

@@ -159,12 +159,12 @@ impl Process {
         let latest = ticks(self.sim.now().since_origin());
         let tick = latest.saturating_sub(self.sim.random().below(ticks(WINDOW)));
         let once = self.redlock.once("report", tick, WINDOW);
-        let Some(guard) = once.acquire().await? else {
+        let Some((guard, mark)) = once.acquire().await? else {
             return Ok("job skipped");
         };
         checker.acquired(&guard, Moment::ORIGIN);
         // A crash before the mark may always repeat a job, so only marked jobs count.
-        once.mark_done().await?;
+        mark.set().await?;
         checker.job_finished(tick);
         guard.release().await;
         Ok("job")

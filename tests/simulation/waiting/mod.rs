@@ -1,6 +1,7 @@
 //! Tasks and processes that wait for a lock.
 
 mod mixed_clients;
+mod outages;
 mod queue;
 mod timeout_errors;
 mod turns;

@@ -256,12 +256,12 @@ impl Entry {
         let nodes = self.request.call.nodes();
         let now = nodes.now();
         if error.is_contended() {
-            return may_retry(&mut self.schedule, error);
+            return may_retry(&mut self.schedule, error, now);
         }
         if now < self.pause_ends {
             return true;
         }
-        let may_retry = may_retry(&mut self.schedule, error);
+        let may_retry = may_retry(&mut self.schedule, error, now);
         self.pause_ends = self.schedule.next(now, nodes.random_u32());
         may_retry
     }

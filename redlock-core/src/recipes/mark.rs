@@ -1,0 +1,259 @@
+//! The record that one run of a scheduled job is done.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use futures::future::try_join_all;
+
+use crate::{
+    client::Lock,
+    fanout::{LockId, Priority, TIME_FOR_SLOW_NODES, inspect, store_mark},
+    outcome::{Error, NodeAnswer, Status},
+    rules::{AttemptSchedule, Drift, Renewal, Retry},
+    types::{ConfigError, KeyState, MARK_SEPARATOR, Moment, Owner, Resource, Token},
+};
+
+/// Records that one run of a scheduled job is done. Returned by
+/// [`Once::acquire`](crate::Once::acquire).
+#[derive(Clone, Debug)]
+#[must_use = "other hosts repeat the job unless you set the mark"]
+pub struct Mark {
+    /// Has the name, the label and the TTL of the key that this host would set.
+    key: Lock,
+    /// The keys that any host may have set for this run.
+    candidates: Vec<Resource>,
+    /// For a job with a period, the start of this host in milliseconds since 1970.
+    started: Option<u128>,
+    window: Duration,
+    /// The job's retry policy, which tolerates an outage for the window.
+    pub(super) retry: Retry,
+}
+
+/// How hosts recognise that they start the same run.
+#[derive(Clone, Debug)]
+pub(super) enum Schedule {
+    /// By the same text.
+    Tick { tick: String, window: Duration },
+    /// By starts that are less than half of this period apart.
+    ///
+    /// Time is divided into slots of half a period. Each slot has its own key, with the time of the
+    /// start in its label. So the mark of a run is in the slot of any of its starts, or next to it.
+    Period(Duration),
+}
+
+impl Schedule {
+    /// How late a host may be.
+    pub(super) fn window(&self) -> Duration {
+        match self {
+            Self::Tick { window, .. } => *window,
+            Self::Period(period) => *period / 2,
+        }
+    }
+}
+
+impl Mark {
+    /// Marks the run as done. Call this before you release the job's lock.
+    ///
+    /// During an outage, this keeps trying for as long as the job's retry policy allows, but at
+    /// least for ten seconds. By default, that is the job's window.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Unavailable`] if too few nodes answered.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, other hosts may not know that the job is done.
+    pub async fn set(&self) -> Result<(), Error> {
+        let nodes = &self.key.client.nodes;
+        let spec = self.key.spec()?;
+        let id = LockId {
+            token: nodes.random_token(spec.owner.as_ref())?,
+            resources: spec.resources,
+        };
+        let ttl = spec.settings.timing.key_ttl(spec.settings.ttl);
+        let earliest_end = nodes.now().after(TIME_TO_MARK);
+        let mut schedule = AttemptSchedule::new(self.retry);
+        while let Err(error) = store_mark(nodes, &id, ttl).await {
+            let now = nodes.now();
+            let has_time = schedule.unanswered(now) || now < earliest_end;
+            if !has_time || !error.is_retryable() {
+                return Err(error);
+            }
+            // The mark should arrive before the next host, whatever the pauses of the policy are.
+            let next = schedule.next(now, nodes.random_u32());
+            nodes.timer(next.min(now.after(LONGEST_PAUSE))).await;
+        }
+        Ok(())
+    }
+
+    /// The mark of the run that starts now.
+    pub(super) fn new(job: &Lock, schedule: &Schedule) -> Result<Self, ConfigError> {
+        let client = &job.client;
+        let spec = job.spec()?;
+        let window = schedule.window();
+        if window.as_millis() == 0 {
+            return Err(ConfigError::new(
+                "the window is zero: use a longer window or period",
+            ));
+        }
+        let name = |tick: &str| {
+            spec.resources
+                .first()
+                .with_suffix(&[MARK_SEPARATOR, tick].concat())
+        };
+        let (candidates, started, lifetime) = match schedule {
+            Schedule::Tick { tick, .. } => (vec![name(tick)], None, window.saturating_mul(2)),
+            Schedule::Period(period) => {
+                let now = job.runtime().wall_clock().duration_since(UNIX_EPOCH);
+                let started = now.unwrap_or_default().as_millis();
+                let slot = started / window.as_millis();
+                let slots = [slot, slot.saturating_sub(1), slot + 1];
+                let names = slots.map(|slot| name(&format!("{period:?}:{slot}")));
+                (names.into(), Some(started), period.saturating_mul(2))
+            }
+        };
+        let mut key = Lock::new(
+            client,
+            candidates[0].clone().unless_reserved().map(Into::into),
+        );
+        if let Some(started) = started {
+            let host = spec
+                .owner
+                .as_ref()
+                .map(Owner::as_str)
+                .or(client.nodes.process.as_deref());
+            let mut label = format!("{started},{}", host.unwrap_or_default());
+            label.truncate(Owner::MAX_BYTES);
+            key = key.owner(label);
+        }
+        // The builder has checked its own TTL against the node timeout and the drift. A shorter one
+        // may be invalid.
+        let lifetime = lifetime.max(key.configured_ttl());
+        let key = key
+            .ttl(lifetime)
+            .renewal(Renewal::off())
+            .max_hold(Duration::MAX);
+        key.check().map_err(|error| {
+            ConfigError::new(format!(
+                "the nodes cannot keep the job's mark for twice the window or period: {error}"
+            ))
+        })?;
+        let retry = job
+            .retry
+            .unwrap_or(client.settings().retry)
+            .tolerating(window);
+        Ok(Self {
+            key,
+            candidates,
+            started,
+            window,
+            retry,
+        })
+    }
+
+    /// Whether any host has set the mark.
+    pub(super) async fn read(&self, priority: Priority) -> Result<bool, Error> {
+        let client = &self.key.client;
+        let drift = client.settings().drift;
+        let read = |key: &Resource| {
+            inspect(
+                &client.nodes,
+                key.clone(),
+                drift,
+                TIME_FOR_SLOW_NODES,
+                priority,
+            )
+        };
+        let keys = try_join_all(self.candidates.iter().map(read)).await?;
+        // One node is enough: nothing sets a key before the job has ended.
+        for node in keys.iter().flat_map(Status::nodes) {
+            if matches!(node.answer(), Ok(KeyState::Held { token, .. }) if self.is_of_this_run(token))
+            {
+                return Ok(true);
+            }
+        }
+        match keys.into_iter().find(is_undecided) {
+            Some(status) => Err(Error::Undecided(Box::new(status))),
+            None => Ok(false),
+        }
+    }
+
+    fn is_of_this_run(&self, token: &Token) -> bool {
+        let Some(started) = self.started else {
+            return true;
+        };
+        let other = token
+            .owner()
+            .and_then(|label| label.split_once(',')?.0.parse().ok());
+        other.is_some_and(|other| started.abs_diff(other) < self.window.as_millis())
+    }
+}
+
+/// Reads a mark so often that it cannot be set and expire between two readings.
+pub(super) struct MarkWatch<'a> {
+    mark: &'a Mark,
+    /// The shortest time that the nodes keep the mark, measured by this host's clock.
+    lifetime: Duration,
+    /// A mark that this host must not miss was set after this moment, if at all.
+    unmarked_at: Moment,
+}
+
+impl<'a> MarkWatch<'a> {
+    pub(super) fn new(mark: &'a Mark, called: Moment) -> Self {
+        Self {
+            mark,
+            lifetime: Drift::default().within(mark.key.configured_ttl()),
+            unmarked_at: called.before(mark.window),
+        }
+    }
+
+    /// Whether the job is done.
+    pub(super) async fn read(&mut self, priority: Priority) -> Result<bool, Error> {
+        let runtime = self.mark.key.runtime();
+        let sent = runtime.now();
+        if self.mark.read(priority).await? {
+            return Ok(true);
+        }
+        if runtime.now().since(self.unmarked_at) >= self.lifetime {
+            return Err(Error::WindowPassed {
+                mark: self.mark.candidates[0].clone(),
+            });
+        }
+        self.unmarked_at = sent;
+        Ok(false)
+    }
+
+    /// Reads the mark, but ignores an outage: the lock's retry policy decides how long to tolerate
+    /// one.
+    pub(super) async fn poll(&mut self, priority: Priority) -> Result<bool, Error> {
+        match self.read(priority).await {
+            Err(Error::Undecided(_)) => Ok(false),
+            result => result,
+        }
+    }
+
+    /// Resolves when the job is done.
+    pub(super) async fn done(&mut self) -> Result<(), Error> {
+        let runtime = self.mark.key.runtime();
+        loop {
+            runtime
+                .sleep_until(runtime.now().after(self.lifetime / 4))
+                .await;
+            if self.poll(Priority::Normal).await? {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// While the list of nodes is being changed, a host with a shorter list may have set the mark. Only
+/// a majority is sure to include one of its nodes.
+fn is_undecided(status: &Status) -> bool {
+    let failed = status.nodes().iter().filter_map(NodeAnswer::error).count();
+    failed * 2 >= status.nodes().len()
+}
+
+/// Giving up a mark repeats the job, so even a policy with few attempts tries for this long.
+const TIME_TO_MARK: Duration = Duration::from_secs(10);
+
+const LONGEST_PAUSE: Duration = Duration::from_millis(250);

@@ -1,0 +1,29 @@
+//! How long the default retry policy waits through an outage.
+
+use futures::{FutureExt, future::join_all};
+use redlock_core::{Error, Guard};
+use redlock_testkit::MemoryNode;
+
+use crate::harness::{Fleet, MS, SECOND};
+
+#[test]
+fn an_outage_ends_a_wait_at_its_timeout_or_else_within_about_ten_seconds() {
+    for fail in [MemoryNode::crash, MemoryNode::hang] {
+        let fleet = Fleet::new(1, MS);
+        fail(&fleet.nodes()[0]);
+        let redlock = fleet.process();
+        let unavailable =
+            |result: Result<Guard, _>| assert!(matches!(result, Err(Error::Unavailable(_))));
+        let tasks =
+            ["a", "a", "a", "b"].map(|name| redlock.lock(name).into_future().map(unavailable));
+        for took in [
+            fleet.time(join_all(tasks).map(drop)),
+            fleet.time(redlock.semaphore("s", 3).acquire().map(unavailable)),
+        ] {
+            assert!((5 * SECOND..14 * SECOND).contains(&took), "{took:?}");
+        }
+        let timed_out = |result| assert!(matches!(result, Err(Error::TimedOut { .. })));
+        let lock = redlock.lock("a").timeout(40 * SECOND);
+        assert_eq!(fleet.time(lock.into_future().map(timed_out)), 40 * SECOND);
+    }
+}
