@@ -62,3 +62,15 @@ fn an_outage_ends_a_job_after_its_window_or_its_attempts() {
         );
     }
 }
+
+#[test]
+fn a_timeout_ends_the_reading_of_the_mark() {
+    let fleet = Fleet::new(1, MS);
+    fleet.nodes()[0].hang();
+    let job = fleet
+        .process()
+        .once_per("report", HOUR)
+        .locked(|lock| lock.timeout(200 * MS));
+    let check = |result| assert!(matches!(result, Err(Error::TimedOut { .. })));
+    assert_eq!(fleet.time(job.run(async |_| ()).map(check)), 200 * MS);
+}

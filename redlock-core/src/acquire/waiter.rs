@@ -67,9 +67,11 @@ impl Waiter {
             spec,
             retry,
             timeout,
-            priority: timeout.map_or(Priority::Normal, |(timeout, end)| {
-                Priority::of_call(timeout, end)
-            }),
+            priority: match timeout {
+                // A timeout of zero still allows one attempt.
+                Some((timeout, deadline)) if !timeout.is_zero() => Priority::Until(deadline),
+                _ => Priority::Normal,
+            },
         }
     }
 
@@ -268,6 +270,8 @@ impl Waiter {
         let mut check_at = nodes.now().after(interval);
         let mut schedule = AttemptSchedule::new(self.retry);
         let mut pause_ends = None;
+        let mut failing_since = None;
+        let mut received = None;
         loop {
             let now = nodes.now();
             match task.process.reason() {
@@ -276,7 +280,13 @@ impl Waiter {
                         && !error.is_answered()
                         && !error.is_contended() =>
                 {
-                    if pause_ends.is_none_or(|end| end <= now) {
+                    if self
+                        .retry
+                        .has_expired(now.since(*failing_since.get_or_insert(now)))
+                    {
+                        return Err(*error);
+                    }
+                    if received.is_none() && pause_ends.is_none_or(|end| end <= now) {
                         if pause_ends.is_some() && !schedule.unanswered(now) {
                             return Err(*error);
                         }
@@ -286,7 +296,12 @@ impl Waiter {
                 _ => {
                     schedule.answered();
                     pause_ends = None;
+                    failing_since = None;
                 }
+            }
+            // A task whose time is up must not begin to wait anew.
+            if let Some(turn) = received {
+                return Ok(turn);
             }
             if check_at <= now {
                 // If this check is late, the whole process was paused, and not just the first task.
@@ -298,9 +313,7 @@ impl Waiter {
             }
             let wakes_at = pause_ends.map_or(check_at, |end| end.min(check_at));
             select_biased! {
-                turn = &mut task.turn => if let Ok(turn) = turn {
-                    return Ok(turn);
-                },
+                turn = &mut task.turn => received = turn.ok(),
                 () = nodes.timer(wakes_at).fuse() => {}
             }
         }

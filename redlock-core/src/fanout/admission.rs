@@ -62,6 +62,8 @@ pub(crate) struct Outage(pub(crate) Vec<(usize, NodeError)>);
 #[derive(Default)]
 struct State {
     limit: RequestLimit,
+    /// For each node, the shortest time in which a majority with it has answered.
+    fastest: BTreeMap<usize, Duration>,
     running: usize,
     running_from_line: usize,
     /// The waiting requests by their ranks, and then in the order of their arrival.
@@ -81,6 +83,7 @@ enum Rank {
 }
 
 struct Waiting {
+    since: Moment,
     priority: Priority,
     node_timeout: Duration,
     slot: oneshot::Sender<Result<Slot, Outage>>,
@@ -130,6 +133,7 @@ impl Nodes {
             drop(caller.send(output));
         });
         let number = self.admission.join(Waiting {
+            since: self.now(),
             priority,
             node_timeout,
             slot,
@@ -196,6 +200,13 @@ impl Slot {
         }
         let mut state = self.nodes.admission.state();
         state.answered_at = now;
+        let mut distance = Duration::ZERO;
+        for node in self.answered.iter() {
+            let fastest = state.fastest.entry(node).or_insert(time);
+            *fastest = time.min(*fastest);
+            distance = distance.max(*fastest);
+        }
+        state.limit.set_fastest(distance);
         let others = state.running - 1 + state.line.len();
         state
             .limit
@@ -272,16 +283,6 @@ impl Admission {
 }
 
 impl Priority {
-    /// For the first request of a call with this timeout, which ends at `deadline`. A timeout of
-    /// zero still allows one attempt.
-    pub(crate) const fn of_call(timeout: Duration, deadline: Moment) -> Self {
-        if timeout.is_zero() {
-            Self::Normal
-        } else {
-            Self::Until(deadline)
-        }
-    }
-
     const fn rank(self) -> Rank {
         match self {
             Self::NextStep => Rank::NextStep,
@@ -299,12 +300,15 @@ impl State {
             let Some(late) = self.late_rank(next.priority, next.node_timeout, now) else {
                 return Some(next);
             };
-            let all_are_late = rank == late;
-            if all_are_late && must_move {
+            // In the first half of its time, a request holds up the line until the load has fallen.
+            // Otherwise, callers with more time would keep it out.
+            let has_time = matches!(next.priority, Priority::Until(end) if now.since(next.since) < end.since(now));
+            if rank != late && (must_move || !has_time) {
+                self.line.insert((late, number), next);
+            } else if must_move {
                 return Some(next);
-            }
-            self.line.insert((late, number), next);
-            if all_are_late {
+            } else {
+                self.line.insert((rank, number), next);
                 break;
             }
         }

@@ -325,7 +325,11 @@ impl Sender {
             let Err(error) = &result else { return result };
             let failed = NodeResponse::Failed(error.failure());
             let now = nodes.now();
-            let first = || ReleaseRetry::between(now, nodes.release_deadline(expired_at));
+            let soon = now.after(nodes.rtt.reservation());
+            let first = || {
+                ReleaseRetry::between(now, expired_at.max(soon))
+                    .until(nodes.release_deadline(expired_at))
+            };
             let next = retry.get_or_insert_with(first).answered(failed, now);
             let Some(next) = next else { return result };
             nodes.runtime.sleep_until(next).await;

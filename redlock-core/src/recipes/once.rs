@@ -4,6 +4,7 @@ use futures::{FutureExt, select_biased};
 
 use super::mark::{Mark, MarkWatch, Schedule};
 use crate::{
+    acquire::WaitReason,
     client::{Lock, Redlock, RunOutput},
     fanout::Priority,
     held::Guard,
@@ -162,14 +163,8 @@ impl Once {
         let called = nodes.now();
         let timeout = self.job.timeout;
         let mut watch = MarkWatch::new(&mark, called);
-        let priority = timeout.map_or(Priority::Normal, |timeout| {
-            Priority::of_call(timeout, called.after(timeout))
-        });
-        match watch.poll(priority).await {
-            Ok(false) => {}
-            Ok(true) => return Ok(None),
-            Err(Error::Overloaded) => return Err(self.timed_out(Error::Overloaded)),
-            Err(error) => return Err(error),
+        if self.first_read(&mut watch, called).await? {
+            return Ok(None);
         }
         let mut failed_reads =
             AttemptSchedule::new(mark.retry.tolerating(timeout.unwrap_or_default()));
@@ -224,6 +219,25 @@ impl Once {
             schedule,
             errors_count: false,
         }
+    }
+
+    /// Whether the job is known to be done, before the wait for its lock.
+    async fn first_read(&self, watch: &mut MarkWatch<'_>, called: Moment) -> Result<bool, Error> {
+        let Some(timeout) = self.job.timeout.filter(|timeout| !timeout.is_zero()) else {
+            return watch.poll(Priority::Normal).await;
+        };
+        let nodes = &self.job.client.nodes;
+        let deadline = called.after(timeout);
+        let last = select_biased! {
+            () = nodes.timer(deadline).fuse() => {
+                WaitReason::Unknown.into_error(nodes, &self.job.spec()?.resources)
+            }
+            is_done = watch.poll(Priority::Until(deadline)).fuse() => match is_done {
+                Err(Error::Overloaded) => Error::Overloaded,
+                is_done => return is_done,
+            },
+        };
+        Err(self.timed_out(last))
     }
 
     /// Waits for the job's lock, after the mark has been read.

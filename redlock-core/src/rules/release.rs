@@ -63,6 +63,11 @@ impl ReleaseRetry {
         }
     }
 
+    /// Keeps the pauses, but retries until another deadline.
+    pub(crate) const fn until(self, deadline: Moment) -> Self {
+        Self { deadline, ..self }
+    }
+
     /// Processes the response to a request to release the key. Returns when to repeat the request;
     /// `None` if the node has answered, or the key would expire first.
     pub fn answered(&mut self, response: NodeResponse, now: Moment) -> Option<Moment> {

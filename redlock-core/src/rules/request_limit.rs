@@ -6,8 +6,8 @@ use crate::types::nanos;
 ///
 /// A node answers in order, so a renewal waits behind all requests that were sent before it. The
 /// limit keeps the time of a request near a *target*: a sixth of the node timeout, or twice the
-/// fastest answer so far if that is more. The fastest answer is never forgotten, because the
-/// queue of other processes would pass for distance.
+/// fastest answer so far if that is more. That time is never measured anew, because the queue of
+/// other processes would pass for distance.
 ///
 /// Each answer corrects the limit. If `n` concurrent requests took the time `t`, then
 /// `n × target / t` requests take at most the target, because the time grows no faster than the
@@ -29,8 +29,16 @@ impl RequestLimit {
 
     /// The limit for a caller that has less time left than the node timeout. It can be 0.
     pub(crate) fn within(self, time: Duration) -> usize {
-        let half = time.checked_div(2).unwrap_or_default();
-        self.fitting(self.target(time).min(half))
+        let halfway = self.fastest.min(time).saturating_add(time).checked_div(2);
+        match self.fitting(self.target(time).min(halfway.unwrap_or_default())) {
+            0 => 0,
+            fitting => fitting.saturating_add(1),
+        }
+    }
+
+    /// Sets the fastest time in which the current majority has ever answered.
+    pub(crate) const fn set_fastest(&mut self, fastest: Duration) {
+        self.fastest = fastest;
     }
 
     /// A majority has answered after `time`. `concurrent` counts this request, and those that were
@@ -42,10 +50,9 @@ impl RequestLimit {
         time: Duration,
         node_timeout: Duration,
     ) {
-        self.fastest = self.fastest.min(time);
+        let target = self.target(node_timeout);
         let concurrent = u32::try_from(concurrent).unwrap_or(u32::MAX);
         self.time_per_request = time.checked_div(concurrent).unwrap_or(time);
-        let target = self.target(node_timeout);
         // Many clients can raise their limits at once, so each approaches the target in steps.
         let fitting = self.fitting(target.min(time.saturating_mul(2).saturating_add(FIRST_STEP)));
         self.limit = if time > target && time.saturating_mul(2) > node_timeout {
@@ -86,6 +93,7 @@ impl Default for RequestLimit {
         Self {
             limit: FIRST_LIMIT,
             fastest: Duration::MAX,
+
             time_per_request: Duration::ZERO,
         }
     }
@@ -106,6 +114,7 @@ mod tests {
         std::array::from_fn(|_| {
             let concurrent = limit.get();
             let time = MS * millis(concurrent.try_into().unwrap());
+            limit.set_fastest(limit.fastest.min(time));
             limit.answered(concurrent, 0, time, 2000 * MS);
             limit.get()
         })
@@ -115,7 +124,7 @@ mod tests {
     fn a_slow_node_gets_as_many_requests_as_it_answers_within_the_target() {
         let mut limit = RequestLimit::default();
         assert_eq!(rounds(&mut limit, |n| 10 * n), [11, 25, 34, 33, 34, 33]);
-        assert_eq!(limit.within(200 * MS), 8);
+        assert_eq!(limit.within(200 * MS), 9);
     }
 
     #[test]
@@ -127,6 +136,7 @@ mod tests {
     #[test]
     fn the_queue_of_other_processes_does_not_raise_the_target() {
         let mut limit = RequestLimit::default();
+        limit.set_fastest(10 * MS);
         limit.answered(1, 0, 10 * MS, 2000 * MS);
         assert_eq!(rounds(&mut limit, |_| 600), [2, 1, 1, 1, 1, 1]);
     }
@@ -134,6 +144,7 @@ mod tests {
     #[test]
     fn only_the_last_answer_or_a_slow_one_lowers_the_limit() {
         let mut limit = RequestLimit::default();
+        limit.set_fastest(5 * MS);
         limit.answered(100, 0, 5 * MS, 2000 * MS);
         limit.answered(1, 99, 5 * MS, 2000 * MS);
         assert_eq!(limit.get(), 701);

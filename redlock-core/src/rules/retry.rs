@@ -153,6 +153,11 @@ impl Retry {
         !matches!(self.limit, Limit::Attempts(limit) if attempts >= limit)
     }
 
+    /// Whether the default policy gives up an outage that has lasted this long.
+    pub(crate) fn has_expired(&self, outage: Duration) -> bool {
+        matches!(self.limit, Limit::Time(time) if outage >= time)
+    }
+
     /// Makes the default policy tolerate an outage of at least this length. Others do not change.
     pub(crate) fn tolerating(mut self, outage: Duration) -> Self {
         if let Limit::Time(time) = &mut self.limit {
@@ -232,10 +237,8 @@ impl AttemptSchedule {
             self.failing_since = now;
         }
         self.outages = self.outages.saturating_add(1);
-        match self.retry.limit {
-            Limit::Time(time) => now.since(self.failing_since) < time,
-            _ => self.retry.allows_another(self.outages),
-        }
+        self.retry.allows_another(self.outages)
+            && !self.retry.has_expired(now.since(self.failing_since))
     }
 
     /// Like [`unanswered`](Self::unanswered), for an error such as a wrong password. If a majority
@@ -273,7 +276,7 @@ mod tests {
         assert_eq!(pauses(three), [200 * MS, 200 * MS]);
         assert!(pauses(Retry::none()).is_empty());
         assert!(pauses(Retry::default().attempts(1).unwrap()).is_empty());
-        assert_eq!(pauses(Retry::default()).len(), 9);
+        assert_eq!(pauses(Retry::fixed(MS)).len(), 9);
     }
 
     #[test]

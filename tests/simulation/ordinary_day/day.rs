@@ -210,7 +210,8 @@ impl Day {
     fn interrupt(&self, stop: fn(&MemoryNode), resume: fn(&MemoryNode), time: Duration) {
         let end = self.fleet.sim.now().after(time);
         self.state().free_since = end;
-        for node in self.fleet.nodes().iter().cloned() {
+        for node in self.fleet.nodes() {
+            let node = node.clone();
             stop(&node);
             self.fleet.sim.at(end, move || resume(&node));
         }

@@ -42,7 +42,9 @@ fn processes_that_start_during_an_overload_cost_no_lock() {
     let mut store = SlowStore::new(1);
     for _ in 0..8 {
         // Such processes cost up to a quarter of the rate, until they have seen a faster answer.
-        assert!(store.rate(lock, 1_250) >= 90);
+        let rate = store.rate(lock, 1_250);
+        println!("{} processes: {rate} a second", store.processes.len());
+        assert!(rate >= 90);
         // It has never seen the node without a queue, and its callers wait for long.
         let process = store.fleet.builder(Duration::ZERO).timeout(10 * SECOND);
         store.processes.push(process.build().unwrap());
@@ -158,6 +160,55 @@ fn distant_nodes_serve_many_calls_at_once() {
     let call = async |number: u32| redlock.lock(number.to_string()).await.unwrap();
     let took = fleet.time(join_all((0..200).map(call)).map(drop));
     assert!(took < 10 * 600 * MS, "{took:?}");
+}
+
+#[test]
+fn a_distant_node_serves_many_calls_when_a_near_one_hangs() {
+    let fleet = Fleet::new(3, MS);
+    let links = fleet.cluster.links();
+    links[2].distance(200 * MS);
+    let redlock = fleet.builder_on(links).build().unwrap();
+    drop(fleet.acquire(redlock.lock("first")));
+    fleet.nodes()[0].hang();
+    let call = async |number: u32| redlock.lock(number.to_string()).await.unwrap();
+    let took = fleet.time(join_all((0..200).map(call)).map(drop));
+    assert!(took < 25 * 400 * MS, "{took:?}");
+}
+
+#[test]
+fn distant_nodes_serve_callers_that_have_time_for_one_round_trip() {
+    let fleet = Fleet::new(1, 150 * MS);
+    let process = fleet
+        .builder(Duration::ZERO)
+        .timeout(500 * MS)
+        .build()
+        .unwrap();
+    let store = SlowStore {
+        processes: vec![process],
+        held: Vec::new(),
+        fleet,
+    };
+    let rate = store.rate(lock, 20);
+    assert!(rate >= 18, "{rate} of 20");
+}
+
+#[test]
+fn callers_with_a_short_timeout_are_served_beside_patient_ones() {
+    let store = SlowStore::new(1);
+    let fleet = &store.fleet;
+    let redlock = &store.processes[0];
+    for number in 0..100 {
+        let lock = redlock.lock(number.to_string()).timeout(60 * SECOND);
+        fleet.spawn(async move {
+            loop {
+                drop(lock.clone().await.unwrap());
+            }
+        });
+    }
+    for timeout in [SECOND, 2 * SECOND] {
+        fleet.sim.advance(3 * SECOND);
+        drop(fleet.acquire(redlock.lock("hurried").timeout(timeout)));
+    }
 }
 
 /// Acquires something with this name, and drops it.

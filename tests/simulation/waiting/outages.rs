@@ -14,14 +14,18 @@ fn an_outage_ends_a_wait_at_its_timeout_or_else_within_about_ten_seconds() {
         let redlock = fleet.process();
         let unavailable =
             |result: Result<Guard, _>| assert!(matches!(result, Err(Error::Unavailable(_))));
-        let tasks =
-            ["a", "a", "a", "b"].map(|name| redlock.lock(name).into_future().map(unavailable));
-        for took in [
-            fleet.time(join_all(tasks).map(drop)),
-            fleet.time(redlock.semaphore("s", 3).acquire().map(unavailable)),
-        ] {
-            assert!((5 * SECOND..14 * SECOND).contains(&took), "{took:?}");
-        }
+        let task = |number: u32| {
+            redlock
+                .lock((number % 10).to_string())
+                .into_future()
+                .map(unavailable)
+        };
+        let took = fleet.time(join_all((0..200).map(task)).map(drop));
+        assert!((5 * SECOND..12 * SECOND).contains(&took), "{took:?}");
+        // A semaphore first reads its gate, and tries it with a short TTL.
+        let took = fleet.time(redlock.semaphore("s", 3).acquire().map(unavailable));
+        assert!((5 * SECOND..14 * SECOND).contains(&took), "{took:?}");
+
         let timed_out = |result| assert!(matches!(result, Err(Error::TimedOut { .. })));
         let lock = redlock.lock("a").timeout(40 * SECOND);
         assert_eq!(fleet.time(lock.into_future().map(timed_out)), 40 * SECOND);
