@@ -64,6 +64,7 @@ mod docs {
         troubleshooting "docs/troubleshooting.md"
         security "docs/security.md"
         several_resources "docs/several-resources.md"
+        simulation "docs/design/simulation.md"
         testing "docs/testing.md"
         waiting "docs/waiting.md"
         writing_a_node "docs/writing-a-node.md"

@@ -1,4 +1,4 @@
-//! The column for overload: three processes make calls for ever new names, beside one long hold.
+//! The column for overload: three processes use a new name for each call, beside one long hold.
 
 use std::time::Duration;
 
