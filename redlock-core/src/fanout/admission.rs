@@ -124,13 +124,15 @@ impl Nodes {
     {
         let (slot, admitted) = oneshot::channel();
         let (mut caller, mut result) = oneshot::channel();
+        let nodes = Arc::clone(self);
         self.background.run(async move {
             let Ok(slot) = admitted.await else { return };
-            let output = select_biased! {
-                () = caller.cancellation().fuse() => return,
-                output = request(slot).boxed().fuse() => output,
+            let mut request = request(slot).boxed().fuse();
+            let unwanted = select_biased! {
+                () = caller.cancellation().fuse() => None,
+                output = request => caller.send(output).err(),
             };
-            drop(caller.send(output));
+            nodes.background.dispose_of((request, unwanted)).await;
         });
         let number = self.admission.join(Waiting {
             since: self.now(),

@@ -164,12 +164,24 @@ impl Background {
     /// Waits until all jobs that exist now have ended. Later ones are not waited for: a `Redlock`
     /// that is in use always has some.
     pub(crate) async fn settled(&self) {
+        self.settled_from(0).await;
+    }
+
+    /// Drops a value in a job, and waits for the clean-ups that this starts. So a caller that waits
+    /// for the job also waits for them.
+    pub(super) async fn dispose_of(&self, value: impl Sized) {
+        let first = locked(&self.jobs.state).next_number;
+        drop(value);
+        self.settled_from(first).await;
+    }
+
+    async fn settled_from(&self, first: u64) {
         let unfinished: Vec<_> = {
             let mut state = locked(&self.jobs.state);
             state
                 .unfinished
-                .values_mut()
-                .map(DropSignal::subscribe)
+                .range_mut(first..)
+                .map(|(_, job)| job.subscribe())
                 .collect()
         };
         join_all(unfinished).await;
