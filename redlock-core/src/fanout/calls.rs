@@ -31,6 +31,7 @@ use crate::{
 pub(crate) struct Fanout {
     calls: RequestAndCalls,
     deadline: LazyTimer,
+    has_timed_out: bool,
     /// The slot of an attempt, until a majority has voted.
     slot: Option<Slot>,
 }
@@ -108,6 +109,7 @@ impl Nodes {
         Fanout {
             calls,
             deadline: self.timer(deadline),
+            has_timed_out: false,
             slot: None,
         }
     }
@@ -171,6 +173,7 @@ impl Fanout {
         mut decide: impl FnMut(usize, NodeResponse) -> LateResponse + Send,
     ) {
         let nodes = Arc::clone(&self.calls.borrow_owner().nodes);
+        let was_too_slow = self.has_timed_out;
         for node in released.iter() {
             self.add_release(node, release, expired_at);
         }
@@ -181,6 +184,9 @@ impl Fanout {
             while let Some(answer) = self.next().await {
                 let node = answer.node;
                 let is_release = released.contains(answer.node);
+                if !is_release && was_too_slow && answer.result.is_ok() {
+                    nodes.rtt.record_late_answer();
+                }
                 if !is_release && decide(node, answer.response()) == LateResponse::Release {
                     if answer.result.is_ok() {
                         expired_at = expired_at.max(nodes.now().after(self.longest_key_life()));
@@ -258,6 +264,7 @@ impl Stream for Fanout {
             return Poll::Ready(answer);
         }
         self.deadline.poll_unpin(cx).map(|()| {
+            self.has_timed_out = true;
             if let Some(slot) = self.slot.take() {
                 slot.timed_out();
             }

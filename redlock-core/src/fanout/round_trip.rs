@@ -1,5 +1,5 @@
 use std::{
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::Duration,
 };
 
@@ -10,6 +10,8 @@ use std::{
 #[derive(Debug, Default)]
 pub(crate) struct RttEstimate {
     nanos: AtomicU64,
+    /// Whether a node has answered after an attempt had stopped waiting for it.
+    has_slow_node: AtomicBool,
 }
 
 impl RttEstimate {
@@ -37,10 +39,23 @@ impl RttEstimate {
         SHORTEST.max(self.round_trip() * 8)
     }
 
-    /// How long an attempt waits for the remaining nodes after a split vote. That doubles with each
-    /// earlier one, because those nodes may be slow and needed.
+    /// How long an attempt waits for the remaining nodes after a split vote.
+    ///
+    /// That doubles with each earlier one, because those nodes may be slow and needed. But unless
+    /// one has answered late, it stays short: they may hang, and attempts that wait for long would
+    /// keep blocking each other.
     pub(crate) fn split_timeout(&self, split_votes: u32) -> Duration {
-        self.round_trip().max(Duration::from_millis(1)) * (2 << split_votes.min(16))
+        let timeout = self.round_trip().max(Duration::from_millis(1)) * (2 << split_votes.min(16));
+        let short = self.reservation();
+        if timeout <= short || self.has_slow_node.swap(false, Ordering::Relaxed) {
+            timeout
+        } else {
+            short
+        }
+    }
+
+    pub(super) fn record_late_answer(&self) {
+        self.has_slow_node.store(true, Ordering::Relaxed);
     }
 
     /// The estimated round-trip time, or one millisecond before the first measurement.

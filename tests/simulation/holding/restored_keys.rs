@@ -99,6 +99,22 @@ fn the_end_of_the_lock_withdraws_its_ticket_and_its_reservation() {
     }
 }
 
+#[test]
+fn waiters_that_never_saw_a_majority_take_over_promptly() {
+    scripted(|recorder| {
+        let fleet = Fleet::on(recorder.sim(), 3, MS);
+        let guard = hold_beside_a_hanging_node(&fleet, fleet.process().lock("r").ttl(60 * SECOND));
+        let turns = fleet.keep_busy(3, |redlock| redlock.lock("r"));
+        fleet.sim.advance(15 * SECOND);
+        drop(guard);
+        fleet.sim.advance(2 * SECOND);
+        if turns.len() == 0 {
+            recorder.fail(Kind::NoProgress, "the waiters block each other");
+        }
+    })
+    .run(seed_count(50, 200));
+}
+
 fn hold_beside_a_hanging_node(fleet: &Fleet, lock: Lock) -> Guard {
     let guard = fleet.acquire(lock);
     fleet.nodes()[2].evict(guard.resource());

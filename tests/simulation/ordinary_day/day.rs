@@ -240,6 +240,8 @@ impl Day {
             (Error::Unavailable(_), Some(Event::LongStall | Event::Restart)) => {
                 self.usage == Usage::Trying
             }
+            // The crashed node may have had the key of the holder.
+            (Error::Contended(_), Some(Event::MinorityFails)) => self.usage == Usage::Trying,
             _ => false,
         };
         if !is_expected {

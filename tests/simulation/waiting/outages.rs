@@ -31,3 +31,17 @@ fn an_outage_ends_a_wait_at_its_timeout_or_else_within_about_ten_seconds() {
         assert_eq!(fleet.time(lock.into_future().map(timed_out)), 40 * SECOND);
     }
 }
+
+#[test]
+fn a_slow_node_that_is_needed_is_no_outage() {
+    let fleet = Fleet::new(3, MS);
+    let other = fleet
+        .builder_on([fleet.cluster.links().remove(0)])
+        .build()
+        .unwrap();
+    let _minority = fleet.acquire(other.lock("r"));
+    let links = fleet.cluster.links();
+    links[2].distance(300 * MS);
+    let lock = fleet.builder_on(links).build().unwrap().lock("r");
+    drop(fleet.acquire(lock.timeout(10 * SECOND)));
+}
