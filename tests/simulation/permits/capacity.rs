@@ -30,7 +30,7 @@ fn semaphores_have_no_surplus_holders() {
 #[test]
 #[ignore = "slow"]
 fn semaphores_have_no_surplus_holders_in_many_seeds() {
-    check(Shared::Semaphore, Length::Long, seed_count(6_000, 20_000));
+    check(Shared::Semaphore, Length::Long, seed_count(7_000, 20_000));
 }
 
 #[test]

@@ -38,7 +38,7 @@ fn waiters_acquire_in_time_and_in_order() {
         checks: Checks::All,
     };
     scenario
-        .run(seed_count(2_000, 10_000))
+        .run(seed_count(2_500, 10_000))
         .expect_events(&EXPECTED_EVENTS);
 }
 
