@@ -22,6 +22,10 @@ use redlock_core::{ConfigError, Error, Redlock, RedlockBuilder};
 /// [`Error::Config`] if a URL is invalid or needs another feature, if there is none, or if two name
 /// the same server. Messages do not show passwords.
 pub fn open<Kind>(urls: impl IntoUrls<Kind>) -> Result<Redlock, Error> {
+    Ok(builder(urls)?.build()?)
+}
+
+pub(crate) fn builder<Kind>(urls: impl IntoUrls<Kind>) -> Result<RedlockBuilder, Error> {
     let mut builder = Redlock::builder();
     for (index, url) in urls.into_urls().iter().enumerate() {
         builder = if url.starts_with("postgres://") || url.starts_with("postgresql://") {
@@ -31,7 +35,7 @@ pub fn open<Kind>(urls: impl IntoUrls<Kind>) -> Result<Redlock, Error> {
             add_redis(builder, url, index)?
         };
     }
-    Ok(builder.build()?)
+    Ok(builder)
 }
 
 /// The argument of [`open`]: one URL as a string, or several in an array, a slice, a `Vec` or an

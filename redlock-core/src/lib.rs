@@ -49,6 +49,10 @@ pub use rules::{
 };
 #[cfg(feature = "tokio")]
 pub use runtime::TokioRuntime;
+// Public only for the blocking API.
+#[cfg(feature = "tokio")]
+#[doc(hidden)]
+pub use runtime::RuntimeThread;
 pub use runtime::{NoRuntime, OsRandom, Random, RandomError, Runtime};
 pub use types::{
     CacheAge, CacheLifetime, ConfigError, Delivery, Failure, FailureKind, Fence, FencedValue,

@@ -147,6 +147,13 @@ impl LockNode for PostgresNode {
         must_connect.then(|| self.batcher.connect().boxed())
     }
 
+    fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
+        Some(Arc::new(Self {
+            batcher: Arc::new(Batcher::new(Arc::clone(&self.batcher.database))),
+            listener: None,
+        }))
+    }
+
     fn info(&self) -> NodeInfo {
         let mut info = NodeInfo::new()
             .with(Capability::MultiLock)

@@ -100,6 +100,12 @@ pub trait Connector<C>: Send + Sync + 'static {
         false
     }
 
+    /// Returns a connector that shares no connection with this one. Implement this only if the
+    /// connector itself keeps connections, for example to find its server.
+    fn duplicate(&self) -> Option<SharedConnector<C>> {
+        None
+    }
+
     /// Whether the connection leads to a cluster. It must then route each [`Command`], and replace
     /// lost connections.
     fn is_cluster(&self) -> bool {

@@ -1,7 +1,10 @@
 //! Logins whose credentials change: [`ChangingLogin`].
 
 use std::{
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -70,6 +73,10 @@ impl<C: 'static> Connector<C> for ChangingLogin<C> {
 
     fn is_borrowed(&self) -> bool {
         self.connector.is_borrowed()
+    }
+
+    fn duplicate(&self) -> Option<SharedConnector<C>> {
+        Some(Arc::new(Self::new(self.connector.duplicate()?)))
     }
 
     fn is_cluster(&self) -> bool {

@@ -275,6 +275,17 @@ impl<C: Connection> Node<C> {
         Self::with_config(config)
     }
 
+    /// The same node with connections of its own, unless it borrows one.
+    pub(crate) fn with_new_connections(&self) -> Option<Self> {
+        (!self.config.connector.is_borrowed()).then(|| {
+            self.with(|config| {
+                if let Some(connector) = config.connector.duplicate() {
+                    config.connector = connector;
+                }
+            })
+        })
+    }
+
     /// Begins a request, connecting first if necessary.
     pub(crate) async fn begin(&self) -> Result<Call<'_, C>, NodeError> {
         let session = match self.session.state() {
@@ -296,15 +307,17 @@ impl<C: Connection> Node<C> {
         let uptime = server
             .volatile_uptime()
             .filter(|_| !self.config.has_quarantine());
-        let info = NodeInfo::new()
+        let mut info = NodeInfo::new()
             .with_server_id(server.id)
             .with_max_ttl(self.config.restart_policy.max_ttl())
             .with_volatile_uptime(uptime);
         if server.may_evict {
-            info.with_eviction()
-        } else {
-            info
+            info = info.with_eviction();
         }
+        if self.config.connector.is_borrowed() {
+            info = info.with_borrowed_connection();
+        }
+        info
     }
 
     /// Connects, or checks an idle connection and replaces it if it has closed meanwhile.
@@ -386,6 +399,10 @@ impl<C: Connection> LockNode for Node<C> {
             }
             _ => Some(self.open_session().map_ok(drop).boxed()),
         }
+    }
+
+    fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
+        Some(Arc::new(self.with_new_connections()?))
     }
 
     fn info(&self) -> NodeInfo {

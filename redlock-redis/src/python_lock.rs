@@ -1,6 +1,6 @@
 //! Locks that are shared with the Python package python-redis-lock: [`PythonLockNode`].
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use futures::future::BoxFuture;
@@ -157,6 +157,11 @@ impl<C: Connection> LockNode for PythonLockNode<C> {
 
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
         self.node.connect()
+    }
+
+    fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
+        let node = self.node.with_new_connections()?;
+        Some(Arc::new(Self { node, ..*self }))
     }
 
     fn info(&self) -> NodeInfo {

@@ -284,6 +284,13 @@ impl<C: Connection> Connector<C> for Sentinels<C> {
     fn can_subscribe(&self) -> bool {
         self.sentinels.iter().all(Sentinel::can_subscribe)
     }
+
+    fn duplicate(&self) -> Option<SharedConnector<C>> {
+        Some(Arc::new(Self {
+            sentinels: self.sentinels.iter().map(Sentinel::duplicate).collect(),
+            ..self.clone()
+        }))
+    }
 }
 
 fn require_host(url: &ServerUrl) -> Result<(), UrlError> {

@@ -176,6 +176,11 @@ impl<N: LockNode> LockNode for FaultyNode<N> {
         self.inner.connect()
     }
 
+    /// Renewals stay on the runtime of the test, where the faults apply.
+    fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
+        None
+    }
+
     fn info(&self) -> NodeInfo {
         self.inner.info()
     }

@@ -269,6 +269,11 @@ impl LockNode for MemoryNode {
         None
     }
 
+    /// Renewals stay on the runtime of the test, whose time may be paused.
+    fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
+        None
+    }
+
     /// The server ID is different for each node, and after each restart, like the `run_id` of
     /// Redis.
     fn info(&self) -> NodeInfo {

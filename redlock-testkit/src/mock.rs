@@ -3,6 +3,8 @@
 // The generated code is not linted.
 #![allow(missing_docs, clippy::all, unnameable_types, unreachable_pub)]
 
+use std::sync::Arc;
+
 use async_trait::async_trait;
 use futures::{future::BoxFuture, stream::BoxStream};
 use redlock_core::{
@@ -71,6 +73,10 @@ impl LockNode for MockLockNode {
 
     /// A mock has no connection.
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
+        None
+    }
+
+    fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
         None
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::{StreamExt, stream::BoxStream};
 use redlock_core::{Error, IntoName, ListedLock, NodeError, Reset, Resource, Status};
 
-use super::{Redlock, runtime_thread::RuntimeThread};
+use super::{Redlock, bridge::Bridge};
 
 /// Inspecting and removing locks.
 impl Redlock {
@@ -16,7 +16,7 @@ impl Redlock {
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn inspect(&self, resource: impl IntoName<Resource>) -> Result<Status, Error> {
-        self.thread.wait(self.thread.redlock.inspect(resource))?
+        self.bridge.wait(self.bridge.redlock.inspect(resource))?
     }
 
     /// Whether the lock of a resource is held:
@@ -26,7 +26,7 @@ impl Redlock {
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn is_locked(&self, resource: impl IntoName<Resource>) -> Result<bool, Error> {
-        self.thread.wait(self.thread.redlock.is_locked(resource))?
+        self.bridge.wait(self.bridge.redlock.is_locked(resource))?
     }
 
     /// Takes a lock away from its holder. This **breaks mutual exclusion** if the holder is still
@@ -36,7 +36,7 @@ impl Redlock {
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn reset(&self, resource: impl IntoName<Resource>) -> Result<Reset, Error> {
-        self.thread.wait(self.thread.redlock.reset(resource))?
+        self.bridge.wait(self.bridge.redlock.reset(resource))?
     }
 
     /// Lists the locks with a name that begins with `prefix`:
@@ -48,11 +48,11 @@ impl Redlock {
     /// returns the errors of nodes.
     pub fn list(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
         let locks = self
-            .thread
-            .wait(async { self.thread.redlock.list(prefix) })??;
+            .bridge
+            .wait(async { self.bridge.redlock.list(prefix) })??;
         Ok(Listing {
             locks: Some(locks),
-            thread: Arc::clone(&self.thread),
+            bridge: Arc::clone(&self.bridge),
         })
     }
 
@@ -66,11 +66,11 @@ impl Redlock {
     /// returns the errors of nodes.
     pub fn reset_all(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
         let locks = self
-            .thread
-            .wait(async { self.thread.redlock.reset_all(prefix) })??;
+            .bridge
+            .wait(async { self.bridge.redlock.reset_all(prefix) })??;
         Ok(Listing {
             locks: Some(locks),
-            thread: Arc::clone(&self.thread),
+            bridge: Arc::clone(&self.bridge),
         })
     }
 }
@@ -86,7 +86,7 @@ impl Redlock {
 pub struct Listing {
     /// `None` once the iterator has ended.
     pub(super) locks: Option<BoxStream<'static, Result<ListedLock, NodeError>>>,
-    pub(super) thread: Arc<RuntimeThread>,
+    pub(super) bridge: Arc<Bridge>,
 }
 
 /// Why a lock could not be listed or reset.
@@ -109,7 +109,7 @@ impl Iterator for Listing {
     /// [node timeout](crate::RedlockBuilder::node_timeout).
     fn next(&mut self) -> Option<Self::Item> {
         let mut locks = self.locks.take()?;
-        let next = match self.thread.wait(locks.next()) {
+        let next = match self.bridge.wait(locks.next()) {
             Ok(next) => next?,
             Err(refusal) => return Some(Err(ListingError::Refused(refusal))),
         };

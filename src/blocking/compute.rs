@@ -6,7 +6,7 @@ use futures::future::{Either, LocalBoxFuture, select};
 use redlock_core::{Cache, CacheValue, CachedResult, ComputeError, OnOutage};
 use tokio::sync::oneshot;
 
-use super::{Lock, Redlock, runtime_thread::RuntimeThread};
+use super::{Lock, Redlock, bridge::Bridge};
 
 impl Redlock {
     /// Returns a value from a cache, or computes it. If several clients ask at the same time, only
@@ -22,10 +22,10 @@ impl Redlock {
         key: impl Into<Arc<str>>,
         fresh_for: Duration,
     ) -> GetOrCompute<'a> {
-        let inner = self.thread.redlock.get_or_compute(cache, key, fresh_for);
+        let inner = self.bridge.redlock.get_or_compute(cache, key, fresh_for);
         GetOrCompute {
             inner,
-            thread: Arc::clone(&self.thread),
+            bridge: Arc::clone(&self.bridge),
         }
     }
 }
@@ -36,7 +36,7 @@ impl Redlock {
 #[derive(Clone, Debug)]
 pub struct GetOrCompute<'a> {
     inner: redlock_core::GetOrCompute<'a>,
-    thread: Arc<RuntimeThread>,
+    bridge: Arc<Bridge>,
 }
 
 impl GetOrCompute<'_> {
@@ -86,7 +86,7 @@ impl GetOrCompute<'_> {
     pub fn locked(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         let inner = self
             .inner
-            .locked(|lock| settings(Lock::new(lock, &self.thread)).lock);
+            .locked(|lock| settings(Lock::new(lock, &self.bridge)).lock);
         Self { inner, ..self }
     }
 
@@ -111,7 +111,7 @@ impl GetOrCompute<'_> {
     where
         T: CacheValue,
     {
-        alternate(&self.thread, |result| self.inner.run(|| result), compute)
+        alternate(&self.bridge, |result| self.inner.run(|| result), compute)
     }
 }
 
@@ -124,7 +124,7 @@ impl GetOrCompute<'_> {
 /// `call` gets a future that stands in for the computation: it sends the request, and waits for the
 /// result.
 fn alternate<'a, R: 'a, T, E, F: Future<Output = Result<T, ComputeError<E>>>>(
-    thread: &RuntimeThread,
+    bridge: &Bridge,
     call: impl FnOnce(LocalBoxFuture<'a, R>) -> F,
     compute: impl FnOnce() -> R,
 ) -> Result<T, ComputeError<E>> {
@@ -141,11 +141,11 @@ fn alternate<'a, R: 'a, T, E, F: Future<Output = Result<T, ComputeError<E>>>>(
     // The computation may fork. In the child, dropping the call would release the lock of the
     // parent.
     let mut call = scopeguard::guard(Box::pin(call(computed)), |call| {
-        if thread.is_forked() {
+        if bridge.is_forked() {
             mem::forget(call);
         }
     });
-    let first = thread.wait(select(call.as_mut(), requested));
+    let first = bridge.wait(select(call.as_mut(), requested));
     match first.map_err(ComputeError::Lock)? {
         Either::Left((output, _)) => return output,
         Either::Right((Ok(()), _)) => {
@@ -155,5 +155,5 @@ fn alternate<'a, R: 'a, T, E, F: Future<Output = Result<T, ComputeError<E>>>>(
         // The call has dropped its request, so it will finish without the computation.
         Either::Right((Err(_), _)) => {}
     }
-    thread.wait(call.as_mut()).map_err(ComputeError::Lock)?
+    bridge.wait(call.as_mut()).map_err(ComputeError::Lock)?
 }

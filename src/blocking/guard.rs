@@ -7,7 +7,7 @@ use redlock_core::{
 };
 use scopeguard::ScopeGuard;
 
-use super::{LossSignal, runtime_thread::RuntimeThread};
+use super::{LossSignal, bridge::Bridge};
 
 /// A held lock: [`Guard`](crate::Guard), for code that is not async.
 ///
@@ -22,10 +22,10 @@ pub struct Guard {
 }
 
 impl Guard {
-    pub(super) fn new(guard: redlock_core::Guard, thread: &Arc<RuntimeThread>) -> Self {
-        let thread = Arc::clone(thread);
+    pub(super) fn new(guard: redlock_core::Guard, bridge: &Arc<Bridge>) -> Self {
+        let bridge = Arc::clone(bridge);
         Self {
-            inner: scopeguard::guard(GuardInner { guard, thread }, Self::release_on_drop),
+            inner: scopeguard::guard(GuardInner { guard, bridge }, Self::release_on_drop),
         }
     }
 
@@ -118,7 +118,7 @@ impl Guard {
     /// Returns a handle with which other threads can detect the loss of the lock.
     #[must_use]
     pub fn loss(&self) -> LossSignal {
-        LossSignal::new(self.inner.guard.loss(), &self.inner.thread)
+        LossSignal::new(self.inner.guard.loss(), &self.inner.bridge)
     }
 
     /// Extends the lock to at least `ttl` from now. This never shortens the lock.
@@ -128,8 +128,8 @@ impl Guard {
     /// Any error from [`Guard::extend`](crate::Guard::extend), and a [refusal to
     /// wait](super#refusals-to-wait).
     pub fn extend(&mut self, ttl: Duration) -> Result<(), Error> {
-        let GuardInner { guard, thread } = &mut *self.inner;
-        thread.wait(guard.extend(ttl))?
+        let GuardInner { guard, bridge } = &mut *self.inner;
+        bridge.wait(guard.extend(ttl))?
     }
 
     /// Releases the lock, and reports the outcome: [`Guard::release`](crate::Guard::release).
@@ -139,8 +139,8 @@ impl Guard {
     /// A [refusal to wait](super#refusals-to-wait). The lock is then released as if the guard had
     /// been dropped.
     pub fn release(self) -> Result<Release, Error> {
-        let GuardInner { guard, thread } = ScopeGuard::into_inner(self.inner);
-        thread.wait(guard.release())
+        let GuardInner { guard, bridge } = ScopeGuard::into_inner(self.inner);
+        bridge.wait(guard.release())
     }
 
     /// Turns the guard into a lease, which can be sent to another process:
@@ -150,14 +150,14 @@ impl Guard {
         ScopeGuard::into_inner(self.inner).guard.into_lease()
     }
 
-    fn release_on_drop(GuardInner { guard, thread }: GuardInner<redlock_core::Guard>) {
-        if thread.is_forked() {
+    fn release_on_drop(GuardInner { guard, bridge }: GuardInner<redlock_core::Guard>) {
+        if bridge.is_forked() {
             // The lock belongs to the parent process.
             mem::forget(guard);
         } else if guard.check().is_ok() {
             // If this thread must not wait, the guard is dropped, which releases the lock in the
             // background.
-            thread.wait_at_most(async move {
+            bridge.wait_at_most(async move {
                 guard.release().await;
             });
         } else {
@@ -208,7 +208,7 @@ pub trait BlockingGuard: Sized {
     type Held: LockGuard;
 
     #[doc(hidden)]
-    fn from_async(guard: Self::Held, thread: &Arc<RuntimeThread>) -> Self;
+    fn from_async(guard: Self::Held, bridge: &Arc<Bridge>) -> Self;
     #[doc(hidden)]
     fn into_guard(self) -> Guard;
 }
@@ -216,8 +216,8 @@ pub trait BlockingGuard: Sized {
 impl BlockingGuard for Guard {
     type Held = redlock_core::Guard;
 
-    fn from_async(guard: Self::Held, thread: &Arc<RuntimeThread>) -> Self {
-        Self::new(guard, thread)
+    fn from_async(guard: Self::Held, bridge: &Arc<Bridge>) -> Self {
+        Self::new(guard, bridge)
     }
 
     fn into_guard(self) -> Guard {
@@ -228,10 +228,10 @@ impl BlockingGuard for Guard {
 impl BlockingGuard for FencedGuard {
     type Held = redlock_core::FencedGuard;
 
-    fn from_async(guard: Self::Held, thread: &Arc<RuntimeThread>) -> Self {
+    fn from_async(guard: Self::Held, bridge: &Arc<Bridge>) -> Self {
         let fence = guard.fence();
         Self {
-            guard: Guard::new(guard.into(), thread),
+            guard: Guard::new(guard.into(), bridge),
             fence,
         }
     }
@@ -247,5 +247,5 @@ pub(super) type ReleaseOnDrop<G> = ScopeGuard<GuardInner<G>, fn(GuardInner<G>)>;
 
 pub(super) struct GuardInner<G> {
     pub(super) guard: G,
-    pub(super) thread: Arc<RuntimeThread>,
+    pub(super) bridge: Arc<Bridge>,
 }

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use redlock_core::{Error, IntoName, Owner, Renewal, Retry, RunOutput, Token};
 
-use super::{FencedGuard, Guard, Reentrant, guard::BlockingGuard, runtime_thread::RuntimeThread};
+use super::{FencedGuard, Guard, Reentrant, bridge::Bridge, guard::BlockingGuard};
 
 /// A lock with its own settings. Created by [`Redlock::options`](super::Redlock::options).
 ///
@@ -23,14 +23,14 @@ use super::{FencedGuard, Guard, Reentrant, guard::BlockingGuard, runtime_thread:
 #[must_use = "this only has settings: call `lock` or `try_lock`"]
 pub struct Lock<G: BlockingGuard = Guard> {
     pub(super) lock: redlock_core::Lock<G::Held>,
-    pub(super) thread: Arc<RuntimeThread>,
+    pub(super) bridge: Arc<Bridge>,
 }
 
 impl Lock {
-    pub(super) fn new(lock: redlock_core::Lock, thread: &Arc<RuntimeThread>) -> Self {
+    pub(super) fn new(lock: redlock_core::Lock, bridge: &Arc<Bridge>) -> Self {
         Self {
             lock,
-            thread: Arc::clone(thread),
+            bridge: Arc::clone(bridge),
         }
     }
 
@@ -38,7 +38,7 @@ impl Lock {
     pub fn fenced(self) -> Lock<FencedGuard> {
         Lock {
             lock: self.lock.fenced(),
-            thread: self.thread,
+            bridge: self.bridge,
         }
     }
 }
@@ -101,7 +101,7 @@ impl<G: BlockingGuard> Lock<G> {
     /// [`Lock::reentrant`](crate::Lock::reentrant).
     #[must_use]
     pub fn reentrant(&self) -> Reentrant {
-        Reentrant::new(self.lock.reentrant(), &self.thread)
+        Reentrant::new(self.lock.reentrant(), &self.bridge)
     }
 
     /// Acquires the lock, waiting no longer than the [timeout](Self::timeout).
@@ -111,8 +111,8 @@ impl<G: BlockingGuard> Lock<G> {
     /// Any error from awaiting the async [`Lock`](crate::Lock), and a [refusal to
     /// wait](super#refusals-to-wait).
     pub fn lock(&self) -> Result<G, Error> {
-        let guard = self.thread.wait(self.lock.clone().into_future())??;
-        Ok(G::from_async(guard, &self.thread))
+        let guard = self.bridge.wait(self.lock.clone().into_future())??;
+        Ok(G::from_async(guard, &self.bridge))
     }
 
     /// Acquires the lock if it is free. `None` means that another client holds it:
@@ -122,8 +122,8 @@ impl<G: BlockingGuard> Lock<G> {
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn try_lock(&self) -> Result<Option<G>, Error> {
-        let guard = self.thread.wait(self.lock.try_acquire())??;
-        Ok(guard.map(|guard| G::from_async(guard, &self.thread)))
+        let guard = self.bridge.wait(self.lock.try_acquire())??;
+        Ok(guard.map(|guard| G::from_async(guard, &self.bridge)))
     }
 
     /// Acquires the lock if it is free, using a token that you choose:
@@ -133,8 +133,8 @@ impl<G: BlockingGuard> Lock<G> {
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn try_lock_as(&self, token: Token) -> Result<Option<G>, Error> {
-        let guard = self.thread.wait(self.lock.try_acquire_as(token))??;
-        Ok(guard.map(|guard| G::from_async(guard, &self.thread)))
+        let guard = self.bridge.wait(self.lock.try_acquire_as(token))??;
+        Ok(guard.map(|guard| G::from_async(guard, &self.bridge)))
     }
 
     /// Waits for the lock, runs `body`, and releases the lock, even if the body fails or panics.
@@ -185,7 +185,7 @@ impl<G: BlockingGuard> Clone for Lock<G> {
     fn clone(&self) -> Self {
         Self {
             lock: self.lock.clone(),
-            thread: Arc::clone(&self.thread),
+            bridge: Arc::clone(&self.bridge),
         }
     }
 }

@@ -5,21 +5,21 @@ use std::{sync::Arc, time::Duration};
 use redlock_core::{Error, LossReason};
 use tokio::time::timeout;
 
-use super::runtime_thread::RuntimeThread;
+use super::bridge::Bridge;
 
 /// Reports the loss of a lock to other threads: [`LossSignal`](crate::LossSignal), for code
 /// that is not async. Created by [`Guard::loss`](super::Guard::loss).
 #[derive(Clone, Debug)]
 pub struct LossSignal {
     signal: redlock_core::LossSignal,
-    thread: Arc<RuntimeThread>,
+    bridge: Arc<Bridge>,
 }
 
 impl LossSignal {
-    pub(super) fn new(signal: redlock_core::LossSignal, thread: &Arc<RuntimeThread>) -> Self {
+    pub(super) fn new(signal: redlock_core::LossSignal, bridge: &Arc<Bridge>) -> Self {
         Self {
             signal,
-            thread: Arc::clone(thread),
+            bridge: Arc::clone(bridge),
         }
     }
 
@@ -30,7 +30,7 @@ impl LossSignal {
     ///
     /// A [refusal to wait](super#refusals-to-wait).
     pub fn lost(&self, limit: Duration) -> Result<Option<LossReason>, Error> {
-        self.thread
+        self.bridge
             .wait(async { timeout(limit, self.signal.lost()).await.ok().flatten() })
     }
 

@@ -1,6 +1,7 @@
 #![doc = include_str!("../../docs/blocking.md")]
 
 mod admin;
+mod bridge;
 mod compute;
 mod guard;
 mod lock;
@@ -8,7 +9,6 @@ mod loss;
 mod recipes;
 mod redlock;
 mod reentrant;
-mod runtime_thread;
 
 pub use admin::{Listing, ListingError};
 pub use compute::GetOrCompute;

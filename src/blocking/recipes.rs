@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use redlock_core::{Error, RunOutput};
 
-use super::{Guard, Lock, Redlock, runtime_thread::RuntimeThread};
+use super::{Guard, Lock, Redlock, bridge::Bridge};
 
 impl Redlock {
     /// A semaphore, with 1 to 64 permits: [`Redlock::semaphore`](crate::Redlock::semaphore).
@@ -18,18 +18,18 @@ impl Redlock {
     /// # }
     /// ```
     pub fn semaphore(&self, name: impl AsRef<str>, permits: usize) -> Semaphore {
-        let semaphore = self.thread.redlock.semaphore(name, permits);
+        let semaphore = self.bridge.redlock.semaphore(name, permits);
         Semaphore {
             semaphore,
-            thread: Arc::clone(&self.thread),
+            bridge: Arc::clone(&self.bridge),
         }
     }
 
     /// A reader-writer lock: [`Redlock::rw_lock`](crate::Redlock::rw_lock).
     pub fn rw_lock(&self, name: impl AsRef<str>) -> RwLock {
         RwLock {
-            lock: self.thread.redlock.rw_lock(name),
-            thread: Arc::clone(&self.thread),
+            lock: self.bridge.redlock.rw_lock(name),
+            bridge: Arc::clone(&self.bridge),
         }
     }
 
@@ -37,7 +37,7 @@ impl Redlock {
     /// [`Redlock::once`](crate::Redlock::once).
     pub fn once(&self, name: impl AsRef<str>, tick: impl fmt::Display, window: Duration) -> Once {
         let name = name.as_ref();
-        let once = self.thread.redlock.once(name, tick, window);
+        let once = self.bridge.redlock.once(name, tick, window);
         Once {
             once,
             job: self.options(name),
@@ -50,7 +50,7 @@ impl Redlock {
     pub fn once_per(&self, name: impl AsRef<str>, period: Duration) -> Once {
         let name = name.as_ref();
         Once {
-            once: self.thread.redlock.once_per(name, period),
+            once: self.bridge.redlock.once_per(name, period),
             job: self.options(name),
             errors_count_as_done: false,
         }
@@ -62,7 +62,7 @@ impl Redlock {
 #[must_use = "a semaphore does nothing until you acquire a permit"]
 pub struct Semaphore {
     semaphore: redlock_core::Semaphore,
-    thread: Arc<RuntimeThread>,
+    bridge: Arc<Bridge>,
 }
 
 impl Semaphore {
@@ -80,8 +80,8 @@ impl Semaphore {
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn acquire(&self) -> Result<Guard, Error> {
-        let guard = self.thread.wait(self.semaphore.acquire())??;
-        Ok(Guard::new(guard, &self.thread))
+        let guard = self.bridge.wait(self.semaphore.acquire())??;
+        Ok(Guard::new(guard, &self.bridge))
     }
 
     /// Acquires a permit if one is free:
@@ -91,8 +91,8 @@ impl Semaphore {
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn try_acquire(&self) -> Result<Option<Guard>, Error> {
-        let guard = self.thread.wait(self.semaphore.try_acquire())??;
-        Ok(guard.map(|guard| Guard::new(guard, &self.thread)))
+        let guard = self.bridge.wait(self.semaphore.try_acquire())??;
+        Ok(guard.map(|guard| Guard::new(guard, &self.bridge)))
     }
 
     /// Acquires this many permits, waiting if necessary:
@@ -102,10 +102,10 @@ impl Semaphore {
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn acquire_many(&self, permits: usize) -> Result<Vec<Guard>, Error> {
-        let guards = self.thread.wait(self.semaphore.acquire_many(permits))??;
+        let guards = self.bridge.wait(self.semaphore.acquire_many(permits))??;
         Ok(guards
             .into_iter()
-            .map(|guard| Guard::new(guard, &self.thread))
+            .map(|guard| Guard::new(guard, &self.bridge))
             .collect())
     }
 }
@@ -116,7 +116,7 @@ impl Semaphore {
 #[must_use = "this holds nothing until you read or write"]
 pub struct RwLock {
     lock: redlock_core::RwLock,
-    thread: Arc<RuntimeThread>,
+    bridge: Arc<Bridge>,
 }
 
 impl RwLock {
@@ -133,8 +133,8 @@ impl RwLock {
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn read(&self) -> Result<Guard, Error> {
-        let guard = self.thread.wait(self.lock.read())??;
-        Ok(Guard::new(guard, &self.thread))
+        let guard = self.bridge.wait(self.lock.read())??;
+        Ok(Guard::new(guard, &self.bridge))
     }
 
     /// Acquires the lock for reading, if there is no writer:
@@ -144,8 +144,8 @@ impl RwLock {
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn try_read(&self) -> Result<Option<Guard>, Error> {
-        let guard = self.thread.wait(self.lock.try_read())??;
-        Ok(guard.map(|guard| Guard::new(guard, &self.thread)))
+        let guard = self.bridge.wait(self.lock.try_read())??;
+        Ok(guard.map(|guard| Guard::new(guard, &self.bridge)))
     }
 
     /// Acquires the lock for writing, waiting if necessary:
@@ -155,8 +155,8 @@ impl RwLock {
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn write(&self) -> Result<Guard, Error> {
-        let guard = self.thread.wait(self.lock.write())??;
-        Ok(Guard::new(guard, &self.thread))
+        let guard = self.bridge.wait(self.lock.write())??;
+        Ok(Guard::new(guard, &self.bridge))
     }
 
     /// Acquires the lock for writing, if it is free:
@@ -166,8 +166,8 @@ impl RwLock {
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn try_write(&self) -> Result<Option<Guard>, Error> {
-        let guard = self.thread.wait(self.lock.try_write())??;
-        Ok(guard.map(|guard| Guard::new(guard, &self.thread)))
+        let guard = self.bridge.wait(self.lock.try_write())??;
+        Ok(guard.map(|guard| Guard::new(guard, &self.bridge)))
     }
 }
 
@@ -215,18 +215,18 @@ impl Once {
         R: RunOutput<T, E>,
         E: From<Error>,
     {
-        let thread = &self.job.thread;
+        let bridge = &self.job.bridge;
         let once = self.once.clone().locked(|_| self.job.lock.clone());
-        let Some((guard, mark)) = thread.wait(once.acquire())?? else {
+        let Some((guard, mark)) = bridge.wait(once.acquire())?? else {
             return Ok(None);
         };
-        let guard = Guard::new(guard, thread);
+        let guard = Guard::new(guard, bridge);
         let result = job(&guard).into_result();
         // If the lock is lost, another host may have repeated the job.
         guard.check()?;
         let is_done = result.is_ok() || self.errors_count_as_done;
         let marked = if is_done {
-            thread.wait(mark.set())?
+            bridge.wait(mark.set())?
         } else {
             Ok(())
         };

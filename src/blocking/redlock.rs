@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use redlock_core::{Error, IntoName, Lease, Quorum, RedlockBuilder, Release, Report, Resource};
 use tokio::time::timeout;
 
-use super::{Guard, Lock, runtime_thread::RuntimeThread};
+use super::{Guard, Lock, bridge::Bridge};
 
 /// Acquires locks in code that is not async. The blocking version of
 /// [`Redlock`](crate::Redlock).
@@ -13,7 +13,7 @@ use super::{Guard, Lock, runtime_thread::RuntimeThread};
 /// It is cheap to clone and to share between threads. All clones use one background thread.
 #[derive(Clone, Debug)]
 pub struct Redlock {
-    pub(super) thread: Arc<RuntimeThread>,
+    pub(super) bridge: Arc<Bridge>,
 }
 
 impl Redlock {
@@ -23,14 +23,8 @@ impl Redlock {
     ///
     /// [`Error::Config`] for invalid settings, and [`Error::NoThread`].
     pub fn new(builder: RedlockBuilder) -> Result<Self, Error> {
-        Self::start(builder.build()?)
-    }
-
-    pub(super) fn start(redlock: redlock_core::Redlock) -> Result<Self, Error> {
-        let thread =
-            RuntimeThread::start(redlock).map_err(|error| Error::NoThread(Arc::new(error)))?;
         Ok(Self {
-            thread: Arc::new(thread),
+            bridge: Arc::new(Bridge::start(builder)?),
         })
     }
 
@@ -87,7 +81,7 @@ impl Redlock {
     /// # }
     /// ```
     pub fn options(&self, resource: impl IntoName<Resource>) -> Lock {
-        Lock::new(self.thread.redlock.lock(resource), &self.thread)
+        Lock::new(self.bridge.redlock.lock(resource), &self.bridge)
     }
 
     /// Returns a lock with its own [settings](Self::options) for several resources that are locked
@@ -96,7 +90,7 @@ impl Redlock {
         &self,
         resources: impl IntoIterator<Item = impl IntoName<Resource>>,
     ) -> Lock {
-        Lock::new(self.thread.redlock.lock_all(resources), &self.thread)
+        Lock::new(self.bridge.redlock.lock_all(resources), &self.bridge)
     }
 
     /// Releases the lock of a lease: [`Redlock::release`](crate::Redlock::release).
@@ -105,7 +99,7 @@ impl Redlock {
     ///
     /// A [refusal to wait](super#refusals-to-wait).
     pub fn release(&self, lease: &Lease) -> Result<Release, Error> {
-        self.thread.wait(self.thread.redlock.release(lease))
+        self.bridge.wait(self.bridge.redlock.release(lease))
     }
 
     /// Extends the lock of a lease: [`Redlock::extend`](crate::Redlock::extend).
@@ -115,7 +109,7 @@ impl Redlock {
     /// Any error from [`Redlock::extend`](crate::Redlock::extend), and a [refusal to
     /// wait](super#refusals-to-wait).
     pub fn extend(&self, lease: &Lease, ttl: Duration) -> Result<Lease, Error> {
-        self.thread.wait(self.thread.redlock.extend(lease, ttl))?
+        self.bridge.wait(self.bridge.redlock.extend(lease, ttl))?
     }
 
     /// Returns a guard for the lock of a lease: [`Redlock::adopt`](crate::Redlock::adopt).
@@ -125,13 +119,13 @@ impl Redlock {
     /// Any error from [`Redlock::adopt`](crate::Redlock::adopt), and a [refusal to
     /// wait](super#refusals-to-wait).
     pub fn adopt(&self, lease: &Lease) -> Result<Guard, Error> {
-        let guard = self.thread.wait(self.thread.redlock.adopt(lease))??;
-        Ok(Guard::new(guard, &self.thread))
+        let guard = self.bridge.wait(self.bridge.redlock.adopt(lease))??;
+        Ok(Guard::new(guard, &self.bridge))
     }
 
     /// The labels of the nodes, in the order in which they were given.
     pub fn nodes(&self) -> impl Iterator<Item = &str> {
-        self.thread.redlock.nodes()
+        self.bridge.redlock.nodes()
     }
 
     /// Connects to all nodes and checks that a majority can be used:
@@ -141,13 +135,13 @@ impl Redlock {
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn check(&self) -> Result<Report, Error> {
-        self.thread.wait(self.thread.redlock.check())?
+        self.bridge.wait(self.bridge.redlock.check())?
     }
 
     /// How many nodes there are and how many must agree.
     #[must_use]
     pub fn quorum(&self) -> Quorum {
-        self.thread.redlock.quorum()
+        self.bridge.redlock.quorum()
     }
 
     /// Waits until all pending releases have ended, at most for `limit`. Returns `false` if the
@@ -157,8 +151,8 @@ impl Redlock {
     ///
     /// A [refusal to wait](super#refusals-to-wait).
     pub fn settled(&self, limit: Duration) -> Result<bool, Error> {
-        self.thread
-            .wait(async { timeout(limit, self.thread.redlock.settled()).await.is_ok() })
+        self.bridge
+            .wait(async { timeout(limit, self.bridge.redlock.settled()).await.is_ok() })
     }
 }
 
@@ -170,5 +164,5 @@ impl Redlock {
 /// Any error from the async function, and [`Error::NoThread`].
 #[cfg(any(feature = "postgres", feature = "redis-rs"))]
 pub fn open<Kind>(urls: impl crate::IntoUrls<Kind>) -> Result<Redlock, Error> {
-    Redlock::start(crate::open(urls)?)
+    Redlock::new(crate::open::builder(urls)?)
 }

@@ -7,8 +7,8 @@ use scopeguard::ScopeGuard;
 
 use super::{
     LossSignal,
+    bridge::Bridge,
     guard::{GuardInner, ReleaseOnDrop},
-    runtime_thread::RuntimeThread,
 };
 
 /// An owner that can acquire its lock again while it holds it:
@@ -18,14 +18,14 @@ use super::{
 #[derive(Clone, Debug)]
 pub struct Reentrant {
     lock: redlock_core::Reentrant,
-    thread: Arc<RuntimeThread>,
+    bridge: Arc<Bridge>,
 }
 
 impl Reentrant {
-    pub(super) fn new(lock: redlock_core::Reentrant, thread: &Arc<RuntimeThread>) -> Self {
+    pub(super) fn new(lock: redlock_core::Reentrant, bridge: &Arc<Bridge>) -> Self {
         Self {
             lock,
-            thread: Arc::clone(thread),
+            bridge: Arc::clone(bridge),
         }
     }
 
@@ -36,8 +36,8 @@ impl Reentrant {
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn lock(&self) -> Result<ReentrantGuard, Error> {
-        let guard = self.thread.wait(self.lock.lock())??;
-        Ok(ReentrantGuard::new(guard, &self.thread))
+        let guard = self.bridge.wait(self.lock.lock())??;
+        Ok(ReentrantGuard::new(guard, &self.bridge))
     }
 
     /// Acquires the lock if it is free or held by this owner:
@@ -47,8 +47,8 @@ impl Reentrant {
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait).
     pub fn try_lock(&self) -> Result<Option<ReentrantGuard>, Error> {
-        let guard = self.thread.wait(self.lock.try_lock())??;
-        Ok(guard.map(|guard| ReentrantGuard::new(guard, &self.thread)))
+        let guard = self.bridge.wait(self.lock.try_lock())??;
+        Ok(guard.map(|guard| ReentrantGuard::new(guard, &self.bridge)))
     }
 }
 
@@ -65,10 +65,10 @@ pub struct ReentrantGuard {
 }
 
 impl ReentrantGuard {
-    pub(super) fn new(guard: redlock_core::ReentrantGuard, thread: &Arc<RuntimeThread>) -> Self {
-        let thread = Arc::clone(thread);
+    pub(super) fn new(guard: redlock_core::ReentrantGuard, bridge: &Arc<Bridge>) -> Self {
+        let bridge = Arc::clone(bridge);
         Self {
-            inner: scopeguard::guard(GuardInner { guard, thread }, Self::release_on_drop),
+            inner: scopeguard::guard(GuardInner { guard, bridge }, Self::release_on_drop),
         }
     }
 
@@ -168,7 +168,7 @@ impl ReentrantGuard {
     /// Returns a handle with which other threads can detect the loss of the lock.
     #[must_use]
     pub fn loss(&self) -> LossSignal {
-        LossSignal::new(self.inner.guard.loss(), &self.inner.thread)
+        LossSignal::new(self.inner.guard.loss(), &self.inner.bridge)
     }
 
     /// Extends the lock to at least `ttl` from now. This never shortens the lock.
@@ -178,8 +178,8 @@ impl ReentrantGuard {
     /// Any error from [`Guard::extend`](crate::Guard::extend), and a [refusal to
     /// wait](super#refusals-to-wait).
     pub fn extend(&mut self, ttl: Duration) -> Result<(), Error> {
-        let GuardInner { guard, thread } = &mut *self.inner;
-        thread.wait(guard.extend(ttl))?
+        let GuardInner { guard, bridge } = &mut *self.inner;
+        bridge.wait(guard.extend(ttl))?
     }
 
     /// Releases the lock if this is the last guard of its owner, and returns `None` otherwise:
@@ -190,18 +190,18 @@ impl ReentrantGuard {
     /// A [refusal to wait](super#refusals-to-wait). The lock is then released as if the guard had
     /// been dropped.
     pub fn release(self) -> Result<Option<Release>, Error> {
-        let GuardInner { guard, thread } = ScopeGuard::into_inner(self.inner);
-        thread.wait(guard.release())
+        let GuardInner { guard, bridge } = ScopeGuard::into_inner(self.inner);
+        bridge.wait(guard.release())
     }
 
-    fn release_on_drop(GuardInner { guard, thread }: GuardInner<redlock_core::ReentrantGuard>) {
-        if thread.is_forked() {
+    fn release_on_drop(GuardInner { guard, bridge }: GuardInner<redlock_core::ReentrantGuard>) {
+        if bridge.is_forked() {
             // The lock belongs to the parent process.
             mem::forget(guard);
         } else if guard.check().is_ok() {
             // If this thread must not wait, the guard is dropped, which releases the lock in the
             // background.
-            thread.wait_at_most(async move {
+            bridge.wait_at_most(async move {
                 guard.release().await;
             });
         } else {

@@ -16,11 +16,13 @@
 //! | `recipes` | whole locks, and the tools that are built from them |
 //! | `with_redis` | both stores in one quorum, and moving from one to the other |
 //! | `stalls` | a PostgreSQL or Redis server that stalls or restarts, with default settings |
+//! | `blocked_runtime` | a program that computes without `.await`, on both stores |
 //! | `harness` | the test servers themselves |
 
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
 
 mod administrators;
+mod blocked_runtime;
 mod commits;
 #[macro_use]
 mod conformance;

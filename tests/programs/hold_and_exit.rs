@@ -1,7 +1,7 @@
 //! Acquires a lock, and exits while it holds the lock. The first argument says how to exit, or
 //! which client to use. The others are the URLs of the servers.
 
-use std::{env, error::Error, process};
+use std::{env, error::Error, io, process, time::Duration};
 
 use redlocks::{
     Redlock,
@@ -44,10 +44,20 @@ async fn exit_on_one_thread(how: &str, urls: &[String]) -> Result<(), Box<dyn Er
 
 async fn lock_and_exit(how: &str, urls: &[String]) -> Result<(), Box<dyn Error>> {
     let redlock = open(how, urls).await?;
-    let _guard = redlock.lock("job").await?;
+    let mut guard = redlock.lock("job").await?;
     println!("locked");
     match how {
         "return" | "fred" | "deadpool" | "borrowed-redis" | "borrowed-fred" => Ok(()),
+        "until-lost" => Err(guard.lost().await.to_string().into()),
+        "reconnecting" => {
+            // The input ends when the server is down.
+            io::read_to_string(io::stdin())?;
+            for _ in 0..2 {
+                let extend = guard.extend(Duration::from_secs(10));
+                let _ = tokio::time::timeout(Duration::from_millis(200), extend).await;
+            }
+            Ok(())
+        }
         "error" => Err("the job has failed".into()),
         "panic" => panic!("the job has panicked"),
         "exit" => process::exit(0),
@@ -64,7 +74,7 @@ async fn open(how: &str, urls: &[String]) -> Result<Redlock, Box<dyn Error>> {
                 let pool = deadpool_redis::Config::from_url(url).create_pool(None)?;
                 builder.node(RedisNode::new(pool)?)
             }
-            "borrowed-redis" => {
+            "borrowed-redis" | "reconnecting" => {
                 let manager = redis::Client::open(url.as_str())?
                     .get_connection_manager()
                     .await?;

@@ -42,6 +42,14 @@ impl Store {
         on_server!(self.url())
     }
 
+    /// How many clients are connected.
+    pub fn connections(&self) -> Result<usize, ServerError> {
+        match &*self.0.borrow() {
+            Kind::Redis(server) => Ok(server.connections()?.len()),
+            Kind::Postgres(server) => server.connections(),
+        }
+    }
+
     /// Suspends the server.
     pub fn stop(&self) {
         on_server!(self.stop());

@@ -1,12 +1,10 @@
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
-use futures::FutureExt;
-
 use super::{redlock::Redlock, shared::Client, watchers::Watchers};
 use crate::{
     events::{Observer, Observers},
-    fanout::{Background, Nodes},
-    held::{FenceCache, HeldLocks, RenewalQueue, Settings},
+    fanout::Nodes,
+    held::{Backup, FenceCache, HeldLocks, RenewalQueue, Route, Settings},
     node::{LockNode, PrefixedNode, check_prefix},
     rules::{Drift, Quorum, Renewal, Retry},
     runtime::{OsRandom, Random, Runtime, SharedState},
@@ -97,7 +95,8 @@ impl RedlockBuilder {
     /// The longest time that a lock is held, including renewals, unless the lock has its own
     /// [`max_hold`](crate::Lock::max_hold). Default: no limit.
     ///
-    /// This limit frees a lock whose guard was leaked or whose task hangs.
+    /// This limit frees a lock whose guard was leaked, whose task hangs, or whose program has
+    /// deadlocked. Such a lock is otherwise renewed for as long as the process runs.
     pub fn max_hold(mut self, max_hold: Duration) -> Self {
         self.settings.lock.max_hold = Some(max_hold);
         self
@@ -172,8 +171,17 @@ impl RedlockBuilder {
     }
 
     /// The async runtime. Default: tokio, with the feature `tokio`.
+    ///
+    /// A runtime that you pass is the only one used: no thread renews locks while it is blocked.
     pub fn runtime(mut self, runtime: impl Runtime) -> Self {
         self.runtime = Some(Arc::new(runtime));
+        self
+    }
+
+    /// Sets the runtime unless the user has set one. This is for the blocking API.
+    #[doc(hidden)]
+    pub fn default_runtime(mut self, runtime: impl Runtime) -> Self {
+        self.runtime.get_or_insert_with(|| Arc::new(runtime));
         self
     }
 
@@ -196,18 +204,16 @@ impl RedlockBuilder {
         check_labels(&nodes)?;
         let settings = self.settings;
         let defaults = settings.check(settings.lock)?;
-        let runtime = self.runtime.or_else(default_runtime).ok_or_else(|| {
-            ConfigError::new("no runtime was given, and the default one needs the feature `tokio`")
-        })?;
+        let Runtimes { runtime, thread } = match self.runtime {
+            Some(runtime) => Runtimes {
+                runtime,
+                thread: None,
+            },
+            None => default_runtimes()?,
+        };
         let random = self.random.unwrap_or_else(|| Arc::new(OsRandom));
 
-        let renewals = Arc::<RenewalQueue>::default();
-        let renew = {
-            let renewals = Arc::clone(&renewals);
-            let runtime = Arc::clone(&runtime);
-            move || Arc::clone(&renewals).run(Arc::clone(&runtime)).boxed()
-        };
-        let background = Background::new(Arc::clone(&runtime), &nodes, renew);
+        let (renewals, background) = RenewalQueue::with_task(Route::Main, &runtime, &nodes);
         let process = (!self.is_anonymous).then(|| printable(&runtime.process_name()));
         let mut nodes = Nodes::new(
             nodes,
@@ -224,6 +230,7 @@ impl RedlockBuilder {
             nodes: Arc::clone(&nodes),
             settings,
             renewals,
+            backup: thread.and_then(|thread| Backup::new(&nodes, thread)),
             fences: FenceCache::default(),
         });
         let client = Client {
@@ -279,14 +286,26 @@ fn check_labels(nodes: &[Arc<dyn LockNode>]) -> Result<(), ConfigError> {
     Ok(())
 }
 
+struct Runtimes {
+    runtime: Arc<dyn Runtime>,
+    /// Renews locks while `runtime` is blocked.
+    thread: Option<Arc<dyn Runtime>>,
+}
+
 #[cfg(feature = "tokio")]
-fn default_runtime() -> Option<Arc<dyn Runtime>> {
-    Some(Arc::new(crate::runtime::TokioRuntime::new()))
+fn default_runtimes() -> Result<Runtimes, ConfigError> {
+    let runtime = crate::runtime::TokioRuntime::new();
+    Ok(Runtimes {
+        thread: Some(Arc::new(runtime.thread.clone())),
+        runtime: Arc::new(runtime),
+    })
 }
 
 #[cfg(not(feature = "tokio"))]
-const fn default_runtime() -> Option<Arc<dyn Runtime>> {
-    None
+fn default_runtimes() -> Result<Runtimes, ConfigError> {
+    Err(ConfigError::new(
+        "no runtime was given, and the default one needs the feature `tokio`",
+    ))
 }
 
 #[cfg(test)]

@@ -160,6 +160,8 @@ impl<G> Lock<G> {
     ///
     /// After this time, the lock is [lost](crate::LossReason::HeldTooLong). Must be at least the
     /// TTL; [`Duration::MAX`] means no limit.
+    ///
+    /// Without a limit, a task that hangs or a program that has deadlocked keeps the lock.
     pub const fn max_hold(mut self, max_hold: Duration) -> Self {
         self.settings.max_hold = Some(max_hold);
         self

@@ -13,8 +13,9 @@ use crate::{
 /// The entry point for creating locks: a set of nodes and default settings. Create one at the start
 /// of the program, and clone it.
 ///
-/// It renews and releases locks on the async runtime on which it was first used. A program with
-/// several runtimes needs one for each.
+/// It works on the async runtime on which it was first used, so a program with several runtimes
+/// needs one for each. While that runtime is blocked, a thread renews the locks on all nodes that
+/// open their own connections.
 #[derive(Clone, derive_more::Debug)]
 #[debug("Redlock({:?})", client.nodes.labels)]
 pub struct Redlock {
@@ -69,6 +70,7 @@ impl Redlock {
             node_timeout: self.client.nodes.node_timeout(lease.ttl()),
             valid_until: None,
             pending: NodeSet::EMPTY,
+            restored_by_backup: None,
             attachment: None,
         };
         release(&self.client.nodes, Arc::new(lock), spec).await
@@ -188,6 +190,9 @@ impl Redlock {
     /// Dropping the future changes nothing.
     pub async fn settled(&self) {
         self.client.nodes.background.settled().await;
+        if let Some(backup) = &self.client.locks.backup {
+            backup.nodes.background.settled().await;
+        }
     }
 }
 

@@ -40,8 +40,6 @@ struct Jobs {
     /// Creates the future that runs beside the jobs. Each new task calls it once.
     endless: Box<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>,
     state: Mutex<State>,
-    /// Sends locks to the thread that releases them after the end of their runtime.
-    exit_thread: Mutex<Option<UnboundedSender<LastRelease>>>,
 }
 
 #[derive(Default)]
@@ -79,7 +77,6 @@ impl Background {
             nodes: nodes.into(),
             endless: Box::new(endless),
             state: Mutex::default(),
-            exit_thread: Mutex::default(),
         };
         Self {
             queue: Mutex::default(),
@@ -203,12 +200,14 @@ impl Jobs {
             let ended_at = *state.runtime_ended_at.get_or_insert(now);
             (locks, MAX_EXIT_DELAY.saturating_sub(now.since(ended_at)))
         };
-        let (unreleased, released) = mpsc::channel();
+        let (unreleased, released) = mpsc::channel::<()>();
         for lock in locks {
-            self.release_on_exit_thread(LastRelease {
-                lock,
-                _unreleased: unreleased.clone(),
-            });
+            let jobs = Arc::clone(self);
+            let unreleased = unreleased.clone();
+            self.runtime.finish(Box::pin(async move {
+                jobs.release_everywhere(&lock).await;
+                drop(unreleased);
+            }));
         }
         drop(unreleased);
         // Nothing is ever sent. This returns on timeout, or once every release has dropped its
@@ -216,58 +215,20 @@ impl Jobs {
         let _ = released.recv_timeout(time_left);
     }
 
-    /// Passes a lock to the exit thread, starting one if necessary. The thread is reused because
-    /// each new one has to connect to the nodes.
-    fn release_on_exit_thread(self: &Arc<Self>, mut release: LastRelease) {
-        // The running thread may be just about to stop. If so, the second iteration starts a new
-        // one.
-        for _ in 0..2 {
-            let running = locked(&self.exit_thread)
-                .clone()
-                .filter(|queue| !queue.is_closed());
-            let queue = running.unwrap_or_else(|| {
-                let (queue, receiver) = unbounded();
-                *locked(&self.exit_thread) = Some(queue.clone());
-                self.runtime
-                    .finish(Arc::clone(self).release_until_idle(receiver).boxed());
-                queue
-            });
-            match queue.unbounded_send(release) {
-                Ok(()) => return,
-                Err(rejected) => release = rejected.into_inner(),
-            }
-        }
-    }
-
-    async fn release_until_idle(self: Arc<Self>, mut queue: UnboundedReceiver<LastRelease>) {
-        let mut releases = FuturesUnordered::new();
-        loop {
-            let idle = self
-                .runtime
-                .sleep_until(self.runtime.now().after(EXIT_THREAD_IDLE));
-            futures::select_biased! {
-                release = queue.next() => match release {
-                    Some(release) => releases.push(self.release_everywhere(release)),
-                    None => break,
-                },
-                () = releases.select_next_some() => {}
-                () = idle.fuse() => if releases.is_empty() { queue.close() },
-            }
-        }
-        while releases.next().await.is_some() {}
-    }
-
     /// Releases one lock on all nodes. After a majority, the others get a little more time.
-    async fn release_everywhere(&self, last: LastRelease) {
+    async fn release_everywhere(&self, lock: &LockId) {
         let release = async |index: usize| {
             let node = &*self.nodes[index];
-            let request = last.lock.request(Operation::Release { notify: true });
+            let request = lock.request(Operation::Release { notify: true });
             // If it fails, the key stays until its TTL has passed.
             drop(node.call(&request).await);
         };
         // A node that panics must not affect the others.
         let release = |index| AssertUnwindSafe(release(index)).catch_unwind();
-        let mut releases: FuturesUnordered<_> = (0..self.nodes.len()).map(release).collect();
+        let mut releases: FuturesUnordered<_> = (0..self.nodes.len())
+            .filter(|index| !self.nodes[*index].info().borrows_connection())
+            .map(release)
+            .collect();
         let time_limit = |time| self.runtime.sleep_until(self.runtime.now().after(time));
         let majority = releases
             .by_ref()
@@ -280,13 +241,6 @@ impl Jobs {
         )
         .await;
     }
-}
-
-/// The release of a lock after the end of its runtime.
-struct LastRelease {
-    lock: Arc<LockId>,
-    /// Dropped when the lock has been released.
-    _unreleased: mpsc::Sender<()>,
 }
 
 impl Drop for JobGuard {
@@ -319,9 +273,6 @@ async fn run_jobs(queue: UnboundedReceiver<Job>, on_exit: ReleaseOnExit) {
 
 /// The longest time by which releasing locks may delay the exit of a program.
 const MAX_EXIT_DELAY: Duration = Duration::from_secs(1);
-
-/// How long the thread that releases the last locks waits for more of them.
-const EXIT_THREAD_IDLE: Duration = Duration::from_millis(100);
 
 /// How long an exiting program waits for the remaining nodes once a majority has answered a
 /// release.

@@ -9,7 +9,7 @@ use super::{
 use crate::{
     events::Observers,
     node::{LockNode, NodeError, ServerId},
-    rules::Quorum,
+    rules::{NodeSet, Quorum},
     runtime::{LazyTimer, Random, RandomError, Runtime},
     types::{ConfigError, FailureKind, Holder, Moment, Owner, ResourceSet, Token, Ttl},
 };
@@ -27,7 +27,7 @@ pub(crate) struct Nodes {
     random: Arc<dyn Random>,
     pub(crate) background: Background,
     pub(crate) observers: Observers,
-    pub(crate) warned: Warned,
+    pub(crate) warned: Arc<Warned>,
     /// The name of this process in its tokens. `None` for an anonymous client.
     pub(crate) process: Option<String>,
 }
@@ -53,9 +53,41 @@ impl Nodes {
             random,
             background,
             observers,
-            warned: Warned::default(),
+            warned: Arc::default(),
             process: None,
         }
+    }
+
+    /// The [duplicates](LockNode::duplicate) of these nodes on another runtime, and which nodes have
+    /// one. The others must get no request.
+    pub(crate) fn duplicate(
+        &self,
+        runtime: Arc<dyn Runtime>,
+        background: Background,
+    ) -> (Self, NodeSet) {
+        let mut nodes = self.nodes.clone();
+        let mut duplicated = NodeSet::EMPTY;
+        for (index, node) in nodes.iter_mut().enumerate() {
+            if let Some(duplicate) = node.duplicate() {
+                *node = duplicate;
+                duplicated.insert(index);
+            }
+        }
+        let random = Arc::clone(&self.random);
+        let observers = self.observers.clone();
+        let nodes = Self {
+            warned: Arc::clone(&self.warned),
+            ..Self::new(
+                nodes,
+                self.quorum,
+                self.fixed_timeout,
+                runtime,
+                random,
+                background,
+                observers,
+            )
+        };
+        (nodes, duplicated)
     }
 
     pub(crate) fn count(&self) -> usize {

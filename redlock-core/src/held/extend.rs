@@ -3,7 +3,7 @@ use std::sync::Arc;
 use futures::StreamExt;
 use scopeguard::guard;
 
-use super::guard_state::GuardState;
+use super::{guard_state::GuardState, renewal::Route};
 use crate::{
     events::ExtendSource,
     fanout::{Fanout, StoredTicket},
@@ -24,7 +24,17 @@ pub(super) async fn extend(
     ttl: Ttl,
     by: ExtendSource,
 ) -> Result<(), Error> {
-    let nodes = lock.nodes();
+    extend_over(Route::Main, lock, ttl, by).await
+}
+
+/// Like [`extend`], with the connections and the background task of this route.
+pub(super) async fn extend_over(
+    route: Route,
+    lock: &Arc<GuardState>,
+    ttl: Ttl,
+    by: ExtendSource,
+) -> Result<(), Error> {
+    let (nodes, reachable) = lock.locks.nodes_of(route);
     let GuardState { id, settings, .. } = &**lock;
     let started = nodes.now();
     let extension = lock.state().held.extend(ttl, started);
@@ -39,10 +49,11 @@ pub(super) async fn extend(
     let operation = Operation::Extend {
         ttl: settings.timing.key_ttl(ttl),
     };
-    let calls = nodes.send(extension.asked(), id, operation, deadline);
+    let targets = extension.asked().intersection(reachable);
+    let calls = nodes.send(targets, id, operation, deadline);
     // The calls continue even if this future is dropped.
     let mut running = guard((extension, calls), |(extension, calls)| {
-        finish(lock, extension, calls)
+        finish(route, lock, extension, calls)
     });
     let (extension, calls) = &mut *running;
     let mut errors = Vec::new();
@@ -76,12 +87,12 @@ pub(super) async fn extend(
     while !matches!(step, ExtensionStep::Lost(_))
         && let Some(answer) = calls.ready()
     {
-        answered_late(lock, extension, answer.node, answer.response());
+        answered_late(route, lock, extension, answer.node, answer.response());
         if let Err(error) = answer.result {
             errors.push((answer.node, error));
         }
     }
-    restore_key(lock, extension);
+    restore_key(route, lock, extension);
     let lost = match step {
         ExtensionStep::Extended(until) => {
             lock.report_extension(extension, by, old_end, Some(until));
@@ -119,7 +130,7 @@ pub(super) async fn extend(
 
 /// Continues the running calls in the background. A node whose request was never sent would forget
 /// the lock before the others.
-fn finish(lock: &Arc<GuardState>, mut extension: Extension, calls: Fanout) {
+fn finish(route: Route, lock: &Arc<GuardState>, mut extension: Extension, calls: Fanout) {
     if calls.nodes().is_empty() {
         return;
     }
@@ -127,15 +138,17 @@ fn finish(lock: &Arc<GuardState>, mut extension: Extension, calls: Fanout) {
     let expired_at = lock.state().held.expired_everywhere_at();
     let release = Operation::Release { notify: false };
     let decide = move |node, response| {
-        answered_late(&late, &mut extension, node, response);
+        answered_late(route, &late, &mut extension, node, response);
         LateResponse::Keep
     };
     let finish = calls.finish(NodeSet::EMPTY, expired_at, release, decide);
-    lock.nodes().background.run(finish);
+    let (nodes, _) = lock.locks.nodes_of(route);
+    nodes.background.run(finish);
 }
 
 /// Handles an answer that arrives after the outcome of the extension was decided.
 fn answered_late(
+    route: Route,
     lock: &Arc<GuardState>,
     extension: &mut Extension,
     node: usize,
@@ -148,13 +161,13 @@ fn answered_late(
     if let Some(loss) = loss {
         lock.mark_lost(loss);
     } else {
-        restore_key(lock, extension);
+        restore_key(route, lock, extension);
     }
 }
 
 /// Sets the key in the background on nodes that lack it, if the rules allow that.
-fn restore_key(lock: &Arc<GuardState>, extension: &mut Extension) {
-    let nodes = lock.nodes();
+fn restore_key(route: Route, lock: &Arc<GuardState>, extension: &mut Extension) {
+    let (nodes, _) = lock.locks.nodes_of(route);
     let now = nodes.now();
     let mut state = lock.state();
     let restore = state.held.restore_key(extension, now);
@@ -166,10 +179,12 @@ fn restore_key(lock: &Arc<GuardState>, extension: &mut Extension) {
     else {
         return;
     };
+    let of_route = state.of(route);
+    of_route.restored = of_route.restored.union(targets);
     let ticket = ticket.map(|ticket| {
         let new =
             || Arc::new(StoredTicket::new(nodes, &lock.id.resources, ttl, ticket).of_holder());
-        Arc::clone(state.ticket.get_or_insert_with(new))
+        Arc::clone(of_route.ticket.get_or_insert_with(new))
     });
     drop(state);
     let expired_at = lock.state().held.expired_everywhere_at();

@@ -8,7 +8,7 @@ use futures::{FutureExt, channel::oneshot};
 use super::{
     locks::{Attachment, HeldLocks},
     release::{ReleaseSpec, RunningRelease},
-    renewal::RenewalKey,
+    renewal::{RenewalKey, Route},
     settings::ValidSettings,
 };
 use crate::{
@@ -36,16 +36,30 @@ pub(crate) struct State {
     pub(crate) held: HeldLock,
     /// The TTL of the last extension that made the lock longer.
     pub(crate) ttl: Ttl,
-    pub(super) renew_at: Option<Moment>,
-    /// Where the lock is in the [`RenewalQueue`](super::renewal::RenewalQueue).
-    pub(super) scheduled: Option<RenewalKey>,
-    /// The ticket with which the key was restored. It is withdrawn when the lock ends.
-    pub(super) ticket: Option<Arc<StoredTicket>>,
+    routes: [RouteState; 2],
     /// Wakes the tasks that wait for the end of the lock.
     end_signal: DropSignal,
     /// Whether to notice the expiry in time even if the lock is not renewed.
     is_watched: bool,
     attachment: Option<Attachment>,
+}
+
+/// The renewal of a lock on one [`Route`].
+#[derive(Default)]
+pub(super) struct RouteState {
+    pub(super) renew_at: Option<Moment>,
+    /// Where the lock is in the [`RenewalQueue`](super::renewal::RenewalQueue).
+    pub(super) scheduled: Option<RenewalKey>,
+    /// The ticket with which the key was restored. It is withdrawn when the lock ends.
+    pub(super) ticket: Option<Arc<StoredTicket>>,
+    /// The nodes that were asked to restore the key.
+    pub(super) restored: NodeSet,
+}
+
+impl State {
+    pub(super) const fn of(&mut self, route: Route) -> &mut RouteState {
+        &mut self.routes[route as usize]
+    }
 }
 
 impl GuardState {
@@ -63,6 +77,11 @@ impl GuardState {
             hold_at_least,
             ..
         } = settings;
+        let renew_at = renewal.map(|renewal| renewal.next(started, id.token.hash_code()));
+        let route = || RouteState {
+            renew_at,
+            ..RouteState::default()
+        };
         Arc::new(Self {
             locks: Arc::clone(locks),
             id: Arc::clone(id),
@@ -73,9 +92,7 @@ impl GuardState {
             state: Mutex::new(State {
                 held,
                 ttl,
-                renew_at: renewal.map(|renewal| renewal.next(started, id.token.hash_code())),
-                scheduled: None,
-                ticket: None,
+                routes: [route(), route()],
                 end_signal: DropSignal::default(),
                 is_watched: false,
                 attachment: None,
@@ -104,6 +121,12 @@ impl GuardState {
         if self.settings.renewal.is_some() || is_observed || is_watched {
             self.schedule();
         }
+        if let Some(backup) = &self.locks.backup
+            && self.settings.renewal.is_some()
+            && backup.nodes.background.start().is_ok()
+        {
+            backup.renewals.schedule(self, self.due(Route::Backup));
+        }
     }
 
     /// Keeps `attachment` until the lock ends.
@@ -123,7 +146,7 @@ impl GuardState {
     pub(crate) fn schedule(self: &Arc<Self>) {
         // Without a runtime, the end of the lock is noticed when the guard is used.
         if self.observed_since.get().is_some() && self.nodes().background.start().is_ok() {
-            self.locks.renewals.schedule(self, self.due());
+            self.locks.renewals.schedule(self, self.due(Route::Main));
         }
     }
 
@@ -285,6 +308,8 @@ impl GuardState {
         now: Moment,
         attachment: Option<Attachment>,
     ) -> ReleaseSpec {
+        let restored = self.state().of(Route::Backup).restored;
+        let backup = self.locks.backup.as_ref().filter(|_| !restored.is_empty());
         let held = &self.state().held;
         let was_valid = held.end() == Some(LockEnd::Released);
         let node_timeout = self.nodes().node_timeout(self.settings.ttl);
@@ -297,6 +322,7 @@ impl GuardState {
                 .pending()
                 .union(held.may_have_key())
                 .difference(targets),
+            restored_by_backup: backup.map(|backup| (Arc::clone(&backup.nodes), restored)),
             node_timeout,
             attachment,
         }
@@ -315,15 +341,19 @@ impl GuardState {
     /// because wakers can run arbitrary code.
     fn notify_end(&self, mut state: MutexGuard<'_, State>) {
         let signal = std::mem::take(&mut state.end_signal);
-        let scheduled = state.scheduled.take();
-        let ticket = state.ticket.take();
+        let scheduled = state.of(Route::Main).scheduled.take();
+        let scheduled_backup = state.of(Route::Backup).scheduled.take();
+        let tickets = state.routes.each_mut().map(|route| route.ticket.take());
         let end = state.held.end();
         let valid_until = state.held.valid_until();
         drop(state);
         if let Some(key) = scheduled {
             self.locks.renewals.remove(key);
         }
-        if let Some(ticket) = ticket {
+        if let (Some(backup), Some(key)) = (&self.locks.backup, scheduled_backup) {
+            backup.renewals.remove(key);
+        }
+        for ticket in tickets.into_iter().flatten() {
             ticket.leave();
         }
         drop(signal);

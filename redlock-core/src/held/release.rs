@@ -26,6 +26,9 @@ pub(crate) struct ReleaseSpec {
     pub(crate) valid_until: Option<Moment>,
     /// The nodes that have not answered the request to set the key. They are released later.
     pub(crate) pending: NodeSet,
+    /// The nodes on which the backup route has restored the key. That request may still be on its
+    /// way, so a second release follows it on the same connection.
+    pub(crate) restored_by_backup: Option<(Arc<Nodes>, NodeSet)>,
     /// Dropped as soon as the outcome is known.
     pub(crate) attachment: Option<Attachment>,
 }
@@ -158,6 +161,13 @@ impl RunningRelease {
         }
         let outcome = known.unwrap_or(ReleaseOutcome::Unknown);
         spec.attachment = None;
+        if let Some((backup, targets)) = spec.restored_by_backup.take() {
+            let release = Operation::Release { notify: true };
+            let calls = backup.send(targets, lock, release, nodes.now().after(spec.node_timeout));
+            backup
+                .background
+                .run(release_rest(calls, NodeSet::EMPTY, spec.expired_at));
+        }
         self.proves_loss =
             outcome != ReleaseOutcome::Released && proves_loss(nodes, spec, responses);
         if self.proves_loss || self.is_awaited && nodes.observers.is_enabled() {

@@ -19,19 +19,33 @@ use futures::{
     stream::FuturesUnordered,
 };
 
-use super::{extend::extend, guard_state::GuardState};
+use super::{extend::extend_over, guard_state::GuardState};
 use crate::{
     events::ExtendSource,
+    fanout::Background,
+    node::LockNode,
     outcome::Error,
     runtime::{Runtime, locked},
     types::Moment,
 };
 
+/// The runtime and the connections that carry a renewal. Each route has its own queue, and neither
+/// delays the other. Their extensions may overlap.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Route {
+    /// The runtime of the program, and the connections that all other requests use.
+    Main,
+    /// A thread with connections of its own. It only sends renewals that the main route has failed
+    /// to start, so it does not connect unless the program's runtime is blocked.
+    Backup,
+}
+
 /// The held locks of a `Redlock`, ordered by the time of their next renewal or expiry check.
 ///
-/// The [background task](crate::fanout::Background) has one timer for all of them.
-#[derive(Debug, Default)]
+/// The [background task](Background) has one timer for all of them.
+#[derive(Debug)]
 pub(crate) struct RenewalQueue {
+    route: Route,
     state: Mutex<State>,
 }
 
@@ -51,6 +65,24 @@ struct State {
 }
 
 impl RenewalQueue {
+    /// An empty queue, and the background task that runs it.
+    pub(crate) fn with_task(
+        route: Route,
+        runtime: &Arc<dyn Runtime>,
+        nodes: &[Arc<dyn LockNode>],
+    ) -> (Arc<Self>, Background) {
+        let queue = Arc::new(Self {
+            route,
+            state: Mutex::default(),
+        });
+        let run = {
+            let queue = Arc::clone(&queue);
+            let runtime = Arc::clone(runtime);
+            move || Arc::clone(&queue).run(Arc::clone(&runtime)).boxed()
+        };
+        (queue, Background::new(Arc::clone(runtime), nodes, run))
+    }
+
     /// Schedules or reschedules a lock for `due`, unless the lock has ended.
     pub(crate) fn schedule(&self, lock: &Arc<GuardState>, due: Moment) {
         // To avoid deadlocks, always take the guard's mutex before the queue's.
@@ -59,13 +91,13 @@ impl RenewalQueue {
             return;
         }
         let mut state = locked(&self.state);
-        if let Some(old) = held.scheduled {
+        if let Some(old) = held.of(self.route).scheduled {
             state.locks.remove(&old);
         }
         let key = (due, state.next_number);
         state.next_number += 1;
         state.locks.insert(key, Arc::downgrade(lock));
-        held.scheduled = Some(key);
+        held.of(self.route).scheduled = Some(key);
         let woken = state.sleep.take_if(|(until, _)| due < *until);
         if woken.is_some() {
             state.woken_for = Some(due);
@@ -93,10 +125,10 @@ impl RenewalQueue {
     }
 
     /// Renews the locks, and reports those that could not be renewed. Never returns.
-    pub(crate) async fn run(self: Arc<Self>, runtime: Arc<dyn Runtime>) {
+    async fn run(self: Arc<Self>, runtime: Arc<dyn Runtime>) {
         // Reschedule every lock, in case a previous runtime shut down in the middle of a renewal.
         for (_, lock) in self.take_due(Moment::at(Duration::MAX)) {
-            self.schedule(&lock, lock.due());
+            self.schedule(&lock, lock.due(self.route));
         }
         let mut renewing = FuturesUnordered::new();
         // Locks whose renewal is held back by `MAX_CONCURRENT`, ordered by their latest start.
@@ -107,7 +139,7 @@ impl RenewalQueue {
                 if lock.check_end().is_some() {
                     continue;
                 }
-                if lock.needs_renewal(now) {
+                if lock.needs_renewal(self.route, now) {
                     let latest = lock.latest_renewal();
                     waiting.insert((latest, number), Arc::downgrade(&lock));
                     // Wake up to start the renewal if it is still held back, and then to check for
@@ -119,7 +151,7 @@ impl RenewalQueue {
                     };
                     self.schedule(&lock, due);
                 } else {
-                    self.schedule(&lock, lock.due());
+                    self.schedule(&lock, lock.due(self.route));
                 }
             }
             while let Some(first) = waiting.first_entry()
@@ -139,8 +171,10 @@ impl RenewalQueue {
 
     async fn renew(&self, lock: Arc<GuardState>) {
         // A runtime or random source that panics must not end the renewal of all locks.
-        let _ = AssertUnwindSafe(renew(&lock)).catch_unwind().await;
-        self.schedule(&lock, lock.due());
+        let _ = AssertUnwindSafe(renew(&lock, self.route))
+            .catch_unwind()
+            .await;
+        self.schedule(&lock, lock.due(self.route));
     }
 
     /// Sleeps until the next lock is due, or until an earlier one is added. While there
@@ -165,10 +199,9 @@ impl RenewalQueue {
 
 impl GuardState {
     /// When the lock has to be renewed, or its loss reported.
-    pub(crate) fn due(&self) -> Moment {
+    pub(crate) fn due(&self, route: Route) -> Moment {
         let report_loss_at = self.report_loss_at();
-        self.state()
-            .renew_at
+        self.renew_at(route)
             .map_or(report_loss_at, |renew_at| renew_at.min(report_loss_at))
     }
 
@@ -179,10 +212,26 @@ impl GuardState {
             .before(self.nodes().node_timeout(self.settings.ttl) * 2)
     }
 
-    fn needs_renewal(&self, now: Moment) -> bool {
-        self.state()
-            .renew_at
-            .is_some_and(|renew_at| renew_at <= now)
+    fn renew_at(&self, route: Route) -> Option<Moment> {
+        let renew_at = self.state().of(route).renew_at?;
+        match route {
+            Route::Main => Some(renew_at),
+            Route::Backup => Some(renew_at.max(self.overdue_at()?)),
+        }
+    }
+
+    /// When the main route has certainly started its next renewal, unless its runtime is blocked.
+    fn overdue_at(&self) -> Option<Moment> {
+        let mut start = self.renew_at(Route::Main)?;
+        let scheduled = self.state().of(Route::Main).scheduled;
+        if let Some((held_back_until, _)) = scheduled {
+            start = start.max(held_back_until.min(self.latest_renewal()));
+        }
+        Some(start.after(self.nodes().node_timeout(self.settings.ttl) / 4))
+    }
+
+    fn needs_renewal(&self, route: Route, now: Moment) -> bool {
+        self.renew_at(route).is_some_and(|renew_at| renew_at <= now)
     }
 }
 
@@ -190,19 +239,19 @@ impl GuardState {
 ///
 /// If too few nodes answer, the lock is neither extended nor lost. The renewal is repeated until
 /// the lock ends.
-async fn renew(lock: &Arc<GuardState>) {
+async fn renew(lock: &Arc<GuardState>, route: Route) {
     let Some(schedule) = lock.settings.renewal else {
         return;
     };
     let started = lock.nodes().now();
-    if !lock.needs_renewal(started) {
+    if !lock.needs_renewal(route, started) {
         return;
     }
     // Schedule a retry first, in case this renewal panics or its runtime shuts down. It is due only
     // after the node timeout, so that it does not start while this renewal is running.
     let timed_out = started.after(lock.nodes().node_timeout(lock.settings.ttl));
-    lock.state().renew_at = Some(schedule.retry_after_failure(timed_out, 0));
-    let result = extend(lock, lock.settings.ttl, ExtendSource::Renewal).await;
+    lock.state().of(route).renew_at = Some(schedule.retry_after_failure(timed_out, 0));
+    let result = extend_over(route, lock, lock.settings.ttl, ExtendSource::Renewal).await;
     let jitter = lock.nodes().random_u32();
     let renew_at = match result {
         Ok(()) if lock.state().held.is_at_max_hold() => None,
@@ -210,7 +259,7 @@ async fn renew(lock: &Arc<GuardState>) {
         Err(Error::Lost { .. }) => None,
         Err(_) => Some(schedule.retry_after_failure(lock.nodes().now(), jitter)),
     };
-    lock.state().renew_at = renew_at;
+    lock.state().of(route).renew_at = renew_at;
 }
 
 /// How many locks are renewed at the same time, unless more would expire otherwise. Thousands may

@@ -21,6 +21,7 @@ pub struct NodeInfo {
     volatile_uptime: Option<Duration>,
     may_evict: bool,
     delays_writes: bool,
+    borrows_connection: bool,
 }
 
 impl NodeInfo {
@@ -34,6 +35,7 @@ impl NodeInfo {
             volatile_uptime: None,
             may_evict: false,
             delays_writes: false,
+            borrows_connection: false,
         }
     }
 
@@ -79,6 +81,12 @@ impl NodeInfo {
         self
     }
 
+    /// Records that the node [borrows its connection](Self::borrows_connection).
+    pub const fn with_borrowed_connection(mut self) -> Self {
+        self.borrows_connection = true;
+        self
+    }
+
     /// Whether the node has an optional feature. It only receives requests that it supports.
     #[must_use]
     pub const fn supports(&self, capability: Capability) -> bool {
@@ -119,6 +127,15 @@ impl NodeInfo {
     #[must_use]
     pub const fn delays_writes(&self) -> bool {
         self.delays_writes
+    }
+
+    /// Whether the node uses a connection that ends with the program's runtime.
+    ///
+    /// Such a node gets no releases from [`Runtime::finish`](crate::Runtime::finish). They could not
+    /// succeed, and polling a timer of a runtime that has ended panics.
+    #[must_use]
+    pub const fn borrows_connection(&self) -> bool {
+        self.borrows_connection
     }
 }
 

@@ -54,6 +54,13 @@ impl LockNode for PrefixedNode {
         self.node.connect()
     }
 
+    fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
+        Some(Arc::new(Self {
+            prefix: Arc::clone(&self.prefix),
+            node: self.node.duplicate()?,
+        }))
+    }
+
     fn info(&self) -> NodeInfo {
         self.node.info()
     }

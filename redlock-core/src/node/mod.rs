@@ -136,6 +136,15 @@ pub trait LockNode: Any + fmt::Debug + Send + Sync {
         None
     }
 
+    /// Returns a node for the same store that shares no connection or task with this one. It must
+    /// not connect before its first request.
+    ///
+    /// While the program's runtime is blocked, a thread of the `Redlock` renews locks through that
+    /// node, on a tokio runtime of its own. Without it, a long synchronous step can cost a lock.
+    fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
+        None
+    }
+
     /// Returns the optional features and the limits of this node, and what it knows about its
     /// store.
     ///

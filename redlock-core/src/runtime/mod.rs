@@ -6,6 +6,8 @@ mod shared_state;
 #[cfg(feature = "tokio")]
 mod suspend;
 mod sync;
+#[cfg(feature = "tokio")]
+mod thread;
 mod timer;
 #[cfg(feature = "tokio")]
 mod tokio;
@@ -18,13 +20,13 @@ use futures::future::BoxFuture;
 use crate::types::Moment;
 
 pub use self::random::{OsRandom, Random, RandomError};
-#[cfg(feature = "tokio")]
-pub use self::tokio::TokioRuntime;
 pub(crate) use self::{
     shared_state::SharedState,
     sync::{DropSignal, locked},
     timer::LazyTimer,
 };
+#[cfg(feature = "tokio")]
+pub use self::{thread::RuntimeThread, tokio::TokioRuntime};
 
 /// The async runtime: a clock, timers and background tasks.
 ///
@@ -52,9 +54,9 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     /// [`NoRuntime`] if there is no runtime to run it on.
     fn spawn(&self, task: BoxFuture<'static, ()>) -> Result<(), NoRuntime>;
 
-    /// Runs a task after the runtime has shut down, for example on a new thread.
+    /// Runs a task after the runtime has shut down, for example on another thread.
     ///
-    /// Destructors use this to release locks at the end of a program. By default the task is
+    /// Destructors use this to release each lock at the end of a program. By default the task is
     /// dropped, and the locks are free when their TTL has passed.
     fn finish(&self, task: BoxFuture<'static, ()>) {
         drop(task);

@@ -1,14 +1,15 @@
-use std::{future::poll_fn, panic::catch_unwind, pin::pin, sync::OnceLock, task::Poll, thread};
+use std::{future::poll_fn, panic::catch_unwind, pin::pin, sync::OnceLock, task::Poll};
 
 use futures::future::BoxFuture;
 use tokio::{
-    runtime::{Builder, Handle},
+    runtime::Handle,
     time::{Instant, sleep_until},
 };
 
 use super::{
     NoRuntime, Runtime,
     suspend::{read_clock, read_moment, timer_at},
+    thread::RuntimeThread,
 };
 use crate::types::Moment;
 
@@ -24,6 +25,7 @@ use crate::types::Moment;
 pub struct TokioRuntime {
     /// The fallback runtime for calls from threads outside any runtime.
     home: OnceLock<Handle>,
+    pub(crate) thread: RuntimeThread,
 }
 
 impl TokioRuntime {
@@ -35,7 +37,10 @@ impl TokioRuntime {
             Ok(current) => OnceLock::from(current),
             Err(_) => OnceLock::new(),
         };
-        Self { home }
+        Self {
+            home,
+            thread: RuntimeThread::default(),
+        }
     }
 
     /// The current runtime, or the fallback on a thread outside any runtime.
@@ -54,20 +59,12 @@ impl TokioRuntime {
 }
 
 impl Runtime for TokioRuntime {
-    #[expect(clippy::disallowed_methods, reason = "this is the port")]
     fn now(&self) -> Moment {
-        read_moment(|| Instant::now().into_std())
+        now()
     }
 
     fn sleep_until(&self, deadline: Moment) -> BoxFuture<'static, ()> {
-        let Ok(home) = self.home() else {
-            // Without a runtime there are no timers, so return at once rather than hang.
-            return Box::pin(std::future::ready(()));
-        };
-        match timer_at(deadline) {
-            Some(deadline) => Box::pin(sleep_anywhere(home.clone(), deadline.into())),
-            None => Box::pin(std::future::pending()),
-        }
+        timer(self.home().ok(), deadline)
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) -> Result<(), NoRuntime> {
@@ -79,16 +76,38 @@ impl Runtime for TokioRuntime {
 
     /// Uses a thread with its own runtime.
     fn finish(&self, task: BoxFuture<'static, ()>) {
-        let work = move || {
-            if let Ok(runtime) = Builder::new_current_thread().enable_all().build() {
-                runtime.block_on(task);
-                // Simply dropping the runtime would block on pending DNS lookups.
-                runtime.shutdown_background();
-            }
-        };
-        // If the thread cannot be spawned, the task is dropped and the locks expire on their own.
-        let thread = thread::Builder::new().name("redlocks".to_owned());
-        drop(thread.spawn(work));
+        // If the thread cannot be started, the locks expire on their own.
+        let _ = self.thread.run(task);
+    }
+}
+
+impl Runtime for RuntimeThread {
+    fn now(&self) -> Moment {
+        now()
+    }
+
+    fn sleep_until(&self, deadline: Moment) -> BoxFuture<'static, ()> {
+        timer(self.handle().ok(), deadline)
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) -> Result<(), NoRuntime> {
+        self.run(task)
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "this is the port")]
+fn now() -> Moment {
+    read_moment(|| Instant::now().into_std())
+}
+
+fn timer(home: Option<&Handle>, deadline: Moment) -> BoxFuture<'static, ()> {
+    let Some(home) = home else {
+        // Without a runtime there are no timers, so return at once rather than hang.
+        return Box::pin(std::future::ready(()));
+    };
+    match timer_at(deadline) {
+        Some(deadline) => Box::pin(sleep_anywhere(home.clone(), deadline.into())),
+        None => Box::pin(std::future::pending()),
     }
 }
 

@@ -42,6 +42,11 @@ impl<C: Connection> Sentinel<C> {
         }
     }
 
+    /// The same sentinel, with new connections.
+    pub(super) fn duplicate(&self) -> Self {
+        Self::new(Arc::clone(&self.connector), &self.master_name)
+    }
+
     pub(super) fn can_subscribe(&self) -> bool {
         self.connector.can_subscribe()
     }

@@ -103,6 +103,10 @@ impl LockNode for SimLink {
         None
     }
 
+    fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
+        None
+    }
+
     fn info(&self) -> NodeInfo {
         // The network can duplicate a request.
         self.transport.node.info().without(Capability::AtMostOnce)

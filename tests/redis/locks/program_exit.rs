@@ -1,7 +1,8 @@
 //! Programs that exit while they hold a lock.
 
 use std::{
-    process::{Command, Output},
+    io::Read,
+    process::{Command, Output, Stdio},
     time::{Duration, Instant},
 };
 
@@ -81,6 +82,31 @@ fn a_program_with_a_borrowed_connection_exits_promptly() {
             start.elapsed()
         );
     }
+}
+
+#[test]
+fn a_program_whose_borrowed_connection_is_reconnecting_exits_without_a_panic() {
+    let mut servers = Servers::start(1).unwrap();
+    let mut program = Command::new(env!("CARGO_BIN_EXE_hold_and_exit"))
+        .arg("reconnecting")
+        .args(servers.urls())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    program
+        .stdout
+        .as_mut()
+        .unwrap()
+        .read_exact(&mut [0])
+        .unwrap();
+    servers[0].kill();
+    let output = program.wait_with_output().unwrap();
+    assert!(
+        output.status.success() && output.stderr.is_empty(),
+        "{output:?}"
+    );
 }
 
 /// `process::exit` runs no destructors.

@@ -1,6 +1,6 @@
 //! A link whose requests pass through the code of a test.
 
-use std::fmt;
+use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
 use futures::{future::BoxFuture, stream::BoxStream};
@@ -73,6 +73,10 @@ impl<I: Interceptor> LockNode for Intercepted<I> {
     }
 
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
+        None
+    }
+
+    fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
         None
     }
 

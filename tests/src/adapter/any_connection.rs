@@ -98,6 +98,10 @@ impl<C: Connection + Into<AnyConnection>> Connector<AnyConnection> for AnyConnec
         self.0.is_borrowed()
     }
 
+    fn duplicate(&self) -> Option<SharedConnector<AnyConnection>> {
+        Some(Arc::new(Self(self.0.duplicate()?)))
+    }
+
     fn is_cluster(&self) -> bool {
         self.0.is_cluster()
     }

@@ -260,6 +260,10 @@ impl LockNode for Node {
         None
     }
 
+    fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
+        None
+    }
+
     fn info(&self) -> NodeInfo {
         let server_id = match self.defect {
             Some(ServerIdOfTheConnection) => Some(ServerId::new(self.number.into())),

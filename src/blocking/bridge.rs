@@ -1,78 +1,46 @@
-//! The background thread, and waiting for futures on the current thread.
+//! Waits for the async API on threads that have no runtime.
 
 use std::{
-    io, mem, process,
+    mem, process,
     sync::{
-        Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU32, Ordering},
-        mpsc::{self, Receiver},
+        mpsc,
     },
-    thread,
     time::Duration,
 };
 
-use redlock_core::{Error, Redlock};
-use tokio::{
-    runtime::{Builder, Handle},
-    sync::oneshot,
-    time::timeout,
-};
+use redlock_core::{Error, Redlock, RedlockBuilder, RuntimeThread};
+use tokio::runtime::Handle;
 
-/// A redlock, and a background thread with the runtime for its connections, timers and renewals.
-/// Dropping it ends the thread.
+/// A redlock, and the background thread that runs its connections, timers and renewals. Dropping
+/// it waits a little for pending releases.
 #[derive(Debug)]
 #[expect(
     unnameable_types,
     reason = "in the signatures of a trait that other crates cannot implement"
 )]
-pub struct RuntimeThread {
+pub struct Bridge {
     pub(super) redlock: Redlock,
     runtime: Handle,
     /// The ID of the process that started the thread, used to detect a fork. It is atomic so that
     /// tests can change it.
     process: AtomicU32,
-    /// Dropping it makes the thread finish pending releases and end.
-    stop: Option<oneshot::Sender<()>>,
-    /// Closed when the thread has ended.
-    ended: Mutex<Receiver<()>>,
+    thread: RuntimeThread,
 }
 
-impl RuntimeThread {
-    pub(super) fn start(redlock: Redlock) -> io::Result<Self> {
-        let (started, start) = mpsc::channel();
-        let (alive, ended) = mpsc::channel::<()>();
-        let (stop, stopped) = oneshot::channel::<()>();
-        let background_redlock = redlock.clone();
-        // The runtime is created and dropped on its own thread, because dropping one on a thread of
-        // a runtime panics.
-        let work = move || {
-            let runtime = match Builder::new_current_thread().enable_all().build() {
-                Ok(runtime) => runtime,
-                Err(error) => {
-                    let _ = started.send(Err(error));
-                    return;
-                }
-            };
-            let _ = started.send(Ok(runtime.handle().clone()));
-            runtime.block_on(async {
-                // Wait until the `RuntimeThread` drops its sender.
-                let _ = stopped.await;
-                let _ = timeout(DROP_TIMEOUT, background_redlock.settled()).await;
-            });
-            // Dropping the runtime would wait for pending DNS lookups.
-            runtime.shutdown_background();
-            drop(alive);
-        };
-        thread::Builder::new()
-            .name("redlocks".to_owned())
-            .spawn(work)?;
-        let runtime = start.recv().map_err(io::Error::other)??;
+impl Bridge {
+    pub(super) fn start(builder: RedlockBuilder) -> Result<Self, Error> {
+        let thread = RuntimeThread::default();
+        let redlock = builder.default_runtime(thread.clone()).build()?;
+        let runtime = thread
+            .handle()
+            .map_err(|error| Error::NoThread(Arc::new(error)))?;
         Ok(Self {
             redlock,
-            runtime,
+            runtime: runtime.clone(),
             process: AtomicU32::new(process::id()),
-            stop: Some(stop),
-            ended: Mutex::new(ended),
+            thread,
         })
     }
 
@@ -117,19 +85,15 @@ impl RuntimeThread {
     }
 }
 
-impl Drop for RuntimeThread {
+impl Drop for Bridge {
     fn drop(&mut self) {
+        let redlock = self.redlock.clone();
         if self.is_forked() {
-            // Dropping the sender would wake a thread that does not exist here.
-            mem::forget(self.stop.take());
+            // Dropping the last clones would wake a thread that does not exist here.
+            mem::forget((redlock, self.thread.clone()));
             return;
         }
-        drop(self.stop.take());
-        if !is_inside_runtime() {
-            let ended = self.ended.get_mut().unwrap_or_else(PoisonError::into_inner);
-            // Give the thread time to finish its releases, but do not hang if a node blocks it.
-            let _ = ended.recv_timeout(2 * DROP_TIMEOUT);
-        }
+        self.wait_at_most(async move { redlock.settled().await });
     }
 }
 
@@ -145,7 +109,7 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
-    use std::{convert::Infallible, sync::Arc};
+    use std::convert::Infallible;
 
     use redlock_core::ComputeError;
     use redlock_testkit::{MemoryCache, MemoryNode};
@@ -155,19 +119,14 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(60);
 
-    fn start(nodes: &[MemoryNode]) -> RuntimeThread {
-        let redlock = Redlock::builder()
-            .nodes(nodes.to_vec())
-            .ttl(LONG)
-            .build()
-            .unwrap();
-        RuntimeThread::start(redlock).unwrap()
+    fn start(nodes: &[MemoryNode]) -> Bridge {
+        Bridge::start(Redlock::builder().nodes(nodes.to_vec()).ttl(LONG)).unwrap()
     }
 
     /// Simulates a fork, which would need unsafe code, by changing the process id. Unlike after a
     /// real fork, the thread still runs, and would carry out a release that must not happen.
-    fn fork(thread: &RuntimeThread) {
-        thread.process.fetch_add(1, Ordering::Relaxed);
+    fn fork(bridge: &Bridge) {
+        bridge.process.fetch_add(1, Ordering::Relaxed);
     }
 
     fn count_keys(nodes: &[MemoryNode]) -> usize {
@@ -208,7 +167,7 @@ mod tests {
         refused(guard.lost(LONG).unwrap_err());
         let mut listing = Listing {
             locks: Some(Box::pin(listed)),
-            thread: Arc::clone(&child),
+            bridge: Arc::clone(&child),
         };
         assert!(matches!(
             listing.next(),
@@ -228,19 +187,17 @@ mod tests {
     #[test]
     fn a_computation_that_forks_does_not_release_the_lock_of_its_parent() {
         let nodes = MemoryNode::cluster(3);
-        let original = Redlock::builder()
-            .nodes(nodes.clone())
-            .ttl(LONG)
-            .build()
-            .unwrap();
-        let redlock = crate::blocking::Redlock::start(original.clone()).unwrap();
+        let redlock = crate::blocking::Redlock {
+            bridge: Arc::new(start(&nodes)),
+        };
+        let original = redlock.bridge.redlock.clone();
         let cache = MemoryCache::on_tokio();
         let result = redlock.get_or_compute(&cache, "key", LONG).run(|| {
-            fork(&redlock.thread);
+            fork(&redlock.bridge);
             Ok::<_, Infallible>("value".to_owned())
         });
         assert!(matches!(result, Err(ComputeError::Lock(Error::Forked))));
-        redlock.thread.runtime.block_on(original.settled());
+        redlock.bridge.runtime.block_on(original.settled());
         assert_eq!(count_keys(&nodes), 3, "the parent still holds its lock");
     }
 }
