@@ -14,7 +14,7 @@ use crate::{
     command::{Command, Value},
     error::ClientError,
     locks::{LONGEST_TOKEN, is_reserved, lock_script},
-    queue::{self, QueueChange, passing_on},
+    queue::{self, QueueChange},
     script::Script,
     url::Address,
 };
@@ -74,14 +74,14 @@ impl<C: Connection> Call<'_, C> {
         let resources = ResourceSet::from(resource);
         let key = self.inspect(resource).await?;
         let release = match &key {
-            KeyState::Held { token, .. } => lock_script(Script::RELEASE, &resources, token),
+            KeyState::Held { token, .. } => lock_script(Script::Release, &resources, token),
             KeyState::Reserved(ticket) => {
-                Command::script(Script::RELEASE, [resource.as_str()]).arg(ticket.to_value())
+                Command::script(Script::Release, [resource.as_str()]).arg(ticket.to_value())
             }
             // No lock has an empty token, so this only clears the queue.
-            KeyState::Free => Command::script(Script::RELEASE, [resource.as_str()]).arg(""),
+            KeyState::Free => Command::script(Script::Release, [resource.as_str()]).arg(""),
         };
-        let command = passing_on(release, &resources, QueueChange::Clear);
+        let command = self.passing_on(release, &resources, QueueChange::Clear);
         let vote = self.vote(self.eval(command).await?)?;
         Ok(match (key, vote) {
             (KeyState::Held { token, .. }, Vote::Granted { .. }) => Some(token),
@@ -112,7 +112,7 @@ impl<C: Connection> Call<'_, C> {
             Some(Address { host, port }) => Command::script(script, []).for_server(host, *port),
             None => Command::script(script, []),
         };
-        let command = on_master(Script::LIST)
+        let command = on_master(Script::List)
             .arg(pattern(prefix))
             .arg(cursor)
             .arg(KEYS_PER_PAGE)
@@ -124,7 +124,7 @@ impl<C: Connection> Call<'_, C> {
 
         if !locks.is_empty() {
             let queues = locks.iter().map(|lock| queue::key(&lock.resource));
-            let command = on_master(Script::QUEUE_LENGTHS).args(queues);
+            let command = on_master(Script::QueueLengths).args(queues);
             let lengths = self.queue_lengths(command).await?;
             for (lock, length) in locks.iter_mut().zip(lengths) {
                 lock.waiting = length;

@@ -51,7 +51,7 @@ impl<C: Connection> ServerCache<C> {
 impl<C: Connection> Cache for ServerCache<C> {
     async fn read(&self, key: &str) -> Result<Option<CacheEntry>, CacheError> {
         let call = self.node.begin().await.map_err(CacheError::new)?;
-        let stored = call.read(Script::READ, &cache_key(key)).await;
+        let stored = call.read(Script::Read, &cache_key(key)).await;
         let stored = stored.map_err(CacheError::new)?;
         Ok(stored.and_then(|(stored, remaining)| decode(stored, remaining)))
     }

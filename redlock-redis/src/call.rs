@@ -83,7 +83,12 @@ impl<C: Connection> Call<'_, C> {
         script: Script,
         key: &str,
     ) -> Result<Option<(Vec<u8>, i64)>, NodeError> {
-        let values = match self.eval(Command::script(script, [key])).await? {
+        self.stored_value(self.eval(Command::script(script, [key])).await?)
+    }
+
+    /// Converts a reply with a value and its remaining milliseconds.
+    pub(crate) fn stored_value(&self, answer: Value) -> Result<Option<(Vec<u8>, i64)>, NodeError> {
+        let values = match answer {
             Value::Nil => return Ok(None),
             Value::Array(values) => values,
             _ => return Err(self.unexpected_answer()),

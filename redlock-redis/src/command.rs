@@ -101,7 +101,7 @@ impl<'a> Command<'a> {
             script: Some(script),
             ..Self::new("EVALSHA")
         };
-        let command = command.arg(script.sha1).arg(keys.len() as u64);
+        let command = command.arg(&*script.code().sha1).arg(keys.len() as u64);
         // All keys of a script are on the same server.
         keys.into_iter().fold(command, Self::key)
     }
@@ -128,7 +128,7 @@ impl<'a> Command<'a> {
     pub(crate) fn with_source(mut self) -> Self {
         if let Some(script) = self.script {
             self.name = "EVAL";
-            self.args[0] = script.source.into();
+            self.args[0] = script.code().source.as_str().into();
         }
         self
     }

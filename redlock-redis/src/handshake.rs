@@ -150,7 +150,9 @@ impl<C: Connection> Server<'_, C> {
         let sections =
             try_join_all(["server", "memory", "replication", "persistence"].map(section));
         let load = async |script: Script| {
-            let command = Command::new("SCRIPT").arg("LOAD").arg(script.source);
+            let command = Command::new("SCRIPT")
+                .arg("LOAD")
+                .arg(&*script.code().source);
             optional(self.send(command).await)
         };
         let loaded = try_join_all(Script::PRELOADED.map(load));
@@ -162,7 +164,7 @@ impl<C: Connection> Server<'_, C> {
     /// Tries a script, and the commands that the scripts of plain locks call. None of them changes
     /// anything.
     async fn try_commands(&self) -> Result<Option<Obstacle>, ClientError> {
-        let script = Command::script(Script::INSPECT, [&*self.key]);
+        let script = Command::script(Script::Inspect, [&*self.key]);
         let command = |name| Command::new(name).key(&self.key);
         let commands = [
             script.clone(),

@@ -24,6 +24,7 @@ mod session;
 mod slot;
 mod subscriptions;
 mod url;
+mod watch_sign;
 
 #[cfg(feature = "sentinel")]
 pub use self::sentinel::Sentinels;

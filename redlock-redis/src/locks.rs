@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures::future::try_join_all;
 use redlock_core::{
     Delivery, Drift, FailureKind, Fence, Fingerprint, KeyState, NodeError, Operation, Reply,
     Request, Resource, ResourceSet, Ticket, Token, Ttl, Vote,
@@ -13,7 +14,7 @@ use crate::{
     cluster::{companion, slot},
     command::{Command, Value},
     error::ClientError,
-    queue::{self, QueueChange, passing_on},
+    queue::{self, QueueChange},
     script::Script,
 };
 
@@ -28,18 +29,15 @@ impl<C: Connection> Call<'_, C> {
             {
                 self.acquire(resource, &request.token, ttl).await?
             }
-            (Operation::Acquire { ttl, fence: None }, _) if is_plain => {
-                self.acquire_all(request, ttl).await?
-            }
-            (Operation::Acquire { ttl, fence }, Some(_)) => {
+            (Operation::Acquire { ttl, fence }, only) if fence.is_none() || only.is_some() => {
                 self.acquire_with_script(request, ttl, fence).await?
             }
             (Operation::Extend { ttl }, _) => self.extend(request, ttl).await?.into(),
             (Operation::Release { notify }, _) => {
-                let mut command = lock_script(Script::RELEASE, &request.resources, &request.token);
+                let mut command = lock_script(Script::Release, &request.resources, &request.token);
                 if notify {
                     let change = request.ticket.map_or(QueueChange::Keep, QueueChange::Join);
-                    command = passing_on(command, &request.resources, change);
+                    command = self.passing_on(command, &request.resources, change);
                 }
                 // A release need not be durable.
                 return self.vote(self.eval(command).await?).map(Reply::from);
@@ -55,7 +53,32 @@ impl<C: Connection> Call<'_, C> {
 
     /// Implements [`LockNode::inspect`](redlock_core::LockNode::inspect).
     pub(crate) async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
-        let stored = self.read(Script::INSPECT, resource.as_str()).await?;
+        self.key_state(self.read(Script::Inspect, resource.as_str()).await?)
+    }
+
+    /// Implements [`LockNode::inspect_all`](redlock_core::LockNode::inspect_all).
+    pub(crate) async fn inspect_all(
+        &self,
+        resources: &ResourceSet,
+    ) -> Result<Vec<KeyState>, NodeError> {
+        let one_by_one = || try_join_all(resources.iter().map(|resource| self.inspect(resource)));
+        if resources.only().is_some() || self.check_resources(resources).is_err() {
+            return one_by_one().await;
+        }
+        let command = Command::script(Script::InspectAll, resources.iter().map(Resource::as_str));
+        match self.eval(command).await {
+            Ok(Value::Array(keys)) if keys.len() == resources.len() => keys
+                .into_iter()
+                .map(|key| self.key_state(self.stored_value(key)?))
+                .collect(),
+            Ok(_) => Err(self.unexpected_answer()),
+            // While their slot moves, the keys are on two servers.
+            Err(error) if error.kind() == FailureKind::Resharding => one_by_one().await,
+            Err(error) => Err(error),
+        }
+    }
+
+    fn key_state(&self, stored: Option<(Vec<u8>, i64)>) -> Result<KeyState, NodeError> {
         let Some((value, remaining)) = stored else {
             return Ok(KeyState::Free);
         };
@@ -76,7 +99,7 @@ impl<C: Connection> Call<'_, C> {
             return Ok(());
         }
         self.check_quarantine()?;
-        let command = Command::script(Script::CHECK, [self.config.epoch_key.as_str()])
+        let command = Command::script(Script::Check, [self.config.epoch_key.as_str()])
             .arg(self.quarantine_micros());
         self.reply_of_script(command).await?;
         Ok(())
@@ -108,7 +131,7 @@ impl<C: Connection> Call<'_, C> {
             Ok(_) => return Err(self.unexpected_answer()),
             Err(error) => return Err(self.error(error)),
         }
-        let inspect = Command::script(Script::INSPECT, [key]).arg(queue::key(resource));
+        let inspect = Command::script(Script::Inspect, [key]).arg(queue::key(resource));
         match self.run(inspect).await {
             // The key expired or was released between the `SET` and the read.
             Ok(Value::Nil) => Ok(Vote::held_by_another(Some(Duration::ZERO)).into()),
@@ -119,21 +142,7 @@ impl<C: Connection> Call<'_, C> {
         }
     }
 
-    /// Acquires several resources, or with a ticket.
-    async fn acquire_all(&self, request: &Request, ttl: Ttl) -> Result<Reply, NodeError> {
-        let command = lock_script(Script::ACQUIRE_ALL, &request.resources, &request.token)
-            .arg(ttl.as_millis())
-            .arg(ticket_text(request))
-            .args(request.resources.iter().map(queue::key));
-        let answer = self.eval(command).await?;
-        if answer.is_ok() {
-            return Ok(Vote::granted().into());
-        }
-        self.reply_of_key(answer, &request.token)
-    }
-
-    /// Converts the highest number in a queue, the value of its key, the remaining
-    /// milliseconds, and perhaps the first number in the queue.
+    /// Converts the highest number in a queue, the value of its key, and the remaining milliseconds.
     ///
     /// The value must not come first: fred takes three values that begin with `subscribe` for a
     /// confirmation.
@@ -147,14 +156,13 @@ impl<C: Connection> Call<'_, C> {
                     Value::Int(last),
                     Value::Bytes(holder),
                     Value::Int(remaining),
-                    first @ ..,
                 ],
-            ) => self.held_by(holder, *remaining, *last, first.first()),
+            ) => self.held_by(holder, *remaining, *last, 0),
             _ => Err(self.unexpected_answer()),
         }
     }
 
-    /// Acquires with the script that issues fencing tokens and checks the quarantine.
+    /// Acquires several resources, or with a ticket, a fence or a quarantine.
     async fn acquire_with_script(
         &self,
         request: &Request,
@@ -163,29 +171,28 @@ impl<C: Connection> Call<'_, C> {
     ) -> Result<Reply, NodeError> {
         self.check_ttl(ttl)?;
         self.check_quarantine()?;
-        let resource = request.resource();
-        let counter = fence.map(|_| fence_key(resource));
-        let mut keys = vec![resource.as_str()];
+        let counter = fence.map(|_| fence_key(request.resource()));
+        let mut keys: Vec<_> = request.resources.iter().map(Resource::as_str).collect();
         if let Some(counter) = &counter {
             keys.push(counter);
         }
         if self.config.has_quarantine() {
             keys.push(&self.config.epoch_key);
         }
-        let command = Command::script(Script::ACQUIRE, keys)
+        let command = Command::script(Script::Acquire, keys)
             .token(&request.token)
             .arg(ttl.as_millis())
-            .arg(fence.map_or(0, Fence::get))
-            .arg(fence.map_or(0, |_| self.retention_millis()))
-            .arg(ticket_text(request))
-            .arg(queue::key(resource))
-            .arg(self.quarantine_micros());
+            .arg(text_or_empty(request.ticket))
+            .arg(text_or_empty(fence.map(Fence::get)))
+            .arg(self.retention_millis())
+            .arg(self.quarantine_micros())
+            .args(request.resources.iter().map(queue::key));
         self.reply_of_script(command).await
     }
 
     async fn raise_fence(&self, request: &Request, fence: Fence) -> Result<Reply, NodeError> {
         let counter = fence_key(request.resource());
-        let command = Command::script(Script::RAISE_FENCE, [request.resource().as_str(), &counter])
+        let command = Command::script(Script::RaiseFence, [request.resource().as_str(), &counter])
             .token(&request.token)
             .arg(fence.get())
             .arg(self.retention_millis());
@@ -194,7 +201,7 @@ impl<C: Connection> Call<'_, C> {
 
     async fn extend(&self, request: &Request, ttl: Ttl) -> Result<Vote, NodeError> {
         self.check_ttl(ttl)?;
-        let command = lock_script(Script::EXTEND, &request.resources, &request.token);
+        let command = lock_script(Script::Extend, &request.resources, &request.token);
         let answer = self.eval(command.arg(ttl.as_millis())).await?;
         self.vote(answer)
     }
@@ -206,7 +213,7 @@ impl<C: Connection> Call<'_, C> {
         value: &[u8],
         remaining: i64,
         last_ticket: i64,
-        first_ticket: Option<&Value>,
+        first_ticket: i64,
     ) -> Result<Reply, NodeError> {
         self.check_lock(value, remaining)?;
         let holder = match Ticket::from_value(value) {
@@ -218,10 +225,7 @@ impl<C: Connection> Call<'_, C> {
             vote,
             last_ticket: u64::try_from(last_ticket).unwrap_or(0),
             holder: Token::from_bytes(value).ok(),
-            first_ticket: match first_ticket {
-                Some(Value::Int(number)) => u64::try_from(*number).unwrap_or(0),
-                _ => 0,
-            },
+            first_ticket: u64::try_from(first_ticket).unwrap_or(0),
         })
     }
 
@@ -251,9 +255,9 @@ impl<C: Connection> Call<'_, C> {
                 Value::Int(remaining),
                 Value::Bytes(holder),
                 Value::Int(last),
-                first @ ..,
+                Value::Int(first),
             ] if word == b"HELD" => {
-                let reply = self.held_by(holder, *remaining, *last, first.first())?;
+                let reply = self.held_by(holder, *remaining, *last, *first)?;
                 Ok(with_fence(reply, *count))
             }
             [
@@ -329,12 +333,8 @@ impl<C: Connection> Call<'_, C> {
         Ok(())
     }
 
-    /// Several resources can be locked together only on one server, and not under a quarantine.
+    /// Several resources can be locked together only on one server.
     fn check_resources(&self, resources: &ResourceSet) -> Result<(), NodeError> {
-        if self.config.has_quarantine() {
-            let reason = "under a quarantine, several resources cannot be locked together";
-            return Err(self.not_sent(FailureKind::Unsupported, reason));
-        }
         if !self.is_cluster() {
             return Ok(());
         }
@@ -382,12 +382,9 @@ fn with_fence(mut reply: Reply, count: i64) -> Reply {
     reply
 }
 
-/// The ticket as an argument of a script, which is empty if there is none.
-fn ticket_text(request: &Request) -> String {
-    match request.ticket {
-        Some(ticket) => ticket.to_string(),
-        None => String::new(),
-    }
+/// An optional argument of a script.
+fn text_or_empty(value: Option<impl ToString>) -> String {
+    value.map_or_else(String::new, |value| value.to_string())
 }
 
 fn fence_key(resource: &Resource) -> String {

@@ -8,7 +8,7 @@ use std::{
 use async_trait::async_trait;
 use futures::{
     FutureExt, TryFutureExt,
-    future::{BoxFuture, ready},
+    future::{BoxFuture, ready, try_join},
     stream::BoxStream,
 };
 use redlock_core::{
@@ -28,6 +28,7 @@ use crate::{
     slot::{Slot, SlotState},
     subscriptions::{self, Subscriptions},
     url::{ServerUrl, UrlError},
+    watch_sign::WatchSign,
 };
 
 /// A Redis or Valkey server as a node. `C` is the connection type of a client library.
@@ -196,7 +197,7 @@ impl<C: Connection> Node<C> {
     /// start the waiting time early, call [`check`](Self::check) when the program starts.
     ///
     /// * All clients must use the same policy, and no TTL longer than the policy allows.
-    /// * It needs the permission `+info`, and does not support locks on several resources.
+    /// * It needs the permission `+info`.
     /// * It does not detect the deletion of a single key.
     ///
     /// # Errors
@@ -388,6 +389,10 @@ impl<C: Connection> LockNode for Node<C> {
         self.begin().await?.inspect(resource).await
     }
 
+    async fn inspect_all(&self, resources: &ResourceSet) -> Result<Vec<KeyState>, NodeError> {
+        self.begin().await?.inspect_all(resources).await
+    }
+
     /// Returns an error at once after a recent failure, because a server that is down may let each
     /// attempt wait for the whole timeout. The next request connects in the background.
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
@@ -408,15 +413,12 @@ impl<C: Connection> LockNode for Node<C> {
     fn info(&self) -> NodeInfo {
         let mut info = self
             .server_facts()
+            .with(Capability::MultiLock)
             .with(Capability::Fencing)
             .with(Capability::Admin)
             .with(Capability::Queue);
         if C::SENDS_ONCE && !self.config.connector.is_cluster() {
             info = info.with(Capability::AtMostOnce);
-        }
-        // The script for servers in quarantine takes only one resource.
-        if !self.config.has_quarantine() {
-            info = info.with(Capability::MultiLock);
         }
         if self.config.listener.can_subscribe() {
             info = info.with(Capability::Notifications);
@@ -432,7 +434,13 @@ impl<C: Connection> LockNode for Node<C> {
         if !self.config.listener.can_subscribe() {
             return Err(NodeError::unsupported(self.label()));
         }
-        subscriptions::subscribe(&self.subscriptions, &self.config, resource, ticket_id).await
+        let subscribe =
+            subscriptions::subscribe(&self.subscriptions, &self.config, resource, ticket_id);
+        if !self.config.connector.is_cluster() {
+            return subscribe.await;
+        }
+        let (notifications, sign) = try_join(subscribe, WatchSign::set(self, resource)).await?;
+        Ok(sign.keep_during(notifications))
     }
 
     async fn leave_queue(&self, resources: &ResourceSet, ticket: Ticket) -> Result<(), NodeError> {

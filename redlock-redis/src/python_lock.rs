@@ -111,7 +111,7 @@ impl<C: Connection> PythonLockNode<C> {
     async fn release(&self, request: &Request, cause: &str) -> Result<Reply, NodeError> {
         let lock = lock_key(request.resource());
         let signal = signal_key(request.resource());
-        let command = Command::script(Script::PYTHON_RELEASE, [lock.as_str(), &signal])
+        let command = Command::script(Script::PythonRelease, [lock.as_str(), &signal])
             .token(&request.token)
             .arg(self.signal_lifetime.as_millis())
             .arg(cause);
@@ -120,7 +120,7 @@ impl<C: Connection> PythonLockNode<C> {
             Ok(answer) => answer,
             Err(error) if error.code() == Some("NOPERM") => {
                 let release =
-                    Command::script(Script::RELEASE, [lock.as_str()]).token(&request.token);
+                    Command::script(Script::Release, [lock.as_str()]).token(&request.token);
                 call.eval(release).await?
             }
             Err(error) => return Err(call.error(error)),

@@ -1,4 +1,4 @@
-//! The queues of waiting processes. `scripts/queue.lua` and `scripts/claim.lua` have their rules.
+//! The queues of waiting processes. `scripts/modules/queues.lua` has their rules.
 
 use redlock_core::{NodeError, Resource, ResourceSet, Ticket};
 
@@ -8,7 +8,6 @@ use crate::{
     cluster::companion,
     command::{Command, Value},
     script::Script,
-    subscriptions,
 };
 
 /// What a release does with the queues before it passes the lock on.
@@ -29,8 +28,8 @@ impl<C: Connection> Call<'_, C> {
         ticket: Ticket,
     ) -> Result<(), NodeError> {
         let keys = resources.iter().map(Resource::as_str);
-        let release = Command::script(Script::RELEASE, keys).arg(ticket.to_value());
-        let command = passing_on(release, resources, QueueChange::Leave(ticket));
+        let release = Command::script(Script::Release, keys).arg(ticket.to_value());
+        let command = self.passing_on(release, resources, QueueChange::Leave(ticket));
         self.vote(self.eval(command).await?)?;
         Ok(())
     }
@@ -38,7 +37,7 @@ impl<C: Connection> Call<'_, C> {
     /// Implements [`LockNode::queue_length`](redlock_core::LockNode::queue_length).
     pub(crate) async fn queue_length(&self, resource: &Resource) -> Result<usize, NodeError> {
         // The key only leads the script to the right server of a cluster.
-        let command = Command::script(Script::QUEUE_LENGTHS, [resource.as_str()]);
+        let command = Command::script(Script::QueueLengths, [resource.as_str()]);
         let lengths = self.queue_lengths(command.arg(key(resource))).await?;
         lengths
             .first()
@@ -46,7 +45,7 @@ impl<C: Connection> Call<'_, C> {
             .ok_or_else(|| self.unexpected_answer())
     }
 
-    /// Runs [`Script::QUEUE_LENGTHS`].
+    /// Runs [`Script::QueueLengths`].
     pub(crate) async fn queue_lengths(&self, script: Command<'_>) -> Result<Vec<usize>, NodeError> {
         let Value::Array(values) = self.eval(script).await? else {
             return Err(self.unexpected_answer());
@@ -57,30 +56,33 @@ impl<C: Connection> Call<'_, C> {
         };
         values.into_iter().map(length).collect()
     }
-}
 
-/// Adds the arguments with which [`Script::RELEASE`] passes the lock on and notifies waiters.
-pub(crate) fn passing_on<'a>(
-    release: Command<'a>,
-    resources: &ResourceSet,
-    change: QueueChange,
-) -> Command<'a> {
-    let (change, ticket) = match change {
-        QueueChange::Keep => ("keep", String::new()),
-        QueueChange::Join(ticket) => ("join", ticket.to_string()),
-        QueueChange::Leave(ticket) => ("leave", ticket.to_string()),
-        QueueChange::Clear => ("clear", String::new()),
-    };
-    let mut command = release.arg(change).arg(ticket);
-    for resource in resources {
-        command = command
-            .arg(subscriptions::channel(resource.as_str()))
-            .arg(key(resource));
+    /// Adds the arguments with which [`Script::Release`] passes the lock on and notifies waiters.
+    pub(crate) fn passing_on<'a>(
+        &self,
+        release: Command<'a>,
+        resources: &ResourceSet,
+        change: QueueChange,
+    ) -> Command<'a> {
+        let publish = if self.is_cluster() {
+            "if-watched"
+        } else {
+            "always"
+        };
+        let suffixes = resources
+            .iter()
+            .map(|resource| companion("", resource.as_str()));
+        let release = release.arg(publish).args(suffixes);
+        match change {
+            QueueChange::Keep => release,
+            QueueChange::Join(ticket) => release.arg("join").arg(ticket.to_string()),
+            QueueChange::Leave(ticket) => release.arg("leave").arg(ticket.to_string()),
+            QueueChange::Clear => release.arg("clear"),
+        }
     }
-    command
 }
 
-/// The key of the queue of a resource.
+/// The key of the queue of a resource. `release.lua` makes this name in the same way.
 pub(crate) fn key(resource: &Resource) -> String {
     companion("redlocks:queue", resource.as_str())
 }

@@ -30,8 +30,8 @@ pub(crate) async fn subscribe<C: Connection>(
     resource: &Resource,
     ticket_id: Option<u32>,
 ) -> Result<BoxStream<'static, Notification>, NodeError> {
-    let shared = channel(resource.as_str());
-    // `release.lua` makes this name in the same way.
+    // `release.lua` and `queues.lua` make these names in the same way.
+    let shared = companion("redlocks:released", resource.as_str());
     let own = ticket_id.map(|id| format!("{shared}#redlocks:{id:010}"));
     let channels = iter::once(shared).chain(own);
     let streams = try_join_all(channels.map(|channel| subscribe_to(slot, config, channel))).await?;
@@ -65,11 +65,6 @@ async fn subscribe_to<C: Connection>(
     subscribed
         .await
         .unwrap_or_else(|_| Err(NodeError::timed_out(Arc::clone(label), limit)))
-}
-
-/// The channel for the releases of a resource.
-pub(crate) fn channel(resource: &str) -> String {
-    companion("redlocks:released", resource)
 }
 
 /// A handle to the task that owns the connection.

@@ -172,6 +172,12 @@ impl<N: LockNode> LockNode for FaultyNode<N> {
             .await
     }
 
+    async fn inspect_all(&self, resources: &ResourceSet) -> Result<Vec<KeyState>, NodeError> {
+        let call = || self.inner.inspect_all(resources);
+        self.with_fault(RequestKind::Inspect, resources.first(), None, call)
+            .await
+    }
+
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
         self.inner.connect()
     }

@@ -265,6 +265,12 @@ impl LockNode for MemoryNode {
             .await
     }
 
+    async fn inspect_all(&self, resources: &ResourceSet) -> Result<Vec<KeyState>, NodeError> {
+        let resources = resources.clone();
+        self.send(move |state, now| Ok(state.inspect_all(&resources, now)))
+            .await
+    }
+
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
         None
     }

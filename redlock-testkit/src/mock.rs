@@ -71,6 +71,11 @@ impl LockNode for MockLockNode {
         Self::inspect(self, resource).await
     }
 
+    /// Calls `inspect` for each resource.
+    async fn inspect_all(&self, resources: &ResourceSet) -> Result<Vec<KeyState>, NodeError> {
+        futures::future::try_join_all(resources.iter().map(|resource| self.inspect(resource))).await
+    }
+
     /// A mock has no connection.
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
         None

@@ -96,11 +96,21 @@ pub fn notifications(input: &[u8]) {
         if command.name() == "SET" {
             return Ok(Value::Nil);
         }
-        Ok(Value::Array(vec![
-            Value::Int(0),
-            Value::Bytes(SECRET.into()),
-            Value::Int(60_000),
-        ]))
+        let holder = Value::Bytes(SECRET.into());
+        let [none, remaining] = [0, 60_000].map(Value::Int);
+        // `inspect.lua` gets its digest, one key and a queue. `acquire.lua` gets more.
+        Ok(Value::Array(if command.arguments().len() == 4 {
+            vec![none, holder, remaining]
+        } else {
+            vec![
+                Value::Bytes(b"HELD".into()),
+                Value::Int(-1),
+                remaining,
+                holder,
+                none.clone(),
+                none,
+            ]
+        }))
     });
     run(async { assert!(redlock(node).lock("r").await.unwrap_err().is_contended()) });
     let attempts = attempts.load(Ordering::Relaxed);

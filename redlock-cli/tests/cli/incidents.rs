@@ -60,7 +60,12 @@ async fn semaphores_and_reader_writer_locks_are_shown_under_their_names() {
             "stock: 1 writer"
         ]
     );
-    until_shown(&urls, &["list", "--parts"], "render#redlocks:permit:1\t").await;
+    until_shown(
+        &urls,
+        &["list", "--parts"],
+        "render{37ec}#redlocks:permit:1\t",
+    )
+    .await;
 }
 
 #[cfg(unix)]

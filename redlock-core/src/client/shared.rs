@@ -71,8 +71,7 @@ impl Client {
         let is_multi = resources.only().is_none();
         let problem = if is_multi && let Some(node) = without(Capability::MultiLock) {
             format!(
-                "{} cannot lock several resources together: the node does not support it, or it has \
-                 a restart quarantine",
+                "{} cannot lock several resources together: the node does not support it",
                 node.label()
             )
         } else if is_multi && settings.fencing {

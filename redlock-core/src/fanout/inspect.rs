@@ -1,10 +1,10 @@
 //! Reads the state of a lock from the nodes.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, Stream, StreamExt,
-    future::{join_all, ready},
+    future::{BoxFuture, join_all, ready},
     stream::{self, FuturesUnordered},
 };
 
@@ -13,7 +13,7 @@ use super::{
     nodes::Nodes,
 };
 use crate::{
-    node::{Capability, NodeError},
+    node::{Capability, LockNode, NodeError},
     outcome::{Error, NodeAnswer, Status},
     rules::{Drift, LockState},
     types::{KeyState, Resource, ResourceSet},
@@ -43,7 +43,7 @@ async fn read_status(
 ) -> Status {
     let started = nodes.now();
     let resources = ResourceSet::from(&resource);
-    let calls = read_keys(nodes, &resources, slot);
+    let calls = read_keys(nodes, &resources, slot, inspect_first);
     let mut state = LockState::Unknown;
     let mut answers = vec![None; nodes.count()];
     // Records each answer, and yields whether the state is known by then.
@@ -102,11 +102,46 @@ pub(crate) async fn read_majority(
     resource: &Resource,
     priority: Priority,
 ) -> Option<Vec<(usize, KeyState)>> {
-    let resources = ResourceSet::from(resource);
+    first_majority(nodes, resource.into(), priority, inspect_first).await
+}
+
+/// Returns for each resource on how many nodes it is free, among the first majority that answers.
+/// `None` if too few do. This is one request to each node.
+pub(crate) async fn count_free(
+    nodes: &Arc<Nodes>,
+    resources: &ResourceSet,
+    priority: Priority,
+) -> Option<HashMap<Resource, usize>> {
+    let inspect_all: Read<_> = |node, resources| node.inspect_all(resources);
+    let mut counts = HashMap::new();
+    for (_, keys) in first_majority(nodes, resources.clone(), priority, inspect_all).await? {
+        for (resource, key) in resources.iter().zip(keys) {
+            *counts.entry(resource.clone()).or_default() += usize::from(key == KeyState::Free);
+        }
+    }
+    Some(counts)
+}
+
+/// A request that reads keys.
+type Read<T> = for<'a> fn(&'a dyn LockNode, &'a ResourceSet) -> BoxFuture<'a, Result<T, NodeError>>;
+
+fn inspect_first<'a>(
+    node: &'a dyn LockNode,
+    resources: &'a ResourceSet,
+) -> BoxFuture<'a, Result<KeyState, NodeError>> {
+    node.inspect(resources.first())
+}
+
+async fn first_majority<T: Send + 'static>(
+    nodes: &Arc<Nodes>,
+    resources: ResourceSet,
+    priority: Priority,
+    request: Read<T>,
+) -> Option<Vec<(usize, T)>> {
     let majority = nodes.quorum.majority();
     let read = move |nodes: Arc<Nodes>, slot| async move {
         let answered = |(index, key): (_, Result<_, _>)| ready(key.ok().map(|key| (index, key)));
-        let keys = read_keys(&nodes, &resources, slot).filter_map(answered);
+        let keys = read_keys(&nodes, &resources, slot, request).filter_map(answered);
         keys.take(majority).collect::<Vec<_>>().await
     };
     let keys = admitted(nodes, priority, read).await.ok()?;
@@ -135,12 +170,13 @@ where
     }
 }
 
-/// The key of the first resource on each node, with the index of that node, as the answers arrive.
-fn read_keys<'a>(
+/// The answer of each node, with its index, as the answers arrive.
+fn read_keys<'a, T: 'a>(
     nodes: &'a Nodes,
     resources: &'a ResourceSet,
     slot: Result<Slot, Outage>,
-) -> impl Stream<Item = (usize, Result<KeyState, NodeError>)> + Unpin + 'a {
+    request: Read<T>,
+) -> impl Stream<Item = (usize, Result<T, NodeError>)> + Unpin + 'a {
     let mut slot = match slot {
         Ok(slot) => Some(slot),
         Err(Outage(errors)) => {
@@ -150,13 +186,13 @@ fn read_keys<'a>(
         }
     };
     let ask = |index: usize| {
-        let key = nodes[index].inspect(resources.first());
+        let key = request(&nodes[index], resources);
         nodes
             .ask(index, Some(resources), key)
             .map(move |key| (index, key))
     };
     let calls: FuturesUnordered<_> = (0..nodes.count()).map(ask).collect();
-    let record = move |(index, key): (usize, Result<KeyState, NodeError>)| {
+    let record = move |(index, key): (usize, Result<T, NodeError>)| {
         slot = slot
             .take()
             .and_then(|slot| slot.answered(index, key.as_ref().err()));

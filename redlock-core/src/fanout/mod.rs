@@ -20,7 +20,7 @@ pub(crate) use admission::{Outage, Priority, Slot};
 pub(crate) use background::Background;
 pub(crate) use calls::{Fanout, NodeResult};
 pub(crate) use fence_bounds::check_fence;
-pub(crate) use inspect::{TIME_FOR_SLOW_NODES, count_waiting, inspect, read_majority};
+pub(crate) use inspect::{TIME_FOR_SLOW_NODES, count_free, count_waiting, inspect, read_majority};
 pub(crate) use lock_id::LockId;
 pub(crate) use mark::store_mark;
 pub(crate) use nodes::{Nodes, catch_panic, default_node_timeout};

@@ -50,6 +50,12 @@ impl LockNode for PrefixedNode {
         self.node.inspect(&resource.with_prefix(&self.prefix)).await
     }
 
+    async fn inspect_all(&self, resources: &ResourceSet) -> Result<Vec<KeyState>, NodeError> {
+        self.node
+            .inspect_all(&resources.with_prefix(&self.prefix))
+            .await
+    }
+
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
         self.node.connect()
     }

@@ -8,7 +8,10 @@ use std::{any::Any, fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use auto_impl::auto_impl;
-use futures::{future::BoxFuture, stream::BoxStream};
+use futures::{
+    future::{BoxFuture, try_join_all},
+    stream::BoxStream,
+};
 
 pub(crate) use self::key_prefix::{PrefixedNode, check_prefix};
 pub use self::{
@@ -120,6 +123,18 @@ pub trait LockNode: Any + fmt::Debug + Send + Sync {
     ///
     /// [`NodeError`] if the node did not answer.
     async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError>;
+
+    /// Returns the holder of each resource, in their order. This need not be atomic.
+    ///
+    /// A semaphore uses it to find a free permit. The default calls [`inspect`](Self::inspect) for
+    /// all resources at the same time.
+    ///
+    /// # Errors
+    ///
+    /// [`NodeError`] if the node did not answer.
+    async fn inspect_all(&self, resources: &ResourceSet) -> Result<Vec<KeyState>, NodeError> {
+        try_join_all(resources.iter().map(|resource| self.inspect(resource))).await
+    }
 
     /// Opens a connection to the store. Returns `None` if the node is already connected, or needs
     /// no connection.

@@ -30,13 +30,13 @@ impl Part {
 
     /// The resource of this part of `name`.
     pub fn of(self, name: &Resource) -> Resource {
-        let (tag, part) = match self {
-            Self::Permit(number) => (String::new(), format!("permit:{number}")),
-            Self::Gate => (String::new(), "gate".to_owned()),
-            Self::Reader(number) => (hash_tag(name.as_str()), format!("reader:{number}")),
-            Self::RwGate => (hash_tag(name.as_str()), "rw-gate".to_owned()),
+        let part = match self {
+            Self::Permit(number) => format!("permit:{number}"),
+            Self::Gate => "gate".to_owned(),
+            Self::Reader(number) => format!("reader:{number}"),
+            Self::RwGate => "rw-gate".to_owned(),
         };
-        name.with_suffix(&[&tag, SEPARATOR, &part].concat())
+        name.with_suffix(&[&hash_tag(name.as_str()), SEPARATOR, &part].concat())
     }
 }
 
@@ -44,12 +44,12 @@ impl Resource {
     /// If this is a part of a semaphore or a reader-writer lock, its name and which part this is.
     pub fn as_part(&self) -> Option<(Self, Part)> {
         let (name, part) = self.as_str().split_once(SEPARATOR)?;
-        let untagged = name.rsplit_once('{').map(|(name, _)| name);
-        let (name, part) = match part.split_once(':').unwrap_or((part, "")) {
-            ("permit", number) => (name, Part::Permit(number.parse().ok()?)),
-            ("gate", "") => (name, Part::Gate),
-            ("reader", number) => (untagged?, Part::Reader(number.parse().ok()?)),
-            ("rw-gate", "") => (untagged?, Part::RwGate),
+        let (name, _tag) = name.rsplit_once('{')?;
+        let part = match part.split_once(':').unwrap_or((part, "")) {
+            ("permit", number) => Part::Permit(number.parse().ok()?),
+            ("gate", "") => Part::Gate,
+            ("reader", number) => Part::Reader(number.parse().ok()?),
+            ("rw-gate", "") => Part::RwGate,
             _ => return None,
         };
         Some((Self::new(name).ok()?, part))
@@ -105,8 +105,8 @@ mod tests {
     fn parts_have_the_documented_names() {
         let name = Resource::new("prices").unwrap();
         for (part, expected) in [
-            (Part::Permit(0), "prices#redlocks:permit:0"),
-            (Part::Gate, "prices#redlocks:gate"),
+            (Part::Permit(0), "prices{d403}#redlocks:permit:0"),
+            (Part::Gate, "prices{d403}#redlocks:gate"),
             (Part::Reader(31), "prices{d403}#redlocks:reader:31"),
             (Part::RwGate, "prices{d403}#redlocks:rw-gate"),
         ] {

@@ -1,55 +1,95 @@
-local ticket, queue = ARGV[5], ARGV[6]
-local found = get(KEYS[1])
-if type(found) == 'table' then
-  return found
+-- Sets the keys of all locks to a token, or none of them. Returns one of these arrays. The count is -1 without a counter.
+--
+--   GRANTED, count
+--   HELD, count, remaining milliseconds, the holder's token, the highest and the first number in the queues
+--   QUARANTINED, 1 if a key already has this token, milliseconds until the quarantine ends
+local token = ARGV[1]
+local ttl = ARGV[2] -- milliseconds
+local ticket = ARGV[3] ~= '' and ARGV[3]
+local fence_hint = tonumber(ARGV[4]) -- nil without fencing
+local retention = tonumber(ARGV[5]) -- how many milliseconds the counter outlives the lock
+local quarantine = tonumber(ARGV[6]) -- microseconds, or 0
+local locks = {}
+for i = 1, #ARGV - 6 do
+  locks[i] = {key = KEYS[i], queue = ARGV[6 + i]}
 end
--- From here on, a reservation for this waiter is the same as no key.
-local value = not is_free(found, ticket) and found
-local retention = tonumber(ARGV[4])
-local stored = retention > 0 and redis.pcall('GET', KEYS[2])
-if type(stored) == 'table' then
-  return stored
+local counter_key = fence_hint and KEYS[#locks + 1] -- a fenced acquire has one lock
+local epoch_key = quarantine > 0 and KEYS[#KEYS]
+
+local queues = require('queues')
+local read_key = require('read_key')
+local counters = counter_key and require('counters')
+
+-- Some services forbid TIME and INFO in scripts, so only a fence or a quarantine uses them.
+local now = (counter_key or epoch_key) and require('read_clock')()
+if type(now) == 'table' then
+  return now
 end
-local count = stored and tonumber(string.match(stored, '^%d+$'))
-if stored and not count then
-  return {err = 'NOCOUNT the counter of the resource is not a number'}
+local quarantine_left = epoch_key and require('update_quarantine')(epoch_key, quarantine, now) or 0
+if type(quarantine_left) == 'table' then
+  return quarantine_left
 end
-if value and count and redis.call('PTTL', KEYS[2]) < retention / 2 then
-  redis.pcall('PEXPIRE', KEYS[2], ARGV[4])
+
+-- A lock that is in neither list already has this token: the request was sent twice.
+local free, held = {}, {}
+for _, lock in ipairs(locks) do
+  lock.value = read_key(lock.key)
+  if type(lock.value) == 'table' then
+    return lock.value
+  elseif queues.is_free_for(lock, ticket) then
+    table.insert(free, lock)
+  elseif lock.value ~= token then
+    table.insert(held, lock)
+  end
 end
-if value and value ~= ARGV[1] then
-  refused({{key = KEYS[1], queue = queue}}, ticket)
-  return {'HELD', count or -1, redis.call('PTTL', KEYS[1]), value, last_number(queue, value), first_number(queue, value)}
+
+local count = counter_key and counters.read(counter_key)
+if type(count) == 'table' then
+  return count
 end
-if closed > 0 then
-  return {'QUARANTINED', value and 1 or 0, math.ceil(closed / 1000)}
+-- The counter must outlive a lock that is held for long.
+if count and #free == 0 and redis.call('PTTL', counter_key) < retention / 2 then
+  redis.pcall('PEXPIRE', counter_key, string.format('%.0f', retention))
 end
-if value then
+
+if #held > 0 then
+  if ticket then
+    queues.join_after_refusal(held, ticket)
+  end
+  local last = 0
+  for _, lock in ipairs(locks) do
+    last = math.max(last, queues.last_number(lock))
+  end
+  return {'HELD', count or -1, redis.call('PTTL', held[1].key), held[1].value, last, queues.first_number(held[1])}
+end
+if quarantine_left > 0 then
+  return {'QUARANTINED', #free < #locks and 1 or 0, quarantine_left}
+end
+if #free == 0 then
   -- Writes in any case, because a replica must reject this.
-  local remaining = string.format('%.0f', redis.call('PTTL', KEYS[1]))
-  local kept = remaining ~= '-1' and redis.pcall('PEXPIRE', KEYS[1], remaining)
-  if type(kept) == 'table' then
-    return kept
-  end
-  return {'GRANTED', count or -1}
+  local remaining = string.format('%.0f', redis.call('PTTL', locks[1].key))
+  local kept = remaining ~= '-1' and redis.pcall('PEXPIRE', locks[1].key, remaining)
+  return type(kept) == 'table' and kept or {'GRANTED', count or -1}
 end
-if retention > 0 then
-  local hint = tonumber(ARGV[3])
-  if hint > now + 86400000000 then
-    hint = 0
-  end
-  count = math.max(count or now, hint) + 1
-  if count > 9007199254740991 then
-    return {err = 'NOCOUNT the counter of the resource has reached its end'}
-  end
-  local counted = redis.pcall('SET', KEYS[2], string.format('%.0f', count), 'PX', string.format('%.0f', retention + ARGV[2]))
-  if counted.err then
-    return counted
+
+if counter_key then
+  count = counters.increment(counter_key, count, fence_hint, now, retention + ttl)
+  if type(count) == 'table' then
+    return count
   end
 end
-local set = redis.pcall('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
-if set.err then
-  return set
+for i, lock in ipairs(free) do
+  local set = redis.pcall('SET', lock.key, token, 'PX', ttl)
+  if set.err then
+    for earlier = 1, i - 1 do
+      redis.pcall('DEL', free[earlier].key)
+    end
+    return set
+  end
 end
-served(KEYS[1], queue, found, ticket)
+if ticket then
+  for _, lock in ipairs(free) do
+    queues.leave_after_grant(lock, ticket)
+  end
+end
 return {'GRANTED', count or -1}

@@ -1,4 +1,13 @@
-if closed > 0 then
-  return {'QUARANTINED', 0, math.ceil(closed / 1000)}
+-- Checks the restart quarantine. Returns GRANTED or QUARANTINED, as acquire.lua does.
+local epoch_key = KEYS[1]
+local quarantine = tonumber(ARGV[1]) -- microseconds
+
+local now = require('read_clock')()
+if type(now) == 'table' then
+  return now
 end
-return {'GRANTED', -1}
+local left = require('update_quarantine')(epoch_key, quarantine, now)
+if type(left) == 'table' then
+  return left
+end
+return left > 0 and {'QUARANTINED', 0, left} or {'GRANTED', -1}

@@ -1,26 +1,32 @@
+-- Makes each key exist for at least the TTL, if all have this token. Keys without an expiry keep none. Returns OK or a
+-- refusal.
+local keys = KEYS
+local token = ARGV[1]
+local ttl = tonumber(ARGV[2]) -- milliseconds
+
 local missing = false
-for i = 1, #KEYS do
-  local value = redis.pcall('GET', KEYS[i])
+for _, key in ipairs(keys) do
+  local value = redis.pcall('GET', key)
   if type(value) == 'table' then
     return value
   end
   if not value then
     missing = true
-  elseif value ~= ARGV[1] then
-    return redis.call('PTTL', KEYS[i])
+  elseif value ~= token then
+    return redis.call('PTTL', key)
   end
 end
 if missing then
   return false
 end
-for i = 1, #KEYS do
+for _, key in ipairs(keys) do
   -- Writes in any case, because a replica must reject this.
-  local remaining, extended = redis.call('PTTL', KEYS[i])
+  local remaining = redis.call('PTTL', key)
+  local extended
   if remaining == -1 then
-    extended = redis.pcall('SET', KEYS[i], ARGV[1])
+    extended = redis.pcall('SET', key, token)
   else
-    local ttl = math.max(remaining, tonumber(ARGV[2]))
-    extended = redis.pcall('PEXPIRE', KEYS[i], string.format('%.0f', ttl))
+    extended = redis.pcall('PEXPIRE', key, string.format('%.0f', math.max(remaining, ttl)))
   end
   if type(extended) == 'table' and extended.err then
     return extended

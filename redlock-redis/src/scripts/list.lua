@@ -1,8 +1,13 @@
-local page = redis.pcall('SCAN', ARGV[2], 'MATCH', ARGV[1], 'COUNT', ARGV[3])
+-- Runs SCAN once. Returns the next cursor, and the name, value and remaining milliseconds of each short string. A server
+-- of a cluster returns an error if it does not have all of the keys.
+local pattern, cursor, count = ARGV[1], ARGV[2], ARGV[3]
+local longest = tonumber(ARGV[4]) -- bytes of a value
+local includes_lasting = ARGV[5] == '1' -- whether keys without an expiry count
+
+local page = redis.pcall('SCAN', cursor, 'MATCH', pattern, 'COUNT', count)
 if page.err then
   return page
 end
-local longest = tonumber(ARGV[4])
 local answer = {page[1]}
 for _, key in ipairs(page[2]) do
   local value = redis.pcall('GETRANGE', key, 0, longest)
@@ -15,7 +20,7 @@ for _, key in ipairs(page[2]) do
   end
   if type(value) == 'string' and #value > 0 and #value <= longest then
     local remaining = redis.pcall('PTTL', key)
-    if type(remaining) == 'number' and (remaining >= 0 or remaining == -1 and ARGV[5] == '1') then
+    if type(remaining) == 'number' and (remaining >= 0 or remaining == -1 and includes_lasting) then
       answer[#answer + 1] = key
       answer[#answer + 1] = value
       answer[#answer + 1] = remaining

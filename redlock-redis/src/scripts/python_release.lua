@@ -1,21 +1,29 @@
-local value = redis.pcall('GET', KEYS[1])
+-- Deletes a lock of python-redis-lock if it has this token, and leaves a signal. Returns OK or a refusal.
+--
+-- Errors about the signal are ignored: a server over its memory limit must still release.
+local key, signal = KEYS[1], KEYS[2]
+local token = ARGV[1]
+local signal_lifetime = ARGV[2] -- milliseconds
+local cause = ARGV[3] -- with 'reset', a free lock gets a signal too
+
+local value = redis.pcall('GET', key)
 if type(value) == 'table' then
   return value
 end
-if value and value ~= ARGV[1] then
-  return redis.call('PTTL', KEYS[1])
+if value and value ~= token then
+  return redis.call('PTTL', key)
 end
 if value then
-  local deleted = redis.pcall('DEL', KEYS[1])
+  local deleted = redis.pcall('DEL', key)
   if type(deleted) == 'table' then
     return deleted
   end
-elseif ARGV[3] ~= 'reset' then
+elseif cause ~= 'reset' then
   return false
 end
-redis.pcall('DEL', KEYS[2])
-redis.pcall('RPUSH', KEYS[2], '1')
-if redis.pcall('PEXPIRE', KEYS[2], ARGV[2]) ~= 1 then
-  redis.pcall('DEL', KEYS[2])
+redis.pcall('DEL', signal)
+redis.pcall('RPUSH', signal, '1')
+if redis.pcall('PEXPIRE', signal, signal_lifetime) ~= 1 then
+  redis.pcall('DEL', signal)
 end
 return value and {ok = 'OK'}

@@ -1,6 +1,9 @@
+-- Returns the length of each queue, or 0 if it cannot be read.
+local queues = ARGV
+
 local lengths = {}
-for i = 1, #ARGV do
-  local length = redis.pcall('ZCARD', ARGV[i])
+for i, queue in ipairs(queues) do
+  local length = redis.pcall('ZCARD', queue)
   lengths[i] = type(length) == 'number' and length or 0
 end
 return lengths

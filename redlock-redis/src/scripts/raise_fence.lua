@@ -1,34 +1,25 @@
-if redis.replicate_commands then
-  redis.replicate_commands()
-end
-local value = redis.pcall('GET', KEYS[1])
+-- Raises a counter to at least the fence, if the key has this token. Returns GRANTED and the count, or a refusal.
+local key, counter_key = KEYS[1], KEYS[2]
+local token = ARGV[1]
+local fence = tonumber(ARGV[2])
+local retention = tonumber(ARGV[3]) -- milliseconds
+
+local counters = require('counters')
+
+local value = redis.pcall('GET', key)
 if type(value) ~= 'string' then
   return value
 end
-if value ~= ARGV[1] then
-  return redis.call('PTTL', KEYS[1])
+if value ~= token then
+  return redis.call('PTTL', key)
 end
-local time = redis.pcall('TIME')
-if time.err then
-  return {err = 'NOTIME ' .. time.err}
+local now = require('read_clock')()
+if type(now) == 'table' then
+  return now
 end
-local now = time[1] * 1000000 + time[2]
-local count, fence = now, tonumber(ARGV[2])
-local stored = redis.pcall('GET', KEYS[2])
-if type(stored) == 'table' then
-  return stored
+local count = counters.read(counter_key)
+if type(count) == 'table' then
+  return count
 end
-if stored then
-  count = tonumber(string.match(stored, '^%d+$'))
-  if not count then
-    return {err = 'NOCOUNT the counter of the resource is not a number'}
-  end
-end
-if fence > count and fence <= now + 3 * 86400000000 then
-  count = fence
-end
-local counted = redis.pcall('SET', KEYS[2], string.format('%.0f', count), 'PX', ARGV[3])
-if counted.err then
-  return counted
-end
-return {'GRANTED', count}
+count = counters.raise(counter_key, count, fence, now, retention)
+return type(count) == 'table' and count or {'GRANTED', count}

@@ -1,53 +1,59 @@
-local token, change, ticket = ARGV[1], ARGV[2], ARGV[3]
+-- Deletes the keys that have this token, and passes them on to waiters as far as permissions allow. Returns OK if all
+-- keys had the token, or a refusal.
+local keys = KEYS
+local token = ARGV[1]
+local publish = ARGV[2] -- 'always' or 'if-watched'; without it, the script only deletes
+local FIRST_SUFFIX = 3 -- one argument for each key: what follows the prefix in the names of its queue and its channel
+local change = ARGV[FIRST_SUFFIX + #keys] -- optional: 'join', 'leave' or 'clear' each queue first
+local ticket = ARGV[FIRST_SUFFIX + #keys + 1] -- for 'join' and 'leave'
 
--- Reserves a key that was just deleted for the first ticket, and notifies waiters. During the quiet period, that
--- is only the waiter with this ticket.
-local function pass_on(key, channel, queue)
-  local first = ticket_at(queue, '0')
-  if first and redis.pcall('ZREM', queue, first) == 1 then
-    local millis = tonumber(string.match(first, ':(%d+)$'))
-    if millis and redis.pcall('SET', key, RESERVED .. first, 'PX', millis).ok then
-      if remaining_life(queue) > LIFETIME then
-        channel = channel .. '#redlocks:' .. string.match(first, ':(%d+)')
-      else
-        redis.pcall('PEXPIRE', queue, QUIET_LIFETIME)
-      end
-      return redis.pcall('PUBLISH', channel, first)
-    end
-  end
-  redis.pcall('PUBLISH', channel, '-')
-end
-
-local missing, other, failure
-for i = 1, #KEYS do
-  local key, channel, queue = KEYS[i], ARGV[2 + 2 * i], ARGV[3 + 2 * i]
+local is_missing, held_by_another, failure
+for i = 1, #keys do
+  local key = keys[i]
   local value = redis.pcall('GET', key)
   if value == token then
     value = redis.pcall('DEL', key)
   end
-  if change == 'join' then
-    join(key, queue, ticket)
-  elseif change == 'leave' then
-    redis.pcall('ZREM', queue, ticket)
-  elseif change == 'clear' then
-    redis.pcall('DEL', queue)
-  end
-  if value == 1 then
-    if channel then
-      pass_on(key, channel, queue)
-    end
-  elseif type(value) == 'table' then
+  local is_deleted = value == 1
+  if type(value) == 'table' then
     failure = value
-  elseif value then
-    other = key
-  else
-    missing = true
+  elseif not value then
+    is_missing = true
+  elseif not is_deleted then
+    held_by_another = key
+  end
+
+  if publish then
+    local suffix = ARGV[FIRST_SUFFIX + i - 1]
+    local queue, channel = 'redlocks:queue' .. suffix, 'redlocks:released' .. suffix
+    -- An error counts as a waiter. While a slot moves, the sign can be on another server, and EXISTS of two keys fails.
+    local waiters
+    if publish == 'always' then
+      waiters = redis.pcall('EXISTS', queue)
+    else
+      waiters = redis.pcall('EXISTS', queue, queue .. '#redlocks:watched')
+    end
+    if waiters ~= 0 or change then
+      local queues, lock = require('queues'), {key = key, queue = queue}
+      if change == 'join' then
+        queues.join(lock, ticket)
+      elseif change == 'leave' then
+        redis.pcall('ZREM', queue, ticket)
+      elseif change == 'clear' then
+        redis.pcall('DEL', queue)
+      end
+      if is_deleted then
+        queues.pass_on(lock, channel)
+      end
+    elseif is_deleted and publish == 'always' then
+      redis.pcall('PUBLISH', channel, '-')
+    end
   end
 end
 if failure then
   return failure
 end
-if other then
-  return redis.call('PTTL', other)
+if held_by_another then
+  return redis.call('PTTL', held_by_another)
 end
-return not missing and {ok = 'OK'}
+return not is_missing and {ok = 'OK'}

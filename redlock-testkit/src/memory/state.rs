@@ -177,6 +177,18 @@ impl State {
         self.store.inspect(resource, now)
     }
 
+    pub(super) fn inspect_all(
+        &mut self,
+        resources: &ResourceSet,
+        now: ServerTime,
+    ) -> Vec<KeyState> {
+        self.calls.inspect += 1;
+        resources
+            .iter()
+            .map(|resource| self.store.inspect(resource, now))
+            .collect()
+    }
+
     pub(super) fn subscribe(
         &mut self,
         resource: &Resource,

@@ -99,6 +99,11 @@ impl LockNode for SimLink {
         self.send("inspect", resource.clone(), call).await
     }
 
+    async fn inspect_all(&self, resources: &ResourceSet) -> Result<Vec<KeyState>, NodeError> {
+        let call = |node: MemoryNode, names| async move { node.inspect_all(&names).await }.boxed();
+        self.send("inspect", resources.clone(), call).await
+    }
+
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
         None
     }

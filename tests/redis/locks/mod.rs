@@ -14,6 +14,7 @@ mod outages;
 mod program_exit;
 mod queue;
 mod recipes;
+mod requests;
 mod restarts;
 mod single_faults;
 mod soak;

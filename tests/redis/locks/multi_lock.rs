@@ -125,26 +125,34 @@ async fn overlapping_groups_of_resources_exclude_each_other_without_deadlocks() 
     assert_eq!(counted, expected, "two tasks held the same resource");
 }
 
-/// No server is running, so the error must come from the client's own check.
 #[tokio::test]
-async fn a_node_with_a_quarantine_cannot_lock_several_resources() {
-    let policy = RestartPolicy::Quarantine {
-        max_ttl: Ttl::new(TIMEOUT).unwrap(),
+async fn a_write_lock_is_granted_only_after_the_quarantine() {
+    let servers = Servers::start(1).unwrap();
+    let client = || {
+        let max_ttl = Ttl::new(10 * TIMEOUT).unwrap();
+        let node = RedisNode::open(&servers[0].url())
+            .unwrap()
+            .restart_policy(RestartPolicy::Quarantine { max_ttl });
+        Redlock::builder()
+            .node(node.unwrap())
+            .build()
+            .unwrap()
+            .rw_lock("r")
     };
-    let node = RedisNode::open("redis://127.0.0.1:1")
-        .unwrap()
-        .labelled("a");
-    let redlock = Redlock::builder()
-        .node(node.restart_policy(policy).unwrap())
-        .build()
+    let error = client().try_write().await.unwrap_err().to_string();
+    assert!(error.contains("quarantine"), "{error}");
+    assert_eq!(servers[0].keys().unwrap(), ["redlocks:epoch"]);
+
+    // The server was first seen long ago.
+    let epoch: String = servers[0].cmd(&["GET", "redlocks:epoch"]).unwrap();
+    let (run_id, _) = epoch.split_once(' ').unwrap();
+    servers[0]
+        .cmd::<()>(&["SET", "redlocks:epoch", &format!("{run_id} 1")])
         .unwrap();
-    let error = redlock.lock_all(["a", "b"]).await.unwrap_err();
-    assert!(
-        error
-            .to_string()
-            .starts_with("a cannot lock several resources together"),
-        "{error}"
-    );
+    let mut writing = client().write().await.unwrap();
+    assert!(client().try_read().await.unwrap().is_none());
+    writing.extend(TIMEOUT).await.unwrap();
+    assert!(writing.release().await.is_released());
 }
 
 const NAMES: [&str; 3] = ["a", "b", "c"];

@@ -2,4 +2,5 @@
 
 mod cluster;
 mod cluster_listing;
+mod cluster_messages;
 mod sentinel;

@@ -72,6 +72,11 @@ impl<I: Interceptor> LockNode for Intercepted<I> {
         self.link.inspect(resource).await
     }
 
+    async fn inspect_all(&self, resources: &ResourceSet) -> Result<Vec<KeyState>, NodeError> {
+        self.interceptor.before_read();
+        self.link.inspect_all(resources).await
+    }
+
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
         None
     }

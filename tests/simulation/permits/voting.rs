@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Mutex};
 
-use redlock_core::{LockNode, NodeError, Operation, Reply, Request, Resource, Token, Vote};
+use redlock_core::{LockNode, NodeError, Operation, Part, Reply, Request, Resource, Token, Vote};
 use redlock_testkit::SimLink;
 
 use crate::harness::Interceptor;
@@ -50,7 +50,7 @@ impl Interceptor for PermitVoting {
                 if matches!(reply.vote, Vote::Granted { .. }) {
                     break;
                 }
-                let permit = Resource::new(format!("s#redlocks:permit:{permit}")).expect("a name");
+                let permit = Part::Permit(permit).of(&Resource::new("s").expect("a name"));
                 reply = link.call(&request_for(permit.clone())).await?;
                 self.given
                     .lock()

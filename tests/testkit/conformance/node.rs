@@ -256,6 +256,10 @@ impl LockNode for Node {
         })
     }
 
+    async fn inspect_all(&self, resources: &ResourceSet) -> Result<Vec<KeyState>, NodeError> {
+        futures::future::try_join_all(resources.iter().map(|resource| self.inspect(resource))).await
+    }
+
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
         None
     }

@@ -9,10 +9,11 @@ use futures::{FutureExt, StreamExt, select_biased, stream::FuturesUnordered};
 
 use super::{
     callers::{Callers, Request},
-    part_of, read_keys,
+    part_of,
 };
 use crate::{
     acquire::{LockSpec, Waiter},
+    fanout::read_majority,
     held::{Guard, LockSettings, Settings},
     outcome::Error,
     rules::Renewal,
@@ -87,8 +88,8 @@ impl Gate {
                     waiter = call_for(&first, ttl)?.first_in_process().await?;
                 }
                 Ok(guard) => {
-                    // A grant ends only an outage of the gate. The permits can be on another
-                    // server.
+                    // A grant ends only an outage of the gate. Requests for the permits may
+                    // still fail.
                     if has_failed {
                         callers.answered();
                     }
@@ -147,6 +148,16 @@ pub(super) async fn extend_until_lost(call: &Waiter, guards: &[Guard]) {
     if kept.next().await.is_none() {
         pending().await
     }
+}
+
+/// The keys of a lock on a majority of the nodes. `None` if too few answer, or if this process is
+/// just releasing it.
+async fn read_keys(lock: &Waiter) -> Option<Vec<KeyState>> {
+    if lock.is_releasing() {
+        return None;
+    }
+    let keys = read_majority(lock.nodes(), lock.spec.resources.first(), lock.priority).await?;
+    Some(keys.into_iter().map(|(_, key)| key).collect())
 }
 
 fn is_closed(key: &KeyState) -> bool {

@@ -16,18 +16,16 @@ mod dispatcher;
 mod gate;
 mod watch;
 
-use std::{cmp::Reverse, sync::Arc};
-
-use futures::future::join_all;
+use std::{cmp::Reverse, collections::HashMap, sync::Arc};
 
 use self::{callers::Request, dispatcher::Dispatcher, gate::GateState};
 use crate::{
     acquire::{LockSpec, WaitReason, Waiter},
     client::{Lock, Redlock},
-    fanout::read_majority,
+    fanout::count_free,
     held::Guard,
     outcome::Error,
-    types::{ConfigError, KeyState, Part, Resource, ResourceSet},
+    types::{ConfigError, Part, Resource, ResourceSet},
 };
 
 /// The permits and the gate of a semaphore or a reader-writer lock, with their settings.
@@ -119,12 +117,18 @@ impl Permits {
         let call = &call.next_step();
         // Try the free permits first, and then those about which the nodes disagree or have not
         // answered.
-        let read = |permit: Waiter| async move {
-            let keys = read_keys(&permit).await;
-            let free = keys.map(|keys| keys.iter().filter(|key| **key == KeyState::Free).count());
-            (permit, free)
+        let permits: Vec<_> = names.shuffled(call).collect();
+        // The read could overtake a release of this process.
+        let settled = permits
+            .iter()
+            .filter(|permit| !permit.is_releasing())
+            .collect();
+        let free = read_permits(settled).await;
+        let with_count = |permit: Waiter| {
+            let count = free.get(permit.spec.resources.first()).copied();
+            (permit, count)
         };
-        let mut candidates = join_all(names.shuffled(call).map(read)).await;
+        let mut candidates: Vec<_> = permits.into_iter().map(with_count).collect();
         candidates.retain(|(_, free)| *free != Some(0));
         candidates.sort_by_key(|(_, free)| Reverse(*free));
         let mut error = call.error_of(WaitReason::Others);
@@ -167,14 +171,17 @@ fn part_of(call: &Waiter, resource: &Resource) -> Waiter {
     })
 }
 
-/// The keys of a lock on a majority of the nodes. `None` if too few answer, or if this process is
-/// just releasing it.
-async fn read_keys(lock: &Waiter) -> Option<Vec<KeyState>> {
-    if lock.is_releasing() {
-        return None;
-    }
-    let keys = read_majority(lock.nodes(), lock.spec.resources.first(), lock.priority).await?;
-    Some(keys.into_iter().map(|(_, key)| key).collect())
+/// Returns on how many nodes of a majority each permit is free. Empty if too few nodes answer.
+async fn read_permits(permits: Vec<&Waiter>) -> HashMap<Resource, usize> {
+    let names = permits
+        .iter()
+        .map(|permit| permit.spec.resources.first().clone());
+    let (Some(call), Ok(names)) = (permits.first(), ResourceSet::new(names)) else {
+        return HashMap::new();
+    };
+    count_free(call.nodes(), &names, call.priority)
+        .await
+        .unwrap_or_default()
 }
 
 /// The only guard of a call that wanted one.

@@ -8,7 +8,10 @@ use futures::{
     stream::FuturesUnordered,
 };
 
-use super::callers::{Callers, Request};
+use super::{
+    callers::{Callers, Request},
+    read_permits,
+};
 use crate::{
     acquire::{ProcessWaiter, Waiter},
     held::Guard,
@@ -53,11 +56,14 @@ impl Watch {
         callers: &Arc<Callers>,
         permits: impl Iterator<Item = ProcessWaiter>,
     ) -> Self {
-        let read =
-            |mut permit: ProcessWaiter| async move { Some((permit.probe().await.ok()?, permit)) };
-        let reads: FuturesUnordered<_> = permits.map(read).collect();
-        let read: Vec<_> = reads.collect().await;
-        Self::with_free(callers, read.into_iter().flatten().collect())
+        let permits: Vec<_> = permits.collect();
+        let calls = permits.iter().map(ProcessWaiter::call).collect();
+        let counts = read_permits(calls).await;
+        let if_free = |permit: ProcessWaiter| {
+            let count = *counts.get(permit.call().spec.resources.first())?;
+            (count > 0).then_some((count, permit))
+        };
+        Self::with_free(callers, permits.into_iter().filter_map(if_free).collect())
     }
 
     fn with_free(callers: &Arc<Callers>, free: Vec<(usize, ProcessWaiter)>) -> Self {

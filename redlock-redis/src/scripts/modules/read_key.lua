@@ -1,5 +1,6 @@
--- Like GET, but copies only the beginning of a large value. Also returns the remaining milliseconds.
-local function get(key)
+-- Like GET, but copies only 1,025 bytes, which is enough to see that a value is too long for a token. Also returns the
+-- remaining milliseconds.
+return function(key)
   local remaining = redis.pcall('PTTL', key)
   if remaining == -2 or type(remaining) == 'table' then
     return remaining ~= -2 and remaining

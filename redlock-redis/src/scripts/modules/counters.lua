@@ -1,0 +1,36 @@
+-- Fencing counters. One that does not exist starts from `now`, the server's clock in microseconds. Each function
+-- returns the count or an error. Lifetimes are in milliseconds.
+local counters = {}
+
+local DAY = 86400000000
+local LARGEST_EXACT_NUMBER = 9007199254740991
+
+-- Returns false if there is no counter.
+function counters.read(key)
+  local stored = redis.pcall('GET', key)
+  if type(stored) ~= 'string' then
+    return stored
+  end
+  return tonumber(string.match(stored, '^%d+$')) or {err = 'NOCOUNT the counter of the resource is not a number'}
+end
+
+local function write(key, count, lifetime)
+  local set = redis.pcall('SET', key, string.format('%.0f', count), 'PX', string.format('%.0f', lifetime))
+  return set.err and set or count
+end
+
+-- Stores one more than the larger of the count and a plausible hint.
+function counters.increment(key, count, hint, now, lifetime)
+  count = math.max(count or now, hint <= now + DAY and hint or 0) + 1
+  if count > LARGEST_EXACT_NUMBER then
+    return {err = 'NOCOUNT the counter of the resource has reached its end'}
+  end
+  return write(key, count, lifetime)
+end
+
+-- Stores the larger of the count and a plausible fence.
+function counters.raise(key, count, fence, now, lifetime)
+  return write(key, math.max(count or now, fence <= now + 3 * DAY and fence or 0), lifetime)
+end
+
+return counters

@@ -1,0 +1,58 @@
+//! Which commands a server receives.
+
+use std::time::Duration;
+
+use redlocks_tests::server::Server;
+
+#[tokio::test]
+async fn a_full_semaphore_refuses_after_a_few_requests() {
+    let server = Server::start().unwrap();
+    let [holder, other] = [(); 2].map(|()| redlocks::open(server.url()).unwrap());
+    // No renewal falls into the count.
+    let long = |lock: redlocks::Lock| lock.ttl(Duration::from_secs(3_600));
+    let mut permits = holder
+        .semaphore("s", 64)
+        .locked(long)
+        .acquire_many(64)
+        .await
+        .unwrap();
+    let _writing = holder.rw_lock("r").locked(long).write().await.unwrap();
+    holder.settled().await;
+    other.check().await.unwrap();
+    let requests = || server.calls("set").unwrap() + server.calls("evalsha").unwrap();
+
+    let before = requests();
+    assert!(
+        other
+            .semaphore("s", 64)
+            .try_acquire()
+            .await
+            .unwrap()
+            .is_none()
+    );
+    assert_eq!(requests() - before, 3);
+    assert!(other.rw_lock("r").try_read().await.unwrap().is_none());
+    assert_eq!(requests() - before, 3 + 4);
+
+    permits.swap_remove(17).release().await;
+    assert!(
+        other
+            .semaphore("s", 64)
+            .try_acquire()
+            .await
+            .unwrap()
+            .is_some()
+    );
+}
+
+#[tokio::test]
+async fn without_a_fence_or_a_quarantine_no_script_needs_time_or_info() {
+    let server = Server::start().unwrap();
+    server
+        .cmd::<()>(&["ACL", "SETUSER", "default", "-time", "-info"])
+        .unwrap();
+    let redlock = redlocks::open(server.url()).unwrap();
+    let guard = redlock.lock_all(["a", "b"]).await.unwrap();
+    assert!(guard.release().await.is_released());
+    redlock.lock("a").fenced().await.unwrap_err();
+}
