@@ -136,7 +136,6 @@ async fn locks_stay_held_if_a_majority_of_the_nodes_opens_its_own_connections() 
     for (number, (builder, stays_held)) in builders.into_iter().enumerate() {
         let redlock = builder.key_prefix("app:").build().unwrap();
         guards.push((redlock.lock(number.to_string()).await.unwrap(), stays_held));
-        redlock.settled().await;
     }
     thread::sleep(STEP);
     for (guard, stays_held) in guards {
@@ -174,7 +173,7 @@ async fn a_key_that_the_thread_restores_does_not_outlive_the_release() {
     proxy.cut();
     proxy.when_request_has("SET\r\n$8\r\nrestored", Direction::Requests, Flow::Hold);
     // The restore times out, and is still on its way during the release.
-    thread::sleep(STEP / 2);
+    thread::sleep(6_600 * MS);
     proxy.freeze();
     proxy.set(Direction::Requests, Flow::Pass);
     let sets = servers[2].calls("set").unwrap();
@@ -187,6 +186,49 @@ async fn a_key_that_the_thread_restores_does_not_outlive_the_release() {
     .await;
     redlock.settled().await;
     assert_eq!(servers[2].keys().unwrap(), [""; 0]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_lock_survives_steps_that_let_renewals_start_but_not_end() {
+    let stores = Store::both().unwrap();
+    let work = async |url: &String, step: Duration| {
+        let guard = redlocks::open(url)
+            .unwrap()
+            .lock(format!("{step:?}"))
+            .await
+            .unwrap();
+        for _ in 0..25 {
+            thread::sleep(step);
+            tokio::task::yield_now().await;
+        }
+        guard.check().unwrap();
+    };
+    let urls = stores.each_ref().map(Store::url);
+    thread::scope(|scope| {
+        for url in &urls {
+            for step in [900 * MS, 1_300 * MS] {
+                let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+                scope.spawn(move || runtime.block_on(work(url, step)));
+            }
+        }
+    });
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_node_that_had_not_answered_before_the_step_can_replace_another() {
+    let mut servers = Servers::start(3).unwrap();
+    servers[2].stop();
+    let guard = redlocks::open(servers.urls())
+        .unwrap()
+        .lock("r")
+        .await
+        .unwrap();
+    servers[2].cont();
+    servers[0].kill();
+    thread::sleep(STEP);
+    guard.check().unwrap();
 }
 
 #[test]

@@ -77,12 +77,7 @@ impl GuardState {
             hold_at_least,
             ..
         } = settings;
-        let renew_at = renewal.map(|renewal| renewal.next(started, id.token.hash_code()));
-        let route = || RouteState {
-            renew_at,
-            ..RouteState::default()
-        };
-        Arc::new(Self {
+        let lock = Arc::new(Self {
             locks: Arc::clone(locks),
             id: Arc::clone(id),
             settings,
@@ -92,12 +87,14 @@ impl GuardState {
             state: Mutex::new(State {
                 held,
                 ttl,
-                routes: [route(), route()],
+                routes: Default::default(),
                 end_signal: DropSignal::default(),
                 is_watched: false,
                 attachment: None,
             }),
-        })
+        });
+        lock.plan_renewal(renewal.map(|renewal| renewal.next(started, id.token.hash_code())));
+        lock
     }
 
     pub(crate) fn nodes(&self) -> &Arc<Nodes> {

@@ -26,7 +26,7 @@ use crate::{
     node::LockNode,
     outcome::Error,
     runtime::{Runtime, locked},
-    types::Moment,
+    types::{Moment, NodeResponse},
 };
 
 /// The runtime and the connections that carry a renewal. Each route has its own queue, and neither
@@ -35,8 +35,8 @@ use crate::{
 pub(crate) enum Route {
     /// The runtime of the program, and the connections that all other requests use.
     Main,
-    /// A thread with connections of its own. It only sends renewals that the main route has failed
-    /// to start, so it does not connect unless the program's runtime is blocked.
+    /// A thread with connections of its own. It renews a lock only if the main route has not done
+    /// so in time, so it does not connect while all is well.
     Backup,
 }
 
@@ -201,8 +201,18 @@ impl GuardState {
     /// When the lock has to be renewed, or its loss reported.
     pub(crate) fn due(&self, route: Route) -> Moment {
         let report_loss_at = self.report_loss_at();
-        self.renew_at(route)
+        self.state()
+            .of(route)
+            .renew_at
             .map_or(report_loss_at, |renew_at| renew_at.min(report_loss_at))
+    }
+
+    /// Sets the time of the next regular renewal. The main route gets a head start.
+    pub(super) fn plan_renewal(&self, renew_at: Option<Moment>) {
+        let head_start = self.nodes().node_timeout(self.settings.ttl) / 2;
+        let mut state = self.state();
+        state.of(Route::Main).renew_at = renew_at;
+        state.of(Route::Backup).renew_at = renew_at.map(|time| time.after(head_start));
     }
 
     /// Until when a renewal can be held back: one node timeout for the renewal remains, and one in
@@ -212,26 +222,11 @@ impl GuardState {
             .before(self.nodes().node_timeout(self.settings.ttl) * 2)
     }
 
-    fn renew_at(&self, route: Route) -> Option<Moment> {
-        let renew_at = self.state().of(route).renew_at?;
-        match route {
-            Route::Main => Some(renew_at),
-            Route::Backup => Some(renew_at.max(self.overdue_at()?)),
-        }
-    }
-
-    /// When the main route has certainly started its next renewal, unless its runtime is blocked.
-    fn overdue_at(&self) -> Option<Moment> {
-        let mut start = self.renew_at(Route::Main)?;
-        let scheduled = self.state().of(Route::Main).scheduled;
-        if let Some((held_back_until, _)) = scheduled {
-            start = start.max(held_back_until.min(self.latest_renewal()));
-        }
-        Some(start.after(self.nodes().node_timeout(self.settings.ttl) / 4))
-    }
-
     fn needs_renewal(&self, route: Route, now: Moment) -> bool {
-        self.renew_at(route).is_some_and(|renew_at| renew_at <= now)
+        self.state()
+            .of(route)
+            .renew_at
+            .is_some_and(|renew_at| renew_at <= now)
     }
 }
 
@@ -247,6 +242,14 @@ async fn renew(lock: &Arc<GuardState>, route: Route) {
     if !lock.needs_renewal(route, started) {
         return;
     }
+    if route == Route::Backup {
+        // A blocked runtime does not process late answers to the acquire. Without a timeout, those
+        // nodes would get no renewal.
+        let held = &mut lock.state().held;
+        for node in held.pending().iter() {
+            held.late_response(node, NodeResponse::TIMED_OUT);
+        }
+    }
     // Schedule a retry first, in case this renewal panics or its runtime shuts down. It is due only
     // after the node timeout, so that it does not start while this renewal is running.
     let timed_out = started.after(lock.nodes().node_timeout(lock.settings.ttl));
@@ -257,9 +260,13 @@ async fn renew(lock: &Arc<GuardState>, route: Route) {
         Ok(()) if lock.state().held.is_at_max_hold() => None,
         Ok(()) => Some(schedule.next(started, jitter)),
         Err(Error::Lost { .. }) => None,
-        Err(_) => Some(schedule.retry_after_failure(lock.nodes().now(), jitter)),
+        Err(_) => {
+            let retry_at = schedule.retry_after_failure(lock.nodes().now(), jitter);
+            lock.state().of(route).renew_at = Some(retry_at);
+            return;
+        }
     };
-    lock.state().of(route).renew_at = renew_at;
+    lock.plan_renewal(renew_at);
 }
 
 /// How many locks are renewed at the same time, unless more would expire otherwise. Thousands may
