@@ -20,14 +20,14 @@ use crate::{
     duration::as_millis,
     nodes::{builder, default_ttl},
     outcome::{ExitCode, MAX_MESSAGE, Outcome, single_line},
-    overview::{DONE, Keys, Kind, Row, Selection, holder_to_json},
+    overview::{DONE, LockKind, LockSummary, Selection, StoredKeys, holder_to_json},
 };
 
 pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Outcome> {
     let redlock = redlock(common)?;
     let name = Resource::new(&*args.name).map_err(Outcome::usage)?;
     let status = redlock.inspect(&name).await?;
-    let mut keys = Keys::default();
+    let mut keys = StoredKeys::default();
     // A name that a lock uses is rarely that of a semaphore too.
     let unread = match status.state() {
         LockState::Free => read_parts(&redlock, &name, &mut keys).await?,
@@ -40,18 +40,20 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
         parts: false,
     };
     let rows = keys.rows(redlock.quorum(), selection).into_iter();
-    let (job, recipes): (Vec<_>, Vec<_>) = rows.partition(|row| row.kind == Kind::Lock);
+    let (job, recipes): (Vec<_>, Vec<_>) = rows.partition(|row| row.kind == LockKind::Lock);
 
-    let mut lines: Vec<_> = recipes.iter().map(Row::description).collect();
+    let mut lines: Vec<_> = recipes.iter().map(LockSummary::description).collect();
     if recipes.is_empty() {
         lines.insert(0, single_line(&status.to_string(), MAX_MESSAGE));
     }
-    lines.extend(job.iter().filter_map(Row::last_run));
+    lines.extend(job.iter().filter_map(LockSummary::last_run));
     let text = lines.join("\n");
     let mut outcome = match status.state() {
         LockState::Unknown => Outcome::new(ExitCode::NO_QUORUM, "no_quorum").message(&status),
         LockState::Held { .. } => Outcome::new(ExitCode::DONE, "held").output(text),
-        _ if recipes.iter().any(Row::is_held) => Outcome::new(ExitCode::DONE, "held").output(text),
+        _ if recipes.iter().any(LockSummary::is_held) => {
+            Outcome::new(ExitCode::DONE, "held").output(text)
+        }
         LockState::Free => Outcome::new(ExitCode::NOT_HELD, "free").output(text),
         LockState::Reserved => Outcome::new(ExitCode::NOT_HELD, "reserved").output(text),
         LockState::Split => Outcome::new(ExitCode::NOT_HELD, "split").output(text),
@@ -79,11 +81,11 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
         .detail("owner", status.owner())
         .detail("remaining_ms", status.remaining().map(as_millis))
         .detail("waiting", status.waiting())
-        .detail("last_run", job.first().map(Row::last_run_to_json))
+        .detail("last_run", job.first().map(LockSummary::last_run_to_json))
         .detail("last_run_is_certain", has_all_runs)
         .detail(
             "recipes",
-            recipes.iter().map(Row::to_json).collect::<Value>(),
+            recipes.iter().map(LockSummary::to_json).collect::<Value>(),
         )
         .detail("nodes", nodes.collect::<Value>()))
 }
@@ -93,7 +95,7 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
 async fn read_parts(
     redlock: &Redlock,
     name: &Resource,
-    keys: &mut Keys,
+    keys: &mut StoredKeys,
 ) -> Result<Option<admin::Status>, Error> {
     let permits = (0..Part::MOST_PERMITS).map(Part::Permit);
     let readers = (0..Part::READERS).map(Part::Reader);
@@ -107,7 +109,11 @@ async fn read_parts(
 
 /// Searches for the marks of the job with this name, and returns whether the search is complete.
 /// It needs a listing, which may be forbidden, or take minutes on a large server.
-async fn read_marks(redlock: &Redlock, name: &Resource, keys: &mut Keys) -> Result<bool, Error> {
+async fn read_marks(
+    redlock: &Redlock,
+    name: &Resource,
+    keys: &mut StoredKeys,
+) -> Result<bool, Error> {
     let mut marks = redlock.list(format!("{name}{DONE}"))?;
     let search = async {
         let mut is_complete = true;
@@ -144,7 +150,7 @@ pub(crate) async fn list(common: &Common, args: &List) -> Result<Outcome, Outcom
     } else {
         Outcome::new(ExitCode::NO_QUORUM, "no_quorum")
     };
-    let details: Value = rows.iter().map(Row::to_json).collect();
+    let details: Value = rows.iter().map(LockSummary::to_json).collect();
     outcome = outcome.output(lines.join("\n")).detail("locks", details);
     if !errors.is_empty() {
         outcome = outcome.message(errors.join("; "));
@@ -188,8 +194,8 @@ fn redlock(common: &Common) -> Result<Redlock, Outcome> {
 
 /// Lists the keys of all nodes. Also returns the errors of the nodes that could not list all of
 /// them.
-async fn read_keys(redlock: &Redlock, prefix: &str) -> Result<(Keys, Vec<String>), Outcome> {
-    let mut keys = Keys::default();
+async fn read_keys(redlock: &Redlock, prefix: &str) -> Result<(StoredKeys, Vec<String>), Outcome> {
+    let mut keys = StoredKeys::default();
     let mut errors = Vec::new();
     let mut bytes_by_node = BTreeMap::<String, usize>::new();
     let mut listed = redlock.list(prefix)?;
@@ -216,7 +222,7 @@ async fn read_keys(redlock: &Redlock, prefix: &str) -> Result<(Keys, Vec<String>
 
 /// The lines of a table with headings.
 fn aligned(rows: &[[String; 6]]) -> Vec<String> {
-    let headings = Row::HEADINGS.map(str::to_owned);
+    let headings = LockSummary::HEADINGS.map(str::to_owned);
     let rows = || [&headings].into_iter().chain(rows);
     let widths: [usize; 6] = std::array::from_fn(|column| {
         let widths = rows().map(|row| row[column].chars().count());

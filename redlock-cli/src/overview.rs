@@ -18,10 +18,10 @@ use crate::duration::as_millis;
 
 /// The keys of some resources on all nodes.
 #[derive(Default)]
-pub(crate) struct Keys(BTreeMap<Resource, BTreeMap<String, Key>>);
+pub(crate) struct StoredKeys(BTreeMap<Resource, BTreeMap<String, NodeKey>>);
 
 /// A key on one node.
-struct Key {
+struct NodeKey {
     /// `None` for a reservation.
     holder: Option<Holder>,
     owner: Option<String>,
@@ -30,12 +30,12 @@ struct Key {
     waiting: usize,
 }
 
-/// Something that the user has named.
-pub(crate) struct Row {
+/// The state of one lock, semaphore, reader-writer lock or scheduled job: one row of `list`.
+pub(crate) struct LockSummary {
     pub(crate) name: Resource,
-    pub(crate) kind: Kind,
+    pub(crate) kind: LockKind,
     /// The lock, the permits or the readers, with the oldest holder first. A writer appears once.
-    holds: Vec<Hold>,
+    holds: Vec<HolderKeys>,
     has_writer: bool,
     /// Whether keys without a majority block the lock, and it is not just changing hands.
     is_stuck: bool,
@@ -45,14 +45,14 @@ pub(crate) struct Row {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kind {
+pub(crate) enum LockKind {
     Lock,
     Semaphore,
     RwLock,
 }
 
 /// The keys of one holder.
-struct Hold {
+struct HolderKeys {
     holder: Holder,
     owner: Option<String>,
     /// For how long a majority of the nodes still has them.
@@ -69,10 +69,10 @@ pub(crate) struct Selection {
     pub(crate) parts: bool,
 }
 
-impl Keys {
+impl StoredKeys {
     /// Adds a key. A node may list the same one twice.
     pub(crate) fn add_listed(&mut self, lock: &ListedLock) {
-        let key = Key {
+        let key = NodeKey {
             holder: lock.holder().cloned(),
             owner: lock.owner().map(str::to_owned),
             remaining: lock.remaining(),
@@ -88,7 +88,7 @@ impl Keys {
                 Ok(KeyState::Reserved(_)) => (None, None),
                 _ => continue,
             };
-            let key = Key {
+            let key = NodeKey {
                 holder: token.map(|token| Holder::of(token, SystemTime::now())),
                 owner: token.and_then(|token| token.owner()).map(str::to_owned),
                 remaining,
@@ -98,13 +98,13 @@ impl Keys {
         }
     }
 
-    fn add(&mut self, resource: &Resource, node: &str, key: Key) {
+    fn add(&mut self, resource: &Resource, node: &str, key: NodeKey) {
         let nodes = self.0.entry(resource.clone()).or_default();
         nodes.insert(node.to_owned(), key);
     }
 
     /// The rows, sorted by name.
-    pub(crate) fn rows(&self, quorum: Quorum, selection: Selection) -> Vec<Row> {
+    pub(crate) fn rows(&self, quorum: Quorum, selection: Selection) -> Vec<LockSummary> {
         let needed = if selection.minorities {
             1
         } else {
@@ -114,28 +114,28 @@ impl Keys {
         // The nodes are not read at the same moment, so a busy lock has another key on each.
         for (resource, nodes) in self.0.iter().filter(|(_, nodes)| nodes.len() >= needed) {
             let mut holds = holds(nodes, quorum);
-            let is_old = |hold: &Hold| hold.holder.held_for() > Some(LONGEST_HAND_OVER);
+            let is_old = |hold: &HolderKeys| hold.holder.held_for() > Some(LONGEST_HAND_OVER);
             let is_split = holds
                 .iter()
                 .all(|hold| hold.nodes.len() < quorum.majority());
             let has_old_key = holds.iter().any(is_old);
             holds.retain(|hold| hold.nodes.len() >= needed);
             let waiting = nodes.values().map(|key| key.waiting).max().unwrap_or(0);
-            let (name, kind, role) = if selection.parts {
-                (resource.clone(), Kind::Lock, Role::Held)
+            let (name, kind, purpose) = if selection.parts {
+                (resource.clone(), LockKind::Lock, KeyPurpose::Held)
             } else {
-                role_of(resource)
+                purpose_of(resource)
             };
             let row = rows.entry((name.clone(), kind));
-            let row = row.or_insert_with(|| Row::new(name, kind));
-            match role {
-                Role::Held => {
+            let row = row.or_insert_with(|| LockSummary::new(name, kind));
+            match purpose {
+                KeyPurpose::Held => {
                     row.is_stuck = is_split && (waiting == 0 || has_old_key);
                     row.add_holds(holds, waiting);
                 }
                 // The holder of a gate is waiting too.
-                Role::Gate => row.waiting = waiting + holds.len(),
-                Role::Mark => row.add_run(holds),
+                KeyPurpose::Gate => row.waiting = waiting + holds.len(),
+                KeyPurpose::Mark => row.add_run(holds),
             }
         }
         rows.into_values().collect()
@@ -143,28 +143,28 @@ impl Keys {
 }
 
 /// What a resource means for its row.
-enum Role {
+enum KeyPurpose {
     Held,
     Gate,
     /// It marks a run of a scheduled job as done.
     Mark,
 }
 
-fn role_of(resource: &Resource) -> (Resource, Kind, Role) {
+fn purpose_of(resource: &Resource) -> (Resource, LockKind, KeyPurpose) {
     let job = resource.as_str().split_once(DONE);
     let job = job.and_then(|(job, _)| Resource::new(job).ok());
     match (resource.as_part(), job) {
-        (Some((name, Part::Permit(_))), _) => (name, Kind::Semaphore, Role::Held),
-        (Some((name, Part::Gate)), _) => (name, Kind::Semaphore, Role::Gate),
-        (Some((name, Part::Reader(_))), _) => (name, Kind::RwLock, Role::Held),
-        (Some((name, Part::RwGate)), _) => (name, Kind::RwLock, Role::Gate),
-        (_, Some(job)) => (job, Kind::Lock, Role::Mark),
-        _ => (resource.clone(), Kind::Lock, Role::Held),
+        (Some((name, Part::Permit(_))), _) => (name, LockKind::Semaphore, KeyPurpose::Held),
+        (Some((name, Part::Gate)), _) => (name, LockKind::Semaphore, KeyPurpose::Gate),
+        (Some((name, Part::Reader(_))), _) => (name, LockKind::RwLock, KeyPurpose::Held),
+        (Some((name, Part::RwGate)), _) => (name, LockKind::RwLock, KeyPurpose::Gate),
+        (_, Some(job)) => (job, LockKind::Lock, KeyPurpose::Mark),
+        _ => (resource.clone(), LockKind::Lock, KeyPurpose::Held),
     }
 }
 
 /// Groups the keys of one resource by their holders.
-fn holds(nodes: &BTreeMap<String, Key>, quorum: Quorum) -> Vec<Hold> {
+fn holds(nodes: &BTreeMap<String, NodeKey>, quorum: Quorum) -> Vec<HolderKeys> {
     let mut by_holder = BTreeMap::<_, Vec<_>>::new();
     for (node, key) in nodes {
         if let Some(holder) = &key.holder {
@@ -174,11 +174,11 @@ fn holds(nodes: &BTreeMap<String, Key>, quorum: Quorum) -> Vec<Hold> {
                 .push((node, key, holder));
         }
     }
-    let hold = |mut keys: Vec<(&String, &Key, &Holder)>| {
+    let hold = |mut keys: Vec<(&String, &NodeKey, &Holder)>| {
         let nodes = keys.iter().map(|(node, ..)| (*node).clone()).collect();
         keys.sort_by_key(|(_, key, _)| Reverse(key.remaining));
         let (_, key, holder) = keys[0];
-        Hold {
+        HolderKeys {
             holder: holder.clone(),
             owner: key.owner.clone(),
             remaining: keys
@@ -190,11 +190,11 @@ fn holds(nodes: &BTreeMap<String, Key>, quorum: Quorum) -> Vec<Hold> {
     by_holder.into_values().map(hold).collect()
 }
 
-impl Row {
+impl LockSummary {
     pub(crate) const HEADINGS: [&str; 6] =
         ["NAME", "HOLDER", "HELD FOR", "EXPIRES IN", "NODES", "STATE"];
 
-    const fn new(name: Resource, kind: Kind) -> Self {
+    const fn new(name: Resource, kind: LockKind) -> Self {
         Self {
             name,
             kind,
@@ -206,10 +206,11 @@ impl Row {
         }
     }
 
-    fn add_holds(&mut self, holds: Vec<Hold>, waiting: usize) {
+    fn add_holds(&mut self, holds: Vec<HolderKeys>, waiting: usize) {
         self.waiting += waiting;
         for hold in holds {
-            let is_same = |other: &Hold| other.holder.fingerprint() == hold.holder.fingerprint();
+            let is_same =
+                |other: &HolderKeys| other.holder.fingerprint() == hold.holder.fingerprint();
             // Only a writer has one token on several permits.
             if self.holds.iter().any(is_same) {
                 self.has_writer = true;
@@ -220,7 +221,7 @@ impl Row {
         self.holds.sort_by_key(|hold| hold.holder.since());
     }
 
-    fn add_run(&mut self, marks: Vec<Hold>) {
+    fn add_run(&mut self, marks: Vec<HolderKeys>) {
         let runs = marks.into_iter().map(|mark| mark.holder);
         self.last_run = self
             .last_run
@@ -254,7 +255,7 @@ impl Row {
 
     /// A semaphore or a reader-writer lock, with one line for each holder.
     pub(crate) fn description(&self) -> String {
-        let kind = if self.kind == Kind::Semaphore {
+        let kind = if self.kind == LockKind::Semaphore {
             "a semaphore"
         } else {
             "a reader-writer lock"
@@ -266,16 +267,16 @@ impl Row {
 
     fn state(&self) -> String {
         let held = match self.kind {
-            Kind::Semaphore => Some(format!(
+            LockKind::Semaphore => Some(format!(
                 "{} held",
                 counted(self.holds.len(), "permit", "permits")
             )),
-            Kind::RwLock if self.has_writer => Some("1 writer".to_owned()),
-            Kind::RwLock => Some(counted(self.holds.len(), "reader", "readers")),
-            Kind::Lock if self.is_stuck => Some("no majority".to_owned()),
-            Kind::Lock if self.is_held() => Some("held".to_owned()),
-            Kind::Lock if self.last_run.is_some() && self.waiting == 0 => None,
-            Kind::Lock => Some("changing hands".to_owned()),
+            LockKind::RwLock if self.has_writer => Some("1 writer".to_owned()),
+            LockKind::RwLock => Some(counted(self.holds.len(), "reader", "readers")),
+            LockKind::Lock if self.is_stuck => Some("no majority".to_owned()),
+            LockKind::Lock if self.is_held() => Some("held".to_owned()),
+            LockKind::Lock if self.last_run.is_some() && self.waiting == 0 => None,
+            LockKind::Lock => Some("changing hands".to_owned()),
         };
         let waiting = (self.waiting > 0)
             .then(|| format!("{} waiting", counted(self.waiting, "process", "processes")));
@@ -301,9 +302,9 @@ impl Row {
     pub(crate) fn to_json(&self) -> Value {
         let oldest = self.holds.first();
         let kind = match self.kind {
-            Kind::Lock => "lock",
-            Kind::Semaphore => "semaphore",
-            Kind::RwLock => "rw_lock",
+            LockKind::Lock => "lock",
+            LockKind::Semaphore => "semaphore",
+            LockKind::RwLock => "rw_lock",
         };
         let holders = self.holds.iter().map(|hold| holder_to_json(&hold.holder));
         json!({
