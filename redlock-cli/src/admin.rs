@@ -1,4 +1,4 @@
-//! `status`, `list` and `reset`: locks of other clients.
+//! `status` and `list`: locks of other clients.
 
 use std::{
     collections::BTreeMap,
@@ -10,17 +10,17 @@ use futures::{StreamExt, future::try_join_all};
 use redlocks::{
     Error, Redlock,
     admin::{self, Holder, KeyState, LockState, Part},
-    node::{Resource, Token},
+    node::Resource,
 };
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::{
-    args::{Common, List, Reset, Status},
+    args::{Common, List, Status},
     duration::as_millis,
     nodes::{builder, default_ttl},
     outcome::{ExitCode, MAX_MESSAGE, Outcome, single_line},
-    overview::{DONE, LockKind, LockSummary, Selection, StoredKeys, holder_to_json},
+    overview::{DONE, LockKind, LockSummary, Selection, StoredKeys, holder_to_json, is_foreign},
 };
 
 pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Outcome> {
@@ -62,6 +62,11 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
         outcome = outcome.message(format!(
             "if {name:?} is a semaphore or a reader-writer lock, this is incomplete: {part}"
         ));
+    } else if !has_all_runs && *status.state() != LockState::Unknown {
+        outcome = outcome.message(format!(
+            "the search for a last run was cut short: if this is a scheduled job, use \
+             `redlock list {name:?}`"
+        ));
     }
     let nodes = status.nodes().iter().map(|node| match node.answer() {
         Ok(KeyState::Free) => json!({"node": node.label(), "answer": "free"}),
@@ -97,14 +102,22 @@ async fn read_parts(
     name: &Resource,
     keys: &mut StoredKeys,
 ) -> Result<Option<admin::Status>, Error> {
-    let permits = (0..Part::MOST_PERMITS).map(Part::Permit);
-    let readers = (0..Part::READERS).map(Part::Reader);
-    let parts = permits.chain(readers).chain([Part::Gate, Part::RwGate]);
-    let parts = try_join_all(parts.map(|part| redlock.inspect(part.of(name)))).await?;
+    let parts = inspect_parts(redlock, name).await?;
     parts.iter().for_each(|part| keys.add_inspected(part));
     Ok(parts
         .into_iter()
         .find(|part| *part.state() == LockState::Unknown))
+}
+
+/// Inspects all parts that a semaphore or a reader-writer lock with this name can have.
+pub(crate) async fn inspect_parts(
+    redlock: &Redlock,
+    name: &Resource,
+) -> Result<Vec<admin::Status>, Error> {
+    let permits = (0..Part::MOST_PERMITS).map(Part::Permit);
+    let readers = (0..Part::READERS).map(Part::Reader);
+    let parts = permits.chain(readers).chain([Part::Gate, Part::RwGate]);
+    try_join_all(parts.map(|part| redlock.inspect(part.of(name)))).await
 }
 
 /// Searches for the marks of the job with this name, and returns whether the search is complete.
@@ -116,14 +129,14 @@ async fn read_marks(
 ) -> Result<bool, Error> {
     let mut marks = redlock.list(format!("{name}{DONE}"))?;
     let search = async {
-        let mut is_complete = true;
+        let mut answering = redlock.quorum().nodes();
         while let Some(mark) = marks.next().await {
             match mark {
                 Ok(mark) => keys.add_listed(&mark),
-                Err(_) => is_complete = false,
+                Err(_) => answering -= 1,
             }
         }
-        is_complete
+        answering >= redlock.quorum().majority()
     };
     Ok(timeout(TIME_TO_FIND_MARKS, search).await.unwrap_or(false))
 }
@@ -131,7 +144,11 @@ async fn read_marks(
 pub(crate) async fn list(common: &Common, args: &List) -> Result<Outcome, Outcome> {
     let redlock = redlock(common)?;
     let quorum = redlock.quorum();
-    let (keys, errors) = read_keys(&redlock, &args.prefix).await?;
+    let Listing {
+        keys,
+        errors,
+        left_out,
+    } = read_keys(&redlock, args).await?;
     let selection = Selection {
         minorities: args.all,
         parts: args.parts,
@@ -152,53 +169,40 @@ pub(crate) async fn list(common: &Common, args: &List) -> Result<Outcome, Outcom
     };
     let details: Value = rows.iter().map(LockSummary::to_json).collect();
     outcome = outcome.output(lines.join("\n")).detail("locks", details);
-    if !errors.is_empty() {
-        outcome = outcome.message(errors.join("; "));
+    let cut_short = |error| format!("the search on one node was cut short: {error}");
+    let mut notes: Vec<_> = errors.iter().map(cut_short).collect();
+    if left_out > 0 {
+        notes.push(format!(
+            "keys that may not be locks of redlocks were left out ({left_out}): add --foreign"
+        ));
     }
-    Ok(outcome)
+    if !notes.is_empty() {
+        outcome = outcome.message(notes.join("; "));
+    }
+    Ok(outcome.detail("left_out", left_out))
 }
 
-pub(crate) async fn reset(common: &Common, args: &Reset) -> Result<Outcome, Outcome> {
-    let redlock = redlock(common)?;
-    let reset = redlock.reset(&args.name).await?;
-    let answered = reset
-        .nodes()
-        .iter()
-        .filter(|node| node.answer().is_ok())
-        .count();
-    let outcome = if answered < redlock.quorum().majority() {
-        Outcome::new(ExitCode::NO_QUORUM, "no_quorum").message(&reset)
-    } else if reset.removed() == 0 {
-        Outcome::new(ExitCode::NOT_HELD, "not_held").message(&reset)
-    } else {
-        Outcome::new(ExitCode::DONE, "reset").output(single_line(&reset.to_string(), MAX_MESSAGE))
-    };
-    let nodes = reset.nodes().iter().map(|node| match node.answer() {
-        Ok(token) => json!({
-            "node": node.label(),
-            "removed": token.is_some(),
-            "owner": token.as_ref().and_then(Token::owner),
-        }),
-        Err(error) => json!({"node": node.label(), "removed": null, "error": error.to_string()}),
-    });
-    Ok(outcome
-        .detail("resource", &*args.name)
-        .detail("nodes", nodes.collect::<Value>()))
-}
-
-fn redlock(common: &Common) -> Result<Redlock, Outcome> {
+pub(crate) fn redlock(common: &Common) -> Result<Redlock, Outcome> {
     builder(common, default_ttl(common))?
         .build()
         .map_err(Outcome::usage)
 }
 
-/// Lists the keys of all nodes. Also returns the errors of the nodes that could not list all of
-/// them.
-async fn read_keys(redlock: &Redlock, prefix: &str) -> Result<(StoredKeys, Vec<String>), Outcome> {
+/// The keys of all nodes.
+struct Listing {
+    keys: StoredKeys,
+    /// The errors of the nodes that could not list all of theirs.
+    errors: Vec<String>,
+    /// The number of foreign keys that were skipped.
+    left_out: usize,
+}
+
+async fn read_keys(redlock: &Redlock, args: &List) -> Result<Listing, Outcome> {
+    let mut left_out = 0;
     let mut keys = StoredKeys::default();
     let mut errors = Vec::new();
     let mut bytes_by_node = BTreeMap::<String, usize>::new();
-    let mut listed = redlock.list(prefix)?;
+    let mut listed = redlock.list(&*args.prefix)?;
     while let Some(lock) = listed.next().await {
         let lock = match lock {
             Ok(lock) => lock,
@@ -207,6 +211,14 @@ async fn read_keys(redlock: &Redlock, prefix: &str) -> Result<(StoredKeys, Vec<S
                 continue;
             }
         };
+        if !args.foreign
+            && lock
+                .holder()
+                .is_some_and(|holder| is_foreign(lock.resource(), holder))
+        {
+            left_out += 1;
+            continue;
+        }
         let label = lock.label();
         let bytes = bytes_by_node.entry(label.to_owned()).or_default();
         *bytes += lock.resource().as_str().len() + ENTRY_SIZE;
@@ -217,7 +229,11 @@ async fn read_keys(redlock: &Redlock, prefix: &str) -> Result<(StoredKeys, Vec<S
         }
         keys.add_listed(&lock);
     }
-    Ok((keys, errors))
+    Ok(Listing {
+        keys,
+        errors,
+        left_out,
+    })
 }
 
 /// The lines of a table with headings.

@@ -262,9 +262,7 @@ pub(crate) struct Status {
 
 /// List the locks, semaphores and scheduled jobs that are in use, with their holders
 ///
-/// Redis does not know which keys are locks, so this shows every string with a TTL. If it stores
-/// other data too, give your locks a common prefix. Locks that are acquired or released during the
-/// listing may be missing.
+/// Locks that are acquired or released during the listing may be missing.
 #[derive(Args, Debug)]
 #[command(after_long_help = "\
 Examples:
@@ -284,9 +282,15 @@ pub(crate) struct List {
     /// with #redlocks: and #done@
     #[arg(long)]
     pub(crate) parts: bool,
+    /// Also show locks of other libraries, and those whose token names no holder. On Redis, that is
+    /// every short string with a TTL
+    #[arg(long)]
+    pub(crate) foreign: bool,
 }
 
 /// Take a lock away from its holder, and notify waiters
+///
+/// For a semaphore or a reader-writer lock, this removes the locks of all holders.
 ///
 /// This breaks mutual exclusion if the holder is still running: it continues to work until its next
 /// renewal. Use it only if the holder has stopped.
@@ -299,8 +303,15 @@ Examples:
 Exit codes: 0 removed, and free on a majority of the nodes, 1 not held, 2 usage, 3 too few nodes \
 answered.")]
 pub(crate) struct Reset {
-    /// The name of the lock
+    /// The name, as `status` and `list` show it
     pub(crate) name: String,
+    /// Forget the last successful run of this scheduled job, so that it can run again. Its lock stays
+    #[arg(long, conflicts_with = "foreign")]
+    pub(crate) last_run: bool,
+    /// Also remove a lock of another library, or one whose token names no holder. On Redis, that can
+    /// be any short string with a TTL
+    #[arg(long)]
+    pub(crate) foreign: bool,
 }
 
 /// Check each node, and report problems and risks

@@ -10,6 +10,7 @@ mod lock_commands;
 mod nodes;
 mod outcome;
 mod overview;
+mod reset;
 #[cfg(unix)]
 mod run;
 mod signals;
@@ -62,7 +63,7 @@ async fn execute(common: &Common, command: &Command) -> Outcome {
         Command::Extend(args) => lock_commands::extend(common, args).await,
         Command::Status(args) => admin::status(common, args).await,
         Command::List(args) => admin::list(common, args).await,
-        Command::Reset(args) => admin::reset(common, args).await,
+        Command::Reset(args) => reset::reset(common, args).await,
         Command::Doctor(args) => doctor::doctor(common, args).await,
         Command::Sql => generate::sql(common),
         Command::Completions(args) => Ok(generate::completions(args)),

@@ -327,6 +327,12 @@ impl LockSummary {
     }
 }
 
+/// Whether a key may belong to another library, or be no lock at all. A token that is only random
+/// digits could also be a session.
+pub(crate) fn is_foreign(resource: &Resource, holder: &Holder) -> bool {
+    holder.name().is_none() && resource.as_part().is_none() && !resource.is_mark()
+}
+
 pub(crate) fn holder_to_json(holder: &Holder) -> Value {
     json!({
         "name": holder.name(),

@@ -1,5 +1,6 @@
 //! `run`: a command that runs only while a lock is held.
 
+mod notices;
 mod process_group;
 #[cfg(target_os = "linux")]
 mod procfs;
@@ -16,7 +17,10 @@ use redlocks::{
 use rustix::process::Signal;
 use tokio::task::yield_now;
 
-use self::process_group::{Exit, ProcessGroup};
+use self::{
+    notices::Notices,
+    process_group::{Exit, ProcessGroup, STOP_SIGNALS},
+};
 use crate::{
     args::{Common, Run},
     duration::display,
@@ -31,7 +35,9 @@ pub(crate) async fn run(common: &Common, args: &Run) -> Result<Outcome, Outcome>
         .grace
         .unwrap_or_else(|| MAX_DEFAULT_GRACE.min(args.ttl / 3));
     let ttl = ttl_without_grace(args.ttl, grace)?;
-    let mut builder = builder(common, ttl)?.grace(grace);
+    let mut builder = builder(common, ttl)?
+        .grace(grace)
+        .observer(Notices::default());
     if let Some(owner) = &args.owner {
         builder = builder.owner(owner);
     }
@@ -45,6 +51,7 @@ pub(crate) async fn run(common: &Common, args: &Run) -> Result<Outcome, Outcome>
         runtime: TokioRuntime::new(),
         grace,
         signals,
+        stop_signal: None,
     };
     let (Ok(outcome) | Err(outcome)) = command.run(&redlock).await;
     wait_for_slow_nodes(&redlock).await;
@@ -57,6 +64,8 @@ struct RunCommand<'a> {
     runtime: TokioRuntime,
     grace: Duration,
     signals: Signals,
+    /// The last signal to stop that was forwarded to the command.
+    stop_signal: Option<i32>,
 }
 
 impl RunCommand<'_> {
@@ -167,6 +176,11 @@ impl RunCommand<'_> {
         let ended = ended(&group);
         // Moves this process back to the foreground of the terminal.
         drop(group);
+        if let (Some(signal), ExitCode::DONE) = (self.stop_signal, ended.exit_code) {
+            print_message(format_args!(
+                "the command exited with 0 after signal {signal}, so it counts as done"
+            ));
+        }
         Ok((guard, ended))
     }
 
@@ -219,7 +233,12 @@ impl RunCommand<'_> {
             tokio::select! {
                 biased;
                 reason = guard.lost() => return Some(reason),
-                signal = self.signals.next() => group.forward(signal),
+                signal = self.signals.next() => {
+                    if STOP_SIGNALS.map(Signal::as_raw).contains(&signal) {
+                        self.stop_signal = Some(signal);
+                    }
+                    group.forward(signal);
+                }
                 () = group.wait() => return guard.loss().reason(),
             }
         }

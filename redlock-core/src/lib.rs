@@ -30,8 +30,8 @@ pub use async_trait::async_trait;
 pub use client::{Lock, LockGuard, Redlock, RedlockBuilder, RunOutput};
 pub use events::{
     AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, ExtendSource,
-    Extended, HandedOn, KeyRestored, LongWait, Lost, NodeFailed, Observer, ReleaseFinished,
-    Released, WaitFinished, WaitStarted, Warning,
+    Extended, HandedOn, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered,
+    Observer, ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
 };
 pub use held::{FencedGuard, Guard, LossSignal};
 pub use node::{

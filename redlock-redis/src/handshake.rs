@@ -11,6 +11,7 @@ use crate::{
     command::{Command, Value},
     config::{Config, Requirements},
     error::{ClientError, within},
+    persistence::PersistenceRisk,
     script::Script,
     url::{Address, ServerAddress},
 };
@@ -232,8 +233,10 @@ impl<C: Connection> Server<'_, C> {
             None => ", use a restart quarantine",
         };
         let settings = self.fsync_settings().await?;
-        check_persistence(info, &settings)
-            .map_err(|reason| self.not_strict(&format!("{reason}{alternative}")))
+        match PersistenceRisk::of(|name| field(info, name).or_else(|| field(&settings, name))) {
+            Some(risk) => Err(self.not_strict(&format!("{risk}{alternative}"))),
+            None => Ok(()),
+        }
     }
 
     fn not_strict(&self, reason: &str) -> ClientError {
@@ -271,7 +274,7 @@ impl<C: Connection> Server<'_, C> {
     /// Returns the settings about `fsync` as lines like those of `INFO`. Empty if the server does
     /// not show them.
     async fn fsync_settings(&self) -> Result<String, ClientError> {
-        let command = Command::new("CONFIG").args(["GET", "*appendfsync*"]);
+        let command = Command::new("CONFIG").args(["GET", PersistenceRisk::SETTINGS]);
         match self.send(command).await {
             Ok(Value::Array(words)) => {
                 let words: Vec<_> = words.into_iter().filter_map(Value::into_text).collect();
@@ -375,20 +378,6 @@ fn check_eviction(info: &str) -> Result<(), String> {
     Err(format!(
         "may evict held locks, because its maxmemory-policy is {policy}: set noeviction"
     ))
-}
-
-/// Requires that the server shows that it writes each lock to disk before it answers.
-fn check_persistence(info: &str, settings: &str) -> Result<(), &'static str> {
-    match (field(info, "aof_enabled"), field(settings, "appendfsync")) {
-        (Some("1"), Some("always"))
-            if field(settings, "no-appendfsync-on-rewrite") == Some("yes") =>
-        {
-            Err("can forget held locks in a restart: set no-appendfsync-on-rewrite no")
-        }
-        (Some("1"), Some("always")) => Ok(()),
-        (Some("1"), None) => Err("does not show its appendfsync: allow +config|get"),
-        _ => Err("can forget held locks in a restart: set appendonly yes and appendfsync always"),
-    }
 }
 
 /// Derives an ID from the server's `run_id`: 40 random hexadecimal digits that change on each

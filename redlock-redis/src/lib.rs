@@ -15,6 +15,7 @@ mod locks;
 mod login;
 mod node;
 mod node_url;
+mod persistence;
 mod python_lock;
 mod queue;
 mod script;
@@ -26,6 +27,9 @@ mod subscriptions;
 mod url;
 mod watch_sign;
 
+// Public only for the `redlock` command.
+#[doc(hidden)]
+pub use self::persistence::PersistenceRisk;
 #[cfg(feature = "sentinel")]
 pub use self::sentinel::Sentinels;
 pub use self::{

@@ -21,6 +21,7 @@ pub(super) const fn loss(reason: LossReason) -> &'static str {
         LossReason::Expired => "expired",
         LossReason::QuorumLost => "quorum_lost",
         LossReason::HeldTooLong => "held_too_long",
+        LossReason::NoProgress => "no_progress",
         _ => "other",
     }
 }

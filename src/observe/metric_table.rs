@@ -37,6 +37,7 @@ pub const METRICS: &[Metric] = &[
     FAILURES,
     WAITERS,
     HELD,
+    LEADER,
     HOLD_SECONDS,
     EXTENSIONS,
     MARGIN_SECONDS,
@@ -93,6 +94,14 @@ pub(super) const HELD: Metric = Metric {
     labels: &[],
     of_resource: true,
     meaning: "locks that are held",
+};
+
+pub(super) const LEADER: Metric = Metric {
+    name: "redlock_leader",
+    kind: MetricKind::Gauge,
+    labels: &[],
+    of_resource: true,
+    meaning: "elections in which this process is the leader",
 };
 
 pub(super) const HOLD_SECONDS: Metric = Metric {

@@ -5,14 +5,14 @@ use std::{iter, sync::Arc, time::Duration};
 use metrics::{Gauge, Histogram, Label, Unit};
 use redlock_core::{
     AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, Extended,
-    HandedOn, KeyRestored, LongWait, Lost, NodeFailed, Observer, ReleaseFinished, Released,
-    Resource, ResourceSet, WaitFinished, WaitStarted, Warning,
+    HandedOn, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered, Observer,
+    ReleaseFinished, Released, Resource, ResourceSet, WaitFinished, WaitStarted, Warning,
 };
 
 use super::{
     label_values,
     metric_table::{
-        ATTEMPT_SECONDS, ATTEMPTS, EXTENSIONS, FAILURES, HEALS, HELD, HOLD_SECONDS, LOSSES,
+        ATTEMPT_SECONDS, ATTEMPTS, EXTENSIONS, FAILURES, HEALS, HELD, HOLD_SECONDS, LEADER, LOSSES,
         MARGIN_SECONDS, METRICS, Metric, MetricKind, NODE_FAILURES, RELEASES, WAIT_SECONDS,
         WAITERS, WARNINGS,
     },
@@ -178,6 +178,14 @@ impl Observer for MetricsObserver {
     fn node_failed(&self, event: &NodeFailed<'_>) {
         let kind = label_values::failure(event.error.kind());
         count_for_node(NODE_FAILURES, &[event.error.label(), kind]);
+    }
+
+    /// Records nothing: the count of failures stops growing.
+    fn node_recovered(&self, _: &NodeRecovered<'_>) {}
+
+    fn leadership_changed(&self, event: &LeadershipChanged<'_>) {
+        let change = if event.is_leader { 1.0 } else { -1.0 };
+        self.gauge(LEADER, event.resources).increment(change);
     }
 }
 

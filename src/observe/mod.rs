@@ -12,8 +12,8 @@ mod metrics;
 
 pub use redlock_core::{
     AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, ExtendSource,
-    Extended, HandedOn, KeyRestored, LongWait, Lost, NodeFailed, NodeSet, Observer,
-    ReleaseFinished, Released, Responses, WaitFinished, WaitStarted, Warning,
+    Extended, HandedOn, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered,
+    NodeSet, Observer, ReleaseFinished, Released, Responses, WaitFinished, WaitStarted, Warning,
 };
 
 #[cfg(feature = "metrics")]

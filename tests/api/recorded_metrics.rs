@@ -58,7 +58,11 @@ async fn scenario(observer: Arc<dyn Observer>) {
     nodes[0].restart();
     nodes[1].restart();
     redlock.settled().await;
-    lock.clone().await.unwrap().release().await;
+    let election = redlock.leader("job:42");
+    election
+        .run_with_shutdown(sleep(MS), async |term| term.shutdown().await)
+        .await
+        .unwrap();
     redlock.settled().await;
 }
 
@@ -155,6 +159,7 @@ fn the_table_lists_the_recorded_metrics() {
             .unwrap_or_else(|| panic!("{name} {labels:?}: {series:?}"))
     };
     assert_eq!(sum("redlock_held", &[]), 0.0);
+    assert_eq!(sum("redlock_leader", &[]), 0.0);
     assert_eq!(sum("redlock_waiters", &[]), 0.0);
     assert_eq!(sum("redlock_attempts_total", &["granted"]), 2.0);
     assert_eq!(sum("redlock_failures_total", &["contended"]), 1.0);

@@ -26,6 +26,10 @@ fn a_lost_lock_is_one_warning() {
         guard.lost().await;
         guard.release().await;
     });
+    let lines: Vec<_> = lines
+        .iter()
+        .filter(|line| !line.starts_with(FAILING))
+        .collect();
     assert_eq!(lines.len(), 1, "{lines:#?}");
     assert!(
         lines[0].starts_with(r#"WARN message=lock lost resource="job" token="#),
@@ -91,6 +95,68 @@ fn a_follower_and_a_job_within_its_window_wait_without_a_warning() {
     }
 }
 
+#[test]
+fn an_election_logs_an_outage_once_for_each_node_and_then_its_term() {
+    let lines = log(LevelFilter::INFO, async |nodes, redlock| {
+        nodes.iter().for_each(MemoryNode::crash);
+        let restart = async {
+            sleep(30 * TTL).await;
+            nodes.iter().for_each(MemoryNode::restart);
+            sleep(TTL).await;
+        };
+        let election = redlock.leader("l");
+        election
+            .run_with_shutdown(restart, async |term| term.shutdown().await)
+            .await
+            .unwrap();
+    });
+    assert_eq!(lines.len(), 8, "{lines:#?}");
+    assert_eq!(count(&lines[..3], FAILING), 3);
+    assert!(lines[0].contains("node-1 unreachable"), "{lines:#?}");
+    for start in [
+        "WARN message=node-3 is back after 5 minutes",
+        "INFO message=leadership started",
+        "INFO message=leadership ended",
+    ] {
+        assert_eq!(count(&lines, start), 1, "{lines:#?}");
+    }
+}
+
+#[test]
+fn one_node_of_three_that_is_down_or_hangs_is_one_warning() {
+    for fault in [MemoryNode::crash, MemoryNode::hang] {
+        let lines = log(LevelFilter::INFO, async |nodes, redlock| {
+            let _guard = redlock.lock("job").await.unwrap();
+            fault(&nodes[2]);
+            sleep(30 * TTL).await;
+        });
+        assert_eq!((count(&lines, FAILING), lines.len()), (1, 1), "{lines:#?}");
+    }
+}
+
+#[test]
+fn a_flapping_node_is_logged_once_a_minute_and_a_short_outage_not_at_all() {
+    for (seconds_down, warnings) in [(2, 0), (5, 5)] {
+        let lines = log(LevelFilter::INFO, async |nodes, redlock| {
+            for second in 0..300 {
+                if second % 10 == 0 {
+                    nodes[2].crash();
+                } else if second % 10 == seconds_down {
+                    nodes[2].restart();
+                }
+                redlock.lock("job").await.unwrap().release().await;
+                sleep(Duration::from_secs(1)).await;
+            }
+        });
+        assert_eq!(
+            (count(&lines, FAILING), lines.len()),
+            (warnings, 2 * warnings),
+            "{lines:#?}"
+        );
+    }
+}
+
+const FAILING: &str = "WARN message=a node has been failing";
 const HOUR: Duration = Duration::from_secs(3600);
 
 #[test]

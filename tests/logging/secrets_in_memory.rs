@@ -37,7 +37,23 @@ async fn events_show_no_token() {
     let expiring = redlock.lock("r").renewal(Renewal::off()).await.unwrap();
     expiring.lost().await;
 
+    let outage = async {
+        setup.memory(0).crash();
+        sleep(20 * SECOND).await;
+        setup.memory(0).restart();
+        sleep(20 * SECOND).await;
+    };
+    let election = redlock.leader("l").progress_timeout(10 * SECOND);
+    election
+        .run_with_shutdown(outage, async |term| term.shutdown().await)
+        .await
+        .unwrap();
+
     setup.transcript.check(&[
+        "FailingNode {",
+        "LeadershipChanged {",
+        "NodeRecovered {",
+        "NoProgress",
         "AcquireFailed {",
         "Acquired {",
         "Adopted {",

@@ -260,3 +260,23 @@ fn a_frozen_process_loses_its_lock_and_notices() {
         assert!(error.contains("expired"), "{error}");
     }
 }
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_blocked_leader_keeps_its_lock_only_for_its_progress_timeout() {
+    let server = Server::start().unwrap();
+    let election = redlocks::open(server.url())
+        .unwrap()
+        .leader("l")
+        .progress_timeout(STEP + STEP / 4);
+    let body = async |_| -> anyhow::Result<()> {
+        thread::sleep(STEP);
+        assert!(election.is_leader());
+        thread::sleep(STEP + STEP / 4);
+        assert!(!election.is_leader());
+        assert!(!server.cmd::<bool>(&["EXISTS", "l"])?);
+        Ok(())
+    };
+    election.run_with_shutdown(sleep(STEP), body).await.unwrap();
+    assert!(server.calls("pexpire").unwrap() > 2, "the body has not run");
+}

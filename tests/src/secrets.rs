@@ -12,8 +12,8 @@ use std::{
 
 use redlocks::observe::{
     AcquireFailed, Acquired, Adopted, AttemptFinished, ExtendFailed, Extended, HandedOn,
-    KeyRestored, LongWait, Lost, NodeFailed, Observer, ReleaseFinished, Released, WaitFinished,
-    WaitStarted, Warning,
+    KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered, Observer,
+    ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
 };
 use tracing::{Level, subscriber::DefaultGuard};
 
@@ -176,6 +176,14 @@ impl Observer for Transcript {
     fn node_failed(&self, event: &NodeFailed<'_>) {
         self.debug(event);
         self.error(event.error);
+    }
+
+    fn node_recovered(&self, event: &NodeRecovered<'_>) {
+        self.debug(event);
+    }
+
+    fn leadership_changed(&self, event: &LeadershipChanged<'_>) {
+        self.debug(event);
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use redlocks::adapter::PersistenceRisk;
+
 use super::node_info::NodeInfo;
 use crate::{
     duration::display,
@@ -126,23 +128,14 @@ fn check_persistence(node: &NodeInfo, ttl: Duration, report: Report<'_>) {
                     newest locks, and grants them again; turn on synchronous_commit and fsync";
         report(Kind::DelayedWrites, text.to_owned());
     }
-    match (node.field("aof_enabled"), node.field("appendfsync")) {
-        // Settings that could not be read are reported separately, as `Kind::InfoDenied`.
-        (None, _) | (Some("1"), None | Some("always")) => return,
-        (Some("1"), Some(fsync)) => {
-            let text = format!(
-                "its appendfsync is {fsync}: after a power failure it has lost the newest locks, \
-                 and grants them again; use always, or let clients quarantine it after a restart"
-            );
-            report(Kind::Appendfsync, text);
-        }
-        _ => {
-            let text = "it does not write each lock to disk: after a restart it has lost the held \
-                        locks, and grants them again; use appendonly yes and appendfsync always, \
-                        or let clients quarantine it after a restart";
-            report(Kind::NoPersistence, text.to_owned());
-        }
-    }
+    // Settings that could not be read are reported separately, as `Kind::InfoDenied`.
+    let (kind, risk) = match PersistenceRisk::of(|name| node.field(name)) {
+        _ if node.field("aof_enabled").is_none() => return,
+        None | Some(PersistenceRisk::Unknown) => return,
+        Some(risk @ PersistenceRisk::NotWritten) => (Kind::NoPersistence, risk),
+        Some(risk) => (Kind::Appendfsync, risk),
+    };
+    report(kind, format!("it {risk}, or use a restart quarantine"));
     let uptime = node.number("uptime_in_seconds").map(Duration::from_secs);
     if let Some(uptime) = uptime
         && uptime < ttl

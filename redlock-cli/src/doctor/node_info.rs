@@ -9,7 +9,8 @@ use std::{
 use redlocks::{
     Fence,
     adapter::{
-        self, Address, ClientError, Command, Connection, IntoConnector, cluster_masters, within,
+        self, Address, ClientError, Command, Connection, IntoConnector, PersistenceRisk,
+        cluster_masters, within,
     },
     node::{
         FailureKind, KeyState, LockNode, NodeError, Operation, Request, Resource, Ticket, Token,
@@ -28,7 +29,7 @@ pub(super) struct NodeInfo {
     pub(super) label: String,
     /// Why the node cannot be used. If this is set, the other fields may be empty.
     pub(super) unreachable: Option<String>,
-    /// The fields of its `INFO` output, and the setting `appendfsync`. A PostgreSQL server has
+    /// The fields of its `INFO` output, and its settings for fsync. A PostgreSQL server has
     /// only a `run_id`.
     pub(super) info: HashMap<String, String>,
     /// Whether a PostgreSQL server confirms locks before they are on the disk.
@@ -211,14 +212,16 @@ impl NodeInfo {
         } else {
             self.denied.push("its role, memory and persistence (INFO)");
         }
-        let config_get = Command::new("CONFIG").arg("GET").arg("appendfsync");
-        match query(config_get).await?.as_deref() {
-            Some([name, value]) if name == "appendfsync" => {
-                self.info.insert(name.clone(), sanitize(value));
-            }
-            _ => self
-                .denied
-                .push("when it writes to disk (CONFIG GET appendfsync)"),
+        let config_get = Command::new("CONFIG")
+            .arg("GET")
+            .arg(PersistenceRisk::SETTINGS);
+        let settings = query(config_get).await?.unwrap_or_default();
+        for [name, value] in settings.as_chunks().0 {
+            self.info.insert(name.clone(), sanitize(value));
+        }
+        if self.field("appendfsync").is_none() {
+            self.denied
+                .push("when it writes to disk (CONFIG GET appendfsync)");
         }
         let mut times = Vec::new();
         for _ in 0..PINGS {

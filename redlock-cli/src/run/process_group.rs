@@ -146,7 +146,7 @@ impl ProcessGroup {
             terminal.offer();
         }
         self.signal(signal);
-        if [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM].contains(&signal) {
+        if STOP_SIGNALS.contains(&signal) {
             // A stopped process receives the signal only after it continues.
             self.signal(Signal::CONT);
         }
@@ -345,6 +345,9 @@ const REAP_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long to wait after SIGKILL. A process that survives this is probably in uninterruptible I/O.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The signals that ask a command to end.
+pub(super) const STOP_SIGNALS: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
 
 #[cfg(test)]
 mod tests {

@@ -78,14 +78,17 @@ fn list_shows_a_lock_that_has_another_holder_on_each_node() {
             .cmd::<()>(&["SET", "a\n", token, "PX", "60000"])
             .unwrap();
     }
-    assert_eq!(cli.run(&["list"]).stdout, "a\\n\t-\t-\t-\t-\tno majority\n");
+    assert_eq!(
+        cli.run(&["list", "--foreign"]).stdout,
+        "a\\n\t-\t-\t-\t-\tno majority\n"
+    );
     for server in cli.servers.iter() {
         let ticket = "000000000000001:0000000000:60000";
         server
             .cmd::<()>(&["ZADD", "redlocks:queue:{a\n}", "0", ticket])
             .unwrap();
     }
-    let busy = cli.run(&["list"]).stdout;
+    let busy = cli.run(&["list", "--foreign"]).stdout;
     assert!(
         busy.ends_with("\tchanging hands, 1 process waiting\n"),
         "{busy}"
@@ -130,7 +133,7 @@ fn list_shows_each_held_lock_once() {
         ("job:1", "3/3", "held")
     );
     assert_eq!((lines[1][0], lines[1][1]), ("job:2", "me"));
-    let all = cli.run(&["list", "--all", "--json"]);
+    let all = cli.run(&["list", "--foreign", "--all", "--json"]);
     let names: Vec<_> = all
         .json("locks")
         .as_array()
@@ -237,12 +240,78 @@ fn list_ends_if_a_server_sends_locks_forever() {
             "*4\r\n$7\r\n{cursor}\r\n$900000\r\n{name}\r\n$1\r\nt\r\n:5\r\n"
         ))
     });
-    let listed = redlock(&["list", "--node", &server.url()])
+    let listed = redlock(&["list", "--foreign", "--node", &server.url()])
         .output()
         .unwrap();
     let listed = CommandOutput::new(listed);
     assert!(
         listed.code != Some(0) && listed.stderr.contains("too many locks"),
         "{listed:?}"
+    );
+}
+
+#[test]
+#[ignore = "slow"]
+fn list_and_reset_leave_the_sessions_of_a_cache_alone() {
+    let cli = TestCli {
+        servers: redlocks_tests::server::Servers::start(1).unwrap(),
+    };
+    let fill =
+        "for i = 1, 200000 do redis.call('SET', 'session:' .. i, redis.sha1hex(i), 'EX', 3600) end";
+    cli.servers[0].cmd::<()>(&["EVAL", fill, "0"]).unwrap();
+    for name in ["a", "b", "c"] {
+        cli.lock(name, "1h");
+    }
+    let listed = cli.run(&["list"]);
+    let names: Vec<_> = listed.stdout.lines().map(|line| &line[..2]).collect();
+    assert_eq!(names, ["a\t", "b\t", "c\t"]);
+    assert!(listed.stderr.contains("add --foreign"), "{listed:?}");
+
+    let refused = cli.run(&["reset", "session:1"]);
+    assert!(
+        refused.code == Some(1) && refused.stderr.contains("--foreign"),
+        "{refused:?}"
+    );
+    assert_ne!(cli.holders("session:1"), [None]);
+    assert_eq!(cli.run(&["reset", "session:1", "--foreign"]).code, Some(0));
+    assert_eq!(cli.holders("session:1"), [None]);
+}
+
+#[test]
+fn status_reports_that_it_could_not_search_for_the_last_run() {
+    let cli = TestCli::start();
+    for server in cli.servers.iter() {
+        server
+            .cmd::<()>(&["ACL", "SETUSER", "default", "-scan"])
+            .unwrap();
+    }
+    let status = cli.run(&["status", "job"]);
+    assert!(status.stderr.contains("cut short"), "{status:?}");
+}
+
+#[cfg(unix)]
+#[test]
+#[ignore = "slow"]
+fn run_says_why_it_waits() {
+    let cli = TestCli::start();
+    cli.run(&["lock", "a", "1h", "--owner", "web-3"]);
+    let waited = cli.run(&["run", "a", "--wait", "40s", "--", "true"]);
+    let line = "still waiting for \"a\" after 30s: held by web-3";
+    assert_eq!(waited.stderr.matches(line).count(), 1, "{waited:?}");
+}
+
+#[cfg(unix)]
+#[test]
+fn run_says_that_a_command_counts_as_done_although_it_was_asked_to_stop() {
+    let cli = TestCli::start();
+    let script = "trap 'exit 0' TERM; echo; while :; do sleep 0.1; done";
+    let mut running =
+        RunningCommand::start(&mut cli.command(&["run", "a", "--", "sh", "-c", script]));
+    running.next_line();
+    running.signal(rustix::process::Signal::TERM);
+    let (code, stderr) = running.wait();
+    assert!(
+        code == Some(0) && stderr.contains("after signal 15"),
+        "{stderr}"
     );
 }

@@ -128,8 +128,11 @@ fn wrong_server_settings_are_found() {
         ("appendfsync".to_owned(), Some(0)),
         ("eviction".to_owned(), Some(1)),
     ];
-    assert_eq!(names(&cli, &[]), (Some(0), expected));
+    assert_eq!(names(&cli, &[]), (Some(0), expected.clone()));
     set(0, "appendfsync", "always");
+    set(0, "no-appendfsync-on-rewrite", "yes");
+    assert_eq!(names(&cli, &[]), (Some(0), expected));
+    set(0, "no-appendfsync-on-rewrite", "no");
     set(1, "maxmemory", "0");
     cli.servers[2].make_read_only().unwrap();
     assert_eq!(

@@ -2,14 +2,14 @@
 
 use std::fmt;
 
-use tracing::{Level, debug, field, level_filters::LevelFilter, trace, warn};
+use tracing::{Level, debug, field, info, level_filters::LevelFilter, trace, warn};
 
 use super::{
     Observer,
     types::{
         AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, Extended,
-        HandedOn, KeyRestored, LongWait, Lost, NodeFailed, ReleaseFinished, Released, WaitFinished,
-        WaitStarted, Warning,
+        HandedOn, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered,
+        ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
     },
 };
 use crate::{
@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The observer that every `Redlock` has. It logs with `tracing`: lost locks, long waits and
-/// warnings at the level `warn`, and the rest at `debug` or `trace`.
+/// warnings at the level `warn`, terms at `info`, and the rest at `debug` or `trace`.
 #[derive(Debug)]
 pub(super) struct Log;
 
@@ -166,6 +166,20 @@ impl Observer for Log {
         let resource = event.resources.map(Names).map(field::display);
         let error = event.error;
         debug!(target: TARGET, resource, node = error.label(), %error, "node failed");
+    }
+
+    fn node_recovered(&self, event: &NodeRecovered<'_>) {
+        // At the level of the warning, so that every log with one line has the other.
+        warn!(target: TARGET, "{} is back after {}", event.label, Rounded(event.time));
+    }
+
+    fn leadership_changed(&self, event: &LeadershipChanged<'_>) {
+        let fence = event.fence.get();
+        if event.is_leader {
+            log!(info, event, "leadership started", fence);
+        } else {
+            log!(info, event, "leadership ended", fence);
+        }
     }
 }
 

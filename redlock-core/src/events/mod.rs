@@ -14,8 +14,8 @@ use auto_impl::auto_impl;
 use self::log::Log;
 pub use types::{
     AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, ExtendSource,
-    Extended, HandedOn, KeyRestored, LongWait, Lost, NodeFailed, ReleaseFinished, Released,
-    WaitFinished, WaitStarted, Warning,
+    Extended, HandedOn, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered,
+    ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
 };
 
 /// Receives lock events, for example for metrics. Logging with `tracing` needs no observer.
@@ -44,7 +44,8 @@ pub use types::{
 #[expect(unused_variables, reason = "the default methods ignore their events")]
 #[auto_impl(Arc)]
 pub trait Observer: fmt::Debug + Send + Sync + 'static {
-    /// There is a problem that an operator should fix. Reported once for each node and kind.
+    /// There is a problem that an operator should fix. Reported once for each node and kind, or for
+    /// each outage.
     fn warning(&self, warning: &Warning) {}
 
     /// An attempt to acquire a lock has ended.
@@ -95,6 +96,12 @@ pub trait Observer: fmt::Debug + Send + Sync + 'static {
     /// A node has failed a request, or has not answered it within the
     /// [node timeout](crate::RedlockBuilder::node_timeout). Reported once for each request.
     fn node_failed(&self, event: &NodeFailed<'_>) {}
+
+    /// A node that was reported as [failing](Warning::FailingNode) has answered.
+    fn node_recovered(&self, event: &NodeRecovered<'_>) {}
+
+    /// A [term](crate::Term) of this process has begun or ended.
+    fn leadership_changed(&self, event: &LeadershipChanged<'_>) {}
 }
 
 /// The log, and the observers of a `Redlock` in the order in which they were added.

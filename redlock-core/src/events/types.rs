@@ -277,6 +277,31 @@ pub struct NodeFailed<'a> {
     pub error: &'a NodeError,
 }
 
+/// A node answers again: [`Observer::node_recovered`](super::Observer::node_recovered).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct NodeRecovered<'a> {
+    /// The label of the node.
+    pub label: &'a str,
+    /// The time since its first failure.
+    pub time: Duration,
+}
+
+/// A term of this process has begun or ended:
+/// [`Observer::leadership_changed`](super::Observer::leadership_changed).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct LeadershipChanged<'a> {
+    /// The name of the election.
+    pub resources: &'a ResourceSet,
+    /// The hash of the token of the leader's lock.
+    pub token: Fingerprint,
+    /// The fencing token of the term.
+    pub fence: Fence,
+    /// Whether this process is the leader now.
+    pub is_leader: bool,
+}
+
 impl ExtendSource {
     /// The name of the variant in snake case, for logs and metrics.
     pub const fn name(self) -> &'static str {
@@ -287,10 +312,22 @@ impl ExtendSource {
     }
 }
 
-/// A problem that does not make a call fail, but that an operator should fix.
+/// A problem of a node that an operator should fix, even if no call fails.
 #[derive(Clone, Debug, derive_more::Display)]
 #[non_exhaustive]
 pub enum Warning {
+    /// All requests to this node have failed for three seconds. This is reported once for each
+    /// outage, and at most once a minute.
+    #[display("a node has been failing for {}: {error}", Rounded(*time))]
+    #[non_exhaustive]
+    FailingNode {
+        /// The label of the node.
+        label: Arc<str>,
+        /// The time since its first failure.
+        time: Duration,
+        /// The cause.
+        error: NodeError,
+    },
     /// This node does not notify waiters of releases. They try again after the pauses of the retry
     /// policy, unless enough other nodes notify them.
     #[display(
@@ -351,7 +388,8 @@ impl Warning {
     /// The label of the node.
     pub const fn node(&self) -> &Arc<str> {
         match self {
-            Self::NoNotifications { label, .. }
+            Self::FailingNode { label, .. }
+            | Self::NoNotifications { label, .. }
             | Self::VolatileServer { label, .. }
             | Self::EvictingServer { label }
             | Self::DelayedWrites { label } => label,
@@ -361,6 +399,7 @@ impl Warning {
     /// The name of the variant in snake case, for metrics.
     pub const fn kind(&self) -> &'static str {
         match self {
+            Self::FailingNode { .. } => "failing_node",
             Self::NoNotifications { .. } => "no_notifications",
             Self::VolatileServer { .. } => "volatile_server",
             Self::EvictingServer { .. } => "evicting_server",

@@ -20,7 +20,7 @@ use crate::{
     node::{NodeError, Operation, Reply, Request},
     rules::{Drift, LateResponse, NodeSet, ReleaseRetry, Timing},
     runtime::LazyTimer,
-    types::{Moment, NodeResponse},
+    types::{FailureKind, Moment, NodeResponse},
 };
 
 /// Requests about one lock to several nodes at the same time, with one deadline.
@@ -214,6 +214,15 @@ impl Fanout {
         while self.next().await.is_some() {}
     }
 
+    /// The call to a node that hangs may never return an error of its own.
+    fn record_silence(&self) {
+        let nodes = &self.calls.borrow_owner().nodes;
+        for node in self.nodes().iter() {
+            let error = NodeError::new(Arc::clone(&nodes.labels[node]), FailureKind::TimedOut);
+            nodes.record_health(node, Some(&error));
+        }
+    }
+
     /// How long a node keeps a key that this request has set.
     fn longest_key_life(&self) -> Duration {
         match self.calls.borrow_owner().request.operation {
@@ -251,6 +260,7 @@ impl Stream for Fanout {
                 };
                 calls.remove(index);
                 sender.nodes.warn_of_settings(node);
+                sender.nodes.record_health(node, result.as_ref().err());
                 return Some(NodeResult { node, result });
             }
             None
@@ -264,6 +274,9 @@ impl Stream for Fanout {
             return Poll::Ready(answer);
         }
         self.deadline.poll_unpin(cx).map(|()| {
+            if !self.has_timed_out {
+                self.record_silence();
+            }
             self.has_timed_out = true;
             if let Some(slot) = self.slot.take() {
                 slot.timed_out();
@@ -330,6 +343,7 @@ impl Sender {
         loop {
             let result = self.send(node, release).await;
             let Err(error) = &result else { return result };
+            nodes.record_health(node, Some(error));
             let failed = NodeResponse::Failed(error.failure());
             let now = nodes.now();
             let soon = now.after(nodes.rtt.reservation());

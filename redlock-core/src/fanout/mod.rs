@@ -8,6 +8,7 @@ mod admission;
 mod background;
 mod calls;
 mod fence_bounds;
+mod health;
 mod inspect;
 mod lock_id;
 mod mark;

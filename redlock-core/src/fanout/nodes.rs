@@ -175,6 +175,7 @@ impl Nodes {
             answer = catch_panic(label, answer).fuse() => answer,
             () = time_limit.fuse() => Err(NodeError::timed_out(Arc::clone(label), timeout)),
         };
+        self.record_health(index, answer.as_ref().err());
         if let Err(error) = &answer {
             self.report_failure(resources, error);
         }

@@ -1,8 +1,11 @@
 //! Reports problems of single nodes to observers.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
 
-use super::nodes::Nodes;
+use super::{health::Health, nodes::Nodes};
 use crate::{
     events::{NodeFailed, Observer, Warning},
     node::NodeError,
@@ -18,6 +21,7 @@ pub(crate) struct Warned {
     evicting: Mutex<NodeSet>,
     delaying: Mutex<NodeSet>,
     silent: Mutex<NodeSet>,
+    pub(super) health: Mutex<BTreeMap<usize, Health>>,
     /// For each lock with long waits, whether one of them has been reported.
     pub(crate) long_waits: SharedState,
 }

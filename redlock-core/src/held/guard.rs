@@ -328,7 +328,7 @@ impl Drop for Guard {
 #[derive(Clone, derive_more::Debug)]
 #[debug("LossSignal({:?})", state.id.resources)]
 pub struct LossSignal {
-    state: Arc<GuardState>,
+    pub(crate) state: Arc<GuardState>,
 }
 
 impl LossSignal {

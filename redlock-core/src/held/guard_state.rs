@@ -37,6 +37,8 @@ pub(crate) struct State {
     /// The TTL of the last extension that made the lock longer.
     pub(crate) ttl: Ttl,
     routes: [RouteState; 2],
+    /// The lock is lost then, unless its holder has reported progress.
+    pub(super) progress_due: Option<Moment>,
     /// Wakes the tasks that wait for the end of the lock.
     end_signal: DropSignal,
     /// Whether to notice the expiry in time even if the lock is not renewed.
@@ -88,6 +90,7 @@ impl GuardState {
                 held,
                 ttl,
                 routes: Default::default(),
+                progress_due: None,
                 end_signal: DropSignal::default(),
                 is_watched: false,
                 attachment: None,
@@ -177,7 +180,20 @@ impl GuardState {
         if let Some(loss) = loss {
             self.mark_lost(loss);
         }
+        if self.end().is_none() && self.state().progress_due.is_some_and(|due| due <= now) {
+            let loss = self.state().held.mark_lost(LossReason::NoProgress);
+            self.mark_lost(loss);
+        }
         self.end()
+    }
+
+    /// Ends the lock after `timeout`, unless this is called again before.
+    pub(crate) fn expect_progress(self: &Arc<Self>, timeout: Duration) {
+        let due = self.nodes().now().after(timeout);
+        // A later deadline needs no new place in the renewal queue.
+        if self.state().progress_due.replace(due).is_none() {
+            self.schedule();
+        }
     }
 
     /// How the lock ended, if it has. Unlike `check_end`, this does not check the clock for expiry.

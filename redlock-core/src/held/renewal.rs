@@ -200,7 +200,10 @@ impl RenewalQueue {
 impl GuardState {
     /// When the lock has to be renewed, or its loss reported.
     pub(crate) fn due(&self, route: Route) -> Moment {
-        let report_loss_at = self.report_loss_at();
+        let mut report_loss_at = self.report_loss_at();
+        if let Some(progress_due) = self.state().progress_due {
+            report_loss_at = report_loss_at.min(progress_due);
+        }
         self.state()
             .of(route)
             .renew_at

@@ -8,13 +8,13 @@ use super::status::NodeAnswer;
 use crate::{
     node::NodeError,
     rules::{NodeSet, Quorum, Responses},
-    types::{Holder, Moment, NodeResponse, ResourceSet},
+    types::{Holder, Moment, NodeResponse, Part, ResourceSet},
 };
 
 /// The answers of all nodes to one request. `Display` prints them as one sentence.
 #[derive(Clone)]
 pub struct Report {
-    action: Action,
+    pub(crate) action: Action,
     resources: ResourceSet,
     labels: Arc<[Arc<str>]>,
     responses: Responses,
@@ -37,6 +37,8 @@ pub struct Report {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Action {
     Acquire,
+    /// Acquire a reader-writer lock for reading.
+    Read,
     Extend,
     Release,
     /// Check that the nodes can be used.
@@ -130,7 +132,7 @@ impl Report {
     /// What was requested, such as `acquire "r"`.
     pub(crate) fn request(&self) -> String {
         let action = match self.action {
-            Action::Acquire => "acquire",
+            Action::Acquire | Action::Read => "acquire",
             Action::Extend => "extend",
             Action::Release => "release",
             Action::Check => return "use the nodes".to_owned(),
@@ -155,9 +157,23 @@ impl fmt::Debug for Report {
 }
 
 impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.write_answers(f)?;
+        if let Action::Read = self.action {
+            write!(
+                f,
+                "; the lock allows one writer or up to {} readers",
+                Part::READERS
+            )?;
+        }
+        Ok(())
+    }
+}
+
+impl Report {
     /// How many nodes agreed, how many were needed, and what the others answered. With a single
     /// node, only its answer. If the holder has a name, that replaces the votes.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn write_answers(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(holder) = self
             .holder
             .as_ref()
@@ -193,7 +209,7 @@ impl fmt::Display for Report {
         let quorum = self.quorum();
         if quorum.nodes() > 1 || parts.is_empty() {
             let verb = match self.action {
-                Action::Acquire => "granted",
+                Action::Acquire | Action::Read => "granted",
                 Action::Extend => "extended",
                 Action::Release => "released",
                 Action::Check => "can be used",

@@ -1,13 +1,15 @@
-use std::{future::pending, time::Duration};
+use std::{future::pending, sync::Mutex, time::Duration};
 
 use futures::{FutureExt, Stream, channel::oneshot, future::Shared, select_biased, stream::unfold};
 
 use crate::{
     client::{Lock, Redlock, RunOutput},
+    events::{LeadershipChanged, Observer},
     held::{FencedGuard, LossSignal},
     outcome::Error,
     rules::{LockState, Renewal, Retry},
-    types::{Fence, Holder, Lease, Resource, Token},
+    runtime::locked,
+    types::{ConfigError, Fence, Holder, Lease, Resource, Token},
 };
 
 impl Redlock {
@@ -26,6 +28,7 @@ impl Redlock {
         lock.expected_hold = Duration::MAX;
         Election {
             lock: lock.renewal(Renewal::default()).max_hold(Duration::MAX),
+            progress_timeout: Duration::MAX,
         }
     }
 }
@@ -38,6 +41,7 @@ impl Redlock {
 #[must_use = "this does not take part in the election until it runs"]
 pub struct Election {
     lock: Lock,
+    progress_timeout: Duration,
 }
 
 /// One period of leadership. Clones refer to the same term.
@@ -46,9 +50,13 @@ pub struct Term {
     lease: Lease,
     fence: Fence,
     loss: LossSignal,
+    progress_timeout: Duration,
     /// Resolves when its sender is dropped.
     shutdown: Shared<oneshot::Receiver<()>>,
 }
+
+/// The lock of the latest term of this process in one election.
+type CurrentTerm = Mutex<Option<LossSignal>>;
 
 impl Election {
     /// Changes the settings of the lock, such as its [`ttl`](Lock::ttl) or [`owner`](Lock::owner).
@@ -59,7 +67,33 @@ impl Election {
     pub fn locked(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         Self {
             lock: settings(self.lock),
+            ..self
         }
+    }
+
+    /// Ends a term if the body has not called [`Term::report_progress`] for this long. By default,
+    /// a leader whose body hangs leads until its process ends.
+    ///
+    /// The lock is then [lost](crate::LossReason::NoProgress), and the body is dropped. If the whole
+    /// runtime is blocked, renewal stops, and another process leads when the TTL has passed.
+    pub const fn progress_timeout(mut self, timeout: Duration) -> Self {
+        self.progress_timeout = timeout;
+        self
+    }
+
+    /// Whether this process is the leader now. This sends no request, so it suits a readiness probe.
+    ///
+    /// It covers all elections with this name on the same `Redlock` and its clones.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.lock.spec().is_ok_and(|spec| {
+            let current = self
+                .lock
+                .client
+                .recipes
+                .get::<CurrentTerm>(spec.resources.first());
+            locked(&current).as_ref().is_some_and(LossSignal::is_valid)
+        })
     }
 
     /// Takes part in the election, and runs the body whenever this process is the leader.
@@ -193,6 +227,10 @@ impl Election {
         R: RunOutput<(), E>,
         E: From<Error>,
     {
+        if self.progress_timeout.is_zero() {
+            let error = ConfigError::new("the progress timeout is zero: use a longer one");
+            return Err(Error::from(error).into());
+        }
         let mut was_leader = false;
         loop {
             let guard = select_biased! {
@@ -204,14 +242,44 @@ impl Election {
                 lease: guard.lease(),
                 fence: guard.fence(),
                 loss: guard.loss(),
+                progress_timeout: self.progress_timeout,
                 shutdown: shutdown.clone(),
             };
+            term.report_progress();
+            let announcement = self.announce(&guard);
+            let result = guard.while_held(body.clone()(term)).await;
+            drop(announcement);
             // An error means that the lock was lost.
-            if let Ok(result) = guard.while_held(body.clone()(term)).await {
+            if let Ok(result) = result {
                 guard.release().await;
                 result.into_result()?;
             }
         }
+    }
+
+    /// Shows a term to observers and to [`is_leader`](Self::is_leader), until the result is dropped.
+    fn announce(&self, guard: &FencedGuard) -> impl Sized {
+        let client = &self.lock.client;
+        let current = client.recipes.get::<CurrentTerm>(guard.resource());
+        *locked(&current) = Some(guard.loss());
+        let mut event = LeadershipChanged {
+            resources: guard.resources(),
+            token: guard.token().fingerprint(),
+            fence: guard.fence(),
+            is_leader: true,
+        };
+        client
+            .nodes
+            .observers
+            .notify(Observer::leadership_changed, &event);
+        scopeguard::guard(current, move |current| {
+            drop(current);
+            event.is_leader = false;
+            client
+                .nodes
+                .observers
+                .notify(Observer::leadership_changed, &event);
+        })
     }
 
     /// Waits until this process is the leader.
@@ -255,6 +323,12 @@ impl Term {
     /// that this process is still the leader.
     pub const fn token(&self) -> &Token {
         self.lease.token()
+    }
+
+    /// Restarts the [progress timeout](Election::progress_timeout). This sends no request, so call
+    /// it in each round of the leader's loop, also if there was no work.
+    pub fn report_progress(&self) {
+        self.loss.state.expect_progress(self.progress_timeout);
     }
 
     /// A signal with which tasks spawned by the body can detect the end of the term.

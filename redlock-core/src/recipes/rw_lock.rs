@@ -5,7 +5,7 @@ use crate::{
     acquire::Waiter,
     client::{Lock, Redlock},
     held::Guard,
-    outcome::Error,
+    outcome::{Action, Error},
     types::Part,
 };
 
@@ -76,7 +76,7 @@ impl RwLock {
         self
     }
 
-    /// Acquires the lock for reading, waiting until there is no writer.
+    /// Acquires the lock for reading, waiting until there is no writer, and fewer than 32 readers.
     ///
     /// # Errors
     ///
@@ -87,7 +87,14 @@ impl RwLock {
     /// If the future is dropped, whatever it has acquired is released in the background.
     pub async fn read(&self) -> Result<Guard, Error> {
         let call = self.permits.begin(Demand::Any(1))?;
-        call.finish(self.wait_to_read(&call).await)
+        let mut result = self.wait_to_read(&call).await;
+        // The message then names the limit, which a reader may not expect.
+        if let Err(Error::TimedOut { last, .. }) = &mut result
+            && let Error::Contended(report) = &mut **last
+        {
+            report.action = Action::Read;
+        }
+        call.finish(result)
     }
 
     /// Tries to acquire the lock for reading. Returns `None` if a writer holds it or is waiting for

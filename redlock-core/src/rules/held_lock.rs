@@ -270,7 +270,7 @@ impl HeldLock {
 
     /// Marks the lock as lost, unless it has already ended. If it was lost before, the original
     /// reason is kept.
-    pub(super) fn mark_lost(&mut self, reason: LossReason) -> Loss {
+    pub(crate) fn mark_lost(&mut self, reason: LossReason) -> Loss {
         if let Some(LockEnd::Lost(reason)) = self.end {
             return Loss {
                 reason,

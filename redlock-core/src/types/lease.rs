@@ -140,6 +140,9 @@ pub enum LossReason {
     /// The lock reached its [maximum hold time](crate::Lock::max_hold).
     #[display("it reached its maximum hold time")]
     HeldTooLong,
+    /// The leader has not reported [progress](crate::Election::progress_timeout) in time.
+    #[display("its holder reported no progress")]
+    NoProgress,
 }
 
 /// The serialized form. Durations are in milliseconds.

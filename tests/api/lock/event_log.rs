@@ -10,8 +10,8 @@ use std::{
 
 use redlocks::observe::{
     AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, Extended,
-    HandedOn, KeyRestored, LongWait, Lost, NodeFailed, Observer, ReleaseFinished, Released,
-    WaitFinished, WaitStarted, Warning,
+    HandedOn, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered, Observer,
+    ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
 };
 
 use crate::support::SECOND;
@@ -186,5 +186,13 @@ impl Observer for EventLog {
             format!("failed {} {:?}", event.error.label(), event.error.kind()),
             event,
         );
+    }
+
+    fn node_recovered(&self, event: &NodeRecovered<'_>) {
+        self.note("node recovered".to_owned(), event);
+    }
+
+    fn leadership_changed(&self, event: &LeadershipChanged<'_>) {
+        self.note(format!("leader {}", event.is_leader), event);
     }
 }

@@ -13,8 +13,8 @@ use redlocks::{
     node::{Capability, Resource},
     observe::{
         AcquireFailed, Acquired, Adopted, AttemptFinished, ExtendFailed, Extended, HandedOn,
-        KeyRestored, LongWait, Lost, NodeFailed, Observer, ReleaseFinished, Released, WaitFinished,
-        WaitStarted, Warning,
+        KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered, Observer,
+        ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
     },
 };
 use tokio::time::{Instant, sleep};
@@ -422,6 +422,8 @@ panics! {
     handed_on HandedOn<'_>,
     release_finished ReleaseFinished<'_>,
     node_failed NodeFailed<'_>,
+    node_recovered NodeRecovered<'_>,
+    leadership_changed LeadershipChanged<'_>,
 }
 
 /// Causes all events.

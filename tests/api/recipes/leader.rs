@@ -340,3 +340,35 @@ async fn locked_sets_how_soon_a_leader_notices_that_its_lock_is_gone() {
 fn name(leader: Option<redlocks::admin::Holder>) -> Option<String> {
     Some(leader?.name()?.to_owned())
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_term_lasts_while_the_leader_reports_progress() {
+    let nodes = Nodes::new(3);
+    let hosts = ["one", "two"].map(|name| process(&nodes, name));
+    let leaders = || hosts.each_ref().map(|host| host.leader("l").is_leader());
+    assert_eq!(leaders(), [false, false]);
+    for host in &hosts {
+        let election = host.leader("l").progress_timeout(2 * SECOND);
+        let body = async |term: Term| {
+            for _ in 0..60 {
+                sleep(SECOND).await;
+                term.report_progress();
+            }
+            std::future::pending::<()>().await;
+        };
+        tokio::spawn(async move { election.run(body).await });
+        sleep(50 * MS).await;
+    }
+    sleep(61_800 * MS).await;
+    assert_eq!(leaders(), [true, false]);
+    sleep(200 * MS).await;
+    assert_eq!(leaders(), [false, true]);
+
+    let invalid = hosts[0]
+        .leader("l")
+        .progress_timeout(std::time::Duration::ZERO);
+    assert!(matches!(
+        invalid.run(async |_| ()).await,
+        Err(Error::Config(_))
+    ));
+}

@@ -173,3 +173,14 @@ async fn writing_needs_nodes_that_lock_several_resources() {
     let error = process(&nodes, "a").rw_lock("").read().await.unwrap_err();
     assert_eq!(error.to_string(), "the resource has an empty name");
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_error_of_the_33rd_reader_names_the_limit() {
+    let nodes = Nodes::new(3);
+    let lock = process(&nodes, "one").rw_lock("r").timeout(SECOND);
+    let _readers = futures::future::try_join_all((0..32).map(|_| lock.read()))
+        .await
+        .unwrap();
+    let error = lock.read().await.unwrap_err().to_string();
+    assert!(error.ends_with("up to 32 readers"), "{error}");
+}

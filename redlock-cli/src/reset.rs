@@ -1,0 +1,148 @@
+//! `reset`: removes the keys behind a name that `status` shows.
+
+use std::time::SystemTime;
+
+use futures::{TryStreamExt, future::try_join_all};
+use redlocks::{
+    Redlock,
+    admin::{self, Holder, KeyState, ListedLock, LockState, Part, Status},
+    node::{Resource, Token},
+};
+use serde_json::{Value, json};
+
+use crate::{
+    admin::{inspect_parts, redlock},
+    args::{Common, Reset},
+    outcome::{ExitCode, MAX_MESSAGE, Outcome, single_line},
+    overview::{DONE, is_foreign},
+};
+
+pub(crate) async fn reset(common: &Common, args: &Reset) -> Result<Outcome, Outcome> {
+    let redlock = redlock(common)?;
+    let name = Resource::new(&*args.name).map_err(Outcome::usage)?;
+    let (Ok(outcome) | Err(outcome)) = if args.last_run {
+        forget_last_run(&redlock, &name).await
+    } else {
+        reset_name(&redlock, &name, args).await
+    };
+    Ok(outcome.detail("resource", &*args.name))
+}
+
+/// Resets the lock with this name, or else the semaphore or reader-writer lock.
+async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<Outcome, Outcome> {
+    let status = redlock.inspect(name).await?;
+    let has_foreign_key = keys(&status).any(|key| {
+        matches!(key, KeyState::Held { token, .. } if is_foreign(name, &Holder::of(token, SystemTime::now())))
+    });
+    if has_foreign_key && !args.foreign {
+        return Err(Outcome::new(ExitCode::NOT_HELD, "foreign").message(format!(
+            "{name:?} may not be a lock of redlocks: to delete it anyway, add --foreign"
+        )));
+    }
+    if keys(&status).next().is_some() {
+        let reset = redlock.reset(name).await?;
+        return Ok(outcome_of(redlock, &reset.to_string(), &[reset]));
+    }
+    check_answered(&status)?;
+
+    let mut permits = inspect_parts(redlock, name).await?;
+    permits.iter().try_for_each(check_answered)?;
+    // A gate belongs to a waiter, and expires within seconds if that has stopped.
+    permits.retain(|part| {
+        matches!(
+            part.resource().as_part(),
+            Some((_, Part::Permit(_) | Part::Reader(_)))
+        ) && keys(part).next().is_some()
+    });
+    if permits.is_empty() {
+        return Err(not_held(format!(
+            "{name:?} is not held: to repeat a scheduled job, add --last-run"
+        )));
+    }
+    let resets = try_join_all(
+        permits
+            .iter()
+            .map(|permit| redlock.reset(permit.resource())),
+    )
+    .await?;
+    let mut holders: Vec<_> = permits
+        .iter()
+        .filter_map(|permit| permit.holder()?.name())
+        .collect();
+    holders.sort_unstable();
+    holders.dedup();
+    let mut text = format!("reset {name:?}: removed the locks of all holders");
+    if !holders.is_empty() {
+        text += &format!(" ({})", holders.join(", "));
+    }
+    Ok(outcome_of(redlock, &text, &resets))
+}
+
+/// Removes the newest mark of a job. One node that keeps it would still stop the job, so all must
+/// answer.
+async fn forget_last_run(redlock: &Redlock, name: &Resource) -> Result<Outcome, Outcome> {
+    let failed = |error| no_quorum(format!("all nodes must answer to forget a run: {error}"));
+    let age = |mark: &ListedLock| (mark.holder().and_then(Holder::since), mark.remaining());
+    let mut marks = redlock.list(format!("{name}{DONE}"))?;
+    let mut newest = None;
+    while let Some(mark) = marks.try_next().await.map_err(failed)? {
+        newest = newest.into_iter().chain([mark]).max_by_key(age);
+    }
+    let mark = newest.ok_or_else(|| not_held(format!("the nodes remember no run of {name:?}")))?;
+    let reset = redlock.reset(mark.resource()).await?;
+    if let Some(error) = reset.nodes().iter().find_map(|node| node.error()) {
+        return Err(failed(error.clone()));
+    }
+    let text = format!("reset {name:?}: its last run is forgotten, so it can run again");
+    Ok(outcome_of(redlock, &text, &[reset]))
+}
+
+/// The keys on the nodes that have one.
+fn keys(status: &Status) -> impl Iterator<Item = &KeyState> {
+    let answers = status.nodes().iter().filter_map(|node| node.answer().ok());
+    answers.filter(|key| **key != KeyState::Free)
+}
+
+fn check_answered(status: &Status) -> Result<(), Outcome> {
+    match status.state() {
+        LockState::Unknown => Err(no_quorum(status)),
+        _ => Ok(()),
+    }
+}
+
+/// `success` is printed if a key was removed, and a majority has answered each reset.
+fn outcome_of(redlock: &Redlock, success: &str, resets: &[admin::Reset]) -> Outcome {
+    let has_failed = |reset: &&admin::Reset| {
+        let answered = reset.nodes().iter().filter(|node| node.answer().is_ok());
+        answered.count() < redlock.quorum().majority()
+    };
+    let outcome = if let Some(failed) = resets.iter().find(has_failed) {
+        no_quorum(failed)
+    } else if resets.iter().all(|reset| reset.removed() == 0) {
+        not_held("no client held the lock any more")
+    } else {
+        Outcome::new(ExitCode::DONE, "reset").output(single_line(success, MAX_MESSAGE))
+    };
+    let nodes = resets
+        .iter()
+        .flat_map(admin::Reset::nodes)
+        .map(|node| match node.answer() {
+            Ok(token) => json!({
+                "node": node.label(),
+                "removed": token.is_some(),
+                "owner": token.as_ref().and_then(Token::owner),
+            }),
+            Err(error) => {
+                json!({"node": node.label(), "removed": null, "error": error.to_string()})
+            }
+        });
+    outcome.detail("nodes", nodes.collect::<Value>())
+}
+
+fn not_held(message: impl ToString) -> Outcome {
+    Outcome::new(ExitCode::NOT_HELD, "not_held").message(message)
+}
+
+fn no_quorum(message: impl ToString) -> Outcome {
+    Outcome::new(ExitCode::NO_QUORUM, "no_quorum").message(message)
+}

@@ -1,0 +1,47 @@
+//! Prints why `run` waits, and which nodes are down.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use redlocks::{
+    admin::Rounded,
+    observe::{LongWait, NodeRecovered, Observer, Warning},
+};
+
+use crate::outcome::print_message;
+
+#[derive(Debug, Default)]
+pub(super) struct Notices {
+    has_reported_wait: AtomicBool,
+}
+
+impl Observer for Notices {
+    fn long_wait(&self, event: &LongWait<'_>) {
+        if self.has_reported_wait.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let reason = match event.holder {
+            Some(holder) => format!("held by {holder}"),
+            None => "it is changing hands, or too few nodes answer".to_owned(),
+        };
+        let time = Rounded(event.time);
+        print_message(format_args!(
+            "still waiting for {:?} after {time}: {reason}",
+            event.resources
+        ));
+    }
+
+    fn warning(&self, warning: &Warning) {
+        // `doctor` reports the other kinds.
+        if let Warning::FailingNode { .. } = warning {
+            print_message(warning);
+        }
+    }
+
+    fn node_recovered(&self, event: &NodeRecovered<'_>) {
+        print_message(format_args!(
+            "{} is back after {}",
+            event.label,
+            Rounded(event.time)
+        ));
+    }
+}
