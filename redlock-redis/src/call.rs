@@ -17,7 +17,7 @@ use crate::{
     error::{ClientError, not_sent},
     handshake::in_cluster,
     script::Script,
-    session::{self, Session, SessionSlot},
+    session::{self, LazySession, Session},
 };
 
 /// The commands of one request, which go over the same connection.
@@ -25,7 +25,7 @@ pub(crate) struct Call<'a, C> {
     pub(crate) config: &'a Config<C>,
     pub(crate) quarantine: &'a KnownQuarantine,
     /// The slot from which `session` was taken.
-    pub(crate) slot: &'a SessionSlot<C>,
+    pub(crate) slot: &'a LazySession<C>,
     pub(crate) session: Arc<Session<C>>,
 }
 

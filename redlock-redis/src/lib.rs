@@ -11,6 +11,7 @@ mod config;
 mod durability;
 mod error;
 mod handshake;
+mod lazy_connection;
 mod locks;
 mod login;
 mod node;
@@ -22,7 +23,6 @@ mod script;
 #[cfg(feature = "sentinel")]
 mod sentinel;
 mod session;
-mod slot;
 mod subscriptions;
 mod url;
 mod watch_sign;

@@ -23,9 +23,9 @@ use crate::{
     config::{Config, Requirements},
     durability::Durability,
     handshake::ServerInfo,
+    lazy_connection::{ConnectionState, LazyConnection},
     node_url::NodeUrl,
-    session::{self, Session, SessionSlot},
-    slot::{Slot, SlotState},
+    session::{self, LazySession, Session},
     subscriptions::{self, Subscriptions},
     url::{ServerUrl, UrlError},
     watch_sign::WatchSign,
@@ -44,8 +44,8 @@ use crate::{
 #[debug("Node({})", config.label)]
 pub struct Node<C> {
     pub(crate) config: Arc<Config<C>>,
-    session: Arc<SessionSlot<C>>,
-    subscriptions: Arc<Slot<Subscriptions>>,
+    session: Arc<LazySession<C>>,
+    subscriptions: Arc<LazyConnection<Subscriptions>>,
     server: Arc<Mutex<ServerInfo>>,
     quarantine: Arc<KnownQuarantine>,
 }
@@ -290,7 +290,7 @@ impl<C: Connection> Node<C> {
     /// Begins a request, connecting first if necessary.
     pub(crate) async fn begin(&self) -> Result<Call<'_, C>, NodeError> {
         let session = match self.session.state() {
-            SlotState::Ready(session) if session.try_use() => session,
+            ConnectionState::Ready(session) if session.try_use() => session,
             _ => self.open_session().await?,
         };
         Ok(Call {
@@ -397,8 +397,8 @@ impl<C: Connection> LockNode for Node<C> {
     /// attempt wait for the whole timeout. The next request connects in the background.
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
         match self.session.state() {
-            SlotState::Ready(session) if session.try_use() => None,
-            SlotState::Failed => {
+            ConnectionState::Ready(session) if session.try_use() => None,
+            ConnectionState::Failed => {
                 let error = NodeError::new(self.label(), FailureKind::Unreachable);
                 Some(ready(Err(error.with_delivery(Delivery::NotSent))).boxed())
             }

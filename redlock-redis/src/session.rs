@@ -25,7 +25,7 @@ use crate::{
     config::Config,
     error::{ClientError, within},
     handshake::{ServerInfo, handshake},
-    slot::{Provider, Slot},
+    lazy_connection::{LazyConnection, Provider},
 };
 
 /// A connection whose server has been checked.
@@ -43,11 +43,11 @@ pub(crate) struct Session<C> {
 }
 
 /// The place of a node's current session.
-pub(crate) type SessionSlot<C> = Slot<Arc<Session<C>>>;
+pub(crate) type LazySession<C> = LazyConnection<Arc<Session<C>>>;
 
 /// Takes this session out of the slot, unless it was already replaced. The next request connects
 /// again, or checks the server again if the connection is borrowed.
-pub(crate) fn leave<C>(slot: &SessionSlot<C>, session: &Arc<Session<C>>) {
+pub(crate) fn leave<C>(slot: &LazySession<C>, session: &Arc<Session<C>>) {
     slot.take_if(|current| Arc::ptr_eq(current, session));
 }
 

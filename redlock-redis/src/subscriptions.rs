@@ -20,12 +20,12 @@ use crate::{
     cluster::companion,
     config::Config,
     error::{ClientError, no_runtime, within},
-    slot::{Provider, Slot},
+    lazy_connection::{LazyConnection, Provider},
 };
 
 /// Subscribes to the releases of a resource, connecting first if necessary.
 pub(crate) async fn subscribe<C: Connection>(
-    slot: &Slot<Subscriptions>,
+    slot: &LazyConnection<Subscriptions>,
     config: &Arc<Config<C>>,
     resource: &Resource,
     ticket_id: Option<u32>,
@@ -42,7 +42,7 @@ pub(crate) async fn subscribe<C: Connection>(
 }
 
 async fn subscribe_to<C: Connection>(
-    slot: &Slot<Subscriptions>,
+    slot: &LazyConnection<Subscriptions>,
     config: &Arc<Config<C>>,
     channel: String,
 ) -> Result<BoxStream<'static, Notification>, NodeError> {

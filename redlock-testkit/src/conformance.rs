@@ -110,7 +110,11 @@ pub trait Subject: Send + Sync {
     }
 
     /// Stores the lock of this token without an expiry.
-    async fn put_endless(&self, _resource: &Resource, _token: &Token) -> Result<(), Lacking> {
+    async fn put_without_expiry(
+        &self,
+        _resource: &Resource,
+        _token: &Token,
+    ) -> Result<(), Lacking> {
         Err(Lacking::because(
             "the subject cannot store locks without an expiry",
         ))
@@ -133,7 +137,7 @@ pub trait Subject: Send + Sync {
     }
 
     /// Stops the store, or makes it unreachable.
-    async fn take_away(&self) -> Result<(), Lacking> {
+    async fn make_unreachable(&self) -> Result<(), Lacking> {
         Err(Lacking::because("the subject cannot stop its store"))
     }
 }

@@ -43,7 +43,7 @@ pub const METRICS: &[Metric] = &[
     MARGIN_SECONDS,
     LOSSES,
     RELEASES,
-    HEALS,
+    RESTORED_KEYS,
     NODE_FAILURES,
     WARNINGS,
 ];
@@ -144,8 +144,8 @@ pub(super) const RELEASES: Metric = Metric {
     meaning: "results of releases, if the program waited for them",
 };
 
-pub(super) const HEALS: Metric = Metric {
-    name: "redlock_heals_total",
+pub(super) const RESTORED_KEYS: Metric = Metric {
+    name: "redlock_restored_keys_total",
     kind: MetricKind::Counter,
     labels: &["node"],
     of_resource: false,

@@ -12,9 +12,9 @@ use redlock_core::{
 use super::{
     label_values,
     metric_table::{
-        ATTEMPT_SECONDS, ATTEMPTS, EXTENSIONS, FAILURES, HEALS, HELD, HOLD_SECONDS, LEADER, LOSSES,
-        MARGIN_SECONDS, METRICS, Metric, MetricKind, NODE_FAILURES, RELEASES, WAIT_SECONDS,
-        WAITERS, WARNINGS,
+        ATTEMPT_SECONDS, ATTEMPTS, EXTENSIONS, FAILURES, HELD, HOLD_SECONDS, LEADER, LOSSES,
+        MARGIN_SECONDS, METRICS, Metric, MetricKind, NODE_FAILURES, RELEASES, RESTORED_KEYS,
+        WAIT_SECONDS, WAITERS, WARNINGS,
     },
 };
 
@@ -154,7 +154,7 @@ impl Observer for MetricsObserver {
     }
 
     fn key_restored(&self, event: &KeyRestored<'_>) {
-        count_for_node(HEALS, &[event.label]);
+        count_for_node(RESTORED_KEYS, &[event.label]);
     }
 
     fn lost(&self, event: &Lost<'_>) {

@@ -165,7 +165,7 @@ fn the_table_lists_the_recorded_metrics() {
     assert_eq!(sum("redlock_failures_total", &["contended"]), 1.0);
     assert_eq!(sum("redlock_failures_total", &["unavailable"]), 1.0);
     assert_eq!(sum("redlock_losses_total", &["expired"]), 1.0);
-    assert_eq!(sum("redlock_heals_total", &["b"]), 1.0);
+    assert_eq!(sum("redlock_restored_keys_total", &["b"]), 1.0);
     assert_eq!(
         sum("redlock_warnings_total", &["a", "no_notifications"]),
         1.0

@@ -137,7 +137,7 @@ impl Subject for OnPostgres {
         Ok(())
     }
 
-    async fn take_away(&self) -> Result<(), Lacking> {
+    async fn make_unreachable(&self) -> Result<(), Lacking> {
         // The pooler would keep requests until the server returns.
         *self.pooler.lock().unwrap() = None;
         self.server.lock().unwrap().kill();

@@ -309,7 +309,7 @@ fn metrics_prints_the_prometheus_format() {
             "redlock_waiters{resource=\"order\"} 0",
             "redlock_failures_total{reason=\"contended\",resource=\"report\"} 1",
             "redlock_node_failures_total{node=\"e\",kind=\"unreachable\"}",
-            "redlock_heals_total{node=\"e\"}",
+            "redlock_restored_keys_total{node=\"e\"}",
         ] {
             assert!(
                 text.lines().any(|shown| shown.starts_with(line)),

@@ -35,6 +35,7 @@ impl LockState {
     /// resource that is [`Split`](Self::Split) or [`Reserved`](Self::Reserved) may be
     /// [`Free`](Self::Free), and a lock may be held for longer than `remaining`.
     #[must_use]
+    #[doc(hidden)]
     pub fn of(quorum: Quorum, answers: &[Option<KeyState>], age: Duration, drift: Drift) -> Self {
         let majority = quorum.majority();
         let mut free: usize = 0;

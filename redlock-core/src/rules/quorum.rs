@@ -68,6 +68,7 @@ impl NodeSet {
 
     /// Adds a node. Returns whether it is new. Indexes from [`Quorum::MAX_NODES`] on do not exist
     /// and are ignored.
+    #[doc(hidden)]
     pub fn insert(&mut self, node: usize) -> bool {
         let is_new = !self.contains(node);
         self.0 |= bit(node);
@@ -75,6 +76,7 @@ impl NodeSet {
     }
 
     /// Removes a node. Returns whether the set contained it.
+    #[doc(hidden)]
     pub fn remove(&mut self, node: usize) -> bool {
         let was_there = self.contains(node);
         self.0 &= !bit(node);
@@ -99,18 +101,21 @@ impl NodeSet {
 
     /// The nodes that are in this set but not in the other.
     #[must_use]
+    #[doc(hidden)]
     pub const fn difference(self, other: Self) -> Self {
         Self(self.0 & !other.0)
     }
 
     /// The nodes that are in both sets.
     #[must_use]
+    #[doc(hidden)]
     pub const fn intersection(self, other: Self) -> Self {
         Self(self.0 & other.0)
     }
 
     /// The nodes that are in at least one of the sets.
     #[must_use]
+    #[doc(hidden)]
     pub const fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }

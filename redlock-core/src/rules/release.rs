@@ -24,6 +24,7 @@ impl ReleaseOutcome {
     /// Evaluates the responses to a release. `None` while further responses could change the
     /// result.
     #[must_use]
+    #[doc(hidden)]
     pub fn of(responses: &Responses) -> Option<Self> {
         let quorum = responses.quorum();
         if responses.granted().len() >= quorum.majority() {

@@ -40,6 +40,7 @@ impl Renewal {
     /// # Errors
     ///
     /// [`ConfigError`] if the lock could expire before its first renewal, or the interval is zero.
+    #[doc(hidden)]
     pub fn schedule(
         self,
         ttl: Ttl,

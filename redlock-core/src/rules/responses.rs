@@ -17,6 +17,7 @@ pub struct Responses {
 impl Responses {
     /// The responses before any node has answered.
     #[must_use]
+    #[doc(hidden)]
     pub fn new(quorum: Quorum) -> Self {
         Self {
             quorum,
@@ -28,6 +29,7 @@ impl Responses {
 
     /// The responses if no request is sent to any node.
     #[must_use]
+    #[doc(hidden)]
     pub fn not_asked(quorum: Quorum) -> Self {
         let others = quorum
             .all()
@@ -43,6 +45,7 @@ impl Responses {
 
     /// Records the response of a node. Only the first one counts, even if it arrives after the
     /// timeout. A node that does not exist is ignored.
+    #[doc(hidden)]
     pub fn record(&mut self, node: usize, response: NodeResponse) {
         let was_pending = self.pending.remove(node);
         if !was_pending {

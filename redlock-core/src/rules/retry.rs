@@ -131,6 +131,7 @@ impl Retry {
     ///
     /// `random` selects how much of the jitter is subtracted from the pause.
     #[must_use]
+    #[doc(hidden)]
     pub fn pause(&self, attempt: u32, random: u32) -> Option<Duration> {
         if self.allows_another(attempt) {
             Some(self.backoff(attempt, random))

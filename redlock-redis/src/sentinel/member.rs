@@ -13,7 +13,7 @@ use crate::{
     client::{Connection, SharedConnector, SubscriberEvent},
     command::{Command, Value},
     error::{ClientError, within},
-    slot::{Provider, Slot},
+    lazy_connection::{LazyConnection, Provider},
     url::Address,
 };
 
@@ -23,8 +23,8 @@ use crate::{
 pub(super) struct Sentinel<C> {
     connector: SharedConnector<C>,
     master_name: Arc<str>,
-    queries: Slot<mpsc::UnboundedSender<Caller>>,
-    failovers: Slot<watch::Receiver<()>>,
+    queries: LazyConnection<mpsc::UnboundedSender<Caller>>,
+    failovers: LazyConnection<watch::Receiver<()>>,
 }
 
 /// The address of the master, or `None` if the sentinel does not monitor it.
@@ -37,8 +37,8 @@ impl<C: Connection> Sentinel<C> {
         Self {
             connector,
             master_name: master_name.into(),
-            queries: Slot::default(),
-            failovers: Slot::default(),
+            queries: LazyConnection::default(),
+            failovers: LazyConnection::default(),
         }
     }
 

@@ -267,7 +267,7 @@ pub(super) async fn a_reset_of_other_data_is_an_error(context: &Context<'_>) -> 
 
 pub(super) async fn listing_an_unreachable_store_is_an_error(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
-    context.subject.take_away().await?;
+    context.subject.make_unreachable().await?;
     failed(node, "list", node.list("", None).await)?;
     failed(node, "reset", node.reset(&resource("r")).await)
 }

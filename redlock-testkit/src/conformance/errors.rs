@@ -81,7 +81,7 @@ pub(super) async fn an_unreachable_store_is_an_error(context: &Context<'_>) -> R
     let mine = token("mine");
     context.acquire(&name, &mine).await?;
     let new = context.subject.open().await;
-    context.subject.take_away().await?;
+    context.subject.make_unreachable().await?;
     for node in [&context.node, &new] {
         all_fail(errors(node, &name, &mine).await)?;
         all_fail(errors(node, &resource("free"), &mine).await)?;
@@ -152,7 +152,7 @@ pub(super) async fn some_errors(context: &Context<'_>) -> RuleResult<Vec<NodeErr
     if foreign.is_ok() {
         found.extend(errors(&context.node, &name, &mine).await);
     }
-    match (context.subject.take_away().await, foreign) {
+    match (context.subject.make_unreachable().await, foreign) {
         (Ok(()), _) => found.extend(errors(&context.node, &resource("away"), &mine).await),
         (Err(_), Ok(())) => {}
         (Err(lacking), Err(_)) => return Err(lacking.into()),

@@ -342,7 +342,7 @@ pub(super) async fn fencing_on_an_unreachable_store_is_an_error(
     let name = resource("r");
     let mine = token("mine");
     let first = acquire(context, &name, &mine, Fence::default()).await?;
-    context.subject.take_away().await?;
+    context.subject.make_unreachable().await?;
     failed(
         node,
         "acquire",

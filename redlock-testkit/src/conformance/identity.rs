@@ -133,7 +133,7 @@ pub(super) async fn the_label_is_stable(context: &Context<'_>) -> RuleResult {
     context.node.release(&name, &mine).await?;
     let later = context.node.label();
     ensure!(label == later, "{label} has become {later}.");
-    if context.subject.take_away().await.is_ok() {
+    if context.subject.make_unreachable().await.is_ok() {
         drop(context.node.inspect(&name).await);
         let later = context.node.label();
         ensure!(

@@ -275,7 +275,7 @@ pub(super) async fn an_expired_lock_cannot_be_extended(context: &Context<'_>) ->
 pub(super) async fn an_extension_adds_no_expiry(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
-    context.subject.put_endless(&name, &mine).await?;
+    context.subject.put_without_expiry(&name, &mine).await?;
     granted(
         "an extension",
         context.node.extend(&name, &mine, millis(5)).await?,

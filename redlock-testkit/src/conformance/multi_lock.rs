@@ -312,7 +312,7 @@ pub(super) async fn several_resources_on_an_unreachable_store_are_an_error(
     let mine = token("mine");
     let all = set("abc");
     granted("an acquire", node.acquire(&all, &mine, *MINUTE).await?)?;
-    context.subject.take_away().await?;
+    context.subject.make_unreachable().await?;
     failed(node, "an acquire", node.acquire(&all, &mine, *MINUTE).await)?;
     failed(
         node,

@@ -179,7 +179,7 @@ pub(super) async fn a_stream_ends_with_its_connection(context: &Context<'_>) -> 
     let name = resource("r");
     let mut subscriber = TestSubscriber::new(node, &name).await?;
     if context.subject.cut_connections().await.is_err() {
-        context.subject.take_away().await?;
+        context.subject.make_unreachable().await?;
         return subscriber.end(context).await;
     }
     subscriber.end(context).await?;
@@ -214,7 +214,7 @@ pub(super) async fn subscribing_to_an_unreachable_store_is_an_error(
     let name = resource("r");
     let mine = token("mine");
     context.acquire(&name, &mine).await?;
-    context.subject.take_away().await?;
+    context.subject.make_unreachable().await?;
     failed(node, "subscribe", node.subscribe(&name, None).await)?;
     failed(
         node,

@@ -164,7 +164,7 @@ impl Subject for OnServer {
         Ok(found)
     }
 
-    async fn put_endless(&self, resource: &Resource, token: &Token) -> Result<(), Lacking> {
+    async fn put_without_expiry(&self, resource: &Resource, token: &Token) -> Result<(), Lacking> {
         let token = std::str::from_utf8(token.as_bytes()).unwrap();
         self.on_key::<()>("SET", resource, &[token]);
         Ok(())
@@ -209,7 +209,7 @@ impl Subject for OnServer {
             .unwrap())
     }
 
-    async fn take_away(&self) -> Result<(), Lacking> {
+    async fn make_unreachable(&self) -> Result<(), Lacking> {
         self.store().servers().iter_mut().for_each(Server::kill);
         Ok(())
     }

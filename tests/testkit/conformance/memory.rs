@@ -35,7 +35,7 @@ impl Subject for Memory {
         Ok(self.0.subscriptions(resource))
     }
 
-    async fn take_away(&self) -> Result<(), Lacking> {
+    async fn make_unreachable(&self) -> Result<(), Lacking> {
         self.0.crash();
         Ok(())
     }

@@ -74,7 +74,7 @@ impl Subject for Sqlite {
         Ok(found.into_bytes())
     }
 
-    async fn put_endless(&self, resource: &Resource, token: &Token) -> Result<(), Lacking> {
+    async fn put_without_expiry(&self, resource: &Resource, token: &Token) -> Result<(), Lacking> {
         let insert = "INSERT INTO locks VALUES (?1, ?2, NULL)";
         self.connection()
             .execute(insert, (resource.as_str(), token.as_bytes()))
@@ -82,7 +82,7 @@ impl Subject for Sqlite {
         Ok(())
     }
 
-    async fn take_away(&self) -> Result<(), Lacking> {
+    async fn make_unreachable(&self) -> Result<(), Lacking> {
         fs::write(self.folder.join("locks.db"), "no longer a database").unwrap();
         Ok(())
     }

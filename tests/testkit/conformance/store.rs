@@ -140,7 +140,7 @@ impl Subject for DefectiveStore {
             .unwrap_or_default())
     }
 
-    async fn put_endless(&self, resource: &Resource, token: &Token) -> Result<(), Lacking> {
+    async fn put_without_expiry(&self, resource: &Resource, token: &Token) -> Result<(), Lacking> {
         self.store
             .extras()
             .endless
@@ -175,7 +175,7 @@ impl Subject for DefectiveStore {
         Ok(self.store.locks.subscriptions(resource))
     }
 
-    async fn take_away(&self) -> Result<(), Lacking> {
+    async fn make_unreachable(&self) -> Result<(), Lacking> {
         self.store.away.store(true, SeqCst);
         self.end_streams();
         Ok(())

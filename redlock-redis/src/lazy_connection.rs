@@ -1,4 +1,4 @@
-//! A place for one connection, which is opened when it is needed: [`Slot`].
+//! A place for one connection, which is opened when it is needed: [`LazyConnection`].
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -16,10 +16,10 @@ use crate::error::no_runtime;
 /// A task opens the connection and keeps it, because a caller may be dropped while others wait for
 /// the same connection. When that task or its runtime has ended, the next caller starts a new one
 /// on its own runtime.
-pub(crate) struct Slot<T>(Mutex<Option<Entry<T>>>);
+pub(crate) struct LazyConnection<T>(Mutex<Option<Entry<T>>>);
 
-/// What a caller would get from a [`Slot`].
-pub(crate) enum SlotState<T> {
+/// What a caller would get from a [`LazyConnection`].
+pub(crate) enum ConnectionState<T> {
     Ready(T),
     /// A recent attempt to connect failed.
     Failed,
@@ -27,7 +27,7 @@ pub(crate) enum SlotState<T> {
     Empty,
 }
 
-/// The task's side of a [`Slot`]. Dropping it takes the connection out of the slot.
+/// The task's side of a [`LazyConnection`]. Dropping it takes the connection out of the slot.
 pub(crate) struct Provider<T>(watch::Sender<Progress<T>>);
 
 struct Entry<T> {
@@ -44,7 +44,7 @@ enum Progress<T> {
     Ended,
 }
 
-impl<T: Clone> Slot<T> {
+impl<T: Clone> LazyConnection<T> {
     /// Returns the connection. If there is none, `start` returns the task that provides it.
     ///
     /// The task must report its result within `limit`. After a failure, all callers get the same
@@ -83,19 +83,19 @@ impl<T: Clone> Slot<T> {
     }
 
     /// Returns the connection if it is ready. Never starts a task.
-    pub(crate) fn state(&self) -> SlotState<T> {
+    pub(crate) fn state(&self) -> ConnectionState<T> {
         let Ok(runtime) = Handle::try_current() else {
-            return SlotState::Failed;
+            return ConnectionState::Failed;
         };
         let slot = self.lock();
         let Some(entry) = slot.as_ref().filter(|entry| !entry.is_abandoned(&runtime)) else {
-            return SlotState::Empty;
+            return ConnectionState::Empty;
         };
         match &*entry.progress.borrow() {
-            Progress::Ready(connection) => SlotState::Ready(connection.clone()),
-            Progress::Failed { at, .. } if at.elapsed() < OUTAGE => SlotState::Failed,
-            Progress::Connecting if entry.is_retry => SlotState::Failed,
-            _ => SlotState::Empty,
+            Progress::Ready(connection) => ConnectionState::Ready(connection.clone()),
+            Progress::Failed { at, .. } if at.elapsed() < OUTAGE => ConnectionState::Failed,
+            Progress::Connecting if entry.is_retry => ConnectionState::Failed,
+            _ => ConnectionState::Empty,
         }
     }
 
@@ -139,7 +139,7 @@ impl<T: Clone> Slot<T> {
     }
 }
 
-impl<T> Default for Slot<T> {
+impl<T> Default for LazyConnection<T> {
     fn default() -> Self {
         Self(Mutex::default())
     }
@@ -203,7 +203,7 @@ mod tests {
     /// A slow machine only lengthens the pauses, so it cannot fail this test.
     #[tokio::test]
     async fn a_tenth_of_a_second_after_each_failure_the_next_caller_connects() {
-        let slot = Slot::<()>::default();
+        let slot = LazyConnection::<()>::default();
         for _ in 0..4 {
             let (_, provider) = slot.enter(&Handle::current());
             let provider = provider.expect("the caller starts a new attempt");
