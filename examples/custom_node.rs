@@ -1,6 +1,6 @@
 //! A custom node that stores locks in SQLite files. See `docs/writing-a-node.md`.
 //!
-//! `cargo run --example custom_node`
+//! `cargo run --example custom_node --features sql`
 
 use std::{
     path::Path,

@@ -1,7 +1,7 @@
 //! A database that rejects late writes: each statement or transaction compares the fencing token of
 //! the lock. This example uses SQLite, but works with any SQL database. See `docs/fencing.md`.
 //!
-//! `cargo run --example fenced_sql`
+//! `cargo run --example fenced_sql --features sql`
 
 use std::{error::Error, time::Duration};
 

@@ -1,25 +1,42 @@
-//! Only one process at a time does the work.
+//! Two clients compete for a lock, which survives the failure of a node.
 //!
-//! `cargo run --example quickstart` needs no server: it locks on five nodes in memory. `cargo run
-//! --example quickstart -- redis://127.0.0.1:6379` locks on Redis. Start it twice at once.
+//! `cargo run --example quickstart` needs no server: its three nodes are in memory. With servers,
+//! create each client with `redlocks::open(["redis://a", "redis://b", "redis://c"])`.
 
 use std::time::Duration;
 
-use redlocks::Error;
+use redlocks::{Error, Redlock, testkit::MemoryNode};
+
+const TTL: Duration = Duration::from_secs(2);
 
 #[tokio::main]
 async fn main() -> Result<(), Error> {
-    let urls: Vec<String> = std::env::args().skip(1).collect();
-    let redlock = if urls.is_empty() {
-        redlocks::testkit::redlock(5)
-    } else {
-        redlocks::open(urls)?
+    let nodes = MemoryNode::cluster(3);
+    let client = |name| {
+        Redlock::builder()
+            .nodes(nodes.clone())
+            .owner(name)
+            .ttl(TTL)
+            .build()
     };
+    let first = client("first")?;
+    let second = client("second")?;
 
-    println!("waiting for the lock");
-    let guard = redlock.lock("nightly-report").await?;
-    println!("working: no other process holds the lock");
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    println!("{}", guard.release().await);
+    let guard = first.lock("report").await?;
+    println!("the first client has the lock");
+
+    nodes[0].crash();
+    println!("one of three nodes has crashed");
+
+    // The lock outlasts its TTL, because it is renewed on the other two nodes.
+    if let Err(error) = second.lock("report").timeout(TTL * 3 / 2).await {
+        println!("the second client {error}");
+    }
+    guard.check()?;
+    println!("the first client still has the lock, and releases it");
+    guard.release().await;
+
+    let _guard = second.lock("report").await?;
+    println!("the second client has the lock");
     Ok(())
 }

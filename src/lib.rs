@@ -30,51 +30,33 @@
 //! common tasks (`docs/common-tasks.md`), what can go wrong (`docs/guarantees.md`), and how to set
 //! up the servers (`docs/operating.md`).
 //!
-//! # Cargo features
-//!
-//! | feature | what it adds |
-//! |---|---|
-//! | `redis-rs` (default) | [`open`], and nodes that use the `redis` crate: `redis_rs::RedisNode` |
-//! | `postgres` | `postgres://` URLs for [`open`], and `postgres::PostgresNode` |
-//! | `sqlx-0-8`, `sqlx-0-9` | `postgres::PostgresNode` for a `PgPool` of this version of sqlx. 0.9 needs Rust 1.94 |
-//! | `tokio` (default) | timers and background tasks on tokio |
-//! | `blocking` | [`blocking`]: locks for code that is not async |
-//! | `memory` | `memory::builder`: locks within one process, for programs without a server |
-//! | `tls-ring`, `tls-aws-lc` | TLS for Redis and PostgreSQL, with rustls and this crypto provider. Choose the one that your program already uses |
-//! | `tls` | the same without a provider, for programs that install their own. Not enough for `fred` |
-//! | `deadpool` | `RedisNode::new` accepts a `deadpool-redis` pool |
-//! | `fred` | nodes that use the `fred` client: `fred::FredNode` |
-//! | `adapter` | `adapter`: a node for any other Redis client. `redis-rs` and `fred` include it |
-//! | `sentinel`, `cluster` | `redis-sentinel://` and `redis-cluster://` URLs |
-//! | `python-redis-lock` | a node that shares its locks with the Python package `python-redis-lock` |
-//! | `metrics` | an observer for the `metrics` crate, in [`observe`] |
-//! | `serde` | serialization for [`Lease`] |
-//! | `testkit` | in-memory locks for your tests: `testkit::redlock` |
-//! | `conformance` | tests for nodes that you write yourself |
-//! | `full` | all of these, except `tls-ring`, `tls-aws-lc` and `sqlx-0-9` |
-
+#![doc = include_str!("../docs/features.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 #[cfg(feature = "blocking")]
 pub mod blocking;
 pub mod observe;
-#[cfg(any(feature = "postgres", feature = "redis-rs"))]
+#[cfg(any(feature = "fred", feature = "postgres", feature = "redis-rs"))]
 mod open;
 
-#[cfg(any(feature = "postgres", feature = "redis-rs"))]
-pub use open::{IntoUrls, open};
+#[cfg(any(feature = "fred", feature = "postgres", feature = "redis-rs"))]
+pub use open::{IntoUrls, builder, open};
 pub use redlock_core::{
     ConfigError, Error, Fence, FencedGuard, Guard, Lease, Lock, LockGuard, LossReason, LossSignal,
     Redlock, RedlockBuilder, Reentrant, ReentrantGuard, Release, ReleaseOutcome, Renewal, Retry,
     RunOutput,
 };
 #[cfg(feature = "fred")]
+#[doc(inline)]
 pub use redlock_fred as fred;
 #[cfg(any(feature = "postgres", feature = "sqlx-0-8", feature = "sqlx-0-9"))]
+#[doc(inline)]
 pub use redlock_postgres as postgres;
 #[cfg(feature = "redis-rs")]
+#[doc(inline)]
 pub use redlock_redis_rs as redis_rs;
 #[cfg(feature = "testkit")]
+#[doc(inline)]
 pub use redlock_testkit as testkit;
 
 /// Support for other Redis clients: implement [`Connection`](adapter::Connection), and pass it to
@@ -123,7 +105,7 @@ pub mod node {
         Capability, ConfigError, Cursor, Delivery, Failure, FailureKind, Fence, Fingerprint,
         IntoName, KeyState, LockEntry, LockNode, LockPage, NodeError, NodeInfo, NodeResponse,
         Notification, Operation, Refusal, Reply, Report, Request, Resource, ResourceSet, ServerId,
-        Ticket, Token, Ttl, Vote, async_trait,
+        SubscribeRequest, Ticket, Token, Ttl, Vote, async_trait,
     };
 }
 

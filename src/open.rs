@@ -14,18 +14,31 @@ use redlock_core::{ConfigError, Error, Redlock, RedlockBuilder};
 /// ```
 ///
 /// It connects when the first lock needs it, and again after a connection was lost. To find a wrong
-/// address or password earlier, call [`Redlock::check`]. For other settings, pass a `RedisNode` or
-/// a `PostgresNode` for each server to [`Redlock::builder`].
+/// address or password earlier, call [`Redlock::check`]. For other settings, use [`builder`].
+///
+/// Redis servers use the `redis` crate, or `fred` if only that feature is enabled.
 ///
 /// # Errors
 ///
 /// [`Error::Config`] if a URL is invalid or needs another feature, if there is none, or if two name
 /// the same server. Messages do not show passwords.
 pub fn open<Kind>(urls: impl IntoUrls<Kind>) -> Result<Redlock, Error> {
-    Ok(builder(urls)?.build()?)
+    builder(urls)?.build()
 }
 
-pub(crate) fn builder<Kind>(urls: impl IntoUrls<Kind>) -> Result<RedlockBuilder, Error> {
+/// Like [`open`], but returns a builder for further settings.
+///
+/// ```
+/// # fn main() -> Result<(), redlocks::Error> {
+/// let redlock = redlocks::builder("redis://127.0.0.1:6379")?.key_prefix("shop:").build()?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Errors
+///
+/// [`Error::Config`] if a URL is invalid or needs another feature.
+pub fn builder<Kind>(urls: impl IntoUrls<Kind>) -> Result<RedlockBuilder, Error> {
     let mut builder = Redlock::builder();
     for (index, url) in urls.into_urls().iter().enumerate() {
         builder = if url.starts_with("postgres://") || url.starts_with("postgresql://") {
@@ -38,8 +51,10 @@ pub(crate) fn builder<Kind>(urls: impl IntoUrls<Kind>) -> Result<RedlockBuilder,
     Ok(builder)
 }
 
-/// The argument of [`open`]: one URL as a string, or several in an array, a slice, a `Vec` or an
-/// iterator.
+/// The argument of [`open`]: a string, or several URLs in an array, a slice, a `Vec` or an iterator.
+///
+/// A string can have several URLs, as in `REDLOCK_NODES`: whitespace separates them, and so does a
+/// comma before a scheme.
 ///
 /// The compiler infers `Kind`. It only keeps the implementations for strings and for iterators from
 /// overlapping.
@@ -54,7 +69,7 @@ pub trait IntoUrls<Kind> {
 
 impl<T: AsRef<str>> IntoUrls<String> for T {
     fn into_urls(self) -> Vec<String> {
-        vec![self.as_ref().to_owned()]
+        split(self.as_ref())
     }
 }
 
@@ -67,27 +82,81 @@ impl<T: IntoIterator<Item: AsRef<str>>> IntoUrls<Vec<String>> for T {
 }
 
 #[cfg(feature = "postgres")]
-fn add_postgres(builder: RedlockBuilder, url: &str) -> Result<RedlockBuilder, ConfigError> {
+fn add_postgres(builder: RedlockBuilder, url: &str) -> Result<RedlockBuilder, Error> {
     Ok(builder.node(redlock_postgres::PostgresNode::open(url)?))
 }
 
 #[cfg(not(feature = "postgres"))]
-fn add_postgres(_: RedlockBuilder, _: &str) -> Result<RedlockBuilder, ConfigError> {
-    Err(ConfigError::new(
-        "a PostgreSQL URL needs the feature `postgres`: enable it",
-    ))
+fn add_postgres(_: RedlockBuilder, _: &str) -> Result<RedlockBuilder, Error> {
+    Err(ConfigError::new("a PostgreSQL URL needs the feature `postgres`: enable it").into())
 }
 
-#[cfg(feature = "redis-rs")]
+#[cfg(any(feature = "fred", feature = "redis-rs"))]
 fn add_redis(builder: RedlockBuilder, url: &str, index: usize) -> Result<RedlockBuilder, Error> {
-    let node = redlock_redis_rs::RedisNode::open(url).map_err(|error| error.at(index))?;
+    #[cfg(not(feature = "redis-rs"))]
+    use redlock_fred::FredNode as Node;
+    #[cfg(feature = "redis-rs")]
+    use redlock_redis_rs::RedisNode as Node;
+
+    let node = Node::from_url(url).map_err(|error| error.at(index))?;
     Ok(builder.node(node))
 }
 
-#[cfg(not(feature = "redis-rs"))]
+#[cfg(not(any(feature = "fred", feature = "redis-rs")))]
 fn add_redis(_: RedlockBuilder, _: &str, index: usize) -> Result<RedlockBuilder, Error> {
     let number = index + 1;
-    let message =
-        format!("node {number} has no PostgreSQL URL: for Redis, enable the feature `redis-rs`");
+    let message = format!(
+        "node {number} has no PostgreSQL URL: for Redis, enable the feature `redis-rs` or `fred`"
+    );
     Err(ConfigError::new(message).into())
+}
+
+/// Splits at whitespace, and at each comma before a scheme. Other commas are part of a URL, as in
+/// `postgres://a,b/shop`.
+fn split(text: &str) -> Vec<String> {
+    let mut urls = Vec::new();
+    for word in text.split_whitespace() {
+        let mut start = 0;
+        for (comma, _) in word.match_indices(',') {
+            if starts_with_scheme(&word[comma + 1..]) {
+                urls.push(&word[start..comma]);
+                start = comma + 1;
+            }
+        }
+        urls.push(&word[start..]);
+    }
+    urls.into_iter()
+        .map(|url| url.trim_end_matches(','))
+        .filter(|url| !url.is_empty())
+        .map(Into::into)
+        .collect()
+}
+
+fn starts_with_scheme(text: &str) -> bool {
+    let is_in_scheme = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '-' | '.');
+    text.starts_with(|c: char| c.is_ascii_alphabetic())
+        && text.trim_start_matches(is_in_scheme).starts_with("://")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_are_separated_by_spaces_or_commas() {
+        assert_eq!(split(" a, b\nc,,"), ["a", "b", "c"]);
+        assert_eq!(
+            split(",redis://a,redis-cluster://b,,redis+unix:///c"),
+            ["redis://a", "redis-cluster://b", "redis+unix:///c"]
+        );
+        assert!(split(" ,\n").is_empty());
+    }
+
+    #[test]
+    fn a_comma_without_a_scheme_is_part_of_the_url() {
+        assert_eq!(
+            split("postgres://a,b/shop,redis://:x,y@c,redis://d"),
+            ["postgres://a,b/shop", "redis://:x,y@c", "redis://d"]
+        );
+    }
 }

@@ -1,4 +1,4 @@
-# Only calls the scripts that contributors run. See CONTRIBUTING.md.
+# CONTRIBUTING.md describes the scripts.
 name: test
 
 on:
@@ -21,6 +21,28 @@ jobs:
       # Installs other versions of the servers. Without it, their tests are left out.
       - uses: mamba-org/setup-micromamba@v2
       - run: scripts/test --full
+
+  oldest-rust:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install 1.88 --profile minimal
+      - run: cargo +1.88 check --locked -p redlocks -p redlock-cli --features redlocks/full
+
+  without-servers:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [macos-latest, windows-latest]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo check --locked -p redlock-cli
+      - run: >-
+          cargo test --locked --tests -p redlock-core -p redlock-testkit -p redlocks-tests
+          --no-default-features --features redlocks-tests/no-server
 
   proofs:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'

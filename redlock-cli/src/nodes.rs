@@ -3,7 +3,8 @@
 use std::{env, fs, path::Path, time::Duration};
 
 use redlocks::{
-    Redlock, RedlockBuilder,
+    IntoUrls, Redlock, RedlockBuilder,
+    adapter::NodeUrl,
     node::Ttl,
     postgres::{PostgresConfig, PostgresNode},
     redis_rs::{
@@ -130,7 +131,7 @@ fn urls(common: &Common) -> Result<Vec<String>, Outcome> {
         let message = "REDLOCK_NODES is not UTF-8: write other bytes of a URL as %XX";
         return Err(Outcome::usage(message));
     };
-    let urls = split(value);
+    let urls = value.into_urls();
     if urls.is_empty() {
         return Err(Outcome::usage(
             "no nodes were given: use --node URL, or set REDLOCK_NODES",
@@ -144,7 +145,8 @@ fn redis_config(
     index: usize,
     certificates: Option<TlsCertificates>,
 ) -> Result<NodeConfig, Outcome> {
-    let mut config = RedisConfig::new(url).map_err(|error| Outcome::usage(error.at(index)))?;
+    let url = NodeUrl::parse(url).map_err(|error| Outcome::usage(error.at(index)))?;
+    let mut config = RedisConfig::from(url);
     if let Some(certificates) = certificates {
         config = config.certificates(certificates);
     }
@@ -200,33 +202,6 @@ fn read_pem(path: &Path) -> Result<Vec<u8>, Outcome> {
     }
 }
 
-/// Splits at whitespace, and at each comma before a scheme. Other commas are part of a URL, as in
-/// `postgres://a,b/shop`.
-fn split(text: &str) -> Vec<String> {
-    let mut urls = Vec::new();
-    for word in text.split_whitespace() {
-        let mut start = 0;
-        for (comma, _) in word.match_indices(',') {
-            if starts_with_scheme(&word[comma + 1..]) {
-                urls.push(&word[start..comma]);
-                start = comma + 1;
-            }
-        }
-        urls.push(&word[start..]);
-    }
-    urls.into_iter()
-        .map(|url| url.trim_end_matches(','))
-        .filter(|url| !url.is_empty())
-        .map(Into::into)
-        .collect()
-}
-
-fn starts_with_scheme(text: &str) -> bool {
-    let is_in_scheme = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '-' | '.');
-    text.starts_with(|c: char| c.is_ascii_alphabetic())
-        && text.trim_start_matches(is_in_scheme).starts_with("://")
-}
-
 /// The TTL that `unlock` assumes, since it does not know the real one. The value hardly matters: it
 /// only limits release retries, and the program exits before that limit.
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
@@ -239,26 +214,3 @@ const MIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long to wait for slow nodes before exiting, enough to connect within one continent.
 pub(crate) const TIME_FOR_SLOW_NODES: Duration = Duration::from_millis(200);
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn urls_are_separated_by_spaces_or_commas() {
-        assert_eq!(split(" a, b\nc,,"), ["a", "b", "c"]);
-        assert_eq!(
-            split(",redis://a,redis-cluster://b,,redis+unix:///c"),
-            ["redis://a", "redis-cluster://b", "redis+unix:///c"]
-        );
-        assert!(split(" ,\n").is_empty());
-    }
-
-    #[test]
-    fn a_comma_without_a_scheme_is_part_of_the_url() {
-        assert_eq!(
-            split("postgres://a,b/shop,redis://:x,y@c,redis://d"),
-            ["postgres://a,b/shop", "redis://:x,y@c", "redis://d"]
-        );
-    }
-}

@@ -8,9 +8,9 @@ mod types;
 #[doc(hidden)]
 pub mod rules;
 
-mod node;
-
 mod runtime;
+
+mod node;
 
 mod events;
 
@@ -36,7 +36,7 @@ pub use events::{
 pub use held::{FencedGuard, Guard, LossSignal};
 pub use node::{
     Capability, Cursor, LockEntry, LockNode, LockPage, NodeError, NodeInfo, Operation, Reply,
-    Request, ServerId,
+    Request, ServerId, SubscribeRequest,
 };
 pub use outcome::{Error, ListedLock, NodeAnswer, Release, Report, Reset, Status};
 pub use recipes::{

@@ -274,9 +274,7 @@ fn deliver(subscribers: &Subscribers, payload: &str) {
         && let Some((_, sender)) = locked(subscribers).get(row_id)
     {
         // The last subscriber may have left.
-        let _ = sender.send(Notification {
-            next: next.parse().ok(),
-        });
+        let _ = sender.send(Notification::new(next.parse().ok()));
     }
 }
 

@@ -161,10 +161,7 @@ impl Answer {
 
     /// The held and reserved locks in a listing.
     pub(crate) fn page(&self) -> Option<LockPage> {
-        let mut page = LockPage {
-            locks: Vec::new(),
-            next: self.optional("next", bytes)?.map(Cursor::new),
-        };
+        let mut page = LockPage::new(Vec::new(), self.optional("next", bytes)?.map(Cursor::new));
         for row in self
             .optional("rows", Value::as_array)?
             .into_iter()
@@ -174,12 +171,10 @@ impl Answer {
             let name = String::from_utf8(bytes(&row.0["name"])?).ok()?;
             let token = row.holder()?;
             if token.is_some() || row.ticket("reserved")?.is_some() {
-                page.locks.push(LockEntry {
-                    resource: Resource::new(name).ok()?,
-                    token,
-                    remaining: row.remaining()?,
-                    waiting: row.queue_length()?,
-                });
+                page.locks.push(
+                    LockEntry::new(Resource::new(name).ok()?, token, row.remaining()?)
+                        .with_waiting(row.queue_length()?),
+                );
             }
         }
         Some(page)
@@ -209,14 +204,11 @@ impl Answer {
             // A transaction has locked the row. No notification reports its end, so name no holder.
             (None, None) => Vote::held_by_another(None),
         };
-        let last_ticket = self.ticket("last_ticket")?.map_or(0, Ticket::number);
-        let first_ticket = self.ticket("first_ticket")?.map_or(0, Ticket::number);
-        Some(Reply {
-            vote,
-            last_ticket,
-            first_ticket,
-            holder: self.holder()?,
-        })
+        let mut reply = Reply::from(vote);
+        reply.holder = self.holder()?;
+        reply.last_ticket = self.ticket("last_ticket")?.map(Ticket::number);
+        reply.first_ticket = self.ticket("first_ticket")?.map(Ticket::number);
+        Some(reply)
     }
 
     fn remaining(&self) -> Option<Option<Duration>> {

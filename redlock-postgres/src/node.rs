@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use futures::{FutureExt, future::BoxFuture, stream::BoxStream};
 use redlock_core::{
-    Capability, ConfigError, Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo,
-    Notification, Operation, Reply, Request, Resource, ResourceSet, Ticket, Token, async_trait,
+    Capability, Cursor, Error, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification,
+    Operation, Reply, Request, Resource, ResourceSet, SubscribeRequest, Ticket, Token, async_trait,
 };
 
 use crate::{
@@ -37,9 +37,9 @@ impl PostgresNode {
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] if the URL is invalid, or needs a feature that is not enabled.
+    /// [`Error::Config`] if the URL is invalid, or needs a feature that is not enabled.
     #[cfg(feature = "tokio-postgres")]
-    pub fn open(url: &str) -> Result<Self, ConfigError> {
+    pub fn open(url: &str) -> Result<Self, Error> {
         Self::new(PostgresConfig::new(url)?)
     }
 
@@ -48,8 +48,8 @@ impl PostgresNode {
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] if a setting is invalid, or needs a feature that is not enabled.
-    pub fn new(config: impl Into<PostgresConfig>) -> Result<Self, ConfigError> {
+    /// [`Error::Config`] if a setting is invalid, or needs a feature that is not enabled.
+    pub fn new(config: impl Into<PostgresConfig>) -> Result<Self, Error> {
         let config = config.into();
         let settings = config.settings()?;
         let (requests, notifications) = config.connectors()?;
@@ -181,14 +181,13 @@ impl LockNode for PostgresNode {
     /// save much.
     async fn subscribe(
         &self,
-        resource: &Resource,
-        _ticket_id: Option<u32>,
+        request: &SubscribeRequest,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
         self.check_pool()?;
         let Some(listener) = &self.listener else {
             return Err(NodeError::unsupported(self.label()));
         };
-        Arc::clone(listener).subscribe(resource).await
+        Arc::clone(listener).subscribe(&request.resource).await
     }
 
     async fn leave_queue(&self, resources: &ResourceSet, ticket: Ticket) -> Result<(), NodeError> {

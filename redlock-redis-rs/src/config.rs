@@ -6,7 +6,7 @@ use redis::{
     Client, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion,
     RedisConnectionInfo, StreamingCredentialsProvider,
 };
-use redlock_core::ConfigError;
+use redlock_core::{ConfigError, Error};
 use redlock_redis::{
     ChangingLogin, FromUrl, IntoConnector, NodeUrl, ServerAddress, ServerUrl, SharedConnector,
     UrlError, UrlProblem,
@@ -25,8 +25,8 @@ use crate::{
 /// or sentinels.
 ///
 /// ```
-/// use redlock_core::Error;
-/// use redlock_redis_rs::{RedisConfig, RedisNode, redis::StreamingCredentialsProvider};
+/// use redlocks::Error;
+/// use redlocks::redis_rs::{RedisConfig, RedisNode, redis::StreamingCredentialsProvider};
 ///
 /// fn node(provider: impl StreamingCredentialsProvider + 'static) -> Result<RedisNode, Error> {
 ///     let config = RedisConfig::new("redis://cache:6379")?.credentials(provider);
@@ -47,9 +47,9 @@ impl RedisConfig {
     ///
     /// # Errors
     ///
-    /// [`UrlError`] if the URL is invalid. The message does not contain the URL.
-    pub fn new(url: &str) -> Result<Self, UrlError> {
-        NodeUrl::parse(url).map(Self::from)
+    /// [`Error::Config`] if the URL is invalid. The message does not contain the URL.
+    pub fn new(url: &str) -> Result<Self, Error> {
+        Ok(Self::from(NodeUrl::parse(url)?))
     }
 
     /// Logs in with the credentials from this provider, instead of the user and password in the

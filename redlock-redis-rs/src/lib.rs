@@ -7,14 +7,14 @@
 //! ```
 //! use std::time::Duration;
 //!
-//! use redlock_core::{Error, Redlock};
-//! use redlock_redis_rs::RedisNode;
+//! use redlocks::{Error, Redlock};
+//! use redlocks::redis_rs::RedisNode;
 //!
 //! fn redlock() -> Result<Redlock, Error> {
 //!     // Three independent servers. They are connected to when the first lock needs them.
 //!     let nodes = RedisNode::open_all(["redis://a:6379", "redis://b:6379", "redis://c:6379"])?;
 //!     let nodes = nodes.into_iter().map(|node| node.connect_timeout(Duration::from_millis(200)));
-//!     Ok(Redlock::builder().nodes(nodes).build()?)
+//!     Redlock::builder().nodes(nodes).build()
 //! }
 //! ```
 //!
@@ -110,12 +110,12 @@ pub use self::{config::RedisConfig, connection::RedisConnection};
 /// [`subscribe_with`](RedisNode::subscribe_with):
 ///
 /// ```
-/// use redlock_core::{Error, Redlock};
-/// use redlock_redis_rs::{RedisNode, redis};
+/// use redlocks::{Error, Redlock};
+/// use redlocks::redis_rs::{RedisNode, redis};
 ///
 /// fn redlock(client: redis::Client, manager: redis::aio::ConnectionManager) -> Result<Redlock, Error> {
 ///     let node = RedisNode::new(manager)?.subscribe_with(client)?;
-///     Ok(Redlock::builder().node(node).build()?)
+///     Redlock::builder().node(node).build()
 /// }
 /// ```
 ///
@@ -133,11 +133,11 @@ pub type RedisCache = redlock_redis::ServerCache<RedisConnection>;
 /// A server whose locks are shared with programs that use the Python package python-redis-lock.
 ///
 /// ```no_run
-/// use redlock_redis_rs::PythonLockNode;
+/// use redlocks::redis_rs::PythonLockNode;
 ///
 /// let node = PythonLockNode::open("redis://cache:6379")?;
 /// // `Redlock::builder().nodes([node])` and `redis_lock.Lock(client, "orders")` exclude each other.
-/// # Ok::<(), redlock_redis_rs::UrlError>(())
+/// # Ok::<(), redlock_core::Error>(())
 /// ```
 ///
 /// To change the connection settings, configure a [`RedisNode`] and convert it with `From`.

@@ -52,17 +52,14 @@ impl<C: Connection> Call<'_, C> {
             if masters != self.masters().await? {
                 return Err(self.not_sent(FailureKind::Rejected, CHANGED_MASTERS));
             }
-            return Ok(LockPage { locks, next: None });
+            return Ok(LockPage::new(locks, None));
         }
         let next = Position {
             scan,
             pages: position.pages + 1,
             master,
         };
-        Ok(LockPage {
-            locks,
-            next: Some(next.to_cursor(&masters)),
-        })
+        Ok(LockPage::new(locks, Some(next.to_cursor(&masters))))
     }
 
     /// Implements [`LockNode::reset`](redlock_core::LockNode::reset).
@@ -226,15 +223,12 @@ fn entry(name: Vec<u8>, token: Vec<u8>, remaining: i64) -> Option<LockEntry> {
     if is_reserved(&name) {
         return None;
     }
-    Some(LockEntry {
-        resource: Resource::new(name).ok()?,
-        token: match Ticket::from_value(&token) {
-            Some(_) => None,
-            None => Some(Token::from_bytes(token).ok()?),
-        },
-        remaining: u64::try_from(remaining).ok().map(Duration::from_millis),
-        waiting: 0,
-    })
+    let token = match Ticket::from_value(&token) {
+        Some(_) => None,
+        None => Some(Token::from_bytes(token).ok()?),
+    };
+    let remaining = u64::try_from(remaining).ok().map(Duration::from_millis);
+    Some(LockEntry::new(Resource::new(name).ok()?, token, remaining))
 }
 
 /// A larger page blocks the server for longer, and does not make a listing faster: the total time

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use redlock_core::{Cache, CacheAge, CacheEntry, CacheError, CacheLifetime};
+use redlock_core::{Cache, CacheAge, CacheEntry, CacheError, CacheLifetime, Error};
 
 use crate::{
     client::{Connection, FromUrl},
@@ -11,7 +11,6 @@ use crate::{
     config::Requirements,
     node::Node,
     script::Script,
-    url::UrlError,
 };
 
 /// A Redis or Valkey server as a cache, for
@@ -30,8 +29,8 @@ impl<C: FromUrl> ServerCache<C> {
     ///
     /// # Errors
     ///
-    /// [`UrlError`] if the URL is invalid.
-    pub fn open(url: &str) -> Result<Self, UrlError> {
+    /// [`Error::Config`] if the URL is invalid.
+    pub fn open(url: &str) -> Result<Self, Error> {
         Node::open(url).map(Self::on)
     }
 }

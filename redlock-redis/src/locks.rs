@@ -221,12 +221,13 @@ impl<C: Connection> Call<'_, C> {
             None => Fingerprint::of(value),
         };
         let vote = Vote::held_by(holder, lifetime(remaining));
-        Ok(Reply {
-            vote,
-            last_ticket: u64::try_from(last_ticket).unwrap_or(0),
-            holder: Token::from_bytes(value).ok(),
-            first_ticket: u64::try_from(first_ticket).unwrap_or(0),
-        })
+        // The scripts return 0 for no ticket.
+        let number = |number| u64::try_from(number).ok().filter(|number| *number > 0);
+        let mut reply = Reply::from(vote);
+        reply.holder = Token::from_bytes(value).ok();
+        reply.last_ticket = number(last_ticket);
+        reply.first_ticket = number(first_ticket);
+        Ok(reply)
     }
 
     fn check_lock(&self, value: &[u8], remaining: i64) -> Result<(), NodeError> {

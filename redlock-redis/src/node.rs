@@ -12,9 +12,9 @@ use futures::{
     stream::BoxStream,
 };
 use redlock_core::{
-    Capability, ConfigError, Cursor, Delivery, FailureKind, KeyState, LockNode, LockPage,
+    Capability, ConfigError, Cursor, Delivery, Error, FailureKind, KeyState, LockNode, LockPage,
     NodeError, NodeInfo, Notification, Reply, Request, Resource, ResourceSet, RestartPolicy,
-    Ticket, Token,
+    SubscribeRequest, Ticket, Token,
 };
 
 use crate::{
@@ -61,23 +61,28 @@ impl<C: FromUrl> Node<C> {
     ///
     /// # Errors
     ///
-    /// [`UrlError`] if the URL is invalid. The message does not contain the URL.
-    pub fn open(url: &str) -> Result<Self, UrlError> {
-        let url = NodeUrl::parse(url)?;
-        C::connector(&url).map(Self::with_connector)
+    /// [`Error::Config`] if the URL is invalid. The message does not contain the URL.
+    pub fn open(url: &str) -> Result<Self, Error> {
+        Ok(Self::from_url(url)?)
+    }
+
+    /// Like [`open`](Self::open), with an error to which the position of the URL can be added.
+    #[doc(hidden)]
+    pub fn from_url(url: &str) -> Result<Self, UrlError> {
+        C::connector(&NodeUrl::parse(url)?).map(Self::with_connector)
     }
 
     /// Creates one node for each URL.
     ///
     /// # Errors
     ///
-    /// [`UrlError`] for the first invalid URL, with its position.
-    pub fn open_all<U: AsRef<str>>(
-        urls: impl IntoIterator<Item = U>,
-    ) -> Result<Vec<Self>, UrlError> {
+    /// [`Error::Config`] for the first invalid URL, with its position.
+    pub fn open_all<U: AsRef<str>>(urls: impl IntoIterator<Item = U>) -> Result<Vec<Self>, Error> {
         urls.into_iter()
             .enumerate()
-            .map(|(index, url)| Self::open(url.as_ref()).map_err(|error| error.at(index)))
+            .map(|(index, url)| {
+                Self::from_url(url.as_ref()).map_err(|error| error.at(index).into())
+            })
             .collect()
     }
 
@@ -99,11 +104,11 @@ impl<C: FromUrl> Node<C> {
     ///
     /// # Errors
     ///
-    /// [`UrlError`] for the first invalid URL, with its position; if there is none; or if their
+    /// [`Error::Config`] for the first invalid URL, with its position; if there is none; or if their
     /// settings differ.
-    pub fn cluster<U: AsRef<str>>(urls: impl IntoIterator<Item = U>) -> Result<Self, UrlError> {
+    pub fn cluster<U: AsRef<str>>(urls: impl IntoIterator<Item = U>) -> Result<Self, Error> {
         let url = NodeUrl::Cluster(ServerUrl::parse_cluster(urls)?);
-        C::connector(&url).map(Self::with_connector)
+        Ok(Self::with_connector(C::connector(&url)?))
     }
 }
 
@@ -115,9 +120,9 @@ impl<C: Connection> Node<C> {
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] if the settings of the client cannot be used for locks.
-    pub fn new(client: impl IntoConnector<C>) -> Result<Self, ConfigError> {
-        client.into_connector().map(Self::with_connector)
+    /// [`Error::Config`] if the settings of the client cannot be used for locks.
+    pub fn new(client: impl IntoConnector<C>) -> Result<Self, Error> {
+        Ok(Self::with_connector(client.into_connector()?))
     }
 
     /// Receives notifications of releases through this client, which must lead to the same server
@@ -128,13 +133,14 @@ impl<C: Connection> Node<C> {
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] if this client cannot subscribe either.
-    pub fn subscribe_with(self, client: impl IntoConnector<C>) -> Result<Self, ConfigError> {
+    /// [`Error::Config`] if this client cannot subscribe either.
+    pub fn subscribe_with(self, client: impl IntoConnector<C>) -> Result<Self, Error> {
         let listener = client.into_connector()?;
         if !listener.can_subscribe() {
             return Err(ConfigError::new(
                 "a connection or pool cannot subscribe: pass a client, which opens new connections",
-            ));
+            )
+            .into());
         }
         Ok(self.with(|config| config.listener = listener))
     }
@@ -202,13 +208,14 @@ impl<C: Connection> Node<C> {
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] for a quarantine on a cluster.
-    pub fn restart_policy(self, policy: RestartPolicy) -> Result<Self, ConfigError> {
+    /// [`Error::Config`] for a quarantine on a cluster.
+    pub fn restart_policy(self, policy: RestartPolicy) -> Result<Self, Error> {
         if policy != RestartPolicy::Trust && self.config.connector.is_cluster() {
             return Err(ConfigError::new(
                 "a cluster cannot be kept in quarantine, because its slots move between servers: \
                  use independent servers, or fencing tokens",
-            ));
+            )
+            .into());
         }
         Ok(self.with(|config| config.restart_policy = policy))
     }
@@ -226,19 +233,21 @@ impl<C: Connection> Node<C> {
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] for a cluster, and for a connection that the node shares with your program.
-    pub fn durable(self, durability: Durability) -> Result<Self, ConfigError> {
+    /// [`Error::Config`] for a cluster, and for a connection that the node shares with your program.
+    pub fn durable(self, durability: Durability) -> Result<Self, Error> {
         if self.config.connector.is_cluster() {
             return Err(ConfigError::new(
                 "a cluster cannot confirm that its replicas have a lock: use independent servers, \
                  or fencing tokens",
-            ));
+            )
+            .into());
         }
         if self.config.connector.is_borrowed() {
             return Err(ConfigError::new(
                 "durability would block the program's other commands on a borrowed connection: \
                  create the node from a URL, so that it has its own",
-            ));
+            )
+            .into());
         }
         Ok(self.with(|config| config.durability = Some(durability)))
     }
@@ -428,18 +437,17 @@ impl<C: Connection> LockNode for Node<C> {
 
     async fn subscribe(
         &self,
-        resource: &Resource,
-        ticket_id: Option<u32>,
+        request: &SubscribeRequest,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
         if !self.config.listener.can_subscribe() {
             return Err(NodeError::unsupported(self.label()));
         }
-        let subscribe =
-            subscriptions::subscribe(&self.subscriptions, &self.config, resource, ticket_id);
+        let subscribe = subscriptions::subscribe(&self.subscriptions, &self.config, request);
         if !self.config.connector.is_cluster() {
             return subscribe.await;
         }
-        let (notifications, sign) = try_join(subscribe, WatchSign::set(self, resource)).await?;
+        let (notifications, sign) =
+            try_join(subscribe, WatchSign::set(self, &request.resource)).await?;
         Ok(sign.keep_during(notifications))
     }
 

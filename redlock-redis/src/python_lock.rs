@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use redlock_core::{
-    Capability, Cursor, KeyState, LockEntry, LockNode, LockPage, NodeError, NodeInfo, Operation,
-    Reply, Request, Resource, Token, Ttl, Vote,
+    Capability, Cursor, Error, KeyState, LockEntry, LockNode, LockPage, NodeError, NodeInfo,
+    Operation, Reply, Request, Resource, Token, Ttl, Vote,
 };
 
 use crate::{
@@ -14,7 +14,6 @@ use crate::{
     command::Command,
     node::Node,
     script::Script,
-    url::UrlError,
 };
 
 /// A server whose locks are shared with programs that use the Python package [python-redis-lock].
@@ -52,9 +51,9 @@ impl<C: FromUrl> PythonLockNode<C> {
     ///
     /// # Errors
     ///
-    /// [`UrlError`] if the URL is invalid.
-    pub fn open(url: &str) -> Result<Self, UrlError> {
-        Node::open(url).map(Self::from)
+    /// [`Error::Config`] if the URL is invalid.
+    pub fn open(url: &str) -> Result<Self, Error> {
+        Ok(Self::from(Node::open(url)?))
     }
 }
 
@@ -95,7 +94,7 @@ impl<C: Connection> PythonLockNode<C> {
         let mut count = 0;
         let mut from = None;
         loop {
-            let LockPage { locks, next } = self.list("", from.as_ref()).await?;
+            let LockPage { locks, next, .. } = self.list("", from.as_ref()).await?;
             for lock in locks {
                 let holder = self.reset(&lock.resource).await?;
                 if holder.is_some() {
@@ -169,18 +168,16 @@ impl<C: Connection> LockNode for PythonLockNode<C> {
     }
 
     async fn list(&self, prefix: &str, from: Option<&Cursor>) -> Result<LockPage, NodeError> {
-        let LockPage { locks, next } = self.node.list(&format!("{LOCK}{prefix}"), from).await?;
-        let named = |lock: LockEntry| {
+        let LockPage { locks, next, .. } = self.node.list(&format!("{LOCK}{prefix}"), from).await?;
+        let named = |mut lock: LockEntry| {
             let name = lock.resource.as_str().strip_prefix(LOCK)?;
-            Some(LockEntry {
-                resource: Resource::new(name).ok()?,
-                ..lock
-            })
+            lock.resource = Resource::new(name).ok()?;
+            Some(lock)
         };
-        Ok(LockPage {
-            locks: locks.into_iter().filter_map(named).collect(),
+        Ok(LockPage::new(
+            locks.into_iter().filter_map(named).collect(),
             next,
-        })
+        ))
     }
 
     /// Deletes the lock and signals a waiter, even if the lock was already free.

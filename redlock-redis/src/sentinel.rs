@@ -10,7 +10,7 @@ use futures::{
     future::{self, BoxFuture},
     stream::FuturesUnordered,
 };
-use redlock_core::FailureKind;
+use redlock_core::{Error, FailureKind};
 use tokio::time::{sleep, timeout};
 
 use self::member::Sentinel;
@@ -44,12 +44,12 @@ impl<C: FromUrl> Node<C> {
     ///
     /// # Errors
     ///
-    /// [`UrlError`] for the first invalid URL, with its position; if there is none; or if the name
+    /// [`Error::Config`] for the first invalid URL, with its position; if there is none; or if the name
     /// is empty.
     pub fn sentinel<U: AsRef<str>>(
         name: &str,
         sentinels: impl IntoIterator<Item = U>,
-    ) -> Result<Self, UrlError> {
+    ) -> Result<Self, Error> {
         let sentinels: Vec<_> = sentinels.into_iter().collect();
         let has_tls = |url: &U| ServerUrl::parse(url.as_ref()).is_ok_and(|url| url.has_tls());
         let scheme = if sentinels.first().is_some_and(has_tls) {
@@ -69,15 +69,15 @@ impl<C: FromUrl> Node<C> {
     ///
     /// # Errors
     ///
-    /// The same errors as [`sentinel`](Self::sentinel), and [`UrlError`] without a position if this
+    /// The same errors as [`sentinel`](Self::sentinel), and [`Error::Config`] without a position if this
     /// URL is invalid.
     pub fn sentinel_with<U: AsRef<str>>(
         name: &str,
         sentinels: impl IntoIterator<Item = U>,
         master: &str,
-    ) -> Result<Self, UrlError> {
+    ) -> Result<Self, Error> {
         if name.is_empty() {
-            return Err(UrlProblem::NamelessMaster.into());
+            return Err(UrlError::from(UrlProblem::NamelessMaster).into());
         }
         let sentinels = ServerUrl::parse_all(sentinels, 26379)?;
         let url = SentinelUrl {
@@ -85,7 +85,7 @@ impl<C: FromUrl> Node<C> {
             sentinels,
             master: ServerUrl::parse(master)?,
         };
-        C::connector(&NodeUrl::Sentinel(url)).map(Self::with_connector)
+        Ok(Self::with_connector(C::connector(&NodeUrl::Sentinel(url))?))
     }
 }
 

@@ -8,7 +8,7 @@ use futures::{
     future::{ready, try_join_all},
     stream::{self, BoxStream},
 };
-use redlock_core::{FailureKind, NodeError, Notification, Resource};
+use redlock_core::{FailureKind, NodeError, Notification, SubscribeRequest};
 use tokio::{
     runtime::Handle,
     sync::broadcast::{self, error::RecvError},
@@ -27,12 +27,13 @@ use crate::{
 pub(crate) async fn subscribe<C: Connection>(
     slot: &LazyConnection<Subscriptions>,
     config: &Arc<Config<C>>,
-    resource: &Resource,
-    ticket_id: Option<u32>,
+    request: &SubscribeRequest,
 ) -> Result<BoxStream<'static, Notification>, NodeError> {
     // `release.lua` and `queues.lua` make these names in the same way.
-    let shared = companion("redlocks:released", resource.as_str());
-    let own = ticket_id.map(|id| format!("{shared}#redlocks:{id:010}"));
+    let shared = companion("redlocks:released", request.resource.as_str());
+    let own = request
+        .ticket_id
+        .map(|id| format!("{shared}#redlocks:{id:010}"));
     let channels = iter::once(shared).chain(own);
     let streams = try_join_all(channels.map(|channel| subscribe_to(slot, config, channel))).await?;
     // The subscription ends with the first of its streams.
@@ -283,11 +284,11 @@ fn notify(waiters: &[broadcast::Sender<Notification>], notification: Notificatio
 /// Reads the message of a release: the ticket that has the reservation. Any other message calls all
 /// waiters.
 fn parse(payload: &[u8]) -> Notification {
-    Notification {
-        next: str::from_utf8(payload)
+    Notification::new(
+        str::from_utf8(payload)
             .ok()
             .and_then(|text| text.parse().ok()),
-    }
+    )
 }
 
 /// How many unread notifications are kept for each waiter.

@@ -20,8 +20,8 @@ use redlock_core::{
 /// ```
 /// use std::time::Duration;
 ///
-/// use redlock_core::{CacheAge, Cache, CacheLifetime};
-/// use redlock_testkit::{MemoryCache, SimRuntime};
+/// use redlocks::cache::{CacheAge, Cache, CacheLifetime};
+/// use redlocks::testkit::{MemoryCache, SimRuntime};
 ///
 /// let sim = SimRuntime::new(1);
 /// let cache = MemoryCache::new(sim.shared());
@@ -35,7 +35,7 @@ use redlock_core::{
 /// assert_eq!(age(), Some(CacheAge::Stale));
 /// sim.advance(2 * second);
 /// assert_eq!(age(), None);
-/// # Ok::<(), redlock_core::ConfigError>(())
+/// # Ok::<(), redlock_core::Error>(())
 /// ```
 #[derive(Clone)]
 pub struct MemoryCache(Arc<Inner>);

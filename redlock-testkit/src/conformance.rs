@@ -7,8 +7,8 @@
 //! ```
 //! use std::sync::Arc;
 //!
-//! use redlock_core::{LockNode, async_trait};
-//! use redlock_testkit::{MemoryNode, conformance::{Report, Subject}};
+//! use redlocks::node::{LockNode, async_trait};
+//! use redlocks::testkit::{MemoryNode, conformance::{Report, Subject}};
 //!
 //! struct Memory(MemoryNode);
 //!
@@ -27,7 +27,7 @@
 //! ```
 //!
 //! Rules about features that a node does not [support](redlock_core::NodeInfo::supports) are not
-//! applicable, and are skipped. A node that reports a feature and then answers "unsupported" fails.
+//! applicable. A node that reports a feature and then answers "unsupported" fails.
 //!
 //! One rule needs a test of your own: a repeated reset does not delete the next holder's lock. That
 //! is only visible if replies are lost on the way, for example by a proxy.
@@ -55,7 +55,7 @@ use redlock_core::{LockNode, Resource, Runtime, Token, TokioRuntime, Ttl, async_
 pub use self::{
     report::Report,
     rules::{Finding, Rule, check},
-    suite::{assert_conforms, assert_not_broken},
+    suite::assert_conforms,
 };
 
 /// A store and its nodes.

@@ -12,7 +12,8 @@ use async_trait::async_trait;
 use futures::{future::BoxFuture, stream::BoxStream};
 use redlock_core::{
     Cursor, Delivery, FailureKind, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification,
-    Operation, Reply, Request, Resource, ResourceSet, Runtime, Ticket, Token, Vote,
+    Operation, Random, Reply, Request, Resource, ResourceSet, Runtime, SubscribeRequest, Ticket,
+    Token, Vote,
 };
 
 use self::fault::FaultPlan;
@@ -33,8 +34,8 @@ pub use self::fault::{Fault, RequestKind};
 /// ```
 /// use std::time::Duration;
 ///
-/// use redlock_core::{Resource, Token, Ttl};
-/// use redlock_testkit::{Fault, FaultyNode, MemoryNode, NodeExt, RequestKind, SimRuntime};
+/// use redlocks::node::{Resource, Token, Ttl};
+/// use redlocks::testkit::{Fault, FaultyNode, MemoryNode, NodeExt, RequestKind, SimRuntime};
 ///
 /// let sim = SimRuntime::new(1);
 /// let memory = MemoryNode::new("a", sim.shared());
@@ -46,7 +47,7 @@ pub use self::fault::{Fault, RequestKind};
 /// let ttl = Ttl::new(Duration::from_secs(10))?;
 /// assert!(sim.block_on(node.acquire(&orders, &token, ttl)).is_err());
 /// assert_eq!(memory.keys().len(), 1, "but the node has granted it");
-/// # Ok::<(), redlock_core::ConfigError>(())
+/// # Ok::<(), redlock_core::Error>(())
 /// ```
 pub struct FaultyNode<N> {
     inner: N,
@@ -187,6 +188,10 @@ impl<N: LockNode> LockNode for FaultyNode<N> {
         None
     }
 
+    fn jitter_source(&self) -> Option<Arc<dyn Random>> {
+        self.inner.jitter_source()
+    }
+
     fn info(&self) -> NodeInfo {
         self.inner.info()
     }
@@ -194,11 +199,10 @@ impl<N: LockNode> LockNode for FaultyNode<N> {
     /// Faults affect the call to subscribe, not the notifications that follow.
     async fn subscribe(
         &self,
-        resource: &Resource,
-        ticket_id: Option<u32>,
+        request: &SubscribeRequest,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
-        let call = || self.inner.subscribe(resource, ticket_id);
-        self.with_fault(RequestKind::Subscribe, resource, None, call)
+        let call = || self.inner.subscribe(request);
+        self.with_fault(RequestKind::Subscribe, &request.resource, None, call)
             .await
     }
 

@@ -16,7 +16,8 @@ use async_trait::async_trait;
 use futures::{channel::oneshot, future::BoxFuture, stream::BoxStream};
 use redlock_core::{
     Cursor, Delivery, FailureKind, KeyState, LockNode, LockPage, Moment, NodeError, NodeInfo,
-    Notification, Reply, Request, Resource, ResourceSet, Runtime, ServerId, Ticket, Token,
+    Notification, Random, Reply, Request, Resource, ResourceSet, Runtime, ServerId,
+    SubscribeRequest, Ticket, Token,
 };
 
 pub use self::controls::{CallCounts, Key};
@@ -24,6 +25,7 @@ use self::state::{Health, State};
 use crate::{
     clock::ServerTime,
     notifications::{NotificationBuffer, NotificationStream, SinkHandle},
+    random::SimRandom,
 };
 
 /// A node that stores its locks in the memory of this process.
@@ -42,11 +44,13 @@ use crate::{
 /// [`Capability`](redlock_core::Capability). Tests can [disable](Self::disable) and
 /// [enable](Self::enable) them.
 ///
+/// Its clients use seeded jitter, so a test with paused time has the same result in each run.
+///
 /// Clones refer to the same node. Give one to the redlock, and keep another for the test.
 ///
 /// ```
-/// use redlock_core::{Resource, Token, Ttl, Vote};
-/// use redlock_testkit::{MemoryNode, NodeExt, SimRuntime};
+/// use redlocks::node::{Resource, Token, Ttl, Vote};
+/// use redlocks::testkit::{MemoryNode, NodeExt, SimRuntime};
 ///
 /// let sim = SimRuntime::new(1);
 /// let node = MemoryNode::new("a", sim.shared());
@@ -60,7 +64,7 @@ use crate::{
 ///
 /// sim.advance(ttl.get() * 2);
 /// assert!(node.keys().is_empty(), "the key has expired");
-/// # Ok::<(), redlock_core::ConfigError>(())
+/// # Ok::<(), redlock_core::Error>(())
 /// ```
 #[derive(Clone)]
 pub struct MemoryNode(Arc<Inner>);
@@ -71,7 +75,7 @@ pub struct MemoryNode(Arc<Inner>);
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), redlock_core::Error> {
-/// let redlock = redlock_testkit::redlock(5);
+/// let redlock = redlocks::testkit::redlock(5);
 /// let guard = redlock.lock("job").await?;
 /// assert!(redlock.lock("job").try_acquire().await?.is_none());
 /// # drop(guard);
@@ -108,7 +112,9 @@ pub fn in_memory() -> redlock_core::RedlockBuilder {
     let node = MemoryNode::named("memory");
     let clock = crate::clock::SteppableClock::starting(node.now(), ServerTime::time_of_day());
     node.state().clock = clock;
-    redlock_core::Redlock::builder().node(node)
+    redlock_core::Redlock::builder()
+        .node(node)
+        .random(redlock_core::OsRandom)
 }
 
 struct Inner {
@@ -116,6 +122,8 @@ struct Inner {
     /// Different for each node of this process.
     number: u64,
     runtime: Arc<dyn Runtime>,
+    /// All clients draw from it, so that their pauses differ.
+    jitter: Arc<SimRandom>,
     state: Mutex<State>,
 }
 
@@ -131,6 +139,7 @@ impl MemoryNode {
             label,
             number,
             runtime,
+            jitter: Arc::new(SimRandom::new(0)),
             state: Mutex::new(state),
         }))
     }
@@ -145,7 +154,7 @@ impl MemoryNode {
     /// Empty nodes on tokio's clock: `node-1`, `node-2` and so on.
     ///
     /// ```
-    /// let nodes = redlock_testkit::MemoryNode::cluster(3);
+    /// let nodes = redlocks::testkit::MemoryNode::cluster(3);
     /// assert_eq!(nodes.len(), 3);
     /// ```
     #[cfg(feature = "tokio")]
@@ -280,6 +289,10 @@ impl LockNode for MemoryNode {
         None
     }
 
+    fn jitter_source(&self) -> Option<Arc<dyn Random>> {
+        Some(Arc::<SimRandom>::clone(&self.0.jitter))
+    }
+
     /// The server ID is different for each node, and after each restart, like the `run_id` of
     /// Redis.
     fn info(&self) -> NodeInfo {
@@ -299,18 +312,17 @@ impl LockNode for MemoryNode {
 
     async fn subscribe(
         &self,
-        resource: &Resource,
-        ticket_id: Option<u32>,
+        request: &SubscribeRequest,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
         let buffer = Arc::new(NotificationBuffer::default());
         let node = self.clone();
-        let subscribed = resource.clone();
+        let subscribed = request.resource.clone();
         let sink = Arc::<NotificationBuffer>::clone(&buffer);
         let stream = NotificationStream::new(buffer, sink, move |subscriber| {
             node.unsubscribe(&subscribed, subscriber);
         });
         // If this future is dropped, so is the stream, which ends the subscription.
-        self.add_subscriber(resource, ticket_id, stream.handle())
+        self.add_subscriber(&request.resource, request.ticket_id, stream.handle())
             .await?;
         Ok(Box::pin(stream))
     }

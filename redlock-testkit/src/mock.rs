@@ -8,8 +8,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures::{future::BoxFuture, stream::BoxStream};
 use redlock_core::{
-    Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification, Reply, Request,
-    Resource, ResourceSet, Ticket, Token,
+    Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification, Random, Reply,
+    Request, Resource, ResourceSet, SubscribeRequest, Ticket, Token,
 };
 
 mockall::mock! {
@@ -17,8 +17,8 @@ mockall::mock! {
     /// called.
     ///
     /// ```
-    /// use redlock_core::{LockNode, NodeInfo, Operation, Resource, Vote};
-    /// use redlock_testkit::{MockLockNode, NodeExt, SimRuntime};
+    /// use redlocks::node::{LockNode, NodeInfo, Operation, Resource, Vote};
+    /// use redlocks::testkit::{MockLockNode, NodeExt, SimRuntime};
     ///
     /// let mut node = MockLockNode::new();
     /// node.expect_label().return_const("a".to_owned());
@@ -32,7 +32,7 @@ mockall::mock! {
     /// # let vote = SimRuntime::new(1).block_on(node.release(&orders, &token)).unwrap();
     /// # assert_eq!(vote, Vote::granted());
     /// # assert!(!node.info().supports(redlock_core::Capability::Fencing));
-    /// # Ok::<(), redlock_core::ConfigError>(())
+    /// # Ok::<(), redlock_core::Error>(())
     /// ```
     #[derive(Debug)]
     pub LockNode {
@@ -42,7 +42,7 @@ mockall::mock! {
         pub fn info(&self) -> NodeInfo;
         pub async fn subscribe(
             &self,
-            resource: &Resource, ticket_id: Option<u32>,
+            request: &SubscribeRequest,
         ) -> Result<BoxStream<'static, Notification>, NodeError>;
         pub async fn leave_queue(
             &self,
@@ -85,16 +85,19 @@ impl LockNode for MockLockNode {
         None
     }
 
+    fn jitter_source(&self) -> Option<Arc<dyn Random>> {
+        Some(Arc::new(crate::SimRandom::new(0)))
+    }
+
     fn info(&self) -> NodeInfo {
         Self::info(self)
     }
 
     async fn subscribe(
         &self,
-        resource: &Resource,
-        ticket_id: Option<u32>,
+        request: &SubscribeRequest,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
-        Self::subscribe(self, resource, ticket_id).await
+        Self::subscribe(self, request).await
     }
 
     async fn leave_queue(&self, resources: &ResourceSet, ticket: Ticket) -> Result<(), NodeError> {
@@ -146,13 +149,13 @@ mod tests {
     #[test]
     fn subscriptions_get_the_expected_stream() {
         let mut mock = MockLockNode::new();
-        mock.expect_subscribe().times(1).returning(|_, _| {
+        mock.expect_subscribe().times(1).returning(|_| {
             let notification = Notification::default();
             Ok(futures::stream::iter([notification]).boxed())
         });
         let node: Arc<dyn LockNode> = Arc::new(mock);
         let stream = node
-            .subscribe(&resource(), None)
+            .subscribe_to(&resource(), None)
             .now_or_never()
             .unwrap()
             .unwrap();
@@ -163,10 +166,7 @@ mod tests {
     fn listings_get_the_expected_page() {
         let mut mock = MockLockNode::new();
         let from = Cursor::new(*b"7");
-        let page = LockPage {
-            locks: Vec::new(),
-            next: Some(Cursor::new(*b"8")),
-        };
+        let page = LockPage::new(Vec::new(), Some(Cursor::new(*b"8")));
         let expected = from.clone();
         let reply = page.clone();
         mock.expect_list()

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use futures::{future::BoxFuture, stream::BoxStream};
 use redlock_core::{
-    Fence, LockNode, NodeError, Operation, Request, Resource, ResourceSet, Token, Ttl, Vote,
+    Fence, LockNode, NodeError, Notification, Operation, Request, Resource, ResourceSet,
+    SubscribeRequest, Token, Ttl, Vote,
 };
 
 /// Sends single requests to a node, for tests of nodes. Every node has these methods.
@@ -32,6 +34,16 @@ pub trait NodeExt: LockNode {
             fence: Some(fence),
         };
         vote(self, resources, token, operation)
+    }
+
+    /// Sends a [`SubscribeRequest`].
+    fn subscribe_to(
+        &self,
+        resource: &Resource,
+        ticket_id: Option<u32>,
+    ) -> BoxFuture<'_, Result<BoxStream<'static, Notification>, NodeError>> {
+        let request = SubscribeRequest::new(resource.clone(), ticket_id);
+        Box::pin(async move { self.subscribe(&request).await })
     }
 
     /// Sends [`Operation::RaiseFence`].

@@ -171,9 +171,11 @@ mod tests {
     use super::*;
 
     fn notification(number: u64) -> Notification {
-        Notification {
-            next: Some(redlock_core::Ticket::after(number, 0, Default::default())),
-        }
+        Notification::new(Some(redlock_core::Ticket::after(
+            number,
+            0,
+            Default::default(),
+        )))
     }
 
     fn stream(buffer: &Arc<NotificationBuffer>) -> NotificationStream {

@@ -13,8 +13,8 @@ use redlock_core::{Random, RandomError};
 /// For tests only: tokens can be computed from the seed.
 ///
 /// ```
-/// use redlock_core::Random;
-/// use redlock_testkit::SimRandom;
+/// use redlocks::runtime::Random;
+/// use redlocks::testkit::SimRandom;
 ///
 /// let mut a = [0; 20];
 /// let mut b = [0; 20];

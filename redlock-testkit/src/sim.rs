@@ -56,7 +56,7 @@ use crate::random::SimRandom;
 /// ```
 /// use std::time::Duration;
 ///
-/// use redlock_testkit::SimRuntime;
+/// use redlocks::testkit::SimRuntime;
 ///
 /// let sim = SimRuntime::new(7);
 /// let start = sim.now();

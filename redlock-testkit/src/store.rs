@@ -234,17 +234,12 @@ impl Store {
                 KeyState::Reserved(_) => (None, None),
                 KeyState::Free => return None,
             };
-            Some(LockEntry {
-                resource: resource.clone(),
-                token,
-                remaining,
-                waiting: self.queues.tickets(resource, now).count(),
-            })
+            Some(
+                LockEntry::new(resource.clone(), token, remaining)
+                    .with_waiting(self.queues.tickets(resource, now).count()),
+            )
         });
-        LockPage {
-            locks: locks.collect(),
-            next,
-        }
+        LockPage::new(locks.collect(), next)
     }
 
     /// Deletes the key, whichever token it has, and returns the token. Also deletes the queue.

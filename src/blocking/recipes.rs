@@ -73,6 +73,14 @@ impl Semaphore {
         self
     }
 
+    /// Changes other settings of the permits, such as their [`ttl`](Lock::ttl) or [`owner`](Lock::owner).
+    pub fn locked(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
+        self.semaphore = self
+            .semaphore
+            .locked(|lock| settings(Lock::new(lock, &self.bridge)).lock);
+        self
+    }
+
     /// Acquires a permit, waiting until one is free:
     /// [`Semaphore::acquire`](crate::recipes::Semaphore::acquire).
     ///
@@ -123,6 +131,14 @@ impl RwLock {
     /// Sets how long to wait for the lock: [`RwLock::timeout`](crate::recipes::RwLock::timeout).
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.lock = self.lock.timeout(timeout);
+        self
+    }
+
+    /// Changes other settings of the locks, such as their [`ttl`](Lock::ttl) or [`owner`](Lock::owner).
+    pub fn locked(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
+        self.lock = self
+            .lock
+            .locked(|lock| settings(Lock::new(lock, &self.bridge)).lock);
         self
     }
 

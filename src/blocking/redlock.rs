@@ -162,7 +162,7 @@ impl Redlock {
 /// # Errors
 ///
 /// Any error from the async function, and [`Error::NoThread`].
-#[cfg(any(feature = "postgres", feature = "redis-rs"))]
+#[cfg(any(feature = "fred", feature = "postgres", feature = "redis-rs"))]
 pub fn open<Kind>(urls: impl crate::IntoUrls<Kind>) -> Result<Redlock, Error> {
-    Redlock::new(crate::open::builder(urls)?)
+    Redlock::new(crate::builder(urls)?)
 }

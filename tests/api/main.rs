@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
 
 mod blocking;
+mod determinism;
 mod documented_metrics;
 mod fenced_storage;
 mod in_memory;

@@ -28,7 +28,7 @@ fn one_invalid_string_is_an_error_without_its_password() {
     for url in [
         "",
         "redis://:secret@a:port",
-        "redis://:secret@a:1,redis://:secret@b:1",
+        "redis://:secret@a:1,redis://:secret@b:port",
     ] {
         let error = redlocks::open(url).unwrap_err();
         assert!(matches!(error, Error::Config(_)), "{error}");
@@ -46,4 +46,32 @@ fn an_invalid_url_is_rejected_and_the_error_contains_no_password() {
     // An empty list must not mean a default server.
     let none = blocking::open(Vec::<String>::new()).unwrap_err();
     assert!(matches!(none, Error::Config(_)), "{none}");
+}
+
+#[test]
+fn a_string_can_have_several_urls() {
+    assert_nodes!(3: "redis://a redis://b,postgres://app@c,d/shop");
+}
+
+#[test]
+fn a_program_needs_one_conversion_for_all_errors_of_its_setup() {
+    #[derive(Debug)]
+    struct Failed;
+
+    impl From<Error> for Failed {
+        fn from(_: Error) -> Self {
+            Self
+        }
+    }
+
+    let build = || -> Result<_, Failed> {
+        Ok(redlocks::builder("redis://a")?
+            .node(redlocks::redis_rs::RedisNode::open("redis://b")?)
+            .node(redlocks::postgres::PostgresNode::open(
+                "postgres://app@c/shop",
+            )?)
+            .retry(redlocks::Retry::default().attempts(3)?)
+            .build()?)
+    };
+    assert_eq!(build().unwrap().quorum().nodes(), 3);
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::StreamExt;
+use redlock_testkit::NodeExt;
 use redlocks::{
     Lease, Redlock, RedlockBuilder,
     adapter::{Connection, FromUrl, Node, ServerCache},
@@ -14,7 +15,7 @@ use redlocks::{
             types::{Builder, config::Config},
         },
     },
-    node::{LockNode, Resource, Token, Ttl},
+    node::{Resource, Token, Ttl},
     redis_rs::{RedisConfig, RedisConnection, RedisNode, deadpool_redis, redis},
 };
 use redlocks_tests::{
@@ -358,7 +359,7 @@ impl Search {
         if let Err(error) = node.check().await {
             self.transcript.error(&error);
         }
-        if let Err(error) = node.subscribe(&resource, None).await {
+        if let Err(error) = node.subscribe_to(&resource, None).await {
             self.transcript.error(&error);
         }
         self.use_cache(&ServerCache::on(node.clone())).await;

@@ -19,12 +19,7 @@ macro_rules! suite {
         redlock_testkit::conformance_tests! {
             #[cfg_attr(test, $($attribute)*)] $subject,
             lacking:
-                a_key_of_other_data_is_never_changed,
-                a_key_of_other_data_is_an_error,
-                a_fenced_acquire_of_other_data_is_an_error,
-                a_list_contains_no_other_data,
-                a_reset_of_other_data_is_an_error,
-                other_data_among_several_resources_is_an_error,
+                other_data,
                 an_extension_adds_no_expiry,
                 lost_scripts_are_loaded_again,
                 dropping_a_stream_ends_its_subscription,

@@ -28,7 +28,7 @@ use crate::support::{
 
 async fn assert_notifies(node: &PostgresNode) {
     let name = resource("notified");
-    let mut notifications = node.subscribe(&name, None).await.unwrap();
+    let mut notifications = node.subscribe_to(&name, None).await.unwrap();
     node.notify(&name).await.unwrap();
     timeout(LONG, notifications.next()).await.unwrap().unwrap();
 }
@@ -84,7 +84,7 @@ async fn a_subscription_ends_if_its_connection_dies_silently() {
     let proxy = server.proxy().unwrap();
     let config = config(&server.url()).subscribe_with(config(&proxy.url()));
     let node = PostgresNode::new(config.response_timeout(3_000 * MS)).unwrap();
-    let mut notifications = node.subscribe(&resource("r"), None).await.unwrap();
+    let mut notifications = node.subscribe_to(&resource("r"), None).await.unwrap();
     proxy.set(Direction::Replies, Flow::Hold);
     // That takes two seconds of silence and the response timeout.
     assert_eq!(
@@ -99,7 +99,7 @@ async fn a_subscription_ends_if_its_connection_dies_silently() {
 async fn a_connection_for_notifications_to_another_database_is_an_error() {
     let [server, other] = [(); 2].map(|()| Postgres::start().unwrap());
     let node = patient(config(&server.url()).subscribe_with(config(&other.url())));
-    let error = node.subscribe(&resource("r"), None).await.err().unwrap();
+    let error = node.subscribe_to(&resource("r"), None).await.err().unwrap();
     assert_eq!(error.kind(), FailureKind::Misconfigured);
     assert!(error.to_string().contains("another database"), "{error}");
 }
@@ -116,7 +116,7 @@ async fn a_subscription_ends_when_requests_go_to_a_new_primary() {
         standby.port()
     ));
     let name = resource("r");
-    let mut notifications = node.subscribe(&name, None).await.unwrap();
+    let mut notifications = node.subscribe_to(&name, None).await.unwrap();
     standby.promote().unwrap();
     primary.set("default_transaction_read_only", "on").unwrap();
     node.notify(&name).await.unwrap_err();
@@ -132,10 +132,10 @@ async fn a_subscription_succeeds_after_its_connection_was_refused() {
     let name = resource("r");
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
     proxy.refuse();
-    assert!(node.subscribe(&name, None).await.is_err());
+    assert!(node.subscribe_to(&name, None).await.is_err());
     assert_eq!(acquire(&node, "other", "mine").await, Vote::granted());
     proxy.accept().unwrap();
-    let subscribes = async || node.subscribe(&name, None).await.is_ok();
+    let subscribes = async || node.subscribe_to(&name, None).await.is_ok();
     wait_until("the node subscribes", subscribes).await;
     assert_notifies(&node).await;
 

@@ -78,7 +78,7 @@ async fn each_host_has_its_own_timeout() {
 
     // A listener on the first host would not receive this notification.
     first.cont();
-    let mut notifications = node.subscribe(&resource("free"), None).await.unwrap();
+    let mut notifications = node.subscribe_to(&resource("free"), None).await.unwrap();
     node.notify(&resource("free")).await.unwrap();
     timeout(LONG, notifications.next()).await.unwrap().unwrap();
 }

@@ -127,7 +127,7 @@ async fn a_link_that_dies_before_its_sync_message_affects_only_its_own_names() {
 async fn the_node_takes_no_advisory_lock_that_another_role_could_hold() {
     let server = Postgres::start().unwrap();
     let node = holder(&server).await;
-    let _subscription = node.subscribe(&resource("r"), None).await.unwrap();
+    let _subscription = node.subscribe_to(&resource("r"), None).await.unwrap();
     let _unfinished = begin_with(&server, &acquire_sql("r", "theirs")).await;
     let sql = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'";
     assert_eq!(server.sql(sql).unwrap(), "0");
@@ -139,7 +139,7 @@ async fn a_release_is_carried_out_while_another_program_blocks_notify() {
     let server = Postgres::start().unwrap();
     let node = holder(&server).await;
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
-    let _subscription = node.subscribe(&resource("r"), None).await.unwrap();
+    let _subscription = node.subscribe_to(&resource("r"), None).await.unwrap();
     // Only the other program waits for this standby. It has the lock of NOTIFY meanwhile.
     server.set("synchronous_commit", "local").unwrap();
     server.set("synchronous_standby_names", "absent").unwrap();
@@ -209,7 +209,7 @@ async fn no_function_or_operator_on_the_search_path_is_called() {
     assert_other_locks_work(&node).await;
     let name = resource("r");
     let mine = token("mine");
-    let _subscription = node.subscribe(&name, None).await.unwrap();
+    let _subscription = node.subscribe_to(&name, None).await.unwrap();
     node.acquire_fenced(&name, &mine, hour(), Fence::new(0))
         .await
         .unwrap();

@@ -2,10 +2,7 @@
 
 use futures::StreamExt;
 use redlock_testkit::NodeExt;
-use redlocks::{
-    Error, Redlock,
-    node::{LockNode, Vote},
-};
+use redlocks::{Error, Redlock, node::Vote};
 use redlocks_tests::{
     postgres::Postgres,
     server::{Direction, Flow},
@@ -51,7 +48,7 @@ async fn the_node_follows_its_pool_to_another_database() {
     let node = patient(pool.clone());
     let locks = builder().node(node.clone()).build().unwrap();
     let mut guard = locks.lock("r").await.unwrap();
-    let _subscription = node.subscribe(&resource("r"), None).await.unwrap();
+    let _subscription = node.subscribe_to(&resource("r"), None).await.unwrap();
 
     pool.set_connect_options(new.url().parse().unwrap());
     assert!(matches!(guard.extend(HOUR).await, Err(Error::Lost { .. })));
@@ -93,7 +90,7 @@ async fn an_old_connection_is_used_until_the_server_accepts_a_new_one() {
         server.sql(&old).unwrap().is_empty()
     })
     .await;
-    let mut notifications = node.subscribe(&resource("r"), None).await.unwrap();
+    let mut notifications = node.subscribe_to(&resource("r"), None).await.unwrap();
     assert_eq!(timeout(LONG, notifications.next()).await.unwrap(), None);
 }
 
@@ -102,7 +99,7 @@ async fn idle_connections_are_closed_but_not_a_listener_with_waiters() {
     let server = Postgres::start().unwrap();
     let options = PgPoolOptions::new().idle_timeout(100 * MS);
     let node = patient(options.connect_lazy(&server.url()).unwrap());
-    let mut notifications = node.subscribe(&resource("r"), None).await.unwrap();
+    let mut notifications = node.subscribe_to(&resource("r"), None).await.unwrap();
     wait_for_connections(&server, 1).await;
     node.notify(&resource("r")).await.unwrap();
     timeout(LONG, notifications.next()).await.unwrap().unwrap();

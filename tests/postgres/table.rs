@@ -56,7 +56,7 @@ async fn a_role_that_cannot_create_the_table_gets_one_sentence_with_the_way_out(
             .sql(&grant[2..].replace("the_role", r#""My-App""#))
             .unwrap();
     }
-    let _subscription = node.subscribe(&name, None).await.unwrap();
+    let _subscription = node.subscribe_to(&name, None).await.unwrap();
     node.notify(&name).await.unwrap();
     pass_time(&server, "1 hour");
     let node = open(&server.url_of("My-App", "secret"));

@@ -166,7 +166,7 @@ async fn a_release_sends_notify_only_while_there_is_a_subscriber() {
         count > 0
     };
     assert!(!release_notifies().await);
-    let subscription = node.subscribe(&name, None).await.unwrap();
+    let subscription = node.subscribe_to(&name, None).await.unwrap();
     assert!(release_notifies().await);
     drop(subscription);
     // The node may have been renewing the mark.
@@ -182,7 +182,7 @@ async fn a_release_sends_notify_only_while_there_is_a_subscriber() {
 async fn a_subscription_renews_its_mark_and_then_closes_its_connection() {
     let server = Postgres::start().unwrap();
     let node = open(&server.url());
-    let subscription = node.subscribe(&resource("r"), None).await.unwrap();
+    let subscription = node.subscribe_to(&resource("r"), None).await.unwrap();
     pass_time(&server, "1 minute");
     let sql = "SELECT watched_until > now() FROM redlocks.locks";
     wait_until("the mark is renewed", async || {
@@ -237,12 +237,12 @@ async fn a_node_notices_a_pooler_and_stops_relying_on_notifications() {
     let pooler = PgBouncer::start(&server).unwrap();
     let node = PostgresNode::new(config(&pooler.url()).response_timeout(3_000 * MS)).unwrap();
     assert!(node.info().supports(Capability::Notifications));
-    let error = node.subscribe(&resource("r"), None).await.err().unwrap();
+    let error = node.subscribe_to(&resource("r"), None).await.err().unwrap();
     assert!(error.to_string().contains("pooler"), "{error}");
     assert!(!node.info().supports(Capability::Notifications));
 
     let direct = patient(config(&pooler.url()).subscribe_with(config(&server.url())));
-    let mut notifications = direct.subscribe(&resource("r"), None).await.unwrap();
+    let mut notifications = direct.subscribe_to(&resource("r"), None).await.unwrap();
     node.notify(&resource("r")).await.unwrap();
     timeout(LONG, notifications.next()).await.unwrap().unwrap();
 }
@@ -331,7 +331,7 @@ async fn names_with_nul_or_sql_are_kept_apart_and_never_put_into_statements() {
     let server = options.start().unwrap();
     let node = open(&server.url());
     for name in ["zebra", "zebra\0", "zebra\0b", "zebra'; DROP TABLE x; --"] {
-        let mut notifications = node.subscribe(&resource(name), None).await.unwrap();
+        let mut notifications = node.subscribe_to(&resource(name), None).await.unwrap();
         assert_eq!(acquire(&node, name, "mine").await, Vote::granted());
         let page = node.list(name, None).await.unwrap();
         let listed: Vec<_> = page.locks.into_iter().map(|lock| lock.resource).collect();

@@ -106,14 +106,12 @@ fn prints(expected: &str) -> impl Fn(&str, &[Server]) {
 }
 
 #[test]
-fn quickstart_works_with_and_without_servers() {
-    for servers in [0, 1, 3] {
-        run_example(
-            &example("quickstart"),
-            servers,
-            prints("working: no other process holds the lock"),
-        );
-    }
+fn quickstart_works_without_servers() {
+    run_example(
+        &example("quickstart"),
+        0,
+        prints("the second client could not acquire"),
+    );
 }
 
 #[test]

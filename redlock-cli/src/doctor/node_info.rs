@@ -13,8 +13,8 @@ use redlocks::{
         cluster_masters, within,
     },
     node::{
-        FailureKind, KeyState, LockNode, NodeError, Operation, Request, Resource, Ticket, Token,
-        Ttl,
+        FailureKind, KeyState, LockNode, NodeError, Operation, Request, Resource, SubscribeRequest,
+        Ticket, Token, Ttl,
     },
     redis_rs::{RedisConfig, RedisNode},
     runtime::{OsRandom, Random},
@@ -331,7 +331,9 @@ async fn send_test_requests(
     let released = send(RELEASE).await;
     locked?;
     released?;
-    let notified = node.subscribe(&resource, None).await;
+    let notified = node
+        .subscribe(&SubscribeRequest::new(resource.clone(), None))
+        .await;
     let fenced = send(Operation::Acquire {
         ttl,
         fence: Some(Fence::new(0)),

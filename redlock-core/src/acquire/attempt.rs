@@ -249,8 +249,8 @@ impl RunningAttempt<'_> {
         }
         match answer.result {
             Ok(reply) => {
-                self.last_ticket = self.last_ticket.max(reply.last_ticket);
-                let first = Some(reply.first_ticket).filter(|number| *number > 0);
+                self.last_ticket = self.last_ticket.max(reply.last_ticket.unwrap_or(0));
+                let first = reply.first_ticket;
                 self.first_ticket = self.first_ticket.into_iter().chain(first).min();
                 self.holders.extend(reply.holder);
             }

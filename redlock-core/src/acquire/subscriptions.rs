@@ -9,7 +9,7 @@ use futures::{
 
 use crate::{
     fanout::{Nodes, catch_panic},
-    node::Capability,
+    node::{Capability, SubscribeRequest},
     rules::NodeSet,
     types::{Moment, Notification, ResourceSet},
 };
@@ -167,8 +167,10 @@ impl NodeSubscription {
         }
         let node = &self.nodes[self.index];
         let label = &self.nodes.labels[self.index];
-        let subscribe = |resource| catch_panic(label, node.subscribe(resource, self.ticket_id));
-        let events = match try_join_all(self.resources.iter().map(subscribe)).await {
+        let request = |resource| SubscribeRequest::new(resource, self.ticket_id);
+        let requests: Vec<_> = self.resources.iter().cloned().map(request).collect();
+        let subscribe = |request| catch_panic(label, node.subscribe(request));
+        let events = match try_join_all(requests.iter().map(subscribe)).await {
             Ok(notifications) => {
                 self.connected_at = Some(self.nodes.now());
                 until_disconnected(notifications)

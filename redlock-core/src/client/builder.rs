@@ -6,6 +6,7 @@ use crate::{
     fanout::Nodes,
     held::{Backup, FenceCache, HeldLocks, RenewalQueue, Route, Settings},
     node::{LockNode, PrefixedNode, check_prefix},
+    outcome::Error,
     rules::{Drift, Quorum, Renewal, Retry},
     runtime::{OsRandom, Random, Runtime, SharedState},
     types::{ConfigError, IntoName, Owner},
@@ -185,7 +186,8 @@ impl RedlockBuilder {
         self
     }
 
-    /// The source of tokens and jitter. Default: the operating system.
+    /// The source of tokens and jitter. Default: the operating system, but seeded jitter on the
+    /// nodes of the testkit.
     pub fn random(mut self, random: impl Random) -> Self {
         self.random = Some(Arc::new(random));
         self
@@ -195,9 +197,9 @@ impl RedlockBuilder {
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] if there are no nodes or too many, if two have the same label, or if
+    /// [`Error::Config`] if there are no nodes or too many, if two have the same label, or if
     /// settings do not fit together or are not supported by a node.
-    pub fn build(self) -> Result<Redlock, ConfigError> {
+    pub fn build(self) -> Result<Redlock, Error> {
         let quorum = Quorum::of(self.nodes.len())?;
         let owner = self.owner.transpose()?;
         let nodes = with_prefix(self.nodes, &self.key_prefix)?;
@@ -211,6 +213,8 @@ impl RedlockBuilder {
             },
             None => default_runtimes()?,
         };
+        let seeded: Option<Vec<_>> = nodes.iter().map(|node| node.jitter_source()).collect();
+        let jitter = seeded.and_then(|mut seeded| self.random.clone().or(seeded.pop()));
         let random = self.random.unwrap_or_else(|| Arc::new(OsRandom));
 
         let (renewals, background) = RenewalQueue::with_task(Route::Main, &runtime, &nodes);
@@ -225,6 +229,7 @@ impl RedlockBuilder {
             self.observers,
         );
         nodes.process = process;
+        nodes.jitter = jitter;
         let nodes = Arc::new(nodes);
         let locks = Arc::new(HeldLocks {
             nodes: Arc::clone(&nodes),

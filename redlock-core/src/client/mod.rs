@@ -7,6 +7,7 @@ mod lock;
 mod redlock;
 mod run;
 mod sealed;
+mod settings;
 mod shared;
 mod watchers;
 

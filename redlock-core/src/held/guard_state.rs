@@ -96,7 +96,8 @@ impl GuardState {
                 attachment: None,
             }),
         });
-        lock.plan_renewal(renewal.map(|renewal| renewal.next(started, id.token.hash_code())));
+        let jitter = locks.nodes.jitter_for(&id.token);
+        lock.plan_renewal(renewal.map(|renewal| renewal.next(started, jitter)));
         lock
     }
 

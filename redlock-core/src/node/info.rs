@@ -5,7 +5,8 @@ use crate::types::Ttl;
 /// Facts about a node: its optional features, its limits, and what it knows about its store.
 ///
 /// ```
-/// use redlock_core::{Capability, NodeInfo, ServerId};
+/// # mod redlocks { pub use redlock_core::{self as node, *}; }
+/// use redlocks::node::{Capability, NodeInfo, ServerId};
 ///
 /// let info = NodeInfo::new().with(Capability::Fencing).with_server_id(Some(ServerId::new(7)));
 /// assert!(info.supports(Capability::Fencing));
@@ -152,7 +153,7 @@ pub enum Capability {
     /// Notifying waiters: [`subscribe`](super::LockNode::subscribe), and a release that notifies
     /// subscribers.
     Notifications,
-    /// Serving waiters in order: [tickets](super::Request::ticket),
+    /// Serving waiters in order: [queues](super::LockNode#queues),
     /// [`leave_queue`](super::LockNode::leave_queue) and
     /// [`queue_length`](super::LockNode::queue_length). Waiters that cannot subscribe use it only
     /// once they starve.

@@ -4,9 +4,13 @@ use async_trait::async_trait;
 use futures::{future::BoxFuture, stream::BoxStream};
 
 use super::{
-    Cursor, LockEntry, LockNode, LockPage, Reply, Request, error::NodeError, info::NodeInfo,
+    Cursor, LockEntry, LockNode, LockPage, Reply, Request, SubscribeRequest, error::NodeError,
+    info::NodeInfo,
 };
-use crate::types::{ConfigError, KeyState, Notification, Resource, ResourceSet, Ticket, Token};
+use crate::{
+    runtime::Random,
+    types::{ConfigError, KeyState, Notification, Resource, ResourceSet, Ticket, Token},
+};
 
 /// A node that adds a prefix to each name, and removes it from the names in its answers.
 #[derive(Debug)]
@@ -67,17 +71,23 @@ impl LockNode for PrefixedNode {
         }))
     }
 
+    fn jitter_source(&self) -> Option<Arc<dyn Random>> {
+        self.node.jitter_source()
+    }
+
     fn info(&self) -> NodeInfo {
         self.node.info()
     }
 
     async fn subscribe(
         &self,
-        resource: &Resource,
-        ticket_id: Option<u32>,
+        request: &SubscribeRequest,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
         self.node
-            .subscribe(&resource.with_prefix(&self.prefix), ticket_id)
+            .subscribe(&SubscribeRequest {
+                resource: request.resource.with_prefix(&self.prefix),
+                ..*request
+            })
             .await
     }
 

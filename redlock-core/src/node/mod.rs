@@ -3,8 +3,9 @@
 mod error;
 mod info;
 mod key_prefix;
+mod messages;
 
-use std::{any::Any, fmt, sync::Arc, time::Duration};
+use std::{any::Any, fmt, sync::Arc};
 
 use async_trait::async_trait;
 use auto_impl::auto_impl;
@@ -17,9 +18,11 @@ pub(crate) use self::key_prefix::{PrefixedNode, check_prefix};
 pub use self::{
     error::NodeError,
     info::{Capability, NodeInfo, ServerId},
+    messages::{Cursor, LockEntry, LockPage, Operation, Reply, Request, SubscribeRequest},
 };
-use crate::types::{
-    Fence, KeyState, Notification, Resource, ResourceSet, Ticket, Token, Ttl, Vote,
+use crate::{
+    runtime::Random,
+    types::{KeyState, Notification, Resource, ResourceSet, Ticket, Token},
 };
 
 /// An independent lock store that has one vote in the quorum, such as a Redis server or a database
@@ -31,7 +34,8 @@ use crate::types::{
 /// ```
 /// use std::{collections::HashMap, sync::Mutex};
 ///
-/// use redlock_core::{
+/// # mod redlocks { pub use redlock_core::{self as node, *}; }
+/// use redlocks::node::{
 ///     KeyState, LockNode, NodeError, Operation, Reply, Request, Resource, Token, Vote, async_trait,
 /// };
 ///
@@ -85,10 +89,10 @@ use crate::types::{
 ///   acquire may leave a key behind for one TTL. A repeated [`reset`](Self::reset) must not delete
 ///   the next holder's lock.
 /// * [`Operation`] defines what a node does and answers. Any answer about the lock is a
-///   [`Vote`]. A [`NodeError`] means that there is no answer to count.
+///   [`Vote`](crate::Vote). A [`NodeError`] means that there is no answer to count.
 /// * A node never overwrites or deletes a key that was not set by a lock, even if it has the name
 ///   of a resource.
-/// * The TTL is exact to the millisecond: the key exists for at least that long.
+/// * A key exists for **at least its TTL**. A store that counts in seconds must round it up.
 /// * **Dropping the future** of a call leaves the connection usable and the outcome unknown. If a
 ///   call has returned an answer, later calls with the same token are carried out after it.
 /// * Tokens are arbitrary bytes and names are arbitrary text. Neither is ever inserted into a
@@ -96,6 +100,32 @@ use crate::types::{
 ///
 /// A call may take any amount of time. The lock has its own node timeout, and continues without
 /// this node.
+///
+/// # Queues
+///
+/// A node with [`Capability::Queue`] stores a queue of [tickets](Request::ticket) for each resource,
+/// and follows these rules:
+///
+/// * A release that notifies removes the smallest ticket from the queue, reserves the resource
+///   for it for [`Ticket::reservation`], and names it in the notification. If the release has a
+///   ticket, that is stored first.
+/// * A reserved resource is refused like a held one, with [`Ticket::fingerprint`] as the
+///   holder.
+/// * For an acquire with that ticket or a smaller one, a reserved resource is **free**. So the
+///   node checks its quarantine, increments the fencing counter and sets the key. A displaced
+///   ticket returns to the queue.
+/// * An acquire that is granted removes its ticket. One that is refused stores it, for each
+///   resource that is not free. If it already waits for one of those, it is stored again only
+///   for that one.
+/// * If an acquire with a ticket is granted on a resource that was not reserved, the node
+///   deletes the queue. A key has expired then, so the waiters that are still alive are about
+///   to send their tickets again.
+/// * A refused acquire reports the [highest](Reply::last_ticket) and the
+///   [lowest](Reply::first_ticket) number in the queues and reservations of its resources.
+/// * A queue expires about 15 seconds after a ticket was last stored. It keeps the smallest 1,024
+///   tickets.
+/// * An error about the queue never fails a request. If a queue is lost, only the order
+///   suffers.
 #[expect(
     unused_variables,
     reason = "the default methods ignore their arguments"
@@ -160,6 +190,12 @@ pub trait LockNode: Any + fmt::Debug + Send + Sync {
         None
     }
 
+    /// Returns a seeded source of jitter, if this node is made for tests. A client whose nodes all
+    /// have one behaves the same in each run. Its tokens stay random.
+    fn jitter_source(&self) -> Option<Arc<dyn Random>> {
+        None
+    }
+
     /// Returns the optional features and the limits of this node, and what it knows about its
     /// store.
     ///
@@ -175,11 +211,6 @@ pub trait LockNode: Any + fmt::Debug + Send + Sync {
     /// * If the reader is too slow, the oldest notifications are dropped.
     /// * Dropping the stream ends the subscription.
     ///
-    /// `ticket_id` is the [ID](Ticket::id) of the subscriber's ticket, if it may take one. A node
-    /// can ignore it, and send each notification to all subscribers. Or it can make a busy lock
-    /// cheaper: during a [quiet period](Notification::QUIET_PERIOD), a notification that names a
-    /// ticket goes only to the subscriber with that ID.
-    ///
     /// Notifications only make waiting faster. A lost one delays the waiter, and an unneeded one
     /// costs an attempt.
     ///
@@ -192,13 +223,12 @@ pub trait LockNode: Any + fmt::Debug + Send + Sync {
     /// If the future is dropped, there is no subscription.
     async fn subscribe(
         &self,
-        resource: &Resource,
-        ticket_id: Option<u32>,
+        request: &SubscribeRequest,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
         Err(NodeError::unsupported(self.label()))
     }
 
-    /// Removes a ticket from the [queues](Request::ticket) of these resources
+    /// Removes a ticket from the [queues](LockNode#queues) of these resources
     /// ([`Capability::Queue`]). If one is reserved for this ticket, it is passed on as by a release
     /// that notifies.
     ///
@@ -209,7 +239,7 @@ pub trait LockNode: Any + fmt::Debug + Send + Sync {
         Err(NodeError::unsupported(self.label()))
     }
 
-    /// Returns the number of tickets in the [queue](Request::ticket) of a resource
+    /// Returns the number of tickets in the [queue](LockNode#queues) of a resource
     /// ([`Capability::Queue`]), without the one that has the reservation. Changes nothing.
     ///
     /// # Errors
@@ -253,173 +283,5 @@ pub trait LockNode: Any + fmt::Debug + Send + Sync {
     /// If the future is dropped, the outcome is unknown.
     async fn reset(&self, resource: &Resource) -> Result<Option<Token>, NodeError> {
         Err(NodeError::unsupported(self.label()))
-    }
-}
-
-/// One page of a node's lock listing.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct LockPage {
-    /// The locks on this page.
-    pub locks: Vec<LockEntry>,
-    /// Where the next page begins; `None` after the last one.
-    pub next: Option<Cursor>,
-}
-
-/// An opaque position in a lock listing. Only the node that created it can interpret it.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Cursor(Arc<[u8]>);
-
-impl Cursor {
-    /// Creates a cursor from bytes in a format of the node's choice.
-    #[must_use]
-    pub fn new(position: impl Into<Arc<[u8]>>) -> Self {
-        Self(position.into())
-    }
-
-    /// The bytes from which the cursor was created.
-    pub fn as_bytes(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-/// A lock that a node stores.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct LockEntry {
-    /// The locked resource.
-    pub resource: Resource,
-    /// The holder's token. `None` while the lock is reserved for a waiter.
-    pub token: Option<Token>,
-    /// The time until the key expires, or `None` if it has no known expiry.
-    pub remaining: Option<Duration>,
-    /// The number of tickets in the queue of the resource; 0 if the node has no queues.
-    pub waiting: usize,
-}
-
-/// A request to a node about one lock.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Request {
-    /// What is locked. More than one resource only if the node supports
-    /// [`MultiLock`](Capability::MultiLock): then all of them are changed together, or none.
-    pub resources: ResourceSet,
-    /// The token of the holder. Each attempt to acquire a lock has a new one.
-    pub token: Token,
-    /// What to do.
-    pub operation: Operation,
-    /// The ticket of a waiting process. A node without [`Capability::Queue`] ignores it.
-    ///
-    /// A node with that capability stores a queue of tickets for each resource, and follows these
-    /// rules:
-    ///
-    /// * A release that notifies removes the smallest ticket from the queue, reserves the resource
-    ///   for it for [`Ticket::reservation`], and names it in the notification. If the release has a
-    ///   ticket, that is stored first.
-    /// * A reserved resource is refused like a held one, with [`Ticket::fingerprint`] as the
-    ///   holder.
-    /// * For an acquire with that ticket or a smaller one, a reserved resource is **free**. So the
-    ///   node checks its quarantine, increments the fencing counter and sets the key. A displaced
-    ///   ticket returns to the queue.
-    /// * An acquire that is granted removes its ticket. One that is refused stores it, for each
-    ///   resource that is not free. If it already waits for one of those, it is stored again only
-    ///   for that one.
-    /// * If an acquire with a ticket is granted on a resource that was not reserved, the node
-    ///   deletes the queue. A key has expired then, so the waiters that are still alive are about
-    ///   to send their tickets again.
-    /// * A queue expires about 15 seconds after a ticket was last stored. It keeps the smallest 1,024
-    ///   tickets.
-    /// * An error about the queue never fails a request. If a queue is lost, only the order
-    ///   suffers.
-    pub ticket: Option<Ticket>,
-}
-
-/// What a [`Request`] does, and when the node [refuses](Vote::Refused).
-///
-/// Match with a wildcard arm that returns [`NodeError::unsupported`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum Operation {
-    /// Locks the resource for this token.
-    ///
-    /// Granted if the resource is free, or already locked with this token. In the second case the
-    /// expiry does not change: a client library may have sent the request twice.
-    Acquire {
-        /// The time until the key expires.
-        ttl: Ttl,
-        /// If set, the node also increments its fencing counter
-        /// ([`Fencing`](Capability::Fencing)).
-        ///
-        /// The node stores a counter for each resource. When it sets the key, the counter becomes
-        /// one more than the larger of its old value and this one. The vote
-        /// [contains](Vote::with_fence) the counter, even if it is refused or the token already had
-        /// the lock.
-        ///
-        /// * The counter never decreases, and outlives the key.
-        /// * Without a counter, the node starts from its clock in microseconds since 1970.
-        /// * A value that is more than a day ahead of that clock is ignored.
-        fence: Option<Fence>,
-    },
-    /// Raises the [counter](Self::Acquire::fence) to at least this value, if the token has the
-    /// lock. The vote contains the counter after that.
-    ///
-    /// A value that is more than three days ahead of the node's clock is ignored. So a fencing
-    /// token counts only if a majority finds it plausible, whatever one node reports and whatever
-    /// the client's clock shows.
-    RaiseFence(Fence),
-    /// Makes the key exist for at least this long from now. It never shortens the life of a key,
-    /// and never creates one.
-    Extend {
-        /// The minimum time until the key expires.
-        ttl: Ttl,
-    },
-    /// Deletes the key if it has this token. With several resources, each key with this token is
-    /// deleted, and the vote is granted only if all of them had it.
-    Release {
-        /// Also [notifies](LockNode::subscribe) subscribers, in the same step
-        /// ([`Notifications`](Capability::Notifications)). If the node or its permissions do not
-        /// allow that, the key is deleted anyway. Only such a release passes the lock on to the
-        /// [queue](Request::ticket).
-        notify: bool,
-    },
-}
-
-/// The answer to a [`Request`].
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Reply {
-    /// Whether the node carried out the request.
-    pub vote: Vote,
-    /// If an acquire was refused, the highest [number](Ticket::number) in the queues and
-    /// reservations of its resources. Otherwise, or if there is none, 0.
-    pub last_ticket: u64,
-    /// The lowest number there, or 0. It is needed only if the request has a ticket: a waiter that
-    /// polls does so less often while many tickets are ahead of it.
-    pub first_ticket: u64,
-    /// If an acquire was refused, the token of the holder. Errors show its name, if it has one.
-    pub holder: Option<Token>,
-}
-
-impl Request {
-    /// Creates a request without a ticket.
-    pub fn new(resources: impl Into<ResourceSet>, token: Token, operation: Operation) -> Self {
-        Self {
-            resources: resources.into(),
-            token,
-            operation,
-            ticket: None,
-        }
-    }
-
-    /// The resource, or the first one if there are several.
-    pub const fn resource(&self) -> &Resource {
-        self.resources.first()
-    }
-}
-
-impl From<Vote> for Reply {
-    fn from(vote: Vote) -> Self {
-        Self {
-            vote,
-            last_ticket: 0,
-            first_ticket: 0,
-            holder: None,
-        }
     }
 }

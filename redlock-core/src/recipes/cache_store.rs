@@ -87,7 +87,8 @@ impl CacheError {
 /// A value that can be stored in a [`Cache`], as bytes.
 ///
 /// ```
-/// use redlock_core::CacheValue;
+/// # mod redlocks { pub use redlock_core::{self as cache, *}; }
+/// use redlocks::cache::CacheValue;
 ///
 /// struct Price(u64);
 ///

@@ -29,7 +29,8 @@ impl Redlock {
     /// ```
     /// use std::time::Duration;
     ///
-    /// use redlock_core::{Cache, ComputeError, Redlock};
+    /// # mod redlocks { pub use redlock_core::{self as cache, *}; }
+    /// use redlocks::{Redlock, cache::{Cache, ComputeError}};
     ///
     /// async fn rates(
     ///     redlock: &Redlock,

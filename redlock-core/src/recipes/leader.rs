@@ -16,10 +16,13 @@ impl Redlock {
     /// Creates an election in which one of the participating processes becomes the leader.
     ///
     /// ```
-    /// # async fn schedule(_term: redlock_core::Term) {}
+    /// # async fn tick() {}
     /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
-    /// // Runs until the program ends.
-    /// redlock.leader("scheduler").run(async |term| schedule(term).await).await
+    /// # use redlock_core::Error;
+    /// // A body that never ends needs a return type.
+    /// redlock.leader("scheduler").run(async |_| -> Result<(), Error> {
+    ///     loop { tick().await }
+    /// }).await
     /// # }
     /// ```
     pub fn leader(&self, name: impl AsRef<str>) -> Election {

@@ -64,12 +64,8 @@ impl Retry {
         }
     }
 
-    /// Ten attempts with pauses that double from `first` up to `longest`, and a jitter of 0.5.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError`] if `first` is longer than `longest`.
-    pub fn exponential(first: Duration, longest: Duration) -> Result<Self, ConfigError> {
+    /// Implements [`exponential`](Self::exponential).
+    pub(crate) fn try_exponential(first: Duration, longest: Duration) -> Result<Self, ConfigError> {
         if first > longest {
             return Err(ConfigError::new(format!(
                 "the first pause {first:?} is above the longest pause {longest:?}"
@@ -83,12 +79,8 @@ impl Retry {
         })
     }
 
-    /// Sets the number of attempts, including the first one.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError`] for zero.
-    pub fn attempts(self, attempts: u32) -> Result<Self, ConfigError> {
+    /// Implements [`attempts`](Self::attempts).
+    pub(crate) fn try_attempts(self, attempts: u32) -> Result<Self, ConfigError> {
         if attempts == 0 {
             let message = "the retry policy allows no attempt, at least one is needed";
             return Err(ConfigError::new(message));
@@ -108,12 +100,8 @@ impl Retry {
         }
     }
 
-    /// Sets the random part of each pause: 0 for none of it, 1 for all of it.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError`] unless the part is between 0 and 1.
-    pub fn jitter(self, part: f64) -> Result<Self, ConfigError> {
+    /// Implements [`jitter`](Self::jitter).
+    pub(crate) fn try_jitter(self, part: f64) -> Result<Self, ConfigError> {
         if !(0.0..=1.0).contains(&part) {
             return Err(ConfigError::new(format!(
                 "the jitter {part} is not between 0 and 1"

@@ -20,13 +20,8 @@ pub struct Drift {
 }
 
 impl Drift {
-    /// A margin of `factor` times the TTL plus `constant`. The factor is rounded up to parts per
-    /// billion.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError`] unless the factor is at least 0 and below 1.
-    pub fn new(factor: f64, constant: Duration) -> Result<Self, ConfigError> {
+    /// Implements [`new`](Self::new).
+    pub(crate) fn try_new(factor: f64, constant: Duration) -> Result<Self, ConfigError> {
         let ppb = (factor * 1e9).ceil();
         if !(0.0..1e9).contains(&ppb) || factor < 0.0 {
             return Err(ConfigError::new(format!(

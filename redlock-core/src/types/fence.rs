@@ -50,7 +50,8 @@ impl From<Fence> for i64 {
 /// share it between threads.
 ///
 /// ```
-/// use redlock_core::{Fence, FencedValue};
+/// # mod redlocks { pub use redlock_core::{self as fencing, *}; }
+/// use redlocks::{Fence, fencing::FencedValue};
 ///
 /// let mut stock = FencedValue::new(10);
 /// *stock.admit(Fence::new(33))? -= 1; // the first holder, which is then paused for too long

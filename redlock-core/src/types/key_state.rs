@@ -21,6 +21,7 @@ pub enum KeyState {
 
 /// A message from a node: a resource was released there, or may be free.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub struct Notification {
     /// The ticket for which the node has reserved the resource. `None` calls all waiters.
     pub next: Option<Ticket>,
@@ -30,4 +31,10 @@ impl Notification {
     /// After a node has named a ticket to all subscribers of a resource, it may notify only the
     /// next waiter for this long.
     pub const QUIET_PERIOD: Duration = Duration::from_millis(100);
+
+    /// Creates a notification for the waiter with this ticket, or for all.
+    #[must_use]
+    pub const fn new(next: Option<Ticket>) -> Self {
+        Self { next }
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::{env, time::Duration};
 
-use redlock_core::ConfigError;
+use redlock_core::{ConfigError, Error};
 use tokio_postgres::{
     Config,
     config::{SslMode, SslNegotiation},
@@ -31,9 +31,9 @@ impl PostgresConfig {
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] if the URL or a variable is invalid, or has an unsupported security setting
+    /// [`Error::Config`] if the URL or a variable is invalid, or has an unsupported security setting
     /// such as `sslcrl`. The message does not show the password.
-    pub fn new(url: &str) -> Result<Self, ConfigError> {
+    pub fn new(url: &str) -> Result<Self, Error> {
         let parameters = Parameters::read(url, |key| env::var_os(key))?;
         let mut config = ServerSettings::new(&parameters)?.into_config();
         if let Some(schema) = parameters.get("schema") {
@@ -45,7 +45,7 @@ impl PostgresConfig {
         match parameters.get("pgbouncer") {
             Some("true") => Ok(config.without_notifications()),
             Some("false") | None => Ok(config),
-            Some(_) => Err(invalid("pgbouncer must be true or false")),
+            Some(_) => Err(invalid("pgbouncer must be true or false").into()),
         }
     }
 

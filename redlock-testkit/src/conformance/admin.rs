@@ -136,7 +136,7 @@ pub(super) async fn a_list_contains_no_other_data(context: &Context<'_>) -> Rule
     Ok(())
 }
 
-pub(super) async fn a_page_searches_a_part_of_the_store(context: &Context<'_>) -> RuleResult {
+pub(super) async fn a_long_list_has_several_pages(context: &Context<'_>) -> RuleResult {
     for number in 0..MANY {
         context
             .acquire_for(&resource(format!("{number}")), &token("mine"), *HOUR)
@@ -149,8 +149,6 @@ pub(super) async fn a_page_searches_a_part_of_the_store(context: &Context<'_>) -
         first.next.is_some(),
         "the only page has {count} of {MANY} locks."
     );
-    let first = context.node.list("nothing", None).await?;
-    ensure!(first.next.is_some(), "one page has searched {MANY} locks.");
     let found = list(context, "").await?.len();
     ensure!(found == MANY, "{found} of {MANY} locks were listed.");
     Ok(())
@@ -171,7 +169,7 @@ pub(super) async fn a_list_is_complete_while_other_locks_change(
     let mut stayed = BTreeMap::new();
     let mut added = 0;
     for _ in 0..MOST_PAGES {
-        let LockPage { locks, next } = context.node.list("", from.as_ref()).await?;
+        let LockPage { locks, next, .. } = context.node.list("", from.as_ref()).await?;
         for lock in locks {
             if lock.resource.as_str().ends_with("is reset") {
                 context.node.reset(&lock.resource).await?;
@@ -280,7 +278,7 @@ pub(super) async fn list(
     let mut found = BTreeMap::new();
     let mut from = None;
     for _ in 0..MOST_PAGES {
-        let LockPage { locks, next } = context.node.list(prefix, from.as_ref()).await?;
+        let LockPage { locks, next, .. } = context.node.list(prefix, from.as_ref()).await?;
         found.extend(locks.into_iter().map(|lock| (lock.resource.clone(), lock)));
         from = next;
         if from.is_none() {

@@ -235,7 +235,7 @@ pub(super) async fn a_call_may_be_dropped_at_any_poll(context: &Context<'_>) -> 
                     RequestKind::Extend => drop(node.extend(&name, &mine, *MINUTE).await?),
                     RequestKind::Release => drop(node.release(&name, &mine).await?),
                     RequestKind::Inspect => drop(node.inspect(&name).await?),
-                    RequestKind::Subscribe => drop(node.subscribe(&name, None).await?),
+                    RequestKind::Subscribe => drop(node.subscribe_to(&name, None).await?),
                     RequestKind::LeaveQueue => {
                         node.leave_queue(&(&name).into(), Ticket::after(0, 0, MINUTE.get()))
                             .await?

@@ -266,9 +266,9 @@ pub(super) static HOUR: LazyLock<Ttl> = LazyLock::new(|| millis(3_600_000));
 /// A working node answers sooner than this, even on a busy machine.
 pub(super) const SLOWEST: Duration = Duration::from_secs(20);
 
-/// The tolerance for comparing remaining times. Stores round to milliseconds, and their clocks may
+/// The tolerance for comparing remaining times. Stores may round to seconds, and their clocks may
 /// be adjusted.
-const PRECISION: Duration = Duration::from_millis(3);
+pub(super) const PRECISION: Duration = Duration::from_millis(1_003);
 
 /// How many times to try a check that can also fail because the machine is busy.
 pub(super) const ATTEMPTS: u32 = 10;

@@ -21,7 +21,7 @@ pub(super) async fn unsupported_requests_are_rejected(context: &Context<'_>) -> 
         )?;
     }
     if !node.info().supports(Capability::Notifications) {
-        unsupported("subscribe", node.subscribe(&name, None).await)?;
+        unsupported("subscribe", node.subscribe_to(&name, None).await)?;
     }
     if !node.info().supports(Capability::Admin) {
         unsupported("list", node.list("", None).await)?;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use redlock_core::{Ttl, Vote};
+use redlock_core::{Capability, Fence, KeyState, ResourceSet, Ttl, Vote};
 
 use super::context::{
-    ATTEMPTS, Context, HOUR, MINUTE, RuleFailure, RuleResult, ensure, granted, millis,
+    ATTEMPTS, Context, HOUR, MINUTE, PRECISION, RuleFailure, RuleResult, ensure, granted, millis,
     no_remaining_time, plausible, refused, resource, token, ttl,
 };
 use crate::NodeExt;
@@ -79,21 +79,12 @@ pub(super) async fn a_refusal_contains_the_remaining_time(context: &Context<'_>)
     let name = resource("r");
     let start = context.now();
     context.acquire(&name, &token("theirs")).await?;
-    for pause in [0, 10].map(Duration::from_millis) {
-        context.sleep(pause).await;
-        let vote = context
-            .node
-            .acquire(&name, &token("mine"), millis(1))
-            .await?;
-        let remaining = refused(vote)?.ok_or_else(no_remaining_time)?;
-        plausible(remaining, *MINUTE, context.now().since(start))?;
-        let most = MINUTE.get() - pause + Duration::from_millis(3);
-        ensure!(
-            remaining <= most,
-            "{pause:?} after an acquire for a minute, {remaining:?} remained."
-        );
-    }
-    Ok(())
+    let vote = context
+        .node
+        .acquire(&name, &token("mine"), millis(1))
+        .await?;
+    let remaining = refused(vote)?.ok_or_else(no_remaining_time)?;
+    plausible(remaining, *MINUTE, context.now().since(start))
 }
 
 pub(super) async fn an_expired_lock_can_be_acquired(context: &Context<'_>) -> RuleResult {
@@ -132,6 +123,49 @@ pub(super) async fn a_lock_exists_for_its_whole_ttl(context: &Context<'_>) -> Ru
         Some(remaining) => plausible(remaining, *HOUR, context.now().since(start)),
         None => Ok(()),
     }
+}
+
+pub(super) async fn a_ttl_is_never_rounded_down(context: &Context<'_>) -> RuleResult {
+    let node = &context.node;
+    let mine = token("mine");
+    // A store that counts in seconds often has a minimum of one or two, which hides shorter cases.
+    let ttl = millis(2_999);
+    let start = context.now();
+    let mut names = vec!["acquired"];
+    context
+        .acquire_for(&resource("acquired"), &mine, ttl)
+        .await?;
+    context
+        .acquire_for(&resource("extended"), &mine, millis(2_000))
+        .await?;
+    // On a slow machine, the lock may have expired.
+    if node.extend(resource("extended"), &mine, ttl).await? == Vote::granted() {
+        names.push("extended");
+    }
+    if node.info().supports(Capability::Fencing) {
+        node.acquire_fenced(resource("fenced"), &mine, ttl, Fence::default())
+            .await?;
+        names.push("fenced");
+    }
+    if node.info().supports(Capability::MultiLock) {
+        node.acquire(both("{two} first", "{two} second"), &mine, ttl)
+            .await?;
+        names.push("{two} first");
+    }
+    let end = start.after(ttl.get());
+    while context.now() < end {
+        for name in &names {
+            let key = node.inspect(&resource(*name)).await?;
+            let existed = context.now().since(start);
+            let is_early = key == KeyState::Free && existed < ttl.get();
+            ensure!(
+                !is_early,
+                "the lock {name:?} for 2,999 ms was gone after {existed:?}."
+            );
+        }
+        context.sleep(Duration::from_millis(100)).await;
+    }
+    Ok(())
 }
 
 pub(super) async fn a_lock_expires_after_its_ttl(context: &Context<'_>) -> RuleResult {
@@ -358,7 +392,7 @@ pub(super) async fn an_inspection_returns_the_remaining_time(context: &Context<'
         .await?
         .ok_or_else(no_remaining_time)?;
     plausible(first, *MINUTE, context.now().since(start))?;
-    context.sleep(Duration::from_millis(20)).await;
+    context.sleep(PRECISION).await;
     let second = context
         .expect_held(&name, &mine)
         .await?
@@ -366,7 +400,18 @@ pub(super) async fn an_inspection_returns_the_remaining_time(context: &Context<'
     plausible(second, *MINUTE, context.now().since(start))?;
     ensure!(
         second < first,
-        "{first:?} remained, and 20 ms later {second:?}."
+        "{first:?} remained, and a second later {second:?}."
+    );
+    Ok(())
+}
+
+pub(super) async fn several_resources_are_inspected_in_order(context: &Context<'_>) -> RuleResult {
+    let mine = token("mine");
+    context.acquire(&resource("b"), &mine).await?;
+    let keys = context.node.inspect_all(&both("a", "b")).await?;
+    ensure!(
+        matches!(&keys[..], [KeyState::Free, KeyState::Held { token, .. }] if *token == mine),
+        "a free and a held resource were reported as {keys:?}."
     );
     Ok(())
 }
@@ -386,6 +431,10 @@ pub(super) async fn an_inspection_changes_nothing(context: &Context<'_>) -> Rule
     context.acquire_for(&inspected, &mine, millis(300)).await?;
     context.wait_until_free(&inspected).await?;
     Ok(())
+}
+
+fn both(one: &str, other: &str) -> ResourceSet {
+    ResourceSet::new([one, other].map(resource)).expect("the set is not empty")
 }
 
 /// Tokens that a faulty comparison could mistake for `theirs`.

@@ -104,7 +104,7 @@ pub(super) async fn a_refusal_contains_the_highest_number(context: &Context<'_>)
     let with_reservation = context.node.call(&request).await?.last_ticket;
     let found = (with_queue, with_reservation);
     ensure!(
-        found == (7, 3),
+        found == (Some(7), Some(3)),
         "the highest numbers were {found:?} instead of (7, 3)."
     );
     Ok(())
@@ -134,10 +134,7 @@ pub(super) async fn a_claim_increments_the_counter(context: &Context<'_>) -> Rul
         ttl: *MINUTE,
         fence: Some(Fence::default()),
     };
-    let claim = Request {
-        ticket: Some(ticket(1)),
-        ..Request::new(&name, token("next"), operation)
-    };
+    let claim = Request::new(&name, token("next"), operation).with_ticket(ticket(1));
     refused(node.call(&claim).await?.vote)?;
     node.release_and_notify(&name, &token("holder")).await?;
     expect_reserved(context, &name, 1).await?;
@@ -212,13 +209,7 @@ pub(super) async fn leaving_passes_the_reservation_on(context: &Context<'_>) -> 
 pub(super) async fn a_release_with_a_ticket_puts_it_back(context: &Context<'_>) -> RuleResult {
     let name = line_up(context, &[2]).await?;
     let release = Request::new(&name, token("holder"), Operation::Release { notify: true });
-    context
-        .node
-        .call(&Request {
-            ticket: Some(ticket(1)),
-            ..release
-        })
-        .await?;
+    context.node.call(&release.with_ticket(ticket(1))).await?;
     expect_reserved(context, &name, 1).await?;
     expect_length(context, &name, 1).await
 }
@@ -237,11 +228,14 @@ pub(super) async fn a_full_queue_keeps_the_smallest_tickets(context: &Context<'_
     expect_length(context, &name, 1024).await?;
     let last = acquire(context, &name, ticket(1)).await?.last_ticket;
     ensure!(
-        last == 1024,
-        "the highest number in a full queue was {last}."
+        last == Some(1024),
+        "the highest number in a full queue was {last:?}."
     );
     let first = acquire(context, &name, ticket(9)).await?.first_ticket;
-    ensure!(first == 1, "the lowest number in a full queue was {first}.");
+    ensure!(
+        first == Some(1),
+        "the lowest number in a full queue was {first:?}."
+    );
     Ok(())
 }
 
@@ -310,13 +304,7 @@ async fn acquire(
         fence: None,
     };
     let request = Request::new(resources, token(ticket.to_string()), operation);
-    Ok(context
-        .node
-        .call(&Request {
-            ticket: Some(ticket),
-            ..request
-        })
-        .await?)
+    Ok(context.node.call(&request.with_ticket(ticket)).await?)
 }
 
 /// Acquires `r` with the token `holder`, and stores the tickets with these numbers.

@@ -20,7 +20,7 @@ pub(super) struct TestSubscriber(BoxStream<'static, Notification>);
 
 impl TestSubscriber {
     pub(super) async fn new(node: &Arc<dyn LockNode>, resource: &Resource) -> RuleResult<Self> {
-        Ok(Self(node.subscribe(resource, None).await?))
+        Ok(Self(node.subscribe_to(resource, None).await?))
     }
 
     /// Subscribes as the waiter with this ticket.
@@ -29,7 +29,7 @@ impl TestSubscriber {
         resource: &Resource,
         ticket: Ticket,
     ) -> RuleResult<Self> {
-        Ok(Self(node.subscribe(resource, Some(ticket.id())).await?))
+        Ok(Self(node.subscribe_to(resource, Some(ticket.id())).await?))
     }
 
     /// Waits for the next notification, which must arrive.
@@ -141,7 +141,7 @@ pub(super) async fn a_dropped_subscribe_leaves_no_subscription(
 ) -> RuleResult {
     for polls in 0..MOST_POLLS {
         let name = resource(format!("{polls}"));
-        let subscribe = context.node.subscribe(&name, None);
+        let subscribe = context.node.subscribe_to(&name, None);
         let returned = poll_at_most(subscribe, polls).await.transpose()?.is_some();
         wait_until_unsubscribed(context, &name).await?;
         if returned {
@@ -185,7 +185,7 @@ pub(super) async fn a_stream_ends_with_its_connection(context: &Context<'_>) -> 
     subscriber.end(context).await?;
     let end = context.now().after(SLOWEST);
     let mut again = loop {
-        match node.subscribe(&name, None).await {
+        match node.subscribe_to(&name, None).await {
             Ok(stream) => break TestSubscriber(stream),
             Err(error) => {
                 ensure!(
@@ -215,7 +215,7 @@ pub(super) async fn subscribing_to_an_unreachable_store_is_an_error(
     let mine = token("mine");
     context.acquire(&name, &mine).await?;
     context.subject.make_unreachable().await?;
-    failed(node, "subscribe", node.subscribe(&name, None).await)?;
+    failed(node, "subscribe", node.subscribe_to(&name, None).await)?;
     failed(
         node,
         "release_and_notify",

@@ -1,22 +1,7 @@
 use super::{Finding, Rule, Subject, check};
 
-/// Checks the rule with this name, and skips it if it is not applicable.
-/// [`conformance_tests!`](crate::conformance_tests) calls this.
-///
-/// # Panics
-///
-/// If the node breaks the rule, or if there is no rule with this name.
-pub async fn assert_not_broken(name: &str, subject: &dyn Subject) {
-    let rule = rule_named(name);
-    match check(rule, subject).await {
-        Finding::Holds => {}
-        Finding::NotApplicable(why) => println!("{name} is not applicable: {why}"),
-        Finding::Broken(how) => panic!("{} But {how}", rule.demand()),
-    }
-}
-
 /// Checks the rule with this name, and skips it only if it is listed as `lacking`.
-/// [`conformance_tests!`](crate::conformance_tests) calls this if it has such a list.
+/// [`conformance_tests!`](crate::conformance_tests) calls this.
 ///
 /// # Panics
 ///
@@ -37,7 +22,10 @@ pub async fn assert_conforms(name: &str, subject: &dyn Subject, lacking: &[&str]
         (Finding::NotApplicable(why), true) => println!("{name} is not applicable: {why}"),
         (Finding::Broken(how), _) => panic!("{} But {how}", rule.demand()),
         (Finding::NotApplicable(why), false) => {
-            panic!("{name} is not applicable: {why}. If that is right, list it as lacking")
+            let words = [rule.needs, &[name]].concat().join("` or `");
+            panic!(
+                "{name} is not applicable: {why}. If that is right, add `{words}` to the list after `lacking:`"
+            )
         }
         (Finding::Holds, true) => panic!("{name} is listed as lacking, but holds"),
     }
@@ -46,16 +34,21 @@ pub async fn assert_conforms(name: &str, subject: &dyn Subject, lacking: &[&str]
 /// Creates a test for each [`Rule`](crate::conformance::Rule), from an expression that returns a
 /// new [`Subject`](crate::conformance::Subject) and may await.
 ///
-/// A test fails if the node breaks its rule. If the rule is not applicable, the test passes and
-/// prints the reason: run `cargo test -- --show-output` to see it.
+/// A test passes only if its rule was checked and holds. List the rules that do not apply to your
+/// store after `lacking:`, and their tests are shown as ignored. `cargo test -- --ignored` confirms
+/// that they really do not apply.
+///
+/// An entry is the name of a rule, or stands for all rules that need something: `multi_lock`,
+/// `fencing`, `notifications`, `queue`, `admin`, `quarantine`, `server_id`, `other_data` or
+/// `outages`.
 ///
 /// The tests have the attribute `#[tokio::test]`, unless another one is given.
 ///
 /// ```
 /// use std::sync::Arc;
 ///
-/// use redlock_core::{LockNode, async_trait};
-/// use redlock_testkit::{MemoryNode, conformance::Subject, conformance_tests};
+/// use redlocks::node::{LockNode, async_trait};
+/// use redlocks::testkit::{MemoryNode, conformance::Subject, conformance_tests};
 ///
 /// struct MyStore(MemoryNode);
 ///
@@ -68,33 +61,17 @@ pub async fn assert_conforms(name: &str, subject: &dyn Subject, lacking: &[&str]
 ///
 /// conformance_tests! {
 ///     #[tokio::test(start_paused = true)]
-///     MyStore(MemoryNode::named("mine"))
+///     MyStore(MemoryNode::named("mine")),
+///     lacking: quarantine, other_data, outages // and so on
 /// }
 /// # fn main() {}
 /// ```
-///
-/// # Making sure that no rule is skipped by accident
-///
-/// Add the rules that may be skipped after the subject: `lacking: notifications,
-/// a_closed_connection_is_replaced`, or `lacking: nothing`. A test then also fails if its rule is
-/// not applicable and not listed, or if it is listed and holds. These words stand for all rules of
-/// an optional feature: `multi_lock`, `fencing`, `notifications`, `queue`, `admin` and
-/// `quarantine`.
 #[macro_export]
 macro_rules! conformance_tests {
-    (#[$($test:tt)*] $subject:expr $(,)?) => {
+    (#[$($test:tt)*] $subject:expr $(, lacking: $($lacking:ident),+)? $(,)?) => {
         $crate::conformance_rules! {
-            { $crate::__conformance_test } { [$($test)*] [$subject] any }
-        }
-    };
-    (#[$($test:tt)*] $subject:expr, lacking: nothing $(,)?) => {
-        $crate::conformance_rules! {
-            { $crate::__conformance_test } { [$($test)*] [$subject] [] }
-        }
-    };
-    (#[$($test:tt)*] $subject:expr, lacking: $($lacking:ident),+ $(,)?) => {
-        $crate::conformance_rules! {
-            { $crate::__conformance_test } { [$($test)*] [$subject] [$($lacking)+] }
+            { $crate::__conformance_test }
+            { ($) [$($($lacking)+)?] { [$($test)*] [$subject] [$($($lacking)+)?] } }
         }
     };
     ($subject:expr $(, lacking: $($lacking:ident),+)? $(,)?) => {
@@ -102,22 +79,35 @@ macro_rules! conformance_tests {
     };
 }
 
-/// Defines the tests. The rules that may be skipped are `any`, or a list in brackets.
+/// Defines the tests.
+///
+/// A macro can only compare words by matching them. So this defines another macro, with one arm for
+/// each word that is lacking. `$d` is the dollar sign for that macro's variables.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __conformance_test {
-    ({ $test:tt $subject:tt $lacking:tt } $($name:ident in $module:ident: $demand:literal;)*) => {
-        $($crate::__conformance_test! { @one $name $test $subject $lacking })*
-    };
-    (@one $name:ident [$($test:tt)*] [$subject:expr] any) => {
-        #[$($test)*]
-        async fn $name() {
-            let subject = $subject;
-            $crate::conformance::assert_not_broken(stringify!($name), &subject).await;
+    (
+        { ($d:tt) [$($lacking:ident)*] $setup:tt }
+        $($name:ident in $module:ident [$($need:ident)*]: $demand:literal;)*
+    ) => {
+        macro_rules! __test_unless_lacking {
+            $(($d rule:ident; $lacking $d($d rest:ident)*) => {
+                $crate::__conformance_test! { @one $d rule $setup #[ignore = "not applicable"] }
+            };)*
+            ($d rule:ident; $d other:ident $d($d rest:ident)*) => {
+                __test_unless_lacking! { $d rule; $d($d rest)* }
+            };
+            ($d rule:ident;) => {
+                $crate::__conformance_test! { @one $d rule $setup }
+            };
         }
+        $(__test_unless_lacking! { $name; $name $($need)* })*
     };
-    (@one $name:ident [$($test:tt)*] [$subject:expr] [$($lacking:ident)*]) => {
+    (@one $name:ident { [$($test:tt)*] [$subject:expr] [$($lacking:ident)*] } $($ignore:tt)*) => {
+        // The caller's attribute may ignore the test too.
+        #[allow(unused_attributes)]
         #[$($test)*]
+        $($ignore)*
         async fn $name() {
             let subject = $subject;
             let lacking = &[$(stringify!($lacking)),*];

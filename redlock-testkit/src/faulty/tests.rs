@@ -125,7 +125,7 @@ fn notifications_and_their_subscriptions_meet_the_faults_of_their_kind() {
     } = fixture();
     let script = [Fault::Refuse, Fault::LoseReply, Fault::Duplicate];
     node.script(RequestKind::Subscribe, script);
-    let subscribe = || sim.block_on(node.subscribe(&resource, None));
+    let subscribe = || sim.block_on(node.subscribe_to(&resource, None));
     assert_eq!(subscribe().err().unwrap().kind(), FailureKind::Rejected);
     assert_eq!(subscribe().err().unwrap().kind(), FailureKind::Closed);
     let mut stream = subscribe().unwrap();

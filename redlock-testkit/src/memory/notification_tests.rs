@@ -2,8 +2,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures::{FutureExt, StreamExt, stream::BoxStream};
 use redlock_core::{
-    Capability, Delivery, FailureKind, LockNode, NodeError, Notification, Resource, Token, Ttl,
-    Vote,
+    Capability, Delivery, FailureKind, NodeError, Notification, Resource, Token, Ttl, Vote,
 };
 
 use crate::{
@@ -40,7 +39,7 @@ fn read(stream: &mut BoxStream<'static, Notification>) -> (Vec<Notification>, bo
 impl NotificationTest {
     fn try_subscribe(&self) -> Result<BoxStream<'static, Notification>, NodeError> {
         self.node
-            .subscribe(&self.orders, None)
+            .subscribe_to(&self.orders, None)
             .now_or_never()
             .unwrap()
     }
@@ -75,7 +74,7 @@ impl NotificationTest {
 }
 
 /// The notification of a release without a queue.
-const FREE: Notification = Notification { next: None };
+const FREE: Notification = Notification::new(None);
 
 #[test]
 fn a_release_notifies_the_subscribers_of_its_resource() {
@@ -85,7 +84,7 @@ fn a_release_notifies_the_subscribers_of_its_resource() {
     let another_resource = Resource::new("order?").unwrap();
     let unrelated = fixture
         .node
-        .subscribe(&another_resource, None)
+        .subscribe_to(&another_resource, None)
         .now_or_never()
         .unwrap();
     assert_eq!(fixture.acquire_and_release(), Vote::granted());
@@ -174,8 +173,8 @@ fn subscribing_to_a_crashed_node_fails() {
 fn a_hung_node_subscribes_later_unless_the_caller_has_gone() {
     let fixture = fixture();
     fixture.node.hang();
-    let mut waiting = fixture.node.subscribe(&fixture.orders, None);
-    let mut dropped = fixture.node.subscribe(&fixture.orders, None);
+    let mut waiting = fixture.node.subscribe_to(&fixture.orders, None);
+    let mut dropped = fixture.node.subscribe_to(&fixture.orders, None);
     assert!((&mut waiting).now_or_never().is_none());
     assert!((&mut dropped).now_or_never().is_none());
     drop(dropped);
@@ -287,7 +286,7 @@ struct ReentrantWaker(MemoryNode, Resource);
 impl std::task::Wake for ReentrantWaker {
     fn wake(self: Arc<Self>) {
         let _ = self.0.subscriptions(&self.1);
-        drop(self.0.subscribe(&self.1, None).now_or_never());
+        drop(self.0.subscribe_to(&self.1, None).now_or_never());
     }
 }
 

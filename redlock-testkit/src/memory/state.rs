@@ -109,6 +109,7 @@ impl State {
             token,
             operation,
             ticket,
+            ..
         } = request;
         let ticket = ticket.filter(|_| self.capabilities.contains(&Capability::Queue));
         if resources.len() > 1 {
@@ -166,8 +167,8 @@ impl State {
                     KeyState::Held { token, .. } => Some(token),
                     _ => None,
                 });
-            reply.first_ticket = numbers().min().unwrap_or(0);
-            reply.last_ticket = numbers().max().unwrap_or(0);
+            reply.first_ticket = numbers().min();
+            reply.last_ticket = numbers().max();
         }
         Ok(reply)
     }
@@ -258,7 +259,7 @@ impl State {
         let next = self.store.queues.pass_on(resource, now);
         let only = next.filter(|_| !self.store.queues.start_quiet_period(resource, now));
         self.subscribers
-            .notify(resource, Notification { next }, only);
+            .notify(resource, Notification::new(next), only);
     }
 
     fn check_support(&self, capability: Capability) -> Result<(), NodeError> {

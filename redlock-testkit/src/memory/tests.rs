@@ -227,7 +227,7 @@ fn requests_of_a_disabled_feature_are_rejected() {
                 now(node.acquire_fenced(&resource, &token, ttl, fence)).err(),
                 now(node.raise_fence(&resource, &token, fence)).err(),
             ],
-            Capability::Notifications => vec![now(node.subscribe(&resource, None)).err()],
+            Capability::Notifications => vec![now(node.subscribe_to(&resource, None)).err()],
             Capability::Admin => {
                 vec![
                     now(node.list("", None)).err(),

@@ -20,8 +20,8 @@ use crate::memory::MemoryNode;
 /// ```
 /// use std::time::Duration;
 ///
-/// use redlock_core::{Redlock, Renewal};
-/// use redlock_testkit::{SimCluster, SimRuntime};
+/// use redlocks::{Redlock, Renewal};
+/// use redlocks::testkit::{SimCluster, SimRuntime};
 ///
 /// let sim = SimRuntime::new(42);
 /// let cluster = SimCluster::new(&sim, 3);

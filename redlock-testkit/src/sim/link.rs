@@ -9,8 +9,8 @@ use std::{
 use async_trait::async_trait;
 use futures::{FutureExt, channel::oneshot, future::BoxFuture, stream::BoxStream};
 use redlock_core::{
-    Capability, Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification, Reply,
-    Request, Resource, ResourceSet, Ticket, Token,
+    Capability, Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification, Random,
+    Reply, Request, Resource, ResourceSet, SubscribeRequest, Ticket, Token,
 };
 
 use super::{
@@ -112,6 +112,11 @@ impl LockNode for SimLink {
         None
     }
 
+    /// A simulation passes its own source to the builder.
+    fn jitter_source(&self) -> Option<Arc<dyn Random>> {
+        None
+    }
+
     fn info(&self) -> NodeInfo {
         // The network can duplicate a request.
         self.transport.node.info().without(Capability::AtMostOnce)
@@ -119,15 +124,14 @@ impl LockNode for SimLink {
 
     async fn subscribe(
         &self,
-        resource: &Resource,
-        ticket_id: Option<u32>,
+        request: &SubscribeRequest,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
         let call = |node: MemoryNode, (name, id, subscriber): (Resource, _, SinkHandle)| {
             async move { node.add_subscriber(&name, id, subscriber).await }.boxed()
         };
         // If this future is dropped, so is the stream, which ends the subscription.
-        let stream = SimSubscription::open(&self.transport, &self.subscriptions, resource);
-        let arguments = (resource.clone(), ticket_id, stream.handle());
+        let stream = SimSubscription::open(&self.transport, &self.subscriptions, &request.resource);
+        let arguments = (request.resource.clone(), request.ticket_id, stream.handle());
         self.send("subscribe", arguments, call).await?;
         Ok(Box::pin(stream))
     }

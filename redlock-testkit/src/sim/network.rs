@@ -7,7 +7,7 @@ use std::time::Duration;
 /// ```
 /// use std::time::Duration;
 ///
-/// use redlock_testkit::Network;
+/// use redlocks::testkit::Network;
 ///
 /// let unreliable = Network { lose_reply: 0.05, connections: 3, ..Network::default() };
 /// assert_eq!(unreliable.longest_latency, Duration::from_millis(1));

@@ -89,6 +89,20 @@ fn while_held_reports_a_loss_before_and_during_the_body() {
 }
 
 #[test]
+fn permits_have_the_settings_of_locked() {
+    let redlock = blocking(&Nodes::new());
+    let permit = redlock
+        .semaphore("s", 2)
+        .locked(|lock| lock.owner("me"))
+        .acquire();
+    let writer = redlock.rw_lock("r").locked(|lock| lock.owner("me")).write();
+    assert_eq!(
+        [permit.unwrap().owner(), writer.unwrap().owner()],
+        [Some("me"); 2]
+    );
+}
+
+#[test]
 fn a_panic_releases_the_lock() {
     let nodes = Nodes::new();
     let redlock = blocking(&nodes);

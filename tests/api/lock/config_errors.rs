@@ -6,13 +6,13 @@ use crate::support::{MS, Nodes, SECOND};
 use async_trait::async_trait;
 use redlock_testkit::MemoryNode;
 use redlocks::{
-    ConfigError, Error, Redlock, RedlockBuilder,
+    Error, Redlock, RedlockBuilder,
     node::{KeyState, LockNode, NodeError, NodeInfo, Reply, Request, Resource},
     runtime::{Random, RandomError},
     settings::Drift,
 };
 
-fn assert_message(error: &ConfigError, message: &str) {
+fn assert_message(error: &impl std::fmt::Display, message: &str) {
     assert_eq!(error.to_string(), message);
 }
 

@@ -11,7 +11,7 @@ use std::{
 use futures::{FutureExt, future::BoxFuture};
 use redlock_testkit::{Fault, RequestKind};
 use redlocks::{
-    ConfigError, Error, LossReason, Redlock, ReleaseOutcome, Renewal,
+    Error, LossReason, Redlock, ReleaseOutcome, Renewal,
     node::Resource,
     runtime::{Moment, NoRuntime, OsRandom, Random, RandomError, Runtime, TokioRuntime},
 };
@@ -421,7 +421,7 @@ async fn one_task_renews_all_locks() {
 #[test]
 fn contradictory_settings_are_rejected_with_both_values() {
     let builder = || Nodes::new(3).builder().ttl(SECOND).node_timeout(50 * MS);
-    let refused = |result: Result<Redlock, ConfigError>| result.unwrap_err().to_string();
+    let refused = |result: Result<Redlock, Error>| result.unwrap_err().to_string();
     assert_eq!(
         refused(builder().renewal(Renewal::every(940 * MS)).build()),
         "the renewal interval 940ms plus the node timeout 50ms is not below the validity 988ms: \

@@ -15,7 +15,7 @@ use redlocks::{
     Redlock, Renewal, Retry,
     node::{
         Capability, KeyState, LockNode, NodeError, NodeInfo, Notification, Reply, Request,
-        Resource, Token, Ttl,
+        Resource, SubscribeRequest, Token, Ttl,
     },
 };
 use tokio::time::sleep;
@@ -107,8 +107,7 @@ impl LockNode for EndingSubscriptions {
 
     async fn subscribe(
         &self,
-        _: &Resource,
-        _: Option<u32>,
+        _: &SubscribeRequest,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
         self.subscribed.fetch_add(1, Ordering::Relaxed);
         Ok(stream::empty().boxed())

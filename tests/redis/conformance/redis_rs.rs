@@ -3,4 +3,4 @@
 use super::on_server::OnServer;
 use crate::connections::kind::Kind;
 
-redlock_testkit::conformance_tests!(OnServer::of(Kind::RedisUrl), lacking: nothing);
+redlock_testkit::conformance_tests!(OnServer::of(Kind::RedisUrl));

@@ -178,7 +178,7 @@ async fn dropping_the_node_leaves_the_client_connected() {
     let node = borrow(&client);
     let name = resource("r");
     assert!(votes(&node).await);
-    let mut notifications = node.subscribe(&name, None).await.unwrap();
+    let mut notifications = node.subscribe_to(&name, None).await.unwrap();
     node.notify(&name).await.unwrap();
     assert!(
         timeout(PATIENCE, notifications.next())

@@ -104,7 +104,7 @@ async fn releases_on_all_masters_of_a_cluster_are_received() {
         let (receiver, sender): (&FredNode, &FredNode) = (&nodes[receiver], &nodes[sender]);
         for number in 0..20 {
             let name = resource(&format!("r{number}"));
-            let mut notifications = receiver.subscribe(&name, None).await.unwrap();
+            let mut notifications = receiver.subscribe_to(&name, None).await.unwrap();
             assert_eq!(
                 sender.acquire(&name, &mine, ttl(HOUR)).await.unwrap(),
                 Vote::granted()
@@ -125,7 +125,7 @@ async fn releases_on_all_masters_of_a_cluster_are_received() {
         );
     }
     // Subscriptions end when any of the servers dies.
-    let mut notifications = nodes[0].subscribe(&resource("r"), None).await.unwrap();
+    let mut notifications = nodes[0].subscribe_to(&resource("r"), None).await.unwrap();
     servers[2].kill();
     assert_eq!(timeout(PATIENCE, notifications.next()).await.unwrap(), None);
 }

@@ -111,10 +111,10 @@ async fn every_kind_of_node_receives_the_notifications_of_the_others() {
         let mut all = Vec::new();
         for receiver in &nodes {
             let elsewhere = receiver
-                .subscribe(&resource("elsewhere"), None)
+                .subscribe_to(&resource("elsewhere"), None)
                 .await
                 .unwrap();
-            all.push((receiver.subscribe(&name, None).await.unwrap(), elsewhere));
+            all.push((receiver.subscribe_to(&name, None).await.unwrap(), elsewhere));
         }
 
         let reply = sender.release_and_notify(&name, &mine).await.unwrap();

@@ -50,13 +50,13 @@ pub(crate) fn exists(server: &Server, key: &str) -> bool {
 
 /// Checks that an error names this problem, and does not show the parts `secret` and `123` of the
 /// URL.
-pub(crate) fn expect_problem(url: &str, error: UrlError, problem: UrlProblem) {
-    assert_eq!(error.problem(), problem, "{url}");
-    for shown in [
+pub(crate) fn expect_problem(url: &str, error: impl std::error::Error, problem: UrlProblem) {
+    assert_eq!(
         error.to_string(),
-        format!("{error:?}"),
-        error.at(1).to_string(),
-    ] {
+        UrlError::from(problem).to_string(),
+        "{url}"
+    );
+    for shown in [error.to_string(), format!("{error:?}")] {
         assert!(!shown.contains("secret"), "{url}: {shown}");
         assert!(!shown.contains("123"), "{url}: {shown}");
     }
@@ -79,7 +79,7 @@ pub(crate) async fn subscribe_with_retries(
     let name = resource(name);
     let start = Instant::now();
     loop {
-        match node.subscribe(&name, None).await {
+        match node.subscribe_to(&name, None).await {
             Ok(notifications) => return notifications,
             Err(error) => assert!(start.elapsed() < PATIENCE, "{error}"),
         }

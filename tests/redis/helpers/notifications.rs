@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream::BoxStream};
 use redlock_core::{LockNode, NodeError, Notification, Operation, Request, Ticket, Vote};
+use redlock_testkit::NodeExt;
 use redlocks_tests::{adapter::PATIENCE, server::Server};
 use tokio::time::timeout;
 
@@ -12,7 +13,7 @@ use crate::helpers::{HOUR, resource, token, ttl};
 pub(crate) type Notifications = BoxStream<'static, Notification>;
 
 pub(crate) async fn subscribe(node: &dyn LockNode, name: &str) -> Result<Notifications, NodeError> {
-    node.subscribe(&resource(name), None).await
+    node.subscribe_to(&resource(name), None).await
 }
 
 pub(crate) async fn next(notifications: &mut Notifications) -> Option<Notification> {
@@ -28,10 +29,7 @@ pub(crate) async fn acquire_and_release(node: &dyn LockNode, name: &str) {
     };
     for operation in [acquire, Operation::Release { notify: true }] {
         let request = Request::new(resource(name), token(name), operation);
-        let request = Request {
-            ticket: Some(ticket_of(name)),
-            ..request
-        };
+        let request = request.with_ticket(ticket_of(name));
         assert_eq!(node.call(&request).await.unwrap().vote, Vote::granted());
     }
 }
@@ -46,9 +44,7 @@ fn ticket_of(name: &str) -> Ticket {
 
 /// The notification of this release.
 pub(crate) fn notification_of(name: &str) -> Option<Notification> {
-    Some(Notification {
-        next: Some(ticket_of(name)),
-    })
+    Some(Notification::new(Some(ticket_of(name))))
 }
 
 /// The number of connections with subscriptions.

@@ -121,7 +121,11 @@ async fn locks_can_be_reset_without_permission_to_publish(adapter: Adapter) {
     let server = Server::start().unwrap();
     let name = resource("r");
     let mine = token("mine");
-    let mut notifications = adapter.node(&server).subscribe(&name, None).await.unwrap();
+    let mut notifications = adapter
+        .node(&server)
+        .subscribe_to(&name, None)
+        .await
+        .unwrap();
     for rules in [
         &["+@all", "allchannels", "-publish"][..],
         &["+@all", "resetchannels"],

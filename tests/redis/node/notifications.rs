@@ -3,7 +3,7 @@
 use std::{collections::HashSet, time::Duration};
 
 use futures::{FutureExt, StreamExt, future::join_all};
-use redlock_core::{FailureKind, LockNode, ResourceSet, Vote};
+use redlock_core::{FailureKind, ResourceSet, Vote};
 use redlock_testkit::NodeExt;
 use redlocks_tests::{
     Adapter,
@@ -276,7 +276,7 @@ async fn notifications_are_received_over_a_unix_socket(adapter: Adapter) {
     let server = Options::new().unix_socket().start().unwrap();
     let path = server.unix_socket().unwrap();
     let node = adapter.open(&format!("unix://{}", path.display()));
-    let mut notifications = node.subscribe(&resource("r"), None).await.unwrap();
+    let mut notifications = node.subscribe_to(&resource("r"), None).await.unwrap();
     node.notify(&resource("r")).await.unwrap();
     assert!(
         timeout(PATIENCE, notifications.next())

@@ -78,10 +78,7 @@ async fn a_reservation_cannot_be_claimed_in_quarantine(adapter: Adapter) {
         ttl: ttl(HOUR),
         fence: None,
     };
-    let claim = Request {
-        ticket: Some(ticket),
-        ..Request::new(resource("r"), token("t"), acquire)
-    };
+    let claim = Request::new(resource("r"), token("t"), acquire).with_ticket(ticket);
     let error = with_quarantine(adapter, &server)
         .call(&claim)
         .await

@@ -103,7 +103,7 @@ each_adapter!(sync without_a_runtime_subscribing_fails);
 fn without_a_runtime_subscribing_fails(adapter: Adapter) {
     let node = adapter.try_open("redis://127.0.0.1:1").unwrap();
     let name = resource("r");
-    let subscribed = node.subscribe(&name, None);
+    let subscribed = node.subscribe_to(&name, None);
     let error = futures::executor::block_on(subscribed).err().unwrap();
     assert_eq!(error.kind(), FailureKind::Other, "{error}");
 }

@@ -88,7 +88,7 @@ async fn a_server_that_repeats_the_login_does_not_reveal_it(adapter: Adapter) {
             let node = adapter.open(&format!("{}?protocol={protocol}", fake.url()));
             hidden(&shown(&node.inspect(&resource("r")).await.unwrap_err()));
             hidden(&shown(
-                &node.subscribe(&resource("r"), None).await.err().unwrap(),
+                &node.subscribe_to(&resource("r"), None).await.err().unwrap(),
             ));
         }
     }

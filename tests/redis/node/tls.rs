@@ -33,7 +33,7 @@ async fn a_node_with_tls_votes_and_receives_notifications_also_after_a_restart(a
     assert!(votes(&node).await);
     assert!(node.info().server_id().is_some());
     let name = resource("r");
-    let mut notifications = node.subscribe(&name, None).await.unwrap();
+    let mut notifications = node.subscribe_to(&name, None).await.unwrap();
     node.notify(&name).await.unwrap();
     assert!(
         timeout(PATIENCE, notifications.next())
@@ -50,7 +50,7 @@ async fn a_node_with_tls_votes_and_receives_notifications_also_after_a_restart(a
     );
     until(RETURN, || votes(&node)).await;
     until(RETURN, || async {
-        node.subscribe(&name, None).await.is_ok()
+        node.subscribe_to(&name, None).await.is_ok()
     })
     .await;
 }

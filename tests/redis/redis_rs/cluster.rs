@@ -184,7 +184,7 @@ async fn subscriptions_continue_on_another_server() {
     let mut cluster = partial();
     let node = node(&cluster);
     let name = resource(&name_on(&cluster, 2));
-    let mut notifications = node.subscribe(&name, None).await.unwrap();
+    let mut notifications = node.subscribe_to(&name, None).await.unwrap();
     let has_subscriber = |place: usize| {
         let clients: String = cluster[place]
             .cmd(&["CLIENT", "LIST", "TYPE", "pubsub"])
@@ -197,7 +197,7 @@ async fn subscriptions_continue_on_another_server() {
     cluster[place].kill();
     assert_eq!(timeout(PATIENCE, notifications.next()).await.unwrap(), None);
     until(RETURN, || async {
-        node.subscribe(&name, None).await.is_ok()
+        node.subscribe_to(&name, None).await.is_ok()
     })
     .await;
 }
@@ -245,7 +245,7 @@ async fn a_cluster_client_locks_on_all_masters() {
     let listener = redis::Client::open(cluster[0].url()).unwrap();
     let node = node.subscribe_with(listener).unwrap();
     let name = resource("r");
-    let mut notifications = node.subscribe(&name, None).await.unwrap();
+    let mut notifications = node.subscribe_to(&name, None).await.unwrap();
     node.notify(&name).await.unwrap();
     timeout(PATIENCE, notifications.next())
         .await

@@ -51,12 +51,12 @@ async fn a_pool_needs_a_client_for_notifications() {
     let name = resource("r");
     assert!(!node.info().supports(Capability::Notifications));
     assert_eq!(
-        node.subscribe(&name, None).await.err().unwrap().kind(),
+        node.subscribe_to(&name, None).await.err().unwrap().kind(),
         FailureKind::Unsupported
     );
     let node = node.subscribe_with(redis_client(&server)).unwrap();
     assert!(node.info().supports(Capability::Notifications));
-    let mut notifications = node.subscribe(&name, None).await.unwrap();
+    let mut notifications = node.subscribe_to(&name, None).await.unwrap();
     node.notify(&name).await.unwrap();
     assert!(
         timeout(PATIENCE, notifications.next())
@@ -70,7 +70,7 @@ async fn a_pool_needs_a_client_for_notifications() {
 async fn a_node_that_cannot_subscribe_notifies_the_waiters_of_other_processes() {
     let server = Server::start().unwrap();
     let other = super::node(&server);
-    let mut notifications = other.subscribe(&resource("r"), None).await.unwrap();
+    let mut notifications = other.subscribe_to(&resource("r"), None).await.unwrap();
     let builder = redlock_core::Redlock::builder().node(node(pool(&server.url())));
     let redlock = builder
         .ttl(10 * PATIENCE)

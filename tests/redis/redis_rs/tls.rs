@@ -3,7 +3,6 @@
 use std::{env, process::Command};
 
 use futures::StreamExt;
-use redlock_core::LockNode;
 use redlock_testkit::NodeExt;
 use redlocks::{adapter::UrlProblem, redis_rs::RedisNode};
 use redlocks_tests::{adapter::PATIENCE, server::Options};
@@ -45,7 +44,7 @@ async fn a_url_uses_the_certificates_of_the_system() {
     let node = open(&url);
     let name = resource("r");
     assert!(votes(&node).await);
-    let mut notifications = node.subscribe(&name, None).await.unwrap();
+    let mut notifications = node.subscribe_to(&name, None).await.unwrap();
     node.notify(&name).await.unwrap();
     assert!(
         timeout(PATIENCE, notifications.next())

@@ -38,7 +38,7 @@ async fn only_resources_of_one_slot_can_be_locked_together(adapter: Adapter) {
         let names = names.each_ref().map(String::as_str);
         let all = set(&names);
         let some = set(&names[..2]);
-        let mut notifications = node.subscribe(&resource(names[1]), None).await.unwrap();
+        let mut notifications = node.subscribe_to(&resource(names[1]), None).await.unwrap();
         assert_eq!(
             node.acquire(&some, &mine, ttl(HOUR)).await.unwrap(),
             Vote::granted()
@@ -221,7 +221,7 @@ async fn a_release_on_one_master_notifies_subscribers_on_all(adapter: Adapter) {
         let subscribe = |node: &'_ AnyNode| {
             let node = node.clone();
             let name = name.clone();
-            async move { node.subscribe(&name, None).await.unwrap() }
+            async move { node.subscribe_to(&name, None).await.unwrap() }
         };
         let mut all = join_all(waiters.iter().map(subscribe)).await;
         holder.acquire(&name, &mine, ttl(HOUR)).await.unwrap();

@@ -447,7 +447,7 @@ const RULES: [&str; 8] = [
     "a_list_contains_all_locks",
     "a_list_contains_the_locks_with_the_prefix",
     "a_list_contains_no_counters",
-    "a_page_searches_a_part_of_the_store",
+    "a_long_list_has_several_pages",
     "a_list_is_complete_while_other_locks_change",
     "a_reset_deletes_the_lock_and_returns_the_token",
     "after_a_reset_the_old_token_is_refused",

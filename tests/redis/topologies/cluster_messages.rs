@@ -87,7 +87,7 @@ async fn subscribers_are_notified_before_during_and_after_resharding(adapter: Ad
         let node = adapter.cluster(cluster.urls());
         let slot = cluster.slot("r").unwrap();
         let target = (cluster.owner(slot).unwrap() + 1) % 3;
-        let mut stream = node.subscribe(&resource("r"), ticket_id).await.unwrap();
+        let mut stream = node.subscribe_to(&resource("r"), ticket_id).await.unwrap();
         acquire(&node).await;
         assert_release_notifies(&cluster, &node, &mut stream).await;
 
@@ -112,7 +112,7 @@ async fn a_subscriber_refreshes_its_sign_and_notices_its_loss(adapter: Adapter) 
     let cluster = Cluster::start().unwrap();
     let node = adapter.cluster(cluster.urls());
     let master = &cluster[cluster.owner(cluster.slot("r").unwrap()).unwrap()];
-    let stream = node.subscribe(&resource("r"), None).await.unwrap();
+    let stream = node.subscribe_to(&resource("r"), None).await.unwrap();
     assert!(master.cmd::<bool>(&["PERSIST", SIGN]).unwrap());
     let notifications = tokio::spawn(stream.count());
     until(PATIENCE, async || {
@@ -137,9 +137,9 @@ async fn a_user_without_access_to_signs_publishes_and_cannot_subscribe(adapter: 
             .unwrap();
     }
     let restricted = adapter.cluster([cluster[0].url().replace("://", "://app:secret@")]);
-    assert!(restricted.subscribe(&resource("r"), None).await.is_err());
+    assert!(restricted.subscribe_to(&resource("r"), None).await.is_err());
     let node = adapter.cluster(cluster.urls());
-    let mut stream = node.subscribe(&resource("r"), None).await.unwrap();
+    let mut stream = node.subscribe_to(&resource("r"), None).await.unwrap();
     acquire(&restricted).await;
     assert_release_notifies(&cluster, &restricted, &mut stream).await;
 }

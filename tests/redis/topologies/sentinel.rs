@@ -308,7 +308,7 @@ async fn subscriptions_end_with_the_master_and_continue_with_the_next(adapter: A
     assert_eq!(timeout(PATIENCE, notifications.next()).await.unwrap(), None);
     happens.await.unwrap();
     until(PATIENCE, || async {
-        let Ok(mut notifications) = node.subscribe(&name, None).await else {
+        let Ok(mut notifications) = node.subscribe_to(&name, None).await else {
             return false;
         };
         let Ok(Vote::Granted { .. }) = node.acquire(&name, &mine, ttl(HOUR)).await else {

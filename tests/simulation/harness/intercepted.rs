@@ -5,8 +5,8 @@ use std::{fmt, sync::Arc};
 use async_trait::async_trait;
 use futures::{future::BoxFuture, stream::BoxStream};
 use redlock_core::{
-    Capability, Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification, Reply,
-    Request, Resource, ResourceSet, Ticket, Token,
+    Capability, Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification, Random,
+    Reply, Request, Resource, ResourceSet, SubscribeRequest, Ticket, Token,
 };
 use redlock_testkit::SimLink;
 
@@ -85,16 +85,19 @@ impl<I: Interceptor> LockNode for Intercepted<I> {
         None
     }
 
+    fn jitter_source(&self) -> Option<Arc<dyn Random>> {
+        None
+    }
+
     fn info(&self) -> NodeInfo {
         self.interceptor.info(&self.link)
     }
 
     async fn subscribe(
         &self,
-        resource: &Resource,
-        ticket_id: Option<u32>,
+        request: &SubscribeRequest,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
-        self.link.subscribe(resource, ticket_id).await
+        self.link.subscribe(request).await
     }
 
     async fn leave_queue(&self, resources: &ResourceSet, ticket: Ticket) -> Result<(), NodeError> {

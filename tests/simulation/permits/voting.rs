@@ -37,9 +37,10 @@ impl PermitVoting {
 
 impl Interceptor for PermitVoting {
     async fn call(&self, link: &SimLink, request: &Request) -> Result<Reply, NodeError> {
-        let request_for = |permit: Resource| Request {
-            resources: permit.into(),
-            ..request.clone()
+        let request_for = |permit: Resource| {
+            let mut request = request.clone();
+            request.resources = permit.into();
+            request
         };
         if self.votes == Votes::ForOnePermit || !request.resource().as_str().contains(":permit:") {
             return link.call(request).await;

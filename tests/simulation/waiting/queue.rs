@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt, future::join_all};
-use redlock_core::{Error, Lock, LockNode, LockState, Redlock, Resource, Retry};
+use redlock_core::{Error, Lock, LockState, Redlock, Resource, Retry};
+use redlock_testkit::NodeExt;
 use redlock_testkit::{MemoryNode, SimClient};
 
 use crate::harness::{Fleet, Log, MS, SECOND};
@@ -80,7 +81,10 @@ fn a_busy_lock_wakes_each_waiter_about_ten_times_a_second() {
     let turns = fleet.keep_busy(32, |redlock| redlock.lock("r"));
     fleet.sim.advance(SECOND);
     let node = &fleet.nodes()[0];
-    let notifications = fleet.sim.block_on(node.subscribe(&name(), None)).unwrap();
+    let notifications = fleet
+        .sim
+        .block_on(node.subscribe_to(&name(), None))
+        .unwrap();
     turns.take();
     node.reset_calls();
     let heard = notifications.take_until(fleet.sim.sleep(SECOND)).count();

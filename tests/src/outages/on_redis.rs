@@ -130,14 +130,14 @@ async fn rejected_subscriptions(
         let connections = harness.server.connections()?;
         let loading = Answer::Bytes(b"-LOADING Redis is loading the dataset in memory\r\n");
         harness.server.fake.answer("SUBSCRIBE", loading);
-        let rejected = in_time(node.subscribe(&name, None)).await?.is_err();
+        let rejected = in_time(node.subscribe_to(&name, None)).await?.is_err();
         ensure(rejected, || {
             "a rejected subscription was reported as confirmed".to_owned()
         })?;
         harness.server.fake.forward_all();
         let start = Instant::now();
         let mut notifications = loop {
-            match in_time(node.subscribe(&name, None)).await? {
+            match in_time(node.subscribe_to(&name, None)).await? {
                 Ok(notifications) => break notifications,
                 Err(error) => ensure(start.elapsed() < TIMEOUT, || error.to_string())?,
             }

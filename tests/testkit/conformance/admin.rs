@@ -91,19 +91,18 @@ impl Node {
             .skip(start)
             .take(PAGE)
             .filter(|key| key.resource.as_str().starts_with(prefix));
-        let locks = matching.map(|key| LockEntry {
-            waiting: self.store.locks.queue(&key.resource).len(),
-            resource: key.resource.clone(),
-            token: Some(key.token.clone()),
-            remaining: Some(key.remaining),
+        let locks = matching.map(|key| {
+            LockEntry::new(
+                key.resource.clone(),
+                Some(key.token.clone()),
+                Some(key.remaining),
+            )
+            .with_waiting(self.store.locks.queue(&key.resource).len())
         });
         let next = (start + PAGE < keys.len()).then(|| Cursor::new(vec![0; start + PAGE]));
         match store.list("", None).await {
             Err(error) if error.kind() == FailureKind::Unreachable => Err(error),
-            _ => Ok(LockPage {
-                locks: locks.collect(),
-                next,
-            }),
+            _ => Ok(LockPage::new(locks.collect(), next)),
         }
     }
 
@@ -122,12 +121,7 @@ impl Node {
         wrong
             .into_iter()
             .filter(|resource| resource.as_str().starts_with(prefix))
-            .map(|resource| LockEntry {
-                resource,
-                token: Some(token.clone()),
-                remaining: None,
-                waiting: 0,
-            })
+            .map(|resource| LockEntry::new(resource, Some(token.clone()), None))
             .collect()
     }
 }

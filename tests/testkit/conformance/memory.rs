@@ -46,12 +46,7 @@ redlock_testkit::conformance_tests! {
     Memory(MemoryNode::named("a")),
     lacking:
         an_extension_adds_no_expiry,
-        a_key_of_other_data_is_never_changed,
-        a_key_of_other_data_is_an_error,
-        a_fenced_acquire_of_other_data_is_an_error,
-        a_list_contains_no_other_data,
-        a_reset_of_other_data_is_an_error,
-        other_data_among_several_resources_is_an_error,
+        other_data,
         lost_scripts_are_loaded_again,
         a_closed_connection_is_replaced,
         no_credentials_are_shown

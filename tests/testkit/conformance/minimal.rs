@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use redlock_testkit::conformance::{Finding, Report, Rule, Subject, assert_not_broken, check};
+use redlock_testkit::conformance::{Finding, Report, Rule, Subject, check};
 use redlocks::node::{
     Capability, KeyState, LockNode, NodeError, NodeInfo, Operation, Reply, Request, Resource,
     Token, Vote, async_trait,
@@ -88,7 +88,7 @@ impl LockNode for WronglyReporting {
     }
 }
 
-struct Store<N>(N);
+pub(super) struct Store<N>(pub(super) N);
 
 #[async_trait]
 impl<N: LockNode + Clone> Subject for Store<N> {
@@ -97,12 +97,17 @@ impl<N: LockNode + Clone> Subject for Store<N> {
     }
 }
 
-mod passes_without_exceptions {
+/// The list is that of `docs/writing-a-node.md`.
+mod rules {
     use super::{MinimalNode, Store};
 
     redlock_testkit::conformance_tests! {
         #[tokio::test(start_paused = true)]
-        Store(MinimalNode::default())
+        Store(MinimalNode::default()),
+        lacking:
+            multi_lock, fencing, notifications, admin, quarantine, server_id, other_data, outages,
+            an_extension_adds_no_expiry, no_credentials_are_shown,
+            lost_scripts_are_loaded_again, a_closed_connection_is_replaced
     }
 }
 
@@ -112,7 +117,7 @@ async fn the_rules_of_the_required_methods_are_checked() {
     let held = report
         .findings()
         .filter(|(_, _, finding)| **finding == Finding::Holds);
-    assert_eq!(held.count(), 33, "{report}");
+    assert_eq!(held.count(), 35, "{report}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -134,11 +139,4 @@ async fn a_node_that_reports_a_feature_must_support_it() {
             "{capability:?}: {finding:?}"
         );
     }
-}
-
-#[tokio::test(start_paused = true)]
-#[should_panic(expected = "But a call failed")]
-async fn a_broken_rule_fails_without_a_list_of_exceptions() {
-    let subject = Store(WronglyReporting(MinimalNode::default(), Capability::Admin));
-    assert_not_broken("a_list_contains_all_locks", &subject).await;
 }

@@ -13,3 +13,4 @@ mod queue;
 mod report;
 mod sqlite;
 mod store;
+mod whole_seconds;

@@ -12,8 +12,8 @@ use std::{
 use futures::{future::BoxFuture, stream::BoxStream};
 use redlock_core::{
     Capability, Cursor, FailureKind, KeyState, LockNode, LockPage, NodeError, NodeInfo,
-    Notification, Operation, Refusal, Reply, Request, Resource, ResourceSet, ServerId, Ticket,
-    Token, Ttl, Vote, async_trait,
+    Notification, Operation, Random, Refusal, Reply, Request, Resource, ResourceSet, ServerId,
+    SubscribeRequest, Ticket, Token, Ttl, Vote, async_trait,
 };
 use redlock_testkit::{MemoryNode, NodeExt};
 
@@ -144,6 +144,7 @@ impl Node {
     fn set_ttl(&self, ttl: Ttl) -> Ttl {
         let changed = match self.defect {
             Some(ShortensTtls) => ttl.get().saturating_sub(Duration::from_millis(3)),
+            Some(RoundsTtlsDown) => Duration::from_secs(ttl.get().as_secs().max(2)),
             Some(LengthensTtls) => ttl.get() + Duration::from_secs(60),
             Some(ShortensTtlsToTheQuarantine) => {
                 let most = self.store.extras().max_ttl;
@@ -176,6 +177,7 @@ impl LockNode for Node {
             token,
             operation,
             ticket,
+            ..
         } = request;
         if ticket.is_some() {
             return self.call_with_ticket(request).await;
@@ -243,8 +245,8 @@ impl LockNode for Node {
                     remaining: None,
                 }
             }
-            (Some(InspectRoundsToSeconds), KeyState::Held { token, remaining }) => {
-                let remaining = remaining.map(|left| Duration::from_secs(left.as_secs()));
+            (Some(InspectReturnsTheWholeTtl), KeyState::Held { token, remaining }) => {
+                let remaining = remaining.map(|_| Duration::from_secs(60));
                 KeyState::Held { token, remaining }
             }
             (Some(InspectExtends), KeyState::Held { token, remaining }) => {
@@ -257,7 +259,13 @@ impl LockNode for Node {
     }
 
     async fn inspect_all(&self, resources: &ResourceSet) -> Result<Vec<KeyState>, NodeError> {
-        futures::future::try_join_all(resources.iter().map(|resource| self.inspect(resource))).await
+        let mut keys =
+            futures::future::try_join_all(resources.iter().map(|resource| self.inspect(resource)))
+                .await?;
+        if self.has(InspectAllReverses) {
+            keys.reverse();
+        }
+        Ok(keys)
     }
 
     fn connect(&self) -> Option<BoxFuture<'_, Result<(), NodeError>>> {
@@ -265,6 +273,10 @@ impl LockNode for Node {
     }
 
     fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
+        None
+    }
+
+    fn jitter_source(&self) -> Option<Arc<dyn Random>> {
         None
     }
 
@@ -288,10 +300,9 @@ impl LockNode for Node {
 
     async fn subscribe(
         &self,
-        resource: &Resource,
-        ticket_id: Option<u32>,
+        request: &SubscribeRequest,
     ) -> Result<BoxStream<'static, Notification>, NodeError> {
-        self.open_stream(resource, ticket_id).await
+        self.open_stream(&request.resource, request.ticket_id).await
     }
 
     async fn leave_queue(&self, resources: &ResourceSet, ticket: Ticket) -> Result<(), NodeError> {

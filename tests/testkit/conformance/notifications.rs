@@ -58,19 +58,19 @@ impl Node {
         let stream = match self.has(SubscribeReturnsTooEarly) {
             true => async move {
                 locks
-                    .subscribe(&channel, ticket_id)
+                    .subscribe_to(&channel, ticket_id)
                     .await
                     .expect("the store is reachable")
             }
             .flatten_stream()
             .boxed(),
-            false => locks.subscribe(&channel, ticket_id).await?,
+            false => locks.subscribe_to(&channel, ticket_id).await?,
         };
         Ok(match self.defect {
             Some(OnlyTheFirstSubscriberIsNotified) if earlier > 0 => stream::pending().boxed(),
             Some(NotificationsNameAnotherTicket) => {
                 let next = Some(Ticket::after(0, 7, Duration::ZERO));
-                stream.map(move |_| Notification { next }).boxed()
+                stream.map(move |_| Notification::new(next)).boxed()
             }
             Some(QuietPeriodsNeverEnd) if ticket_id.is_none() => stream
                 .enumerate()
@@ -159,7 +159,7 @@ impl LeaksSubscription {
 impl Drop for LeaksSubscription {
     fn drop(&mut self) {
         if let Some((store, channel)) = self.0.take() {
-            let stream = store.locks.subscribe(&channel, None).now_or_never();
+            let stream = store.locks.subscribe_to(&channel, None).now_or_never();
             store.extras().leaked.extend(stream.and_then(Result::ok));
         }
     }

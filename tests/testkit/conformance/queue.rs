@@ -34,11 +34,10 @@ impl Node {
             for ticket in queue {
                 let token = redlock_core::Token::from_random([1; 20]);
                 locks
-                    .call(&Request {
-                        ticket: Some(ticket),
-                        token,
-                        ..request.clone()
-                    })
+                    .call(
+                        &Request::new(&request.resources, token, request.operation)
+                            .with_ticket(ticket),
+                    )
                     .await?;
             }
         }
@@ -53,9 +52,8 @@ impl Node {
             .reservation(resource)
             .filter(|_| !self.has(RefusalsOmitTheReservation));
         let last = locks.queue(resource).pop().max(reserved);
-        Reply {
-            last_ticket: last.map_or(0, Ticket::number),
-            ..vote.into()
-        }
+        let mut reply = Reply::from(vote);
+        reply.last_ticket = last.map(Ticket::number);
+        reply
     }
 }

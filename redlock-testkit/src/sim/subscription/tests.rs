@@ -35,7 +35,7 @@ impl SubscriptionTest {
     }
 
     fn try_subscribe(&self, link: &SimLink) -> Result<BoxStream<'static, Notification>, NodeError> {
-        self.sim.block_on(link.subscribe(&self.orders, None))
+        self.sim.block_on(link.subscribe_to(&self.orders, None))
     }
 
     fn subscribe(&self) -> BoxStream<'static, Notification> {
@@ -53,15 +53,12 @@ impl SubscriptionTest {
             Operation::Release { notify: true },
         ] {
             let request = Request::new(&self.orders, token.clone(), operation);
-            let request = Request {
-                ticket: Some(ticket),
-                ..request
-            };
+            let request = request.with_ticket(ticket);
             let reply = self.node().call(&request).now_or_never().unwrap();
             assert_eq!(reply.unwrap().vote, Vote::granted());
         }
         self.node().forget_queue(&self.orders);
-        Notification { next: Some(ticket) }
+        Notification::new(Some(ticket))
     }
 
     /// The notifications that arrive within a second, and whether the stream ends.
@@ -264,7 +261,7 @@ fn a_dropped_subscribe_leaves_no_subscription() {
         fixture.cluster.network(unreliable);
         let timeout = fixture.sim.random().between(Duration::ZERO, 3 * MS);
         let timeout = std::pin::pin!(fixture.sim.sleep(timeout));
-        let subscribe = fixture.link.subscribe(&fixture.orders, None);
+        let subscribe = fixture.link.subscribe_to(&fixture.orders, None);
         drop(
             fixture
                 .sim

@@ -124,7 +124,7 @@ pub(super) const EXPECTED: Expected = &[
         "raise_fence_returns_the_counter",
     ),
     // Listing and resetting.
-    (ListHasOnePage, "a_page_searches_a_part_of_the_store"),
+    (ListHasOnePage, "a_long_list_has_several_pages"),
     (ListRepeatsTheFirstPage, "a_list_contains_all_locks"),
     (ListIncludesCounters, "a_list_contains_no_counters"),
     (ListIncludesForeignKeys, "a_list_contains_no_other_data"),

@@ -20,6 +20,11 @@ pub(super) const EXPECTED: Expected = &[
     ),
     (RefusesAfterExpiry, "an_expired_lock_can_be_acquired"),
     (ShortensTtls, "a_lock_exists_for_its_whole_ttl"),
+    (RoundsTtlsDown, "a_ttl_is_never_rounded_down"),
+    (
+        InspectAllReverses,
+        "several_resources_are_inspected_in_order",
+    ),
     (LengthensTtls, "a_lock_expires_after_its_ttl"),
     (TruncatesTtlsTo32Bits, "the_longest_ttl_is_supported"),
     (ExtendDoesNothing, "an_extension_lengthens_the_lock"),
@@ -49,7 +54,7 @@ pub(super) const EXPECTED: Expected = &[
         "an_inspection_returns_the_token",
     ),
     (
-        InspectRoundsToSeconds,
+        InspectReturnsTheWholeTtl,
         "an_inspection_returns_the_remaining_time",
     ),
     (InspectExtends, "an_inspection_changes_nothing"),

@@ -1,0 +1,117 @@
+//! A store like etcd: it counts in whole seconds, at least two, and has an index of its keys.
+
+use std::time::Duration;
+
+use redlock_testkit::{
+    MemoryNode,
+    conformance::{Finding, Report},
+};
+use redlocks::node::{
+    Capability, Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Operation, Refusal,
+    Reply, Request, Resource, Token, Ttl, Vote, async_trait,
+};
+
+use super::minimal::Store;
+
+type Rounding = fn(f64) -> f64;
+
+#[derive(Clone, Debug)]
+struct WholeSeconds {
+    store: MemoryNode,
+    acquire: Rounding,
+    extend: Rounding,
+}
+
+fn round(ttl: Ttl, rounding: Rounding) -> Ttl {
+    Ttl::new(Duration::from_secs_f64(
+        rounding(ttl.get().as_secs_f64()).max(2.0),
+    ))
+    .unwrap()
+}
+
+fn truncate(remaining: &mut Option<Duration>) {
+    *remaining = remaining.map(|time| Duration::from_secs(time.as_secs()));
+}
+
+#[async_trait]
+impl LockNode for WholeSeconds {
+    fn label(&self) -> &str {
+        self.store.label()
+    }
+
+    async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
+        let mut request = request.clone();
+        match &mut request.operation {
+            Operation::Acquire { ttl, .. } => *ttl = round(*ttl, self.acquire),
+            Operation::Extend { ttl } => *ttl = round(*ttl, self.extend),
+            _ => {}
+        }
+        let mut reply = self.store.call(&request).await?;
+        if let Vote::Refused(Refusal::HeldByAnother { remaining, .. }) = &mut reply.vote {
+            truncate(remaining);
+        }
+        Ok(reply)
+    }
+
+    async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
+        let mut key = self.store.inspect(resource).await?;
+        if let KeyState::Held { remaining, .. } = &mut key {
+            truncate(remaining);
+        }
+        Ok(key)
+    }
+
+    fn info(&self) -> NodeInfo {
+        NodeInfo::new()
+            .with(Capability::Admin)
+            .with(Capability::Fencing)
+            .with(Capability::MultiLock)
+    }
+
+    async fn list(&self, prefix: &str, from: Option<&Cursor>) -> Result<LockPage, NodeError> {
+        if !self
+            .store
+            .keys()
+            .iter()
+            .any(|key| key.resource.as_str().starts_with(prefix))
+        {
+            return Ok(LockPage::default());
+        }
+        let mut page = self.store.list(prefix, from).await?;
+        page.locks
+            .iter_mut()
+            .for_each(|lock| truncate(&mut lock.remaining));
+        Ok(page)
+    }
+
+    async fn reset(&self, resource: &Resource) -> Result<Option<Token>, NodeError> {
+        self.store.reset(resource).await
+    }
+}
+
+async fn broken_rules(acquire: Rounding, extend: Rounding) -> Vec<&'static str> {
+    let subject = async || {
+        Store(WholeSeconds {
+            store: MemoryNode::named("a"),
+            acquire,
+            extend,
+        })
+    };
+    let report = Report::of("seconds", subject).await;
+    let broken = report
+        .findings()
+        .filter(|(.., finding)| matches!(finding, Finding::Broken(_)));
+    broken.map(|(_, rule, _)| rule.name()).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_rounds_up_is_sound() {
+    assert_eq!(broken_rules(f64::ceil, f64::ceil).await, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_rounds_down_is_not() {
+    let expected = ["a_ttl_is_never_rounded_down"];
+    assert_eq!(broken_rules(f64::floor, f64::ceil).await, expected);
+    assert_eq!(broken_rules(f64::ceil, f64::floor).await, expected);
+}
