@@ -20,7 +20,10 @@ use crate::{
     duration::as_millis,
     nodes::{builder, default_ttl},
     outcome::{ExitCode, MAX_MESSAGE, Outcome, single_line},
-    overview::{DONE, LockKind, LockSummary, Selection, StoredKeys, holder_to_json, is_foreign},
+    overview::{
+        DONE, LockKind, LockSummary, Selection, StoredKeys, has_foreign_key, holder_to_json,
+        is_foreign,
+    },
 };
 
 pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Outcome> {
@@ -29,9 +32,10 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
     let status = redlock.inspect(&name).await?;
     let mut keys = StoredKeys::default();
     // A name that a lock uses is rarely that of a semaphore too.
-    let unread = match status.state() {
-        LockState::Free => read_parts(&redlock, &name, &mut keys).await?,
-        _ => None,
+    let unread = if *status.state() == LockState::Free || has_foreign_key(&status) {
+        read_parts(&redlock, &name, &mut keys).await?
+    } else {
+        None
     };
     let has_all_runs =
         *status.state() != LockState::Unknown && read_marks(&redlock, &name, &mut keys).await?;
@@ -65,7 +69,7 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
     } else if !has_all_runs && *status.state() != LockState::Unknown {
         outcome = outcome.message(format!(
             "the search for a last run was cut short: if this is a scheduled job, use \
-             `redlock list {name:?}`"
+             `redlock list {name:?}`, which has no time limit and shows errors"
         ));
     }
     let nodes = status.nodes().iter().map(|node| match node.answer() {

@@ -333,6 +333,16 @@ pub(crate) fn is_foreign(resource: &Resource, holder: &Holder) -> bool {
     holder.name().is_none() && resource.as_part().is_none() && !resource.is_mark()
 }
 
+/// Whether any node has a [foreign](is_foreign) key.
+pub(crate) fn has_foreign_key(status: &Status) -> bool {
+    status.nodes().iter().any(|node| match node.answer() {
+        Ok(KeyState::Held { token, .. }) => {
+            is_foreign(status.resource(), &Holder::of(token, SystemTime::now()))
+        }
+        _ => false,
+    })
+}
+
 pub(crate) fn holder_to_json(holder: &Holder) -> Value {
     json!({
         "name": holder.name(),

@@ -1,11 +1,9 @@
 //! `reset`: removes the keys behind a name that `status` shows.
 
-use std::time::SystemTime;
-
 use futures::{TryStreamExt, future::try_join_all};
 use redlocks::{
     Redlock,
-    admin::{self, Holder, KeyState, ListedLock, LockState, Part, Status},
+    admin::{self, Holder, KeyState, ListedLock, LockState, Part, Rounded, Status},
     node::{Resource, Token},
 };
 use serde_json::{Value, json};
@@ -14,7 +12,7 @@ use crate::{
     admin::{inspect_parts, redlock},
     args::{Common, Reset},
     outcome::{ExitCode, MAX_MESSAGE, Outcome, single_line},
-    overview::{DONE, is_foreign},
+    overview::{DONE, has_foreign_key},
 };
 
 pub(crate) async fn reset(common: &Common, args: &Reset) -> Result<Outcome, Outcome> {
@@ -31,15 +29,8 @@ pub(crate) async fn reset(common: &Common, args: &Reset) -> Result<Outcome, Outc
 /// Resets the lock with this name, or else the semaphore or reader-writer lock.
 async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<Outcome, Outcome> {
     let status = redlock.inspect(name).await?;
-    let has_foreign_key = keys(&status).any(|key| {
-        matches!(key, KeyState::Held { token, .. } if is_foreign(name, &Holder::of(token, SystemTime::now())))
-    });
-    if has_foreign_key && !args.foreign {
-        return Err(Outcome::new(ExitCode::NOT_HELD, "foreign").message(format!(
-            "{name:?} may not be a lock of redlocks: to delete it anyway, add --foreign"
-        )));
-    }
-    if keys(&status).next().is_some() {
+    let is_left_out = has_foreign_key(&status) && !args.foreign;
+    if !is_left_out && keys(&status).next().is_some() {
         let reset = redlock.reset(name).await?;
         return Ok(outcome_of(redlock, &reset.to_string(), &[reset]));
     }
@@ -54,6 +45,11 @@ async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<
             Some((_, Part::Permit(_) | Part::Reader(_)))
         ) && keys(part).next().is_some()
     });
+    if permits.is_empty() && is_left_out {
+        return Err(Outcome::new(ExitCode::NOT_HELD, "foreign").message(format!(
+            "{name:?} may not be a lock of redlocks: to delete it anyway, add --foreign"
+        )));
+    }
     if permits.is_empty() {
         return Err(not_held(format!(
             "{name:?} is not held: to repeat a scheduled job, add --last-run"
@@ -93,7 +89,11 @@ async fn forget_last_run(redlock: &Redlock, name: &Resource) -> Result<Outcome, 
     if let Some(error) = reset.nodes().iter().find_map(|node| node.error()) {
         return Err(failed(error.clone()));
     }
-    let text = format!("reset {name:?}: its last run is forgotten, so it can run again");
+    let run = match mark.holder().and_then(Holder::held_for) {
+        Some(time) => format!("the run that ended {} ago", Rounded(time)),
+        None => "the last run".to_owned(),
+    };
+    let text = format!("reset {name:?}: forgot {run}, so it can run again");
     Ok(outcome_of(redlock, &text, &[reset]))
 }
 

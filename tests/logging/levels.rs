@@ -6,10 +6,11 @@ use std::{
     time::Duration,
 };
 
-use redlock_testkit::MemoryNode;
+use redlock_testkit::{Fault, FaultyNode, MemoryNode, RequestKind};
 use redlocks::{
     Redlock, Renewal,
     node::{Capability, Resource},
+    runtime::TokioRuntime,
 };
 use tokio::time::sleep;
 use tracing::{Event, Subscriber, field::Field, level_filters::LevelFilter};
@@ -156,7 +157,23 @@ fn a_flapping_node_is_logged_once_a_minute_and_a_short_outage_not_at_all() {
     }
 }
 
-const FAILING: &str = "WARN message=a node has been failing";
+#[test]
+fn a_holder_reports_a_node_that_answers_but_stores_no_key() {
+    let lines = log(LevelFilter::INFO, async |nodes, _| {
+        let full = FaultyNode::new(nodes[2].clone(), Arc::new(TokioRuntime::new()));
+        full.script(RequestKind::Acquire, vec![Fault::LoseRequest; 100]);
+        let redlock = Redlock::builder()
+            .nodes(nodes[..2].to_vec())
+            .node(full)
+            .build()
+            .unwrap();
+        let _guard = redlock.lock("job").await.unwrap();
+        sleep(3 * TTL).await;
+    });
+    assert_eq!((count(&lines, FAILING), lines.len()), (1, 1), "{lines:#?}");
+}
+
+const FAILING: &str = "WARN message=all requests to a node have been failing";
 const HOUR: Duration = Duration::from_secs(3600);
 
 #[test]

@@ -55,7 +55,7 @@ use self::{check::check, record::Events};
 ///     guard.release().await;
 /// });
 /// assert!(history.check().is_empty());
-/// # Ok::<(), redlock_core::ConfigError>(())
+/// # Ok::<(), redlock_core::Error>(())
 /// ```
 #[derive(Clone)]
 pub struct History {

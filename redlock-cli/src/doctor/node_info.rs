@@ -217,7 +217,10 @@ impl NodeInfo {
             .arg(PersistenceRisk::SETTINGS);
         let settings = query(config_get).await?.unwrap_or_default();
         for [name, value] in settings.as_chunks().0 {
-            self.info.insert(name.clone(), sanitize(value));
+            // A faulty server could overwrite other fields.
+            if name.contains("appendfsync") {
+                self.info.insert(name.clone(), sanitize(value));
+            }
         }
         if self.field("appendfsync").is_none() {
             self.denied

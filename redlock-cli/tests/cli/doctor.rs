@@ -88,7 +88,7 @@ fn missing_persistence_is_a_risk() {
         "CLICOLOR_FORCE enables colours"
     );
     assert!(
-        text.contains("risk [no-persistence]: it does not write each lock to disk"),
+        text.contains("risk [no-persistence]: it can forget held locks in a restart"),
         "{text}"
     );
     let output = cli.run(&[

@@ -99,6 +99,10 @@ async fn one_command_frees_a_stuck_semaphore_or_writer() {
         let [stuck, other] = [(); 2].map(|()| redlocks::open(&urls).unwrap());
         let _permits = stuck.semaphore("render", 2).acquire_many(2).await.unwrap();
         let _writer = stuck.rw_lock("stock").write().await.unwrap();
+        // Other data with the same name must not hide the semaphore.
+        let token = redlocks::node::Token::from_bytes("a cached page").unwrap();
+        let _cached = stuck.lock("render").try_acquire_as(token).await.unwrap();
+        until_shown(&urls, &["status", "render"], "2 permits held").await;
         for name in ["render", "stock"] {
             until_shown(&urls, &["reset", name], "removed the locks of all holders").await;
         }

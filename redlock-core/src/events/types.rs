@@ -318,7 +318,7 @@ impl ExtendSource {
 pub enum Warning {
     /// All requests to this node have failed for three seconds. This is reported once for each
     /// outage, and at most once a minute.
-    #[display("a node has been failing for {}: {error}", Rounded(*time))]
+    #[display("all requests to a node have been failing for {}: {error}", Rounded(*time))]
     #[non_exhaustive]
     FailingNode {
         /// The label of the node.

@@ -20,7 +20,7 @@ use crate::{
     node::{NodeError, Operation, Reply, Request},
     rules::{Drift, LateResponse, NodeSet, ReleaseRetry, Timing},
     runtime::LazyTimer,
-    types::{FailureKind, Moment, NodeResponse},
+    types::{FailureKind, Moment, NodeResponse, Vote},
 };
 
 /// Requests about one lock to several nodes at the same time, with one deadline.
@@ -260,7 +260,13 @@ impl Stream for Fanout {
                 };
                 calls.remove(index);
                 sender.nodes.warn_of_settings(node);
-                sender.nodes.record_health(node, result.as_ref().err());
+                // A node that rejects all writes still answers each renewal that it lacks the key.
+                if !result
+                    .as_ref()
+                    .is_ok_and(|reply| reply.vote == Vote::not_held())
+                {
+                    sender.nodes.record_health(node, result.as_ref().err());
+                }
                 return Some(NodeResult { node, result });
             }
             None

@@ -15,7 +15,7 @@ use super::NoRuntime;
 /// them after that has ended, and runs the blocking API.
 ///
 /// It starts when it is first needed. It ends when all clones are gone, and all tasks from
-/// [`run`](Self::run) have completed.
+/// [`spawn`](super::Runtime::spawn) have completed.
 #[derive(Clone, Debug, Default)]
 pub struct RuntimeThread(Arc<OnceLock<Running>>);
 

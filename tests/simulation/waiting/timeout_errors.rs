@@ -29,7 +29,8 @@ fn the_timeout_of_a_reader_names_the_writer() {
     let reader = fleet.process().rw_lock("r").timeout(SECOND);
     assert_eq!(
         fleet.sim.block_on(reader.read()).unwrap_err().to_string(),
-        r#"could not acquire "r" within 1s: held by simulation/0 for 1s"#
+        "could not acquire \"r\" within 1s: held by simulation/0 for 1s; the lock allows one writer \
+         or up to 32 readers"
     );
 }
 
