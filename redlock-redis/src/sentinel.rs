@@ -44,8 +44,8 @@ impl<C: FromUrl> Node<C> {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] for the first invalid URL, with its position; if there is none; or if the name
-    /// is empty.
+    /// [`Error::Config`] for the first invalid URL, with its position; if there is none; or if the
+    /// name is empty.
     pub fn sentinel<U: AsRef<str>>(
         name: &str,
         sentinels: impl IntoIterator<Item = U>,
@@ -69,8 +69,8 @@ impl<C: FromUrl> Node<C> {
     ///
     /// # Errors
     ///
-    /// The same errors as [`sentinel`](Self::sentinel), and [`Error::Config`] without a position if this
-    /// URL is invalid.
+    /// The same errors as [`sentinel`](Self::sentinel), and [`Error::Config`] without a position if
+    /// this URL is invalid.
     pub fn sentinel_with<U: AsRef<str>>(
         name: &str,
         sentinels: impl IntoIterator<Item = U>,

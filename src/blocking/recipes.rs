@@ -73,7 +73,8 @@ impl Semaphore {
         self
     }
 
-    /// Changes other settings of the permits, such as their [`ttl`](Lock::ttl) or [`owner`](Lock::owner).
+    /// Changes other settings of the permits, such as their [`ttl`](Lock::ttl) or
+    /// [`owner`](Lock::owner).
     pub fn locked(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         self.semaphore = self
             .semaphore
@@ -134,7 +135,8 @@ impl RwLock {
         self
     }
 
-    /// Changes other settings of the locks, such as their [`ttl`](Lock::ttl) or [`owner`](Lock::owner).
+    /// Changes other settings of the locks, such as their [`ttl`](Lock::ttl) or
+    /// [`owner`](Lock::owner).
     pub fn locked(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         self.lock = self
             .lock

@@ -83,10 +83,10 @@ impl LockEntry {
 pub struct SubscribeRequest {
     /// The resource.
     pub resource: Resource,
-    /// The [ID](Ticket::id) of the subscriber's ticket, if it may take one. A node
-    /// can ignore it, and send each notification to all subscribers. Or it can make a busy lock
-    /// cheaper: during a [quiet period](crate::Notification::QUIET_PERIOD), a notification that names a
-    /// ticket goes only to the subscriber with that ID.
+    /// The [ID](Ticket::id) of the subscriber's ticket, if it may take one. A node can ignore it,
+    /// and send each notification to all subscribers. Or it can make a busy lock cheaper: during a
+    /// [quiet period](crate::Notification::QUIET_PERIOD), a notification that names a ticket goes
+    /// only to the subscriber with that ID.
     pub ticket_id: Option<u32>,
 }
 
@@ -159,8 +159,8 @@ pub enum Operation {
     /// deleted, and the vote is granted only if all of them had it.
     Release {
         /// Also [notifies](crate::LockNode::subscribe) subscribers, in the same step
-        /// ([`Notifications`](crate::Capability::Notifications)). If the node or its permissions do not
-        /// allow that, the key is deleted anyway. Only such a release passes the lock on to the
+        /// ([`Notifications`](crate::Capability::Notifications)). If the node or its permissions do
+        /// not allow that, the key is deleted anyway. Only such a release passes the lock on to the
         /// [queue](crate::LockNode#queues).
         notify: bool,
     },

@@ -24,7 +24,8 @@ pub async fn assert_conforms(name: &str, subject: &dyn Subject, lacking: &[&str]
         (Finding::NotApplicable(why), false) => {
             let words = [rule.needs, &[name]].concat().join("` or `");
             panic!(
-                "{name} is not applicable: {why}. If that is right, add `{words}` to the list after `lacking:`"
+                "{name} is not applicable: {why}. If that is right, add `{words}` to the list \
+                 after `lacking:`"
             )
         }
         (Finding::Holds, true) => panic!("{name} is listed as lacking, but holds"),
