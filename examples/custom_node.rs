@@ -93,7 +93,9 @@ impl LockNode for SqliteNode {
 fn vote(db: &Connection, request: &Request) -> Result<Option<Vote>, BoxError> {
     let name = request.resource().as_str();
     let is_held = match read(db, request.resource())? {
-        KeyState::Held { token, remaining } if token != request.token => {
+        KeyState::Held {
+            token, remaining, ..
+        } if token != request.token => {
             return Ok(Some(Vote::held_by(token.fingerprint(), remaining)));
         }
         state => state != KeyState::Free,
@@ -129,10 +131,10 @@ fn read(db: &Connection, resource: &Resource) -> Result<KeyState, BoxError> {
     });
     Ok(match row.optional()? {
         None | Some((_, Some(..0))) => KeyState::Free,
-        Some((token, millis)) => KeyState::Held {
-            token: Token::from_bytes(token)?,
-            remaining: millis.map(|millis| Duration::from_millis(millis as u64)),
-        },
+        Some((token, millis)) => KeyState::held(
+            Token::from_bytes(token)?,
+            millis.map(|millis| Duration::from_millis(millis as u64)),
+        ),
     })
 }
 

@@ -75,7 +75,9 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
     let nodes = status.nodes().iter().map(|node| match node.answer() {
         Ok(KeyState::Free) => json!({"node": node.label(), "answer": "free"}),
         Ok(KeyState::Reserved(_)) => json!({"node": node.label(), "answer": "reserved"}),
-        Ok(KeyState::Held { token, remaining }) => json!({
+        Ok(KeyState::Held {
+            token, remaining, ..
+        }) => json!({
             "node": node.label(),
             "answer": "held",
             "holder": holder_to_json(&Holder::of(token, SystemTime::now())),

@@ -84,7 +84,9 @@ impl StoredKeys {
     pub(crate) fn add_inspected(&mut self, status: &Status) {
         for node in status.nodes() {
             let (token, remaining) = match node.answer() {
-                Ok(KeyState::Held { token, remaining }) => (Some(token), *remaining),
+                Ok(KeyState::Held {
+                    token, remaining, ..
+                }) => (Some(token), *remaining),
                 Ok(KeyState::Reserved(_)) => (None, None),
                 _ => continue,
             };

@@ -150,10 +150,7 @@ impl Answer {
 
     pub(crate) fn key_state(&self) -> Option<KeyState> {
         Some(match (self.holder()?, self.ticket("reserved")?) {
-            (Some(token), _) => KeyState::Held {
-                token,
-                remaining: self.remaining()?,
-            },
+            (Some(token), _) => KeyState::held(token, self.remaining()?),
             (None, Some(ticket)) => KeyState::Reserved(ticket),
             (None, None) => KeyState::Free,
         })

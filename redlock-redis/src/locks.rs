@@ -87,10 +87,7 @@ impl<C: Connection> Call<'_, C> {
             return Ok(KeyState::Reserved(ticket));
         }
         let token = Token::from_bytes(value).map_err(|_| self.unexpected_answer())?;
-        Ok(KeyState::Held {
-            token,
-            remaining: lifetime(remaining),
-        })
+        Ok(KeyState::held(token, lifetime(remaining)))
     }
 
     /// Checks that the server is not in quarantine.

@@ -230,7 +230,9 @@ impl Store {
             .filter(|name| name.as_str().starts_with(prefix));
         let locks = matching.filter_map(|resource| {
             let (token, remaining) = match self.inspect(resource, now) {
-                KeyState::Held { token, remaining } => (Some(token), remaining),
+                KeyState::Held {
+                    token, remaining, ..
+                } => (Some(token), remaining),
                 KeyState::Reserved(_) => (None, None),
                 KeyState::Free => return None,
             };
@@ -251,10 +253,7 @@ impl Store {
 
     pub(crate) fn inspect(&self, resource: &Resource, now: ServerTime) -> KeyState {
         match self.entry(resource, now) {
-            Some(entry) => KeyState::Held {
-                token: entry.token.clone(),
-                remaining: Some(entry.remaining(now)),
-            },
+            Some(entry) => KeyState::held(entry.token.clone(), Some(entry.remaining(now))),
             None => match self.queues.reservation(resource, now) {
                 Some(reservation) => KeyState::Reserved(reservation.ticket),
                 None => KeyState::Free,

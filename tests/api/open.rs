@@ -65,6 +65,7 @@ fn a_program_needs_one_conversion_for_all_errors_of_its_setup() {
     }
 
     let build = || -> Result<_, Failed> {
+        redlocks::node::Resource::new("r")?;
         Ok(redlocks::builder("redis://a")?
             .node(redlocks::redis_rs::RedisNode::open("redis://b")?)
             .node(redlocks::postgres::PostgresNode::open(

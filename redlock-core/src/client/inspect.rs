@@ -30,7 +30,7 @@ impl Redlock {
         let mut schedule = AttemptSchedule::new(self.client.settings().retry);
         let mut attempts = 0;
         // Any name will do, because nothing is changed.
-        let resource = Resource::new("redlocks:check")?;
+        let resource = Resource::try_new("redlocks:check")?;
         loop {
             let status = self.client.inspect(resource.clone(), Duration::MAX).await?;
             nodes.check_servers()?;

@@ -2,12 +2,12 @@
 
 mod admin;
 mod builder;
+mod constructors;
 mod inspect;
 mod lock;
 mod redlock;
 mod run;
 mod sealed;
-mod settings;
 mod shared;
 mod watchers;
 

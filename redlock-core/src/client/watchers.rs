@@ -39,7 +39,7 @@ mod tests {
     #[test]
     fn a_notification_reaches_only_the_current_watchers_of_its_resource() {
         let watchers = Watchers::default();
-        let [a, b] = ["a", "b"].map(|name| Resource::new(name).unwrap());
+        let [a, b] = ["a", "b"].map(|name| Resource::try_new(name).unwrap());
         let [first, second, other] = [&a, &a, &b].map(|name| watchers.watch(name));
         watchers.notify(&a);
         let later = watchers.watch(&a);
@@ -51,9 +51,9 @@ mod tests {
     #[test]
     fn dropped_watchers_do_not_accumulate() {
         let watchers = Watchers::default();
-        let mut kept = watchers.watch(&Resource::new("kept").unwrap());
+        let mut kept = watchers.watch(&Resource::try_new("kept").unwrap());
         for number in 0..1_000 {
-            drop(watchers.watch(&Resource::new(number.to_string()).unwrap()));
+            drop(watchers.watch(&Resource::try_new(number.to_string()).unwrap()));
         }
         assert!(locked(&watchers.0).len() < 100);
         assert_eq!(kept.try_recv(), Ok(None));

@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn the_largest_fences_are_kept_for_a_limited_number_of_resources() {
-        let resource = |number: usize| Resource::new(number.to_string()).unwrap();
+        let resource = |number: usize| Resource::try_new(number.to_string()).unwrap();
         let fences = FenceCache::default();
         fences.issued(&resource(0), Fence::new(7));
         fences.issued(&resource(0), Fence::new(5));

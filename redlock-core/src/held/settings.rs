@@ -49,7 +49,7 @@ pub(crate) struct ValidSettings {
 impl Settings {
     /// Checks that the settings of one lock fit together, and fit these settings.
     pub(crate) fn check(&self, lock: LockSettings) -> Result<ValidSettings, ConfigError> {
-        let ttl = Ttl::new(lock.ttl)?;
+        let ttl = Ttl::try_new(lock.ttl)?;
         let node_timeout = self.node_timeout.unwrap_or(default_node_timeout(ttl));
         self.check_node_timeout(node_timeout, ttl)?;
         let max_hold = lock.max_hold.unwrap_or(Duration::MAX);

@@ -124,7 +124,7 @@ impl LockNode for PrefixedNode {
 /// The resource without the prefix. `None` if its name has no such prefix, or nothing else.
 fn strip(prefix: &str, resource: &Resource) -> Option<Resource> {
     let name = resource.as_str().strip_prefix(prefix)?;
-    Resource::new(name).ok()
+    Resource::try_new(name).ok()
 }
 
 #[cfg(test)]
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn the_prefix_is_removed_once() {
-        let name = |name: &str| Resource::new(name).unwrap();
+        let name = |name: &str| Resource::try_new(name).unwrap();
         assert_eq!(name("r").with_prefix("app:"), name("app:r"));
         assert_eq!(strip("app:", &name("app:r")), Some(name("r")));
         assert_eq!(strip("app:", &name("app:app:r")), Some(name("app:r")));

@@ -72,7 +72,7 @@ use crate::{
 ///     async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
 ///         let locks = self.0.lock().expect("no other holder panics");
 ///         Ok(match locks.get(resource) {
-///             Some(holder) => KeyState::Held { token: holder.clone(), remaining: None },
+///             Some(holder) => KeyState::held(holder.clone(), None),
 ///             None => KeyState::Free,
 ///         })
 ///     }
@@ -93,8 +93,8 @@ use crate::{
 /// * A node never overwrites or deletes a key that was not set by a lock, even if it has the name
 ///   of a resource.
 /// * A key exists for **at least its TTL**. A store that counts in seconds must round it up.
-/// * **Dropping the future** of a call leaves the connection usable and the outcome unknown. If a
-///   call has returned an answer, later calls with the same token are carried out after it.
+/// * **Dropping the future** of a call leaves the connection usable and the outcome unknown. The
+///   store may still carry out a dropped acquire, but not after the release that follows it.
 /// * Tokens are arbitrary bytes and names are arbitrary text. Neither is ever inserted into a
 ///   script.
 ///

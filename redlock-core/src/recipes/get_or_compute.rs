@@ -216,7 +216,7 @@ impl GetOrCompute<'_> {
         T: CacheValue,
         F: AsyncFnOnce() -> Result<T, E>,
     {
-        let lifetime = CacheLifetime::new(self.fresh_for, self.stale_for)
+        let lifetime = CacheLifetime::try_new(self.fresh_for, self.stale_for)
             .map_err(|error| ComputeError::Lock(error.into()))?;
         // Invalid settings are reported even if the cache has a value.
         let spec = self

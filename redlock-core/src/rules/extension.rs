@@ -196,7 +196,7 @@ impl HeldLock {
         // After a short extension, the key must still be there for the next renewal.
         let remaining = remaining.max(self.remaining(now));
         // A key with less than the shortest TTL left is not worth restoring.
-        let ttl = Ttl::new(remaining).ok()?;
+        let ttl = Ttl::try_new(remaining).ok()?;
         let nodes = missing.difference(self.nodes.pending);
         if nodes.is_empty() {
             return None;

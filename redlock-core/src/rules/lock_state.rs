@@ -96,7 +96,7 @@ mod tests {
     const FREE: Option<KeyState> = Some(KeyState::Free);
 
     fn token(name: &str) -> Token {
-        Token::from_bytes(name.as_bytes()).unwrap()
+        Token::try_from_bytes(name.as_bytes()).unwrap()
     }
 
     /// The answer of a node that has a key.

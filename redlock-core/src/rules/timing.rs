@@ -247,7 +247,7 @@ mod tests {
             nanos in 1_000_000_u64..30 * 86_400 * 1_000_000_000,
             ppb in 0_u32..1_000_000_000,
         ) {
-            let ttl = Ttl::new(Duration::from_nanos(nanos)).unwrap();
+            let ttl = Ttl::try_new(Duration::from_nanos(nanos)).unwrap();
             let validity = Drift { ppb, constant: 2_000_000 }.validity(ttl).as_nanos();
             let ttl = u128::from(nanos);
             let ppb = u128::from(ppb);

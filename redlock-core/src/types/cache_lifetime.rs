@@ -22,12 +22,8 @@ pub enum CacheAge {
 }
 
 impl CacheLifetime {
-    /// A value that is fresh for `fresh_for`, and then stale for `stale_for`.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError`] if `fresh_for` is below a millisecond, or the sum is above a hundred years.
-    pub fn new(fresh_for: Duration, stale_for: Duration) -> Result<Self, ConfigError> {
+    /// Implements [`new`](Self::new).
+    pub(crate) fn try_new(fresh_for: Duration, stale_for: Duration) -> Result<Self, ConfigError> {
         if fresh_for < Ttl::MIN.get() {
             return Err(ConfigError::new(format!(
                 "a cached value cannot be fresh for {fresh_for:?}, the minimum is 1ms"
@@ -83,16 +79,16 @@ mod tests {
     #[test]
     fn a_value_is_fresh_for_at_least_a_millisecond_and_kept_for_at_most_a_hundred_years() {
         let most = Ttl::MAX.get();
-        assert!(CacheLifetime::new(MS, Duration::ZERO).is_ok());
-        assert!(CacheLifetime::new(most - MS, MS).is_ok());
+        assert!(CacheLifetime::try_new(MS, Duration::ZERO).is_ok());
+        assert!(CacheLifetime::try_new(most - MS, MS).is_ok());
         for (fresh_for, stale_for) in [(MS / 2, MS), (most, MS), (MS, Duration::MAX)] {
-            assert!(CacheLifetime::new(fresh_for, stale_for).is_err());
+            assert!(CacheLifetime::try_new(fresh_for, stale_for).is_err());
         }
     }
 
     #[test]
     fn a_value_is_stale_in_the_last_part_of_its_life() {
-        let lifetime = CacheLifetime::new(3 * MS, 2 * MS).unwrap().kept_for();
+        let lifetime = CacheLifetime::try_new(3 * MS, 2 * MS).unwrap().kept_for();
         let age_after = |passed: u32| CacheAge::of(lifetime - passed * MS, 2 * MS);
         assert_eq!([0, 1, 2].map(age_after), [CacheAge::Fresh; 3]);
         assert_eq!([3, 4, 5].map(age_after), [CacheAge::Stale; 3]);

@@ -27,5 +27,5 @@ pub(crate) fn at(millis: u64) -> Moment {
 }
 
 pub(crate) fn ttl(millis: u64) -> Ttl {
-    Ttl::new(Duration::from_millis(millis)).unwrap()
+    Ttl::try_new(Duration::from_millis(millis)).unwrap()
 }

@@ -7,7 +7,8 @@ use super::{ticket::Ticket, token::Token};
 pub enum KeyState {
     /// The node has no key.
     Free,
-    /// The node has a key.
+    /// The node has a key. Create this with [`held`](Self::held).
+    #[non_exhaustive]
     Held {
         /// The holder's token.
         token: Token,
@@ -17,6 +18,14 @@ pub enum KeyState {
     },
     /// The node keeps the released lock for the waiter with this ticket.
     Reserved(Ticket),
+}
+
+impl KeyState {
+    /// The state of a key with this token, which expires after `remaining` if that is known.
+    #[must_use]
+    pub const fn held(token: Token, remaining: Option<Duration>) -> Self {
+        Self::Held { token, remaining }
+    }
 }
 
 /// A message from a node: a resource was released there, or may be free.

@@ -213,15 +213,15 @@ mod serialized {
             };
             let resources = names
                 .into_iter()
-                .map(Resource::new)
+                .map(Resource::try_new)
                 .collect::<Result<Vec<_>, _>>()?;
             let token = match data.token {
                 TokenData::Text(text) => text.into_bytes(),
                 TokenData::Bytes(bytes) => bytes,
             };
-            let ttl = Ttl::new(Duration::from_millis(data.ttl_ms))?;
+            let ttl = Ttl::try_new(Duration::from_millis(data.ttl_ms))?;
             let resources = ResourceSet::new(resources)?;
-            let token = Token::from_bytes(token)?;
+            let token = Token::try_from_bytes(token)?;
             Ok(Self {
                 validity: Duration::from_millis(data.validity_ms),
                 fence: data.fence.map(Fence::new),
@@ -239,8 +239,8 @@ mod tests {
 
     fn lease(token: &[u8]) -> Lease {
         Lease::new(
-            Resource::new("a").unwrap(),
-            Token::from_bytes(token).unwrap(),
+            Resource::try_new("a").unwrap(),
+            Token::try_from_bytes(token).unwrap(),
             ttl(1500),
         )
     }
@@ -321,11 +321,11 @@ mod tests {
 
         #[test]
         fn several_resources_are_a_list() {
-            let resources = ["b,c", "a"].map(|name| Resource::new(name).unwrap());
+            let resources = ["b,c", "a"].map(|name| Resource::try_new(name).unwrap());
             let resources = ResourceSet::new(resources).unwrap();
             let lease = Lease::new(
                 resources.clone(),
-                Token::from_bytes(*b"t").unwrap(),
+                Token::try_from_bytes(*b"t").unwrap(),
                 ttl(10),
             );
             let json = to_json(&lease);

@@ -52,7 +52,7 @@ impl Resource {
             ("rw-gate", "") => Part::RwGate,
             _ => return None,
         };
-        Some((Self::new(name).ok()?, part))
+        Some((Self::try_new(name).ok()?, part))
     }
 
     /// Whether this is the name of a mark, which records that a [scheduled job](crate::Once) is done.
@@ -103,7 +103,7 @@ mod tests {
     /// Clients of different versions must use the same keys.
     #[test]
     fn parts_have_the_documented_names() {
-        let name = Resource::new("prices").unwrap();
+        let name = Resource::try_new("prices").unwrap();
         for (part, expected) in [
             (Part::Permit(0), "prices{d403}#redlocks:permit:0"),
             (Part::Gate, "prices{d403}#redlocks:gate"),

@@ -11,12 +11,8 @@ use super::config_error::ConfigError;
 pub struct Resource(Arc<str>);
 
 impl Resource {
-    /// The resource with this name.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError`] if the name is empty.
-    pub fn new(name: impl Into<Arc<str>>) -> Result<Self, ConfigError> {
+    /// Implements [`new`](Self::new).
+    pub(crate) fn try_new(name: impl Into<Arc<str>>) -> Result<Self, ConfigError> {
         let name = name.into();
         if name.is_empty() {
             return Err(ConfigError::new("the resource has an empty name"));
@@ -43,7 +39,7 @@ impl TryFrom<&str> for Resource {
     type Error = ConfigError;
 
     fn try_from(name: &str) -> Result<Self, ConfigError> {
-        Self::new(name)
+        Self::try_new(name)
     }
 }
 
@@ -51,7 +47,7 @@ impl TryFrom<&String> for Resource {
     type Error = ConfigError;
 
     fn try_from(name: &String) -> Result<Self, ConfigError> {
-        Self::new(name.as_str())
+        Self::try_new(name.as_str())
     }
 }
 
@@ -59,7 +55,7 @@ impl TryFrom<String> for Resource {
     type Error = ConfigError;
 
     fn try_from(name: String) -> Result<Self, ConfigError> {
-        Self::new(name)
+        Self::try_new(name)
     }
 }
 

@@ -131,7 +131,7 @@ mod tests {
         let value = ticket.to_value();
         assert_eq!(value, "redlocks:reserved:000000000000042:0000000007:00100");
         assert_eq!(Ticket::from_value(value.as_bytes()), Some(ticket));
-        assert!(Token::from_bytes(value).is_err());
+        assert!(Token::try_from_bytes(value).is_err());
         assert!(ticket.fingerprint().notifies_waiters());
     }
 

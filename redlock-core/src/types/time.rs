@@ -64,12 +64,8 @@ impl Ttl {
     /// The longest TTL, a hundred years. Every store can add this to its clock without an overflow.
     pub const MAX: Self = Self(100 * 365 * 24 * 60 * 60 * BILLION);
 
-    /// The TTL of this duration.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError`] below [`MIN`](Self::MIN) and above [`MAX`](Self::MAX).
-    pub fn new(ttl: Duration) -> Result<Self, ConfigError> {
+    /// Implements [`new`](Self::new).
+    pub(crate) fn try_new(ttl: Duration) -> Result<Self, ConfigError> {
         if ttl < Self::MIN.get() {
             Err(ConfigError::new(format!(
                 "the ttl {ttl:?} is below a millisecond, the shortest that nodes support"
@@ -128,20 +124,20 @@ mod tests {
 
     #[test]
     fn a_ttl_is_between_a_millisecond_and_a_hundred_years() {
-        assert!(Ttl::new(Ttl::MIN.get()).is_ok() && Ttl::new(Ttl::MAX.get()).is_ok());
+        assert!(Ttl::try_new(Ttl::MIN.get()).is_ok() && Ttl::try_new(Ttl::MAX.get()).is_ok());
         for given in [Duration::ZERO, MS - NANOSECOND] {
-            assert!(Ttl::new(given).is_err(), "{given:?}");
+            assert!(Ttl::try_new(given).is_err(), "{given:?}");
         }
         let message = "the ttl 999µs is below a millisecond, the shortest that nodes support";
         assert_eq!(
-            Ttl::new(Duration::from_micros(999))
+            Ttl::try_new(Duration::from_micros(999))
                 .unwrap_err()
                 .to_string(),
             message
         );
         let most = Ttl::MAX.get();
         for given in [most + NANOSECOND, Duration::MAX] {
-            assert!(Ttl::new(given).is_err(), "{given:?}");
+            assert!(Ttl::try_new(given).is_err(), "{given:?}");
         }
     }
 
@@ -154,7 +150,9 @@ mod tests {
             (2_000_000, 2),
         ] {
             assert_eq!(
-                Ttl::new(Duration::from_nanos(nanos)).unwrap().as_millis(),
+                Ttl::try_new(Duration::from_nanos(nanos))
+                    .unwrap()
+                    .as_millis(),
                 millis
             );
         }

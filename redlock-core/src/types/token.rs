@@ -61,13 +61,8 @@ impl Token {
         Self(parts.concat().into())
     }
 
-    /// A token that was not made by this process: for example, the token of another client.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError`] if there are no bytes, or if they are the value of a
-    /// [reservation](crate::Ticket::to_value).
-    pub fn from_bytes(bytes: impl AsRef<[u8]>) -> Result<Self, ConfigError> {
+    /// Implements [`from_bytes`](Self::from_bytes).
+    pub(crate) fn try_from_bytes(bytes: impl AsRef<[u8]>) -> Result<Self, ConfigError> {
         match bytes.as_ref() {
             [] => Err(ConfigError::new("the token is empty")),
             bytes if bytes.starts_with(RESERVATION_PREFIX.as_bytes()) => Err(ConfigError::new(
@@ -315,14 +310,14 @@ mod tests {
     #[test]
     fn an_empty_token_is_rejected() {
         assert_eq!(
-            Token::from_bytes([]),
+            Token::try_from_bytes([]),
             Err(ConfigError::new("the token is empty"))
         );
     }
 
     #[test]
     fn debug_output_does_not_reveal_a_token() {
-        let debug = |bytes: &[u8]| format!("{:?}", Token::from_bytes(bytes).unwrap());
+        let debug = |bytes: &[u8]| format!("{:?}", Token::try_from_bytes(bytes).unwrap());
         assert_eq!(
             format!("{:?}", Token::from_random(RANDOM)),
             "Token(ababab…)"
@@ -357,10 +352,10 @@ mod tests {
             format!("0{digits}@host"),
             format!("{}@host", "0".repeat(39)),
         ] {
-            let token = Token::from_bytes(text.as_bytes()).unwrap();
+            let token = Token::try_from_bytes(text.as_bytes()).unwrap();
             assert_eq!(token.owner(), None, "{text}");
         }
-        let token = Token::from_bytes([digits.as_bytes(), b"@\xff"].concat()).unwrap();
+        let token = Token::try_from_bytes([digits.as_bytes(), b"@\xff"].concat()).unwrap();
         assert_eq!(token.owner(), None);
     }
 
@@ -383,7 +378,7 @@ mod tests {
     fn a_fingerprint_is_the_same_in_every_process() {
         assert_eq!(Fingerprint::of(b"a").bits(), 0x86f7_e437_faa5_a7f0);
         assert_eq!(Fingerprint::of(b"foobar").bits(), 0x8843_d7f9_2416_2110);
-        let token = Token::from_bytes(*b"foobar").unwrap();
+        let token = Token::try_from_bytes(*b"foobar").unwrap();
         assert_eq!(token.fingerprint(), Fingerprint::new(0x8843_d7f9_2416_2110));
         assert_eq!(
             format!("{:?}", Fingerprint::new(0xa)),

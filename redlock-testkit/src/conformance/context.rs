@@ -84,6 +84,7 @@ impl<'a> Context<'a> {
             KeyState::Held {
                 token: found,
                 remaining,
+                ..
             } if found == *token => return Ok(remaining),
             KeyState::Held { .. } => "another token has the resource.",
             KeyState::Free => "the resource is free.",

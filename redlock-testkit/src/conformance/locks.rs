@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use redlock_core::{Capability, Fence, KeyState, ResourceSet, Ttl, Vote};
+use futures::future::try_join_all;
+use redlock_core::{Capability, Fence, KeyState, Resource, ResourceSet, Ttl, Vote};
 
 use super::context::{
     ATTEMPTS, Context, HOUR, MINUTE, PRECISION, RuleFailure, RuleResult, ensure, granted, millis,
@@ -126,10 +127,17 @@ pub(super) async fn a_lock_exists_for_its_whole_ttl(context: &Context<'_>) -> Ru
 }
 
 pub(super) async fn a_ttl_is_never_rounded_down(context: &Context<'_>) -> RuleResult {
+    // A store that counts in seconds often has a minimum of one or two, which hides shorter cases.
+    // The second TTL finds a node that rounds to the nearest second.
+    try_join_all([2_999, 2_499].map(|ttl| check_lifetimes(context, millis(ttl)))).await?;
+    Ok(())
+}
+
+/// Sets this TTL with each kind of request, and watches the keys until it has passed.
+async fn check_lifetimes(context: &Context<'_>, ttl: Ttl) -> RuleResult {
     let node = &context.node;
     let mine = token("mine");
-    // A store that counts in seconds often has a minimum of one or two, which hides shorter cases.
-    let ttl = millis(2_999);
+    let resource = |name: &str| resource(format!("{{{}}} {name}", ttl.as_millis()));
     let start = context.now();
     let mut names = vec!["acquired"];
     context
@@ -148,19 +156,20 @@ pub(super) async fn a_ttl_is_never_rounded_down(context: &Context<'_>) -> RuleRe
         names.push("fenced");
     }
     if node.info().supports(Capability::MultiLock) {
-        node.acquire(both("{two} first", "{two} second"), &mine, ttl)
+        node.acquire(both(["first", "second"].map(resource)), &mine, ttl)
             .await?;
-        names.push("{two} first");
+        names.push("first");
     }
     let end = start.after(ttl.get());
     while context.now() < end {
         for name in &names {
-            let key = node.inspect(&resource(*name)).await?;
+            let key = node.inspect(&resource(name)).await?;
             let existed = context.now().since(start);
             let is_early = key == KeyState::Free && existed < ttl.get();
             ensure!(
                 !is_early,
-                "the lock {name:?} for 2,999 ms was gone after {existed:?}."
+                "the lock {name:?} for {:?} was gone after {existed:?}.",
+                ttl.get()
             );
         }
         context.sleep(Duration::from_millis(100)).await;
@@ -408,7 +417,10 @@ pub(super) async fn an_inspection_returns_the_remaining_time(context: &Context<'
 pub(super) async fn several_resources_are_inspected_in_order(context: &Context<'_>) -> RuleResult {
     let mine = token("mine");
     context.acquire(&resource("b"), &mine).await?;
-    let keys = context.node.inspect_all(&both("a", "b")).await?;
+    let keys = context
+        .node
+        .inspect_all(&both(["a", "b"].map(resource)))
+        .await?;
     ensure!(
         matches!(&keys[..], [KeyState::Free, KeyState::Held { token, .. }] if *token == mine),
         "a free and a held resource were reported as {keys:?}."
@@ -433,8 +445,8 @@ pub(super) async fn an_inspection_changes_nothing(context: &Context<'_>) -> Rule
     Ok(())
 }
 
-fn both(one: &str, other: &str) -> ResourceSet {
-    ResourceSet::new([one, other].map(resource)).expect("the set is not empty")
+fn both(resources: [Resource; 2]) -> ResourceSet {
+    ResourceSet::new(resources).expect("the set is not empty")
 }
 
 /// Tokens that a faulty comparison could mistake for `theirs`.

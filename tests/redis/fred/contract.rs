@@ -77,7 +77,9 @@ async fn every_kind_of_node_acquires_extends_and_releases() {
             assert!(left > all - PATIENCE && left <= all, "{left:?}");
         }
         match node.inspect(&name).await.unwrap() {
-            KeyState::Held { token, remaining } => {
+            KeyState::Held {
+                token, remaining, ..
+            } => {
                 assert_eq!(token, mine);
                 assert!(remaining.unwrap() > Duration::from_millis(HOUR));
             }

@@ -56,10 +56,9 @@ impl LockNode for MinimalNode {
     async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
         let now = Instant::now();
         match self.0.lock().unwrap().get(resource) {
-            Some((token, expiry)) if *expiry >= now => Ok(KeyState::Held {
-                token: token.clone(),
-                remaining: Some(*expiry - now),
-            }),
+            Some((token, expiry)) if *expiry >= now => {
+                Ok(KeyState::held(token.clone(), Some(*expiry - now)))
+            }
             _ => Ok(KeyState::Free),
         }
     }

@@ -222,37 +222,38 @@ impl LockNode for Node {
             return Ok(KeyState::Free);
         };
         if let Some(token) = self.endless(resource) {
-            return Ok(KeyState::Held {
-                token,
-                remaining: None,
-            });
+            return Ok(KeyState::held(token, None));
         }
         let found = self.store.locks.inspect(resource).await?;
         Ok(match (self.defect, found) {
             (Some(ReservationsLookHeld), KeyState::Reserved(ticket)) => {
                 let token = Token::from_bytes(ticket.to_string()).expect("it is not empty");
-                KeyState::Held {
-                    token,
-                    remaining: None,
-                }
+                KeyState::held(token, None)
             }
             (Some(InspectReturnsAFalseHolder), KeyState::Free)
                 if !self.store.extras().last.contains_key(resource) =>
             {
                 let token = Token::from_bytes(*b"?").expect("it is not empty");
+                KeyState::held(token, None)
+            }
+            (
+                Some(InspectReturnsTheWholeTtl),
                 KeyState::Held {
-                    token,
-                    remaining: None,
-                }
-            }
-            (Some(InspectReturnsTheWholeTtl), KeyState::Held { token, remaining }) => {
+                    token, remaining, ..
+                },
+            ) => {
                 let remaining = remaining.map(|_| Duration::from_secs(60));
-                KeyState::Held { token, remaining }
+                KeyState::held(token, remaining)
             }
-            (Some(InspectExtends), KeyState::Held { token, remaining }) => {
+            (
+                Some(InspectExtends),
+                KeyState::Held {
+                    token, remaining, ..
+                },
+            ) => {
                 let ttl = Ttl::new(Duration::from_secs(1)).expect("a second is valid");
                 self.store.locks.extend(resource, &token, ttl).await?;
-                KeyState::Held { token, remaining }
+                KeyState::held(token, remaining)
             }
             (_, found) => found,
         })

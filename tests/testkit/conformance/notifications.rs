@@ -111,7 +111,10 @@ impl Node {
 
 impl Store {
     pub(crate) async fn notify(&self, channel: &Resource) -> Result<(), NodeError> {
-        let KeyState::Held { token, remaining } = self.locks.inspect(channel).await? else {
+        let KeyState::Held {
+            token, remaining, ..
+        } = self.locks.inspect(channel).await?
+        else {
             return self.locks.notify(channel).await;
         };
         // Only a reset notifies the subscribers of a held lock.

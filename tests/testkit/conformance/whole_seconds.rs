@@ -112,6 +112,7 @@ async fn a_node_that_rounds_up_is_sound() {
 #[tokio::test(start_paused = true)]
 async fn a_node_that_rounds_down_is_not() {
     let expected = ["a_ttl_is_never_rounded_down"];
+    assert_eq!(broken_rules(f64::round, f64::round).await, expected);
     assert_eq!(broken_rules(f64::floor, f64::ceil).await, expected);
     assert_eq!(broken_rules(f64::ceil, f64::floor).await, expected);
 }

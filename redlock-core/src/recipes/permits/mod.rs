@@ -60,7 +60,7 @@ impl Permits {
         gate: Part,
         permits: impl Iterator<Item = Part>,
     ) -> Self {
-        let names = Resource::new(name).map(|name| Names {
+        let names = Resource::try_new(name).map(|name| Names {
             gate: gate.of(&name),
             permits: permits.map(|permit| permit.of(&name)).collect(),
         });

@@ -1,0 +1,96 @@
+//! The constructors of settings and values that can fail. They return [`Error`], so that a program
+//! needs one conversion. They are here because `types` and `rules` cannot import it.
+
+use std::{sync::Arc, time::Duration};
+
+use crate::{
+    outcome::Error,
+    rules::{Drift, Retry},
+    types::{CacheLifetime, Resource, Token, Ttl},
+};
+
+impl Retry {
+    /// Ten attempts with pauses that double from `first` up to `longest`, and a jitter of 0.5.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Config`] if `first` is longer than `longest`.
+    pub fn exponential(first: Duration, longest: Duration) -> Result<Self, Error> {
+        Ok(Self::try_exponential(first, longest)?)
+    }
+
+    /// Sets the number of attempts, including the first one.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Config`] for zero.
+    pub fn attempts(self, attempts: u32) -> Result<Self, Error> {
+        Ok(self.try_attempts(attempts)?)
+    }
+
+    /// Sets the random part of each pause: 0 for none of it, 1 for all of it.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Config`] unless the part is between 0 and 1.
+    pub fn jitter(self, part: f64) -> Result<Self, Error> {
+        Ok(self.try_jitter(part)?)
+    }
+}
+
+impl Drift {
+    /// A margin of `factor` times the TTL plus `constant`. The factor is rounded up to parts per
+    /// billion.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Config`] unless the factor is at least 0 and below 1.
+    pub fn new(factor: f64, constant: Duration) -> Result<Self, Error> {
+        Ok(Self::try_new(factor, constant)?)
+    }
+}
+
+impl Resource {
+    /// The resource with this name.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Config`] if the name is empty.
+    pub fn new(name: impl Into<Arc<str>>) -> Result<Self, Error> {
+        Ok(Self::try_new(name)?)
+    }
+}
+
+impl Ttl {
+    /// The TTL of this duration.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Config`] below [`MIN`](Self::MIN) and above [`MAX`](Self::MAX).
+    pub fn new(ttl: Duration) -> Result<Self, Error> {
+        Ok(Self::try_new(ttl)?)
+    }
+}
+
+impl Token {
+    /// A token that was not made by this process: for example, the token of another client.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Config`] if there are no bytes, or if they are the value of a
+    /// [reservation](crate::Ticket::to_value).
+    pub fn from_bytes(bytes: impl AsRef<[u8]>) -> Result<Self, Error> {
+        Ok(Self::try_from_bytes(bytes)?)
+    }
+}
+
+impl CacheLifetime {
+    /// A value that is fresh for `fresh_for`, and then stale for `stale_for`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Config`] if `fresh_for` is below a millisecond, or the sum is above a hundred years.
+    pub fn new(fresh_for: Duration, stale_for: Duration) -> Result<Self, Error> {
+        Ok(Self::try_new(fresh_for, stale_for)?)
+    }
+}
