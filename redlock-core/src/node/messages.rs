@@ -119,6 +119,7 @@ pub struct Request {
 /// What a [`Request`] does, and when the node [refuses](Vote::Refused).
 ///
 /// Match with a wildcard arm that returns [`NodeError::unsupported`](crate::NodeError::unsupported).
+/// The fields of the existing variants are final: later versions add data to [`Request`] instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Operation {
@@ -151,6 +152,8 @@ pub enum Operation {
     RaiseFence(Fence),
     /// Makes the key exist for at least this long from now. It never shortens the life of a key,
     /// and never creates one.
+    ///
+    /// A store that counts in seconds must round the remaining time down before it compares it.
     Extend {
         /// The minimum time until the key expires.
         ttl: Ttl,

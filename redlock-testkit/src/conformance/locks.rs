@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use redlock_core::{Capability, Fence, KeyState, Resource, ResourceSet, Ttl, Vote};
+use redlock_core::{Capability, Fence, KeyState, Moment, Resource, ResourceSet, Ttl, Vote};
 
 use super::context::{
     ATTEMPTS, Context, HOUR, MINUTE, PRECISION, RuleFailure, RuleResult, ensure, granted, millis,
@@ -129,47 +129,89 @@ pub(super) async fn a_lock_exists_for_its_whole_ttl(context: &Context<'_>) -> Ru
 pub(super) async fn a_ttl_is_never_rounded_down(context: &Context<'_>) -> RuleResult {
     // A store that counts in seconds often has a minimum of one or two, which hides shorter cases.
     // The second TTL finds a node that rounds to the nearest second.
-    try_join_all([2_999, 2_499].map(|ttl| check_lifetimes(context, millis(ttl)))).await?;
+    let checks = [2_999, 2_499]
+        .map(|ttl| staggered().map(|delay| check_lifetimes(context, millis(ttl), delay)));
+    try_join_all(checks.into_iter().flatten()).await?;
     Ok(())
 }
 
+pub(super) async fn a_small_extension_is_not_skipped(context: &Context<'_>) -> RuleResult {
+    let mine = token("mine");
+    let ttl = millis(3_000);
+    let check = async |delay, age| {
+        context.sleep(delay).await;
+        let name = resource(format!("{delay:?} {age}"));
+        context.acquire_for(&name, &mine, ttl).await?;
+        context.sleep(Duration::from_millis(age)).await;
+        let start = context.now();
+        // On a slow machine, the lock may have expired.
+        if context.node.extend(&name, &mine, ttl).await? == Vote::granted() {
+            expect_lifetime(context, &[name], start, ttl).await?;
+        }
+        RuleResult::Ok(())
+    };
+    // At these ages, the remaining time still looks like the whole TTL if it is rounded up, or to
+    // the nearest second.
+    let checks = [800, 400].map(|age| staggered().map(|delay| check(delay, age)));
+    try_join_all(checks.into_iter().flatten()).await?;
+    Ok(())
+}
+
+/// Delays that spread checks over a second. A single check can miss a fault if the store's clock
+/// counts in seconds, or if the store deletes expired keys only at intervals.
+fn staggered() -> [Duration; 5] {
+    [0, 200, 400, 600, 800].map(Duration::from_millis)
+}
+
 /// Sets this TTL with each kind of request, and watches the keys until it has passed.
-async fn check_lifetimes(context: &Context<'_>, ttl: Ttl) -> RuleResult {
+async fn check_lifetimes(context: &Context<'_>, ttl: Ttl, delay: Duration) -> RuleResult {
+    context.sleep(delay).await;
     let node = &context.node;
     let mine = token("mine");
-    let resource = |name: &str| resource(format!("{{{}}} {name}", ttl.as_millis()));
+    let [acquired, extended, fenced, first, second] =
+        ["acquired", "extended", "fenced", "first", "second"]
+            .map(|name| resource(format!("{{{} {delay:?}}} {name}", ttl.as_millis())));
     let start = context.now();
-    let mut names = vec!["acquired"];
-    context
-        .acquire_for(&resource("acquired"), &mine, ttl)
-        .await?;
-    context
-        .acquire_for(&resource("extended"), &mine, millis(2_000))
-        .await?;
+    context.acquire_for(&acquired, &mine, ttl).await?;
+    let mut names = vec![acquired];
+    context.acquire_for(&extended, &mine, millis(2_000)).await?;
     // On a slow machine, the lock may have expired.
-    if node.extend(resource("extended"), &mine, ttl).await? == Vote::granted() {
-        names.push("extended");
+    if node.extend(&extended, &mine, ttl).await? == Vote::granted() {
+        names.push(extended);
     }
     if node.info().supports(Capability::Fencing) {
-        node.acquire_fenced(resource("fenced"), &mine, ttl, Fence::default())
+        node.acquire_fenced(&fenced, &mine, ttl, Fence::default())
             .await?;
-        names.push("fenced");
+        names.push(fenced);
     }
     if node.info().supports(Capability::MultiLock) {
-        node.acquire(both(["first", "second"].map(resource)), &mine, ttl)
+        node.acquire(both([first.clone(), second]), &mine, ttl)
             .await?;
-        names.push("first");
+        names.push(first);
     }
-    let end = start.after(ttl.get());
-    while context.now() < end {
-        for name in &names {
-            let key = node.inspect(&resource(name)).await?;
+    expect_lifetime(context, &names, start, ttl).await
+}
+
+/// Fails if one of the keys is gone earlier than `ttl` after `start`.
+async fn expect_lifetime(
+    context: &Context<'_>,
+    names: &[Resource],
+    start: Moment,
+    ttl: Ttl,
+) -> RuleResult {
+    let ttl = ttl.get();
+    // A key that is gone stays gone, so only the end matters. Leave the store idle until the other
+    // checks have set their keys.
+    let middle = start.after(ttl / 2);
+    context.sleep(middle.since(context.now())).await;
+    while context.now().since(start) < ttl {
+        for name in names {
+            let key = context.node.inspect(name).await?;
             let existed = context.now().since(start);
-            let is_early = key == KeyState::Free && existed < ttl.get();
             ensure!(
-                !is_early,
-                "the lock {name:?} for {:?} was gone after {existed:?}.",
-                ttl.get()
+                key != KeyState::Free || existed >= ttl,
+                "the lock {:?} for {ttl:?} was gone after {existed:?}.",
+                name.as_str()
             );
         }
         context.sleep(Duration::from_millis(100)).await;

@@ -126,6 +126,8 @@ macro_rules! conformance_rules {
                 "A lock exists for at least its TTL.";
             a_ttl_is_never_rounded_down in locks []:
                 "No request rounds a TTL down, not even in a store that counts in seconds.";
+            a_small_extension_is_not_skipped in locks []:
+                "An extension that adds less than a second is carried out too.";
             a_lock_expires_after_its_ttl in locks []:
                 "A lock that is not extended expires.";
             the_longest_ttl_is_supported in locks []:

@@ -18,9 +18,22 @@ type Rounding = fn(f64) -> f64;
 #[derive(Clone, Debug)]
 struct WholeSeconds {
     store: MemoryNode,
+    roundings: Roundings,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Roundings {
     acquire: Rounding,
     extend: Rounding,
+    /// For the remaining time, to decide whether an extension is needed.
+    remaining: Rounding,
 }
+
+const SOUND: Roundings = Roundings {
+    acquire: f64::ceil,
+    extend: f64::ceil,
+    remaining: f64::floor,
+};
 
 fn round(ttl: Ttl, rounding: Rounding) -> Ttl {
     Ttl::new(Duration::from_secs_f64(
@@ -40,10 +53,23 @@ impl LockNode for WholeSeconds {
     }
 
     async fn call(&self, request: &Request) -> Result<Reply, NodeError> {
+        let key = self.store.inspect(request.resource()).await;
         let mut request = request.clone();
         match &mut request.operation {
-            Operation::Acquire { ttl, .. } => *ttl = round(*ttl, self.acquire),
-            Operation::Extend { ttl } => *ttl = round(*ttl, self.extend),
+            Operation::Acquire { ttl, .. } => *ttl = round(*ttl, self.roundings.acquire),
+            Operation::Extend { ttl } => {
+                *ttl = round(*ttl, self.roundings.extend);
+                if let Ok(KeyState::Held {
+                    remaining: Some(remaining),
+                    ..
+                }) = key
+                    && (self.roundings.remaining)(remaining.as_secs_f64())
+                        >= ttl.get().as_secs_f64()
+                    && request.resources.len() == 1
+                {
+                    *ttl = Ttl::MIN;
+                }
+            }
             _ => {}
         }
         let mut reply = self.store.call(&request).await?;
@@ -89,12 +115,11 @@ impl LockNode for WholeSeconds {
     }
 }
 
-async fn broken_rules(acquire: Rounding, extend: Rounding) -> Vec<&'static str> {
+async fn broken_rules(roundings: Roundings) -> Vec<&'static str> {
     let subject = async || {
         Store(WholeSeconds {
             store: MemoryNode::named("a"),
-            acquire,
-            extend,
+            roundings,
         })
     };
     let report = Report::of("seconds", subject).await;
@@ -106,13 +131,37 @@ async fn broken_rules(acquire: Rounding, extend: Rounding) -> Vec<&'static str> 
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_rounds_up_is_sound() {
-    assert_eq!(broken_rules(f64::ceil, f64::ceil).await, [""; 0]);
+    assert_eq!(broken_rules(SOUND).await, [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_rounds_down_is_not() {
-    let expected = ["a_ttl_is_never_rounded_down"];
-    assert_eq!(broken_rules(f64::round, f64::round).await, expected);
-    assert_eq!(broken_rules(f64::floor, f64::ceil).await, expected);
-    assert_eq!(broken_rules(f64::ceil, f64::floor).await, expected);
+    for rounding in [f64::floor, f64::round] {
+        for roundings in [
+            Roundings {
+                acquire: rounding,
+                ..SOUND
+            },
+            Roundings {
+                extend: rounding,
+                ..SOUND
+            },
+        ] {
+            assert_eq!(
+                broken_rules(roundings).await,
+                ["a_ttl_is_never_rounded_down"]
+            );
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_overestimates_the_remaining_time_is_not() {
+    for remaining in [f64::ceil, f64::round] {
+        let roundings = Roundings { remaining, ..SOUND };
+        assert_eq!(
+            broken_rules(roundings).await,
+            ["a_small_extension_is_not_skipped"]
+        );
+    }
 }

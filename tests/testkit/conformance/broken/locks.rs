@@ -27,6 +27,7 @@ pub(super) const EXPECTED: Expected = &[
     ),
     (LengthensTtls, "a_lock_expires_after_its_ttl"),
     (TruncatesTtlsTo32Bits, "the_longest_ttl_is_supported"),
+    (ExtendDoesNothing, "a_small_extension_is_not_skipped"),
     (ExtendDoesNothing, "an_extension_lengthens_the_lock"),
     (
         ExtendReplacesTheExpiry,
