@@ -321,6 +321,6 @@ mod tests {
     fn any_host_name_becomes_a_valid_name() {
         assert_eq!(printable("web-3.example/4711"), "web-3.example/4711");
         assert_eq!(printable("büro 1\n$x/7"), "b_ro_1__x/7");
-        assert!(Owner::new(printable(&"é".repeat(500))).is_ok());
+        assert!(Owner::try_new(printable(&"é".repeat(500))).is_ok());
     }
 }

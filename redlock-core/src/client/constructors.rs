@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     outcome::Error,
     rules::{Drift, Retry},
-    types::{CacheLifetime, Resource, Token, Ttl},
+    types::{CacheLifetime, Owner, Resource, ResourceSet, Token, Ttl},
 };
 
 impl Retry {
@@ -56,6 +56,29 @@ impl Resource {
     /// # Errors
     ///
     /// [`Error::Config`] if the name is empty.
+    pub fn new(name: impl Into<Arc<str>>) -> Result<Self, Error> {
+        Ok(Self::try_new(name)?)
+    }
+}
+
+impl ResourceSet {
+    /// The set of these resources. Duplicates are removed.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Config`] if there are no resources.
+    pub fn new(resources: impl IntoIterator<Item = Resource>) -> Result<Self, Error> {
+        Ok(Self::try_new(resources)?)
+    }
+}
+
+impl Owner {
+    /// The owner label with this text.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Config`] unless the text has 1 to [`MAX_BYTES`](Self::MAX_BYTES) visible ASCII
+    /// characters.
     pub fn new(name: impl Into<Arc<str>>) -> Result<Self, Error> {
         Ok(Self::try_new(name)?)
     }

@@ -46,7 +46,7 @@ impl Redlock {
             .map(|name| name.into_name().and_then(Resource::unless_reserved));
         let resources = resources
             .collect::<Result<Vec<_>, _>>()
-            .and_then(ResourceSet::new);
+            .and_then(ResourceSet::try_new);
         Lock::new(&self.client, resources)
     }
 

@@ -22,8 +22,8 @@ where
 #[diagnostic::on_unimplemented(
     message = "the job must return `()` or a `Result`, not `{Self}`",
     label = "this job returns `{Self}`",
-    note = "a job that never ends needs a return type: `async |_| -> Result<(), redlocks::Error> {{ loop {{ … }} }}`",
-    note = "the error of the `Result` must implement `From<redlocks::Error>`, as `anyhow::Error` does",
+    note = "a job that never ends needs a return type: `async |_| -> Result<(), YourError> {{ loop {{ … }} }}`",
+    note = "the error of the `Result` must be `redlocks::Error`, or implement `From<redlocks::Error>` as `anyhow::Error` does",
     note = "to return a value from a job that cannot fail: `Ok::<_, redlocks::Error>(value)`",
     note = "`Guard::while_held` runs a job with any return type"
 )]

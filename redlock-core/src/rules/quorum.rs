@@ -20,6 +20,7 @@ impl Quorum {
     /// # Errors
     ///
     /// [`ConfigError`] for zero nodes, and for more than [`MAX_NODES`](Self::MAX_NODES).
+    #[doc(hidden)]
     pub fn of(nodes: usize) -> Result<Self, ConfigError> {
         match u8::try_from(nodes) {
             Ok(0) => Err(ConfigError::new(

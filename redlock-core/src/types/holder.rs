@@ -99,7 +99,7 @@ mod tests {
     fn a_holder_shows_its_label_or_its_process_and_the_age_of_the_lock() {
         let since = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
         let random = Token::from_random([7; Token::RANDOM_BYTES]);
-        let label = Owner::new("a=b@c").unwrap();
+        let label = Owner::try_new("a=b@c").unwrap();
         let stamped = |owner| Token::stamped([7; Token::RANDOM_BYTES], since, "web-3/4711", owner);
         for (token, owner, expected) in [
             (stamped(None), None, "web-3/4711 for 3 days"),

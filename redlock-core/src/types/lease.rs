@@ -220,7 +220,7 @@ mod serialized {
                 TokenData::Bytes(bytes) => bytes,
             };
             let ttl = Ttl::try_new(Duration::from_millis(data.ttl_ms))?;
-            let resources = ResourceSet::new(resources)?;
+            let resources = ResourceSet::try_new(resources)?;
             let token = Token::try_from_bytes(token)?;
             Ok(Self {
                 validity: Duration::from_millis(data.validity_ms),
@@ -322,7 +322,7 @@ mod tests {
         #[test]
         fn several_resources_are_a_list() {
             let resources = ["b,c", "a"].map(|name| Resource::try_new(name).unwrap());
-            let resources = ResourceSet::new(resources).unwrap();
+            let resources = ResourceSet::try_new(resources).unwrap();
             let lease = Lease::new(
                 resources.clone(),
                 Token::try_from_bytes(*b"t").unwrap(),

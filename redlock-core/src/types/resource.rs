@@ -77,12 +77,9 @@ pub struct ResourceSet {
 }
 
 impl ResourceSet {
-    /// The set of these resources. Duplicates are removed.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError`] if there are no resources.
-    pub fn new(resources: impl IntoIterator<Item = Resource>) -> Result<Self, ConfigError> {
+    pub(crate) fn try_new(
+        resources: impl IntoIterator<Item = Resource>,
+    ) -> Result<Self, ConfigError> {
         let mut resources: Vec<_> = resources.into_iter().collect();
         resources.sort_unstable();
         resources.dedup();
@@ -198,7 +195,7 @@ mod tests {
     use super::*;
 
     fn set(names: &[&str]) -> Result<ResourceSet, ConfigError> {
-        ResourceSet::new(names.iter().map(|name| Resource::try_from(*name).unwrap()))
+        ResourceSet::try_new(names.iter().map(|name| Resource::try_from(*name).unwrap()))
     }
 
     #[test]

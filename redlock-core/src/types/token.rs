@@ -198,12 +198,7 @@ impl Owner {
     /// The maximum length in bytes.
     pub const MAX_BYTES: usize = 128;
 
-    /// The owner label with this text.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError`] if the text is empty or too long, or has other characters.
-    pub fn new(name: impl Into<Arc<str>>) -> Result<Self, ConfigError> {
+    pub(crate) fn try_new(name: impl Into<Arc<str>>) -> Result<Self, ConfigError> {
         let name = name.into();
         if !Self::is_valid(name.as_bytes()) {
             return Err(ConfigError::new(format!(
@@ -228,7 +223,7 @@ impl TryFrom<&str> for Owner {
     type Error = ConfigError;
 
     fn try_from(name: &str) -> Result<Self, ConfigError> {
-        Self::new(name)
+        Self::try_new(name)
     }
 }
 
@@ -236,7 +231,7 @@ impl TryFrom<&String> for Owner {
     type Error = ConfigError;
 
     fn try_from(name: &String) -> Result<Self, ConfigError> {
-        Self::new(name.as_str())
+        Self::try_new(name.as_str())
     }
 }
 
@@ -244,7 +239,7 @@ impl TryFrom<String> for Owner {
     type Error = ConfigError;
 
     fn try_from(name: String) -> Result<Self, ConfigError> {
-        Self::new(name)
+        Self::try_new(name)
     }
 }
 
@@ -331,7 +326,7 @@ mod tests {
         let token = Token::from_random(RANDOM);
         assert_eq!(token.owner(), None);
         for name in ["h", "host/1/backup", "me@host"] {
-            let token = token.owned_by(&Owner::new(name).unwrap());
+            let token = token.owned_by(&Owner::try_new(name).unwrap());
             let expected = format!("{}@{name}", "ab".repeat(20));
             assert_eq!(token.as_bytes(), expected.as_bytes());
             assert_eq!(token.owner(), Some(name));
@@ -363,11 +358,11 @@ mod tests {
     fn an_owner_label_has_1_to_128_visible_ascii_characters() {
         let longest = "x".repeat(128);
         for name in ["h", "host-1/4711/nightly", "me@host", "{}~!", &longest] {
-            assert_eq!(Owner::new(name).unwrap().as_str(), name);
+            assert_eq!(Owner::try_new(name).unwrap().as_str(), name);
             assert!(Owner::is_valid(name.as_bytes()));
         }
         for name in ["", &"x".repeat(129), "a b", "a\n", "\u{7f}", "é"] {
-            let error = Owner::new(name).unwrap_err().to_string();
+            let error = Owner::try_new(name).unwrap_err().to_string();
             let reason = "is invalid, it needs 1 to 128 visible ASCII characters";
             assert_eq!(error, format!("the owner label {name:?} {reason}"));
         }
@@ -393,7 +388,7 @@ mod tests {
             assert!(token.fingerprint().notifies_waiters());
             assert!(
                 token
-                    .owned_by(&Owner::new("host").unwrap())
+                    .owned_by(&Owner::try_new("host").unwrap())
                     .fingerprint()
                     .notifies_waiters()
             );

@@ -175,7 +175,7 @@ fn call_for(request: &Request, ttl: Duration) -> Result<Waiter, ConfigError> {
         ..LockSettings::default()
     });
     let owner = if request.closes_gate() {
-        Some(Owner::new(CLOSED)?)
+        Some(Owner::try_new(CLOSED)?)
     } else {
         call.spec.owner.clone()
     };

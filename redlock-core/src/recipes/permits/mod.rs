@@ -79,8 +79,8 @@ impl Permits {
     pub(super) fn lock_on(&self, demand: Demand) -> Result<Lock, ConfigError> {
         let permits = &self.names.clone()?.permits;
         let resources = match demand {
-            Demand::Any(_) => ResourceSet::new(permits.first().cloned()),
-            Demand::All => ResourceSet::new(permits.iter().cloned()),
+            Demand::Any(_) => ResourceSet::try_new(permits.first().cloned()),
+            Demand::All => ResourceSet::try_new(permits.iter().cloned()),
         };
         Ok(self.lock.clone().without_queue().on_parts(resources?))
     }
@@ -176,7 +176,7 @@ async fn read_permits(permits: Vec<&Waiter>) -> HashMap<Resource, usize> {
     let names = permits
         .iter()
         .map(|permit| permit.spec.resources.first().clone());
-    let (Some(call), Ok(names)) = (permits.first(), ResourceSet::new(names)) else {
+    let (Some(call), Ok(names)) = (permits.first(), ResourceSet::try_new(names)) else {
         return HashMap::new();
     };
     count_free(call.nodes(), &names, call.priority)
