@@ -151,7 +151,7 @@ impl Observer for EventLog {
     }
 
     fn key_restored(&self, event: &KeyRestored<'_>) {
-        self.note(format!("healed {}", event.label), event);
+        self.note(format!("restored {}", event.label), event);
     }
 
     fn lost(&self, event: &Lost<'_>) {

@@ -261,7 +261,7 @@ async fn extensions_by_renewal_and_by_the_holder() {
     let events = log.read();
     assert_eq!(events.len(), 2, "{events:?}");
     assert!(events[0].starts_with("extended by renewal"), "{events:?}");
-    assert_eq!(events[1], "healed b");
+    assert_eq!(events[1], "restored b");
     // Without a majority, the lock stays valid until it expires.
     (0..2).for_each(|node| nodes.memory(node).crash());
     sleep(400 * MS).await;
@@ -484,7 +484,7 @@ async fn a_panicking_observer_affects_neither_locks_nor_other_observers() {
         "adopted",
         "extended",
         "not extended",
-        "healed",
+        "restored",
         "lost",
         "released",
         "handed on",
