@@ -53,14 +53,16 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
     lines.extend(job.iter().filter_map(LockSummary::last_run));
     let text = lines.join("\n");
     let mut outcome = match status.state() {
-        LockState::Unknown => Outcome::new(ExitCode::NO_QUORUM, "no_quorum").message(&status),
         LockState::Held { .. } => Outcome::new(ExitCode::DONE, "held").output(text),
-        _ if recipes.iter().any(LockSummary::is_held) => {
+        LockState::Free | LockState::Reserved | LockState::Split
+            if recipes.iter().any(LockSummary::is_held) =>
+        {
             Outcome::new(ExitCode::DONE, "held").output(text)
         }
         LockState::Free => Outcome::new(ExitCode::NOT_HELD, "free").output(text),
         LockState::Reserved => Outcome::new(ExitCode::NOT_HELD, "reserved").output(text),
         LockState::Split => Outcome::new(ExitCode::NOT_HELD, "split").output(text),
+        _ => Outcome::new(ExitCode::NO_QUORUM, "no_quorum").message(&status),
     };
     if let Some(part) = unread {
         outcome = outcome.message(format!(
@@ -84,6 +86,7 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
             "owner": token.owner(),
             "remaining_ms": remaining.map(as_millis),
         }),
+        Ok(_) => json!({"node": node.label(), "answer": "unknown"}),
         Err(error) => json!({"node": node.label(), "answer": "failed", "error": error.to_string()}),
     });
     Ok(outcome

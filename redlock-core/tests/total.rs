@@ -328,7 +328,7 @@ fn responses() -> impl Strategy<Value = NodeResponse> {
         1 => any::<Option<Duration>>()
             .prop_map(|remaining| NodeResponse::Vote(Vote::held_by_another(remaining))),
         2 => (kinds, deliveries)
-            .prop_map(|(kind, delivery)| NodeResponse::Failed(Failure { kind, delivery })),
+            .prop_map(|(kind, delivery)| NodeResponse::Failed(Failure::new(kind, delivery))),
     ]
 }
 

@@ -76,7 +76,7 @@ impl<C: Connection> Call<'_, C> {
                 Command::script(Script::Release, [resource.as_str()]).arg(ticket.to_value())
             }
             // No lock has an empty token, so this only clears the queue.
-            KeyState::Free => Command::script(Script::Release, [resource.as_str()]).arg(""),
+            _ => Command::script(Script::Release, [resource.as_str()]).arg(""),
         };
         let command = self.passing_on(release, &resources, QueueChange::Clear);
         let vote = self.vote(self.eval(command).await?)?;

@@ -219,6 +219,7 @@ pub trait Subscriber: Send + 'static {
 
 /// What a [`Subscriber`] receives.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum SubscriberEvent {
     /// A published message.
     Message {

@@ -10,6 +10,7 @@ type Cause = Box<dyn Error + Send + Sync>;
 
 /// An error from sending a command or from connecting.
 #[derive(Debug)]
+#[non_exhaustive]
 pub enum ClientError {
     /// The server answered with an error.
     Server(ServerError),

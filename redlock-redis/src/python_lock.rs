@@ -185,7 +185,7 @@ impl<C: Connection> LockNode for PythonLockNode<C> {
         let token = match self.inspect(resource).await? {
             KeyState::Held { token, .. } => token,
             // No lock has this token, so the release only leaves the signal.
-            KeyState::Free | KeyState::Reserved(_) => Token::from_random([0; Token::RANDOM_BYTES]),
+            _ => Token::from_random([0; Token::RANDOM_BYTES]),
         };
         let operation = Operation::Release { notify: true };
         let request = Request::new(resource, token, operation);

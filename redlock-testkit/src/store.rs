@@ -234,7 +234,7 @@ impl Store {
                     token, remaining, ..
                 } => (Some(token), remaining),
                 KeyState::Reserved(_) => (None, None),
-                KeyState::Free => return None,
+                _ => return None,
             };
             Some(
                 LockEntry::new(resource.clone(), token, remaining)

@@ -93,6 +93,7 @@ pub struct GetOrCompute<'a> {
 
 /// What to do if the cache or the lock is unavailable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum OnOutage {
     /// Return an error. The value is never computed by two clients at the same time.
     #[default]

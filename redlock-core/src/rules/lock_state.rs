@@ -5,10 +5,12 @@ use crate::types::{KeyState, Token};
 
 /// The state of a resource, according to a majority of the nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum LockState {
     /// The resource is free.
     Free,
     /// A client holds the lock: a majority of the nodes has a key with its token.
+    #[non_exhaustive]
     Held {
         /// The holder's token.
         token: Token,

@@ -4,6 +4,7 @@ use super::{ticket::Ticket, token::Token};
 
 /// The state of a resource on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum KeyState {
     /// The node has no key.
     Free,

@@ -93,11 +93,20 @@ pub enum Refusal {
 
 /// A failed request to a node, which produced no [`Vote`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub struct Failure {
     /// What went wrong.
     pub kind: FailureKind,
     /// Whether the node may have carried out the request.
     pub delivery: Delivery,
+}
+
+impl Failure {
+    /// Creates a failure.
+    #[must_use]
+    pub const fn new(kind: FailureKind, delivery: Delivery) -> Self {
+        Self { kind, delivery }
+    }
 }
 
 /// What went wrong with a request to a node.
@@ -154,6 +163,7 @@ impl FailureKind {
 
 /// Whether a node may have carried out a request that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum Delivery {
     /// The request was never sent.
     NotSent,

@@ -336,10 +336,7 @@ impl World {
             Failed::NotSent => Delivery::NotSent,
             Failed::Lost | Failed::Delayed => Delivery::Unknown,
         };
-        let failure = Failure {
-            kind: FailureKind::Closed,
-            delivery,
-        };
+        let failure = Failure::new(FailureKind::Closed, delivery);
         self.answered(state, call, NodeResponse::Failed(failure));
     }
 

@@ -256,10 +256,9 @@ impl From<Answer> for NodeResponse {
             Answer::Granted => Self::Vote(Vote::granted()),
             Answer::HeldByAnother | Answer::Reserved => Self::Vote(Vote::held_by_another(None)),
             Answer::NotHeld => Self::Vote(Vote::not_held()),
-            Answer::Quarantined => Self::Failed(Failure {
-                kind: FailureKind::Quarantined,
-                delivery: Delivery::Refused,
-            }),
+            Answer::Quarantined => {
+                Self::Failed(Failure::new(FailureKind::Quarantined, Delivery::Refused))
+            }
         }
     }
 }

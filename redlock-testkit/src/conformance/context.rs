@@ -88,7 +88,7 @@ impl<'a> Context<'a> {
             } if found == *token => return Ok(remaining),
             KeyState::Held { .. } => "another token has the resource.",
             KeyState::Free => "the resource is free.",
-            KeyState::Reserved(_) => "the resource is reserved.",
+            _ => "the resource is neither free nor held.",
         };
         Err(RuleFailure::Violated(how.into()))
     }

@@ -158,7 +158,7 @@ impl Transport {
             // a closed connection.
             let result = result.map_err(|error| match error.delivery() {
                 Delivery::Refused => error,
-                Delivery::NotSent | Delivery::Unknown => self.node.error(FailureKind::Closed),
+                _ => self.node.error(FailureKind::Closed),
             });
             let arrival = self.arrival(connection, MessageKind::Reply);
             // The caller may have given up.

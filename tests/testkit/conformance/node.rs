@@ -137,7 +137,7 @@ impl Node {
     pub(crate) async fn holder(&self, resource: &Resource) -> Result<Option<Token>, NodeError> {
         Ok(match self.store.locks.inspect(resource).await? {
             KeyState::Held { token, .. } => Some(token),
-            KeyState::Free | KeyState::Reserved(_) => None,
+            _ => None,
         })
     }
 
