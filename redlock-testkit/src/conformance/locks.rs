@@ -193,7 +193,7 @@ async fn check_lifetimes(context: &Context<'_>, ttl: Ttl, delay: Duration) -> Ru
 }
 
 /// Fails if one of the keys is gone earlier than `ttl` after `start`.
-async fn expect_lifetime(
+pub(super) async fn expect_lifetime(
     context: &Context<'_>,
     names: &[Resource],
     start: Moment,
@@ -214,7 +214,11 @@ async fn expect_lifetime(
                 name.as_str()
             );
         }
-        context.sleep(Duration::from_millis(100)).await;
+        // Look more often towards the end, to find a key that expires only a little early.
+        let left = start.after(ttl).since(context.now());
+        context
+            .sleep((left / 3).max(Duration::from_millis(5)))
+            .await;
     }
     Ok(())
 }

@@ -9,7 +9,11 @@ use redlock_core::{
 };
 
 use super::{
-    context::{Context, HOUR, MINUTE, RuleResult, ensure, granted, refused, resource, token},
+    context::{
+        Context, HOUR, MINUTE, RuleResult, ensure, granted, millis, plausible, refused, resource,
+        token,
+    },
+    locks::expect_lifetime,
     multi_lock::set,
     subscriptions::TestSubscriber,
 };
@@ -111,17 +115,22 @@ pub(super) async fn a_refusal_contains_the_highest_number(context: &Context<'_>)
 }
 
 pub(super) async fn a_claim_gets_the_whole_ttl(context: &Context<'_>) -> RuleResult {
-    let name = reserve(context, &[1]).await?;
+    let name = reserve(context, &[1, 2]).await?;
+    let first = token(ticket(1).to_string());
+    let start = context.now();
     granted("a claim", acquire(context, &name, ticket(1)).await?.vote)?;
-    let remaining = context
-        .expect_held(&name, &token(ticket(1).to_string()))
-        .await?;
-    let is_whole = remaining.is_none_or(|remaining| remaining > HOUR.get() / 2);
-    ensure!(
-        is_whole,
-        "after a claim for an hour, {remaining:?} remained."
-    );
-    Ok(())
+    if let Some(remaining) = context.expect_held(&name, &first).await? {
+        plausible(remaining, *HOUR, context.now().since(start))?;
+    }
+
+    // The remaining time is too coarse to show a TTL that was rounded down.
+    context.node.release_and_notify(&name, &first).await?;
+    let ttl = millis(2_999);
+    let operation = Operation::Acquire { ttl, fence: None };
+    let claim = Request::new(&name, token("second"), operation).with_ticket(ticket(2));
+    let start = context.now();
+    granted("a claim", context.node.call(&claim).await?.vote)?;
+    expect_lifetime(context, &[name], start, ttl).await
 }
 
 pub(super) async fn a_claim_increments_the_counter(context: &Context<'_>) -> RuleResult {

@@ -64,6 +64,7 @@ pub(crate) enum Defect {
     RefusalsOmitTheReservation,
     ClaimsKeepTheCounter,
     ClaimsKeepTheExpiry,
+    ClaimsRoundTheTtlDown,
     OnlyTheOwnerClaims,
     ExpiryKeepsTheQueue,
     LeavingDoesNothing,

@@ -1,5 +1,7 @@
 //! The part of [`Node`] that handles tickets, and its defects.
 
+use std::time::Duration;
+
 use redlock_core::{LockNode, NodeError, Operation, Reply, Request, Ticket, Ttl, Vote};
 
 use crate::conformance::{defect::Defect::*, node::Node};
@@ -18,6 +20,9 @@ impl Node {
             }
             (Some(ClaimsKeepTheExpiry), Operation::Acquire { ttl, .. }, Some(ticket)) => {
                 *ttl = Ttl::new(ticket.reservation()).expect("a reservation is a valid TTL");
+            }
+            (Some(ClaimsRoundTheTtlDown), Operation::Acquire { ttl, .. }, Some(_)) => {
+                *ttl = Ttl::new(Duration::from_secs(ttl.get().as_secs())).unwrap_or(*ttl);
             }
             (Some(OnlyTheOwnerClaims), _, Some(ticket)) if request.ticket < Some(ticket) => {
                 changed.ticket = None;

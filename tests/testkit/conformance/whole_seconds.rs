@@ -135,7 +135,7 @@ async fn a_node_that_rounds_up_is_sound() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_rounds_down_is_not() {
+async fn a_node_that_rounds_down_is_unsound() {
     for rounding in [f64::floor, f64::round] {
         for roundings in [
             Roundings {
@@ -156,7 +156,7 @@ async fn a_node_that_rounds_down_is_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_overestimates_the_remaining_time_is_not() {
+async fn a_node_that_overestimates_the_remaining_time_is_unsound() {
     for remaining in [f64::ceil, f64::round] {
         let roundings = Roundings { remaining, ..SOUND };
         assert_eq!(
@@ -164,4 +164,16 @@ async fn a_node_that_overestimates_the_remaining_time_is_not() {
             ["a_small_extension_is_not_skipped"]
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_20_ms_short_is_unsound() {
+    let roundings = Roundings {
+        acquire: |seconds| seconds - 0.02,
+        ..SOUND
+    };
+    assert_eq!(
+        broken_rules(roundings).await,
+        ["a_ttl_is_never_rounded_down"]
+    );
 }

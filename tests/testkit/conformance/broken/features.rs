@@ -59,6 +59,7 @@ pub(super) const EXPECTED: Expected = &[
         "a_refusal_contains_the_highest_number",
     ),
     (ClaimsKeepTheCounter, "a_claim_increments_the_counter"),
+    (ClaimsRoundTheTtlDown, "a_claim_gets_the_whole_ttl"),
     (ClaimsKeepTheExpiry, "a_claim_gets_the_whole_ttl"),
     (
         OnlyTheOwnerClaims,
