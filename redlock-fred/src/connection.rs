@@ -26,10 +26,7 @@ impl FredConnection {
 
     /// The connection as a connector returns it.
     pub(crate) fn opened(link: Link) -> Opened<Self> {
-        Opened {
-            ended: link.ended(),
-            connection: Self::new(link),
-        }
+        Opened::until(link.ended(), Self::new(link))
     }
 }
 

@@ -124,7 +124,7 @@ impl<C: Connection> Call<'_, C> {
             let command = on_master(Script::QueueLengths).args(queues);
             let lengths = self.queue_lengths(command).await?;
             for (lock, length) in locks.iter_mut().zip(lengths) {
-                lock.waiting = length;
+                lock.waiting = Some(length);
             }
         }
         Ok((locks, next))

@@ -100,10 +100,10 @@ fn decode(mut stored: Vec<u8>, remaining: i64) -> Option<CacheEntry> {
     // A key without an expiry was not written by a cache. Treat it as stale, so that it is
     // replaced.
     let remaining = Duration::from_millis(u64::try_from(remaining).unwrap_or(0));
-    Some(CacheEntry {
+    Some(CacheEntry::new(
         value,
-        age: CacheAge::of(remaining, Duration::from_millis(stale)),
-    })
+        CacheAge::of(remaining, Duration::from_millis(stale)),
+    ))
 }
 
 /// Rounds up, so that no value expires too early.

@@ -69,6 +69,9 @@ pub trait Connector<C>: Send + Sync + 'static {
     /// The node calls this when it is first used, and again after the connection has failed. It
     /// stops waiting after `timeout`.
     ///
+    /// Unless the connection [is borrowed](Self::is_borrowed), the thread that sends late renewals
+    /// calls this too, on a tokio runtime of its own.
+    ///
     /// # Errors
     ///
     /// [`ClientError`] if the server cannot be reached, or rejects the login.
@@ -101,7 +104,8 @@ pub trait Connector<C>: Send + Sync + 'static {
     }
 
     /// Returns a connector that shares no connection with this one. Implement this only if the
-    /// connector itself keeps connections, for example to find its server.
+    /// connector itself keeps connections, for example to find its server. With `None`, the
+    /// thread that sends late renewals uses this connector.
     fn duplicate(&self) -> Option<SharedConnector<C>> {
         None
     }
@@ -129,6 +133,7 @@ pub type SharedConnector<C> = Arc<dyn Connector<C>>;
 /// A connection from a [`Connector`].
 #[derive(derive_more::Debug)]
 #[debug("Opened")]
+#[non_exhaustive]
 pub struct Opened<C> {
     /// The connection. Dropping it and its clones closes it, unless it is borrowed.
     pub connection: C,
@@ -143,6 +148,11 @@ impl<C> Opened<C> {
             connection,
             ended: Box::pin(pending()),
         }
+    }
+
+    /// A connection that can be used until `ended` completes.
+    pub fn until(ended: BoxFuture<'static, ()>, connection: C) -> Self {
+        Self { connection, ended }
     }
 }
 

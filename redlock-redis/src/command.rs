@@ -165,6 +165,7 @@ impl From<u64> for Arg<'_> {
 
 /// The reply to a command. `Debug` omits strings, because they may be tokens.
 #[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[non_exhaustive]
 pub enum Value {
     /// No value, for example because the key does not exist.
     Nil,

@@ -34,6 +34,7 @@ pub enum NodeUrl {
 
 /// The sentinels of a master, and the settings for that master.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct SentinelUrl {
     /// The name under which the sentinels monitor the master.
     pub name: String,

@@ -18,6 +18,7 @@ use url::{Host, Url};
 /// `Debug` omits the user and password.
 #[derive(Clone, PartialEq, Eq, derive_more::Debug)]
 #[debug("ServerUrl({address}/{database})")]
+#[non_exhaustive]
 pub struct ServerUrl {
     /// The address of the server.
     pub address: ServerAddress,

@@ -128,9 +128,11 @@ impl Cache for MemoryCache {
         let now = self.0.runtime.now();
         let state = self.state();
         let entry = state.entries.get(key).filter(|entry| entry.end > now);
-        Ok(entry.map(|entry| CacheEntry {
-            value: entry.value.clone(),
-            age: CacheAge::of(entry.end.since(now), entry.stale_for),
+        Ok(entry.map(|entry| {
+            CacheEntry::new(
+                entry.value.clone(),
+                CacheAge::of(entry.end.since(now), entry.stale_for),
+            )
         }))
     }
 

@@ -19,7 +19,7 @@ pub mod clients;
 use std::time::Duration;
 
 use redlocks::{
-    adapter::{Connection, FromUrl, Node, NodeUrl, SentinelUrl, ServerUrl, UrlError},
+    adapter::{Connection, FromUrl, Node, NodeUrl, ServerUrl, UrlError},
     fred::FredConnection,
     redis_rs::RedisConnection,
 };
@@ -96,12 +96,16 @@ impl Adapter {
     /// A [patient] node for the master that these sentinels name, as from [`Node::sentinel`].
     #[must_use]
     pub fn sentinel(self, deployment: &Sentinel) -> AnyNode {
-        let parse = |url: &str| ServerUrl::parse(url).unwrap();
-        let url = NodeUrl::Sentinel(SentinelUrl {
-            name: Sentinel::NAME.to_owned(),
-            sentinels: deployment.urls().iter().map(|url| parse(url)).collect(),
-            master: parse("redis://master"),
-        });
+        let urls = deployment.urls();
+        let first = urls[0].replacen("redis", "redis-sentinel", 1);
+        let mut url =
+            NodeUrl::parse(&format!("{first}?sentinelServiceName={}", Sentinel::NAME)).unwrap();
+        if let NodeUrl::Sentinel(url) = &mut url {
+            url.sentinels = urls
+                .iter()
+                .map(|url| ServerUrl::parse(url).unwrap())
+                .collect();
+        }
         patient(self.connect_to(&url).unwrap())
     }
 

@@ -49,12 +49,12 @@ pub struct LockEntry {
     pub token: Option<Token>,
     /// The time until the key expires, or `None` if it has no known expiry.
     pub remaining: Option<Duration>,
-    /// The number of tickets in the queue of the resource; 0 if the node has no queues.
-    pub waiting: usize,
+    /// The number of tickets in the queue of the resource; `None` if the node has no queues.
+    pub waiting: Option<usize>,
 }
 
 impl LockEntry {
-    /// Creates the entry of a lock without waiters.
+    /// Creates the entry of a lock on a node without queues.
     #[must_use]
     pub const fn new(
         resource: Resource,
@@ -65,14 +65,14 @@ impl LockEntry {
             resource,
             token,
             remaining,
-            waiting: 0,
+            waiting: None,
         }
     }
 
     /// Sets the number of tickets in the queue.
     #[must_use]
     pub const fn with_waiting(mut self, waiting: usize) -> Self {
-        self.waiting = waiting;
+        self.waiting = Some(waiting);
         self
     }
 }
@@ -83,10 +83,8 @@ impl LockEntry {
 pub struct SubscribeRequest {
     /// The resource.
     pub resource: Resource,
-    /// The [ID](Ticket::id) of the subscriber's ticket, if it may take one. A node can ignore it,
-    /// and send each notification to all subscribers. Or it can make a busy lock cheaper: during a
-    /// [quiet period](crate::Notification::QUIET_PERIOD), a notification that names a ticket goes
-    /// only to the subscriber with that ID.
+    /// The [ID](Ticket::id) of the subscriber's ticket, if it may take one. A node without
+    /// [queues](crate::LockNode#queues) ignores it.
     pub ticket_id: Option<u32>,
 }
 

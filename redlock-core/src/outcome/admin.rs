@@ -46,8 +46,8 @@ impl ListedLock {
     }
 
     /// The number of processes in this node's queue for the lock.
-    pub const fn waiting(&self) -> usize {
-        self.lock.waiting
+    pub fn waiting(&self) -> usize {
+        self.lock.waiting.unwrap_or(0)
     }
 }
 

@@ -47,11 +47,20 @@ pub trait Cache: fmt::Debug + Send + Sync + 'static {
 /// A value in a cache. `Debug` shows only its length.
 #[derive(Clone, PartialEq, Eq, Hash, derive_more::Debug)]
 #[debug("CacheEntry({} bytes, {age:?})", value.len())]
+#[non_exhaustive]
 pub struct CacheEntry {
     /// The bytes that were stored.
     pub value: Vec<u8>,
     /// Whether it is still fresh.
     pub age: CacheAge,
+}
+
+impl CacheEntry {
+    /// Creates an entry.
+    #[must_use]
+    pub const fn new(value: Vec<u8>, age: CacheAge) -> Self {
+        Self { value, age }
+    }
 }
 
 /// An error from reading or writing a cache. The message includes the cause, so `source` returns

@@ -120,6 +120,7 @@ impl<T> FencedValue<T> {
 /// [`FencedValue`] returns it. You can also return it from your own check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("the fencing token {fence} is stale, {seen} was seen before")]
+#[non_exhaustive]
 pub struct StaleFence {
     /// The fencing token that was refused.
     pub fence: Fence,

@@ -279,13 +279,13 @@ pub(super) async fn a_reset_clears_the_queue(context: &Context<'_>) -> RuleResul
     let name = line_up(context, &[1, 2]).await?;
     let waiting = list_waiting(context).await?;
     ensure!(
-        waiting == [2],
+        waiting == [Some(2)],
         "for one lock with 2 tickets, `list` counted {waiting:?}."
     );
     node.release_and_notify(&name, &token("holder")).await?;
     let waiting = list_waiting(context).await?;
     ensure!(
-        waiting == [1],
+        waiting == [Some(1)],
         "for one reserved lock with 1 more ticket, `list` counted {waiting:?}."
     );
     let holder = node.reset(&name).await?;
@@ -358,7 +358,7 @@ async fn expect_length(context: &Context<'_>, name: &Resource, expected: usize) 
 }
 
 /// The number of tickets for each listed lock.
-async fn list_waiting(context: &Context<'_>) -> RuleResult<Vec<usize>> {
+async fn list_waiting(context: &Context<'_>) -> RuleResult<Vec<Option<usize>>> {
     let mut page = context.node.list("r", None).await?;
     let mut waiting = Vec::new();
     loop {

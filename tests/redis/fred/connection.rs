@@ -13,7 +13,9 @@ use redlocks_tests::server::Server;
 async fn a_command_after_the_end_of_the_connection_fails() {
     let mut server = Server::start().unwrap();
     let connector = FredConnection::connector(&NodeUrl::parse(&server.url()).unwrap()).unwrap();
-    let Opened { connection, ended } = connector.connect(Duration::from_secs(60)).await.unwrap();
+    let Opened {
+        connection, ended, ..
+    } = connector.connect(Duration::from_secs(60)).await.unwrap();
     assert!(connection.send(&Command::new("PING")).await.is_ok());
     assert!(!connection.is_closed());
     server.kill();

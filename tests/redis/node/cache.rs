@@ -41,10 +41,7 @@ async fn any_value_is_read_as_it_was_written(adapter: Adapter) {
         assert_eq!(cache.read(key).await.unwrap(), None);
         for value in values {
             cache.write(key, value, for_millis(HOUR, 0)).await.unwrap();
-            let expected = CacheEntry {
-                value: value.to_vec(),
-                age: CacheAge::Fresh,
-            };
+            let expected = CacheEntry::new(value.to_vec(), CacheAge::Fresh);
             assert_eq!(cache.read(key).await.unwrap(), Some(expected));
         }
     }

@@ -251,13 +251,7 @@ async fn values_are_cached_on_all_masters(adapter: Adapter) {
         cache.write(&key, key.as_bytes(), freshness).await.unwrap();
         let cached = cache.read(&key).await.unwrap();
         let value = key.clone().into_bytes();
-        assert_eq!(
-            cached,
-            Some(CacheEntry {
-                value,
-                age: CacheAge::Fresh
-            })
-        );
+        assert_eq!(cached, Some(CacheEntry::new(value, CacheAge::Fresh)));
         owners.insert(
             cluster
                 .owner(cluster.slot(&format!("redlocks:cache:{key}")).unwrap())

@@ -76,11 +76,10 @@ impl<C: Connection + Into<AnyConnection>> Connector<AnyConnection> for AnyConnec
     }
 
     async fn connect(&self, timeout: Duration) -> Result<Opened<AnyConnection>, ClientError> {
-        let Opened { connection, ended } = self.0.connect(timeout).await?;
-        Ok(Opened {
-            connection: connection.into(),
-            ended,
-        })
+        let Opened {
+            connection, ended, ..
+        } = self.0.connect(timeout).await?;
+        Ok(Opened::until(ended, connection.into()))
     }
 
     async fn subscriber(
