@@ -123,7 +123,7 @@ pub(crate) async fn inspect_parts(
     redlock: &Redlock,
     name: &Resource,
 ) -> Result<Vec<admin::Status>, Error> {
-    let permits = (0..Part::MOST_PERMITS).map(Part::Permit);
+    let permits = (0..Part::MAX_PERMITS).map(Part::Permit);
     let readers = (0..Part::READERS).map(Part::Reader);
     let parts = permits.chain(readers).chain([Part::Gate, Part::RwGate]);
     try_join_all(parts.map(|part| redlock.inspect(part.of(name)))).await

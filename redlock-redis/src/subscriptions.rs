@@ -25,7 +25,7 @@ use crate::{
 
 /// Subscribes to the releases of a resource, connecting first if necessary.
 pub(crate) async fn subscribe<C: Connection>(
-    slot: &LazyConnection<Subscriptions>,
+    connection: &LazyConnection<Subscriptions>,
     config: &Arc<Config<C>>,
     request: &SubscribeRequest,
 ) -> Result<BoxStream<'static, Notification>, NodeError> {
@@ -35,7 +35,8 @@ pub(crate) async fn subscribe<C: Connection>(
         .ticket_id
         .map(|id| format!("{shared}#redlocks:{id:010}"));
     let channels = iter::once(shared).chain(own);
-    let streams = try_join_all(channels.map(|channel| subscribe_to(slot, config, channel))).await?;
+    let streams =
+        try_join_all(channels.map(|channel| subscribe_to(connection, config, channel))).await?;
     // The subscription ends with the first of its streams.
     let with_end = |stream: BoxStream<'static, _>| stream.map(Some).chain(stream::iter([None]));
     let merged = stream::select_all(streams.into_iter().map(with_end));
@@ -43,7 +44,7 @@ pub(crate) async fn subscribe<C: Connection>(
 }
 
 async fn subscribe_to<C: Connection>(
-    slot: &LazyConnection<Subscriptions>,
+    connection: &LazyConnection<Subscriptions>,
     config: &Arc<Config<C>>,
     channel: String,
 ) -> Result<BoxStream<'static, Notification>, NodeError> {
@@ -55,7 +56,7 @@ async fn subscribe_to<C: Connection>(
     let subscribed = timeout(limit, async {
         for _ in 0..2 {
             let start = |provider| listen(Arc::clone(config), provider);
-            let hub = slot.get(label, limit, start).await?;
+            let hub = connection.get(label, limit, start).await?;
             if let Some(subscribed) = hub.subscribe(channel.clone()).await {
                 return subscribed;
             }
@@ -128,14 +129,14 @@ impl Subscriptions {
 }
 
 /// Connects, and serves the waiters until the connection ends or none is left.
-async fn listen<C: Connection>(config: Arc<Config<C>>, slot: Provider<Subscriptions>) {
+async fn listen<C: Connection>(config: Arc<Config<C>>, provider: Provider<Subscriptions>) {
     let limit = config.connect_timeout;
     let opened = match within(limit, config.listener.subscriber(limit)).await {
         Ok(opened) => opened,
-        Err(error) => return slot.fail(config.connecting_failed(error)),
+        Err(error) => return provider.fail(config.connecting_failed(error)),
     };
     let (sender, mut requests) = mpsc::unbounded();
-    slot.ready(Subscriptions(sender));
+    provider.ready(Subscriptions(sender));
     let mut hub = Hub::new(
         opened.connection,
         Arc::clone(&config.label),
@@ -146,8 +147,8 @@ async fn listen<C: Connection>(config: Arc<Config<C>>, slot: Provider<Subscripti
         _ = hub.serve(&mut requests) => {}
         () = opened.ended => {}
     }
-    // Leave the slot first, so that a waiter gets a new connection after its request has failed.
-    drop(slot);
+    // Drop the provider first, so that a waiter gets a new connection after its request has failed.
+    drop(provider);
 }
 
 struct Hub {

@@ -25,7 +25,7 @@ impl Redlock {
     /// Creating a semaphore sends no requests, so you can create one wherever you need it.
     pub fn semaphore(&self, name: impl AsRef<str>, permits: usize) -> Semaphore {
         // An invalid number is reported by each call.
-        let parts = (0..permits.clamp(1, Part::MOST_PERMITS)).map(Part::Permit);
+        let parts = (0..permits.clamp(1, Part::MAX_PERMITS)).map(Part::Permit);
         Semaphore {
             permits: Permits::new(self, name.as_ref(), Part::Gate, parts),
             count: permits,
@@ -116,7 +116,7 @@ impl Semaphore {
     ///
     /// If the future is dropped, whatever it has acquired is released in the background.
     pub async fn acquire_many(&self, permits: usize) -> Result<Vec<Guard>, Error> {
-        check(self.count, Part::MOST_PERMITS)?;
+        check(self.count, Part::MAX_PERMITS)?;
         check(permits, self.count)?;
         let call = self.begin()?;
         let guards = match self.acquire_permits(&call, permits).await {
@@ -136,7 +136,7 @@ impl Semaphore {
     }
 
     fn begin(&self) -> Result<Waiter, Error> {
-        check(self.count, Part::MOST_PERMITS)?;
+        check(self.count, Part::MAX_PERMITS)?;
         Ok(self.permits.begin(Demand::Any(1))?)
     }
 

@@ -72,6 +72,8 @@ impl fmt::Display for Holder {
 
 /// Shows a measured duration to people: `250ms`, `7.3s`, `22 minutes`, `3 days`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// Public only for the `redlock` command.
+#[doc(hidden)]
 pub struct Rounded(pub Duration);
 
 impl fmt::Display for Rounded {

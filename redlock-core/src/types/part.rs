@@ -22,7 +22,7 @@ pub enum Part {
 
 impl Part {
     /// The most permits of a semaphore. Finding a free one may mean reading them all.
-    pub const MOST_PERMITS: usize = 64;
+    pub const MAX_PERMITS: usize = 64;
 
     /// The number of permits of a reader-writer lock. All clients must use the same number, or a
     /// writer would not exclude every reader.
