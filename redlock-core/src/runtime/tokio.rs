@@ -21,6 +21,9 @@ use crate::types::Moment;
 /// The background tasks of a `Redlock` run on the runtime on which it was first used. If that
 /// runtime shuts down, they move to the next runtime that uses the `Redlock`. So create one
 /// `Redlock` for each runtime, or make sure that the first is never idle.
+///
+/// This is the default. If you [pass it](crate::RedlockBuilder::runtime) yourself, no thread sends
+/// the renewals that are late.
 #[derive(Debug, Default)]
 pub struct TokioRuntime {
     /// The fallback runtime for calls from threads outside any runtime.

@@ -14,7 +14,7 @@ pub enum KeyState {
         /// The holder's token.
         token: Token,
         /// The time until the key expires. `None` if it never expires, or if the node does not know
-        /// it.
+        /// it. A store that counts in seconds rounds it down.
         remaining: Option<Duration>,
     },
     /// The node keeps the released lock for the waiter with this ticket.

@@ -21,7 +21,7 @@ use crate::memory::MemoryNode;
 /// use std::time::Duration;
 ///
 /// use redlocks::{Redlock, Renewal};
-/// use redlocks::testkit::{SimCluster, SimRuntime};
+/// use redlocks::testkit::{SimCluster, SimRandom, SimRuntime};
 ///
 /// let sim = SimRuntime::new(42);
 /// let cluster = SimCluster::new(&sim, 3);
@@ -29,6 +29,7 @@ use crate::memory::MemoryNode;
 /// let redlock = Redlock::builder()
 ///     .nodes(cluster.links())
 ///     .runtime(client.shared())
+///     .random(SimRandom::new(sim.random().number())) // makes the run repeatable
 ///     .build()?;
 ///
 /// let guard = sim.block_on(redlock.lock("orders").into_future())?;
