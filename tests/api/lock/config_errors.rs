@@ -12,7 +12,8 @@ use redlocks::{
     settings::Drift,
 };
 
-fn assert_message(error: &impl std::fmt::Display, message: &str) {
+fn assert_message(error: &Error, message: &str) {
+    assert!(matches!(error, Error::Config(_)), "{error}");
     assert_eq!(error.to_string(), message);
 }
 
