@@ -22,7 +22,7 @@ use crate::{
     outcome::{ExitCode, MAX_MESSAGE, Outcome, single_line},
     overview::{
         DONE, LockKind, LockSummary, Selection, StoredKeys, has_foreign_key, holder_to_json,
-        is_foreign,
+        is_foreign, is_rejected,
     },
 };
 
@@ -32,7 +32,8 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
     let status = redlock.inspect(&name).await?;
     let mut keys = StoredKeys::default();
     // A name that a lock uses is rarely that of a semaphore too.
-    let unread = if *status.state() == LockState::Free || has_foreign_key(&status) {
+    let is_other_data = has_foreign_key(&status) || is_rejected(&status);
+    let unread = if *status.state() == LockState::Free || is_other_data {
         read_parts(&redlock, &name, &mut keys).await?
     } else {
         None
@@ -54,9 +55,7 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
     let text = lines.join("\n");
     let mut outcome = match status.state() {
         LockState::Held { .. } => Outcome::new(ExitCode::DONE, "held").output(text),
-        LockState::Free | LockState::Reserved | LockState::Split
-            if recipes.iter().any(LockSummary::is_held) =>
-        {
+        _ if recipes.iter().any(LockSummary::is_held) => {
             Outcome::new(ExitCode::DONE, "held").output(text)
         }
         LockState::Free => Outcome::new(ExitCode::NOT_HELD, "free").output(text),
@@ -64,7 +63,9 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
         LockState::Split => Outcome::new(ExitCode::NOT_HELD, "split").output(text),
         _ => Outcome::new(ExitCode::NO_QUORUM, "no_quorum").message(&status),
     };
-    if let Some(part) = unread {
+    if let Some(part) = unread
+        && *status.state() != LockState::Unknown
+    {
         outcome = outcome.message(format!(
             "if {name:?} is a semaphore or a reader-writer lock, this is incomplete: {part}"
         ));
@@ -202,12 +203,12 @@ struct Listing {
     keys: StoredKeys,
     /// The errors of the nodes that could not list all of theirs.
     errors: Vec<String>,
-    /// The number of foreign keys that were skipped.
+    /// The number of foreign keys that were skipped, on the node that has the most.
     left_out: usize,
 }
 
 async fn read_keys(redlock: &Redlock, args: &List) -> Result<Listing, Outcome> {
-    let mut left_out = 0;
+    let mut left_out_by_node = BTreeMap::<String, usize>::new();
     let mut keys = StoredKeys::default();
     let mut errors = Vec::new();
     let mut bytes_by_node = BTreeMap::<String, usize>::new();
@@ -225,7 +226,7 @@ async fn read_keys(redlock: &Redlock, args: &List) -> Result<Listing, Outcome> {
                 .holder()
                 .is_some_and(|holder| is_foreign(lock.resource(), holder))
         {
-            left_out += 1;
+            *left_out_by_node.entry(lock.label().to_owned()).or_default() += 1;
             continue;
         }
         let label = lock.label();
@@ -241,7 +242,7 @@ async fn read_keys(redlock: &Redlock, args: &List) -> Result<Listing, Outcome> {
     Ok(Listing {
         keys,
         errors,
-        left_out,
+        left_out: left_out_by_node.into_values().max().unwrap_or(0),
     })
 }
 

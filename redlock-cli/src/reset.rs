@@ -12,7 +12,7 @@ use crate::{
     admin::{inspect_parts, redlock},
     args::{Common, Reset},
     outcome::{ExitCode, MAX_MESSAGE, Outcome, single_line},
-    overview::{DONE, has_foreign_key},
+    overview::{DONE, has_foreign_key, is_rejected},
 };
 
 pub(crate) async fn reset(common: &Common, args: &Reset) -> Result<Outcome, Outcome> {
@@ -34,7 +34,9 @@ async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<
         let reset = redlock.reset(name).await?;
         return Ok(outcome_of(redlock, &reset.to_string(), &[reset]));
     }
-    check_answered(&status)?;
+    if !is_rejected(&status) {
+        check_answered(&status)?;
+    }
 
     let mut permits = inspect_parts(redlock, name).await?;
     permits.iter().try_for_each(check_answered)?;
@@ -51,6 +53,7 @@ async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<
         )));
     }
     if permits.is_empty() {
+        check_answered(&status)?;
         return Err(not_held(format!(
             "{name:?} is not held: to repeat a scheduled job, add --last-run"
         )));

@@ -315,3 +315,35 @@ fn run_says_that_a_command_counts_as_done_although_it_was_asked_to_stop() {
         "{stderr}"
     );
 }
+
+#[tokio::test]
+async fn other_data_does_not_hide_a_semaphore_with_the_same_name() {
+    let cli = TestCli {
+        servers: redlocks_tests::server::Servers::start(1).unwrap(),
+    };
+    let holder = redlocks::open(cli.servers.urls()).unwrap();
+    for command in [["SET", "text", "x"], ["SADD", "set", "x"]] {
+        let name = command[1];
+        cli.servers[0].cmd::<()>(&command).unwrap();
+        let _permit = holder.semaphore(name, 2).acquire().await.unwrap();
+        // Once the permit is gone, the other key is all there is to report.
+        for expected in [0, 3] {
+            for action in ["status", "reset"] {
+                let output = cli.run(&[action, name]);
+                assert_eq!(output.code, Some(expected), "{output:?}");
+            }
+        }
+        assert!(cli.servers[0].cmd::<bool>(&["EXISTS", name]).unwrap());
+    }
+}
+
+#[test]
+fn a_foreign_key_on_several_nodes_counts_once() {
+    let cli = TestCli::start();
+    for index in 0..3 {
+        cli.servers[index]
+            .cmd::<()>(&["SET", "session", "x", "EX", "3600"])
+            .unwrap();
+    }
+    assert_eq!(cli.run(&["list", "--json"]).json("left_out"), 1);
+}
