@@ -226,7 +226,13 @@ impl GuardState {
             let now = self.nodes().now();
             let valid_until = self.state().held.valid_until();
             let is_early = !grace.is_zero() && valid_until <= now.after(self.settings.report_early);
-            let ended = if is_early { now.max(valid_until) } else { now };
+            // A holder without progress may be in a step that relies on its remaining validity.
+            let keeps_validity = is_early || loss.reason == LossReason::NoProgress;
+            let ended = if keeps_validity {
+                now.max(valid_until)
+            } else {
+                now
+            };
             let start = self.keep_until.max(ended.after(grace));
             // The release starts before the notification, because notified tasks may wait for it.
             let release = self.release_after(start, loss.release, attachment);

@@ -77,8 +77,9 @@ impl Election {
     /// Ends a term if the body has not called [`Term::report_progress`] for this long. By default,
     /// a leader whose body hangs leads until its process ends.
     ///
-    /// The lock is then [lost](crate::LossReason::NoProgress), and the body is dropped. If the whole
-    /// runtime is blocked, renewal stops, and another process leads when the TTL has passed.
+    /// The lock is then [lost](crate::LossReason::NoProgress), and the body is dropped. Another process
+    /// leads within one TTL and the grace period. It cannot start at once, because a synchronous
+    /// step may still rely on the [remaining validity](LossSignal::remaining).
     pub const fn progress_timeout(mut self, timeout: Duration) -> Self {
         self.progress_timeout = timeout;
         self

@@ -362,6 +362,8 @@ async fn a_term_lasts_while_the_leader_reports_progress() {
     sleep(61_800 * MS).await;
     assert_eq!(leaders(), [true, false]);
     sleep(200 * MS).await;
+    assert_eq!(leaders(), [false, false]);
+    sleep(10 * SECOND).await;
     assert_eq!(leaders(), [false, true]);
 
     let invalid = hosts[0]
@@ -371,4 +373,26 @@ async fn a_term_lasts_while_the_leader_reports_progress() {
         invalid.run(async |_| ()).await,
         Err(Error::Config(_))
     ));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_without_progress_keeps_the_time_that_it_was_promised() {
+    let nodes = Nodes::new(3);
+    let election = process(&nodes, "one")
+        .leader("l")
+        .progress_timeout(2 * SECOND);
+    let (promise, mut promised) = tokio::sync::mpsc::unbounded_channel();
+    let body = async move |term: Term| {
+        sleep(1_900 * MS).await;
+        // A synchronous step that relies on this time cannot be stopped.
+        promise
+            .send(Instant::now() + term.loss().remaining())
+            .unwrap();
+        std::future::pending::<()>().await;
+    };
+    tokio::spawn(async move { election.run(body).await });
+    let valid_until = promised.recv().await.unwrap();
+
+    let _next = process(&nodes, "two").lock("l").await.unwrap();
+    assert!((valid_until..valid_until + SECOND).contains(&Instant::now()));
 }
