@@ -10,7 +10,7 @@ use futures::{StreamExt, future::try_join_all};
 use redlocks::{
     Error, Redlock,
     admin::{self, Holder, KeyState, LockState, Part},
-    node::Resource,
+    node::{Delivery, Resource},
 };
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -22,7 +22,7 @@ use crate::{
     outcome::{ExitCode, MAX_MESSAGE, Outcome, single_line},
     overview::{
         DONE, LockKind, LockSummary, Selection, StoredKeys, has_foreign_key, holder_to_json,
-        is_foreign, is_rejected,
+        is_foreign,
     },
 };
 
@@ -32,7 +32,8 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
     let status = redlock.inspect(&name).await?;
     let mut keys = StoredKeys::default();
     // A name that a lock uses is rarely that of a semaphore too.
-    let is_other_data = has_foreign_key(&status) || is_rejected(&status);
+    let is_other_data =
+        has_foreign_key(&status) || rejects_only_the_name(&redlock, &status).await?;
     let unread = if *status.state() == LockState::Free || is_other_data {
         read_parts(&redlock, &name, &mut keys).await?
     } else {
@@ -63,9 +64,7 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
         LockState::Split => Outcome::new(ExitCode::NOT_HELD, "split").output(text),
         _ => Outcome::new(ExitCode::NO_QUORUM, "no_quorum").message(&status),
     };
-    if let Some(part) = unread
-        && *status.state() != LockState::Unknown
-    {
+    if let Some(part) = unread {
         outcome = outcome.message(format!(
             "if {name:?} is a semaphore or a reader-writer lock, this is incomplete: {part}"
         ));
@@ -103,6 +102,21 @@ pub(crate) async fn status(common: &Common, args: &Status) -> Result<Outcome, Ou
             recipes.iter().map(LockSummary::to_json).collect::<Value>(),
         )
         .detail("nodes", nodes.collect::<Value>()))
+}
+
+/// Whether the nodes reject a name but answer about its parts. Redis does so if the name is that of
+/// a key that cannot be a lock.
+pub(crate) async fn rejects_only_the_name(
+    redlock: &Redlock,
+    status: &admin::Status,
+) -> Result<bool, Error> {
+    let mut errors = status.nodes().iter().filter_map(|node| node.error());
+    let is_rejected = errors.any(|error| error.failure().delivery == Delivery::Refused);
+    if *status.state() != LockState::Unknown || !is_rejected {
+        return Ok(false);
+    }
+    let part = redlock.inspect(Part::Gate.of(status.resource())).await?;
+    Ok(*part.state() != LockState::Unknown)
 }
 
 /// Reads the semaphore and the reader-writer lock with this name. Returns a part that too few nodes

@@ -9,7 +9,7 @@ use std::{
 
 use redlocks::{
     admin::{Holder, KeyState, ListedLock, Part, Rounded, Status},
-    node::{Delivery, Failure, FailureKind, Resource},
+    node::Resource,
     settings::Quorum,
 };
 use serde_json::{Value, json};
@@ -343,13 +343,6 @@ pub(crate) fn has_foreign_key(status: &Status) -> bool {
         }
         _ => false,
     })
-}
-
-/// Whether a node has rejected the name, as Redis does if its key cannot be a lock.
-pub(crate) fn is_rejected(status: &Status) -> bool {
-    let rejection = Failure::new(FailureKind::Misconfigured, Delivery::Refused);
-    let mut errors = status.nodes().iter().filter_map(|node| node.error());
-    errors.any(|error| error.failure() == rejection)
 }
 
 pub(crate) fn holder_to_json(holder: &Holder) -> Value {

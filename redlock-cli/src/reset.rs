@@ -9,10 +9,10 @@ use redlocks::{
 use serde_json::{Value, json};
 
 use crate::{
-    admin::{inspect_parts, redlock},
+    admin::{inspect_parts, redlock, rejects_only_the_name},
     args::{Common, Reset},
     outcome::{ExitCode, MAX_MESSAGE, Outcome, single_line},
-    overview::{DONE, has_foreign_key, is_rejected},
+    overview::{DONE, has_foreign_key},
 };
 
 pub(crate) async fn reset(common: &Common, args: &Reset) -> Result<Outcome, Outcome> {
@@ -34,7 +34,7 @@ async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<
         let reset = redlock.reset(name).await?;
         return Ok(outcome_of(redlock, &reset.to_string(), &[reset]));
     }
-    if !is_rejected(&status) {
+    if !rejects_only_the_name(redlock, &status).await? {
         check_answered(&status)?;
     }
 

@@ -347,3 +347,23 @@ fn a_foreign_key_on_several_nodes_counts_once() {
     }
     assert_eq!(cli.run(&["list", "--json"]).json("left_out"), 1);
 }
+
+#[test]
+fn a_forbidden_name_does_not_flood_the_log_of_denied_commands() {
+    let cli = TestCli {
+        servers: redlocks_tests::server::Servers::start(1).unwrap(),
+    };
+    let server = &cli.servers[0];
+    server
+        .cmd::<()>(&["ACL", "SETUSER", "default", "resetkeys", "~app*"])
+        .unwrap();
+    for action in ["status", "reset"] {
+        let output = cli.run(&[action, "x"]);
+        assert!(
+            output.stderr.contains(r#"the state of "x" is unknown"#),
+            "{output:?}"
+        );
+    }
+    let denied = server.cmd::<Vec<()>>(&["ACL", "LOG", "128"]).unwrap().len();
+    assert!((1..=4).contains(&denied), "{denied}");
+}
