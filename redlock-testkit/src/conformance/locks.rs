@@ -146,7 +146,7 @@ pub(super) async fn a_small_extension_is_not_skipped(context: &Context<'_>) -> R
         let start = context.now();
         // On a slow machine, the lock may have expired.
         if context.node.extend(&name, &mine, ttl).await? == Vote::granted() {
-            expect_lifetime(context, &[name], start, ttl).await?;
+            expect_lifetime(context, &name, start, ttl).await?;
         }
         RuleResult::Ok(())
     };
@@ -171,31 +171,35 @@ async fn check_lifetimes(context: &Context<'_>, ttl: Ttl, delay: Duration) -> Ru
     let [acquired, extended, fenced, first, second] =
         ["acquired", "extended", "fenced", "first", "second"]
             .map(|name| resource(format!("{{{} {delay:?}}} {name}", ttl.as_millis())));
-    let start = context.now();
+    let mut keys = vec![(&acquired, context.now())];
     context.acquire_for(&acquired, &mine, ttl).await?;
-    let mut names = vec![acquired];
     context.acquire_for(&extended, &mine, millis(2_000)).await?;
+    let start = context.now();
     // On a slow machine, the lock may have expired.
     if node.extend(&extended, &mine, ttl).await? == Vote::granted() {
-        names.push(extended);
+        keys.push((&extended, start));
     }
     if node.info().supports(Capability::Fencing) {
+        keys.push((&fenced, context.now()));
         node.acquire_fenced(&fenced, &mine, ttl, Fence::default())
             .await?;
-        names.push(fenced);
     }
     if node.info().supports(Capability::MultiLock) {
+        keys.push((&first, context.now()));
         node.acquire(both([first.clone(), second]), &mine, ttl)
             .await?;
-        names.push(first);
     }
-    expect_lifetime(context, &names, start, ttl).await
+    let checks = keys
+        .into_iter()
+        .map(|(name, start)| expect_lifetime(context, name, start, ttl));
+    try_join_all(checks).await?;
+    Ok(())
 }
 
-/// Fails if one of the keys is gone earlier than `ttl` after `start`.
+/// Fails if the key is gone earlier than `ttl` after `start`.
 pub(super) async fn expect_lifetime(
     context: &Context<'_>,
-    names: &[Resource],
+    name: &Resource,
     start: Moment,
     ttl: Ttl,
 ) -> RuleResult {
@@ -205,15 +209,13 @@ pub(super) async fn expect_lifetime(
     let middle = start.after(ttl / 2);
     context.sleep(middle.since(context.now())).await;
     while context.now().since(start) < ttl {
-        for name in names {
-            let key = context.node.inspect(name).await?;
-            let existed = context.now().since(start);
-            ensure!(
-                key != KeyState::Free || existed >= ttl,
-                "the lock {:?} for {ttl:?} was gone after {existed:?}.",
-                name.as_str()
-            );
-        }
+        let key = context.node.inspect(name).await?;
+        let existed = context.now().since(start);
+        ensure!(
+            key != KeyState::Free || existed >= ttl,
+            "the lock {:?} for {ttl:?} was gone after {existed:?}.",
+            name.as_str()
+        );
         // Look more often towards the end, to find a key that expires only a little early.
         let left = start.after(ttl).since(context.now());
         context

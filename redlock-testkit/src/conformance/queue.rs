@@ -130,7 +130,7 @@ pub(super) async fn a_claim_gets_the_whole_ttl(context: &Context<'_>) -> RuleRes
     let claim = Request::new(&name, token("second"), operation).with_ticket(ticket(2));
     let start = context.now();
     granted("a claim", context.node.call(&claim).await?.vote)?;
-    expect_lifetime(context, &[name], start, ttl).await
+    expect_lifetime(context, &name, start, ttl).await
 }
 
 pub(super) async fn a_claim_increments_the_counter(context: &Context<'_>) -> RuleResult {
