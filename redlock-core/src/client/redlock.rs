@@ -183,7 +183,8 @@ impl Redlock {
     /// Waits until the releases and clean-ups that are running in the background have ended.
     ///
     /// Use a timeout. If a node hangs, this waits until the keys there have expired. Locks with a
-    /// [minimum hold time](Lock::hold_at_least) are waited for as well.
+    /// [minimum hold time](Lock::hold_at_least) are waited for as well. So are lost locks, until
+    /// their validity and grace period have passed.
     ///
     /// # Cancel safety
     ///

@@ -216,22 +216,16 @@ impl GuardState {
         self.loss()
     }
 
-    /// Reports the loss, and releases the remaining keys when the grace has passed.
+    /// Reports the loss, and releases the remaining keys when the validity and the grace have passed.
     pub(super) fn mark_lost(self: &Arc<Self>, loss: Loss) -> LossReason {
         let attachment = self.take_attachment();
         if !loss.release.is_empty() {
             let grace = self.locks.settings.grace;
-            // An expiry is reported a little early. The grace still counts from the end of the
-            // validity.
             let now = self.nodes().now();
-            let valid_until = self.state().held.valid_until();
-            let is_early = !grace.is_zero() && valid_until <= now.after(self.settings.report_early);
-            // A holder without progress may be in a step that relies on its remaining validity.
-            let keeps_validity = is_early || loss.reason == LossReason::NoProgress;
-            let ended = if keeps_validity {
-                now.max(valid_until)
-            } else {
-                now
+            let ended = match loss.reason {
+                LossReason::QuorumLost => now,
+                // The holder may be in a synchronous step that relies on the whole validity.
+                _ => now.max(self.state().held.valid_until()),
             };
             let start = self.keep_until.max(ended.after(grace));
             // The release starts before the notification, because notified tasks may wait for it.

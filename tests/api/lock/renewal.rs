@@ -573,3 +573,22 @@ async fn a_panic_during_renewal_does_not_end_any_lock() {
         "the locks are no longer renewed"
     );
 }
+
+/// The loss is reported a little early, but a synchronous step may rely on the whole validity.
+#[tokio::test(start_paused = true)]
+async fn no_other_client_gets_a_lock_before_the_end_of_its_validity() {
+    let nodes = Nodes::new(3);
+    let [holder, other] = [(); 2].map(|()| nodes.builder().build().unwrap());
+    for lock in [
+        holder.lock("r").max_hold(10 * SECOND),
+        holder.lock("r").renewal(Renewal::off()),
+    ] {
+        let guard = lock.await.unwrap();
+        sleep(8 * SECOND).await;
+        let valid_until = Instant::now() + guard.remaining();
+        guard.lost().await;
+        assert!(Instant::now() < valid_until);
+        let _next = other.lock("r").await.unwrap();
+        assert!((valid_until..valid_until + 10 * MS).contains(&Instant::now()));
+    }
+}
