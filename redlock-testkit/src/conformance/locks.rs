@@ -140,7 +140,7 @@ pub(super) async fn a_small_extension_is_not_skipped(context: &Context<'_>) -> R
     let ttl = millis(3_000);
     let check = async |delay, age| {
         context.sleep(delay).await;
-        let name = resource(format!("{delay:?} {age}"));
+        let name = resource(format!("extended after {age} ms, offset {delay:?}"));
         context.acquire_for(&name, &mine, ttl).await?;
         context.sleep(Duration::from_millis(age)).await;
         let start = context.now();
@@ -169,8 +169,12 @@ async fn check_lifetimes(context: &Context<'_>, ttl: Ttl, delay: Duration) -> Ru
     let node = &context.node;
     let mine = token("mine");
     let [acquired, extended, fenced, first, second] =
-        ["acquired", "extended", "fenced", "first", "second"]
-            .map(|name| resource(format!("{{{} {delay:?}}} {name}", ttl.as_millis())));
+        ["acquired", "extended", "fenced", "first", "second"].map(|name| {
+            resource(format!(
+                "{name} {{{} ms, offset {delay:?}}}",
+                ttl.as_millis()
+            ))
+        });
     let mut keys = vec![(&acquired, context.now())];
     context.acquire_for(&acquired, &mine, ttl).await?;
     context.acquire_for(&extended, &mine, millis(2_000)).await?;
