@@ -13,13 +13,17 @@ use crate::NodeExt;
 
 pub(super) async fn each_new_holder_increases_the_counter(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
-    let mut last = None;
-    for number in 0..5 {
+    let ahead = ahead_of_the_clock(context).await?;
+    let none = Fence::default();
+    let mut last = none;
+    for (number, fence) in [none, none, ahead, none, none].into_iter().enumerate() {
         let mine = token(format!("mine {number}"));
-        let counter = acquire(context, &name, &mine, Fence::default()).await?;
-        let grown = last.is_none_or(|last| counter == after(last, 1));
-        ensure!(grown, "the counter was {last:?}, and then {counter}.");
-        last = Some(counter);
+        let counter = acquire(context, &name, &mine, fence).await?;
+        ensure!(
+            counter > last,
+            "the counter was {last}, and then {counter}."
+        );
+        last = counter;
         release(context, &name, &mine).await?;
     }
     Ok(())
@@ -29,7 +33,7 @@ pub(super) async fn a_repeated_acquire_keeps_the_counter(context: &Context<'_>) 
     let name = resource("r");
     let mine = token("mine");
     let first = acquire(context, &name, &mine, Fence::default()).await?;
-    for fence in [Fence::default(), first, after(first, 7)] {
+    for fence in [Fence::default(), first, after(first, HOUR)] {
         let again = acquire(context, &name, &mine, fence).await?;
         ensure!(
             again == first,
@@ -39,7 +43,7 @@ pub(super) async fn a_repeated_acquire_keeps_the_counter(context: &Context<'_>) 
     release(context, &name, &mine).await?;
     let next = acquire(context, &name, &mine, Fence::default()).await?;
     ensure!(
-        next == after(first, 1),
+        next > first,
         "the counter was {first}, and after a release {next}."
     );
     Ok(())
@@ -60,18 +64,19 @@ pub(super) async fn a_refusal_contains_the_counter(context: &Context<'_>) -> Rul
 pub(super) async fn the_counter_outlives_the_lock(context: &Context<'_>) -> RuleResult {
     let name = resource("r");
     let mine = token("mine");
-    let first = acquire_for(context, &name, &mine, Fence::default(), millis(30)).await?;
+    let ahead = ahead_of_the_clock(context).await?;
+    let first = acquire_for(context, &name, &mine, ahead, millis(30)).await?;
     context.wait_until_free(&name).await?;
     let second = acquire(context, &name, &mine, Fence::default()).await?;
     ensure!(
-        second == after(first, 1),
+        second > first,
         "the counter was {first}, and after the expiry {second}."
     );
     release(context, &name, &mine).await?;
     context.sleep(Duration::from_millis(100)).await;
     let third = acquire(context, &name, &mine, Fence::default()).await?;
     ensure!(
-        third == after(second, 1),
+        third > second,
         "the counter was {second}, and after a release {third}."
     );
     Ok(())
@@ -109,20 +114,20 @@ pub(super) async fn the_counter_exceeds_the_requested_fence(context: &Context<'_
     let larger = after(first, 1_000_000_000);
     let second = acquire(context, &name, &mine, larger).await?;
     ensure!(
-        second == after(larger, 1),
+        second > larger,
         "with the fence {larger}, the counter became {second}."
     );
     release(context, &name, &mine).await?;
     let third = acquire(context, &name, &mine, first).await?;
     ensure!(
-        third == after(second, 1),
+        third > second,
         "a smaller fence changed {second} to {third}."
     );
     let new = resource("new");
     let larger = after(first, 2_000_000_000);
     let fourth = acquire(context, &new, &mine, larger).await?;
     ensure!(
-        fourth == after(larger, 1),
+        fourth > larger,
         "with the fence {larger}, a new counter was {fourth}."
     );
     Ok(())
@@ -137,7 +142,7 @@ pub(super) async fn a_fence_in_the_far_future_is_ignored(context: &Context<'_>) 
         release(context, &name, &mine).await?;
         let next = acquire(context, &name, &mine, fence).await?;
         ensure!(
-            next == after(last, 1),
+            last < next && next < after(first, DAY),
             "the fence {fence} changed the counter to {next}."
         );
         last = next;
@@ -149,7 +154,7 @@ pub(super) async fn raise_fence_returns_the_counter(context: &Context<'_>) -> Ru
     let name = resource("r");
     let mine = token("mine");
     let first = acquire(context, &name, &mine, Fence::default()).await?;
-    let high = after(first, 1000);
+    let high = after(first, HOUR);
     for (fence, expected) in [
         (first, first),
         (high, high),
@@ -162,7 +167,7 @@ pub(super) async fn raise_fence_returns_the_counter(context: &Context<'_>) -> Ru
     release(context, &name, &mine).await?;
     let next = acquire(context, &name, &mine, Fence::default()).await?;
     ensure!(
-        next == after(high, 1),
+        next > high,
         "the counter was raised to {high}, and then was {next}."
     );
     Ok(())
@@ -173,7 +178,7 @@ pub(super) async fn raise_fence_needs_the_holders_token(context: &Context<'_>) -
     let mine = token("mine");
     let theirs = token("theirs");
     let first = acquire(context, &name, &theirs, Fence::default()).await?;
-    let high = after(first, 1000);
+    let high = after(first, HOUR);
     refused(context.node.raise_fence(&name, &mine, high).await?)?;
     expect_counter(context, &name, first).await?;
     release(context, &name, &theirs).await?;
@@ -185,7 +190,7 @@ pub(super) async fn raise_fence_needs_the_holders_token(context: &Context<'_>) -
     context.expect_free(&name).await?;
     let next = acquire(context, &name, &mine, Fence::default()).await?;
     ensure!(
-        next == after(first, 1),
+        first < next && next < high,
         "the counter was {first}, and then {next}."
     );
     Ok(())
@@ -207,7 +212,7 @@ pub(super) async fn counters_are_raised_exactly_and_within_a_limit(
     release(context, &name, &mine).await?;
     let last = acquire(context, &name, &mine, Fence::default()).await?;
     ensure!(
-        last == after(high, 1),
+        high < last && last < after(first, 3 * DAY),
         "after {high}, the counter was {last}."
     );
     Ok(())
@@ -226,7 +231,8 @@ pub(super) async fn fenced_and_plain_locks_exclude_each_other(context: &Context<
     context.expect_held(&plain, &theirs).await?;
 
     let fenced = resource("fenced");
-    let first = acquire(context, &fenced, &theirs, Fence::default()).await?;
+    let ahead = ahead_of_the_clock(context).await?;
+    let first = acquire(context, &fenced, &theirs, ahead).await?;
     refused(node.acquire(&fenced, &mine, *MINUTE).await?)?;
     context.expect_held(&fenced, &theirs).await?;
     granted(
@@ -273,6 +279,7 @@ pub(super) async fn each_resource_has_its_own_counter(context: &Context<'_>) -> 
 }
 
 pub(super) async fn no_two_holders_have_the_same_fence(context: &Context<'_>) -> RuleResult {
+    let ahead = ahead_of_the_clock(context).await?;
     let workers = (0..8).map(|worker| {
         let node = Arc::clone(&context.node);
         async move {
@@ -280,9 +287,7 @@ pub(super) async fn no_two_holders_have_the_same_fence(context: &Context<'_>) ->
             for round in 0..20 {
                 let name = resource("r");
                 let mine = token(format!("{worker} {round}"));
-                let vote = node
-                    .acquire_fenced(&name, &mine, *MINUTE, Fence::default())
-                    .await?;
+                let vote = node.acquire_fenced(&name, &mine, *MINUTE, ahead).await?;
                 if let Vote::Granted { counter, .. } = vote {
                     fences.extend(counter);
                     node.release(&name, &mine).await?;
@@ -293,20 +298,12 @@ pub(super) async fn no_two_holders_have_the_same_fence(context: &Context<'_>) ->
         .boxed()
     });
     let mut all = BTreeSet::new();
-    let mut count = 0;
     for fences in context.join_all(workers).await? {
         for fence in fences? {
-            count += 1;
             ensure!(all.insert(fence), "two holders got {fence}.");
         }
     }
-    let (Some(first), Some(last)) = (all.first(), all.last()) else {
-        return Err(RuleFailure::Violated("no acquire was granted.".into()));
-    };
-    ensure!(
-        *last == after(*first, count - 1),
-        "{count} holders got {first} to {last}."
-    );
+    ensure!(!all.is_empty(), "no acquire was granted.");
     Ok(())
 }
 
@@ -353,6 +350,14 @@ pub(super) async fn fencing_on_an_unreachable_store_is_an_error(
         "raise_fence",
         node.raise_fence(&name, &mine, first).await,
     )
+}
+
+/// A fence that the store's clock does not reach during a check. Below it, a store that has lost
+/// its counter could still take a larger one from its clock.
+pub(super) async fn ahead_of_the_clock(context: &Context<'_>) -> RuleResult<Fence> {
+    let clock = resource("clock");
+    let now = acquire(context, &clock, &token("mine"), Fence::default()).await?;
+    Ok(after(now, HOUR))
 }
 
 /// Acquires for a minute, and returns the counter.
@@ -428,6 +433,7 @@ const fn after(fence: Fence, more: u64) -> Fence {
 }
 
 // In microseconds.
-const DAY: u64 = 24 * 3600 * 1_000_000;
+const HOUR: u64 = 3600 * 1_000_000;
+const DAY: u64 = 24 * HOUR;
 const YEAR_2001: u64 = 1_000_000_000_000_000;
 const YEAR_2200: u64 = 7_260_000_000_000_000;

@@ -231,7 +231,7 @@ macro_rules! conformance_rules {
             subscribing_to_an_unreachable_store_is_an_error in subscriptions [notifications outages]:
                 "If the store is unreachable, requests for notifications fail.";
             each_new_holder_increases_the_counter in fencing [fencing]:
-                "Each new holder increases the fence counter by one.";
+                "Each new holder gets a larger fence counter.";
             a_repeated_acquire_keeps_the_counter in fencing [fencing]:
                 "A repeated acquire does not change the fence counter.";
             a_refusal_contains_the_counter in fencing [fencing]:
@@ -293,7 +293,7 @@ macro_rules! conformance_rules {
             a_claim_gets_the_whole_ttl in queue [queue notifications]:
                 "An acquire with the ticket of a reservation sets the key for its whole TTL.";
             a_claim_increments_the_counter in queue [queue notifications fencing]:
-                "An acquire with the ticket of a reservation increments the fencing counter.";
+                "An acquire with the ticket of a reservation increases the fence counter.";
             a_smaller_ticket_takes_over_a_reservation in queue [queue notifications]:
                 "A smaller ticket can claim a reservation, whose ticket returns to the queue.";
             an_expired_reservation_clears_the_queue in queue [queue notifications]:

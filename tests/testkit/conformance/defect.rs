@@ -74,7 +74,7 @@ pub(crate) enum Defect {
     QuietPeriodsNeverEnd,
     TicketsForSeveralAreIgnored,
     FencesDoNotGrow,
-    FencesGrowByTwo,
+    FencesAreOnlyTheClock,
     RepeatedAcquireIncreasesTheFence,
     FencedLocksAreSeparate,
     FencesAreNotAtomic,

@@ -1,5 +1,7 @@
 //! The part of [`Node`] that handles fencing tokens, and its defects.
 
+use std::time::Duration;
+
 use redlock_core::{Fence, NodeError, Refusal, Resource, Token, Ttl, Vote};
 use redlock_testkit::NodeExt;
 
@@ -22,6 +24,11 @@ impl Node {
         };
         let locks = &self.store.locks;
         let free = self.holder(resource).await?.is_none();
+        if free && self.has(FencesAreOnlyTheClock) {
+            // Lets the clock advance, as it does between the requests to a real store.
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            locks.forget_counter(resource);
+        }
         if free && self.has(CountersExpireWithTheirKeys) {
             locks.forget_counter(resource);
         }
@@ -59,7 +66,6 @@ impl Node {
         let next = Fence::new(granted.get() + 1);
         let granted = match self.defect {
             Some(FencesDoNotGrow) => counter.unwrap_or(granted),
-            Some(FencesGrowByTwo) if free => return locks.raise_fence(resource, token, next).await,
             Some(RepeatedAcquireIncreasesTheFence) if !free => {
                 return locks.raise_fence(resource, token, next).await;
             }

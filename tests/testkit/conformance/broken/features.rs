@@ -89,7 +89,10 @@ pub(super) const EXPECTED: Expected = &[
     ),
     // Fence counters.
     (FencesDoNotGrow, "each_new_holder_increases_the_counter"),
-    (FencesGrowByTwo, "each_new_holder_increases_the_counter"),
+    (
+        FencesAreOnlyTheClock,
+        "each_new_holder_increases_the_counter",
+    ),
     (
         RepeatedAcquireIncreasesTheFence,
         "a_repeated_acquire_keeps_the_counter",
