@@ -181,6 +181,10 @@ pub(crate) struct Extend {
 /// expires on the nodes. Background processes in the group are stopped in the same way before the
 /// lock is released. If `redlock` itself is killed, the group gets SIGKILL at once.
 ///
+/// On Linux, the same applies to descendants in other process groups, such as `timeout`, unless
+/// they have started their own session. If `redlock` is killed, orphans in other groups can
+/// survive.
+///
 /// The command gets these environment variables: REDLOCK_RESOURCE, the name of the lock;
 /// REDLOCK_TOKEN; REDLOCK_DEADLINE, when the lock ends if it is not renewed, as it was at the
 /// start, in seconds since 1970 with three decimals; with --fencing REDLOCK_FENCING_TOKEN. It gets
@@ -220,6 +224,10 @@ pub(crate) struct Run {
     /// the other
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     pub(crate) hold_at_least: Option<Duration>,
+    /// Stop the command if it still runs after this time, as if the lock was lost. At least the
+    /// TTL. By default, a command that hangs keeps the lock
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    pub(crate) max_hold: Option<Duration>,
     /// Run the command on one host only, although cron starts it on several. Give the shortest
     /// interval of the schedule. The other hosts wait, and skip the command if a start less than
     /// half of this time from their own has succeeded. A command that fails is run again by the

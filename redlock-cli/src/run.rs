@@ -41,6 +41,15 @@ pub(crate) async fn run(common: &Common, args: &Run) -> Result<Outcome, Outcome>
     if let Some(owner) = &args.owner {
         builder = builder.owner(owner);
     }
+    if let Some(max_hold) = args.max_hold {
+        if max_hold < args.ttl {
+            return Err(Outcome::usage(format!(
+                "--max-hold must be at least the TTL of {}",
+                display(args.ttl)
+            )));
+        }
+        builder = builder.max_hold(max_hold);
+    }
     let redlock = builder.build().map_err(Outcome::usage)?;
     // Block the signals before any other thread starts, so that all threads inherit the mask.
     terminal::block_signals();

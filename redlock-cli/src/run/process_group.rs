@@ -27,7 +27,7 @@ use tokio::{
 };
 
 #[cfg(target_os = "linux")]
-use super::procfs::{GroupMembers, reap_orphans};
+use super::procfs::{Descendants, reap_orphans};
 use super::{
     terminal::{Terminal, unblock_signals},
     watchdog::Watchdog,
@@ -36,6 +36,8 @@ use crate::{args::Run, outcome::print_message};
 
 /// A command in its own process group. The group is killed if this is dropped, or if this process
 /// is killed.
+///
+/// On Linux, this includes the descendants in other groups, such as the one that `timeout` starts.
 #[derive(Debug)]
 pub(super) struct ProcessGroup {
     /// The group ID, which is also the command's process ID. On Linux, the command is reaped last,
@@ -52,7 +54,7 @@ pub(super) struct ProcessGroup {
     /// `None` without a shell.
     watchdog: Option<Watchdog>,
     #[cfg(target_os = "linux")]
-    members: GroupMembers,
+    descendants: Descendants,
 }
 
 /// How a command has ended.
@@ -65,8 +67,8 @@ pub(super) enum Exit {
 impl ProcessGroup {
     /// Starts the command.
     pub(super) fn start(args: &Run, guard: &Guard) -> io::Result<Self> {
-        // Adopt orphaned descendants in order to reap them. Otherwise, their zombies could make the
-        // group appear to be running.
+        // Adopt orphaned descendants in order to find and to reap them. Otherwise, their zombies
+        // could make the group appear to be running.
         #[cfg(target_os = "linux")]
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         let (program, rest) = args
@@ -116,7 +118,7 @@ impl ProcessGroup {
         }
     }
 
-    /// Whether any process of the group is running.
+    /// Whether any process of the command is running.
     pub(super) fn is_alive(&mut self) -> bool {
         // Errors are ignored here because `Self::wait` reports them.
         let _ = self.update_status();
@@ -135,7 +137,7 @@ impl ProcessGroup {
         }
     }
 
-    /// Sends a signal to the group.
+    /// Sends a signal to all processes of the command.
     pub(super) fn forward(&self, number: i32) {
         let Some(signal) = Signal::from_named_raw(number) else {
             return;
@@ -159,9 +161,16 @@ impl ProcessGroup {
         if self.ends_before(runtime, deadline).await {
             return true;
         }
-        self.signal(Signal::KILL);
-        self.ends_before(runtime, runtime.now().after(KILL_TIMEOUT))
-            .await
+        let limit = runtime.now().after(KILL_TIMEOUT);
+        // Repeat the signal, because it can miss a process that has just started in another group.
+        while runtime.now() < limit {
+            self.signal(Signal::KILL);
+            let next = runtime.now().after(STOP_CHECK_INTERVAL);
+            if self.ends_before(runtime, next).await {
+                return true;
+            }
+        }
+        false
     }
 
     fn spawn(command: &mut Command) -> io::Result<Self> {
@@ -177,6 +186,8 @@ impl ProcessGroup {
             }
             Err(error) => return Err(error),
         };
+        #[cfg(target_os = "linux")]
+        let descendants = Descendants::from_now();
         // Unblock the signals while spawning, because the child inherits the signal mask.
         let leader = unblock_signals(|| command.process_group(0).spawn())?;
         let id = Pid::from_child(&leader);
@@ -195,7 +206,7 @@ impl ProcessGroup {
             terminal,
             watchdog,
             #[cfg(target_os = "linux")]
-            members: GroupMembers::new(id),
+            descendants,
         })
     }
 
@@ -232,12 +243,12 @@ impl ProcessGroup {
             if self.status.is_some() && !self.reap_orphans() {
                 return true;
             }
-            match self.members.have_ended() {
+            match self.descendants.have_ended(self.id) {
                 Some(true) => {
                     // The check may have missed a process that started during it. After SIGKILL, no
-                    // new one can start.
+                    // new one can start in the group.
                     self.signal(Signal::KILL);
-                    return self.members.have_ended() == Some(true);
+                    return self.descendants.have_ended(self.id) == Some(true);
                 }
                 Some(false) => return false,
                 None => {}
@@ -268,6 +279,11 @@ impl ProcessGroup {
             // There is no shell that could continue the job, so Ctrl-Z has no effect.
             self.signal(Signal::CONT);
         } else {
+            // Ctrl-Z has reached only one group. The others must not work without renewals.
+            #[cfg(target_os = "linux")]
+            for process in self.descendants.outside(self.id) {
+                process.signal(Signal::TSTP);
+            }
             terminal.take_back();
             let _ = kill_current_process_group(Signal::STOP);
         }
@@ -287,9 +303,17 @@ impl ProcessGroup {
     }
 
     fn signal(&self, signal: Signal) {
-        if !self.has_ended {
-            // This fails if the processes have ended since the last check.
-            let _ = kill_process_group(self.id, signal);
+        if self.has_ended {
+            return;
+        }
+        // Search first, so that processes that a signal handler starts do not get the signal.
+        #[cfg(target_os = "linux")]
+        let others = self.descendants.outside(self.id);
+        // This fails if the processes have ended since the last check.
+        let _ = kill_process_group(self.id, signal);
+        #[cfg(target_os = "linux")]
+        for process in others {
+            process.signal(signal);
         }
     }
 }

@@ -1,11 +1,10 @@
-//! The state of child processes and of the processes in a group, read from `/proc`:
-//! [`GroupMembers`].
+//! The processes of a command, read from `/proc`: [`Descendants`].
 
-use std::fs;
+use std::{collections::HashSet, fs, io, path::Path};
 
 use rustix::{
     io::Errno,
-    process::{Pid, WaitOptions, getpid, waitpid},
+    process::{Pid, Signal, WaitOptions, getpid, kill_process, waitpid},
 };
 
 /// Reaps the adopted children that have ended. Returns whether any may be left.
@@ -32,66 +31,154 @@ pub(super) fn reap_orphans(is_adopted: impl Fn(Pid) -> bool) -> bool {
     }
 }
 
-/// The processes of a group.
+/// Finds the processes of a command: its group, and all descendants that have not started a session
+/// of their own. This process adopts orphans, so they remain its descendants.
 #[derive(Debug)]
-pub(super) struct GroupMembers {
-    group: Pid,
+pub(super) struct Descendants {
+    /// The processes that existed before the command. Some are children of this process: the
+    /// watchdog, and those that the caller had started before its `exec`.
+    older: HashSet<Identity>,
     /// The process that was found alive last time. It is checked first, because reading all
     /// processes is slow.
-    alive: Option<String>,
+    alive: Option<Process>,
+}
+
+/// The id and the start time of a process. The id alone can be reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Identity {
+    id: i32,
+    started: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ProcessState {
-    /// In another group, or gone.
-    NotInGroup,
+struct Process {
+    identity: Identity,
+    parent: i32,
+    group: i32,
+    session: i32,
     /// Ended, but not reaped by its parent.
-    Zombie,
-    /// Running, or the state is unknown.
-    Alive,
+    is_zombie: bool,
 }
 
-impl GroupMembers {
-    pub(super) const fn new(group: Pid) -> Self {
-        Self { group, alive: None }
+/// The processes of this machine.
+#[derive(Debug, Default)]
+struct ProcessTable {
+    processes: Vec<Process>,
+    /// Whether all processes could be read.
+    is_complete: bool,
+}
+
+impl Descendants {
+    /// Call this just before the command is started.
+    pub(super) fn from_now() -> Self {
+        let processes = ProcessTable::read().processes;
+        let older = processes.iter().map(|process| process.identity).collect();
+        Self { older, alive: None }
     }
 
-    /// Whether the group consists of zombies only; `None` if that is unknown. May miss a process
+    /// The running processes of the command that have left its `group`.
+    pub(super) fn outside(&self, group: Pid) -> Vec<Identity> {
+        self.running(&ProcessTable::read().processes, group)
+            .iter()
+            .filter(|process| process.group != group.as_raw_pid())
+            .map(|process| process.identity)
+            .collect()
+    }
+
+    /// Whether only zombies are left of the command; `None` if that is unknown. May miss a process
     /// that is started during the call.
-    pub(super) fn have_ended(&mut self) -> Option<bool> {
-        if let Some(id) = &self.alive
-            && self.state(id) == ProcessState::Alive
-        {
+    pub(super) fn have_ended(&mut self, group: Pid) -> Option<bool> {
+        if self.alive.is_some_and(Process::is_unchanged) {
             return Some(false);
         }
-        self.alive = None;
-        let entries = fs::read_dir("/proc").ok()?;
-        if may_hide_processes() {
-            return None;
+        let table = ProcessTable::read();
+        self.alive = self.running(&table.processes, group).first().copied();
+        match self.alive {
+            Some(_) => Some(false),
+            None => table.is_complete.then_some(true),
         }
-        let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-        let mut has_zombie = false;
-        for id in names.filter(|name| name.bytes().all(|b| b.is_ascii_digit())) {
-            match self.state(&id) {
-                ProcessState::NotInGroup => {}
-                ProcessState::Zombie => has_zombie = true,
-                ProcessState::Alive => {
-                    self.alive = Some(id);
-                    return Some(false);
-                }
-            }
-        }
-        // Finding no member at all means that `/proc` belongs to another PID namespace.
-        has_zombie.then_some(true)
     }
 
-    fn state(&self, id: &str) -> ProcessState {
-        match fs::read(format!("/proc/{id}/stat")).map_err(|error| Errno::from_io_error(&error)) {
-            Ok(stat) => parse_state(&String::from_utf8_lossy(&stat), self.group),
-            // The process has ended in the meantime.
-            Err(Some(Errno::NOENT | Errno::SRCH)) => ProcessState::NotInGroup,
-            Err(_) => ProcessState::Alive,
+    /// Selects the running processes of the command, parents before their children.
+    fn running(&self, processes: &[Process], group: Pid) -> Vec<Process> {
+        let own_id = getpid().as_raw_pid();
+        let Some(this) = processes.iter().find(|p| p.identity.id == own_id) else {
+            return Vec::new();
+        };
+        let mut rest = processes.to_vec();
+        rest.retain(|process| !self.older.contains(&process.identity));
+        let is_root = |p: &mut Process| p.parent == own_id || p.group == group.as_raw_pid();
+        let mut found: Vec<_> = rest.extract_if(.., is_root).collect();
+        let mut next = 0;
+        while let Some(parent) = found.get(next).map(|process| process.identity.id) {
+            found.extend(rest.extract_if(.., |process| process.parent == parent));
+            next += 1;
         }
+        // An orphan in the group of this process comes from one of the caller's processes.
+        found.retain(|p| !p.is_zombie && p.session == this.session && p.group != this.group);
+        found
+    }
+}
+
+impl Identity {
+    /// Sends a signal, unless the process has ended and another one has its id.
+    pub(super) fn signal(self, signal: Signal) {
+        if Process::read(self.id).is_ok_and(|process| process.identity == self)
+            && let Some(id) = Pid::from_raw(self.id)
+        {
+            let _ = kill_process(id, signal);
+        }
+    }
+}
+
+impl ProcessTable {
+    fn read() -> Self {
+        // If `/proc` belongs to another PID namespace, its ids mean other processes here.
+        let is_ours =
+            fs::read_link("/proc/self").is_ok_and(|link| link == Path::new(&getpid().to_string()));
+        let (true, Ok(entries)) = (is_ours, fs::read_dir("/proc")) else {
+            return Self::default();
+        };
+        let mut table = Self {
+            processes: Vec::new(),
+            is_complete: !may_hide_processes(),
+        };
+        for id in entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()) {
+            match Process::read(id).map_err(|error| Errno::from_io_error(&error)) {
+                Ok(process) => table.processes.push(process),
+                // The process has ended in the meantime.
+                Err(Some(Errno::NOENT | Errno::SRCH)) => {}
+                Err(_) => table.is_complete = false,
+            }
+        }
+        table
+    }
+}
+
+impl Process {
+    fn read(id: i32) -> io::Result<Self> {
+        let stat = fs::read(format!("/proc/{id}/stat"))?;
+        Self::parse(id, &String::from_utf8_lossy(&stat)).ok_or(io::ErrorKind::InvalidData.into())
+    }
+
+    /// Parses `/proc/pid/stat`, which is described in proc(5).
+    fn parse(id: i32, stat: &str) -> Option<Self> {
+        // Split at the last `) `, because the process name before it may contain any character.
+        let fields: Vec<_> = stat.rsplit_once(") ")?.1.split(' ').collect();
+        let number = |index: usize| fields.get(index)?.parse::<i32>().ok();
+        let started = fields.get(STARTED)?.parse().ok()?;
+        Some(Self {
+            identity: Identity { id, started },
+            parent: number(PARENT)?,
+            group: number(GROUP)?,
+            session: number(SESSION)?,
+            // The state describes only the main thread, so also check that no other thread is left.
+            is_zombie: matches!(fields.first(), Some(&("Z" | "X"))) && number(THREADS)? <= 1,
+        })
+    }
+
+    fn is_unchanged(self) -> bool {
+        Self::read(self.identity.id).is_ok_and(|now| now == self)
     }
 }
 
@@ -100,59 +187,92 @@ fn may_hide_processes() -> bool {
     fs::read_to_string("/proc/self/mountinfo").map_or(true, |mounts| mounts.contains("hidepid="))
 }
 
-/// Parses `/proc/pid/stat`, which is described in proc(5).
-fn parse_state(stat: &str, group: Pid) -> ProcessState {
-    // Split at the last `) `, because the process name before it may contain any character.
-    let Some((_, fields)) = stat.rsplit_once(") ") else {
-        return ProcessState::Alive;
-    };
-    let fields: Vec<_> = fields.split(' ').collect();
-    let number = |index: usize| fields.get(index)?.parse::<i32>().ok();
-    match (fields.first(), number(GROUP), number(THREADS)) {
-        (_, Some(other), _) if other != group.as_raw_pid() => ProcessState::NotInGroup,
-        // The state describes only the main thread, so also check that no other thread is left.
-        (Some(&("Z" | "X")), Some(_), Some(..=1)) => ProcessState::Zombie,
-        _ => ProcessState::Alive,
-    }
-}
-
 /// Indexes of fields, counted from the one after the name.
+const PARENT: usize = 1;
 const GROUP: usize = 2;
+const SESSION: usize = 3;
 const THREADS: usize = 17;
+const STARTED: usize = 19;
 
 #[cfg(test)]
 mod tests {
+    use tokio::signal::unix::{SignalKind, signal};
+
     use super::*;
 
     #[test]
     fn a_process_is_a_zombie_when_all_its_threads_have_ended() {
-        let group = Pid::from_raw(7).unwrap();
-        let stat = |name: &str, state: &str, group: i32, threads: i32| {
-            format!("9 ({name}) {state} 1 {group} 1 0 -1 4 0 0 0 0 0 0 0 0 20 0 {threads} 0 5 0\n")
+        let stat = |name: &str, state: &str, threads: i32| {
+            format!("9 ({name}) {state} 1 7 1 0 -1 4 0 0 0 0 0 0 0 0 20 0 {threads} 0 5 0\n")
         };
         for (text, expected) in [
-            (stat("sh", "S", 7, 1), ProcessState::Alive),
-            (stat("sh", "Z", 7, 1), ProcessState::Zombie),
-            (stat("sh", "X", 7, 0), ProcessState::Zombie),
-            (stat("sh", "Z", 7, 2), ProcessState::Alive),
-            (stat("sh", "t", 7, 1), ProcessState::Alive),
-            (stat("a) Z 1 8 1", "S", 7, 1), ProcessState::Alive),
-            (stat("sh", "S", 8, 1), ProcessState::NotInGroup),
-            (stat("sh", "Z", 8, 1), ProcessState::NotInGroup),
-            ("odd".to_owned(), ProcessState::Alive),
-            (String::new(), ProcessState::Alive),
+            (stat("sh", "S", 1), Some(false)),
+            (stat("sh", "Z", 1), Some(true)),
+            (stat("sh", "X", 0), Some(true)),
+            (stat("sh", "Z", 2), Some(false)),
+            (stat("sh", "t", 1), Some(false)),
+            (stat("a) Z 1 8 1", "S", 1), Some(false)),
+            ("odd".to_owned(), None),
+            (String::new(), None),
         ] {
-            assert_eq!(parse_state(&text, group), expected, "{text}");
+            let is_zombie = Process::parse(9, &text).map(|process| process.is_zombie);
+            assert_eq!(is_zombie, expected, "{text}");
         }
     }
 
     #[test]
-    fn this_process_is_alive() {
-        let mut members = GroupMembers::new(rustix::process::getpgrp());
-        assert_ne!(members.have_ended(), Some(true));
-        // The first call caches a running process, so the second one does not have to search
-        // `/proc`.
-        assert_eq!(members.alive.is_some(), !may_hide_processes());
-        assert_ne!(members.have_ended(), Some(true));
+    fn only_descendants_of_the_command_in_this_session_are_selected() {
+        let this = getpid().as_raw_pid();
+        let process = |id, parent, group, session| Process {
+            identity: Identity { id, started: 1 },
+            parent,
+            group,
+            session,
+            is_zombie: false,
+        };
+        // These ids are above the kernel's limit, so they differ from that of this process.
+        let [caller, command, daemon, a, b, c, d, e, f, g] =
+            std::array::from_fn(|index| i32::MAX - i32::try_from(index).unwrap());
+        let older = [process(this, caller, caller, 1), process(a, this, a, 1)];
+        let others = [
+            process(b, a, b, 1),
+            process(c, this, caller, 1),
+            process(d, caller, d, 1),
+            process(daemon, command, daemon, daemon),
+        ];
+        let selected = [
+            process(command, this, command, 1),
+            process(e, this, e, 1),
+            process(f, e, f, 1),
+            // Started before its parent became a daemon.
+            process(g, daemon, g, 1),
+        ];
+        let descendants = Descendants {
+            older: older.iter().map(|process| process.identity).collect(),
+            alive: None,
+        };
+        let all = [&older[..], &others, &selected].concat();
+        let group = Pid::from_raw(command).unwrap();
+        assert_eq!(descendants.running(&all, group), selected);
+    }
+
+    #[test]
+    fn the_table_has_this_process() {
+        let processes = ProcessTable::read().processes;
+        let id = getpid().as_raw_pid();
+        let this = processes.iter().find(|p| p.identity.id == id).unwrap();
+        assert_eq!(this.parent, Pid::as_raw(rustix::process::getppid()));
+        assert!(this.is_unchanged() && !this.is_zombie);
+    }
+
+    #[tokio::test]
+    async fn a_process_that_has_reused_an_id_gets_no_signal() {
+        let mut received = signal(SignalKind::from_raw(Signal::URG.as_raw())).unwrap();
+        let this = Process::read(getpid().as_raw_pid()).unwrap().identity;
+        let started = this.started - 1;
+        // If this signal is sent, it ends the test.
+        Identity { started, ..this }.signal(Signal::KILL);
+        this.signal(Signal::URG);
+        assert_eq!(received.recv().await, Some(()));
     }
 }

@@ -10,7 +10,7 @@ use std::{
 use rustix::process::Pid;
 
 /// A helper process that kills a process group if this process ends without dropping the
-/// `Watchdog`.
+/// `Watchdog`. On Linux, it also kills the descendants that it can reach from the group.
 ///
 /// The helper reads from a pipe, which the kernel closes when this process ends. It is a shell, so
 /// that it needs little memory, and survives a `killall redlock`.
@@ -57,7 +57,4 @@ impl Drop for Watchdog {
     }
 }
 
-/// Reads the id of the group, unless the command was never started, and then `done`.
-const SCRIPT: &str = r#"trap '' HUP INT QUIT TERM
-while read -r line; do [ "$line" = done ] && exit; group=$line; done
-[ -n "$group" ] && kill -KILL "-$group""#;
+const SCRIPT: &str = include_str!("watchdog.sh");

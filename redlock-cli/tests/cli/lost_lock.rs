@@ -183,6 +183,21 @@ fn the_command_is_stopped_if_another_client_has_the_lock() {
 }
 
 #[test]
+fn a_command_that_hangs_is_stopped_after_the_maximum_hold_time() {
+    let cli = TestCli::start();
+    for (name, option) in [("a", "--wait=30s"), ("b", "--once-per=1d")] {
+        let mut command = cli.with_default_timeout(&["run", name, option, "--ttl=2s"]);
+        command.args(["--grace=100ms", "--max-hold=2s", "--", "sh", "-c", STUBBORN]);
+        let mut running = RunningCommand::start(&mut command);
+        let group = running.next_line();
+        let (code, stderr) = running.wait();
+        assert_eq!(code, Some(76), "{stderr}");
+        assert!(stderr.contains("maximum hold time"), "{stderr}");
+        assert!(!is_alive(&group));
+    }
+}
+
+#[test]
 fn a_loss_is_reported_even_if_the_command_has_succeeded() {
     let cli = TestCli::start();
     let (received, sent) = std::io::pipe().unwrap();

@@ -5,12 +5,15 @@
 mod admin;
 #[cfg(unix)]
 mod bystander;
+#[cfg(target_os = "linux")]
+mod descendants;
 mod doctor;
 #[cfg(unix)]
 mod documentation;
 mod fake_server;
 mod hanging_nodes;
 mod incidents;
+mod key_prefix;
 mod lock_commands;
 #[cfg(unix)]
 mod lost_lock;

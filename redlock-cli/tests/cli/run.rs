@@ -254,6 +254,7 @@ fn no_lock_is_left_if_the_command_cannot_run() {
             &["run", "a", "--ttl", "1m", "--grace", "1m", "--", "true"],
             2,
         ),
+        (&["run", "a", "--max-hold", "29s", "--", "true"], 2),
         (&["run", "a"], 2),
         (&["run", "taken", "--", "true"], 75),
         (&["run", "taken", "--wait", "1s", "--", "true"], 75),
@@ -425,7 +426,7 @@ fn the_command_is_reaped_after_its_background_processes() {
     assert_eq!(running.wait().0, Some(0));
 }
 
-/// Simulates a process stuck in uninterruptible I/O. Its parent leaves the process group and uses
+/// Simulates a process stuck in uninterruptible I/O. Its parent starts its own session and uses
 /// ptrace to hold it at exit, where SIGKILL has no effect.
 #[cfg(target_os = "linux")]
 #[test]
@@ -434,7 +435,7 @@ fn the_lock_is_kept_if_a_process_cannot_be_killed() {
     // 0x4206 is PTRACE_SEIZE, and 0x40 is PTRACE_O_TRACEEXIT.
     let script = "my $ptrace = `uname -m` =~ /x86_64/ ? 101 : 117; $| = 1; \
                   my $child = fork // die; if (!$child) { close STDOUT; sleep 100 while 1; } \
-                  setpgrp(0, 0); print \"$$\\n\"; \
+                  require POSIX; POSIX::setsid(); print \"$$\\n\"; \
                   syscall($ptrace, 0x4206, $child, 0, 0x40) == 0 or die \"ptrace: $!\"; \
                   print \"held\\n\"; close STDOUT; close STDERR; sleep 100 while 1;";
     let args = [

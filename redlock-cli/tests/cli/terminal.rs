@@ -103,6 +103,36 @@ fn ctrl_z_suspends_the_command_and_returns_to_the_shell() {
     assert_eq!(running.wait().0, Some(7));
 }
 
+/// The terminal suspends only the group in the foreground, but the lock is no longer renewed.
+#[cfg(target_os = "linux")]
+#[test]
+fn ctrl_z_suspends_the_other_groups_of_the_command() {
+    use crate::descendants::state;
+
+    let cli = TestCli::start();
+    let (mut running, mut keyboard) = start_in_terminal(&cli, SHELL);
+    let worker = r#"timeout 100 sh -c "echo worker \$\$; exec sleep 100""#;
+    let script = format!("sh -c '{worker} & read a </dev/tty; {SUSPENDED}'");
+    writeln!(
+        keyboard,
+        "\"$REDLOCK\" run $TIMEOUT a --ttl 10m -- {script}"
+    )
+    .unwrap();
+    let worker = loop {
+        if let Some(id) = running.next_line().strip_prefix("worker ") {
+            break rustix::process::Pid::from_raw(id.parse().unwrap()).unwrap();
+        }
+    };
+    writeln!(keyboard).unwrap();
+    suspend(&mut running, &mut keyboard);
+    wait_for_line(&mut running, "[1]+  Stopped");
+    wait_until("the worker is suspended", || state(worker) == Some('T'));
+    writeln!(keyboard, "fg; exit $?").unwrap();
+    wait_until("the worker continues", || state(worker) == Some('S'));
+    writeln!(keyboard).unwrap();
+    assert_eq!(running.wait().0, Some(0));
+}
+
 #[test]
 fn a_suspended_command_is_stopped_if_its_lock_has_ended() {
     let cli = TestCli::start();

@@ -1,0 +1,158 @@
+//! `run` with a command whose descendants start their own process groups.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{PipeWriter, Write, pipe},
+    process::Command,
+};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::support::{LONG_TIMEOUT, RunningCommand, TestCli, wait_until};
+
+/// Starts processes that do not belong to the job. `redlock` inherits some as children by `exec`.
+const CALLER: &str = r#"
+    (sh -c "$BYSTANDER" sibling &)
+    sh -c "$BYSTANDER" inherited &
+    timeout 100 sh -c "$BYSTANDER" inherited-group &
+    exec "$@""#;
+
+/// Starts a daemon, and a worker in each kind of process group. Ends after a line of input.
+const JOB: &str = r#"
+    trap 'echo supervised' WINCH
+    setsid sh -c "$BYSTANDER" daemon &
+    timeout 100 sh -c "$WORKER" timeout &
+    timeout 100 sh -c 'timeout 100 sh -c "$WORKER" nested; :' &
+    timeout 100 sh -c '(sh -c "$WORKER" orphan-in-group &); sleep 100' &
+    (timeout 100 sh -c "$WORKER" orphaned-group &)
+    bash -c 'set -m; true | sh -c "$WORKER" job-control & wait' &
+    exec 3<&0
+    head -n 1 <&3 >/dev/null &
+    until wait $!; do :; done"#;
+
+const BYSTANDER: &str = "echo bystander $0 $$; exec sleep 100";
+const WORKER: &str = "trap '' HUP TERM; echo worker $0 $$; exec sleep 100";
+
+#[test]
+fn all_groups_are_stopped_when_the_command_ends() {
+    let mut job = Job::start("10m");
+    writeln!(job.input, "end").unwrap();
+    assert_eq!(job.running.wait().0, Some(0));
+    job.assert_only_bystanders_run();
+    job.cli.assert_holder("a", None);
+}
+
+#[test]
+fn all_groups_are_stopped_after_sigterm() {
+    let mut job = Job::start("10m");
+    job.running.signal(Signal::TERM);
+    assert_eq!(job.running.wait().0, Some(143));
+    job.assert_only_bystanders_run();
+    job.cli.assert_holder("a", None);
+}
+
+#[test]
+#[ignore = "slow"]
+fn all_groups_are_stopped_when_the_lock_is_lost() {
+    let mut job = Job::start("12s");
+    for server in job.cli.servers.iter() {
+        server.cmd::<()>(&["SET", "a", "another"]).unwrap();
+    }
+    assert_eq!(job.running.wait().0, Some(76));
+    job.assert_only_bystanders_run();
+}
+
+#[test]
+fn the_groups_that_the_helper_can_reach_end_if_redlock_is_killed() {
+    let job = Job::start("10m");
+    job.running.signal(Signal::KILL);
+    wait_until("only the orphaned group is left", || {
+        running(&job.workers)
+            .iter()
+            .all(|name| *name == "orphaned-group")
+            && job.workers.values().all(|id| state(*id) != Some('T'))
+    });
+    assert_eq!(running(&job.bystanders).len(), job.bystanders.len());
+}
+
+/// `redlock run` with [`JOB`], started by [`CALLER`].
+struct Job {
+    running: RunningCommand,
+    input: PipeWriter,
+    workers: BTreeMap<String, Pid>,
+    bystanders: BTreeMap<String, Pid>,
+    cli: TestCli,
+}
+
+impl Job {
+    fn start(ttl: &str) -> Self {
+        let cli = TestCli::start();
+        let (reader, input) = pipe().unwrap();
+        let mut command = Command::new("setsid");
+        command
+            // Without the redirection, `RunningCommand::wait` would wait for the bystanders.
+            .args(["env", "--default-signal", "sh", "-c"])
+            .args([&format!("exec 2>/dev/null {CALLER}"), "caller"])
+            .args([env!("CARGO_BIN_EXE_redlock"), "run", "a", LONG_TIMEOUT])
+            .args(["--ttl", ttl, "--grace", "500ms", "--", "sh", "-c", JOB])
+            .envs([("WORKER", WORKER), ("BYSTANDER", BYSTANDER)])
+            .env("REDLOCK_NODES", cli.servers.urls().join(" "))
+            .stdin(reader);
+        let mut job = Self {
+            running: RunningCommand::start(&mut command),
+            input,
+            workers: BTreeMap::new(),
+            bystanders: BTreeMap::new(),
+            cli,
+        };
+        while job.workers.len() < 5 || job.bystanders.len() < 4 {
+            let line = job.running.next_line();
+            let words: Vec<_> = line.split(' ').collect();
+            let processes = match words[0] {
+                "worker" => &mut job.workers,
+                _ => &mut job.bystanders,
+            };
+            let id = Pid::from_raw(words[2].parse().unwrap()).unwrap();
+            processes.insert(words[1].to_owned(), id);
+        }
+        // `redlock` forwards signals only after it has finished starting the command.
+        job.running.signal(Signal::WINCH);
+        assert_eq!(job.running.next_line(), "supervised");
+        job
+    }
+
+    #[track_caller]
+    fn assert_only_bystanders_run(&self) {
+        assert_eq!(running(&self.workers), [""; 0]);
+        assert_eq!(
+            running(&self.bystanders),
+            ["daemon", "inherited", "inherited-group", "sibling"]
+        );
+    }
+}
+
+impl Drop for Job {
+    fn drop(&mut self) {
+        for processes in [&self.workers, &self.bystanders] {
+            for name in running(processes) {
+                let _ = kill_process(processes[name], Signal::KILL);
+            }
+        }
+    }
+}
+
+/// The names of the processes that have neither ended nor been suspended.
+fn running(processes: &BTreeMap<String, Pid>) -> Vec<&str> {
+    processes
+        .iter()
+        .filter(|(_, id)| !matches!(state(**id), None | Some('Z' | 'X' | 'T')))
+        .map(|(name, _)| name.as_str())
+        .collect()
+}
+
+/// The letter that `ps` shows as the state of a process, or `None` if it is gone.
+pub(crate) fn state(id: Pid) -> Option<char> {
+    let stat = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
+    stat.rsplit_once(") ")?.1.chars().next()
+}
