@@ -301,7 +301,8 @@ pub(crate) struct List {
 /// For a semaphore or a reader-writer lock, this removes the locks of all holders.
 ///
 /// This breaks mutual exclusion if the holder is still running: it continues to work until its next
-/// renewal. Use it only if the holder has stopped.
+/// renewal. If you can, stop the holder instead, and let its lock expire. A reset after that would
+/// remove the lock of the next holder.
 #[derive(Args, Debug)]
 #[command(after_long_help = "\
 Examples:
@@ -313,7 +314,8 @@ answered.")]
 pub(crate) struct Reset {
     /// The name, as `status` and `list` show it
     pub(crate) name: String,
-    /// Forget the last successful run of this scheduled job, so that it can run again. Its lock stays
+    /// Forget the last successful run of this scheduled job. Its lock stays. To repeat a job, use
+    /// `run` without --once-per instead: a repeat with it can cancel the next scheduled run
     #[arg(long, conflicts_with = "foreign")]
     pub(crate) last_run: bool,
     /// Also remove a lock of another library, or one whose token names no holder. On Redis, that can

@@ -55,7 +55,7 @@ async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<
     if permits.is_empty() {
         check_answered(&status)?;
         return Err(not_held(format!(
-            "{name:?} is not held: to repeat a scheduled job, add --last-run"
+            "{name:?} is not held: to repeat a scheduled job, use `redlock run` without --once-per"
         )));
     }
     let resets = try_join_all(

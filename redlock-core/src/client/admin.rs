@@ -48,10 +48,12 @@ impl Redlock {
     /// Deletes the lock of a resource on every node, regardless of the holder, and notifies
     /// waiters.
     ///
-    /// **This breaks mutual exclusion** if the holder is still running. Use it only if you know
-    /// that the holder has stopped. A holder that uses this `Redlock` or a clone usually notices
-    /// the loss at once, others at their next renewal. With [fencing](crate::Lock::fenced), the
-    /// storage rejects its writes as soon as the next holder has written.
+    /// **This breaks mutual exclusion** if the holder is still running. If you can, stop the holder
+    /// instead, and let its lock expire. A reset after that would remove the next holder's lock.
+    ///
+    /// A holder that uses this `Redlock` or a clone usually notices the loss at once, others at
+    /// their next renewal. With [fencing](crate::Lock::fenced), the storage rejects its writes as
+    /// soon as the next holder has written.
     ///
     /// A node that cannot be reached keeps its key until the TTL has passed.
     ///

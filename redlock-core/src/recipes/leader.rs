@@ -85,9 +85,12 @@ impl Election {
         self
     }
 
-    /// Whether this process is the leader now. This sends no request, so it suits a readiness probe.
+    /// Whether this process is the leader now. This sends no request.
     ///
     /// It covers all elections with this name on the same `Redlock` and its clones.
+    ///
+    /// Do not use it in a readiness probe: a new process is not ready while the old one leads, so a
+    /// rolling update never ends.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.lock.spec().is_ok_and(|spec| {
