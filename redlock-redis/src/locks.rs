@@ -358,9 +358,7 @@ pub(crate) const LONGEST_TOKEN: usize = 1024;
 
 /// Whether redlocks uses a key of this name for something other than a lock.
 pub(crate) fn is_reserved(name: &str) -> bool {
-    // Names that start with `redlocks:compute:` are real locks, used by `get_or_compute`.
-    name.strip_prefix("redlocks:")
-        .is_some_and(|rest| !rest.starts_with("compute:"))
+    name.starts_with("redlocks:")
 }
 
 /// A script with the resources as its keys, and the token as its first argument.

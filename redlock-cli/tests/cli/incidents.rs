@@ -63,7 +63,7 @@ async fn semaphores_and_reader_writer_locks_are_shown_under_their_names() {
     until_shown(
         &urls,
         &["list", "--parts"],
-        "render{37ec}#redlocks:permit:1\t",
+        "render{parts}#redlocks:permit:1\t",
     )
     .await;
 }
@@ -125,7 +125,7 @@ async fn only_an_explicit_option_repeats_the_last_run() {
                 .is_some()
         };
         assert!(runs("monday").await);
-        until_shown(&urls, &["reset", "report", "--json"], "add --last-run").await;
+        until_shown(&urls, &["reset", "report", "--json"], "without --once-per").await;
         assert!(runs("tuesday").await);
         until_shown(&urls, &["reset", "report", "--last-run"], "can run again").await;
         assert_eq!([runs("monday").await, runs("tuesday").await], [false, true]);
@@ -162,7 +162,7 @@ fn patient_host(urls: &[String]) -> Redlock {
 }
 
 /// Repeats a command until its output contains `text`, and returns that output.
-async fn until_shown(urls: &[String], args: &[&str], text: &str) -> String {
+pub(crate) async fn until_shown(urls: &[String], args: &[&str], text: &str) -> String {
     let start = std::time::Instant::now();
     loop {
         let mut command = redlock(args);

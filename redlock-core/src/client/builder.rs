@@ -157,9 +157,11 @@ impl RedlockBuilder {
     /// A prefix for the keys of all locks, such as `app:`. Applications that share servers then do
     /// not share locks.
     ///
+    /// The name `job` with this prefix means the same as the name `app:job` without one. That holds
+    /// for every recipe, and for the keys of [cached values](Redlock::get_or_compute).
+    ///
     /// Errors, events and listings show resource names without the prefix. In a Redis cluster, the
-    /// prefix `{app}:` puts all locks into one slot. It does not apply to the keys of a
-    /// [cache](crate::Cache).
+    /// prefix `{app}:` puts all locks into one slot.
     pub fn key_prefix(mut self, prefix: impl Into<Arc<str>>) -> Self {
         self.key_prefix = prefix.into();
         self

@@ -24,7 +24,8 @@ impl Redlock {
     /// The value is fresh for `fresh_for`, which must be at least a millisecond. Then it is
     /// computed again.
     ///
-    /// The lock has the name `redlocks:compute:{key}`, so use different keys in different caches.
+    /// The lock has the name `{key}#compute`, so use different keys in different caches. A [key
+    /// prefix](crate::RedlockBuilder::key_prefix) applies to the lock and to the value.
     ///
     /// ```
     /// use std::time::Duration;
@@ -55,10 +56,10 @@ impl Redlock {
         let key = key.into();
         GetOrCompute {
             lock: self
-                .lock(format!("redlocks:compute:{key}"))
+                .lock(format!("{key}#compute"))
                 .timeout(Duration::from_secs(10)),
             cache,
-            key,
+            key: [self.key_prefix(), &key].concat(),
             fresh_for,
             stale_for: Duration::ZERO,
             cache_timeout: Duration::from_secs(2),
@@ -83,7 +84,8 @@ impl Redlock {
 pub struct GetOrCompute<'a> {
     lock: Lock,
     cache: &'a dyn Cache,
-    key: Arc<str>,
+    /// Includes the key prefix.
+    key: String,
     fresh_for: Duration,
     stale_for: Duration,
     cache_timeout: Duration,

@@ -3,7 +3,6 @@
 use super::{
     config_error::ConfigError,
     resource::{Resource, ResourceSet},
-    token::Fingerprint,
 };
 
 /// One of the locks of a semaphore or a reader-writer lock.
@@ -36,7 +35,7 @@ impl Part {
             Self::Reader(number) => format!("reader:{number}"),
             Self::RwGate => "rw-gate".to_owned(),
         };
-        name.with_suffix(&[&hash_tag(name.as_str()), SEPARATOR, &part].concat())
+        name.with_suffix(&[HASH_TAG, SEPARATOR, &part].concat())
     }
 }
 
@@ -44,7 +43,7 @@ impl Resource {
     /// If this is a part of a semaphore or a reader-writer lock, its name and which part this is.
     pub fn as_part(&self) -> Option<(Self, Part)> {
         let (name, part) = self.as_str().split_once(SEPARATOR)?;
-        let (name, _tag) = name.rsplit_once('{')?;
+        let name = name.strip_suffix(HASH_TAG)?;
         let part = match part.split_once(':').unwrap_or((part, "")) {
             ("permit", number) => Part::Permit(number.parse().ok()?),
             ("gate", "") => Part::Gate,
@@ -85,11 +84,9 @@ impl ResourceSet {
 
 /// Makes a cluster store all permits on one server. A tag in the name itself takes precedence.
 ///
-/// It follows the name, so that ACL patterns and listings by prefix still match.
-fn hash_tag(name: &str) -> String {
-    let tag = Fingerprint::of(name.as_bytes()).bits() >> 48;
-    format!("{{{tag:04x}}}")
-}
+/// It follows the name and does not depend on it. A key prefix, which is added later, then gives
+/// the same key as a name that begins with it.
+const HASH_TAG: &str = "{parts}";
 
 /// Stands between the name of a job and its tick.
 pub(crate) const MARK_SEPARATOR: &str = "#done@";
@@ -105,10 +102,10 @@ mod tests {
     fn parts_have_the_documented_names() {
         let name = Resource::try_new("prices").unwrap();
         for (part, expected) in [
-            (Part::Permit(0), "prices{d403}#redlocks:permit:0"),
-            (Part::Gate, "prices{d403}#redlocks:gate"),
-            (Part::Reader(31), "prices{d403}#redlocks:reader:31"),
-            (Part::RwGate, "prices{d403}#redlocks:rw-gate"),
+            (Part::Permit(0), "prices{parts}#redlocks:permit:0"),
+            (Part::Gate, "prices{parts}#redlocks:gate"),
+            (Part::Reader(31), "prices{parts}#redlocks:reader:31"),
+            (Part::RwGate, "prices{parts}#redlocks:rw-gate"),
         ] {
             assert_eq!(part.of(&name).as_str(), expected);
             assert_eq!(part.of(&name).as_part(), Some((name.clone(), part)));

@@ -17,7 +17,7 @@ use redlocks::blocking::Redlock;
 const MS: Duration = Duration::from_millis(1);
 const LONG: Duration = Duration::from_secs(60);
 /// The resource that is locked while the cache key `k` is computed.
-const RESOURCE: &str = "redlocks:compute:k";
+const RESOURCE: &str = "k#compute";
 
 fn setup() -> (Vec<MemoryNode>, Redlock, MemoryCache) {
     let nodes = MemoryNode::cluster(3);

@@ -96,7 +96,7 @@ impl Setup {
 }
 
 /// The resource that is locked to compute the key `k`.
-pub(crate) const RESOURCE: &str = "redlocks:compute:k";
+pub(crate) const RESOURCE: &str = "k#compute";
 
 pub(crate) fn value(result: &ComputeResult) -> &str {
     result.as_ref().unwrap().value()

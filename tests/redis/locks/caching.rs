@@ -145,13 +145,15 @@ async fn the_lock_of_a_computation_can_be_listed_and_reset(libraries: Libraries)
     let mut removed = Vec::new();
     let reset = async {
         listed = redlock.list("").unwrap().collect().await;
-        removed = redlock.reset_all("redlocks:").unwrap().collect().await;
+        for prefix in ["redlocks:", "rates"] {
+            removed.extend(redlock.reset_all(prefix).unwrap().collect::<Vec<_>>().await);
+        }
     };
     let found = clients[0].get_while(reset).await;
     for listed in listed.iter().chain(&removed) {
         assert_eq!(
             listed.as_ref().unwrap().resource().as_str(),
-            "redlocks:compute:rates"
+            "rates#compute"
         );
     }
     assert!(
