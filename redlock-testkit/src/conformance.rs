@@ -29,8 +29,9 @@
 //! Rules about features that a node does not [support](redlock_core::NodeInfo::supports) are not
 //! applicable. A node that reports a feature and then answers "unsupported" fails.
 //!
-//! One rule needs a test of your own: a repeated reset does not delete the next holder's lock. That
-//! is only visible if replies are lost on the way, for example by a proxy.
+//! The suite uses a healthy store with little data, on one machine. So it cannot see locks that are
+//! evicted or lost in a crash or failover, or a node that relies on the clock of its client. Nor
+//! can it see a repeated reset that deletes the next holder's lock, because it loses no replies.
 
 mod admin;
 mod concurrency;
@@ -47,6 +48,7 @@ mod report;
 mod rules;
 mod subscriptions;
 mod suite;
+mod turns;
 
 use std::{borrow::Cow, fmt, sync::Arc};
 

@@ -1,12 +1,6 @@
 //! Concurrent requests and cancelled calls.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::{FutureExt, future::BoxFuture};
 use redlock_core::{Capability, Fence, LockNode, NodeError, Resource, Ticket, Token, Vote};
@@ -39,39 +33,6 @@ pub(super) async fn one_of_many_concurrent_acquires_is_granted(
             .count();
         ensure!(granted == 1, "{granted} of 64 were granted.");
     }
-    Ok(())
-}
-
-pub(super) async fn a_lock_has_one_holder_at_a_time(context: &Context<'_>) -> RuleResult {
-    let nodes = [Arc::clone(&context.node), context.subject.open().await];
-    let holders = Arc::new(AtomicUsize::new(0));
-    let workers = (0..8).map(|number| {
-        let node = Arc::clone(&nodes[number % 2]);
-        let holders = Arc::clone(&holders);
-        async move {
-            let name = resource("r");
-            let mut most = 0;
-            for attempt in 0..25 {
-                let mine = token(format!("{number}/{attempt}"));
-                if node.acquire(&name, &mine, *MINUTE).await? == Vote::granted() {
-                    most = most.max(holders.fetch_add(1, Ordering::SeqCst) + 1);
-                    yield_now().await;
-                    holders.fetch_sub(1, Ordering::SeqCst);
-                    node.release(&name, &mine).await?;
-                }
-                yield_now().await;
-            }
-            Ok::<_, NodeError>(most)
-        }
-        .boxed()
-    });
-    let most = context
-        .join_all(workers)
-        .await?
-        .into_iter()
-        .collect::<Result<Vec<_>, _>>()?;
-    let most = most.into_iter().max().unwrap_or(0);
-    ensure!(most == 1, "{most} tokens had the lock at the same time.");
     Ok(())
 }
 

@@ -88,18 +88,6 @@ pub(super) async fn a_refusal_contains_the_remaining_time(context: &Context<'_>)
     plausible(remaining, *MINUTE, context.now().since(start))
 }
 
-pub(super) async fn an_expired_lock_can_be_acquired(context: &Context<'_>) -> RuleResult {
-    let name = resource("r");
-    let mine = token("mine");
-    context
-        .acquire_for(&name, &token("theirs"), millis(30))
-        .await?;
-    context.wait_until_free(&name).await?;
-    context.acquire(&name, &mine).await?;
-    context.expect_held(&name, &mine).await?;
-    Ok(())
-}
-
 pub(super) async fn a_lock_exists_for_its_whole_ttl(context: &Context<'_>) -> RuleResult {
     let mine = token("mine");
     for nanos in [1_000_000, 1_000_001, 20_000_000, 60_500_001] {

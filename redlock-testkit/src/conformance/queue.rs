@@ -13,6 +13,7 @@ use super::{
         Context, HOUR, MINUTE, RuleResult, ensure, granted, millis, plausible, refused, resource,
         token,
     },
+    fencing::ahead_of_the_clock,
     locks::expect_lifetime,
     multi_lock::set,
     subscriptions::TestSubscriber,
@@ -136,8 +137,9 @@ pub(super) async fn a_claim_gets_the_whole_ttl(context: &Context<'_>) -> RuleRes
 pub(super) async fn a_claim_increments_the_counter(context: &Context<'_>) -> RuleResult {
     let node = &context.node;
     let name = resource("r");
+    let ahead = ahead_of_the_clock(context).await?;
     let first = node
-        .acquire_fenced(&name, &token("holder"), *MINUTE, Fence::default())
+        .acquire_fenced(&name, &token("holder"), *MINUTE, ahead)
         .await?;
     let operation = Operation::Acquire {
         ttl: *MINUTE,

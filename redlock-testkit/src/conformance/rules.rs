@@ -7,6 +7,7 @@ use super::{
     Subject, admin, concurrency,
     context::{Context, RuleFailure, RuleResult},
     errors, fencing, identity, locks, multi_lock, notifications, quarantine, queue, subscriptions,
+    turns,
 };
 
 /// One rule of the contract.
@@ -120,8 +121,6 @@ macro_rules! conformance_rules {
                 "An acquire with another token is refused, and the holder keeps the lock.";
             a_refusal_contains_the_remaining_time in locks []:
                 "A refusal contains the remaining time of the lock.";
-            an_expired_lock_can_be_acquired in locks []:
-                "When a lock has expired, another token can acquire it.";
             a_lock_exists_for_its_whole_ttl in locks []:
                 "A lock exists for at least its TTL.";
             a_ttl_is_never_rounded_down in locks []:
@@ -162,8 +161,8 @@ macro_rules! conformance_rules {
                 "An inspection changes neither the holder nor the expiry.";
             one_of_many_concurrent_acquires_is_granted in concurrency []:
                 "Of many acquires at the same time, exactly one is granted.";
-            a_lock_has_one_holder_at_a_time in concurrency []:
-                "At any time, at most one token has the lock.";
+            holders_take_turns in turns []:
+                "After each release or expiry, one of several racing threads gets the lock for its TTL, with a larger fence counter.";
             one_of_two_concurrent_releases_is_granted in concurrency []:
                 "Of two releases at the same time, one is granted, and none deletes the lock of the next holder.";
             an_extension_during_a_release_changes_nothing in concurrency []:

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use redlock_testkit::conformance::{Finding, Report, Rule, check};
 
 use crate::conformance::{
-    defect::Defect::{self, NeverAnswers},
+    defect::Defect::{self, *},
     store::DefectiveStore,
 };
 
@@ -30,6 +30,25 @@ async fn defects_break_the_expected_rules() {
         assert!(
             matches!(finding, Finding::Broken(_)),
             "{defect:?} {rule:?}: {finding:?}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn racing_threads_and_crashing_holders_find_these_defects() {
+    let rule = Rule::named("holders_take_turns").unwrap();
+    for (defect, symptom) in [
+        (OverwritesExpiredLocks, "another holder"),
+        (BlocksBetweenReadAndWrite, "another holder"),
+        (TimersOutliveReleases, "another holder"),
+        (TimersOfWholeSecondsOutliveReleases, "3000 ms"),
+        (OnlyInspectRemovesExpiredLocks, "still refused"),
+        (CountersAreCached, "the counter was"),
+    ] {
+        let finding = check(rule, &DefectiveStore::new(Some(defect))).await;
+        assert!(
+            matches!(&finding, Finding::Broken(how) if how.contains(symptom)),
+            "{defect:?}: {finding:?}"
         );
     }
 }

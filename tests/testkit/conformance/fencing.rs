@@ -44,6 +44,7 @@ impl Node {
         if self.has(FencesAreNotAtomic) {
             tokio::task::yield_now().await;
         }
+        let ttl = self.set_ttl(ttl);
         let vote = locks.acquire_fenced(resource, token, ttl, fence).await?;
         let Vote::Granted {
             counter: Some(granted),
@@ -64,7 +65,11 @@ impl Node {
             });
         };
         let next = Fence::new(granted.get() + 1);
+        let cached = self.counters.lock().unwrap().get(resource).copied();
         let granted = match self.defect {
+            Some(CountersAreCached) if free && cached != counter => {
+                cached.map_or(granted, |cached| Fence::new(cached.get() + 1))
+            }
             Some(FencesDoNotGrow) => counter.unwrap_or(granted),
             Some(RepeatedAcquireIncreasesTheFence) if !free => {
                 return locks.raise_fence(resource, token, next).await;
@@ -81,6 +86,10 @@ impl Node {
         };
         let largest = &mut self.store.extras().largest;
         *largest = (*largest).max(granted);
+        self.counters
+            .lock()
+            .unwrap()
+            .insert(resource.clone(), granted);
         Ok(Vote::granted().with_fence(self.rounded(granted)))
     }
 
@@ -113,6 +122,10 @@ impl Node {
         };
         let largest = &mut self.store.extras().largest;
         *largest = (*largest).max(raised);
+        self.counters
+            .lock()
+            .unwrap()
+            .insert(resource.clone(), raised);
         let echoes = self.has(RaiseReturnsTheRequestedFence);
         Ok(Vote::granted().with_fence(if echoes { fence } else { self.rounded(raised) }))
     }

@@ -116,7 +116,7 @@ async fn the_rules_of_the_required_methods_are_checked() {
     let held = report
         .findings()
         .filter(|(_, _, finding)| **finding == Finding::Holds);
-    assert_eq!(held.count(), 36, "{report}");
+    assert_eq!(held.count(), 35, "{report}");
 }
 
 #[tokio::test(start_paused = true)]

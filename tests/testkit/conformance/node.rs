@@ -1,9 +1,10 @@
 //! A node that supports every feature, and can have one [`Defect`].
 
 use std::{
+    collections::BTreeMap,
     fmt,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst},
     },
     time::Duration,
@@ -11,7 +12,7 @@ use std::{
 
 use futures::{future::BoxFuture, stream::BoxStream};
 use redlock_core::{
-    Capability, Cursor, FailureKind, KeyState, LockNode, LockPage, NodeError, NodeInfo,
+    Capability, Cursor, FailureKind, Fence, KeyState, LockNode, LockPage, NodeError, NodeInfo,
     Notification, Operation, Random, Refusal, Reply, Request, Resource, ResourceSet, ServerId,
     SubscribeRequest, Ticket, Token, Ttl, Vote, async_trait,
 };
@@ -25,6 +26,8 @@ use crate::conformance::{
 pub(crate) struct Node {
     pub(crate) store: Arc<Store>,
     pub(crate) defect: Option<Defect>,
+    /// The last counter of each resource that this node has stored.
+    pub(crate) counters: Mutex<BTreeMap<Resource, Fence>>,
     /// The [`Store::connection`] that this node has.
     connection: AtomicU64,
     /// Set if a dropped call has broken the node.
@@ -39,6 +42,7 @@ impl Node {
             connection: AtomicU64::new(store.connection.load(SeqCst)),
             broken: AtomicBool::new(false),
             calls: AtomicU32::new(0),
+            counters: Mutex::default(),
             store,
             defect,
             number,
@@ -141,10 +145,14 @@ impl Node {
         })
     }
 
-    fn set_ttl(&self, ttl: Ttl) -> Ttl {
+    pub(crate) fn set_ttl(&self, ttl: Ttl) -> Ttl {
         let changed = match self.defect {
             Some(ShortensTtls) => ttl.get().saturating_sub(Duration::from_millis(3)),
             Some(RoundsTtlsDown) => Duration::from_secs(ttl.get().as_secs().max(2)),
+            Some(TimersOfWholeSecondsOutliveReleases) => {
+                let now = self.store.created.elapsed();
+                Duration::from_secs((now + ttl.get()).as_secs() + 1) - now
+            }
             Some(LengthensTtls) => ttl.get() + Duration::from_secs(60),
             Some(ShortensTtlsToTheQuarantine) => {
                 let most = self.store.extras().max_ttl;
@@ -225,6 +233,9 @@ impl LockNode for Node {
             return Ok(KeyState::held(token, None));
         }
         let found = self.store.locks.inspect(resource).await?;
+        if found == KeyState::Free && self.has(OnlyInspectRemovesExpiredLocks) {
+            self.store.extras().unreleased.remove(resource);
+        }
         Ok(match (self.defect, found) {
             (Some(ReservationsLookHeld), KeyState::Reserved(ticket)) => {
                 let token = Token::from_bytes(ticket.to_string()).expect("it is not empty");
@@ -355,6 +366,7 @@ impl Node {
             });
         }
         let holder = self.holder(resource).await?;
+        let has_expired = holder.is_none() && self.store.extras().unreleased.contains(resource);
         match self.defect {
             Some(GrantsNothing) => return Ok(Vote::held_by_another(None)),
             Some(RefusesRepeatedAcquires) if holder.as_ref() == Some(token) => {
@@ -369,11 +381,17 @@ impl Node {
                     return Ok(Vote::granted());
                 }
             }
-            Some(RefusesAfterExpiry) if holder.is_none() => {
-                let last = self.store.extras().last.get(resource).cloned();
-                if last.is_some_and(|last| last != *token) {
-                    return Ok(Vote::held_by_another(None));
-                }
+            Some(RefusesAfterExpiry | OnlyInspectRemovesExpiredLocks) if has_expired => {
+                return Ok(Vote::held_by_another(None));
+            }
+            Some(OverwritesExpiredLocks) if has_expired => {
+                tokio::task::yield_now().await;
+                locks.evict(resource);
+            }
+            Some(BlocksBetweenReadAndWrite) if holder.is_none() => {
+                // The round trip of a synchronous client.
+                std::thread::sleep(Duration::from_millis(20));
+                locks.evict(resource);
             }
             Some(AcquireIsNotAtomic) if holder.is_none() => {
                 tokio::task::yield_now().await;
@@ -391,10 +409,9 @@ impl Node {
             answer => answer?,
         };
         if vote == Vote::granted() {
-            self.store
-                .extras()
-                .last
-                .insert(resource.clone(), token.clone());
+            let mut extras = self.store.extras();
+            extras.last.insert(resource.clone(), token.clone());
+            extras.unreleased.insert(resource.clone());
         }
         Ok(match vote {
             Vote::Refused(Refusal::HeldByAnother { .. })
@@ -489,6 +506,20 @@ impl Node {
             Some(RepeatedReleaseIsGranted) if holder.is_none() && self.is_last(resource, token) => {
                 return Ok(Vote::granted());
             }
+            Some(TimersOutliveReleases | TimersOfWholeSecondsOutliveReleases) => {
+                if let KeyState::Held {
+                    remaining: Some(remaining),
+                    ..
+                } = locks.inspect(resource).await?
+                {
+                    let locks = locks.clone();
+                    let resource = resource.clone();
+                    tokio::spawn(async move {
+                        tokio::time::sleep(remaining).await;
+                        locks.evict(&resource);
+                    });
+                }
+            }
             Some(ReleaseIsNotAtomic) if holder.as_ref() == Some(token) => {
                 for _ in 0..3 {
                     tokio::task::yield_now().await;
@@ -499,11 +530,11 @@ impl Node {
             _ => {}
         }
         let vote = locks.release(resource, token).await?;
+        if vote == Vote::granted() {
+            self.store.extras().unreleased.remove(resource);
+        }
         if vote == Vote::granted() && self.has(ReleasesAlwaysNotify) {
             self.store.notify(resource).await?;
-        }
-        if vote == Vote::granted() && self.has(RefusesAfterExpiry) {
-            self.store.extras().last.remove(resource);
         }
         Ok(vote)
     }

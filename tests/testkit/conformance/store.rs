@@ -1,7 +1,7 @@
 //! The store of a [`Node`], as a subject of the conformance suite.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
@@ -17,6 +17,7 @@ use redlock_testkit::{
     MemoryNode,
     conformance::{Lacking, Subject},
 };
+use tokio::time::Instant;
 
 use crate::conformance::{
     defect::Defect::{
@@ -48,6 +49,7 @@ impl DefectiveStore {
 
 pub(crate) struct Store {
     pub(crate) locks: MemoryNode,
+    pub(crate) created: Instant,
     extras: Mutex<Extras>,
     /// Whether the store is unreachable.
     pub(crate) away: AtomicBool,
@@ -66,6 +68,8 @@ pub(crate) struct Extras {
     pub(crate) endless: BTreeMap<Resource, Token>,
     /// The last holder of each resource.
     pub(crate) last: BTreeMap<Resource, Token>,
+    /// The resources whose last holder has not released them.
+    pub(crate) unreleased: BTreeSet<Resource>,
     /// The maximum TTL that the quarantine allows.
     pub(crate) max_ttl: Option<Ttl>,
     /// The largest fence of any holder.
@@ -79,6 +83,7 @@ impl Store {
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
             locks: MemoryNode::named("full"),
+            created: Instant::now(),
             extras: Mutex::default(),
             away: AtomicBool::new(false),
             prepared: AtomicBool::new(true),

@@ -18,7 +18,7 @@ pub(super) const EXPECTED: Expected = &[
         RefusalContainsTheRequestedTtl,
         "a_refusal_contains_the_remaining_time",
     ),
-    (RefusesAfterExpiry, "an_expired_lock_can_be_acquired"),
+    (RefusesAfterExpiry, "holders_take_turns"),
     (ShortensTtls, "a_lock_exists_for_its_whole_ttl"),
     (RoundsTtlsDown, "a_ttl_is_never_rounded_down"),
     (
@@ -63,7 +63,7 @@ pub(super) const EXPECTED: Expected = &[
         AcquireIsNotAtomic,
         "one_of_many_concurrent_acquires_is_granted",
     ),
-    (AcquireIsNotAtomic, "a_lock_has_one_holder_at_a_time"),
+    (AcquireIsNotAtomic, "holders_take_turns"),
     (
         ReleaseIsNotAtomic,
         "one_of_two_concurrent_releases_is_granted",

@@ -1,0 +1,178 @@
+//! Clients that race for a lock on several threads, while holders release it or crash.
+
+use std::{
+    future::{Future, poll_fn},
+    sync::{Arc, Barrier},
+    task::{self, Poll},
+    thread,
+    time::Duration,
+};
+
+use futures::{FutureExt, future::try_join_all};
+use redlock_core::{Capability, Fence, LockNode, Operation, Request, Ttl, Vote};
+use tokio::runtime::Handle;
+
+use super::{
+    context::{Context, RuleResult, SLOWEST, ensure, millis, resource, token},
+    fencing::ahead_of_the_clock,
+};
+use crate::NodeExt;
+
+pub(super) async fn holders_take_turns(context: &Context<'_>) -> RuleResult {
+    let mut nodes = Vec::new();
+    for _ in 0..4 {
+        nodes.push(context.subject.open().await);
+    }
+    let mut fences = vec![None];
+    if context.node.info().supports(Capability::Fencing) {
+        fences.push(Some(ahead_of_the_clock(context).await?));
+    }
+    let run = |ttl, turns| {
+        let with_fence = |fence: &_| take_turns(context, &nodes, ttl, *fence, turns);
+        try_join_all(fences.iter().map(with_fence))
+    };
+    let start = context.now();
+    run(millis(100), 13).await?;
+    // These turns take a second, unless the store is slow or rounds the TTL up to seconds. Then the
+    // short TTL has ended before a second holder can appear, so the check needs a longer one.
+    if context.now().since(start) > Duration::from_millis(2_500) {
+        run(millis(3_000), 4).await?;
+    }
+    Ok(())
+}
+
+/// In each turn, all nodes but the last holder race for the lock. Every third holder crashes.
+///
+/// A holder counts only until its TTL has passed since it sent its request, and the next one only
+/// from its answer. So a delay can hide a second holder, but never makes one up.
+async fn take_turns(
+    context: &Context<'_>,
+    nodes: &[Arc<dyn LockNode>],
+    ttl: Ttl,
+    mut fence: Option<Fence>,
+    turns: u32,
+) -> RuleResult {
+    let name = resource(format!(
+        "{} ms, fenced: {}",
+        ttl.as_millis(),
+        fence.is_some()
+    ));
+    // The clocks of the store and of the subject may differ a little.
+    let validity = ttl.get() * 9 / 10;
+    let mut held_until = context.now();
+    let mut last_holder = None;
+    let mut last_counter = None;
+    for turn in 1..=turns {
+        let token_of = |number: usize| token(format!("turn {turn}, node {number}"));
+        let racers = (0..nodes.len()).filter(|number| Some(*number) != last_holder);
+        let acquire = Operation::Acquire { ttl, fence };
+        let requests: Vec<_> = racers
+            .map(|number| (number, Request::new(&name, token_of(number), acquire)))
+            .collect();
+
+        let start = context.now();
+        let (sent, winners) = loop {
+            let sent = context.now();
+            let winners = race(nodes, &requests).await?;
+            if !winners.is_empty() {
+                break (sent, winners);
+            }
+            let waited = sent.since(start);
+            ensure!(
+                waited < ttl.get() + SLOWEST,
+                "the lock {name:?} was still refused after {waited:?}."
+            );
+            context.sleep(waited.max(ttl.get()) / 10).await;
+        };
+
+        for &(number, counter) in &winners {
+            let left = held_until.since(context.now());
+            ensure!(
+                left.is_zero(),
+                "the lock {name:?} was granted while another holder had {left:?} left."
+            );
+            ensure!(
+                fence.is_none() || counter > last_counter,
+                "the counter was {last_counter:?}, and for the next holder {counter:?}."
+            );
+            held_until = sent.after(validity);
+            last_holder = Some(number);
+            last_counter = counter;
+        }
+        // From now on, only the store knows how far the counter has got.
+        fence = fence.and(Some(Fence::default()));
+
+        let crashes = turn % 3 == 0;
+        if !crashes {
+            context.sleep(ttl.get() / 3).await;
+            for (number, _) in winners {
+                nodes[number].release(&name, &token_of(number)).await?;
+            }
+            held_until = context.now();
+        }
+    }
+    Ok(())
+}
+
+/// Sends each request through the node with its number. Returns the numbers and counters of the
+/// grants, ordered by counter.
+async fn race(
+    nodes: &[Arc<dyn LockNode>],
+    requests: &[(usize, Request)],
+) -> RuleResult<Vec<(usize, Option<Fence>)>> {
+    let calls = requests.iter().map(|(number, request)| {
+        let call = async move { (*number, nodes[*number].call(request).await) };
+        call.boxed()
+    });
+    let mut winners = Vec::new();
+    for (number, reply) in join_on_threads(calls.collect()).await {
+        if let Vote::Granted { counter, .. } = reply?.vote {
+            winners.push((number, counter));
+        }
+    }
+    winners.sort_by_key(|(_, counter)| *counter);
+    Ok(winners)
+}
+
+/// Polls each future on its own thread, so that even calls that never yield overlap. Returns the
+/// results in any order.
+///
+/// The threads last for one poll, during which the caller blocks. A paused clock would jump ahead
+/// if they ran while the runtime is idle.
+async fn join_on_threads<F>(mut futures: Vec<F>) -> Vec<F::Output>
+where
+    F: Future<Output: Send> + Send + Unpin,
+{
+    let mut results = Vec::new();
+    poll_fn(|context| {
+        let runtime = Handle::try_current().ok();
+        let start = Barrier::new(futures.len());
+        let waker = context.waker();
+        let poll = |mut future: F| {
+            let _inside = runtime.as_ref().map(Handle::enter);
+            start.wait();
+            let state = future.poll_unpin(&mut task::Context::from_waker(waker));
+            (future, state)
+        };
+        thread::scope(|scope| {
+            let threads: Vec<_> = futures
+                .drain(..)
+                .map(|future| scope.spawn(|| poll(future)))
+                .collect();
+            for thread in threads {
+                match thread.join() {
+                    Ok((_, Poll::Ready(result))) => results.push(result),
+                    Ok((future, Poll::Pending)) => futures.push(future),
+                    Err(panic) => std::panic::resume_unwind(panic),
+                }
+            }
+        });
+        if futures.is_empty() {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
+    })
+    .await;
+    results
+}
