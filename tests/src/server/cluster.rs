@@ -155,12 +155,11 @@ impl Cluster {
         Ok(())
     }
 
-    /// Replaces a master by a new server, which gets its slots and keys. The old master becomes a
-    /// replica of the new one.
+    /// Starts a replica of a master, and waits until it has the data and all masters know it.
     ///
-    /// The slice still contains the old master. The new one is returned.
-    pub fn replace(&self, index: usize) -> Result<Server, ServerError> {
-        let (master, (bus, new)) = (&self[index], member(&Options::new())?);
+    /// The slice does not contain the replica.
+    pub fn add_replica(&self, index: usize, options: &Options) -> Result<Server, ServerError> {
+        let (master, (bus, new)) = (&self[index], member(options)?);
         for server in [master, &new] {
             // By default, a master waits five seconds for other replicas.
             server.cmd::<()>(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"])?;
@@ -169,12 +168,6 @@ impl Cluster {
         let port = new.port().to_string();
         let bus = bus.to_string();
         let all = || self.iter().chain([&new]);
-        let reports = |server: &Server, command: &[&str], expected: &str| {
-            server
-                .cmd::<String>(command)
-                .is_ok_and(|text| text.contains(expected))
-        };
-        let replication = ["INFO", "replication"];
         master.cmd::<()>(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus])?;
         // This fails until the new server knows the master.
         wait::until(all(), "the master of the new server", || {
@@ -187,21 +180,31 @@ impl Cluster {
             nodes.is_ok_and(|nodes| nodes.contains(&line) && is_linked(&nodes))
         };
         wait::until(all(), "the new server as a replica", || {
-            (reports(&new, &replication, "master_link_status:up") && all().all(knows_new))
+            (reports(&new, &REPLICATION, "master_link_status:up") && all().all(knows_new))
                 .then_some(())
         })?;
+        Ok(new)
+    }
+
+    /// Replaces a master by a new server, which gets its slots and keys. The old master becomes a
+    /// replica of the new one.
+    ///
+    /// The slice still contains the old master. The new one is returned.
+    pub fn replace(&self, index: usize) -> Result<Server, ServerError> {
+        let (master, new) = (&self[index], self.add_replica(index, &Options::new())?);
+        let all = || self.iter().chain([&new]);
         new.cmd::<()>(&["CLUSTER", "FAILOVER"])?;
         let mut started = Instant::now();
         wait::until(all(), "the new master", || {
             // On a busy machine, the failover can time out, which takes five seconds. Then it must
             // be repeated.
-            let is_replica = || reports(&new, &replication, "role:slave");
+            let is_replica = || reports(&new, &REPLICATION, "role:slave");
             if started.elapsed() > Duration::from_secs(6) && is_replica() {
                 new.cmd::<()>(&["CLUSTER", "FAILOVER"]).ok()?;
                 started = Instant::now();
             }
-            let follows = reports(master, &replication, "master_link_status:up");
-            (follows && reports(&new, &replication, "role:master")).then_some(())
+            let follows = reports(master, &REPLICATION, "master_link_status:up");
+            (follows && reports(&new, &REPLICATION, "role:master")).then_some(())
         })?;
         // A new master rejects clients for some seconds.
         wait::until(all(), "the cluster with the new master", || {
@@ -263,6 +266,12 @@ fn id(server: &Server) -> Result<String, ServerError> {
     server.cmd(&["CLUSTER", "MYID"])
 }
 
+fn reports(server: &Server, command: &[&str], expected: &str) -> bool {
+    server
+        .cmd::<String>(command)
+        .is_ok_and(|text| text.contains(expected))
+}
+
 /// Whether a server with this answer to `CLUSTER NODES` is connected to all others.
 fn is_linked(nodes: &str) -> bool {
     nodes
@@ -286,6 +295,7 @@ fn has_slot(server: &Server, slot: u16) -> bool {
 }
 
 const SLOTS: usize = 16_384;
+const REPLICATION: [&str; 2] = ["INFO", "replication"];
 
 #[cfg(test)]
 mod tests {
