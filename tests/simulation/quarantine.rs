@@ -50,6 +50,7 @@ fn run(recorder: &Recorder, policy: fn(Ttl) -> RestartPolicy) {
         node.restart_policy(policy(Ttl::new(ttl).expect("it is valid")));
         node.clock_rate(0.996 + random.between(Duration::ZERO, MS * 8).as_secs_f64());
     }
+    recorder.nodes_lose_data();
     let horizon = MS * 8000;
     for _ in 0..2 + random.below(5) {
         let start = sim.now().after(random.between(Duration::ZERO, horizon));

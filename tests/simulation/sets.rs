@@ -207,11 +207,11 @@ impl Task {
         match self.random().below(4) {
             0 => drop(guard),
             1 => {
-                let release = Box::pin(guard.release());
+                let release = Box::pin(self.recorder.release(guard));
                 drop(select(release, self.client.sleep(self.up_to(self.ttl / 10))).await);
             }
             _ => {
-                let released = guard.release().await.is_released();
+                let released = self.recorder.release(guard).await.is_released();
                 self.recorder.saw(if released {
                     "released"
                 } else {
@@ -228,7 +228,7 @@ impl Task {
             Ok(guard) => {
                 self.recorder.acquired(self.number, &guard);
                 self.client.sleep(self.up_to(self.ttl / 4)).await;
-                guard.release().await;
+                self.recorder.release(guard).await;
             }
             Err(error) => {
                 self.recorder.fail(

@@ -17,6 +17,8 @@ pub struct Extension {
     /// The new validity is counted from this moment.
     started: Moment,
     ttl: Ttl,
+    /// How many extensions of the lock had succeeded when this one started.
+    earlier_successes: u64,
     asked: NodeSet,
     round: Round,
     /// The nodes without the key that [`HeldLock::restore_key`] has already considered.
@@ -107,6 +109,7 @@ impl HeldLock {
         Ok(Extension {
             started: now,
             ttl,
+            earlier_successes: self.successes,
             asked: self.quorum.all().difference(self.nodes.pending),
             round: Round::new(self.quorum, deadline),
             handled: NodeSet::EMPTY,
@@ -186,8 +189,10 @@ impl HeldLock {
         // attempt of a waiter, which may have ended by now.
         let missing = if extension.has_succeeded() {
             responses.missing_key()
-        } else {
+        } else if self.is_current(extension) {
             responses.refused()
+        } else {
+            return None;
         };
         let missing = missing.difference(extension.handled);
         extension.handled = extension.handled.union(missing);
@@ -222,7 +227,15 @@ impl HeldLock {
     /// could undo a reset one node at a time.
     fn has_lost_majority(&self, extension: &Extension) -> bool {
         let lacking = extension.responses().refused().union(self.nodes.restored);
-        !extension.has_succeeded() && lacking.len() >= self.quorum.blocking_minority()
+        self.is_current(extension) && lacking.len() >= self.quorum.blocking_minority()
+    }
+
+    /// Whether no extension has succeeded since this one started.
+    ///
+    /// Otherwise its refusals prove nothing. Nodes answer at different times, and the key may have
+    /// moved in between: restored on one node that has refused, and then expired on another.
+    const fn is_current(&self, extension: &Extension) -> bool {
+        extension.earlier_successes == self.successes
     }
 
     /// Applies the outcome of an extension to the lock.
@@ -233,6 +246,7 @@ impl HeldLock {
                 let validity = self.timing.validity(extension.ttl);
                 let valid_until = extension.started.after(validity).min(self.max_hold_end);
                 self.valid_until = valid_until.max(self.valid_until);
+                self.successes = self.successes.wrapping_add(1);
                 self.is_end_known = true;
                 self.is_adopting = false;
                 self.nodes.restored = NodeSet::EMPTY;

@@ -3,8 +3,8 @@
 use std::{mem, time::Duration};
 
 use redlock_core::rules::{
-    Attempt, AttemptProgress, CleanupPlan, ExtensionStep, HeldLock, LateResponse, LockEnd, NodeSet,
-    Quorum, ReleaseRetry,
+    Attempt, AttemptProgress, CleanupPlan, ExtensionStep, HeldLock, KeyRestore, LateResponse,
+    LockEnd, Loss, NodeSet, Quorum, ReleaseRetry,
 };
 use redlock_core::{NodeResponse, Vote};
 
@@ -13,7 +13,7 @@ use crate::{
         Call, Cleanup, Ended, Operation, Phase, RunningExtension, Stage, State, Token, UNIT,
         Violation, at, token,
     },
-    world::World,
+    world::{Data, World},
 };
 
 const GRANTED: NodeResponse = NodeResponse::Vote(Vote::granted());
@@ -64,6 +64,7 @@ impl World {
         let Phase::Holding {
             lock,
             extension,
+            earlier,
             extensions,
         } = &mut state.clients[i].phase
         else {
@@ -75,13 +76,20 @@ impl World {
             Ok(started) => {
                 let asked = started.asked();
                 *extensions += 1;
+                let previous = extension.take().map(|running| running.extension);
+                *earlier = previous.filter(|previous| !previous.has_succeeded());
+                let keeps_earlier = earlier.is_some();
                 *extension = Some(RunningExtension {
                     extension: started,
                     started: now,
                     granted: NodeSet::EMPTY,
                     is_decided: false,
                 });
-                state.forget_extension(i);
+                state.forget(i, Operation::EarlierExtend);
+                if keeps_earlier {
+                    state.mark_as_earlier(i);
+                }
+                state.forget(i, Operation::Extend);
                 state.send(i, Operation::Extend, asked);
             }
             Err(loss) => state.end_lock(i, loss.release),
@@ -121,12 +129,24 @@ impl World {
                 }
                 Phase::Holding {
                     lock,
+                    earlier: Some(earlier),
+                    ..
+                } if call.operation == Operation::EarlierExtend => {
+                    if let Some(loss) = lock.extension_returned(earlier, node, response) {
+                        self.lose(state, i, loss);
+                    } else if let Some(restore) = lock.restore_key(earlier, now) {
+                        self.send_restore(state, i, restore);
+                    }
+                    return;
+                }
+                Phase::Holding {
+                    lock,
                     extension: Some(running),
                     ..
                 } if running.is_decided => {
                     let loss = lock.extension_returned(&mut running.extension, node, response);
                     if let Some(loss) = loss {
-                        state.end_lock(i, loss.release);
+                        self.lose(state, i, loss);
                     } else {
                         self.restore_key(state, i);
                     }
@@ -165,6 +185,7 @@ impl World {
                 state.clients[i].phase = Phase::Holding {
                     lock,
                     extension: None,
+                    earlier: None,
                     extensions: 0,
                 };
             }
@@ -209,8 +230,21 @@ impl World {
                 self.restore_key(state, i);
             }
             ExtensionStep::Extended(_) | ExtensionStep::Unchanged(_) => *extension = None,
-            ExtensionStep::Lost(loss) => state.end_lock(i, loss.release),
+            ExtensionStep::Lost(loss) => self.lose(state, i, loss),
         }
+    }
+
+    /// Ends a lock that the answers to an extension have shown to be lost.
+    fn lose(&self, state: &mut State, i: usize, loss: Loss) {
+        let is_early = matches!(
+            &state.clients[i].phase,
+            Phase::Holding { lock, .. } if at(state.now) < lock.valid_until()
+        );
+        let data_was_lost = self.data == Data::Lost && state.faults.restarts < self.faults.restarts;
+        if is_early && !data_was_lost {
+            state.violation = Some(Violation::FalseLoss);
+        }
+        state.end_lock(i, loss.release);
     }
 
     /// After an extension: restores the key on nodes that lack it.
@@ -223,15 +257,19 @@ impl World {
         } = &mut state.clients[i].phase
             && let Some(restore) = lock.restore_key(&mut running.extension, now)
         {
-            let units = restore.ttl.get().as_nanos() / UNIT.as_nanos();
-            // Subtract one unit, because the node's clock may run fast.
-            let units = u8::try_from(units).unwrap_or(u8::MAX).saturating_sub(1);
-            let operation = match restore.ticket {
-                Some(_) if self.reserves_keys => Operation::RestoreWithTicket(units),
-                _ => Operation::RestoreKey(units),
-            };
-            state.send(i, operation, restore.nodes);
+            self.send_restore(state, i, restore);
         }
+    }
+
+    fn send_restore(&self, state: &mut State, i: usize, restore: KeyRestore) {
+        let units = restore.ttl.get().as_nanos() / UNIT.as_nanos();
+        // Subtract one unit, because the node's clock may run fast.
+        let units = u8::try_from(units).unwrap_or(u8::MAX).saturating_sub(1);
+        let operation = match restore.ticket {
+            Some(_) if self.reserves_keys => Operation::RestoreWithTicket(units),
+            _ => Operation::RestoreKey(units),
+        };
+        state.send(i, operation, restore.nodes);
     }
 }
 
@@ -253,11 +291,22 @@ impl State {
         self.send_releases(token, release_now);
     }
 
-    /// Stops waiting for the answers to the previous extension. Its requests may still arrive.
-    fn forget_extension(&mut self, client: usize) {
+    /// Sets the requests of the current extension apart from those of the next one.
+    fn mark_as_earlier(&mut self, client: usize) {
+        let token = token(client, self.clients[client].attempts);
+        for call in &mut self.calls {
+            let is_awaited = call.stage != Stage::Unawaited;
+            if (call.token, call.operation) == (token, Operation::Extend) && is_awaited {
+                call.operation = Operation::EarlierExtend;
+            }
+        }
+    }
+
+    /// Stops waiting for the answers to an extension. Its requests may still arrive.
+    fn forget(&mut self, client: usize, extension: Operation) {
         let token = token(client, self.clients[client].attempts);
         self.calls.retain_mut(|call| {
-            if (call.token, call.operation) != (token, Operation::Extend) {
+            if (call.token, call.operation) != (token, extension) {
                 return true;
             }
             let stage = mem::replace(&mut call.stage, Stage::Unawaited);

@@ -316,7 +316,7 @@ impl World {
             Operation::RestoreKey(ttl) | Operation::RestoreWithTicket(ttl) => {
                 node.acquire(token, state.now + ttl)
             }
-            Operation::Extend => {
+            Operation::Extend | Operation::EarlierExtend => {
                 let expires_at = self.expiry(state.now, self.extended_validity);
                 node.extend(token, expires_at, self.defect)
             }

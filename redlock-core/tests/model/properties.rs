@@ -17,6 +17,8 @@ pub(crate) const NEVER_SHORTENED: &str = "an extension never shortens the lock";
 pub(crate) const NEVER_REVIVED: &str = "an invalid lock never becomes valid again";
 pub(crate) const LOST_WITH_MAJORITY: &str =
     "a lock is lost as soon as a majority is known to have lost its key";
+pub(crate) const NO_FALSE_LOSS: &str =
+    "a lock is lost before its end only if a node has lost its data";
 pub(crate) const LOSS_REPORTED: &str = "the loss of an expired lock is reported";
 pub(crate) const NOT_EXTENDED_AFTER_END: &str = "an expired lock is not extended";
 pub(crate) const ONLY_KEYS_COUNT: &str = "only nodes with the key count for an extension";
@@ -32,6 +34,7 @@ pub(crate) const REQUIRED: &[&str] = &[
     NEVER_SHORTENED,
     NEVER_REVIVED,
     LOST_WITH_MAJORITY,
+    NO_FALSE_LOSS,
     LOSS_REPORTED,
     NOT_EXTENDED_AFTER_END,
     ONLY_KEYS_COUNT,
@@ -81,6 +84,9 @@ pub(crate) fn all() -> Vec<Property<World>> {
         }),
         Property::always(LOST_WITH_MAJORITY, |_, state: &State| {
             state.violation != Some(Violation::LostMajorityIgnored)
+        }),
+        Property::always(NO_FALSE_LOSS, |_, state: &State| {
+            state.violation != Some(Violation::FalseLoss)
         }),
         Property::always(LOSS_REPORTED, |_, state: &State| {
             state.violation != Some(Violation::LossNotReported)

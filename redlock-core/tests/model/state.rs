@@ -66,6 +66,7 @@ pub(crate) enum Violation {
     LossNotReported,
     ExtendedAfterEnd,
     MissingKeyCounted,
+    FalseLoss,
 }
 
 /// The token of an attempt.
@@ -216,6 +217,8 @@ pub(crate) enum Operation {
     /// The same with the first ticket of the queue, so it can claim a reservation.
     RestoreWithTicket(u8),
     Extend,
+    /// A request of the previous extension, which has failed. Its answer is still processed.
+    EarlierExtend,
     /// The client does not use the answer, but repeats the request until the node has received it.
     Release,
 }
@@ -279,6 +282,8 @@ pub(crate) enum Phase {
     Holding {
         lock: HeldLock,
         extension: Option<RunningExtension>,
+        /// The previous extension, if it has failed.
+        earlier: Option<Extension>,
         /// The number of extensions so far.
         extensions: u8,
     },
@@ -351,8 +356,15 @@ impl State {
                     attempt.responses().get(node).hash(&mut hasher);
                 }
                 Phase::Holding {
-                    lock, extension, ..
+                    lock,
+                    extension,
+                    earlier,
+                    ..
                 } => {
+                    let earlier = earlier.as_ref().map(Extension::responses);
+                    earlier
+                        .map(|responses| responses.get(node))
+                        .hash(&mut hasher);
                     lock.pending().contains(node).hash(&mut hasher);
                     lock.restored().contains(node).hash(&mut hasher);
                     if let Some(RunningExtension { extension, .. }) = extension {
@@ -391,6 +403,7 @@ impl Hash for State {
                     lock,
                     extension,
                     extensions,
+                    ..
                 } => {
                     let running = extension.as_ref().map(|running| {
                         let has_succeeded = running.extension.has_succeeded();

@@ -1,9 +1,9 @@
-//! A lock that only two of three servers have granted, while another client waits for it.
+//! A lock that only two of three servers have granted.
 
 use std::time::Duration;
 
 use futures::future::join_all;
-use redlocks::ReleaseOutcome;
+use redlocks::{ReleaseOutcome, Renewal};
 use redlocks_tests::server::{Server, Servers};
 use tokio::time::sleep;
 
@@ -51,4 +51,30 @@ async fn survives_the_death_of(victim: usize) {
     assert!(!waiter.is_finished(), "without server {victim}");
     assert_eq!(guard.release().await.outcome(), ReleaseOutcome::Released);
     waiter.await.unwrap().unwrap().release().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_server_that_resumes_and_refuses_an_old_extension_does_not_end_the_lock() {
+    let servers = Servers::start(3).unwrap();
+    let builder = Libraries::RedisRs.builder(servers.urls());
+    let builder = builder.ttl(10 * LONG).renewal(Renewal::off());
+    let redlock = builder.node_timeout(TTL / 5).build().unwrap();
+    let mut guard = redlock.lock("r").await.unwrap();
+    let has_key = |server: &Server| server.cmd::<bool>(&["EXISTS", "r"]).unwrap();
+    wait_until("all servers have the key", || servers.iter().all(has_key)).await;
+    redlock.settled().await;
+    servers[2].cmd::<()>(&["DEL", "r"]).unwrap();
+
+    // The key of the first server expires while it hangs.
+    servers[0].cmd::<()>(&["PEXPIRE", "r", "100"]).unwrap();
+    servers[0].stop();
+    guard.extend(10 * LONG).await.unwrap_err();
+    wait_until("the key is restored", || has_key(&servers[2])).await;
+    guard.extend(10 * LONG).await.unwrap();
+
+    servers[0].cont();
+    redlock.settled().await;
+    guard.check().unwrap();
+    assert!(servers.iter().all(has_key));
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures::channel::oneshot;
-use redlock_core::{Guard, Moment};
+use redlock_core::{Guard, Moment, Release, Token};
 use redlock_testkit::SimRuntime;
 
 use super::holders::{Hold, Holders};
@@ -41,11 +41,15 @@ struct State {
 
 impl Recorder {
     pub(super) fn new(seed: u64) -> Self {
-        Self {
+        let recorder = Self {
             seed,
             sim: SimRuntime::new(seed),
             state: Arc::default(),
-        }
+        };
+        let hook = recorder.clone();
+        let note_promises = move || hook.state().holders.note_promises(hook.sim.now());
+        recorder.sim.after_each_step(note_promises);
+        recorder
     }
 
     pub(crate) fn seed(&self) -> u64 {
@@ -68,7 +72,8 @@ impl Recorder {
     }
 
     /// Checks that no other guard holds a resource of this one. The hold ends with the guard's
-    /// validity. `holder` is the number of the task or process, for messages.
+    /// validity, even if a loss is reported earlier. `holder` is the number of the task or process,
+    /// for messages.
     pub(crate) fn acquired(&self, holder: usize, guard: &Guard) {
         self.acquired_until(holder, guard, Moment::ORIGIN);
     }
@@ -76,25 +81,30 @@ impl Recorder {
     /// Like `acquired`, for a lock that outlasts its guard: a lease, or a minimum hold time.
     pub(crate) fn acquired_until(&self, holder: usize, guard: &Guard, kept_until: Moment) {
         for resource in guard.resources() {
-            let hold = Hold {
-                holder,
-                access: Access::Exclusive,
-                signal: guard.loss(),
-                kept_until,
-            };
+            let hold = Hold::new(holder, guard, Access::Exclusive, kept_until);
             self.add_hold(resource.as_str(), hold);
         }
     }
 
     /// Like `acquired`, for the semaphore or reader-writer lock with this name.
     pub(crate) fn acquired_as(&self, holder: usize, guard: &Guard, name: &str, access: Access) {
-        let hold = Hold {
-            holder,
-            access,
-            signal: guard.loss(),
-            kept_until: Moment::ORIGIN,
-        };
-        self.add_hold(name, hold);
+        self.add_hold(name, Hold::new(holder, guard, access, Moment::ORIGIN));
+    }
+
+    /// Releases a guard that may have been lost, which ends its hold before the promised time.
+    pub(crate) async fn release(&self, guard: Guard) -> Release {
+        self.gives_up(guard.token());
+        guard.release().await
+    }
+
+    /// Like `release`, for a lease that the caller is about to release.
+    pub(crate) fn gives_up(&self, token: &Token) {
+        self.state().holders.give_up(token);
+    }
+
+    /// Allows a next holder before the promised end of a lock that has lost its majority.
+    pub(crate) fn nodes_lose_data(&self) {
+        self.state().holders.nodes_lose_data = true;
     }
 
     /// Forgets the guards of a holder. Their records would keep its background tasks alive.

@@ -22,7 +22,8 @@ pub(crate) enum Kind {
     ValidWithoutQuorum,
     /// A guard is valid when it must not be, or the reverse.
     WrongValidity,
-    /// A lock was acquired within another client's grace period or minimum hold time.
+    /// A lock was acquired within another client's promised validity, grace period or minimum hold
+    /// time.
     AcquiredTooEarly,
     /// A lock was not kept although a majority was available.
     LockLost,

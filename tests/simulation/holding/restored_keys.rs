@@ -66,6 +66,27 @@ fn the_lock_survives_many_waiters_with_any_ttl() {
     }
 }
 
+/// The key of the hanging node expires, so it refuses the renewals that it has received meanwhile.
+#[test]
+fn the_lock_survives_the_return_of_the_hanging_node() {
+    scripted(|recorder| {
+        let fleet = Fleet::on(recorder.sim(), 3, MS);
+        let ttl = 2 * SECOND;
+        let guard = hold_beside_a_hanging_node(&fleet, fleet.process().lock("r").ttl(ttl));
+        recorder.acquired(0, &guard);
+        fleet.sim.advance(fleet.sim.random().between(ttl, 2 * ttl));
+        fleet.nodes()[0].resume();
+        let next = fleet.process().lock("r").timeout(2 * ttl);
+        if let Ok(next) = fleet.sim.block_on(next.into_future()) {
+            recorder.acquired(1, &next);
+        }
+        if !guard.is_valid() {
+            recorder.fail(Kind::LockLost, "the lock was lost");
+        }
+    })
+    .run(seed_count(20, 200));
+}
+
 #[test]
 fn the_end_of_the_lock_withdraws_its_ticket_and_its_reservation() {
     let name = Resource::new("r").unwrap();

@@ -128,6 +128,7 @@ impl ClientWorkload {
             }
             1 | 2 if detaches => {
                 let lease = guard.into_lease();
+                self.recorder.gives_up(lease.token());
                 let release = self.redlock.release(&lease);
                 drop(
                     self.limited("release lease", cancel, timeout, release)
@@ -141,7 +142,7 @@ impl ClientWorkload {
                 self.saw("dropped");
             }
             _ => match self
-                .limited("release", cancel, timeout, guard.release())
+                .limited("release", cancel, timeout, self.recorder.release(guard))
                 .await
             {
                 Some(release) if release.is_released() => self.saw("released"),
@@ -175,6 +176,7 @@ impl ClientWorkload {
             }
             Some(Err(_)) | None => {
                 self.saw("not adopted");
+                self.recorder.gives_up(lease.token());
                 self.redlock.release(&lease).await;
             }
         }

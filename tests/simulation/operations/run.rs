@@ -56,6 +56,9 @@ impl SimRun {
         for node in cluster.nodes() {
             node.clock_rate(clock_rate(random, settings.clock_error));
         }
+        if settings.broken == Some(BrokenAssumption::NoDataLoss) {
+            recorder.nodes_lose_data();
+        }
         let invariants = Invariants::new(recorder, cluster.nodes(), &settings);
         let hook = Arc::clone(&invariants);
         sim.after_each_step(move || hook.check());

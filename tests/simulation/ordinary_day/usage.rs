@@ -129,7 +129,7 @@ impl Usage {
         };
         recorder.acquired_as(process, &guard, &name, access);
         guard.while_held(work()).await?;
-        guard.release().await;
+        recorder.release(guard).await;
         Ok(())
     }
 }

@@ -354,7 +354,7 @@ impl Task {
                     drop(guard);
                 }
                 _ => {
-                    let released = guard.release().await.is_released();
+                    let released = self.recorder.release(guard).await.is_released();
                     self.recorder.saw(if released {
                         "released"
                     } else {
