@@ -230,11 +230,11 @@ BEGIN
             'fence', fence, 'first_ticket', first_ticket, 'last_ticket', last_ticket);
     END IF;
 
-    -- A new counter starts from the clock. A hint that is more than a day ahead of it is ignored.
+    -- The counter follows the clock, because it can be out of date after a failover or a restore.
+    -- A hint that is more than a day ahead of the clock is ignored.
     IF hint IS NOT NULL AND own = '{}' THEN
         clock := extract(epoch FROM moment) * 1000000;
-        fence := 1 + greatest(
-            coalesce(fence, clock), CASE WHEN hint <= clock + 86400000000 THEN hint END);
+        fence := 1 + greatest(fence, clock, CASE WHEN hint <= clock + 86400000000 THEN hint END);
     END IF;
     IF missing <> '{}' THEN
         IF NOT {routine}_insert(

@@ -10,7 +10,9 @@ use redlocks::{
 use redlocks_tests::postgres::Postgres;
 use tokio::time::{sleep, timeout};
 
-use crate::support::{HOUR, LONG, MS, acquire, config, open, patient, resource, rows, wait_until};
+use crate::support::{
+    HOUR, LONG, MS, acquire, config, open, patient, redlock, resource, rows, wait_until,
+};
 
 fn both(first: &Postgres, second: &Postgres) -> PostgresConfig {
     let [first, second] = [first.port(), second.port()];
@@ -114,4 +116,24 @@ async fn a_held_lock_is_lost_if_the_new_primary_lacks_its_row() {
     primary.kill();
     timeout(LONG, guard.lost()).await.unwrap();
     redlock.lock("other").await.unwrap().release().await;
+}
+
+#[tokio::test]
+async fn fencing_tokens_grow_after_a_failover_to_a_standby_that_lags() {
+    // A new client knows no earlier token.
+    let take_turn = async |server: &Postgres| {
+        let guard = redlock(&server.url()).lock("r").fenced().await.unwrap();
+        let fence = guard.fence();
+        assert!(guard.release().await.is_released());
+        fence
+    };
+    let primary = Postgres::start().unwrap();
+    take_turn(&primary).await;
+    let standby = primary.start_standby().unwrap();
+    // It receives no later counter.
+    standby.promote().unwrap();
+
+    let last = take_turn(&primary).await;
+    let next = take_turn(&standby).await;
+    assert!(next > last, "{next} follows {last}");
 }

@@ -244,7 +244,7 @@ impl RunningAttempt<'_> {
         let node = answer.node;
         let response = answer.response();
         if let Some(fence) = response.fence() {
-            // The next attempt sends this counter as a hint, so all nodes choose the same token.
+            // The next attempt sends this counter as a hint, for nodes that are behind.
             self.locks.fences.seen(self.lock.resources.first(), fence);
         }
         match answer.result {

@@ -29,9 +29,8 @@ pub(super) fn check_counter(
 
 /// Rejects a fencing token that is implausibly large.
 ///
-/// Counters start at the Unix time in microseconds and grow more slowly than the clock, so a
-/// genuine token is never far ahead of it. Without this check, one faulty node or client could push
-/// the counters to their maximum.
+/// Counters follow the Unix time in microseconds, so a genuine token is never far ahead of the
+/// clock. Without this check, one faulty node or client could push the counters to their maximum.
 #[expect(
     clippy::disallowed_methods,
     reason = "counters follow the calendar, not the clock of the runtime"

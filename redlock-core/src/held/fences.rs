@@ -7,7 +7,7 @@ use crate::{
 
 /// The latest known fencing tokens of recently used resources.
 ///
-/// The highest counter seen is sent as a hint, so that all nodes choose the same next token. The
+/// The highest counter seen is sent as a hint, so that nodes that are behind catch up. The
 /// last token issued is used to detect that the nodes have lost their counters.
 #[derive(Debug, Default)]
 pub(crate) struct FenceCache(Mutex<HashMap<Resource, KnownFence>>);

@@ -132,12 +132,12 @@ pub enum Operation {
         /// ([`Fencing`](crate::Capability::Fencing)).
         ///
         /// The node stores a counter for each resource. When it sets the key, the counter becomes
-        /// one more than the larger of its old value and this one. The vote
-        /// [contains](Vote::with_fence) the counter, even if it is refused or the token already had
-        /// the lock.
+        /// larger than its old value and than this one. The vote [contains](Vote::with_fence) the
+        /// counter, even if it is refused or the token already had the lock.
         ///
         /// * The counter never decreases, and outlives the key.
-        /// * Without a counter, the node starts from its clock in microseconds since 1970.
+        /// * It also becomes larger than the store's clock in microseconds since 1970. So tokens
+        ///   grow even if the counter is missing, or out of date after a failover.
         /// * A value that is more than a day ahead of that clock is ignored.
         fence: Option<Fence>,
     },

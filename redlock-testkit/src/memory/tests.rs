@@ -192,7 +192,7 @@ fn a_fence_counter_outlives_its_key_and_crashes_but_not_the_loss_of_all_data() {
     fixture.sim.advance(200 * MS);
     node.crash();
     node.restart();
-    assert_eq!(fence().before().before(), first);
+    assert_eq!(node.counter(resource), Some(Fence::new(first.get() + 1)));
     node.crash_and_forget();
     assert_eq!(node.counter(resource), None);
     node.restart();

@@ -281,7 +281,7 @@ fn fencing_works_over_the_simulated_network() {
     };
     let lock = redlock().unwrap().lock("r").fenced();
     let mut fences = Vec::new();
-    for raises in [true, false] {
+    for _ in 0..2 {
         let guard = sim.block_on(lock.try_acquire()).unwrap().unwrap();
         fences.push(guard.fence());
         // After this pause, the last node has answered too.
@@ -292,7 +292,7 @@ fn fencing_works_over_the_simulated_network() {
             .iter()
             .map(|node| node.calls().raise_fence)
             .sum();
-        assert_eq!(raised > 0, raises, "only the first counters differ");
+        assert!(raised > 0, "the nodes read their clocks at different times");
         cluster.nodes().iter().for_each(MemoryNode::reset_calls);
     }
     assert!(fences[1] > fences[0]);

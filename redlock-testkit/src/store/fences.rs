@@ -68,15 +68,16 @@ impl FenceCounters {
         Some(self.set(resource, value, now))
     }
 
-    /// Sets the counter to `max(counter, fence) + 1` for a new key. On overflow, returns `None` and
-    /// changes nothing.
+    /// Sets the counter to `max(counter, clock, fence) + 1` for a new key. On overflow, returns
+    /// `None` and changes nothing.
     pub(super) fn increment(
         &mut self,
         resource: &Resource,
         fence: Fence,
         now: ServerTime,
     ) -> Option<Fence> {
-        let last = self.retained(resource, now).unwrap_or(self.start(now));
+        let last = self.retained(resource, now).unwrap_or(self.floor);
+        let last = last.max(Fence::new(now.micros()));
         let last = if is_within(DAY, fence, now) {
             last.max(fence)
         } else {
@@ -163,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_starts_from_the_clock_and_grows_with_each_new_key() {
+    fn a_counter_follows_the_clock_with_each_new_key() {
         let mut store = Store::default();
         assert_eq!(acquire(&mut store, "a", 0, 5), Some(Some(START + 6)));
         assert_eq!(
@@ -177,10 +178,10 @@ mod tests {
             "a refusal has it too"
         );
         release(&mut store, "a", 9);
-        assert_eq!(acquire(&mut store, "b", 0, 10), Some(Some(START + 7)));
+        assert_eq!(acquire(&mut store, "b", 0, 10), Some(Some(START + 11)));
         assert_eq!(
             acquire(&mut store, "c", 0, 2_000_000),
-            Some(Some(START + 8)),
+            Some(Some(START + 2_000_001)),
             "b has expired"
         );
     }

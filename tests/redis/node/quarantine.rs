@@ -289,7 +289,7 @@ async fn fenced_locks_work_with_a_quarantine(adapter: Adapter) {
     };
     let first = count("a").await;
     node.release(&name, &token("a")).await.unwrap();
-    assert_eq!(count("b").await, first + 1);
+    assert!(count("b").await > first);
 }
 
 each_adapter!(a_quarantine_needs_permission_for_info);

@@ -131,7 +131,7 @@ async fn each_master_counts_for_fencing_tokens(adapter: Adapter) {
                 assert_eq!(raised, Vote::granted().with_fence(counter.unwrap()));
                 assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
             }
-            assert_eq!(counts[1], counts[0] + 1);
+            assert!(counts[1] > counts[0], "{counts:?}");
         }
     }
 }

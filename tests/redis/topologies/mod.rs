@@ -3,4 +3,5 @@
 mod cluster;
 mod cluster_listing;
 mod cluster_messages;
+mod lagging_replica;
 mod sentinel;

@@ -87,19 +87,12 @@ fn a_new_counter_is_larger_only_after_the_clock_difference() {
 }
 
 #[test]
-fn a_counter_that_has_missed_tokens_catches_up_only_with_a_lock() {
-    for is_locked_in_between in [false, true] {
-        let nodes = Nodes::new();
-        nodes.fence(&[A, B]);
-        nodes.fence(&[A]);
-        let old = nodes.fence(&[A]);
-        nodes.sim.advance(3600 * SECOND);
-        if is_locked_in_between {
-            nodes.fence(&[A, B]);
-        }
-        let new = nodes.fence(&[B]);
-        assert_eq!(new > old, is_locked_in_between);
-    }
+fn a_counter_that_has_missed_tokens_catches_up_with_the_clock() {
+    let nodes = Nodes::new();
+    nodes.fence(&[A, B]);
+    nodes.fence(&[A]);
+    let old = nodes.fence(&[A]);
+    assert!(nodes.fence(&[B]) > old);
 }
 
 #[test]

@@ -52,17 +52,6 @@ fn a_pause_shorter_than_the_window_repeats_a_job() {
 fn a_pause_shorter_than_the_clock_difference_lets_tokens_go_back() {
     assert_detected(Kind::FenceOrder, |plan| Plan {
         clock_difference: 100 * PAUSE,
-        counters: Counters::Expire,
-        work: Work::FencedLocks,
-        ..plan
-    });
-}
-
-/// A new node gets a counter during the first rollout, and then misses tokens of old processes.
-#[test]
-fn counters_that_are_kept_let_tokens_go_back_despite_equal_clocks() {
-    assert_detected(Kind::FenceOrder, |plan| Plan {
-        clock_difference: Duration::ZERO,
         counters: Counters::Keep,
         work: Work::FencedLocks,
         ..plan
@@ -116,8 +105,6 @@ struct Plan {
 enum Counters {
     /// The operator locks each fenced resource once.
     Refresh,
-    /// The nodes delete unused counters during the pause.
-    Expire,
     /// Nothing.
     Keep,
 }
@@ -137,7 +124,7 @@ impl Plan {
         let (counters, clock_difference) = if random.chance(0.5) {
             (Counters::Refresh, 3600 * SECOND)
         } else {
-            (Counters::Expire, COUNTER_RETENTION)
+            (Counters::Keep, SMALL_CLOCK_DIFFERENCE)
         };
         Self {
             lists: CHANGES[index(random, CHANGES.len())].to_vec(),
@@ -169,9 +156,6 @@ fn run(recorder: &Recorder, plan: impl Fn(&SimRandom) -> Plan) {
     let cluster = SimCluster::new(&sim, 4);
     for node in cluster.nodes() {
         node.step_clock_forward(sim.random().between(Duration::ZERO, plan.clock_difference));
-        if plan.counters == Counters::Expire {
-            node.keep_counters_for(COUNTER_RETENTION);
-        }
     }
     if let Some(node) = plan.failed_node {
         cluster.nodes()[node].crash();
@@ -232,7 +216,7 @@ const CHANGES: [[List; 3]; 4] = [
 const PROCESSES: usize = 3;
 const TTL: Duration = Duration::from_secs(2);
 const WINDOW: Duration = Duration::from_secs(2);
-const COUNTER_RETENTION: Duration = Duration::from_secs(2);
+const SMALL_CLOCK_DIFFERENCE: Duration = Duration::from_secs(2);
 
-/// Just longer than the TTL, the window and the retention.
+/// Just longer than the TTL, the window and the small clock difference.
 const PAUSE: Duration = Duration::from_millis(2050);

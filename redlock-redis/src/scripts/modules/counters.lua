@@ -1,5 +1,5 @@
--- Fencing counters. One that does not exist starts from `now`, the server's clock in microseconds. Each function
--- returns the count or an error. Lifetimes are in milliseconds.
+-- Fencing counters. `now` is the server's clock in microseconds. Each function returns the count or an error.
+-- Lifetimes are in milliseconds.
 local counters = {}
 
 local DAY = 86400000000
@@ -19,9 +19,10 @@ local function write(key, count, lifetime)
   return set.err and set or count
 end
 
--- Stores one more than the larger of the count and a plausible hint.
+-- Stores one more than the largest of the count, the clock and a plausible hint. After a failover, the count can be
+-- out of date.
 function counters.increment(key, count, hint, now, lifetime)
-  count = math.max(count or now, hint <= now + DAY and hint or 0) + 1
+  count = math.max(count or 0, now, hint <= now + DAY and hint or 0) + 1
   if count > LARGEST_EXACT_NUMBER then
     return {err = 'NOCOUNT the counter of the resource has reached its end'}
   end
