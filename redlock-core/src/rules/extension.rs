@@ -17,8 +17,8 @@ pub struct Extension {
     /// The new validity is counted from this moment.
     started: Moment,
     ttl: Ttl,
-    /// How many extensions of the lock had succeeded when this one started.
-    earlier_successes: u64,
+    /// The extensions of a lock are numbered in the order of their starts, from 1.
+    number: u64,
     asked: NodeSet,
     round: Round,
     /// The nodes without the key that [`HeldLock::restore_key`] has already considered.
@@ -106,10 +106,11 @@ impl HeldLock {
         // A majority must answer while the lock is still valid. Otherwise, another client may have
         // held the lock in between.
         let deadline = self.valid_until;
+        self.extensions = self.extensions.saturating_add(1);
         Ok(Extension {
             started: now,
             ttl,
-            earlier_successes: self.successes,
+            number: self.extensions,
             asked: self.quorum.all().difference(self.nodes.pending),
             round: Round::new(self.quorum, deadline),
             handled: NodeSet::EMPTY,
@@ -230,12 +231,12 @@ impl HeldLock {
         self.is_current(extension) && lacking.len() >= self.quorum.blocking_minority()
     }
 
-    /// Whether no extension has succeeded since this one started.
+    /// Whether neither this extension nor a later one has succeeded.
     ///
     /// Otherwise its refusals prove nothing. Nodes answer at different times, and the key may have
     /// moved in between: restored on one node that has refused, and then expired on another.
     const fn is_current(&self, extension: &Extension) -> bool {
-        extension.earlier_successes == self.successes
+        extension.number > self.last_success
     }
 
     /// Applies the outcome of an extension to the lock.
@@ -246,7 +247,7 @@ impl HeldLock {
                 let validity = self.timing.validity(extension.ttl);
                 let valid_until = extension.started.after(validity).min(self.max_hold_end);
                 self.valid_until = valid_until.max(self.valid_until);
-                self.successes = self.successes.wrapping_add(1);
+                self.last_success = self.last_success.max(extension.number);
                 self.is_end_known = true;
                 self.is_adopting = false;
                 self.nodes.restored = NodeSet::EMPTY;

@@ -24,8 +24,10 @@ pub struct HeldLock {
     pub(super) max_hold_end: Moment,
     pub(super) expired_everywhere_at: Moment,
     pub(super) nodes: HolderNodes,
-    /// How many extensions have succeeded.
-    pub(super) successes: u64,
+    /// How many extensions have started.
+    pub(super) extensions: u64,
+    /// The highest number of an extension that has succeeded.
+    pub(super) last_success: u64,
     /// `None` while the lock is held. An expired lock counts as held until its loss is reported.
     pub(super) end: Option<LockEnd>,
     fence: Option<Fence>,
@@ -90,7 +92,8 @@ impl HeldLock {
             max_hold_end,
             expired_everywhere_at: timing.expired_everywhere_at(started, ttl),
             nodes: HolderNodes::default(),
-            successes: 0,
+            extensions: 0,
+            last_success: 0,
             end: None,
             fence: None,
         }

@@ -484,25 +484,24 @@ fn resuming_a_lease_never_shortens_it() {
 }
 
 #[test]
-fn after_a_success_the_refusals_of_an_overlapping_extension_have_no_effect() {
+fn after_a_success_the_refusals_of_an_earlier_extension_have_no_effect() {
     let mut lock = held_lock();
     lock.late_response(2, GRANTED);
-    let mut first = lock.extend(ttl(1000), at(100)).unwrap();
-    let mut second = lock.extend(ttl(1000), at(101)).unwrap();
+    let [mut first, mut second, mut third] =
+        [100; 3].map(|millis| lock.extend(ttl(1000), at(millis)).unwrap());
     answer(
         &mut lock,
-        &mut first,
+        &mut second,
         &[(1, GRANTED), (2, GRANTED)],
         at(102),
     );
 
     let refusals = [(0, NOT_HELD), (2, NOT_HELD)];
-    let step = answer(&mut lock, &mut second, &refusals, at(103));
+    let step = answer(&mut lock, &mut first, &refusals, at(103));
     assert_eq!(step, ExtensionStep::Unchanged(RoundOutcome::Refused));
     // If a reset has caused the refusals, restoring the keys would undo it.
-    assert_eq!(lock.restore_key(&mut second, at(103)), None);
+    assert_eq!(lock.restore_key(&mut first, at(103)), None);
 
-    let mut third = lock.extend(ttl(1000), at(104)).unwrap();
     let step = answer(&mut lock, &mut third, &refusals, at(105));
     assert!(matches!(step, ExtensionStep::Lost(_)), "{step:?}");
 }
