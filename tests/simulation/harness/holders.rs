@@ -67,13 +67,17 @@ impl Holders {
         }
     }
 
-    /// Records what each guard promises now.
+    /// Records what each guard promises now, and forgets the holds that have ended.
     pub(super) fn note_promises(&mut self, now: Moment) {
-        for hold in self.holds.values_mut().flatten() {
-            // The holder's clock may be fast.
-            let remaining = hold.signal.remaining().mul_f64(1.0 - CLOCK_ERROR);
-            hold.promised_until = hold.promised_until.max(now.after(remaining));
-        }
+        self.holds.retain(|_, holds| {
+            for hold in holds.iter_mut() {
+                // The holder's clock may be fast.
+                let remaining = hold.signal.remaining().mul_f64(1.0 - CLOCK_ERROR);
+                hold.promised_until = hold.promised_until.max(now.after(remaining));
+            }
+            holds.retain(|hold| hold.is_held(now) || hold.early_loss(now).is_some());
+            !holds.is_empty()
+        });
     }
 
     /// A holder that releases a lost lock no longer relies on it.

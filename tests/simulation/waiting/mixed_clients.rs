@@ -138,7 +138,7 @@ fn start(
                 recorder.saw(EXPECTED_EVENTS[usize::from(!kind.polls)]);
                 served_at.lock().unwrap().insert(number, sim.now());
                 clock.sleep(hold).await;
-                guard.release().await;
+                recorder.release(guard).await;
             }
         };
         client.spawn(work).unwrap();

@@ -78,7 +78,7 @@ impl Waiter {
                 Ok((task, guard)) => {
                     self.sleep(MS).await;
                     self.invariants.hold_ended(task, resource, guard.token());
-                    guard.release().await;
+                    self.recorder.release(guard).await;
                 }
                 Err(error) => {
                     let number = self.number;
@@ -210,7 +210,7 @@ impl Waiter {
             0..5 => {
                 hold_ended();
                 self.saw("released");
-                guard.release().await;
+                self.recorder.release(guard).await;
             }
             5..9 => {
                 hold_ended();
@@ -242,7 +242,7 @@ impl Waiter {
                     self.sleep(MS).await;
                 }
                 hold_ended();
-                guard.release().await;
+                self.recorder.release(guard).await;
             }
         }
     }
