@@ -178,7 +178,7 @@ impl ProcessGroup {
         // exit status, and would inherit the setting. So the handler must be installed before the
         // first child is started.
         let child_changed = unix::signal(SignalKind::child())?;
-        let mut watchdog = match Watchdog::start() {
+        let watchdog = match Watchdog::start() {
             Ok(watchdog) => Some(watchdog),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 print_message("without /bin/sh, the command keeps running if redlock is killed");
@@ -191,7 +191,7 @@ impl ProcessGroup {
         // Unblock the signals while spawning, because the child inherits the signal mask.
         let leader = unblock_signals(|| command.process_group(0).spawn())?;
         let id = Pid::from_child(&leader);
-        if let Some(watchdog) = &mut watchdog {
+        if let Some(watchdog) = &watchdog {
             watchdog.watch(id);
         }
         let terminal = Terminal::open(id);
@@ -309,6 +309,11 @@ impl ProcessGroup {
         // Search first, so that processes that a signal handler starts do not get the signal.
         #[cfg(target_os = "linux")]
         let others = self.descendants.outside(self.id);
+        // The signal may end their parents, and then the watchdog could not find them.
+        #[cfg(target_os = "linux")]
+        if let Some(watchdog) = &self.watchdog {
+            watchdog.watch_others(&others);
+        }
         // This fails if the processes have ended since the last check.
         let _ = kill_process_group(self.id, signal);
         #[cfg(target_os = "linux")]

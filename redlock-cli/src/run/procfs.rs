@@ -1,6 +1,6 @@
 //! The processes of a command, read from `/proc`: [`Descendants`].
 
-use std::{collections::HashSet, fs, io, path::Path};
+use std::{collections::HashSet, fmt, fs, io, path::Path};
 
 use rustix::{
     io::Errno,
@@ -128,6 +128,13 @@ impl Identity {
         {
             let _ = kill_process(id, signal);
         }
+    }
+}
+
+/// The format that the watchdog reads.
+impl fmt::Display for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.id, self.started)
     }
 }
 

@@ -9,6 +9,9 @@ use std::{
 
 use rustix::process::Pid;
 
+#[cfg(target_os = "linux")]
+use super::procfs::Identity;
+
 /// A helper process that kills a process group if this process ends without dropping the
 /// `Watchdog`. On Linux, it also kills the descendants that it can reach from the group.
 ///
@@ -31,8 +34,15 @@ impl Watchdog {
     }
 
     /// Sets the group to kill. Call it only once.
-    pub(super) fn watch(&mut self, group: Pid) {
+    pub(super) fn watch(&self, group: Pid) {
         self.send(group.as_raw_pid());
+    }
+
+    /// Sets the processes outside the group to kill, even if they have become orphans by then.
+    #[cfg(target_os = "linux")]
+    pub(super) fn watch_others(&self, processes: &[Identity]) {
+        let words: Vec<_> = processes.iter().map(Identity::to_string).collect();
+        self.send(words.join(" "));
     }
 
     /// The process id of the helper.
@@ -41,8 +51,8 @@ impl Watchdog {
         Pid::from_child(&self.0)
     }
 
-    fn send(&mut self, line: impl Display) {
-        if let Some(pipe) = &mut self.0.stdin {
+    fn send(&self, line: impl Display) {
+        if let Some(mut pipe) = self.0.stdin.as_ref() {
             // This fails only if the helper was killed.
             let _ = pipe.write_all(format!("{line}\n").as_bytes());
         }

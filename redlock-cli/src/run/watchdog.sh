@@ -1,32 +1,45 @@
-# Reads the id of the group, unless the command was never started, and then `done`.
+# Reads the id of the group, unless the command was never started. Then reads any number of lists
+# of processes in other groups, each as `id:start time`, and finally `done`.
 trap '' HUP INT QUIT TERM USR1 USR2 ALRM
-while read -r line; do [ "$line" = done ] && exit; group=$line; done
-[ -n "$group" ] || exit
+read -r group && [ "$group" != done ] || exit
+others=
+while read -r line; do [ "$line" = done ] && exit; others=$line; done
 
-# Sets id, parent, pgid and sid from a stat file. The name in it can contain `) ` and line breaks.
+# Sets id, sid and started for a process. Its name can contain `) ` and line breaks.
 read_stat() {
     stat=
-    while read -r line; do stat="$stat$line"; done <"$1"
+    while read -r line; do stat="$stat$line"; done <"/proc/$1/stat"
     set -- "${stat%% *}" ${stat##*) }
-    id=$1 parent=$3 pgid=$4 sid=$5
+    id=$1 sid=$5 started=${21}
 }
-is_found() { case "$found " in *" $1 "*) ;; *) false ;; esac; }
 
-# Finds the processes of this session whose parent or group leader has been found. They are
-# suspended until the search is complete: a killed parent would leave orphans that cannot be found.
-found=" $group"
-read_stat /proc/self/stat
-session=$sid
-# The ids differ if there is no /proc, or if it belongs to another PID namespace.
-[ "$id" = $$ ] && for pass in 1 2 3 4 5 6 7 8 9 10; do
-    before=$found
-    for file in /proc/[0-9]*/stat; do
-        read_stat "$file"
-        if [ "$sid" = "$session" ] && ! is_found "$id"; then
-            { is_found "$parent" || is_found "$pgid"; } && found="$found $id"
-        fi
+# Adds a process and its descendants to `found`.
+walk() {
+    found="$found $1"
+    for file in /proc/"$1"/task/*/children; do
+        children=
+        read -r children <"$file"
+        for child in $children; do walk "$child"; done
     done
-    kill -STOP "-$group" $found
-    [ "$pass" != 1 ] && [ "$found" = "$before" ] && break
+}
+
+# Search first: the children of a killed process cannot be found. Do not suspend the processes
+# meanwhile: the kernel sends SIGHUP to a suspended group that becomes orphaned.
+found=
+walk "$group"
+kill -KILL "-$group"
+
+# The ids differ if there is no /proc, or if it belongs to another PID namespace.
+read_stat self
+[ "$id" = $$ ] || exit
+session=$sid
+
+for other in $others; do
+    read_stat "${other%:*}"
+    # The id alone may have been reused.
+    [ "$id:$started" = "$other" ] && walk "$id"
 done
-kill -KILL "-$group" $found
+for process in $found; do
+    read_stat "$process"
+    [ "$sid" = "$session" ] && kill -KILL "-$id" "$id"
+done

@@ -20,7 +20,7 @@ const CALLER: &str = r#"
 
 /// Starts a daemon, and a worker in each kind of process group. Ends after a line of input.
 const JOB: &str = r#"
-    trap 'echo supervised' WINCH
+    trap 'echo supervised $$' WINCH
     setsid sh -c "$BYSTANDER" daemon &
     timeout 100 sh -c "$WORKER" timeout &
     timeout 100 sh -c 'timeout 100 sh -c "$WORKER" nested; :' &
@@ -36,7 +36,7 @@ const WORKER: &str = "trap '' HUP TERM; echo worker $0 $$; exec sleep 100";
 
 #[test]
 fn all_groups_are_stopped_when_the_command_ends() {
-    let mut job = Job::start("10m");
+    let mut job = Job::start("10m", "500ms");
     writeln!(job.input, "end").unwrap();
     assert_eq!(job.running.wait().0, Some(0));
     job.assert_only_bystanders_run();
@@ -45,7 +45,7 @@ fn all_groups_are_stopped_when_the_command_ends() {
 
 #[test]
 fn all_groups_are_stopped_after_sigterm() {
-    let mut job = Job::start("10m");
+    let mut job = Job::start("10m", "500ms");
     job.running.signal(Signal::TERM);
     assert_eq!(job.running.wait().0, Some(143));
     job.assert_only_bystanders_run();
@@ -55,7 +55,7 @@ fn all_groups_are_stopped_after_sigterm() {
 #[test]
 #[ignore = "slow"]
 fn all_groups_are_stopped_when_the_lock_is_lost() {
-    let mut job = Job::start("12s");
+    let mut job = Job::start("12s", "500ms");
     for server in job.cli.servers.iter() {
         server.cmd::<()>(&["SET", "a", "another"]).unwrap();
     }
@@ -65,7 +65,7 @@ fn all_groups_are_stopped_when_the_lock_is_lost() {
 
 #[test]
 fn the_groups_that_the_helper_can_reach_end_if_redlock_is_killed() {
-    let job = Job::start("10m");
+    let job = Job::start("10m", "500ms");
     job.running.signal(Signal::KILL);
     wait_until("only the orphaned group is left", || {
         running(&job.workers)
@@ -76,17 +76,34 @@ fn the_groups_that_the_helper_can_reach_end_if_redlock_is_killed() {
     assert_eq!(running(&job.bystanders).len(), job.bystanders.len());
 }
 
+#[test]
+fn all_groups_end_if_redlock_is_killed_after_sigterm() {
+    let job = Job::start("10m", "5m");
+    job.running.signal(Signal::TERM);
+    wait_until("the shell has ended", || {
+        state(job.shell.unwrap()) == Some('Z')
+    });
+    assert_eq!(running(&job.workers).len(), job.workers.len());
+    job.running.signal(Signal::KILL);
+    wait_until("the workers have ended", || {
+        let has_ended = |id: &Pid| matches!(state(*id), None | Some('Z' | 'X'));
+        job.workers.values().all(has_ended)
+    });
+    job.assert_only_bystanders_run();
+}
+
 /// `redlock run` with [`JOB`], started by [`CALLER`].
 struct Job {
     running: RunningCommand,
     input: PipeWriter,
+    shell: Option<Pid>,
     workers: BTreeMap<String, Pid>,
     bystanders: BTreeMap<String, Pid>,
     cli: TestCli,
 }
 
 impl Job {
-    fn start(ttl: &str) -> Self {
+    fn start(ttl: &str, grace: &str) -> Self {
         let cli = TestCli::start();
         let (reader, input) = pipe().unwrap();
         let mut command = Command::new("setsid");
@@ -95,13 +112,14 @@ impl Job {
             .args(["env", "--default-signal", "sh", "-c"])
             .args([&format!("exec 2>/dev/null {CALLER}"), "caller"])
             .args([env!("CARGO_BIN_EXE_redlock"), "run", "a", LONG_TIMEOUT])
-            .args(["--ttl", ttl, "--grace", "500ms", "--", "sh", "-c", JOB])
+            .args(["--ttl", ttl, "--grace", grace, "--", "sh", "-c", JOB])
             .envs([("WORKER", WORKER), ("BYSTANDER", BYSTANDER)])
             .env("REDLOCK_NODES", cli.servers.urls().join(" "))
             .stdin(reader);
         let mut job = Self {
             running: RunningCommand::start(&mut command),
             input,
+            shell: None,
             workers: BTreeMap::new(),
             bystanders: BTreeMap::new(),
             cli,
@@ -118,7 +136,8 @@ impl Job {
         }
         // `redlock` forwards signals only after it has finished starting the command.
         job.running.signal(Signal::WINCH);
-        assert_eq!(job.running.next_line(), "supervised");
+        let line = job.running.next_line();
+        job.shell = Pid::from_raw(line.strip_prefix("supervised ").unwrap().parse().unwrap());
         job
     }
 
