@@ -1,6 +1,9 @@
 //! Nodes that open their own connections, from a URL or a [`Config`].
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use fred::types::{
     RespVersion,
@@ -8,8 +11,8 @@ use fred::types::{
 };
 use redlock_core::{ConfigError, async_trait};
 use redlock_redis::{
-    ChangingLogin, ClientError, Connector, FromUrl, IntoConnector, NodeUrl, Opened, ServerAddress,
-    ServerUrl, SharedConnector, Subscriber, UrlError, UrlProblem,
+    Address, ChangingLogin, ClientError, Connector, FromUrl, IntoConnector, NodeUrl, Opened,
+    ServerAddress, ServerUrl, SharedConnector, Subscriber, UrlError, UrlProblem,
 };
 
 #[cfg(feature = "sentinel")]
@@ -71,11 +74,11 @@ fn of_config(config: Config) -> SharedConnector<FredConnection> {
     if let Some(sentinels) = sentinels(&config) {
         return Arc::new(sentinels);
     }
-    Arc::new(ConfigConnector(config))
+    Arc::new(ConfigConnector::new(config))
 }
 
 fn server(url: &ServerUrl) -> Result<SharedConnector<FredConnection>, UrlError> {
-    Ok(Arc::new(ConfigConnector(config(url)?)))
+    Ok(Arc::new(ConfigConnector::new(config(url)?)))
 }
 
 fn cluster(urls: &[ServerUrl]) -> Result<SharedConnector<FredConnection>, UrlError> {
@@ -85,20 +88,47 @@ fn cluster(urls: &[ServerUrl]) -> Result<SharedConnector<FredConnection>, UrlErr
         ServerAddress::Socket(_) => None,
     });
     let server = ServerConfig::new_clustered(hosts.collect());
-    Ok(Arc::new(ConfigConnector(Config { server, ..first })))
+    Ok(Arc::new(ConfigConnector::new(Config { server, ..first })))
 }
 
 /// Connects to a server or a cluster.
-struct ConfigConnector(Config);
+struct ConfigConnector {
+    config: Config,
+    /// The masters of a cluster that were last seen.
+    masters: Mutex<Vec<Address>>,
+}
+
+impl ConfigConnector {
+    fn new(config: Config) -> Self {
+        Self {
+            config,
+            masters: Mutex::default(),
+        }
+    }
+
+    /// The configuration, with the masters that were last seen as further hosts.
+    fn with_masters(&self) -> Config {
+        let mut config = self.config.clone();
+        if let ServerConfig::Clustered { hosts, .. } = &mut config.server {
+            for master in &*self.masters.lock().unwrap_or_else(PoisonError::into_inner) {
+                let master = Server::new(&master.host, master.port);
+                if !hosts.contains(&master) {
+                    hosts.push(master);
+                }
+            }
+        }
+        config
+    }
+}
 
 #[async_trait]
 impl Connector<FredConnection> for ConfigConnector {
     fn label(&self) -> String {
-        label(&self.0)
+        label(&self.config)
     }
 
     async fn connect(&self, timeout: Duration) -> Result<Opened<FredConnection>, ClientError> {
-        let link = Link::open(self.0.clone(), timeout).await?;
+        let link = Link::open(self.with_masters(), timeout).await?;
         Ok(FredConnection::opened(link))
     }
 
@@ -106,7 +136,7 @@ impl Connector<FredConnection> for ConfigConnector {
         &self,
         timeout: Duration,
     ) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
-        FredSubscriber::open(self.0.clone(), timeout).await
+        FredSubscriber::open(self.with_masters(), timeout).await
     }
 
     fn can_subscribe(&self) -> bool {
@@ -114,22 +144,26 @@ impl Connector<FredConnection> for ConfigConnector {
     }
 
     fn is_cluster(&self) -> bool {
-        self.0.server.is_clustered()
+        self.config.server.is_clustered()
+    }
+
+    fn remember_masters(&self, masters: Vec<Address>) {
+        *self.masters.lock().unwrap_or_else(PoisonError::into_inner) = masters;
     }
 
     fn address(&self) -> Option<ServerAddress> {
-        let ServerConfig::Centralized { server } = &self.0.server else {
+        let ServerConfig::Centralized { server } = &self.config.server else {
             return None;
         };
         Some(ServerAddress::Host {
             host: server.host.to_string(),
             port: server.port,
-            tls: self.0.uses_tls(),
+            tls: self.config.uses_tls(),
         })
     }
 
     fn password(&self) -> Option<&str> {
-        self.0.password.as_deref()
+        self.config.password.as_deref()
     }
 }
 
@@ -177,7 +211,7 @@ fn sentinels(config: &Config) -> Option<redlock_redis::Sentinels<FredConnection>
         return None;
     };
     let sentinel = |server: &Server| -> SharedConnector<_> {
-        Arc::new(ConfigConnector(Config {
+        Arc::new(ConfigConnector::new(Config {
             server: ServerConfig::Centralized {
                 server: server.clone(),
             },
@@ -191,7 +225,7 @@ fn sentinels(config: &Config) -> Option<redlock_redis::Sentinels<FredConnection>
     let master = config.clone();
     let master_at = move |host: &str, port| -> Result<SharedConnector<_>, UrlError> {
         let server = ServerConfig::new_centralized(host, port);
-        Ok(Arc::new(ConfigConnector(Config {
+        Ok(Arc::new(ConfigConnector::new(Config {
             server,
             ..master.clone()
         })))

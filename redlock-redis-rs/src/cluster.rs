@@ -1,16 +1,19 @@
 //! Nodes that open their own connections to a cluster.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use futures::{FutureExt, future::select_ok};
 use redis::{
-    Client,
+    Client, ConnectionAddr,
     cluster::{ClusterClient, ClusterConfig},
 };
 use redlock_core::{ConfigError, FailureKind, async_trait};
 use redlock_redis::{
-    ClientError, Connector, IntoConnector, Opened, SharedConnector, Subscriber, numbered_label,
-    within,
+    Address, ClientError, Connector, IntoConnector, Opened, SharedConnector, Subscriber,
+    numbered_label, within,
 };
 
 use crate::{
@@ -53,9 +56,46 @@ impl Connector<RedisConnection> for ClientConnector {
 pub(crate) struct ClusterConnector {
     /// Some servers of the cluster. There is at least one.
     pub(crate) servers: Vec<Client>,
+    /// The masters that were last seen.
+    pub(crate) masters: Mutex<Vec<Address>>,
     pub(crate) provider: Option<Provider>,
     #[cfg(feature = "tls")]
     pub(crate) certificates: Option<redis::TlsCertificates>,
+}
+
+impl ClusterConnector {
+    /// The servers of the URL, and the masters that were last seen.
+    fn known_servers(&self) -> Vec<Client> {
+        let mut servers = self.servers.clone();
+        let first = self.servers[0].get_connection_info();
+        for master in &*self.masters.lock().unwrap_or_else(PoisonError::into_inner) {
+            let mut address = first.addr().clone();
+            if let ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } =
+                &mut address
+            {
+                host.clone_from(&master.host);
+                *port = master.port;
+            }
+            let is_listed = |server: &Client| *server.get_connection_info().addr() == address;
+            if !servers.iter().any(is_listed) {
+                servers.extend(Client::open(first.clone().set_addr(address)));
+            }
+        }
+        servers
+    }
+
+    /// Opens a subscriber on the first of these servers that answers.
+    async fn first_subscriber(
+        &self,
+        servers: &[Client],
+    ) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
+        let provider = self.provider.as_ref();
+        let subscribers = servers
+            .iter()
+            .map(|server| RedisSubscriber::open(server, provider).boxed());
+        let (first, _others) = select_ok(subscribers).await?;
+        Ok(first)
+    }
 }
 
 #[async_trait]
@@ -65,8 +105,8 @@ impl Connector<RedisConnection> for ClusterConnector {
     }
 
     async fn connect(&self, timeout: Duration) -> Result<Opened<RedisConnection>, ClientError> {
-        let servers = self
-            .servers
+        let known = self.known_servers();
+        let servers = known
             .iter()
             .map(|server| server.get_connection_info().clone());
         let mut builder = ClusterClient::builder(servers)
@@ -90,7 +130,7 @@ impl Connector<RedisConnection> for ClusterConnector {
         };
         // The cluster client reports a rejected login as an I/O error. A connection to one server
         // has the real one.
-        match within(timeout / 4, self.subscriber(timeout)).await {
+        match within(timeout / 4, self.first_subscriber(&known)).await {
             Err(
                 login @ (ClientError::Server(_)
                 | ClientError::Failed {
@@ -102,18 +142,16 @@ impl Connector<RedisConnection> for ClusterConnector {
         }
     }
 
-    /// All servers of a cluster receive what is published on one of them.
+    /// All servers of a cluster receive what is published on one of them. Those of the URL come
+    /// first, so that waiting does not usually open a connection to each master.
     async fn subscriber(
         &self,
-        _timeout: Duration,
+        timeout: Duration,
     ) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
-        let provider = self.provider.as_ref();
-        let subscribers = self
-            .servers
-            .iter()
-            .map(|server| RedisSubscriber::open(server, provider).boxed());
-        let (first, _others) = select_ok(subscribers).await?;
-        Ok(first)
+        match within(timeout / 4, self.first_subscriber(&self.servers)).await {
+            Ok(subscriber) => Ok(subscriber),
+            Err(_) => self.first_subscriber(&self.known_servers()).await,
+        }
     }
 
     fn can_subscribe(&self) -> bool {
@@ -122,6 +160,10 @@ impl Connector<RedisConnection> for ClusterConnector {
 
     fn is_cluster(&self) -> bool {
         true
+    }
+
+    fn remember_masters(&self, masters: Vec<Address>) {
+        *self.masters.lock().unwrap_or_else(PoisonError::into_inner) = masters;
     }
 
     fn password(&self) -> Option<&str> {

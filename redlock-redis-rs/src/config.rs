@@ -124,6 +124,7 @@ impl RedisConfig {
             .collect::<Result<_, _>>()?;
         Ok(Arc::new(crate::cluster::ClusterConnector {
             servers,
+            masters: std::sync::Mutex::default(),
             provider: self.provider.clone(),
             #[cfg(feature = "tls")]
             certificates: self.certificates.clone(),

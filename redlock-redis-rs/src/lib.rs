@@ -34,7 +34,7 @@
 //! # Behaviour
 //!
 //! The first three points describe a node that opens its own connection to one server. In a
-//! cluster, the `redis` crate manages the connections.
+//! cluster, the `redis` crate manages the connections, and the node replaces a silent client.
 //!
 //! * **Connections.** A node has one connection, and reconnects when it is needed. While tasks wait
 //!   for a lock, it has a second one that reports releases. Concurrent commands are sent as one

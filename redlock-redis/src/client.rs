@@ -17,7 +17,7 @@ use crate::{
     command::{Command, Value},
     error::ClientError,
     node_url::NodeUrl,
-    url::{ServerAddress, UrlError},
+    url::{Address, ServerAddress, UrlError},
 };
 
 /// A connection to a server, which many tasks use at the same time.
@@ -115,6 +115,10 @@ pub trait Connector<C>: Send + Sync + 'static {
     fn is_cluster(&self) -> bool {
         false
     }
+
+    /// Receives some current masters of the cluster, after each check of it. New connections should
+    /// also try these, because the configured servers may be gone by then.
+    fn remember_masters(&self, _masters: Vec<Address>) {}
 
     /// The address of the server, if the connector opens connections to a single one.
     fn address(&self) -> Option<ServerAddress> {

@@ -97,7 +97,14 @@ async fn cluster_handshake<C: Connection>(
     config: &Config<C>,
 ) -> Result<ServerInfo, ClientError> {
     let slots = connection.send(&cluster::slots_command()).await?;
-    let checks = cluster::masters(slots)?
+    let masters = cluster::masters(slots)?;
+    // A few are enough to find the cluster again, and each one adds to the cost of connecting.
+    let some = masters
+        .keys()
+        .filter(|master| !master.host.is_empty())
+        .take(3);
+    config.connector.remember_masters(some.cloned().collect());
+    let checks = masters
         .into_iter()
         .map(|(address, slot)| check_master(connection, config, address, slot));
     let masters = try_join_all(checks).await?;

@@ -13,7 +13,7 @@ use async_trait::async_trait;
 use crate::{
     client::{Connector, Opened, SharedConnector, Subscriber},
     error::ClientError,
-    url::ServerAddress,
+    url::{Address, ServerAddress},
 };
 
 /// Wraps a connector that gets its credentials from a provider.
@@ -81,6 +81,10 @@ impl<C: 'static> Connector<C> for ChangingLogin<C> {
 
     fn is_cluster(&self) -> bool {
         self.connector.is_cluster()
+    }
+
+    fn remember_masters(&self, masters: Vec<Address>) {
+        self.connector.remember_masters(masters);
     }
 
     fn address(&self) -> Option<ServerAddress> {

@@ -14,7 +14,7 @@ use futures::future::join;
 use redlock_core::FailureKind;
 use scopeguard::ScopeGuard;
 use tokio::{
-    sync::Notify,
+    sync::{Notify, watch},
     task::yield_now,
     time::{sleep, timeout},
 };
@@ -36,8 +36,8 @@ pub(crate) struct Session<C> {
     last_use: AtomicU64,
     /// Notified when the connection is used.
     used: Notify,
-    /// Notified when a caller stops waiting for a reply.
-    unanswered: Notify,
+    /// The key of the last command whose caller has stopped waiting for the reply.
+    unanswered: watch::Sender<String>,
     /// Whether the server has stopped answering. Commands then fail at once.
     is_silent: AtomicBool,
 }
@@ -68,17 +68,17 @@ pub(crate) async fn run<C: Connection>(
         opened: Instant::now(),
         last_use: AtomicU64::new(0),
         used: Notify::new(),
-        unanswered: Notify::new(),
+        unanswered: watch::Sender::default(),
         is_silent: AtomicBool::new(false),
     });
+    // Subscribe first, so that no timeout is missed.
+    let unanswered = session.unanswered.subscribe();
     slot.ready(Arc::clone(&session));
-    // A borrowed client and the client of a cluster replace their connections themselves.
-    let is_replaceable = !config.connector.is_borrowed() && !config.connector.is_cluster();
     tokio::select! {
         () = opened.ended => {}
         () = slot.unused() => {}
         () = session.until_rejected(&config, &checked) => {}
-        () = session.until_dead(&config), if is_replaceable => {}
+        () = session.until_dead(&config, unanswered), if !config.connector.is_borrowed() => {}
     }
 }
 
@@ -99,7 +99,9 @@ impl<C: Connection> Session<C> {
         }
         // This also runs if the caller is dropped, so recovery does not depend on how long callers
         // wait.
-        let unanswered = scopeguard::guard((), |()| self.unanswered.notify_one());
+        let unanswered = scopeguard::guard(command.routing_key(), |key| {
+            self.unanswered.send_replace(key.to_owned());
+        });
         let reply = within(limit, self.connection.send(command)).await;
         if !reply.as_ref().is_err_and(ClientError::is_timeout) {
             ScopeGuard::into_inner(unanswered);
@@ -155,36 +157,58 @@ impl<C: Connection> Session<C> {
             match within(config.connect_timeout, handshake(&self.connection, config)).await {
                 Ok(info) => checked(info),
                 Err(error) if error.is_timeout() => {}
-                // One server of the cluster is down. A new client would know only the servers in
-                // the URLs.
+                // One server of the cluster is down, and the client still serves the others.
                 Err(error) if error.ends_connection() && config.connector.is_cluster() => {}
                 Err(_) => return,
             }
         }
     }
 
-    /// Completes when the server no longer answers on this connection, but does on a new one.
-    async fn until_dead(&self, config: &Config<C>) {
-        let ping = Command::new("PING");
-        loop {
-            self.unanswered.notified().await;
+    /// Completes when a server no longer answers on this connection, but does on a new one.
+    async fn until_dead(&self, config: &Config<C>, mut unanswered: watch::Receiver<String>) {
+        while unanswered.changed().await.is_ok() {
+            let key = unanswered.borrow_and_update().clone();
+            // In a cluster, the key leads to the master that has not answered.
+            let probe = Command::new("PTTL").key(&key);
             let asked = Instant::now();
-            let mut reply = pin!(self.connection.send(&ping));
+            let mut reply = pin!(async {
+                // The client of a cluster has a timeout of its own.
+                while let Err(error) = self.connection.send(&probe).await
+                    && error.is_timeout()
+                {
+                    sleep(RECONNECT_INTERVAL).await;
+                }
+            });
             let mut has_alternative = false;
             while timeout(RECONNECT_INTERVAL, &mut reply).await.is_err() {
                 if config.response_timeout.saturating_add(asked.elapsed()) < LONGEST_SILENCE {
                     continue;
                 }
-                // The server accepted a new connection but still ignores this one, so this one is
+                // The server answers on a new connection but still ignores this one, so this one is
                 // dead.
                 if has_alternative {
                     return;
                 }
-                self.is_silent.store(true, Ordering::Relaxed);
-                has_alternative = open(config).await.is_ok();
+                // The other masters of a cluster may still answer.
+                let is_silent = !config.connector.is_cluster();
+                self.is_silent.store(is_silent, Ordering::Relaxed);
+                has_alternative = answers_on_new_connection(config, &probe).await;
             }
             self.is_silent.store(false, Ordering::Relaxed);
         }
+    }
+}
+
+/// Whether a new connection gets a reply to this command. A cluster accepts connections even while
+/// one of its masters is down.
+async fn answers_on_new_connection<C: Connection>(config: &Config<C>, probe: &Command<'_>) -> bool {
+    let Ok((opened, _)) = open(config).await else {
+        return false;
+    };
+    match within(config.response_timeout, opened.connection.send(probe)).await {
+        // A redirection comes from another master.
+        Err(ClientError::Server(error)) => error.redirection().is_none(),
+        reply => reply.is_ok(),
     }
 }
 
@@ -262,7 +286,7 @@ mod tests {
             opened: Instant::now(),
             last_use: AtomicU64::new(0),
             used: Notify::new(),
-            unanswered: Notify::new(),
+            unanswered: watch::Sender::default(),
             is_silent: AtomicBool::new(false),
         };
         session.record_use(1);

@@ -3,6 +3,7 @@
 
 mod cluster;
 mod credentials;
+mod failover;
 mod settings;
 mod support;
 mod urls;

@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 use async_trait::async_trait;
 use redlocks::{
     adapter::{
-        ClientError, Command, Connection, Connector, IntoConnector, Node, Opened, ServerAddress,
-        SharedConnector, Subscriber, Value,
+        Address, ClientError, Command, Connection, Connector, IntoConnector, Node, Opened,
+        ServerAddress, SharedConnector, Subscriber, Value,
     },
     fred::FredConnection,
     redis_rs::RedisConnection,
@@ -103,6 +103,10 @@ impl<C: Connection + Into<AnyConnection>> Connector<AnyConnection> for AnyConnec
 
     fn is_cluster(&self) -> bool {
         self.0.is_cluster()
+    }
+
+    fn remember_masters(&self, masters: Vec<Address>) {
+        self.0.remember_masters(masters);
     }
 
     fn address(&self) -> Option<ServerAddress> {
