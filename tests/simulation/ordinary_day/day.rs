@@ -1,4 +1,5 @@
-//! Three processes make two calls each, and an event begins at one of their requests.
+//! Three processes make two calls each, and an event begins at one of their requests. Afterwards,
+//! they all call at once, which shows whether the usage still gives its whole service.
 
 use std::{
     collections::BTreeSet,
@@ -8,13 +9,13 @@ use std::{
 
 use futures::{
     FutureExt,
-    future::{AbortHandle, abortable},
+    future::{AbortHandle, abortable, pending},
 };
-use redlock_core::{Error, LockNode, Moment, NodeError, Reply, Request};
-use redlock_testkit::{MemoryCache, MemoryNode, SimClient, SimLink};
+use redlock_core::{Error, LockNode, Moment, NodeError, Redlock, Reply, Request};
+use redlock_testkit::{MemoryCache, MemoryNode, Network, SimClient, SimLink};
 
 use super::usage::{Call, Usage};
-use crate::harness::{Fleet, Intercepted, Interceptor, Kind, MS, Recorder, SECOND, index};
+use crate::harness::{Fleet, Intercepted, Interceptor, Kind, Log, MS, Recorder, SECOND, index};
 
 /// The columns of the table, except for overload.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -25,6 +26,12 @@ pub(super) enum Event {
     LongStall,
     /// One of three nodes crashes or hangs.
     MinorityFails,
+    /// The same, but it comes back after 1 to 25 s.
+    MinorityReturns,
+    /// From now on, each round trip takes up to a quarter of the node timeout.
+    RoundTripVaries,
+    /// From now on, each round trip takes nearly that long.
+    RoundTripRises,
     /// All nodes are down for 10 to 30 s, and keep their data.
     Restart,
     /// The processes are stopped and replaced in turn, gracefully or not.
@@ -34,7 +41,11 @@ pub(super) enum Event {
 /// Runs one day. The event begins just before the request with this number.
 pub(super) fn run(recorder: &Recorder, usage: Usage, plan: Option<(Event, u64)>) {
     let sim = recorder.sim();
-    let has_three = recorder.seed() % 2 == 1 || matches!(plan, Some((Event::MinorityFails, _)));
+    let needs_three = matches!(
+        plan,
+        Some((Event::MinorityFails | Event::MinorityReturns, _))
+    );
+    let has_three = recorder.seed() % 2 == 1 || needs_three;
     let day = Arc::new(Day {
         recorder: recorder.clone(),
         fleet: Fleet::on(sim, if has_three { 3 } else { 1 }, MS),
@@ -51,6 +62,10 @@ pub(super) fn run(recorder: &Recorder, usage: Usage, plan: Option<(Event, u64)>)
     while !day.state().running.is_empty() && sim.now().since(start) < 2 * TIMEOUT {
         sim.advance(SECOND);
     }
+    day.state().is_over = true;
+    while day.state().is_node_away {
+        sim.advance(SECOND);
+    }
     // Only keys that no client can release may stay until they expire.
     sim.advance(if day.may_lose_locks() {
         60 * SECOND
@@ -58,6 +73,7 @@ pub(super) fn run(recorder: &Recorder, usage: Usage, plan: Option<(Event, u64)>)
         5 * SECOND
     });
     day.check_end();
+    day.check_service();
 }
 
 struct Day {
@@ -72,7 +88,13 @@ struct Day {
 #[derive(Default)]
 struct State {
     requests: u64,
+    /// Whether it is too late for the event to begin.
+    is_over: bool,
+    /// Whether a node has yet to come back.
+    is_node_away: bool,
+    has_failed_calls: bool,
     processes: Vec<(SimClient, AbortHandle)>,
+    clients: Vec<Redlock>,
     /// The processes that have calls left.
     running: BTreeSet<usize>,
     /// The processes that are doing their work.
@@ -98,18 +120,11 @@ impl Day {
         };
         let builder = self.fleet.builder_on([first]).nodes(links);
         let redlock = builder.runtime(client.shared()).build().unwrap();
+        self.state().clients.push(redlock);
         let day = Arc::clone(self);
         let (calls, abort) = abortable(async move {
             for round in 0..ROUNDS {
-                let call = Call {
-                    recorder: day.recorder.clone(),
-                    redlock: redlock.clone(),
-                    cache: day.cache.clone(),
-                    process,
-                    name: "r".to_owned(),
-                    round,
-                    timeout: TIMEOUT,
-                };
+                let call = day.call_of(process, "r", round);
                 let work = || Arc::clone(&day).work(process, round).boxed();
                 if let Err(error) = day.usage.call(call, work).await {
                     day.check_error(&error);
@@ -120,6 +135,18 @@ impl Day {
         client.spawn(calls.map(drop)).unwrap();
         self.state().processes.push((client, abort));
         self.state().running.insert(process);
+    }
+
+    fn call_of(&self, process: usize, name: &str, round: usize) -> Call {
+        Call {
+            recorder: self.recorder.clone(),
+            redlock: self.state().clients[process].clone(),
+            cache: self.cache.clone(),
+            process,
+            name: name.to_owned(),
+            round,
+            timeout: TIMEOUT,
+        }
     }
 
     /// The first work outlasts a TTL.
@@ -161,6 +188,9 @@ impl Day {
     }
 
     fn before_request(self: &Arc<Self>) {
+        if self.state().is_over {
+            return;
+        }
         self.recorder.saw("request");
         let number = self.state().requests;
         self.state().requests += 1;
@@ -188,6 +218,25 @@ impl Day {
                 self.fleet.nodes()[index(random, 3)].crash()
             }
             Event::MinorityFails => self.fleet.nodes()[index(random, 3)].hang(),
+            Event::MinorityReturns => {
+                let node = self.fleet.nodes()[index(random, 3)].clone();
+                let resume = if random.chance(0.5) {
+                    node.crash();
+                    MemoryNode::restart
+                } else {
+                    node.hang();
+                    MemoryNode::resume
+                };
+                self.state().is_node_away = true;
+                let day = Arc::clone(self);
+                let back = sim.now().after(random.between(SECOND, 25 * SECOND));
+                sim.at(back, move || {
+                    resume(&node);
+                    day.state().is_node_away = false;
+                });
+            }
+            Event::RoundTripVaries => self.slow_down(MS),
+            Event::RoundTripRises => self.slow_down(LONGEST_ROUND_TRIP * 9 / 10),
             Event::Restart => {
                 self.state().down_at = Some(sim.now());
                 self.interrupt(
@@ -205,6 +254,14 @@ impl Day {
                 }
             }
         }
+    }
+
+    fn slow_down(&self, shortest_round_trip: Duration) {
+        self.fleet.cluster.network(Network {
+            shortest_latency: shortest_round_trip / 2,
+            longest_latency: LONGEST_ROUND_TRIP / 2,
+            ..Network::default()
+        });
     }
 
     fn interrupt(&self, stop: fn(&MemoryNode), resume: fn(&MemoryNode), time: Duration) {
@@ -235,13 +292,12 @@ impl Day {
     }
 
     fn check_error(&self, error: &Error) {
+        self.state().has_failed_calls = true;
         let is_expected = match (error, self.event()) {
             (Error::Lost { .. }, Some(Event::Restart)) => true,
             (Error::Unavailable(_), Some(Event::LongStall | Event::Restart)) => {
                 self.usage == Usage::Trying
             }
-            // The crashed node may have had the key of the holder.
-            (Error::Contended(_), Some(Event::MinorityFails)) => self.usage == Usage::Trying,
             _ => false,
         };
         if !is_expected {
@@ -251,9 +307,15 @@ impl Day {
 
     fn check_end(&self) {
         let state = self.state();
-        if !state.running.is_empty()
-            || (self.usage != Usage::Trying && state.finished.contains(&None))
-        {
+        let is_served = match self.usage {
+            // The other tries find the lock held.
+            Usage::Trying => {
+                let was_disturbed = state.has_failed_calls || !state.stopped.is_empty();
+                was_disturbed || state.finished != [None; ROUNDS]
+            }
+            _ => !state.finished.contains(&None),
+        };
+        if !state.running.is_empty() || !is_served {
             self.recorder
                 .fail(Kind::NoProgress, "the work was not finished");
         }
@@ -265,6 +327,54 @@ impl Day {
             self.recorder
                 .fail(Kind::Leftover, format!("{key:?} is left"));
         }
+    }
+
+    /// Checks that as many calls work at the same time as the usage allows.
+    fn check_service(self: &Arc<Self>) {
+        let processes = self.state().clients.len();
+        let same_name = (processes - PROCESSES..processes).map(|process| (process, "r".to_owned()));
+        self.expect_at_once(same_name, self.usage.at_once(PROCESSES));
+        // This takes long, and does not depend on when the event began.
+        if self.is_distant() && self.recorder.seed() % 16 < 2 {
+            let own_names = (0..60).map(|number| (0, format!("r{number}")));
+            self.expect_at_once(own_names, 60);
+        }
+    }
+
+    /// Starts a call for each process and name. Their work never ends.
+    fn expect_at_once(
+        self: &Arc<Self>,
+        calls: impl Iterator<Item = (usize, String)>,
+        expected: usize,
+    ) {
+        let working = Log::default();
+        for (process, name) in calls {
+            let call = self.call_of(process, &name, LAST_ROUND);
+            let day = Arc::clone(self);
+            let working = working.clone();
+            self.fleet.spawn(async move {
+                let work = || {
+                    working.add(());
+                    pending().boxed()
+                };
+                if let Err(error) = day.usage.call(call, work).await {
+                    day.recorder.fail(Kind::UnexpectedError, error);
+                }
+            });
+        }
+        let time = if self.is_distant() { 15 } else { 3 };
+        self.fleet.sim.advance(time * SECOND);
+        if working.len() != expected {
+            let message = format!("{} calls work at once, not {expected}", working.len());
+            self.recorder.fail(Kind::NoProgress, message);
+        }
+    }
+
+    fn is_distant(&self) -> bool {
+        matches!(
+            self.event(),
+            Some(Event::RoundTripVaries | Event::RoundTripRises)
+        )
     }
 
     fn may_lose_locks(&self) -> bool {
@@ -301,6 +411,8 @@ impl<'a> Working<'a> {
         // After the TTL, a reservation or the gate of a dead process can add a little.
         let limit = if day.may_lose_locks() {
             TTL + 2 * SECOND
+        } else if day.is_distant() {
+            3 * SECOND + 4 * LONGEST_ROUND_TRIP
         } else {
             3 * SECOND
         };
@@ -337,5 +449,9 @@ impl Drop for Working<'_> {
 
 const PROCESSES: usize = 3;
 const ROUNDS: usize = 2;
+/// The round of the final calls. No process has this number, so none is a writer.
+const LAST_ROUND: usize = 2 * PROCESSES;
+/// A quarter of the node timeout.
+const LONGEST_ROUND_TRIP: Duration = Duration::from_millis(500);
 const TTL: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(90);

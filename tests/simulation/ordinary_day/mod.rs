@@ -27,6 +27,21 @@ fn one_of_three_nodes_fails() {
 }
 
 #[test]
+fn one_of_three_nodes_fails_and_comes_back() {
+    check_event(Event::MinorityReturns);
+}
+
+#[test]
+fn the_round_trip_varies() {
+    check_event(Event::RoundTripVaries);
+}
+
+#[test]
+fn the_round_trip_rises_for_good() {
+    check_event(Event::RoundTripRises);
+}
+
+#[test]
 #[ignore = "slow"]
 fn the_nodes_get_twice_the_load_that_they_can_serve() {
     check_column(|usage| {
@@ -53,11 +68,8 @@ fn check_event(event: Event) {
         let requests = calm.run_seed(0, Logging::Hash).events["request"];
         let scenario = Scenario {
             workload: |recorder: &Recorder, event| {
-                day::run(
-                    recorder,
-                    usage,
-                    Some((event, recorder.seed() / 2 % requests)),
-                );
+                let request = recorder.seed() / 2 * stride(requests) % requests;
+                day::run(recorder, usage, Some((event, request)));
             },
             faults: event,
             checks: Checks::All,
@@ -65,6 +77,13 @@ fn check_event(event: Event) {
         let totals = scenario.try_run(seed_count(2 * requests, 20 * requests));
         totals.map(|totals| totals.expect_any("event")).err()
     });
+}
+
+/// A step that spreads the five everyday pairs of seeds over all requests, and in the end reaches
+/// each request.
+fn stride(requests: u64) -> u64 {
+    let reaches_all = |stride: &u64| (1..requests).all(|steps| steps * stride % requests != 0);
+    (requests / 5..).find(reaches_all).unwrap()
 }
 
 fn check_column(failures_of: impl Fn(Usage) -> Option<String>) {

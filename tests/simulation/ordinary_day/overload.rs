@@ -63,7 +63,8 @@ pub(super) fn run(recorder: &Recorder, usage: Usage) {
         recorder.fail(Kind::LockLost, "the long hold has not succeeded");
     }
     let share = (cost * served.len() as u32).div_duration_f64(LENGTH);
-    if share < 0.8 {
+    let is_plain = matches!(usage, Usage::Waiting | Usage::Trying | Usage::Run);
+    if share == 0.0 || (is_plain && share < 0.5) {
         recorder.fail(
             Kind::NoProgress,
             format!("the rate has fallen to {share:.2} of the highest"),

@@ -56,6 +56,15 @@ impl Usage {
         matches!(self, Self::Job | Self::PeriodicJob | Self::CachedValue)
     }
 
+    /// How many of these calls for one name work at the same time, if none is a writer.
+    pub(super) const fn at_once(self, calls: usize) -> usize {
+        match self {
+            Self::Semaphore => PERMITS,
+            Self::ReadersAndWriters => calls,
+            _ => 1,
+        }
+    }
+
     /// Makes the call, and does the work under its protection.
     pub(super) async fn call(
         self,
@@ -86,8 +95,8 @@ impl Usage {
             }
             Self::Fenced => (lock.fenced().await?.into(), Access::Exclusive),
             Self::Semaphore => {
-                let semaphore = redlock.semaphore(&name, 2).timeout(timeout);
-                (semaphore.acquire().await?, Access::Permit(2))
+                let semaphore = redlock.semaphore(&name, PERMITS).timeout(timeout);
+                (semaphore.acquire().await?, Access::Permit(PERMITS))
             }
             Self::ReadersAndWriters if process == round => (rw_lock.write().await?, Access::Write),
             Self::ReadersAndWriters => (rw_lock.read().await?, Access::Read),
@@ -134,4 +143,5 @@ impl Usage {
     }
 }
 
+const PERMITS: usize = 2;
 const HOUR: Duration = Duration::from_secs(3_600);
