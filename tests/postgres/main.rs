@@ -28,6 +28,7 @@ mod commits;
 mod conformance;
 mod connections;
 mod counter;
+mod distance;
 mod failover;
 mod harness;
 mod neighbours;

@@ -46,7 +46,7 @@ pub(super) async fn attempt(
     nodes.background.start()?;
     nodes.connect().await;
     let timeout = nodes.node_timeout(spec.settings.ttl);
-    match nodes.try_admit(options.priority, timeout, nodes.now()) {
+    match nodes.try_admit(timeout) {
         Some(slot) => run(locks, spec, options, slot).await,
         // Boxed, so that the future for a free lock stays small.
         None => run_in_line(locks, spec, options).boxed().await,
@@ -69,7 +69,7 @@ async fn run_in_line(
         move |slot| async move {
             match slot {
                 Ok(slot) => run(&locks, &spec, options, slot).await,
-                Err(outage) => Err(not_sent(&locks.nodes, &spec, outage)),
+                Err(Outage(errors)) => Err(locks.nodes.unavailable(&spec.resources, errors)),
             }
         }
     };
@@ -200,25 +200,6 @@ async fn run(
         }
     };
     Err(failure.await)
-}
-
-/// The error for an attempt that was still waiting to be sent when earlier ones timed out.
-fn not_sent(nodes: &Nodes, spec: &LockSpec, Outage(errors): Outage) -> Error {
-    let mut responses = Responses::new(nodes.quorum);
-    for (node, error) in &errors {
-        responses.record(*node, NodeResponse::Failed(error.failure()));
-    }
-    for node in responses.pending().iter() {
-        responses.record(node, NodeResponse::NotAsked);
-    }
-    Error::Unavailable(Box::new(Report::new(
-        &nodes.labels,
-        Action::Acquire,
-        &spec.resources,
-        responses,
-        errors,
-        Duration::ZERO,
-    )))
 }
 
 /// An attempt in progress: the calls to the nodes, and the rules that count their answers.

@@ -21,7 +21,8 @@
 //! | use another lock as a part of that call | [`Waiter::with_spec`] |
 //! | pass the first queue | [`Waiter::first_in_process`] |
 //! | wait in the second queue, step by step | [`ProcessWaiter::attempt`], [`probe`](ProcessWaiter::probe), [`pause`](ProcessWaiter::pause) |
-//! | observe the timeout | [`Waiter::until_timeout`] |
+//! | read keys | [`Waiter::read`], [`Waiter::inspect`] |
+//! | observe the timeout | [`Waiter::until_timeout`] for a wait, [`Waiter::within_timeout`] for other steps |
 //! | end the call, which starts the renewal | [`Waiter::finish`] |
 
 mod attempt;
@@ -33,7 +34,7 @@ mod task_queue;
 mod trace;
 mod waiter;
 
-pub(crate) use process_queue::{ProcessWaiter, may_retry};
+pub(crate) use process_queue::ProcessWaiter;
 pub(crate) use process_state::WaitReason;
 pub(crate) use spec::LockSpec;
 pub(crate) use task_queue::TaskQueues;

@@ -37,8 +37,6 @@ pub(crate) struct ProcessWaiter {
     schedule: AttemptSchedule,
     /// When the last attempt began.
     attempted_at: Moment,
-    /// When the retry policy makes the next attempt.
-    poll_at: Moment,
     /// `None` until an attempt has been refused.
     subscriptions: Option<Subscriptions>,
     /// The number of consecutive attempts with a split vote.
@@ -48,8 +46,7 @@ pub(crate) struct ProcessWaiter {
 }
 
 impl ProcessWaiter {
-    pub(super) fn new(call: Waiter, turn: &Turn) -> Self {
-        let mut schedule = AttemptSchedule::new(call.retry);
+    pub(super) fn new(call: Waiter, turn: &Turn, mut schedule: AttemptSchedule) -> Self {
         if let Some((timeout, deadline)) = call.timeout {
             // A waiter that polls makes a last attempt, early enough for healthy nodes to answer.
             let round_trips = call.nodes().rtt.round_trip().saturating_mul(4);
@@ -63,7 +60,6 @@ impl ProcessWaiter {
             turn: None,
             schedule,
             attempted_at: Moment::ORIGIN,
-            poll_at: Moment::ORIGIN,
             subscriptions: None,
             split_votes: 0,
         }
@@ -71,7 +67,8 @@ impl ProcessWaiter {
 
     /// A waiter that keeps the turn, and gives it to its guard.
     pub(super) fn with_turn(call: Waiter, turn: Turn) -> Self {
-        let mut waiter = Self::new(call, &turn);
+        let schedule = call.schedule();
+        let mut waiter = Self::new(call, &turn, schedule);
         waiter.turn = Some(turn);
         waiter
     }
@@ -85,11 +82,11 @@ impl ProcessWaiter {
                 Err(Error::Overloaded) => continue,
                 Err(error) => error,
             };
-            if !may_retry(&mut self.schedule, &error, self.call.nodes().now()) {
+            let Some(poll_at) = self.call.nodes().again_at(&mut self.schedule, &error) else {
                 return Err(error);
-            }
+            };
             // Boxed, so that the future for a free lock stays small.
-            self.pause(&error).boxed().await;
+            self.pause_until(poll_at, &error).boxed().await;
         }
     }
 
@@ -141,11 +138,16 @@ impl ProcessWaiter {
         let nodes = self.call.nodes();
         let resources = &self.call.spec.resources;
         self.attempted_at = nodes.now();
-        let keys = read_majority(nodes, resources.first(), self.priority).await;
-        self.priority = Priority::NextStep;
+        let priority = mem::replace(&mut self.priority, Priority::NextStep);
+        let Ok(answers) = read_majority(nodes, resources.first().into(), priority).await else {
+            return Ok(0);
+        };
+        let keys = answers
+            .iter()
+            .filter_map(|(node, keys)| Some((node, keys.first()?)));
         let mut responses = Responses::new(nodes.quorum);
         let mut free = 0;
-        for (node, key) in keys.iter().flatten() {
+        for (node, key) in keys.clone() {
             let refusal = match key {
                 KeyState::Held { token, remaining } => {
                     Vote::held_by(token.fingerprint(), *remaining)
@@ -160,33 +162,34 @@ impl ProcessWaiter {
             };
             responses.record(*node, NodeResponse::Vote(refusal));
         }
-        if free > 0 || keys.is_none() {
+        if free > 0 {
             return Ok(free);
         }
         let holder = BlockedBy::of(&responses).holder();
         let mut report =
             Report::without_errors(&nodes.labels, Action::Acquire, resources, responses);
-        report.holder = keys.iter().flatten().find_map(|(_, key)| match key {
+        report.holder = keys.clone().find_map(|(_, key)| match key {
             KeyState::Held { token, .. } if holder.is_some() => Some(nodes.holder(token)),
             _ => None,
         });
         Err(Error::Contended(Box::new(report)))
     }
 
-    /// Waits after an attempt or a probe that has failed with this error, until the next one is
-    /// due.
-    pub(crate) async fn pause(&mut self, error: &Error) {
+    /// Waits after an attempt or a probe that was refused, until the next one is due.
+    pub(crate) async fn pause(&mut self, refusal: &Error) {
+        let nodes = self.call.nodes();
+        let poll_at = self.schedule.after_refusal(nodes.now(), nodes.random_u32());
+        self.pause_until(poll_at, refusal).await;
+    }
+
+    /// Waits after any failure. `poll_at` is when the retry policy makes the next attempt.
+    async fn pause_until(&mut self, poll_at: Moment, error: &Error) {
         self.call.spec.trace.waits();
         self.priority = Priority::Normal;
-        let nodes = self.call.nodes();
-        let now = nodes.now();
-        if self.poll_at <= now {
-            self.poll_at = self.schedule.next(now, nodes.random_u32());
-        }
         let Error::Contended(report) = error else {
             // Nodes that do not answer send no notifications.
             self.process.is_polling.store(true, Ordering::Relaxed);
-            nodes.runtime.sleep_until(self.poll_at).await;
+            self.call.nodes().timer(poll_at).await;
             return;
         };
         let is_split = BlockedBy::of(report.responses()) == BlockedBy::SplitVote;
@@ -196,11 +199,9 @@ impl ProcessWaiter {
             0
         };
         let starving_poll = self.poll_if_starving(report);
-        if let Some(poll_at) = starving_poll {
-            self.poll_at = self.poll_at.min(poll_at);
-        }
-        if !self.subscribe().await {
-            self.listen(report).await;
+        let poll_at = poll_at.min(starving_poll.unwrap_or(poll_at));
+        if !self.subscribe(poll_at).await {
+            self.listen(report, poll_at).await;
         }
         if let Some(subscriptions) = &mut self.subscriptions {
             subscriptions.discard();
@@ -234,12 +235,12 @@ impl ProcessWaiter {
 
     /// Subscribes after the first refusal. Returns whether to try again at once, because the lock
     /// may have been released before the subscription began.
-    async fn subscribe(&mut self) -> bool {
+    async fn subscribe(&mut self, poll_at: Moment) -> bool {
         if self.subscriptions.is_some() {
             return false;
         }
         let nodes = self.call.nodes();
-        let until = nodes.now().after(self.reservation()).min(self.poll_at);
+        let until = nodes.now().after(self.reservation()).min(poll_at);
         let ticket_id = match self.ticket() {
             Some(stored) => Some(stored.ticket.id()),
             None => self.may_queue().then(|| nodes.random_u32()),
@@ -251,7 +252,7 @@ impl ProcessWaiter {
     }
 
     /// Processes notifications until the next attempt is due.
-    async fn listen(&mut self, refusal: &Report) {
+    async fn listen(&mut self, refusal: &Report, poll_at: Moment) {
         let nodes = self.call.nodes();
         let ticket = self.ticket().map(|stored| stored.ticket);
         let Some(subscriptions) = &mut self.subscriptions else {
@@ -259,7 +260,7 @@ impl ProcessWaiter {
         };
         let context = WaitContext {
             now: nodes.now(),
-            poll_at: self.poll_at,
+            poll_at,
             attempted_at: self.attempted_at,
             heard_at: subscriptions.heard_at,
             subscribed: subscriptions.are_sufficient(),
@@ -346,16 +347,4 @@ impl ProcessWaiter {
             .clone()
             .filter(|_| self.call.spec.settings.queues)
     }
-}
-
-/// Records a failed attempt in the schedule of a call, and returns whether the call keeps waiting.
-pub(crate) fn may_retry(schedule: &mut AttemptSchedule, error: &Error, now: Moment) -> bool {
-    if !error.is_retryable() {
-        return matches!(error, Error::Unavailable(_)) && schedule.unusable(now);
-    }
-    if error.is_answered() {
-        schedule.answered();
-        return true;
-    }
-    error.is_contended() || schedule.unanswered(now)
 }

@@ -10,7 +10,7 @@ use crate::{
     fanout::{Nodes, StoredTicket},
     held::Guard,
     outcome::{Action, Error, Report},
-    rules::{Responses, Retry, Starvation},
+    rules::{FailureClass, Responses, Retry, Starvation},
     runtime::locked,
     types::ResourceSet,
 };
@@ -79,6 +79,14 @@ impl WaitReason {
 impl ProcessState {
     pub(super) fn reason(&self) -> WaitReason {
         locked(&self.reason).clone()
+    }
+
+    /// The error of the last attempt, if too few nodes were available for it.
+    pub(super) fn outage(&self) -> Option<Error> {
+        let WaitReason::Failed(error) = self.reason() else {
+            return None;
+        };
+        (error.report().is_some() && error.class() != FailureClass::Refused).then_some(*error)
     }
 
     pub(super) fn set_reason(&self, reason: WaitReason) {

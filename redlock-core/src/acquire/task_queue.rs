@@ -107,13 +107,18 @@ impl TaskQueues {
     }
 
     /// Takes the turn if no task has it.
-    pub(crate) fn try_enter(self: &Arc<Self>, resources: &ResourceSet) -> Option<Turn> {
+    pub(super) fn try_enter(self: &Arc<Self>, resources: &ResourceSet) -> Option<Turn> {
         let mut all = locked(&self.0);
         let Entry::Vacant(entry) = all.queues.entry(resources.clone()) else {
             return None;
         };
         let queue = entry.insert(Queue::new());
         Some(queue.start(self, resources, TurnState::default()))
+    }
+
+    /// Whether a task of this process holds or wants the lock.
+    pub(crate) fn is_in_use(&self, resources: &ResourceSet) -> bool {
+        locked(&self.0).queues.contains_key(resources)
     }
 
     /// Whether a task of this process is releasing the lock.

@@ -25,11 +25,11 @@ use super::{
 };
 use crate::{
     events::{LongWait, Observer},
-    fanout::{Nodes, Priority, TIME_FOR_SLOW_NODES, inspect},
+    fanout::{Nodes, Priority, TIME_FOR_SLOW_NODES, inspect, read_majority},
     held::{Guard, HeldLocks},
-    outcome::Error,
-    rules::{AttemptSchedule, BlockedBy, Retry, split_backoff},
-    types::{Holder, Moment},
+    outcome::{Error, Report, Status},
+    rules::{AttemptSchedule, BlockedBy, FailureClass, Retry, split_backoff},
+    types::{Holder, KeyState, Moment, Resource, ResourceSet},
 };
 
 /// A call that acquires a lock.
@@ -41,23 +41,22 @@ pub(crate) struct Waiter {
     pub(super) locks: Arc<HeldLocks>,
     queues: Arc<TaskQueues>,
     pub(crate) spec: LockSpec,
-    pub(crate) retry: Retry,
+    pub(super) retry: Retry,
     /// The timeout of the call, and when it ends.
     pub(super) timeout: Option<(Duration, Moment)>,
     /// The priority of the first request.
-    pub(crate) priority: Priority,
+    pub(super) priority: Priority,
 }
 
 impl Waiter {
     pub(crate) fn new(
         locks: &Arc<HeldLocks>,
         queues: &Arc<TaskQueues>,
-        mut spec: LockSpec,
+        spec: LockSpec,
         retry: Retry,
         timeout: Option<Duration>,
     ) -> Self {
         let nodes = &locks.nodes;
-        spec.trace = AcquireTrace::start(nodes, &spec.resources);
         // The timeout ends the wait.
         let retry = timeout.map_or(retry, |_| retry.tolerating(Duration::MAX));
         let timeout = timeout.map(|timeout| (timeout, nodes.now().after(timeout)));
@@ -68,11 +67,17 @@ impl Waiter {
             retry,
             timeout,
             priority: match timeout {
-                // A timeout of zero still allows one attempt.
+                // A timeout of zero still allows one try.
                 Some((timeout, deadline)) if !timeout.is_zero() => Priority::Until(deadline),
                 _ => Priority::Normal,
             },
         }
+    }
+
+    /// Reports this call to observers from now on, until it [ends](Self::finish).
+    pub(crate) fn observed(mut self) -> Self {
+        self.spec.trace = AcquireTrace::start(self.nodes(), &self.spec.resources);
+        self
     }
 
     /// The same call, after one of its requests has been answered.
@@ -107,8 +112,7 @@ impl Waiter {
     /// Waits for the lock, and acquires it.
     pub(crate) async fn acquire(&self) -> Result<Guard, Error> {
         if self.has_no_time() {
-            let turn = self.try_enter_queue();
-            let result = self.attempt(turn).boxed().await;
+            let result = self.try_acquire().boxed().await;
             return result.map_err(|error| self.timed_out(error));
         }
         let entered = self.queues.enter(&self.spec.resources);
@@ -117,11 +121,14 @@ impl Waiter {
             Err(task) => &task.process,
         });
         let wait = pin!(async {
+            let mut schedule = self.schedule();
             let turn = match entered {
                 Ok(turn) => turn,
-                Err(task) => self.wait_in_queue(task).boxed().await?,
+                Err(task) => self.wait_in_queue(task, &mut schedule).boxed().await?,
             };
-            let guard = turn.watched(pin!(self.wait_at_nodes(&turn))).await?;
+            let guard = turn
+                .watched(pin!(self.wait_at_nodes(&turn, schedule)))
+                .await?;
             turn.give_to(&guard);
             Ok(guard)
         });
@@ -135,7 +142,7 @@ impl Waiter {
     pub(crate) async fn first_in_process(&self) -> Result<ProcessWaiter, Error> {
         let turn = match self.queues.enter(&self.spec.resources) {
             Ok(turn) => turn,
-            Err(task) => self.wait_in_queue(task).await?,
+            Err(task) => self.wait_in_queue(task, &mut self.schedule()).await?,
         };
         Ok(ProcessWaiter::with_turn(self.clone(), turn))
     }
@@ -148,6 +155,20 @@ impl Waiter {
 
     /// Makes an attempt, and repeats it if competing clients have split the votes.
     pub(crate) async fn try_acquire(&self) -> Result<Guard, Error> {
+        let mut split_vote = None;
+        match self
+            .within_timeout(self.until_decided(&mut split_vote))
+            .await
+        {
+            Err(timeout @ Error::TimedOut { .. }) => {
+                Err(split_vote.map_or(timeout, Error::Contended))
+            }
+            result => result,
+        }
+    }
+
+    /// The attempts of [`try_acquire`](Self::try_acquire). Leaves the last split vote to the caller.
+    async fn until_decided(&self, split_vote: &mut Option<Box<Report>>) -> Result<Guard, Error> {
         let nodes = self.nodes();
         // A token chosen by the caller must not be reused, so it gets no retries.
         let may_retry = self.spec.token.is_none();
@@ -162,7 +183,7 @@ impl Waiter {
             }
             let time_left = wait_ends.map_or(node_timeout, |end| end.since(nodes.now()));
             let split_timeout = may_retry.then(|| nodes.rtt.split_timeout(splits).min(time_left));
-            let report = match self.attempt_with(split_timeout, turn).await {
+            let report = match self.attempt(split_timeout, turn).await {
                 Err(Error::Contended(report))
                     if BlockedBy::of(report.responses()) == BlockedBy::SplitVote =>
                 {
@@ -172,10 +193,11 @@ impl Waiter {
             };
             let now = nodes.now();
             let has_waited = *wait_ends.get_or_insert(now.after(node_timeout)) <= now;
-            let may_be_held = has_waited && BlockedBy::could_still_change(report.responses());
+            let may_be_held = has_waited && BlockedBy::could_be_held(report.responses());
             if !may_retry || may_be_held || splits == MAX_SPLIT_VOTES {
                 return Err(Error::Contended(report));
             }
+            *split_vote = Some(report);
             splits += 1;
             let pause = split_backoff(nodes.rtt.round_trip(), splits, nodes.random_u32());
             self.sleep(pause).await;
@@ -183,11 +205,7 @@ impl Waiter {
     }
 
     /// Makes a single attempt. On success, the guard keeps the turn.
-    pub(crate) async fn attempt(&self, turn: Option<Turn>) -> Result<Guard, Error> {
-        self.attempt_with(None, turn).await
-    }
-
-    async fn attempt_with(
+    async fn attempt(
         &self,
         split_timeout: Option<Duration>,
         turn: Option<Turn>,
@@ -197,14 +215,31 @@ impl Waiter {
             split_timeout,
             priority: self.priority,
         };
-        let guard = match attempt(&self.locks, &self.spec, options).await {
-            Err(Error::Overloaded) => return Err(self.timed_out(Error::Overloaded)),
-            result => result?,
-        };
+        let guard = attempt(&self.locks, &self.spec, options).await?;
         if let Some(turn) = turn {
             turn.give_to(&guard);
         }
         Ok(guard)
+    }
+
+    /// Reads the keys of these resources on a majority of the nodes.
+    pub(crate) async fn read(&self, resources: ResourceSet) -> Result<Vec<Vec<KeyState>>, Error> {
+        let answers = read_majority(self.nodes(), resources, self.priority).await?;
+        Ok(answers.into_iter().map(|(_, keys)| keys).collect())
+    }
+
+    /// Reads the state of a lock on all nodes that answer in time.
+    pub(crate) async fn inspect(&self, resource: &Resource) -> Result<Status, Error> {
+        let drift = self.locks.settings.drift;
+        let resource = resource.clone();
+        inspect(
+            self.nodes(),
+            resource,
+            drift,
+            TIME_FOR_SLOW_NODES,
+            self.priority,
+        )
+        .await
     }
 
     /// Ends the call: starts the renewal of the lock, and reports the result to observers.
@@ -219,7 +254,7 @@ impl Waiter {
 
     /// Competes with other processes, or continues the wait that the previous task has left. If
     /// this future is dropped, the next task inherits the wait.
-    async fn wait_at_nodes(&self, turn: &Turn) -> Result<Guard, Error> {
+    async fn wait_at_nodes(&self, turn: &Turn, schedule: AttemptSchedule) -> Result<Guard, Error> {
         let wait = match turn.take_wait() {
             Some(wait) if wait.spec.has_settings_of(&self.spec) && wait.retry == self.retry => {
                 wait.spec.trace.redirect(&self.spec.trace);
@@ -230,7 +265,7 @@ impl Waiter {
                 InheritedWait {
                     spec: call.spec.clone(),
                     retry: call.retry,
-                    future: Box::pin(ProcessWaiter::new(call, turn).run()),
+                    future: Box::pin(ProcessWaiter::new(call, turn, schedule).run()),
                 }
             }
         };
@@ -262,44 +297,26 @@ impl Waiter {
 
     /// Waits behind other tasks of this process. During an outage, a queued task sends no requests,
     /// but still gives up when its own retry policy is exhausted.
-    async fn wait_in_queue(&self, mut task: QueuedTask) -> Result<Turn, Error> {
+    async fn wait_in_queue(
+        &self,
+        mut task: QueuedTask,
+        schedule: &mut AttemptSchedule,
+    ) -> Result<Turn, Error> {
         let nodes = self.nodes();
         self.spec.trace.waits();
         // A stalled task is skipped at the second check, so within half of the TTL.
         let interval = (self.spec.settings.ttl.get() / 4).min(LONGEST_CHECK_INTERVAL);
         let mut check_at = nodes.now().after(interval);
-        let mut schedule = AttemptSchedule::new(self.retry);
-        let mut pause_ends = None;
-        let mut failing_since = None;
         let mut received = None;
         loop {
             let now = nodes.now();
-            match task.process.reason() {
-                WaitReason::Failed(error)
-                    if error.report().is_some()
-                        && !error.is_answered()
-                        && !error.is_contended() =>
-                {
-                    if self
-                        .retry
-                        .has_expired(now.since(*failing_since.get_or_insert(now)))
-                    {
-                        return Err(*error);
-                    }
-                    if received.is_none() && pause_ends.is_none_or(|end| end <= now) {
-                        if pause_ends.is_some() && !schedule.unanswered(now) {
-                            return Err(*error);
-                        }
-                        pause_ends = Some(schedule.next(now, nodes.random_u32()));
-                    }
-                }
-                _ => {
-                    schedule.answered();
-                    pause_ends = None;
-                    failing_since = None;
-                }
+            let mut again_at = None;
+            if let Some(error) = task.process.outage() {
+                let again = schedule.again_at(FailureClass::Outage, now, nodes.random_u32());
+                again_at = Some(again.ok_or(error)?);
+            } else {
+                schedule.end_outage();
             }
-            // A task whose time is up must not begin to wait anew.
             if let Some(turn) = received {
                 return Ok(turn);
             }
@@ -311,7 +328,7 @@ impl Waiter {
                 task.skip_stalled_task();
                 check_at = now.after(interval);
             }
-            let wakes_at = pause_ends.map_or(check_at, |end| end.min(check_at));
+            let wakes_at = again_at.map_or(check_at, |end| end.min(check_at));
             select_biased! {
                 turn = &mut task.turn => received = turn.ok(),
                 () = nodes.timer(wakes_at).fuse() => {}
@@ -332,7 +349,26 @@ impl Waiter {
         }
     }
 
-    /// Awaits `future`. `None` if the timeout passes first.
+    /// Awaits a step that does not wait for a holder, at most until the timeout. A timeout of zero
+    /// does not limit it.
+    pub(crate) async fn within_timeout<T>(
+        &self,
+        step: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let Some(deadline) = self.deadline().filter(|_| !self.has_no_time()) else {
+            return step.await;
+        };
+        let last = select_biased! {
+            result = step.fuse() => match result {
+                Err(Error::Overloaded) => Error::Overloaded,
+                result => return result,
+            },
+            () = self.nodes().timer(deadline).fuse() => self.error_of(WaitReason::Unknown),
+        };
+        Err(self.timed_out(last))
+    }
+
+    /// Awaits `future`, and reports if it takes long. `None` if the timeout passes first.
     pub(crate) async fn until_timeout<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         let timeout = async {
             match self.timeout {
@@ -398,23 +434,15 @@ impl Waiter {
 
     /// The holder of the first resource that has one.
     async fn find_holder(&self) -> Option<Holder> {
-        let drift = self.locks.settings.drift;
         for resource in &self.spec.resources {
-            let status = inspect(
-                self.nodes(),
-                resource.clone(),
-                drift,
-                TIME_FOR_SLOW_NODES,
-                Priority::Normal,
-            );
-            if let Some(holder) = status.await.ok()?.holder {
+            if let Some(holder) = self.inspect(resource).await.ok()?.holder {
                 return Some(holder);
             }
         }
         None
     }
 
-    /// Whether the timeout is zero, which allows one attempt and no waiting.
+    /// Whether the timeout is zero, which allows one try and no waiting.
     pub(crate) fn has_no_time(&self) -> bool {
         self.timeout.is_some_and(|(timeout, _)| timeout.is_zero())
     }
@@ -443,6 +471,11 @@ impl Waiter {
             report.holder = Some(self.nodes().holder(&token));
         }
         error
+    }
+
+    /// A schedule for the attempts of this call.
+    pub(crate) const fn schedule(&self) -> AttemptSchedule {
+        AttemptSchedule::new(self.retry)
     }
 
     /// When the call gives up.

@@ -1,6 +1,6 @@
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
-use super::{redlock::Redlock, shared::Client, watchers::Watchers};
+use super::{redlock::Redlock, shared::Client};
 use crate::{
     events::{Observer, Observers},
     fanout::Nodes,
@@ -245,7 +245,6 @@ impl RedlockBuilder {
             locks,
             queues: Arc::default(),
             recipes: SharedState::default(),
-            watchers: Watchers::default(),
             defaults,
             owner,
             key_prefix: self.key_prefix,

@@ -59,17 +59,16 @@ impl Redlock {
                 errors,
                 Duration::ZERO,
             );
-            if report.granted() < nodes.quorum.majority() {
+            let again_at = if report.granted() < nodes.quorum.majority() {
                 let error = Error::Unavailable(Box::new(report));
-                if !error.is_retryable() || !schedule.unanswered(nodes.now()) {
-                    return Err(error);
-                }
+                nodes.again_at(&mut schedule, &error).ok_or(error)?
             } else if is_final {
                 return Ok(report);
-            }
-            // Retry a few times even if a majority is usable: the other nodes may only be busy.
-            let pause = schedule.next(nodes.now(), nodes.random_u32());
-            nodes.runtime.sleep_until(pause).await;
+            } else {
+                // The other nodes may only be busy.
+                schedule.after_refusal(nodes.now(), nodes.random_u32())
+            };
+            nodes.timer(again_at).await;
         }
     }
 

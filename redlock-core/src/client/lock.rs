@@ -14,7 +14,7 @@ use crate::{
     outcome::{Error, Status},
     rules::{BlockedBy, Renewal, Retry},
     runtime::Runtime,
-    types::{ConfigError, IntoName, Lease, Moment, Owner, ResourceSet, Token},
+    types::{ConfigError, IntoName, Lease, Owner, ResourceSet, Token},
 };
 
 /// A named lock and its settings, not yet acquired. Awaiting it waits until the lock is free:
@@ -136,6 +136,9 @@ impl<G> Lock<G> {
     ///
     /// If the lock is not free by then, the result is [`Error::TimedOut`]. With the default
     /// [`retry`](Self::retry) policy, the call also waits this long through an outage.
+    ///
+    /// The timeout also limits [`try_acquire`](Self::try_acquire). A timeout of zero allows one such
+    /// try, however long the nodes take to answer it.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
@@ -185,7 +188,7 @@ impl<G> Lock<G> {
     }
 
     /// How long to pause between attempts, and how many attempts to make while too few nodes
-    /// answer. Default: 10 attempts, 50 ms to 1 s apart.
+    /// answer. Default: the [builder's](crate::RedlockBuilder::retry), or [`Retry::default`].
     pub const fn retry(mut self, retry: Retry) -> Self {
         self.retry = Some(retry);
         self
@@ -200,13 +203,6 @@ impl<G> Lock<G> {
     pub const fn without_queue(mut self) -> Self {
         self.settings.queues = false;
         self
-    }
-
-    /// Subtracts the time that has passed since `started` from the timeout.
-    pub(crate) fn timeout_since(self, started: Moment) -> Self {
-        let waited = self.client.nodes.now().since(started);
-        let timeout = self.timeout.map(|timeout| timeout.saturating_sub(waited));
-        Self { timeout, ..self }
     }
 
     /// Checks the settings of a lock that is acquired later, and whether all nodes accept its TTL.
@@ -242,12 +238,12 @@ impl<G> Lock<G> {
         })
     }
 
-    /// Checks the settings, and begins a call.
+    /// Checks the settings, and begins a call that observers see.
     pub(crate) fn begin(&self) -> Result<Waiter, ConfigError> {
-        Ok(self.waiter(self.spec()?))
+        Ok(self.waiter(self.spec()?).observed())
     }
 
-    /// Begins a call: its timeout starts now, and observers see how it ends.
+    /// Begins a call: its timeout starts now.
     pub(crate) fn waiter(&self, spec: LockSpec) -> Waiter {
         let retry = self.retry.unwrap_or(self.client.settings().retry);
         Waiter::new(
@@ -265,15 +261,15 @@ impl<G: LockGuard> Lock<G> {
     /// reserved for the next waiter.
     ///
     /// If several clients try at the same moment and none gets a majority, each tries again after a
-    /// short random pause, so one of them succeeds. If this process makes more attempts than the
-    /// nodes can answer, the call waits behind the earlier ones, at most for its
-    /// [`timeout`](Self::timeout).
+    /// short random pause, so one of them succeeds. The lock counts as held if its other keys may
+    /// be on nodes that do not answer.
     ///
     /// # Errors
     ///
     /// [`Error::Unavailable`] if too few nodes answered, [`Error::TooSlow`] if they answered too
     /// late, and [`Error::Contended`] in the rare case that no client gets a majority for seconds.
-    /// [`Error::TimedOut`] if the attempt could not be sent in time. [`Error::Config`] for invalid settings.
+    /// [`Error::TimedOut`] if there is no answer within the [`timeout`](Self::timeout).
+    /// [`Error::Config`] for invalid settings.
     ///
     /// # Cancel safety
     ///
@@ -379,13 +375,11 @@ impl<G: LockGuard> Lock<G> {
     }
 
     async fn try_spec(&self, spec: LockSpec) -> Result<Option<G>, Error> {
-        let waiter = self.waiter(spec);
+        let waiter = self.waiter(spec).observed();
         match waiter.finish(waiter.try_acquire().await) {
-            // Also treat the lock as held if the nodes that have not answered yet could give
-            // another client a majority.
             Err(Error::Contended(report))
                 if BlockedBy::of(report.responses()) != BlockedBy::SplitVote
-                    || BlockedBy::could_still_change(report.responses()) =>
+                    || BlockedBy::could_be_held(report.responses()) =>
             {
                 Ok(None)
             }

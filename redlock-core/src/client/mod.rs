@@ -9,7 +9,6 @@ mod redlock;
 mod run;
 mod sealed;
 mod shared;
-mod watchers;
 
 pub use builder::RedlockBuilder;
 pub use lock::{Lock, LockGuard};

@@ -1,6 +1,5 @@
 use std::{sync::Arc, time::Duration};
 
-use super::watchers::Watchers;
 use crate::{
     acquire::TaskQueues,
     fanout::{Nodes, Priority, inspect},
@@ -17,8 +16,6 @@ pub(crate) struct Client {
     pub(super) locks: Arc<HeldLocks>,
     pub(crate) queues: Arc<TaskQueues>,
     pub(crate) recipes: SharedState,
-    /// The tasks that wait for a cached value.
-    pub(crate) watchers: Watchers,
     /// The checked form of the default settings, which most locks use unchanged.
     pub(super) defaults: ValidSettings,
     /// The default owner label for tokens.

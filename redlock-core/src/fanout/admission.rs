@@ -5,7 +5,6 @@
 //! even if callers are no longer polled.
 
 use std::{
-    cmp::Reverse,
     collections::BTreeMap,
     mem,
     sync::{Arc, Mutex, MutexGuard},
@@ -62,28 +61,22 @@ pub(crate) struct Outage(pub(crate) Vec<(usize, NodeError)>);
 #[derive(Default)]
 struct State {
     limit: RequestLimit,
-    /// For each node, the shortest time in which a majority with it has answered.
-    fastest: BTreeMap<usize, Duration>,
     running: usize,
     running_from_line: usize,
-    /// The waiting requests by their ranks, and then in the order of their arrival.
-    line: BTreeMap<(Rank, u64), Waiting>,
+    line: BTreeMap<Place, Waiting>,
     arrivals: u64,
     /// When a majority last answered.
     answered_at: Moment,
 }
 
+/// Orders the line: the next steps of calls, and then their first ones, each in order of arrival.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Rank {
-    NextStep,
-    Normal,
-    /// Too close to this deadline for the current load. Under overload, that is always true of the
-    /// oldest request, and sending it would make the nodes work for a caller that has gone.
-    Late(Reverse<Moment>),
+struct Place {
+    is_first_step: bool,
+    arrival: u64,
 }
 
 struct Waiting {
-    since: Moment,
     priority: Priority,
     node_timeout: Duration,
     slot: oneshot::Sender<Result<Slot, Outage>>,
@@ -91,16 +84,10 @@ struct Waiting {
 
 impl Nodes {
     /// Returns a slot if the request need not wait.
-    pub(crate) fn try_admit(
-        self: &Arc<Self>,
-        priority: Priority,
-        node_timeout: Duration,
-        now: Moment,
-    ) -> Option<Slot> {
+    pub(crate) fn try_admit(self: &Arc<Self>, node_timeout: Duration) -> Option<Slot> {
+        let now = self.now();
         let mut state = self.admission.state();
-        let has_room = state.line.is_empty()
-            && state.running < state.limit.get()
-            && (state.running == 0 || state.late_rank(priority, node_timeout, now).is_none());
+        let has_room = state.line.is_empty() && state.running < state.limit.get();
         has_room.then(|| state.slot(self, node_timeout, now))
     }
 
@@ -134,13 +121,12 @@ impl Nodes {
             };
             nodes.background.dispose_of((request, unwanted)).await;
         });
-        let number = self.admission.join(Waiting {
-            since: self.now(),
+        let place = self.admission.state().join(Waiting {
             priority,
             node_timeout,
             slot,
         });
-        let leave = || self.admission.leave(priority, number);
+        let leave = || self.admission.state().line.remove(&place);
         let _leaves = scopeguard::guard((), |()| drop(leave()));
         self.admit_next();
         if let Priority::Until(deadline) = priority {
@@ -202,17 +188,9 @@ impl Slot {
         }
         let mut state = self.nodes.admission.state();
         state.answered_at = now;
-        let mut distance = Duration::ZERO;
-        for node in self.answered.iter() {
-            let fastest = state.fastest.entry(node).or_insert(time);
-            *fastest = time.min(*fastest);
-            distance = distance.max(*fastest);
-        }
-        state.limit.set_fastest(distance);
-        let others = state.running - 1 + state.line.len();
         state
             .limit
-            .answered(self.concurrent, others, time, self.node_timeout);
+            .answered(self.concurrent, time, self.node_timeout);
         None
     }
 
@@ -258,73 +236,39 @@ impl Drop for Slot {
 }
 
 impl Admission {
-    /// Returns the number of the arrival.
-    fn join(&self, request: Waiting) -> u64 {
-        let mut state = self.state();
-        state.arrivals += 1;
-        let number = state.arrivals;
-        state
-            .line
-            .insert((request.priority.rank(), number), request);
-        number
-    }
-
-    fn leave(&self, priority: Priority, number: u64) -> Option<Waiting> {
-        let line = &mut self.state().line;
-        match (line.remove(&(priority.rank(), number)), priority) {
-            (None, Priority::Until(deadline)) => {
-                line.remove(&(Rank::Late(Reverse(deadline)), number))
-            }
-            (request, _) => request,
-        }
-    }
-
     fn state(&self) -> MutexGuard<'_, State> {
         locked(&self.0)
     }
 }
 
-impl Priority {
-    const fn rank(self) -> Rank {
-        match self {
-            Self::NextStep => Rank::NextStep,
-            Self::Normal | Self::Until(_) => Rank::Normal,
-        }
-    }
-}
-
 impl State {
+    fn join(&mut self, request: Waiting) -> Place {
+        self.arrivals += 1;
+        let place = Place {
+            is_first_step: request.priority != Priority::NextStep,
+            arrival: self.arrivals,
+        };
+        self.line.insert(place, request);
+        place
+    }
+
     /// Takes the next request out of the line, if there is room for it.
+    ///
+    /// Callers that would time out before the answer are skipped. Under overload, that is always
+    /// true of the oldest ones, and the nodes would work only for callers that have gone.
     fn take_next(&mut self, now: Moment) -> Option<Waiting> {
         let must_move = self.running_from_line == 0;
-        while must_move || self.running < self.limit.get() {
-            let ((rank, number), next) = self.line.pop_first()?;
-            let Some(late) = self.late_rank(next.priority, next.node_timeout, now) else {
-                return Some(next);
-            };
-            // In the first half of its time, a request holds up the line until the load has fallen.
-            // Otherwise, callers with more time would keep it out.
-            let has_time = matches!(next.priority, Priority::Until(end) if now.since(next.since) < end.since(now));
-            if rank != late && (must_move || !has_time) {
-                self.line.insert((late, number), next);
-            } else if must_move {
-                return Some(next);
-            } else {
-                self.line.insert((rank, number), next);
-                break;
-            }
-        }
-        None
-    }
-
-    /// The rank of a request that would come too late behind the running ones.
-    fn late_rank(&self, priority: Priority, node_timeout: Duration, now: Moment) -> Option<Rank> {
-        let Priority::Until(deadline) = priority else {
+        if !must_move && self.running >= self.limit.get() {
             return None;
+        }
+        let has_time = |(_, next): &(&Place, &Waiting)| match next.priority {
+            Priority::Until(deadline) => self.limit.answers_within(deadline.since(now)),
+            Priority::NextStep | Priority::Normal => true,
         };
-        let time_left = deadline.since(now);
-        let is_late = time_left < node_timeout && self.running >= self.limit.within(time_left);
-        is_late.then_some(Rank::Late(Reverse(deadline)))
+        // If no caller has time, only a new answer can show that the nodes have become faster.
+        let newest = self.line.last_key_value().filter(|_| must_move);
+        let (&place, _) = self.line.iter().find(has_time).or(newest)?;
+        self.line.remove(&place)
     }
 
     fn slot(&mut self, nodes: &Arc<Nodes>, node_timeout: Duration, now: Moment) -> Slot {

@@ -1,10 +1,10 @@
 //! Reads the state of a lock from the nodes.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, Stream, StreamExt,
-    future::{BoxFuture, join_all, ready},
+    future::{join_all, ready},
     stream::{self, FuturesUnordered},
 };
 
@@ -13,7 +13,7 @@ use super::{
     nodes::Nodes,
 };
 use crate::{
-    node::{Capability, LockNode, NodeError},
+    node::{Capability, NodeError},
     outcome::{Error, NodeAnswer, Status},
     rules::{Drift, LockState},
     types::{KeyState, Resource, ResourceSet},
@@ -43,12 +43,12 @@ async fn read_status(
 ) -> Status {
     let started = nodes.now();
     let resources = ResourceSet::from(&resource);
-    let calls = read_keys(nodes, &resources, slot, inspect_first);
+    let calls = read_keys(nodes, &resources, slot);
     let mut state = LockState::Unknown;
     let mut answers = vec![None; nodes.count()];
     // Records each answer, and yields whether the state is known by then.
     let mut is_known = calls.map(|(index, answer)| {
-        answers[index] = Some(answer);
+        answers[index] = answer.map(|mut keys| keys.pop()).transpose();
         let keys: Vec<_> = answers.iter().map(|answer| answer.clone()?.ok()).collect();
         let age = nodes.now().since(started);
         state = LockState::of(nodes.quorum, &keys, age, drift);
@@ -93,59 +93,31 @@ pub(crate) async fn count_waiting(nodes: &Nodes, status: &Status) -> usize {
     counts.into_iter().flatten().max().unwrap_or(0)
 }
 
-/// Returns the keys of a resource on the first majority of nodes that answers, each with the index
-/// of its node. `None` if too few do.
+/// Returns the keys of these resources on the first majority of nodes that answers, each with the
+/// index of its node. This is one request to each node.
 ///
 /// Unlike [`inspect`], this does not wait for a node that hangs if the others disagree.
 pub(crate) async fn read_majority(
     nodes: &Arc<Nodes>,
-    resource: &Resource,
-    priority: Priority,
-) -> Option<Vec<(usize, KeyState)>> {
-    first_majority(nodes, resource.into(), priority, inspect_first).await
-}
-
-/// Returns for each resource on how many nodes it is free, among the first majority that answers.
-/// `None` if too few do. This is one request to each node.
-pub(crate) async fn count_free(
-    nodes: &Arc<Nodes>,
-    resources: &ResourceSet,
-    priority: Priority,
-) -> Option<HashMap<Resource, usize>> {
-    let inspect_all: Read<_> = |node, resources| node.inspect_all(resources);
-    let mut counts = HashMap::new();
-    for (_, keys) in first_majority(nodes, resources.clone(), priority, inspect_all).await? {
-        for (resource, key) in resources.iter().zip(keys) {
-            *counts.entry(resource.clone()).or_default() += usize::from(key == KeyState::Free);
-        }
-    }
-    Some(counts)
-}
-
-/// A request that reads keys.
-type Read<T> = for<'a> fn(&'a dyn LockNode, &'a ResourceSet) -> BoxFuture<'a, Result<T, NodeError>>;
-
-fn inspect_first<'a>(
-    node: &'a dyn LockNode,
-    resources: &'a ResourceSet,
-) -> BoxFuture<'a, Result<KeyState, NodeError>> {
-    node.inspect(resources.first())
-}
-
-async fn first_majority<T: Send + 'static>(
-    nodes: &Arc<Nodes>,
     resources: ResourceSet,
     priority: Priority,
-    request: Read<T>,
-) -> Option<Vec<(usize, T)>> {
-    let majority = nodes.quorum.majority();
+) -> Result<Vec<(usize, Vec<KeyState>)>, Error> {
     let read = move |nodes: Arc<Nodes>, slot| async move {
-        let answered = |(index, key): (_, Result<_, _>)| ready(key.ok().map(|key| (index, key)));
-        let keys = read_keys(&nodes, &resources, slot, request).filter_map(answered);
-        keys.take(majority).collect::<Vec<_>>().await
+        let mut answers = read_keys(&nodes, &resources, slot);
+        let mut keys = Vec::new();
+        let mut errors = Vec::new();
+        while let Some((index, answer)) = answers.next().await {
+            match answer {
+                Ok(answer) => keys.push((index, answer)),
+                Err(error) => errors.push((index, error)),
+            }
+            if keys.len() == nodes.quorum.majority() {
+                return Ok(keys);
+            }
+        }
+        Err(nodes.unavailable(&resources, errors))
     };
-    let keys = admitted(nodes, priority, read).await.ok()?;
-    (keys.len() == majority).then_some(keys)
+    admitted(nodes, priority, read).await?
 }
 
 /// Runs a read as soon as the client has room for it.
@@ -160,7 +132,7 @@ where
     nodes.background.start()?;
     let timeout = nodes.longest_node_timeout();
     let owned = Arc::clone(nodes);
-    match nodes.try_admit(priority, timeout, nodes.now()) {
+    match nodes.try_admit(timeout) {
         Some(slot) => Ok(read(owned, Ok(slot)).await),
         None => {
             nodes
@@ -171,12 +143,11 @@ where
 }
 
 /// The answer of each node, with its index, as the answers arrive.
-fn read_keys<'a, T: 'a>(
+fn read_keys<'a>(
     nodes: &'a Nodes,
     resources: &'a ResourceSet,
     slot: Result<Slot, Outage>,
-    request: Read<T>,
-) -> impl Stream<Item = (usize, Result<T, NodeError>)> + Unpin + 'a {
+) -> impl Stream<Item = (usize, Result<Vec<KeyState>, NodeError>)> + Unpin + 'a {
     let mut slot = match slot {
         Ok(slot) => Some(slot),
         Err(Outage(errors)) => {
@@ -186,13 +157,19 @@ fn read_keys<'a, T: 'a>(
         }
     };
     let ask = |index: usize| {
-        let key = request(&nodes[index], resources);
+        let node = &nodes[index];
+        let key = async move {
+            match resources.only() {
+                Some(resource) => Ok(vec![node.inspect(resource).await?]),
+                None => node.inspect_all(resources).await,
+            }
+        };
         nodes
             .ask(index, Some(resources), key)
             .map(move |key| (index, key))
     };
     let calls: FuturesUnordered<_> = (0..nodes.count()).map(ask).collect();
-    let record = move |(index, key): (usize, Result<T, NodeError>)| {
+    let record = move |(index, key): (usize, Result<_, NodeError>)| {
         slot = slot
             .take()
             .and_then(|slot| slot.answered(index, key.as_ref().err()));

@@ -9,9 +9,12 @@ use super::{
 use crate::{
     events::Observers,
     node::{LockNode, NodeError, ServerId},
-    rules::{NodeSet, Quorum},
+    outcome::{Action, Error, Report},
+    rules::{AttemptSchedule, NodeSet, Quorum, Responses},
     runtime::{LazyTimer, Random, RandomError, Runtime},
-    types::{ConfigError, FailureKind, Holder, Moment, Owner, ResourceSet, Token, Ttl},
+    types::{
+        ConfigError, FailureKind, Holder, Moment, NodeResponse, Owner, ResourceSet, Token, Ttl,
+    },
 };
 
 /// The nodes of a `Redlock`, and what is needed to talk to them. A node is identified by its index.
@@ -136,6 +139,11 @@ impl Nodes {
             .map_or(0, |()| u32::from_ne_bytes(bits))
     }
 
+    /// When a call tries again after this error, or `None` if it gives up.
+    pub(crate) fn again_at(&self, schedule: &mut AttemptSchedule, error: &Error) -> Option<Moment> {
+        schedule.again_at(error.class(), self.now(), self.random_u32())
+    }
+
     /// Random bits for the first renewal of a lock. Those of its token save a system call.
     pub(crate) fn jitter_for(&self, token: &Token) -> u32 {
         match self.jitter {
@@ -193,6 +201,31 @@ impl Nodes {
             self.report_failure(resources, error);
         }
         answer
+    }
+
+    /// The error for an attempt that is not made, because these nodes have failed.
+    pub(crate) fn unavailable(
+        &self,
+        resources: &ResourceSet,
+        errors: Vec<(usize, NodeError)>,
+    ) -> Error {
+        let mut responses = Responses::new(self.quorum);
+        for (node, error) in &errors {
+            responses.record(*node, NodeResponse::Failed(error.failure()));
+        }
+        for node in responses.pending().iter() {
+            responses.record(node, NodeResponse::NotAsked);
+        }
+        let action = Action::Acquire;
+        let report = Report::new(
+            &self.labels,
+            action,
+            resources,
+            responses,
+            errors,
+            Duration::ZERO,
+        );
+        Error::Unavailable(Box::new(report))
     }
 
     /// How long nodes may take to answer a request for a lock with this TTL.

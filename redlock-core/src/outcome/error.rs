@@ -6,6 +6,7 @@ use super::{
 };
 use crate::{
     events::AcquireFailure,
+    rules::FailureClass,
     runtime::{NoRuntime, RandomError},
     types::{ConfigError, Fence, LossReason, NodeResponse, Resource, ResourceSet},
 };
@@ -159,17 +160,21 @@ impl Error {
         }
     }
 
-    /// Whether a majority of the nodes answered, which means that the error is not an outage.
-    pub(crate) fn is_answered(&self) -> bool {
+    /// What this error means for a call that could try again.
+    pub(crate) fn class(&self) -> FailureClass {
         match self {
-            Self::Contended(report) => report.responses().is_answered(),
+            Self::Contended(_) => FailureClass::Refused,
+            Self::Unavailable(_) if !self.is_retryable() => FailureClass::Misconfigured,
             // A majority that has granted the lock may have failed later, when it had to confirm
             // the fencing token.
-            Self::Unavailable(report) => {
-                let responses = report.responses();
-                responses.is_answered() && report.granted() < responses.quorum().majority()
+            Self::Unavailable(report)
+                if report.responses().is_answered()
+                    && report.granted() < report.quorum().majority() =>
+            {
+                FailureClass::Refused
             }
-            _ => false,
+            _ if self.is_retryable() => FailureClass::Outage,
+            _ => FailureClass::Fatal,
         }
     }
 

@@ -1,7 +1,12 @@
-use std::{sync::Arc, time::Duration};
+use std::{
+    mem,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use futures::{
     FutureExt,
+    channel::oneshot,
     future::{BoxFuture, select},
     select_biased,
 };
@@ -14,6 +19,7 @@ use crate::{
     held::Guard,
     outcome::Error,
     rules::Retry,
+    runtime::{DropSignal, locked},
     types::{CacheAge, CacheLifetime},
 };
 
@@ -235,13 +241,17 @@ impl GetOrCompute<'_> {
             Ok(Some((value, CacheAge::Fresh))) => return found(value, ValueSource::Cached),
             Ok(Some((value, CacheAge::Stale))) if !self.stale_for.is_zero() => {
                 // If another task of this process is computing, no request is needed.
-                let Some(turn) = client.queues.try_enter(&spec.resources) else {
+                if client.queues.is_in_use(&spec.resources) {
                     return found(value, ValueSource::Stale);
-                };
-                let waiter = self.lock.waiter(spec);
-                match waiter.finish(waiter.attempt(Some(turn)).await) {
-                    Err(error) if error.is_retryable() => return found(value, ValueSource::Stale),
-                    result => Some(result),
+                }
+                match self.lock.try_acquire().await {
+                    Ok(Some(guard)) => Some(Ok(guard)),
+                    Err(error)
+                        if !error.is_retryable() && !matches!(error, Error::TimedOut { .. }) =>
+                    {
+                        Some(Err(error))
+                    }
+                    Ok(None) | Err(_) => return found(value, ValueSource::Stale),
                 }
             }
             Ok(_) => select_biased! {
@@ -260,11 +270,11 @@ impl GetOrCompute<'_> {
             }
             acquired => acquired.and_then(Result::ok),
         };
-        if let Some(guard) = &guard {
+        if guard.is_some() {
             // Another client may have computed the value while this one waited.
             match self.read().await {
                 Ok(Some((value, CacheAge::Fresh))) => {
-                    client.watchers.notify(guard.resource());
+                    self.watchers(&spec).notify();
                     return found(value, ValueSource::Cached);
                 }
                 Ok(_) => {}
@@ -288,7 +298,7 @@ impl GetOrCompute<'_> {
         };
         if let Some(guard) = guard {
             if matches!(computed, Ok((_, StoreResult::Yes))) {
-                client.watchers.notify(guard.resource());
+                self.watchers(&spec).notify();
             }
             guard.release().await;
         }
@@ -310,20 +320,24 @@ impl GetOrCompute<'_> {
     /// other, and the cache is read from time to time.
     async fn watch<T: CacheValue>(&self, spec: &LockSpec) -> T {
         let client = &self.lock.client;
-        let resource = spec.resources.first();
+        let watchers = self.watchers(spec);
         let started = client.nodes.now();
-        let mut notified = client.watchers.watch(resource);
+        let mut notified = watchers.watch();
         loop {
             let now = client.nodes.now();
             let pause = (now.since(started) / 4).clamp(MIN_PAUSE, MAX_PAUSE);
             select(&mut notified, client.nodes.timer(now.after(pause))).await;
             // Subscribe again before reading the cache, so that no notification is missed.
-            notified = client.watchers.watch(resource);
+            notified = watchers.watch();
             if let Ok(Some((value, CacheAge::Fresh))) = self.read().await {
-                client.watchers.notify(resource);
+                watchers.notify();
                 return value;
             }
         }
+    }
+
+    fn watchers(&self, spec: &LockSpec) -> Arc<Watchers> {
+        self.lock.client.recipes.get(spec.resources.first())
     }
 
     async fn read<T: CacheValue>(&self) -> Result<Option<(T, CacheAge)>, CacheError> {
@@ -369,6 +383,24 @@ impl GetOrCompute<'_> {
             answer = answer.fuse() => answer,
             () = timer.fuse() => Err(CacheError::timed_out(self.cache_timeout)),
         }
+    }
+}
+
+/// The tasks of this process that wait for one value. They are all notified when it is stored, so
+/// they need not acquire the lock one by one.
+#[derive(Default)]
+struct Watchers(Mutex<DropSignal>);
+
+impl Watchers {
+    /// Resolves at the next notification.
+    fn watch(&self) -> oneshot::Receiver<()> {
+        locked(&self.0).subscribe()
+    }
+
+    fn notify(&self) {
+        let signal = mem::take(&mut *locked(&self.0));
+        // This runs wakers, so the mutex must be unlocked by now.
+        drop(signal);
     }
 }
 

@@ -1,15 +1,20 @@
 //! The record that one run of a scheduled job is done.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
-use futures::future::try_join_all;
+use futures::{StreamExt, future::try_join_all};
 
 use crate::{
+    acquire::Waiter,
     client::Lock,
-    fanout::{LockId, Priority, TIME_FOR_SLOW_NODES, inspect, store_mark},
-    outcome::{Error, NodeAnswer, Status},
-    rules::{AttemptSchedule, Drift, Renewal, Retry},
-    types::{ConfigError, KeyState, MARK_SEPARATOR, Moment, Owner, Resource, Token},
+    fanout::{LockId, Nodes},
+    node::Operation,
+    outcome::{Action, Error, NodeAnswer, Report, Status},
+    rules::{AttemptSchedule, Drift, LateResponse, NodeSet, Renewal, Responses, Retry},
+    types::{ConfigError, KeyState, MARK_SEPARATOR, Moment, Owner, Resource, Token, Ttl},
 };
 
 /// Records that one run of a scheduled job is done. Returned by
@@ -74,14 +79,14 @@ impl Mark {
         let earliest_end = nodes.now().after(TIME_TO_MARK);
         let mut schedule = AttemptSchedule::new(self.retry);
         while let Err(error) = store_mark(nodes, &id, ttl).await {
-            let now = nodes.now();
-            let has_time = schedule.unanswered(now) || now < earliest_end;
-            if !has_time || !error.is_retryable() {
-                return Err(error);
-            }
             // The mark should arrive before the next host, whatever the pauses of the policy are.
-            let next = schedule.next(now, nodes.random_u32());
-            nodes.timer(next.min(now.after(LONGEST_PAUSE))).await;
+            let soon = nodes.now().after(LONGEST_PAUSE);
+            let again_at = match nodes.again_at(&mut schedule, &error) {
+                Some(again_at) => again_at.min(soon),
+                None if error.is_retryable() && nodes.now() < earliest_end => soon,
+                None => return Err(error),
+            };
+            nodes.timer(again_at).await;
         }
         Ok(())
     }
@@ -152,19 +157,9 @@ impl Mark {
     }
 
     /// Whether any host has set the mark.
-    pub(super) async fn read(&self, priority: Priority) -> Result<bool, Error> {
-        let client = &self.key.client;
-        let drift = client.settings().drift;
-        let read = |key: &Resource| {
-            inspect(
-                &client.nodes,
-                key.clone(),
-                drift,
-                TIME_FOR_SLOW_NODES,
-                priority,
-            )
-        };
-        let keys = try_join_all(self.candidates.iter().map(read)).await?;
+    pub(super) async fn read(&self, call: &Waiter) -> Result<bool, Error> {
+        let reads = try_join_all(self.candidates.iter().map(|key| call.inspect(key)));
+        let keys = call.within_timeout(reads).await?;
         // One node is enough: nothing sets a key before the job has ended.
         for node in keys.iter().flat_map(Status::nodes) {
             if matches!(node.answer(), Ok(KeyState::Held { token, .. }) if self.is_of_this_run(token))
@@ -208,10 +203,10 @@ impl<'a> MarkWatch<'a> {
     }
 
     /// Whether the job is done.
-    pub(super) async fn read(&mut self, priority: Priority) -> Result<bool, Error> {
+    pub(super) async fn read(&mut self, call: &Waiter) -> Result<bool, Error> {
         let runtime = self.mark.key.runtime();
         let sent = runtime.now();
-        if self.mark.read(priority).await? {
+        if self.mark.read(call).await? {
             return Ok(true);
         }
         if runtime.now().since(self.unmarked_at) >= self.lifetime {
@@ -225,25 +220,65 @@ impl<'a> MarkWatch<'a> {
 
     /// Reads the mark, but ignores an outage: the lock's retry policy decides how long to tolerate
     /// one.
-    pub(super) async fn poll(&mut self, priority: Priority) -> Result<bool, Error> {
-        match self.read(priority).await {
+    pub(super) async fn poll(&mut self, call: &Waiter) -> Result<bool, Error> {
+        match self.read(call).await {
             Err(Error::Undecided(_)) => Ok(false),
             result => result,
         }
     }
 
     /// Resolves when the job is done.
-    pub(super) async fn done(&mut self) -> Result<(), Error> {
+    pub(super) async fn done(&mut self, call: &Waiter) -> Result<(), Error> {
         let runtime = self.mark.key.runtime();
         loop {
             runtime
                 .sleep_until(runtime.now().after(self.lifetime / 4))
                 .await;
-            if self.poll(Priority::Normal).await? {
+            if self.poll(call).await? {
                 return Ok(());
             }
         }
     }
+}
+
+/// Sends a mark to each node once. Succeeds when a majority has a mark, set by any client.
+///
+/// A mark is a record, not a lock, so nothing deletes it after a failure. A request that has timed
+/// out may still be carried out, and the next try counts on its key.
+async fn store_mark(nodes: &Arc<Nodes>, mark: &LockId, ttl: Ttl) -> Result<(), Error> {
+    nodes.background.start()?;
+    nodes.connect().await;
+    let timeout = nodes.node_timeout(ttl);
+    let deadline = nodes.now().after(timeout);
+    let operation = Operation::Acquire { ttl, fence: None };
+    let mut calls = nodes.send(nodes.quorum.all(), mark, operation, deadline);
+    let mut responses = Responses::new(nodes.quorum);
+    let mut errors = Vec::new();
+    while let Some(answer) = calls.next().await {
+        responses.record(answer.node, answer.response());
+        if let Err(error) = answer.result {
+            errors.push((answer.node, error));
+        }
+        if responses.granted().union(responses.refused()).len() >= nodes.quorum.majority() {
+            // The slower nodes get the mark too.
+            let release = Operation::Release { notify: false };
+            let keep = |_, _| LateResponse::Keep;
+            nodes
+                .background
+                .run(calls.finish(NodeSet::EMPTY, deadline, release, keep));
+            return Ok(());
+        }
+    }
+    responses.time_out();
+    let report = Report::new(
+        &nodes.labels,
+        Action::Acquire,
+        &mark.resources,
+        responses,
+        errors,
+        timeout,
+    );
+    Err(Error::Unavailable(Box::new(report)))
 }
 
 /// While the list of nodes is being changed, a host with a shorter list may have set the mark. Only

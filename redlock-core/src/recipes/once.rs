@@ -4,13 +4,11 @@ use futures::{FutureExt, select_biased};
 
 use super::mark::{Mark, MarkWatch, Schedule};
 use crate::{
-    acquire::WaitReason,
+    acquire::Waiter,
     client::{Lock, Redlock, RunOutput},
-    fanout::Priority,
     held::Guard,
     outcome::Error,
-    rules::AttemptSchedule,
-    types::{Lease, Moment},
+    types::Lease,
 };
 
 impl Redlock {
@@ -159,38 +157,33 @@ impl Once {
     /// If the future is dropped, whatever it has acquired is released in the background.
     pub async fn acquire(&self) -> Result<Option<(Guard, Mark)>, Error> {
         let mark = Mark::new(&self.job, &self.schedule)?;
-        let nodes = &self.job.client.nodes;
-        let called = nodes.now();
-        let timeout = self.job.timeout;
-        let mut watch = MarkWatch::new(&mark, called);
-        if self.first_read(&mut watch, called).await? {
+        let call = self.job.clone().retry(mark.retry).waiter(self.job.spec()?);
+        let nodes = call.nodes();
+        let mut watch = MarkWatch::new(&mark, nodes.now());
+        if watch.poll(&call).await? {
             return Ok(None);
         }
-        let mut failed_reads =
-            AttemptSchedule::new(mark.retry.tolerating(timeout.unwrap_or_default()));
+        let mut schedule = call.schedule();
         loop {
             // Other ticks may hold the lock until the mark has expired, so watch the mark during
             // the wait.
             let guard = select_biased! {
-                done = watch.done().fuse() => return done.map(|()| None),
-                guard = self.lock(&mark, called).fuse() => guard?,
+                guard = acquire_next(&call).fuse() => guard?,
+                done = watch.done(&call).fuse() => return done.map(|()| None),
             };
-            let is_done = watch.read(Priority::NextStep).await;
+            let is_done = watch.read(&call.next_step()).await;
             if let Ok(false) = is_done {
                 return Ok(Some((guard, mark)));
             }
-            guard.release().await;
+            // After the timeout, the release continues in the background.
+            drop(call.within_timeout(guard.release().map(Ok)).await);
             let Err(error) = is_done else { return Ok(None) };
-            let now = nodes.now();
-            if !error.is_retryable() || !failed_reads.unanswered(now) {
+            let Some(again_at) = nodes.again_at(&mut schedule, &error) else {
                 return Err(error);
+            };
+            if call.until_timeout(nodes.timer(again_at)).await.is_none() {
+                return Err(call.timed_out(error));
             }
-            if timeout.is_some_and(|timeout| now.since(called) >= timeout) {
-                return Err(self.timed_out(error));
-            }
-            nodes
-                .timer(failed_reads.next(now, nodes.random_u32()))
-                .await;
         }
     }
 
@@ -199,16 +192,15 @@ impl Once {
     ///
     /// # Errors
     ///
-    /// [`Error::Undecided`] if too few nodes answered. [`Error::Config`] if the window is too short
-    /// or too long.
+    /// [`Error::Undecided`] if too few nodes answered, or [`Error::TimedOut`] after the lock's
+    /// timeout. [`Error::Config`] if the window is too short or too long.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future changes nothing.
     pub async fn is_done(&self) -> Result<bool, Error> {
-        Mark::new(&self.job, &self.schedule)?
-            .read(Priority::Normal)
-            .await
+        let call = self.job.waiter(self.job.spec()?);
+        Mark::new(&self.job, &self.schedule)?.read(&call).await
     }
 
     fn new(mut job: Lock, schedule: Schedule) -> Self {
@@ -220,41 +212,10 @@ impl Once {
             errors_count: false,
         }
     }
+}
 
-    /// Whether the job is known to be done, before the wait for its lock.
-    async fn first_read(&self, watch: &mut MarkWatch<'_>, called: Moment) -> Result<bool, Error> {
-        let Some(timeout) = self.job.timeout.filter(|timeout| !timeout.is_zero()) else {
-            return watch.poll(Priority::Normal).await;
-        };
-        let nodes = &self.job.client.nodes;
-        let deadline = called.after(timeout);
-        let last = select_biased! {
-            () = nodes.timer(deadline).fuse() => {
-                WaitReason::Unknown.into_error(nodes, &self.job.spec()?.resources)
-            }
-            is_done = watch.poll(Priority::Until(deadline)).fuse() => match is_done {
-                Err(Error::Overloaded) => Error::Overloaded,
-                is_done => return is_done,
-            },
-        };
-        Err(self.timed_out(last))
-    }
-
-    /// Waits for the job's lock, after the mark has been read.
-    async fn lock(&self, mark: &Mark, called: Moment) -> Result<Guard, Error> {
-        let lock = self.job.clone().retry(mark.retry).timeout_since(called);
-        let call = lock.begin()?.next_step();
-        call.finish(call.acquire().await)
-    }
-
-    fn timed_out(&self, last: Error) -> Error {
-        match (self.job.spec(), self.job.timeout) {
-            (Ok(spec), Some(timeout)) => Error::TimedOut {
-                resources: spec.resources,
-                timeout,
-                last: Box::new(last),
-            },
-            _ => last,
-        }
-    }
+/// Waits for the job's lock, after the mark has been read.
+async fn acquire_next(call: &Waiter) -> Result<Guard, Error> {
+    let call = call.next_step().observed();
+    call.finish(call.acquire().await)
 }

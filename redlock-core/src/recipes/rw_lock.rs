@@ -155,10 +155,7 @@ impl RwLock {
 
     async fn wait_to_write(&self, call: &Waiter) -> Result<Guard, Error> {
         if call.has_no_time() {
-            return call
-                .try_acquire()
-                .await
-                .map_err(|error| call.timed_out(error));
+            return call.acquire().await;
         }
         self.permits.acquire(call, Demand::All).await.map(only)
     }

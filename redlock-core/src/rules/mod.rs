@@ -11,7 +11,8 @@
 //! 2. As soon as a majority has granted the lock, the attempt returns a [`HeldLock`]. As soon as a
 //!    majority is impossible, it fails, and its [`CleanupPlan`] lists the nodes to release. Slow
 //!    nodes delay neither.
-//! 3. After a failure, a [`WaitPlan`] determines when to try again.
+//! 3. After a failure, the [`AttemptSchedule`] decides whether to try again, and a [`WaitPlan`]
+//!    when.
 //! 4. [`HeldLock::extend`] starts an [`Extension`], which also needs a majority.
 //! 5. The lock ends with [`HeldLock::finish`], or with a [`Loss`]. It is invalid before any node is
 //!    released.
@@ -53,7 +54,7 @@ pub use release::{ReleaseOutcome, ReleaseRetry};
 pub use renewal::{Renewal, RenewalSchedule};
 pub(crate) use request_limit::RequestLimit;
 pub use responses::{Responses, RoundOutcome};
-pub use retry::{AttemptSchedule, Retry};
+pub use retry::{AttemptSchedule, FailureClass, Retry};
 pub(crate) use starvation::Starvation;
 pub use timing::{Drift, RestartPolicy, Timing};
 pub use wait_plan::{BlockedBy, WaitContext, WaitPlan, split_backoff};

@@ -142,11 +142,6 @@ impl Retry {
         !matches!(self.limit, Limit::Attempts(limit) if attempts >= limit)
     }
 
-    /// Whether the default policy gives up an outage that has lasted this long.
-    pub(crate) fn has_expired(&self, outage: Duration) -> bool {
-        matches!(self.limit, Limit::Time(time) if outage >= time)
-    }
-
     /// Makes the default policy tolerate an outage of at least this length. Others do not change.
     pub(crate) fn tolerating(mut self, outage: Duration) -> Self {
         if let Limit::Time(time) = &mut self.limit {
@@ -162,19 +157,32 @@ impl Default for Retry {
     }
 }
 
-/// Schedules the attempts that a waiter makes without a notification, and decides when an outage
-/// ends the wait, by the [`Retry`] policy.
+/// Decides after each failure when a call tries again, or that it gives up, by a [`Retry`] policy.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct AttemptSchedule {
     retry: Retry,
     /// A pause ends early at this time, for one more attempt before the caller's timeout.
     last_attempt: Option<Moment>,
     pauses: u32,
-    /// The number of consecutive attempts that too few nodes answered.
-    outages: u32,
-    /// When the first of them failed.
-    failing_since: Moment,
+    pause_ends: Moment,
+    /// When the current outage was first seen.
+    failing_since: Option<Moment>,
+    /// The number of attempts that have failed since then.
+    failures: u32,
     was_answered: bool,
+}
+
+/// What a failed request means for the call that has made it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum FailureClass {
+    /// The nodes work, but another client has the lock, or they cannot vote yet.
+    Refused,
+    /// Too few nodes have answered in time.
+    Outage,
+    /// Too few nodes can be used until an operator acts, as with a wrong password.
+    Misconfigured,
+    /// Another attempt cannot help.
+    Fatal,
 }
 
 impl AttemptSchedule {
@@ -185,8 +193,9 @@ impl AttemptSchedule {
             retry,
             last_attempt: None,
             pauses: 0,
-            outages: 0,
-            failing_since: Moment::ORIGIN,
+            pause_ends: Moment::ORIGIN,
+            failing_since: None,
+            failures: 0,
             was_answered: false,
         }
     }
@@ -200,43 +209,55 @@ impl AttemptSchedule {
         }
     }
 
-    /// The end of a pause that starts now.
-    pub fn next(&mut self, now: Moment, random: u32) -> Moment {
-        self.pauses = self.pauses.saturating_add(1);
-        let pause = self.retry.backoff(self.pauses, random).max(SHORTEST_PAUSE);
-        let next = now.after(pause);
-        match self.last_attempt {
-            Some(last) if now < last => next.min(last),
-            _ => next,
-        }
-    }
-
-    /// Records that a majority answered an attempt, which resets the count of failed attempts.
-    pub const fn answered(&mut self) {
-        self.outages = 0;
-        self.was_answered = true;
-    }
-
-    /// Records that too few nodes answered an attempt. Returns whether the policy allows another
-    /// one.
-    pub fn unanswered(&mut self, now: Moment) -> bool {
-        if self.outages == 0 {
-            // Restart the backoff, which may have grown while waiting for the holder.
+    /// Returns when to try again after this failure, or `None` to give up.
+    ///
+    /// A failure during a pause does not count as an attempt. So calls that share their requests
+    /// can all report each failure, and each gives up by its own policy.
+    pub fn again_at(&mut self, failure: FailureClass, now: Moment, random: u32) -> Option<Moment> {
+        let longest_outage = match (failure, self.retry.limit) {
+            (FailureClass::Refused, _) => return Some(self.after_refusal(now, random)),
+            (FailureClass::Fatal, _) => return None,
+            // A server that was reconfigured during the wait may be fixed in a moment.
+            (FailureClass::Misconfigured, _) if !self.was_answered => return None,
+            (FailureClass::Misconfigured, Limit::Time(_)) => SHORT_OUTAGE,
+            (FailureClass::Outage, Limit::Time(time)) => time,
+            (_, Limit::Attempts(_) | Limit::Unlimited) => Duration::MAX,
+        };
+        if self.failing_since.is_none() {
+            // The pauses may have grown during the wait for a holder.
             self.pauses = 0;
-            self.failing_since = now;
+            self.pause_ends = now;
         }
-        self.outages = self.outages.saturating_add(1);
-        self.retry.allows_another(self.outages)
-            && !self.retry.has_expired(now.since(self.failing_since))
+        if self.pause_ends <= now {
+            self.failures = self.failures.saturating_add(1);
+        }
+        let outage = now.since(*self.failing_since.get_or_insert(now));
+        let may_go_on = outage < longest_outage && self.retry.allows_another(self.failures);
+        may_go_on.then(|| self.pause(now, random))
     }
 
-    /// Like [`unanswered`](Self::unanswered), for an error such as a wrong password. If a majority
-    /// has answered before, a server was reconfigured during the wait, and may be fixed in a moment.
-    pub(crate) fn unusable(&mut self, now: Moment) -> bool {
-        let is_default = matches!(self.retry.limit, Limit::Time(_));
-        self.was_answered
-            && self.unanswered(now)
-            && (!is_default || now.since(self.failing_since) < SHORT_OUTAGE)
+    /// Like [`again_at`](Self::again_at) after a refusal, which never ends a wait.
+    pub fn after_refusal(&mut self, now: Moment, random: u32) -> Moment {
+        self.was_answered = true;
+        self.end_outage();
+        self.pause(now, random)
+    }
+
+    /// Records that requests no longer fail, so that the next outage is counted anew.
+    pub const fn end_outage(&mut self) {
+        self.failing_since = None;
+        self.failures = 0;
+    }
+
+    /// Returns the end of the current pause, or else of a new one.
+    fn pause(&mut self, now: Moment, random: u32) -> Moment {
+        if self.pause_ends <= now {
+            self.pauses = self.pauses.saturating_add(1);
+            let end = now.after(self.retry.backoff(self.pauses, random).max(SHORTEST_PAUSE));
+            let last_attempt = self.last_attempt.filter(|last| now < *last);
+            self.pause_ends = last_attempt.map_or(end, |last| last.min(end));
+        }
+        self.pause_ends
     }
 }
 
@@ -250,7 +271,7 @@ const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
 mod tests {
     use proptest::prelude::*;
 
-    use super::*;
+    use super::{FailureClass::*, *};
     use crate::rules::fixtures::{MS, at};
 
     fn pauses(retry: Retry) -> Vec<Duration> {
@@ -331,55 +352,74 @@ mod tests {
         }
     }
 
+    /// The times of the attempts until the schedule gives up. Each fails at once.
+    fn attempts(
+        schedule: &mut AttemptSchedule,
+        failure: FailureClass,
+        first: Moment,
+    ) -> Vec<Moment> {
+        let times = std::iter::successors(Some(first), |now| schedule.again_at(failure, *now, 0));
+        times.take(100).collect()
+    }
+
     #[test]
     fn an_outage_ends_a_wait_after_the_attempts_of_the_policy() {
         let mut schedule = AttemptSchedule::new(Retry::fixed(MS * 10).attempts(3).unwrap());
-        assert!(schedule.unanswered(at(0)));
-        assert!(schedule.unanswered(at(0)));
-        assert!(!schedule.was_answered);
-        schedule.answered();
-        assert!(schedule.was_answered);
-        assert!(
-            schedule.unanswered(at(0)),
-            "the answer made all attempts available again"
+        assert_eq!(schedule.again_at(Outage, at(0), 0), Some(at(10)));
+        assert_eq!(schedule.again_at(Outage, at(10), 0), Some(at(20)));
+        // The answer makes all attempts available again.
+        assert_eq!(schedule.again_at(Refused, at(20), 0), Some(at(30)));
+        assert_eq!(
+            attempts(&mut schedule, Outage, at(30)),
+            [at(30), at(40), at(50)]
         );
-        assert!(schedule.unanswered(at(0)));
-        assert!(!schedule.unanswered(at(0)));
+    }
+
+    #[test]
+    fn failures_during_a_pause_are_no_attempts() {
+        let mut schedule = AttemptSchedule::new(Retry::fixed(MS * 10).attempts(2).unwrap());
+        for millis in 0..10 {
+            assert_eq!(schedule.again_at(Outage, at(millis), 0), Some(at(10)));
+        }
+        assert_eq!(schedule.again_at(Outage, at(10), 0), None);
+    }
+
+    #[test]
+    fn each_class_of_failure_has_its_end() {
+        let patient = Retry::default().tolerating(20_000 * MS);
+        let last_attempt = |failure, was_answered| {
+            let mut schedule = AttemptSchedule::new(patient);
+            if was_answered {
+                schedule.after_refusal(at(0), 0);
+            }
+            attempts(&mut schedule, failure, at(0)).pop().unwrap()
+        };
+        assert_eq!(last_attempt(Fatal, true), at(0));
+        assert_eq!(last_attempt(Misconfigured, false), at(0));
+        assert_eq!(last_attempt(Misconfigured, true), at(5_550));
+        assert_eq!(last_attempt(Outage, false), at(20_550));
+        assert_eq!(last_attempt(Refused, false), at(95_550), "all 100 are made");
     }
 
     #[test]
     fn an_outage_begins_with_the_shortest_pause() {
-        let retry = Retry::exponential(MS * 10, MS * 500)
-            .unwrap()
-            .jitter(0.0)
-            .unwrap();
-        let mut schedule = AttemptSchedule::new(retry);
-        assert_eq!(
-            [(); 4].map(|()| schedule.next(at(0), 0)),
-            [at(10), at(20), at(40), at(80)]
-        );
-        assert!(schedule.unanswered(at(0)));
-        assert_eq!(schedule.next(at(0), 0), at(10));
-        assert!(schedule.unanswered(at(0)));
-        assert_eq!(schedule.next(at(0), 0), at(20));
+        let mut schedule = AttemptSchedule::new(Retry::exponential(MS * 10, MS * 500).unwrap());
+        let refused = attempts(&mut schedule, Refused, at(0));
+        assert_eq!(refused[..4], [at(0), at(10), at(30), at(70)]);
+        let failed = attempts(&mut schedule, Outage, at(100_000));
+        assert_eq!(failed[..3], [at(100_000), at(100_010), at(100_030)]);
     }
 
     #[test]
     fn a_waiter_always_pauses_for_at_least_a_millisecond() {
         let mut schedule = AttemptSchedule::new(Retry::fixed(Duration::ZERO));
-        assert_eq!(schedule.next(at(10), u32::MAX), at(11));
+        assert_eq!(schedule.after_refusal(at(10), u32::MAX), at(11));
     }
 
     #[test]
     fn a_wait_with_a_deadline_has_a_last_attempt_before_it() {
-        let retry = Retry::fixed(MS * 40).jitter(0.0).unwrap();
-        let mut schedule = AttemptSchedule::new(retry).with_attempt_at(at(70));
-        assert_eq!(schedule.next(at(0), 0), at(40));
-        assert_eq!(
-            schedule.next(at(40), 0),
-            at(70),
-            "the pause ends early for the last attempt"
-        );
-        assert_eq!(schedule.next(at(70), 0), at(110));
+        let mut schedule = AttemptSchedule::new(Retry::fixed(MS * 40)).with_attempt_at(at(70));
+        let times = attempts(&mut schedule, Refused, at(0));
+        assert_eq!(times[..4], [at(0), at(40), at(70), at(110)]);
     }
 }

@@ -194,9 +194,18 @@ impl BlockedBy {
     /// not a majority.
     #[must_use]
     pub fn could_still_change(responses: &Responses) -> bool {
-        let pending = responses.pending().len();
+        Self::could_win(responses, responses.pending())
+    }
+
+    /// Whether a client may hold the lock after a split vote, with keys on nodes that have not
+    /// answered or have failed.
+    pub(crate) fn could_be_held(responses: &Responses) -> bool {
+        Self::could_win(responses, responses.pending().union(responses.failed()))
+    }
+
+    fn could_win(responses: &Responses, unknown: NodeSet) -> bool {
         let majority = responses.quorum().majority();
-        let could_win = |holder| votes(responses, holder).saturating_add(pending) >= majority;
+        let could_win = |holder| votes(responses, holder).saturating_add(unknown.len()) >= majority;
         Self::of(responses) == Self::SplitVote && holders(responses).flatten().any(could_win)
     }
 

@@ -27,10 +27,6 @@ impl DropSignal {
         self.0.push(sender);
         receiver
     }
-
-    pub(crate) fn is_awaited(&self) -> bool {
-        self.0.iter().any(|waiting| !waiting.is_canceled())
-    }
 }
 
 impl Drop for DropSignal {

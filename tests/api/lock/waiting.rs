@@ -162,11 +162,14 @@ async fn an_error_is_one_sentence_that_names_all_nodes() {
         kind: FailureKind::Unreachable,
         delivery: Delivery::NotSent,
     };
-    nodes.script(3, RequestKind::Acquire, down);
     nodes.memory(4).hang();
-    // These two answer last. Otherwise the attempt would fail before d has answered.
-    nodes.script(1, RequestKind::Acquire, Fault::DelayReply(49 * MS));
-    nodes.script(2, RequestKind::Acquire, Fault::DelayReply(49 * MS));
+    // The votes are split, so there is a second attempt.
+    for _ in 0..2 {
+        nodes.script(3, RequestKind::Acquire, down);
+        // These two answer last. Otherwise the attempt would fail before d has answered.
+        nodes.script(1, RequestKind::Acquire, Fault::DelayReply(49 * MS));
+        nodes.script(2, RequestKind::Acquire, Fault::DelayReply(49 * MS));
+    }
     let error = redlock
         .lock("orders:42")
         .timeout(Duration::ZERO)

@@ -201,7 +201,8 @@ fn run_program(
     let cluster = SimCluster::new(sim, nodes);
     let client = sim.client();
     let redlock = conditions.redlock(&cluster, &client, sim.random().number());
-    if variant != Variant::SlowsDown {
+    // Nodes that need most of the node timeout get one attempt at a time.
+    if variant != Variant::SlowsDown && usages.len() < MANY_LOCKS {
         cluster.network(conditions.network());
     }
     let holders: Vec<_> = (usages.iter().enumerate())

@@ -1,5 +1,6 @@
 //! More calls than the lock or the nodes can serve.
 
+mod distance;
 mod many_locks;
 mod one_lock;
 mod slow_store;

@@ -1,10 +1,12 @@
-//! How long the default retry policy waits through an outage.
+//! How long calls take while nodes fail.
+
+use std::time::Duration;
 
 use futures::{FutureExt, future::join_all};
 use redlock_core::{Error, Guard};
 use redlock_testkit::MemoryNode;
 
-use crate::harness::{Fleet, MS, SECOND};
+use crate::harness::{Fleet, Log, MS, SECOND};
 
 #[test]
 fn an_outage_ends_a_wait_at_its_timeout_or_else_within_about_ten_seconds() {
@@ -21,10 +23,24 @@ fn an_outage_ends_a_wait_at_its_timeout_or_else_within_about_ten_seconds() {
                 .map(unavailable)
         };
         let took = fleet.time(join_all((0..200).map(task)).map(drop));
-        assert!((5 * SECOND..12 * SECOND).contains(&took), "{took:?}");
-        // A semaphore first reads its gate, and tries it with a short TTL.
-        let took = fleet.time(redlock.semaphore("s", 3).acquire().map(unavailable));
-        assert!((5 * SECOND..14 * SECOND).contains(&took), "{took:?}");
+        let semaphore = redlock.semaphore("s", 3);
+        let rw_lock = redlock.rw_lock("rw");
+        let times = [
+            took,
+            fleet.time(task(0)),
+            fleet.time(semaphore.acquire().map(unavailable)),
+            fleet.time(
+                semaphore
+                    .acquire_many(2)
+                    .map(|many| drop(many.unwrap_err())),
+            ),
+            fleet.time(rw_lock.read().map(unavailable)),
+            fleet.time(rw_lock.write().map(unavailable)),
+            fleet.time(redlock.check().map(|report| drop(report.unwrap_err()))),
+        ];
+        println!("{times:?}");
+        let is_in_time = |took| (5 * SECOND..10 * SECOND).contains(took);
+        assert!(times.iter().all(is_in_time), "{times:?}");
 
         let timed_out = |result| assert!(matches!(result, Err(Error::TimedOut { .. })));
         let lock = redlock.lock("a").timeout(40 * SECOND);
@@ -44,4 +60,80 @@ fn a_slow_node_that_is_needed_is_no_outage() {
     links[2].distance(300 * MS);
     let lock = fleet.builder_on(links).build().unwrap().lock("r");
     drop(fleet.acquire(lock.timeout(10 * SECOND)));
+}
+
+#[test]
+fn a_timeout_bounds_every_call_to_a_hanging_node() {
+    let fleet = Fleet::new(1, MS);
+    fleet.nodes()[0].hang();
+    let builder = fleet.builder(Duration::ZERO).timeout(100 * MS);
+    let redlock = builder.build().unwrap();
+    let lock = redlock.lock("r");
+    let owner = lock.clone().reentrant();
+    let semaphore = redlock.semaphore("s", 3);
+    let rw_lock = redlock.rw_lock("rw");
+    let job = redlock.once_per("job", 60 * SECOND);
+    let calls = [
+        lock.clone().into_future().map(Result::err).boxed(),
+        lock.try_acquire().map(Result::err).boxed(),
+        owner.lock().map(Result::err).boxed(),
+        owner.try_lock().map(Result::err).boxed(),
+        semaphore.acquire().map(Result::err).boxed(),
+        semaphore.acquire_many(2).map(Result::err).boxed(),
+        semaphore.try_acquire().map(Result::err).boxed(),
+        rw_lock.read().map(Result::err).boxed(),
+        rw_lock.try_read().map(Result::err).boxed(),
+        rw_lock.write().map(Result::err).boxed(),
+        rw_lock.try_write().map(Result::err).boxed(),
+        job.acquire().map(Result::err).boxed(),
+        job.is_done().map(Result::err).boxed(),
+    ];
+    for (number, call) in calls.into_iter().enumerate() {
+        let check = |error| assert!(matches!(error, Some(Error::TimedOut { .. })), "{error:?}");
+        assert_eq!(fleet.time(call.map(check)), 100 * MS, "call {number}");
+    }
+}
+
+#[test]
+fn a_try_finds_the_lock_held_if_a_node_with_its_key_fails() {
+    for fail in [MemoryNode::crash, MemoryNode::hang] {
+        let fleet = Fleet::new(3, MS);
+        let guard = fleet.acquire(fleet.process().lock("r").ttl(3_600 * SECOND));
+        fleet.nodes()[2].evict(guard.resource());
+        fail(&fleet.nodes()[0]);
+        let lock = fleet.process().lock("r");
+        for lock in [lock.clone(), lock.clone().timeout(100 * MS)] {
+            assert!(fleet.sim.block_on(lock.try_acquire()).unwrap().is_none());
+        }
+        let error = fleet
+            .sim
+            .block_on(lock.timeout(Duration::ZERO).into_future());
+        let error = error.unwrap_err();
+        assert!(matches!(error, Error::TimedOut { .. }) && error.is_contended());
+    }
+}
+
+#[test]
+fn calls_without_time_do_not_fail_waiters_beside_a_hanging_node() {
+    let fleet = Fleet::new(3, MS);
+    fleet.nodes()[0].hang();
+    let processes = [(); 8].map(|()| fleet.process());
+    let failures = Log::default();
+    for number in 0..2_400 {
+        let timeout = [Duration::ZERO, 2 * SECOND][number % 2];
+        let lock = processes[number % 8].lock("r").timeout(timeout);
+        let (sim, failures) = (fleet.sim.clone(), failures.clone());
+        fleet.spawn(async move {
+            match lock.await {
+                Ok(_guard) => sim.sleep(2 * MS).await,
+                Err(error) if !timeout.is_zero() => failures.add(error),
+                Err(_) => {}
+            }
+        });
+        fleet
+            .sim
+            .advance(fleet.sim.random().between(Duration::ZERO, 25 * MS));
+    }
+    fleet.sim.advance(2 * SECOND);
+    assert_eq!(failures.len(), 0, "{:?}", failures.take().first());
 }

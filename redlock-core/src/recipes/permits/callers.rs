@@ -12,7 +12,7 @@ use futures::task::AtomicWaker;
 
 use super::{Demand, Names};
 use crate::{
-    acquire::{WaitReason, Waiter, may_retry},
+    acquire::{WaitReason, Waiter},
     held::Guard,
     outcome::Error,
     rules::AttemptSchedule,
@@ -46,9 +46,8 @@ struct Entry {
     request: Arc<Request>,
     /// Counts the failed attempts during an outage.
     schedule: AttemptSchedule,
-    /// Until then, the retry policy of this caller would make no attempt, so a failure does not
-    /// count.
-    pause_ends: Moment,
+    /// When the retry policy of this caller would make the next attempt.
+    again_at: Moment,
     mailbox: Arc<Mailbox>,
 }
 
@@ -111,8 +110,8 @@ impl Callers {
     pub(super) fn join(&self, request: Arc<Request>) -> Caller<'_> {
         let mailbox = Arc::<Mailbox>::default();
         let entry = Entry {
-            schedule: AttemptSchedule::new(request.call.retry),
-            pause_ends: Moment::ORIGIN,
+            schedule: request.call.schedule(),
+            again_at: Moment::ORIGIN,
             request,
             mailbox: Arc::clone(&mailbox),
         };
@@ -206,7 +205,7 @@ impl Callers {
     pub(super) fn retry_at(&self) -> Moment {
         let state = self.state();
         let first = state.in_order().next();
-        first.map_or(Moment::ORIGIN, |(_, entry)| entry.pause_ends)
+        first.map_or(Moment::ORIGIN, |(_, entry)| entry.again_at)
     }
 
     /// Records that an outage has ended, so that the next one is counted anew.
@@ -214,7 +213,7 @@ impl Callers {
         let mut state = self.state();
         if mem::take(&mut state.has_failed) {
             for entry in state.waiting.values_mut() {
-                entry.schedule.answered();
+                entry.schedule.end_outage();
             }
         }
     }
@@ -254,16 +253,11 @@ impl Entry {
     /// Records a failed attempt.
     fn keeps_waiting(&mut self, error: &Error) -> bool {
         let nodes = self.request.call.nodes();
-        let now = nodes.now();
-        if error.is_contended() {
-            return may_retry(&mut self.schedule, error, now);
-        }
-        if now < self.pause_ends {
-            return true;
-        }
-        let may_retry = may_retry(&mut self.schedule, error, now);
-        self.pause_ends = self.schedule.next(now, nodes.random_u32());
-        may_retry
+        let Some(again_at) = nodes.again_at(&mut self.schedule, error) else {
+            return false;
+        };
+        self.again_at = again_at;
+        true
     }
 }
 

@@ -28,6 +28,7 @@ pub(super) async fn dispatch(callers: Arc<Callers>) -> Infallible {
 async fn serve_next(callers: &Arc<Callers>, first: &Arc<Request>) -> Result<(), Failure> {
     if !first.closes_gate() {
         let gate = GateState::read(&first.call, &first.names.gate).await;
+        let gate = gate.map_err(|error| Failure(Arc::clone(first), error))?;
         let arrivals = callers.arrivals();
         take_free_permits(callers, first, gate, arrivals).await?;
         if !callers.next_is_among(arrivals) {

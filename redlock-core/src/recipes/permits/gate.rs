@@ -13,7 +13,6 @@ use super::{
 };
 use crate::{
     acquire::{LockSpec, Waiter},
-    fanout::read_majority,
     held::{Guard, LockSettings, Settings},
     outcome::Error,
     rules::Renewal,
@@ -30,7 +29,7 @@ pub(super) enum GateState {
     Busy,
     /// The holder needs several permits, so no others may be taken.
     Closed,
-    /// Too few nodes answer, or this process is just releasing the gate.
+    /// This process is just releasing the gate, or the caller has timed out before the read.
     Unknown,
 }
 
@@ -44,12 +43,16 @@ pub(super) struct Gate {
 }
 
 impl GateState {
-    pub(super) async fn read(call: &Waiter, gate: &Resource) -> Self {
-        match read_keys(&part_of(call, gate)).await {
-            Some(keys) if keys.iter().all(|key| *key == KeyState::Free) => Self::Free,
-            Some(keys) if keys.iter().any(is_closed) => Self::Closed,
-            Some(_) => Self::Busy,
-            None => Self::Unknown,
+    pub(super) async fn read(call: &Waiter, gate: &Resource) -> Result<Self, Error> {
+        if part_of(call, gate).is_releasing() {
+            return Ok(Self::Unknown);
+        }
+        match call.read(gate.into()).await.map(|keys| keys.concat()) {
+            Ok(keys) if keys.iter().all(|key| *key == KeyState::Free) => Ok(Self::Free),
+            Ok(keys) if keys.iter().any(is_closed) => Ok(Self::Closed),
+            Ok(_) => Ok(Self::Busy),
+            Err(Error::Overloaded) => Ok(Self::Unknown),
+            Err(error) => Err(error),
         }
     }
 }
@@ -84,7 +87,7 @@ impl Gate {
                 // The TTL has left the nodes too little time for this attempt, or for an extension.
                 result if was_slow && ttl < longest_ttl => {
                     drop((result, waiter));
-                    ttl = longest_ttl.min(ttl * 2);
+                    ttl = longest_ttl;
                     waiter = call_for(&first, ttl)?.first_in_process().await?;
                 }
                 Ok(guard) => {
@@ -148,16 +151,6 @@ pub(super) async fn extend_until_lost(call: &Waiter, guards: &[Guard]) {
     if kept.next().await.is_none() {
         pending().await
     }
-}
-
-/// The keys of a lock on a majority of the nodes. `None` if too few answer, or if this process is
-/// just releasing it.
-async fn read_keys(lock: &Waiter) -> Option<Vec<KeyState>> {
-    if lock.is_releasing() {
-        return None;
-    }
-    let keys = read_majority(lock.nodes(), lock.spec.resources.first(), lock.priority).await?;
-    Some(keys.into_iter().map(|(_, key)| key).collect())
 }
 
 fn is_closed(key: &KeyState) -> bool {

@@ -18,14 +18,15 @@ mod watch;
 
 use std::{cmp::Reverse, collections::HashMap, sync::Arc};
 
+use futures::FutureExt;
+
 use self::{callers::Request, dispatcher::Dispatcher, gate::GateState};
 use crate::{
     acquire::{LockSpec, WaitReason, Waiter},
     client::{Lock, Redlock},
-    fanout::count_free,
     held::Guard,
     outcome::Error,
-    types::{ConfigError, Part, Resource, ResourceSet},
+    types::{ConfigError, KeyState, Part, Resource, ResourceSet},
 };
 
 /// The permits and the gate of a semaphore or a reader-writer lock, with their settings.
@@ -108,10 +109,9 @@ impl Permits {
             .shuffled(call)
             .find_map(|permit| permit.try_first_in_process());
         if let Some(mut guess) = guess {
-            match guess.attempt().await {
-                Ok(guard) => return Ok(guard),
-                Err(Error::Overloaded) => return Err(call.timed_out(Error::Overloaded)),
-                Err(_) => {}
+            match call.within_timeout(guess.attempt()).await {
+                Err(Error::Contended(_)) => {}
+                result => return result,
             }
         }
         let call = &call.next_step();
@@ -123,7 +123,7 @@ impl Permits {
             .iter()
             .filter(|permit| !permit.is_releasing())
             .collect();
-        let free = read_permits(settled).await;
+        let free = call.within_timeout(read_permits(settled).map(Ok)).await?;
         let with_count = |permit: Waiter| {
             let count = free.get(permit.spec.resources.first()).copied();
             (permit, count)
@@ -144,7 +144,8 @@ impl Permits {
     /// Like [`try_acquire`](Self::try_acquire), unless a caller that needs several permits holds the
     /// gate.
     pub(super) async fn try_unless_closed(&self, call: &Waiter) -> Result<Guard, Error> {
-        match GateState::read(call, &self.names.clone()?.gate).await {
+        let gate = &self.names.clone()?.gate;
+        match call.within_timeout(GateState::read(call, gate)).await? {
             GateState::Closed => Err(call.error_of(WaitReason::Others)),
             GateState::Unknown => self.try_acquire(call).await,
             GateState::Free | GateState::Busy => self.try_acquire(&call.next_step()).await,
@@ -179,9 +180,13 @@ async fn read_permits(permits: Vec<&Waiter>) -> HashMap<Resource, usize> {
     let (Some(call), Ok(names)) = (permits.first(), ResourceSet::try_new(names)) else {
         return HashMap::new();
     };
-    count_free(call.nodes(), &names, call.priority)
-        .await
-        .unwrap_or_default()
+    let mut counts = HashMap::new();
+    for keys in call.read(names.clone()).await.unwrap_or_default() {
+        for (permit, key) in names.iter().zip(keys) {
+            *counts.entry(permit.clone()).or_default() += usize::from(key == KeyState::Free);
+        }
+    }
+    counts
 }
 
 /// The only guard of a call that wanted one.

@@ -1,0 +1,46 @@
+//! The limit for overload must not throttle a server that is only distant.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use redlocks::{Redlock, postgres::PostgresNode, redis_rs::RedisNode};
+use redlocks_tests::{
+    adapter::patient,
+    postgres::Postgres,
+    server::{Direction, Flow, Proxy, Server},
+};
+use sqlx::PgPool;
+
+use crate::support::{HOUR, LONG, MS};
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn calls_stay_concurrent_when_redis_becomes_distant() {
+    let server = Server::start().unwrap();
+    let proxy = Proxy::start(&server).unwrap();
+    let node = patient(RedisNode::open(&proxy.url()).unwrap());
+    let builder = Redlock::builder().node(node).node_timeout(9_000 * MS);
+    let redlock = builder.ttl(HOUR).timeout(LONG).build().unwrap();
+    // A fifth of the node timeout. One at a time, the calls would take two minutes.
+    lock_at_a_distance(&redlock, &proxy, 1_800 * MS, 64).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn calls_stay_concurrent_on_a_sqlx_pool_that_is_30_ms_away() {
+    let server = Postgres::start().unwrap();
+    let proxy = server.proxy().unwrap();
+    let url = format!("postgres://postgres@127.0.0.1:{}/postgres", proxy.port());
+    let node = PostgresNode::new(PgPool::connect_lazy(&url).unwrap()).unwrap();
+    let builder = Redlock::builder().node(node).ttl(HOUR);
+    let redlock = builder.timeout(LONG).build().unwrap();
+    lock_at_a_distance(&redlock, &proxy, 30 * MS, 1_000).await;
+}
+
+/// Takes a lock while the server is near, and then this many at once after the round trip has risen.
+async fn lock_at_a_distance(redlock: &Redlock, proxy: &Proxy, round_trip: Duration, calls: u32) {
+    let lock = async |number: u32| drop(redlock.lock(number.to_string()).await.unwrap());
+    lock(0).await;
+    proxy.set(Direction::Replies, Flow::Delay(round_trip));
+    join_all((1..=calls).map(lock)).await;
+}
