@@ -63,7 +63,9 @@ pub(crate) fn postgres_node(
     config: PostgresConfig,
     timeout: Duration,
 ) -> Result<PostgresNode, Outcome> {
+    // An operator may point the command at any database, and often logs in as a superuser.
     let config = config
+        .reject_untrusted_roles()
         .connect_timeout(connect_timeout(timeout))
         .response_timeout(timeout);
     PostgresNode::new(config).map_err(Outcome::usage)

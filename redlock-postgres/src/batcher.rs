@@ -86,7 +86,7 @@ impl Batcher {
     }
 
     pub(crate) fn facts(&self) -> Option<ServerFacts> {
-        locked(&self.status).facts
+        locked(&self.status).facts.clone()
     }
 
     pub(crate) fn is_connected(&self) -> bool {
@@ -331,7 +331,7 @@ impl Worker {
     fn set_session(&mut self, session: Option<Session>) {
         self.replacement = JoinSet::new();
         if let Some(session) = &session {
-            locked(&self.status).facts = Some(session.facts);
+            locked(&self.status).facts = Some(session.facts.clone());
             if let Some(lifetime) = self.database.connector.pool_rules().max_lifetime {
                 self.replacement
                     .spawn(open_after(lifetime, Arc::clone(&self.database)));

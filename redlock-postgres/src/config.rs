@@ -16,7 +16,7 @@ use crate::{client::Connector, table::Table};
 /// | [`schema`](Self::schema), [`table`](Self::table) | `redlocks`, `locks` |
 /// | [`connect_timeout`](Self::connect_timeout) | 3 s |
 /// | [`response_timeout`](Self::response_timeout) | 2 s |
-/// | [`strict`](Self::strict) | off |
+/// | [`strict`](Self::strict), [`reject_untrusted_roles`](Self::reject_untrusted_roles) | off |
 #[derive(Clone, derive_more::Debug)]
 #[debug("PostgresConfig {{ schema: {schema:?}, table: {table:?}, .. }}")]
 #[must_use]
@@ -28,6 +28,7 @@ pub struct PostgresConfig {
     pub(crate) connect_timeout: Duration,
     pub(crate) response_timeout: Duration,
     pub(crate) is_strict: bool,
+    rejects_untrusted_roles: bool,
 }
 
 /// Where connections come from.
@@ -58,6 +59,7 @@ pub(crate) struct Settings {
     pub(crate) connect_timeout: Duration,
     pub(crate) response_timeout: Duration,
     pub(crate) is_strict: bool,
+    pub(crate) rejects_untrusted_roles: bool,
     /// Whether the user has passed a connection for notifications.
     pub(crate) trusts_listener: bool,
 }
@@ -119,6 +121,14 @@ impl PostgresConfig {
         self
     }
 
+    /// Refuses to work as a superuser if an ordinary role can change the routines or triggers of
+    /// the table. By default, that only causes a [warning](redlock_core::Warning::UntrustedRole).
+    /// The node checks this when it connects.
+    pub const fn reject_untrusted_roles(mut self) -> Self {
+        self.rejects_untrusted_roles = true;
+        self
+    }
+
     pub(crate) fn settings(&self) -> Result<Settings, ConfigError> {
         if self.connect_timeout.is_zero() || self.response_timeout.is_zero() {
             return Err(ConfigError::new(
@@ -130,6 +140,7 @@ impl PostgresConfig {
             connect_timeout: self.connect_timeout,
             response_timeout: self.response_timeout,
             is_strict: self.is_strict,
+            rejects_untrusted_roles: self.rejects_untrusted_roles,
             trusts_listener: matches!(self.listening, Listening::From(_)),
         })
     }
@@ -143,6 +154,7 @@ impl PostgresConfig {
             connect_timeout: Duration::from_secs(3),
             response_timeout: Duration::from_secs(2),
             is_strict: false,
+            rejects_untrusted_roles: false,
         }
     }
 

@@ -1,17 +1,24 @@
 //! What a connection finds out about its server, and whether the node may create its objects there.
 
+use std::sync::Arc;
+
 use redlock_core::{FailureKind, ServerId};
 use serde_json::Value;
 
 use crate::{
     client::{ClientError, Connection},
+    config::Settings,
     table::Table,
 };
 
 /// What `handshake.sql` has found out.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(crate) struct ServerFacts {
     pub(crate) id: ServerId,
+    /// Survives a restart and a failover. A database that is dropped and created gets a new one.
+    pub(crate) database_id: Arc<str>,
+    /// Advice, if an ordinary role can change the code that this superuser runs.
+    pub(crate) untrusted_role: Option<Arc<str>>,
     /// Whether a crash can undo a commit.
     pub(crate) delays_writes: bool,
     /// Whether an earlier commit on the table has been waiting for seconds.
@@ -27,8 +34,9 @@ impl ServerFacts {
     /// Reads the facts, or rejects a server that must not be used. Runs none of the routines.
     pub(crate) async fn read(
         connection: &mut dyn Connection,
-        table: &Table,
+        settings: &Settings,
     ) -> Result<Self, ClientError> {
+        let table = &settings.table;
         let invalid = ClientError::invalid_result;
         let text = connection.script(&table.handshake_sql()).await?;
         let found: Value =
@@ -42,16 +50,18 @@ impl ServerFacts {
             let reason = "the database is read-only: turn off default_transaction_read_only";
             return Err(ClientError::new(FailureKind::Rejected, reason));
         }
-        if let Some(role) = found["untrusted_role"].as_str() {
-            return Err(ClientError::misconfigured(format!(
-                "the role {role:?} can change the routines or triggers of the table {table}, and a \
-                 superuser must not run them: log in with an ordinary role, such as that one"
-            )));
+        let untrusted_role = advice_about(&found["untrusted_role"], table);
+        if let Some(advice) = &untrusted_role
+            && settings.rejects_untrusted_roles
+        {
+            return Err(ClientError::misconfigured(advice));
         }
         // Copies of one disk have the same system identifier, so the start time identifies the server.
         let started = found["started"].as_u64().ok_or_else(invalid)?;
         Ok(Self {
             id: ServerId::new(started.into()),
+            database_id: found["database"].as_str().ok_or_else(invalid)?.into(),
+            untrusted_role: untrusted_role.map(Arc::from),
             delays_writes: flag("delays_writes")?,
             is_stalled: flag("is_stalled")?,
             has_table: flag("has_table")?,
@@ -84,6 +94,15 @@ impl ServerFacts {
             Err(not_created(table, "this role may not create them"))
         }
     }
+}
+
+fn advice_about(role: &Value, table: &Table) -> Option<String> {
+    let name = role["name"].as_str()?;
+    let rights = role["rights"].as_str()?;
+    Some(format!(
+        "the role {name:?} can change the routines or triggers of the table {table}, which a \
+         superuser should not run: log in with an ordinary role, or revoke {rights}"
+    ))
 }
 
 pub(crate) fn not_created(table: &Table, reason: &str) -> ClientError {

@@ -18,6 +18,8 @@ SELECT json_build_object(
     'is_standby', pg_is_in_recovery(),
     'is_read_only', current_setting('transaction_read_only')::boolean,
     'started', (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint,
+    'database', (SELECT concat(system_identifier, '/', oid) FROM pg_control_system(), pg_database
+        WHERE datname = current_database()),
     'delays_writes', 'off' IN (current_setting('synchronous_commit'), current_setting('fsync'))
         OR coalesce(locks.relpersistence <> 'p', false),
     'may_create', coalesce(
@@ -32,14 +34,19 @@ SELECT json_build_object(
         -- That catalogue exists since PostgreSQL 15.
         SELECT FROM pg_depend WHERE classid = to_regclass('pg_publication_namespace')
             AND refclassid = 'pg_namespace'::regclass AND refobjid = schema.oid),
-    -- For a superuser: an ordinary role that can decide which code a request runs.
-    'untrusted_role', (SELECT rolname FROM roles AS role
-        WHERE NOT is_superuser AND (SELECT is_superuser FROM roles WHERE rolname = session_user)
-            AND (has_schema_privilege(role.oid, schema.oid, 'CREATE')
-                OR has_table_privilege(role.oid, locks.oid, 'TRIGGER')
+    -- For a superuser: an ordinary role that can decide which code a request runs, and why.
+    'untrusted_role', (SELECT json_build_object('name', rolname, 'rights', rights)
+        FROM roles AS role, concat_ws(' and ',
+            CASE WHEN EXISTS (SELECT FROM unnest(owners) AS owner
+                    WHERE pg_has_role(role.oid, owner, 'MEMBER'))
+                THEN 'its ownership of the schema, the table or a routine' END,
+            CASE WHEN has_schema_privilege(role.oid, schema.oid, 'CREATE')
+                THEN 'its privilege CREATE on the schema' END,
+            CASE WHEN has_table_privilege(role.oid, locks.oid, 'TRIGGER')
                     AND has_schema_privilege(role.oid, schema.oid, 'USAGE')
-                OR EXISTS (SELECT FROM unnest(owners) AS owner
-                    WHERE pg_has_role(role.oid, owner, 'MEMBER')))
+                THEN 'its privilege TRIGGER on the table' END) AS rights
+        WHERE (SELECT is_superuser FROM roles WHERE rolname = session_user)
+            AND NOT is_superuser AND rights <> ''
         ORDER BY rolname LIMIT 1),
     'is_stalled', EXISTS (
         SELECT FROM pg_stat_activity AS process

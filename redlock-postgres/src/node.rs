@@ -169,7 +169,9 @@ impl LockNode for PostgresNode {
             info = info.with(Capability::Notifications);
         }
         if let Some(facts) = self.batcher.facts() {
-            info = info.with_server_id(Some(facts.id));
+            info = info
+                .with_server_id(Some(facts.id))
+                .with_untrusted_role(facts.untrusted_role);
             if facts.delays_writes {
                 info = info.with_delayed_writes();
             }

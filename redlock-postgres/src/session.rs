@@ -22,9 +22,9 @@ use crate::{
 pub(crate) struct Database {
     pub(crate) connector: SharedConnector,
     pub(crate) settings: Settings,
-    /// The labels of the databases in which the node has seen its objects. If they disappear there,
-    /// a restore may be running, and creating them would abort it.
-    installed_in: Mutex<HashSet<String>>,
+    /// The databases in which the node has seen its objects. If they disappear there, a restore may
+    /// be running, and creating them would abort it.
+    installed_in: Mutex<HashSet<(String, Arc<str>)>>,
 }
 
 /// A connection to a server that may vote.
@@ -62,7 +62,7 @@ impl Session {
         let options_id = connector.pool_rules().options_id;
         let label = connector.label();
         let mut connection = connector.connect(settings.connect_timeout).await?;
-        let facts = ServerFacts::read(&mut *connection, &settings.table);
+        let facts = ServerFacts::read(&mut *connection, settings);
         let facts = within(settings.connect_timeout, facts).await?;
         if settings.is_strict && facts.delays_writes {
             return Err(ClientError::misconfigured(
@@ -89,7 +89,7 @@ impl Session {
         if self.facts.is_installed() {
             return Ok(false);
         }
-        if locked(&self.database.installed_in).contains(&self.label) {
+        if locked(&self.database.installed_in).contains(&self.identity()) {
             return Err(removed(self.table()));
         }
         self.facts.check_creation(self.table())?;
@@ -187,9 +187,14 @@ impl Session {
         &self.database.settings.table
     }
 
+    /// Identifies the database. Copies of one disk have the same id, so the address counts too.
+    fn identity(&self) -> (String, Arc<str>) {
+        (self.label.clone(), Arc::clone(&self.facts.database_id))
+    }
+
     fn remember_objects(&self) {
         if self.facts.is_installed() {
-            locked(&self.database.installed_in).insert(self.label.clone());
+            locked(&self.database.installed_in).insert(self.identity());
         }
     }
 
@@ -213,7 +218,7 @@ impl Session {
     }
 
     async fn read_facts(&mut self) -> Result<(), ClientError> {
-        let facts = ServerFacts::read(&mut *self.connection, &self.database.settings.table);
+        let facts = ServerFacts::read(&mut *self.connection, &self.database.settings);
         let facts = within(self.longest_silence, facts).await;
         self.is_broken = facts.is_err();
         self.facts = facts?;

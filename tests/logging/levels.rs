@@ -173,7 +173,54 @@ fn a_holder_reports_a_node_that_answers_but_stores_no_key() {
     assert_eq!((count(&lines, FAILING), lines.len()), (1, 1), "{lines:#?}");
 }
 
-const FAILING: &str = "WARN message=all requests to a node have been failing";
+#[test]
+fn an_election_reports_failing_acquires_although_other_requests_are_answered() {
+    let lines = log(LevelFilter::INFO, async |nodes, _| {
+        let full = FaultyNode::new(nodes[0].clone(), Arc::new(TokioRuntime::new()));
+        let start = tokio::time::Instant::now();
+        full.rule(move |kind, _| match (kind, start.elapsed().as_secs()) {
+            (RequestKind::Acquire, 1..200) => Fault::LoseRequest,
+            _ => Fault::None,
+        });
+        let redlock = Redlock::builder().node(full).build().unwrap();
+        let _guard = redlock.lock("job").await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        let read = async {
+            for _ in 0..300 {
+                redlock.inspect("l").await.unwrap();
+                sleep(Duration::from_secs(1)).await;
+            }
+        };
+        let election = redlock.leader("l");
+        election
+            .run_with_shutdown(read, async |term| term.shutdown().await)
+            .await
+            .unwrap();
+    });
+    assert_eq!(count(&lines, "WARN"), 2, "{lines:#?}");
+    assert!(lines[0].starts_with(FAILING), "{lines:#?}");
+    let back = "WARN message=node-1 is back after 3 minutes";
+    assert!(lines[1].starts_with(back), "{lines:#?}");
+}
+
+#[test]
+fn a_failed_acquire_and_a_much_later_short_outage_are_no_warning() {
+    let lines = log(LevelFilter::INFO, async |nodes, redlock| {
+        nodes[2].crash();
+        redlock.lock("job").await.unwrap().release().await;
+        for _ in 0..2 {
+            nodes[2].restart();
+            redlock.inspect("job").await.unwrap();
+            sleep(HOUR).await;
+            redlock.inspect("job").await.unwrap();
+            nodes[2].crash();
+            redlock.inspect("job").await.unwrap();
+        }
+    });
+    assert!(lines.is_empty(), "{lines:#?}");
+}
+
+const FAILING: &str = "WARN message=requests to a node have been failing";
 const HOUR: Duration = Duration::from_secs(3600);
 
 #[test]

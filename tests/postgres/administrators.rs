@@ -1,10 +1,19 @@
 //! The node must not surprise an administrator: replication, restores and superusers.
 
+use std::sync::{Arc, Mutex};
+
 use redlock_testkit::NodeExt;
-use redlocks::node::{FailureKind, LockNode, Vote};
+use redlocks::{
+    node::{FailureKind, LockNode, Vote},
+    observe::{Observer, Warning},
+    postgres::PostgresNode,
+};
 use redlocks_tests::postgres::Postgres;
 
-use crate::support::{acquire, hour, is_held_by_another, open, resource, token};
+use crate::support::{
+    HOUR, acquire, builder, config, hour, is_held_by_another, open, patient, resource, token,
+    wait_until,
+};
 
 #[tokio::test]
 async fn no_table_is_created_that_a_publication_would_include() {
@@ -82,18 +91,31 @@ async fn privileges_that_disappear_count_as_an_outage() {
 }
 
 #[tokio::test]
-async fn a_superuser_runs_no_code_that_an_ordinary_role_controls() {
+async fn a_superuser_can_refuse_code_that_an_ordinary_role_controls() {
     let server = Postgres::start().unwrap();
     let roles =
         "CREATE USER app PASSWORD 'secret'; CREATE USER admin PASSWORD 'secret' IN ROLE postgres";
     server.sql(roles).unwrap();
     let name = resource("r");
-    for change in [
-        "ALTER SCHEMA redlocks OWNER TO app",
-        "ALTER TABLE redlocks.locks OWNER TO app; REVOKE ALL ON redlocks.locks FROM app",
-        "ALTER FUNCTION redlocks.locks_v1_read OWNER TO app",
-        "GRANT CREATE ON SCHEMA redlocks TO PUBLIC",
-        "GRANT USAGE ON SCHEMA redlocks TO app; GRANT TRIGGER ON redlocks.locks TO app",
+    let open = |url: &str| patient(config(url).reject_untrusted_roles());
+    for (change, right) in [
+        ("ALTER SCHEMA redlocks OWNER TO app", "ownership"),
+        (
+            "ALTER TABLE redlocks.locks OWNER TO app; REVOKE ALL ON redlocks.locks FROM app",
+            "ownership",
+        ),
+        (
+            "ALTER FUNCTION redlocks.locks_v1_read OWNER TO app",
+            "ownership",
+        ),
+        (
+            "GRANT CREATE ON SCHEMA redlocks TO PUBLIC",
+            "privilege CREATE",
+        ),
+        (
+            "GRANT USAGE ON SCHEMA redlocks TO app; GRANT TRIGGER ON redlocks.locks TO app",
+            "privilege TRIGGER",
+        ),
     ] {
         open(&server.url()).notify(&name).await.unwrap();
         server.sql(change).unwrap();
@@ -102,10 +124,9 @@ async fn a_superuser_runs_no_code_that_an_ordinary_role_controls() {
         for url in [server.url(), as_app, server.url_of("admin", "secret")] {
             let error = open(&url).inspect(&name).await.expect_err(change);
             assert_eq!(error.kind(), FailureKind::Misconfigured);
-            assert!(
-                error.to_string().contains(r#"the role "app" can change"#),
-                "{error}"
-            );
+            let error = error.to_string();
+            assert!(error.contains(r#"the role "app" can change"#), "{error}");
+            assert!(error.contains(&format!("revoke its {right}")), "{error}");
         }
         server.sql("DROP SCHEMA redlocks CASCADE").unwrap();
     }
@@ -116,4 +137,75 @@ async fn a_superuser_runs_no_code_that_an_ordinary_role_controls() {
         .notify(&name)
         .await
         .unwrap();
+}
+
+#[tokio::test]
+async fn a_superuser_keeps_its_lock_after_a_grant_and_warns_once() {
+    for new_node in URL_AND_POOL {
+        let mut server = Postgres::start().unwrap();
+        let node = new_node(&server.url());
+        let warnings = Warnings::default();
+        let builder = builder().node(node.clone()).observer(warnings.clone());
+        let mut guard = builder.build().unwrap().lock("r").await.unwrap();
+        let grant = "CREATE ROLE api; GRANT USAGE ON SCHEMA redlocks TO api;
+            GRANT ALL ON ALL TABLES IN SCHEMA redlocks TO api";
+        server.sql(grant).unwrap();
+        for _ in 0..2 {
+            server.kill();
+            server.restart().unwrap();
+            let answers = async || node.inspect(&resource("r")).await.is_ok();
+            wait_until("the node has reconnected", answers).await;
+            guard.extend(HOUR).await.unwrap();
+        }
+        let warnings = warnings.0.lock().unwrap();
+        assert_eq!(warnings.len(), 1, "{warnings:?}");
+        for part in [r#"the role "api""#, "revoke its privilege TRIGGER"] {
+            assert!(warnings[0].contains(part), "{warnings:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_database_that_is_dropped_and_created_counts_as_new() {
+    for new_node in URL_AND_POOL {
+        let server = Postgres::start().unwrap();
+        let url = server.url();
+        let (address, _) = url.rsplit_once('/').unwrap();
+        let node = new_node(&format!("{address}/shop"));
+        for holder in ["first", "second"] {
+            server.sql("CREATE DATABASE shop").unwrap();
+            let answers = async || node.inspect(&resource("r")).await.is_ok();
+            wait_until("the node has connected", answers).await;
+            assert_eq!(acquire(&node, "r", holder).await, Vote::granted());
+            server.sql("DROP DATABASE shop WITH (FORCE)").unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_restarted_server_still_has_the_same_database() {
+    let mut server = Postgres::start().unwrap();
+    let node = open(&server.url());
+    assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
+    server.kill();
+    server.restart().unwrap();
+    server.sql("DROP SCHEMA redlocks CASCADE").unwrap();
+    let error = node.missing_objects().await.unwrap_err().to_string();
+    assert!(error.contains("have been removed"), "{error}");
+}
+
+const URL_AND_POOL: [fn(&str) -> PostgresNode; 2] = [open, |url| {
+    patient(sqlx::PgPool::connect_lazy(url).unwrap())
+}];
+
+/// Collects the warnings about roles.
+#[derive(Clone, Debug, Default)]
+struct Warnings(Arc<Mutex<Vec<String>>>);
+
+impl Observer for Warnings {
+    fn warning(&self, warning: &Warning) {
+        if warning.kind() == "untrusted_role" {
+            self.0.lock().unwrap().push(warning.to_string());
+        }
+    }
 }

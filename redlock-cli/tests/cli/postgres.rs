@@ -120,6 +120,24 @@ fn sql_prints_the_objects_for_a_role_that_may_not_create_them() {
 }
 
 #[test]
+fn a_superuser_is_refused_until_the_named_privilege_is_revoked() {
+    let server = Postgres::start().unwrap();
+    let url = &server.url();
+    server.sql(&run(url, &["sql"], 0).stdout).unwrap();
+    let grant = "CREATE ROLE app; GRANT USAGE ON SCHEMA redlocks TO app;
+        GRANT ALL ON redlocks.locks TO app";
+    server.sql(grant).unwrap();
+    let advice = "revoke its privilege TRIGGER on the table";
+    assert_contains(&run(url, &["list"], 3).stderr, advice);
+    assert_contains(&run(url, &["lock", "a", "10m"], 3).stderr, advice);
+    assert_contains(&run(url, &["doctor"], 1).stdout, advice);
+
+    let revoke = "REVOKE TRIGGER ON redlocks.locks FROM app";
+    server.sql(revoke).unwrap();
+    run(url, &["lock", "a", "10m"], 0);
+}
+
+#[test]
 fn doctor_reports_a_pooler() {
     let server = Postgres::start().unwrap();
     server.sql(&run(&server.url(), &["sql"], 0).stdout).unwrap();

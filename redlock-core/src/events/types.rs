@@ -316,9 +316,9 @@ impl ExtendSource {
 #[derive(Clone, Debug, derive_more::Display)]
 #[non_exhaustive]
 pub enum Warning {
-    /// All requests to this node have failed for three seconds. This is reported once for each
-    /// outage, and at most once a minute.
-    #[display("all requests to a node have been failing for {}: {error}", Rounded(*time))]
+    /// All requests to this node, or all acquires, have failed for three seconds. This is reported
+    /// once for each outage, and at most once a minute.
+    #[display("requests to a node have been failing for {}: {error}", Rounded(*time))]
     #[non_exhaustive]
     FailingNode {
         /// The label of the node.
@@ -382,6 +382,16 @@ pub enum Warning {
         /// The label of the node.
         label: Arc<str>,
     },
+    /// This node has logged in as a superuser, and runs code that an ordinary role can change. That
+    /// role could make itself a superuser.
+    #[display("on {label}, {advice}")]
+    #[non_exhaustive]
+    UntrustedRole {
+        /// The label of the node.
+        label: Arc<str>,
+        /// Names the role, and the privilege to revoke.
+        advice: Arc<str>,
+    },
 }
 
 impl Warning {
@@ -391,6 +401,7 @@ impl Warning {
             Self::FailingNode { label, .. }
             | Self::NoNotifications { label, .. }
             | Self::VolatileServer { label, .. }
+            | Self::UntrustedRole { label, .. }
             | Self::EvictingServer { label }
             | Self::DelayedWrites { label } => label,
         }
@@ -404,6 +415,7 @@ impl Warning {
             Self::VolatileServer { .. } => "volatile_server",
             Self::EvictingServer { .. } => "evicting_server",
             Self::DelayedWrites { .. } => "delayed_writes",
+            Self::UntrustedRole { .. } => "untrusted_role",
         }
     }
 }

@@ -12,6 +12,7 @@ use smallvec::SmallVec;
 use super::{
     admission::Slot,
     fence_bounds::check_counter,
+    health::Purpose,
     lock_id::LockId,
     nodes::{Nodes, catch_panic, panicked},
     stored_ticket::StoredTicket,
@@ -20,7 +21,7 @@ use crate::{
     node::{NodeError, Operation, Reply, Request},
     rules::{Drift, LateResponse, NodeSet, ReleaseRetry, Timing},
     runtime::LazyTimer,
-    types::{FailureKind, Moment, NodeResponse, Vote},
+    types::{FailureKind, Moment, NodeResponse},
 };
 
 /// Requests about one lock to several nodes at the same time, with one deadline.
@@ -58,7 +59,7 @@ struct Sender {
 /// first polled.
 ///
 /// A wake-up polls all of them. A waker for each, as in `FuturesUnordered`, would cost more.
-type Calls<'a> = SmallVec<[(usize, Option<NodeCall<'a>>); 5]>;
+type Calls<'a> = SmallVec<[(usize, Purpose, Option<NodeCall<'a>>); 5]>;
 type NodeCall<'a> = BoxFuture<'a, Result<Reply, NodeError>>;
 
 /// What one node returned.
@@ -103,8 +104,9 @@ impl Nodes {
             request: lock.request(operation),
             ticket,
         };
+        let purpose = Purpose::of(operation);
         let calls = RequestAndCalls::new(sender, |_| {
-            targets.iter().map(|node| (node, None)).collect()
+            targets.iter().map(|node| (node, purpose, None)).collect()
         });
         Fanout {
             calls,
@@ -126,7 +128,7 @@ impl Fanout {
     /// The nodes that have not answered.
     pub(crate) fn nodes(&self) -> NodeSet {
         self.calls
-            .with_dependent(|_, calls| calls.iter().map(|(node, _)| *node).collect())
+            .with_dependent(|_, calls| calls.iter().map(|(node, ..)| *node).collect())
     }
 
     /// Returns an answer that has already arrived, if any. Does not register a waker.
@@ -139,7 +141,7 @@ impl Fanout {
         self.calls.with_dependent_mut(|sender, calls| {
             for node in targets.iter() {
                 let call = sender.send(node, operation).boxed();
-                calls.push((node, Some(call)));
+                calls.push((node, Purpose::of(operation), Some(call)));
             }
         });
     }
@@ -152,7 +154,7 @@ impl Fanout {
     /// Keeps the calls to these nodes, and drops the others.
     pub(crate) fn retain(&mut self, targets: NodeSet) {
         self.calls
-            .with_dependent_mut(|_, calls| calls.retain(|(node, _)| targets.contains(*node)));
+            .with_dependent_mut(|_, calls| calls.retain(|(node, ..)| targets.contains(*node)));
     }
 
     /// Cleans up after the result is known: releases the lock on the nodes in `released`, and waits
@@ -216,11 +218,12 @@ impl Fanout {
 
     /// The call to a node that hangs may never return an error of its own.
     fn record_silence(&self) {
-        let nodes = &self.calls.borrow_owner().nodes;
-        for node in self.nodes().iter() {
-            let error = NodeError::new(Arc::clone(&nodes.labels[node]), FailureKind::TimedOut);
-            nodes.record_health(node, Some(&error));
-        }
+        self.calls.with_dependent(|Sender { nodes, .. }, calls| {
+            for &(node, purpose, _) in calls {
+                let error = NodeError::new(Arc::clone(&nodes.labels[node]), FailureKind::TimedOut);
+                nodes.record_health(node, purpose, Some(&error));
+            }
+        });
     }
 
     /// How long a node keeps a key that this request has set.
@@ -234,7 +237,7 @@ impl Fanout {
     fn add_release(&mut self, node: usize, release: Operation, expired_at: Moment) {
         self.calls.with_dependent_mut(|sender, calls| {
             let call = sender.release(node, release, expired_at).boxed();
-            calls.push((node, Some(call)));
+            calls.push((node, Purpose::Other, Some(call)));
         });
     }
 }
@@ -244,7 +247,7 @@ impl Stream for Fanout {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<NodeResult>> {
         let answer = self.calls.with_dependent_mut(|sender, calls| {
-            for (index, (node, call)) in calls.iter_mut().enumerate() {
+            for (index, (node, purpose, call)) in calls.iter_mut().enumerate() {
                 let node = *node;
                 let label = &sender.nodes.labels[node];
                 let poll = || {
@@ -258,15 +261,10 @@ impl Stream for Fanout {
                         .and_then(|reply| check_counter(label, sender.request.operation, reply)),
                     Err(_) => Err(panicked(label)),
                 };
-                calls.remove(index);
                 sender.nodes.warn_of_settings(node);
-                // A node that rejects all writes still answers each renewal that it lacks the key.
-                if !result
-                    .as_ref()
-                    .is_ok_and(|reply| reply.vote == Vote::not_held())
-                {
-                    sender.nodes.record_health(node, result.as_ref().err());
-                }
+                let error = result.as_ref().err();
+                sender.nodes.record_health(node, *purpose, error);
+                calls.remove(index);
                 return Some(NodeResult { node, result });
             }
             None
@@ -349,7 +347,7 @@ impl Sender {
         loop {
             let result = self.send(node, release).await;
             let Err(error) = &result else { return result };
-            nodes.record_health(node, Some(error));
+            nodes.record_health(node, Purpose::Other, Some(error));
             let failed = NodeResponse::Failed(error.failure());
             let now = nodes.now();
             let soon = now.after(nodes.rtt.reservation());

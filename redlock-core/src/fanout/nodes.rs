@@ -4,7 +4,8 @@ use futures::{FutureExt, StreamExt, select_biased, stream::FuturesUnordered};
 use smallvec::SmallVec;
 
 use super::{
-    admission::Admission, background::Background, round_trip::RttEstimate, warnings::Warned,
+    admission::Admission, background::Background, health::Purpose, round_trip::RttEstimate,
+    warnings::Warned,
 };
 use crate::{
     events::Observers,
@@ -196,7 +197,7 @@ impl Nodes {
             answer = catch_panic(label, answer).fuse() => answer,
             () = time_limit.fuse() => Err(NodeError::timed_out(Arc::clone(label), timeout)),
         };
-        self.record_health(index, answer.as_ref().err());
+        self.record_health(index, Purpose::Other, answer.as_ref().err());
         if let Err(error) = &answer {
             self.report_failure(resources, error);
         }

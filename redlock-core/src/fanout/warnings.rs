@@ -20,6 +20,7 @@ pub(crate) struct Warned {
     volatile: Mutex<NodeSet>,
     evicting: Mutex<NodeSet>,
     delaying: Mutex<NodeSet>,
+    trusting: Mutex<NodeSet>,
     silent: Mutex<NodeSet>,
     pub(super) health: Mutex<BTreeMap<usize, Health>>,
     /// For each lock with long waits, whether one of them has been reported.
@@ -54,7 +55,7 @@ impl Nodes {
         }
     }
 
-    /// Warns observers, once, of each setting with which this node may lose locks.
+    /// Warns observers, once, of each setting that makes this node unsafe.
     pub(crate) fn warn_of_settings(&self, index: usize) {
         if !self.observers.want_warnings() {
             return;
@@ -67,6 +68,15 @@ impl Nodes {
         }
         if info.delays_writes() && locked(&self.warned.delaying).insert(index) {
             let warning = Warning::DelayedWrites { label: label() };
+            self.observers.notify(Observer::warning, &warning);
+        }
+        if let Some(advice) = info.untrusted_role()
+            && locked(&self.warned.trusting).insert(index)
+        {
+            let warning = Warning::UntrustedRole {
+                label: label(),
+                advice: advice.into(),
+            };
             self.observers.notify(Observer::warning, &warning);
         }
     }

@@ -1,4 +1,4 @@
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use crate::types::Ttl;
 
@@ -12,7 +12,7 @@ use crate::types::Ttl;
 /// assert!(info.supports(Capability::Fencing));
 /// assert!(!info.supports(Capability::Admin));
 /// ```
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct NodeInfo {
     /// One bit for each capability.
@@ -22,6 +22,7 @@ pub struct NodeInfo {
     volatile_uptime: Option<Duration>,
     may_evict: bool,
     delays_writes: bool,
+    untrusted_role: Option<Arc<str>>,
     borrows_connection: bool,
 }
 
@@ -36,6 +37,7 @@ impl NodeInfo {
             volatile_uptime: None,
             may_evict: false,
             delays_writes: false,
+            untrusted_role: None,
             borrows_connection: false,
         }
     }
@@ -79,6 +81,12 @@ impl NodeInfo {
     /// Records that the store [delays writes](Self::delays_writes).
     pub const fn with_delayed_writes(mut self) -> Self {
         self.delays_writes = true;
+        self
+    }
+
+    /// Sets the advice about an [`untrusted_role`](Self::untrusted_role).
+    pub fn with_untrusted_role(mut self, advice: Option<Arc<str>>) -> Self {
+        self.untrusted_role = advice;
         self
     }
 
@@ -128,6 +136,15 @@ impl NodeInfo {
     #[must_use]
     pub const fn delays_writes(&self) -> bool {
         self.delays_writes
+    }
+
+    /// Advice for an administrator, if an ordinary role can change code that the node runs as a
+    /// superuser.
+    ///
+    /// Only used for a [warning](crate::Warning::UntrustedRole).
+    #[must_use]
+    pub fn untrusted_role(&self) -> Option<&str> {
+        self.untrusted_role.as_deref()
     }
 
     /// Whether the node uses a connection that ends with the program's runtime.
