@@ -60,7 +60,8 @@ struct Queued {
 }
 
 impl Batcher {
-    pub(crate) fn new(database: Arc<Database>) -> Self {
+    /// An idle connection is closed after `max_idle`, or earlier if its pool demands that.
+    pub(crate) fn new(database: Arc<Database>, max_idle: Option<Duration>) -> Self {
         let label: Arc<str> = database.connector.label().into();
         let status = Arc::new(Mutex::new(Status::default()));
         Self {
@@ -74,6 +75,7 @@ impl Batcher {
                     label: Arc::clone(&label),
                     database: Arc::clone(&database),
                     status: Arc::clone(&status),
+                    max_idle,
                     session: None,
                     replacement: JoinSet::new(),
                     failure: None,
@@ -171,6 +173,7 @@ struct Worker {
     label: Arc<str>,
     database: Arc<Database>,
     status: Arc<Mutex<Status>>,
+    max_idle: Option<Duration>,
     session: Option<Session>,
     /// Opens the next session when this one has reached the pool's `max_lifetime`.
     replacement: JoinSet<Session>,
@@ -215,7 +218,7 @@ impl Worker {
 
     /// Meanwhile, closes or replaces the connection as the rules of its pool demand.
     async fn wait_for_job(&mut self, jobs: &mut UnboundedReceiver<Job>) -> Option<Job> {
-        let mut idle_timeout = pin!(idle_timeout(Arc::clone(&self.database)).fuse());
+        let mut idle_timeout = pin!(idle_timeout(Arc::clone(&self.database), self.max_idle).fuse());
         while let Some(session) = &mut self.session {
             let replacement = async {
                 match self.replacement.join_next().await {
@@ -355,13 +358,13 @@ async fn open_after(lifetime: Duration, database: Arc<Database>) -> Session {
 }
 
 /// Completes when a connection that is idle from now on must be closed.
-async fn idle_timeout(database: Arc<Database>) {
+async fn idle_timeout(database: Arc<Database>, max_idle: Option<Duration>) {
     let rules = database.connector.pool_rules();
     if rules.is_closed {
         return sleep(SHORTEST_LIFE).await;
     }
     let closed = database.connector.pool_closed();
-    match rules.idle_timeout {
+    match rules.idle_timeout.into_iter().chain(max_idle).min() {
         Some(limit) => drop(timeout(limit.max(SHORTEST_LIFE), closed).await),
         None => closed.await,
     }

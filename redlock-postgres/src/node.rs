@@ -1,6 +1,6 @@
 //! The node: turns requests into messages for the routines.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use futures::{FutureExt, future::BoxFuture, stream::BoxStream};
 use redlock_core::{
@@ -30,6 +30,8 @@ use crate::{
 pub struct PostgresNode {
     batcher: Arc<Batcher>,
     listener: Option<Arc<Listener>>,
+    /// The batcher of all [duplicates](LockNode::duplicate), which send late renewals.
+    backup: Arc<Batcher>,
 }
 
 impl PostgresNode {
@@ -53,10 +55,16 @@ impl PostgresNode {
         let config = config.into();
         let settings = config.settings()?;
         let (requests, notifications) = config.connectors()?;
-        let batcher = Arc::new(Batcher::new(Database::new(requests, settings)));
+        let database = Database::new(requests, settings);
+        let batcher = Arc::new(Batcher::new(Arc::clone(&database), None));
+        let backup = Arc::new(Batcher::new(database, Some(BACKUP_IDLE_TIMEOUT)));
         let listener =
             notifications.map(|connector| Arc::new(Listener::new(connector, Arc::clone(&batcher))));
-        Ok(Self { batcher, listener })
+        Ok(Self {
+            batcher,
+            listener,
+            backup,
+        })
     }
 
     /// The SQL that creates the schema, the table, its view and its routines, for your migrations.
@@ -149,8 +157,9 @@ impl LockNode for PostgresNode {
 
     fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
         Some(Arc::new(Self {
-            batcher: Arc::new(Batcher::new(Arc::clone(&self.batcher.database))),
+            batcher: Arc::clone(&self.backup),
             listener: None,
+            backup: Arc::clone(&self.backup),
         }))
     }
 
@@ -218,6 +227,9 @@ impl LockNode for PostgresNode {
             .await
     }
 }
+
+/// How long the connection for late renewals stays open without a request.
+const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An entry of an index has at most 2,704 bytes.
 const LONGEST_TOKEN: usize = 2_048;

@@ -23,6 +23,8 @@ pub(crate) struct Config<C> {
     pub(crate) durability: Option<Durability>,
     /// Whether a key without an expiry can be a lock.
     pub(crate) has_lasting_locks: bool,
+    /// Whether this node only sends late renewals. It then closes its connections when it is idle.
+    pub(crate) is_duplicate: bool,
 }
 
 /// What a node requires of its server.
@@ -52,6 +54,7 @@ impl<C: 'static> Config<C> {
             epoch_key: "redlocks:epoch".to_owned(),
             durability: None,
             has_lasting_locks: false,
+            is_duplicate: false,
         }
     }
 

@@ -1,7 +1,7 @@
 //! The node for one Redis server, for any client library: [`Node`].
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
     time::Duration,
 };
 
@@ -48,6 +48,7 @@ pub struct Node<C> {
     subscriptions: Arc<LazyConnection<Subscriptions>>,
     server: Arc<Mutex<ServerInfo>>,
     quarantine: Arc<KnownQuarantine>,
+    duplicate: Arc<OnceLock<Self>>,
 }
 
 impl<C: FromUrl> Node<C> {
@@ -285,15 +286,10 @@ impl<C: Connection> Node<C> {
         Self::with_config(config)
     }
 
-    /// The same node with connections of its own, unless it borrows one.
-    pub(crate) fn with_new_connections(&self) -> Option<Self> {
-        (!self.config.connector.is_borrowed()).then(|| {
-            self.with(|config| {
-                if let Some(connector) = config.connector.duplicate() {
-                    config.connector = connector;
-                }
-            })
-        })
+    /// The same node on the second connection that all clones share, unless it borrows its first.
+    pub(crate) fn on_second_connection(&self) -> Option<Self> {
+        let new = || self.with(|config| config.is_duplicate = true);
+        (!self.config.connector.is_borrowed()).then(|| self.duplicate.get_or_init(new).clone())
     }
 
     /// Begins a request, connecting first if necessary.
@@ -357,6 +353,7 @@ impl<C: Connection> Node<C> {
             subscriptions: Arc::default(),
             server: Arc::default(),
             quarantine: Arc::default(),
+            duplicate: Arc::default(),
         }
     }
 
@@ -416,7 +413,7 @@ impl<C: Connection> LockNode for Node<C> {
     }
 
     fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
-        Some(Arc::new(self.with_new_connections()?))
+        Some(Arc::new(self.on_second_connection()?))
     }
 
     fn info(&self) -> NodeInfo {

@@ -159,7 +159,7 @@ impl<C: Connection> LockNode for PythonLockNode<C> {
     }
 
     fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
-        let node = self.node.with_new_connections()?;
+        let node = self.node.on_second_connection()?;
         Some(Arc::new(Self { node, ..*self }))
     }
 

@@ -54,10 +54,16 @@ pub(crate) fn leave<C>(slot: &LazySession<C>, session: &Arc<Session<C>>) {
 /// Connects, provides the session to callers, and keeps it until it ends or is no longer needed.
 /// `checked` receives the result of each check of the server.
 pub(crate) async fn run<C: Connection>(
-    config: Arc<Config<C>>,
+    mut config: Arc<Config<C>>,
     slot: Provider<Arc<Session<C>>>,
     checked: impl Fn(ServerInfo) + Send + Sync,
 ) {
+    // Connections that the connector keeps, such as those to sentinels, end with this session.
+    if config.is_duplicate
+        && let Some(connector) = config.connector.duplicate()
+    {
+        Arc::make_mut(&mut config).connector = connector;
+    }
     let (opened, info) = match open(&config).await {
         Ok(opened) => opened,
         Err(error) => return slot.fail(config.connecting_failed(error)),
@@ -77,6 +83,7 @@ pub(crate) async fn run<C: Connection>(
     tokio::select! {
         () = opened.ended => {}
         () = slot.unused() => {}
+        () = session.until_unused(), if config.is_duplicate => {}
         () = session.until_rejected(&config, &checked) => {}
         () = session.until_dead(&config, unanswered), if !config.connector.is_borrowed() => {}
     }
@@ -143,6 +150,17 @@ impl<C: Connection> Session<C> {
     /// The milliseconds since the connection was opened.
     fn age(&self) -> u64 {
         u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Completes when the connection has not been used for a whole [`DUPLICATE_IDLE_TIMEOUT`].
+    async fn until_unused(&self) {
+        loop {
+            let last_use = self.last_use.load(Ordering::Relaxed);
+            sleep(DUPLICATE_IDLE_TIMEOUT).await;
+            if self.last_use.load(Ordering::Relaxed) == last_use {
+                return;
+            }
+        }
     }
 
     /// Repeats the checks of the server while the connection is in use, and completes when they
@@ -231,6 +249,9 @@ async fn open<C: Connection>(config: &Config<C>) -> Result<(Opened<C>, ServerInf
 
 /// After this time without a call, a connection may have ended unnoticed.
 const IDLE: Duration = Duration::from_millis(100);
+
+/// The connection for late renewals is closed after one to two times this period without a call.
+const DUPLICATE_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How often the server of a connection in use is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);

@@ -23,7 +23,7 @@ use tokio::runtime::Handle;
 pub struct Bridge {
     pub(super) redlock: Redlock,
     runtime: Handle,
-    /// The ID of the process that started the thread, used to detect a fork. It is atomic so that
+    /// The ID of the process that created the bridge, used to detect a fork. It is atomic so that
     /// tests can change it.
     process: AtomicU32,
     thread: RuntimeThread,

@@ -10,14 +10,14 @@ use super::{Guard, Lock, bridge::Bridge};
 /// Acquires locks in code that is not async. The blocking version of
 /// [`Redlock`](crate::Redlock).
 ///
-/// It is cheap to clone and to share between threads. All clones use one background thread.
+/// It is cheap to clone and to share between threads. All clients use one background thread.
 #[derive(Clone, Debug)]
 pub struct Redlock {
     pub(super) bridge: Arc<Bridge>,
 }
 
 impl Redlock {
-    /// Builds a redlock and starts its background thread. The settings are those of the async API.
+    /// Builds a redlock with the settings of the async API, and starts the thread if necessary.
     ///
     /// # Errors
     ///

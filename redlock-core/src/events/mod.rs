@@ -39,7 +39,8 @@ pub use types::{
 /// # Implementing it
 ///
 /// The methods are called on the thread that causes the event, even in a `Drop`, and by several
-/// threads at once. They delay the lock, so send slow work to another thread. If an observer
+/// threads at once. They delay the lock, so send slow work to another thread. On the thread that
+/// all clients of the process share, they also delay the renewals of other clients. If an observer
 /// panics, the lock and the other observers are not affected.
 #[expect(unused_variables, reason = "the default methods ignore their events")]
 #[auto_impl(Arc)]

@@ -7,7 +7,10 @@ use std::{
     mem,
     panic::AssertUnwindSafe,
     pin::pin,
-    sync::{Arc, Mutex, Weak},
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -25,7 +28,7 @@ use crate::{
     fanout::Background,
     node::LockNode,
     outcome::Error,
-    runtime::{Runtime, locked},
+    runtime::{Runtime, locked, warn_once},
     types::{Moment, NodeResponse},
 };
 
@@ -35,8 +38,8 @@ use crate::{
 pub(crate) enum Route {
     /// The runtime of the program, and the connections that all other requests use.
     Main,
-    /// A thread with connections of its own. It renews a lock only if the main route has not done
-    /// so in time, so it does not connect while all is well.
+    /// The thread of the process, with its own connections. It renews a lock only if the main route
+    /// has not done so in time, so it does not connect while all is well.
     Backup,
 }
 
@@ -47,6 +50,8 @@ pub(crate) enum Route {
 pub(crate) struct RenewalQueue {
     route: Route,
     state: Mutex<State>,
+    /// Whether the backup route has had to send a renewal of this queue.
+    was_late: AtomicBool,
 }
 
 /// The due time of a lock, and a sequence number to break ties.
@@ -74,6 +79,7 @@ impl RenewalQueue {
         let queue = Arc::new(Self {
             route,
             state: Mutex::default(),
+            was_late: AtomicBool::new(false),
         });
         let run = {
             let queue = Arc::clone(&queue);
@@ -161,11 +167,23 @@ impl RenewalQueue {
                     renewing.push(self.renew(lock));
                 }
             }
+            self.warn_if_late();
             let mut sleep = pin!(self.sleep(now, &*runtime).fuse());
             select_biased! {
                 () = renewing.select_next_some() => {}
                 () = sleep => {}
             }
+        }
+    }
+
+    /// The backup route must not log this itself: the step that blocks the runtime may have locked
+    /// the log's output.
+    fn warn_if_late(&self) {
+        static HAS_WARNED: AtomicBool = AtomicBool::new(false);
+        if self.was_late.load(Ordering::Relaxed) {
+            let message =
+                "a renewal was late, because the runtime was blocked or a server was slow";
+            warn_once(&HAS_WARNED, message);
         }
     }
 
@@ -246,6 +264,7 @@ async fn renew(lock: &Arc<GuardState>, route: Route) {
         return;
     }
     if route == Route::Backup {
+        lock.locks.renewals.was_late.store(true, Ordering::Relaxed);
         // A blocked runtime does not process late answers to the acquire. Without a timeout, those
         // nodes would get no renewal.
         let held = &mut lock.state().held;

@@ -22,7 +22,7 @@ use crate::types::Moment;
 pub use self::random::{OsRandom, Random, RandomError};
 pub(crate) use self::{
     shared_state::SharedState,
-    sync::{DropSignal, locked},
+    sync::{DropSignal, locked, warn_once},
     timer::LazyTimer,
 };
 #[cfg(feature = "tokio")]

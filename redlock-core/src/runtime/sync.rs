@@ -2,7 +2,10 @@
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use futures::channel::oneshot;
@@ -10,6 +13,13 @@ use futures::channel::oneshot;
 /// Locks a mutex, ignoring poisoning: a panic cannot leave this crate's state inconsistent.
 pub(crate) fn locked<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Logs a problem of the whole process, unless that has been done. A subscriber may panic.
+pub(crate) fn warn_once(has_warned: &AtomicBool, message: &str) {
+    if !has_warned.swap(true, Ordering::Relaxed) {
+        let _ = catch_unwind(|| tracing::warn!(target: "redlocks", "{message}"));
+    }
 }
 
 /// Wakes any number of tasks when it is dropped. Costs nothing until one subscribes.
