@@ -52,7 +52,7 @@ impl<C: Connection> Call<'_, C> {
         Err(match error.code() {
             Some("ASK" | "MOVED") if self.is_cluster() => ClientError::not_sent(
                 FailureKind::Resharding,
-                "its servers redirect to each other",
+                "its servers redirect to each other, or its master is down",
             ),
             // The handshake misses a cluster if the user may use neither `INFO` nor the keys of the
             // check.

@@ -82,7 +82,11 @@ impl ProcessWaiter {
                 Err(Error::Overloaded) => continue,
                 Err(error) => error,
             };
-            let Some(poll_at) = self.call.nodes().again_at(&mut self.schedule, &error) else {
+            let Some(poll_at) = self
+                .call
+                .nodes()
+                .again_at(&mut self.schedule, error.class_for_waiter())
+            else {
                 return Err(error);
             };
             // Boxed, so that the future for a free lock stays small.

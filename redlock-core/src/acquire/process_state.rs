@@ -86,7 +86,8 @@ impl ProcessState {
         let WaitReason::Failed(error) = self.reason() else {
             return None;
         };
-        (error.report().is_some() && error.class() != FailureClass::Refused).then_some(*error)
+        (error.report().is_some() && error.class_for_waiter() != FailureClass::Refused)
+            .then_some(*error)
     }
 
     pub(super) fn set_reason(&self, reason: WaitReason) {

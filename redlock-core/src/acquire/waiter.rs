@@ -312,7 +312,7 @@ impl Waiter {
             let now = nodes.now();
             let mut again_at = None;
             if let Some(error) = task.process.outage() {
-                let again = schedule.again_at(FailureClass::Outage, now, nodes.random_u32());
+                let again = nodes.again_at(schedule, FailureClass::Outage);
                 again_at = Some(again.ok_or(error)?);
             } else {
                 schedule.end_outage();

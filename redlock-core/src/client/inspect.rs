@@ -61,7 +61,7 @@ impl Redlock {
             );
             let again_at = if report.granted() < nodes.quorum.majority() {
                 let error = Error::Unavailable(Box::new(report));
-                nodes.again_at(&mut schedule, &error).ok_or(error)?
+                nodes.again_at(&mut schedule, error.class()).ok_or(error)?
             } else if is_final {
                 return Ok(report);
             } else {

@@ -87,7 +87,8 @@ impl Nodes {
     pub(crate) fn try_admit(self: &Arc<Self>, node_timeout: Duration) -> Option<Slot> {
         let now = self.now();
         let mut state = self.admission.state();
-        let has_room = state.line.is_empty() && state.running < state.limit.get();
+        // If there is room, the line has only requests that are being skipped.
+        let has_room = state.running < state.limit.get();
         has_room.then(|| state.slot(self, node_timeout, now))
     }
 

@@ -11,7 +11,7 @@ use crate::{
     events::Observers,
     node::{LockNode, NodeError, ServerId},
     outcome::{Action, Error, Report},
-    rules::{AttemptSchedule, NodeSet, Quorum, Responses},
+    rules::{AttemptSchedule, FailureClass, NodeSet, Quorum, Responses},
     runtime::{LazyTimer, Random, RandomError, Runtime},
     types::{
         ConfigError, FailureKind, Holder, Moment, NodeResponse, Owner, ResourceSet, Token, Ttl,
@@ -140,9 +140,13 @@ impl Nodes {
             .map_or(0, |()| u32::from_ne_bytes(bits))
     }
 
-    /// When a call tries again after this error, or `None` if it gives up.
-    pub(crate) fn again_at(&self, schedule: &mut AttemptSchedule, error: &Error) -> Option<Moment> {
-        schedule.again_at(error.class(), self.now(), self.random_u32())
+    /// When a call tries again after this failure, or `None` if it gives up.
+    pub(crate) fn again_at(
+        &self,
+        schedule: &mut AttemptSchedule,
+        failure: FailureClass,
+    ) -> Option<Moment> {
+        schedule.again_at(failure, self.now(), self.random_u32())
     }
 
     /// Random bits for the first renewal of a lock. Those of its token save a system call.

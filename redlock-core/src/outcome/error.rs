@@ -164,17 +164,23 @@ impl Error {
     pub(crate) fn class(&self) -> FailureClass {
         match self {
             Self::Contended(_) => FailureClass::Refused,
-            Self::Unavailable(_) if !self.is_retryable() => FailureClass::Misconfigured,
-            // A majority that has granted the lock may have failed later, when it had to confirm
-            // the fencing token.
-            Self::Unavailable(report)
-                if report.responses().is_answered()
-                    && report.granted() < report.quorum().majority() =>
-            {
-                FailureClass::Refused
-            }
             _ if self.is_retryable() => FailureClass::Outage,
+            Self::Unavailable(_) => FailureClass::Misconfigured,
             _ => FailureClass::Fatal,
+        }
+    }
+
+    /// The same for a call that waits for a lock. It waits for the end of a quarantine or a
+    /// resharding as it does for a holder.
+    pub(crate) fn class_for_waiter(&self) -> FailureClass {
+        // A majority that has granted the lock may have failed later, when it had to confirm the
+        // fencing token.
+        let is_answered = |report: &Report| {
+            report.responses().is_answered() && report.granted() < report.quorum().majority()
+        };
+        match self {
+            Self::Unavailable(report) if is_answered(report) => FailureClass::Refused,
+            _ => self.class(),
         }
     }
 

@@ -81,7 +81,7 @@ impl Mark {
         while let Err(error) = store_mark(nodes, &id, ttl).await {
             // The mark should arrive before the next host, whatever the pauses of the policy are.
             let soon = nodes.now().after(LONGEST_PAUSE);
-            let again_at = match nodes.again_at(&mut schedule, &error) {
+            let again_at = match nodes.again_at(&mut schedule, error.class()) {
                 Some(again_at) => again_at.min(soon),
                 None if error.is_retryable() && nodes.now() < earliest_end => soon,
                 None => return Err(error),

@@ -178,7 +178,7 @@ impl Once {
             // After the timeout, the release continues in the background.
             drop(call.within_timeout(guard.release().map(Ok)).await);
             let Err(error) = is_done else { return Ok(None) };
-            let Some(again_at) = nodes.again_at(&mut schedule, &error) else {
+            let Some(again_at) = nodes.again_at(&mut schedule, error.class()) else {
                 return Err(error);
             };
             if call.until_timeout(nodes.timer(again_at)).await.is_none() {

@@ -82,7 +82,8 @@ fn check_event(event: Event) {
 /// A step that spreads the five everyday pairs of seeds over all requests, and in the end reaches
 /// each request.
 fn stride(requests: u64) -> u64 {
-    let reaches_all = |stride: &u64| (1..requests).all(|steps| steps * stride % requests != 0);
+    let reaches_all =
+        |stride: &u64| (1..requests).all(|steps| !(steps * stride).is_multiple_of(requests));
     (requests / 5..).find(reaches_all).unwrap()
 }
 

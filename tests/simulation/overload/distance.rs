@@ -27,6 +27,12 @@ fn a_round_trip_that_rises_to_400_ms_costs_no_rate() {
     check([400 * MS; 2], |client| client);
 }
 
+/// Such callers are skipped in the line, and must not keep later ones out.
+#[test]
+fn callers_with_time_for_only_one_round_trip_keep_their_rate() {
+    check([400 * MS; 2], |client| client.timeout(500 * MS));
+}
+
 /// The round trip changes from 1 ms to this range, while 200 free locks a second are offered.
 fn check(round_trip: [Duration; 2], settings: fn(RedlockBuilder) -> RedlockBuilder) {
     let fleet = Fleet::new(1, MS / 2);

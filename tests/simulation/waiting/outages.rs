@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::{FutureExt, future::join_all};
-use redlock_core::{Error, Guard};
+use redlock_core::{Error, Guard, RestartPolicy, Ttl};
 use redlock_testkit::MemoryNode;
 
 use crate::harness::{Fleet, Log, MS, SECOND};
@@ -136,4 +136,21 @@ fn calls_without_time_do_not_fail_waiters_beside_a_hanging_node() {
     }
     fleet.sim.advance(2 * SECOND);
     assert_eq!(failures.len(), 0, "{:?}", failures.take().first());
+}
+
+#[test]
+fn only_waiters_outlast_a_quarantine() {
+    let fleet = Fleet::new(1, MS);
+    let node = &fleet.nodes()[0];
+    let max_ttl = Ttl::new(50 * SECOND).unwrap();
+    node.restart_policy(RestartPolicy::Quarantine { max_ttl });
+    fleet.sim.advance(60 * SECOND);
+    let redlock = fleet.process();
+    let job = redlock.once("job", 1, 15 * SECOND);
+    let (_guard, mark) = fleet.sim.block_on(job.acquire()).unwrap().unwrap();
+    node.crash_and_forget();
+    node.restart();
+    let took = fleet.time(mark.set().map(|marked| drop(marked.unwrap_err())));
+    assert!((15 * SECOND..16 * SECOND).contains(&took), "{took:?}");
+    drop(fleet.acquire(redlock.lock("r")));
 }

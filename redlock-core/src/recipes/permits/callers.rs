@@ -253,7 +253,7 @@ impl Entry {
     /// Records a failed attempt.
     fn keeps_waiting(&mut self, error: &Error) -> bool {
         let nodes = self.request.call.nodes();
-        let Some(again_at) = nodes.again_at(&mut self.schedule, error) else {
+        let Some(again_at) = nodes.again_at(&mut self.schedule, error.class_for_waiter()) else {
             return false;
         };
         self.again_at = again_at;
