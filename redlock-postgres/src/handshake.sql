@@ -6,6 +6,11 @@ WHERE current_setting('application_name') = '{application_name}';
 -- Only the role that has logged in sees the activity of its sessions.
 SELECT set_config('redlocks.role', current_user, true);
 SET LOCAL ROLE NONE;
+-- Tells a new server from an old one at the same address, unless this role may not read it.
+DO $$ BEGIN
+    PERFORM set_config('redlocks.system', system_identifier::text, true) FROM pg_control_system();
+EXCEPTION WHEN insufficient_privilege THEN NULL;
+END $$;
 WITH superusers AS MATERIALIZED (
     SELECT oid FROM pg_roles WHERE rolsuper
 ), roles AS NOT MATERIALIZED (
@@ -18,7 +23,7 @@ SELECT json_build_object(
     'is_standby', pg_is_in_recovery(),
     'is_read_only', current_setting('transaction_read_only')::boolean,
     'started', (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint,
-    'database', (SELECT concat(system_identifier, '/', oid) FROM pg_control_system(), pg_database
+    'database', (SELECT concat(current_setting('redlocks.system', true), '/', oid) FROM pg_database
         WHERE datname = current_database()),
     'delays_writes', 'off' IN (current_setting('synchronous_commit'), current_setting('fsync'))
         OR coalesce(locks.relpersistence <> 'p', false),

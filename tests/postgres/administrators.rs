@@ -194,6 +194,16 @@ async fn a_restarted_server_still_has_the_same_database() {
     assert!(error.contains("have been removed"), "{error}");
 }
 
+#[tokio::test]
+async fn a_role_needs_no_access_to_the_system_identifier() {
+    let server = Postgres::start().unwrap();
+    let setup = "REVOKE EXECUTE ON FUNCTION pg_control_system() FROM PUBLIC; \
+        CREATE ROLE app LOGIN PASSWORD 'secret'; GRANT CREATE ON DATABASE postgres TO app";
+    server.sql(setup).unwrap();
+    let node = open(&server.url_of("app", "secret"));
+    assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
+}
+
 const URL_AND_POOL: [fn(&str) -> PostgresNode; 2] = [open, |url| {
     patient(sqlx::PgPool::connect_lazy(url).unwrap())
 }];
