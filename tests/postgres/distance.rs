@@ -24,7 +24,7 @@ async fn calls_stay_concurrent_when_redis_becomes_distant() {
     let redlock = builder.ttl(HOUR).timeout(LONG).build().unwrap();
     // The proxy can delay a message twice, so a round trip takes up to a quarter of the node timeout.
     // One at a time, the calls would take minutes.
-    lock_at_a_distance(&redlock, &proxy, 700 * MS, 400).await;
+    lock_at_a_distance(&redlock, &proxy, 1_400 * MS, 400).await;
 }
 
 #[tokio::test]
@@ -36,19 +36,18 @@ async fn calls_stay_concurrent_on_a_sqlx_pool_that_is_30_ms_away() {
     let node = PostgresNode::new(PgPool::connect_lazy(&url).unwrap()).unwrap();
     let builder = Redlock::builder().node(node).ttl(HOUR);
     let redlock = builder.timeout(LONG).build().unwrap();
-    lock_at_a_distance(&redlock, &proxy, 30 * MS, 400).await;
+    lock_at_a_distance(&redlock, &proxy, 2 * 30 * MS, 400).await;
 }
 
 /// Takes a lock while the server is near, and then this many, 50 a second, after the round trip has
 /// risen.
-async fn lock_at_a_distance(redlock: &Redlock, proxy: &Proxy, distance: Duration, calls: u32) {
+async fn lock_at_a_distance(redlock: &Redlock, proxy: &Proxy, round_trip: Duration, calls: u32) {
     let lock = async |number: u32| {
         sleep(number * 20 * MS).await;
         drop(redlock.lock(number.to_string()).await.unwrap());
     };
     lock(0).await;
-    proxy.set(Direction::Requests, Flow::Delay(distance));
-    proxy.set(Direction::Replies, Flow::Delay(distance));
+    proxy.set(Direction::Replies, Flow::Delay(round_trip));
     lock(1).await;
     join_all((2..calls).map(lock)).await;
 }
