@@ -21,7 +21,7 @@ use crate::{
     node::{NodeError, Operation, Reply, Request},
     rules::{Drift, LateResponse, NodeSet, ReleaseRetry, Timing},
     runtime::LazyTimer,
-    types::{FailureKind, Moment, NodeResponse},
+    types::{FailureKind, Moment, NodeResponse, Vote},
 };
 
 /// Requests about one lock to several nodes at the same time, with one deadline.
@@ -262,8 +262,11 @@ impl Stream for Fanout {
                     Err(_) => Err(panicked(label)),
                 };
                 sender.nodes.warn_of_settings(node);
-                let error = result.as_ref().err();
-                sender.nodes.record_health(node, *purpose, error);
+                // A node that stores no keys still answers each renewal that it lacks the key.
+                if !matches!(&result, Ok(reply) if reply.vote == Vote::not_held()) {
+                    let error = result.as_ref().err();
+                    sender.nodes.record_health(node, *purpose, error);
+                }
                 calls.remove(index);
                 return Some(NodeResult { node, result });
             }

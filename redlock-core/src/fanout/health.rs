@@ -7,7 +7,7 @@ use crate::{
     events::{NodeRecovered, Observer, Warning},
     node::{NodeError, Operation},
     runtime::locked,
-    types::{FailureKind, Moment},
+    types::{Delivery, FailureKind, Moment},
 };
 
 /// The recent failures of one node. They decide only what is reported.
@@ -15,8 +15,8 @@ use crate::{
 pub(super) struct Health {
     /// The first failure since the last answer.
     failing_since: Option<Moment>,
-    /// The start of a failure that includes acquires. Only an answered acquire ends it, because a
-    /// node that rejects writes still answers other requests.
+    /// The start of a failure in which the node has rejected acquires. Only an answered acquire ends
+    /// it, because a node that rejects writes still answers other requests.
     acquires_failing_since: Option<Moment>,
     /// The latest error since then, unless only timeouts have followed one that says more.
     cause: Option<NodeError>,
@@ -55,7 +55,7 @@ impl Nodes {
         let mut all = locked(&self.warned.health);
         let health = all.entry(index).or_default();
         let mut since = *health.failing_since.get_or_insert(now);
-        if purpose == Purpose::Acquire {
+        if purpose == Purpose::Acquire && error.delivery() == Delivery::Refused {
             since = *health.acquires_failing_since.get_or_insert(since);
         }
         let time = now.since(since);

@@ -239,6 +239,8 @@ impl GuardState {
     /// Marks the lock as released. Returns the nodes to send the release to, or `None` if the lock
     /// had already ended.
     pub(crate) fn finish(&self, now: Moment) -> Option<NodeSet> {
+        // The program may end before its renewal task runs again.
+        self.locks.renewals.warn_if_late();
         let mut state = self.state();
         // Observers see a release that comes too late as a loss.
         let targets = match state.held.expire(now, Duration::ZERO) {

@@ -50,7 +50,7 @@ pub(crate) enum Route {
 pub(crate) struct RenewalQueue {
     route: Route,
     state: Mutex<State>,
-    /// Whether the backup route has had to send a renewal of this queue.
+    /// Whether the backup route has had to renew a lock of this queue.
     was_late: AtomicBool,
 }
 
@@ -178,7 +178,7 @@ impl RenewalQueue {
 
     /// The backup route must not log this itself: the step that blocks the runtime may have locked
     /// the log's output.
-    fn warn_if_late(&self) {
+    pub(super) fn warn_if_late(&self) {
         static HAS_WARNED: AtomicBool = AtomicBool::new(false);
         if self.was_late.load(Ordering::Relaxed) {
             let message =
@@ -264,7 +264,6 @@ async fn renew(lock: &Arc<GuardState>, route: Route) {
         return;
     }
     if route == Route::Backup {
-        lock.locks.renewals.was_late.store(true, Ordering::Relaxed);
         // A blocked runtime does not process late answers to the acquire. Without a timeout, those
         // nodes would get no renewal.
         let held = &mut lock.state().held;
@@ -277,6 +276,9 @@ async fn renew(lock: &Arc<GuardState>, route: Route) {
     let timed_out = started.after(lock.nodes().node_timeout(lock.settings.ttl));
     lock.state().of(route).renew_at = Some(schedule.retry_after_failure(timed_out, 0));
     let result = extend_over(route, lock, lock.settings.ttl, ExtendSource::Renewal).await;
+    if route == Route::Backup && result.is_ok() {
+        lock.locks.renewals.was_late.store(true, Ordering::Relaxed);
+    }
     let jitter = lock.nodes().random_u32();
     let renew_at = match result {
         Ok(()) if lock.state().held.is_at_max_hold() => None,
