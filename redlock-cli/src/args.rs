@@ -209,10 +209,12 @@ pub(crate) struct Run {
     /// The name of the lock: any text
     pub(crate) name: String,
     /// How long the nodes keep the lock if it is not renewed. The command is stopped before this
-    /// ends
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "30s")]
-    pub(crate) ttl: Duration,
-    /// Wait for the lock, at most this long
+    /// ends. The default is 30s. With --once-per, it is half of the interval, from 30s to 1m, but
+    /// at most --max-hold
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    pub(crate) ttl: Option<Duration>,
+    /// Wait for the lock, at most this long. With --once-per, the default is the interval plus the
+    /// TTL
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     pub(crate) wait: Option<Duration>,
     /// The part of the TTL that is reserved for stopping the command: the time between SIGTERM and

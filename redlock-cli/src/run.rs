@@ -12,6 +12,7 @@ use std::{io, time::Duration};
 use futures::FutureExt;
 use redlocks::{
     Error, Guard, Lock, LossReason, Redlock, ReleaseOutcome,
+    recipes::Mark,
     runtime::{Moment, Runtime, TokioRuntime},
 };
 use rustix::process::Signal;
@@ -25,27 +26,30 @@ use crate::{
     args::{Common, Run},
     duration::display,
     lock_commands::{LockRequest, acquire},
-    nodes::{builder, wait_for_slow_nodes},
+    nodes::{NodeConfig, builder_with, configs, wait_for_slow_nodes},
     outcome::{ExitCode, Outcome, print_message},
     signals::Signals,
 };
 
 pub(crate) async fn run(common: &Common, args: &Run) -> Result<Outcome, Outcome> {
-    let grace = args
-        .grace
-        .unwrap_or_else(|| MAX_DEFAULT_GRACE.min(args.ttl / 3));
-    let ttl = ttl_without_grace(args.ttl, grace)?;
-    let mut builder = builder(common, ttl)?
+    let ttl = args.ttl.unwrap_or_else(|| default_ttl(args));
+    let grace = args.grace.unwrap_or_else(|| MAX_DEFAULT_GRACE.min(ttl / 3));
+    let lock_ttl = ttl_without_grace(ttl, grace)?;
+    let mut configs = configs(common)?;
+    if args.once_per.is_some() {
+        configs = configs.into_iter().map(without_listener).collect();
+    }
+    let mut builder = builder_with(common, configs, lock_ttl)?
         .grace(grace)
-        .observer(Notices::default());
+        .observer(Notices);
     if let Some(owner) = &args.owner {
         builder = builder.owner(owner);
     }
     if let Some(max_hold) = args.max_hold {
-        if max_hold < args.ttl {
+        if max_hold < ttl {
             return Err(Outcome::usage(format!(
                 "--max-hold must be at least the TTL of {}",
-                display(args.ttl)
+                display(ttl)
             )));
         }
         builder = builder.max_hold(max_hold);
@@ -58,6 +62,7 @@ pub(crate) async fn run(common: &Common, args: &Run) -> Result<Outcome, Outcome>
     let mut command = RunCommand {
         args,
         runtime: TokioRuntime::new(),
+        ttl,
         grace,
         signals,
         stop_signal: None,
@@ -71,6 +76,7 @@ pub(crate) async fn run(common: &Common, args: &Run) -> Result<Outcome, Outcome>
 struct RunCommand<'a> {
     args: &'a Run,
     runtime: TokioRuntime,
+    ttl: Duration,
     grace: Duration,
     signals: Signals,
     /// The last signal to stop that was forwarded to the command.
@@ -92,7 +98,7 @@ impl RunCommand<'_> {
         let guard = guard.map_err(Outcome::for_run)?;
         let min_hold = self.args.hold_at_least.unwrap_or_default();
         let release_at = self.runtime.now().after(min_hold);
-        let (guard, ended) = self.execute(guard).await?;
+        let (guard, ended) = self.execute(guard, None).await?;
         self.release(guard, release_at, ended).await
     }
 
@@ -103,25 +109,42 @@ impl RunCommand<'_> {
         period: Duration,
     ) -> Result<Outcome, Outcome> {
         let args = self.args;
-        let job = redlock.once_per(&args.name, period).locked(|lock| {
-            // Another host may be running the command.
-            let lock = lock.timeout(args.wait.unwrap_or(period));
+        let job = redlock.once_per(&args.name, period).locked(|mut lock| {
+            if let Some(wait) = args.wait {
+                lock = lock.timeout(wait);
+            }
             if args.fencing {
                 Lock::from(lock.fenced())
             } else {
                 lock
             }
         });
+        let started = self.runtime.now();
         let acquired = self.unless_stopped(job.acquire()).await?;
         let failed = |error: Error| Outcome::from(error).for_run();
         let Some((guard, mark)) = acquired.map_err(failed)? else {
-            let message = format!("another host has run {:?}", args.name);
-            return Ok(Outcome::new(ExitCode::DONE, "done_before").message(message));
+            let skipped = Outcome::new(ExitCode::DONE, "done_before");
+            // Cron mails any output, and a skip within the window is the normal case.
+            if self.runtime.now().since(started) <= period / 2 {
+                return Ok(skipped);
+            }
+            return Ok(skipped.message(format!("another host has run {:?}", args.name)));
         };
-        let (guard, ended) = self.execute(guard).await?;
+        let (guard, ended) = self.execute(guard, Some(&mark)).await?;
         if ended.exit_code != ExitCode::DONE {
             return self.release(guard, self.runtime.now(), ended).await;
         }
+        let marked = self.set_mark(&mark).await;
+        let release = guard.release().await;
+        Ok(match marked {
+            Ok(()) if release.is_released() => ended,
+            Ok(()) => ended.message(release),
+            Err(message) => ended.message(message),
+        })
+    }
+
+    /// Marks a scheduled job as done. The error is a message for the user.
+    async fn set_mark(&mut self, mark: &Mark) -> Result<(), String> {
         let stopped = async {
             next_termination(&mut self.signals).await;
             // Healthy nodes still get the mark.
@@ -131,19 +154,18 @@ impl RunCommand<'_> {
             marked = mark.set() => marked.map_err(|error| error.to_string()),
             () = stopped => Err("a signal has ended the wait for the nodes".to_owned()),
         };
-        let release = guard.release().await;
-        Ok(match marked {
-            Ok(()) if release.is_released() => ended,
-            Ok(()) => ended.message(release),
-            Err(reason) => {
-                ended.message(format!("another host may run the command again: {reason}"))
-            }
-        })
+        marked.map_err(|reason| format!("another host may run the command again: {reason}"))
     }
 
     /// Runs the command until all its processes have ended. Returns the lock, which is still held,
     /// and the outcome of the command.
-    async fn execute(&mut self, guard: Guard) -> Result<(Guard, Outcome), Outcome> {
+    ///
+    /// If the lock is lost, but the command has succeeded by itself, this sets the `mark`.
+    async fn execute(
+        &mut self,
+        guard: Guard,
+        mark: Option<&Mark>,
+    ) -> Result<(Guard, Outcome), Outcome> {
         // Signals that have already arrived end this process. Later ones are forwarded to the
         // command.
         yield_now().await;
@@ -162,7 +184,10 @@ impl RunCommand<'_> {
             }
         };
         let loss = self.supervise(&guard, &mut group).await;
-        if loss.is_some() || group.is_alive() {
+        let is_alive = group.is_alive();
+        // After a signal, a command may exit with 0 although its work is unfinished.
+        let has_succeeded = group.status == Some(Exit::Code(0)) && self.stop_signal.is_none();
+        if loss.is_some() || is_alive {
             match loss {
                 Some(reason) => print_message(self.lost_text(reason, "stopping the command")),
                 None => print_message("stopping processes that the command has left running"),
@@ -178,8 +203,15 @@ impl RunCommand<'_> {
         if let Some(reason) = loss.or_else(|| guard.loss().reason()) {
             // Reap the command first, because the release waits for nodes that hang.
             drop(group);
+            let consequence = match mark {
+                Some(mark) if has_succeeded => match self.set_mark(mark).await {
+                    Ok(()) => "the command had succeeded, so it counts as done".to_owned(),
+                    Err(message) => message,
+                },
+                _ => "the command was stopped".to_owned(),
+            };
             guard.release().await;
-            return Err(lost(self.lost_text(reason, "the command was stopped")));
+            return Err(lost(self.lost_text(reason, &consequence)));
         }
         group.pass_on_interrupt();
         let ended = ended(&group);
@@ -267,7 +299,7 @@ impl RunCommand<'_> {
 
     fn not_stopped(&self) -> Outcome {
         let name = &self.args.name;
-        let ttl = display(self.args.ttl);
+        let ttl = display(self.ttl);
         Outcome::new(LOST, "not_stopped").message(format!(
             "processes of the command could not be killed, so {name:?} is not released: the nodes \
              keep it for at most {ttl}"
@@ -281,6 +313,24 @@ impl RunCommand<'_> {
         };
         let command = self.args.command.first().cloned().unwrap_or_default();
         Outcome::new(exit_code, name).message(format!("could not start {command:?}: {error}"))
+    }
+}
+
+/// For a scheduled job, this follows the rule of the library.
+fn default_ttl(args: &Run) -> Duration {
+    let Some(period) = args.once_per else {
+        return DEFAULT_TTL;
+    };
+    let ttl = (period / 2).clamp(DEFAULT_TTL, LONGEST_DEFAULT_TTL);
+    ttl.min(args.max_hold.unwrap_or(Duration::MAX))
+}
+
+/// Makes a PostgreSQL node poll. Cron starts many commands at once, and their listeners would take
+/// the connections of the application.
+fn without_listener(config: NodeConfig) -> NodeConfig {
+    match config {
+        NodeConfig::Postgres(config) => NodeConfig::Postgres(config.without_notifications().into()),
+        redis @ NodeConfig::Redis(_) => redis,
     }
 }
 
@@ -345,6 +395,8 @@ const OTHER_FORWARDED: [Signal; 6] = [
     Signal::CONT,
 ];
 
+const DEFAULT_TTL: Duration = Duration::from_secs(30);
+const LONGEST_DEFAULT_TTL: Duration = Duration::from_secs(60);
 const MAX_DEFAULT_GRACE: Duration = Duration::from_secs(5);
 const MIN_GRACE: Duration = Duration::from_millis(100);
 

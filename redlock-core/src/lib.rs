@@ -30,8 +30,9 @@ pub use async_trait::async_trait;
 pub use client::{Lock, LockGuard, Redlock, RedlockBuilder, RunOutput};
 pub use events::{
     AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, ExtendSource,
-    Extended, HandedOn, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered,
-    Observer, ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
+    Extended, HandedOn, JobFinished, JobOutcome, KeyRestored, LeadershipChanged, LongWait, Lost,
+    NodeFailed, NodeRecovered, Observer, ReleaseFinished, Released, WaitFinished, WaitStarted,
+    Warning,
 };
 pub use held::{FencedGuard, Guard, LossSignal};
 pub use node::{

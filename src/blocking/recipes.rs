@@ -36,23 +36,18 @@ impl Redlock {
     /// A job that several hosts start, and that must run only once:
     /// [`Redlock::once`](crate::Redlock::once).
     pub fn once(&self, name: impl AsRef<str>, tick: impl fmt::Display, window: Duration) -> Once {
-        let name = name.as_ref();
-        let once = self.bridge.redlock.once(name, tick, window);
         Once {
-            once,
-            job: self.options(name),
-            errors_count_as_done: false,
+            once: self.bridge.redlock.once(name, tick, window),
+            bridge: Arc::clone(&self.bridge),
         }
     }
 
     /// Creates a job for hosts that share a schedule: starts that are half a period or more apart
     /// are different runs. See [`Redlock::once_per`](crate::Redlock::once_per).
     pub fn once_per(&self, name: impl AsRef<str>, period: Duration) -> Once {
-        let name = name.as_ref();
         Once {
             once: self.bridge.redlock.once_per(name, period),
-            job: self.options(name),
-            errors_count_as_done: false,
+            bridge: Arc::clone(&self.bridge),
         }
     }
 }
@@ -194,25 +189,22 @@ impl RwLock {
 #[must_use = "nothing runs until you call `run`"]
 pub struct Once {
     once: redlock_core::Once,
-    job: Lock,
-    errors_count_as_done: bool,
+    bridge: Arc<Bridge>,
 }
 
 impl Once {
     /// A job that returns an error counts as done. By default, the next host tries it again.
-    pub fn errors_count_as_done(self) -> Self {
-        Self {
-            errors_count_as_done: true,
-            ..self
-        }
+    pub fn errors_count_as_done(mut self) -> Self {
+        self.once = self.once.errors_count_as_done();
+        self
     }
 
     /// Changes the settings of the lock that is held during the job.
-    pub fn locked(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
-        Self {
-            job: settings(self.job),
-            ..self
-        }
+    pub fn locked(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
+        self.once = self
+            .once
+            .locked(|lock| settings(Lock::new(lock, &self.bridge)).lock);
+        self
     }
 
     /// Runs the job, unless it is done: [`Once::run`](crate::recipes::Once::run). `None` means that
@@ -233,24 +225,12 @@ impl Once {
         R: RunOutput<T, E>,
         E: From<Error>,
     {
-        let bridge = &self.job.bridge;
-        let once = self.once.clone().locked(|_| self.job.lock.clone());
+        let Self { once, bridge } = self;
         let Some((guard, mark)) = bridge.wait(once.acquire())?? else {
             return Ok(None);
         };
         let guard = Guard::new(guard, bridge);
         let result = job(&guard).into_result();
-        // If the lock is lost, another host may have repeated the job.
-        guard.check()?;
-        let is_done = result.is_ok() || self.errors_count_as_done;
-        let marked = if is_done {
-            bridge.wait(mark.set())?
-        } else {
-            Ok(())
-        };
-        // The error of the job takes precedence.
-        let value = result?;
-        marked?;
-        Ok(Some(value))
+        bridge.wait(once.finish(&mark, guard.check(), Some(result)))?
     }
 }

@@ -38,6 +38,7 @@ pub const METRICS: &[Metric] = &[
     WAITERS,
     HELD,
     LEADER,
+    JOBS,
     HOLD_SECONDS,
     EXTENSIONS,
     MARGIN_SECONDS,
@@ -102,6 +103,14 @@ pub(super) const LEADER: Metric = Metric {
     labels: &[],
     of_resource: true,
     meaning: "elections in which this process is the leader",
+};
+
+pub(super) const JOBS: Metric = Metric {
+    name: "redlock_jobs_total",
+    kind: MetricKind::Counter,
+    labels: &["outcome"],
+    of_resource: true,
+    meaning: "starts of scheduled jobs",
 };
 
 pub(super) const HOLD_SECONDS: Metric = Metric {

@@ -5,14 +5,15 @@ use std::{iter, sync::Arc, time::Duration};
 use metrics::{Gauge, Histogram, Label, Unit};
 use redlock_core::{
     AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, Extended,
-    HandedOn, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered, Observer,
-    ReleaseFinished, Released, Resource, ResourceSet, WaitFinished, WaitStarted, Warning,
+    HandedOn, JobFinished, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed,
+    NodeRecovered, Observer, ReleaseFinished, Released, Resource, ResourceSet, WaitFinished,
+    WaitStarted, Warning,
 };
 
 use super::{
     label_values,
     metric_table::{
-        ATTEMPT_SECONDS, ATTEMPTS, EXTENSIONS, FAILURES, HELD, HOLD_SECONDS, LEADER, LOSSES,
+        ATTEMPT_SECONDS, ATTEMPTS, EXTENSIONS, FAILURES, HELD, HOLD_SECONDS, JOBS, LEADER, LOSSES,
         MARGIN_SECONDS, METRICS, Metric, MetricKind, NODE_FAILURES, RELEASES, RESTORED_KEYS,
         WAIT_SECONDS, WAITERS, WARNINGS,
     },
@@ -186,6 +187,10 @@ impl Observer for MetricsObserver {
     fn leadership_changed(&self, event: &LeadershipChanged<'_>) {
         let change = if event.is_leader { 1.0 } else { -1.0 };
         self.gauge(LEADER, event.resources).increment(change);
+    }
+
+    fn job_finished(&self, event: &JobFinished<'_>) {
+        self.count(JOBS, event.resources, &[event.outcome.name()]);
     }
 }
 

@@ -12,8 +12,9 @@ mod metrics;
 
 pub use redlock_core::{
     AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, ExtendSource,
-    Extended, HandedOn, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered,
-    NodeSet, Observer, ReleaseFinished, Released, Responses, WaitFinished, WaitStarted, Warning,
+    Extended, HandedOn, JobFinished, JobOutcome, KeyRestored, LeadershipChanged, LongWait, Lost,
+    NodeFailed, NodeRecovered, NodeSet, Observer, ReleaseFinished, Released, Responses,
+    WaitFinished, WaitStarted, Warning,
 };
 
 #[cfg(feature = "metrics")]

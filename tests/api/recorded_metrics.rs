@@ -63,6 +63,9 @@ async fn scenario(observer: Arc<dyn Observer>) {
         .run_with_shutdown(sleep(MS), async |term| term.shutdown().await)
         .await
         .unwrap();
+    let job = redlock.once("job:42", 1, 1_000 * MS);
+    job.run(async |_| ()).await.unwrap();
+    job.run(async |_| ()).await.unwrap();
     redlock.settled().await;
 }
 
@@ -161,7 +164,9 @@ fn the_table_lists_the_recorded_metrics() {
     assert_eq!(sum("redlock_held", &[]), 0.0);
     assert_eq!(sum("redlock_leader", &[]), 0.0);
     assert_eq!(sum("redlock_waiters", &[]), 0.0);
-    assert_eq!(sum("redlock_attempts_total", &["granted"]), 2.0);
+    assert_eq!(sum("redlock_attempts_total", &["granted"]), 3.0);
+    assert_eq!(sum("redlock_jobs_total", &["ran"]), 1.0);
+    assert_eq!(sum("redlock_jobs_total", &["skipped"]), 1.0);
     assert_eq!(sum("redlock_failures_total", &["contended"]), 1.0);
     assert_eq!(sum("redlock_failures_total", &["unavailable"]), 1.0);
     assert_eq!(sum("redlock_losses_total", &["expired"]), 1.0);

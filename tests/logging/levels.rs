@@ -81,19 +81,43 @@ fn a_follower_and_a_job_within_its_window_wait_without_a_warning() {
     for (window, warnings) in [(HOUR, 0), (Duration::from_millis(1), 1)] {
         let lines = log(LevelFilter::INFO, async |_, redlock| {
             let _guards = redlock.lock_all(["job", "leader"]).await.unwrap();
-            // The age of a holder follows the real clock, which tokio does not pause.
-            std::thread::sleep(Duration::from_millis(1));
             let job = redlock.once("job", 1, window);
             let election = redlock.leader("leader");
             let both = futures::future::join(job.acquire(), election.run(async |_| ()));
-            tokio::time::timeout(HOUR, both).await.unwrap_err();
+            tokio::time::timeout(HOUR / 2, both).await.unwrap_err();
         });
-        assert_eq!(lines.len(), warnings, "{lines:#?}");
+        // The last line is for the start that the test has dropped.
+        assert_eq!(lines.len(), warnings + 1, "{lines:#?}");
+        assert_eq!(count(&lines, "WARN message=job finished"), 1);
         assert_eq!(
             count(&lines, r#"WARN message=still waiting resource="job""#),
             warnings
         );
     }
+}
+
+#[test]
+fn each_start_of_a_job_is_one_line() {
+    let lines = log(LevelFilter::INFO, async |_, redlock| {
+        let job = |tick| redlock.once("job", tick, HOUR);
+        let fail = async |_| Err::<(), _>(anyhow::anyhow!("no paper"));
+        job(1).run(fail).await.unwrap_err();
+        job(1).run(async |_| ()).await.unwrap();
+        job(1).run(async |_| ()).await.unwrap();
+        job(1).is_done().await.unwrap();
+        job(2).errors_count_as_done().run(fail).await.unwrap_err();
+        drop(job(3).acquire().await.unwrap());
+        let (_guard, mark) = job(3).acquire().await.unwrap().unwrap();
+        mark.set().await.unwrap();
+    });
+    let line = |level, outcome| {
+        format!(r#"{level} message=job finished resource="job" outcome="{outcome}""#)
+    };
+    let failed = line("WARN", "failed");
+    let ran = line("INFO", "ran");
+    let skipped = line("INFO", "skipped");
+    let expected = [&failed, &ran, &skipped, &failed, &failed, &ran];
+    assert_eq!(Vec::from_iter(&lines), expected);
 }
 
 #[test]

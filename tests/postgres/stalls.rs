@@ -1,9 +1,13 @@
 //! The only server stalls or restarts. The clients have default settings.
 
 use futures::future::join_all;
-use redlocks::{Error, Redlock};
-use redlocks_tests::store::Store;
-use tokio::{join, select, sync::Notify, time::sleep};
+use redlocks::{Error, Redlock, Renewal};
+use redlocks_tests::{server::Options, store::Store};
+use tokio::{
+    join, select,
+    sync::{Notify, watch},
+    time::sleep,
+};
 
 use crate::support::{HOUR, LONG, MS};
 
@@ -74,6 +78,77 @@ async fn jobs_and_calls_with_a_timeout_wait_through_a_restart() {
         assert_eq!(runs.iter().flatten().count(), 1);
         assert!(guard.unwrap().is_valid());
     }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_restart_neither_stops_nor_repeats_a_job() {
+    let check = async |store: Store| {
+        let hosts = hosts(&store).await;
+        let starts = watch::Sender::new(0);
+        let phase = watch::Sender::new("before");
+        let run = async |(host, last_phase): (&Redlock, &str)| {
+            let job = async |_| {
+                starts.send_modify(|starts| *starts += 1);
+                phase
+                    .subscribe()
+                    .wait_for(|now| *now == last_phase)
+                    .await
+                    .unwrap();
+            };
+            host.once(last_phase, 1, HOUR).run(job).await.unwrap()
+        };
+        let calls = hosts
+            .iter()
+            .flat_map(|host| [(host, "during"), (host, "after")]);
+        let (runs, ()) = join!(join_all(calls.map(run)), async {
+            starts
+                .subscribe()
+                .wait_for(|starts| *starts == 2)
+                .await
+                .unwrap();
+            store.kill();
+            phase.send_replace("during");
+            sleep(11_000 * MS).await;
+            store.restart().unwrap();
+            phase.send_replace("after");
+        });
+        assert_eq!((*starts.borrow(), runs.iter().flatten().count()), (2, 2));
+    };
+    let stores = Store::both_with(Options::new().persistent()).unwrap();
+    join_all(stores.map(check)).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_job_whose_last_step_outlasts_its_lock_is_not_repeated() {
+    let ttl = 2_000 * MS;
+    for store in Store::both().unwrap() {
+        let [first, second, _] = hosts(&store).await;
+        let job = first
+            .once("job", 1, HOUR)
+            .locked(|lock| lock.ttl(ttl).renewal(Renewal::off()));
+        let result = job.run(async |_| std::thread::sleep(ttl)).await;
+        assert!(matches!(result, Err(Error::Lost { .. })), "{result:?}");
+        assert!(second.once("job", 1, HOUR).is_done().await.unwrap());
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_start_behind_a_job_that_overruns_times_out_and_names_the_holder() {
+    let check = async |store: Store| {
+        let [first, second, _] = hosts(&store).await;
+        let _overrun = first.lock("job").ttl(LONG).owner("web-3").await.unwrap();
+        let job = second
+            .once_per("job", 1_000 * MS)
+            .locked(|lock| lock.ttl(4_000 * MS));
+        let start = tokio::time::timeout(LONG, job.run(async |_| ()));
+        let error = start.await.unwrap().unwrap_err();
+        assert!(matches!(error, Error::TimedOut { .. }), "{error}");
+        assert!(error.to_string().contains("web-3"), "{error}");
+    };
+    join_all(Store::both().unwrap().map(check)).await;
 }
 
 #[tokio::test]

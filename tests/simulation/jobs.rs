@@ -30,7 +30,7 @@ fn a_daily_job_runs_once_a_day_at_any_hour_and_with_daylight_saving_time() {
 fn a_host_that_waits_for_periods_still_finds_the_mark_of_a_later_start() {
     let fleet = Fleet::new(1, MS);
     let job = || fleet.process().once_per("report", 10 * SECOND);
-    let (early, late) = (job(), job());
+    let (early, late) = (job().locked(|lock| lock.timeout(HOUR)), job());
     // The two starts are in different slots.
     fleet.sim.advance(4 * SECOND);
     let mut waiting = Box::pin(early.run(async |_| ()));

@@ -12,8 +12,8 @@ use std::{
 
 use redlocks::observe::{
     AcquireFailed, Acquired, Adopted, AttemptFinished, ExtendFailed, Extended, HandedOn,
-    KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered, Observer,
-    ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
+    JobFinished, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered,
+    Observer, ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
 };
 use tracing::{Level, subscriber::DefaultGuard};
 
@@ -183,6 +183,10 @@ impl Observer for Transcript {
     }
 
     fn leadership_changed(&self, event: &LeadershipChanged<'_>) {
+        self.debug(event);
+    }
+
+    fn job_finished(&self, event: &JobFinished<'_>) {
         self.debug(event);
     }
 }

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 
 use crate::{
     postgres::Postgres,
-    server::{Server, ServerError},
+    server::{Options, Server, ServerError},
 };
 
 /// A Redis or PostgreSQL server.
@@ -30,8 +30,13 @@ macro_rules! on_server {
 impl Store {
     /// Starts one server of each kind.
     pub fn both() -> Result<[Self; 2], ServerError> {
+        Self::both_with(Options::new())
+    }
+
+    /// The same, with these options for Redis.
+    pub fn both_with(redis: Options) -> Result<[Self; 2], ServerError> {
         let kinds = [
-            Kind::Redis(Box::new(Server::start()?)),
+            Kind::Redis(Box::new(redis.start()?)),
             Kind::Postgres(Postgres::start()?),
         ];
         Ok(kinds.map(|kind| Self(kind.into())))

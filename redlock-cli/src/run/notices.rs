@@ -1,7 +1,5 @@
 //! Prints why `run` waits, and which nodes are down.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-
 use redlocks::{
     admin::Rounded,
     observe::{LongWait, NodeRecovered, Observer, Warning},
@@ -9,14 +7,12 @@ use redlocks::{
 
 use crate::outcome::print_message;
 
-#[derive(Debug, Default)]
-pub(super) struct Notices {
-    has_reported_wait: AtomicBool,
-}
+#[derive(Debug)]
+pub(super) struct Notices;
 
 impl Observer for Notices {
     fn long_wait(&self, event: &LongWait<'_>) {
-        if self.has_reported_wait.swap(true, Ordering::Relaxed) {
+        if !event.is_warning {
             return;
         }
         let reason = match event.holder {

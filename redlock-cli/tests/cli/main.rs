@@ -13,6 +13,8 @@ mod documentation;
 mod fake_server;
 mod hanging_nodes;
 mod incidents;
+#[cfg(target_os = "linux")]
+mod jobs;
 mod key_prefix;
 mod lock_commands;
 #[cfg(unix)]

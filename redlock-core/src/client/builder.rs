@@ -61,9 +61,10 @@ impl RedlockBuilder {
     }
 
     /// How long the nodes keep a lock if this process stops renewing it, unless the lock has its
-    /// own [`ttl`](crate::Lock::ttl).
+    /// own [`ttl`](crate::Lock::ttl). This also replaces the longer default of a
+    /// [scheduled job](crate::Once).
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.settings.lock.ttl = ttl;
+        self.settings.lock.ttl = Some(ttl);
         self
     }
 

@@ -47,7 +47,7 @@ use crate::{
 pub struct Lock<G = Guard> {
     pub(crate) client: Arc<Client>,
     resources: Result<ResourceSet, ConfigError>,
-    settings: LockSettings,
+    pub(crate) settings: LockSettings,
     /// `None` means that the retry policy of the `Redlock` applies.
     pub(crate) retry: Option<Retry>,
     pub(crate) timeout: Option<Duration>,
@@ -83,8 +83,8 @@ impl Lock {
         &*self.client.nodes.runtime
     }
 
-    pub(crate) const fn configured_ttl(&self) -> Duration {
-        self.settings.ttl
+    pub(crate) fn configured_ttl(&self) -> Duration {
+        self.settings.ttl()
     }
 
     /// Like [`Redlock::inspect`](crate::Redlock::inspect), for the first resource of this lock.
@@ -149,7 +149,7 @@ impl<G> Lock<G> {
     /// Set it to the longest time that others may wait after a crash, not to the duration of the
     /// job.
     pub const fn ttl(mut self, ttl: Duration) -> Self {
-        self.settings.ttl = ttl;
+        self.settings.ttl = Some(ttl);
         self
     }
 

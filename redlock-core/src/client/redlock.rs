@@ -89,7 +89,7 @@ impl Redlock {
     /// If the future is dropped, the lock is held at least until its previous expiry.
     pub async fn extend(&self, lease: &Lease, ttl: Duration) -> Result<Lease, Error> {
         let settings = LockSettings {
-            ttl,
+            ttl: Some(ttl),
             renewal: Renewal::off(),
             ..LockSettings::default()
         };
@@ -129,7 +129,7 @@ impl Redlock {
     ///
     /// If the future is dropped, the lock is held at least until its previous expiry.
     pub async fn adopt(&self, lease: &Lease) -> Result<Guard, Error> {
-        let longest = self.client.settings().lock.ttl.max(LONGEST_ADOPTED_TTL);
+        let longest = self.client.settings().lock.ttl().max(LONGEST_ADOPTED_TTL);
         let ttl = lease.ttl().get();
         if ttl > longest {
             let error =
@@ -137,7 +137,7 @@ impl Redlock {
             return Err(ConfigError::new(error).into());
         }
         let settings = LockSettings {
-            ttl,
+            ttl: Some(ttl),
             ..self.client.settings().lock
         };
         self.adopt_with(lease, settings).await

@@ -8,8 +8,8 @@ use super::{
     Observer,
     types::{
         AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, Extended,
-        HandedOn, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered,
-        ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
+        HandedOn, JobFinished, JobOutcome, KeyRestored, LeadershipChanged, LongWait, Lost,
+        NodeFailed, NodeRecovered, ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
     },
 };
 use crate::{
@@ -17,8 +17,9 @@ use crate::{
     types::{Fence, Fingerprint, Holder, Resource, ResourceSet, Rounded},
 };
 
-/// The observer that every `Redlock` has. It logs with `tracing`: lost locks, long waits and
-/// warnings at the level `warn`, terms at `info`, and the rest at `debug` or `trace`.
+/// The observer that every `Redlock` has. It logs with `tracing`: lost locks, long waits, failed
+/// jobs and warnings at the level `warn`, terms and other jobs at `info`, and the rest at `debug`
+/// or `trace`.
 #[derive(Debug)]
 pub(super) struct Log;
 
@@ -179,6 +180,16 @@ impl Observer for Log {
             log!(info, event, "leadership started", fence);
         } else {
             log!(info, event, "leadership ended", fence);
+        }
+    }
+
+    fn job_finished(&self, event: &JobFinished<'_>) {
+        let resource = Names(event.resources);
+        let outcome = event.outcome.name();
+        if event.outcome == JobOutcome::Failed {
+            warn!(target: TARGET, %resource, outcome, "job finished");
+        } else {
+            info!(target: TARGET, %resource, outcome, "job finished");
         }
     }
 }

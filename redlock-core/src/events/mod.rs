@@ -14,8 +14,8 @@ use auto_impl::auto_impl;
 use self::log::Log;
 pub use types::{
     AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, ExtendSource,
-    Extended, HandedOn, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered,
-    ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
+    Extended, HandedOn, JobFinished, JobOutcome, KeyRestored, LeadershipChanged, LongWait, Lost,
+    NodeFailed, NodeRecovered, ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
 };
 
 /// Receives lock events, for example for metrics. Logging with `tracing` needs no observer.
@@ -103,6 +103,10 @@ pub trait Observer: fmt::Debug + Send + Sync + 'static {
 
     /// A [term](crate::Term) of this process has begun or ended.
     fn leadership_changed(&self, event: &LeadershipChanged<'_>) {}
+
+    /// A start of a [scheduled job](crate::Once) has ended. Reported once for each start whose lock
+    /// has valid settings.
+    fn job_finished(&self, event: &JobFinished<'_>) {}
 }
 
 /// The log, and the observers of a `Redlock` in the order in which they were added.

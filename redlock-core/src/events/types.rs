@@ -302,6 +302,40 @@ pub struct LeadershipChanged<'a> {
     pub is_leader: bool,
 }
 
+/// A start of a scheduled job has ended: [`Observer::job_finished`](super::Observer::job_finished).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct JobFinished<'a> {
+    /// The name of the job.
+    pub resources: &'a ResourceSet,
+    /// What became of the start.
+    pub outcome: JobOutcome,
+}
+
+/// What became of one start of a scheduled job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum JobOutcome {
+    /// The job has succeeded, and is marked as done.
+    Ran,
+    /// The job was already done.
+    Skipped,
+    /// The job has failed or was stopped, the call has failed or was dropped, or the mark could not
+    /// be set.
+    Failed,
+}
+
+impl JobOutcome {
+    /// The name of the variant in snake case, for logs and metrics.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Ran => "ran",
+            Self::Skipped => "skipped",
+            Self::Failed => "failed",
+        }
+    }
+}
+
 impl ExtendSource {
     /// The name of the variant in snake case, for logs and metrics.
     pub const fn name(self) -> &'static str {

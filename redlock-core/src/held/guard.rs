@@ -110,7 +110,7 @@ impl Guard {
     pub(crate) async fn extend_shared(&self, ttl: Duration) -> Result<(), Error> {
         let settings = &self.state.locks.settings;
         let lock = LockSettings {
-            ttl,
+            ttl: Some(ttl),
             renewal: Renewal::off(),
             max_hold: None,
             ..settings.lock

@@ -22,7 +22,8 @@ pub(crate) struct Settings {
 /// The settings that each lock can change.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct LockSettings {
-    pub(crate) ttl: Duration,
+    /// `None` unless the user has set one.
+    pub(crate) ttl: Option<Duration>,
     pub(crate) renewal: Renewal,
     /// `None` for no limit.
     pub(crate) max_hold: Option<Duration>,
@@ -49,11 +50,11 @@ pub(crate) struct ValidSettings {
 impl Settings {
     /// Checks that the settings of one lock fit together, and fit these settings.
     pub(crate) fn check(&self, lock: LockSettings) -> Result<ValidSettings, ConfigError> {
-        let ttl = Ttl::try_new(lock.ttl)?;
+        let ttl = Ttl::try_new(lock.ttl())?;
         let node_timeout = self.node_timeout.unwrap_or(default_node_timeout(ttl));
         self.check_node_timeout(node_timeout, ttl)?;
         let max_hold = lock.max_hold.unwrap_or(Duration::MAX);
-        self.check_hold_times(lock.ttl, lock.hold_at_least, max_hold)?;
+        self.check_hold_times(lock.ttl(), lock.hold_at_least, max_hold)?;
 
         let timing = Timing::new(self.drift).grace(self.grace).max_hold(max_hold);
         let report_early = report_early(timing.validity(ttl));
@@ -111,10 +112,16 @@ impl Settings {
     }
 }
 
+impl LockSettings {
+    pub(crate) fn ttl(&self) -> Duration {
+        self.ttl.unwrap_or(Duration::from_secs(10))
+    }
+}
+
 impl Default for LockSettings {
     fn default() -> Self {
         Self {
-            ttl: Duration::from_secs(10),
+            ttl: None,
             renewal: Renewal::default(),
             max_hold: None,
             hold_at_least: Duration::ZERO,

@@ -1,7 +1,10 @@
 //! The record that one run of a scheduled job is done.
 
 use std::{
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -10,15 +13,20 @@ use futures::{StreamExt, future::try_join_all};
 use crate::{
     acquire::Waiter,
     client::Lock,
+    events::{JobFinished, JobOutcome, Observer},
     fanout::{LockId, Nodes},
     node::Operation,
     outcome::{Action, Error, NodeAnswer, Report, Status},
     rules::{AttemptSchedule, Drift, LateResponse, NodeSet, Renewal, Responses, Retry},
-    types::{ConfigError, KeyState, MARK_SEPARATOR, Moment, Owner, Resource, Token, Ttl},
+    types::{
+        ConfigError, KeyState, MARK_SEPARATOR, Moment, Owner, Resource, ResourceSet, Token, Ttl,
+    },
 };
 
 /// Records that one run of a scheduled job is done. Returned by
 /// [`Once::acquire`](crate::Once::acquire).
+///
+/// If it is dropped before it is set, the job is reported as [failed](JobOutcome::Failed).
 #[derive(Clone, Debug)]
 #[must_use = "other hosts repeat the job unless you set the mark"]
 pub struct Mark {
@@ -31,6 +39,8 @@ pub struct Mark {
     window: Duration,
     /// The job's retry policy, which tolerates an outage for the window.
     pub(super) retry: Retry,
+    /// `None` until this host runs the job.
+    pub(super) start: Option<Arc<JobStart>>,
 }
 
 /// How hosts recognise that they start the same run.
@@ -88,7 +98,14 @@ impl Mark {
             };
             nodes.timer(again_at).await;
         }
+        self.report(JobOutcome::Ran);
         Ok(())
+    }
+
+    pub(super) fn report(&self, outcome: JobOutcome) {
+        if let Some(start) = &self.start {
+            start.report(outcome);
+        }
     }
 
     /// The mark of the run that starts now.
@@ -153,6 +170,7 @@ impl Mark {
             started,
             window,
             retry,
+            start: None,
         })
     }
 
@@ -181,6 +199,40 @@ impl Mark {
             .owner()
             .and_then(|label| label.split_once(',')?.0.parse().ok());
         other.is_some_and(|other| started.abs_diff(other) < self.window.as_millis())
+    }
+}
+
+/// One start of a job. Observers receive its first outcome, or a failure if it is dropped without
+/// one.
+#[derive(derive_more::Debug)]
+pub(super) struct JobStart {
+    #[debug(skip)]
+    nodes: Arc<Nodes>,
+    resources: ResourceSet,
+    is_reported: AtomicBool,
+}
+
+impl JobStart {
+    pub(super) fn new(nodes: &Arc<Nodes>, resources: &ResourceSet) -> Self {
+        Self {
+            nodes: Arc::clone(nodes),
+            resources: resources.clone(),
+            is_reported: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn report(&self, outcome: JobOutcome) {
+        if !self.is_reported.swap(true, Ordering::Relaxed) {
+            let resources = &self.resources;
+            let event = JobFinished { resources, outcome };
+            self.nodes.observers.notify(Observer::job_finished, &event);
+        }
+    }
+}
+
+impl Drop for JobStart {
+    fn drop(&mut self) {
+        self.report(JobOutcome::Failed);
     }
 }
 

@@ -1,11 +1,12 @@
-use std::{fmt, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use futures::{FutureExt, select_biased};
 
-use super::mark::{Mark, MarkWatch, Schedule};
+use super::mark::{JobStart, Mark, MarkWatch, Schedule};
 use crate::{
     acquire::Waiter,
     client::{Lock, Redlock, RunOutput},
+    events::JobOutcome,
     held::Guard,
     outcome::Error,
     types::Lease,
@@ -65,15 +66,21 @@ impl Redlock {
 /// The host that acquires the job's lock runs the job, and then marks it as done. The other hosts
 /// wait for the lock, see the mark, and skip the job. If a host crashes during the job, the next
 /// one runs it when the lock expires. All ticks use the same lock, so their runs never overlap.
-/// With the default retry policy, hosts wait through an outage for as long as the window.
+///
+/// The lock has its own defaults. Settings on the builder or in [`locked`](Self::locked) win.
+///
+/// * Its TTL is a minute, so that the job survives a restart of the server. If the window is
+///   shorter, the TTL is the window, but at least 10 s. It never exceeds [`Lock::max_hold`].
+/// * The timeout of `once_per` is its period plus the TTL and the grace. It also applies in an
+///   outage.
+/// * `once` has no timeout, and waits through an outage for as long as the window.
 ///
 /// A job runs more than once if
 ///
 /// * a host calls this later than `window` after the job was done: choose a window that is longer
 ///   than the difference between the clocks of the hosts, plus the longest delay of their
 ///   schedulers;
-/// * a host crashes, or loses the lock, after the job and before it has stored that the job is
-///   done;
+/// * a host crashes, or loses the lock, before it has stored that the job is done;
 /// * the nodes lose their data.
 ///
 /// So the job should tolerate a rare repetition.
@@ -92,6 +99,8 @@ pub struct Once {
 
 impl Once {
     /// Marks the job as done even if it returns an error. By default, the next host tries it again.
+    ///
+    /// An error after the lock was lost never counts.
     pub fn errors_count_as_done(self) -> Self {
         Self {
             errors_count: true,
@@ -112,7 +121,7 @@ impl Once {
     /// another host has run it.
     ///
     /// The job has the same return types as the body of [`Lock::run`], and is dropped if the lock
-    /// is lost.
+    /// is lost. If it still returns `Ok`, it is marked as done, and then the loss is returned.
     ///
     /// # Errors
     ///
@@ -131,14 +140,16 @@ impl Once {
         let Some((guard, mark)) = self.acquire().await? else {
             return Ok(None);
         };
-        let result = guard.while_held(job(guard.lease())).await?.into_result();
-        let is_done = result.is_ok() || self.errors_count;
-        let marked = if is_done { mark.set().await } else { Ok(()) };
-        // The release logs a loss. It is no error here, because the job must not be repeated.
-        guard.release().await;
-        let value = result?;
-        marked?;
-        Ok(Some(value))
+        // `while_held` would discard the result of a job whose last step has outlasted the lock.
+        let mut result = None;
+        let job = job(guard.lease()).map(|output| result = Some(output.into_result()));
+        let held = guard.while_held(job).await;
+        let result = self.finish(&mark, held, result).await;
+        if guard.is_valid() {
+            // The release logs a loss. It is no error here, because the job must not be repeated.
+            guard.release().await;
+        }
+        result
     }
 
     /// Waits for the job's lock. `None` means that the job is done.
@@ -156,35 +167,17 @@ impl Once {
     ///
     /// If the future is dropped, whatever it has acquired is released in the background.
     pub async fn acquire(&self) -> Result<Option<(Guard, Mark)>, Error> {
-        let mark = Mark::new(&self.job, &self.schedule)?;
-        let call = self.job.clone().retry(mark.retry).waiter(self.job.spec()?);
-        let nodes = call.nodes();
-        let mut watch = MarkWatch::new(&mark, nodes.now());
-        if watch.poll(&call).await? {
+        let job = self.lock_with_defaults();
+        let spec = job.spec()?;
+        let start = JobStart::new(&job.client.nodes, &spec.resources);
+        let mut mark = Mark::new(&job, &self.schedule)?;
+        let call = job.retry(mark.retry).waiter(spec);
+        let Some(guard) = acquire_unless_done(&call, &mark).await? else {
+            start.report(JobOutcome::Skipped);
             return Ok(None);
-        }
-        let mut schedule = call.schedule();
-        loop {
-            // Other ticks may hold the lock until the mark has expired, so watch the mark during
-            // the wait.
-            let guard = select_biased! {
-                guard = acquire_next(&call).fuse() => guard?,
-                done = watch.done(&call).fuse() => return done.map(|()| None),
-            };
-            let is_done = watch.read(&call.next_step()).await;
-            if let Ok(false) = is_done {
-                return Ok(Some((guard, mark)));
-            }
-            // After the timeout, the release continues in the background.
-            drop(call.within_timeout(guard.release().map(Ok)).await);
-            let Err(error) = is_done else { return Ok(None) };
-            let Some(again_at) = nodes.again_at(&mut schedule, error.class()) else {
-                return Err(error);
-            };
-            if call.until_timeout(nodes.timer(again_at)).await.is_none() {
-                return Err(call.timed_out(error));
-            }
-        }
+        };
+        mark.start = Some(Arc::new(start));
+        Ok(Some((guard, mark)))
     }
 
     /// Whether the nodes have the mark that the job is done. To decide whether to run the job, use
@@ -199,17 +192,92 @@ impl Once {
     ///
     /// Dropping the future changes nothing.
     pub async fn is_done(&self) -> Result<bool, Error> {
-        let call = self.job.waiter(self.job.spec()?);
-        Mark::new(&self.job, &self.schedule)?.read(&call).await
+        let job = self.lock_with_defaults();
+        let call = job.waiter(job.spec()?);
+        Mark::new(&job, &self.schedule)?.read(&call).await
     }
 
-    fn new(mut job: Lock, schedule: Schedule) -> Self {
-        // A holder that began more than a window ago is probably stuck in an earlier run.
-        job.expected_hold = schedule.window();
+    /// Sets the mark if the job is done, and returns the result of `run`. Public only for the
+    /// blocking API.
+    ///
+    /// `held` is an error if the lock was lost during the job. `result` is `None` if a loss has
+    /// stopped the job.
+    #[doc(hidden)]
+    pub async fn finish<T, E: From<Error>>(
+        &self,
+        mark: &Mark,
+        held: Result<(), Error>,
+        result: Option<Result<T, E>>,
+    ) -> Result<Option<T>, E> {
+        let is_done = if let Some(Ok(_)) = result {
+            true
+        } else {
+            mark.report(JobOutcome::Failed);
+            // After a loss, the error may only mean that the job has noticed it and stopped.
+            self.errors_count && held.is_ok()
+        };
+        let marked = if is_done { mark.set().await } else { Ok(()) };
+        held?;
+        let value = result.transpose()?;
+        marked?;
+        Ok(value)
+    }
+
+    const fn new(job: Lock, schedule: Schedule) -> Self {
         Self {
             job,
             schedule,
             errors_count: false,
+        }
+    }
+
+    /// The job's lock, with the defaults of jobs for the settings that the user has not set.
+    fn lock_with_defaults(&self) -> Lock {
+        let mut job = self.job.clone();
+        let window = self.schedule.window();
+        // A holder that began more than a window ago is probably stuck in an earlier run.
+        job.expected_hold = window;
+        let default_ttl = window
+            .min(LONGEST_DEFAULT_TTL)
+            .max(job.configured_ttl())
+            .min(job.settings.max_hold.unwrap_or(Duration::MAX));
+        let ttl = *job.settings.ttl.get_or_insert(default_ttl);
+        if let Schedule::Period(period) = self.schedule {
+            // Even with a short period, a start must outlast the key of a crashed host.
+            let key_ttl = ttl.saturating_add(job.client.settings().grace);
+            job.timeout.get_or_insert(period.saturating_add(key_ttl));
+        }
+        job
+    }
+}
+
+/// Waits for the job's lock. `None` means that the job is done.
+async fn acquire_unless_done(call: &Waiter, mark: &Mark) -> Result<Option<Guard>, Error> {
+    let nodes = call.nodes();
+    let mut watch = MarkWatch::new(mark, nodes.now());
+    if watch.poll(call).await? {
+        return Ok(None);
+    }
+    let mut schedule = call.schedule();
+    loop {
+        // Other ticks may hold the lock until the mark has expired, so watch the mark during
+        // the wait.
+        let guard = select_biased! {
+            guard = acquire_next(call).fuse() => guard?,
+            done = watch.done(call).fuse() => return done.map(|()| None),
+        };
+        let is_done = watch.read(&call.next_step()).await;
+        if let Ok(false) = is_done {
+            return Ok(Some(guard));
+        }
+        // After the timeout, the release continues in the background.
+        drop(call.within_timeout(guard.release().map(Ok)).await);
+        let Err(error) = is_done else { return Ok(None) };
+        let Some(again_at) = nodes.again_at(&mut schedule, error.class()) else {
+            return Err(error);
+        };
+        if call.until_timeout(nodes.timer(again_at)).await.is_none() {
+            return Err(call.timed_out(error));
         }
     }
 }
@@ -219,3 +287,6 @@ async fn acquire_next(call: &Waiter) -> Result<Guard, Error> {
     let call = call.next_step().observed();
     call.finish(call.acquire().await)
 }
+
+/// A lock with this TTL survives a restart of its server that takes half a minute.
+const LONGEST_DEFAULT_TTL: Duration = Duration::from_secs(60);

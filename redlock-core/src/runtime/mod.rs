@@ -62,8 +62,8 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         drop(task);
     }
 
-    /// The date and time. It is only shown to people, as a part of a lock's
-    /// [`Holder`](crate::Holder).
+    /// The date and time. It tells the runs of [`once_per`](crate::Redlock::once_per) apart, and is
+    /// a part of a lock's [`Holder`](crate::Holder). The validity of a lock never depends on it.
     #[expect(clippy::disallowed_methods, reason = "this is the port")]
     fn wall_clock(&self) -> SystemTime {
         SystemTime::now()

@@ -1,4 +1,6 @@
-use std::{future::poll_fn, panic::catch_unwind, pin::pin, sync::OnceLock, task::Poll};
+use std::{
+    future::poll_fn, panic::catch_unwind, pin::pin, sync::OnceLock, task::Poll, time::SystemTime,
+};
 
 use futures::future::BoxFuture;
 use tokio::{
@@ -81,6 +83,14 @@ impl Runtime for TokioRuntime {
     fn finish(&self, task: BoxFuture<'static, ()>) {
         // If the thread cannot be started, the locks expire on their own.
         let _ = self.thread.run(task);
+    }
+
+    /// Follows tokio's clock if a test has advanced it.
+    #[expect(clippy::disallowed_methods, reason = "this is the port")]
+    fn wall_clock(&self) -> SystemTime {
+        // The real clock is read second, so this is zero outside tests.
+        let ahead = Instant::now().saturating_duration_since(read_clock().into());
+        SystemTime::now() + ahead
     }
 }
 

@@ -10,8 +10,8 @@ use std::{
 
 use redlocks::observe::{
     AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, Extended,
-    HandedOn, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered, Observer,
-    ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
+    HandedOn, JobFinished, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed,
+    NodeRecovered, Observer, ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
 };
 
 use crate::support::SECOND;
@@ -194,5 +194,9 @@ impl Observer for EventLog {
 
     fn leadership_changed(&self, event: &LeadershipChanged<'_>) {
         self.note(format!("leader {}", event.is_leader), event);
+    }
+
+    fn job_finished(&self, event: &JobFinished<'_>) {
+        self.note(format!("job {}", event.outcome.name()), event);
     }
 }

@@ -13,8 +13,8 @@ use redlocks::{
     node::{Capability, Resource},
     observe::{
         AcquireFailed, Acquired, Adopted, AttemptFinished, ExtendFailed, Extended, HandedOn,
-        KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered, Observer,
-        ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
+        JobFinished, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered,
+        Observer, ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
     },
 };
 use tokio::time::{Instant, sleep};
@@ -424,6 +424,7 @@ panics! {
     node_failed NodeFailed<'_>,
     node_recovered NodeRecovered<'_>,
     leadership_changed LeadershipChanged<'_>,
+    job_finished JobFinished<'_>,
 }
 
 /// Causes all events.

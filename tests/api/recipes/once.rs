@@ -222,3 +222,70 @@ async fn a_job_is_marked_as_done_after_a_short_outage_whatever_the_retry_policy(
         assert!(once.is_done().await.unwrap());
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_daily_job_runs_on_each_day_of_a_paused_week() {
+    let job = redlock_testkit::redlock(1).once_per("job", DAY);
+    for day in 0..7 {
+        assert_eq!(job.run(async |_| ()).await.unwrap(), Some(()), "day {day}");
+        assert_eq!(job.run(async |_| ()).await.unwrap(), None, "day {day}");
+        sleep(DAY).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_default_ttl_follows_the_window_unless_a_setting_says_otherwise() {
+    let plain = redlock_testkit::redlock(1);
+    let with_ttl = Nodes::new(1).builder().ttl(10 * SECOND).build().unwrap();
+    let job = |window| plain.once("job", 1, window);
+    for (job, seconds) in [
+        (job(DAY), 60),
+        (job(30 * SECOND), 30),
+        (job(SECOND), 10),
+        (plain.once_per("job", 40 * SECOND), 20),
+        (job(DAY).locked(|lock| lock.max_hold(5 * SECOND)), 5),
+        (job(DAY).locked(|lock| lock.ttl(90 * SECOND)), 90),
+        (with_ttl.once("job", 1, DAY), 10),
+    ] {
+        let (guard, _mark) = job.acquire().await.unwrap().unwrap();
+        assert_eq!(guard.lease().ttl().get(), seconds * SECOND);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_periodic_job_has_a_default_timeout() {
+    let redlock = redlock_testkit::redlock(1);
+    let _overrun = redlock.lock("job").await.unwrap();
+    let periodic = redlock.once_per("job", 600 * SECOND);
+    let patient = periodic.clone().locked(|lock| lock.timeout(900 * SECOND));
+    for (job, seconds) in [(periodic, 660), (patient, 900)] {
+        let start = Instant::now();
+        let error = job.run(async |_| ()).await.unwrap_err();
+        assert!(matches!(error, Error::TimedOut { .. }), "{error}");
+        assert_eq!(start.elapsed().as_secs(), seconds);
+    }
+    let ticked = redlock.once("job", 1, 300 * SECOND);
+    let start = tokio::time::timeout(3_600 * SECOND, ticked.acquire());
+    start.await.unwrap_err();
+}
+
+#[test]
+fn after_a_loss_only_a_blocking_job_that_succeeds_is_done() {
+    let builder = Redlock::builder().nodes(redlock_testkit::MemoryNode::cluster(1));
+    let redlock = redlocks::blocking::Redlock::new(builder).unwrap();
+    let job = redlock.once("job", 1, DAY).errors_count_as_done();
+    let expiring = job
+        .clone()
+        .locked(|lock| lock.ttl(SECOND).renewal(redlocks::Renewal::off()));
+    for result in [Err(anyhow::anyhow!("stopped")), Ok(())] {
+        let error = expiring.run(|guard| guard.lost(DAY).map_err(Into::into).and(result));
+        let error = error.unwrap_err();
+        assert!(
+            matches!(error.downcast_ref(), Some(Error::Lost { .. })),
+            "{error}"
+        );
+    }
+    assert_eq!(job.run(|_| ()).unwrap(), None);
+}
+
+const DAY: std::time::Duration = std::time::Duration::from_secs(24 * 3_600);

@@ -59,7 +59,8 @@ pub(super) fn run(recorder: &Recorder, usage: Usage, plan: Option<(Event, u64)>)
     for _ in 0..PROCESSES {
         day.start_process();
     }
-    while !day.state().running.is_empty() && sim.now().since(start) < 2 * TIMEOUT {
+    let limit = (2 * TIMEOUT).max(5 * usage.ttl());
+    while !day.state().running.is_empty() && sim.now().since(start) < limit {
         sim.advance(SECOND);
     }
     day.state().is_over = true;
@@ -155,7 +156,8 @@ impl Day {
         let started = sim.now();
         let _working = Working::start(&self, process);
         let is_first = self.state().finished == [None; ROUNDS];
-        sim.sleep(if is_first { TTL + 2 * SECOND } else { 300 * MS })
+        let ttl = self.usage.ttl();
+        sim.sleep(if is_first { ttl + 2 * SECOND } else { 300 * MS })
             .await;
 
         let mut state = self.state();
@@ -163,8 +165,8 @@ impl Day {
         // A computation is never stopped. Its result is only not stored.
         let outlived_lock = state
             .down_at
-            .is_some_and(|down| started < down && down.after(TTL) < sim.now());
-        if outlived_lock && self.usage != Usage::CachedValue {
+            .is_some_and(|down| started < down && down.after(ttl) < sim.now());
+        if outlived_lock && self.may_lose_locks() && self.usage != Usage::CachedValue {
             self.recorder
                 .fail(Kind::UnreportedLoss, "the work went on without its lock");
         }
@@ -175,9 +177,11 @@ impl Day {
                 .stopped
                 .iter()
                 .any(|(dead, at)| *dead == first && before_mark(*at));
-            let was_cut_off = state
-                .down_at
-                .is_some_and(|down| before_mark(down) && finished < down.after(TTL + 3 * SECOND));
+            // A computation that has lost its lock cannot store its value.
+            let was_cut_off = self.usage == Usage::CachedValue
+                && state.down_at.is_some_and(|down| {
+                    before_mark(down) && finished < down.after(ttl + 3 * SECOND)
+                });
             if !has_died && !was_cut_off {
                 self.recorder.fail(
                     Kind::JobRanTwice,
@@ -294,7 +298,7 @@ impl Day {
     fn check_error(&self, error: &Error) {
         self.state().has_failed_calls = true;
         let is_expected = match (error, self.event()) {
-            (Error::Lost { .. }, Some(Event::Restart)) => true,
+            (Error::Lost { .. }, Some(Event::Restart)) => self.may_lose_locks(),
             (Error::Unavailable(_), Some(Event::LongStall | Event::Restart)) => {
                 self.usage == Usage::Trying
             }
@@ -378,7 +382,10 @@ impl Day {
     }
 
     fn may_lose_locks(&self) -> bool {
-        matches!(self.event(), Some(Event::Restart | Event::Replacement))
+        match self.event() {
+            Some(Event::Restart) => !self.usage.is_job(),
+            event => event == Some(Event::Replacement),
+        }
     }
 
     fn event(&self) -> Option<Event> {
@@ -410,7 +417,7 @@ impl<'a> Working<'a> {
         let idle = day.fleet.sim.now().since(state.free_since);
         // After the TTL, a reservation or the gate of a dead process can add a little.
         let limit = if day.may_lose_locks() {
-            TTL + 2 * SECOND
+            day.usage.ttl() + 2 * SECOND
         } else if day.is_distant() {
             3 * SECOND + 4 * LONGEST_ROUND_TRIP
         } else {
@@ -441,7 +448,8 @@ impl Drop for Working<'_> {
         let Self(day, process) = self;
         let mut state = day.state();
         state.free_since = state.free_since.max(day.fleet.sim.now());
-        if state.working.remove(process) && day.event() != Some(Event::Restart) {
+        let may_stop = day.event() == Some(Event::Restart) && day.may_lose_locks();
+        if state.working.remove(process) && !may_stop {
             day.recorder.fail(Kind::LockLost, "the work was stopped");
         }
     }
@@ -453,5 +461,4 @@ const ROUNDS: usize = 2;
 const LAST_ROUND: usize = 2 * PROCESSES;
 /// A quarter of the node timeout.
 const LONGEST_ROUND_TRIP: Duration = Duration::from_millis(500);
-const TTL: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(90);

@@ -56,6 +56,15 @@ impl Usage {
         matches!(self, Self::Job | Self::PeriodicJob | Self::CachedValue)
     }
 
+    /// The default TTL of its locks.
+    pub(super) const fn ttl(self) -> Duration {
+        Duration::from_secs(if self.is_job() { 60 } else { 10 })
+    }
+
+    pub(super) const fn is_job(self) -> bool {
+        matches!(self, Self::Job | Self::PeriodicJob)
+    }
+
     /// How many of these calls for one name work at the same time, if none is a writer.
     pub(super) const fn at_once(self, calls: usize) -> usize {
         match self {

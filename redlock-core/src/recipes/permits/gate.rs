@@ -162,7 +162,7 @@ fn call_for(request: &Request, ttl: Duration) -> Result<Waiter, ConfigError> {
     let call = &request.call;
     // The client's grace and drift are for safety, and would only lengthen the life of the key.
     let settings = Settings::default().check(LockSettings {
-        ttl: ttl.min(call.spec.settings.ttl.get()),
+        ttl: Some(ttl.min(call.spec.settings.ttl.get())),
         renewal: Renewal::off(),
         queues: request.gate_has_queue,
         ..LockSettings::default()
