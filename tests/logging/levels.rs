@@ -9,7 +9,7 @@ use std::{
 use redlock_testkit::{Fault, FaultyNode, MemoryNode, RequestKind};
 use redlocks::{
     Redlock, Renewal,
-    node::{Capability, Resource},
+    node::{Capability, Delivery, FailureKind, Resource},
     runtime::TokioRuntime,
 };
 use tokio::time::sleep;
@@ -203,7 +203,10 @@ fn an_election_reports_failing_acquires_although_other_requests_are_answered() {
         let full = FaultyNode::new(nodes[0].clone(), Arc::new(TokioRuntime::new()));
         let start = tokio::time::Instant::now();
         full.rule(move |kind, _| match (kind, start.elapsed().as_secs()) {
-            (RequestKind::Acquire, 1..200) => Fault::LoseRequest,
+            (RequestKind::Acquire, 1..200) => Fault::Fail {
+                kind: FailureKind::Rejected,
+                delivery: Delivery::Refused,
+            },
             _ => Fault::None,
         });
         let redlock = Redlock::builder().node(full).build().unwrap();
@@ -225,6 +228,20 @@ fn an_election_reports_failing_acquires_although_other_requests_are_answered() {
     assert!(lines[0].starts_with(FAILING), "{lines:#?}");
     let back = "WARN message=node-1 is back after 3 minutes";
     assert!(lines[1].starts_with(back), "{lines:#?}");
+}
+
+#[test]
+fn a_node_that_was_down_during_an_acquire_is_back_with_any_answer() {
+    let lines = log(LevelFilter::INFO, async |nodes, redlock| {
+        nodes[2].crash();
+        let _guard = redlock.lock("job").await.unwrap();
+        sleep(Duration::from_secs(8)).await;
+        nodes[2].restart();
+        sleep(Duration::from_secs(2)).await;
+        redlock.inspect("job").await.unwrap();
+    });
+    assert_eq!(lines.len(), 2, "{lines:#?}");
+    assert!(lines[1].contains("is back"), "{lines:#?}");
 }
 
 #[test]
