@@ -201,8 +201,9 @@ fn run_program(
     let cluster = SimCluster::new(sim, nodes);
     let client = sim.client();
     let redlock = conditions.redlock(&cluster, &client, sim.random().number());
-    // Nodes that need most of the node timeout get one attempt at a time.
-    if variant != Variant::SlowsDown && usages.len() < MANY_LOCKS {
+    // Nodes that need most of the node timeout get one attempt at a time. Several holders would not
+    // have their locks before the faults begin.
+    if variant != Variant::SlowsDown && usages.len() == 1 {
         cluster.network(conditions.network());
     }
     let holders: Vec<_> = (usages.iter().enumerate())
