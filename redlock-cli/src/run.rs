@@ -187,17 +187,18 @@ impl RunCommand<'_> {
         let is_alive = group.is_alive();
         // After a signal, a command may exit with 0 although its work is unfinished.
         let has_succeeded = group.status == Some(Exit::Code(0)) && self.stop_signal.is_none();
-        if loss.is_some() || is_alive {
+        if is_alive {
             match loss {
                 Some(reason) => print_message(self.lost_text(reason, "stopping the command")),
                 None => print_message("stopping processes that the command has left running"),
             }
-            if !group.stop(&self.runtime, self.kill_deadline(&guard)).await {
-                // After a release, the next holder would run at the same time as these processes.
-                // So the nodes keep the lock until its TTL has passed.
-                drop(guard.into_lease());
-                return Err(self.not_stopped());
-            }
+        }
+        let must_stop = loss.is_some() || is_alive;
+        if must_stop && !group.stop(&self.runtime, self.kill_deadline(&guard)).await {
+            // After a release, the next holder would run at the same time as these processes.
+            // So the nodes keep the lock until its TTL has passed.
+            drop(guard.into_lease());
+            return Err(self.not_stopped());
         }
         // The lock may have expired after the command ended, or while its processes were stopped.
         if let Some(reason) = loss.or_else(|| guard.loss().reason()) {
@@ -208,7 +209,8 @@ impl RunCommand<'_> {
                     Ok(()) => "the command had succeeded, so it counts as done".to_owned(),
                     Err(message) => message,
                 },
-                _ => "the command was stopped".to_owned(),
+                _ if is_alive => "the command was stopped".to_owned(),
+                _ => "the command had ended".to_owned(),
             };
             guard.release().await;
             return Err(lost(self.lost_text(reason, &consequence)));
