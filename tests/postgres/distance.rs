@@ -22,8 +22,8 @@ async fn calls_stay_concurrent_when_redis_becomes_distant() {
     let node = patient(RedisNode::open(&proxy.url()).unwrap());
     let builder = Redlock::builder().node(node).node_timeout(12_000 * MS);
     let redlock = builder.ttl(HOUR).timeout(LONG).build().unwrap();
-    // The proxy can delay a message twice, so a round trip takes up to a quarter of the node timeout.
-    // One at a time, the calls would take minutes.
+    // The proxy can delay a message twice, so a round trip takes up to a quarter of the node
+    // timeout. One at a time, the calls would take minutes.
     lock_at_a_distance(&redlock, &proxy, 1_400 * MS, 400).await;
 }
 

@@ -167,7 +167,7 @@ impl Waiter {
         }
     }
 
-    /// The attempts of [`try_acquire`](Self::try_acquire). Leaves the last split vote to the caller.
+    /// The attempts of [`try_acquire`](Self::try_acquire). Records the last split vote.
     async fn until_decided(&self, split_vote: &mut Option<Box<Report>>) -> Result<Guard, Error> {
         let nodes = self.nodes();
         // A token chosen by the caller must not be reused, so it gets no retries.

@@ -137,8 +137,8 @@ impl<G> Lock<G> {
     /// If the lock is not free by then, the result is [`Error::TimedOut`]. With the default
     /// [`retry`](Self::retry) policy, the call also waits this long through an outage.
     ///
-    /// The timeout also limits [`try_acquire`](Self::try_acquire). A timeout of zero allows one such
-    /// try, however long the nodes take to answer it.
+    /// The timeout also limits [`try_acquire`](Self::try_acquire). A timeout of zero allows one
+    /// such try, however long the nodes take to answer it.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self

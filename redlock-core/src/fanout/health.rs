@@ -15,8 +15,8 @@ use crate::{
 pub(super) struct Health {
     /// The first failure since the last answer.
     failing_since: Option<Moment>,
-    /// The start of a failure in which the node has rejected acquires. Only an answered acquire ends
-    /// it, because a node that rejects writes still answers other requests.
+    /// The start of a failure in which the node has rejected acquires. Only an answered acquire
+    /// ends it, because a node that rejects writes still answers other requests.
     acquires_failing_since: Option<Moment>,
     /// The latest error since then, unless only timeouts have followed one that says more.
     cause: Option<NodeError>,

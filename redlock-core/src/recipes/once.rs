@@ -121,7 +121,7 @@ impl Once {
     /// another host has run it.
     ///
     /// The job has the same return types as the body of [`Lock::run`], and is dropped if the lock
-    /// is lost. If it still returns `Ok`, it is marked as done, and then the loss is returned.
+    /// is lost. If it still returns `Ok`, this tries to mark it as done, and returns the loss.
     ///
     /// # Errors
     ///
