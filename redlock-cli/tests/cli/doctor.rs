@@ -485,7 +485,9 @@ fn the_test_lock_is_released_even_if_the_answer_is_lost() {
         findings.as_array().unwrap().iter().any(is_failed),
         "{output:?}"
     );
-    let requests = fake.received("REDLOCK-DOCTOR:");
+    let mut requests = fake.received("REDLOCK-DOCTOR:");
+    // After a timeout, the node probes the connection with the same key.
+    requests.retain(|request| !request.starts_with("PTTL "));
     assert_eq!(requests.len(), 2, "{requests:?}");
     assert!(
         requests[0].starts_with("SET ") && requests[0].contains(" PX "),
