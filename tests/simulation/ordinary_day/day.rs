@@ -419,7 +419,8 @@ impl<'a> Working<'a> {
         let limit = if day.may_lose_locks() {
             day.usage.ttl() + 2 * SECOND
         } else if day.is_distant() {
-            3 * SECOND + 4 * LONGEST_ROUND_TRIP
+            // Between two runs of a job, all hosts take their turn to read its mark.
+            3 * SECOND + 10 * LONGEST_ROUND_TRIP
         } else {
             3 * SECOND
         };

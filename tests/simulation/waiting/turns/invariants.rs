@@ -91,8 +91,9 @@ impl Turns {
             attempts,
             ..
         } = *queued;
-        // The process may have joined while a release and a claim were under way.
-        let allowed = 2 + u64::from(hand_overs) + now.since(since).as_secs() / 5;
+        // The process may have joined during a split vote, or while a release and a claim were
+        // under way. Each can call it twice, and it checks once more after the quiet period.
+        let allowed = 3 + u64::from(hand_overs) + now.since(since).as_secs() / 5;
         if u64::from(attempts) > allowed && !self.was_disturbed {
             self.recorder.fail(
                 Kind::TooManyRequests,
