@@ -1,7 +1,7 @@
 use std::time::Duration;
 
-use redlock_core::Moment;
-use redlock_testkit::{MemoryNode, SimClient, SimCluster, SimRandom, SimRuntime};
+use redlock_core::{Fence, Moment, Token, Ttl};
+use redlock_testkit::{MemoryNode, NodeExt, SimClient, SimCluster, SimRandom, SimRuntime};
 
 use super::{FenceCounters, MS, protected_resource::named};
 use crate::harness::index;
@@ -54,6 +54,19 @@ pub(super) fn schedule(
                 node.forget_counter(&named("r"));
             });
         }
+    }
+}
+
+/// Moves the counters an hour ahead of the clocks. They then grow in steps of one, so the clocks
+/// cannot hide two holders that would get the same token.
+pub(super) fn outrun_the_clocks(sim: &SimRuntime, cluster: &SimCluster) {
+    let (name, token) = (named("r"), Token::from_bytes("earlier").unwrap());
+    for node in cluster.nodes() {
+        node.step_clock_forward(DAY / 24);
+        let acquire = node.acquire_fenced(&name, &token, Ttl::MAX, Fence::default());
+        sim.block_on(acquire).unwrap();
+        node.evict(&name);
+        node.step_clock_back(DAY / 24);
     }
 }
 

@@ -73,6 +73,9 @@ pub(crate) fn run(recorder: &Recorder, counters: FenceCounters) {
     let random = sim.random();
     let ttl = random.between(MS * 20, MS * 100);
     let cluster = SimCluster::new(&sim, [1, 3, 3, 3, 3, 5][index(random, 6)]);
+    if random.chance(0.75) {
+        faults::outrun_the_clocks(&sim, &cluster);
+    }
     let keys_are_evicted = random.chance(0.3);
     cluster.network(if keys_are_evicted {
         fast_network(ttl)
