@@ -64,7 +64,7 @@ pub(super) fn run(recorder: &Recorder, usage: Usage, plan: Option<(Event, u64)>)
         sim.advance(SECOND);
     }
     day.state().is_over = true;
-    while day.state().is_node_away {
+    while day.state().is_node_away || day.is_down() {
         sim.advance(SECOND);
     }
     // Only keys that no client can release may stay until they expire.
@@ -372,6 +372,11 @@ impl Day {
             let message = format!("{} calls work at once, not {expected}", working.len());
             self.recorder.fail(Kind::NoProgress, message);
         }
+    }
+
+    /// Whether the nodes have yet to restart.
+    fn is_down(&self) -> bool {
+        self.event() == Some(Event::Restart) && !self.fleet.nodes()[0].is_up()
     }
 
     fn is_distant(&self) -> bool {
