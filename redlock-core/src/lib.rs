@@ -1,11 +1,17 @@
+// The README links to source files. These definitions come first, so they replace its own.
+//! [`LockNode`]: crate::LockNode
+//! [`rules`]: crate::rules
+//! [`Quorum`]: crate::Quorum
+//! [`Drift`]: crate::Drift
+//! [`Retry`]: crate::Retry
+//! [`Attempt`]: crate::rules::Attempt
+//!
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 // Each folder imports only from the folders above it in this list.
 mod types;
 
-// Public only for the proofs. It is not part of the API, and can change in any release.
-#[doc(hidden)]
 pub mod rules;
 
 mod runtime;
@@ -45,6 +51,7 @@ pub use recipes::{
     Mark, OnOutage, Once, Reentrant, ReentrantGuard, RwLock, Semaphore, StoreResult, Term,
     ValueSource,
 };
+#[doc(inline)]
 pub use rules::{
     Drift, LockState, NodeSet, Quorum, ReleaseOutcome, Renewal, Responses, RestartPolicy, Retry,
 };

@@ -4,6 +4,10 @@
 //! time, random numbers and the responses of the nodes are arguments; the results say what to do
 //! next. So the model checker and the simulation test the same code that runs in production.
 //!
+//! **This module is not part of the stable API, and can change in any release.** It is public for
+//! readers and for the model checker. Import [`Quorum`], [`Drift`], [`Retry`] and the other stable
+//! types from the root of the crate.
+//!
 //! A lock goes through these steps:
 //!
 //! 1. [`Attempt::start`] notes the time. The caller sends a request to every node, and reports each
