@@ -255,7 +255,11 @@ impl Postgres {
         // memory.
         self.signal(Signal::QUIT);
         self.signal(Signal::CONT);
-        let _ = self.process.wait();
+        // It may still accept a client, and would then wait for that client's first message.
+        while programs::is_running(&mut self.process) {
+            thread::sleep(PAUSE);
+            self.signal_children(Signal::KILL);
+        }
     }
 
     /// Kills the server if it is running, and starts it on the same port with its data.
