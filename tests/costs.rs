@@ -1,4 +1,4 @@
-//! Bounds on the memory of held locks and waiters, including that of the nodes.
+//! Bounds on the memory of free locks, held locks and waiters, including that of the nodes.
 //!
 //! These tests are a program of their own, because counting replaces the global allocator.
 
@@ -31,6 +31,20 @@ fn a_held_lock_needs_less_than_2_kb_and_its_release_frees_them() {
     // All allocations are freed, except those that happen only once.
     let left = held.count_current + released.count_current;
     assert!(left <= 20, "{left} allocations are left of {held:?}");
+}
+
+#[test]
+fn a_free_lock_and_its_release_need_at_most_20_allocations() {
+    let (tokio, redlock) = setup();
+    let pair = || {
+        tokio.block_on(async {
+            let lock = redlock.lock("r").timeout(Duration::from_secs(60));
+            assert!(lock.await.unwrap().release().await.is_released());
+        });
+    };
+    pair();
+    let pairs = allocation_counter::measure(|| (0..MANY).for_each(|_| pair()));
+    assert!(pairs.count_total <= 20 * MANY as u64, "{pairs:?}");
 }
 
 #[test]

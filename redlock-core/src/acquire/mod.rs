@@ -6,7 +6,8 @@
 //!    [`Turn`]. Only that task contacts the nodes, and it keeps the turn while it holds the lock.
 //! 2. **The processes** line up on the nodes: [`process_queue`]. The task with the turn runs the
 //!    [`ProcessWaiter`], which makes each [`mod@attempt`], takes a ticket, and listens to
-//!    [`subscriptions`] in between.
+//!    [`subscriptions`] in between. A call that gets the turn at once makes one attempt before
+//!    that, so a free lock needs none of this.
 //!
 //! If the first task gives up, the process stays in the second queue. [`process_state`] has what
 //! the next task inherits.

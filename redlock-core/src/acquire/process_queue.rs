@@ -35,7 +35,7 @@ pub(crate) struct ProcessWaiter {
     /// `None` if the task keeps the turn, so that the next one can inherit this wait.
     turn: Option<Turn>,
     schedule: AttemptSchedule,
-    /// When the last attempt began.
+    /// When its last attempt began.
     attempted_at: Moment,
     /// `None` until an attempt has been refused.
     subscriptions: Option<Subscriptions>,
@@ -74,23 +74,22 @@ impl ProcessWaiter {
     }
 
     /// Makes attempts until one succeeds, or until the retry policy gives up during an outage.
-    pub(super) async fn run(mut self) -> Result<Guard, Error> {
+    /// `failure` is that of the attempt that the call has already made, if any.
+    pub(super) async fn run(mut self, mut failure: Option<Error>) -> Result<Guard, Error> {
         loop {
-            let error = match self.attempt().await {
+            if let Some(error) = failure {
+                let class = error.class_for_waiter();
+                let Some(poll_at) = self.call.nodes().again_at(&mut self.schedule, class) else {
+                    return Err(error);
+                };
+                self.pause_until(poll_at, &error).await;
+            }
+            failure = match self.attempt().await {
                 Ok(guard) => return Ok(guard),
                 // The caller has timed out, but the next task can inherit this wait.
-                Err(Error::Overloaded) => continue,
-                Err(error) => error,
+                Err(Error::Overloaded) => None,
+                Err(error) => Some(error),
             };
-            let Some(poll_at) = self
-                .call
-                .nodes()
-                .again_at(&mut self.schedule, error.class_for_waiter())
-            else {
-                return Err(error);
-            };
-            // Boxed, so that the future for a free lock stays small.
-            self.pause_until(poll_at, &error).boxed().await;
         }
     }
 
@@ -125,9 +124,7 @@ impl ProcessWaiter {
                     turn.give_to(guard);
                 }
             }
-            Err(error) => self
-                .process
-                .set_reason(WaitReason::Failed(Box::new(error.clone()))),
+            Err(error) => self.process.record_failure(error),
         }
         result
     }

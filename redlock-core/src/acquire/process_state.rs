@@ -94,6 +94,10 @@ impl ProcessState {
         *locked(&self.reason) = reason;
     }
 
+    pub(super) fn record_failure(&self, error: &Error) {
+        self.set_reason(WaitReason::Failed(Box::new(error.clone())));
+    }
+
     /// Records that the holder which the last attempt has found has released the lock.
     pub(super) fn forget_holder(&self) {
         if let WaitReason::Failed(error) = &mut *locked(&self.reason)

@@ -228,7 +228,7 @@ impl Turn {
     }
 
     /// Gives the turn to the lock that was acquired with it, which keeps it until its end.
-    pub(super) fn give_to(self, guard: &Guard) {
+    pub(super) fn give_to(&self, guard: &Guard) {
         let lock = &guard.state;
         lock.attach(Arc::<TurnInner>::clone(&self.0));
         self.0.process.set_reason(WaitReason::Others);

@@ -115,7 +115,33 @@ impl Waiter {
             let result = self.try_acquire().boxed().await;
             return result.map_err(|error| self.timed_out(error));
         }
-        let entered = self.queues.enter(&self.spec.resources);
+        let turn = match self.queues.enter(&self.spec.resources) {
+            Ok(turn) => turn,
+            Err(task) => return self.wait(Err(task), None).await,
+        };
+        let result = {
+            let attempt = pin!(self.attempt(Some(self.nodes().rtt.split_timeout(0))));
+            self.within_timeout(turn.watched(attempt)).await
+        };
+        match result {
+            Ok(guard) => {
+                turn.give_to(&guard);
+                Ok(guard)
+            }
+            Err(timeout @ Error::TimedOut { .. }) => Err(timeout),
+            Err(failure) => {
+                turn.process().record_failure(&failure);
+                self.wait(Ok(turn), Some(failure)).await
+            }
+        }
+    }
+
+    /// Waits behind other tasks, or after the `failure` of the first attempt.
+    async fn wait(
+        &self,
+        entered: Result<Turn, QueuedTask>,
+        failure: Option<Error>,
+    ) -> Result<Guard, Error> {
         let process = Arc::clone(match &entered {
             Ok(turn) => turn.process(),
             Err(task) => &task.process,
@@ -124,11 +150,10 @@ impl Waiter {
             let mut schedule = self.schedule();
             let turn = match entered {
                 Ok(turn) => turn,
-                Err(task) => self.wait_in_queue(task, &mut schedule).boxed().await?,
+                Err(task) => self.wait_in_queue(task, &mut schedule).await?,
             };
-            let guard = turn
-                .watched(pin!(self.wait_at_nodes(&turn, schedule)))
-                .await?;
+            let at_nodes = pin!(self.wait_at_nodes(&turn, schedule, failure));
+            let guard = turn.watched(at_nodes).await?;
             turn.give_to(&guard);
             Ok(guard)
         });
@@ -183,14 +208,21 @@ impl Waiter {
             }
             let time_left = wait_ends.map_or(node_timeout, |end| end.since(nodes.now()));
             let split_timeout = may_retry.then(|| nodes.rtt.split_timeout(splits).min(time_left));
-            let report = match self.attempt(split_timeout, turn).await {
+            let report = match self.attempt(split_timeout).await {
+                Ok(guard) => {
+                    if let Some(turn) = turn {
+                        turn.give_to(&guard);
+                    }
+                    return Ok(guard);
+                }
                 Err(Error::Contended(report))
                     if BlockedBy::of(report.responses()) == BlockedBy::SplitVote =>
                 {
                     report
                 }
-                result => return result,
+                Err(error) => return Err(error),
             };
+            drop(turn);
             let now = nodes.now();
             let has_waited = *wait_ends.get_or_insert(now.after(node_timeout)) <= now;
             let may_be_held = has_waited && BlockedBy::could_be_held(report.responses());
@@ -204,22 +236,17 @@ impl Waiter {
         }
     }
 
-    /// Makes a single attempt. On success, the guard keeps the turn.
-    async fn attempt(
+    /// Makes a single attempt, without a ticket.
+    fn attempt(
         &self,
         split_timeout: Option<Duration>,
-        turn: Option<Turn>,
-    ) -> Result<Guard, Error> {
+    ) -> impl Future<Output = Result<Guard, Error>> {
         let options = AttemptOptions {
             ticket: None,
             split_timeout,
             priority: self.priority,
         };
-        let guard = attempt(&self.locks, &self.spec, options).await?;
-        if let Some(turn) = turn {
-            turn.give_to(&guard);
-        }
-        Ok(guard)
+        attempt(&self.locks, &self.spec, options)
     }
 
     /// Reads the keys of these resources on a majority of the nodes.
@@ -254,7 +281,12 @@ impl Waiter {
 
     /// Competes with other processes, or continues the wait that the previous task has left. If
     /// this future is dropped, the next task inherits the wait.
-    async fn wait_at_nodes(&self, turn: &Turn, schedule: AttemptSchedule) -> Result<Guard, Error> {
+    async fn wait_at_nodes(
+        &self,
+        turn: &Turn,
+        schedule: AttemptSchedule,
+        failure: Option<Error>,
+    ) -> Result<Guard, Error> {
         let wait = match turn.take_wait() {
             Some(wait) if wait.spec.has_settings_of(&self.spec) && wait.retry == self.retry => {
                 wait.spec.trace.redirect(&self.spec.trace);
@@ -265,7 +297,7 @@ impl Waiter {
                 InheritedWait {
                     spec: call.spec.clone(),
                     retry: call.retry,
-                    future: Box::pin(ProcessWaiter::new(call, turn, schedule).run()),
+                    future: Box::pin(ProcessWaiter::new(call, turn, schedule).run(failure)),
                 }
             }
         };

@@ -42,8 +42,9 @@ impl Part {
 impl Resource {
     /// If this is a part of a semaphore or a reader-writer lock, its name and which part this is.
     pub fn as_part(&self) -> Option<(Self, Part)> {
-        let (name, part) = self.as_str().split_once(SEPARATOR)?;
+        let (name, part) = self.as_str().split_at_checked(self.as_str().rfind('#')?)?;
         let name = name.strip_suffix(HASH_TAG)?;
+        let part = part.strip_prefix(SEPARATOR)?;
         let part = match part.split_once(':').unwrap_or((part, "")) {
             ("permit", number) => Part::Permit(number.parse().ok()?),
             ("gate", "") => Part::Gate,
