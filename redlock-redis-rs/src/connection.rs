@@ -13,27 +13,25 @@ use redlock_core::FailureKind;
 use redlock_redis::{ClientError, Command, Connection, ServerError, Value};
 use tokio::task::coop::unconstrained;
 
-use crate::batch::Batcher;
-
 /// A connection of the `redis` crate, as a [`RedisNode`](crate::RedisNode) uses it.
 #[derive(Clone)]
 pub struct RedisConnection(Kind);
 
 #[derive(Clone)]
 enum Kind {
-    Multiplexed(Batcher<MultiplexedConnection>),
-    Managed(Batcher<ConnectionManager>),
+    Multiplexed(MultiplexedConnection),
+    Managed(ConnectionManager),
     #[cfg(feature = "cluster")]
     Cluster(ClusterConnection),
 }
 
 impl RedisConnection {
-    pub(crate) fn multiplexed(connection: MultiplexedConnection) -> Self {
-        Self(Kind::Multiplexed(Batcher::start(connection)))
+    pub(crate) const fn multiplexed(connection: MultiplexedConnection) -> Self {
+        Self(Kind::Multiplexed(connection))
     }
 
-    pub(crate) fn managed(connection: ConnectionManager) -> Self {
-        Self(Kind::Managed(Batcher::start(connection)))
+    pub(crate) const fn managed(connection: ConnectionManager) -> Self {
+        Self(Kind::Managed(connection))
     }
 
     #[cfg(feature = "cluster")]
@@ -47,8 +45,8 @@ impl Connection for RedisConnection {
 
     async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {
         let reply = match &self.0 {
-            Kind::Multiplexed(batcher) => batcher.send(to_cmd(command)).await,
-            Kind::Managed(batcher) => batcher.send(to_cmd(command)).await,
+            Kind::Multiplexed(connection) => send(connection.clone(), command).await,
+            Kind::Managed(connection) => send(connection.clone(), command).await,
             #[cfg(feature = "cluster")]
             Kind::Cluster(cluster) => send_to_cluster(cluster.clone(), command).boxed().await,
         };
@@ -60,8 +58,8 @@ impl Connection for RedisConnection {
 
     fn is_closed(&self) -> bool {
         match &self.0 {
-            Kind::Multiplexed(batcher) => fails_at_once(batcher.connection().clone()),
-            Kind::Managed(batcher) => fails_at_once(batcher.connection().clone()),
+            Kind::Multiplexed(connection) => fails_at_once(connection.clone()),
+            Kind::Managed(connection) => fails_at_once(connection.clone()),
             #[cfg(feature = "cluster")]
             Kind::Cluster(_) => false,
         }
@@ -99,6 +97,13 @@ fn fails_at_once(mut connection: impl ConnectionLike) -> bool {
     let ping = redis::cmd("PING");
     let reply = unconstrained(connection.req_packed_command(&ping)).now_or_never();
     matches!(reply, Some(Err(_)))
+}
+
+async fn send(
+    mut connection: impl ConnectionLike,
+    command: &Command<'_>,
+) -> redis::RedisResult<redis::Value> {
+    connection.req_packed_command(&to_cmd(command)).await
 }
 
 #[cfg(feature = "cluster")]

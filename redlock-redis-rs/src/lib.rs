@@ -72,7 +72,6 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod batch;
 mod borrowed;
 #[cfg(feature = "cluster")]
 mod cluster;

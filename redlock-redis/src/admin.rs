@@ -10,11 +10,11 @@ use redlock_core::{
 use crate::{
     call::Call,
     client::Connection,
-    cluster,
+    cluster::{self, queue_key},
     command::{Command, Value},
     error::ClientError,
     locks::{LONGEST_TOKEN, is_reserved, lock_script},
-    queue::{self, QueueChange},
+    queue::{QueueChange, passing_on},
     script::Script,
     url::Address,
 };
@@ -78,7 +78,7 @@ impl<C: Connection> Call<'_, C> {
             // No lock has an empty token, so this only clears the queue.
             _ => Command::script(Script::Release, [resource.as_str()]).arg(""),
         };
-        let command = self.passing_on(release, &resources, QueueChange::Clear);
+        let command = passing_on(release, &resources, QueueChange::Clear);
         let vote = self.vote(self.eval(command).await?)?;
         Ok(match (key, vote) {
             (KeyState::Held { token, .. }, Vote::Granted { .. }) => Some(token),
@@ -120,7 +120,7 @@ impl<C: Connection> Call<'_, C> {
             read_page(answer, prefix).ok_or_else(|| self.unexpected_answer())?;
 
         if !locks.is_empty() {
-            let queues = locks.iter().map(|lock| queue::key(&lock.resource));
+            let queues = locks.iter().map(|lock| queue_key(&lock.resource));
             let command = on_master(Script::QueueLengths).args(queues);
             let lengths = self.queue_lengths(command).await?;
             for (lock, length) in locks.iter_mut().zip(lengths) {

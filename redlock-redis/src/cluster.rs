@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
+use redlock_core::Resource;
+
 use crate::{
     client::Connection,
     command::{Command, Value},
@@ -57,6 +59,11 @@ pub(crate) fn companion(kind: &str, resource: &str) -> String {
     }
     let tag = String::from_iter(tag_of_slot(slot(resource)).map(char::from));
     [kind, "#{", &tag, "}", resource].concat()
+}
+
+/// The key of the queue of a resource.
+pub(crate) fn queue_key(resource: &Resource) -> String {
+    companion("redlocks:queue", resource.as_str())
 }
 
 /// The slot of a key.

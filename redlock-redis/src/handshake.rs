@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use futures::future::{join_all, try_join_all, try_join3};
+use futures::future::{join_all, try_join, try_join_all, try_join3};
 use redlock_core::{FailureKind, ServerId};
 
 use crate::{
@@ -21,6 +21,8 @@ use crate::{
 pub(crate) struct ServerInfo {
     pub(crate) id: Option<ServerId>,
     pub(crate) may_evict: bool,
+    /// Whether all keys are known to be on this one server.
+    pub(crate) is_unsharded: bool,
     /// The time of the handshake and the server's uptime at that time. Only set for a server that
     /// loses its locks in a restart.
     volatile_uptime: Option<(Instant, Duration)>,
@@ -59,7 +61,7 @@ pub(crate) async fn handshake<C: Connection>(
         address: None,
         key: CHECK_KEY.to_owned(),
     };
-    let (info, obstacle) = server.greet().await?;
+    let ((info, obstacle), run_ids) = try_join(server.greet(), server.run_ids()).await?;
     // Valkey has another name for this field.
     match field(&info, "redis_mode").or_else(|| field(&info, "server_mode")) {
         Some("cluster") => return Err(in_cluster(config)),
@@ -75,6 +77,9 @@ pub(crate) async fn handshake<C: Connection>(
     Ok(ServerInfo {
         id: server_id(&info),
         may_evict: eviction_policy(&info).is_some(),
+        is_unsharded: run_ids
+            .iter()
+            .all(|id| !id.is_empty() && field(&info, "run_id") == Some(id)),
         volatile_uptime: volatile_uptime(&info).map(|uptime| (Instant::now(), uptime)),
     })
 }
@@ -167,6 +172,18 @@ impl<C: Connection> Server<'_, C> {
         let (sections, _digests, obstacle) =
             try_join3(sections, loaded, self.try_commands()).await?;
         Ok((sections.join("\n"), obstacle))
+    }
+
+    /// The servers that run a script for each of several keys; empty where that is not allowed.
+    ///
+    /// A proxy that shards may pass `INFO` on to one of its servers, and so look like a single one.
+    async fn run_ids(&self) -> Result<Vec<String>, ClientError> {
+        let run_id = async |number| {
+            let key = format!("redlocks:probe:{number}");
+            let script = Command::script(Script::RunId, [key.as_str()]).with_source();
+            optional(self.send(script).await)
+        };
+        try_join_all((0..PROBES).map(run_id)).await
     }
 
     /// Tries a script, and the commands that the scripts of plain locks call. None of them changes
@@ -424,6 +441,9 @@ fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
 }
 
 const CHECK_KEY: &str = "redlocks:check";
+
+/// Of two equal shards, one gets all of these keys with a probability of 1 in 32,768.
+const PROBES: usize = 16;
 
 /// Error codes that fail the handshake even for optional commands: temporary conditions, and
 /// `NOAUTH` (a missing password).

@@ -14,6 +14,7 @@ mod handshake;
 mod lazy_connection;
 mod locks;
 mod login;
+mod merge;
 mod node;
 mod node_url;
 mod persistence;
@@ -25,7 +26,6 @@ mod sentinel;
 mod session;
 mod subscriptions;
 mod url;
-mod watch_sign;
 
 // Public only for the `redlock` command.
 #[doc(hidden)]

@@ -11,10 +11,10 @@ use redlock_core::{
 use crate::{
     call::{Call, lifetime},
     client::Connection,
-    cluster::{companion, slot},
+    cluster::{companion, queue_key, slot},
     command::{Command, Value},
     error::ClientError,
-    queue::{self, QueueChange},
+    queue::{QueueChange, passing_on},
     script::Script,
 };
 
@@ -24,24 +24,17 @@ impl<C: Connection> Call<'_, C> {
         self.check_request(request)?;
         let is_plain = !self.config.has_quarantine();
         let reply = match (request.operation, request.resources.only()) {
-            (Operation::Acquire { ttl, fence: None }, Some(resource))
+            (Operation::Acquire { ttl, fence: None }, Some(_))
                 if is_plain && request.ticket.is_none() =>
             {
-                self.acquire(resource, &request.token, ttl).await?
+                self.acquire(request, ttl).await?
             }
             (Operation::Acquire { ttl, fence }, only) if fence.is_none() || only.is_some() => {
                 self.acquire_with_script(request, ttl, fence).await?
             }
             (Operation::Extend { ttl }, _) => self.extend(request, ttl).await?.into(),
-            (Operation::Release { notify }, _) => {
-                let mut command = lock_script(Script::Release, &request.resources, &request.token);
-                if notify {
-                    let change = request.ticket.map_or(QueueChange::Keep, QueueChange::Join);
-                    command = self.passing_on(command, &request.resources, change);
-                }
-                // A release need not be durable.
-                return self.vote(self.eval(command).await?).map(Reply::from);
-            }
+            // A release need not be durable.
+            (Operation::Release { .. }, _) => return self.release(request).await.map(Reply::from),
             (Operation::RaiseFence(fence), Some(_)) => self.raise_fence(request, fence).await?,
             _ => return Err(NodeError::unsupported(Arc::clone(self.label()))),
         };
@@ -114,21 +107,23 @@ impl<C: Connection> Call<'_, C> {
 
     /// Acquires with `SET NX`. If the key exists, reads it to identify the holder. The key can
     /// contain our own token if the client library sent the command twice.
-    async fn acquire(
-        &self,
-        resource: &Resource,
-        token: &Token,
-        ttl: Ttl,
-    ) -> Result<Reply, NodeError> {
+    async fn acquire(&self, request: &Request, ttl: Ttl) -> Result<Reply, NodeError> {
+        let resource = request.resource();
         let key = resource.as_str();
-        let command = Command::new("SET").key(key).token(token).args(["NX", "PX"]);
-        match self.send(&command.arg(ttl.as_millis())).await {
-            Ok(answer) if answer.is_ok() => return Ok(Vote::granted().into()),
-            Ok(Value::Nil) => {}
-            Ok(_) => return Err(self.unexpected_answer()),
-            Err(error) => return Err(self.error(error)),
+        let token = &request.token;
+        let set = || async {
+            let command = Command::new("SET").key(key).token(token).args(["NX", "PX"]);
+            match self.send(&command.arg(ttl.as_millis())).await {
+                Ok(answer) if answer.is_ok() => Ok(Vote::granted()),
+                Ok(Value::Nil) => Ok(Vote::held_by_another(None)),
+                Ok(_) => Err(self.unexpected_answer()),
+                Err(error) => Err(self.error(error)),
+            }
+        };
+        if let vote @ Vote::Granted { .. } = self.merged_or(request, set).await? {
+            return Ok(vote.into());
         }
-        let inspect = Command::script(Script::Inspect, [key]).arg(queue::key(resource));
+        let inspect = Command::script(Script::Inspect, [key]).arg(queue_key(resource));
         match self.run(inspect).await {
             // The key expired or was released between the `SET` and the read.
             Ok(Value::Nil) => Ok(Vote::held_by_another(Some(Duration::ZERO)).into()),
@@ -183,8 +178,25 @@ impl<C: Connection> Call<'_, C> {
             .arg(text_or_empty(fence.map(Fence::get)))
             .arg(self.retention_millis())
             .arg(self.quarantine_micros())
-            .args(request.resources.iter().map(queue::key));
+            .args(request.resources.iter().map(queue_key));
         self.reply_of_script(command).await
+    }
+
+    async fn release(&self, request: &Request) -> Result<Vote, NodeError> {
+        let resources = &request.resources;
+        let release = || async {
+            let mut command = lock_script(Script::Release, resources, &request.token);
+            if request.operation == (Operation::Release { notify: true }) {
+                let change = request.ticket.map_or(QueueChange::Keep, QueueChange::Join);
+                command = passing_on(command, resources, change);
+            }
+            self.vote(self.eval(command).await?)
+        };
+        if resources.only().is_some() && request.ticket.is_none() {
+            self.merged_or(request, release).await
+        } else {
+            release().await
+        }
     }
 
     async fn raise_fence(&self, request: &Request, fence: Fence) -> Result<Reply, NodeError> {

@@ -7,7 +7,7 @@ use std::{
 
 use async_trait::async_trait;
 use futures::{
-    FutureExt, TryFutureExt,
+    FutureExt, StreamExt, TryFutureExt,
     future::{BoxFuture, ready, try_join},
     stream::BoxStream,
 };
@@ -16,6 +16,7 @@ use redlock_core::{
     NodeError, NodeInfo, Notification, Reply, Request, Resource, ResourceSet, RestartPolicy,
     SubscribeRequest, Ticket, Token,
 };
+use tokio::time::sleep;
 
 use crate::{
     call::{Call, KnownQuarantine},
@@ -25,10 +26,10 @@ use crate::{
     handshake::ServerInfo,
     lazy_connection::{ConnectionState, LazyConnection},
     node_url::NodeUrl,
+    queue::SIGN_INTERVAL,
     session::{self, LazySession, Session},
     subscriptions::{self, Subscriptions},
     url::{ServerUrl, UrlError},
-    watch_sign::WatchSign,
 };
 
 /// A Redis or Valkey server as a node. `C` is the connection type of a client library.
@@ -346,6 +347,18 @@ impl<C: Connection> Node<C> {
         self.session.get(label, *connect_timeout, start).await
     }
 
+    async fn leave_sign(&self, resource: &Resource) -> Result<(), NodeError> {
+        self.begin().await?.leave_sign(resource).await
+    }
+
+    /// Leaves the sign of a subscriber again and again, until that fails.
+    async fn keep_sign(self, resource: Resource) {
+        sleep(SIGN_INTERVAL).await;
+        while self.leave_sign(&resource).await.is_ok() {
+            sleep(SIGN_INTERVAL).await;
+        }
+    }
+
     fn with_config(config: Config<C>) -> Self {
         Self {
             config: Arc::new(config),
@@ -440,12 +453,9 @@ impl<C: Connection> LockNode for Node<C> {
             return Err(NodeError::unsupported(self.label()));
         }
         let subscribe = subscriptions::subscribe(&self.subscriptions, &self.config, request);
-        if !self.config.connector.is_cluster() {
-            return subscribe.await;
-        }
-        let (notifications, sign) =
-            try_join(subscribe, WatchSign::set(self, &request.resource)).await?;
-        Ok(sign.keep_during(notifications))
+        let (notifications, ()) = try_join(subscribe, self.leave_sign(&request.resource)).await?;
+        let sign_lost = self.clone().keep_sign(request.resource.clone()).boxed();
+        Ok(notifications.take_until(sign_lost).boxed())
     }
 
     async fn leave_queue(&self, resources: &ResourceSet, ticket: Ticket) -> Result<(), NodeError> {

@@ -1,11 +1,13 @@
-//! The queues of waiting processes. `scripts/modules/queues.lua` has their rules.
+//! The queues and signs of waiting processes. `scripts/modules/queues.lua` has their rules.
+
+use std::time::Duration;
 
 use redlock_core::{NodeError, Resource, ResourceSet, Ticket};
 
 use crate::{
     call::Call,
     client::Connection,
-    cluster::companion,
+    cluster::queue_key,
     command::{Command, Value},
     script::Script,
 };
@@ -29,7 +31,7 @@ impl<C: Connection> Call<'_, C> {
     ) -> Result<(), NodeError> {
         let keys = resources.iter().map(Resource::as_str);
         let release = Command::script(Script::Release, keys).arg(ticket.to_value());
-        let command = self.passing_on(release, resources, QueueChange::Leave(ticket));
+        let command = passing_on(release, resources, QueueChange::Leave(ticket));
         self.vote(self.eval(command).await?)?;
         Ok(())
     }
@@ -38,7 +40,7 @@ impl<C: Connection> Call<'_, C> {
     pub(crate) async fn queue_length(&self, resource: &Resource) -> Result<usize, NodeError> {
         // The key only leads the script to the right server of a cluster.
         let command = Command::script(Script::QueueLengths, [resource.as_str()]);
-        let lengths = self.queue_lengths(command.arg(key(resource))).await?;
+        let lengths = self.queue_lengths(command.arg(queue_key(resource))).await?;
         lengths
             .first()
             .copied()
@@ -57,32 +59,37 @@ impl<C: Connection> Call<'_, C> {
         values.into_iter().map(length).collect()
     }
 
-    /// Adds the arguments with which [`Script::Release`] passes the lock on and notifies waiters.
-    pub(crate) fn passing_on<'a>(
-        &self,
-        release: Command<'a>,
-        resources: &ResourceSet,
-        change: QueueChange,
-    ) -> Command<'a> {
-        let publish = if self.is_cluster() {
-            "if-watched"
-        } else {
-            "always"
-        };
-        let suffixes = resources
-            .iter()
-            .map(|resource| companion("", resource.as_str()));
-        let release = release.arg(publish).args(suffixes);
-        match change {
-            QueueChange::Keep => release,
-            QueueChange::Join(ticket) => release.arg("join").arg(ticket.to_string()),
-            QueueChange::Leave(ticket) => release.arg("leave").arg(ticket.to_string()),
-            QueueChange::Clear => release.arg("clear"),
+    /// Leaves the sign of a subscriber. A release publishes only if the lock has this sign or a
+    /// queue, or if it may not read them.
+    pub(crate) async fn leave_sign(&self, resource: &Resource) -> Result<(), NodeError> {
+        // The permissions for the queue cover this name. The scripts make it in the same way.
+        let sign = queue_key(resource) + "#redlocks:watched";
+        let set = Command::new("SET").key(&sign).args(["", "PX"]);
+        match self.send(&set.arg(SIGN_LIFETIME_MILLIS)).await {
+            Err(error) if error.code() != Some("NOPERM") => Err(self.error(error)),
+            _ => Ok(()),
         }
     }
 }
 
-/// The key of the queue of a resource. `release.lua` makes this name in the same way.
-pub(crate) fn key(resource: &Resource) -> String {
-    companion("redlocks:queue", resource.as_str())
+/// Adds the arguments with which [`Script::Release`] passes the lock on and notifies waiters.
+pub(crate) fn passing_on<'a>(
+    release: Command<'a>,
+    resources: &ResourceSet,
+    change: QueueChange,
+) -> Command<'a> {
+    let (change, ticket) = match change {
+        QueueChange::Keep => ("keep", String::new()),
+        QueueChange::Join(ticket) => ("join", ticket.to_string()),
+        QueueChange::Leave(ticket) => ("leave", ticket.to_string()),
+        QueueChange::Clear => ("clear", String::new()),
+    };
+    let queues = resources.iter().map(queue_key);
+    release.arg(change).arg(ticket).args(queues)
 }
+
+/// How long releases still publish after a subscriber has left its sign.
+const SIGN_LIFETIME_MILLIS: u64 = 10_000;
+
+/// How often a subscriber leaves its sign again.
+pub(crate) const SIGN_INTERVAL: Duration = Duration::from_secs(3);

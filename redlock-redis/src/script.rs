@@ -19,11 +19,13 @@ pub(crate) enum Script {
     Inspect,
     InspectAll,
     List,
+    Merged,
     PythonRelease,
     QueueLengths,
     RaiseFence,
     Read,
     Release,
+    RunId,
 }
 
 /// A script as a server receives it.
@@ -52,11 +54,13 @@ impl Script {
             Self::Inspect => code!("scripts/inspect.lua"),
             Self::InspectAll => code!("scripts/inspect_all.lua"),
             Self::List => code!("scripts/list.lua"),
+            Self::Merged => code!("scripts/merged.lua"),
             Self::PythonRelease => code!("scripts/python_release.lua"),
             Self::QueueLengths => code!("scripts/queue_lengths.lua"),
             Self::RaiseFence => code!("scripts/raise_fence.lua"),
             Self::Read => code!("scripts/read.lua"),
             Self::Release => code!("scripts/release.lua"),
+            Self::RunId => code!("scripts/run_id.lua"),
         }
     }
 }

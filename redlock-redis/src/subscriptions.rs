@@ -29,7 +29,7 @@ pub(crate) async fn subscribe<C: Connection>(
     config: &Arc<Config<C>>,
     request: &SubscribeRequest,
 ) -> Result<BoxStream<'static, Notification>, NodeError> {
-    // `release.lua` and `queues.lua` make these names in the same way.
+    // `queues.lua` makes these names in the same way.
     let shared = companion("redlocks:released", request.resource.as_str());
     let own = request
         .ticket_id

@@ -1,52 +1,34 @@
 -- Deletes the keys that have this token, and passes them on to waiters as far as permissions allow. Returns OK if all
 -- keys had the token, or a refusal.
-local keys = KEYS
 local token = ARGV[1]
-local publish = ARGV[2] -- 'always' or 'if-watched'; without it, the script only deletes
-local FIRST_SUFFIX = 3 -- one argument for each key: what follows the prefix in the names of its queue and its channel
-local change = ARGV[FIRST_SUFFIX + #keys] -- optional: 'join', 'leave' or 'clear' each queue first
-local ticket = ARGV[FIRST_SUFFIX + #keys + 1] -- for 'join' and 'leave'
+local change = ARGV[2] -- 'keep', 'join', 'leave' or 'clear' each queue first; without it, the script only deletes
+local ticket = ARGV[3] -- empty, except for 'join' and 'leave'
 
 local is_missing, held_by_another, failure
-for i = 1, #keys do
-  local key = keys[i]
+for i, key in ipairs(KEYS) do
+  local queue = ARGV[3 + i]
   local value = redis.pcall('GET', key)
-  if value == token then
-    value = redis.pcall('DEL', key)
-  end
-  local is_deleted = value == 1
-  if type(value) == 'table' then
-    failure = value
-  elseif not value then
+  local deleted = value == token and redis.pcall('DEL', key)
+  if not value then
     is_missing = true
-  elseif not is_deleted then
+  elseif type(deleted or value) == 'table' then
+    failure = deleted or value
+  elseif deleted ~= 1 then
     held_by_another = key
   end
 
-  if publish then
-    local suffix = ARGV[FIRST_SUFFIX + i - 1]
-    local queue, channel = 'redlocks:queue' .. suffix, 'redlocks:released' .. suffix
-    -- An error counts as a waiter. While a slot moves, the sign can be on another server, and EXISTS of two keys fails.
-    local waiters
-    if publish == 'always' then
-      waiters = redis.pcall('EXISTS', queue)
-    else
-      waiters = redis.pcall('EXISTS', queue, queue .. '#redlocks:watched')
+  -- An error counts as a waiter: the user may have no access to the sign, or its slot may be moving.
+  if change and (change ~= 'keep' or redis.pcall('EXISTS', queue, queue .. '#redlocks:watched') ~= 0) then
+    local queues, lock = require('queues'), {key = key, queue = queue}
+    if change == 'join' then
+      queues.join(lock, ticket)
+    elseif change == 'leave' then
+      redis.pcall('ZREM', queue, ticket)
+    elseif change == 'clear' then
+      redis.pcall('DEL', queue)
     end
-    if waiters ~= 0 or change then
-      local queues, lock = require('queues'), {key = key, queue = queue}
-      if change == 'join' then
-        queues.join(lock, ticket)
-      elseif change == 'leave' then
-        redis.pcall('ZREM', queue, ticket)
-      elseif change == 'clear' then
-        redis.pcall('DEL', queue)
-      end
-      if is_deleted then
-        queues.pass_on(lock, channel)
-      end
-    elseif is_deleted and publish == 'always' then
-      redis.pcall('PUBLISH', channel, '-')
+    if deleted == 1 then
+      queues.pass_on(lock)
     end
   end
 end

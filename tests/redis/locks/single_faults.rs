@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use futures::future::join_all;
 use redlocks_tests::server::{Direction, Flow, Proxy, Server};
 
 use super::{
@@ -46,7 +47,7 @@ async fn a_fault_of_one_node_does_not_delay_locks(libraries: Libraries) {
         // Waits until the slower nodes are connected, too.
         redlock.settled().await;
         fault(&servers[0], &proxy);
-        for round in 0..20 {
+        let pair = async |round| {
             // Each round has its own name, because a slow node may still store the previous key.
             let lock = redlock.lock(format!("{name} {round}"));
             let start = Instant::now();
@@ -56,6 +57,11 @@ async fn a_fault_of_one_node_does_not_delay_locks(libraries: Libraries) {
                 "{name}: {:?}",
                 start.elapsed()
             );
+        };
+        // Concurrent requests share scripts.
+        join_all((20..100).map(pair)).await;
+        for round in 0..20 {
+            pair(round).await;
         }
         servers[0].cont();
         servers[0].promote().unwrap();

@@ -40,6 +40,6 @@ pub(crate) async fn wait_until(description: &str, condition: impl Fn() -> bool) 
 pub(crate) fn count_keys(servers: &[Server]) -> u64 {
     servers
         .iter()
-        .map(|server| server.cmd::<u64>(&["DBSIZE"]).unwrap())
+        .map(|server| server.keys().unwrap().len() as u64)
         .sum()
 }

@@ -7,6 +7,7 @@ mod contract;
 mod durability;
 mod fencing;
 mod large_listings;
+mod merging;
 mod notifications;
 mod permissions;
 mod quarantine;

@@ -285,3 +285,22 @@ async fn notifications_are_received_over_a_unix_socket(adapter: Adapter) {
             .is_some()
     );
 }
+
+each_adapter!(
+    #[ignore = "slow"]
+    a_subscriber_leaves_its_sign_again_and_ends_if_it_cannot
+);
+async fn a_subscriber_leaves_its_sign_again_and_ends_if_it_cannot(adapter: Adapter) {
+    const SIGN: &str = "redlocks:queue:{r}#redlocks:watched";
+    let server = Server::start().unwrap();
+    let node = adapter.node(&server);
+    let stream = node.subscribe_to(&resource("r"), None).await.unwrap();
+    assert!(server.cmd::<bool>(&["DEL", SIGN]).unwrap());
+    let notifications = tokio::spawn(stream.count());
+    until(PATIENCE, async || {
+        (1..=10_000).contains(&server.cmd::<i64>(&["PTTL", SIGN]).unwrap())
+    })
+    .await;
+    server.fill_memory().unwrap();
+    assert_eq!(timeout(PATIENCE, notifications).await.unwrap().unwrap(), 0);
+}

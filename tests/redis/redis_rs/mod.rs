@@ -1,6 +1,5 @@
 //! What concerns only the `redis` crate.
 
-mod batches;
 mod borrowed;
 mod cluster;
 mod pool;

@@ -13,9 +13,7 @@ use redlocks_tests::{
 };
 use tokio::time::timeout;
 
-use crate::helpers::{HOUR, resource, token, ttl, until};
-
-const SIGN: &str = "redlocks:queue:{r}#redlocks:watched";
+use crate::helpers::{HOUR, resource, token, ttl};
 
 /// How many published messages the servers have sent to each other.
 fn messages(cluster: &Cluster) -> u64 {
@@ -106,28 +104,9 @@ async fn subscribers_are_notified_before_during_and_after_resharding(adapter: Ad
 
 each_adapter!(
     #[ignore = "cluster"]
-    a_subscriber_refreshes_its_sign_and_notices_its_loss
+    a_user_without_access_to_signs_publishes_and_stays_subscribed
 );
-async fn a_subscriber_refreshes_its_sign_and_notices_its_loss(adapter: Adapter) {
-    let cluster = Cluster::start().unwrap();
-    let node = adapter.cluster(cluster.urls());
-    let master = &cluster[cluster.owner(cluster.slot("r").unwrap()).unwrap()];
-    let stream = node.subscribe_to(&resource("r"), None).await.unwrap();
-    assert!(master.cmd::<bool>(&["PERSIST", SIGN]).unwrap());
-    let notifications = tokio::spawn(stream.count());
-    until(PATIENCE, async || {
-        master.cmd::<i64>(&["PTTL", SIGN]).unwrap() > 0
-    })
-    .await;
-    master.cmd::<()>(&["DEL", SIGN]).unwrap();
-    assert_eq!(timeout(PATIENCE, notifications).await.unwrap().unwrap(), 1);
-}
-
-each_adapter!(
-    #[ignore = "cluster"]
-    a_user_without_access_to_signs_publishes_and_cannot_subscribe
-);
-async fn a_user_without_access_to_signs_publishes_and_cannot_subscribe(adapter: Adapter) {
+async fn a_user_without_access_to_signs_publishes_and_stays_subscribed(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     for server in cluster.iter() {
         server
@@ -137,9 +116,7 @@ async fn a_user_without_access_to_signs_publishes_and_cannot_subscribe(adapter: 
             .unwrap();
     }
     let restricted = adapter.cluster([cluster[0].url().replace("://", "://app:secret@")]);
-    assert!(restricted.subscribe_to(&resource("r"), None).await.is_err());
-    let node = adapter.cluster(cluster.urls());
-    let mut stream = node.subscribe_to(&resource("r"), None).await.unwrap();
+    let mut stream = restricted.subscribe_to(&resource("r"), None).await.unwrap();
     acquire(&restricted).await;
     assert_release_notifies(&cluster, &restricted, &mut stream).await;
 }

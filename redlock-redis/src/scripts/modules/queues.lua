@@ -93,7 +93,8 @@ end
 
 -- Reserves a key that was just deleted for the first ticket, and notifies waiters. During the quiet period, that is
 -- only the waiter with this ticket.
-function queues.pass_on(lock, channel)
+function queues.pass_on(lock)
+  local channel = string.gsub(lock.queue, '^redlocks:queue', 'redlocks:released')
   local first = ticket_at(lock.queue, '0')
   if first and redis.pcall('ZREM', lock.queue, first) == 1 then
     local millis = tonumber(string.match(first, ':(%d+)$'))

@@ -1,0 +1,341 @@
+//! Concurrent requests for free locks, which share a script.
+
+use std::time::Duration;
+
+use futures::{StreamExt, future::join_all};
+use redlock_core::{
+    Delivery, FailureKind, KeyState, LockNode, NodeError, Operation, Refusal, Request, Token, Vote,
+};
+use redlock_testkit::NodeExt;
+use redlocks::adapter::Durability;
+use redlocks_tests::{
+    Adapter,
+    adapter::{AnyNode, PATIENCE},
+    each_adapter,
+    server::{Answer, FakeServer, Proxy, Server},
+};
+use tokio::time::timeout;
+
+use crate::helpers::{HOUR, exists, poll_and_drop, resource, token, ttl, until, user, votes};
+
+const TOKEN: &str = "a secret token";
+const MANY: usize = 50;
+const RELEASE: Operation = Operation::Release { notify: true };
+
+fn acquire() -> Operation {
+    Operation::Acquire {
+        ttl: ttl(HOUR),
+        fence: None,
+    }
+}
+
+/// Sends requests for `r0`, `r1` and so on at once. All but the first two can be merged.
+async fn burst(node: &AnyNode, operation: Operation) -> Vec<Result<Vote, NodeError>> {
+    let call = async |number| {
+        let request = Request::new(resource(&format!("r{number}")), token(TOKEN), operation);
+        node.call(&request).await.map(|reply| reply.vote)
+    };
+    join_all((0..MANY).map(call)).await
+}
+
+async fn expect_granted(node: &AnyNode, operation: Operation) {
+    for vote in burst(node, operation).await {
+        assert_eq!(vote.unwrap(), Vote::granted());
+    }
+}
+
+/// Acquires and releases many locks. Returns the number of merged scripts, which alone are sent with
+/// their source.
+async fn scripts_for_many_pairs(node: &AnyNode, server: &Server) -> u64 {
+    let before = server.calls("eval").unwrap();
+    expect_granted(node, acquire()).await;
+    expect_granted(node, RELEASE).await;
+    assert_eq!(server.keys().unwrap(), [""; 0]);
+    server.calls("eval").unwrap() - before
+}
+
+async fn connected(node: AnyNode) -> AnyNode {
+    node.check().await.unwrap();
+    node
+}
+
+each_adapter!(concurrent_requests_share_scripts_and_a_lone_one_does_not);
+async fn concurrent_requests_share_scripts_and_a_lone_one_does_not(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = connected(adapter.node(&server)).await;
+    assert_eq!(scripts_for_many_pairs(&node, &server).await, 2 * 3);
+    assert_eq!(server.calls("publish").unwrap(), 0);
+
+    let before = server.calls("eval").unwrap();
+    assert!(votes(&node).await);
+    assert_eq!(server.calls("eval").unwrap(), before);
+}
+
+each_adapter!(a_proxy_that_runs_scripts_on_another_server_gets_no_merged_script);
+async fn a_proxy_that_runs_scripts_on_another_server_gets_no_merged_script(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let proxy = FakeServer::start(&server).unwrap();
+    proxy.answer("EVAL", Answer::Bytes(b"$4\r\nab12\r\n"));
+    let node = connected(adapter.open(&proxy.url())).await;
+    proxy.forward_all();
+    assert_eq!(scripts_for_many_pairs(&node, &server).await, 0);
+}
+
+each_adapter!(a_server_that_cannot_be_identified_gets_no_merged_script);
+async fn a_server_that_cannot_be_identified_gets_no_merged_script(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = connected(user(adapter, &server, &["+@all", "-info"])).await;
+    assert_eq!(scripts_for_many_pairs(&node, &server).await, 0);
+}
+
+each_adapter!(merging_stops_after_a_crossslot_error);
+async fn merging_stops_after_a_crossslot_error(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let proxy = FakeServer::start(&server).unwrap();
+    let node = connected(adapter.open(&proxy.url())).await;
+    proxy.answer("EVAL", Answer::Bytes(b"-CROSSSLOT several slots\r\n"));
+    expect_granted(&node, acquire()).await;
+    proxy.forward_all();
+    expect_granted(&node, RELEASE).await;
+    assert_eq!(scripts_for_many_pairs(&node, &server).await, 0);
+}
+
+each_adapter!(a_denied_key_fails_only_its_own_caller);
+async fn a_denied_key_fails_only_its_own_caller(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let rules = ["+@all", "resetkeys", "~redlocks:*", "~r??", "~r[0-8]"];
+    let node = connected(user(adapter, &server, &rules)).await;
+    let before = server.calls("eval").unwrap();
+    for operation in [acquire(), RELEASE] {
+        for (number, vote) in burst(&node, operation).await.into_iter().enumerate() {
+            assert_eq!(vote.ok(), (number != 9).then(Vote::granted), "r{number}");
+        }
+    }
+    assert!(server.calls("eval").unwrap() > before);
+}
+
+each_adapter!(a_group_with_an_unknown_outcome_is_not_sent_again);
+async fn a_group_with_an_unknown_outcome_is_not_sent_again(adapter: Adapter) {
+    for answer in [Answer::PlainArguments, Answer::Bytes(b"$1\r\n+\r\n")] {
+        let server = Server::start().unwrap();
+        let proxy = FakeServer::start(&server).unwrap();
+        let node = connected(adapter.open(&proxy.url())).await;
+        expect_granted(&node, acquire()).await;
+        proxy.answer("EVAL", answer);
+        for vote in burst(&node, RELEASE).await.into_iter().skip(2) {
+            let error = vote.unwrap_err();
+            assert_eq!(error.delivery(), Delivery::Unknown, "{error}");
+        }
+        assert_eq!(server.keys().unwrap().len(), MANY - 2);
+    }
+}
+
+each_adapter!(the_error_of_a_group_contains_no_token);
+async fn the_error_of_a_group_contains_no_token(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let proxy = FakeServer::start(&server).unwrap();
+    let node = connected(adapter.open(&proxy.url())).await;
+    proxy.answer("EVAL", Answer::Bytes(b"-ERR cannot use token-number-7\r\n"));
+    let acquire = async |number| {
+        let name = resource(&format!("r{number}"));
+        let token = token(format!("token-number-{number}"));
+        node.acquire(&name, &token, ttl(HOUR)).await
+    };
+    for vote in join_all((0..10).map(acquire)).await.into_iter().skip(2) {
+        let text = vote.unwrap_err().to_string();
+        assert!(
+            text.contains("cannot use") && !text.contains("token-"),
+            "{text}"
+        );
+    }
+}
+
+each_adapter!(a_release_among_many_notifies_its_subscriber);
+async fn a_release_among_many_notifies_its_subscriber(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = adapter.node(&server);
+    let mut notifications = node.subscribe_to(&resource("r20"), None).await.unwrap();
+    assert!(scripts_for_many_pairs(&node, &server).await > 0);
+    assert_eq!(server.calls("publish").unwrap(), 1);
+    timeout(PATIENCE, notifications.next())
+        .await
+        .unwrap()
+        .unwrap();
+}
+
+each_adapter!(merged_grants_must_be_durable_too);
+async fn merged_grants_must_be_durable_too(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let durability = Durability::replicated(1, Duration::from_millis(1));
+    let node = connected(adapter.node(&server).durable(durability).unwrap()).await;
+    let before = server.calls("eval").unwrap();
+    for vote in burst(&node, acquire()).await {
+        assert!(vote.unwrap_err().to_string().contains("replicas"));
+    }
+    assert!(server.calls("eval").unwrap() > before);
+}
+
+each_adapter!(a_server_that_cannot_write_grants_no_merged_request);
+async fn a_server_that_cannot_write_grants_no_merged_request(adapter: Adapter) {
+    for fault in [Server::make_read_only, Server::fill_memory] {
+        let server = Server::start().unwrap();
+        let node = connected(adapter.node(&server)).await;
+        fault(&server).unwrap();
+        assert!(burst(&node, acquire()).await.iter().all(Result::is_err));
+    }
+}
+
+each_adapter!(
+    #[ignore = "slow"]
+    a_connection_that_dies_under_a_group_is_replaced
+);
+async fn a_connection_that_dies_under_a_group_is_replaced(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let proxy = Proxy::start(&server).unwrap();
+    let node = adapter.open(&proxy.url());
+    let node = connected(node.response_timeout(Duration::from_secs(2))).await;
+    proxy.freeze();
+    assert!(burst(&node, acquire()).await.iter().all(Result::is_err));
+    until(PATIENCE, async || {
+        burst(&node, acquire()).await.iter().all(Result::is_ok)
+    })
+    .await;
+}
+
+each_adapter!(concurrent_requests_receive_their_own_answers);
+async fn concurrent_requests_receive_their_own_answers(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = adapter.node(&server);
+    let names: Vec<_> = (0..300)
+        .map(|number| resource(&format!("r{number}")))
+        .collect();
+    let mine = token("mine");
+    let theirs = token("theirs");
+    for number in (0..300).filter(|number| number % 3 == 1) {
+        let name = format!("r{number}");
+        server
+            .cmd::<()>(&["SET", &name, "theirs", "PX", "3600000"])
+            .unwrap();
+    }
+    for number in (0..300).filter(|number| number % 3 == 2) {
+        server
+            .cmd::<u64>(&["LPUSH", &format!("r{number}"), "no lock"])
+            .unwrap();
+    }
+    let asked = names
+        .iter()
+        .map(|name| node.acquire(name, &mine, ttl(HOUR)));
+    for (number, vote) in join_all(asked).await.into_iter().enumerate() {
+        match number % 3 {
+            0 => assert_eq!(vote.unwrap(), Vote::granted()),
+            1 => {
+                let Vote::Refused(Refusal::HeldByAnother { holder, .. }) = vote.unwrap() else {
+                    panic!("r{number} is held")
+                };
+                assert_eq!(holder, Some(theirs.fingerprint()));
+            }
+            _ => assert_eq!(vote.unwrap_err().kind(), FailureKind::Misconfigured),
+        }
+    }
+    let asked = names.iter().map(|name| node.release(name, &mine));
+    for (number, vote) in join_all(asked).await.into_iter().enumerate() {
+        match number % 3 {
+            0 => assert_eq!(vote.unwrap(), Vote::granted()),
+            1 => {
+                assert!(matches!(
+                    vote.unwrap(),
+                    Vote::Refused(Refusal::HeldByAnother { .. })
+                ));
+            }
+            _ => assert_eq!(vote.unwrap_err().kind(), FailureKind::Misconfigured),
+        }
+    }
+}
+
+each_adapter!(a_dropped_acquire_is_carried_out_before_its_release);
+async fn a_dropped_acquire_is_carried_out_before_its_release(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = adapter.node(&server);
+    node.check().await.unwrap();
+    let names: Vec<_> = (0..200)
+        .map(|number| resource(&format!("r{number}")))
+        .collect();
+    let tokens: Vec<Token> = (0..200).map(|number| token(format!("t{number}"))).collect();
+    let claims = || names.iter().zip(&tokens);
+    let mut acquires: Vec<_> = claims()
+        .map(|(name, token)| Box::pin(node.acquire(name, token, ttl(HOUR))))
+        .collect();
+    for (number, acquire) in acquires.iter_mut().enumerate() {
+        // Some requests are dropped while still queued, others after they were sent.
+        assert!(futures::poll!(acquire).is_pending());
+        if number % 50 == 0 {
+            tokio::task::yield_now().await;
+        }
+    }
+    drop(acquires);
+    let releases = join_all(claims().map(|(name, token)| node.release(name, token))).await;
+    assert!(releases.iter().all(Result::is_ok));
+    assert!(names.iter().all(|name| !exists(&server, name.as_str())));
+}
+
+each_adapter!(all_requests_fail_when_the_server_dies);
+async fn all_requests_fail_when_the_server_dies(adapter: Adapter) {
+    let mut server = Server::start().unwrap();
+    let node = adapter.node(&server);
+    node.check().await.unwrap();
+    server.stop();
+    let names: Vec<_> = (0..50)
+        .map(|number| resource(&format!("r{number}")))
+        .collect();
+    let mine = token("mine");
+    let asked = join_all(
+        names
+            .iter()
+            .map(|name| node.acquire(name, &mine, ttl(HOUR))),
+    );
+    let dies = async {
+        tokio::task::yield_now().await;
+        server.kill();
+    };
+    let (votes, ()) = tokio::join!(asked, dies);
+    for vote in votes {
+        assert_eq!(vote.unwrap_err().kind(), FailureKind::Closed);
+    }
+}
+
+each_adapter!(
+    under_load_each_task_receives_its_own_answers_in_order,
+    flavor = "multi_thread",
+    worker_threads = 2
+);
+async fn under_load_each_task_receives_its_own_answers_in_order(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = adapter.node(&server);
+    let tasks = (0..64).map(|number| {
+        let node = node.clone();
+        let name = resource(&format!("r{number}"));
+        tokio::spawn(async move {
+            // Tasks end at different times, so the node changes between groups and single
+            // commands.
+            for round in 0..2 * number {
+                let mine = token(format!("{number}:{round}"));
+                node.acquire(&name, &mine, ttl(HOUR)).await.unwrap();
+                let state = node.inspect(&name).await.unwrap();
+                assert!(matches!(state, KeyState::Held { token, .. } if token == mine));
+                assert_eq!(node.release(&name, &mine).await.unwrap(), Vote::granted());
+
+                let dropped = token(format!("dropped {number}:{round}"));
+                poll_and_drop(node.acquire(&name, &dropped, ttl(HOUR)), 1 + round % 3).await;
+                node.release(&name, &dropped).await.unwrap();
+            }
+        })
+    });
+    for task in join_all(tasks).await {
+        task.unwrap();
+    }
+    assert_eq!(
+        server.keys().unwrap(),
+        Vec::<String>::new(),
+        "a release has overtaken its acquire"
+    );
+}
