@@ -34,7 +34,13 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
         postgres.sql("SHOW server_version")?,
         postgres.folder().display()
     );
-    let mut setups: Vec<_> = sets.iter().map(on_redis).collect();
+    let redlocks = |servers| on_redis(ClientKind::Redlocks, servers);
+    let mut setups: Vec<_> = sets.iter().map(redlocks).collect();
+    // The other crates that can wait for a lock, and return a guard.
+    #[cfg(feature = "peers")]
+    for kind in [ClientKind::Rslock, ClientKind::DistributedLockRedis] {
+        setups.push(on_redis(kind, &sets[0]));
+    }
     setups.extend(on_postgres(&postgres));
     let mut report = Report::new("Compared with advisory locks", &introduction);
     for clients in CLIENTS {
@@ -65,8 +71,7 @@ fn table(clients: usize, cases: &[HotLockCase<'_>]) -> Result<Table, Failure> {
     Ok(table)
 }
 
-fn on_redis(servers: &Servers) -> Setup {
-    let kind = ClientKind::Redlocks;
+fn on_redis(kind: ClientKind, servers: &Servers) -> Setup {
     Setup {
         name: format!("{} × {}", servers.len(), kind.name()),
         kind,
