@@ -8,7 +8,7 @@ use super::{
     Demand,
     callers::{Callers, Request},
     gate::{Gate, GateState, extend_until_lost},
-    watch::{Failure, Watch},
+    watch::{FailedRequest, Watch},
 };
 use crate::held::Guard;
 
@@ -16,7 +16,7 @@ use crate::held::Guard;
 pub(super) async fn dispatch(callers: Arc<Callers>) -> Infallible {
     loop {
         let first = callers.first().await;
-        if let Err(Failure(request, error)) = serve_next(&callers, &first).await {
+        if let Err(FailedRequest(request, error)) = serve_next(&callers, &first).await {
             callers.failed(&error, |other| other.is_like(&request));
             first.call.nodes().timer(callers.retry_at()).await;
         }
@@ -25,10 +25,10 @@ pub(super) async fn dispatch(callers: Arc<Callers>) -> Infallible {
 
 /// Serves the callers that wait now. If they cannot all have a permit at once, this takes a turn at
 /// the gate.
-async fn serve_next(callers: &Arc<Callers>, first: &Arc<Request>) -> Result<(), Failure> {
+async fn serve_next(callers: &Arc<Callers>, first: &Arc<Request>) -> Result<(), FailedRequest> {
     if !first.closes_gate() {
         let gate = GateState::read(&first.call, &first.names.gate).await;
-        let gate = gate.map_err(|error| Failure(Arc::clone(first), error))?;
+        let gate = gate.map_err(|error| FailedRequest(Arc::clone(first), error))?;
         let arrivals = callers.arrivals();
         take_free_permits(callers, first, gate, arrivals).await?;
         if !callers.next_is_among(arrivals) {
@@ -36,7 +36,7 @@ async fn serve_next(callers: &Arc<Callers>, first: &Arc<Request>) -> Result<(), 
         }
     }
     let gate = Gate::acquire(callers).await;
-    let gate = gate.map_err(|error| Failure(Arc::clone(first), error))?;
+    let gate = gate.map_err(|error| FailedRequest(Arc::clone(first), error))?;
     callers.set_blocked();
     let first = Arc::clone(&gate.first);
     let result = select_biased! {
@@ -53,7 +53,7 @@ async fn take_free_permits(
     first: &Request,
     gate: GateState,
     arrivals: u64,
-) -> Result<(), Failure> {
+) -> Result<(), FailedRequest> {
     let count = first.names.permits.len();
     let call = first.call.next_step();
     let unused = || {
@@ -84,7 +84,7 @@ async fn take_free_permits(
 
 /// Serves callers while this process holds the gate. A turn is good for as many permits as they
 /// want at its beginning, but not for more than there are.
-async fn take_turn(callers: &Arc<Callers>, first: &Request) -> Result<(), Failure> {
+async fn take_turn(callers: &Arc<Callers>, first: &Request) -> Result<(), FailedRequest> {
     let count = first.names.permits.len();
     let wanted: usize = callers.next(count).iter().map(|next| next.size()).sum();
     let mut left = wanted.min(count);
@@ -122,7 +122,7 @@ async fn acquire_several(
     callers: &Callers,
     request: &Arc<Request>,
     watch: &mut Watch,
-) -> Result<Vec<Guard>, Failure> {
+) -> Result<Vec<Guard>, FailedRequest> {
     match request.demand {
         Demand::Any(wanted) => collect(request, wanted, watch).await,
         Demand::All => Ok(vec![acquire_as_one(callers, request).await?]),
@@ -134,7 +134,7 @@ async fn collect(
     request: &Arc<Request>,
     wanted: usize,
     watch: &mut Watch,
-) -> Result<Vec<Guard>, Failure> {
+) -> Result<Vec<Guard>, FailedRequest> {
     let mut guards = Vec::new();
     while guards.len() < wanted {
         select_biased! {
@@ -155,8 +155,8 @@ async fn collect(
 }
 
 /// Waits until all permits are free, and acquires them as one lock.
-async fn acquire_as_one(callers: &Callers, request: &Arc<Request>) -> Result<Guard, Failure> {
-    let failure = |error| Failure(Arc::clone(request), error);
+async fn acquire_as_one(callers: &Callers, request: &Arc<Request>) -> Result<Guard, FailedRequest> {
+    let failure = |error| FailedRequest(Arc::clone(request), error);
     let call = request.call.next_step();
     let mut waiter = call.first_in_process().await.map_err(failure)?;
     loop {

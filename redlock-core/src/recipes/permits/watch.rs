@@ -28,8 +28,8 @@ pub(super) struct Watch {
     taken: FuturesUnordered<BoxFuture<'static, (usize, ProcessWaiter)>>,
 }
 
-/// An attempt for this request has failed, and not because of another holder.
-pub(super) struct Failure(pub(super) Arc<Request>, pub(super) Error);
+/// A request whose attempt has failed, and not because of another holder.
+pub(super) struct FailedRequest(pub(super) Arc<Request>, pub(super) Error);
 
 impl Watch {
     /// Watches all permits of this request.
@@ -43,12 +43,13 @@ impl Watch {
         watch
     }
 
-    /// Assumes that these permits are free, without asking the nodes.
+    /// Assumes that these permits are free on all nodes, without asking them.
     pub(super) fn assuming_free(
         callers: &Arc<Callers>,
         permits: impl Iterator<Item = ProcessWaiter>,
     ) -> Self {
-        Self::with_free(callers, permits.map(|permit| (0, permit)).collect())
+        let free = permits.map(|permit| (permit.call().nodes().count(), permit));
+        Self::with_free(callers, free.collect())
     }
 
     /// Reads these permits once, and keeps those that look free.
@@ -105,7 +106,7 @@ impl Watch {
         &mut self,
         requests: Vec<Arc<Request>>,
         mut granted: impl FnMut(&Request, Guard),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), FailedRequest> {
         self.free.sort_by_key(|(nodes, _)| Reverse(*nodes));
         let permits = self.free.drain(..requests.len().min(self.free.len()));
         let attempt = |((_, mut permit), request): ((usize, ProcessWaiter), Arc<Request>)| async move {
@@ -127,7 +128,7 @@ impl Watch {
                     self.taken
                         .push(until_free(callers, permit, Some(refusal)).boxed());
                 }
-                Err(error) => outcome = outcome.and(Err(Failure(request, error))),
+                Err(error) => outcome = outcome.and(Err(FailedRequest(request, error))),
             }
         }
         outcome
