@@ -278,7 +278,7 @@ fn list_and_reset_leave_the_sessions_of_a_cache_alone() {
 }
 
 #[test]
-fn status_reports_that_it_could_not_search_for_the_last_run() {
+fn status_reports_an_incomplete_search_for_the_last_run_only_for_a_free_lock() {
     let cli = TestCli::start();
     for server in cli.servers.iter() {
         server
@@ -287,6 +287,10 @@ fn status_reports_that_it_could_not_search_for_the_last_run() {
     }
     let status = cli.run(&["status", "job"]);
     assert!(status.stderr.contains("cut short"), "{status:?}");
+
+    cli.lock("job", "1h");
+    let status = cli.run(&["status", "job"]);
+    assert_eq!((status.code, &*status.stderr), (Some(0), ""), "{status:?}");
 }
 
 #[cfg(unix)]
