@@ -46,24 +46,63 @@ pub use redlock_core::{
     Redlock, RedlockBuilder, Reentrant, ReentrantGuard, Release, ReleaseOutcome, Renewal, Retry,
     RunOutput,
 };
-#[cfg(feature = "fred")]
-#[doc(inline)]
-pub use redlock_fred as fred;
-#[cfg(any(feature = "postgres", feature = "sqlx-0-8", feature = "sqlx-0-9"))]
-#[doc(inline)]
-pub use redlock_postgres as postgres;
-#[cfg(feature = "redis-rs")]
-#[doc(inline)]
-pub use redlock_redis_rs as redis_rs;
 #[cfg(feature = "testkit")]
 #[doc(inline)]
 pub use redlock_testkit as testkit;
 
+// The next four modules list their items. Inlining a whole crate would also copy the documentation
+// of its client library, and show its helpers.
+
+/// Nodes for Redis and Valkey, through the `redis` crate.
+///
+/// [`redlock_redis_rs`] describes their behaviour, and the permissions that they need.
+#[cfg(feature = "redis-rs")]
+pub mod redis_rs {
+    #[cfg(feature = "python-redis-lock")]
+    pub use redlock_redis_rs::PythonLockNode;
+    #[cfg(feature = "deadpool")]
+    #[doc(no_inline)]
+    pub use redlock_redis_rs::deadpool_redis;
+    #[doc(no_inline)]
+    pub use redlock_redis_rs::redis;
+    pub use redlock_redis_rs::{
+        Durability, RedisCache, RedisConfig, RedisConnection, RedisNode, UrlError, UrlProblem,
+    };
+}
+
+/// Nodes for Redis and Valkey, through `fred`. [`redlock_fred`] has examples.
+#[cfg(feature = "fred")]
+pub mod fred {
+    #[doc(no_inline)]
+    pub use redlock_fred::fred;
+    pub use redlock_fred::{Durability, FredCache, FredConnection, FredNode, UrlError, UrlProblem};
+}
+
+/// Nodes that keep locks in a PostgreSQL table. [`redlock_postgres`] has examples.
+#[cfg(any(feature = "postgres", feature = "sqlx-0-8", feature = "sqlx-0-9"))]
+pub mod postgres {
+    #[cfg(any(feature = "sqlx-0-8", feature = "sqlx-0-9"))]
+    pub use redlock_postgres::FenceTransaction;
+    #[cfg(feature = "postgres")]
+    #[doc(no_inline)]
+    pub use redlock_postgres::tokio_postgres;
+    pub use redlock_postgres::{PostgresConfig, PostgresNode, client};
+}
+
 /// Support for other Redis clients: implement [`Connection`](adapter::Connection), and pass it to
-/// [`Node::new`](adapter::Node::new).
+/// [`Node::new`](adapter::Node::new). [`redlock_redis`] lists the optional traits.
 #[cfg(feature = "adapter")]
-#[doc(inline)]
-pub use redlock_redis as adapter;
+pub mod adapter {
+    pub use redlock_redis::{
+        Address, Arg, ClientError, Command, Connection, Connector, Durability, FromUrl,
+        IntoConnector, Node, NodeUrl, Opened, PythonLockNode, SentinelUrl, ServerAddress,
+        ServerCache, ServerError, ServerUrl, SharedConnector, Subscriber, SubscriberEvent,
+        UrlError, UrlProblem, Value,
+    };
+    // Public only for the `redlock` command.
+    #[doc(hidden)]
+    pub use redlock_redis::{PersistenceRisk, cluster_masters, within};
+}
 
 /// Inspecting, listing and resetting locks.
 pub mod admin {
@@ -101,11 +140,13 @@ pub mod memory {
 pub mod node {
     #[doc(no_inline)]
     pub use futures::{future::BoxFuture, stream::BoxStream};
+    #[doc(no_inline)]
+    pub use redlock_core::async_trait;
     pub use redlock_core::{
         Capability, ConfigError, Cursor, Delivery, Failure, FailureKind, Fence, Fingerprint,
         IntoName, KeyState, LockEntry, LockNode, LockPage, NodeError, NodeInfo, NodeResponse,
-        Notification, Operation, Random, Refusal, Reply, Report, Request, Resource, ResourceSet,
-        ServerId, SubscribeRequest, Ticket, Token, Ttl, Vote, async_trait,
+        Notification, Operation, Refusal, Reply, Report, Request, Resource, ResourceSet, ServerId,
+        SubscribeRequest, Ticket, Token, Ttl, Vote,
     };
 }
 
