@@ -62,6 +62,29 @@ fn four_hundred_clients_of_a_node_keep_their_locks_with_one_thread_and_one_more_
 }
 
 #[test]
+#[ignore = "slow"]
+fn a_thousand_clients_leave_no_thread_or_connection() {
+    warnings_of(async {
+        // PostgreSQL starts a process for each connection, so it gets fewer of the clients.
+        for (store, clients) in Store::both().unwrap().iter().zip([1_000, 50]) {
+            for number in 0..clients {
+                let redlock = redlocks::open(store.url()).unwrap();
+                let lock = redlock.lock(number.to_string());
+                let guard = lock.renewal(Renewal::every(SECOND / 10)).await.unwrap();
+                assert!(our_threads() > 0);
+                // The first client is blocked until its thread has connected too.
+                while number == 0 && store.connections().unwrap() < 2 {
+                    guard.check().unwrap();
+                    thread::sleep(SECOND / 100);
+                }
+            }
+            let left = || our_threads() + store.connections().unwrap();
+            wait_until("all threads and connections end", || left() == 0).await;
+        }
+    });
+}
+
+#[test]
 fn blocking_and_async_clients_share_the_thread_until_the_last_one_is_gone() {
     warnings_of(async {
         let server = Server::start().unwrap();

@@ -102,7 +102,12 @@ async fn each_release_leaves_one_signal_for_its_lifetime() {
         ),
     ];
     for (node, lifetime) in &nodes {
+        let first_start = Instant::now();
         loop {
+            assert!(
+                first_start.elapsed() < PATIENCE,
+                "no round was faster than {lifetime:?}"
+            );
             take(node, "mine").await;
             let start = Instant::now();
             release(node, "mine").await;

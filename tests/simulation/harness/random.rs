@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use redlock_testkit::SimRandom;
 
+/// A random count from 1 to `largest`, both included.
 pub(crate) fn up_to(random: &SimRandom, largest: u64) -> u32 {
     u32::try_from(1 + random.below(largest)).unwrap_or(1)
 }
 
+/// A random index from 0 to below `bound`.
 pub(crate) fn index(random: &SimRandom, bound: usize) -> usize {
     let index = random.below(u64::try_from(bound).unwrap_or(u64::MAX));
     usize::try_from(index).unwrap_or(0)

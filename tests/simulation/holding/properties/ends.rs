@@ -19,7 +19,7 @@ pub(crate) fn ends_at_max_hold_if_forgotten(recorder: &Recorder) -> CheckResult 
     let loss = guard.loss();
     std::mem::forget(guard);
     let free = fixture.next_holder().since(start);
-    check(free + TTL / 50 >= max_hold, || {
+    check(free >= max_hold, || {
         format!("free after {free:?}, not {max_hold:?}")
     })?;
     check(free <= max_hold + TTL, || {
