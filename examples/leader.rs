@@ -12,7 +12,7 @@ async fn main() -> Result<(), redlocks::Error> {
     let redlock = redlocks::open(std::env::args().skip(1))?;
 
     let election = redlock.leader("scheduler");
-    if let Some(leader) = election.leader().await? {
+    if let Some(leader) = election.current_leader().await? {
         println!("the leader is {leader}");
     }
     election.run(schedule).await

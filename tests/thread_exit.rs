@@ -42,9 +42,9 @@ fn blocking_calls_in_a_destructor_of_an_ending_thread_work_or_return_an_error() 
     ending.join().unwrap();
     let both: Vec<_> = receiver.try_iter().collect();
     let refused = both.iter().filter(|results| {
-        results
-            .iter()
-            .all(|results| matches!(results, Err(Error::ThreadEnding)))
+        results.iter().all(
+            |results| matches!(results, Err(Error::CannotBlock(why)) if why.contains("ending")),
+        )
     });
     assert_eq!(refused.count(), 1, "{both:?}");
     assert!(

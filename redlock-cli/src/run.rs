@@ -109,16 +109,18 @@ impl RunCommand<'_> {
         period: Duration,
     ) -> Result<Outcome, Outcome> {
         let args = self.args;
-        let job = redlock.once_per(&args.name, period).locked(|mut lock| {
-            if let Some(wait) = args.wait {
-                lock = lock.timeout(wait);
-            }
-            if args.fencing {
-                Lock::from(lock.fenced())
-            } else {
-                lock
-            }
-        });
+        let job = redlock
+            .once_per(&args.name, period)
+            .configure_lock(|mut lock| {
+                if let Some(wait) = args.wait {
+                    lock = lock.timeout(wait);
+                }
+                if args.fencing {
+                    Lock::from(lock.fenced())
+                } else {
+                    lock
+                }
+            });
         let started = self.runtime.now();
         let acquired = self.unless_stopped(job.acquire()).await?;
         let failed = |error: Error| Outcome::from(error).for_run();

@@ -12,8 +12,8 @@ use async_trait::async_trait;
 use futures::{future::BoxFuture, stream::BoxStream};
 use redlock_core::{
     Cursor, Delivery, FailureKind, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification,
-    Operation, Random, Reply, Request, Resource, ResourceSet, Runtime, SubscribeRequest, Ticket,
-    Token, Vote,
+    Operation, Reply, Request, Resource, ResourceSet, Runtime, SubscribeRequest, Ticket, Token,
+    Vote,
 };
 
 use self::fault::FaultPlan;
@@ -186,10 +186,6 @@ impl<N: LockNode> LockNode for FaultyNode<N> {
     /// Renewals stay on the runtime of the test, where the faults apply.
     fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
         None
-    }
-
-    fn jitter_source(&self) -> Option<Arc<dyn Random>> {
-        self.inner.jitter_source()
     }
 
     fn info(&self) -> NodeInfo {

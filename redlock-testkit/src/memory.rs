@@ -16,8 +16,8 @@ use async_trait::async_trait;
 use futures::{channel::oneshot, future::BoxFuture, stream::BoxStream};
 use redlock_core::{
     Cursor, Delivery, FailureKind, KeyState, LockNode, LockPage, Moment, NodeError, NodeInfo,
-    Notification, Random, Reply, Request, Resource, ResourceSet, Runtime, ServerId,
-    SubscribeRequest, Ticket, Token,
+    Notification, Reply, Request, Resource, ResourceSet, Runtime, ServerId, SubscribeRequest,
+    Ticket, Token,
 };
 
 pub use self::controls::{CallCounts, Key};
@@ -25,7 +25,6 @@ use self::state::{Health, State};
 use crate::{
     clock::ServerTime,
     notifications::{NotificationBuffer, NotificationStream, SinkHandle},
-    random::SimRandom,
 };
 
 /// A node that stores its locks in the memory of this process.
@@ -43,8 +42,6 @@ use crate::{
 /// paused or simulated time never sleeps. The node supports every
 /// [`Capability`](redlock_core::Capability). Tests can [disable](Self::disable) and
 /// [enable](Self::enable) them.
-///
-/// Its clients use seeded jitter, so a test with paused time has the same result in each run.
 ///
 /// Clones refer to the same node. Give one to the redlock, and keep another for the test.
 ///
@@ -70,7 +67,8 @@ use crate::{
 pub struct MemoryNode(Arc<Inner>);
 
 /// Creates a [`Redlock`](redlock_core::Redlock) with this many nodes in memory, for tests without a
-/// server.
+/// server. Its random numbers are seeded, so a test with paused time has the same result in each
+/// run.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -94,6 +92,7 @@ pub struct MemoryNode(Arc<Inner>);
 pub fn redlock(nodes: usize) -> redlock_core::Redlock {
     let built = redlock_core::Redlock::builder()
         .nodes(MemoryNode::cluster(nodes))
+        .random(crate::SimRandom::new(0))
         .build();
     built.unwrap_or_else(|error| panic!("{error}"))
 }
@@ -112,9 +111,7 @@ pub fn in_memory() -> redlock_core::RedlockBuilder {
     let node = MemoryNode::named("memory");
     let clock = crate::clock::SteppableClock::starting(node.now(), ServerTime::time_of_day());
     node.state().clock = clock;
-    redlock_core::Redlock::builder()
-        .node(node)
-        .random(redlock_core::OsRandom)
+    redlock_core::Redlock::builder().node(node)
 }
 
 struct Inner {
@@ -122,8 +119,6 @@ struct Inner {
     /// Different for each node of this process.
     number: u64,
     runtime: Arc<dyn Runtime>,
-    /// All clients draw from it, so that their pauses differ.
-    jitter: Arc<SimRandom>,
     state: Mutex<State>,
 }
 
@@ -139,7 +134,6 @@ impl MemoryNode {
             label,
             number,
             runtime,
-            jitter: Arc::new(SimRandom::new(0)),
             state: Mutex::new(state),
         }))
     }
@@ -287,10 +281,6 @@ impl LockNode for MemoryNode {
     /// Renewals stay on the runtime of the test, whose time may be paused.
     fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
         None
-    }
-
-    fn jitter_source(&self) -> Option<Arc<dyn Random>> {
-        Some(Arc::<SimRandom>::clone(&self.0.jitter))
     }
 
     /// The server ID is different for each node, and after each restart, like the `run_id` of

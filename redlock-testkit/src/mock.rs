@@ -8,8 +8,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures::{future::BoxFuture, stream::BoxStream};
 use redlock_core::{
-    Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification, Random, Reply,
-    Request, Resource, ResourceSet, SubscribeRequest, Ticket, Token,
+    Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification, Reply, Request,
+    Resource, ResourceSet, SubscribeRequest, Ticket, Token,
 };
 
 mockall::mock! {
@@ -83,10 +83,6 @@ impl LockNode for MockLockNode {
 
     fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
         None
-    }
-
-    fn jitter_source(&self) -> Option<Arc<dyn Random>> {
-        Some(Arc::new(crate::SimRandom::new(0)))
     }
 
     fn info(&self) -> NodeInfo {

@@ -3,7 +3,6 @@
 use std::{
     mem, process,
     sync::{
-        Arc,
         atomic::{AtomicU32, Ordering},
         mpsc,
     },
@@ -33,9 +32,11 @@ impl Bridge {
     pub(super) fn start(builder: RedlockBuilder) -> Result<Self, Error> {
         let thread = RuntimeThread::default();
         let redlock = builder.default_runtime(thread.clone()).build()?;
-        let runtime = thread
-            .handle()
-            .map_err(|error| Error::NoThread(Arc::new(error)))?;
+        let runtime = thread.handle().map_err(|error| {
+            Error::CannotBlock(format!(
+                "the background thread could not be started: {error}"
+            ))
+        })?;
         Ok(Self {
             redlock,
             runtime: runtime.clone(),
@@ -47,16 +48,23 @@ impl Bridge {
     /// Polls `work` on the current thread until it is ready. The background thread drives its
     /// connections and timers.
     pub(super) fn wait<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
+        let refusal = |place| Error::CannotBlock(format!("a blocking call was made {place}"));
         if self.is_forked() {
             // Dropping `work` could release locks that belong to the parent process.
             mem::forget(work);
-            return Err(Error::Forked);
+            return Err(refusal(
+                "in a forked process: create the redlock after the fork",
+            ));
         }
         match Handle::try_current() {
-            Ok(_) => Err(Error::InsideRuntime),
+            Ok(_) => Err(refusal(
+                "on a thread of an async runtime: use the async API there",
+            )),
             // `block_on` would panic. A panic in a destructor of a thread-local value aborts the
             // process.
-            Err(error) if error.is_thread_local_destroyed() => Err(Error::ThreadEnding),
+            Err(error) if error.is_thread_local_destroyed() => {
+                Err(refusal("by a destructor of a thread that is ending"))
+            }
             Err(_) => Ok(self.runtime.block_on(work)),
         }
     }
@@ -109,7 +117,7 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
+    use std::{convert::Infallible, sync::Arc};
 
     use redlock_core::ComputeError;
     use redlock_testkit::{MemoryCache, MemoryNode};
@@ -127,6 +135,10 @@ mod tests {
     /// real fork, the thread still runs, and would carry out a release that must not happen.
     fn fork(bridge: &Bridge) {
         bridge.process.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn is_fork(error: &Error) -> bool {
+        matches!(error, Error::CannotBlock(reason) if reason.contains("forked process"))
     }
 
     fn count_keys(nodes: &[MemoryNode]) -> usize {
@@ -156,7 +168,7 @@ mod tests {
         fork(&parent);
         let child = Arc::new(parent);
 
-        let refused = |error: Error| assert!(matches!(error, Error::Forked), "{error}");
+        let refused = |error: Error| assert!(is_fork(&error), "{error}");
         refused(
             child
                 .wait(child.redlock.lock("new").into_future())
@@ -171,7 +183,7 @@ mod tests {
         };
         assert!(matches!(
             listing.next(),
-            Some(Err(ListingError::Refused(Error::Forked)))
+            Some(Err(ListingError::Refused(error))) if is_fork(&error)
         ));
         assert!(listing.next().is_none());
         refused(Guard::new(other, &child).release().unwrap_err());
@@ -196,7 +208,7 @@ mod tests {
             fork(&redlock.bridge);
             Ok::<_, Infallible>("value".to_owned())
         });
-        assert!(matches!(result, Err(ComputeError::Lock(Error::Forked))));
+        assert!(matches!(result, Err(ComputeError::Lock(error)) if is_fork(&error)));
         redlock.bridge.runtime.block_on(original.settled());
         assert_eq!(count_keys(&nodes), 3, "the parent still holds its lock");
     }

@@ -81,12 +81,12 @@ impl GetOrCompute<'_> {
     }
 
     /// Changes the settings of the lock:
-    /// [`GetOrCompute::locked`](crate::cache::GetOrCompute::locked).
+    /// [`GetOrCompute::configure_lock`](crate::cache::GetOrCompute::configure_lock).
     #[must_use]
-    pub fn locked(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
+    pub fn configure_lock(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         let inner = self
             .inner
-            .locked(|lock| settings(Lock::new(lock, &self.bridge)).lock);
+            .configure_lock(|lock| settings(Lock::new(lock, &self.bridge)).lock);
         Self { inner, ..self }
     }
 

@@ -70,10 +70,10 @@ impl Semaphore {
 
     /// Changes other settings of the permits, such as their [`ttl`](Lock::ttl) or
     /// [`owner`](Lock::owner).
-    pub fn locked(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
+    pub fn configure_lock(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         self.semaphore = self
             .semaphore
-            .locked(|lock| settings(Lock::new(lock, &self.bridge)).lock);
+            .configure_lock(|lock| settings(Lock::new(lock, &self.bridge)).lock);
         self
     }
 
@@ -132,10 +132,10 @@ impl RwLock {
 
     /// Changes other settings of the locks, such as their [`ttl`](Lock::ttl) or
     /// [`owner`](Lock::owner).
-    pub fn locked(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
+    pub fn configure_lock(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         self.lock = self
             .lock
-            .locked(|lock| settings(Lock::new(lock, &self.bridge)).lock);
+            .configure_lock(|lock| settings(Lock::new(lock, &self.bridge)).lock);
         self
     }
 
@@ -200,10 +200,10 @@ impl Once {
     }
 
     /// Changes the settings of the lock that is held during the job.
-    pub fn locked(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
+    pub fn configure_lock(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         self.once = self
             .once
-            .locked(|lock| settings(Lock::new(lock, &self.bridge)).lock);
+            .configure_lock(|lock| settings(Lock::new(lock, &self.bridge)).lock);
         self
     }
 

@@ -21,7 +21,7 @@ impl Redlock {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] for invalid settings, and [`Error::NoThread`].
+    /// [`Error::Config`] for invalid settings, and [`Error::CannotBlock`].
     pub fn new(builder: RedlockBuilder) -> Result<Self, Error> {
         Ok(Self {
             bridge: Arc::new(Bridge::start(builder)?),
@@ -161,7 +161,7 @@ impl Redlock {
 ///
 /// # Errors
 ///
-/// Any error from the async function, and [`Error::NoThread`].
+/// Any error from the async function, and [`Error::CannotBlock`].
 #[cfg(any(feature = "fred", feature = "postgres", feature = "redis-rs"))]
 pub fn open<Kind>(urls: impl crate::IntoUrls<Kind>) -> Result<Redlock, Error> {
     Redlock::new(crate::builder(urls)?)

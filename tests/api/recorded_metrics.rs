@@ -33,7 +33,10 @@ async fn scenario(observer: Arc<dyn Observer>) {
     let nodes = ["a", "b", "c"].map(MemoryNode::named);
     nodes[0].disable(Capability::Notifications);
     nodes[1].report_uptime();
-    let builder = Redlock::builder().nodes(nodes.clone()).observer(observer);
+    let builder = Redlock::builder()
+        .nodes(nodes.clone())
+        .observer(observer)
+        .random(redlock_testkit::SimRandom::new(0));
     let redlock = builder.ttl(SECOND).node_timeout(50 * MS).build().unwrap();
     let name = Resource::new("job:42").unwrap();
     let lock = redlock.lock(name.clone());

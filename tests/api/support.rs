@@ -2,15 +2,15 @@
 
 use std::{sync::Arc, time::Duration};
 
-use redlock_testkit::{Fault, FaultyNode, MemoryNode, NodeExt, RequestKind};
+use redlock_testkit::{Fault, FaultyNode, MemoryNode, NodeExt, RequestKind, SimRandom};
 use redlocks::{
     Redlock, RedlockBuilder, Renewal,
     node::{Resource, Token},
     runtime::{Runtime, TokioRuntime},
 };
 
-/// The nodes `a`, `b`, `c` …
-pub(crate) struct Nodes(pub(crate) Vec<Arc<FaultyNode<MemoryNode>>>);
+/// The nodes `a`, `b`, `c` …, and the seeded generator that their clients share.
+pub(crate) struct Nodes(pub(crate) Vec<Arc<FaultyNode<MemoryNode>>>, Arc<SimRandom>);
 
 impl Nodes {
     pub(crate) fn new(count: u8) -> Self {
@@ -20,11 +20,13 @@ impl Nodes {
             let memory = MemoryNode::new(label, Arc::clone(&runtime));
             Arc::new(FaultyNode::new(memory, Arc::clone(&runtime)))
         };
-        Self((0..count).map(node).collect())
+        Self((0..count).map(node).collect(), Arc::new(SimRandom::new(0)))
     }
 
     pub(crate) fn builder(&self) -> RedlockBuilder {
-        Redlock::builder().nodes(self.0.clone())
+        Redlock::builder()
+            .nodes(self.0.clone())
+            .random(Arc::clone(&self.1))
     }
 
     /// A redlock with a TTL of one second, a node timeout of 50 ms, and no renewal.

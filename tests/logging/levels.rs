@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use redlock_testkit::{Fault, FaultyNode, MemoryNode, RequestKind};
+use redlock_testkit::{Fault, FaultyNode, MemoryNode, RequestKind, SimRandom};
 use redlocks::{
     Redlock, Renewal,
     node::{Capability, Delivery, FailureKind, Resource},
@@ -62,6 +62,17 @@ fn a_loss_is_logged_although_the_holder_never_asks() {
         });
         assert_eq!(count(&lines, "WARN message=lock lost"), 1, "{lines:#?}");
     }
+}
+
+#[test]
+fn a_lost_write_lock_is_logged_with_its_name() {
+    let lines = log(LevelFilter::INFO, async |nodes, redlock| {
+        let guard = redlock.rw_lock("prices").write().await.unwrap();
+        nodes.iter().for_each(MemoryNode::crash);
+        guard.lost().await;
+    });
+    let start = r#"WARN message=lock lost resource="prices" token="#;
+    assert_eq!(count(&lines, start), 1, "{lines:#?}");
 }
 
 #[test]
@@ -189,6 +200,7 @@ fn a_holder_reports_a_node_that_answers_but_stores_no_key() {
         let redlock = Redlock::builder()
             .nodes(nodes[..2].to_vec())
             .node(full)
+            .random(SimRandom::new(1))
             .build()
             .unwrap();
         let _guard = redlock.lock("job").await.unwrap();
@@ -209,7 +221,11 @@ fn an_election_reports_failing_acquires_although_other_requests_are_answered() {
             },
             _ => Fault::None,
         });
-        let redlock = Redlock::builder().node(full).build().unwrap();
+        let redlock = Redlock::builder()
+            .node(full)
+            .random(SimRandom::new(1))
+            .build()
+            .unwrap();
         let _guard = redlock.lock("job").await.unwrap();
         sleep(Duration::from_secs(1)).await;
         let read = async {
@@ -384,6 +400,7 @@ fn log(level: LevelFilter, scenario: impl AsyncFnOnce(&[MemoryNode], &Redlock)) 
                 let nodes = MemoryNode::cluster(3);
                 let redlock = Redlock::builder()
                     .nodes(nodes.clone())
+                    .random(SimRandom::new(0))
                     .ttl(TTL)
                     .build()
                     .unwrap();

@@ -3,7 +3,9 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures::{FutureExt, StreamExt};
-use redlock_testkit::{CacheFault, Fault, FaultyNode, MemoryCache, MemoryNode, RequestKind};
+use redlock_testkit::{
+    CacheFault, Fault, FaultyNode, MemoryCache, MemoryNode, RequestKind, SimRandom,
+};
 use redlocks::{
     Error, Redlock, Renewal, Retry,
     node::{Capability, Resource},
@@ -247,6 +249,7 @@ fn the_blocking_api_shows_no_token() {
 /// Three nodes that fail on demand, and a transcript with the log and all events.
 struct Setup {
     nodes: Vec<Arc<FaultyNode<MemoryNode>>>,
+    random: Arc<SimRandom>,
     transcript: Transcript,
     _log: DefaultGuard,
 }
@@ -257,6 +260,7 @@ impl Setup {
         let transcript = Transcript::default();
         Self {
             nodes: MemoryNode::cluster(3).into_iter().map(faulty).collect(),
+            random: Arc::new(SimRandom::new(0)),
             _log: transcript.record_log(),
             transcript,
         }
@@ -265,6 +269,7 @@ impl Setup {
     fn redlock(&self) -> Redlock {
         Redlock::builder()
             .nodes(self.nodes.clone())
+            .random(Arc::clone(&self.random))
             .ttl(TTL)
             .observer(self.transcript.clone())
             .build()

@@ -117,7 +117,7 @@ async fn another_candidate_follows_a_leader_that_stops() {
     let (terms, mut started) = mpsc::unbounded_channel();
     let candidate = |redlock: Redlock, name: &'static str| {
         let terms = terms.clone();
-        let election = redlock.leader("l").locked(|lock| lock.owner(name));
+        let election = redlock.leader("l").configure_lock(|lock| lock.owner(name));
         let lead = async move |term: Term| {
             assert_eq!(
                 (term.resource().as_str(), term.token().owner()),

@@ -127,7 +127,7 @@ async fn a_job_whose_last_step_outlasts_its_lock_is_not_repeated() {
         let [first, second, _] = hosts(&store).await;
         let job = first
             .once("job", 1, HOUR)
-            .locked(|lock| lock.ttl(ttl).renewal(Renewal::off()));
+            .configure_lock(|lock| lock.ttl(ttl).renewal(Renewal::off()));
         let result = job.run(async |_| std::thread::sleep(ttl)).await;
         assert!(matches!(result, Err(Error::Lost { .. })), "{result:?}");
         assert!(second.once("job", 1, HOUR).is_done().await.unwrap());
@@ -142,7 +142,7 @@ async fn a_start_behind_a_job_that_overruns_times_out_and_names_the_holder() {
         let _overrun = first.lock("job").ttl(LONG).owner("web-3").await.unwrap();
         let job = second
             .once_per("job", 1_000 * MS)
-            .locked(|lock| lock.ttl(4_000 * MS));
+            .configure_lock(|lock| lock.ttl(4_000 * MS));
         let start = tokio::time::timeout(LONG, job.run(async |_| ()));
         let error = start.await.unwrap().unwrap_err();
         assert!(matches!(error, Error::TimedOut { .. }), "{error}");

@@ -41,7 +41,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
 /// permit.
 async fn hold_permits(redlock: &Redlock, average: Duration) -> Result<(), Box<dyn Error>> {
     let input = thread::spawn(|| io::stdin().lines().count());
-    let semaphore = redlock.semaphore("render", 5).locked(|lock| lock.ttl(LONG));
+    let semaphore = redlock
+        .semaphore("render", 5)
+        .configure_lock(|lock| lock.ttl(LONG));
     let task = async |number: u32| loop {
         // An error is an outage, and part of the wait.
         let Ok(permit) = semaphore
@@ -86,13 +88,15 @@ async fn lead(redlock: &Redlock, name: &str, records: usize) -> Result<(), Box<d
     };
     Ok(redlock
         .leader(name)
-        .locked(|lock| lock.ttl(TTL))
+        .configure_lock(|lock| lock.ttl(TTL))
         .run(report)
         .await?)
 }
 
 async fn job(redlock: &Redlock, name: &str, duration: Duration) -> Result<(), Box<dyn Error>> {
-    let once = redlock.once(name, "now", LONG).locked(|lock| lock.ttl(TTL));
+    let once = redlock
+        .once(name, "now", LONG)
+        .configure_lock(|lock| lock.ttl(TTL));
     let job = async |_| {
         println!("started");
         sleep(duration).await;

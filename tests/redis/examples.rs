@@ -241,7 +241,10 @@ fn three_services_end_cleanly_on_sigterm_one_by_one() {
     );
     let redlock = Libraries::RedisRs.redlock(&servers);
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        assert_eq!(redlock.leader("scheduler").leader().await.unwrap(), None);
+        assert_eq!(
+            redlock.leader("scheduler").current_leader().await.unwrap(),
+            None
+        );
         let semaphore = redlock.semaphore("render", 2);
         let permits = [semaphore.try_acquire().await, semaphore.try_acquire().await];
         assert!(

@@ -30,7 +30,7 @@ fn a_daily_job_runs_once_a_day_at_any_hour_and_with_daylight_saving_time() {
 fn a_host_that_waits_for_periods_still_finds_the_mark_of_a_later_start() {
     let fleet = Fleet::new(1, MS);
     let job = || fleet.process().once_per("report", 10 * SECOND);
-    let (early, late) = (job().locked(|lock| lock.timeout(HOUR)), job());
+    let (early, late) = (job().configure_lock(|lock| lock.timeout(HOUR)), job());
     // The two starts are in different slots.
     fleet.sim.advance(4 * SECOND);
     let mut waiting = Box::pin(early.run(async |_| ()));
@@ -52,7 +52,7 @@ fn an_outage_ends_a_job_after_its_window_or_its_attempts() {
     let fleet = Fleet::new(1, MS);
     fleet.nodes()[0].crash();
     let job = fleet.process().once("report", 1, 30 * SECOND);
-    let exact = job.clone().locked(|lock| lock.retry(Retry::none()));
+    let exact = job.clone().configure_lock(|lock| lock.retry(Retry::none()));
     for (job, expected) in [(job, 30 * SECOND), (exact, Duration::ZERO)] {
         let check = |result| assert!(matches!(result, Err(Error::Unavailable(_))));
         let took = fleet.time(job.run(async |_| ()).map(check));
@@ -70,7 +70,7 @@ fn a_timeout_ends_the_reading_of_the_mark() {
     let job = fleet
         .process()
         .once_per("report", HOUR)
-        .locked(|lock| lock.timeout(200 * MS));
+        .configure_lock(|lock| lock.timeout(200 * MS));
     let check = |result| assert!(matches!(result, Err(Error::TimedOut { .. })));
     assert_eq!(fleet.time(job.run(async |_| ()).map(check)), 200 * MS);
 }

@@ -126,7 +126,7 @@ async fn share_jobs(
     });
     let observe = async {
         terms.recv().await;
-        plain.leader(full("c")).leader().await.unwrap()
+        plain.leader(full("c")).current_leader().await.unwrap()
     };
     let leader = tokio::select! {
         result = lead => panic!("the election has ended: {result:?}"),

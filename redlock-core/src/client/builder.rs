@@ -189,8 +189,10 @@ impl RedlockBuilder {
         self
     }
 
-    /// The source of tokens and jitter. Default: the operating system, but seeded jitter on the
-    /// nodes of the testkit.
+    /// The source of tokens and jitter. Default: the operating system.
+    ///
+    /// Clones of the builder share the source. Never give two clients separate sources with the
+    /// same seed: their tokens would be equal, so both could hold a lock.
     pub fn random(mut self, random: impl Random) -> Self {
         self.random = Some(Arc::new(random));
         self
@@ -216,8 +218,6 @@ impl RedlockBuilder {
             },
             None => default_runtimes()?,
         };
-        let seeded: Option<Vec<_>> = nodes.iter().map(|node| node.jitter_source()).collect();
-        let jitter = seeded.and_then(|mut seeded| self.random.clone().or(seeded.pop()));
         let random = self.random.unwrap_or_else(|| Arc::new(OsRandom));
 
         let (renewals, background) = RenewalQueue::with_task(Route::Main, &runtime, &nodes);
@@ -232,7 +232,6 @@ impl RedlockBuilder {
             self.observers,
         );
         nodes.process = process;
-        nodes.jitter = jitter;
         let nodes = Arc::new(nodes);
         let locks = Arc::new(HeldLocks {
             nodes: Arc::clone(&nodes),

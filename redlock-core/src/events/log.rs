@@ -200,7 +200,9 @@ struct Names<'a>(&'a ResourceSet);
 
 impl fmt::Display for Names<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(only) = self.0.only() {
+        // A writer holds all permits of its reader-writer lock.
+        let named = self.0.as_named();
+        if let Some(only) = self.0.only().or(named.only()) {
             return write!(f, "{:?}", only.as_str());
         }
         f.debug_list()

@@ -29,8 +29,6 @@ pub(crate) struct Nodes {
     pub(super) admission: Admission,
     pub(crate) runtime: Arc<dyn Runtime>,
     random: Arc<dyn Random>,
-    /// The source of all jitter, if the nodes are made for tests.
-    pub(crate) jitter: Option<Arc<dyn Random>>,
     pub(crate) background: Background,
     pub(crate) observers: Observers,
     pub(crate) warned: Arc<Warned>,
@@ -57,7 +55,6 @@ impl Nodes {
             admission: Admission::default(),
             runtime,
             random,
-            jitter: None,
             background,
             observers,
             warned: Arc::default(),
@@ -133,9 +130,7 @@ impl Nodes {
     /// random.
     pub(crate) fn random_u32(&self) -> u32 {
         let mut bits = [0; 4];
-        self.jitter
-            .as_ref()
-            .unwrap_or(&self.random)
+        self.random
             .fill(&mut bits)
             .map_or(0, |()| u32::from_ne_bytes(bits))
     }
@@ -147,14 +142,6 @@ impl Nodes {
         failure: FailureClass,
     ) -> Option<Moment> {
         schedule.again_at(failure, self.now(), self.random_u32())
-    }
-
-    /// Random bits for the first renewal of a lock. Those of its token save a system call.
-    pub(crate) fn jitter_for(&self, token: &Token) -> u32 {
-        match self.jitter {
-            Some(_) => self.random_u32(),
-            None => token.hash_code(),
-        }
     }
 
     /// Waits until a majority of the nodes is connected, or too many have failed to connect.

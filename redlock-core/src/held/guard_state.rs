@@ -96,7 +96,8 @@ impl GuardState {
                 attachment: None,
             }),
         });
-        let jitter = locks.nodes.jitter_for(&id.token);
+        // The random bits of the token save a system call.
+        let jitter = id.token.hash_code();
         lock.plan_renewal(renewal.map(|renewal| renewal.next(started, jitter)));
         lock
     }

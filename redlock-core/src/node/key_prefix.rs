@@ -7,10 +7,7 @@ use super::{
     Cursor, LockEntry, LockNode, LockPage, Reply, Request, SubscribeRequest, error::NodeError,
     info::NodeInfo,
 };
-use crate::{
-    runtime::Random,
-    types::{ConfigError, KeyState, Notification, Resource, ResourceSet, Ticket, Token},
-};
+use crate::types::{ConfigError, KeyState, Notification, Resource, ResourceSet, Ticket, Token};
 
 /// A node that adds a prefix to each name, and removes it from the names in its answers.
 #[derive(Debug)]
@@ -69,10 +66,6 @@ impl LockNode for PrefixedNode {
             prefix: Arc::clone(&self.prefix),
             node: self.node.duplicate()?,
         }))
-    }
-
-    fn jitter_source(&self) -> Option<Arc<dyn Random>> {
-        self.node.jitter_source()
     }
 
     fn info(&self) -> NodeInfo {

@@ -20,10 +20,7 @@ pub use self::{
     info::{Capability, NodeInfo, ServerId},
     messages::{Cursor, LockEntry, LockPage, Operation, Reply, Request, SubscribeRequest},
 };
-use crate::{
-    runtime::Random,
-    types::{KeyState, Notification, Resource, ResourceSet, Ticket, Token},
-};
+use crate::types::{KeyState, Notification, Resource, ResourceSet, Ticket, Token};
 
 /// An independent lock store that has one vote in the quorum, such as a Redis server or a database
 /// table.
@@ -192,12 +189,6 @@ pub trait LockNode: Any + fmt::Debug + Send + Sync {
     /// runtime of its own. All clients share that thread, so the node must never block it. Without
     /// a duplicate, a long synchronous step can cost a lock.
     fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
-        None
-    }
-
-    /// Returns a seeded source of jitter, if this node is made for tests. A client whose nodes all
-    /// have one behaves the same in each run. Its tokens stay random.
-    fn jitter_source(&self) -> Option<Arc<dyn Random>> {
         None
     }
 

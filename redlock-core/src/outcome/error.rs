@@ -1,4 +1,4 @@
-use std::{fmt, io, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
     report::Report,
@@ -64,23 +64,13 @@ pub enum Error {
     /// There is no async runtime with timers.
     #[error(transparent)]
     NoRuntime(#[from] NoRuntime),
-    /// A blocking call was made on a thread of an async runtime.
-    #[error("a blocking call was made on a thread of an async runtime: use the async API there")]
-    InsideRuntime,
-    /// The background thread of the blocking API could not be started.
-    #[error("the background thread could not be started: {0}")]
-    NoThread(Arc<io::Error>),
-    /// A blocking call was made in a forked process, which has no background thread.
-    #[error(
-        "a blocking call was made in a forked process, which has no background thread: create the \
-         redlock after the fork"
-    )]
-    Forked,
-    /// A blocking call was made by a destructor of a thread that is ending, and can no longer wait.
-    #[error(
-        "a blocking call was made by a destructor of a thread that is ending, and can no longer wait"
-    )]
-    ThreadEnding,
+    /// The blocking API cannot be used here. The text gives the reason:
+    ///
+    /// * The thread belongs to an async runtime, or is ending.
+    /// * The process was forked after the `Redlock` was created.
+    /// * The background thread could not be started.
+    #[error("{0}")]
+    CannotBlock(String),
     /// The fencing token is not larger than an earlier one, because nodes have lost their counters.
     /// The storage would reject the holder, so the lock was released.
     #[error(
@@ -215,10 +205,7 @@ impl Error {
             Self::FenceRegression { .. } => AcquireFailure::FenceRegression,
             Self::Config(_)
             | Self::NoRuntime(_)
-            | Self::InsideRuntime
-            | Self::NoThread(_)
-            | Self::Forked
-            | Self::ThreadEnding
+            | Self::CannotBlock(_)
             | Self::Transaction(_)
             | Self::Random(_) => AcquireFailure::Unusable,
         }

@@ -84,7 +84,7 @@ impl Redlock {
 /// | [`timeout`](Self::timeout) | 10 s |
 /// | [`cache_timeout`](Self::cache_timeout) | 2 s |
 /// | [`on_cache_outage`](Self::on_cache_outage), [`on_lock_outage`](Self::on_lock_outage) | [`OnOutage::Fail`] |
-/// | [`locked`](Self::locked) | the settings of the `Redlock` |
+/// | [`configure_lock`](Self::configure_lock) | the settings of the `Redlock` |
 #[derive(Clone, Debug)]
 #[must_use = "nothing is read before it runs"]
 pub struct GetOrCompute<'a> {
@@ -171,7 +171,7 @@ impl GetOrCompute<'_> {
     /// How long to wait for another client that computes the value. Does not limit the computation
     /// of this call.
     pub fn timeout(self, timeout: Duration) -> Self {
-        self.locked(|lock| lock.timeout(timeout))
+        self.configure_lock(|lock| lock.timeout(timeout))
     }
 
     /// How long to wait for each answer of the cache.
@@ -191,14 +191,14 @@ impl GetOrCompute<'_> {
     /// notices that within five seconds.
     ///
     /// With [`OnOutage::Compute`], there is only one attempt, unless you set a [retry
-    /// policy](Lock::retry) with [`locked`](Self::locked).
+    /// policy](Lock::retry) with [`configure_lock`](Self::configure_lock).
     pub const fn on_lock_outage(mut self, outage: OnOutage) -> Self {
         self.on_lock_outage = outage;
         self
     }
 
     /// Changes the settings of the lock, such as its [`max_hold`](Lock::max_hold).
-    pub fn locked(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
+    pub fn configure_lock(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         self.lock = settings(self.lock);
         self
     }

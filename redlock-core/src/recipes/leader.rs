@@ -67,7 +67,7 @@ impl Election {
     /// An election ignores the builder's [`renewal`](Lock::renewal) and
     /// [`max_hold`](Lock::max_hold), but you can set them here. The timeout and the retry policy
     /// have no effect.
-    pub fn locked(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
+    pub fn configure_lock(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         Self {
             lock: settings(self.lock),
             ..self
@@ -196,7 +196,7 @@ impl Election {
     /// # Cancel safety
     ///
     /// Dropping the future changes nothing.
-    pub async fn leader(&self) -> Result<Option<Holder>, Error> {
+    pub async fn current_leader(&self) -> Result<Option<Holder>, Error> {
         let status = self.lock.inspect().await?;
         if matches!(status.state(), LockState::Unknown) {
             return Err(Error::Undecided(Box::new(status)));
@@ -204,8 +204,8 @@ impl Election {
         Ok(status.holder().cloned())
     }
 
-    /// A stream that yields the current [leader](Self::leader), and then each new term that it
-    /// observes. A process can use it without taking part in the election.
+    /// A stream that yields the current [leader](Self::current_leader), and then each new term
+    /// that it observes. A process can use it without taking part in the election.
     ///
     /// The stream polls the nodes once a second while it is awaited, and yields nothing during an
     /// outage. It can miss short terms. To record every term, do so in the body of
@@ -213,7 +213,7 @@ impl Election {
     pub fn changes(&self) -> impl Stream<Item = Option<Holder>> + Send + use<> {
         unfold((self.clone(), None), |(election, last)| async move {
             loop {
-                if let Ok(leader) = election.leader().await {
+                if let Ok(leader) = election.current_leader().await {
                     let term = Some(leader.as_ref().map(Holder::fingerprint));
                     if term != last {
                         return Some((leader, (election, term)));

@@ -67,7 +67,8 @@ impl Redlock {
 /// wait for the lock, see the mark, and skip the job. If a host crashes during the job, the next
 /// one runs it when the lock expires. All ticks use the same lock, so their runs never overlap.
 ///
-/// The lock has its own defaults. Settings on the builder or in [`locked`](Self::locked) win.
+/// The lock has its own defaults. Settings on the builder or in
+/// [`configure_lock`](Self::configure_lock) win.
 ///
 /// * Its TTL is a minute, so that the job survives a restart of the server. If the window is
 ///   shorter, the TTL is the window, but at least 10 s. It never exceeds [`Lock::max_hold`].
@@ -110,7 +111,7 @@ impl Once {
 
     /// Changes the settings of the lock that is held during the job, such as its
     /// [`ttl`](Lock::ttl), or the [`timeout`](Lock::timeout) of hosts that wait.
-    pub fn locked(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
+    pub fn configure_lock(self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         Self {
             job: settings(self.job),
             ..self

@@ -58,12 +58,12 @@ impl Semaphore {
     /// Sets how long to wait for permits. Default: the [builder's](crate::RedlockBuilder::timeout),
     /// or no limit.
     pub fn timeout(self, timeout: Duration) -> Self {
-        self.locked(|lock| lock.timeout(timeout))
+        self.configure_lock(|lock| lock.timeout(timeout))
     }
 
     /// Changes other settings of the permits, such as their [`ttl`](Lock::ttl) or
     /// [`owner`](Lock::owner).
-    pub fn locked(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
+    pub fn configure_lock(mut self, settings: impl FnOnce(Lock) -> Lock) -> Self {
         self.permits.lock = settings(self.permits.lock);
         self
     }

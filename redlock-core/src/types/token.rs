@@ -122,10 +122,12 @@ impl Token {
         Fingerprint::of(&self.0)
     }
 
-    /// A cheap hash of the first and the last bytes, for the jitter of the first renewal.
+    /// A cheap hash for the jitter of the first renewal. It leaves out the time and the process ID,
+    /// so that a seeded random source gives the same jitter in each run.
     pub(crate) fn hash_code(&self) -> u32 {
-        let first = self.0.first_chunk().copied().map_or(0, u64::from_le_bytes);
-        let last = self.0.last_chunk().copied().map_or(0, u64::from_be_bytes);
+        let random = self.0.get(..2 * Self::RANDOM_BYTES).unwrap_or(&self.0);
+        let first = random.first_chunk().copied().map_or(0, u64::from_le_bytes);
+        let last = random.last_chunk().copied().map_or(0, u64::from_be_bytes);
         let bits = first ^ last;
         // Fibonacci hashing: the upper half of the product depends on all bytes.
         (bits.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u32

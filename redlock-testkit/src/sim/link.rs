@@ -9,8 +9,8 @@ use std::{
 use async_trait::async_trait;
 use futures::{FutureExt, channel::oneshot, future::BoxFuture, stream::BoxStream};
 use redlock_core::{
-    Capability, Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification, Random,
-    Reply, Request, Resource, ResourceSet, SubscribeRequest, Ticket, Token,
+    Capability, Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification, Reply,
+    Request, Resource, ResourceSet, SubscribeRequest, Ticket, Token,
 };
 
 use super::{
@@ -109,11 +109,6 @@ impl LockNode for SimLink {
     }
 
     fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
-        None
-    }
-
-    /// A simulation passes its own source to the builder.
-    fn jitter_source(&self) -> Option<Arc<dyn Random>> {
         None
     }
 

@@ -132,7 +132,8 @@ fn a_computation_can_block_and_use_locks() {
 fn the_lock_is_renewed_during_the_computation() {
     let (nodes, redlock, cache) = setup();
     let request = redlock.get_or_compute(&cache, "k", LONG);
-    let request = request.locked(|lock| lock.renewal(Renewal::every(20 * MS)).owner("slow"));
+    let request =
+        request.configure_lock(|lock| lock.renewal(Renewal::every(20 * MS)).owner("slow"));
     let result = request.run(|| {
         assert_eq!(redlock.inspect(RESOURCE).unwrap().owner(), Some("slow"));
         let start = Instant::now();
@@ -154,7 +155,7 @@ fn the_lock_is_renewed_during_the_computation() {
 fn a_value_is_not_stored_after_the_lock_was_lost() {
     let (_, redlock, cache) = setup();
     let request = redlock.get_or_compute(&cache, "k", LONG);
-    let request = request.locked(|lock| lock.ttl(300 * MS).renewal(Renewal::off()));
+    let request = request.configure_lock(|lock| lock.ttl(300 * MS).renewal(Renewal::off()));
     let result = request.run(|| {
         thread::sleep(600 * MS);
         Ok::<_, ()>("late".to_owned())
@@ -214,7 +215,7 @@ fn nothing_is_computed_if_the_lock_or_the_cache_fails() {
         .unwrap()
         .block_on(async { request().run(compute).unwrap_err() });
     assert!(
-        matches!(refused, ComputeError::Lock(Error::InsideRuntime)),
+        matches!(refused, ComputeError::Lock(Error::CannotBlock(_))),
         "{refused:?}"
     );
     assert_eq!(

@@ -197,7 +197,7 @@ fn a_listing_ends_with_an_error_inside_an_async_runtime() {
     listing.next().unwrap().unwrap();
     let pages = setup.pages();
     on_tokio(|| {
-        let refused = |error: Error| assert!(matches!(error, Error::InsideRuntime), "{error}");
+        let refused = |error: Error| assert!(matches!(error, Error::CannotBlock(_)), "{error}");
         refused(redlock.inspect("r").unwrap_err());
         refused(redlock.is_locked("r").unwrap_err());
         refused(redlock.reset("r").unwrap_err());
@@ -208,8 +208,14 @@ fn a_listing_ends_with_an_error_inside_an_async_runtime() {
         let [Err(error)] = &rest[..] else {
             panic!("{rest:?}")
         };
-        assert!(matches!(error, ListingError::Refused(Error::InsideRuntime)));
-        assert_eq!(error.to_string(), Error::InsideRuntime.to_string());
+        assert!(matches!(
+            error,
+            ListingError::Refused(Error::CannotBlock(_))
+        ));
+        assert_eq!(
+            error.to_string(),
+            "a blocking call was made on a thread of an async runtime: use the async API there"
+        );
     });
     assert!(listing.next().is_none());
     assert_eq!(

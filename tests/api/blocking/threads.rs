@@ -93,9 +93,12 @@ fn permits_have_the_settings_of_locked() {
     let redlock = blocking(&Nodes::new());
     let permit = redlock
         .semaphore("s", 2)
-        .locked(|lock| lock.owner("me"))
+        .configure_lock(|lock| lock.owner("me"))
         .acquire();
-    let writer = redlock.rw_lock("r").locked(|lock| lock.owner("me")).write();
+    let writer = redlock
+        .rw_lock("r")
+        .configure_lock(|lock| lock.owner("me"))
+        .write();
     assert_eq!(
         [permit.unwrap().owner(), writer.unwrap().owner()],
         [Some("me"); 2]
@@ -127,7 +130,10 @@ fn blocking_calls_inside_an_async_runtime_return_an_error() {
     let nodes = Nodes::new();
     let redlock = blocking(&nodes);
     let lock = redlock.options("r");
-    let refused = |error: Error| assert!(matches!(error, Error::InsideRuntime), "{error}");
+    let refused = |error: Error| {
+        assert!(matches!(error, Error::CannotBlock(_)), "{error}");
+        assert!(error.to_string().ends_with("use the async API there"));
+    };
     let mut guards: Vec<_> = (0..4)
         .map(|number| redlock.lock(format!("{number}")).unwrap())
         .collect();
@@ -160,11 +166,6 @@ fn blocking_calls_inside_an_async_runtime_return_an_error() {
     assert_eq!(
         [0, 1, 2, 3].map(|number| nodes.count_keys(&number.to_string())),
         [3, 3, 0, 0]
-    );
-    assert!(
-        Error::InsideRuntime
-            .to_string()
-            .ends_with("use the async API there")
     );
 }
 

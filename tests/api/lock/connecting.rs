@@ -72,6 +72,7 @@ fn redlock(times: [Option<Duration>; 3]) -> Redlock {
     let inner = ["a", "b", "c"].map(MemoryNode::named);
     let builder = Redlock::builder().nodes(inner.into_iter().zip(times).map(node));
     builder
+        .random(redlock_testkit::SimRandom::new(0))
         .ttl(SECOND)
         .node_timeout(50 * MS)
         .renewal(Renewal::off())

@@ -122,7 +122,12 @@ async fn subscriptions_that_end_immediately_are_retried_with_backoff() {
         node: node.clone(),
         subscribed: Arc::clone(&subscribed),
     };
-    let redlock = Redlock::builder().node(ending).ttl(SECOND).build().unwrap();
+    let redlock = Redlock::builder()
+        .node(ending)
+        .random(redlock_testkit::SimRandom::new(0))
+        .ttl(SECOND)
+        .build()
+        .unwrap();
     let resource = Resource::new("r").unwrap();
     let token = Token::from_bytes(*b"other").unwrap();
     node.acquire(&resource, &token, Ttl::new(600 * SECOND).unwrap())

@@ -59,7 +59,7 @@ impl Setup {
     pub(crate) fn request_by(&self, redlock: &Redlock) -> GetOrCompute<'_> {
         redlock
             .get_or_compute(&self.cache, "k", SECOND)
-            .locked(|lock| lock.ttl(SECOND))
+            .configure_lock(|lock| lock.ttl(SECOND))
     }
 
     /// Takes this long, and returns the number of the computation: `1`, `2`, `3` and so on.
@@ -154,7 +154,7 @@ async fn waiting_tasks_of_one_process_get_the_value_immediately() {
     let all = (0..50).map(|_| {
         let request = setup
             .request()
-            .locked(|lock| lock.renewal(Renewal::every(200 * MS)));
+            .configure_lock(|lock| lock.renewal(Renewal::every(200 * MS)));
         request.run(async || setup.compute(9 * SECOND).await)
     });
     let all: Vec<ComputeResult> = join_all(all).await;
@@ -344,7 +344,7 @@ async fn a_timeout_reports_that_another_caller_was_computing() {
     let start = Instant::now();
     let endless = setup
         .request()
-        .locked(|lock| lock.renewal(Renewal::every(100 * MS)));
+        .configure_lock(|lock| lock.renewal(Renewal::every(100 * MS)));
     let endless = endless.run(async || pending::<Result<String, &'static str>>().await);
     let gave_up = tokio::select! {
         _ = endless => unreachable!("the computation never ends"),
@@ -404,7 +404,7 @@ async fn the_lock_is_renewed_during_a_long_computation() {
     let setup = Setup::new();
     let request = setup
         .request()
-        .locked(|lock| lock.renewal(Renewal::every(200 * MS)));
+        .configure_lock(|lock| lock.renewal(Renewal::every(200 * MS)));
     let waiting = setup.request().timeout(10 * SECOND);
     let (long, other) = tokio::join!(
         request.run(async || setup.compute(5 * SECOND).await),
@@ -427,7 +427,7 @@ async fn invalid_settings_are_rejected_before_any_request() {
             "a cached value cannot be fresh for 0ns",
         ),
         (
-            request(SECOND).locked(|lock| lock.ttl(Duration::ZERO)),
+            request(SECOND).configure_lock(|lock| lock.ttl(Duration::ZERO)),
             "the ttl 0ns is below",
         ),
         (

@@ -223,7 +223,9 @@ async fn settings_of_the_lock_are_kept() {
     let setup = Setup::new();
     setup.nodes.occupy([0, 1, 2], RESOURCE, 60 * SECOND).await;
     let start = Instant::now();
-    let request = setup.request().locked(|lock| lock.timeout(200 * MS));
+    let request = setup
+        .request()
+        .configure_lock(|lock| lock.timeout(200 * MS));
     let error = setup.get(request).await.unwrap_err();
     assert!(
         matches!(error, ComputeError::Lock(Error::TimedOut { .. })),
@@ -234,7 +236,7 @@ async fn settings_of_the_lock_are_kept() {
     // The outage is over before the second attempt.
     let setup = Setup::new();
     let retry = Retry::fixed(SECOND).jitter(0.0).unwrap();
-    let request = setup.request().locked(|lock| lock.retry(retry));
+    let request = setup.request().configure_lock(|lock| lock.retry(retry));
     (0..2).for_each(|node| setup.nodes.memory(node).crash());
     let restart = async {
         sleep(500 * MS).await;

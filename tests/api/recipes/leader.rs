@@ -60,21 +60,21 @@ async fn the_next_leader_follows_a_crash_a_shutdown_and_a_resignation() {
     sleep(5 * SECOND).await;
     let election = process(&nodes, "observer").leader("l");
     assert_eq!(
-        name(election.leader().await.unwrap()).as_deref(),
+        name(election.current_leader().await.unwrap()).as_deref(),
         Some("one")
     );
     // The future is dropped, which releases the lock.
     first.abort();
     sleep(20 * MS).await;
     assert_eq!(
-        name(election.leader().await.unwrap()).as_deref(),
+        name(election.current_leader().await.unwrap()).as_deref(),
         Some("two")
     );
     // The second one steps down after half a second, and is elected again because it is alone.
     sleep(5 * SECOND).await;
     second.abort();
     sleep(20 * MS).await;
-    assert_eq!(election.leader().await.unwrap(), None);
+    assert_eq!(election.current_leader().await.unwrap(), None);
     let fences = terms.fences.lock().unwrap();
     assert!(fences.len() >= 5 && fences.is_sorted(), "{fences:?}");
 }
@@ -130,7 +130,7 @@ async fn an_error_of_the_body_ends_the_election() {
         .await
         .unwrap_err();
     assert_eq!(error.to_string(), "no work");
-    assert_eq!(election.leader().await.unwrap(), None);
+    assert_eq!(election.current_leader().await.unwrap(), None);
     let invalid = process(&nodes, "one")
         .leader("")
         .run(async |_| ())
@@ -182,7 +182,7 @@ async fn a_leader_that_shuts_down_keeps_the_lock_until_its_body_has_returned() {
         // The clean-up takes longer than the TTL.
         sleep(3 * SECOND).await;
         assert_eq!(
-            name(election.leader().await.unwrap()).as_deref(),
+            name(election.current_leader().await.unwrap()).as_deref(),
             Some("one")
         );
     };
@@ -191,7 +191,7 @@ async fn a_leader_that_shuts_down_keeps_the_lock_until_its_body_has_returned() {
         .await
         .unwrap();
     assert_eq!(start.elapsed(), 5 * SECOND);
-    assert_eq!(election.leader().await.unwrap(), None);
+    assert_eq!(election.current_leader().await.unwrap(), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -261,7 +261,7 @@ async fn an_error_of_the_clean_up_is_returned() {
         .await
         .unwrap_err();
     assert_eq!(error.to_string(), "not flushed");
-    assert_eq!(election.leader().await.unwrap(), None);
+    assert_eq!(election.current_leader().await.unwrap(), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -301,11 +301,11 @@ async fn a_term_outlasts_the_ttl_whatever_the_settings_of_the_builder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn locked_sets_the_maximum_hold_time_of_a_term() {
+async fn configure_lock_sets_the_maximum_hold_time_of_a_term() {
     let nodes = Nodes::new(3);
     let election = process(&nodes, "one")
         .leader("l")
-        .locked(|lock| lock.max_hold(2 * SECOND));
+        .configure_lock(|lock| lock.max_hold(2 * SECOND));
     let terms = AtomicU32::new(0);
     let body = async |term: Term| {
         terms.fetch_add(1, Ordering::SeqCst);
@@ -319,12 +319,12 @@ async fn locked_sets_the_maximum_hold_time_of_a_term() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn locked_sets_how_soon_a_leader_notices_that_its_lock_is_gone() {
+async fn configure_lock_sets_how_soon_a_leader_notices_that_its_lock_is_gone() {
     let nodes = Nodes::new(3);
     let often = redlocks::Renewal::every(100 * MS);
     let election = process(&nodes, "one")
         .leader("l")
-        .locked(|lock| lock.ttl(60 * SECOND).renewal(often));
+        .configure_lock(|lock| lock.ttl(60 * SECOND).renewal(often));
     let body = async |_| -> Result<(), Error> {
         (0..3).for_each(|node| nodes.memory(node).crash_and_forget());
         (0..3).for_each(|node| nodes.memory(node).restart());

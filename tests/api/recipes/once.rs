@@ -243,8 +243,8 @@ async fn the_default_ttl_follows_the_window_unless_a_setting_says_otherwise() {
         (job(30 * SECOND), 30),
         (job(SECOND), 10),
         (plain.once_per("job", 40 * SECOND), 20),
-        (job(DAY).locked(|lock| lock.max_hold(5 * SECOND)), 5),
-        (job(DAY).locked(|lock| lock.ttl(90 * SECOND)), 90),
+        (job(DAY).configure_lock(|lock| lock.max_hold(5 * SECOND)), 5),
+        (job(DAY).configure_lock(|lock| lock.ttl(90 * SECOND)), 90),
         (with_ttl.once("job", 1, DAY), 10),
     ] {
         let (guard, _mark) = job.acquire().await.unwrap().unwrap();
@@ -257,7 +257,9 @@ async fn only_a_periodic_job_has_a_default_timeout() {
     let redlock = redlock_testkit::redlock(1);
     let _overrun = redlock.lock("job").await.unwrap();
     let periodic = redlock.once_per("job", 600 * SECOND);
-    let patient = periodic.clone().locked(|lock| lock.timeout(900 * SECOND));
+    let patient = periodic
+        .clone()
+        .configure_lock(|lock| lock.timeout(900 * SECOND));
     for (job, seconds) in [(periodic, 660), (patient, 900)] {
         let start = Instant::now();
         let error = job.run(async |_| ()).await.unwrap_err();
@@ -276,7 +278,7 @@ fn after_a_loss_only_a_blocking_job_that_succeeds_is_done() {
     let job = redlock.once("job", 1, DAY).errors_count_as_done();
     let expiring = job
         .clone()
-        .locked(|lock| lock.ttl(SECOND).renewal(redlocks::Renewal::off()));
+        .configure_lock(|lock| lock.ttl(SECOND).renewal(redlocks::Renewal::off()));
     for result in [Err(anyhow::anyhow!("stopped")), Ok(())] {
         let error = expiring.run(|guard| guard.lost(DAY).map_err(Into::into).and(result));
         let error = error.unwrap_err();

@@ -87,7 +87,9 @@ async fn the_release_of_any_permit_wakes_a_waiter_of_another_process() {
     let nodes = Nodes::new(3);
     let here = process(&nodes, "a");
     let there = process(&nodes, "b");
-    let semaphore = here.semaphore("s", 3).locked(|lock| lock.ttl(60 * SECOND));
+    let semaphore = here
+        .semaphore("s", 3)
+        .configure_lock(|lock| lock.ttl(60 * SECOND));
     for released in 0..3 {
         let mut guards: Vec<Guard> = Vec::new();
         for _ in 0..3 {

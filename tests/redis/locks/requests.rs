@@ -12,11 +12,16 @@ async fn a_full_semaphore_refuses_after_a_few_requests() {
     let long = |lock: redlocks::Lock| lock.ttl(Duration::from_secs(3_600));
     let mut permits = holder
         .semaphore("s", 64)
-        .locked(long)
+        .configure_lock(long)
         .acquire_many(64)
         .await
         .unwrap();
-    let _writing = holder.rw_lock("r").locked(long).write().await.unwrap();
+    let _writing = holder
+        .rw_lock("r")
+        .configure_lock(long)
+        .write()
+        .await
+        .unwrap();
     holder.settled().await;
     other.check().await.unwrap();
     let requests = || server.calls("set").unwrap() + server.calls("evalsha").unwrap();

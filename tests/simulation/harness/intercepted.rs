@@ -5,8 +5,8 @@ use std::{fmt, sync::Arc};
 use async_trait::async_trait;
 use futures::{future::BoxFuture, stream::BoxStream};
 use redlock_core::{
-    Capability, Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification, Random,
-    Reply, Request, Resource, ResourceSet, SubscribeRequest, Ticket, Token,
+    Capability, Cursor, KeyState, LockNode, LockPage, NodeError, NodeInfo, Notification, Reply,
+    Request, Resource, ResourceSet, SubscribeRequest, Ticket, Token,
 };
 use redlock_testkit::SimLink;
 
@@ -82,10 +82,6 @@ impl<I: Interceptor> LockNode for Intercepted<I> {
     }
 
     fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
-        None
-    }
-
-    fn jitter_source(&self) -> Option<Arc<dyn Random>> {
         None
     }
 

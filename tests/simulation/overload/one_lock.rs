@@ -29,7 +29,9 @@ fn an_overloaded_lock_keeps_its_rate() {
     let labelled: Call = |redlock| {
         static CALLS: AtomicU32 = AtomicU32::new(0);
         let label = CALLS.fetch_add(1, Ordering::Relaxed).to_string();
-        let semaphore = redlock.semaphore("s", 1).locked(|lock| lock.owner(label));
+        let semaphore = redlock
+            .semaphore("s", 1)
+            .configure_lock(|lock| lock.owner(label));
         async move { semaphore.acquire().await }.boxed()
     };
     let calls = [

@@ -302,7 +302,10 @@ impl Task {
         let maybe = |guard: Option<Guard>| guard.into_iter().collect();
         match self.shared {
             Shared::Semaphore => {
-                let semaphore = self.redlock.semaphore("s", self.permits).locked(settings);
+                let semaphore = self
+                    .redlock
+                    .semaphore("s", self.permits)
+                    .configure_lock(settings);
                 match (is_alone, tries) {
                     (true, _) => semaphore.acquire_many(self.permits).await,
                     (false, true) => semaphore.try_acquire().await.map(maybe),
@@ -310,7 +313,7 @@ impl Task {
                 }
             }
             Shared::RwLock => {
-                let lock = self.redlock.rw_lock("s").locked(settings);
+                let lock = self.redlock.rw_lock("s").configure_lock(settings);
                 match (is_alone, tries) {
                     (true, true) => lock.try_write().await.map(maybe),
                     (true, false) => lock.write().await.map(one),

@@ -133,7 +133,7 @@ fn a_thousand_tasks_share_64_permits_within_a_second() {
             let label = if has_labels { task } else { 0 };
             let semaphore = redlock
                 .semaphore("s", 64)
-                .locked(|lock| lock.owner(label.to_string()));
+                .configure_lock(|lock| lock.owner(label.to_string()));
             let sim = fleet.sim.clone();
             let done = done.clone();
             fleet.spawn(async move {
@@ -163,7 +163,9 @@ fn the_earlier_of_two_tasks_gets_the_only_free_permit() {
         for task in 0..2 {
             // In every other run, the tasks cannot use each other's guards.
             let label = (task * (seed % 2)).to_string();
-            let semaphore = redlock.semaphore("s", 2).locked(|lock| lock.owner(label));
+            let semaphore = redlock
+                .semaphore("s", 2)
+                .configure_lock(|lock| lock.owner(label));
             let order = order.clone();
             fleet.spawn(async move {
                 let _permit = semaphore.acquire().await.unwrap();
@@ -250,7 +252,11 @@ fn each_caller_gives_up_by_its_own_retry_policy() {
     let fleet = Fleet::new(3, MS);
     fleet.nodes().iter().for_each(|node| node.crash());
     let redlock = fleet.process();
-    let with = |retry| redlock.semaphore("s", 8).locked(|lock| lock.retry(retry));
+    let with = |retry| {
+        redlock
+            .semaphore("s", 8)
+            .configure_lock(|lock| lock.retry(retry))
+    };
     let hasty = with(Retry::fixed(10 * MS).unlimited());
     fleet.spawn(async move { drop(hasty.acquire().await) });
     fleet.sim.advance(MS);

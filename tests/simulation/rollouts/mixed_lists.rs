@@ -53,7 +53,7 @@ fn a_job_is_not_repeated_if_the_only_node_with_its_mark_is_slow() {
     nodes.sim.block_on(async {
         for (redlock, expected) in [(nodes.redlock(&[B]), Some(())), (old.redlock, None)] {
             let once = redlock.once("report", 1, 10 * WINDOW);
-            let once = once.locked(|lock| lock.ttl(5 * TTL));
+            let once = once.configure_lock(|lock| lock.ttl(5 * TTL));
             let ran = once.run(async |_| Ok::<_, Error>(())).await;
             assert_eq!(ran.unwrap(), expected);
         }

@@ -360,6 +360,7 @@ fn a_winner_removes_its_ticket_from_a_node_that_refused_it() {
     let fleet = Fleet::new(3, MS / 10);
     let alone = Redlock::builder()
         .node(fleet.nodes()[0].clone())
+        .random(redlock_testkit::SimRandom::new(u64::MAX))
         .runtime(fleet.sim.shared());
     let _blocks_one_node = fleet.acquire(alone.build().unwrap().lock("r"));
     let turns = fleet.keep_busy(8, |redlock| redlock.lock("r"));

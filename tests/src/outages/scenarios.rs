@@ -287,7 +287,7 @@ async fn dead_connection_while_reading(
     harness.proxy.freeze();
     let start = Instant::now();
     let mut failures = 0;
-    while let Err(error) = in_time(election.leader()).await? {
+    while let Err(error) = in_time(election.current_leader()).await? {
         ensure(start.elapsed() < TIMEOUT, || {
             format!("the connection is not replaced: {error}")
         })?;

@@ -13,7 +13,7 @@ use std::{
 use futures::{future::BoxFuture, stream::BoxStream};
 use redlock_core::{
     Capability, Cursor, FailureKind, Fence, KeyState, LockNode, LockPage, NodeError, NodeInfo,
-    Notification, Operation, Random, Refusal, Reply, Request, Resource, ResourceSet, ServerId,
+    Notification, Operation, Refusal, Reply, Request, Resource, ResourceSet, ServerId,
     SubscribeRequest, Ticket, Token, Ttl, Vote, async_trait,
 };
 use redlock_testkit::{MemoryNode, NodeExt};
@@ -285,10 +285,6 @@ impl LockNode for Node {
     }
 
     fn duplicate(&self) -> Option<Arc<dyn LockNode>> {
-        None
-    }
-
-    fn jitter_source(&self) -> Option<Arc<dyn Random>> {
         None
     }
 
