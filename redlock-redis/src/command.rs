@@ -40,6 +40,7 @@ impl<'a> Command<'a> {
 
     /// Makes a connection appear as `redlocks` in `CLIENT LIST`.
     #[must_use]
+    #[doc(hidden)]
     pub fn set_name() -> Self {
         Self::new("CLIENT").args(["SETNAME", "redlocks"])
     }

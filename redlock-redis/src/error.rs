@@ -71,6 +71,7 @@ impl ServerError {
     /// The server that a cluster names with `MOVED` or `ASK`. An empty host means the host that has
     /// answered.
     #[must_use]
+    #[doc(hidden)]
     pub fn redirection(&self) -> Option<Address> {
         if !matches!(self.code(), "ASK" | "MOVED") {
             return None;
@@ -109,6 +110,7 @@ impl ClientError {
     /// Converts an error that occurred while connecting, before any lock command was sent. Removes
     /// the password from it.
     #[must_use]
+    #[doc(hidden)]
     pub fn of_connecting(self, label: &Arc<str>, password: Option<&str>) -> NodeError {
         let error = match self.without(password) {
             Self::Failed {

@@ -46,7 +46,7 @@ impl Redlock {
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait). The iterator
     /// returns the errors of nodes.
-    pub fn list(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
+    pub fn list(&self, prefix: impl AsRef<str>) -> Result<Listing, Error> {
         let locks = self
             .bridge
             .wait(async { self.bridge.redlock.list(prefix) })??;
@@ -64,7 +64,7 @@ impl Redlock {
     ///
     /// Any error from the async call, and a [refusal to wait](super#refusals-to-wait). The iterator
     /// returns the errors of nodes.
-    pub fn reset_all(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
+    pub fn reset_all(&self, prefix: impl AsRef<str>) -> Result<Listing, Error> {
         let locks = self
             .bridge
             .wait(async { self.bridge.redlock.reset_all(prefix) })??;

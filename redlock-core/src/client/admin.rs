@@ -37,9 +37,9 @@ impl Redlock {
     /// # Errors
     ///
     /// [`Error::NoRuntime`].
-    pub fn list(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
+    pub fn list(&self, prefix: impl AsRef<str>) -> Result<Listing, Error> {
         let client = Arc::clone(&self.client);
-        let locks = scan(&client, &prefix.into())?;
+        let locks = scan(&client, &prefix.as_ref().into())?;
         Ok(locks
             .map(move |(node, lock)| Ok(listed(&client, node, lock?)))
             .boxed())
@@ -120,8 +120,8 @@ impl Redlock {
     /// # Cancel safety
     ///
     /// If the stream is dropped, up to 16 locks may be deleted on some nodes only.
-    pub fn reset_all(&self, prefix: impl Into<Arc<str>>) -> Result<Listing, Error> {
-        let prefix = prefix.into();
+    pub fn reset_all(&self, prefix: impl AsRef<str>) -> Result<Listing, Error> {
+        let prefix = Arc::<str>::from(prefix.as_ref());
         let client = &self.client;
         if prefix.is_empty() && client.key_prefix.is_empty() {
             let problem = "cannot reset all locks without a prefix, it would delete other keys too";

@@ -163,8 +163,8 @@ impl RedlockBuilder {
     ///
     /// Errors, events and listings show resource names without the prefix. In a Redis cluster, the
     /// prefix `{app}:` puts all locks into one slot.
-    pub fn key_prefix(mut self, prefix: impl Into<Arc<str>>) -> Self {
-        self.key_prefix = prefix.into();
+    pub fn key_prefix(mut self, prefix: impl AsRef<str>) -> Self {
+        self.key_prefix = prefix.as_ref().into();
         self
     }
 
