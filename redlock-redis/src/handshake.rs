@@ -61,7 +61,7 @@ pub(crate) async fn handshake<C: Connection>(
         address: None,
         key: CHECK_KEY.to_owned(),
     };
-    let ((info, obstacle), run_ids) = try_join(server.greet(), server.run_ids()).await?;
+    let ((info, obstacle), first_id) = try_join(server.greet(), server.probe(0)).await?;
     // Valkey has another name for this field.
     match field(&info, "redis_mode").or_else(|| field(&info, "server_mode")) {
         Some("cluster") => return Err(in_cluster(config)),
@@ -74,12 +74,15 @@ pub(crate) async fn handshake<C: Connection>(
         return Err(ClientError::new(FailureKind::Rejected, reason));
     }
     server.check(&info, obstacle, config).await?;
+    // A proxy that shards may pass `INFO` on to one of its servers, and so look like a single one.
+    // The other probes wait for the first, because each denied key would be an entry in `ACL LOG`.
+    let is_same = |id: &String| !id.is_empty() && field(&info, "run_id") == Some(id);
+    let others = (1..PROBES).map(|number| server.probe(number));
+    let is_unsharded = is_same(&first_id) && try_join_all(others).await?.iter().all(is_same);
     Ok(ServerInfo {
         id: server_id(&info),
         may_evict: eviction_policy(&info).is_some(),
-        is_unsharded: run_ids
-            .iter()
-            .all(|id| !id.is_empty() && field(&info, "run_id") == Some(id)),
+        is_unsharded,
         volatile_uptime: volatile_uptime(&info).map(|uptime| (Instant::now(), uptime)),
     })
 }
@@ -174,16 +177,12 @@ impl<C: Connection> Server<'_, C> {
         Ok((sections.join("\n"), obstacle))
     }
 
-    /// The servers that run a script for each of several keys; empty where that is not allowed.
-    ///
-    /// A proxy that shards may pass `INFO` on to one of its servers, and so look like a single one.
-    async fn run_ids(&self) -> Result<Vec<String>, ClientError> {
-        let run_id = async |number| {
-            let key = format!("redlocks:probe:{number}");
-            let script = Command::script(Script::RunId, [key.as_str()]).with_source();
-            optional(self.send(script).await)
-        };
-        try_join_all((0..PROBES).map(run_id)).await
+    /// The `run_id` of the server that runs a script for a key with this number. Empty if that is
+    /// not allowed.
+    async fn probe(&self, number: usize) -> Result<String, ClientError> {
+        let key = format!("redlocks:probe:{number}");
+        let script = Command::script(Script::RunId, [key.as_str()]).with_source();
+        optional(self.send(script).await)
     }
 
     /// Tries a script, and the commands that the scripts of plain locks call. None of them changes

@@ -1,7 +1,7 @@
 //! Sends concurrent requests for free locks as one script: [`Merger`].
 //!
-//! The script handles only a plain acquire, and a release that nobody waits for. It answers with
-//! one character for each request:
+//! The script handles only a plain acquire, and the release of one resource without a ticket. It
+//! answers with one character for each request:
 //!
 //! * `+`: the key was set, or deleted.
 //! * `h`: the key could not be set, because it exists.
@@ -61,8 +61,10 @@ impl Merger {
         };
         let groups = stream::unfold(queued, |mut queued| async move {
             let first = queued.recv().await?;
-            // Let other tasks add their requests.
-            yield_now().await;
+            if 1 + queued.len() < LARGEST_GROUP {
+                // Let other tasks add their requests.
+                yield_now().await;
+            }
             let mut group = Vec::with_capacity(LARGEST_GROUP);
             let others = iter::from_fn(|| queued.try_recv().ok());
             group.extend(iter::once(first).chain(others).take(LARGEST_GROUP));
@@ -108,14 +110,21 @@ impl Merger {
     pub(crate) async fn send_group(
         &self,
         mut group: Vec<Member>,
-        send: impl AsyncFnOnce(Command<'_>) -> Result<Value, ClientError>,
+        send: impl AsyncFnOnce(Command<'_>) -> Result<Value, ClientError> + Copy,
     ) {
         let size = group.len();
-        group.retain(|member| !member.caller.is_closed());
+        let is_awaited = |member: &Member| !member.caller.is_closed();
+        group.retain(is_awaited);
         let results = if group.is_empty() || self.is_stopped.load(Ordering::Relaxed) {
             Ok(None)
         } else {
-            self.results(&group, send(script(&group)).await)
+            let mut reply = send(script(&group)).await;
+            if matches!(&reply, Err(error) if error.code() == Some("NOSCRIPT")) {
+                // If the caller of an acquire has left, a later group may have had its release.
+                group.retain(is_awaited);
+                reply = send(script(&group).with_source()).await;
+            }
+            self.results(&group, reply)
         };
         self.merged.fetch_sub(size, Ordering::AcqRel);
         for (index, member) in group.into_iter().enumerate() {
@@ -160,18 +169,17 @@ impl Merger {
     }
 }
 
-/// The script for a group. It is sent with its source, because sending it a second time for a server
-/// that does not know it would change the order of the groups.
 fn script(group: &[Member]) -> Command<'_> {
     let keys = group
         .iter()
         .map(|member| member.request.resource().as_str());
-    let mut script = Command::script(Script::Merged, keys).with_source();
+    let mut script = Command::script(Script::Merged, keys);
     for Member { request, .. } in group {
         script = script.token(&request.token);
         script = match request.operation {
             Operation::Acquire { ttl, .. } => script.arg(ttl.as_millis()),
-            _ => script.arg(queue_key(request.resource())),
+            Operation::Release { notify: true } => script.arg(queue_key(request.resource())),
+            _ => script.arg(""),
         };
     }
     script

@@ -8,7 +8,7 @@ use std::{
 use async_trait::async_trait;
 use futures::{
     FutureExt, StreamExt, TryFutureExt,
-    future::{BoxFuture, ready, try_join},
+    future::{BoxFuture, join, ready},
     stream::BoxStream,
 };
 use redlock_core::{
@@ -257,8 +257,8 @@ impl<C: Connection> Node<C> {
     /// Sets the name in errors and logs. The default is the address, or a number if the client does
     /// not reveal it.
     #[must_use]
-    pub fn labelled(self, label: impl Into<Arc<str>>) -> Self {
-        self.with(|config| config.label = label.into())
+    pub fn labelled(self, label: impl AsRef<str>) -> Self {
+        self.with(|config| config.label = label.as_ref().into())
     }
 
     /// Connects, and checks that the server can be used for locks. Under a quarantine, this starts
@@ -347,8 +347,12 @@ impl<C: Connection> Node<C> {
         self.session.get(label, *connect_timeout, start).await
     }
 
+    /// A sign that is denied is no error: a release by the same user cannot read it, and publishes.
     async fn leave_sign(&self, resource: &Resource) -> Result<(), NodeError> {
-        self.begin().await?.leave_sign(resource).await
+        match async { self.begin().await?.leave_sign(resource).await }.await {
+            Err(error) if error.kind().is_permanent() => Ok(()),
+            result => result,
+        }
     }
 
     /// Leaves the sign of a subscriber again and again, until that fails.
@@ -453,7 +457,9 @@ impl<C: Connection> LockNode for Node<C> {
             return Err(NodeError::unsupported(self.label()));
         }
         let subscribe = subscriptions::subscribe(&self.subscriptions, &self.config, request);
-        let (notifications, ()) = try_join(subscribe, self.leave_sign(&request.resource)).await?;
+        let (notifications, sign) = join(subscribe, self.leave_sign(&request.resource)).await;
+        let notifications = notifications?;
+        sign?;
         let sign_lost = self.clone().keep_sign(request.resource.clone()).boxed();
         Ok(notifications.take_until(sign_lost).boxed())
     }

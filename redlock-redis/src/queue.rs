@@ -65,10 +65,8 @@ impl<C: Connection> Call<'_, C> {
         // The permissions for the queue cover this name. The scripts make it in the same way.
         let sign = queue_key(resource) + "#redlocks:watched";
         let set = Command::new("SET").key(&sign).args(["", "PX"]);
-        match self.send(&set.arg(SIGN_LIFETIME_MILLIS)).await {
-            Err(error) if error.code() != Some("NOPERM") => Err(self.error(error)),
-            _ => Ok(()),
-        }
+        let answer = self.send(&set.arg(SIGN_LIFETIME_MILLIS)).await;
+        answer.map(drop).map_err(|error| self.error(error))
     }
 }
 

@@ -38,7 +38,8 @@ pub(crate) struct Code {
 impl Script {
     /// The scripts of plain locks, which are loaded when a connection is made. Others are sent when
     /// first needed.
-    pub(crate) const PRELOADED: [Self; 3] = [Self::Inspect, Self::Extend, Self::Release];
+    pub(crate) const PRELOADED: [Self; 4] =
+        [Self::Inspect, Self::Extend, Self::Release, Self::Merged];
 
     pub(crate) fn code(self) -> &'static Code {
         macro_rules! code {

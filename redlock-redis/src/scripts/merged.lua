@@ -1,33 +1,29 @@
--- Releases locks without waiters, and acquires free ones. `merge.rs` explains the result.
-local results, acquires, releases, signs = {}, {}, {}, {}
+-- Acquires and releases plain locks, in order. `merge.rs` explains the result.
+-- Each key has two arguments: a token, and the TTL of an acquire or the queue of a release. A release that notifies
+-- nobody has an empty queue.
+local signs = {}
+for i = 1, #KEYS do
+  local queue = ARGV[2 * i]
+  if queue ~= '' and not tonumber(queue) then
+    signs[#signs + 1], signs[#signs + 2] = queue, queue .. '#redlocks:watched'
+  end
+end
+-- An error counts as a waiter, as in `release.lua`.
+local has_waiters = #signs > 0 and redis.pcall('EXISTS', unpack(signs)) ~= 0
+
+local results = {}
 for i, key in ipairs(KEYS) do
-  local token, ttl_or_queue = ARGV[2 * i - 1], ARGV[2 * i]
-  results[i] = '-'
-  if tonumber(ttl_or_queue) then
-    acquires[#acquires + 1] = i
-  elseif redis.pcall('GET', key) == token then
-    releases[#releases + 1] = i
-    signs[#signs + 1] = ttl_or_queue
-    signs[#signs + 1] = ttl_or_queue .. '#redlocks:watched'
-  end
-end
-
--- Releases come first, because the group may also have the next acquire of the same lock.
-local has_no_waiters = #signs == 0 or redis.pcall('EXISTS', unpack(signs)) == 0
-local keys, deleted = {}, {}
-for n, i in ipairs(releases) do
-  if has_no_waiters or redis.pcall('EXISTS', signs[2 * n - 1], signs[2 * n]) == 0 then
-    keys[#keys + 1], deleted[#deleted + 1] = KEYS[i], i
-  end
-end
-if #keys > 0 and type(redis.pcall('DEL', unpack(keys))) == 'number' then
-  for _, i in ipairs(deleted) do
+  local token, ttl, queue = ARGV[2 * i - 1], ARGV[2 * i], ARGV[2 * i]
+  if tonumber(ttl) then
+    local set = redis.pcall('SET', key, token, 'NX', 'PX', ttl)
+    results[i] = not set and 'h' or set.ok and '+' or '-'
+  elseif redis.pcall('GET', key) == token and redis.pcall('DEL', key) == 1 then
     results[i] = '+'
+    if has_waiters and queue ~= '' and redis.pcall('EXISTS', queue, queue .. '#redlocks:watched') ~= 0 then
+      require('queues').pass_on({key = key, queue = queue})
+    end
+  else
+    results[i] = '-'
   end
-end
-
-for _, i in ipairs(acquires) do
-  local set = redis.pcall('SET', KEYS[i], ARGV[2 * i - 1], 'NX', 'PX', ARGV[2 * i])
-  results[i] = not set and 'h' or set.ok and '+' or '-'
 end
 return table.concat(results)

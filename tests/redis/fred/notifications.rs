@@ -103,9 +103,9 @@ async fn users_need_only_the_permissions_that_they_use() {
         "allchannels",
         "+@all",
     ];
-    server
-        .cmd::<()>(&[&user[..], &["-subscribe", "-unsubscribe", "-ping"]].concat())
-        .unwrap();
+    // The subscriber can leave no sign, so it is notified by a user that cannot look for one.
+    let denied = ["-subscribe", "-unsubscribe", "-ping", "-exists"];
+    server.cmd::<()>(&[&user[..], &denied].concat()).unwrap();
     let [subscriber, publisher] = ["subscriber", "publisher"].map(|name| {
         open(&format!(
             "redis://{name}:secret@127.0.0.1:{}",
@@ -158,7 +158,8 @@ async fn concurrent_subscriptions_share_a_connection_and_commands() {
     let names: Vec<_> = (0..100).map(|number| number.to_string()).collect();
     let all = join_all(names.iter().map(|name| subscribe(&node, name))).await;
     assert!(all.iter().all(Result::is_ok));
-    assert_eq!(server.connections().unwrap().len(), 1);
+    // The other connection has left the signs.
+    assert_eq!(server.connections().unwrap().len(), 2);
     assert!(server.calls("subscribe").unwrap() < 10);
 }
 
@@ -258,12 +259,15 @@ async fn without_subscriptions_no_task_and_no_connection_is_left() {
     let server = Server::start().unwrap();
     let tasks = || Handle::current().metrics().num_alive_tasks();
     let node = node(&server);
+    // The connection for commands stays open.
+    node.check().await.unwrap();
+    let for_commands = tasks();
     for polls in [0, 1, 2, 3, 10] {
         // Cancel the subscription before, during and after connecting.
         poll_and_drop(subscribe(&node, "r"), polls).await;
-        until(PATIENCE, || async { tasks() == 0 }).await;
+        until(PATIENCE, || async { tasks() <= for_commands }).await;
         until(PATIENCE, || async {
-            server.connections().unwrap().is_empty()
+            server.connections().unwrap().len() == 1
         })
         .await;
     }

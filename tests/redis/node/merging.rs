@@ -19,7 +19,9 @@ use tokio::time::timeout;
 use crate::helpers::{HOUR, exists, poll_and_drop, resource, token, ttl, until, user, votes};
 
 const TOKEN: &str = "a secret token";
-const MANY: usize = 50;
+const MANY: u64 = 50;
+/// Three groups of acquires, three of releases, and two releases that are sent alone.
+const MERGED: u64 = 8;
 const RELEASE: Operation = Operation::Release { notify: true };
 
 fn acquire() -> Operation {
@@ -44,14 +46,14 @@ async fn expect_granted(node: &AnyNode, operation: Operation) {
     }
 }
 
-/// Acquires and releases many locks. Returns the number of merged scripts, which alone are sent with
-/// their source.
+/// Acquires and releases many locks. Returns the number of scripts: one for each release, or else
+/// [`MERGED`].
 async fn scripts_for_many_pairs(node: &AnyNode, server: &Server) -> u64 {
-    let before = server.calls("eval").unwrap();
+    let before = server.calls("evalsha").unwrap();
     expect_granted(node, acquire()).await;
     expect_granted(node, RELEASE).await;
     assert_eq!(server.keys().unwrap(), [""; 0]);
-    server.calls("eval").unwrap() - before
+    server.calls("evalsha").unwrap() - before
 }
 
 async fn connected(node: AnyNode) -> AnyNode {
@@ -63,12 +65,34 @@ each_adapter!(concurrent_requests_share_scripts_and_a_lone_one_does_not);
 async fn concurrent_requests_share_scripts_and_a_lone_one_does_not(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = connected(adapter.node(&server)).await;
-    assert_eq!(scripts_for_many_pairs(&node, &server).await, 2 * 3);
+    assert_eq!(scripts_for_many_pairs(&node, &server).await, MERGED);
     assert_eq!(server.calls("publish").unwrap(), 0);
 
-    let before = server.calls("eval").unwrap();
+    let before = server.calls("evalsha").unwrap();
     assert!(votes(&node).await);
-    assert_eq!(server.calls("eval").unwrap(), before);
+    assert_eq!(server.calls("evalsha").unwrap(), before);
+}
+
+each_adapter!(a_server_that_has_forgotten_the_script_receives_it_again);
+async fn a_server_that_has_forgotten_the_script_receives_it_again(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = connected(adapter.node(&server)).await;
+    server.cmd::<()>(&["SCRIPT", "FLUSH"]).unwrap();
+    expect_granted(&node, acquire()).await;
+    expect_granted(&node, RELEASE).await;
+    assert_eq!(scripts_for_many_pairs(&node, &server).await, MERGED);
+}
+
+each_adapter!(of_several_releases_of_one_lock_only_one_succeeds);
+async fn of_several_releases_of_one_lock_only_one_succeeds(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = adapter.node(&server);
+    expect_granted(&node, acquire()).await;
+    let names = ["r0", "r1", "r2", "r2", "r2"].map(resource);
+    let mine = token(TOKEN);
+    let votes = join_all(names.iter().map(|name| node.release(name, &mine))).await;
+    let votes: Vec<_> = votes.into_iter().skip(2).map(Result::unwrap).collect();
+    assert_eq!(votes, [Vote::granted(), Vote::not_held(), Vote::not_held()]);
 }
 
 each_adapter!(a_proxy_that_runs_scripts_on_another_server_gets_no_merged_script);
@@ -78,14 +102,14 @@ async fn a_proxy_that_runs_scripts_on_another_server_gets_no_merged_script(adapt
     proxy.answer("EVAL", Answer::Bytes(b"$4\r\nab12\r\n"));
     let node = connected(adapter.open(&proxy.url())).await;
     proxy.forward_all();
-    assert_eq!(scripts_for_many_pairs(&node, &server).await, 0);
+    assert_eq!(scripts_for_many_pairs(&node, &server).await, MANY);
 }
 
 each_adapter!(a_server_that_cannot_be_identified_gets_no_merged_script);
 async fn a_server_that_cannot_be_identified_gets_no_merged_script(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = connected(user(adapter, &server, &["+@all", "-info"])).await;
-    assert_eq!(scripts_for_many_pairs(&node, &server).await, 0);
+    assert_eq!(scripts_for_many_pairs(&node, &server).await, MANY);
 }
 
 each_adapter!(merging_stops_after_a_crossslot_error);
@@ -93,11 +117,11 @@ async fn merging_stops_after_a_crossslot_error(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = FakeServer::start(&server).unwrap();
     let node = connected(adapter.open(&proxy.url())).await;
-    proxy.answer("EVAL", Answer::Bytes(b"-CROSSSLOT several slots\r\n"));
+    proxy.answer("EVALSHA", Answer::Bytes(b"-CROSSSLOT several slots\r\n"));
     expect_granted(&node, acquire()).await;
     proxy.forward_all();
     expect_granted(&node, RELEASE).await;
-    assert_eq!(scripts_for_many_pairs(&node, &server).await, 0);
+    assert_eq!(scripts_for_many_pairs(&node, &server).await, MANY);
 }
 
 each_adapter!(a_denied_key_fails_only_its_own_caller);
@@ -105,13 +129,12 @@ async fn a_denied_key_fails_only_its_own_caller(adapter: Adapter) {
     let server = Server::start().unwrap();
     let rules = ["+@all", "resetkeys", "~redlocks:*", "~r??", "~r[0-8]"];
     let node = connected(user(adapter, &server, &rules)).await;
-    let before = server.calls("eval").unwrap();
     for operation in [acquire(), RELEASE] {
         for (number, vote) in burst(&node, operation).await.into_iter().enumerate() {
             assert_eq!(vote.ok(), (number != 9).then(Vote::granted), "r{number}");
         }
     }
-    assert!(server.calls("eval").unwrap() > before);
+    assert!(server.calls("evalsha").unwrap() < MANY / 2, "no merging");
 }
 
 each_adapter!(a_group_with_an_unknown_outcome_is_not_sent_again);
@@ -120,13 +143,12 @@ async fn a_group_with_an_unknown_outcome_is_not_sent_again(adapter: Adapter) {
         let server = Server::start().unwrap();
         let proxy = FakeServer::start(&server).unwrap();
         let node = connected(adapter.open(&proxy.url())).await;
-        expect_granted(&node, acquire()).await;
-        proxy.answer("EVAL", answer);
-        for vote in burst(&node, RELEASE).await.into_iter().skip(2) {
+        proxy.answer("EVALSHA", answer);
+        for vote in burst(&node, acquire()).await.into_iter().skip(2) {
             let error = vote.unwrap_err();
             assert_eq!(error.delivery(), Delivery::Unknown, "{error}");
         }
-        assert_eq!(server.keys().unwrap().len(), MANY - 2);
+        assert_eq!(server.keys().unwrap().len(), 2);
     }
 }
 
@@ -135,7 +157,10 @@ async fn the_error_of_a_group_contains_no_token(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = FakeServer::start(&server).unwrap();
     let node = connected(adapter.open(&proxy.url())).await;
-    proxy.answer("EVAL", Answer::Bytes(b"-ERR cannot use token-number-7\r\n"));
+    proxy.answer(
+        "EVALSHA",
+        Answer::Bytes(b"-ERR cannot use token-number-7\r\n"),
+    );
     let acquire = async |number| {
         let name = resource(&format!("r{number}"));
         let token = token(format!("token-number-{number}"));
@@ -155,7 +180,7 @@ async fn a_release_among_many_notifies_its_subscriber(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let mut notifications = node.subscribe_to(&resource("r20"), None).await.unwrap();
-    assert!(scripts_for_many_pairs(&node, &server).await > 0);
+    assert_eq!(scripts_for_many_pairs(&node, &server).await, MERGED);
     assert_eq!(server.calls("publish").unwrap(), 1);
     timeout(PATIENCE, notifications.next())
         .await
@@ -168,11 +193,11 @@ async fn merged_grants_must_be_durable_too(adapter: Adapter) {
     let server = Server::start().unwrap();
     let durability = Durability::replicated(1, Duration::from_millis(1));
     let node = connected(adapter.node(&server).durable(durability).unwrap()).await;
-    let before = server.calls("eval").unwrap();
+    let before = server.calls("evalsha").unwrap();
     for vote in burst(&node, acquire()).await {
         assert!(vote.unwrap_err().to_string().contains("replicas"));
     }
-    assert!(server.calls("eval").unwrap() > before);
+    assert!(server.calls("evalsha").unwrap() > before);
 }
 
 each_adapter!(a_server_that_cannot_write_grants_no_merged_request);

@@ -269,6 +269,11 @@ async fn subscriptions_to_a_healthy_former_master_end(adapter: Adapter) {
     tokio::time::advance(Duration::from_secs(6)).await;
     tokio::time::resume();
     assert_eq!(timeout(PATIENCE, notifications.next()).await.unwrap(), None);
+    // A waiter makes an attempt before it subscribes again.
+    until(PATIENCE, async || {
+        votes(&node).await && other.calls("set").unwrap() > 0
+    })
+    .await;
     let mut notifications = subscribe_with_retries(&node, "r").await;
     other
         .cmd::<()>(&["PUBLISH", "redlocks:released:{r}", "-"])
