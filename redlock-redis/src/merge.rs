@@ -190,3 +190,35 @@ const MOST_ALONE: usize = 2;
 
 /// With larger groups, the client and the server spend more time waiting for each other.
 const LARGEST_GROUP: usize = 16;
+
+#[cfg(test)]
+mod tests {
+    use std::{cell::RefCell, time::Duration};
+
+    use redlock_core::{Resource, Token, Ttl};
+
+    use super::*;
+    use crate::ServerError;
+
+    #[tokio::test]
+    async fn an_acquire_whose_caller_has_left_is_not_sent_again() {
+        let acquire = Operation::Acquire {
+            ttl: Ttl::new(Duration::from_secs(1)).unwrap(),
+            fence: None,
+        };
+        let token = Token::from_bytes("token").unwrap();
+        let request = Request::new(Resource::new("r").unwrap(), token, acquire);
+        let (caller, reply) = oneshot::channel();
+        let reply = RefCell::new(Some(reply));
+        let has_key = RefCell::new(Vec::new());
+        let send = async |script: Command<'_>| {
+            has_key.borrow_mut().push(script.routing_key() == "r");
+            drop(reply.take());
+            Err(ClientError::Server(ServerError::new("NOSCRIPT unknown")))
+        };
+        let (merger, _) = Merger::new(&"node".into());
+        let group = vec![Member { request, caller }];
+        merger.send_group(group, send).await;
+        assert_eq!(has_key.take(), [true, false]);
+    }
+}

@@ -15,7 +15,7 @@ use redlock_core::FailureKind;
 use scopeguard::ScopeGuard;
 use tokio::{
     sync::{Notify, watch},
-    task::yield_now,
+    task::{coop::unconstrained, yield_now},
     time::{sleep, timeout},
 };
 
@@ -170,7 +170,8 @@ impl<C: Connection> Session<C> {
     /// Sends each group of merged requests at once, without waiting for earlier ones.
     async fn send_groups(&self, config: &Config<C>, groups: impl Stream<Item = Vec<Member>>) {
         let limit = config.response_timeout;
-        let send = async |script: Command<'_>| self.send(&script, limit).await;
+        // If the task's budget ran out before a group is queued, the next one could overtake it.
+        let send = async |script: Command<'_>| unconstrained(self.send(&script, limit)).await;
         let send_group = |group| self.merger.send_group(group, send);
         groups.for_each_concurrent(None, send_group).await;
     }

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use futures::{StreamExt, future::join_all};
 use redlock_core::{
-    Delivery, FailureKind, KeyState, LockNode, NodeError, Operation, Refusal, Request, Token, Vote,
+    Delivery, FailureKind, KeyState, LockNode, NodeError, Operation, Refusal, Request, Ticket,
+    Token, Vote,
 };
 use redlock_testkit::NodeExt;
 use redlocks::adapter::Durability;
@@ -91,18 +92,19 @@ async fn of_several_releases_of_one_lock_only_one_succeeds(adapter: Adapter) {
     let names = ["r0", "r1", "r2", "r2", "r2"].map(resource);
     let mine = token(TOKEN);
     let votes = join_all(names.iter().map(|name| node.release(name, &mine))).await;
-    let votes: Vec<_> = votes.into_iter().skip(2).map(Result::unwrap).collect();
-    assert_eq!(votes, [Vote::granted(), Vote::not_held(), Vote::not_held()]);
+    let votes = votes.into_iter().map(Result::unwrap);
+    assert_eq!(votes.filter(|vote| *vote == Vote::granted()).count(), 3);
 }
 
 each_adapter!(a_proxy_that_runs_scripts_on_another_server_gets_no_merged_script);
 async fn a_proxy_that_runs_scripts_on_another_server_gets_no_merged_script(adapter: Adapter) {
-    let server = Server::start().unwrap();
-    let proxy = FakeServer::start(&server).unwrap();
-    proxy.answer("EVAL", Answer::Bytes(b"$4\r\nab12\r\n"));
-    let node = connected(adapter.open(&proxy.url())).await;
-    proxy.forward_all();
-    assert_eq!(scripts_for_many_pairs(&node, &server).await, MANY);
+    for key in ["redlocks:probe:0", "redlocks:probe:15"] {
+        let server = Server::start().unwrap();
+        let proxy = FakeServer::start(&server).unwrap();
+        proxy.answer(key, Answer::Bytes(b"$4\r\nab12\r\n"));
+        let node = connected(adapter.open(&proxy.url())).await;
+        assert_eq!(scripts_for_many_pairs(&node, &server).await, MANY);
+    }
 }
 
 each_adapter!(a_server_that_cannot_be_identified_gets_no_merged_script);
@@ -144,8 +146,10 @@ async fn a_group_with_an_unknown_outcome_is_not_sent_again(adapter: Adapter) {
         let proxy = FakeServer::start(&server).unwrap();
         let node = connected(adapter.open(&proxy.url())).await;
         proxy.answer("EVALSHA", answer);
-        for vote in burst(&node, acquire()).await.into_iter().skip(2) {
-            let error = vote.unwrap_err();
+        let votes = burst(&node, acquire()).await;
+        let (granted, failed): (Vec<_>, Vec<_>) = votes.into_iter().partition(Result::is_ok);
+        assert!(granted.len() <= 2, "only those that were sent alone");
+        for error in failed.into_iter().map(Result::unwrap_err) {
             assert_eq!(error.delivery(), Delivery::Unknown, "{error}");
         }
         assert_eq!(server.keys().unwrap().len(), 2);
@@ -166,8 +170,10 @@ async fn the_error_of_a_group_contains_no_token(adapter: Adapter) {
         let token = token(format!("token-number-{number}"));
         node.acquire(&name, &token, ttl(HOUR)).await
     };
-    for vote in join_all((0..10).map(acquire)).await.into_iter().skip(2) {
-        let text = vote.unwrap_err().to_string();
+    let votes = join_all((0..10).map(acquire)).await;
+    let errors: Vec<_> = votes.into_iter().filter_map(Result::err).collect();
+    assert_eq!(errors.len(), 8);
+    for text in errors.iter().map(NodeError::to_string) {
         assert!(
             text.contains("cannot use") && !text.contains("token-"),
             "{text}"
@@ -186,6 +192,23 @@ async fn a_release_among_many_notifies_its_subscriber(adapter: Adapter) {
         .await
         .unwrap()
         .unwrap();
+
+    expect_granted(&node, acquire()).await;
+    expect_granted(&node, Operation::Release { notify: false }).await;
+    assert_eq!(server.calls("publish").unwrap(), 1);
+}
+
+each_adapter!(a_release_among_many_reserves_the_lock_for_its_waiter);
+async fn a_release_among_many_reserves_the_lock_for_its_waiter(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = adapter.node(&server);
+    expect_granted(&node, acquire()).await;
+    let ticket = Ticket::after(1, 0, PATIENCE);
+    let request = Request::new(resource("r20"), token("waiter"), acquire()).with_ticket(ticket);
+    node.call(&request).await.unwrap();
+    expect_granted(&node, RELEASE).await;
+    let state = node.inspect(&resource("r20")).await.unwrap();
+    assert_eq!(state, KeyState::Reserved(ticket));
 }
 
 each_adapter!(merged_grants_must_be_durable_too);

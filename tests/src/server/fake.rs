@@ -112,9 +112,10 @@ impl FakeServer {
         self.url.clone()
     }
 
-    /// Sets the answer to this command. An empty name sets the default for all other commands.
-    pub fn answer(&self, command: &str, answer: Answer) {
-        self.shared.answers().insert(command.to_owned(), answer);
+    /// Sets the answer to the commands with this name or argument. An empty word sets the default
+    /// for all other commands.
+    pub fn answer(&self, word: &str, answer: Answer) {
+        self.shared.answers().insert(word.to_owned(), answer);
     }
 
     /// From now on, the real server answers again.
@@ -142,9 +143,14 @@ impl Shared {
         self.answers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn answer_to(&self, command: &str) -> Option<Answer> {
+    fn answer_to(&self, command: &str, words: &[String]) -> Option<Answer> {
         let answers = self.answers();
-        answers.get(command).or_else(|| answers.get("")).copied()
+        let arguments = words.iter().skip(1).filter(|word| !word.is_empty());
+        let mut words = [command]
+            .into_iter()
+            .chain(arguments.map(String::as_str))
+            .chain([""]);
+        words.find_map(|word| answers.get(word)).copied()
     }
 
     fn serve(&self, client: &TcpStream) -> io::Result<()> {
@@ -180,7 +186,7 @@ impl Shared {
                 .first()
                 .map(|word| word.to_uppercase())
                 .unwrap_or_default();
-            if let Some(answer) = self.answer_to(&command) {
+            if let Some(answer) = self.answer_to(&command, &words) {
                 answer.send(&words, client)?;
             } else {
                 server.write_all(&request)?;
