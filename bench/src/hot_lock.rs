@@ -36,11 +36,9 @@ pub(crate) fn measure(settings: &Settings) -> Result<Report, Failure> {
     );
     let redlocks = |servers| on_redis(ClientKind::Redlocks, servers);
     let mut setups: Vec<_> = sets.iter().map(redlocks).collect();
-    // The other crates that can wait for a lock, and return a guard.
+    // The only other crate that waits for a held lock, and returns a guard that can be sent.
     #[cfg(feature = "peers")]
-    for kind in [ClientKind::Rslock, ClientKind::DistributedLockRedis] {
-        setups.push(on_redis(kind, &sets[0]));
-    }
+    setups.push(on_redis(ClientKind::Rslock, &sets[0]));
     setups.extend(on_postgres(&postgres));
     let mut report = Report::new("Compared with advisory locks", &introduction);
     for clients in CLIENTS {
