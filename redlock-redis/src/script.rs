@@ -6,8 +6,8 @@ use std::sync::OnceLock;
 ///
 /// * A *refusal* is nil if a key does not exist. If another token has the lock, it is the remaining
 ///   milliseconds, or -1 without an expiry.
-/// * Errors are tables. They are returned, not raised, because old servers hide their codes
-///   otherwise.
+/// * An error ends a script, and `catch_errors.lua` makes it the reply. `redis.pcall` is only for
+///   errors that a script ignores or handles.
 /// * No script begins with `#!lua`: a server over its memory limit would then reject even a release.
 /// * Servers have no `require`, so each call is replaced by the file in `scripts/modules`. A module
 ///   costs time only in the runs that reach it.
@@ -68,7 +68,7 @@ impl Script {
 
 impl Code {
     fn with_modules(script: &str) -> Self {
-        let mut source = script.to_owned();
+        let mut source = include_str!("scripts/catch_errors.lua").replace("SCRIPT", script);
         for (name, module) in MODULES {
             source = source.replace(
                 &format!("require('{name}')"),

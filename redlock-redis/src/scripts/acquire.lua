@@ -22,21 +22,13 @@ local counters = counter_key and require('counters')
 
 -- Some services forbid TIME and INFO in scripts, so only a fence or a quarantine uses them.
 local now = (counter_key or epoch_key) and require('read_clock')()
-if type(now) == 'table' then
-  return now
-end
 local quarantine_left = epoch_key and require('update_quarantine')(epoch_key, quarantine, now) or 0
-if type(quarantine_left) == 'table' then
-  return quarantine_left
-end
 
 -- A lock that is in neither list already has this token: the request was sent twice.
 local free, held = {}, {}
 for _, lock in ipairs(locks) do
   lock.value = read_key(lock.key)
-  if type(lock.value) == 'table' then
-    return lock.value
-  elseif queues.is_free_for(lock, ticket) then
+  if queues.is_free_for(lock, ticket) then
     table.insert(free, lock)
   elseif lock.value ~= token then
     table.insert(held, lock)
@@ -44,9 +36,6 @@ for _, lock in ipairs(locks) do
 end
 
 local count = counter_key and counters.read(counter_key)
-if type(count) == 'table' then
-  return count
-end
 -- The counter must outlive a lock that is held for long.
 if count and #free == 0 and redis.call('PTTL', counter_key) < retention / 2 then
   redis.pcall('PEXPIRE', counter_key, string.format('%.0f', retention))
@@ -67,16 +56,15 @@ if quarantine_left > 0 then
 end
 if #free == 0 then
   -- Writes in any case, because a replica must reject this.
-  local remaining = string.format('%.0f', redis.call('PTTL', locks[1].key))
-  local kept = remaining ~= '-1' and redis.pcall('PEXPIRE', locks[1].key, remaining)
-  return type(kept) == 'table' and kept or {'GRANTED', count or -1}
+  local remaining = redis.call('PTTL', locks[1].key)
+  if remaining ~= -1 then
+    redis.call('PEXPIRE', locks[1].key, string.format('%.0f', remaining))
+  end
+  return {'GRANTED', count or -1}
 end
 
 if counter_key then
   count = counters.increment(counter_key, count, fence_hint, now, retention + ttl)
-  if type(count) == 'table' then
-    return count
-  end
 end
 for i, lock in ipairs(free) do
   local set = redis.pcall('SET', lock.key, token, 'PX', ttl)

@@ -6,10 +6,7 @@ local ttl = tonumber(ARGV[2]) -- milliseconds
 
 local missing = false
 for _, key in ipairs(keys) do
-  local value = redis.pcall('GET', key)
-  if type(value) == 'table' then
-    return value
-  end
+  local value = redis.call('GET', key)
   if not value then
     missing = true
   elseif value ~= token then
@@ -22,16 +19,9 @@ end
 for _, key in ipairs(keys) do
   -- Writes in any case, because a replica must reject this.
   local remaining = redis.call('PTTL', key)
-  local extended
   if remaining == -1 then
-    extended = redis.pcall('SET', key, token)
-  else
-    extended = redis.pcall('PEXPIRE', key, string.format('%.0f', math.max(remaining, ttl)))
-  end
-  if type(extended) == 'table' and extended.err then
-    return extended
-  end
-  if extended == 0 then
+    redis.call('SET', key, token)
+  elseif redis.call('PEXPIRE', key, string.format('%.0f', math.max(remaining, ttl))) == 0 then
     return false
   end
 end

@@ -4,8 +4,8 @@ local key = KEYS[1]
 local queue = ARGV[1] -- optional
 
 local value, remaining = require('read_key')(key)
-if type(value) ~= 'string' then
-  return value
+if not value then
+  return false
 end
 if not queue then
   return {value, remaining}

@@ -6,9 +6,6 @@ local read_key = require('read_key')
 local states = {}
 for i, key in ipairs(keys) do
   local value, remaining = read_key(key)
-  if type(value) == 'table' then
-    return value
-  end
   states[i] = value and {value, remaining}
 end
 return states

@@ -4,10 +4,7 @@ local pattern, cursor, count = ARGV[1], ARGV[2], ARGV[3]
 local longest = tonumber(ARGV[4]) -- bytes of a value
 local includes_lasting = ARGV[5] == '1' -- whether keys without an expiry count
 
-local page = redis.pcall('SCAN', cursor, 'MATCH', pattern, 'COUNT', count)
-if page.err then
-  return page
-end
+local page = redis.call('SCAN', cursor, 'MATCH', pattern, 'COUNT', count)
 local answer = {page[1]}
 for _, key in ipairs(page[2]) do
   local value = redis.pcall('GETRANGE', key, 0, longest)

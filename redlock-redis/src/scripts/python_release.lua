@@ -6,18 +6,12 @@ local token = ARGV[1]
 local signal_lifetime = ARGV[2] -- milliseconds
 local cause = ARGV[3] -- with 'reset', a free lock gets a signal too
 
-local value = redis.pcall('GET', key)
-if type(value) == 'table' then
-  return value
-end
+local value = redis.call('GET', key)
 if value and value ~= token then
   return redis.call('PTTL', key)
 end
 if value then
-  local deleted = redis.pcall('DEL', key)
-  if type(deleted) == 'table' then
-    return deleted
-  end
+  redis.call('DEL', key)
 elseif cause ~= 'reset' then
   return false
 end

@@ -6,20 +6,13 @@ local retention = tonumber(ARGV[3]) -- milliseconds
 
 local counters = require('counters')
 
-local value = redis.pcall('GET', key)
-if type(value) ~= 'string' then
-  return value
+local value = redis.call('GET', key)
+if not value then
+  return false
 end
 if value ~= token then
   return redis.call('PTTL', key)
 end
 local now = require('read_clock')()
-if type(now) == 'table' then
-  return now
-end
 local count = counters.read(counter_key)
-if type(count) == 'table' then
-  return count
-end
-count = counters.raise(counter_key, count, fence, now, retention)
-return type(count) == 'table' and count or {'GRANTED', count}
+return {'GRANTED', counters.raise(counter_key, count, fence, now, retention)}

@@ -1,8 +1,5 @@
 -- Returns the whole value of a key and its remaining milliseconds, or nil.
 local key = KEYS[1]
 
-local value = redis.pcall('GET', key)
-if type(value) ~= 'string' then
-  return value
-end
-return {value, redis.call('PTTL', key)}
+local value = redis.call('GET', key)
+return value and {value, redis.call('PTTL', key)}

@@ -1,4 +1,4 @@
--- Fencing counters. `now` is the server's clock in microseconds. Each function returns the count or an error.
+-- Fencing counters. `now` is the server's clock in microseconds. Each function returns the count.
 -- Lifetimes are in milliseconds.
 local counters = {}
 
@@ -7,16 +7,16 @@ local LARGEST_EXACT_NUMBER = 9007199254740991
 
 -- Returns false if there is no counter.
 function counters.read(key)
-  local stored = redis.pcall('GET', key)
-  if type(stored) ~= 'string' then
-    return stored
+  local stored = redis.call('GET', key)
+  if stored and not string.match(stored, '^%d+$') then
+    error({err = 'NOCOUNT the counter of the resource is not a number'})
   end
-  return tonumber(string.match(stored, '^%d+$')) or {err = 'NOCOUNT the counter of the resource is not a number'}
+  return stored and tonumber(stored)
 end
 
 local function write(key, count, lifetime)
-  local set = redis.pcall('SET', key, string.format('%.0f', count), 'PX', string.format('%.0f', lifetime))
-  return set.err and set or count
+  redis.call('SET', key, string.format('%.0f', count), 'PX', string.format('%.0f', lifetime))
+  return count
 end
 
 -- Stores one more than the largest of the count, the clock and a plausible hint. After a failover, the count can be
@@ -24,7 +24,7 @@ end
 function counters.increment(key, count, hint, now, lifetime)
   count = math.max(count or 0, now, hint <= now + DAY and hint or 0) + 1
   if count > LARGEST_EXACT_NUMBER then
-    return {err = 'NOCOUNT the counter of the resource has reached its end'}
+    error({err = 'NOCOUNT the counter of the resource has reached its end'})
   end
   return write(key, count, lifetime)
 end

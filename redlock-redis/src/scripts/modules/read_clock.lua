@@ -1,11 +1,11 @@
--- Returns the time of the server in microseconds, or an error. Call it before the first write.
+-- Returns the time of the server in microseconds. Call it before the first write.
 return function()
   if redis.replicate_commands then
     redis.replicate_commands()
   end
   local time = redis.pcall('TIME')
   if time.err then
-    return {err = 'NOTIME ' .. time.err}
+    error({err = 'NOTIME ' .. time.err})
   end
   return time[1] * 1000000 + time[2]
 end

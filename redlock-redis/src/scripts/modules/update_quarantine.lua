@@ -1,28 +1,22 @@
 -- Starts a quarantine of `length` microseconds if the server has restarted. Returns the milliseconds until its end,
--- which are not positive once it has ended, or an error.
+-- which are not positive once it has ended.
 --
 -- `epoch_key` stores the run_id of the server, and when that was first seen.
 return function(epoch_key, length, now)
   local info = redis.pcall('INFO', 'server')
   if type(info) == 'table' then
-    return {err = 'NOINFO ' .. info.err}
+    error({err = 'NOINFO ' .. info.err})
   end
   local run_id = string.match(info, 'run_id:(%x+)')
   if not run_id then
-    return {err = 'NOINFO the server has no run_id'}
+    error({err = 'NOINFO the server has no run_id'})
   end
-  local epoch = redis.pcall('GET', epoch_key)
-  if type(epoch) == 'table' then
-    return epoch
-  end
+  local epoch = redis.call('GET', epoch_key)
   local known_id, since = string.match(epoch or '', '^(%x+) (%d+)$')
   since = tonumber(since or 0)
   if known_id ~= run_id or since > now then
     since = now
-    local set = redis.pcall('SET', epoch_key, run_id .. ' ' .. string.format('%.0f', now))
-    if set.err then
-      return set
-    end
+    redis.call('SET', epoch_key, run_id .. ' ' .. string.format('%.0f', now))
   end
   return math.ceil((length - (now - since)) / 1000)
 end
