@@ -7,7 +7,7 @@ use redlock_core::{Cache, CacheAge, CacheEntry, CacheError, CacheLifetime, Error
 
 use crate::{
     client::{Connection, FromUrl},
-    command::Command,
+    command::{Command, Value},
     config::Requirements,
     node::Node,
     script::Script,
@@ -50,9 +50,16 @@ impl<C: Connection> ServerCache<C> {
 impl<C: Connection> Cache for ServerCache<C> {
     async fn read(&self, key: &str) -> Result<Option<CacheEntry>, CacheError> {
         let call = self.node.begin().await.map_err(CacheError::new)?;
-        let stored = call.read(Script::Read, &cache_key(key)).await;
-        let stored = stored.map_err(CacheError::new)?;
-        Ok(stored.and_then(|(stored, remaining)| decode(stored, remaining)))
+        let key = cache_key(key);
+        let answer = call.eval(Command::script(Script::Read, [&*key])).await;
+        let values = match answer.map_err(CacheError::new)? {
+            Value::Nil => return Ok(None),
+            answer => answer.into_array().unwrap_or_default(),
+        };
+        match <[Value; 2]>::try_from(values) {
+            Ok([Value::Bytes(stored), Value::Int(remaining)]) => Ok(decode(stored, remaining)),
+            _ => Err(CacheError::new(call.unexpected_answer())),
+        }
     }
 
     async fn write(

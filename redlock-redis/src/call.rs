@@ -16,7 +16,6 @@ use crate::{
     config::Config,
     error::{ClientError, not_sent},
     handshake::in_cluster,
-    script::Script,
     session::{self, LazySession, Session},
 };
 
@@ -98,28 +97,6 @@ impl<C: Connection> Call<'_, C> {
         }
         let _alone = merger.count_alone();
         send_alone().await
-    }
-
-    /// The value of a key, and its remaining milliseconds.
-    pub(crate) async fn read(
-        &self,
-        script: Script,
-        key: &str,
-    ) -> Result<Option<(Vec<u8>, i64)>, NodeError> {
-        self.stored_value(self.eval(Command::script(script, [key])).await?)
-    }
-
-    /// Converts a reply with a value and its remaining milliseconds.
-    pub(crate) fn stored_value(&self, answer: Value) -> Result<Option<(Vec<u8>, i64)>, NodeError> {
-        let values = match answer {
-            Value::Nil => return Ok(None),
-            Value::Array(values) => values,
-            _ => return Err(self.unexpected_answer()),
-        };
-        match <[Value; 2]>::try_from(values) {
-            Ok([Value::Bytes(value), Value::Int(remaining)]) => Ok(Some((value, remaining))),
-            _ => Err(self.unexpected_answer()),
-        }
     }
 
     /// Converts the reply of a script that returns `OK` if it succeeds.

@@ -46,7 +46,8 @@ impl<C: Connection> Call<'_, C> {
 
     /// Implements [`LockNode::inspect`](redlock_core::LockNode::inspect).
     pub(crate) async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
-        self.key_state(self.read(Script::Inspect, resource.as_str()).await?)
+        let inspect = Command::script(Script::Inspect, [resource.as_str()]);
+        self.key_state(self.only_entry(self.eval(inspect).await?)?)
     }
 
     /// Implements [`LockNode::inspect_all`](redlock_core::LockNode::inspect_all).
@@ -58,11 +59,11 @@ impl<C: Connection> Call<'_, C> {
         if resources.only().is_some() || self.check_resources(resources).is_err() {
             return one_by_one().await;
         }
-        let command = Command::script(Script::InspectAll, resources.iter().map(Resource::as_str));
+        let command = Command::script(Script::Inspect, resources.iter().map(Resource::as_str));
         match self.eval(command).await {
-            Ok(Value::Array(keys)) if keys.len() == resources.len() => keys
+            Ok(Value::Array(entries)) if entries.len() == resources.len() => entries
                 .into_iter()
-                .map(|key| self.key_state(self.stored_value(key)?))
+                .map(|entry| self.key_state(self.entry(entry)?))
                 .collect(),
             Ok(_) => Err(self.unexpected_answer()),
             // While their slot moves, the keys are on two servers.
@@ -71,16 +72,45 @@ impl<C: Connection> Call<'_, C> {
         }
     }
 
-    fn key_state(&self, stored: Option<(Vec<u8>, i64)>) -> Result<KeyState, NodeError> {
-        let Some((value, remaining)) = stored else {
+    /// Converts the reply of [`Script::Inspect`] for one key.
+    fn only_entry(&self, answer: Value) -> Result<Option<StoredKey>, NodeError> {
+        match answer.into_array().map(<[Value; 1]>::try_from) {
+            Some(Ok([entry])) => self.entry(entry),
+            _ => Err(self.unexpected_answer()),
+        }
+    }
+
+    /// Converts an entry in the reply of [`Script::Inspect`]. `None` means that the key is free.
+    fn entry(&self, entry: Value) -> Result<Option<StoredKey>, NodeError> {
+        if entry == Value::Nil {
+            return Ok(None);
+        }
+        match entry.into_array().map(<[Value; 3]>::try_from) {
+            Some(Ok(
+                [
+                    Value::Bytes(value),
+                    Value::Int(remaining),
+                    Value::Int(last_ticket),
+                ],
+            )) => Ok(Some(StoredKey {
+                value,
+                remaining,
+                last_ticket,
+            })),
+            _ => Err(self.unexpected_answer()),
+        }
+    }
+
+    fn key_state(&self, stored: Option<StoredKey>) -> Result<KeyState, NodeError> {
+        let Some(key) = stored else {
             return Ok(KeyState::Free);
         };
-        self.check_lock(&value, remaining)?;
-        if let Some(ticket) = Ticket::from_value(&value) {
+        self.check_lock(&key.value, key.remaining)?;
+        if let Some(ticket) = Ticket::from_value(&key.value) {
             return Ok(KeyState::Reserved(ticket));
         }
-        let token = Token::from_bytes(value).map_err(|_| self.unexpected_answer())?;
-        Ok(KeyState::held(token, lifetime(remaining)))
+        let token = Token::from_bytes(key.value).map_err(|_| self.unexpected_answer())?;
+        Ok(KeyState::held(token, lifetime(key.remaining)))
     }
 
     /// Checks that the server is not in quarantine.
@@ -124,33 +154,19 @@ impl<C: Connection> Call<'_, C> {
             return Ok(vote.into());
         }
         let inspect = Command::script(Script::Inspect, [key]).arg(queue_key(resource));
-        match self.run(inspect).await {
+        let answer = self
+            .run(inspect)
+            .await
+            .map_err(|error| match error.code() {
+                Some("WRONGTYPE") => self.error(error),
+                // Unless the key is not a string, it may contain our token and need a release.
+                _ => self.error(error).with_delivery(Delivery::Unknown),
+            })?;
+        match self.only_entry(answer)? {
             // The key expired or was released between the `SET` and the read.
-            Ok(Value::Nil) => Ok(Vote::held_by_another(Some(Duration::ZERO)).into()),
-            Ok(answer) => self.reply_of_key(answer, token),
-            Err(error) if error.code() == Some("WRONGTYPE") => Err(self.error(error)),
-            // Unless the key is not a string, it may contain our token and need a release.
-            Err(error) => Err(self.error(error).with_delivery(Delivery::Unknown)),
-        }
-    }
-
-    /// Converts the highest number in a queue, the value of its key, and the remaining milliseconds.
-    ///
-    /// The value must not come first: fred takes three values that begin with `subscribe` for a
-    /// confirmation.
-    fn reply_of_key(&self, answer: Value, token: &Token) -> Result<Reply, NodeError> {
-        match answer.into_array().as_deref() {
-            Some([_, Value::Bytes(holder), _]) if holder == token.as_bytes() => {
-                Ok(Vote::granted().into())
-            }
-            Some(
-                [
-                    Value::Int(last),
-                    Value::Bytes(holder),
-                    Value::Int(remaining),
-                ],
-            ) => self.held_by(holder, *remaining, *last, 0),
-            _ => Err(self.unexpected_answer()),
+            None => Ok(Vote::held_by_another(Some(Duration::ZERO)).into()),
+            Some(key) if key.value == token.as_bytes() => Ok(Vote::granted().into()),
+            Some(key) => self.held_by(&key.value, key.remaining, key.last_ticket, 0),
         }
     }
 
@@ -363,6 +379,14 @@ impl<C: Connection> Call<'_, C> {
         );
         Err(self.not_sent(FailureKind::Rejected, reason))
     }
+}
+
+/// A key that exists, as [`Script::Inspect`] reports it.
+struct StoredKey {
+    value: Vec<u8>,
+    /// In milliseconds, or -1 without an expiry.
+    remaining: i64,
+    last_ticket: i64,
 }
 
 /// The maximum length of a token in bytes. A key with a longer value is not a lock.

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use redlock_core::{Delivery, FailureKind, LockNode, Refusal, Ttl, Vote};
+use redlock_core::{Delivery, FailureKind, KeyState, LockNode, Refusal, Ttl, Vote};
 use redlock_testkit::NodeExt;
 use redlocks_tests::{
     Adapter,
@@ -54,6 +54,21 @@ async fn a_refusal_contains_the_remaining_time(adapter: Adapter) {
     }
     assert_eq!(server.cmd::<String>(&["GET", "r"]).unwrap(), "theirs");
     assert!(has_ttl(&server, "r", HOUR));
+}
+
+each_adapter!(resp3 a_token_can_look_like_a_notification);
+/// `fred` takes an array of three values that begins with such a word for a notification.
+async fn a_token_can_look_like_a_notification(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = adapter.node(&server);
+    for word in ["subscribe", "message"] {
+        let name = resource(word);
+        node.acquire(&name, &token(word), ttl(HOUR)).await.unwrap();
+        let refusal = node.acquire(&name, &token("mine"), ttl(1)).await.unwrap();
+        assert!(left(refusal).is_some());
+        let key = node.inspect(&name).await.unwrap();
+        assert!(matches!(key, KeyState::Held { token, .. } if token.as_bytes() == word.as_bytes()));
+    }
 }
 
 each_adapter!(resp3 a_key_of_another_type_is_an_error_and_stays);
