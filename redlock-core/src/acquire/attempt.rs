@@ -83,7 +83,7 @@ async fn run_in_line(
     for node in guard.state.state().held.confirmed().iter() {
         responses.record(node, NodeResponse::Vote(Vote::granted()));
     }
-    let report = Report::without_errors(&nodes.labels, Action::Acquire, &spec.resources, responses);
+    let report = Report::new(&nodes.labels, Action::Acquire, &spec.resources, responses);
     Err(Error::TooSlow(Box::new(report)))
 }
 
@@ -346,14 +346,8 @@ impl RunningAttempt<'_> {
         // More nodes may have failed since the attempt was decided.
         let is_outage = responses.failed().len() >= nodes.quorum.blocking_minority();
         let errors = mem::take(&mut self.errors);
-        let mut report = Report::new(
-            &nodes.labels,
-            Action::Acquire,
-            resources,
-            responses,
-            errors,
-            timeout,
-        );
+        let mut report = Report::new(&nodes.labels, Action::Acquire, resources, responses)
+            .with_errors(errors, timeout);
         report.deadline = self.rules.started().after(timeout);
         report.last_ticket = self.last_ticket;
         report.first_ticket = self.first_ticket;

@@ -167,8 +167,7 @@ impl ProcessWaiter {
             return Ok(free);
         }
         let holder = BlockedBy::of(&responses).holder();
-        let mut report =
-            Report::without_errors(&nodes.labels, Action::Acquire, resources, responses);
+        let mut report = Report::new(&nodes.labels, Action::Acquire, resources, responses);
         report.holder = keys.clone().find_map(|(_, key)| match key {
             KeyState::Held { token, .. } if holder.is_some() => Some(nodes.holder(token)),
             _ => None,

@@ -53,7 +53,7 @@ impl WaitReason {
     /// The error for a task that gives up. A running attempt is not a failure of its nodes.
     pub(crate) fn into_error(self, nodes: &Nodes, resources: &ResourceSet) -> Error {
         let report = |responses| {
-            Box::new(Report::without_errors(
+            Box::new(Report::new(
                 &nodes.labels,
                 Action::Acquire,
                 resources,

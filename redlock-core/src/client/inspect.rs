@@ -51,14 +51,8 @@ impl Redlock {
             let is_final = attempts >= ATTEMPTS_FOR_MINORITY
                 || errors.iter().all(|(_, error)| error.kind().is_permanent());
             let resources = ResourceSet::from(&resource);
-            let report = Report::new(
-                &nodes.labels,
-                Action::Check,
-                &resources,
-                responses,
-                errors,
-                Duration::ZERO,
-            );
+            let report = Report::new(&nodes.labels, Action::Check, &resources, responses)
+                .with_errors(errors, Duration::ZERO);
             let again_at = if report.granted() < nodes.quorum.majority() {
                 let error = Error::Unavailable(Box::new(report));
                 nodes.again_at(&mut schedule, error.class()).ok_or(error)?

@@ -208,15 +208,8 @@ impl Nodes {
         for node in responses.pending().iter() {
             responses.record(node, NodeResponse::NotAsked);
         }
-        let action = Action::Acquire;
-        let report = Report::new(
-            &self.labels,
-            action,
-            resources,
-            responses,
-            errors,
-            Duration::ZERO,
-        );
+        let report = Report::new(&self.labels, Action::Acquire, resources, responses)
+            .with_errors(errors, Duration::ZERO);
         Error::Unavailable(Box::new(report))
     }
 

@@ -108,14 +108,8 @@ pub(super) async fn extend_over(
     let resources = &id.resources;
     let responses = extension.responses().clone();
     let timeout = deadline.since(started);
-    let report = Report::new(
-        &nodes.labels,
-        Action::Extend,
-        resources,
-        responses,
-        errors,
-        timeout,
-    );
+    let report = Report::new(&nodes.labels, Action::Extend, resources, responses)
+        .with_errors(errors, timeout);
     if let Some(reason) = lost {
         return Err(Error::lost(resources, reason, Some(report)));
     }

@@ -233,8 +233,7 @@ impl Guard {
                 self.state.release_in_background(targets, now);
             }
             let responses = Responses::new(nodes.quorum);
-            let report =
-                Report::without_errors(&nodes.labels, Action::Release, &id.resources, responses);
+            let report = Report::new(&nodes.labels, Action::Release, &id.resources, responses);
             return Release {
                 outcome: ReleaseOutcome::Kept,
                 proves_loss: false,

@@ -63,14 +63,8 @@ pub(crate) async fn release(nodes: &Arc<Nodes>, lock: Arc<LockId>, spec: Release
             .background
             .release(&lock, release_rest(calls, repeat, spec.expired_at));
     }
-    let report = Report::new(
-        &nodes.labels,
-        Action::Release,
-        resources,
-        responses,
-        errors,
-        timeout,
-    );
+    let report = Report::new(&nodes.labels, Action::Release, resources, responses)
+        .with_errors(errors, timeout);
     Release {
         outcome,
         report,

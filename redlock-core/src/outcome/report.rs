@@ -46,21 +46,20 @@ pub(crate) enum Action {
 }
 
 impl Report {
+    /// A report in which no node has an error.
     pub(crate) fn new(
         labels: &Arc<[Arc<str>]>,
         action: Action,
         resources: &ResourceSet,
         responses: Responses,
-        errors: Vec<(usize, NodeError)>,
-        timeout: Duration,
     ) -> Self {
         Self {
             action,
             resources: resources.as_named(),
             labels: Arc::clone(labels),
             responses,
-            errors,
-            timeout,
+            errors: Vec::new(),
+            timeout: Duration::ZERO,
             deadline: Moment::at(Duration::MAX),
             last_ticket: 0,
             first_ticket: None,
@@ -69,21 +68,15 @@ impl Report {
         }
     }
 
-    /// A report in which no node has an error.
-    pub(crate) fn without_errors(
-        labels: &Arc<[Arc<str>]>,
-        action: Action,
-        resources: &ResourceSet,
-        responses: Responses,
+    /// Adds the errors of the nodes that have failed, and how long the nodes had to answer.
+    pub(crate) fn with_errors(
+        mut self,
+        errors: Vec<(usize, NodeError)>,
+        timeout: Duration,
     ) -> Self {
-        Self::new(
-            labels,
-            action,
-            resources,
-            responses,
-            Vec::new(),
-            Duration::ZERO,
-        )
+        self.errors = errors;
+        self.timeout = timeout;
+        self
     }
 
     /// The resources of the lock, or the name of the semaphore or reader-writer lock.

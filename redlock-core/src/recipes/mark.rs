@@ -322,14 +322,8 @@ async fn store_mark(nodes: &Arc<Nodes>, mark: &LockId, ttl: Ttl) -> Result<(), E
         }
     }
     responses.time_out();
-    let report = Report::new(
-        &nodes.labels,
-        Action::Acquire,
-        &mark.resources,
-        responses,
-        errors,
-        timeout,
-    );
+    let report = Report::new(&nodes.labels, Action::Acquire, &mark.resources, responses)
+        .with_errors(errors, timeout);
     Err(Error::Unavailable(Box::new(report)))
 }
 
