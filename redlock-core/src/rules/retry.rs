@@ -114,21 +114,8 @@ impl Retry {
         })
     }
 
-    /// The pause after an attempt; the first attempt has the number 1. `None` if it was the last
-    /// one.
-    ///
-    /// `random` selects how much of the jitter is subtracted from the pause.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn pause(&self, attempt: u32, random: u32) -> Option<Duration> {
-        if self.allows_another(attempt) {
-            Some(self.backoff(attempt, random))
-        } else {
-            None
-        }
-    }
-
-    /// The pause after an attempt, regardless of the limit on attempts.
+    /// The pause after an attempt, regardless of the limit on attempts. The first attempt has the
+    /// number 1. `random` selects how much of the jitter is subtracted.
     fn backoff(&self, attempt: u32, random: u32) -> Duration {
         let doublings = attempt.saturating_sub(1).min(31);
         let pause = self.first.saturating_mul(1 << doublings).min(self.longest);
@@ -276,7 +263,8 @@ mod tests {
 
     fn pauses(retry: Retry) -> Vec<Duration> {
         (1..100)
-            .map_while(|attempt| retry.pause(attempt, 0))
+            .take_while(|attempt| retry.allows_another(*attempt))
+            .map(|attempt| retry.backoff(attempt, 0))
             .collect()
     }
 
@@ -301,32 +289,27 @@ mod tests {
     #[test]
     fn an_unlimited_policy_continues_with_the_longest_pause() {
         let retry = Retry::exponential(10 * MS, 65 * MS).unwrap().unlimited();
-        assert_eq!(retry.pause(u32::MAX, 0), Some(65 * MS));
-        assert_eq!(Retry::fixed(MS).unlimited().pause(u32::MAX, 0), Some(MS));
+        assert!(retry.allows_another(u32::MAX));
+        assert_eq!(retry.backoff(u32::MAX, 0), 65 * MS);
+        assert_eq!(Retry::fixed(MS).unlimited().backoff(u32::MAX, 0), MS);
         let longest = Retry::exponential(Duration::MAX, Duration::MAX)
             .unwrap()
             .unlimited();
-        assert_eq!(longest.pause(9, 0), Some(Duration::MAX));
-        assert!(longest.jitter(1.0).unwrap().pause(9, u32::MAX).is_some());
+        assert_eq!(longest.backoff(9, 0), Duration::MAX);
+        assert!(longest.jitter(1.0).unwrap().backoff(9, u32::MAX) < Duration::MAX);
     }
 
     #[test]
     fn jitter_shortens_a_pause_by_at_most_its_part() {
         let retry = Retry::fixed(100 * MS);
-        assert_eq!(retry.pause(1, 0), Some(100 * MS));
-        assert_eq!(retry.pause(1, u32::MAX), Some(50 * MS));
+        assert_eq!(retry.backoff(1, 0), 100 * MS);
+        assert_eq!(retry.backoff(1, u32::MAX), 50 * MS);
         assert_eq!(
-            retry.jitter(1.0).unwrap().pause(1, u32::MAX),
-            Some(Duration::ZERO)
+            retry.jitter(1.0).unwrap().backoff(1, u32::MAX),
+            Duration::ZERO
         );
-        assert_eq!(
-            retry.jitter(0.0).unwrap().pause(1, u32::MAX),
-            Some(100 * MS)
-        );
-        assert_eq!(
-            retry.jitter(0.25).unwrap().pause(1, u32::MAX),
-            Some(75 * MS)
-        );
+        assert_eq!(retry.jitter(0.0).unwrap().backoff(1, u32::MAX), 100 * MS);
+        assert_eq!(retry.jitter(0.25).unwrap().backoff(1, u32::MAX), 75 * MS);
     }
 
     #[test]
@@ -345,8 +328,8 @@ mod tests {
             part in 0.0..=1.0_f64, random: u32,
         ) {
             let retry = Retry::exponential(first * MS, longest * MS).unwrap().unlimited();
-            let full = retry.jitter(0.0).unwrap().pause(attempt, random).unwrap();
-            let pause = retry.jitter(part).unwrap().pause(attempt, random).unwrap();
+            let full = retry.jitter(0.0).unwrap().backoff(attempt, random);
+            let pause = retry.jitter(part).unwrap().backoff(attempt, random);
             prop_assert!(pause <= full);
             prop_assert!(pause + MS >= full.mul_f64((1.0 - part - 0.001).max(0.0)));
         }
