@@ -35,6 +35,7 @@ struct State {
     next_number: u64,
 }
 
+#[derive(Default)]
 struct Queue {
     turn: Weak<TurnInner>,
     process: Arc<ProcessState>,
@@ -77,7 +78,7 @@ impl TaskQueues {
         let number = all.next_number;
         let queue = match all.queues.entry(resources.clone()) {
             Entry::Vacant(entry) => {
-                let queue = entry.insert(Queue::new());
+                let queue = entry.insert(Queue::default());
                 return Ok(queue.start(self, resources, TurnState::default()));
             }
             Entry::Occupied(entry) => entry.into_mut(),
@@ -112,7 +113,7 @@ impl TaskQueues {
         let Entry::Vacant(entry) = all.queues.entry(resources.clone()) else {
             return None;
         };
-        let queue = entry.insert(Queue::new());
+        let queue = entry.insert(Queue::default());
         Some(queue.start(self, resources, TurnState::default()))
     }
 
@@ -159,14 +160,6 @@ impl TaskQueues {
 }
 
 impl Queue {
-    fn new() -> Self {
-        Self {
-            turn: Weak::new(),
-            process: Arc::default(),
-            waiters: BTreeMap::new(),
-        }
-    }
-
     /// The turn, unless it is just being passed on. It may be the last clone, so do not drop it
     /// while the queues are locked.
     fn current(&self) -> Option<Turn> {

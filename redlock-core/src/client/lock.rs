@@ -109,24 +109,14 @@ impl Lock {
 impl<G> Lock<G> {
     /// The same lock with another type of guard.
     pub(crate) fn with_guard<H>(self) -> Lock<H> {
-        let Self {
-            client,
-            resources,
-            settings,
-            retry,
-            timeout,
-            owner,
-            expected_hold,
-            ..
-        } = self;
         Lock {
-            client,
-            resources,
-            settings,
-            retry,
-            timeout,
-            owner,
-            expected_hold,
+            client: self.client,
+            resources: self.resources,
+            settings: self.settings,
+            retry: self.retry,
+            timeout: self.timeout,
+            owner: self.owner,
+            expected_hold: self.expected_hold,
             guard: PhantomData,
         }
     }

@@ -3,6 +3,8 @@ use std::{
     time::Duration,
 };
 
+use crate::types::nanos;
+
 /// How long a majority of nodes takes to answer, averaged over the last requests.
 ///
 /// The estimate scales reservations and the backoff between competing clients. Safety does not
@@ -19,9 +21,7 @@ impl RttEstimate {
     const MAX_NANOS: u64 = 125_000_000;
 
     pub(crate) fn record(&self, time: Duration) {
-        let time = u64::try_from(time.as_nanos())
-            .unwrap_or(u64::MAX)
-            .clamp(1, Self::MAX_NANOS);
+        let time = nanos(time).clamp(1, Self::MAX_NANOS);
         // A concurrent update may be overwritten, which is acceptable for an estimate.
         let old = self.nanos.load(Ordering::Relaxed);
         let new = if old == 0 {

@@ -67,7 +67,7 @@ impl StoredTicket {
     /// Sends a request of an attempt or of its clean-up to a node, and adds the ticket where it is
     /// needed.
     pub(crate) async fn call(
-        &self,
+        self: &Arc<Self>,
         index: usize,
         mut request: Request,
     ) -> Result<Reply, NodeError> {
@@ -94,7 +94,7 @@ impl StoredTicket {
     }
 
     /// Removes the ticket from all nodes, in the background. They pass on its reservations.
-    pub(crate) fn leave(&self) {
+    pub(crate) fn leave(self: &Arc<Self>) {
         let mut state = locked(&self.state);
         state.has_left = true;
         let stored = mem::take(&mut state.stored);
@@ -102,7 +102,7 @@ impl StoredTicket {
         self.remove_from(stored);
     }
 
-    fn may_be_stored(&self, index: usize) {
+    fn may_be_stored(self: &Arc<Self>, index: usize) {
         let mut state = locked(&self.state);
         if state.has_left {
             drop(state);
@@ -112,17 +112,23 @@ impl StoredTicket {
         }
     }
 
-    fn remove_from(&self, targets: NodeSet) {
+    fn remove_from(self: &Arc<Self>, targets: NodeSet) {
         for index in targets.iter() {
-            let nodes = Arc::clone(&self.nodes);
-            let removal = remove(
-                nodes,
-                index,
-                self.resources.clone(),
-                self.ticket,
-                self.retry_for,
-            );
-            self.nodes.background.run(removal);
+            self.nodes.background.run(Arc::clone(self).remove(index));
+        }
+    }
+
+    /// Removes the ticket from one node. This is repeated for a while if it fails, because the node
+    /// would reserve the lock for the ticket when it is back.
+    async fn remove(self: Arc<Self>, index: usize) {
+        let nodes = &self.nodes;
+        let now = nodes.now();
+        let mut retry = ReleaseRetry::between(now, nodes.limit_clean_up(now.after(self.retry_for)));
+        let leave = || nodes[index].leave_queue(&self.resources, self.ticket);
+        while let Err(error) = nodes.ask(index, Some(&self.resources), leave()).await
+            && let Some(next) = retry.answered(NodeResponse::Failed(error.failure()), nodes.now())
+        {
+            nodes.runtime.sleep_until(next).await;
         }
     }
 }
@@ -142,25 +148,6 @@ async fn acquire_each(node: &dyn LockNode, request: &Request) -> Result<Reply, N
         }
     }
     Ok(last)
-}
-
-/// Removes a ticket from one node. This is repeated for a while if it fails, because the node would
-/// reserve the lock for the ticket when it is back.
-async fn remove(
-    nodes: Arc<Nodes>,
-    index: usize,
-    resources: ResourceSet,
-    ticket: Ticket,
-    retry_for: Duration,
-) {
-    let now = nodes.now();
-    let mut retry = ReleaseRetry::between(now, nodes.limit_clean_up(now.after(retry_for)));
-    let leave = || nodes[index].leave_queue(&resources, ticket);
-    while let Err(error) = nodes.ask(index, Some(&resources), leave()).await
-        && let Some(next) = retry.answered(NodeResponse::Failed(error.failure()), nodes.now())
-    {
-        nodes.runtime.sleep_until(next).await;
-    }
 }
 
 /// A ticket that stays for longer delays other waiters by one reservation at most.

@@ -19,13 +19,9 @@ impl NodeError {
     /// lock is released there. Use [`with_delivery`](Self::with_delivery) if more is known.
     #[must_use]
     pub fn new(label: impl Into<Arc<str>>, kind: FailureKind) -> Self {
-        let failure = Failure {
-            kind,
-            delivery: Delivery::Unknown,
-        };
         Self {
             label: label.into(),
-            failure,
+            failure: Failure::new(kind, Delivery::Unknown),
             time: None,
             source: None,
         }

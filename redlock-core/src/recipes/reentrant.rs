@@ -1,6 +1,5 @@
 use std::{
     mem,
-    ops::Deref,
     sync::{Arc, Mutex, Weak},
     time::Duration,
 };
@@ -36,8 +35,9 @@ pub struct Reentrant {
 
 /// A guard of a [`Reentrant`] owner. It dereferences to the [`Guard`] that all guards of this owner
 /// share.
-#[derive(derive_more::Debug)]
+#[derive(derive_more::Debug, derive_more::Deref)]
 #[debug("{shared:?}")]
+#[deref(forward)]
 #[must_use = "the last guard that is dropped releases the lock at once"]
 pub struct ReentrantGuard {
     shared: Arc<Guard>,
@@ -238,13 +238,5 @@ impl ReentrantGuard {
     /// time.
     pub fn depth(&self) -> usize {
         Arc::strong_count(&self.shared)
-    }
-}
-
-impl Deref for ReentrantGuard {
-    type Target = Guard;
-
-    fn deref(&self) -> &Guard {
-        &self.shared
     }
 }

@@ -48,12 +48,6 @@ impl TokioRuntime {
         }
     }
 
-    /// The current runtime, or the fallback on a thread outside any runtime.
-    fn handle(&self) -> Result<Handle, NoRuntime> {
-        let home = self.home()?;
-        Ok(current_or(home))
-    }
-
     /// The fallback runtime. If there is none yet, the current runtime becomes the fallback.
     fn home(&self) -> Result<&Handle, NoRuntime> {
         match Handle::try_current() {
@@ -73,7 +67,7 @@ impl Runtime for TokioRuntime {
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) -> Result<(), NoRuntime> {
-        let handle = self.handle()?;
+        let handle = current_or(self.home()?);
         check_timers(&handle)?;
         drop(handle.spawn(task));
         Ok(())

@@ -1,4 +1,4 @@
-use std::{fmt, str::FromStr, time::Duration};
+use std::{str::FromStr, time::Duration};
 
 use super::{
     config_error::ConfigError,
@@ -13,8 +13,11 @@ use super::{
 ///
 /// `Display` and `FromStr` use the text `<number>:<id>:<reservation in milliseconds>`. Its fields
 /// are padded with zeros, so the texts have the same order as the tickets.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug, derive_more::Display,
+)]
 #[debug("Ticket({number}:{id})")]
+#[display("{number:015}:{id:010}:{reservation_millis:05}")]
 pub struct Ticket {
     number: u64,
     id: u32,
@@ -92,16 +95,6 @@ impl Ticket {
         let id = id.parse().ok()?;
         let reservation = Duration::from_millis(millis.parse().ok()?);
         Some(Self::after(last, id, reservation))
-    }
-}
-
-impl fmt::Display for Ticket {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{:015}:{:010}:{:05}",
-            self.number, self.id, self.reservation_millis
-        )
     }
 }
 

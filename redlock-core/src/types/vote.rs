@@ -189,10 +189,8 @@ pub enum NodeResponse {
 
 impl NodeResponse {
     /// The node did not answer in time. It may still carry out the request.
-    pub const TIMED_OUT: Self = Self::Failed(Failure {
-        kind: FailureKind::TimedOut,
-        delivery: Delivery::Unknown,
-    });
+    pub const TIMED_OUT: Self =
+        Self::Failed(Failure::new(FailureKind::TimedOut, Delivery::Unknown));
 
     /// The node's fence counter, if the node reported it.
     pub const fn fence(self) -> Option<Fence> {
