@@ -39,6 +39,10 @@ pub(crate) struct WatchedRow {
 }
 
 impl Message {
+    const fn new(kind: Kind, fields: Value) -> Self {
+        Self { kind, fields }
+    }
+
     /// `None` if the operation is unknown.
     pub(crate) fn of(request: &Request) -> Option<Self> {
         let (kind, mut fields) = match request.operation {
@@ -72,43 +76,28 @@ impl Message {
         let ticket = ticket.to_string();
         let fields =
             json!({"op": "leave_queue", "names": names, "ticket": ticket, "may_notify": true});
-        Self {
-            kind: Kind::Release,
-            fields,
-        }
+        Self::new(Kind::Release, fields)
     }
 
     pub(crate) fn reset(resource: &Resource) -> Self {
         let fields = json!({"op": "reset", "names": names([resource]), "may_notify": true});
-        Self {
-            kind: Kind::Release,
-            fields,
-        }
+        Self::new(Kind::Release, fields)
     }
 
     pub(crate) fn watch(resource: &Resource) -> Self {
         let fields = json!({"op": "watch", "names": names([resource])});
-        Self {
-            kind: Kind::Grant,
-            fields,
-        }
+        Self::new(Kind::Grant, fields)
     }
 
     pub(crate) fn inspect(resource: &Resource) -> Self {
         let fields = json!({"op": "inspect", "names": names([resource])});
-        Self {
-            kind: Kind::Read,
-            fields,
-        }
+        Self::new(Kind::Read, fields)
     }
 
     pub(crate) fn list(prefix: &str, from: Option<&Cursor>) -> Self {
         let after = escape(from.map_or(&[], Cursor::as_bytes));
         let fields = json!({"op": "list", "prefix": escape(prefix.as_bytes()), "after": after});
-        Self {
-            kind: Kind::Read,
-            fields,
-        }
+        Self::new(Kind::Read, fields)
     }
 
     pub(crate) fn is_acquire(&self) -> bool {

@@ -8,14 +8,9 @@ use redlock_redis::{
     ClientError, Connector, IntoConnector, Opened, SharedConnector, numbered_label,
 };
 
-use crate::connection::RedisConnection;
+use crate::connection::{Kind, RedisConnection};
 
-enum Borrowed {
-    Multiplexed(MultiplexedConnection),
-    Managed(ConnectionManager),
-    #[cfg(feature = "cluster")]
-    Cluster(redis::cluster_async::ClusterConnection),
-}
+struct Borrowed(Kind);
 
 #[async_trait]
 impl Connector<RedisConnection> for Borrowed {
@@ -24,13 +19,7 @@ impl Connector<RedisConnection> for Borrowed {
     }
 
     async fn connect(&self, _timeout: Duration) -> Result<Opened<RedisConnection>, ClientError> {
-        let connection = match self {
-            Self::Multiplexed(connection) => RedisConnection::multiplexed(connection.clone()),
-            Self::Managed(connection) => RedisConnection::managed(connection.clone()),
-            #[cfg(feature = "cluster")]
-            Self::Cluster(connection) => RedisConnection::of_cluster(connection.clone()),
-        };
-        Ok(Opened::new(connection))
+        Ok(Opened::new(RedisConnection(self.0.clone())))
     }
 
     fn is_borrowed(&self) -> bool {
@@ -39,25 +28,25 @@ impl Connector<RedisConnection> for Borrowed {
 
     #[cfg(feature = "cluster")]
     fn is_cluster(&self) -> bool {
-        matches!(self, Self::Cluster(_))
+        matches!(self.0, Kind::Cluster(_))
     }
 }
 
 impl IntoConnector<RedisConnection> for MultiplexedConnection {
     fn into_connector(self) -> Result<SharedConnector<RedisConnection>, ConfigError> {
-        Ok(Arc::new(Borrowed::Multiplexed(self)))
+        Ok(Arc::new(Borrowed(Kind::Multiplexed(self))))
     }
 }
 
 impl IntoConnector<RedisConnection> for ConnectionManager {
     fn into_connector(self) -> Result<SharedConnector<RedisConnection>, ConfigError> {
-        Ok(Arc::new(Borrowed::Managed(self)))
+        Ok(Arc::new(Borrowed(Kind::Managed(self))))
     }
 }
 
 #[cfg(feature = "cluster")]
 impl IntoConnector<RedisConnection> for redis::cluster_async::ClusterConnection {
     fn into_connector(self) -> Result<SharedConnector<RedisConnection>, ConfigError> {
-        Ok(Arc::new(Borrowed::Cluster(self)))
+        Ok(Arc::new(Borrowed(Kind::Cluster(self))))
     }
 }

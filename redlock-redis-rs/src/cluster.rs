@@ -17,7 +17,7 @@ use redlock_redis::{
 };
 
 use crate::{
-    connection::{RedisConnection, client_error},
+    connection::{Kind, RedisConnection, client_error},
     connector::label,
     credentials::Provider,
     subscriber::RedisSubscriber,
@@ -184,7 +184,7 @@ async fn open(
         // Without this limit, one hanging server would block all commands during master discovery.
         .set_response_timeout(timeout);
     let connection = client.get_async_connection_with_config(config).await?;
-    Ok(Opened::new(RedisConnection::of_cluster(connection)))
+    Ok(Opened::new(RedisConnection(Kind::Cluster(connection))))
 }
 
 /// Enough for a `MOVED` and an `ASK`. After that, the lock's own retry policy applies.

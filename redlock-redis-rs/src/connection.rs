@@ -15,29 +15,14 @@ use tokio::task::coop::unconstrained;
 
 /// A connection of the `redis` crate, as a [`RedisNode`](crate::RedisNode) uses it.
 #[derive(Clone)]
-pub struct RedisConnection(Kind);
+pub struct RedisConnection(pub(crate) Kind);
 
 #[derive(Clone)]
-enum Kind {
+pub(crate) enum Kind {
     Multiplexed(MultiplexedConnection),
     Managed(ConnectionManager),
     #[cfg(feature = "cluster")]
     Cluster(ClusterConnection),
-}
-
-impl RedisConnection {
-    pub(crate) const fn multiplexed(connection: MultiplexedConnection) -> Self {
-        Self(Kind::Multiplexed(connection))
-    }
-
-    pub(crate) const fn managed(connection: ConnectionManager) -> Self {
-        Self(Kind::Managed(connection))
-    }
-
-    #[cfg(feature = "cluster")]
-    pub(crate) const fn of_cluster(connection: ClusterConnection) -> Self {
-        Self(Kind::Cluster(connection))
-    }
 }
 
 impl Connection for RedisConnection {

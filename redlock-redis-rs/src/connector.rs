@@ -12,7 +12,7 @@ use redlock_redis::{
 };
 
 use crate::{
-    connection::{RedisConnection, client_error},
+    connection::{Kind, RedisConnection, client_error},
     credentials::Provider,
     subscriber::RedisSubscriber,
 };
@@ -52,7 +52,7 @@ impl Connector<RedisConnection> for ServerConnector {
             .get_multiplexed_async_connection_with_config(&config)
             .await
             .map_err(client_error)?;
-        Ok(Opened::new(RedisConnection::multiplexed(connection)))
+        Ok(Opened::new(RedisConnection(Kind::Multiplexed(connection))))
     }
 
     async fn subscriber(

@@ -115,20 +115,20 @@ async fn cluster_handshake<C: Connection>(
     let checks = masters
         .into_iter()
         .map(|(address, slot)| check_master(connection, config, address, slot));
-    let masters = try_join_all(checks).await?;
+    let may_evict = try_join_all(checks).await?.contains(&true);
     Ok(ServerInfo {
-        may_evict: masters.iter().any(|master| master.may_evict),
+        may_evict,
         ..ServerInfo::default()
     })
 }
 
-/// Checks the master of a cluster that has this slot.
+/// Checks the master of a cluster that has this slot. Returns whether it is known to evict keys.
 async fn check_master<C: Connection>(
     connection: &C,
     config: &Config<C>,
     address: Address,
     slot: u16,
-) -> Result<ServerInfo, ClientError> {
+) -> Result<bool, ClientError> {
     let master = Server {
         connection,
         address: Some(address),
@@ -140,13 +140,10 @@ async fn check_master<C: Connection>(
     let (info, obstacle) = match within(config.connect_timeout / 4, master.greet()).await {
         Ok(greeting) => greeting,
         Err(error) if config.requirements == Requirements::Strict => return Err(error),
-        Err(_) => return Ok(ServerInfo::default()),
+        Err(_) => return Ok(false),
     };
     master.check(&info, obstacle, config).await?;
-    Ok(ServerInfo {
-        may_evict: eviction_policy(&info).is_some(),
-        ..ServerInfo::default()
-    })
+    Ok(eviction_policy(&info).is_some())
 }
 
 /// A single server, or one master of a cluster.
