@@ -1,5 +1,6 @@
 use std::{
     mem,
+    ops::Deref,
     sync::{Arc, Mutex, Weak},
     time::Duration,
 };
@@ -35,9 +36,8 @@ pub struct Reentrant {
 
 /// A guard of a [`Reentrant`] owner. It dereferences to the [`Guard`] that all guards of this owner
 /// share.
-#[derive(derive_more::Debug, derive_more::Deref)]
+#[derive(derive_more::Debug)]
 #[debug("{shared:?}")]
-#[deref(forward)]
 #[must_use = "the last guard that is dropped releases the lock at once"]
 pub struct ReentrantGuard {
     shared: Arc<Guard>,
@@ -238,5 +238,13 @@ impl ReentrantGuard {
     /// time.
     pub fn depth(&self) -> usize {
         Arc::strong_count(&self.shared)
+    }
+}
+
+impl Deref for ReentrantGuard {
+    type Target = Guard;
+
+    fn deref(&self) -> &Guard {
+        &self.shared
     }
 }
