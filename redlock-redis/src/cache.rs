@@ -54,10 +54,12 @@ impl<C: Connection> Cache for ServerCache<C> {
         let answer = call.eval(Command::script(Script::Read, [&*key])).await;
         let values = match answer.map_err(CacheError::new)? {
             Value::Nil => return Ok(None),
-            answer => answer.into_array().unwrap_or_default(),
+            answer => answer.into_array(),
         };
-        match <[Value; 2]>::try_from(values) {
-            Ok([Value::Bytes(stored), Value::Int(remaining)]) => Ok(decode(stored, remaining)),
+        match values.map(<[Value; 2]>::try_from) {
+            Some(Ok([Value::Bytes(stored), Value::Int(remaining)])) => {
+                Ok(decode(stored, remaining))
+            }
             _ => Err(CacheError::new(call.unexpected_answer())),
         }
     }

@@ -47,7 +47,7 @@ impl<C: Connection> Call<'_, C> {
     /// Implements [`LockNode::inspect`](redlock_core::LockNode::inspect).
     pub(crate) async fn inspect(&self, resource: &Resource) -> Result<KeyState, NodeError> {
         let inspect = Command::script(Script::Inspect, [resource.as_str()]);
-        self.key_state(self.only_entry(self.eval(inspect).await?)?)
+        self.key_state(self.only_stored_key(self.eval(inspect).await?)?)
     }
 
     /// Implements [`LockNode::inspect_all`](redlock_core::LockNode::inspect_all).
@@ -63,7 +63,7 @@ impl<C: Connection> Call<'_, C> {
         match self.eval(command).await {
             Ok(Value::Array(entries)) if entries.len() == resources.len() => entries
                 .into_iter()
-                .map(|entry| self.key_state(self.entry(entry)?))
+                .map(|entry| self.key_state(self.stored_key(entry)?))
                 .collect(),
             Ok(_) => Err(self.unexpected_answer()),
             // While their slot moves, the keys are on two servers.
@@ -73,24 +73,24 @@ impl<C: Connection> Call<'_, C> {
     }
 
     /// Converts the reply of [`Script::Inspect`] for one key.
-    fn only_entry(&self, answer: Value) -> Result<Option<StoredKey>, NodeError> {
+    fn only_stored_key(&self, answer: Value) -> Result<Option<StoredKey>, NodeError> {
         match answer.into_array().map(<[Value; 1]>::try_from) {
-            Some(Ok([entry])) => self.entry(entry),
+            Some(Ok([entry])) => self.stored_key(entry),
             _ => Err(self.unexpected_answer()),
         }
     }
 
     /// Converts an entry in the reply of [`Script::Inspect`]. `None` means that the key is free.
-    fn entry(&self, entry: Value) -> Result<Option<StoredKey>, NodeError> {
+    fn stored_key(&self, entry: Value) -> Result<Option<StoredKey>, NodeError> {
         if entry == Value::Nil {
             return Ok(None);
         }
         match entry.into_array().map(<[Value; 3]>::try_from) {
             Some(Ok(
                 [
+                    Value::Int(last_ticket),
                     Value::Bytes(value),
                     Value::Int(remaining),
-                    Value::Int(last_ticket),
                 ],
             )) => Ok(Some(StoredKey {
                 value,
@@ -162,7 +162,7 @@ impl<C: Connection> Call<'_, C> {
                 // Unless the key is not a string, it may contain our token and need a release.
                 _ => self.error(error).with_delivery(Delivery::Unknown),
             })?;
-        match self.only_entry(answer)? {
+        match self.only_stored_key(answer)? {
             // The key expired or was released between the `SET` and the read.
             None => Ok(Vote::held_by_another(Some(Duration::ZERO)).into()),
             Some(key) if key.value == token.as_bytes() => Ok(Vote::granted().into()),
@@ -386,6 +386,7 @@ struct StoredKey {
     value: Vec<u8>,
     /// In milliseconds, or -1 without an expiry.
     remaining: i64,
+    /// The highest number in the key's queue, or 0.
     last_ticket: i64,
 }
 

@@ -6,8 +6,8 @@ use std::sync::OnceLock;
 ///
 /// * A *refusal* is nil if a key does not exist. If another token has the lock, it is the remaining
 ///   milliseconds, or -1 without an expiry.
-/// * An error ends a script, and `catch_errors.lua` makes it the reply. `redis.pcall` is only for
-///   errors that a script ignores or handles.
+/// * An error ends a script, and `catch_errors.lua` makes it the reply. A script uses `redis.pcall`
+///   to ignore or handle an error, and for every command after it has acquired a key.
 /// * No script begins with `#!lua`: a server over its memory limit would then reject even a release.
 /// * Servers have no `require`, so each call is replaced by the file in `scripts/modules`. A module
 ///   costs time only in the runs that reach it.

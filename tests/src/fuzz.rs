@@ -100,7 +100,7 @@ pub fn notifications(input: &[u8]) {
         let [none, remaining] = [0, 60_000].map(Value::Int);
         // `inspect.lua` gets its digest, one key and a queue. `acquire.lua` gets more.
         Ok(Value::Array(if command.arguments().len() == 4 {
-            vec![Value::Array(vec![holder, remaining, none])]
+            vec![Value::Array(vec![none, holder, remaining])]
         } else {
             vec![
                 Value::Bytes(b"HELD".into()),

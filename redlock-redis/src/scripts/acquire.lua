@@ -66,6 +66,7 @@ end
 if counter_key then
   count = counters.increment(counter_key, count, fence_hint, now, retention + ttl)
 end
+-- From here on, nothing may raise an error: the client takes most errors to mean that no key was set.
 for i, lock in ipairs(free) do
   local set = redis.pcall('SET', lock.key, token, 'PX', ttl)
   if set.err then

@@ -1,9 +1,10 @@
--- Surrounds every script, and returns the error that it raises. Old servers hide the code of an error that is not
--- caught. Depending on the server, `pcall` gives a text or a table.
+-- `script.rs` puts each script in place of the word in capitals. Its error becomes the reply, because old servers hide
+-- the code of an uncaught error.
 local succeeded, result = pcall(function()
 SCRIPT
 end)
-if succeeded or type(result) == 'table' then
+if succeeded then
   return result
 end
-return {err = result}
+-- Depending on the server, the error is a table or a text.
+return {err = type(result) == 'table' and result.err or tostring(result)}
