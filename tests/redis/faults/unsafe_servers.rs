@@ -141,19 +141,6 @@ async fn an_open_connection_checks_the_eviction_policy_once_a_minute(adapter: Ad
     let server = Options::new().persistent().start().unwrap();
     let node = adapter.node(&server).strict();
     assert!(votes(&node).await);
-    let connection = server.connections().unwrap();
-
-    // A check that passes keeps the connection, and is not the last one.
-    let loads = || server.calls("script|load").unwrap() + server.calls("script").unwrap();
-    let before = loads();
-    skip_a_minute().await;
-    until(PATIENCE, async || {
-        votes(&node).await && loads() == 2 * before
-    })
-    .await;
-    assert!(votes(&node).await);
-    assert_eq!(server.connections().unwrap(), connection);
-
     for (name, value) in [("maxmemory", "100mb"), ("maxmemory-policy", "volatile-lru")] {
         server.cmd::<()>(&["CONFIG", "SET", name, value]).unwrap();
     }
@@ -165,23 +152,29 @@ async fn an_open_connection_checks_the_eviction_policy_once_a_minute(adapter: Ad
     assert!(error.contains("volatile-lru"), "{error}");
 }
 
-each_adapter!(a_node_that_is_not_strict_notices_a_new_eviction_policy_and_keeps_voting);
-async fn a_node_that_is_not_strict_notices_a_new_eviction_policy_and_keeps_voting(
+each_adapter!(a_node_that_is_not_strict_notices_each_new_eviction_policy_and_keeps_voting);
+async fn a_node_that_is_not_strict_notices_each_new_eviction_policy_and_keeps_voting(
     adapter: Adapter,
 ) {
-    let server = Server::start().unwrap();
+    let options = Options::new().args(["--maxmemory", "100mb"]);
+    let server = options.start().unwrap();
     let node = adapter.node(&server);
     assert!(votes(&node).await && !node.info().may_evict());
-    for (name, value) in [("maxmemory", "100mb"), ("maxmemory-policy", "volatile-lru")] {
-        server.cmd::<()>(&["CONFIG", "SET", name, value]).unwrap();
+    let connection = server.connections().unwrap();
+    for (policy, may_evict) in [("volatile-lru", true), ("noeviction", false)] {
+        let command = ["CONFIG", "SET", "maxmemory-policy", policy];
+        server.cmd::<()>(&command).unwrap();
+        skip_a_minute().await;
+        until(PATIENCE / 2, async || {
+            votes(&node).await && node.info().may_evict() == may_evict
+        })
+        .await;
+        assert_eq!(server.connections().unwrap(), connection);
     }
-    skip_a_minute().await;
-    until(PATIENCE / 2, async || {
-        votes(&node).await && node.info().may_evict()
-    })
-    .await;
 }
 
+/// Makes the next check of the server due. The last check must have ended, because the node counts
+/// the minute from its end.
 async fn skip_a_minute() {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(61)).await;
