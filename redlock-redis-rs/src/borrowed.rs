@@ -8,9 +8,17 @@ use redlock_redis::{
     ClientError, Connector, IntoConnector, Opened, SharedConnector, numbered_label,
 };
 
-use crate::connection::{Kind, RedisConnection};
+use crate::{
+    batch::Batcher,
+    connection::{Kind, RedisConnection},
+};
 
-struct Borrowed(Kind);
+enum Borrowed {
+    Multiplexed(MultiplexedConnection),
+    Managed(ConnectionManager),
+    #[cfg(feature = "cluster")]
+    Cluster(redis::cluster_async::ClusterConnection),
+}
 
 #[async_trait]
 impl Connector<RedisConnection> for Borrowed {
@@ -19,7 +27,13 @@ impl Connector<RedisConnection> for Borrowed {
     }
 
     async fn connect(&self, _timeout: Duration) -> Result<Opened<RedisConnection>, ClientError> {
-        Ok(Opened::new(RedisConnection(self.0.clone())))
+        let kind = match self {
+            Self::Multiplexed(connection) => Kind::Multiplexed(Batcher::start(connection.clone())),
+            Self::Managed(connection) => Kind::Managed(Batcher::start(connection.clone())),
+            #[cfg(feature = "cluster")]
+            Self::Cluster(connection) => Kind::Cluster(connection.clone()),
+        };
+        Ok(Opened::new(RedisConnection(kind)))
     }
 
     fn is_borrowed(&self) -> bool {
@@ -28,25 +42,25 @@ impl Connector<RedisConnection> for Borrowed {
 
     #[cfg(feature = "cluster")]
     fn is_cluster(&self) -> bool {
-        matches!(self.0, Kind::Cluster(_))
+        matches!(self, Self::Cluster(_))
     }
 }
 
 impl IntoConnector<RedisConnection> for MultiplexedConnection {
     fn into_connector(self) -> Result<SharedConnector<RedisConnection>, ConfigError> {
-        Ok(Arc::new(Borrowed(Kind::Multiplexed(self))))
+        Ok(Arc::new(Borrowed::Multiplexed(self)))
     }
 }
 
 impl IntoConnector<RedisConnection> for ConnectionManager {
     fn into_connector(self) -> Result<SharedConnector<RedisConnection>, ConfigError> {
-        Ok(Arc::new(Borrowed(Kind::Managed(self))))
+        Ok(Arc::new(Borrowed::Managed(self)))
     }
 }
 
 #[cfg(feature = "cluster")]
 impl IntoConnector<RedisConnection> for redis::cluster_async::ClusterConnection {
     fn into_connector(self) -> Result<SharedConnector<RedisConnection>, ConfigError> {
-        Ok(Arc::new(Borrowed(Kind::Cluster(self))))
+        Ok(Arc::new(Borrowed::Cluster(self)))
     }
 }

@@ -13,14 +13,16 @@ use redlock_core::FailureKind;
 use redlock_redis::{ClientError, Command, Connection, ServerError, Value};
 use tokio::task::coop::unconstrained;
 
+use crate::batch::Batcher;
+
 /// A connection of the `redis` crate, as a [`RedisNode`](crate::RedisNode) uses it.
 #[derive(Clone)]
 pub struct RedisConnection(pub(crate) Kind);
 
 #[derive(Clone)]
 pub(crate) enum Kind {
-    Multiplexed(MultiplexedConnection),
-    Managed(ConnectionManager),
+    Multiplexed(Batcher<MultiplexedConnection>),
+    Managed(Batcher<ConnectionManager>),
     #[cfg(feature = "cluster")]
     Cluster(ClusterConnection),
 }
@@ -30,8 +32,8 @@ impl Connection for RedisConnection {
 
     async fn send(&self, command: &Command<'_>) -> Result<Value, ClientError> {
         let reply = match &self.0 {
-            Kind::Multiplexed(connection) => send(connection.clone(), command).await,
-            Kind::Managed(connection) => send(connection.clone(), command).await,
+            Kind::Multiplexed(batcher) => batcher.send(to_cmd(command)).await,
+            Kind::Managed(batcher) => batcher.send(to_cmd(command)).await,
             #[cfg(feature = "cluster")]
             Kind::Cluster(cluster) => send_to_cluster(cluster.clone(), command).boxed().await,
         };
@@ -43,8 +45,8 @@ impl Connection for RedisConnection {
 
     fn is_closed(&self) -> bool {
         match &self.0 {
-            Kind::Multiplexed(connection) => fails_at_once(connection.clone()),
-            Kind::Managed(connection) => fails_at_once(connection.clone()),
+            Kind::Multiplexed(batcher) => fails_at_once(batcher.connection().clone()),
+            Kind::Managed(batcher) => fails_at_once(batcher.connection().clone()),
             #[cfg(feature = "cluster")]
             Kind::Cluster(_) => false,
         }
@@ -82,13 +84,6 @@ fn fails_at_once(mut connection: impl ConnectionLike) -> bool {
     let ping = redis::cmd("PING");
     let reply = unconstrained(connection.req_packed_command(&ping)).now_or_never();
     matches!(reply, Some(Err(_)))
-}
-
-async fn send(
-    mut connection: impl ConnectionLike,
-    command: &Command<'_>,
-) -> redis::RedisResult<redis::Value> {
-    connection.req_packed_command(&to_cmd(command)).await
 }
 
 #[cfg(feature = "cluster")]

@@ -12,6 +12,7 @@ use redlock_redis::{
 };
 
 use crate::{
+    batch::Batcher,
     connection::{Kind, RedisConnection, client_error},
     credentials::Provider,
     subscriber::RedisSubscriber,
@@ -52,7 +53,8 @@ impl Connector<RedisConnection> for ServerConnector {
             .get_multiplexed_async_connection_with_config(&config)
             .await
             .map_err(client_error)?;
-        Ok(Opened::new(RedisConnection(Kind::Multiplexed(connection))))
+        let batcher = Batcher::start(connection);
+        Ok(Opened::new(RedisConnection(Kind::Multiplexed(batcher))))
     }
 
     async fn subscriber(

@@ -9,7 +9,10 @@ use redlock_redis::{
     ClientError, Connector, IntoConnector, Opened, SharedConnector, numbered_label,
 };
 
-use crate::connection::{Kind, RedisConnection, client_error};
+use crate::{
+    batch::Batcher,
+    connection::{Kind, RedisConnection, client_error},
+};
 
 /// Lets the pool's manager open one connection for the node, outside the pool's limit.
 ///
@@ -27,7 +30,8 @@ impl Connector<RedisConnection> for PoolConnector {
         let mut connection = self.0.manager().create().await.map_err(client_error)?;
         // The node has its own timeout.
         connection.set_response_timeout(Duration::MAX);
-        Ok(Opened::new(RedisConnection(Kind::Multiplexed(connection))))
+        let batcher = Batcher::start(connection);
+        Ok(Opened::new(RedisConnection(Kind::Multiplexed(batcher))))
     }
 }
 

@@ -3,11 +3,11 @@
 mod admin;
 mod cache;
 mod cancellation;
+mod concurrency;
 mod contract;
 mod durability;
 mod fencing;
 mod large_listings;
-mod merging;
 mod notifications;
 mod permissions;
 mod quarantine;

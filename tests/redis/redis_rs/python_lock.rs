@@ -87,7 +87,7 @@ async fn the_key_has_a_prefix_and_contains_the_token() {
     assert!(has_ttl(&server, "lock:r", HOUR));
     assert_eq!(server.calls("set").unwrap(), 1);
     let scripts = server.calls("eval").unwrap() + server.calls("evalsha").unwrap();
-    assert_eq!(scripts, 2 + 16, "the checks and probes of a new connection");
+    assert_eq!(scripts, 2, "the checks of a new connection");
 }
 
 #[tokio::test]

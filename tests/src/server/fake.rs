@@ -112,10 +112,9 @@ impl FakeServer {
         self.url.clone()
     }
 
-    /// Sets the answer to the commands with this name or argument. An empty word sets the default
-    /// for all other commands.
-    pub fn answer(&self, word: &str, answer: Answer) {
-        self.shared.answers().insert(word.to_owned(), answer);
+    /// Sets the answer to this command. An empty name sets the default for all other commands.
+    pub fn answer(&self, command: &str, answer: Answer) {
+        self.shared.answers().insert(command.to_owned(), answer);
     }
 
     /// From now on, the real server answers again.
@@ -143,14 +142,9 @@ impl Shared {
         self.answers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn answer_to(&self, command: &str, words: &[String]) -> Option<Answer> {
+    fn answer_to(&self, command: &str) -> Option<Answer> {
         let answers = self.answers();
-        let arguments = words.iter().skip(1).filter(|word| !word.is_empty());
-        let mut words = [command]
-            .into_iter()
-            .chain(arguments.map(String::as_str))
-            .chain([""]);
-        words.find_map(|word| answers.get(word)).copied()
+        answers.get(command).or_else(|| answers.get("")).copied()
     }
 
     fn serve(&self, client: &TcpStream) -> io::Result<()> {
@@ -186,7 +180,7 @@ impl Shared {
                 .first()
                 .map(|word| word.to_uppercase())
                 .unwrap_or_default();
-            if let Some(answer) = self.answer_to(&command, &words) {
+            if let Some(answer) = self.answer_to(&command) {
                 answer.send(&words, client)?;
             } else {
                 server.write_all(&request)?;

@@ -1,11 +1,10 @@
-//! Concurrent requests for free locks, which share a script.
+//! Many requests at once, which an adapter may send as pipelines.
 
 use std::time::Duration;
 
 use futures::{StreamExt, future::join_all};
 use redlock_core::{
-    Delivery, FailureKind, KeyState, LockNode, NodeError, Operation, Refusal, Request, Ticket,
-    Token, Vote,
+    FailureKind, KeyState, LockNode, NodeError, Operation, Refusal, Request, Ticket, Token, Vote,
 };
 use redlock_testkit::NodeExt;
 use redlocks::adapter::Durability;
@@ -13,16 +12,14 @@ use redlocks_tests::{
     Adapter,
     adapter::{AnyNode, PATIENCE},
     each_adapter,
-    server::{Answer, FakeServer, Proxy, Server},
+    server::{Proxy, Server},
 };
 use tokio::time::timeout;
 
-use crate::helpers::{HOUR, exists, poll_and_drop, resource, token, ttl, until, user, votes};
+use crate::helpers::{HOUR, exists, poll_and_drop, resource, token, ttl, until, user};
 
 const TOKEN: &str = "a secret token";
 const MANY: u64 = 50;
-/// Three groups of acquires, three of releases, and two releases that are sent alone.
-const MERGED: u64 = 8;
 const RELEASE: Operation = Operation::Release { notify: true };
 
 fn acquire() -> Operation {
@@ -32,7 +29,7 @@ fn acquire() -> Operation {
     }
 }
 
-/// Sends requests for `r0`, `r1` and so on at once. All but the first two can be merged.
+/// Sends requests for `r0`, `r1` and so on at once.
 async fn burst(node: &AnyNode, operation: Operation) -> Vec<Result<Vote, NodeError>> {
     let call = async |number| {
         let request = Request::new(resource(&format!("r{number}")), token(TOKEN), operation);
@@ -47,8 +44,7 @@ async fn expect_granted(node: &AnyNode, operation: Operation) {
     }
 }
 
-/// Acquires and releases many locks. Returns the number of scripts: one for each release, or else
-/// [`MERGED`].
+/// Acquires and releases many locks. Returns the number of scripts.
 async fn scripts_for_many_pairs(node: &AnyNode, server: &Server) -> u64 {
     let before = server.calls("evalsha").unwrap();
     expect_granted(node, acquire()).await;
@@ -62,16 +58,13 @@ async fn connected(node: AnyNode) -> AnyNode {
     node
 }
 
-each_adapter!(concurrent_requests_share_scripts_and_a_lone_one_does_not);
-async fn concurrent_requests_share_scripts_and_a_lone_one_does_not(adapter: Adapter) {
+each_adapter!(each_request_has_a_command_of_its_own);
+/// A proxy that shards routes a command by one key, so no command may serve two calls.
+async fn each_request_has_a_command_of_its_own(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = connected(adapter.node(&server)).await;
-    assert_eq!(scripts_for_many_pairs(&node, &server).await, MERGED);
+    assert_eq!(scripts_for_many_pairs(&node, &server).await, MANY);
     assert_eq!(server.calls("publish").unwrap(), 0);
-
-    let before = server.calls("evalsha").unwrap();
-    assert!(votes(&node).await);
-    assert_eq!(server.calls("evalsha").unwrap(), before);
 }
 
 each_adapter!(a_server_that_has_forgotten_the_script_receives_it_again);
@@ -81,7 +74,7 @@ async fn a_server_that_has_forgotten_the_script_receives_it_again(adapter: Adapt
     server.cmd::<()>(&["SCRIPT", "FLUSH"]).unwrap();
     expect_granted(&node, acquire()).await;
     expect_granted(&node, RELEASE).await;
-    assert_eq!(scripts_for_many_pairs(&node, &server).await, MERGED);
+    assert_eq!(scripts_for_many_pairs(&node, &server).await, MANY);
 }
 
 each_adapter!(of_several_releases_of_one_lock_only_one_succeeds);
@@ -96,36 +89,6 @@ async fn of_several_releases_of_one_lock_only_one_succeeds(adapter: Adapter) {
     assert_eq!(votes.filter(|vote| *vote == Vote::granted()).count(), 3);
 }
 
-each_adapter!(a_proxy_that_runs_scripts_on_another_server_gets_no_merged_script);
-async fn a_proxy_that_runs_scripts_on_another_server_gets_no_merged_script(adapter: Adapter) {
-    for key in ["redlocks:probe:0", "redlocks:probe:15"] {
-        let server = Server::start().unwrap();
-        let proxy = FakeServer::start(&server).unwrap();
-        proxy.answer(key, Answer::Bytes(b"$4\r\nab12\r\n"));
-        let node = connected(adapter.open(&proxy.url())).await;
-        assert_eq!(scripts_for_many_pairs(&node, &server).await, MANY);
-    }
-}
-
-each_adapter!(a_server_that_cannot_be_identified_gets_no_merged_script);
-async fn a_server_that_cannot_be_identified_gets_no_merged_script(adapter: Adapter) {
-    let server = Server::start().unwrap();
-    let node = connected(user(adapter, &server, &["+@all", "-info"])).await;
-    assert_eq!(scripts_for_many_pairs(&node, &server).await, MANY);
-}
-
-each_adapter!(merging_stops_after_a_crossslot_error);
-async fn merging_stops_after_a_crossslot_error(adapter: Adapter) {
-    let server = Server::start().unwrap();
-    let proxy = FakeServer::start(&server).unwrap();
-    let node = connected(adapter.open(&proxy.url())).await;
-    proxy.answer("EVALSHA", Answer::Bytes(b"-CROSSSLOT several slots\r\n"));
-    expect_granted(&node, acquire()).await;
-    proxy.forward_all();
-    expect_granted(&node, RELEASE).await;
-    assert_eq!(scripts_for_many_pairs(&node, &server).await, MANY);
-}
-
 each_adapter!(a_denied_key_fails_only_its_own_caller);
 async fn a_denied_key_fails_only_its_own_caller(adapter: Adapter) {
     let server = Server::start().unwrap();
@@ -136,49 +99,6 @@ async fn a_denied_key_fails_only_its_own_caller(adapter: Adapter) {
             assert_eq!(vote.ok(), (number != 9).then(Vote::granted), "r{number}");
         }
     }
-    assert!(server.calls("evalsha").unwrap() < MANY / 2, "no merging");
-}
-
-each_adapter!(a_group_with_an_unknown_outcome_is_not_sent_again);
-async fn a_group_with_an_unknown_outcome_is_not_sent_again(adapter: Adapter) {
-    for answer in [Answer::PlainArguments, Answer::Bytes(b"$1\r\n+\r\n")] {
-        let server = Server::start().unwrap();
-        let proxy = FakeServer::start(&server).unwrap();
-        let node = connected(adapter.open(&proxy.url())).await;
-        proxy.answer("EVALSHA", answer);
-        let votes = burst(&node, acquire()).await;
-        let (granted, failed): (Vec<_>, Vec<_>) = votes.into_iter().partition(Result::is_ok);
-        assert!(granted.len() <= 2, "only those that were sent alone");
-        for error in failed.into_iter().map(Result::unwrap_err) {
-            assert_eq!(error.delivery(), Delivery::Unknown, "{error}");
-        }
-        assert_eq!(server.keys().unwrap().len(), 2);
-    }
-}
-
-each_adapter!(the_error_of_a_group_contains_no_token);
-async fn the_error_of_a_group_contains_no_token(adapter: Adapter) {
-    let server = Server::start().unwrap();
-    let proxy = FakeServer::start(&server).unwrap();
-    let node = connected(adapter.open(&proxy.url())).await;
-    proxy.answer(
-        "EVALSHA",
-        Answer::Bytes(b"-ERR cannot use token-number-7\r\n"),
-    );
-    let acquire = async |number| {
-        let name = resource(&format!("r{number}"));
-        let token = token(format!("token-number-{number}"));
-        node.acquire(&name, &token, ttl(HOUR)).await
-    };
-    let votes = join_all((0..10).map(acquire)).await;
-    let errors: Vec<_> = votes.into_iter().filter_map(Result::err).collect();
-    assert_eq!(errors.len(), 8);
-    for text in errors.iter().map(NodeError::to_string) {
-        assert!(
-            text.contains("cannot use") && !text.contains("token-"),
-            "{text}"
-        );
-    }
 }
 
 each_adapter!(a_release_among_many_notifies_its_subscriber);
@@ -186,7 +106,7 @@ async fn a_release_among_many_notifies_its_subscriber(adapter: Adapter) {
     let server = Server::start().unwrap();
     let node = adapter.node(&server);
     let mut notifications = node.subscribe_to(&resource("r20"), None).await.unwrap();
-    assert_eq!(scripts_for_many_pairs(&node, &server).await, MERGED);
+    assert_eq!(scripts_for_many_pairs(&node, &server).await, MANY);
     assert_eq!(server.calls("publish").unwrap(), 1);
     timeout(PATIENCE, notifications.next())
         .await
@@ -211,20 +131,18 @@ async fn a_release_among_many_reserves_the_lock_for_its_waiter(adapter: Adapter)
     assert_eq!(state, KeyState::Reserved(ticket));
 }
 
-each_adapter!(merged_grants_must_be_durable_too);
-async fn merged_grants_must_be_durable_too(adapter: Adapter) {
+each_adapter!(concurrent_grants_must_be_durable_too);
+async fn concurrent_grants_must_be_durable_too(adapter: Adapter) {
     let server = Server::start().unwrap();
     let durability = Durability::replicated(1, Duration::from_millis(1));
     let node = connected(adapter.node(&server).durable(durability).unwrap()).await;
-    let before = server.calls("evalsha").unwrap();
     for vote in burst(&node, acquire()).await {
         assert!(vote.unwrap_err().to_string().contains("replicas"));
     }
-    assert!(server.calls("evalsha").unwrap() > before);
 }
 
-each_adapter!(a_server_that_cannot_write_grants_no_merged_request);
-async fn a_server_that_cannot_write_grants_no_merged_request(adapter: Adapter) {
+each_adapter!(a_server_that_cannot_write_grants_no_request);
+async fn a_server_that_cannot_write_grants_no_request(adapter: Adapter) {
     for fault in [Server::make_read_only, Server::fill_memory] {
         let server = Server::start().unwrap();
         let node = connected(adapter.node(&server)).await;
@@ -235,9 +153,9 @@ async fn a_server_that_cannot_write_grants_no_merged_request(adapter: Adapter) {
 
 each_adapter!(
     #[ignore = "slow"]
-    a_connection_that_dies_under_a_group_is_replaced
+    a_connection_that_dies_under_many_requests_is_replaced
 );
-async fn a_connection_that_dies_under_a_group_is_replaced(adapter: Adapter) {
+async fn a_connection_that_dies_under_many_requests_is_replaced(adapter: Adapter) {
     let server = Server::start().unwrap();
     let proxy = Proxy::start(&server).unwrap();
     let node = adapter.open(&proxy.url());
@@ -363,7 +281,7 @@ async fn under_load_each_task_receives_its_own_answers_in_order(adapter: Adapter
         let node = node.clone();
         let name = resource(&format!("r{number}"));
         tokio::spawn(async move {
-            // Tasks end at different times, so the node changes between groups and single
+            // Tasks end at different times, so the node changes between pipelines and single
             // commands.
             for round in 0..2 * number {
                 let mine = token(format!("{number}:{round}"));

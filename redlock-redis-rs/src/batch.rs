@@ -1,0 +1,244 @@
+//! Sends concurrent commands as pipelines: [`Batcher`].
+
+use std::{
+    iter,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use futures::{StreamExt, stream::FuturesUnordered};
+use redis::{Cmd, Pipeline, RedisResult, Value, aio::ConnectionLike};
+use scopeguard::defer;
+use tokio::{
+    sync::{mpsc, oneshot},
+    task::{coop::unconstrained, yield_now},
+};
+
+/// A connection to one server. Under load, it sends the commands of many tasks as one [`Pipeline`],
+/// which takes much less time for each of them.
+///
+/// It also keeps the connection from jamming. The `redis` crate has a queue with 50 places, and a
+/// future that had to wait for one keeps it until it is polled again. Callers may stop polling at
+/// any time, for example in `buffer_unordered`. So a task sends all but a few of their commands.
+#[derive(Clone)]
+pub(crate) struct Batcher<C> {
+    connection: C,
+    queue: mpsc::UnboundedSender<Queued>,
+    load: Arc<Load>,
+}
+
+/// The numbers of commands that wait for a reply.
+#[derive(Default)]
+struct Load {
+    direct: AtomicUsize,
+    batched: AtomicUsize,
+}
+
+struct Queued {
+    command: Cmd,
+    caller: oneshot::Sender<RedisResult<Value>>,
+}
+
+impl<C: ConnectionLike + Clone + Send + Sync + 'static> Batcher<C> {
+    /// Spawns the task that sends the pipelines. It ends with the last clone of the batcher.
+    pub(crate) fn start(connection: C) -> Self {
+        let (queue, queued) = mpsc::unbounded_channel();
+        let load = Arc::<Load>::default();
+        tokio::spawn(send_batches(connection.clone(), queued, Arc::clone(&load)));
+        Self {
+            connection,
+            queue,
+            load,
+        }
+    }
+
+    pub(crate) async fn send(&self, command: Cmd) -> RedisResult<Value> {
+        let Load { direct, batched } = &*self.load;
+        // While commands are queued, a direct one could overtake them.
+        if batched.load(Ordering::Acquire) == 0 && direct.load(Ordering::Relaxed) < MOST_DIRECT {
+            direct.fetch_add(1, Ordering::Relaxed);
+            defer! { direct.fetch_sub(1, Ordering::Relaxed); }
+            return self.connection.clone().req_packed_command(&command).await;
+        }
+        let (caller, reply) = oneshot::channel();
+        batched.fetch_add(1, Ordering::AcqRel);
+        // If the task has ended with its runtime, this drops `caller`.
+        let _ = self.queue.send(Queued { command, caller });
+        reply
+            .await
+            .unwrap_or_else(|_| Err(std::io::Error::other("the connection has ended").into()))
+    }
+
+    pub(crate) const fn connection(&self) -> &C {
+        &self.connection
+    }
+}
+
+async fn send_batches<C: ConnectionLike + Clone>(
+    connection: C,
+    mut queue: mpsc::UnboundedReceiver<Queued>,
+    load: Arc<Load>,
+) {
+    let mut running = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            biased;
+            Some(count) = running.next() => {
+                load.batched.fetch_sub(count, Ordering::AcqRel);
+            }
+            first = queue.recv() => {
+                let Some(first) = first else { return };
+                if 1 + queue.len() < LARGEST_BATCH {
+                    // Let other tasks add their commands.
+                    yield_now().await;
+                }
+                let mut batch = vec![first];
+                while batch.len() < LARGEST_BATCH && let Ok(next) = queue.try_recv() {
+                    batch.push(next);
+                }
+                // If the task's budget ran out before a batch is queued, the next could overtake it.
+                running.push(unconstrained(send_batch(connection.clone(), batch)));
+            }
+        }
+    }
+}
+
+/// Sends one pipeline, and passes the replies to the callers. Returns the size of the batch.
+async fn send_batch(mut connection: impl ConnectionLike, batch: Vec<Queued>) -> usize {
+    let size = batch.len();
+    let mut pipeline = Pipeline::with_capacity(size);
+    let mut callers = Vec::with_capacity(size);
+    for Queued { command, caller } in batch {
+        pipeline.add_command(command);
+        callers.push(caller);
+    }
+    let all_callers_gone = async {
+        for caller in &mut callers {
+            caller.closed().await;
+        }
+    };
+    let replies = tokio::select! {
+        biased;
+        // Otherwise, batches for a server that hangs would pile up.
+        () = all_callers_gone => return size,
+        replies = connection.req_packed_commands(&pipeline, 0, size) => replies,
+    };
+    let replies: Vec<_> = match replies {
+        Ok(replies) => replies.into_iter().map(Ok).collect(),
+        Err(error) => iter::repeat_n(Err(error), size).collect(),
+    };
+    for (caller, reply) in callers.into_iter().zip(replies) {
+        let _ = caller.send(reply);
+    }
+    size
+}
+
+/// Up to this many concurrent commands are sent directly, which has the lowest latency.
+const MOST_DIRECT: usize = 3;
+
+/// With larger batches, the client and the server spend more time waiting for each other.
+const LARGEST_BATCH: usize = 32;
+
+#[cfg(test)]
+mod tests {
+    use std::{future::pending, sync::Mutex};
+
+    use futures::{FutureExt, future::join_all, poll};
+    use redis::RedisFuture;
+
+    use super::*;
+
+    /// A connection that records commands, and never answers.
+    #[derive(Clone, Default)]
+    struct Hanging(Arc<Mutex<Vec<Vec<u8>>>>);
+
+    impl ConnectionLike for Hanging {
+        fn req_packed_command<'a>(&'a mut self, command: &'a Cmd) -> RedisFuture<'a, Value> {
+            self.0.lock().unwrap().push(command.get_packed_command());
+            pending().boxed()
+        }
+
+        fn req_packed_commands<'a>(
+            &'a mut self,
+            pipeline: &'a Pipeline,
+            _offset: usize,
+            _count: usize,
+        ) -> RedisFuture<'a, Vec<Value>> {
+            Box::pin(async {
+                // The queue of the `redis` crate does this too.
+                tokio::task::coop::consume_budget().await;
+                let commands = pipeline.cmd_iter().map(Cmd::get_packed_command);
+                self.0.lock().unwrap().extend(commands);
+                pending().await
+            })
+        }
+
+        fn get_db(&self) -> i64 {
+            0
+        }
+    }
+
+    /// With paused time, a sleep ends when no other task can make progress.
+    async fn until_idle() {
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn batches_for_a_hanging_server_end_with_their_callers() {
+        let connection = Hanging::default();
+        let batcher = Batcher::start(connection.clone());
+        // Each batch has a clone of the connection.
+        let clones = || Arc::strong_count(&connection.0);
+        let idle = clones();
+        let mut calls: Vec<_> = (0..500)
+            .map(|_| batcher.send(redis::cmd("PING")).boxed())
+            .collect();
+        for call in &mut calls {
+            assert!(poll!(call).is_pending());
+        }
+        until_idle().await;
+        assert_eq!(
+            connection.0.lock().unwrap().len(),
+            500,
+            "a batch waits for an earlier one"
+        );
+        assert!(clones() > idle + MOST_DIRECT);
+        drop(calls);
+        until_idle().await;
+        assert_eq!(clones(), idle);
+        assert_eq!(batcher.load.batched.load(Ordering::Acquire), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backlog_is_sent_in_order_although_its_callers_are_not_polled() {
+        let connection = Hanging::default();
+        let batcher = Batcher::start(connection.clone());
+        let commands = (0..20_000).map(Cmd::get);
+        let send = |command| batcher.send(command).boxed();
+        let mut calls: Vec<_> = commands.clone().map(send).collect();
+        for call in &mut calls {
+            assert!(poll!(call).is_pending());
+        }
+        until_idle().await;
+        let expected = commands.map(|command| command.get_packed_command());
+        assert!(expected.eq(connection.0.lock().unwrap().clone()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_command_does_not_overtake_a_queued_one() {
+        let connection = Hanging::default();
+        let batcher = Batcher::start(connection.clone());
+        let send = |name| batcher.send(redis::cmd(name)).boxed();
+        let mut direct = join_all((0..MOST_DIRECT).map(|_| send("PING")));
+        let mut first = send("FIRST");
+        let mut second = send("SECOND");
+        assert!(poll!(&mut direct).is_pending() && poll!(&mut first).is_pending());
+        drop((direct, first));
+        assert!(poll!(&mut second).is_pending());
+        until_idle().await;
+        let expected = ["FIRST", "SECOND"].map(|name| redis::cmd(name).get_packed_command());
+        assert_eq!(connection.0.lock().unwrap()[MOST_DIRECT..], expected);
+    }
+}
