@@ -296,11 +296,25 @@ async fn a_subscriber_leaves_its_sign_again_and_ends_if_it_cannot(adapter: Adapt
     let node = adapter.node(&server);
     let stream = node.subscribe_to(&resource("r"), None).await.unwrap();
     assert!(server.cmd::<bool>(&["DEL", SIGN]).unwrap());
-    let notifications = tokio::spawn(stream.count());
+    // Meanwhile, the stream is not polled.
     until(PATIENCE, async || {
         (1..=10_000).contains(&server.cmd::<i64>(&["PTTL", SIGN]).unwrap())
     })
     .await;
     server.fill_memory().unwrap();
-    assert_eq!(timeout(PATIENCE, notifications).await.unwrap().unwrap(), 0);
+    assert_eq!(timeout(PATIENCE, stream.count()).await.unwrap(), 0);
+}
+
+each_adapter!(
+    #[ignore = "slow"]
+    the_sign_of_a_dropped_subscription_expires
+);
+async fn the_sign_of_a_dropped_subscription_expires(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let node = adapter.node(&server);
+    let keys = || server.cmd::<u64>(&["DBSIZE"]).unwrap();
+    let stream = node.subscribe_to(&resource("r"), None).await.unwrap();
+    assert_eq!(keys(), 1);
+    drop(stream);
+    until(PATIENCE, async || keys() == 0).await;
 }
