@@ -15,7 +15,7 @@ use redlocks_tests::{
     Adapter,
     adapter::{PATIENCE, install_crypto_provider, patient},
     each_adapter,
-    server::{Cluster, Options, Sentinel},
+    server::{Answer, Cluster, FakeServer, Options, Sentinel, Server},
 };
 
 use super::support::{cluster_url, redlock, sentinel_url};
@@ -125,6 +125,18 @@ async fn a_plain_url_of_a_cluster_fails_for_every_name(adapter: Adapter) {
             "{error}"
         );
     }
+}
+
+each_adapter!(a_proxy_that_calls_itself_a_cluster_is_accepted_if_it_serves_all_slots);
+async fn a_proxy_that_calls_itself_a_cluster_is_accepted_if_it_serves_all_slots(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    let proxy = FakeServer::start(&server).unwrap();
+    proxy.answer("INFO", Answer::Bytes(b"$18\r\nredis_mode:cluster\r\n"));
+    lock_and_release(&redlock(adapter.open(&proxy.url()))).await;
+
+    proxy.answer("PTTL", Answer::Bytes(b"-NOPERM no access to this key\r\n"));
+    let error = adapter.open(&proxy.url()).check().await.unwrap_err();
+    assert!(error.to_string().contains("part of a cluster"), "{error}");
 }
 
 each_adapter!(
