@@ -25,7 +25,6 @@ pub struct Bridge {
     /// The ID of the process that created the bridge, used to detect a fork. It is atomic so that
     /// tests can change it.
     process: AtomicU32,
-    thread: RuntimeThread,
 }
 
 impl Bridge {
@@ -41,7 +40,6 @@ impl Bridge {
             redlock,
             runtime: runtime.clone(),
             process: AtomicU32::new(process::id()),
-            thread,
         })
     }
 
@@ -97,8 +95,8 @@ impl Drop for Bridge {
     fn drop(&mut self) {
         let redlock = self.redlock.clone();
         if self.is_forked() {
-            // Dropping the last clones would wake a thread that does not exist here.
-            mem::forget((redlock, self.thread.clone()));
+            // Dropping the last clone would wake a thread that does not exist here.
+            mem::forget(redlock);
             return;
         }
         self.wait_at_most(async move { redlock.settled().await });

@@ -300,10 +300,9 @@ struct Runtimes {
 
 #[cfg(feature = "tokio")]
 fn default_runtimes() -> Result<Runtimes, ConfigError> {
-    let runtime = crate::runtime::TokioRuntime::new();
     Ok(Runtimes {
-        thread: Some(Arc::new(runtime.thread.clone())),
-        runtime: Arc::new(runtime),
+        thread: Some(Arc::new(crate::runtime::RuntimeThread::default())),
+        runtime: Arc::new(crate::runtime::TokioRuntime::new()),
     })
 }
 

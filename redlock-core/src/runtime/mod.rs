@@ -1,6 +1,7 @@
 //! The clock, timers, tasks and random numbers: [`Runtime`] and [`Random`], with their default
 //! implementations.
 
+mod budget;
 mod random;
 mod shared_state;
 #[cfg(feature = "tokio")]
@@ -21,6 +22,7 @@ use crate::types::Moment;
 
 pub use self::random::{OsRandom, Random, RandomError};
 pub(crate) use self::{
+    budget::Budget,
     shared_state::SharedState,
     sync::{DropSignal, locked, warn_once},
     timer::LazyTimer,

@@ -2,29 +2,25 @@
 
 use std::{
     io, process,
-    sync::{Arc, Mutex, OnceLock, Weak, atomic::AtomicBool, mpsc},
+    sync::{Mutex, OnceLock, atomic::AtomicBool, mpsc},
     thread,
 };
 
-use futures::{channel::oneshot, future::BoxFuture};
-use tokio::runtime::{Builder, Handle};
+use futures::future::{BoxFuture, pending};
+use tokio::{
+    runtime::{Builder, Handle},
+    task::coop::unconstrained,
+};
 
 use super::{NoRuntime, locked, warn_once};
 
 /// A handle to the thread that all clients of a process share. Its tokio runtime renews locks while
 /// the program's runtime is blocked, releases them after that has ended, and runs the blocking API.
 ///
-/// The thread starts when it is first needed. It ends when all handles that have used it are gone,
-/// and all tasks from [`spawn`](super::Runtime::spawn) have completed.
+/// The thread starts when it is first needed, and never ends: a node can outlive all clients, with
+/// a connection that runs there.
 #[derive(Clone, Debug, Default)]
-pub struct RuntimeThread(Arc<OnceLock<Arc<Running>>>);
-
-#[derive(Debug)]
-struct Running {
-    runtime: Handle,
-    /// Dropping it ends the thread.
-    _stop: oneshot::Sender<()>,
-}
+pub struct RuntimeThread(OnceLock<Handle>);
 
 impl RuntimeThread {
     /// Returns the runtime of the thread, and starts it if necessary.
@@ -33,11 +29,11 @@ impl RuntimeThread {
     ///
     /// The error of the operating system, if it has no thread or file descriptor to spare.
     pub fn handle(&self) -> io::Result<&Handle> {
-        if let Some(running) = self.0.get() {
-            return Ok(&running.runtime);
+        if let Some(runtime) = self.0.get() {
+            return Ok(runtime);
         }
-        let running = Slot::of(process::id()).thread()?;
-        Ok(&self.0.get_or_init(|| running).runtime)
+        let runtime = Slot::of(process::id()).thread()?;
+        Ok(self.0.get_or_init(|| runtime))
     }
 
     /// Runs a task to its end.
@@ -51,11 +47,7 @@ impl RuntimeThread {
             );
             NoRuntime
         })?;
-        let keep_running = self.clone();
-        runtime.spawn(async move {
-            task.await;
-            drop(keep_running);
-        });
+        runtime.spawn(unconstrained(task));
         Ok(())
     }
 }
@@ -64,7 +56,7 @@ impl RuntimeThread {
 /// its parent's slot without the thread, and perhaps with the mutex locked.
 struct Slot {
     process: u32,
-    running: Mutex<Weak<Running>>,
+    running: Mutex<Option<Handle>>,
     next: OnceLock<Box<Self>>,
 }
 
@@ -85,39 +77,30 @@ impl Slot {
         slot
     }
 
-    /// Returns the thread, or starts a new one if it has ended or is about to.
-    fn thread(&self) -> io::Result<Arc<Running>> {
-        let mut current = locked(&self.running);
-        if let Some(running) = current.upgrade() {
-            return Ok(running);
+    /// Returns the runtime of the thread, and starts it if necessary.
+    fn thread(&self) -> io::Result<Handle> {
+        match &mut *locked(&self.running) {
+            Some(runtime) => Ok(runtime.clone()),
+            empty => Ok(empty.insert(start()?).clone()),
         }
-        let running = Arc::new(start()?);
-        *current = Arc::downgrade(&running);
-        Ok(running)
     }
 }
 
-fn start() -> io::Result<Running> {
+fn start() -> io::Result<Handle> {
     let (started, start) = mpsc::channel();
-    let (stop, stopped) = oneshot::channel::<()>();
-    // The runtime is created and dropped on its own thread, because dropping one on a thread of
-    // another runtime panics.
+    // The thread creates the runtime. If it failed to start, the caller would have to drop the
+    // runtime, which panics inside another one.
     let work = move || match Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => {
             let _ = started.send(Ok(runtime.handle().clone()));
-            let _ = runtime.block_on(stopped);
-            // Dropping the runtime would wait for pending DNS lookups.
-            runtime.shutdown_background();
+            runtime.block_on(pending())
         }
         Err(error) => drop(started.send(Err(error))),
     };
     thread::Builder::new()
         .name("redlocks".to_owned())
         .spawn(work)?;
-    Ok(Running {
-        runtime: start.recv().map_err(io::Error::other)??,
-        _stop: stop,
-    })
+    start.recv().map_err(io::Error::other)?
 }
 
 #[cfg(test)]
@@ -132,7 +115,7 @@ mod tests {
         let _locked_during_the_fork = locked(&parent.running);
         let child = || Slot::of(u32::MAX - 1).thread().unwrap();
         let of_child = child();
-        assert_ne!(of_child.runtime.id(), of_parent.runtime.id());
-        assert_eq!(of_child.runtime.id(), child().runtime.id());
+        assert_ne!(of_child.id(), of_parent.id());
+        assert_eq!(of_child.id(), child().id());
     }
 }

@@ -5,6 +5,7 @@ use std::{
 use futures::future::BoxFuture;
 use tokio::{
     runtime::Handle,
+    task::coop::unconstrained,
     time::{Instant, sleep_until},
 };
 
@@ -30,7 +31,7 @@ use crate::types::Moment;
 pub struct TokioRuntime {
     /// The fallback runtime for calls from threads outside any runtime.
     home: OnceLock<Handle>,
-    pub(crate) thread: RuntimeThread,
+    thread: RuntimeThread,
 }
 
 impl TokioRuntime {
@@ -66,10 +67,12 @@ impl Runtime for TokioRuntime {
         timer(self.home().ok(), deadline)
     }
 
+    /// The task is exempt from tokio's cooperative budget, and must yield by itself. With the
+    /// budget, it would poll thousands of requests each time that 128 of them may proceed.
     fn spawn(&self, task: BoxFuture<'static, ()>) -> Result<(), NoRuntime> {
         let handle = current_or(self.home()?);
         check_timers(&handle)?;
-        drop(handle.spawn(task));
+        drop(handle.spawn(unconstrained(task)));
         Ok(())
     }
 

@@ -2,6 +2,7 @@
 
 mod admin;
 mod attempts;
+mod background_task;
 mod cancellation;
 mod cleanup;
 mod config_errors;
