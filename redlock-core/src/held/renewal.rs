@@ -28,7 +28,7 @@ use crate::{
     fanout::Background,
     node::LockNode,
     outcome::Error,
-    runtime::{Runtime, locked, warn_once},
+    runtime::{Budget, Runtime, locked, warn_once},
     types::{Moment, NodeResponse},
 };
 
@@ -137,9 +137,12 @@ impl RenewalQueue {
             self.schedule(&lock, lock.due(self.route));
         }
         let mut renewing = FuturesUnordered::new();
-        // Locks whose renewal is held back by `MAX_CONCURRENT`, ordered by their latest start.
+        // Locks whose renewal is held back, ordered by their latest start.
         let mut waiting = BTreeMap::new();
+        let mut window = Window::default();
+        let mut budget = Budget::default();
         loop {
+            budget.spend().await;
             let now = runtime.now();
             for ((_, number), lock) in self.take_due(now) {
                 if lock.check_end().is_some() {
@@ -162,15 +165,23 @@ impl RenewalQueue {
             }
             while let Some(first) = waiting.first_entry()
                 && (renewing.len() < MAX_CONCURRENT || first.key().0 <= now)
+                && window.has_room()
             {
-                if let Some(lock) = first.remove().upgrade() {
-                    renewing.push(self.renew(lock));
+                let Some(lock) = first.remove().upgrade() else {
+                    continue;
+                };
+                // A renewal that sends nothing ends at once, and must not move the window.
+                if lock.begin_renewal(self.route) {
+                    let number = window.start();
+                    renewing.push(self.renew(lock).map(move |()| number));
+                } else {
+                    self.schedule(&lock, lock.due(self.route));
                 }
             }
             self.warn_if_late();
             let mut sleep = pin!(self.sleep(now, &*runtime).fuse());
             select_biased! {
-                () = renewing.select_next_some() => {}
+                number = renewing.select_next_some() => window.end(number),
                 () = sleep => {}
             }
         }
@@ -215,6 +226,34 @@ impl RenewalQueue {
     }
 }
 
+/// A sliding window over the renewals, which are numbered as they start.
+///
+/// If all late renewals were sent at once, most would time out behind the others. A plain limit
+/// would fill up with those for one hanging master of a cluster. The window moves past them.
+#[derive(Default)]
+struct Window {
+    last_started: u64,
+    highest_ended: u64,
+}
+
+impl Window {
+    const SIZE: u64 = 1024;
+
+    const fn has_room(&self) -> bool {
+        self.last_started < self.highest_ended + Self::SIZE
+    }
+
+    /// Returns the number of a new renewal.
+    const fn start(&mut self) -> u64 {
+        self.last_started += 1;
+        self.last_started
+    }
+
+    fn end(&mut self, number: u64) {
+        self.highest_ended = self.highest_ended.max(number);
+    }
+}
+
 impl GuardState {
     /// When the lock has to be renewed, or its loss reported.
     pub(crate) fn due(&self, route: Route) -> Moment {
@@ -243,6 +282,22 @@ impl GuardState {
             .before(self.nodes().node_timeout(self.settings.ttl) * 2)
     }
 
+    /// Records that a renewal starts. Returns false if none is due any more.
+    fn begin_renewal(self: &Arc<Self>, route: Route) -> bool {
+        let Some(schedule) = self.settings.renewal else {
+            return false;
+        };
+        let now = self.nodes().now();
+        if self.check_end().is_some() || !self.needs_renewal(route, now) {
+            return false;
+        }
+        // Schedule a retry first, in case this renewal panics or its runtime shuts down. It is due
+        // only after the node timeout, so that it does not start while this renewal is running.
+        let timed_out = now.after(self.nodes().node_timeout(self.settings.ttl));
+        self.state().of(route).renew_at = Some(schedule.retry_after_failure(timed_out, 0));
+        true
+    }
+
     fn needs_renewal(&self, route: Route, now: Moment) -> bool {
         self.state()
             .of(route)
@@ -260,9 +315,6 @@ async fn renew(lock: &Arc<GuardState>, route: Route) {
         return;
     };
     let started = lock.nodes().now();
-    if !lock.needs_renewal(route, started) {
-        return;
-    }
     if route == Route::Backup {
         // A blocked runtime does not process late answers to the acquire. Without a timeout, those
         // nodes would get no renewal.
@@ -271,10 +323,6 @@ async fn renew(lock: &Arc<GuardState>, route: Route) {
             held.late_response(node, NodeResponse::TIMED_OUT);
         }
     }
-    // Schedule a retry first, in case this renewal panics or its runtime shuts down. It is due only
-    // after the node timeout, so that it does not start while this renewal is running.
-    let timed_out = started.after(lock.nodes().node_timeout(lock.settings.ttl));
-    lock.state().of(route).renew_at = Some(schedule.retry_after_failure(timed_out, 0));
     let result = extend_over(route, lock, lock.settings.ttl, ExtendSource::Renewal).await;
     if route == Route::Backup && result.is_ok() {
         lock.locks.renewals.was_late.store(true, Ordering::Relaxed);

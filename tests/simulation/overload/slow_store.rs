@@ -16,10 +16,10 @@ use crate::harness::{Fleet, Log, MS, SECOND};
 #[ignore = "slow"]
 fn many_processes_keep_their_locks_and_their_rate() {
     // A plain lock keeps half of its highest rate. Other calls are promised none.
-    let kinds: [(&str, Call, u32); 3] = [
-        ("lock", lock, 63),
-        ("semaphore", permit, 0),
-        ("read", read, 0),
+    let kinds: [(&str, Call, Option<u32>); 3] = [
+        ("lock", lock, Some(63)),
+        ("semaphore", permit, None),
+        ("read", read, None),
     ];
     for (name, call, lowest) in kinds {
         for processes in [1, 2, 8, 32] {
@@ -30,7 +30,9 @@ fn many_processes_keep_their_locks_and_their_rate() {
                     format!("{name}, {processes} processes, {load} offered: {rate} a second");
                 println!("{case}");
                 assert!(store.holds_its_locks(), "held locks were lost: {case}");
-                assert!(rate >= lowest, "the rate has collapsed: {case}");
+                if let Some(lowest) = lowest {
+                    assert!(rate >= lowest, "the rate has collapsed: {case}");
+                }
             }
         }
     }
