@@ -9,6 +9,7 @@ use fred::types::{
     RespVersion,
     config::{Config, Server, ServerConfig},
 };
+use futures::{FutureExt, future::select_ok};
 use redlock_core::{ConfigError, async_trait};
 use redlock_redis::{
     Address, ChangingLogin, ClientError, Connector, FromUrl, IntoConnector, NodeUrl, Opened,
@@ -17,7 +18,11 @@ use redlock_redis::{
 
 #[cfg(feature = "sentinel")]
 use crate::credentials::without_refresh;
-use crate::{connection::FredConnection, link::Link, subscriber::FredSubscriber};
+use crate::{
+    connection::FredConnection,
+    link::{Link, Traffic},
+    subscriber::FredSubscriber,
+};
 
 impl FromUrl for FredConnection {
     fn connector(url: &NodeUrl) -> Result<SharedConnector<Self>, UrlError> {
@@ -95,7 +100,7 @@ fn cluster(urls: &[ServerUrl]) -> Result<SharedConnector<FredConnection>, UrlErr
 struct ConfigConnector {
     config: Config,
     /// The masters of a cluster that were last seen.
-    masters: Mutex<Vec<Address>>,
+    masters: Mutex<Vec<Server>>,
 }
 
 impl ConfigConnector {
@@ -106,18 +111,35 @@ impl ConfigConnector {
         }
     }
 
-    /// The configuration, with the masters that were last seen as further hosts.
-    fn with_masters(&self) -> Config {
+    /// The configuration for a new connection. If none of its hosts answers, it has the masters
+    /// that were last seen instead.
+    async fn with_seeds(&self, timeout: Duration) -> Config {
         let mut config = self.config.clone();
         if let ServerConfig::Clustered { hosts, .. } = &mut config.server {
-            for master in &*self.masters.lock().unwrap_or_else(PoisonError::into_inner) {
-                let master = Server::new(&master.host, master.port);
-                if !hosts.contains(&master) {
-                    hosts.push(master);
-                }
+            let mut masters = self
+                .masters
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .clone();
+            masters.retain(|master| !hosts.contains(master));
+            if !masters.is_empty() && !self.any_answers(hosts, timeout / 4).await {
+                *hosts = masters;
             }
         }
         config
+    }
+
+    /// Connects to each host as a single server, because a cluster client needs all masters.
+    async fn any_answers(&self, hosts: &[Server], timeout: Duration) -> bool {
+        let links = hosts.iter().cloned().map(|server| {
+            let mut config = self.config.clone();
+            config.server = ServerConfig::Centralized { server };
+            Link::open(config, Traffic::Commands, timeout).boxed()
+        });
+        match select_ok(links).await {
+            Ok(_) => true,
+            Err(error) => error.is_rejection(),
+        }
     }
 }
 
@@ -128,7 +150,7 @@ impl Connector<FredConnection> for ConfigConnector {
     }
 
     async fn connect(&self, timeout: Duration) -> Result<Opened<FredConnection>, ClientError> {
-        let link = Link::open(self.with_masters(), timeout).await?;
+        let link = Link::open(self.with_seeds(timeout).await, Traffic::Commands, timeout).await?;
         Ok(FredConnection::opened(link))
     }
 
@@ -136,7 +158,7 @@ impl Connector<FredConnection> for ConfigConnector {
         &self,
         timeout: Duration,
     ) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
-        FredSubscriber::open(self.with_masters(), timeout).await
+        FredSubscriber::open(self.with_seeds(timeout).await, timeout).await
     }
 
     fn can_subscribe(&self) -> bool {
@@ -148,7 +170,10 @@ impl Connector<FredConnection> for ConfigConnector {
     }
 
     fn remember_masters(&self, masters: Vec<Address>) {
-        *self.masters.lock().unwrap_or_else(PoisonError::into_inner) = masters;
+        let masters = masters
+            .iter()
+            .map(|master| Server::new(&master.host, master.port));
+        *self.masters.lock().unwrap_or_else(PoisonError::into_inner) = masters.collect();
     }
 
     fn address(&self) -> Option<ServerAddress> {

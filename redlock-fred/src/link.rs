@@ -8,7 +8,9 @@ use fred::{
     interfaces::{ClientLike, ClusterInterface, EventInterface, KeysInterface},
     types::{
         self, ClusterHash, CustomCommand, Expiration, SetOptions,
-        config::{Config, ConnectionConfig, Options, PerformanceConfig, Server, TcpConfig},
+        config::{
+            Config, ConnectionConfig, Options, PerformanceConfig, Server, ServerConfig, TcpConfig,
+        },
     },
     util::redis_keyslot,
 };
@@ -31,17 +33,29 @@ pub(crate) struct Link {
     task: Option<Arc<Task>>,
 }
 
+/// What a [`Link`] carries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Traffic {
+    Commands,
+    Notifications,
+}
+
 impl Link {
     /// Connects and logs in.
     ///
     /// Automatic reconnection is off, so `fred` cannot send a command again on a new connection.
-    pub(crate) async fn open(config: Config, timeout: Duration) -> Result<Self, ClientError> {
+    pub(crate) async fn open(
+        config: Config,
+        traffic: Traffic,
+        timeout: Duration,
+    ) -> Result<Self, ClientError> {
         // Without `fail_fast`, `fred` would try again instead of returning an error.
         let config = Config {
             fail_fast: true,
             ..config
         };
-        let settings = connection_config(timeout, config.server.hosts().len());
+        let mut settings = connection_config(timeout, config.server.hosts().len());
+        settings.tcp = tcp_config(&config.server, traffic);
         let step = settings.connection_timeout;
         let performance = PerformanceConfig {
             broadcast_channel_capacity: UNREAD_MESSAGES,
@@ -277,12 +291,12 @@ fn connection_config(timeout: Duration, hosts: usize) -> ConnectionConfig {
         disable_cluster_health_check: true,
         // The module `redirection` explains why `fred` must not follow them.
         max_redirections: 0,
-        tcp: tcp_config(),
         ..ConnectionConfig::default()
     }
 }
 
-fn tcp_config() -> TcpConfig {
+#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
+fn tcp_config(server: &ServerConfig, traffic: Traffic) -> TcpConfig {
     TcpConfig {
         nodelay: Some(true),
         // Keepalive probes detect an idle connection that a firewall has dropped.
@@ -291,9 +305,11 @@ fn tcp_config() -> TcpConfig {
                 .with_time(Duration::from_secs(15))
                 .with_interval(Duration::from_secs(5)),
         ),
-        // After a partition, reconnect instead of waiting minutes for a TCP retransmission.
+        // After a partition, reconnect instead of waiting minutes for a TCP retransmission. But in
+        // a cluster, a master whose host has vanished must not end the commands for all others.
         #[cfg(any(target_os = "android", target_os = "fuchsia", target_os = "linux"))]
-        user_timeout: Some(Duration::from_secs(2)),
+        user_timeout: (traffic == Traffic::Notifications || !server.is_clustered())
+            .then_some(Duration::from_secs(2)),
         ..TcpConfig::default()
     }
 }
@@ -317,9 +333,18 @@ mod tests {
 
     #[test]
     fn commands_are_sent_at_once_and_dead_connections_are_noticed() {
-        let tcp = connection_config(Duration::from_secs(1), 1).tcp;
+        let tcp = tcp_config(&ServerConfig::default(), Traffic::Commands);
         assert!(tcp.nodelay == Some(true) && tcp.keepalive.is_some());
         #[cfg(target_os = "linux")]
         assert!(tcp.user_timeout.is_some());
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn in_a_cluster_only_subscribers_have_a_user_timeout() {
+        let timeout =
+            |traffic| tcp_config(&ServerConfig::default_clustered(), traffic).user_timeout;
+        assert_eq!(timeout(Traffic::Commands), None);
+        assert!(timeout(Traffic::Notifications).is_some());
     }
 }

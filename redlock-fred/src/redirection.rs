@@ -21,7 +21,10 @@ use redlock_core::FailureKind;
 use redlock_redis::{ClientError, Command, Value};
 use tokio::sync::oneshot;
 
-use crate::{credentials::without_refresh, link::Link};
+use crate::{
+    credentials::without_refresh,
+    link::{Link, Traffic},
+};
 
 /// Idle connections to single servers of a cluster, at most one for each.
 ///
@@ -87,7 +90,7 @@ impl DirectConnections {
         // Connecting to a distant server can take longer than the caller waits. The next one then
         // gets the connection.
         tokio::spawn(async move {
-            let result = Link::open(config, CONNECT_TIMEOUT).await;
+            let result = Link::open(config, Traffic::Commands, CONNECT_TIMEOUT).await;
             let unclaimed = caller.send(result).err();
             if let Some(Ok(connection)) = unclaimed {
                 connections.put(server, connection);

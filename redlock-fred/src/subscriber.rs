@@ -14,7 +14,10 @@ use redlock_redis::{
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 
 use crate::{
-    connection::FredConnection, credentials::without_refresh, link::Link, reply::client_error,
+    connection::FredConnection,
+    credentials::without_refresh,
+    link::{Link, Traffic},
+    reply::client_error,
 };
 
 /// A connection that receives published messages.
@@ -46,7 +49,7 @@ impl FredSubscriber {
         config: Config,
         timeout: Duration,
     ) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
-        let link = Link::open(without_refresh(config), timeout).await?;
+        let link = Link::open(without_refresh(config), Traffic::Notifications, timeout).await?;
         let messages = link.client().message_rx();
         let connection = FredConnection::new(link);
         // The name is only for operators, so the server may refuse it.

@@ -9,6 +9,7 @@ use futures::{FutureExt, future::select_ok};
 use redis::{
     Client, ConnectionAddr,
     cluster::{ClusterClient, ClusterConfig},
+    io::tcp::TcpSettings,
 };
 use redlock_core::{ConfigError, FailureKind, async_trait};
 use redlock_redis::{
@@ -18,7 +19,7 @@ use redlock_redis::{
 
 use crate::{
     connection::{Kind, RedisConnection, client_error},
-    connector::label,
+    connector::{label, with_keepalive},
     credentials::Provider,
     subscriber::RedisSubscriber,
 };
@@ -64,9 +65,21 @@ pub(crate) struct ClusterConnector {
 }
 
 impl ClusterConnector {
-    /// The servers of the URL, and the masters that were last seen.
-    fn known_servers(&self) -> Vec<Client> {
-        let mut servers = self.servers.clone();
+    /// The servers from which a new connection starts: those of the URL, unless none answers.
+    async fn seeds(&self, timeout: Duration) -> Vec<Client> {
+        let masters = self.other_masters();
+        if masters.is_empty() {
+            return self.servers.clone();
+        }
+        match within(timeout / 4, self.first_subscriber(&self.servers)).await {
+            Err(error) if !error.is_rejection() => masters,
+            _ => self.servers.clone(),
+        }
+    }
+
+    /// The masters that were last seen, except for those in the URL.
+    fn other_masters(&self) -> Vec<Client> {
+        let mut masters = Vec::new();
         let first = self.servers[0].get_connection_info();
         for master in &*self.masters.lock().unwrap_or_else(PoisonError::into_inner) {
             let mut address = first.addr().clone();
@@ -77,11 +90,11 @@ impl ClusterConnector {
                 *port = master.port;
             }
             let is_listed = |server: &Client| *server.get_connection_info().addr() == address;
-            if !servers.iter().any(is_listed) {
-                servers.extend(Client::open(first.clone().set_addr(address)));
+            if !self.servers.iter().any(is_listed) {
+                masters.extend(Client::open(first.clone().set_addr(address)));
             }
         }
-        servers
+        masters
     }
 
     /// Opens a subscriber on the first of these servers that answers.
@@ -105,8 +118,8 @@ impl Connector<RedisConnection> for ClusterConnector {
     }
 
     async fn connect(&self, timeout: Duration) -> Result<Opened<RedisConnection>, ClientError> {
-        let known = self.known_servers();
-        let servers = known
+        let seeds = self.seeds(timeout).await;
+        let servers = seeds
             .iter()
             .map(|server| server.get_connection_info().clone());
         let mut builder = ClusterClient::builder(servers)
@@ -115,7 +128,7 @@ impl Connector<RedisConnection> for ClusterConnector {
             .retries(RETRIES)
             .min_retry_wait(1)
             .max_retry_wait(10)
-            .tcp_settings(self.servers[0].get_connection_info().tcp_settings().clone());
+            .tcp_settings(command_settings());
         if let Some(provider) = &self.provider {
             builder = builder.set_credentials_provider(provider.clone());
         }
@@ -130,14 +143,8 @@ impl Connector<RedisConnection> for ClusterConnector {
         };
         // The cluster client reports a rejected login as an I/O error. A connection to one server
         // has the real one.
-        match within(timeout / 4, self.first_subscriber(&known)).await {
-            Err(
-                login @ (ClientError::Server(_)
-                | ClientError::Failed {
-                    kind: FailureKind::Misconfigured,
-                    ..
-                }),
-            ) => Err(login),
+        match within(timeout / 4, self.first_subscriber(&seeds)).await {
+            Err(login) if login.is_rejection() => Err(login),
             _ => Err(error),
         }
     }
@@ -150,7 +157,10 @@ impl Connector<RedisConnection> for ClusterConnector {
     ) -> Result<Opened<Box<dyn Subscriber>>, ClientError> {
         match within(timeout / 4, self.first_subscriber(&self.servers)).await {
             Ok(subscriber) => Ok(subscriber),
-            Err(_) => self.first_subscriber(&self.known_servers()).await,
+            Err(_) => {
+                let known = [self.servers.clone(), self.other_masters()].concat();
+                self.first_subscriber(&known).await
+            }
         }
     }
 
@@ -187,8 +197,26 @@ async fn open(
     Ok(Opened::new(RedisConnection(Kind::Cluster(connection))))
 }
 
+/// The connections for commands have no user timeout. It would close the one to a master whose host
+/// has vanished, and the library's attempts to reconnect would delay the commands for all others.
+fn command_settings() -> TcpSettings {
+    with_keepalive(TcpSettings::default().set_nodelay(true))
+}
+
 /// Enough for a `MOVED` and an `ASK`. After that, the lock's own retry policy applies.
 ///
 /// The number is even, so that a command that bounces between two masters ends with the `ASK` of
 /// the first.
 const RETRIES: u32 = 2;
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_for_commands_have_no_user_timeout() {
+        let settings = command_settings();
+        assert!(settings.nodelay() && settings.keepalive().is_some());
+        assert_eq!(settings.user_timeout(), None);
+    }
+}

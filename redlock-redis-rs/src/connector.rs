@@ -3,7 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use redis::{
-    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, io::tcp::socket2::TcpKeepalive,
+    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo,
+    io::tcp::{TcpSettings, socket2::TcpKeepalive},
 };
 use redlock_core::{ConfigError, async_trait};
 use redlock_redis::{
@@ -105,16 +106,20 @@ pub(crate) fn tuned(server: ConnectionInfo) -> Result<Client, UrlError> {
     };
     let mut settings = server.tcp_settings().clone().set_nodelay(true);
     if settings.keepalive().is_none() {
-        let probes = TcpKeepalive::new()
-            .with_time(KEEPALIVE_TIME)
-            .with_interval(KEEPALIVE_INTERVAL);
-        settings = settings.set_keepalive(probes);
+        settings = with_keepalive(settings);
     }
     #[cfg(any(target_os = "android", target_os = "fuchsia", target_os = "linux"))]
     if settings.user_timeout().is_none() {
         settings = settings.set_user_timeout(USER_TIMEOUT);
     }
     Client::open(server.set_tcp_settings(settings)).map_err(|_| UrlProblem::Settings.into())
+}
+
+pub(crate) fn with_keepalive(settings: TcpSettings) -> TcpSettings {
+    let probes = TcpKeepalive::new()
+        .with_time(KEEPALIVE_TIME)
+        .with_interval(KEEPALIVE_INTERVAL);
+    settings.set_keepalive(probes)
 }
 
 fn address(client: &Client) -> Option<ServerAddress> {
@@ -175,9 +180,7 @@ mod tests {
                 .set_tcp_settings(settings);
             tuned(server).unwrap().get_connection_info().clone()
         };
-        let settings = server(redis::io::tcp::TcpSettings::default())
-            .tcp_settings()
-            .clone();
+        let settings = server(TcpSettings::default()).tcp_settings().clone();
         assert!(settings.nodelay() && settings.keepalive().is_some());
         #[cfg(target_os = "linux")]
         {

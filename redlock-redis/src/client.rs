@@ -117,7 +117,8 @@ pub trait Connector<C>: Send + Sync + 'static {
     }
 
     /// Receives some current masters of the cluster, after each check of it. New connections should
-    /// also try these, because the configured servers may be gone by then.
+    /// start from these only if no configured server answers, because another cluster may have
+    /// their addresses by then.
     fn remember_masters(&self, _masters: Vec<Address>) {}
 
     /// The address of the server, if the connector opens connections to a single one.

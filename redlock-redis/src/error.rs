@@ -107,6 +107,17 @@ impl ClientError {
         Self::new(FailureKind::Closed, source)
     }
 
+    /// Whether a server has answered, and has rejected the command or the login.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn is_rejection(&self) -> bool {
+        match self {
+            Self::Server(_) => true,
+            Self::TimedOut(_) => false,
+            Self::Failed { kind, .. } => *kind == FailureKind::Misconfigured,
+        }
+    }
+
     /// Converts an error that occurred while connecting, before any lock command was sent. Removes
     /// the password from it.
     #[must_use]

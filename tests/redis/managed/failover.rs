@@ -10,7 +10,7 @@ use std::{
 
 use futures::future::{join_all, try_join_all};
 use redis::cluster::ClusterClient;
-use redlock_core::{FailureKind, LockNode};
+use redlock_core::{FailureKind, KeyState, LockNode};
 use redlock_testkit::NodeExt;
 use redlocks::{Guard, Redlock, redis_rs::RedisNode};
 use redlocks_tests::{
@@ -23,6 +23,7 @@ use tokio::{task::JoinSet, time::sleep};
 
 use super::support::{has_subscriber, redlock, until};
 use crate::helpers::{
+    HOUR,
     cluster::{name_on, partial, votes_on},
     resource,
 };
@@ -157,6 +158,52 @@ async fn new_connections_find_the_cluster_without_the_host_of_the_url(adapter: A
         node.subscribe_to(&resource(&kept), None).await.is_ok()
     })
     .await;
+}
+
+each_adapter!(
+    #[ignore = "cluster"]
+    new_connections_ignore_another_cluster_at_the_address_of_a_former_master
+);
+async fn new_connections_ignore_another_cluster_at_the_address_of_a_former_master(
+    adapter: Adapter,
+) {
+    let cluster = partial();
+    // Of several addresses, `fred` tries the lowest first, and `redis` a random one.
+    let former = (0..3).min_by_key(|place| cluster[*place].port()).unwrap();
+    let kept = (former + 1) % 3;
+    let tag = name_on(&cluster, kept);
+    let node = adapter.cluster([cluster[kept].url()]);
+    let holder = Redlock::builder()
+        .node(node.clone())
+        .ttl(Duration::from_millis(HOUR));
+    let held = hold(&holder.build().unwrap(), &tag, 1).await;
+
+    // These nodes share the remembered masters, but have no connections yet.
+    let nodes = [(); 20].map(|()| node.clone().labelled("new"));
+    let _successor = cluster.replace(former).unwrap();
+    let former = &cluster[former];
+    let id: String = former.cmd(&["CLUSTER", "MYID"]).unwrap();
+    until("the successor is known", async || {
+        let nodes: String = cluster[kept].cmd(&["CLUSTER", "NODES"]).unwrap();
+        let is_demoted = |line: &str| line.starts_with(&id) && line.contains("slave");
+        nodes.lines().any(is_demoted)
+    })
+    .await;
+    cluster[kept]
+        .cmd::<()>(&["CLUSTER", "FORGET", &id])
+        .unwrap();
+    former.cmd::<()>(&["CLUSTER", "RESET", "HARD"]).unwrap();
+    former
+        .cmd::<()>(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"])
+        .unwrap();
+    until("the other cluster serves", async || {
+        former.cmd::<i64>(&["PTTL", "r"]).is_ok()
+    })
+    .await;
+
+    for state in join_all(nodes.iter().map(|node| node.inspect(held[0].resource()))).await {
+        assert_ne!(state.unwrap(), KeyState::Free);
+    }
 }
 
 /// A cluster, and a replica of its first master.
