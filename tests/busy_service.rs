@@ -1,0 +1,325 @@
+//! A busy service with default settings, on each kind of connection.
+//!
+//! The simulator has no client library, no socket and no tokio, so it cannot see their queues and
+//! budgets. These tests keep a processor busy, so each of them runs alone.
+
+#![expect(clippy::unwrap_used, reason = "a panic is the failure of the test")]
+
+use std::{
+    fmt::Debug,
+    sync::{Mutex, PoisonError},
+    thread,
+    time::Duration,
+};
+
+use fred::interfaces::ClientLike;
+use futures::{
+    StreamExt, TryStreamExt,
+    future::{join_all, try_join_all},
+    stream,
+};
+use redis::aio::{ConnectionLike, ConnectionManager, ConnectionManagerConfig};
+use redlocks::{
+    Error, Guard, Redlock, fred::FredNode, node::LockNode, postgres::PostgresNode,
+    redis_rs::RedisNode,
+};
+use redlocks_tests::{
+    postgres::Postgres,
+    server::{Cluster, Server, Servers},
+};
+use tokio::{
+    runtime::Builder,
+    sync::Notify,
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+const HELD_LOCKS: usize = 1_000;
+/// Half of them are followers of an election. Each has a name of its own.
+const WAITERS: usize = 1_000;
+const READERS: usize = 50;
+const PERMITS: usize = 3;
+const JOBS: usize = 3;
+const FREE_LOCKS: usize = 500;
+
+#[test]
+#[ignore = "slow"]
+fn on_a_url() {
+    alone(async {
+        let servers = Servers::start(1).unwrap();
+        let service = redlocks::open(servers.urls()).unwrap();
+        run(service, servers.urls(), stall(&servers), async || {}).await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn on_a_borrowed_connection_manager() {
+    alone(async {
+        let servers = Servers::start(1).unwrap();
+        let client = redis::Client::open(servers[0].url()).unwrap();
+        // The default is shorter than the stall.
+        let config = ConnectionManagerConfig::new().set_response_timeout(None);
+        let manager = ConnectionManager::new_with_config(client.clone(), config);
+        let manager = manager.await.unwrap();
+        let node = RedisNode::new(manager.clone()).unwrap();
+        let service = on(node.subscribe_with(client).unwrap());
+        let command = async || ping(manager.clone()).await;
+        run(service, servers.urls(), stall(&servers), command).await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn on_deadpool() {
+    alone(async {
+        let servers = Servers::start(1).unwrap();
+        let config = redis::AsyncConnectionConfig::new()
+            .set_connection_timeout(None)
+            .set_response_timeout(None);
+        let manager = deadpool_redis::Manager::new_with_config(servers[0].url(), config);
+        let pool = deadpool_redis::Pool::builder(manager.unwrap());
+        let pool = pool.build().unwrap();
+        let client = redis::Client::open(servers[0].url()).unwrap();
+        let node = RedisNode::new(pool.clone()).unwrap();
+        let service = on(node.subscribe_with(client).unwrap());
+        let command = async || ping(pool.get().await.unwrap()).await;
+        run(service, servers.urls(), stall(&servers), command).await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn on_a_borrowed_fred_client() {
+    alone(async {
+        let servers = Servers::start(1).unwrap();
+        let config = fred::types::config::Config::from_url(&servers[0].url()).unwrap();
+        let client = fred::clients::Client::new(config, None, None, Some(Default::default()));
+        client.init().await.unwrap();
+        let service = on(FredNode::new(client.clone()).unwrap());
+        let command = async || client.ping(None).await.unwrap();
+        run(service, servers.urls(), stall(&servers), command).await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn on_three_servers() {
+    alone(async {
+        let servers = Servers::start(3).unwrap();
+        let service = redlocks::open(servers.urls()).unwrap();
+        run(service, servers.urls(), stall(&servers), async || {}).await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn on_a_cluster() {
+    alone(async {
+        let cluster = Cluster::start().unwrap();
+        let url = format!("redis-cluster://127.0.0.1:{}", cluster[0].port());
+        let service = redlocks::open(&url).unwrap();
+        run(service, vec![url], stall(&cluster), async || {}).await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn on_a_postgres_url() {
+    alone(async {
+        let mut server = Postgres::start().unwrap();
+        let urls = vec![server.url()];
+        let service = redlocks::open(server.url()).unwrap();
+        run(service, urls, stall_postgres(&mut server), async || {}).await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn on_a_sqlx_pool() {
+    alone(async {
+        let mut server = Postgres::start().unwrap();
+        let urls = vec![server.url()];
+        let pool = sqlx::PgPool::connect(&server.url()).await.unwrap();
+        let service = on(PostgresNode::new(pool.clone()).unwrap());
+        let command = async || {
+            sqlx::query("SELECT 1").execute(&pool).await.unwrap();
+        };
+        run(service, urls, stall_postgres(&mut server), command).await;
+    });
+}
+
+/// Takes the service through all events, while the application sends `command` ten times a second
+/// over the connection that it has given to the service.
+async fn run(
+    service: Redlock,
+    urls: Vec<String>,
+    stall: impl Future<Output = ()>,
+    command: impl AsyncFn(),
+) {
+    let other = redlocks::builder(urls).unwrap().ttl(HOUR).build().unwrap();
+    let awaited = hold_awaited_locks(&other).await;
+    // The runtime is blocked only between two commands, so no event explains a timeout.
+    let between_commands = tokio::sync::Mutex::new(());
+    let application = repeat(async || {
+        let _running = between_commands.lock().await;
+        let answered = timeout(COMMAND_TIMEOUT, command()).await;
+        answered.expect("the application's command is answered");
+    });
+    let short_locks = repeat(async || drop(service.lock("short").await.unwrap()));
+    let events = async {
+        println!("everything starts at once");
+        let mut waiters = start_waiters(&service);
+        let held = hold(&service, "held", HELD_LOCKS).await;
+        check_service(&service, &held).await;
+
+        println!("the runtime is blocked");
+        let paused = between_commands.lock().await;
+        thread::sleep(3 * SECOND);
+        drop(paused);
+        check_service(&service, &held).await;
+
+        println!("the servers stall");
+        stall.await;
+        check_service(&service, &held).await;
+
+        println!("all awaited locks are released");
+        assert_none(waiters.try_join_next(), "a waiter has ended early");
+        release(awaited).await;
+        while let Some(served) = waiters.join_next().await {
+            served.unwrap().unwrap();
+        }
+        release(held).await;
+    };
+    tokio::select! {
+        () = application => {}
+        () = short_locks => {}
+        () = events => {}
+    }
+    service.settled().await;
+    other.settled().await;
+    let left: Vec<_> = other.list("").unwrap().try_collect().await.unwrap();
+    let is_mark = |name: &str| name.starts_with("job") && name.ends_with("tick");
+    let mut locks = left.iter().filter(|lock| lock.token().is_some());
+    let lock = locks.find(|lock| !is_mark(lock.resource().as_str()));
+    assert_none(lock, "a lock is left behind");
+}
+
+/// Acquires everything that [`start_waiters`] waits for.
+async fn hold_awaited_locks(other: &Redlock) -> Vec<Guard> {
+    let mut guards = hold(other, "awaited", WAITERS).await;
+    guards.extend(hold(other, "job", JOBS).await);
+    for number in 0..READERS {
+        let document = other.rw_lock(format!("document{number}"));
+        guards.push(document.write().await.unwrap());
+    }
+    let permits = other.semaphore("permits", PERMITS);
+    guards.extend(permits.acquire_many(PERMITS).await.unwrap());
+    guards
+}
+
+/// Starts tasks that end when they have been served.
+fn start_waiters(service: &Redlock) -> JoinSet<Result<(), Error>> {
+    let mut tasks = JoinSet::new();
+    for number in 0..WAITERS / 2 {
+        let lock = service.lock(format!("awaited{number}"));
+        tasks.spawn(async move { lock.await.map(drop) });
+    }
+    for number in WAITERS / 2..WAITERS {
+        let election = service.leader(format!("awaited{number}"));
+        tasks.spawn(async move {
+            let has_led = Notify::new();
+            let lead = async |_| has_led.notify_one();
+            election.run_with_shutdown(has_led.notified(), lead).await
+        });
+    }
+    for number in 0..READERS {
+        let document = service.rw_lock(format!("document{number}"));
+        tasks.spawn(async move { document.read().await.map(drop) });
+    }
+    for _ in 0..2 * PERMITS {
+        let permits = service.semaphore("permits", PERMITS);
+        tasks.spawn(async move { permits.acquire().await.map(drop) });
+    }
+    for number in 0..JOBS {
+        let job = service.once(format!("job{number}"), "tick", HOUR);
+        tasks.spawn(async move { job.run(async |_| {}).await.map(Option::unwrap) });
+    }
+    tasks
+}
+
+/// Checks that the service gets free locks, and keeps its held ones through their next renewal.
+async fn check_service(service: &Redlock, held: &[Guard]) {
+    let free = service.lock("free").try_acquire().await.unwrap();
+    release([free.unwrap()]).await;
+    let fenced = |number| service.lock(format!("free{number}")).fenced().into_future();
+    let mut guards = stream::iter(0..FREE_LOCKS)
+        .map(fenced)
+        .buffer_unordered(FREE_LOCKS);
+    while let Some(guard) = guards.next().await {
+        // Meanwhile, the other calls are not polled.
+        release([guard.unwrap().into()]).await;
+    }
+    sleep(4 * SECOND).await;
+    for guard in held {
+        guard.check().unwrap();
+    }
+}
+
+async fn hold(client: &Redlock, prefix: &str, count: usize) -> Vec<Guard> {
+    let lock = |number| client.lock(format!("{prefix}{number}")).into_future();
+    try_join_all((0..count).map(lock)).await.unwrap()
+}
+
+async fn release(guards: impl IntoIterator<Item = Guard>) {
+    for release in join_all(guards.into_iter().map(Guard::release)).await {
+        assert!(release.is_released(), "{release}");
+    }
+}
+
+async fn repeat(step: impl AsyncFn()) {
+    loop {
+        step().await;
+        sleep(SECOND / 10).await;
+    }
+}
+
+async fn stall(servers: &[Server]) {
+    servers.iter().for_each(Server::stop);
+    sleep(SECOND).await;
+    servers.iter().for_each(Server::cont);
+}
+
+async fn stall_postgres(server: &mut Postgres) {
+    server.stop();
+    sleep(SECOND).await;
+    server.cont();
+}
+
+async fn ping(mut connection: impl ConnectionLike) {
+    let ping = redis::cmd("PING");
+    ping.exec_async(&mut connection).await.unwrap();
+}
+
+fn on(node: impl LockNode) -> Redlock {
+    Redlock::builder().node(node).build().unwrap()
+}
+
+#[track_caller]
+fn assert_none(found: Option<impl Debug>, problem: &str) {
+    assert!(found.is_none(), "{problem}: {found:?}");
+}
+
+/// Runs a test on one thread, while no other test of this program runs.
+fn alone(test: impl Future<Output = ()>) {
+    static RUNNING: Mutex<()> = Mutex::new(());
+    let _running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+    let ended = runtime.block_on(async { timeout(180 * SECOND, test).await });
+    ended.expect("every waiter is served");
+}
+
+/// The stall, and a node timeout.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
+const SECOND: Duration = Duration::from_secs(1);
+const HOUR: Duration = Duration::from_secs(3600);
