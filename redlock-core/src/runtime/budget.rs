@@ -21,4 +21,5 @@ impl Budget {
     }
 }
 
-const STEPS: u32 = 128;
+/// Few, because tokio looks at its timers and sockets only after 61 polls.
+const STEPS: u32 = 16;
