@@ -18,6 +18,10 @@ IF pg_catalog.to_regclass('{table}') IS NULL THEN
     --
     -- A holder's transaction can pin its row with FOR KEY SHARE. That blocks changes of `id` and
     -- `token`, and no others. So only a new holder changes `token`: a release just ends the lease.
+    --
+    -- The second index makes `token` a key, so that a pin also notices a takeover that has already
+    -- committed (the manual, "Row-Level Locks"). FOR UPDATE before the takeover is not enough: in a
+    -- multixact, the update keeps its weaker mode (`compute_new_xmax_infomask` in heapam.c).
     CREATE TABLE {table} (
         name             text NOT NULL, -- with octal escapes if it has a backslash or NUL
         expires_at       timestamptz NOT NULL,
@@ -35,7 +39,8 @@ IF pg_catalog.to_regclass('{table}') IS NULL THEN
         UNIQUE (id, token)
     ) WITH (
         -- Leaves room for renewals in the same page. Truncation would lock the whole table.
-        fillfactor = 70, vacuum_truncate = off
+        -- A long queue is not compressed at each hand-over.
+        fillfactor = 70, vacuum_truncate = off, toast_tuple_target = 8160
     );
     CREATE INDEX ON {table} (sweep_at);
     COMMENT ON TABLE {table} IS 'The distributed locks of redlocks. Deleting a row breaks its lock.';
@@ -57,12 +62,15 @@ IF pg_catalog.to_regclass('{table}') IS NULL THEN
 END IF;
 END $setup$;
 
+-- The routines from here to `_apply` run only inside it, and inherit its search path. Most requests
+-- lock a row once, with their condition, and then update it by its `ctid`.
+
 -- Returns what exists of a lock at this moment. `remaining` is in microseconds.
 CREATE OR REPLACE FUNCTION {routine}_read(
     row_id bytea, moment timestamptz,
     OUT has_row boolean, OUT holder bytea, OUT reserved text, OUT remaining bigint,
     OUT waiting text[], OUT waiting_until timestamptz, OUT fence bigint, OUT watched timestamptz
-) LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+) LANGUAGE plpgsql AS $$
 DECLARE
     stored record;
 BEGIN
@@ -86,7 +94,7 @@ END $$;
 -- Locks rows without waiting. Returns false if one is locked by another transaction, or is gone.
 -- The request then answers "busy", and the client asks again.
 CREATE OR REPLACE FUNCTION {routine}_lock(ids bytea[]) RETURNS boolean
-LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+LANGUAGE plpgsql AS $$
 BEGIN
     RETURN (SELECT count(*) = cardinality(ids) FROM (
         SELECT FROM {table} WHERE id = ANY (ids) FOR NO KEY UPDATE SKIP LOCKED) AS locked);
@@ -99,7 +107,7 @@ END $$;
 CREATE OR REPLACE FUNCTION {routine}_insert(
     names bytea[], caller bytea, until timestamptz, fence bigint, watched timestamptz
 ) RETURNS boolean
-LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '1ms' AS $$
+LANGUAGE plpgsql SET lock_timeout = '1ms' AS $$
 BEGIN
     INSERT INTO {table} (id, name, token, expires_at, counter, watched_until, sweep_at)
     SELECT sha256(bytes),
@@ -113,191 +121,224 @@ EXCEPTION WHEN unique_violation OR lock_not_available THEN
     RETURN false;
 END $$;
 
--- Stores a ticket in a locked row, unless it has the reservation. Tickets sort as their texts do.
-CREATE OR REPLACE FUNCTION {routine}_enqueue(row_id bytea, ticket text, moment timestamptz)
-RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
-DECLARE
-    state record := {routine}_read(row_id, moment);
+-- Stores a ticket, except where it has the reservation. Returns false if a row is busy. Tickets
+-- sort as their texts do, and `width_bucket` counts those before the new one.
+CREATE OR REPLACE FUNCTION {routine}_enqueue(ids bytea[], ticket text, moment timestamptz)
+RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
-    IF ticket IS DISTINCT FROM state.reserved THEN
-        UPDATE {table} SET
-            queue = ARRAY(SELECT DISTINCT unnest(state.waiting || ticket) ORDER BY 1 LIMIT 1024),
-            queue_expires_at = moment + interval '15 seconds'
-        WHERE id = row_id;
+    IF NOT {routine}_lock(ids) THEN
+        RETURN false;
     END IF;
+    UPDATE {table} SET queue_expires_at = moment + interval '15 seconds', queue = CASE
+        WHEN (queue_expires_at > moment) IS NOT TRUE THEN ARRAY[ticket]
+        WHEN ticket = ANY (queue) THEN queue
+        ELSE (queue[:width_bucket(ticket, queue)] || ticket
+            || queue[width_bucket(ticket, queue) + 1:])[:1024] END
+    WHERE id = ANY (ids) AND (reserved_for = ticket AND reserved_until > moment) IS NOT TRUE;
+    RETURN true;
 END $$;
 
 -- Ends the lease or reservation in a locked row, and reserves the lock for the first ticket.
 --
 -- NOTIFY makes the commits of the whole server take turns, so it is sent only if a client watches
 -- the row. Any role can LISTEN, so it contains no name and no token.
-CREATE OR REPLACE FUNCTION {routine}_pass_on(row_id bytea, moment timestamptz, may_notify boolean)
-RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+CREATE OR REPLACE FUNCTION {routine}_pass_on(place tid, moment timestamptz, request jsonb)
+RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-    state record := {routine}_read(row_id, moment);
+    stored record;
 BEGIN
     -- With the current time as its end, a lease would return if the clock were set back.
-    UPDATE {table} SET expires_at = '-infinity', released_at = moment,
-        reserved_for = state.waiting[1],
-        reserved_until = moment + split_part(state.waiting[1], ':', 3)::int * interval '1 ms',
-        queue = state.waiting[2:]
-    WHERE id = row_id;
-    IF may_notify AND state.watched > moment THEN
-        PERFORM pg_notify('{channel}', concat(encode(row_id, 'hex'), ' ', state.waiting[1]));
+    UPDATE {table} SET expires_at = '-infinity', released_at = moment, queue = queue[2:],
+        reserved_for = CASE WHEN queue_expires_at > moment THEN queue[1] END,
+        reserved_until = moment + split_part(queue[1], ':', 3)::float8 * interval '1 ms'
+    WHERE ctid = place RETURNING id, reserved_for, watched_until INTO STRICT stored;
+    IF stored.watched_until > moment AND request -> 'may_notify' = 'true' THEN
+        PERFORM pg_notify('{channel}', concat(encode(stored.id, 'hex'), ' ', stored.reserved_for));
     END IF;
 END $$;
 
-CREATE OR REPLACE FUNCTION {routine}_acquire(
-    names bytea[], caller bytea, ttl interval, hint bigint, ticket text
-) RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+-- Refuses an acquire, and stores its ticket. Returns NULL if no row is `pinned`, held by another
+-- token or reserved for an earlier ticket.
+CREATE OR REPLACE FUNCTION {routine}_refuse(
+    ids bytea[], pinned bytea, caller bytea, ticket text, moment timestamptz
+) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
-    moment timestamptz;
-    clock bigint;
-    resource bytea;
     row_id bytea;
     state record;
-    missing bytea[];
-    free bytea[];
-    own bytea[];
-    refusing bytea[];
     refusal jsonb;
+    refusing bytea[];
+    queued_for bytea[];
     first_ticket text;
     last_ticket text;
-    queued_for bytea[];
-    changing bytea[];
-    locked bytea[] := '{}';
-    reserved text;
-    fence bigint;
 BEGIN
-    -- Decides from the rows, locks those that must change, and then decides again. So a refusal
-    -- that stores no ticket locks nothing, and writes nothing.
-    LOOP
-        moment := clock_timestamp();
-        missing := '{}';
-        free := '{}';
-        own := '{}';
-        refusing := '{}';
-        refusal := NULL;
-        queued_for := NULL;
-        FOREACH resource IN ARRAY names LOOP
-            row_id := sha256(resource);
-            state := {routine}_read(row_id, moment);
-            fence := state.fence;
-            first_ticket := least(first_ticket, state.reserved, state.waiting[1]);
-            last_ticket := greatest(
-                last_ticket, state.reserved, state.waiting[cardinality(state.waiting)]);
-            IF NOT state.has_row THEN
-                missing := missing || resource;
-            ELSIF state.remaining IS NULL OR ticket <= state.reserved THEN
-                free := free || row_id;
-            ELSIF state.holder = caller THEN
-                own := own || row_id;
-            ELSE
-                refusing := refusing || row_id;
-                refusal := coalesce(refusal, jsonb_build_object('holder', state.holder,
-                    'reserved', state.reserved, 'remaining', state.remaining));
-                -- A ticket that waits for one name joins no other queue, and is stored again
-                -- at most once a second.
-                IF queued_for IS NULL AND ticket = ANY (state.waiting) THEN
-                    queued_for := CASE WHEN state.waiting_until > moment + interval '14 seconds'
-                        THEN '{}' ELSE ARRAY[row_id] END;
-                END IF;
-            END IF;
-        END LOOP;
-        changing := CASE WHEN refusal IS NULL THEN free || own
-            WHEN ticket IS NULL THEN '{}' ELSE coalesce(queued_for, refusing) END;
-        EXIT WHEN changing <@ locked;
-        IF NOT {routine}_lock(changing) THEN
+    FOREACH row_id IN ARRAY ids LOOP
+        state := {routine}_read(row_id, moment);
+        first_ticket := least(first_ticket, state.reserved, state.waiting[1]);
+        last_ticket := greatest(
+            last_ticket, state.reserved, state.waiting[cardinality(state.waiting)]);
+        IF state.remaining IS NULL OR ticket <= state.reserved OR state.holder = caller THEN
+            CONTINUE WHEN row_id IS DISTINCT FROM pinned;
+        ELSIF refusal IS NULL THEN
+            refusal := jsonb_build_object(
+                'holder', state.holder, 'reserved', state.reserved, 'remaining', state.remaining);
+        END IF;
+        refusing := refusing || row_id;
+        -- A ticket that waits for one name joins no other queue, and is stored again at most once
+        -- a second.
+        IF queued_for IS NULL AND ticket = ANY (state.waiting) THEN
+            queued_for := CASE WHEN state.waiting_until > moment + interval '14 seconds'
+                THEN '{}' ELSE ARRAY[row_id] END;
+        END IF;
+    END LOOP;
+    IF refusing IS NULL THEN
+        RETURN NULL;
+    ELSIF ticket IS NOT NULL AND queued_for IS DISTINCT FROM '{}' THEN
+        IF NOT {routine}_enqueue(coalesce(queued_for, refusing), ticket, moment) THEN
             RETURN coalesce(refusal, '{}') || '{"busy": "row"}';
         END IF;
-        locked := locked || changing;
-    END LOOP;
+    END IF;
+    RETURN coalesce(refusal, '{}') || jsonb_build_object(
+        'fence', state.fence, 'first_ticket', first_ticket, 'last_ticket', last_ticket);
+END $$;
 
-    -- A new holder needs the strongest row lock, which fails while the last holder pins the row.
-    IF refusal IS NULL AND free <> '{}' THEN
-        IF (SELECT count(*) < cardinality(free) FROM (
-            SELECT FROM {table} WHERE id = ANY (free) FOR UPDATE SKIP LOCKED) AS claimed)
-        THEN
-            refusal := '{}';
-            changing := CASE WHEN ticket IS NULL THEN '{}' ELSE free END;
+CREATE OR REPLACE FUNCTION {routine}_acquire(ids bytea[], request jsonb)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+    moment timestamptz := clock_timestamp();
+    until timestamptz := moment + (request ->> 'millis')::float8 * interval '1 ms';
+    caller bytea := request ->> 'token';
+    ticket text := request ->> 'ticket';
+    hint bigint := request ->> 'fence';
+    row_id bytea;
+    state record;
+    refusal jsonb;
+    pinned bytea;
+    place tid;
+    reserved text;
+    free tid[] := '{}';
+    missing bytea[];
+    own bytea[];
+    clock bigint;
+    fence bigint;
+BEGIN
+    -- Otherwise, a refusal would lock the free rows of a set, and so write.
+    IF cardinality(ids) > 1 THEN
+        refusal := {routine}_refuse(ids, NULL, caller, ticket, moment);
+        IF refusal IS NOT NULL THEN
+            RETURN refusal;
         END IF;
     END IF;
-    IF refusal IS NOT NULL THEN
-        FOREACH row_id IN ARRAY changing LOOP
-            PERFORM {routine}_enqueue(row_id, ticket, moment);
-        END LOOP;
-        RETURN refusal || jsonb_build_object(
-            'fence', fence, 'first_ticket', first_ticket, 'last_ticket', last_ticket);
-    END IF;
+    FOREACH row_id IN ARRAY ids LOOP
+        -- A new holder needs the strongest row lock, which fails while the last one pins the row.
+        SELECT ctid, counter INTO place, fence FROM {table}
+        WHERE id = row_id AND expires_at <= moment
+            AND (reserved_for IS NULL OR reserved_until <= moment OR ticket <= reserved_for)
+        FOR UPDATE SKIP LOCKED;
+        IF FOUND THEN
+            free := free || place;
+            CONTINUE;
+        END IF;
+        state := {routine}_read(row_id, moment);
+        fence := state.fence;
+        IF NOT state.has_row THEN
+            missing := missing || (request -> 'names' ->> array_position(ids, row_id) - 1)::bytea;
+        ELSIF state.holder = caller THEN
+            own := own || row_id;
+        ELSE
+            -- A free row was skipped. If it allows only the weaker row lock, it is pinned.
+            IF state.remaining IS NULL OR ticket <= state.reserved THEN
+                IF {routine}_lock(ARRAY[row_id]) THEN
+                    PERFORM FROM {table} WHERE id = row_id FOR UPDATE SKIP LOCKED;
+                    pinned := CASE WHEN NOT FOUND THEN row_id END;
+                END IF;
+            END IF;
+            refusal := {routine}_refuse(ids, pinned, caller, ticket, moment);
+            RETURN coalesce(refusal, '{"busy": "row"}');
+        END IF;
+    END LOOP;
 
-    -- The counter follows the clock, because it can be out of date after a failover or a restore.
-    -- A hint that is more than a day ahead of the clock is ignored.
-    IF hint IS NOT NULL AND own = '{}' THEN
+    IF own IS NOT NULL THEN
+        -- The first grant of a repeated request may never have reached a standby. This write makes
+        -- the commit wait for it.
+        IF NOT {routine}_extend(own, caller, 0) ? 'granted' THEN
+            RETURN '{"busy": "row"}';
+        END IF;
+    ELSIF hint IS NOT NULL THEN
+        -- The counter follows the clock, because it can be out of date after a failover or a
+        -- restore. A hint that is more than a day ahead of the clock is ignored.
         clock := extract(epoch FROM moment) * 1000000;
         fence := 1 + greatest(fence, clock, CASE WHEN hint <= clock + 86400000000 THEN hint END);
     END IF;
-    IF missing <> '{}' THEN
-        IF NOT {routine}_insert(
-            missing, caller, moment + ttl, CASE WHEN hint IS NOT NULL THEN fence END, NULL)
-        THEN
+    fence := CASE WHEN hint IS NOT NULL THEN fence END;
+    IF missing IS NOT NULL THEN
+        IF NOT {routine}_insert(missing, caller, until, fence, NULL) THEN
             RETURN '{"busy": "row"}';
         END IF;
     END IF;
-    FOREACH row_id IN ARRAY free LOOP
+    FOREACH place IN ARRAY free LOOP
         IF ticket IS NOT NULL THEN
-            reserved := ({routine}_read(row_id, moment)).reserved;
+            SELECT id, reserved_for INTO row_id, reserved FROM {table}
+            WHERE ctid = place AND reserved_until > moment;
         END IF;
         -- If a ticket finds no reservation, a lease has expired. Live waiters will ask again.
-        UPDATE {table} SET token = caller, expires_at = moment + ttl, reserved_for = NULL,
-            counter = CASE WHEN hint IS NULL THEN counter ELSE greatest(counter, fence) END,
+        UPDATE {table} SET token = caller, expires_at = until, reserved_for = NULL,
+            counter = greatest(counter, fence),
             queue = CASE WHEN ticket IS NULL THEN queue
                 WHEN reserved IS NULL THEN '{}' ELSE array_remove(queue, ticket) END
-        WHERE id = row_id;
+        WHERE ctid = place;
+        -- A displaced ticket returns to the queue.
         IF reserved <> ticket THEN
-            PERFORM {routine}_enqueue(row_id, reserved, moment);
+            PERFORM {routine}_enqueue(ARRAY[row_id], reserved, moment);
         END IF;
     END LOOP;
-    -- The first grant of a repeated request may never have reached a standby. This write makes the
-    -- commit wait for it.
-    IF own <> '{}' THEN
-        UPDATE {table} SET expires_at = expires_at WHERE id = ANY (own);
-    END IF;
     RETURN jsonb_build_object('granted', true, 'fence', fence);
 END $$;
 
 -- Locks the rows that a token holds, and returns them with the answer to its request.
 CREATE OR REPLACE FUNCTION {routine}_lock_held(
-    ids bytea[], caller bytea, moment timestamptz, OUT held bytea[], OUT answer jsonb
-) LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+    ids bytea[], caller bytea, moment timestamptz, OUT held tid[], OUT answer jsonb
+) LANGUAGE plpgsql AS $$
+DECLARE
+    row_id bytea;
+    place tid;
+    state record;
 BEGIN
-    held := ARRAY(SELECT id FROM {table}
-        WHERE id = ANY (ids) AND token = caller AND expires_at > moment
-        FOR NO KEY UPDATE SKIP LOCKED);
-    IF cardinality(held) = cardinality(ids) THEN
-        answer := '{"granted": true}';
-        RETURN;
-    END IF;
-    -- A row that was skipped must not count as "not held".
-    SELECT CASE WHEN bool_or(state.holder = caller) THEN '{"busy": "row"}'
-        ELSE jsonb_build_object('remaining', max(state.remaining)) END
-    INTO answer FROM unnest(ids) AS row_id, {routine}_read(row_id, moment) AS state
-    WHERE row_id <> ALL (held);
+    held := '{}';
+    answer := '{"granted": true}';
+    FOREACH row_id IN ARRAY ids LOOP
+        SELECT ctid INTO place FROM {table}
+        WHERE id = row_id AND token = caller AND expires_at > moment FOR NO KEY UPDATE SKIP LOCKED;
+        IF FOUND THEN
+            held := held || place;
+            CONTINUE;
+        END IF;
+        state := {routine}_read(row_id, moment);
+        -- A row that was skipped must not count as "not held".
+        IF state.holder = caller THEN
+            held := '{}';
+            answer := '{"busy": "row"}';
+            RETURN;
+        END IF;
+        answer := jsonb_build_object(
+            'remaining', greatest(state.remaining, (answer ->> 'remaining')::bigint));
+    END LOOP;
 END $$;
 
-CREATE OR REPLACE FUNCTION {routine}_extend(ids bytea[], caller bytea, ttl interval)
-RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+CREATE OR REPLACE FUNCTION {routine}_extend(ids bytea[], caller bytea, millis bigint)
+RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
     moment timestamptz := clock_timestamp();
-    answer jsonb := ({routine}_lock_held(ids, caller, moment)).answer;
+    result record := {routine}_lock_held(ids, caller, moment);
 BEGIN
-    IF answer ? 'granted' THEN
-        UPDATE {table} SET expires_at = greatest(expires_at, moment + ttl) WHERE id = ANY (ids);
+    IF result.answer ? 'granted' THEN
+        UPDATE {table} SET expires_at = greatest(expires_at, moment + millis * interval '1 ms')
+        WHERE ctid = ANY (result.held);
     END IF;
-    RETURN answer;
+    RETURN result.answer;
 END $$;
 
 CREATE OR REPLACE FUNCTION {routine}_raise_fence(ids bytea[], caller bytea, wanted bigint)
-RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
     moment timestamptz := clock_timestamp();
     clock bigint := extract(epoch FROM moment) * 1000000;
@@ -312,58 +353,52 @@ BEGIN
     RETURN answer;
 END $$;
 
-CREATE OR REPLACE FUNCTION {routine}_release(
-    ids bytea[], caller bytea, passes_on boolean, ticket text, may_notify boolean
-) RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+CREATE OR REPLACE FUNCTION {routine}_release(ids bytea[], request jsonb)
+RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
     moment timestamptz := clock_timestamp();
-    result record := {routine}_lock_held(ids, caller, moment);
     existing bytea[];
-    row_id bytea;
+    result record;
+    place tid;
 BEGIN
-    IF result.answer ? 'busy' THEN
-        RETURN result.answer;
-    END IF;
-    IF ticket IS NOT NULL THEN
+    -- This comes first, because an update changes the `ctid`.
+    IF request ->> 'ticket' IS NOT NULL THEN
         existing := ARRAY(SELECT id FROM {table} WHERE id = ANY (ids));
-        IF NOT {routine}_lock(existing) THEN
+        IF NOT {routine}_enqueue(existing, request ->> 'ticket', moment) THEN
             RETURN '{"busy": "row"}';
         END IF;
-        PERFORM {routine}_enqueue(id, ticket, moment) FROM unnest(existing) AS id;
     END IF;
-    FOREACH row_id IN ARRAY result.held LOOP
-        IF passes_on THEN
-            PERFORM {routine}_pass_on(row_id, moment, may_notify);
+    result := {routine}_lock_held(ids, (request ->> 'token')::bytea, moment);
+    FOREACH place IN ARRAY result.held LOOP
+        IF request -> 'passes_on' = 'true' THEN
+            PERFORM {routine}_pass_on(place, moment, request);
         ELSE
-            UPDATE {table} SET expires_at = '-infinity', released_at = moment WHERE id = row_id;
+            UPDATE {table} SET expires_at = '-infinity', released_at = moment WHERE ctid = place;
         END IF;
     END LOOP;
     RETURN result.answer;
 END $$;
 
-CREATE OR REPLACE FUNCTION {routine}_leave_queue(ids bytea[], ticket text, may_notify boolean)
-RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+CREATE OR REPLACE FUNCTION {routine}_leave_queue(ids bytea[], request jsonb)
+RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
     moment timestamptz := clock_timestamp();
+    ticket text := request ->> 'ticket';
     stored bytea[] := ARRAY(SELECT id FROM {table}
         WHERE id = ANY (ids) AND (ticket = ANY (queue) OR ticket = reserved_for));
-    row_id bytea;
 BEGIN
     IF NOT {routine}_lock(stored) THEN
         RETURN '{"busy": "row"}';
     END IF;
-    FOREACH row_id IN ARRAY stored LOOP
-        UPDATE {table} SET queue = array_remove(queue, ticket)
-        WHERE id = row_id AND ticket = ANY (queue);
-        IF ({routine}_read(row_id, moment)).reserved = ticket THEN
-            PERFORM {routine}_pass_on(row_id, moment, may_notify);
-        END IF;
-    END LOOP;
+    UPDATE {table} SET queue = array_remove(queue, ticket)
+    WHERE id = ANY (stored) AND ticket = ANY (queue);
+    PERFORM {routine}_pass_on(ctid, moment, request) FROM {table}
+    WHERE id = ANY (stored) AND reserved_for = ticket AND reserved_until > moment;
     RETURN '{}';
 END $$;
 
-CREATE OR REPLACE FUNCTION {routine}_reset(row_id bytea, may_notify boolean)
-RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+CREATE OR REPLACE FUNCTION {routine}_reset(row_id bytea, request jsonb)
+RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
     moment timestamptz := clock_timestamp();
     holder bytea;
@@ -375,13 +410,13 @@ BEGIN
     END IF;
     holder := ({routine}_read(row_id, moment)).holder;
     UPDATE {table} SET queue = '{}' WHERE id = row_id;
-    PERFORM {routine}_pass_on(row_id, moment, may_notify);
+    PERFORM {routine}_pass_on(ctid, moment, request) FROM {table} WHERE id = row_id;
     RETURN jsonb_build_object('holder', holder);
 END $$;
 
 -- Makes releases of a lock send notifications for at least 40 seconds.
 CREATE OR REPLACE FUNCTION {routine}_watch(resource bytea)
-RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
     moment timestamptz := clock_timestamp();
     until timestamptz := moment + interval '60 seconds';
@@ -403,7 +438,7 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION {routine}_inspect(row_id bytea)
-RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
     state record := {routine}_read(row_id, clock_timestamp());
 BEGIN
@@ -414,7 +449,7 @@ END $$;
 -- Examines up to 10,000 rows, of which up to 200 are held or reserved. Returns those with the
 -- prefix, and the last examined id if more may follow.
 CREATE OR REPLACE FUNCTION {routine}_list(prefix bytea, after bytea)
-RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
     moment timestamptz := clock_timestamp();
     stored record;
@@ -447,7 +482,7 @@ END $$;
 -- A row with a counter stays for a week. A counter is at most three days ahead of the clock, so
 -- the next one, which starts from the clock, is larger.
 CREATE OR REPLACE FUNCTION {routine}_sweep()
-RETURNS jsonb LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
     moment timestamptz := clock_timestamp();
     due record;
@@ -479,10 +514,12 @@ CREATE OR REPLACE FUNCTION {routine}_apply(batch text) RETURNS text LANGUAGE plp
 SET search_path = pg_catalog, pg_temp SET bytea_output = hex
 SET enable_seqscan = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
-    request record;
+    requests jsonb := batch;
+    request jsonb;
+    op text;
+    ids bytea[];
     answer jsonb;
     answers jsonb[] := '{}';
-    is_grant boolean;
     must_be_durable boolean := false;
 BEGIN
     IF pg_is_in_recovery() THEN
@@ -502,39 +539,43 @@ BEGIN
     SET LOCAL tcp_keepalives_interval = 1;
     SET LOCAL tcp_keepalives_count = 3;
 
-    FOR request IN
-        SELECT fields.*, ARRAY(SELECT sha256(unnest(names))) AS ids, millis * interval '1 ms' AS ttl
-        FROM jsonb_to_recordset(batch::jsonb) AS fields (
-            op text, names bytea[], token bytea, millis bigint, fence bigint, ticket text,
-            passes_on boolean, may_notify boolean, prefix bytea, after bytea, is_strict boolean)
-    LOOP
-        answer := CASE request.op
-            WHEN 'acquire' THEN {routine}_acquire(
-                request.names, request.token, request.ttl, request.fence, request.ticket)
-            WHEN 'extend' THEN {routine}_extend(request.ids, request.token, request.ttl)
-            WHEN 'raise_fence' THEN {routine}_raise_fence(request.ids, request.token, request.fence)
-            WHEN 'release' THEN {routine}_release(
-                request.ids, request.token, request.passes_on, request.ticket, request.may_notify)
-            WHEN 'leave_queue' THEN {routine}_leave_queue(
-                request.ids, request.ticket, request.may_notify)
-            WHEN 'reset' THEN {routine}_reset(request.ids[1], request.may_notify)
-            WHEN 'watch' THEN {routine}_watch(request.names[1])
-            WHEN 'inspect' THEN {routine}_inspect(request.ids[1])
-            WHEN 'list' THEN {routine}_list(request.prefix, request.after)
-            WHEN 'sweep' THEN {routine}_sweep()
-        END;
-        is_grant := answer ? 'granted' AND request.op <> 'release';
-        must_be_durable := must_be_durable OR is_grant OR request.op = 'reset';
-        IF is_grant AND request.is_strict AND current_setting('synchronous_commit') = 'off' THEN
-            -- The setting has changed since the client connected.
-            SET LOCAL synchronous_commit = on;
+    FOR number IN 0..jsonb_array_length(requests) - 1 LOOP
+        request := requests -> number;
+        op := request ->> 'op';
+        ids := NULL;
+        FOR name IN 0..coalesce(jsonb_array_length(request -> 'names'), 0) - 1 LOOP
+            ids := ids || sha256((request -> 'names' ->> name)::bytea);
+        END LOOP;
+        -- Not one CASE: in each transaction, the server prepares all of an expression that it uses.
+        IF op = 'acquire' THEN
+            answer := {routine}_acquire(ids, request);
+        ELSIF op = 'release' THEN
+            answer := {routine}_release(ids, request);
+        ELSE
+            answer := CASE op
+                WHEN 'extend' THEN {routine}_extend(
+                    ids, (request ->> 'token')::bytea, (request ->> 'millis')::bigint)
+                WHEN 'raise_fence' THEN {routine}_raise_fence(
+                    ids, (request ->> 'token')::bytea, (request ->> 'fence')::bigint)
+                WHEN 'leave_queue' THEN {routine}_leave_queue(ids, request)
+                WHEN 'reset' THEN {routine}_reset(ids[1], request)
+                WHEN 'watch' THEN {routine}_watch((request -> 'names' ->> 0)::bytea)
+                WHEN 'inspect' THEN {routine}_inspect(ids[1])
+                WHEN 'list' THEN {routine}_list(
+                    (request ->> 'prefix')::bytea, (request ->> 'after')::bytea)
+                WHEN 'sweep' THEN {routine}_sweep()
+            END;
         END IF;
+        must_be_durable := must_be_durable OR op = 'reset' OR answer ? 'granted' AND op <> 'release';
         answers := answers || answer;
     END LOOP;
 
     -- If a crash undoes any other change, a lock at worst stays until its TTL has passed.
     IF NOT must_be_durable THEN
         SET LOCAL synchronous_commit = off;
+    ELSIF request ? 'is_strict' AND current_setting('synchronous_commit') = 'off' THEN
+        -- The setting has changed since the client connected.
+        SET LOCAL synchronous_commit = on;
     END IF;
     RETURN to_jsonb(answers)::text;
 END $$;

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use redlocks::{
     Redlock, RedlockBuilder,
-    node::{LockNode, Refusal, Resource, Token, Ttl, Vote},
+    node::{LockNode, Operation, Refusal, Request, Resource, Ticket, Token, Ttl, Vote},
     postgres::{PostgresConfig, PostgresNode},
 };
 use redlocks_tests::postgres::Postgres;
@@ -74,6 +74,16 @@ pub(crate) async fn acquire(node: &impl LockNode, name: &str, holder: &str) -> V
 
     let vote = node.acquire(resource(name), &token(holder), hour()).await;
     vote.unwrap()
+}
+
+/// The same with a ticket, for the holder `waiter`.
+pub(crate) async fn acquire_with_ticket(node: &impl LockNode, name: &str, ticket: Ticket) -> Vote {
+    let acquire = Operation::Acquire {
+        ttl: hour(),
+        fence: None,
+    };
+    let request = Request::new(resource(name), token("waiter"), acquire).with_ticket(ticket);
+    node.call(&request).await.unwrap().vote
 }
 
 pub(crate) const fn is_held_by_another(vote: Vote) -> bool {

@@ -2,7 +2,7 @@
 
 use redlock_testkit::NodeExt;
 use redlocks::{
-    node::{Fence, KeyState, LockNode, Vote},
+    node::{Fence, KeyState, LockNode, Ticket, Vote},
     postgres::PostgresNode,
 };
 use redlocks_tests::postgres::Postgres;
@@ -10,8 +10,9 @@ use tokio::join;
 use tokio_postgres::{Client, Error, error::SqlState};
 
 use crate::support::{
-    acquire, acquire_and_sweep, acquire_sql, begin_with, builder, connect, expire, hour,
-    is_held_by_another, open, pass_time, resource, rows, token, wait_until, wait_until_blocked,
+    LONG, acquire, acquire_and_sweep, acquire_sql, acquire_with_ticket, begin_with, builder,
+    connect, expire, hour, is_held_by_another, open, pass_time, resource, rows, token, wait_until,
+    wait_until_blocked,
 };
 
 const LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
@@ -194,4 +195,93 @@ async fn the_statement_waits_for_a_takeover_in_progress_and_then_returns_no_row(
         takeover.batch_execute("COMMIT").await.unwrap();
     });
     assert!(!pinned.unwrap());
+}
+
+/// The statement has its snapshot before the lock changes hands, and reaches the row afterwards.
+#[tokio::test]
+async fn a_takeover_that_races_with_the_statement_is_noticed() {
+    let server = Postgres::start().unwrap();
+    let node = open(&server.url());
+    for level in LEVELS {
+        let name = level;
+        assert_eq!(acquire(&node, name, "mine").await, Vote::granted());
+        let takeover = async {
+            node.release(resource(name), &token("mine")).await.unwrap();
+            assert_eq!(acquire(&node, name, "theirs").await, Vote::granted());
+        };
+        assert_noticed(&server, &node, level, takeover).await;
+    }
+}
+
+/// The batch of the takeover has shared the row with a pin, so its row locks are in a multixact.
+/// This fails without the index on `id` and `token`.
+#[tokio::test]
+async fn a_takeover_in_a_multixact_is_noticed() {
+    let server = Postgres::start().unwrap();
+    let node = open(&server.url());
+    for level in LEVELS {
+        let name = level;
+        assert_eq!(acquire(&node, name, "mine").await, Vote::granted());
+        let takeover = async {
+            let earlier = begin(&server, level).await;
+            assert!(pin(&earlier, &node, name).await.unwrap());
+            node.release(resource(name), &token("mine")).await.unwrap();
+            let watch = format!(r#"[{{"op": "watch", "names": ["{name}"]}}]"#);
+            let watch = format!("CALL redlocks.locks_v1_run('{watch}', NULL)");
+            let batch = begin_with(&server, &watch).await;
+            earlier.batch_execute("COMMIT").await.unwrap();
+            let acquire = acquire_sql(name, "theirs") + "; COMMIT";
+            batch.batch_execute(&acquire).await.unwrap();
+        };
+        assert_noticed(&server, &node, level, takeover).await;
+    }
+}
+
+/// Pauses the statement for the lock with the name `level` during a takeover.
+async fn assert_noticed(
+    server: &Postgres,
+    node: &PostgresNode,
+    level: &str,
+    takeover: impl Future<Output = ()>,
+) {
+    let pause = begin_with(server, "SELECT pg_advisory_xact_lock(1)").await;
+    let transaction = begin(server, level).await;
+    let check = async {
+        let sql = format!(
+            "SELECT ({}) FROM pg_advisory_xact_lock(1)",
+            node.fence_sql()
+        );
+        transaction
+            .query_one(&sql, &[&level.as_bytes(), &"mine".as_bytes()])
+            .await
+    };
+    let (checked, ()) = join!(check, async {
+        wait_until_blocked(server).await;
+        takeover.await;
+        pause.batch_execute("COMMIT").await.unwrap();
+    });
+    match checked {
+        Ok(row) => assert_eq!(row.get::<_, Option<i32>>(0), None, "{level}"),
+        Err(error) => assert_eq!(error.code(), Some(&SqlState::T_R_SERIALIZATION_FAILURE)),
+    }
+}
+
+#[tokio::test]
+async fn a_pinned_row_is_refused_at_once_and_stores_the_ticket() {
+    let server = Postgres::start().unwrap();
+    let node = open(&server.url());
+    assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
+    let transaction = begin(&server, "READ COMMITTED").await;
+    assert!(pin(&transaction, &node, "r").await.unwrap());
+    expire(&server, "r");
+    let answer = server.sql(&acquire_sql("r", "theirs")).unwrap();
+    assert!(
+        !answer.contains("busy") && !answer.contains("granted"),
+        "{answer}"
+    );
+    let ticket = Ticket::after(0, 1, LONG);
+    assert!(is_held_by_another(
+        acquire_with_ticket(&node, "r", ticket).await
+    ));
+    assert_eq!(node.queue_length(&resource("r")).await.unwrap(), 1);
 }

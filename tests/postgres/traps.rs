@@ -4,7 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::{StreamExt, channel::mpsc, future::join_all, stream};
 use redlock_testkit::NodeExt;
-use redlocks::node::{Capability, Delivery, FailureKind, Fence, KeyState, LockNode, Ttl, Vote};
+use redlocks::node::{
+    Capability, Delivery, FailureKind, Fence, KeyState, LockNode, Ticket, Ttl, Vote,
+};
 use redlocks::postgres::PostgresNode;
 use redlocks_tests::{
     busy_lock::is_served_beside,
@@ -15,8 +17,9 @@ use tokio::{join, time::timeout};
 use tokio_postgres::{AsyncMessage, NoTls};
 
 use crate::support::{
-    LONG, MS, acquire, acquire_sql, begin_with, builder, config, hour, is_held_by_another, open,
-    pass_time, patient, redlock, resource, token, wait_until, wait_until_blocked,
+    LONG, MS, acquire, acquire_sql, acquire_with_ticket, begin_with, builder, config, hour,
+    is_held_by_another, open, pass_time, patient, redlock, resource, token, wait_until,
+    wait_until_blocked,
 };
 
 #[tokio::test]
@@ -120,6 +123,8 @@ async fn a_refusal_writes_nothing() {
     let name = resource("r");
     let theirs = token("theirs");
     assert_eq!(acquire(&node, "r", "mine").await, Vote::granted());
+    node.notify(&resource("free")).await.unwrap();
+    let several = redlock(&server.url()).lock_all(["free", "r"]);
     let sql = "SELECT pg_snapshot_xmax(pg_current_snapshot()), pg_current_wal_insert_lsn(), \
                xmin, xmax FROM redlocks.locks";
     // The server sometimes writes by itself. A refusal that writes would do so in every round.
@@ -135,9 +140,28 @@ async fn a_refusal_writes_nothing() {
         ] {
             assert!(is_held_by_another(vote.unwrap()));
         }
+        assert!(several.try_acquire().await.unwrap().is_none());
         server.sql(sql).unwrap() == before
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_displaced_ticket_returns_to_a_queue_that_has_expired() {
+    let server = Postgres::start().unwrap();
+    let node = open(&server.url());
+    let [early, late] = [1, 2].map(|number| Ticket::after(number, 0, LONG));
+    node.notify(&resource("r")).await.unwrap();
+    let reserve = format!(
+        "UPDATE redlocks.locks SET reserved_for = '{late}', queue_expires_at = now(), \
+         reserved_until = now() + interval '1 hour'"
+    );
+    server.sql(&reserve).unwrap();
+    assert_eq!(
+        acquire_with_ticket(&node, "r", early).await,
+        Vote::granted()
+    );
+    assert_eq!(node.queue_length(&resource("r")).await.unwrap(), 1);
 }
 
 #[tokio::test]
