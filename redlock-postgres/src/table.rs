@@ -87,8 +87,8 @@ impl Table {
 /// An expression that identifies a database on a running server.
 pub(crate) const DATABASE_ID: &str = "concat((extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint, current_database())";
 
-/// Part of the name of each routine. Once this version is published, each change of a routine needs
-/// a new one. CONTRIBUTING.md describes how to change the routines and the table.
+/// Part of the name of each routine. A changed routine needs a new version, and an incompatible
+/// release. CONTRIBUTING.md describes how to change the routines and the table.
 const ROUTINES_VERSION: u32 = 1;
 
 /// Part of the name of the primary key. It changes only if older routines must not use the table.
@@ -97,6 +97,20 @@ const TABLE_FORMAT: u32 = 1;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_statements_are_those_of_the_release() {
+        let lines = include_str!("setup.sql").lines();
+        let code = lines.filter_map(|line| line.split("--").next());
+        let words: Vec<_> = code.flat_map(str::split_whitespace).collect();
+        let digest = sha1_smol::Sha1::from(words.join(" ")).digest().to_string();
+        assert_eq!(
+            (ROUTINES_VERSION, TABLE_FORMAT, &*digest),
+            (1, 1, "0c922ec606bc19d50d5b92f4b2cd38836ed53329"),
+            "only an incompatible release may need new objects: after `cargo update`, all locks of \
+             a role without CREATE would fail. See CONTRIBUTING.md"
+        );
+    }
 
     #[test]
     fn names_that_could_change_the_sql_are_rejected() {
