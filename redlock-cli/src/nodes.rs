@@ -82,25 +82,19 @@ pub(crate) fn with_strict(common: &Common, config: PostgresConfig) -> PostgresCo
 
 /// Returns a builder with the nodes, for locks with this TTL.
 pub(crate) fn builder(common: &Common, ttl: Duration) -> Result<RedlockBuilder, Outcome> {
-    builder_with(common, configs(common)?, ttl)
-}
-
-/// The same with these nodes.
-pub(crate) fn builder_with(
-    common: &Common,
-    configs: Vec<NodeConfig>,
-    ttl: Duration,
-) -> Result<RedlockBuilder, Outcome> {
     let timeout = timeout(common, ttl);
     let mut builder = Redlock::builder().ttl(ttl).node_timeout(timeout);
-    for config in configs {
+    for config in configs(common)? {
         builder = match config {
             NodeConfig::Redis(config) => {
                 let node = redis_node(*config, timeout)?;
                 builder.node(with_safety_settings(common, node)?)
             }
             NodeConfig::Postgres(config) => {
-                builder.node(postgres_node(with_strict(common, *config), timeout)?)
+                // Cron starts many commands at once, and their listeners would take the connections
+                // of the application.
+                let config = with_strict(common, *config).without_notifications();
+                builder.node(postgres_node(config, timeout)?)
             }
         };
     }

@@ -26,7 +26,7 @@ use crate::{
     args::{Common, Run},
     duration::display,
     lock_commands::{LockRequest, acquire},
-    nodes::{NodeConfig, builder_with, configs, wait_for_slow_nodes},
+    nodes::{builder, wait_for_slow_nodes},
     outcome::{ExitCode, Outcome, print_message},
     signals::Signals,
 };
@@ -35,13 +35,7 @@ pub(crate) async fn run(common: &Common, args: &Run) -> Result<Outcome, Outcome>
     let ttl = args.ttl.unwrap_or_else(|| default_ttl(args));
     let grace = args.grace.unwrap_or_else(|| MAX_DEFAULT_GRACE.min(ttl / 3));
     let lock_ttl = ttl_without_grace(ttl, grace)?;
-    let mut configs = configs(common)?;
-    if args.once_per.is_some() {
-        configs = configs.into_iter().map(without_listener).collect();
-    }
-    let mut builder = builder_with(common, configs, lock_ttl)?
-        .grace(grace)
-        .observer(Notices);
+    let mut builder = builder(common, lock_ttl)?.grace(grace).observer(Notices);
     if let Some(owner) = &args.owner {
         builder = builder.owner(owner);
     }
@@ -327,15 +321,6 @@ fn default_ttl(args: &Run) -> Duration {
     };
     let ttl = (period / 2).clamp(DEFAULT_TTL, LONGEST_DEFAULT_TTL);
     ttl.min(args.max_hold.unwrap_or(Duration::MAX))
-}
-
-/// Makes a PostgreSQL node poll. Cron starts many commands at once, and their listeners would take
-/// the connections of the application.
-fn without_listener(config: NodeConfig) -> NodeConfig {
-    match config {
-        NodeConfig::Postgres(config) => NodeConfig::Postgres(config.without_notifications().into()),
-        redis @ NodeConfig::Redis(_) => redis,
-    }
 }
 
 /// The part of the TTL during which the command may run.

@@ -95,10 +95,15 @@ fn a_waiting_command_opens_one_connection_to_postgres() {
     let server = options.start().unwrap();
     let logins = || server.log().matches("connection authorized").count();
     run(&server.url(), &["lock", "job", "10m"], 0);
-    let before = logins();
-    let args = ["run", "job", "--once-per=2h", "--wait=4s", "--", "true"];
-    run(&server.url(), &args, 75);
-    assert_eq!(logins() - before, 1);
+    for (command, code) in [
+        ("run job --once-per=2h --wait=4s -- true", 75),
+        ("run job --wait=4s -- true", 75),
+        ("lock job 10m --wait=4s", 1),
+    ] {
+        let before = logins();
+        run(&server.url(), &Vec::from_iter(command.split(' ')), code);
+        assert_eq!(logins() - before, 1, "{command}");
+    }
 }
 
 fn on_both_stores(check: fn(Store)) {
