@@ -8,6 +8,8 @@ use redlock_redis::{
     ClientError, Connector, IntoConnector, Opened, SharedConnector, numbered_label,
 };
 
+#[cfg(feature = "cluster")]
+use crate::cluster_sender::ClusterSender;
 use crate::{
     batch::Batcher,
     connection::{Kind, RedisConnection},
@@ -31,7 +33,7 @@ impl Connector<RedisConnection> for Borrowed {
             Self::Multiplexed(connection) => Kind::Multiplexed(Batcher::start(connection.clone())),
             Self::Managed(connection) => Kind::Managed(Batcher::start(connection.clone())),
             #[cfg(feature = "cluster")]
-            Self::Cluster(connection) => Kind::Cluster(connection.clone()),
+            Self::Cluster(connection) => Kind::Cluster(ClusterSender::start(connection.clone())),
         };
         Ok(Opened::new(RedisConnection(kind)))
     }

@@ -18,6 +18,7 @@ use redlock_redis::{
 };
 
 use crate::{
+    cluster_sender::ClusterSender,
     connection::{Kind, RedisConnection, client_error},
     connector::{label, with_keepalive},
     credentials::Provider,
@@ -194,7 +195,8 @@ async fn open(
         // Without this limit, one hanging server would block all commands during master discovery.
         .set_response_timeout(timeout);
     let connection = client.get_async_connection_with_config(config).await?;
-    Ok(Opened::new(RedisConnection(Kind::Cluster(connection))))
+    let sender = ClusterSender::start(connection);
+    Ok(Opened::new(RedisConnection(Kind::Cluster(sender))))
 }
 
 /// The connections for commands have no user timeout. It would close the one to a master whose host

@@ -3,8 +3,6 @@
 use std::fmt;
 
 use futures::FutureExt;
-#[cfg(feature = "cluster")]
-use redis::cluster_async::ClusterConnection;
 use redis::{
     Cmd, ErrorKind, RedisError,
     aio::{ConnectionLike, ConnectionManager, MultiplexedConnection},
@@ -14,6 +12,8 @@ use redlock_redis::{ClientError, Command, Connection, ServerError, Value};
 use tokio::task::coop::unconstrained;
 
 use crate::batch::Batcher;
+#[cfg(feature = "cluster")]
+use crate::cluster_sender::ClusterSender;
 
 /// A connection of the `redis` crate, as a [`RedisNode`](crate::RedisNode) uses it.
 #[derive(Clone)]
@@ -24,7 +24,7 @@ pub(crate) enum Kind {
     Multiplexed(Batcher<MultiplexedConnection>),
     Managed(Batcher<ConnectionManager>),
     #[cfg(feature = "cluster")]
-    Cluster(ClusterConnection),
+    Cluster(ClusterSender),
 }
 
 impl Connection for RedisConnection {
@@ -35,7 +35,7 @@ impl Connection for RedisConnection {
             Kind::Multiplexed(batcher) => batcher.send(to_cmd(command)).await,
             Kind::Managed(batcher) => batcher.send(to_cmd(command)).await,
             #[cfg(feature = "cluster")]
-            Kind::Cluster(cluster) => send_to_cluster(cluster.clone(), command).boxed().await,
+            Kind::Cluster(cluster) => cluster.send(command, to_cmd(command)).await,
         };
         reply
             .and_then(redis::Value::extract_error)
@@ -84,66 +84,6 @@ fn fails_at_once(mut connection: impl ConnectionLike) -> bool {
     let ping = redis::cmd("PING");
     let reply = unconstrained(connection.req_packed_command(&ping)).now_or_never();
     matches!(reply, Some(Err(_)))
-}
-
-#[cfg(feature = "cluster")]
-async fn send_to_cluster(
-    mut cluster: ClusterConnection,
-    command: &Command<'_>,
-) -> redis::RedisResult<redis::Value> {
-    use redis::cluster_routing::{Route, RoutingInfo, SingleNodeRoutingInfo, SlotAddr};
-
-    if let Some((host, port)) = command.server() {
-        let host = match host {
-            "" => host_of_master(&mut cluster, port).await?,
-            host => host.to_owned(),
-        };
-        let server = SingleNodeRoutingInfo::ByAddress { host, port };
-        return cluster
-            .route_command(to_cmd(command), RoutingInfo::SingleNode(server))
-            .await;
-    }
-    let reply = cluster.req_packed_command(&to_cmd(command)).await;
-    let is_asked = matches!(&reply, Err(error) if error.code() == Some("ASK"));
-    if !is_asked {
-        return reply;
-    }
-    // The library waits for the reply to its `ASKING` before it sends the command, so on a busy
-    // connection another command uses up the permission. It redirects a pipeline as a whole. This
-    // is only safe after an `ASK`, which means that the key has left its old master.
-    let mut pipeline = redis::pipe();
-    pipeline.cmd("ASKING").add_command(to_cmd(command));
-    let owner = SingleNodeRoutingInfo::SpecificNode(Route::with_key(
-        command.routing_key(),
-        SlotAddr::Master,
-    ));
-    let mut replies = cluster.route_pipeline(pipeline, 0, 2, owner).await?;
-    replies
-        .pop()
-        .ok_or_else(|| (ErrorKind::Parse, "the pipeline has no reply").into())
-}
-
-/// Returns the host under which the library knows the master with this port.
-///
-/// The library reveals its addresses only in the reply to a command for all masters.
-#[cfg(feature = "cluster")]
-async fn host_of_master(cluster: &mut ClusterConnection, port: u16) -> redis::RedisResult<String> {
-    use std::collections::BTreeMap;
-
-    use redis::cluster_routing::{MultipleNodeRoutingInfo, RoutingInfo};
-
-    let masters = RoutingInfo::MultiNode((MultipleNodeRoutingInfo::AllMasters, None));
-    let replies = cluster.route_command(redis::cmd("PING"), masters).await?;
-    let replies: BTreeMap<String, redis::Value> = redis::from_redis_value(replies)?;
-    let suffix = format!(":{port}");
-    let host = replies
-        .keys()
-        .find_map(|address| address.strip_suffix(&suffix));
-    let host = host.ok_or((
-        ErrorKind::ClusterConnectionNotFound,
-        "no master has this port",
-    ))?;
-    Ok(host.trim_matches(['[', ']']).to_owned())
 }
 
 fn to_cmd(command: &Command<'_>) -> Cmd {

@@ -42,6 +42,7 @@ pub trait Connection: Clone + Send + Sync + 'static {
     /// # Cancel safety
     ///
     /// If the future is dropped, the connection must stay usable. The command may still be sent.
+    /// Many futures can also stay unpolled for long, so they should keep no place in a bounded queue.
     fn send(
         &self,
         command: &Command<'_>,

@@ -257,3 +257,15 @@ pub(crate) fn recorded(server: &Server, name: &str, argument: &str) -> Vec<Vec<S
         .filter(|words| words[0] == name && words.iter().any(|word| word == argument))
         .collect()
 }
+
+/// Starts more requests than a client library has places, and stops polling them. The node must
+/// still answer another one.
+pub(crate) async fn assert_not_jammed(node: &impl LockNode) {
+    let name = resource("r");
+    node.inspect(&name).await.unwrap();
+    let mut unpolled: Vec<_> = (0..500).map(|_| node.inspect(&name)).collect();
+    for request in &mut unpolled {
+        assert!(futures::poll!(tokio::task::coop::unconstrained(request)).is_pending());
+    }
+    node.inspect(&name).await.unwrap();
+}

@@ -16,7 +16,9 @@ use redlocks_tests::{
 };
 use tokio::time::timeout;
 
-use crate::helpers::{HOUR, exists, poll_and_drop, resource, token, ttl, until, user};
+use crate::helpers::{
+    HOUR, assert_not_jammed, exists, poll_and_drop, resource, token, ttl, until, user,
+};
 
 const TOKEN: &str = "a secret token";
 const MANY: u64 = 50;
@@ -242,6 +244,12 @@ async fn a_dropped_acquire_is_carried_out_before_its_release(adapter: Adapter) {
     let releases = join_all(claims().map(|(name, token)| node.release(name, token))).await;
     assert!(releases.iter().all(Result::is_ok));
     assert!(names.iter().all(|name| !exists(&server, name.as_str())));
+}
+
+each_adapter!(requests_that_are_not_polled_do_not_jam_the_connection);
+async fn requests_that_are_not_polled_do_not_jam_the_connection(adapter: Adapter) {
+    let server = Server::start().unwrap();
+    assert_not_jammed(&adapter.node(&server)).await;
 }
 
 each_adapter!(all_requests_fail_when_the_server_dies);

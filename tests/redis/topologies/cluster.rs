@@ -260,3 +260,12 @@ async fn values_are_cached_on_all_masters(adapter: Adapter) {
     }
     assert_eq!(owners.len(), 3);
 }
+
+each_adapter!(
+    #[ignore = "cluster"]
+    requests_that_are_not_polled_do_not_jam_the_connection
+);
+async fn requests_that_are_not_polled_do_not_jam_the_connection(adapter: Adapter) {
+    let cluster = Cluster::start().unwrap();
+    crate::helpers::assert_not_jammed(&adapter.cluster(cluster.urls())).await;
+}
