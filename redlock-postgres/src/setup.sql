@@ -39,8 +39,7 @@ IF pg_catalog.to_regclass('{table}') IS NULL THEN
         UNIQUE (id, token)
     ) WITH (
         -- Leaves room for renewals in the same page. Truncation would lock the whole table.
-        -- A long queue is not compressed at each hand-over.
-        fillfactor = 70, vacuum_truncate = off, toast_tuple_target = 8160
+        fillfactor = 70, vacuum_truncate = off
     );
     CREATE INDEX ON {table} (sweep_at);
     COMMENT ON TABLE {table} IS 'The distributed locks of redlocks. Deleting a row breaks its lock.';
@@ -63,7 +62,8 @@ END IF;
 END $setup$;
 
 -- The routines from here to `_apply` run only inside it, and inherit its search path. Most requests
--- lock a row once, with their condition, and then update it by its `ctid`.
+-- lock a row once, with their condition, and then update it by its `ctid`. The `ids` of a request
+-- are distinct.
 
 -- Returns what exists of a lock at this moment. `remaining` is in microseconds.
 CREATE OR REPLACE FUNCTION {routine}_read(
@@ -195,6 +195,9 @@ BEGIN
     ELSIF ticket IS NOT NULL AND queued_for IS DISTINCT FROM '{}' THEN
         IF NOT {routine}_enqueue(coalesce(queued_for, refusing), ticket, moment) THEN
             RETURN coalesce(refusal, '{}') || '{"busy": "row"}';
+        ELSIF pinned IS NULL AND ({routine}_read(refusing[1], moment)).remaining IS NULL THEN
+            -- A release came just before the ticket, and so has reserved nothing for it.
+            RETURN '{"busy": "row"}';
         END IF;
     END IF;
     RETURN coalesce(refusal, '{}') || jsonb_build_object(
@@ -512,7 +515,7 @@ END $$;
 -- A plan that was cached while the table was small must not scan it later.
 CREATE OR REPLACE FUNCTION {routine}_apply(batch text) RETURNS text LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp SET bytea_output = hex
-SET enable_seqscan = off SET plan_cache_mode = force_generic_plan AS $$
+SET enable_seqscan = off SET enable_tidscan = on SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     requests jsonb := batch;
     request jsonb;
@@ -574,7 +577,7 @@ BEGIN
     IF NOT must_be_durable THEN
         SET LOCAL synchronous_commit = off;
     ELSIF request ? 'is_strict' AND current_setting('synchronous_commit') = 'off' THEN
-        -- The setting has changed since the client connected.
+        -- The setting has changed since the client connected. All its requests have that flag.
         SET LOCAL synchronous_commit = on;
     END IF;
     RETURN to_jsonb(answers)::text;

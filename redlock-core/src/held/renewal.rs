@@ -229,7 +229,8 @@ impl RenewalQueue {
 /// A sliding window over the renewals, which are numbered as they start.
 ///
 /// If all late renewals were sent at once, most would time out behind the others. A plain limit
-/// would fill up with those for one hanging master of a cluster. The window moves past them.
+/// would fill up with those for one hanging master of a cluster. The window moves past them as soon
+/// as a later one ends.
 #[derive(Default)]
 struct Window {
     last_started: u64,
