@@ -34,9 +34,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-const HELD_LOCKS: usize = 1_000;
+// Enough to fill the queues of the client libraries, and few enough for an unoptimised build.
+const HELD_LOCKS: usize = 400;
 /// Half of them are followers of an election. Each has a name of its own.
-const WAITERS: usize = 1_000;
+const WAITERS: usize = 400;
 const READERS: usize = 50;
 const PERMITS: usize = 3;
 const JOBS: usize = 3;
