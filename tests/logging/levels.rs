@@ -132,6 +132,16 @@ fn each_start_of_a_job_is_one_line() {
 }
 
 #[test]
+fn an_election_that_ends_with_an_error_is_one_warning() {
+    let lines = log(LevelFilter::INFO, async |_, redlock| {
+        let election = redlock.leader("l").progress_timeout(Duration::ZERO);
+        election.run(async |_| ()).await.unwrap_err();
+    });
+    let start = "WARN message=this process has left an election error=the progress timeout is zero";
+    assert_eq!((lines.len(), count(&lines, start)), (1, 1), "{lines:#?}");
+}
+
+#[test]
 fn an_election_logs_an_outage_once_for_each_node_and_then_its_term() {
     let lines = log(LevelFilter::INFO, async |nodes, redlock| {
         nodes.iter().for_each(MemoryNode::crash);

@@ -130,7 +130,6 @@ async fn recipes_show_no_token() {
     let election = redlock.leader("leader");
     let lead = election.run(async |term| {
         transcript.debug(&(&election, term));
-        Ok::<_, Error>(())
     });
     timeout(SECOND / 2, lead).await.unwrap_err();
 

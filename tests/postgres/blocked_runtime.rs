@@ -269,13 +269,12 @@ async fn a_blocked_leader_keeps_its_lock_only_for_its_progress_timeout() {
         .unwrap()
         .leader("l")
         .progress_timeout(STEP + STEP / 4);
-    let body = async |_| -> anyhow::Result<()> {
+    let body = async |_| {
         thread::sleep(STEP);
         assert!(election.is_leader());
         thread::sleep(STEP + STEP / 4);
         assert!(!election.is_leader());
-        assert!(!server.cmd::<bool>(&["EXISTS", "l"])?);
-        Ok(())
+        assert!(!server.cmd::<bool>(&["EXISTS", "l"]).unwrap());
     };
     election.run_with_shutdown(sleep(STEP), body).await.unwrap();
     assert!(server.calls("pexpire").unwrap() > 2, "the body has not run");

@@ -124,9 +124,9 @@ async fn another_candidate_follows_a_leader_that_stops() {
                 ("l", Some(name))
             );
             terms.send((name, term.fence())).unwrap();
-            pending::<Result<(), Error>>().await
+            pending().await
         };
-        async move { election.run(lead).await }
+        election.run(lead)
     };
     let mut first = Box::pin(candidate(a, "a"));
     let (_, first_fence) = select! {

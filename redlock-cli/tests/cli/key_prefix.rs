@@ -122,7 +122,7 @@ async fn share_jobs(
     let (elected, mut terms) = tokio::sync::mpsc::unbounded_channel();
     let lead = election.run(async |_| {
         elected.send(()).unwrap();
-        pending::<Result<(), Error>>().await
+        pending().await
     });
     let observe = async {
         terms.recv().await;

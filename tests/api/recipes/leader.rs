@@ -122,15 +122,25 @@ async fn observers_see_each_leader_that_lasts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_error_of_the_body_ends_the_election() {
+async fn a_fleet_has_a_leader_again_after_the_work_has_failed_on_every_host() {
     let nodes = Nodes::new(3);
-    let election = process(&nodes, "one").leader("l");
-    let error = election
-        .run(async |_| Err(anyhow::anyhow!("no work")))
-        .await
-        .unwrap_err();
-    assert_eq!(error.to_string(), "no work");
-    assert_eq!(election.current_leader().await.unwrap(), None);
+    let recovers_at = Instant::now() + SECOND;
+    let elections = ["one", "two", "three"].map(|host| process(&nodes, host).leader("l"));
+    for election in &elections {
+        tokio::spawn(election.run(async move |_| {
+            while Instant::now() >= recovers_at {
+                sleep(SECOND).await;
+            }
+        }));
+    }
+    sleep(3 * SECOND).await;
+    let leaders = elections.iter().filter(|election| election.is_leader());
+    assert_eq!(leaders.count(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_invalid_name_ends_the_election() {
+    let nodes = Nodes::new(3);
     let invalid = process(&nodes, "one")
         .leader("")
         .run(async |_| ())
@@ -224,7 +234,7 @@ async fn a_process_that_does_not_lead_shuts_down_at_once() {
 #[tokio::test(start_paused = true)]
 async fn no_term_starts_after_the_signal() {
     let nodes = Nodes::new(3);
-    let body = async |_| -> Result<(), Error> { panic!("elected after the signal") };
+    let body = async |_| panic!("elected after the signal");
     process(&nodes, "one")
         .leader("l")
         .run_with_shutdown(async {}, body)
@@ -235,7 +245,7 @@ async fn no_term_starts_after_the_signal() {
 #[tokio::test(start_paused = true)]
 async fn a_loss_stops_the_clean_up_and_ends_the_shutdown() {
     let nodes = Nodes::new(3);
-    let body = async |term: Term| -> Result<(), Error> {
+    let body = async |term: Term| {
         term.shutdown().await;
         (0..3).for_each(|node| nodes.memory(node).crash());
         sleep(SECOND).await;
@@ -246,22 +256,6 @@ async fn a_loss_stops_the_clean_up_and_ends_the_shutdown() {
         .run_with_shutdown(sleep(SECOND), body)
         .await
         .unwrap();
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_error_of_the_clean_up_is_returned() {
-    let nodes = Nodes::new(3);
-    let election = process(&nodes, "one").leader("l");
-    let body = async |term: Term| {
-        term.shutdown().await;
-        Err(anyhow::anyhow!("not flushed"))
-    };
-    let error = election
-        .run_with_shutdown(sleep(SECOND), body)
-        .await
-        .unwrap_err();
-    assert_eq!(error.to_string(), "not flushed");
-    assert_eq!(election.current_leader().await.unwrap(), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -325,7 +319,7 @@ async fn configure_lock_sets_how_soon_a_leader_notices_that_its_lock_is_gone() {
     let election = process(&nodes, "one")
         .leader("l")
         .configure_lock(|lock| lock.ttl(60 * SECOND).renewal(often));
-    let body = async |_| -> Result<(), Error> {
+    let body = async |_| {
         (0..3).for_each(|node| nodes.memory(node).crash_and_forget());
         (0..3).for_each(|node| nodes.memory(node).restart());
         sleep(200 * MS).await;

@@ -158,6 +158,6 @@ async fn without_time_in_scripts_only_plain_locks_work(adapter: Adapter) {
 /// An election retries temporary errors without a limit, so it ends only after a permanent one.
 async fn election_error(redlock: &Redlock) -> Error {
     let election = redlock.leader("scheduler");
-    let elected = election.run(async |_| -> Result<(), Error> { panic!("it was elected") });
+    let elected = election.run(async |_| panic!("it was elected"));
     timeout(PATIENCE, elected).await.unwrap().unwrap_err()
 }
