@@ -41,7 +41,7 @@ pub const METRICS: &[Metric] = &[
     JOBS,
     HOLD_SECONDS,
     EXTENSIONS,
-    MARGIN_SECONDS,
+    REMAINING_SECONDS,
     LOSSES,
     RELEASES,
     RESTORED_KEYS,
@@ -129,8 +129,8 @@ pub(super) const EXTENSIONS: Metric = Metric {
     meaning: "extensions, by the renewal or by the holder",
 };
 
-pub(super) const MARGIN_SECONDS: Metric = Metric {
-    name: "redlock_margin_seconds",
+pub(super) const REMAINING_SECONDS: Metric = Metric {
+    name: "redlock_remaining_seconds",
     kind: MetricKind::Histogram,
     labels: &[],
     of_resource: true,

@@ -191,10 +191,10 @@ fn the_table_lists_the_recorded_metrics() {
     assert!(sum("redlock_releases_total", &["released"]) >= 1.0);
     let waited = sum("redlock_wait_seconds", &[]);
     assert!((0.1..0.11).contains(&waited), "{waited}");
-    let held = sum("redlock_hold_seconds", &["handed_on"]);
+    let held = sum("redlock_hold_seconds", &["detached"]);
     assert!((0.4..0.41).contains(&held), "{held}");
-    let margin = sum("redlock_margin_seconds", &[]);
-    assert!((1.0..2.0).contains(&margin), "{margin}");
+    let remaining = sum("redlock_remaining_seconds", &[]);
+    assert!((1.0..2.0).contains(&remaining), "{remaining}");
 }
 
 #[test]

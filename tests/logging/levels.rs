@@ -335,7 +335,7 @@ fn other_events_are_at_debug_or_below_and_contain_no_token() {
         "WARN message=still waiting",
         "DEBUG message=waited",
         "DEBUG message=lock not acquired",
-        "DEBUG message=lock handed on",
+        "DEBUG message=lock detached",
         "DEBUG message=lock adopted",
         "DEBUG message=node failed",
         "DEBUG message=lock not extended",

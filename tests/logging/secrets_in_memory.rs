@@ -62,7 +62,7 @@ async fn events_show_no_token() {
         "AttemptFinished {",
         "ExtendFailed {",
         "Extended {",
-        "HandedOn {",
+        "Detached {",
         "KeyRestored {",
         "LongWait {",
         "Lost {",

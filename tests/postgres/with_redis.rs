@@ -30,7 +30,7 @@ async fn two_redis_servers_and_postgres_survive_the_loss_of_any_one() {
         let mut guard = here.lock("r").fenced().await.unwrap();
         assert!(guard.fence() > last);
         // The lock is granted before the slowest server has answered.
-        let is_everywhere = async || guard.extend(HOUR).await.is_ok() && guard.margin() == 1;
+        let is_everywhere = async || guard.extend(HOUR).await.is_ok() && guard.spare_nodes() == 1;
         wait_until("all servers have the lock", is_everywhere).await;
         match redis.get_mut(lost) {
             Some(server) => server.kill(),

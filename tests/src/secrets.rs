@@ -11,7 +11,7 @@ use std::{
 };
 
 use redlocks::observe::{
-    AcquireFailed, Acquired, Adopted, AttemptFinished, ExtendFailed, Extended, HandedOn,
+    AcquireFailed, Acquired, Adopted, AttemptFinished, Detached, ExtendFailed, Extended,
     JobFinished, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered,
     Observer, ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
 };
@@ -165,7 +165,7 @@ impl Observer for Transcript {
         self.debug(event);
     }
 
-    fn handed_on(&self, event: &HandedOn<'_>) {
+    fn detached(&self, event: &Detached<'_>) {
         self.debug(event);
     }
 

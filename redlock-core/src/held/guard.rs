@@ -204,7 +204,7 @@ impl Guard {
     ///
     /// A slow node counts once its answer has been processed, which can be 5 ms after it has
     /// arrived.
-    pub fn margin(&self) -> usize {
+    pub fn spare_nodes(&self) -> usize {
         let needed = self.state.nodes().quorum.majority();
         let confirmed = self.state.state().held.confirmed();
         confirmed.len().saturating_sub(needed)

@@ -2,9 +2,9 @@ use std::time::Duration;
 
 use crate::types::{BILLION, ConfigError, Moment, Nanos, Ttl, nanos};
 
-/// The safety margin for clocks that run at different speeds.
+/// The allowance for clocks that run at different speeds.
 ///
-/// A lock is valid for its TTL minus this margin: a fraction of the TTL, rounded up, plus a
+/// A lock is valid for its TTL minus this allowance: a fraction of the TTL, rounded up, plus a
 /// constant. The fraction covers the speeds of the client's and the servers' clocks, the constant
 /// covers their resolution.
 ///
@@ -35,27 +35,27 @@ impl Drift {
         })
     }
 
-    /// The margin for this TTL.
+    /// The allowance for this TTL.
     #[must_use]
     pub fn allowance(self, ttl: Ttl) -> Duration {
-        Duration::from_nanos(self.margin(ttl.0))
+        Duration::from_nanos(self.allowance_nanos(ttl.0))
     }
 
-    /// How long a lock with this TTL is valid. Zero if the margin is longer than the TTL.
+    /// How long a lock with this TTL is valid. Zero if the allowance is longer than the TTL.
     #[must_use]
     pub fn validity(self, ttl: Ttl) -> Duration {
         Timing::new(self).validity(ttl)
     }
 
-    /// Subtracts the drift margin from a duration measured by another clock, giving a safe lower
+    /// Subtracts the drift allowance from a duration measured by another clock, giving a safe lower
     /// bound. Saturates at zero.
     #[must_use]
     pub fn within(self, time: Duration) -> Duration {
         let time = nanos(time);
-        Duration::from_nanos(time.saturating_sub(self.margin(time)))
+        Duration::from_nanos(time.saturating_sub(self.allowance_nanos(time)))
     }
 
-    fn margin(self, time: Nanos) -> Nanos {
+    fn allowance_nanos(self, time: Nanos) -> Nanos {
         // Seconds and nanoseconds are scaled separately, because dividing 128-bit numbers is slow.
         let ppb = u64::from(self.ppb);
         let of_seconds = (time / BILLION).saturating_mul(ppb);
@@ -87,7 +87,7 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// Timing with this margin for clock drift, no grace, and no maximum hold time.
+    /// Timing with this allowance for clock drift, no grace, and no maximum hold time.
     #[must_use]
     pub const fn new(drift: Drift) -> Self {
         Self {
@@ -122,8 +122,8 @@ impl Timing {
 
     /// When the [validity](Self::validity) of a lock that was requested at `started` ends.
     pub(super) fn valid_until(self, started: Moment, ttl: Ttl) -> Moment {
-        let margin = self.drift.margin(ttl.0);
-        started.plus(ttl.0.saturating_sub(margin))
+        let allowance = self.drift.allowance_nanos(ttl.0);
+        started.plus(ttl.0.saturating_sub(allowance))
     }
 
     /// The TTL of the key on the nodes: the TTL of the lock plus the grace, at most [`Ttl::MAX`].
@@ -145,7 +145,7 @@ impl Timing {
         started
             .plus(key_ttl.0)
             .plus(key_ttl.0)
-            .plus(self.drift.margin(key_ttl.0))
+            .plus(self.drift.allowance_nanos(key_ttl.0))
     }
 
     /// The longest time that a node keeps a key with this TTL, measured by the client's clock.
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_below_the_drift_margin_gives_no_validity() {
+    fn a_ttl_below_the_drift_allowance_gives_no_validity() {
         assert_eq!(Drift::default().validity(ttl(2)), Duration::ZERO);
         let huge = Drift::new(0.5, Duration::MAX).unwrap();
         assert_eq!(huge.validity(Ttl::MAX), Duration::ZERO);

@@ -14,7 +14,7 @@ fn only_one_client_holds_the_lock() {
     let guard = lock.lock().unwrap();
     assert!(guard.is_valid());
     assert!(guard.remaining() <= LONG);
-    assert_eq!((guard.margin(), nodes.count_keys("r")), (1, 3));
+    assert_eq!((guard.spare_nodes(), nodes.count_keys("r")), (1, 3));
     // The held resource cannot be locked again, but other resources can.
     for lock in [lock.clone(), redlock.options("r")] {
         assert!(lock.try_lock().unwrap().is_none());

@@ -9,8 +9,8 @@ use std::{
 };
 
 use redlocks::observe::{
-    AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, ExtendFailed, Extended,
-    HandedOn, JobFinished, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed,
+    AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, Detached, ExtendFailed,
+    Extended, JobFinished, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed,
     NodeRecovered, Observer, ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
 };
 
@@ -138,10 +138,10 @@ impl Observer for EventLog {
 
     fn extended(&self, event: &Extended<'_>) {
         let by = event.by.name();
-        let margin = event.margin;
+        let remaining = event.remaining;
         let validity = event.validity;
         self.note(
-            format!("extended by {by} with {margin:?} left for {validity:?}"),
+            format!("extended by {by} with {remaining:?} left for {validity:?}"),
             event,
         );
     }
@@ -157,7 +157,7 @@ impl Observer for EventLog {
     fn lost(&self, event: &Lost<'_>) {
         self.held.fetch_sub(1, Ordering::Relaxed);
         let Lost { reason, held, .. } = event;
-        assert!(event.margin <= SECOND, "{event:?}");
+        assert!(event.remaining <= SECOND, "{event:?}");
         self.note(format!("lost {reason:?} after {held:?}"), event);
     }
 
@@ -166,15 +166,15 @@ impl Observer for EventLog {
         self.note(
             format!(
                 "released after {:?} with {:?} left",
-                event.held, event.margin
+                event.held, event.remaining
             ),
             event,
         );
     }
 
-    fn handed_on(&self, event: &HandedOn<'_>) {
+    fn detached(&self, event: &Detached<'_>) {
         self.held.fetch_sub(1, Ordering::Relaxed);
-        self.note(format!("handed on after {:?}", event.held), event);
+        self.note(format!("detached after {:?}", event.held), event);
     }
 
     fn release_finished(&self, event: &ReleaseFinished<'_>) {

@@ -214,10 +214,10 @@ async fn renewal_restores_a_resource_that_one_node_has_lost() {
     let guard = lock.clone().await.unwrap();
     sleep(3 * SECOND).await;
     assert!(guard.is_valid());
-    assert_eq!(guard.margin(), 1);
+    assert_eq!(guard.spare_nodes(), 1);
     nodes.memory(1).evict(&resource("b"));
     sleep(SECOND).await;
-    assert_eq!(guard.margin(), 1, "the key on node b is not restored");
+    assert_eq!(guard.spare_nodes(), 1, "the key on node b is not restored");
     assert_eq!(nodes.tokens("b")[1].as_ref(), Some(guard.token()));
     // A resource that another client has acquired is not restored. The others on that node are
     // released.
@@ -225,7 +225,7 @@ async fn renewal_restores_a_resource_that_one_node_has_lost() {
     nodes.occupy([2], "a", 60 * SECOND).await;
     sleep(SECOND).await;
     assert!(guard.is_valid());
-    assert_eq!(guard.margin(), 0);
+    assert_eq!(guard.spare_nodes(), 0);
     guard.release().await;
     nodes.assert_clean(&redlock).await;
 }

@@ -12,7 +12,7 @@ use redlocks::{
     Error, Redlock, RedlockBuilder, Renewal, Retry,
     node::{Capability, Resource},
     observe::{
-        AcquireFailed, Acquired, Adopted, AttemptFinished, ExtendFailed, Extended, HandedOn,
+        AcquireFailed, Acquired, Adopted, AttemptFinished, Detached, ExtendFailed, Extended,
         JobFinished, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered,
         Observer, ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
     },
@@ -336,7 +336,7 @@ async fn into_lease_and_adopt() {
     log.read();
     sleep(10 * MS).await;
     let lease = guard.into_lease();
-    assert_eq!(log.read(), ["handed on after 10ms"]);
+    assert_eq!(log.read(), ["detached after 10ms"]);
     assert_eq!(log.gauges(), (0, 0));
     let guard = redlock.adopt(&lease).await.unwrap();
     assert_eq!(log.read(), ["adopted for 988ms"]);
@@ -419,7 +419,7 @@ panics! {
     key_restored KeyRestored<'_>,
     lost Lost<'_>,
     released Released<'_>,
-    handed_on HandedOn<'_>,
+    detached Detached<'_>,
     release_finished ReleaseFinished<'_>,
     node_failed NodeFailed<'_>,
     node_recovered NodeRecovered<'_>,
@@ -488,7 +488,7 @@ async fn a_panicking_observer_affects_neither_locks_nor_other_observers() {
         "restored",
         "lost",
         "released",
-        "handed on",
+        "detached",
         "freed",
         "failed",
     ] {
@@ -556,7 +556,7 @@ async fn gauges_return_to_zero() {
     redlock.settled().await;
     assert_eq!(log.gauges(), (0, 0));
     assert_eq!(log.count("waiting"), log.count("waited"));
-    let ends = ["released", "handed on", "lost"].map(|end| log.count(end));
+    let ends = ["released", "detached", "lost"].map(|end| log.count(end));
     assert_eq!(log.count("acquired"), ends.iter().sum::<usize>());
     assert!(ends[0] > 0 && ends[1] > 0, "{ends:?}");
     assert!(log.count("gave up cancelled") > 0);

@@ -187,7 +187,7 @@ async fn renewal_restores_keys_that_nodes_have_lost() {
     let nodes = Nodes::new(3);
     let redlock = renewed(&nodes);
     let guard = redlock.lock("r").await.unwrap();
-    assert_eq!(guard.margin(), 1);
+    assert_eq!(guard.spare_nodes(), 1);
     for round in 0..12 {
         nodes.memory(round % 3).evict(&r());
         // One renewal restores the key, and the next confirms it. Each timer can be a millisecond
@@ -195,7 +195,7 @@ async fn renewal_restores_keys_that_nodes_have_lost() {
         sleep(2 * (SECOND / 3 + MS)).await;
         assert!(guard.is_valid(), "lost in round {round}");
         assert_eq!(nodes.tokens("r"), vec![Some(guard.token().clone()); 3]);
-        assert_eq!(guard.margin(), 1);
+        assert_eq!(guard.spare_nodes(), 1);
     }
     guard.release().await;
     nodes.assert_clean(&redlock).await;

@@ -33,12 +33,12 @@ impl ClientWorkload {
         let duration = self.random().between(Duration::ZERO, ttl / 2) + too_long;
         let duration = if renewed { duration * 2 } else { duration };
         let before = self.until(&guard);
-        let margin = guard.margin();
+        let spare_nodes = guard.spare_nodes();
         self.client.sleep(duration).await;
         if renewed && self.until(&guard) > before {
             self.saw("renewed");
         }
-        if guard.margin() > margin {
+        if guard.spare_nodes() > spare_nodes {
             self.saw("one more node");
         }
         self.end(hold, guard).await;

@@ -47,8 +47,8 @@ pub(crate) fn survives_failures_of_single_nodes(recorder: &Recorder) -> CheckRes
     }
     fixture.sim.advance(TTL);
     let all = nodes - redlock.quorum().majority();
-    check(guard.margin() == all, || {
-        format!("the margin is {}", guard.margin())
+    check(guard.spare_nodes() == all, || {
+        format!("there are {} spare nodes", guard.spare_nodes())
     })?;
     let release = fixture.sim.block_on(guard.release());
     check(release.is_released(), || format!("{release}"))?;
