@@ -113,7 +113,7 @@ impl PostgresConfig {
     }
 
     /// Rejects a server that can lose locks in a crash, because `synchronous_commit` or `fsync` is
-    /// off. By default, it only causes a [warning](redlock_core::Warning::DelayedWrites). The
+    /// off. By default, it only causes a [warning](redlock_core::Warning::Risk). The
     /// node reads these settings when it connects. If `synchronous_commit` is turned off later, a
     /// strict node turns it on for its own commits.
     pub const fn strict(mut self) -> Self {
@@ -122,7 +122,7 @@ impl PostgresConfig {
     }
 
     /// Refuses to work as a superuser if an ordinary role can change the routines or triggers of
-    /// the table. By default, that only causes a [warning](redlock_core::Warning::UntrustedRole).
+    /// the table. By default, that only causes a [warning](redlock_core::Warning::Risk).
     /// The node checks this when it connects.
     pub const fn reject_untrusted_roles(mut self) -> Self {
         self.rejects_untrusted_roles = true;

@@ -323,7 +323,12 @@ async fn delayed_writes_cause_a_warning_and_the_strict_setting_rejects_them() {
         server.set(setting, "on").unwrap();
         let votes = async || strict.acquire(&name, &mine, hour()).await.is_ok();
         wait_until("the strict node votes", votes).await;
-        assert!(!strict.info().delays_writes());
+        assert!(
+            !strict
+                .info()
+                .risks()
+                .any(|(kind, _)| kind == "delayed_writes")
+        );
     }
 }
 

@@ -13,7 +13,7 @@ use redlocks_tests::{
     server::{Options, Server},
 };
 
-use crate::helpers::{HOUR, RETURN, exists, resource, token, ttl, until, votes};
+use crate::helpers::{HOUR, RETURN, exists, reports_eviction, resource, token, ttl, until, votes};
 
 async fn refusal(node: &AnyNode) -> NodeError {
     let error = node
@@ -48,7 +48,7 @@ async fn only_a_strict_node_rejects_a_server_that_may_evict_locks(adapter: Adapt
         );
         assert!(!exists(&server, "r"));
         let node = adapter.node(&server);
-        assert!(votes(&node).await && node.info().may_evict());
+        assert!(votes(&node).await && reports_eviction(&node));
     }
 }
 
@@ -59,7 +59,7 @@ async fn an_eviction_policy_without_a_memory_limit_is_accepted(adapter: Adapter)
         .args(["--maxmemory-policy", "allkeys-lru"]);
     let server = options.start().unwrap();
     let node = adapter.node(&server).strict();
-    assert!(votes(&node).await && !node.info().may_evict());
+    assert!(votes(&node).await && !reports_eviction(&node));
 }
 
 each_adapter!(a_strict_node_needs_persistence_or_a_quarantine);
@@ -159,14 +159,14 @@ async fn a_node_that_is_not_strict_notices_each_new_eviction_policy_and_keeps_vo
     let options = Options::new().args(["--maxmemory", "100mb"]);
     let server = options.start().unwrap();
     let node = adapter.node(&server);
-    assert!(votes(&node).await && !node.info().may_evict());
+    assert!(votes(&node).await && !reports_eviction(&node));
     let connection = server.connections().unwrap();
     for (policy, may_evict) in [("volatile-lru", true), ("noeviction", false)] {
         let command = ["CONFIG", "SET", "maxmemory-policy", policy];
         server.cmd::<()>(&command).unwrap();
         skip_a_minute().await;
         until(PATIENCE / 2, async || {
-            votes(&node).await && node.info().may_evict() == may_evict
+            votes(&node).await && reports_eviction(&node) == may_evict
         })
         .await;
         assert_eq!(server.connections().unwrap(), connection);

@@ -25,6 +25,12 @@ pub(crate) fn resource(name: &str) -> Resource {
     Resource::new(name).unwrap()
 }
 
+pub(crate) fn reports_eviction(node: &impl LockNode) -> bool {
+    node.info()
+        .risks()
+        .any(|(kind, _)| kind == "evicting_server")
+}
+
 pub(crate) fn token(bytes: impl AsRef<[u8]>) -> Token {
     Token::from_bytes(bytes.as_ref()).unwrap()
 }

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use crate::helpers::{
     HOUR,
     cluster::{name_on, votes_on},
-    resource, token, ttl,
+    reports_eviction, resource, token, ttl,
 };
 
 each_adapter!(
@@ -201,7 +201,7 @@ async fn each_master_of_a_cluster_is_checked_for_eviction(adapter: Adapter) {
         "{error}"
     );
     let node = adapter.cluster(cluster.urls());
-    assert!(votes_on(&node, "r").await && node.info().may_evict());
+    assert!(votes_on(&node, "r").await && reports_eviction(&node));
 }
 
 each_adapter!(

@@ -16,7 +16,9 @@ use redlocks_tests::{
     server::{Cluster, Options, Server},
 };
 
-use crate::helpers::{HOUR, cluster::partial, resource, token, ttl, until, votes};
+use crate::helpers::{
+    HOUR, cluster::partial, reports_eviction, resource, token, ttl, until, votes,
+};
 
 /// The indices of the masters, sorted by address. Listing visits them in this order.
 fn masters_in_order(cluster: &Cluster) -> Vec<usize> {
@@ -469,7 +471,7 @@ async fn masters_that_report_no_host_are_checked_and_listed(adapter: Adapter) {
     let node = adapter.cluster([cluster[0].url()]);
     let held = hold(&node, 30).await;
     assert_eq!(list(&node, None).await.unwrap().0, held);
-    assert!(node.info().may_evict());
+    assert!(reports_eviction(&node));
 }
 
 /// The server reports an empty host. `fred` would connect to that, so it needs an announced one.
