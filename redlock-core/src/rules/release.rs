@@ -21,6 +21,17 @@ pub enum ReleaseOutcome {
 }
 
 impl ReleaseOutcome {
+    /// The name of the variant in snake case, for logs and metrics.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Released => "released",
+            Self::Expired => "expired",
+            Self::TakenByAnother => "taken_by_another",
+            Self::Kept => "kept",
+            Self::Unknown => "unknown",
+        }
+    }
+
     /// Evaluates the responses to a release. `None` while further responses could change the
     /// result.
     #[must_use]

@@ -145,6 +145,18 @@ pub enum LossReason {
     NoProgress,
 }
 
+impl LossReason {
+    /// The name of the variant in snake case, for logs and metrics.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Expired => "expired",
+            Self::QuorumLost => "quorum_lost",
+            Self::HeldTooLong => "held_too_long",
+            Self::NoProgress => "no_progress",
+        }
+    }
+}
+
 /// The serialized form. Durations are in milliseconds.
 #[cfg(feature = "serde")]
 mod serialized {

@@ -152,6 +152,22 @@ pub enum FailureKind {
 }
 
 impl FailureKind {
+    /// The name of the variant in snake case, for logs and metrics.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Unreachable => "unreachable",
+            Self::TimedOut => "timed_out",
+            Self::Rejected => "rejected",
+            Self::Misconfigured => "misconfigured",
+            Self::Protocol => "protocol",
+            Self::Closed => "closed",
+            Self::Unsupported => "unsupported",
+            Self::Quarantined => "quarantined",
+            Self::Resharding => "resharding",
+            Self::Other => "other",
+        }
+    }
+
     /// Whether the same request fails again until the configuration or the server is changed.
     pub const fn is_permanent(self) -> bool {
         matches!(
