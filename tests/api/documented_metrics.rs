@@ -1,49 +1,42 @@
-//! The documentation and the dashboard use exactly the metrics that exist.
+//! The dashboard uses exactly the metrics that the book lists.
 
-use std::{collections::BTreeSet, fs, path::Path};
+use std::{collections::BTreeSet, fs, path::Path, sync::LazyLock};
 
-use redlocks::observe::{METRICS, Metric, MetricKind};
 use serde_json::Value;
 
 fn file(path: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)).unwrap()
 }
 
-/// The row of a metric in the table of the documentation.
-fn row(metric: &Metric) -> String {
-    let labels: Vec<_> = metric
-        .labels
-        .iter()
-        .map(|label| format!("`{label}`"))
-        .collect();
-    let labels = if labels.is_empty() {
-        String::new()
-    } else {
-        format!("{} ", labels.join(", "))
-    };
-    let Metric {
-        name,
-        kind,
-        meaning,
-        ..
-    } = metric;
-    let unit = if *kind == MetricKind::Histogram {
-        "seconds"
-    } else {
-        "count"
-    };
-    let kind = format!("{kind:?}").to_lowercase();
-    format!("| `{name}` | {kind} | {unit} | {labels}| {meaning} |")
+/// A row of the table in the book.
+pub(crate) struct Metric {
+    pub(crate) name: &'static str,
+    pub(crate) kind: &'static str,
+    pub(crate) unit: &'static str,
+    pub(crate) labels: Vec<&'static str>,
+    pub(crate) meaning: &'static str,
 }
 
-#[test]
-fn the_documentation_lists_all_metrics() {
-    let page = file("docs/observing.md");
-    let listed: Vec<_> = page
+pub(crate) static METRICS: LazyLock<Vec<Metric>> = LazyLock::new(|| {
+    include_str!("../../docs/observing.md")
         .lines()
         .filter(|line| line.starts_with("| `redlock_"))
-        .collect();
-    assert_eq!(listed, METRICS.iter().map(row).collect::<Vec<_>>());
+        .map(parse_row)
+        .collect()
+});
+
+fn parse_row(row: &'static str) -> Metric {
+    let cells: Vec<_> = row.split('|').map(str::trim).collect();
+    let ["", name, kind, unit, labels, meaning, ""] = cells[..] else {
+        panic!("invalid row: {row}");
+    };
+    Metric {
+        name: name.trim_matches('`'),
+        kind,
+        unit,
+        labels: words(labels),
+        meaning,
+    }
 }
 
 /// All queries of the dashboard.
@@ -76,7 +69,7 @@ fn metric(series: &str) -> Option<(&'static Metric, &str)> {
     METRICS.iter().find_map(|metric| {
         let suffix = series.strip_prefix(metric.name)?;
         let known = match metric.kind {
-            MetricKind::Histogram => ["_bucket", "_count", "_sum"].contains(&suffix),
+            "histogram" => ["_bucket", "_count", "_sum"].contains(&suffix),
             _ => suffix.is_empty(),
         };
         known.then_some((metric, suffix))

@@ -1,4 +1,4 @@
-//! `METRICS` lists exactly the metrics that are recorded.
+//! The book lists exactly the metrics that are recorded.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -6,7 +6,6 @@ use std::{
     time::Duration,
 };
 
-use metrics::Unit;
 use metrics_util::{
     MetricKind as Kind,
     debugging::{DebugValue, DebuggingRecorder},
@@ -15,9 +14,11 @@ use redlock_testkit::{MemoryNode, NodeExt};
 use redlocks::{
     Redlock,
     node::{Capability, Resource, Token, Ttl},
-    observe::{METRICS, Metric, MetricKind, MetricsObserver, Observer},
+    observe::{MetricsObserver, Observer},
 };
 use tokio::time::sleep;
+
+use crate::documented_metrics::{METRICS, Metric};
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -125,17 +126,11 @@ fn check(
     let mut listed: Vec<_> = METRICS.iter().map(|metric| metric.name).collect();
     listed.sort_unstable();
     assert_eq!(names, listed);
-    for metric in METRICS {
+    for metric in METRICS.iter() {
         let only = |word: &str| BTreeSet::from([word.to_owned()]);
         let entry = &recorded[metric.name];
-        let kind = format!("{:?}", metric.kind).to_lowercase();
-        assert_eq!(entry.kinds, only(&kind), "{}", metric.name);
-        let unit = if metric.kind == MetricKind::Histogram {
-            Unit::Seconds
-        } else {
-            Unit::Count
-        };
-        assert_eq!(entry.units, only(unit.as_str()), "{}", metric.name);
+        assert_eq!(entry.kinds, only(metric.kind), "{}", metric.name);
+        assert_eq!(entry.units, only(metric.unit), "{}", metric.name);
         assert_eq!(entry.descriptions, only(metric.meaning), "{}", metric.name);
         let labels: Vec<_> = metric
             .labels
@@ -202,10 +197,10 @@ fn the_resource_label_has_the_value_of_the_function() {
     let kind = |resource: &Resource| resource.as_str().split(':').next().unwrap().to_owned();
     let recorded = recorded(|| MetricsObserver::new().resource_label(kind));
     check(&recorded, |metric| {
-        if metric.of_resource {
-            vec!["resource"]
-        } else {
+        if metric.labels.contains(&"node") {
             Vec::new()
+        } else {
+            vec!["resource"]
         }
     });
     for (name, entry) in &recorded {

@@ -72,7 +72,7 @@ async fn events_show_no_token() {
         "Released {",
         "VolatileServer {",
         "WaitFinished {",
-        "WaitStarted {",
+        "WaitStarted",
         "lock acquired",
     ]);
 }

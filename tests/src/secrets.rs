@@ -10,11 +10,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use redlocks::observe::{
-    AcquireFailed, Acquired, Adopted, AttemptFinished, Detached, ExtendFailed, Extended,
-    JobFinished, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered,
-    Observer, ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
-};
+use redlocks::observe::{Event, NodeFailed, NodeRecovered, Observer, Warning};
 use tracing::{Level, subscriber::DefaultGuard};
 
 /// Collects all texts that a program could print. Clones share the texts.
@@ -113,64 +109,12 @@ impl io::Write for Transcript {
 /// The events are searched later, because the library catches the panics of observers.
 #[deny(clippy::missing_trait_methods)]
 impl Observer for Transcript {
+    fn event(&self, event: &Event<'_>) {
+        self.debug(event);
+    }
+
     fn warning(&self, event: &Warning) {
         self.display(event);
-    }
-
-    fn attempt_finished(&self, event: &AttemptFinished<'_>) {
-        self.debug(event);
-    }
-
-    fn wait_started(&self, event: &WaitStarted<'_>) {
-        self.debug(event);
-    }
-
-    fn long_wait(&self, event: &LongWait<'_>) {
-        self.debug(event);
-    }
-
-    fn wait_finished(&self, event: &WaitFinished<'_>) {
-        self.debug(event);
-    }
-
-    fn acquired(&self, event: &Acquired<'_>) {
-        self.debug(event);
-    }
-
-    fn acquire_failed(&self, event: &AcquireFailed<'_>) {
-        self.debug(event);
-    }
-
-    fn adopted(&self, event: &Adopted<'_>) {
-        self.debug(event);
-    }
-
-    fn extended(&self, event: &Extended<'_>) {
-        self.debug(event);
-    }
-
-    fn extend_failed(&self, event: &ExtendFailed<'_>) {
-        self.debug(event);
-    }
-
-    fn key_restored(&self, event: &KeyRestored<'_>) {
-        self.debug(event);
-    }
-
-    fn lost(&self, event: &Lost<'_>) {
-        self.debug(event);
-    }
-
-    fn released(&self, event: &Released<'_>) {
-        self.debug(event);
-    }
-
-    fn detached(&self, event: &Detached<'_>) {
-        self.debug(event);
-    }
-
-    fn release_finished(&self, event: &ReleaseFinished<'_>) {
-        self.debug(event);
     }
 
     fn node_failed(&self, event: &NodeFailed<'_>) {
@@ -179,14 +123,6 @@ impl Observer for Transcript {
     }
 
     fn node_recovered(&self, event: &NodeRecovered<'_>) {
-        self.debug(event);
-    }
-
-    fn leadership_changed(&self, event: &LeadershipChanged<'_>) {
-        self.debug(event);
-    }
-
-    fn job_finished(&self, event: &JobFinished<'_>) {
         self.debug(event);
     }
 }

@@ -9,9 +9,7 @@ use std::{
 };
 
 use redlocks::observe::{
-    AcquireFailed, AcquireFailure, Acquired, Adopted, AttemptFinished, Detached, ExtendFailed,
-    Extended, JobFinished, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed,
-    NodeRecovered, Observer, ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
+    AcquireFailure, Event, EventKind, NodeFailed, NodeRecovered, Observer, Warning,
 };
 
 use crate::support::SECOND;
@@ -73,112 +71,91 @@ impl EventLog {
 
 #[deny(clippy::missing_trait_methods)]
 impl Observer for EventLog {
+    fn event(&self, event: &Event<'_>) {
+        let line = match event.kind {
+            EventKind::AttemptFinished {
+                number,
+                failure,
+                holder,
+                remaining,
+                ..
+            } => {
+                let outcome = failure.map_or("granted", AcquireFailure::name);
+                assert_eq!(holder.is_some(), remaining.is_some(), "{event:?}");
+                let until = remaining
+                    .map(|remaining| format!(" for {remaining:?}"))
+                    .unwrap_or_default();
+                format!("attempted {number} {outcome}{until}")
+            }
+            EventKind::WaitStarted { .. } => {
+                self.waiters.fetch_add(1, Ordering::Relaxed);
+                "waiting".to_owned()
+            }
+            EventKind::LongWait { time, .. } => format!("waiting for {time:?}"),
+            EventKind::WaitFinished { time, .. } => {
+                self.waiters.fetch_sub(1, Ordering::Relaxed);
+                format!("waited {time:?}")
+            }
+            EventKind::Acquired {
+                attempts,
+                waited,
+                validity,
+                ..
+            } => {
+                self.held.fetch_add(1, Ordering::Relaxed);
+                format!("acquired by {attempts} in {waited:?} for {validity:?}")
+            }
+            EventKind::AcquireFailed {
+                reason,
+                attempts,
+                waited,
+                ..
+            } => format!("gave up {} after {attempts} in {waited:?}", reason.name()),
+            EventKind::Adopted { validity, .. } => {
+                self.held.fetch_add(1, Ordering::Relaxed);
+                format!("adopted for {validity:?}")
+            }
+            EventKind::Extended {
+                by,
+                remaining,
+                validity,
+                ..
+            } => {
+                let by = by.name();
+                format!("extended by {by} with {remaining:?} left for {validity:?}")
+            }
+            EventKind::ExtendFailed { by, .. } => format!("not extended by {}", by.name()),
+            EventKind::KeyRestored { label, .. } => format!("restored {label}"),
+            EventKind::Lost {
+                reason,
+                held,
+                remaining,
+                ..
+            } => {
+                self.held.fetch_sub(1, Ordering::Relaxed);
+                assert!(remaining <= SECOND, "{event:?}");
+                format!("lost {reason:?} after {held:?}")
+            }
+            EventKind::Released {
+                held, remaining, ..
+            } => {
+                self.held.fetch_sub(1, Ordering::Relaxed);
+                format!("released after {held:?} with {remaining:?} left")
+            }
+            EventKind::Detached { held, .. } => {
+                self.held.fetch_sub(1, Ordering::Relaxed);
+                format!("detached after {held:?}")
+            }
+            EventKind::ReleaseFinished { outcome, .. } => format!("freed {outcome:?}"),
+            EventKind::LeadershipChanged { is_leader, .. } => format!("leader {is_leader}"),
+            EventKind::JobFinished { outcome, .. } => format!("job {}", outcome.name()),
+            other => format!("{other:?}"),
+        };
+        self.note(line, event);
+    }
+
     fn warning(&self, event: &Warning) {
         self.note("warned".to_owned(), event);
-    }
-
-    fn attempt_finished(&self, event: &AttemptFinished<'_>) {
-        let AttemptFinished {
-            number,
-            failure,
-            holder,
-            remaining,
-            ..
-        } = event;
-        let outcome = failure.map_or("granted", AcquireFailure::name);
-        assert_eq!(holder.is_some(), remaining.is_some(), "{event:?}");
-        let until = remaining
-            .map(|remaining| format!(" for {remaining:?}"))
-            .unwrap_or_default();
-        self.note(format!("attempted {number} {outcome}{until}"), event);
-    }
-
-    fn wait_started(&self, event: &WaitStarted<'_>) {
-        self.waiters.fetch_add(1, Ordering::Relaxed);
-        self.note("waiting".to_owned(), event);
-    }
-
-    fn long_wait(&self, event: &LongWait<'_>) {
-        self.note(format!("waiting for {:?}", event.time), event);
-    }
-
-    fn wait_finished(&self, event: &WaitFinished<'_>) {
-        self.waiters.fetch_sub(1, Ordering::Relaxed);
-        self.note(format!("waited {:?}", event.time), event);
-    }
-
-    fn acquired(&self, event: &Acquired<'_>) {
-        self.held.fetch_add(1, Ordering::Relaxed);
-        let Acquired {
-            attempts,
-            waited,
-            validity,
-            ..
-        } = event;
-        self.note(
-            format!("acquired by {attempts} in {waited:?} for {validity:?}"),
-            event,
-        );
-    }
-
-    fn acquire_failed(&self, event: &AcquireFailed<'_>) {
-        let reason = event.reason.name();
-        let attempts = event.attempts;
-        let waited = event.waited;
-        self.note(
-            format!("gave up {reason} after {attempts} in {waited:?}"),
-            event,
-        );
-    }
-
-    fn adopted(&self, event: &Adopted<'_>) {
-        self.held.fetch_add(1, Ordering::Relaxed);
-        self.note(format!("adopted for {:?}", event.validity), event);
-    }
-
-    fn extended(&self, event: &Extended<'_>) {
-        let by = event.by.name();
-        let remaining = event.remaining;
-        let validity = event.validity;
-        self.note(
-            format!("extended by {by} with {remaining:?} left for {validity:?}"),
-            event,
-        );
-    }
-
-    fn extend_failed(&self, event: &ExtendFailed<'_>) {
-        self.note(format!("not extended by {}", event.by.name()), event);
-    }
-
-    fn key_restored(&self, event: &KeyRestored<'_>) {
-        self.note(format!("restored {}", event.label), event);
-    }
-
-    fn lost(&self, event: &Lost<'_>) {
-        self.held.fetch_sub(1, Ordering::Relaxed);
-        let Lost { reason, held, .. } = event;
-        assert!(event.remaining <= SECOND, "{event:?}");
-        self.note(format!("lost {reason:?} after {held:?}"), event);
-    }
-
-    fn released(&self, event: &Released<'_>) {
-        self.held.fetch_sub(1, Ordering::Relaxed);
-        self.note(
-            format!(
-                "released after {:?} with {:?} left",
-                event.held, event.remaining
-            ),
-            event,
-        );
-    }
-
-    fn detached(&self, event: &Detached<'_>) {
-        self.held.fetch_sub(1, Ordering::Relaxed);
-        self.note(format!("detached after {:?}", event.held), event);
-    }
-
-    fn release_finished(&self, event: &ReleaseFinished<'_>) {
-        self.note(format!("freed {:?}", event.outcome), event);
     }
 
     fn node_failed(&self, event: &NodeFailed<'_>) {
@@ -190,13 +167,5 @@ impl Observer for EventLog {
 
     fn node_recovered(&self, event: &NodeRecovered<'_>) {
         self.note("node recovered".to_owned(), event);
-    }
-
-    fn leadership_changed(&self, event: &LeadershipChanged<'_>) {
-        self.note(format!("leader {}", event.is_leader), event);
-    }
-
-    fn job_finished(&self, event: &JobFinished<'_>) {
-        self.note(format!("job {}", event.outcome.name()), event);
     }
 }

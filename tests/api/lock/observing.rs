@@ -11,11 +11,7 @@ use redlock_testkit::{Fault, RequestKind};
 use redlocks::{
     Error, Redlock, RedlockBuilder, Renewal, Retry,
     node::{Capability, Resource},
-    observe::{
-        AcquireFailed, Acquired, Adopted, AttemptFinished, Detached, ExtendFailed, Extended,
-        JobFinished, KeyRestored, LeadershipChanged, LongWait, Lost, NodeFailed, NodeRecovered,
-        Observer, ReleaseFinished, Released, WaitFinished, WaitStarted, Warning,
-    },
+    observe::{Event, EventKind, NodeFailed, NodeRecovered, Observer, Warning},
 };
 use tokio::time::{Instant, sleep};
 
@@ -406,25 +402,10 @@ macro_rules! panics {
 }
 
 panics! {
+    event Event<'_>,
     warning Warning,
-    attempt_finished AttemptFinished<'_>,
-    wait_started WaitStarted<'_>,
-    long_wait LongWait<'_>,
-    wait_finished WaitFinished<'_>,
-    acquired Acquired<'_>,
-    acquire_failed AcquireFailed<'_>,
-    adopted Adopted<'_>,
-    extended Extended<'_>,
-    extend_failed ExtendFailed<'_>,
-    key_restored KeyRestored<'_>,
-    lost Lost<'_>,
-    released Released<'_>,
-    detached Detached<'_>,
-    release_finished ReleaseFinished<'_>,
     node_failed NodeFailed<'_>,
     node_recovered NodeRecovered<'_>,
-    leadership_changed LeadershipChanged<'_>,
-    job_finished JobFinished<'_>,
 }
 
 /// Causes all events.
@@ -568,12 +549,11 @@ async fn a_long_wait_is_reported_every_thirty_seconds_with_the_holder() {
     struct LongWaits(Mutex<Vec<(Duration, Option<String>)>>);
 
     impl Observer for LongWaits {
-        fn long_wait(&self, event: &LongWait<'_>) {
-            let owner = event
-                .holder
-                .and_then(|holder| holder.name())
-                .map(str::to_owned);
-            self.0.lock().unwrap().push((event.time, owner));
+        fn event(&self, event: &Event<'_>) {
+            if let EventKind::LongWait { time, holder, .. } = event.kind {
+                let owner = holder.and_then(|holder| holder.name()).map(str::to_owned);
+                self.0.lock().unwrap().push((time, owner));
+            }
         }
     }
 

@@ -306,20 +306,15 @@ async fn observers_see_one_call_and_the_permit() {
         }
     }
     impl Observer for Log {
-        fn acquired(&self, event: &Acquired<'_>) {
-            self.add(format!("acquired {:?}", event.resources));
-        }
-        fn released(&self, event: &Released<'_>) {
-            self.add(format!("released {:?}", event.resources));
-        }
-        fn acquire_failed(&self, event: &AcquireFailed<'_>) {
-            self.add(format!("gave up {:?}", event.reason));
-        }
-        fn wait_started(&self, _: &WaitStarted<'_>) {
-            self.add("waiting".into());
-        }
-        fn wait_finished(&self, _: &WaitFinished<'_>) {
-            self.add("waited".into());
+        fn event(&self, event: &Event<'_>) {
+            match event.kind {
+                EventKind::Acquired { .. } => self.add(format!("acquired {:?}", event.resources)),
+                EventKind::Released { .. } => self.add(format!("released {:?}", event.resources)),
+                EventKind::AcquireFailed { reason, .. } => self.add(format!("gave up {reason:?}")),
+                EventKind::WaitStarted { .. } => self.add("waiting".into()),
+                EventKind::WaitFinished { .. } => self.add("waited".into()),
+                _ => {}
+            }
         }
     }
     let nodes = Nodes::new(3);

@@ -11,7 +11,7 @@ use std::{
 
 use futures::future::{Either, select};
 use redlock_core::{
-    AttemptFinished, LockNode, NodeError, Observer, Operation, Redlock, Reply, Request,
+    Event, EventKind, LockNode, NodeError, Observer, Operation, Redlock, Reply, Request,
 };
 use redlock_testkit::{Network, SimClient, SimCluster, SimLink, SimRandom, SimRuntime};
 
@@ -262,8 +262,13 @@ impl Interceptor for ReportAttempts {
 struct SplitVotes(Arc<Mutex<Turns>>);
 
 impl Observer for SplitVotes {
-    fn attempt_finished(&self, event: &AttemptFinished<'_>) {
-        if event.failure.is_some() && event.holder.is_none() {
+    fn event(&self, event: &Event<'_>) {
+        if let EventKind::AttemptFinished {
+            failure: Some(_),
+            holder: None,
+            ..
+        } = event.kind
+        {
             self.0.lock().unwrap().count_hand_over();
         }
     }

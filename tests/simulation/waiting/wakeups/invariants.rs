@@ -4,7 +4,7 @@ use std::{
     time::Duration,
 };
 
-use redlock_core::{AcquireFailure, AttemptFinished, Guard, LossSignal, Moment, Resource, Token};
+use redlock_core::{AcquireFailure, Event, EventKind, Guard, LossSignal, Moment, Resource, Token};
 use redlock_testkit::{MemoryNode, SimRuntime};
 
 use super::{
@@ -219,14 +219,20 @@ impl WaitInvariants {
     }
 
     /// An attempt of a client has ended.
-    pub(super) fn attempt_finished(&self, client: usize, event: &AttemptFinished<'_>) {
+    pub(super) fn count_split_votes(&self, client: usize, event: &Event<'_>) {
+        let EventKind::AttemptFinished {
+            failure, holder, ..
+        } = event.kind
+        else {
+            return;
+        };
         let mut state = self.state();
         let client = state
             .resource(event.resources.first())
             .clients
             .entry(client)
             .or_default();
-        let is_split = event.failure == Some(AcquireFailure::Contended) && event.holder.is_none();
+        let is_split = failure == Some(AcquireFailure::Contended) && holder.is_none();
         client.split_votes = if is_split { client.split_votes + 1 } else { 0 };
     }
 

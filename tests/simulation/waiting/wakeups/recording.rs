@@ -1,6 +1,6 @@
 use std::{fmt, sync::Arc};
 
-use redlock_core::{AttemptFinished, LockNode, NodeError, Observer, Operation, Reply, Request};
+use redlock_core::{Event, LockNode, NodeError, Observer, Operation, Reply, Request};
 use redlock_testkit::SimLink;
 
 use super::invariants::WaitInvariants;
@@ -31,8 +31,8 @@ pub(super) struct RecordingObserver {
 }
 
 impl Observer for RecordingObserver {
-    fn attempt_finished(&self, event: &AttemptFinished<'_>) {
-        self.invariants.attempt_finished(self.client, event);
+    fn event(&self, event: &Event<'_>) {
+        self.invariants.count_split_votes(self.client, event);
     }
 }
 
