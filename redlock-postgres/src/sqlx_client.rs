@@ -60,7 +60,7 @@ impl<'c> FenceTransaction<Transaction<'c, Postgres>> for Redlock {
         let pinned = query.fetch_all(&mut **transaction).await;
         let pinned = pinned.map_err(|error| Error::Transaction(Arc::new(error)))?;
         let missing = (pinned.len() < keys.len()).then_some(LossReason::QuorumLost);
-        match lease.lost().or(missing) {
+        match lease.earlier_loss().or(missing) {
             Some(reason) => Err(Error::lost(lease.resources(), reason, None)),
             None => Ok(()),
         }

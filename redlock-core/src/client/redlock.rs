@@ -94,7 +94,7 @@ impl Redlock {
             ..LockSettings::default()
         };
         let extended = self.adopt_with(lease, settings).await?.into_lease();
-        if let Some(reason) = extended.lost() {
+        if let Some(reason) = extended.earlier_loss() {
             return Err(Error::lost(lease.resources(), reason, None));
         }
         Ok(match lease.until() {

@@ -18,7 +18,7 @@ pub(crate) async fn adopt(
 ) -> Result<Guard, Error> {
     let nodes = &locks.nodes;
     nodes.background.start()?;
-    if let Some(reason) = lease.lost() {
+    if let Some(reason) = lease.earlier_loss() {
         // The previous holder is already releasing the remaining keys.
         return Err(Error::lost(lease.resources(), reason, None));
     }

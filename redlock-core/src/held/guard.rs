@@ -255,7 +255,7 @@ impl Guard {
     /// it any more: use [`Redlock::adopt`](crate::Redlock::adopt),
     /// [`extend`](crate::Redlock::extend) or [`release`](crate::Redlock::release) with the lease.
     ///
-    /// The lease of a lost lock is [lost](Lease::lost) as well, and can only be released.
+    /// The lease of a lost lock can only be released.
     #[must_use = "without its lease the lock stays until its ttl is over"]
     pub fn into_lease(self) -> Lease {
         let lease = self.lease();

@@ -19,6 +19,20 @@ use crate::{
 #[non_exhaustive]
 pub enum Error {
     /// Other clients compete for the lock, and none of them has a majority.
+    ///
+    /// **A wait for a held lock does not end with this**, but with [`TimedOut`](Self::TimedOut). To
+    /// learn whether another client had the lock, call [`is_contended`](Self::is_contended):
+    ///
+    /// ```
+    /// # async fn example(lock: redlock_core::Lock) -> Result<(), redlock_core::Error> {
+    /// match lock.timeout(std::time::Duration::from_secs(5)).await {
+    ///     Ok(_guard) => println!("working"),
+    ///     Err(error) if error.is_contended() => println!("another client is working"),
+    ///     Err(error) => return Err(error),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     #[error("could not {request}: {0}", request = .0.request())]
     Contended(Box<Report>),
     /// Too few nodes answered.

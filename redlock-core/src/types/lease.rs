@@ -14,7 +14,9 @@ use super::{
 /// expires, because clocks of different machines cannot be compared. `adopt` finds out from the
 /// nodes whether the lock is still held.
 ///
-/// A lease of a [lost](Self::lost) lock cannot be adopted or extended.
+/// **A lease is a snapshot, and does not show whether the lock is still held.** For that, use the
+/// guard or its [`LossSignal`](crate::LossSignal). A lease that was taken after a loss cannot be
+/// adopted or extended.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(
@@ -112,7 +114,8 @@ impl Lease {
     /// The keys of a lost lock are deleted, at the latest after the
     /// [grace](crate::RedlockBuilder::grace). So no process may continue with it, even if the nodes
     /// still have the keys.
-    pub const fn lost(&self) -> Option<LossReason> {
+    #[doc(hidden)]
+    pub const fn earlier_loss(&self) -> Option<LossReason> {
         self.lost
     }
 }
@@ -270,14 +273,14 @@ mod tests {
             (lease.validity(), lease.until()),
             (900 * MS, Some(at(7000)))
         );
-        assert_eq!(lease.lost(), None);
+        assert_eq!(lease.earlier_loss(), None);
 
         let lease = lease.into_lost(LossReason::QuorumLost);
         assert_eq!(
             (lease.validity(), lease.until()),
             (Duration::ZERO, Some(at(7000)))
         );
-        assert_eq!(lease.lost(), Some(LossReason::QuorumLost));
+        assert_eq!(lease.earlier_loss(), Some(LossReason::QuorumLost));
     }
 
     #[cfg(feature = "serde")]
@@ -321,14 +324,14 @@ mod tests {
             ] {
                 let json = to_json(&lease(b"t").into_lost(reason));
                 assert!(json.contains(&format!(r#""lost":"{text}""#)), "{json}");
-                assert_eq!(from_json(&json).lost(), Some(reason));
+                assert_eq!(from_json(&json).earlier_loss(), Some(reason));
             }
         }
 
         #[test]
         fn optional_fields_can_be_missing() {
             let lease = from_json(r#"{"resource":"a","token":"t","ttl_ms":10}"#);
-            assert_eq!((lease.lost(), lease.fence()), (None, None));
+            assert_eq!((lease.earlier_loss(), lease.fence()), (None, None));
         }
 
         #[test]

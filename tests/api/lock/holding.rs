@@ -286,13 +286,13 @@ async fn a_lease_of_a_lost_lock_contains_the_reason() {
     let nodes = Nodes::new(3);
     let redlock = nodes.redlock();
     let mut guard = redlock.lock("r").await.unwrap();
-    assert_eq!(guard.lease().lost(), None);
+    assert_eq!(guard.lease().earlier_loss(), None);
     nodes.memory(0).evict(guard.resource());
     nodes.memory(1).evict(guard.resource());
     guard.extend(SECOND).await.unwrap_err();
-    assert_eq!(guard.lease().lost(), Some(LossReason::QuorumLost));
+    assert_eq!(guard.lease().earlier_loss(), Some(LossReason::QuorumLost));
     let lease = guard.into_lease();
-    assert_eq!(lease.lost(), Some(LossReason::QuorumLost));
+    assert_eq!(lease.earlier_loss(), Some(LossReason::QuorumLost));
     let error = redlock.adopt(&lease).await.unwrap_err();
     assert!(
         matches!(
