@@ -144,7 +144,7 @@ async fn recipes_show_no_token() {
     cache.fault_reads(CacheFault::Fail);
     transcript.error(&get("not read").await.unwrap_err());
 
-    transcript.check(&["Reentrant", "could not acquire", "Term", "Failed"]);
+    transcript.check(&["Reentrant", "could not acquire", "Term", "value not cached"]);
 }
 
 #[tokio::test(start_paused = true)]

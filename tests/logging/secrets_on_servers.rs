@@ -7,7 +7,7 @@ use redlock_testkit::NodeExt;
 use redlocks::{
     Lease, Redlock, RedlockBuilder,
     adapter::{Connection, FromUrl, Node, ServerCache},
-    cache::{Cache, CacheLifetime},
+    cache::Cache,
     fred::{
         FredConnection, FredNode,
         fred::{
@@ -373,8 +373,8 @@ impl Search {
     }
 
     async fn use_cache<C: Connection>(&self, cache: &ServerCache<C>) {
-        let lifetime = CacheLifetime::new(PATIENCE, PATIENCE).unwrap();
-        let written = cache.write("key", b"value", lifetime).await;
+        let ttl = Ttl::new(PATIENCE).unwrap();
+        let written = cache.write("key", b"value", ttl).await;
         let read = cache.read("key").await;
         for error in [written.err(), read.err()].iter().flatten() {
             self.transcript.error(error);

@@ -374,32 +374,11 @@ fn a_custom_node_stores_locks_in_files() {
     });
 }
 
-fn assert_computed_once(output: &str) {
-    for sentence in [
-        "50 clients without a cached value:\n    50 got a fresh value, 0 the stale one",
-        "    computations: 1\n50 clients with a cached value:\n    50 got a fresh value",
-        "    computations: 1\na stale value: ",
-        "    the first client got: rates, computed 2 times\n",
-        "    computations: 2\n",
-    ] {
-        assert!(output.contains(sentence), "missing: {sentence}\n{output}");
-    }
-}
-
 #[test]
 #[ignore = "slow"]
 fn one_of_fifty_clients_computes_in_memory() {
     run_example(&example("stampede"), 0, |output, _| {
-        assert_computed_once(output)
-    });
-}
-
-#[test]
-#[ignore = "slow"]
-fn one_of_fifty_clients_computes_on_servers() {
-    run_example(&example("stampede"), 5, |output, servers| {
-        assert_computed_once(output);
-        assert_eq!(count_keys(servers), 1, "only the value must be left");
+        assert_eq!(output, "asking the bank\n50 callers got the rate 1.08\n");
     });
 }
 

@@ -151,7 +151,8 @@ pub fn leases(input: &[u8]) {
     let json = serde_json::to_string(&lease).unwrap();
     assert_eq!(serde_json::from_str::<Lease>(&json).unwrap(), lease);
     // Counters follow the clock, which reaches this number in the year 2112.
-    let is_usable = lease.earlier_loss().is_none() && lease.fence().is_none_or(|it| it.get() < 1 << 52);
+    let is_usable =
+        lease.earlier_loss().is_none() && lease.fence().is_none_or(|it| it.get() < 1 << 52);
     run(async {
         let redlock = redlock(fake_node(Vec::new(), |_| Ok(Value::ok())));
         if let Ok(guard) = redlock.adopt(&lease).await {

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_core::{ComputeError, Error, OnOutage, Renewal, StoreResult, ValueSource};
+use redlock_core::{ComputeError, Error, Renewal};
 use redlock_testkit::{CacheFault, MemoryCache, MemoryNode};
 use redlocks::blocking::Redlock;
 
@@ -44,11 +44,7 @@ fn a_computed_value_is_cached() {
         Ok::<_, ()>("computed".to_owned())
     });
     let first = first.unwrap();
-    assert!(
-        matches!(first.source(), ValueSource::Computed(StoreResult::Yes)),
-        "{first:?}"
-    );
-    assert_eq!(first.value(), "computed");
+    assert_eq!(first, "computed");
     assert!(redlock.settled(LONG).unwrap());
     let count_calls = || nodes.iter().map(|node| node.calls().total()).sum::<u64>();
     let calls = count_calls();
@@ -56,8 +52,7 @@ fn a_computed_value_is_cached() {
         .get_or_compute(&cache, "k", LONG)
         .run(|| -> Result<String, ()> { panic!("the value is cached") })
         .unwrap();
-    assert!(matches!(next.source(), ValueSource::Cached), "{next:?}");
-    assert_eq!(next.value(), "computed");
+    assert_eq!(next, "computed");
     assert_eq!(count_calls(), calls, "a cached value needs no lock");
     assert_eq!(count_keys(&nodes), 0);
 }
@@ -78,7 +73,7 @@ fn after_a_failure_the_next_caller_computes() {
         .get_or_compute(&cache, "k", LONG)
         .run(|| Ok::<_, ()>("printed".to_owned()))
         .unwrap();
-    assert!(next.is_computed());
+    assert_eq!(next, "printed");
 }
 
 #[test]
@@ -101,11 +96,8 @@ fn only_one_of_several_threads_computes() {
             .map(|thread| thread.join().unwrap().unwrap())
             .collect()
     });
-    assert!(
-        all.iter().all(|result| result.value() == "number 0"),
-        "{all:?}"
-    );
-    assert_eq!(all.iter().filter(|result| result.is_computed()).count(), 1);
+    assert!(all.iter().all(|result| result == "number 0"), "{all:?}");
+    assert_eq!(computed.load(SeqCst), 1);
     assert!(redlock.settled(LONG).unwrap());
     assert_eq!(count_keys(&nodes), 0);
 }
@@ -123,9 +115,9 @@ fn a_computation_can_block_and_use_locks() {
             .lock("source")
             .map_err(ComputeError::Lock)?
             .is_valid();
-        Ok::<_, ComputeError<()>>(format!("{} {part}", inner.value()))
+        Ok::<_, ComputeError<()>>(format!("{inner} {part}"))
     });
-    assert_eq!(result.unwrap().value(), "inner true");
+    assert_eq!(result.unwrap(), "inner true");
 }
 
 #[test]
@@ -144,11 +136,7 @@ fn the_lock_is_renewed_during_the_computation() {
         assert_eq!(count_keys(&nodes), 3);
         Ok::<_, ()>("late".to_owned())
     });
-    let result = result.unwrap();
-    assert!(
-        matches!(result.source(), ValueSource::Computed(StoreResult::Yes)),
-        "{result:?}"
-    );
+    assert_eq!((result.unwrap().as_str(), cache.writes()), ("late", 1));
 }
 
 #[test]
@@ -161,11 +149,7 @@ fn a_value_is_not_stored_after_the_lock_was_lost() {
         Ok::<_, ()>("late".to_owned())
     });
     let result = result.unwrap();
-    assert!(
-        matches!(result.source(), ValueSource::Computed(StoreResult::TooLate)),
-        "{result:?}"
-    );
-    assert_eq!((result.value().as_str(), cache.writes()), ("late", 0));
+    assert_eq!((result.as_str(), cache.writes()), ("late", 0));
 }
 
 #[test]
@@ -198,14 +182,11 @@ fn nothing_is_computed_if_the_lock_or_the_cache_fails() {
     let error = request().run(compute).unwrap_err();
     assert!(matches!(error, ComputeError::Cache(_)), "{error:?}");
     cache.fault_reads(CacheFault::Hang);
-    let unlocked = request()
-        .cache_timeout(20 * MS)
-        .on_cache_outage(OnOutage::Compute);
-    let result = unlocked.run(|| Ok::<_, ()>("unlocked".to_owned())).unwrap();
-    assert!(
-        matches!(result.source(), ValueSource::Unlocked(_)),
-        "{result:?}"
-    );
+    let error = request().cache_timeout(20 * MS).run(compute).unwrap_err();
+    let ComputeError::Cache(error) = error else {
+        panic!("{error:?}")
+    };
+    assert_eq!(error.to_string(), "the cache failed: no answer within 20ms");
     cache.fault_reads(CacheFault::None);
 
     let before = count_keys(&nodes);

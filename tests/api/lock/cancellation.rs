@@ -81,14 +81,8 @@ async fn dropping_a_waiting_get_or_compute_leaves_no_key() {
             })
         };
         let (one, two, three) = tokio::join!(get(), get(), get());
-        let all = [one, two, three];
-        assert_eq!(
-            all.iter()
-                .flatten()
-                .filter(|found| found.is_computed())
-                .count(),
-            1
-        );
+        assert_eq!([one, two, three].map(Result::unwrap), ["value"; 3]);
+        assert_eq!(cache.writes(), 1);
     });
     assert!(polls.await > 20);
 }

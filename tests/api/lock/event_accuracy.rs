@@ -7,7 +7,7 @@ use futures::{StreamExt, future::join};
 use redlock_testkit::{Fault, MemoryCache, RequestKind};
 use redlocks::{
     Redlock, RedlockBuilder, Renewal, Retry,
-    cache::{CachedResult, OnOutage, StoreResult, ValueSource},
+    cache::ComputeError,
     node::{Delivery, FailureKind},
     observe::Observer,
 };
@@ -141,15 +141,12 @@ async fn nodes_that_fail_an_admin_request_are_reported() {
 /// The resource that is locked to compute the key `k`.
 const RESOURCE: &str = "k#compute";
 
-async fn compute(redlock: &Redlock, cache: &MemoryCache) -> CachedResult<String> {
+async fn compute(redlock: &Redlock, cache: &MemoryCache) -> Result<String, ComputeError<()>> {
     let request = redlock
         .get_or_compute(cache, "k", 60 * SECOND)
         .timeout(20 * SECOND);
-    let request = request.on_lock_outage(OnOutage::Compute);
-    request
-        .run(async || Ok::<_, std::io::Error>("value".to_owned()))
-        .await
-        .unwrap()
+    let request = request.configure_lock(|lock| lock.retry(Retry::none()));
+    request.run(async || Ok("value".to_owned())).await
 }
 
 #[tokio::test(start_paused = true)]
@@ -158,11 +155,7 @@ async fn get_or_compute_reports_one_wait_with_many_attempts() {
     let (redlock, log) = observed(nodes.builder());
     let cache = MemoryCache::on_tokio();
     nodes.occupy(0..3, RESOURCE, 5 * SECOND).await;
-    let found = compute(&redlock, &cache).await;
-    assert!(
-        matches!(found.source(), ValueSource::Computed(StoreResult::Yes)),
-        "{found:?}"
-    );
+    assert_eq!(compute(&redlock, &cache).await.unwrap(), "value");
     let events = log.read();
     let count = |start: &str| events.iter().filter(|line| line.starts_with(start)).count();
     assert_eq!(
@@ -188,10 +181,7 @@ async fn a_waiting_caller_notices_an_outage() {
         nodes.memory(1).hang();
     };
     let (found, ()) = join(compute(&redlock, &cache), outage).await;
-    assert!(
-        matches!(found.source(), ValueSource::Unlocked(_)),
-        "{found:?}"
-    );
+    assert!(matches!(found, Err(ComputeError::Lock(_))), "{found:?}");
     assert!(start.elapsed() < 6 * SECOND, "{:?}", start.elapsed());
     assert_eq!((log.count("waiting"), log.count("gave up")), (1, 1));
 }

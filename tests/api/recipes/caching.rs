@@ -16,16 +16,14 @@ use futures::{FutureExt, future::join_all};
 use redlock_testkit::{CacheFault, Fault, MemoryCache};
 use redlocks::{
     Error, Redlock, Renewal,
-    cache::{
-        Cache, CacheLifetime, CacheValue, CachedResult, ComputeError, GetOrCompute, StoreResult,
-        ValueSource,
-    },
+    cache::{Cache, CacheValue, ComputeError, GetOrCompute},
+    node::Ttl,
 };
 use tokio::time::{Instant, sleep};
 
 use crate::support::{MS, Nodes, SECOND};
 
-pub(crate) type ComputeResult = Result<CachedResult<String>, ComputeError<&'static str>>;
+pub(crate) type ComputeResult = Result<String, ComputeError<&'static str>>;
 
 /// Three nodes with a latency of one millisecond, a cache, and the number of computations.
 pub(crate) struct Setup {
@@ -56,7 +54,7 @@ impl Setup {
         self.request_by(&self.redlock)
     }
 
-    pub(crate) fn request_by(&self, redlock: &Redlock) -> GetOrCompute<'_> {
+    fn request_by(&self, redlock: &Redlock) -> GetOrCompute<'_> {
         redlock
             .get_or_compute(&self.cache, "k", SECOND)
             .configure_lock(|lock| lock.ttl(SECOND))
@@ -79,15 +77,12 @@ impl Setup {
 
     pub(crate) async fn cached(&self) -> Option<String> {
         let cached = self.cache.read("k").await.unwrap()?;
-        Some(String::from_utf8(cached.value).unwrap())
+        Some(String::from_utf8(cached).unwrap())
     }
 
-    pub(crate) async fn put(&self, value: &str, fresh_for: Duration, stale_for: Duration) {
-        let lifetime = CacheLifetime::new(fresh_for, stale_for).unwrap();
-        self.cache
-            .write("k", value.as_bytes(), lifetime)
-            .await
-            .unwrap();
+    async fn put(&self, value: &str) {
+        let ttl = Ttl::new(SECOND).unwrap();
+        self.cache.write("k", value.as_bytes(), ttl).await.unwrap();
     }
 
     pub(crate) async fn assert_clean(&self) {
@@ -99,25 +94,16 @@ impl Setup {
 pub(crate) const RESOURCE: &str = "k#compute";
 
 pub(crate) fn value(result: &ComputeResult) -> &str {
-    result.as_ref().unwrap().value()
+    result.as_ref().unwrap()
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_first_caller_computes_and_the_next_one_gets_the_cached_value() {
     let setup = Setup::new();
     let first = setup.get(setup.request()).await.unwrap();
-    assert!(
-        matches!(first.source(), ValueSource::Computed(StoreResult::Yes)),
-        "{first:?}"
-    );
-    assert!(first.is_computed());
     let before = setup.nodes.memory(0).calls().acquire;
     let next = setup.get(setup.request()).await.unwrap();
-    assert!(matches!(next.source(), ValueSource::Cached), "{next:?}");
-    assert_eq!(
-        (first.into_value(), next.into_value()),
-        ("1".to_owned(), "1".to_owned())
-    );
+    assert_eq!((first, next), ("1".to_owned(), "1".to_owned()));
     assert_eq!(
         setup.nodes.memory(0).calls().acquire,
         before,
@@ -126,6 +112,9 @@ async fn the_first_caller_computes_and_the_next_one_gets_the_cached_value() {
     // After a second, the value is no longer fresh.
     sleep(SECOND).await;
     assert_eq!(value(&setup.get(setup.request()).await), "2");
+    // An evicted value is also computed again.
+    setup.cache.forget("k");
+    assert_eq!(value(&setup.get(setup.request()).await), "3");
     setup.assert_clean().await;
 }
 
@@ -135,11 +124,6 @@ async fn fifty_callers_of_one_process_compute_once_and_do_not_queue_for_the_lock
     let all: Vec<ComputeResult> = join_all((0..50).map(|_| setup.get(setup.request()))).await;
     assert!(all.iter().all(|got| value(got) == "1"), "{all:?}");
     assert_eq!(setup.computed(), 1);
-    let computed = all
-        .iter()
-        .filter(|got| got.as_ref().unwrap().is_computed())
-        .count();
-    assert_eq!(computed, 1);
     // Only the computing task makes an attempt, and perhaps the next task in the queue.
     let attempts = setup.nodes.memory(0).calls().acquire;
     assert!(attempts <= 2, "{attempts} attempts");
@@ -174,11 +158,10 @@ async fn a_waiting_caller_finds_the_value_without_the_lock() {
     let start = Instant::now();
     let (got, ()) = tokio::join!(setup.get(setup.request()), async {
         sleep(500 * MS).await;
-        setup.put("by another", SECOND, Duration::ZERO).await;
+        setup.put("by another").await;
     });
     let found = got.unwrap();
-    assert!(matches!(found.source(), ValueSource::Cached), "{found:?}");
-    assert_eq!(found.value(), "by another");
+    assert_eq!(found, "by another");
     assert!(start.elapsed() < 650 * MS, "{:?}", start.elapsed());
     assert!(setup.cache.reads() < 20, "{} reads", setup.cache.reads());
 }
@@ -222,49 +205,6 @@ async fn different_keys_do_not_wait_for_each_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stale_value_is_returned_while_another_caller_computes() {
-    let setup = Setup::new();
-    setup.put("old", MS, 60 * SECOND).await;
-    sleep(10 * MS).await;
-    let other = setup.nodes.redlock();
-    let get = async |redlock: &Redlock, after: Duration| {
-        sleep(after).await;
-        let start = Instant::now();
-        let got = setup
-            .get(setup.request_by(redlock).stale_for(60 * SECOND))
-            .await;
-        (got.unwrap(), start.elapsed())
-    };
-    // The other callers start while the first is still computing.
-    let later = 20 * MS;
-    let ((first, _), (here, took_here), (there, took_there)) = tokio::join!(
-        get(&setup.redlock, Duration::ZERO),
-        get(&setup.redlock, later),
-        get(&other, later),
-    );
-    assert!(
-        matches!(first.source(), ValueSource::Computed(StoreResult::Yes)),
-        "{first:?}"
-    );
-    for (stale, took) in [(here, took_here), (there, took_there)] {
-        assert!(matches!(stale.source(), ValueSource::Stale), "{stale:?}");
-        assert_eq!(stale.value(), "old");
-        assert!(took < 20 * MS, "{took:?}");
-    }
-    assert_eq!(get(&other, MS).await.0.value(), "1");
-    setup.assert_clean().await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_stale_value_is_not_returned_without_stale_for() {
-    let setup = Setup::new();
-    setup.put("old", MS, 60 * SECOND).await;
-    sleep(10 * MS).await;
-    let (one, two) = tokio::join!(setup.get(setup.request()), setup.get(setup.request()));
-    assert_eq!((value(&one), value(&two)), ("1", "1"));
-}
-
-#[tokio::test(start_paused = true)]
 async fn after_a_failed_computation_the_next_caller_computes() {
     let setup = Setup::new();
     let tries = Cell::new(0);
@@ -290,10 +230,7 @@ async fn after_a_failed_computation_the_next_caller_computes() {
         .filter(|got| matches!(got, Err(ComputeError::Compute("no"))));
     assert_eq!(failed.count(), 2);
     assert_eq!(
-        all.iter()
-            .flatten()
-            .filter(|found| found.value() == "3")
-            .count(),
+        all.iter().flatten().filter(|found| *found == "3").count(),
         3
     );
     setup.assert_clean().await;
@@ -378,11 +315,7 @@ async fn a_value_computed_after_the_lock_was_lost_is_returned_but_not_stored() {
         setup.get(fresh).await
     });
     let slow = slow.unwrap();
-    assert!(
-        matches!(slow.source(), ValueSource::Computed(StoreResult::TooLate)),
-        "{slow:?}"
-    );
-    assert_eq!((slow.value().as_str(), value(&quick)), ("1", "2"));
+    assert_eq!((slow.as_str(), value(&quick)), ("1", "2"));
     assert_eq!(setup.cached().await.as_deref(), Some("2"));
 }
 
@@ -391,11 +324,9 @@ async fn a_write_ends_with_the_lock() {
     let setup = Setup::new();
     setup.cache.fault_writes(CacheFault::Hang);
     let request = setup.request().cache_timeout(60 * SECOND);
-    let found = setup.get(request).await.unwrap();
-    assert!(
-        matches!(found.source(), ValueSource::Computed(StoreResult::TooLate)),
-        "{found:?}"
-    );
+    let start = Instant::now();
+    assert_eq!(value(&setup.get(request).await), "1");
+    assert!(start.elapsed() < 2 * SECOND, "{:?}", start.elapsed());
     setup.assert_clean().await;
 }
 
@@ -422,24 +353,18 @@ async fn invalid_settings_are_rejected_before_any_request() {
     let setup = Setup::new();
     let request = |fresh_for| setup.redlock.get_or_compute(&setup.cache, "k", fresh_for);
     for (invalid, expected) in [
-        (
-            request(Duration::ZERO),
-            "a cached value cannot be fresh for 0ns",
-        ),
+        (request(Duration::ZERO), "the ttl 0ns is below"),
         (
             request(SECOND).configure_lock(|lock| lock.ttl(Duration::ZERO)),
             "the ttl 0ns is below",
         ),
-        (
-            request(SECOND).stale_for(Duration::MAX),
-            "a cached value cannot be fresh for 1s and",
-        ),
+        (request(Duration::MAX), "is above the maximum"),
     ] {
         let error = setup.get(invalid).await.unwrap_err();
         let ComputeError::Lock(Error::Config(error)) = error else {
             panic!("{error}")
         };
-        assert!(error.to_string().starts_with(expected), "{error}");
+        assert!(error.to_string().contains(expected), "{error}");
     }
     assert_eq!((setup.cache.reads(), setup.computed()), (0, 0));
 }
@@ -451,7 +376,8 @@ async fn a_key_can_be_any_text() {
         let found = setup
             .get(setup.redlock.get_or_compute(&setup.cache, key, SECOND))
             .await;
-        assert!(found.unwrap().is_computed(), "{key:?}");
+        let cached = setup.cache.read(key).await.unwrap();
+        assert_eq!(cached, Some(found.unwrap().into_bytes()), "{key:?}");
     }
 }
 
@@ -477,24 +403,16 @@ async fn a_value_that_cannot_be_decoded_is_computed_again() {
         }
     }
     let setup = Setup::new();
-    setup
-        .put("written by another version", SECOND, Duration::ZERO)
-        .await;
+    setup.put("written by another version").await;
     let get = |number| {
         setup
             .request()
             .run(async move || Ok::<_, &str>(Number(number)))
     };
-    let unwritten = get(0).await.unwrap();
-    let ValueSource::Computed(StoreResult::Failed(error)) = unwritten.source() else {
-        panic!("{unwritten:?}")
-    };
-    assert!(
-        error.to_string().contains("zero cannot be written"),
-        "{error}"
-    );
-    assert!(get(7).await.unwrap().is_computed());
-    assert_eq!(get(8).await.unwrap().into_value().0, 7);
+    assert_eq!(get(0).await.unwrap().0, 0);
+    assert_eq!(setup.cache.writes(), 1, "zero must not be written");
+    assert_eq!(get(7).await.unwrap().0, 7);
+    assert_eq!(get(8).await.unwrap().0, 7);
 }
 
 #[tokio::test(start_paused = true)]
@@ -508,7 +426,7 @@ async fn the_future_can_be_spawned() {
             sleep(MS).await;
             Ok::<_, &str>(text.clone())
         });
-        found.await.unwrap().into_value()
+        found.await.unwrap()
     };
     assert_eq!(tokio::spawn(task).await.unwrap(), "borrowed");
 }

@@ -145,7 +145,7 @@ fn one_of_several_threads_computes_a_value() {
     thread::scope(|scope| {
         let threads: Vec<_> = (0..4).map(|_| scope.spawn(get)).collect();
         for thread in threads {
-            assert_eq!(thread.join().unwrap().unwrap().value(), "value");
+            assert_eq!(thread.join().unwrap().unwrap(), "value");
         }
     });
     assert_eq!(computed.into_inner(), 1);

@@ -6,10 +6,7 @@ use std::sync::{
 };
 
 use futures::{StreamExt, future::join_all};
-use redlocks::{
-    Redlock,
-    cache::{Cache, CachedResult, ValueSource},
-};
+use redlocks::{Redlock, cache::Cache};
 use redlocks_tests::server::Server;
 
 use super::{
@@ -27,20 +24,17 @@ struct Client {
 }
 
 impl Client {
-    async fn get(&self) -> CachedResult<String> {
+    async fn get(&self) -> String {
         self.get_while(async { tokio::time::sleep(300 * MS).await })
             .await
     }
 
     /// If this client computes the value, `work` is part of the computation.
-    async fn get_while(&self, work: impl Future<Output = ()>) -> CachedResult<String> {
+    async fn get_while(&self, work: impl Future<Output = ()>) -> String {
         let request = self
             .redlock
             .get_or_compute(&*self.cache, "rates", 600_000 * MS);
-        let request = request
-            .stale_for(600_000 * MS)
-            .timeout(LONG)
-            .cache_timeout(LONG);
+        let request = request.timeout(LONG).cache_timeout(LONG);
         let found = request.run(async || {
             let count = self.computed.fetch_add(1, Ordering::Relaxed) + 1;
             work.await;
@@ -61,11 +55,11 @@ fn clients(libraries: Libraries, servers: &[Server]) -> (Vec<Client>, Arc<Atomic
 }
 
 also_with_mixed_libraries!(
-    one_of_fifty_clients_computes_a_missing_or_stale_value,
+    one_of_fifty_clients_computes_a_missing_value,
     flavor = "multi_thread",
     worker_threads = 2
 );
-async fn one_of_fifty_clients_computes_a_missing_or_stale_value(libraries: Libraries) {
+async fn one_of_fifty_clients_computes_a_missing_value(libraries: Libraries) {
     let servers = five();
     let (clients, computed) = clients(libraries, &servers);
     // Connect the clients one at a time. On a busy machine, connecting all at once takes longer
@@ -74,40 +68,10 @@ async fn one_of_fifty_clients_computes_a_missing_or_stale_value(libraries: Libra
         client.redlock.check().await.unwrap();
     }
     // Two tasks of each client.
-    let get_all = || join_all(clients.iter().chain(&clients).map(Client::get));
-    let all = get_all().await;
-    assert!(all.iter().all(|found| found.value() == "1"), "{all:?}");
-    assert_eq!(all.iter().filter(|found| found.is_computed()).count(), 1);
+    let all = join_all(clients.iter().chain(&clients).map(Client::get)).await;
+    assert!(all.iter().all(|found| found == "1"), "{all:?}");
     assert_eq!(computed.load(Ordering::Relaxed), 1);
 
-    // Makes the value stale. Late callers may get the new one.
-    servers[0]
-        .cmd::<u64>(&["PEXPIRE", "redlocks:cache:rates", "600000"])
-        .unwrap();
-    let all = get_all().await;
-    let mut stale = 0;
-    let mut fresh = 0;
-    for found in &all {
-        match found.source() {
-            ValueSource::Stale => {
-                assert_eq!(found.value(), "1");
-                stale += 1;
-            }
-            _ => {
-                assert_eq!(
-                    found.value(),
-                    &(computed.load(Ordering::Relaxed)).to_string()
-                );
-                fresh += 1;
-            }
-        }
-    }
-    // No client computes if the votes are split. Otherwise one does.
-    assert!(
-        computed.load(Ordering::Relaxed) <= 2,
-        "{fresh} fresh, {stale} stale"
-    );
-    assert!(stale > 0);
     for client in &clients {
         client.redlock.settled().await;
     }
@@ -121,10 +85,9 @@ async fn the_value_is_returned_if_a_majority_of_the_servers_dies_meanwhile(libra
     let (clients, _) = clients(libraries, &servers);
     let outage = async { servers[1..4].iter_mut().for_each(Server::kill) };
     let found = clients[0].get_while(outage).await;
-    assert_eq!(found.value(), "1");
+    assert_eq!(found, "1");
     // A cached value needs no lock.
-    let second = clients[1].get().await;
-    assert!(matches!(second.source(), ValueSource::Cached), "{second:?}");
+    assert_eq!(clients[1].get().await, "1");
 }
 
 also_with_mixed_libraries!(the_lock_of_a_computation_can_be_listed_and_reset);
@@ -160,7 +123,7 @@ async fn the_lock_of_a_computation_can_be_listed_and_reset(libraries: Libraries)
         listed.len() >= 3 && removed.len() >= 3,
         "{listed:?} {removed:?}"
     );
-    assert_eq!(found.value(), "1");
+    assert_eq!(found, "1");
     redlock.settled().await;
     // The second value is only cached if its computation did not notice the reset.
     assert!((1..=2).contains(&count_keys(&servers)));

@@ -4,8 +4,8 @@ use std::{collections::HashSet, time::Duration};
 
 use futures::{StreamExt, future::join_all};
 use redlock_core::{
-    Cache, CacheAge, CacheEntry, CacheLifetime, Delivery, FailureKind, Fence, KeyState, LockNode,
-    Redlock, ResourceSet, RestartPolicy, Vote,
+    Cache, Delivery, FailureKind, Fence, KeyState, LockNode, Redlock, ResourceSet, RestartPolicy,
+    Vote,
 };
 use redlock_testkit::NodeExt;
 use redlocks::adapter::{Durability, ServerCache};
@@ -244,14 +244,14 @@ each_adapter!(
 async fn values_are_cached_on_all_masters(adapter: Adapter) {
     let cluster = Cluster::start().unwrap();
     let cache = ServerCache::on(adapter.cluster(cluster.urls()));
-    let freshness = CacheLifetime::new(PATIENCE, PATIENCE).unwrap();
     let mut owners = HashSet::new();
     for key in (0..30).flat_map(|n| [format!("k{n}"), format!("{{k{n}}}:more"), format!("}}k{n}")])
     {
-        cache.write(&key, key.as_bytes(), freshness).await.unwrap();
+        // The value looks like a redirection.
+        let value = format!("ASK for {key}").into_bytes();
+        cache.write(&key, &value, ttl(HOUR)).await.unwrap();
         let cached = cache.read(&key).await.unwrap();
-        let value = key.clone().into_bytes();
-        assert_eq!(cached, Some(CacheEntry::new(value, CacheAge::Fresh)));
+        assert_eq!(cached, Some(value));
         owners.insert(
             cluster
                 .owner(cluster.slot(&format!("redlocks:cache:{key}")).unwrap())
