@@ -294,7 +294,7 @@ mod tests {
         let is_listed = |name: &str| entry(name.into(), b"token".to_vec(), 5).is_some();
         assert!(!is_listed("redlocks:epoch"));
         assert!(!is_listed("redlocks:cache:a"));
-        assert!(is_listed("a#compute"));
+        assert!(is_listed("a#redlocks:compute"));
         assert!(is_listed("redlock:a"));
         assert_eq!(
             entry(b"a".to_vec(), b"token".to_vec(), -1)

@@ -17,7 +17,7 @@ use redlocks::blocking::Redlock;
 const MS: Duration = Duration::from_millis(1);
 const LONG: Duration = Duration::from_secs(60);
 /// The resource that is locked while the cache key `k` is computed.
-const RESOURCE: &str = "k#compute";
+const RESOURCE: &str = "k#redlocks:compute";
 
 fn setup() -> (Vec<MemoryNode>, Redlock, MemoryCache) {
     let nodes = MemoryNode::cluster(3);
@@ -169,13 +169,14 @@ fn nothing_is_computed_if_the_lock_or_the_cache_fails() {
     let (nodes, redlock, cache) = setup();
     let request = || redlock.get_or_compute(&cache, "k", LONG);
     let compute = || -> Result<String, ()> { panic!("computed without the lock") };
-    let other = redlock.lock(RESOURCE).unwrap();
-    let error = request().timeout(50 * MS).run(compute).unwrap_err();
+    let while_computing = request().run(|| request().timeout(50 * MS).run(compute));
+    let Err(ComputeError::Compute(error)) = while_computing else {
+        panic!("{while_computing:?}")
+    };
     assert!(
         matches!(error, ComputeError::Lock(Error::TimedOut { .. })),
         "{error:?}"
     );
-    drop(other);
     assert!(redlock.settled(LONG).unwrap());
 
     cache.fault_reads(CacheFault::Fail);

@@ -139,7 +139,7 @@ async fn nodes_that_fail_an_admin_request_are_reported() {
 }
 
 /// The resource that is locked to compute the key `k`.
-const RESOURCE: &str = "k#compute";
+const RESOURCE: &str = "k#redlocks:compute";
 
 async fn compute(redlock: &Redlock, cache: &MemoryCache) -> Result<String, ComputeError<()>> {
     let request = redlock

@@ -91,7 +91,7 @@ impl Setup {
 }
 
 /// The resource that is locked to compute the key `k`.
-pub(crate) const RESOURCE: &str = "k#compute";
+pub(crate) const RESOURCE: &str = "k#redlocks:compute";
 
 pub(crate) fn value(result: &ComputeResult) -> &str {
     result.as_ref().unwrap()
@@ -352,7 +352,10 @@ async fn the_lock_is_renewed_during_a_long_computation() {
 async fn invalid_settings_are_rejected_before_any_request() {
     let setup = Setup::new();
     let request = |fresh_for| setup.redlock.get_or_compute(&setup.cache, "k", fresh_for);
+    let with_key = |key| setup.redlock.get_or_compute(&setup.cache, key, SECOND);
     for (invalid, expected) in [
+        (with_key(""), "empty name"),
+        (with_key(RESOURCE), "reserved"),
         (request(Duration::ZERO), "the ttl 0ns is below"),
         (
             request(SECOND).configure_lock(|lock| lock.ttl(Duration::ZERO)),
@@ -370,9 +373,9 @@ async fn invalid_settings_are_rejected_before_any_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_can_be_any_text() {
+async fn a_key_can_contain_any_character() {
     let setup = Setup::new();
-    for key in ["", "{tag}*?[x]", "\0\n"] {
+    for key in ["k#redlocks", "{tag}*?[x]", "\0\n"] {
         let found = setup
             .get(setup.redlock.get_or_compute(&setup.cache, key, SECOND))
             .await;

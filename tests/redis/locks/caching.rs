@@ -116,7 +116,7 @@ async fn the_lock_of_a_computation_can_be_listed_and_reset(libraries: Libraries)
     for listed in listed.iter().chain(&removed) {
         assert_eq!(
             listed.as_ref().unwrap().resource().as_str(),
-            "rates#compute"
+            "rates#redlocks:compute"
         );
     }
     assert!(

@@ -164,7 +164,7 @@ async fn names_of_internal_keys_are_rejected(adapter: Adapter) {
         assert!(error.to_string().contains("reserved"), "{error}");
     }
     assert!(server.keys().unwrap().is_empty());
-    node.acquire(&resource("k#compute"), &token("mine"), ttl(HOUR))
+    node.acquire(&resource("k#redlocks:compute"), &token("mine"), ttl(HOUR))
         .await
         .unwrap();
 }
