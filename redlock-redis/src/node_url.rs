@@ -22,6 +22,38 @@ use crate::url::{ServerUrl, UrlError, UrlProblem};
 /// * `node` names a further server of the cluster, or a further sentinel. It can be repeated.
 /// * With sentinels, the user, password and database are those of the master. If the sentinels need
 ///   a login, add `sentinelUsername` and `sentinelPassword`.
+///
+/// # Clusters
+///
+/// One server is enough. Further servers help if the first is down. The label of the node is
+/// `cluster:` and the first address. A cluster has these limits:
+///
+/// * A failover inside the cluster can lose locks, because replication is asynchronous.
+/// * While a master is down, resources in its slots are unavailable. With `fred`, all resources
+///   are.
+/// * While a slot moves to another master, locks on one resource stay held. Fenced locks and
+///   locks on several resources may have to wait until the move has ended, and a held lock on
+///   several resources can be lost.
+/// * Two nodes for the same cluster are not detected. Do not create them.
+///
+/// # Sentinels
+///
+/// When the sentinels name another master, the node follows within about a second. Its label is
+/// `sentinel:` and the name.
+///
+/// With TLS, the master's certificate must be valid for the host that the sentinels name, which is
+/// often an IP address. `sentinel announce-hostnames yes` makes them report a hostname instead.
+///
+/// ## A failover can lose locks
+///
+/// Replication is asynchronous, so a replica that is promoted may not have the latest locks.
+/// With three such nodes, one failover at the wrong moment can give two clients a majority. A
+/// former master can also grant locks for seconds after the failover. `min-replicas-to-write 1`
+/// shortens this time.
+///
+/// Independent servers without failover are safer, and a majority of them is just as available.
+/// If you must use sentinels, protect the data with [fencing
+/// tokens](redlock_core::Capability::Fencing).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeUrl {
     /// One server.

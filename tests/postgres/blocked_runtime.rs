@@ -122,10 +122,7 @@ async fn locks_stay_held_if_a_majority_of_the_nodes_opens_its_own_connections() 
         (new().node(RedisNode::new(deadpool).unwrap()), true),
         (new().node(FredNode::open(&url).unwrap()), true),
         (new().node(PythonLockNode::open(&url).unwrap()), true),
-        (
-            new().node(RedisNode::cluster(cluster.urls()).unwrap()),
-            true,
-        ),
+        (new().node(Adapter::REDIS_RS.cluster(cluster.urls())), true),
         (new().node(Adapter::REDIS_RS.sentinel(&sentinels)), true),
         (new().node(PostgresNode::new(pool).unwrap()), true),
         (new().nodes(others.clone()).node(borrowed.clone()), true),

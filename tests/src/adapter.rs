@@ -87,13 +87,12 @@ impl Adapter {
         self.connect_to(&NodeUrl::parse(url)?)
     }
 
-    /// A [patient] node for the cluster that these servers belong to, as from [`Node::cluster`].
+    /// A [patient] node for the cluster that these servers belong to.
     pub fn cluster(self, urls: impl IntoIterator<Item = impl AsRef<str>>) -> AnyNode {
-        let url = NodeUrl::Cluster(ServerUrl::parse_cluster(urls).unwrap());
-        patient(self.connect_to(&url).unwrap())
+        self.open(&cluster_url(urls))
     }
 
-    /// A [patient] node for the master that these sentinels name, as from [`Node::sentinel`].
+    /// A [patient] node for the master that these sentinels name.
     #[must_use]
     pub fn sentinel(self, deployment: &Sentinel) -> AnyNode {
         let urls = deployment.urls();
@@ -116,6 +115,39 @@ impl Adapter {
             Self::Fred(_) => any_node(FredConnection::connector(url)?),
         })
     }
+}
+
+/// The URL of the cluster that these servers belong to, with the login of the first.
+pub fn cluster_url(urls: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    let mut urls = urls.into_iter();
+    let first = urls.next().unwrap().as_ref().replace("://", "-cluster://");
+    format!("{first}?{}", node_parameters(urls))
+}
+
+/// The URL of the master that these sentinels monitor as `name`. It has the password of the first
+/// sentinel, and no login for the master.
+pub fn sentinel_url(name: &str, sentinels: &[impl AsRef<str>]) -> String {
+    let first = sentinels[0].as_ref();
+    let password = match first.trim_start_matches("redis://:").split_once('@') {
+        Some((password, _)) => format!("&sentinelPassword={password}"),
+        None => String::new(),
+    };
+    let first = address(first);
+    let others = node_parameters(sentinels[1..].iter());
+    format!("redis-sentinel://{first}?sentinelServiceName={name}{password}&{others}")
+}
+
+fn node_parameters(urls: impl Iterator<Item = impl AsRef<str>>) -> String {
+    let parameters = urls.map(|url| format!("node={}", address(url.as_ref())));
+    parameters.collect::<Vec<_>>().join("&")
+}
+
+/// The host and port in a test server's URL.
+fn address(url: &str) -> &str {
+    url.trim_end_matches("/0")
+        .rsplit(['/', '@'])
+        .next()
+        .unwrap()
 }
 
 /// Gives a node timeouts that are long enough for a busy machine.

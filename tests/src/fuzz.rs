@@ -138,7 +138,6 @@ pub fn urls(input: &[u8]) {
         check_text(&format!("{url:?}"));
         check_error(url);
     }
-    check_error(ServerUrl::parse_cluster(text.split(',')));
     check_error(redlock_redis::NodeUrl::parse(text));
 }
 

@@ -6,7 +6,7 @@ use redlock_core::{Delivery, FailureKind, KeyState, LockNode, Vote};
 use redlock_testkit::NodeExt;
 use redlocks::fred::FredNode;
 use redlocks_tests::{
-    adapter::{PATIENCE, patient},
+    adapter::{PATIENCE, patient, sentinel_url},
     server::{Options, Sentinel},
 };
 use tokio::task::spawn_blocking;
@@ -29,7 +29,12 @@ async fn start_with_passwords(replicas: usize, password: Option<&str>) -> Sentin
 
 /// The node for the master of these sentinels.
 fn open_master(sentinels: &[&str]) -> FredNode {
-    patient(FredNode::sentinel_with(Sentinel::NAME, sentinels, MASTER).unwrap())
+    patient(with_login(Sentinel::NAME, sentinels))
+}
+
+/// A node with the password of the master, and the default timeouts.
+fn with_login(name: &str, sentinels: &[impl AsRef<str>]) -> FredNode {
+    FredNode::open(&sentinel_url(name, sentinels).replace("://", "://:m-secret@")).unwrap()
 }
 
 /// The URL of the sentinel, with another port.
@@ -97,11 +102,11 @@ async fn unreachable_sentinels_and_unknown_names_are_errors() {
     let node = open_master(&[sentinel]);
     assert!(votes(&node).await);
     // The master needs a password.
-    let anonymous = patient(FredNode::sentinel(Sentinel::NAME, [sentinel]).unwrap());
+    let anonymous = patient(FredNode::open(&sentinel_url(Sentinel::NAME, &[sentinel])).unwrap());
     let error = anonymous.inspect(&resource("r")).await.unwrap_err();
     assert_eq!(error.kind(), FailureKind::Misconfigured, "{error}");
     assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
-    let unknown = patient(FredNode::sentinel_with("other", [sentinel], MASTER).unwrap());
+    let unknown = patient(with_login("other", &[sentinel]));
     let alone = open_master(&[&at_port(&deployment, NOWHERE)]);
     for (node, kind) in [
         (unknown, FailureKind::Rejected),
@@ -132,12 +137,10 @@ async fn the_master_is_found_although_a_sentinel_hangs() {
             deployment.urls().swap_remove(0),
         ];
         // Keep the short default timeouts, so that the node soon gives up on the silent sentinel.
-        let node = FredNode::sentinel_with(Sentinel::NAME, &urls, MASTER).unwrap();
+        let node = with_login(Sentinel::NAME, &urls);
         until(RETURN, || votes(&node)).await;
     }
 }
-
-const MASTER: &str = "redis://:m-secret@master";
 
 /// The sentinel has a connection for commands and one for messages.
 const OF_THE_SENTINEL: usize = 2;

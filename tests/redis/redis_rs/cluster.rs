@@ -8,7 +8,7 @@ use redlock_core::{Delivery, FailureKind, KeyState, LockNode, RestartPolicy, Vot
 use redlock_testkit::NodeExt;
 use redlocks::{adapter::Durability, redis_rs::RedisNode};
 use redlocks_tests::{
-    adapter::{PATIENCE, patient},
+    adapter::{PATIENCE, cluster_url, patient},
     server::{Cluster, Server},
 };
 use tokio::time::timeout;
@@ -20,7 +20,7 @@ use crate::helpers::{
 };
 
 fn node(cluster: &Cluster) -> RedisNode {
-    patient(RedisNode::cluster(cluster.urls()).unwrap())
+    patient(RedisNode::open(&cluster_url(cluster.urls())).unwrap())
 }
 
 #[tokio::test]
@@ -174,7 +174,7 @@ async fn one_reachable_server_is_enough_to_find_the_cluster() {
     let node = node(&cluster);
     until(PATIENCE, || votes_on(&node, &kept)).await;
     cluster[2].stop();
-    let node = RedisNode::cluster(cluster.urls()).unwrap();
+    let node = RedisNode::open(&cluster_url(cluster.urls())).unwrap();
     until(PATIENCE, || votes_on(&node, &kept)).await;
 }
 
@@ -205,31 +205,12 @@ async fn subscriptions_continue_on_another_server() {
 #[tokio::test]
 async fn a_server_without_cluster_support_is_rejected() {
     let server = Server::start().unwrap();
-    let node = patient(RedisNode::cluster([server.url()]).unwrap());
+    let node = patient(RedisNode::open(&cluster_url([server.url()])).unwrap());
     let error = node.inspect(&resource("r")).await.unwrap_err();
     assert_eq!(error.delivery(), Delivery::NotSent);
     assert!(
         error.to_string().contains("cluster support disabled"),
         "{error}"
-    );
-
-    let error = RedisNode::cluster(["redis://:a@h", "redis://:b@h"])
-        .unwrap_err()
-        .to_string();
-    assert_eq!(
-        error,
-        "url 2 differs from the first in more than host and port"
-    );
-    let error = RedisNode::cluster(["redis://a", "unix:///s"])
-        .unwrap_err()
-        .to_string();
-    assert!(error.starts_with("url 2 is that of a socket"), "{error}");
-    let none: [&str; 0] = [];
-    assert!(
-        RedisNode::cluster(none)
-            .unwrap_err()
-            .to_string()
-            .contains("at least one")
     );
 }
 
