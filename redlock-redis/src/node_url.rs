@@ -249,7 +249,11 @@ mod tests {
                 UrlProblem::Settings,
             ),
         ] {
-            assert_eq!(NodeUrl::parse(url).unwrap_err().problem(), problem, "{url}");
+            assert_eq!(
+                NodeUrl::parse(url).unwrap_err(),
+                UrlError::from(problem),
+                "{url}"
+            );
         }
     }
 }
