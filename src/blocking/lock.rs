@@ -140,8 +140,8 @@ impl<G: BlockingGuard> Lock<G> {
     /// Waits for the lock, runs `body`, and releases the lock, even if the body fails or panics.
     ///
     /// The body returns `()` or a `Result` whose error can be made from an [`Error`]. Unlike an
-    /// async body, a closure cannot be stopped when the lock is lost: [check](Guard::check) the
-    /// guard before each step that needs the lock.
+    /// async body, a closure cannot be stopped when the lock is lost:
+    /// [check](crate::Guard::check) the guard before each step that needs the lock.
     ///
     /// # Errors
     ///
