@@ -3,5 +3,4 @@
 
 mod file;
 mod late_write;
-mod memory;
 mod sql;
