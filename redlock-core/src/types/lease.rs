@@ -177,7 +177,7 @@ mod serialized {
         #[serde(default)]
         validity_ms: u64,
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        fence: Option<u64>,
+        fence: Option<Fence>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         lost: Option<LossReason>,
     }
@@ -212,7 +212,7 @@ mod serialized {
                 token,
                 ttl_ms: lease.ttl.as_millis(),
                 validity_ms: u64::try_from(lease.validity.as_millis()).unwrap_or(u64::MAX),
-                fence: lease.fence.map(Fence::get),
+                fence: lease.fence,
                 lost: lease.lost,
             }
         }
@@ -239,7 +239,7 @@ mod serialized {
             let token = Token::try_from_bytes(token)?;
             Ok(Self {
                 validity: Duration::from_millis(data.validity_ms),
-                fence: data.fence.map(Fence::new),
+                fence: data.fence,
                 lost: data.lost,
                 ..Self::new(resources, token, ttl)
             })
@@ -293,6 +293,14 @@ mod tests {
 
         fn from_json(json: &str) -> Lease {
             serde_json::from_str(json).unwrap()
+        }
+
+        #[test]
+        fn a_fence_is_serialized_as_a_number_within_its_limit() {
+            assert_eq!(serde_json::to_string(&Fence::new(7)).unwrap(), "7");
+            for (json, fence) in [("7", Fence::new(7)), ("9007199254740992", Fence::MAX)] {
+                assert_eq!(serde_json::from_str::<Fence>(json).unwrap(), fence);
+            }
         }
 
         #[test]
