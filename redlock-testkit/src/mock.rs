@@ -16,23 +16,31 @@ mockall::mock! {
     /// A mock of [`LockNode`], by [`mockall`]. Each method needs an expectation before it is
     /// called.
     ///
-    /// ```
-    /// use redlocks::node::{LockNode, NodeInfo, Operation, Resource, Vote};
-    /// use redlocks::testkit::{MockLockNode, NodeExt, SimRuntime};
+    /// **Keep the mock in an `Arc`, and call `checkpoint` at the end of the test.** Otherwise, the
+    /// client's background task drops the mock, and an unmet expectation does not fail the test.
     ///
-    /// let mut node = MockLockNode::new();
-    /// node.expect_label().return_const("a".to_owned());
-    /// node.expect_info().return_const(NodeInfo::new());
-    /// node.expect_call()
-    ///     .withf(|request| matches!(request.operation, Operation::Release { .. }))
-    ///     .times(1)
-    ///     .returning(|_| Ok(Vote::granted().into()));
-    /// # let token = redlock_core::Token::from_bytes(*b"t")?;
-    /// # let orders = Resource::new("orders")?;
-    /// # let vote = SimRuntime::new(1).block_on(node.release(&orders, &token)).unwrap();
-    /// # assert_eq!(vote, Vote::granted());
-    /// # assert!(!node.info().supports(redlock_core::Capability::Fencing));
-    /// # Ok::<(), redlock_core::Error>(())
+    /// ```
+    /// use std::{sync::Arc, time::Duration};
+    ///
+    /// use redlocks::node::{NodeInfo, Vote};
+    /// use redlocks::{Redlock, testkit::MockLockNode};
+    ///
+    /// #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// async fn main() -> Result<(), redlocks::Error> {
+    ///     let mut node = MockLockNode::new();
+    ///     node.expect_label().return_const("a".to_owned());
+    ///     node.expect_info().return_const(NodeInfo::new());
+    ///     node.expect_call().times(2).returning(|_| Ok(Vote::granted().into()));
+    ///     let node = Arc::new(node);
+    ///
+    ///     let redlock = Redlock::builder().node(Arc::clone(&node)).build()?;
+    ///     redlock.lock("orders").await?.release().await;
+    ///
+    ///     drop(redlock);
+    ///     tokio::time::sleep(Duration::from_secs(60)).await; // lets the background task end
+    ///     Arc::into_inner(node).expect("no client or guard is left").checkpoint();
+    ///     Ok(())
+    /// }
     /// ```
     #[derive(Debug)]
     pub LockNode {
@@ -115,16 +123,34 @@ impl LockNode for MockLockNode {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
+    use std::{sync::Arc, time::Duration};
 
     use futures::{FutureExt, StreamExt};
-    use redlock_core::{Fence, Vote};
+    use redlock_core::{Fence, Redlock, Vote};
 
     use super::*;
     use crate::NodeExt;
 
     fn resource() -> Resource {
         Resource::new("r").unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    #[should_panic(expected = "fewer than expected")]
+    async fn an_unmet_expectation_fails_a_test_of_the_documented_form() {
+        let mut node = MockLockNode::new();
+        node.expect_label().return_const("a".to_owned());
+        node.expect_info().return_const(NodeInfo::new());
+        node.expect_call()
+            .times(3)
+            .returning(|_| Ok(Vote::granted().into()));
+        let node = Arc::new(node);
+        let redlock = Redlock::builder().node(Arc::clone(&node)).build().unwrap();
+        redlock.lock("orders").await.unwrap().release().await;
+
+        drop(redlock);
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        Arc::into_inner(node).unwrap().checkpoint();
     }
 
     #[test]
