@@ -90,6 +90,8 @@ use crate::types::{KeyState, Notification, Resource, ResourceSet, Ticket, Token}
 /// * A node never overwrites or deletes a key that was not set by a lock, even if it has the name
 ///   of a resource.
 /// * A key exists for **at least its TTL**. A store that counts in seconds must round it up.
+/// * A key belongs to its **token**, not to a connection or session. Any node of the store can
+///   extend or release it with that token.
 /// * **Dropping the future** of a call leaves the connection usable and the outcome unknown. The
 ///   store may still carry out a dropped acquire, but not after the release that follows it.
 /// * Tokens are arbitrary bytes and names are arbitrary text. Neither is ever inserted into a

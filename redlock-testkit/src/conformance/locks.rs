@@ -251,6 +251,11 @@ pub(super) async fn the_longest_ttl_is_supported(context: &Context<'_>) -> RuleR
 }
 
 pub(super) async fn an_extension_lengthens_the_lock(context: &Context<'_>) -> RuleResult {
+    extend_in_the_same_session(context).await?;
+    extend_in_another_session(context).await
+}
+
+async fn extend_in_the_same_session(context: &Context<'_>) -> RuleResult {
     let mine = token("mine");
     let first = millis(500);
     let longer = millis(800);
@@ -268,6 +273,35 @@ pub(super) async fn an_extension_lengthens_the_lock(context: &Context<'_>) -> Ru
         ensure!(
             existed >= longer.get(),
             "a lock extended to 800 ms was gone after {existed:?}."
+        );
+        return Ok(());
+    }
+    Err(RuleFailure::Violated(
+        "the node is too slow for two requests in 500 ms.".into(),
+    ))
+}
+
+/// A process that adopts a lock extends a key that another connection has set.
+async fn extend_in_another_session(context: &Context<'_>) -> RuleResult {
+    let other = context.subject.open().await;
+    let mine = token("mine");
+    let first = millis(500);
+    for attempt in 0..ATTEMPTS {
+        let name = resource(format!("adopted {attempt}"));
+        let start = context.now();
+        context.acquire_for(&name, &mine, first).await?;
+        let vote = other.extend(&name, &mine, *HOUR).await?;
+        if vote == Vote::not_held() && context.now().since(start) >= first.get() {
+            continue; // The machine was too slow.
+        }
+        granted("an extension by another node", vote)?;
+        // However the store rounds, the first TTL has passed when this key has expired.
+        let later = resource("later");
+        context.acquire_for(&later, &mine, millis(600)).await?;
+        context.wait_until_free(&later).await?;
+        ensure!(
+            context.node.inspect(&name).await? != KeyState::Free,
+            "a lock that another node had extended to an hour was gone after its first TTL."
         );
         return Ok(());
     }

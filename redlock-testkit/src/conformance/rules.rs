@@ -132,7 +132,7 @@ macro_rules! conformance_rules {
             the_longest_ttl_is_supported in locks []:
                 "The longest TTL is neither shortened nor truncated.";
             an_extension_lengthens_the_lock in locks []:
-                "After an extension, the lock exists for at least the new TTL.";
+                "After an extension by any node of the store, the lock exists for at least the new TTL.";
             an_extension_never_shortens_the_lock in locks []:
                 "An extension with a shorter TTL is granted, and does not change the expiry.";
             an_extension_never_creates_a_lock in locks []:

@@ -13,6 +13,7 @@ pub(crate) enum Defect {
     LengthensTtls,
     TruncatesTtlsTo32Bits,
     ExtendDoesNothing,
+    ExtendSkipsOtherSessions,
     ExtendReplacesTheExpiry,
     ExtendCreatesKeys,
     ExtendIgnoresTheToken,

@@ -32,6 +32,7 @@ pub(crate) struct Node {
     connection: AtomicU64,
     /// Set if a dropped call has broken the node.
     broken: AtomicBool,
+    has_acquired: AtomicBool,
     calls: AtomicU32,
     number: u64,
 }
@@ -41,6 +42,7 @@ impl Node {
         Self {
             connection: AtomicU64::new(store.connection.load(SeqCst)),
             broken: AtomicBool::new(false),
+            has_acquired: AtomicBool::new(false),
             calls: AtomicU32::new(0),
             counters: Mutex::default(),
             store,
@@ -192,6 +194,7 @@ impl LockNode for Node {
         }
         let vote = match (*operation, resources.only()) {
             (Operation::Acquire { ttl, fence: None }, Some(resource)) => {
+                self.has_acquired.store(true, SeqCst);
                 self.acquire_one(resource, token, ttl).await?
             }
             (Operation::Acquire { ttl, fence: None }, None) => {
@@ -446,6 +449,9 @@ impl Node {
         let own = holder.as_ref() == Some(token);
         match self.defect {
             Some(ExtendDoesNothing) if own => return Ok(Vote::granted()),
+            Some(ExtendSkipsOtherSessions) if own && !self.has_acquired.load(SeqCst) => {
+                return Ok(Vote::granted());
+            }
             Some(ExtendReplacesTheExpiry) if own => {
                 locks.evict(resource);
                 return locks.acquire(resource, token, ttl).await;

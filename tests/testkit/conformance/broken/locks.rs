@@ -29,6 +29,7 @@ pub(super) const EXPECTED: Expected = &[
     (TruncatesTtlsTo32Bits, "the_longest_ttl_is_supported"),
     (ExtendDoesNothing, "a_small_extension_is_not_skipped"),
     (ExtendDoesNothing, "an_extension_lengthens_the_lock"),
+    (ExtendSkipsOtherSessions, "an_extension_lengthens_the_lock"),
     (
         ExtendReplacesTheExpiry,
         "an_extension_never_shortens_the_lock",
