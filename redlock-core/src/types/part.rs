@@ -7,7 +7,6 @@ use super::{
 
 /// One of the locks of a semaphore or a reader-writer lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub enum Part {
     /// The permit of a semaphore with this number.
     Permit(usize),
@@ -41,6 +40,7 @@ impl Part {
 
 impl Resource {
     /// If this is a part of a semaphore or a reader-writer lock, its name and which part this is.
+    #[doc(hidden)]
     pub fn as_part(&self) -> Option<(Self, Part)> {
         let (name, part) = self.as_str().split_at_checked(self.as_str().rfind('#')?)?;
         let name = name.strip_suffix(HASH_TAG)?;
