@@ -116,7 +116,8 @@ pub(crate) async fn rejects_only_the_name(
     if *status.state() != LockState::Unknown || !is_rejected {
         return Ok(false);
     }
-    let part = redlock.inspect(Part::Gate.of(status.resource())).await?;
+    let gate = Part::Gate.of(redlock.key_prefix(), status.resource());
+    let part = redlock.inspect(gate).await?;
     Ok(*part.state() != LockState::Unknown)
 }
 
@@ -142,7 +143,7 @@ pub(crate) async fn inspect_parts(
     let permits = (0..Part::MAX_PERMITS).map(Part::Permit);
     let readers = (0..Part::READERS).map(Part::Reader);
     let parts = permits.chain(readers).chain([Part::Gate, Part::RwGate]);
-    try_join_all(parts.map(|part| redlock.inspect(part.of(name)))).await
+    try_join_all(parts.map(|part| redlock.inspect(part.of(redlock.key_prefix(), name)))).await
 }
 
 /// Searches for the marks of the job with this name, and returns whether the search is complete.

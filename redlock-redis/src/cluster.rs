@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
-use redlock_core::Resource;
+use redlock_core::{Resource, hash_tag};
 
 use crate::{
     client::Connection,
@@ -89,14 +89,6 @@ fn master(range: Value) -> Option<(Address, u16)> {
     };
     let port = u16::try_from(port).ok()?;
     Some((Address { host, port }, slot))
-}
-
-/// The part of a key between the first `{` and the next `}`, unless it is empty. It alone decides
-/// the slot.
-fn hash_tag(key: &str) -> Option<&str> {
-    let (_, after_brace) = key.split_once('{')?;
-    let (tag, _) = after_brace.split_once('}')?;
-    (!tag.is_empty()).then_some(tag)
 }
 
 /// Returns four characters from `@` to `O` that hash to this slot. A test shows that they exist for

@@ -7,7 +7,9 @@ use super::{
     Cursor, LockEntry, LockNode, LockPage, Reply, Request, SubscribeRequest, error::NodeError,
     info::NodeInfo,
 };
-use crate::types::{ConfigError, KeyState, Notification, Resource, ResourceSet, Ticket, Token};
+use crate::types::{
+    ConfigError, KeyState, Notification, Resource, ResourceSet, Ticket, Token, hash_tag,
+};
 
 /// A node that adds a prefix to each name, and removes it from the names in its answers.
 #[derive(Debug)]
@@ -18,17 +20,13 @@ pub(crate) struct PrefixedNode {
 
 /// Rejects a prefix that would disable hash tags.
 pub(crate) fn check_prefix(prefix: &str) -> Result<(), ConfigError> {
-    // A hash tag is the text between the first `{` and the next `}`. If the prefix opened one
-    // without closing it, the tags of the resources would have no effect.
-    let Some((_, after_brace)) = prefix.split_once('{') else {
-        return Ok(());
-    };
-    match after_brace.split_once('}') {
-        Some((tag, _)) if !tag.is_empty() => Ok(()),
-        _ => Err(ConfigError::new(format!(
+    // If the prefix opened a tag without closing it, the tags of the resources would have no effect.
+    if prefix.contains('{') && hash_tag(prefix).is_none() {
+        return Err(ConfigError::new(format!(
             "the key prefix {prefix:?} has an opening brace, but no hash tag like {{app}}"
-        ))),
+        )));
     }
+    Ok(())
 }
 
 // The lint ensures that every trait method is forwarded, including those with a default.

@@ -1,9 +1,8 @@
 //! The names of the locks of which a semaphore or a reader-writer lock consists, and of marks.
 
-use super::{
-    config_error::ConfigError,
-    resource::{Resource, ResourceSet},
-};
+use sha1_smol::Sha1;
+
+use super::{ConfigError, Resource, ResourceSet};
 
 /// One of the locks of a semaphore or a reader-writer lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -26,15 +25,15 @@ impl Part {
     /// writer would not exclude every reader.
     pub const READERS: usize = 32;
 
-    /// The resource of this part of `name`.
-    pub fn of(self, name: &Resource) -> Resource {
-        let part = match self {
-            Self::Permit(number) => format!("permit:{number}"),
-            Self::Gate => "gate".to_owned(),
-            Self::Reader(number) => format!("reader:{number}"),
-            Self::RwGate => "rw-gate".to_owned(),
-        };
-        name.with_suffix(&[HASH_TAG, SEPARATOR, &part].concat())
+    /// The resource of this part of `name`. The nodes add the `key_prefix` to it later.
+    pub fn of(self, key_prefix: &str, name: &Resource) -> Resource {
+        let tag = added_tag(&[key_prefix, name.as_str()].concat());
+        name.with_suffix(&match self {
+            Self::Permit(number) => format!("{SEPARATOR}{tag}permit:{number}"),
+            Self::Gate => format!("{SEPARATOR}{tag}gate"),
+            Self::Reader(number) => format!("{SEPARATOR}{tag}reader:{number}"),
+            Self::RwGate => format!("{SEPARATOR}{tag}rw-gate"),
+        })
     }
 }
 
@@ -42,9 +41,10 @@ impl Resource {
     /// If this is a part of a semaphore or a reader-writer lock, its name and which part this is.
     #[doc(hidden)]
     pub fn as_part(&self) -> Option<(Self, Part)> {
-        let (name, part) = self.as_str().split_at_checked(self.as_str().rfind('#')?)?;
-        let name = name.strip_suffix(HASH_TAG)?;
-        let part = part.strip_prefix(SEPARATOR)?;
+        let (name, mut part) = self.as_str().split_once(SEPARATOR)?;
+        if part.starts_with('{') {
+            (_, part) = part.split_once('}')?;
+        }
         let part = match part.split_once(':').unwrap_or((part, "")) {
             ("permit", number) => Part::Permit(number.parse().ok()?),
             ("gate", "") => Part::Gate,
@@ -83,11 +83,24 @@ impl ResourceSet {
     }
 }
 
-/// Makes a cluster store all permits on one server. A tag in the name itself takes precedence.
-///
-/// It follows the name and does not depend on it. A key prefix, which is added later, then gives
-/// the same key as a name that begins with it.
-const HASH_TAG: &str = "{parts}";
+/// The part of a key between the first `{` and the next `}`, unless it is empty. It alone decides
+/// the key's slot in a cluster.
+#[must_use]
+pub fn hash_tag(key: &str) -> Option<&str> {
+    let (_, after_brace) = key.split_once('{')?;
+    let (tag, _) = after_brace.split_once('}')?;
+    (!tag.is_empty()).then_some(tag)
+}
+
+/// The hash tag that keeps the permits of one name together in a cluster, and spreads different
+/// names over the masters. It also closes a lone `{` in the name, with the same effect.
+fn added_tag(full_name: &str) -> String {
+    if hash_tag(full_name).is_some() {
+        return String::new();
+    }
+    let [first, second, ..] = Sha1::from(full_name).digest().bytes();
+    format!("{{{first:02x}{second:02x}}}")
+}
 
 /// Stands between the name of a job and its tick.
 pub(crate) const MARK_SEPARATOR: &str = "#done@";
@@ -103,14 +116,33 @@ mod tests {
     fn parts_have_the_documented_names() {
         let name = Resource::try_new("prices").unwrap();
         for (part, expected) in [
-            (Part::Permit(0), "prices{parts}#redlocks:permit:0"),
-            (Part::Gate, "prices{parts}#redlocks:gate"),
-            (Part::Reader(31), "prices{parts}#redlocks:reader:31"),
-            (Part::RwGate, "prices{parts}#redlocks:rw-gate"),
+            (Part::Permit(0), "prices#redlocks:{d403}permit:0"),
+            (Part::Gate, "prices#redlocks:{d403}gate"),
+            (Part::Reader(31), "prices#redlocks:{d403}reader:31"),
+            (Part::RwGate, "prices#redlocks:{d403}rw-gate"),
         ] {
-            assert_eq!(part.of(&name).as_str(), expected);
-            assert_eq!(part.of(&name).as_part(), Some((name.clone(), part)));
+            assert_eq!(part.of("", &name).as_str(), expected);
+            assert_eq!(part.of("", &name).as_part(), Some((name.clone(), part)));
         }
         assert_eq!(name.as_part(), None);
+    }
+
+    #[test]
+    fn a_tag_is_added_unless_the_prefix_or_the_name_has_one() {
+        for (prefix, name, tag) in [
+            ("a:", "b", "{dcea}"),
+            ("", "a:b", "{dcea}"),
+            ("a:", "b{", "{9aa3}"),
+            ("a}", "{b", "{5dd8}"),
+            ("", "{}{b}", "{02fe}"),
+            ("{a}:", "b", ""),
+            ("a:", "{b}", ""),
+            ("{a}{b", "}c", ""),
+        ] {
+            let name = Resource::try_new(name).unwrap();
+            let gate = Part::Gate.of(prefix, &name);
+            assert_eq!(gate.as_str(), format!("{name}#redlocks:{tag}gate"));
+            assert_eq!(gate.as_part(), Some((name, Part::Gate)));
+        }
     }
 }

@@ -20,9 +20,9 @@ async fn a_permit_is_a_lock_of_its_own() {
     assert_eq!(
         names.collect::<BTreeSet<_>>(),
         [
-            "s{parts}#redlocks:permit:0",
-            "s{parts}#redlocks:permit:1",
-            "s{parts}#redlocks:permit:2"
+            "s#redlocks:{a0f1}permit:0",
+            "s#redlocks:{a0f1}permit:1",
+            "s#redlocks:{a0f1}permit:2"
         ]
         .into()
     );
@@ -149,13 +149,13 @@ async fn a_slow_node_decides_a_split_vote() {
         let nodes = Nodes::new(3);
         let start = Instant::now();
         nodes
-            .occupy(0..3, "s{parts}#redlocks:permit:1", 60 * SECOND)
+            .occupy(0..3, "s#redlocks:{a0f1}permit:1", 60 * SECOND)
             .await;
         nodes
-            .occupy(0..1, "s{parts}#redlocks:permit:0", 60 * SECOND)
+            .occupy(0..1, "s#redlocks:{a0f1}permit:0", 60 * SECOND)
             .await;
         nodes
-            .occupy(1..3, "s{parts}#redlocks:permit:0", SECOND)
+            .occupy(1..3, "s#redlocks:{a0f1}permit:0", SECOND)
             .await;
         for _ in 0..100 {
             nodes.script(2, RequestKind::Acquire, Fault::DelayReply(40 * MS));

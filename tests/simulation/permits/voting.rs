@@ -42,7 +42,7 @@ impl Interceptor for PermitVoting {
             request.resources = permit.into();
             request
         };
-        if self.votes == Votes::ForOnePermit || !request.resource().as_str().contains(":permit:") {
+        if self.votes == Votes::ForOnePermit || !request.resource().as_str().contains("permit:") {
             return link.call(request).await;
         }
         if let Operation::Acquire { .. } = request.operation {
@@ -51,7 +51,7 @@ impl Interceptor for PermitVoting {
                 if matches!(reply.vote, Vote::Granted { .. }) {
                     break;
                 }
-                let permit = Part::Permit(permit).of(&Resource::new("s").expect("a name"));
+                let permit = Part::Permit(permit).of("", &Resource::new("s").expect("a name"));
                 reply = link.call(&request_for(permit.clone())).await?;
                 self.given
                     .lock()
