@@ -200,9 +200,8 @@ async fn run(
     service.settled().await;
     other.settled().await;
     let left: Vec<_> = other.list("").unwrap().try_collect().await.unwrap();
-    let is_mark = |name: &str| name.starts_with("job") && name.ends_with("tick");
     let mut locks = left.iter().filter(|lock| lock.token().is_some());
-    let lock = locks.find(|lock| !is_mark(lock.resource().as_str()));
+    let lock = locks.find(|lock| !lock.resource().is_mark());
     assert_none(lock, "a lock is left behind");
 }
 

@@ -288,8 +288,8 @@ pub(crate) struct List {
     /// Also show keys on less than a majority of the nodes, which are not held locks
     #[arg(long)]
     pub(crate) all: bool,
-    /// Show the keys of which semaphores, reader-writer locks and scheduled jobs consist: the names
-    /// with #redlocks: and #done@
+    /// Show the keys of semaphores, reader-writer locks, scheduled jobs and computations: the names
+    /// with #redlocks:
     #[arg(long)]
     pub(crate) parts: bool,
     /// Also show locks of other libraries, and those whose token names no holder. On Redis, that is

@@ -381,4 +381,4 @@ fn counted(count: usize, one: &str, several: &str) -> String {
 const LONGEST_HAND_OVER: Duration = Duration::from_secs(2);
 
 /// Separates the name of a scheduled job from the run that a mark belongs to.
-pub(crate) const DONE: &str = "#done@";
+pub(crate) const DONE: &str = Part::MARK_SEPARATOR;

@@ -25,6 +25,9 @@ impl Part {
     /// writer would not exclude every reader.
     pub const READERS: usize = 32;
 
+    /// Stands between the name of a job and the run that a mark belongs to.
+    pub const MARK_SEPARATOR: &str = "#redlocks:done:";
+
     /// The resource of this part of `name`. The nodes add the `key_prefix` to it later.
     pub fn of(self, key_prefix: &str, name: &Resource) -> Resource {
         let tag = added_tag(&[key_prefix, name.as_str()].concat());
@@ -58,15 +61,14 @@ impl Resource {
     /// Whether this is the name of a mark, which records that a [scheduled job](crate::Once) is done.
     #[must_use]
     pub fn is_mark(&self) -> bool {
-        self.as_str().contains(MARK_SEPARATOR)
+        self.as_str().contains(Part::MARK_SEPARATOR)
     }
 
-    /// Rejects a name that could belong to a semaphore or a reader-writer lock.
+    /// Rejects a name that could belong to a recipe.
     pub(crate) fn unless_reserved(self) -> Result<Self, ConfigError> {
         if self.as_str().contains(SEPARATOR) {
             return Err(ConfigError::new(format!(
-                "the name {self:?} is reserved for the parts of semaphores and reader-writer locks: \
-                 use one without {SEPARATOR:?}"
+                "the name {self:?} is reserved for redlocks: use one without {SEPARATOR:?}"
             )));
         }
         Ok(self)
@@ -102,9 +104,7 @@ fn added_tag(full_name: &str) -> String {
     format!("{{{first:02x}{second:02x}}}")
 }
 
-/// Stands between the name of a job and its tick.
-pub(crate) const MARK_SEPARATOR: &str = "#done@";
-
+/// Stands between the user's name and the text that a recipe appends.
 const SEPARATOR: &str = "#redlocks:";
 
 #[cfg(test)]
