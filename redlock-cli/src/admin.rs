@@ -121,8 +121,7 @@ pub(crate) async fn rejects_only_the_name(
     Ok(*part.state() != LockState::Unknown)
 }
 
-/// Reads the semaphore and the reader-writer lock with this name. Returns a part that too few nodes
-/// have answered about, if any.
+/// Reads the recipes with this name. Returns a part that too few nodes have answered about, if any.
 async fn read_parts(
     redlock: &Redlock,
     name: &Resource,
@@ -135,14 +134,16 @@ async fn read_parts(
         .find(|part| *part.state() == LockState::Unknown))
 }
 
-/// Inspects all parts that a semaphore or a reader-writer lock with this name can have.
+/// Inspects all parts that a recipe with this name can have.
 pub(crate) async fn inspect_parts(
     redlock: &Redlock,
     name: &Resource,
 ) -> Result<Vec<admin::Status>, Error> {
     let permits = (0..Part::MAX_PERMITS).map(Part::Permit);
     let readers = (0..Part::READERS).map(Part::Reader);
-    let parts = permits.chain(readers).chain([Part::Gate, Part::RwGate]);
+    let parts = permits
+        .chain(readers)
+        .chain([Part::Gate, Part::RwGate, Part::Compute]);
     try_join_all(parts.map(|part| redlock.inspect(part.of(redlock.key_prefix(), name)))).await
 }
 

@@ -49,6 +49,7 @@ pub(crate) enum LockKind {
     Lock,
     Semaphore,
     RwLock,
+    Computation,
 }
 
 /// The keys of one holder.
@@ -160,6 +161,7 @@ fn purpose_of(resource: &Resource) -> (Resource, LockKind, KeyPurpose) {
         (Some((name, Part::Gate)), _) => (name, LockKind::Semaphore, KeyPurpose::Gate),
         (Some((name, Part::Reader(_))), _) => (name, LockKind::RwLock, KeyPurpose::Held),
         (Some((name, Part::RwGate)), _) => (name, LockKind::RwLock, KeyPurpose::Gate),
+        (Some((name, Part::Compute)), _) => (name, LockKind::Computation, KeyPurpose::Held),
         (_, Some(job)) => (job, LockKind::Lock, KeyPurpose::Mark),
         _ => (resource.clone(), LockKind::Lock, KeyPurpose::Held),
     }
@@ -255,12 +257,13 @@ impl LockSummary {
         .map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
     }
 
-    /// A semaphore or a reader-writer lock, with one line for each holder.
+    /// The kind and the state, with one line for each holder.
     pub(crate) fn description(&self) -> String {
-        let kind = if self.kind == LockKind::Semaphore {
-            "a semaphore"
-        } else {
-            "a reader-writer lock"
+        let kind = match self.kind {
+            LockKind::Lock => "a lock",
+            LockKind::Semaphore => "a semaphore",
+            LockKind::RwLock => "a reader-writer lock",
+            LockKind::Computation => "a cached value",
         };
         let first = format!("{:?} is {kind}: {}", self.name, self.state());
         let holders = self.holds.iter().map(|hold| format!("\n  {}", hold.holder));
@@ -275,10 +278,13 @@ impl LockSummary {
             )),
             LockKind::RwLock if self.has_writer => Some("1 writer".to_owned()),
             LockKind::RwLock => Some(counted(self.holds.len(), "reader", "readers")),
-            LockKind::Lock if self.is_stuck => Some("no majority".to_owned()),
+            LockKind::Lock | LockKind::Computation if self.is_stuck => {
+                Some("no majority".to_owned())
+            }
             LockKind::Lock if self.is_held() => Some("held".to_owned()),
             LockKind::Lock if self.last_run.is_some() && self.waiting == 0 => None,
-            LockKind::Lock => Some("changing hands".to_owned()),
+            LockKind::Computation if self.is_held() => Some("being computed".to_owned()),
+            LockKind::Lock | LockKind::Computation => Some("changing hands".to_owned()),
         };
         let waiting = (self.waiting > 0)
             .then(|| format!("{} waiting", counted(self.waiting, "process", "processes")));
@@ -307,6 +313,7 @@ impl LockSummary {
             LockKind::Lock => "lock",
             LockKind::Semaphore => "semaphore",
             LockKind::RwLock => "rw_lock",
+            LockKind::Computation => "computation",
         };
         let holders = self.holds.iter().map(|hold| holder_to_json(&hold.holder));
         json!({

@@ -26,7 +26,7 @@ pub(crate) async fn reset(common: &Common, args: &Reset) -> Result<Outcome, Outc
     Ok(outcome.detail("resource", &*args.name))
 }
 
-/// Resets the lock with this name, or else the semaphore or reader-writer lock.
+/// Resets the lock with this name, or else the semaphore, reader-writer lock or computation.
 async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<Outcome, Outcome> {
     let status = redlock.inspect(name).await?;
     let is_left_out = has_foreign_key(&status) && !args.foreign;
@@ -44,7 +44,7 @@ async fn reset_name(redlock: &Redlock, name: &Resource, args: &Reset) -> Result<
     permits.retain(|part| {
         matches!(
             part.resource().as_part(),
-            Some((_, Part::Permit(_) | Part::Reader(_)))
+            Some((_, Part::Permit(_) | Part::Reader(_) | Part::Compute))
         ) && keys(part).next().is_some()
     });
     if permits.is_empty() && is_left_out {

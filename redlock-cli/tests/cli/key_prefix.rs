@@ -2,6 +2,7 @@
 
 use std::{future::pending, time::Duration};
 
+use futures::StreamExt;
 use redlocks::{
     Error, Redlock,
     cache::{Cache, ComputeError},
@@ -38,7 +39,7 @@ async fn each_recipe_is_shared_with_the_full_name_on_postgres() {
 }
 
 #[tokio::test]
-async fn commands_find_permits_with_and_without_the_prefix() {
+async fn commands_find_each_recipe_with_and_without_the_prefix() {
     for store in Store::both().unwrap() {
         show_and_reset(&store.url(), CASES[0]).await;
     }
@@ -185,6 +186,88 @@ async fn show_and_reset(url: &str, (prefix, name): (&str, &str)) {
         shows("reset", "removed the locks of all holders").await;
         let permit = waiter.await.unwrap().unwrap();
         assert!(permit.release().await.is_released());
+
+        let host = host(url, host_prefix);
+        let stem = format!("{host_name}:");
+        let commands = async {
+            for recipe in RECIPES {
+                show_and_reset_recipe(&urls, prefix, name, recipe).await;
+            }
+            let left: Vec<_> = host.list(&stem).unwrap().collect().await;
+            assert!(left.is_empty(), "{left:?}");
+        };
+        tokio::select! {
+            () = hold_each_recipe(&host, &stem) => panic!("a recipe has ended"),
+            () = commands => {}
+        }
+    }
+}
+
+/// The ends of the names in [`hold_each_recipe`], and the states that the command shows.
+const RECIPES: [(&str, &str); 10] = [
+    ("leader", "held"),
+    ("value", "being computed"),
+    ("lock", "held"),
+    ("{t}a", "held"),
+    ("{t}b", "held"),
+    ("reentrant", "held"),
+    ("writer", "1 writer"),
+    ("reader", "1 reader"),
+    ("tick", JOB_IS_DONE),
+    ("period", JOB_IS_DONE),
+];
+
+const JOB_IS_DONE: &str = "last run succeeded";
+
+/// Keeps a key of each recipe until the future is dropped.
+async fn hold_each_recipe(host: &Redlock, stem: &str) {
+    let name = |end: &str| format!("{stem}{end}");
+    let _lock = host.lock(name("lock")).fenced().await.unwrap();
+    let _set = host.lock_all(["{t}a", "{t}b"].map(name)).await.unwrap();
+    let _reentrant = host
+        .lock(name("reentrant"))
+        .reentrant()
+        .lock()
+        .await
+        .unwrap();
+    let _writer = host.rw_lock(name("writer")).write().await.unwrap();
+    let _reader = host.rw_lock(name("reader")).read().await.unwrap();
+    // This tick ends like the name of a gate.
+    let once = host.once(name("tick"), "{a}gate", 100 * LONG);
+    for job in [once, host.once_per(name("period"), 100 * LONG)] {
+        job.run(async |_| ()).await.unwrap().unwrap();
+    }
+    let cache_server = Server::start().unwrap();
+    let cache = RedisCache::open(&cache_server.url()).unwrap();
+    let value = host
+        .get_or_compute(&cache, name("value"), LONG)
+        .cache_timeout(LONG);
+    let election = host.leader(name("leader"));
+    tokio::select! {
+        _ = value.run(async || pending::<Result<String, Error>>().await) => {}
+        _ = election.run(async |_| pending::<Result<(), Error>>().await) => {}
+    }
+}
+
+async fn show_and_reset_recipe(
+    urls: &[String],
+    prefix: &str,
+    name: &str,
+    (end, state): (&str, &str),
+) {
+    let name = format!("{name}:{end}");
+    let shows = async |command: &[&str], text| {
+        let args = [command, &[&name, "--key-prefix", prefix]].concat();
+        until_shown(urls, &args, text).await
+    };
+    let list = shows(&["list"], state).await;
+    assert!(list.starts_with(&format!("{name}\t")), "{list}");
+    assert_eq!(list.lines().count(), 1, "{list}");
+    shows(&["status"], state).await;
+    if state == JOB_IS_DONE {
+        shows(&["reset", "--last-run"], "can run again").await;
+    } else {
+        shows(&["reset"], "removed").await;
     }
 }
 

@@ -1,10 +1,10 @@
-//! The names of the locks of which a semaphore or a reader-writer lock consists, and of marks.
+//! The names of the keys that recipes use. `docs/operating.md` lists those that must not change.
 
 use sha1_smol::Sha1;
 
 use super::{ConfigError, Resource, ResourceSet};
 
-/// One of the locks of a semaphore or a reader-writer lock.
+/// One of the locks of a semaphore, a reader-writer lock or a cached value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Part {
     /// The permit of a semaphore with this number.
@@ -15,6 +15,8 @@ pub enum Part {
     Reader(usize),
     /// The lock at which the processes that wait for a reader-writer lock line up.
     RwGate,
+    /// The lock that is held while a cached value is computed.
+    Compute,
 }
 
 impl Part {
@@ -36,12 +38,13 @@ impl Part {
             Self::Gate => format!("{SEPARATOR}{tag}gate"),
             Self::Reader(number) => format!("{SEPARATOR}{tag}reader:{number}"),
             Self::RwGate => format!("{SEPARATOR}{tag}rw-gate"),
+            Self::Compute => format!("{SEPARATOR}compute"),
         })
     }
 }
 
 impl Resource {
-    /// If this is a part of a semaphore or a reader-writer lock, its name and which part this is.
+    /// If this is a part of a recipe, the name of the recipe and which part this is.
     #[doc(hidden)]
     pub fn as_part(&self) -> Option<(Self, Part)> {
         let (name, mut part) = self.as_str().split_once(SEPARATOR)?;
@@ -53,6 +56,7 @@ impl Resource {
             ("gate", "") => Part::Gate,
             ("reader", number) => Part::Reader(number.parse().ok()?),
             ("rw-gate", "") => Part::RwGate,
+            ("compute", "") => Part::Compute,
             _ => return None,
         };
         Some((Self::try_new(name).ok()?, part))
@@ -120,6 +124,7 @@ mod tests {
             (Part::Gate, "prices#redlocks:{d403}gate"),
             (Part::Reader(31), "prices#redlocks:{d403}reader:31"),
             (Part::RwGate, "prices#redlocks:{d403}rw-gate"),
+            (Part::Compute, "prices#redlocks:compute"),
         ] {
             assert_eq!(part.of("", &name).as_str(), expected);
             assert_eq!(part.of("", &name).as_part(), Some((name.clone(), part)));
