@@ -6,6 +6,7 @@ mod contested;
 mod fences;
 mod history;
 mod holding;
+mod keys;
 pub(crate) mod libraries;
 mod misconfigured;
 mod multi_lock;

@@ -1,0 +1,131 @@
+//! The keys that `docs/operating.md` lists as stable. If one changes, clients of different versions
+//! no longer exclude each other.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use redlocks::{Error, Redlock, node::Token, redis_rs::RedisCache};
+use redlocks_tests::server::{Cluster, Server};
+
+use super::support::{LONG, NODE_TIMEOUT};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+#[tokio::test]
+async fn locks_and_recipes_have_the_documented_keys() {
+    let server = Server::start().unwrap();
+    let redlock = client(&server.url());
+    let _lock = redlock.lock("orders").fenced().await.unwrap();
+    for name in ["{shop}:a", "a}b"] {
+        redlock.lock(name).fenced().await.unwrap().release().await;
+    }
+    let _permit = redlock.semaphore("render", 1).try_acquire().await.unwrap();
+    let job = redlock.once("report", "monday", HOUR);
+    job.run(async |_| ()).await.unwrap();
+
+    let cache = RedisCache::open(&server.url()).unwrap();
+    let value = redlock.get_or_compute(&cache, "rates", HOUR);
+    let mut keys = Vec::new();
+    let compute = async || {
+        keys = server.keys().unwrap();
+        Ok::<_, Error>("value".to_owned())
+    };
+    value.cache_timeout(LONG).run(compute).await.unwrap();
+    assert_eq!(
+        keys,
+        [
+            "orders",
+            "rates#redlocks:compute",
+            "redlocks:fence#{BFBI}a}b",
+            "redlocks:fence:{orders}",
+            "redlocks:fence={shop}:a",
+            "render#redlocks:{37ec}permit:0",
+            "report#redlocks:done:tick:monday",
+        ]
+    );
+    let page = include_str!("../../../docs/operating.md");
+    for key in keys {
+        assert!(page.contains(&format!("| `{key}` |")), "{key}");
+    }
+}
+
+#[tokio::test]
+async fn a_writer_has_the_keys_of_32_readers() {
+    let server = Server::start().unwrap();
+    let prices = client(&server.url()).rw_lock("prices");
+    let _writer = prices.write().await.unwrap();
+    let reader = |number| format!("prices#redlocks:{{d403}}reader:{number}");
+    let mut expected: Vec<_> = (0..32).map(reader).collect();
+    expected.sort();
+    let mut keys = server.keys().unwrap();
+    keys.retain(|key| !key.contains("rw-gate"));
+    assert_eq!(keys, expected);
+}
+
+#[tokio::test]
+async fn a_job_with_a_period_has_the_documented_key_and_label() {
+    let server = Server::start().unwrap();
+    let job = client(&server.url()).once_per("report", HOUR);
+    let look = async |_| assert_eq!(server.keys().unwrap(), ["report"]);
+    job.run(look).await.unwrap().unwrap();
+
+    let keys = server.keys().unwrap();
+    let value: String = server.cmd(&["GET", &keys[0]]).unwrap();
+    let token = Token::from_bytes(value).unwrap();
+    let (start, _host) = token.owner().unwrap().split_once(',').unwrap();
+    let start: u64 = start.parse().unwrap();
+    let now = UNIX_EPOCH.elapsed().unwrap();
+    assert!(now.abs_diff(Duration::from_millis(start)) < HOUR, "{start}");
+    let number = start / 1_800_000;
+    assert_eq!(
+        keys,
+        [format!("report#redlocks:done:period:3600000:{number}")]
+    );
+}
+
+#[tokio::test]
+async fn no_name_or_tick_can_forge_the_key_of_a_recipe() {
+    let server = Server::start().unwrap();
+    let redlock = client(&server.url());
+    let mark = "report#redlocks:done:tick:monday";
+    for error in [
+        redlock.lock(mark).await.unwrap_err(),
+        redlock.once(mark, 1, HOUR).acquire().await.unwrap_err(),
+        redlock.once("a", mark, HOUR).acquire().await.unwrap_err(),
+    ] {
+        assert!(matches!(error, Error::Config(_)), "{error}");
+        assert!(error.to_string().contains("is reserved"), "{error}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "cluster"]
+async fn permits_and_writers_spread_over_the_masters() {
+    let cluster = Cluster::start().unwrap();
+    let redlock = client(&format!("redis-cluster://127.0.0.1:{}", cluster[0].port()));
+    let mut guards = Vec::new();
+    for end in ["plain", "{", "}"] {
+        for number in 0..60 {
+            let name = format!("{number}{end}");
+            guards.push(redlock.semaphore(&name, 1).acquire().await.unwrap());
+            guards.push(redlock.rw_lock(&name).write().await.unwrap());
+        }
+        for master in cluster.iter() {
+            for part in ["permit:0", "reader:0"] {
+                let pattern = format!("[0-9]*{end}#redlocks:*{part}");
+                let keys: Vec<String> = master.cmd(&["KEYS", &pattern]).unwrap();
+                assert!(keys.len() >= 10, "{pattern}: {keys:?}");
+            }
+        }
+    }
+
+    // An empty tag disables ours. Only a writer needs its keys in one slot.
+    let _permits = redlock.semaphore("{}", 2).acquire_many(2).await.unwrap();
+    let error = redlock.rw_lock("{}").try_write().await.unwrap_err();
+    assert!(error.to_string().contains("different slots"), "{error}");
+}
+
+/// A client that loses no lock if the machine is busy.
+fn client(url: &str) -> Redlock {
+    let builder = redlocks::builder(url).unwrap().ttl(10 * LONG);
+    builder.node_timeout(NODE_TIMEOUT).build().unwrap()
+}
