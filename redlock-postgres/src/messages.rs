@@ -138,7 +138,7 @@ impl Answer {
     }
 
     pub(crate) fn key_state(&self) -> Option<KeyState> {
-        Some(match (self.holder()?, self.ticket("reserved")?) {
+        Some(match (self.holder()?, self.reservation()?) {
             (Some(token), _) => KeyState::held(token, self.remaining()?),
             (None, Some(ticket)) => KeyState::Reserved(ticket),
             (None, None) => KeyState::Free,
@@ -156,7 +156,7 @@ impl Answer {
             let row = Self(row.clone());
             let name = String::from_utf8(bytes(&row.0["name"])?).ok()?;
             let token = row.holder()?;
-            if token.is_some() || row.ticket("reserved")?.is_some() {
+            if token.is_some() || row.reservation()?.is_some() {
                 page.locks.push(
                     LockEntry::new(Resource::new(name).ok()?, token, row.remaining()?)
                         .with_waiting(row.queue_length()?),
@@ -184,7 +184,7 @@ impl Answer {
 
     fn refused_acquire(&self) -> Option<Reply> {
         let remaining = self.remaining()?;
-        let vote = match (self.holder()?, self.ticket("reserved")?) {
+        let vote = match (self.holder()?, self.reservation()?) {
             (Some(token), _) => Vote::held_by(Fingerprint::of(token.as_bytes()), remaining),
             (None, Some(ticket)) => Vote::held_by(ticket.fingerprint(), remaining),
             // A transaction has locked the row. No notification reports its end, so name no holder.
@@ -192,8 +192,14 @@ impl Answer {
         };
         let mut reply = Reply::from(vote);
         reply.holder = self.holder()?;
-        reply.last_ticket = self.ticket("last_ticket")?.map(Ticket::number);
-        reply.first_ticket = self.ticket("first_ticket")?.map(Ticket::number);
+        // A ticket in an unknown format has no number.
+        let number = |text: &str| text.parse().ok().map(Ticket::number);
+        reply.last_ticket = self
+            .optional("last_ticket", Value::as_str)?
+            .and_then(number);
+        reply.first_ticket = self
+            .optional("first_ticket", Value::as_str)?
+            .and_then(number);
         Some(reply)
     }
 
@@ -203,8 +209,8 @@ impl Answer {
         })
     }
 
-    fn ticket(&self, field: &str) -> Option<Option<Ticket>> {
-        self.optional(field, |value| value.as_str()?.parse().ok())
+    fn reservation(&self) -> Option<Option<Ticket>> {
+        self.optional("reserved", |text| text.as_str().map(Ticket::of_reservation))
     }
 
     /// Reads a field that may be null or missing.

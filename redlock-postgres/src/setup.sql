@@ -158,7 +158,7 @@ BEGIN
 END $$;
 
 -- Refuses an acquire, and stores its ticket. Returns NULL if no row is `pinned`, held by another
--- token or reserved for an earlier ticket.
+-- token or reserved for an earlier ticket. No ticket can claim a reservation in an unknown format.
 CREATE OR REPLACE FUNCTION {routine}_refuse(
     ids bytea[], pinned bytea, caller bytea, ticket text, moment timestamptz
 ) RETURNS jsonb LANGUAGE plpgsql AS $$
@@ -176,7 +176,9 @@ BEGIN
         first_ticket := least(first_ticket, state.reserved, state.waiting[1]);
         last_ticket := greatest(
             last_ticket, state.reserved, state.waiting[cardinality(state.waiting)]);
-        IF state.remaining IS NULL OR ticket <= state.reserved OR state.holder = caller THEN
+        IF state.remaining IS NULL OR state.holder = caller
+            OR ticket <= state.reserved AND state.reserved ~ '^[0-9]{15}:[0-9]{10}:[0-9]{5}$'
+        THEN
             CONTINUE WHEN row_id IS DISTINCT FROM pinned;
         ELSIF refusal IS NULL THEN
             refusal := jsonb_build_object(
@@ -235,7 +237,8 @@ BEGIN
         -- A new holder needs the strongest row lock, which fails while the last one pins the row.
         SELECT ctid, counter INTO place, fence FROM {table}
         WHERE id = row_id AND expires_at <= moment
-            AND (reserved_for IS NULL OR reserved_until <= moment OR ticket <= reserved_for)
+            AND (reserved_for IS NULL OR reserved_until <= moment
+                OR ticket <= reserved_for AND reserved_for ~ '^[0-9]{15}:[0-9]{10}:[0-9]{5}$')
         FOR UPDATE SKIP LOCKED;
         IF FOUND THEN
             free := free || place;

@@ -2,8 +2,13 @@
 
 use std::cell::Cell;
 
-use futures::future::join_all;
-use redlocks::{Fence, Redlock, redis_rs::RedisNode};
+use futures::{TryStreamExt, future::join_all};
+use redlocks::{
+    Fence, Redlock,
+    admin::LockState,
+    node::{LockNode, Operation, Request, Ticket, Vote},
+    redis_rs::RedisNode,
+};
 use redlocks_tests::{
     adapter::patient,
     postgres::Postgres,
@@ -11,13 +16,54 @@ use redlocks_tests::{
 };
 use tokio::{join, time::sleep};
 
-use crate::support::{HOUR, MS, builder, open, wait_until};
+use crate::support::{HOUR, MS, builder, hour, open, resource, token, wait_until};
 
 /// A client for these servers.
 fn client(redis: &[String], postgres: Option<&str>) -> Redlock {
     let on_redis = |url: &String| patient(RedisNode::open(url).unwrap());
     let builder = builder().nodes(redis.iter().map(on_redis));
     builder.nodes(postgres.map(open)).build().unwrap()
+}
+
+#[tokio::test]
+async fn a_reservation_in_an_unknown_format_counts_as_held_on_both_stores() {
+    let redis = Server::start().unwrap();
+    let postgres = Postgres::start().unwrap();
+    // This creates the row.
+    let guard = client(&[], Some(&postgres.url())).lock("r").await.unwrap();
+    guard.release().await;
+    for unknown in ["v2/7", "1:2:3"] {
+        let value = format!("redlocks:reserved:{unknown}");
+        redis
+            .cmd::<()>(&["SET", "r", &value, "EX", "3600"])
+            .unwrap();
+        assert_reserved(patient(RedisNode::open(&redis.url()).unwrap())).await;
+
+        let reserve = format!(
+            "UPDATE redlocks.locks SET reserved_for = '{unknown}', \
+             reserved_until = now() + interval '1 hour'"
+        );
+        postgres.sql(&reserve).unwrap();
+        assert_reserved(open(&postgres.url())).await;
+    }
+}
+
+/// Checks that "r" is refused even to the smallest ticket, and is shown without an error.
+async fn assert_reserved(node: impl LockNode) {
+    let acquire = Operation::Acquire {
+        ttl: hour(),
+        fence: None,
+    };
+    let request = Request::new(resource("r"), token("mine"), acquire);
+    let claim = request.with_ticket(Ticket::after(0, 0, MS));
+    assert_ne!(node.call(&claim).await.unwrap().vote, Vote::granted());
+
+    let redlock = builder().node(node).build().unwrap();
+    assert!(redlock.lock("r").try_acquire().await.unwrap().is_none());
+    let status = redlock.inspect("r").await.unwrap();
+    assert_eq!(*status.state(), LockState::Reserved);
+    let listed: Vec<_> = redlock.list("").unwrap().try_collect().await.unwrap();
+    assert_eq!(listed.len(), 1);
 }
 
 #[tokio::test]

@@ -80,11 +80,21 @@ impl Ticket {
         format!("{RESERVATION_PREFIX}{self}")
     }
 
-    /// Reads the [value](Self::to_value) of a key. `None` if it is not a reservation.
+    /// Reads the [value](Self::to_value) of a key. `None` if it is not a reservation. A reservation
+    /// in an unknown format gives a ticket that no waiter has.
     #[must_use]
     pub fn from_value(value: &[u8]) -> Option<Self> {
-        let text = str::from_utf8(value).ok()?;
-        text.strip_prefix(RESERVATION_PREFIX)?.parse().ok()
+        let text = value.strip_prefix(RESERVATION_PREFIX.as_bytes())?;
+        Some(Self::of_reservation(&String::from_utf8_lossy(text)))
+    }
+
+    /// Reads the ticket for which a lock is reserved. Another version may use an unknown format,
+    /// which gives a ticket that no waiter has.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_reservation(text: &str) -> Self {
+        let unknown = Self::after(Self::MAX_NUMBER, 0, Duration::from_millis(100));
+        text.parse().unwrap_or(unknown)
     }
 
     /// Reads the three fields, whether or not they are padded and within their limits.
@@ -117,7 +127,7 @@ mod tests {
     use super::*;
     use crate::types::{Token, fixtures::MS};
 
-    /// Clients of different versions must read each other's tickets.
+    /// Clients of other versions recognise a reservation by its prefix.
     #[test]
     fn a_reservation_has_the_documented_value_and_is_not_a_token() {
         let ticket = Ticket::after(41, 7, 100 * MS);

@@ -6,7 +6,7 @@
 -- A `lock` is a table with the names of its `key` and its `queue`, and the `value` that the script has found in the key.
 local queues = {}
 
-local RESERVED = 'redlocks:reserved:'
+local RESERVED, TICKET_LENGTH = 'redlocks:reserved:', 32
 
 -- The expiry of a queue also times its quiet period, which so needs no key of its own. A release that notifies all
 -- waiters sets the longer of these two lifetimes. The quiet period lasts until only the shorter one is left.
@@ -23,9 +23,10 @@ local function remaining_life(queue)
   return tonumber(redis.pcall('PTTL', queue)) or 0
 end
 
--- The ticket for which the lock is reserved, if any.
+-- The ticket for which the lock is reserved, if any. A reservation in an unknown format counts as a holder.
 local function reservation(lock)
-  return lock.value and string.match(lock.value, '^' .. RESERVED .. '(%d+:%d+:%d+)$')
+  return lock.value and #lock.value == #RESERVED + TICKET_LENGTH
+    and string.match(lock.value, '^' .. RESERVED .. '(%d+:%d+:%d+)$')
 end
 
 local function number(ticket)
